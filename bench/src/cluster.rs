@@ -38,6 +38,17 @@ impl Setup {
             Self::ChaCha => "benchc",
         }
     }
+
+    /// Removes the lab, if there is one.
+    pub(crate) fn remove(self) {
+        if let Ok(meshctl) = meshctl() {
+            let _ = sh(&format!("{} lab down --name {}", meshctl.display(), self.lab()));
+        }
+    }
+}
+
+fn meshctl() -> Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name("meshctl"))
 }
 
 /// A running lab, gone when dropped.
@@ -50,7 +61,7 @@ pub(crate) struct Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let _ = sh(&format!("{} lab down --name {}", self.meshctl.display(), self.setup.lab()));
+        self.setup.remove();
     }
 }
 
@@ -59,10 +70,9 @@ impl Cluster {
     /// published port.
     pub(crate) fn up(mtu: u32, via_device: bool, setup: Setup) -> Result<Self> {
         let lab = setup.lab();
-        let exe = std::env::current_exe()?;
-        let meshctl = exe.with_file_name("meshctl");
+        setup.remove();
+        let meshctl = meshctl()?;
         let ctl = meshctl.display();
-        let _ = sh(&format!("{ctl} lab down --name {lab}"));
         let mut option = String::new();
         if via_device {
             option.push_str(" --meshd-arg=--vxlan-via-device");

@@ -225,6 +225,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             mode: EndpointMode::Vip,
             vip: Some(vip.into()),
             ports: Vec::new(),
+            idle: false,
         }
     };
     let endpoint = |number: usize| {
@@ -239,6 +240,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             task_name: format!("{name}.1.{task}"),
             service: ServiceId::from_bits(number as u128),
             state: EndpointState::Ready,
+            host_ports: Vec::new(),
         })
     };
     Ok(Snapshot {

@@ -1,18 +1,19 @@
 //! `mesh-bench encrypted`: the encrypted overlay beside other tunnels in user space, with the clear
 //! overlay and plain veths as ceilings.
 
-use std::{collections::BTreeMap, fs, thread, time::Duration};
+use std::{any::Any, collections::BTreeMap, fs, thread, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use mesh_esp::Suite;
+use serde_json::Value;
 
 use crate::{
     cluster::{Cluster, Setup},
     peers::Path,
     table::{self, Figure, Row, Verdict},
-    tunnels::{KINDS, Kind, Tunnel},
-    vtep::Pair,
+    tunnels::{self, KINDS, Kind, Tunnel, UNDERLAYS},
+    vtep::{self, Pair},
 };
 
 /// Options of the benchmark.
@@ -126,17 +127,87 @@ const WORKLOADS: &[Workload] = &[
     },
 ];
 
-/// A path, and the processes whose idleness is measured.
+/// What a path is made of.
+#[derive(Debug, Clone, Copy)]
+enum Made {
+    Tunnel(Kind),
+    Pair(Suite),
+    Lab(Setup),
+}
+
+/// All paths, in the order of the table.
+const PATHS: [(&str, Made); 9] = [
+    (KINDS[0].name(), Made::Tunnel(KINDS[0])),
+    (KINDS[1].name(), Made::Tunnel(KINDS[1])),
+    (KINDS[2].name(), Made::Tunnel(KINDS[2])),
+    (KINDS[3].name(), Made::Tunnel(KINDS[3])),
+    (ALONE, Made::Pair(Suite::Aes256Gcm)),
+    (ALONE_CHACHA, Made::Pair(Suite::Chacha20Poly1305)),
+    (CLEAR, Made::Lab(Setup::Clear)),
+    (AES, Made::Lab(Setup::Aes)),
+    (CHACHA, Made::Lab(Setup::ChaCha)),
+];
+
+/// A path that is up, until it is dropped.
 struct Subject {
     path: Path,
+    /// Those whose idleness is measured.
     processes: Vec<u32>,
+    _made: Box<dyn Any>,
+}
+
+impl Subject {
+    fn up(name: &'static str, made: Made, mtu: u32) -> Result<Self> {
+        Ok(match made {
+            Made::Tunnel(kind) => {
+                let tunnel = Tunnel::up(kind, mtu)?;
+                let (path, processes) = (tunnel.path(), tunnel.processes());
+                Self { path, processes, _made: Box::new(tunnel) }
+            }
+            Made::Pair(suite) => {
+                let pair = Pair::up(name, suite, mtu)?;
+                let (path, processes) = (pair.path(), pair.processes()?);
+                Self { path, processes, _made: Box::new(pair) }
+            }
+            Made::Lab(setup) => {
+                let cluster = Cluster::up(mtu, false, setup)?;
+                let [direct, ..] = cluster.paths()?;
+                let processes = cluster.packet_processes()?;
+                Self { path: Path { name, ..direct }, processes, _made: Box::new(cluster) }
+            }
+        })
+    }
+}
+
+/// Removes all that a run makes.
+pub(crate) fn clean() {
+    UNDERLAYS.into_iter().for_each(vtep::remove);
+    KINDS.into_iter().chain(UNDERLAYS).for_each(tunnels::remove);
+    [Setup::Clear, Setup::Aes, Setup::ChaCha].into_iter().for_each(Setup::remove);
+}
+
+/// What could not be measured, and why: one sentence each.
+#[derive(Default)]
+struct Failed(Vec<String>);
+
+impl Failed {
+    fn note(&mut self, what: &str, why: &anyhow::Error) {
+        let said = format!("{what}: {why:#}");
+        eprintln!("not measured: {said}");
+        self.0.push(said);
+    }
 }
 
 pub(crate) fn run(options: &Encrypted) -> Result<()> {
     let wanted = |name: &str, only: &Option<String>| {
         only.as_ref().is_none_or(|only| name.contains(only.as_str()))
     };
-    let mut rows = Vec::new();
+    let paths = PATHS.into_iter().filter(|(name, made)| {
+        wanted(name, &options.path) && !(options.no_labs && matches!(made, Made::Lab(_)))
+    });
+    let paths: Vec<_> = paths.collect();
+    let names: Vec<&str> = paths.iter().map(|(name, _)| *name).collect();
+    let (mut rows, mut failed) = (Vec::new(), Failed::default());
     for mtu in [1500, 9000] {
         let here: Vec<_> =
             WORKLOADS.iter().filter(|w| w.mtu == mtu && wanted(w.name, &options.only)).collect();
@@ -146,68 +217,60 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
         }
         eprintln!("building labs and peers, underlay MTU {mtu} …");
         let mut subjects = Vec::new();
-        let mut tunnels = Vec::new();
-        for kind in KINDS.into_iter().filter(|kind| wanted(kind.name(), &options.path)) {
-            let tunnel = Tunnel::up(kind, mtu)?;
-            subjects.push(Subject { path: tunnel.path(), processes: tunnel.processes() });
-            tunnels.push(tunnel);
-        }
-        let mut pairs = Vec::new();
-        for (name, suite) in [(ALONE, Suite::Aes256Gcm), (ALONE_CHACHA, Suite::Chacha20Poly1305)] {
-            if wanted(name, &options.path) {
-                let pair = Pair::up(name, suite, mtu)?;
-                subjects.push(Subject { path: pair.path(), processes: pair.processes()? });
-                pairs.push(pair);
-            }
-        }
-        let mut clusters = Vec::new();
-        for (name, setup) in [(CLEAR, Setup::Clear), (AES, Setup::Aes), (CHACHA, Setup::ChaCha)] {
-            if wanted(name, &options.path) && !options.no_labs {
-                let cluster = Cluster::up(mtu, false, setup)?;
-                let [direct, ..] = cluster.paths()?;
-                let processes = cluster.packet_processes()?;
-                subjects.push(Subject { path: Path { name, ..direct }, processes });
-                clusters.push(cluster);
+        for (name, made) in &paths {
+            match Subject::up(name, *made, mtu) {
+                Ok(subject) => subjects.push(subject),
+                Err(error) => failed.note(&format!("{name}, underlay MTU {mtu}"), &error),
             }
         }
         for workload in here {
-            rows.extend(measure(workload, &subjects, options)?);
+            rows.extend(measure(workload, &names, &subjects, options, &mut failed));
         }
         if idle {
-            rows.extend(idleness(&subjects, options)?);
+            rows.extend(idleness(&subjects, options, &mut failed));
         }
     }
-    table::write(&options.out, "encrypted", &heading(options)?, "stalled / errors", &rows)
+    let heading = heading(options, &failed);
+    table::write(&options.out, "encrypted", &heading, "stalled / errors", &rows)?;
+    ensure!(failed.0.is_empty(), "not all was measured: {}", failed.0.join("; "));
+    Ok(())
 }
 
-/// All rows of a workload.
-fn measure(workload: &Workload, subjects: &[Subject], options: &Encrypted) -> Result<Vec<Row>> {
+/// All rows of a workload. A path that fails is left alone from then on.
+fn measure(
+    workload: &Workload,
+    names: &[&str],
+    subjects: &[Subject],
+    options: &Encrypted,
+    failed: &mut Failed,
+) -> Vec<Row> {
     let mut all: BTreeMap<(&str, &str), Vec<f64>> = BTreeMap::new();
+    let mut order: Vec<&Path> = subjects.iter().map(|subject| &subject.path).collect();
     for round in 0..options.rounds {
-        let mut order: Vec<&Path> = subjects.iter().map(|subject| &subject.path).collect();
-        if round % 2 == 1 {
-            order.reverse();
-        }
-        for path in order {
+        order.retain(|path| {
             eprintln!("{} · {} · round {}/{}", workload.name, path.name, round + 1, options.rounds);
-            let _server = path.server.serve(1, "--bind 0.0.0.0")?;
-            let line = format!("{} --to {} --secs {}", workload.args, path.to, options.secs);
-            let out = path
-                .client
-                .work(0, &line)
-                .with_context(|| format!("{} over {}", workload.name, path.name))?;
-            for shown in workload.figures {
-                let value = out[shown.figure].as_f64().unwrap_or(f64::NAN) * shown.scale;
-                all.entry((shown.figure, path.name)).or_default().push(value);
+            match once(workload, path, options) {
+                Ok(out) => {
+                    for shown in workload.figures {
+                        let value = out[shown.figure].as_f64().unwrap_or(f64::NAN) * shown.scale;
+                        all.entry((shown.figure, path.name)).or_default().push(value);
+                    }
+                    true
+                }
+                Err(error) => {
+                    failed.note(&format!("{} over {}", workload.name, path.name), &error);
+                    false
+                }
             }
-        }
+        });
+        order.reverse();
     }
     let rows = workload.figures.iter().map(|shown| {
-        let figures: Vec<_> = subjects
+        let figures: Vec<_> = names
             .iter()
-            .filter_map(|subject| {
-                let rounds = all.remove(&(shown.figure, subject.path.name))?;
-                Some(Figure::new(subject.path.name, rounds, 0, 0))
+            .map(|name| {
+                let rounds = all.remove(&(shown.figure, *name)).unwrap_or_default();
+                Figure::new(name, rounds, 0, 0)
             })
             .collect();
         let best = best_peer(&figures, shown.less);
@@ -217,12 +280,18 @@ fn measure(workload: &Workload, subjects: &[Subject], options: &Encrypted) -> Re
         let verdicts = verdicts.collect();
         Row { measure: shown.measure.into(), unit: shown.unit.into(), figures, verdicts }
     });
-    Ok(rows.collect())
+    rows.collect()
+}
+
+fn once(workload: &Workload, path: &Path, options: &Encrypted) -> Result<Value> {
+    let _server = path.server.serve(1, "--bind 0.0.0.0")?;
+    path.client.work(0, &format!("{} --to {} --secs {}", workload.args, path.to, options.secs))
 }
 
 /// The tunnel that is to be beaten.
 fn best_peer(figures: &[Figure], less: bool) -> Option<&'static str> {
-    let of = |kind: &Kind| figures.iter().find(|f| f.is_of(kind.name())).map(|f| f.median);
+    let there = |kind: &Kind| figures.iter().find(|f| f.is_of(kind.name()) && f.is_there());
+    let of = |kind: &Kind| there(kind).map(|f| f.median);
     let peers = KINDS.iter().filter(|kind| **kind != Kind::Veth);
     let medians = peers.filter_map(|kind| Some((of(kind)?, kind.name())));
     let sorted = |a: &(f64, _), b: &(f64, _)| a.0.total_cmp(&b.0);
@@ -231,33 +300,41 @@ fn best_peer(figures: &[Figure], less: bool) -> Option<&'static str> {
 }
 
 /// What the processes of both ends take when nothing is sent.
-fn idleness(subjects: &[Subject], options: &Encrypted) -> Result<Vec<Row>> {
+fn idleness(subjects: &[Subject], options: &Encrypted, failed: &mut Failed) -> Vec<Row> {
     // What came before has to be over: keepalives, timers of connections that ended.
     thread::sleep(Duration::from_secs(3));
-    let mut cpu = Vec::new();
-    let mut switches = Vec::new();
-    let with_processes = || subjects.iter().filter(|subject| !subject.processes.is_empty());
     let mut all: BTreeMap<&str, (Vec<f64>, Vec<f64>)> = BTreeMap::new();
+    let mut left: Vec<_> = subjects.iter().filter(|of| !of.processes.is_empty()).collect();
     for _ in 0..options.rounds {
-        let before: Vec<_> = with_processes().map(Spent::of).collect::<Result<_>>()?;
+        let before: Vec<_> = left.iter().map(|subject| Spent::of(subject)).collect();
         thread::sleep(Duration::from_secs_f64(options.secs));
-        for (subject, before) in with_processes().zip(before) {
-            let after = Spent::of(subject)?;
-            let ends = subject.processes.len() as f64;
-            let per = options.secs * ends;
+        let mut before = before.into_iter();
+        left.retain(|subject| {
+            let spent = before.next().unwrap_or_else(|| Spent::of(subject));
+            let both = spent.and_then(|before| Ok((before, Spent::of(subject)?)));
+            let (before, after) = match both {
+                Ok(both) => both,
+                Err(error) => {
+                    failed.note(&format!("idleness of {}", subject.path.name), &error);
+                    return false;
+                }
+            };
+            let per = options.secs * subject.processes.len() as f64;
             let entry = all.entry(subject.path.name).or_default();
             entry.0.push((after.cpu_secs - before.cpu_secs) / per * 100.0);
             entry.1.push((after.switches - before.switches) as f64 / per);
-        }
+            true
+        });
     }
-    for subject in with_processes() {
+    let (mut cpu, mut switches) = (Vec::new(), Vec::new());
+    for subject in subjects {
         if let Some((used, woken)) = all.remove(subject.path.name) {
             cpu.push(Figure::new(subject.path.name, used, 0, 0));
             switches.push(Figure::new(subject.path.name, woken, 0, 0));
         }
     }
     let verdicts = Verdict::below(&cpu, AES, 0.3, "% of a core").into_iter().collect();
-    Ok(vec![
+    vec![
         Row { measure: "idle, CPU of one end".into(), unit: "%".into(), figures: cpu, verdicts },
         Row {
             measure: "idle, wake-ups of one end".into(),
@@ -265,7 +342,7 @@ fn idleness(subjects: &[Subject], options: &Encrypted) -> Result<Vec<Row>> {
             figures: switches,
             verdicts: Vec::new(),
         },
-    ])
+    ]
 }
 
 /// What some processes have used since they started.
@@ -297,18 +374,17 @@ impl Spent {
 }
 
 /// What the table says above itself.
-fn heading(options: &Encrypted) -> Result<String> {
-    let mut versions = Vec::new();
-    for kind in KINDS {
-        versions.push(format!("{} {}", kind.name(), kind.version()?));
-    }
-    Ok(format!(
+fn heading(options: &Encrypted, failed: &Failed) -> String {
+    let version = |kind: Kind| kind.version().unwrap_or_else(|_| "(no version)".to_owned());
+    let versions = KINDS.map(|kind| format!("{} {}", kind.name(), version(kind)));
+    let failed: String = failed.0.iter().map(|what| format!("\nNot measured: {what}.\n")).collect();
+    format!(
         "# Encrypted overlay, side by side\n\nMedians (least–greatest) of {} interleaved rounds of \
          {} s in one run, order reversed every other round; client on one CPU, server on the \
          other, tunnels wherever the kernel puts them. mesh task to task, others host to \
-         host. Targets against the best of wireguard-go, boringtun and nebula. {}.\n",
+         host. Targets against the best of wireguard-go, boringtun and nebula. {}.\n{failed}",
         options.rounds,
         options.secs,
         versions.join(", ")
-    ))
+    )
 }

@@ -8,6 +8,7 @@ mod dns;
 mod dns_servers;
 mod encrypted;
 mod overlay;
+mod parent;
 mod peers;
 mod shell;
 mod table;
@@ -36,6 +37,10 @@ enum Command {
     Dns(dns::Dns),
     /// Containers beside Docker's engine.
     Containers(containers::Containers),
+    /// Deployments and rolling updates beside Docker Swarm.
+    Stacks(containers::Containers),
+    /// What many tasks and many services cost.
+    Scale(containers::scale::Scale),
     /// Records what Docker's engine answers, for the tests.
     Record(containers::Record),
     /// Writes through raft beside etcd's.
@@ -64,9 +69,11 @@ enum Command {
 fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Overlay(options) => overlay::run(&options),
-        Command::Encrypted(options) => encrypted::run(&options),
+        Command::Encrypted(options) => parent::watch(encrypted::clean, || encrypted::run(&options)),
         Command::Dns(options) => dns::run(&options),
         Command::Containers(options) => containers::run(&options),
+        Command::Stacks(options) => containers::stacks::run(&options),
+        Command::Scale(options) => containers::scale::run(&options),
         Command::Record(options) => containers::record(&options),
         Command::Control(options) => control::run(&options),
         Command::ControlPart(part) => control::part(part),

@@ -23,7 +23,12 @@ impl Figure {
         self.path == path
     }
 
-    /// Of at least one round.
+    /// Whether anything was measured.
+    pub(crate) fn is_there(&self) -> bool {
+        !self.rounds.is_empty()
+    }
+
+    /// Of some rounds; of none where it could not be measured.
     pub(crate) fn new(path: &str, rounds: Vec<f64>, stalled: u64, errors: u64) -> Self {
         let mut sorted = rounds.clone();
         sorted.sort_by(f64::total_cmp);
@@ -53,13 +58,14 @@ pub(crate) struct Verdict {
 impl Verdict {
     /// Of one path against another, both among the figures. A negative target is a ceiling.
     pub(crate) fn of(figures: &[Figure], path: &str, against: &str, target: f64) -> Option<Self> {
-        let median = |name: &str| figures.iter().find(|f| f.path == name).map(|f| f.median);
+        let there = |name: &str| figures.iter().find(|f| f.path == name && f.is_there());
+        let median = |name: &str| there(name).map(|f| f.median);
         Some(Self::new(path, against, median(path)? / median(against)?, target))
     }
 
     /// Of a path alone, against a number.
     pub(crate) fn below(figures: &[Figure], path: &str, ceiling: f64, unit: &str) -> Option<Self> {
-        let figure = figures.iter().find(|f| f.path == path)?;
+        let figure = figures.iter().find(|f| f.path == path && f.is_there())?;
         Some(Self::new(path, unit, figure.median, -ceiling))
     }
 
@@ -101,6 +107,11 @@ fn render(spoilt: &str, rows: &[Row]) -> String {
         format!("| measure | path | median | range | {spoilt} |\n|---|---|---|---|---|\n");
     for row in rows {
         for figure in &row.figures {
+            if !figure.is_there() {
+                let (measure, unit, path) = (&row.measure, &row.unit, &figure.path);
+                let _ = writeln!(out, "| {measure} ({unit}) | {path} | not measured | | |");
+                continue;
+            }
             let _ = writeln!(
                 out,
                 "| {} ({}) | {} | {:.1} | {:.1}–{:.1} | {} / {} |",
@@ -131,4 +142,19 @@ fn render(spoilt: &str, rows: &[Row]) -> String {
         }
     }
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_not_measured_is_named_and_not_compared() {
+        let figures = vec![Figure::new("a", vec![2.0], 0, 0), Figure::new("b", Vec::new(), 0, 0)];
+        assert!(Verdict::of(&figures, "a", "b", 1.0).is_none());
+        assert!(Verdict::below(&figures, "b", 1.0, "s").is_none());
+        let row = Row { measure: "time".into(), unit: "s".into(), figures, verdicts: Vec::new() };
+        let table = render("errors", &[row]);
+        assert!(table.contains("| time (s) | b | not measured | | |"), "{table}");
+    }
 }

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::{
     peers::Path,
@@ -37,12 +37,17 @@ pub(crate) enum Kind {
     VtepChaCha,
 }
 
-/// All, the ceiling first.
+/// The underlays of [`crate::vtep`].
+pub(crate) const UNDERLAYS: [Kind; 2] = [Kind::VtepAes, Kind::VtepChaCha];
+/// How long a tunnel may take to come up.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// All tunnels, the ceiling first.
 pub(crate) const KINDS: [Kind; 4] = [Kind::Veth, Kind::WireguardGo, Kind::Boringtun, Kind::Nebula];
 
 impl Kind {
     /// Its name in the table.
-    pub(crate) fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Veth => "veth, no tunnel",
             Self::WireguardGo => "wireguard-go",
@@ -78,6 +83,11 @@ impl Kind {
     }
 }
 
+/// Removes what an earlier run left of a tunnel.
+pub(crate) fn remove(kind: Kind) {
+    Tunnel::new(kind).remove();
+}
+
 /// A program that `cargo xtask bench encrypted` put beside what was built, else the system's.
 fn program(name: &str) -> PathBuf {
     let own = std::env::current_exe()
@@ -100,29 +110,44 @@ impl Drop for Tunnel {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
-        for netns in [self.host(1), self.host(2), self.switch()] {
-            let _ = sh(&format!("ip netns del {netns}"));
-        }
-        let _ = fs::remove_dir_all(&self.dir);
+        self.remove();
     }
 }
 
 impl Tunnel {
+    fn new(kind: Kind) -> Self {
+        let dir = std::env::temp_dir().join(format!("{PREFIX}-{}", kind.short()));
+        Self { kind, daemons: Vec::new(), dir }
+    }
+
+    /// Removes all that there is of it, also what an earlier run left.
+    fn remove(&self) {
+        for netns in [self.host(1), self.host(2), self.switch()] {
+            for process in sh(&format!("ip netns pids {netns}")).unwrap_or_default().lines() {
+                let _ = sh(&format!("kill -KILL {process}"));
+            }
+            let _ = sh(&format!("ip netns del {netns}"));
+        }
+        for node in [1, 2] {
+            // What a daemon of WireGuard that was killed leaves; who speaks to it is not heard.
+            let _ = fs::remove_file(format!("/run/wireguard/{}.sock", self.tunnel_link(node)));
+        }
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+
     /// Builds one, and waits until it carries packets.
     pub(crate) fn up(kind: Kind, mtu: u32) -> Result<Self> {
-        let dir = std::env::temp_dir().join(format!("{PREFIX}-{}", kind.short()));
-        let mut tunnel = Self { kind, daemons: Vec::new(), dir };
+        let mut tunnel = Self::new(kind);
+        tunnel.remove();
         tunnel.underlay(mtu)?;
         match kind {
             Kind::Veth | Kind::VtepAes | Kind::VtepChaCha => {}
             Kind::WireguardGo | Kind::Boringtun => tunnel.wireguard(mtu - WIREGUARD)?,
             Kind::Nebula => tunnel.nebula(mtu - NEBULA)?,
         }
-        let deadline = Instant::now() + Duration::from_secs(20);
         let path = tunnel.path();
-        while path.client.sh(&format!("ping -c 1 -W 1 {}", path.to)).is_err() {
-            ensure!(Instant::now() < deadline, "{} carries no packet", kind.name());
-        }
+        let ping = format!("ping -c 1 -W 1 {}", path.to);
+        tunnel.eventually(|| path.client.sh(&ping).map(drop)).context("it carries no packet")?;
         Ok(tunnel)
     }
 
@@ -147,8 +172,9 @@ impl Tunnel {
         Netns::named(&self.host(node))
     }
 
-    fn link(&self, node: u32) -> String {
-        format!("eb{}{node}", self.kind.short())
+    /// The link by which a host sends into the tunnel.
+    fn tunnel_link(&self, node: u32) -> String {
+        format!("eb{}{node}t", self.kind.short())
     }
 
     fn switch(&self) -> String {
@@ -159,7 +185,6 @@ impl Tunnel {
     fn underlay(&self, mtu: u32) -> Result<()> {
         let switch = self.switch();
         for netns in [&switch, &self.host(1), &self.host(2)] {
-            let _ = sh(&format!("ip netns del {netns}"));
             sh(&format!("ip netns add {netns}"))?;
             sh(&format!("ip -n {netns} link set lo up"))?;
         }
@@ -204,7 +229,7 @@ impl Tunnel {
             publics.push(String::from_utf8_lossy(&out.stdout).trim().to_owned());
         }
         for node in [1u32, 2] {
-            let link = self.link(node) + "t";
+            let link = self.tunnel_link(node);
             if self.kind == Kind::WireguardGo {
                 self.spawn(node, &program("wireguard-go"), &["-f", &link])?;
             } else {
@@ -220,18 +245,27 @@ impl Tunnel {
                 self.dir.join(format!("{node}.key")).display(),
                 publics[other as usize - 1]
             );
-            self.eventually(node, &line)?;
+            let netns = self.netns(node);
+            self.eventually(|| netns.sh(&line).map(drop)).context("it takes no settings")?;
             self.netns(node).sh(&format!("ip link set {link} up mtu {mtu}"))?;
             self.netns(node).sh(&format!("ip addr add 10.99.0.{node}/24 dev {link}"))?;
         }
         Ok(())
     }
 
-    /// Until the daemon is there to be configured.
-    fn eventually(&self, node: u32, line: &str) -> Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while let Err(error) = self.netns(node).sh(line) {
-            ensure!(Instant::now() < deadline, "{}: {error:#}", self.kind.name());
+    /// Until it works, for as long as all daemons run.
+    fn eventually(&mut self, mut works: impl FnMut() -> Result<()>) -> Result<()> {
+        let deadline = Instant::now() + PATIENCE;
+        while let Err(error) = works() {
+            for (node, daemon) in (1..).zip(&mut self.daemons) {
+                if let Some(status) = daemon.try_wait()? {
+                    let log = self.dir.join(format!("{node}.log"));
+                    let log = fs::read_to_string(log).unwrap_or_default();
+                    let last = log.lines().rfind(|line| !line.trim().is_empty());
+                    bail!("its daemon has ended ({status}): {}", last.unwrap_or_default().trim());
+                }
+            }
+            ensure!(Instant::now() < deadline, "not after {PATIENCE:?}: {error:#}");
             thread::sleep(Duration::from_millis(50));
         }
         Ok(())
@@ -255,11 +289,11 @@ impl Tunnel {
                  listen: {{host: 0.0.0.0, port: 4242, batch: 64, read_buffer: 10485760, \
                  write_buffer: 10485760}}\n\
                  cipher: aes\n\
-                 tun: {{dev: {}t, mtu: {mtu}, tx_queue: 500}}\n\
+                 tun: {{dev: {}, mtu: {mtu}, tx_queue: 500}}\n\
                  logging: {{level: error, format: text}}\n\
                  firewall: {{outbound: [{{port: any, proto: any, host: any}}], \
                  inbound: [{{port: any, proto: any, host: any}}]}}\n",
-                self.link(node)
+                self.tunnel_link(node)
             );
             let file = self.dir.join(format!("{node}.yml"));
             fs::write(&file, config)?;

@@ -22,6 +22,19 @@ const LINK: &str = "mesh-vtep";
 /// Names another build of the packet process, to hold two beside each other.
 const EXE: &str = "MESH_BENCH_VTEP";
 
+/// Where the packet process of an end has its files.
+fn dir(kind: Kind, node: u32) -> PathBuf {
+    env::temp_dir().join(format!("mesh-bench-{kind:?}-{node}"))
+}
+
+/// Ends what an earlier run left of both ends.
+pub(crate) fn remove(kind: Kind) {
+    for dir in [1, 2].map(|node| dir(kind, node)) {
+        let _ = Vtep::sweep(&dir);
+        let _ = fs::remove_dir_all(&dir);
+    }
+}
+
 /// Both ends, gone when dropped.
 #[derive(Debug)]
 pub(crate) struct Pair {
@@ -46,7 +59,7 @@ impl Pair {
         let mut pair = Self { name, underlay: Tunnel::up(kind, mtu)?, ends: Vec::new() };
         for node in [1, 2] {
             let netns = pair.underlay.netns(node);
-            let dir = env::temp_dir().join(format!("mesh-bench-{kind:?}-{node}"));
+            let dir = dir(kind, node);
             pair.ends.push((open(&netns, node, mtu, dir.clone())?, dir));
             let other = 3 - node;
             for line in [

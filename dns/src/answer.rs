@@ -49,8 +49,7 @@ pub enum Decision {
     Drop,
 }
 
-/// Decides about a query of a task. `turn` is a number that differs from query to query: it rotates
-/// lists of addresses.
+/// Decides about a query of a task. `turn` is any number: it says where lists of addresses begin.
 #[must_use]
 pub fn answer(
     index: &Index,
@@ -88,7 +87,9 @@ pub fn answer(
         Found::Targets(targets) => reply.targets(targets, turn),
         Found::NoSuchName => reply.negative(ResponseCode::NXDomain),
         Found::Outside if asker.forward => Decision::Forward,
-        Found::Outside => reply.empty(ResponseCode::Refused),
+        Found::Outside if question.name.is_root() => reply.negative(ResponseCode::NoError),
+        // Some libraries take nothing else for an answer, and ask on for seconds.
+        Found::Outside => reply.negative(ResponseCode::NXDomain),
     }
 }
 
@@ -168,6 +169,7 @@ fn resolve(index: &Index, asker: &Asker, question: &Query) -> Found {
         Lookup::NoSuchName if index.is_top_level(key) && is_about_zones(question.query_type) => {
             Found::Outside
         }
+        Lookup::NoSuchName if index.is_above(asker, key) => Found::Records(Vec::new()),
         Lookup::NoSuchName => Found::NoSuchName,
         Lookup::Outside => Found::Outside,
     }

@@ -41,6 +41,7 @@ pub(crate) fn service(
         mode: if vip.is_some() { EndpointMode::Vip } else { EndpointMode::Dnsrr },
         vip: vip.map(|vip| vip.parse().unwrap()),
         ports: Vec::new(),
+        idle: false,
     }
 }
 
@@ -61,6 +62,7 @@ pub(crate) fn endpoint(
         task_name: format!("{name}.{task}"),
         service: ServiceId::from_bits(service),
         state: EndpointState::Ready,
+        host_ports: Vec::new(),
     }
 }
 
@@ -211,7 +213,7 @@ fn the_rest_is_asked_outside() {
 #[test]
 fn a_task_without_a_way_out_asks_nothing_outside() {
     let reply = reply(decide(inmate(), "example.test.", RecordType::A));
-    assert_eq!(reply.metadata.response_code, ResponseCode::Refused);
+    assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain);
     let unknown = TaskId::from_bits(77);
     assert!(matches!(decide(unknown, "example.test.", RecordType::A), Decision::Reply(_)));
 }
@@ -232,6 +234,27 @@ fn known_names_without_such_records_have_none() {
     }
     let v6 = reply(decide(asker(), "rr.", RecordType::AAAA));
     assert_eq!(v6.answers[0].data.to_string(), "fd00::6");
+}
+
+/// RFC 8020: nobody asks for names below one that does not exist.
+#[test]
+fn names_above_others_exist() {
+    let mut all = snapshot();
+    all.services[0].aliases.push("*.pages".to_owned());
+    all.services[0].aliases.push("a.b.c".to_owned());
+    let index = Index::new(&all);
+    let code = |name: &str| {
+        let query = query(name, RecordType::A).to_vec().unwrap();
+        let reply = reply(answer(&index, asker(), &query, Transport::Udp, 0));
+        assert!(reply.answers.is_empty());
+        reply.metadata.response_code
+    };
+    for name in ["front.", "Back.End.", "end.", "pages.", "pages.front.", "b.c.front.", "c."] {
+        assert_eq!(code(name), ResponseCode::NoError, "{name}");
+    }
+    for name in ["other.", "ront.", "x.front.", "b.front.", "c.back.end."] {
+        assert_eq!(code(name), ResponseCode::NXDomain, "{name}");
+    }
 }
 
 #[test]

@@ -71,7 +71,8 @@ pub(crate) fn answer(
             }
         }
         Lookup::NoSuchName => {
-            header.write(&mut reply, NX_DOMAIN, 0, [0, 1])?;
+            let code = if index.is_above(asker, key) { NO_ERROR } else { NX_DOMAIN };
+            header.write(&mut reply, code, 0, [0, 1])?;
             reply.put(plain.question)?;
             reply.put_soa(key, index)?;
         }

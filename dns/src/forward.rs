@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use hickory_proto::{
     op::{Header, MessageType, Query, ResponseCode},
     serialize::binary::{BinDecodable, BinDecoder},
@@ -23,40 +24,48 @@ use tokio::{
 
 use crate::{answer::Transport, netns};
 
-/// How long one resolver is waited for.
-pub const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many of the node's resolvers are tried.
+/// How long one resolver is waited for: as long as most askers wait.
+pub const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many of the node's resolvers are asked.
 pub const MAX_UPSTREAMS: usize = 3;
+/// A resolver that is silent for so long is asked again, since a datagram may be lost, and the next
+/// one beside it.
+const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Asks one resolver after the other, from the node's namespace or from another. `None` if none
-/// gave an answer.
+/// Asks one resolver after the other, from the node's namespace or from another, and takes the
+/// first answer, whoever gives it. `None` if there is none.
 pub async fn forward(
     query: &[u8],
     upstreams: &[SocketAddr],
     transport: Transport,
     from: Option<&Path>,
 ) -> Option<Vec<u8>> {
-    let mut refusal = None;
-    for upstream in upstreams.iter().take(MAX_UPSTREAMS) {
+    let ask = async |upstream: SocketAddr| {
         let asked = async {
             match transport {
-                Transport::Udp => ask_udp(query, *upstream, from).await,
-                Transport::Tcp => ask_tcp(query, *upstream, from).await,
+                Transport::Udp => ask_udp(query, upstream, from).await,
+                Transport::Tcp => ask_tcp(query, upstream, from).await,
             }
         };
-        match timeout(UPSTREAM_TIMEOUT, asked).await {
-            Ok(Ok((reply, ResponseCode::ServFail | ResponseCode::Refused))) => {
+        let late = |_| Err(io::ErrorKind::TimedOut.into());
+        timeout(UPSTREAM_TIMEOUT, asked).await.unwrap_or_else(late).inspect_err(|error| {
+            tracing::debug!(address = %upstream, %error, "upstream resolver failed");
+        })
+    };
+    let mut next = upstreams.iter().take(MAX_UPSTREAMS);
+    let (mut asked, mut refusal) = (FuturesUnordered::new(), None);
+    loop {
+        asked.extend(next.next().map(|upstream| ask(*upstream)));
+        match timeout(PATIENCE, asked.next()).await {
+            Ok(Some(Ok((reply, ResponseCode::ServFail | ResponseCode::Refused)))) => {
                 // Another may know better; if none does, this is the answer.
                 refusal.get_or_insert(reply);
             }
-            Ok(Ok((reply, _))) => return Some(reply),
-            Ok(Err(error)) => {
-                tracing::debug!(address = %upstream, %error, "upstream resolver failed")
-            }
-            Err(_) => tracing::debug!(address = %upstream, "upstream resolver did not answer"),
+            Ok(Some(Ok((reply, _)))) => return Some(reply),
+            Ok(None) => return refusal,
+            Ok(Some(Err(_))) | Err(_) => {}
         }
     }
-    refusal
 }
 
 type Answer = (Vec<u8>, ResponseCode);
@@ -76,14 +85,11 @@ async fn ask_udp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io:
     };
     let asked = Asked::new(query)?;
     socket.send(&asked.query).await?;
-    let mut buffer = vec![0; 4096];
-    loop {
-        let length = socket.recv(&mut buffer).await?;
-        // What does not fit the question is a forgery or late: wait on.
-        if let Some(answer) = asked.accept(&buffer[..length]) {
-            return Ok(answer);
-        }
+    if let Ok(answer) = timeout(PATIENCE, asked.hear(&socket)).await {
+        return answer;
     }
+    socket.send(&asked.query).await?;
+    asked.hear(&socket).await
 }
 
 async fn ask_tcp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io::Result<Answer> {
@@ -150,6 +156,17 @@ impl Asked {
         let mut query = query.to_vec();
         query[..2].copy_from_slice(&id.to_be_bytes());
         Ok(Self { query, client_id: *client_id, id, question })
+    }
+
+    async fn hear(&self, socket: &UdpSocket) -> io::Result<Answer> {
+        let mut buffer = vec![0; 4096];
+        loop {
+            let length = socket.recv(&mut buffer).await?;
+            // What does not fit the question is a forgery: wait on.
+            if let Some(answer) = self.accept(&buffer[..length]) {
+                return Ok(answer);
+            }
+        }
     }
 
     /// The answer under the asker's id, if it is one to this query.
@@ -223,6 +240,38 @@ mod tests {
         other_name[14] ^= 1;
         assert!(asked.accept(&other_name).is_none());
         assert!(asked.accept(&good[..11]).is_none());
+    }
+
+    /// A resolver that answers the datagram of this number, and waits before.
+    async fn resolver(answers: usize, after: Duration) -> SocketAddr {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        tokio::spawn(async move {
+            let mut buffer = [0; 512];
+            for number in 1.. {
+                let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
+                if number == answers {
+                    tokio::time::sleep(after).await;
+                    buffer[2] |= 0x80;
+                    socket.send_to(&buffer[..length], from).await.unwrap();
+                }
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn neither_a_lost_datagram_nor_a_slow_server_is_a_failure() {
+        let at_once = Duration::ZERO;
+        let (silent, good) = (resolver(0, at_once).await, resolver(1, at_once).await);
+        let forgetful = resolver(2, at_once).await;
+        let late = resolver(1, Duration::from_millis(3100)).await;
+        let query = query("example.test.");
+        let ask = |upstreams| forward(&query, upstreams, Transport::Udp, None);
+        let upstreams = [[silent, good], [forgetful, silent], [late, silent]];
+        let [one, two, three] = &upstreams;
+        let said = tokio::join!(ask(one), ask(two), ask(three));
+        assert!(said.0.is_some() && said.1.is_some() && said.2.is_some(), "{said:?}");
     }
 
     proptest! {

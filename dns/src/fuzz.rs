@@ -44,6 +44,7 @@ pub fn snapshot() -> Snapshot {
         mode: if vip { EndpointMode::Vip } else { EndpointMode::Dnsrr },
         vip: vip.then(|| [10, 0, net as u8, id as u8].into()),
         ports: vec![PortSpec { protocol: Protocol::Tcp, target: 80, published: 8080 }],
+        idle: false,
     };
     let endpoint = |net: u128, id: u64, service: u128, name: &str| EndpointRecord {
         id: EndpointId::new(id).expect("an id"),
@@ -54,6 +55,7 @@ pub fn snapshot() -> Snapshot {
         task_name: format!("{name}.{id}.x"),
         service: ServiceId::from_bits(service),
         state: EndpointState::Ready,
+        host_ports: Vec::new(),
     };
     let task = |id: u128, networks: &[u128], forward: bool| TaskView {
         task: TaskId::from_bits(id),

@@ -11,6 +11,7 @@
 //! | another name + `.network` | does not exist | asked outside |
 //! | `_…` labels before an internal name | does not exist | does not exist |
 //! | another name without a dot | does not exist | does not exist |
+//! | what only stands behind others, as `network` does | has no address | does not exist |
 //!
 //! `_PORT._tcp` and `_PORT._udp` before the name of a service are SRV records of its ready tasks,
 //! if it publishes that port of theirs; some ports have names (`_http`). An alias `*.x` has all the
@@ -69,6 +70,8 @@ struct Zone {
     addresses: HashMap<IpAddr, NameIndex>,
     /// Whether there are aliases that begin with `*`.
     has_wildcards: bool,
+    /// What stands behind the first label of an alias, and of that.
+    above: HashSet<Box<[u8]>>,
 }
 
 /// What SRV records say of a service on a network.
@@ -135,7 +138,8 @@ impl Index {
         for (network, number) in snapshot.networks.iter().zip(0..) {
             let name = Key::from_text(&network.name);
             let name = name.as_ref().map_or(&[][..], Key::as_bytes).into();
-            zones.push(Zone { name, addresses: HashMap::new(), has_wildcards: false });
+            let (addresses, above) = (HashMap::new(), HashSet::new());
+            zones.push(Zone { name, addresses, has_wildcards: false, above });
             numbers.insert(network.id, number);
             subnets.insert(wide(network.subnet.network()), (network.subnet, number));
         }
@@ -214,7 +218,7 @@ impl Index {
             }
         }
         // Longest suffix first: names of networks may have dots.
-        for (at, _) in labels(key).skip(1) {
+        for (at, _) in labels(key) {
             let (host, suffix) = key.split_at(at);
             let named = |zone: &&ZoneIndex| self.zone_name(**zone) == suffix;
             if let Some(zone) = asker.zones.iter().find(named) {
@@ -263,6 +267,16 @@ impl Index {
         let Place::Name(zone, name) = self.place(asker, &key[host_at..]) else { return None };
         let offer = self.offers.get(&name)?;
         offer.ports.contains(&(protocol, port)).then_some((zone, port, offer))
+    }
+
+    /// Whether names that the task can see end in this one, which has none itself: then it exists,
+    /// without records (RFC 8020).
+    pub(crate) fn is_above(&self, asker: &Asker, key: &[u8]) -> bool {
+        let zones = asker.zones.iter().filter_map(|zone| self.zones.get(*zone as usize));
+        zones.into_iter().any(|zone| {
+            let inside = key.strip_suffix(&*zone.name).unwrap_or(key);
+            zone.name.ends_with(key) || zone.above.contains(inside)
+        })
     }
 
     /// Whether this may be a top-level domain: no name of a service or a task.
@@ -455,10 +469,11 @@ impl Builder<'_> {
             EndpointMode::Vip => service.vip.into_iter().collect(),
             EndpointMode::Dnsrr => tasks(service),
         };
-        if alias.starts_with("*.")
-            && let Some(zone) = self.zones.get_mut(zone as usize)
-        {
-            zone.has_wildcards = true;
+        if let Some(zone) = self.zones.get_mut(zone as usize) {
+            zone.has_wildcards |= alias.starts_with("*.");
+            let key = Key::from_text(alias);
+            let key = key.as_ref().map_or(&[][..], Key::as_bytes);
+            zone.above.extend(labels(key).skip(1).map(|(at, _)| key[at..].into()));
         }
         let all = [
             (format!("tasks.{alias}"), merged(services.iter().flat_map(tasks))),
@@ -478,8 +493,10 @@ impl Builder<'_> {
         if let Some(name) = name {
             self.address(zone, endpoint.address, name);
         }
-        self.name(zone, &endpoint.task.to_string(), set);
-        self.name(zone, &endpoint.task.short(), set);
+        let task = endpoint.task;
+        for other in [task.to_string(), task.short(), task.hostname()] {
+            self.name(zone, &other, set);
+        }
         name
     }
 

@@ -12,6 +12,7 @@ use std::{
 
 use arc_swap::{ArcSwap, Guard};
 use mesh_types::TaskId;
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     io::Interest,
     net::{TcpListener, TcpStream, UdpSocket},
@@ -57,8 +58,9 @@ pub(crate) struct Shared {
 
 struct Buffers {
     batch: Batch,
-    /// Counts queries, so that lists of addresses rotate.
-    turn: usize,
+    /// Says where lists of addresses begin. Not by turns: who asks for A and AAAA in pairs would
+    /// see every other turn alone.
+    dice: SmallRng,
     /// A journal with queries of this task that an earlier resolver left: the next batch, once they
     /// are answered.
     left_over: Option<(TaskId, Batch)>,
@@ -118,7 +120,11 @@ impl Shared {
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self {
             serving: ArcSwap::default(),
-            buffers: Mutex::new(Buffers { batch: Batch::private()?, turn: 0, left_over: None }),
+            buffers: Mutex::new(Buffers {
+                batch: Batch::private()?,
+                dice: SmallRng::seed_from_u64(rand::rng().random()),
+                left_over: None,
+            }),
             forwards: Arc::new(Semaphore::new(MAX_FORWARDS)),
             cache: Mutex::default(),
             counts: Mutex::default(),
@@ -183,9 +189,7 @@ impl Shared {
     }
 
     fn turn(&self) -> usize {
-        let mut buffers = self.buffers();
-        buffers.turn = buffers.turn.wrapping_add(1);
-        buffers.turn
+        turn(&mut self.buffers().dice)
     }
 
     async fn forward(&self, task: TaskId, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -213,6 +217,10 @@ impl Shared {
         }
         Some(reply)
     }
+}
+
+fn turn(dice: &mut SmallRng) -> usize {
+    dice.random::<u32>() as usize
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -283,22 +291,22 @@ impl Buffers {
     ) -> Done {
         let index = &serving.index;
         let asker = index.asker(task);
-        let Self { batch, turn, .. } = self;
+        let Self { batch, dice, .. } = self;
         let mut done = Done::default();
         batch.each(|query, source, reply| {
-            *turn = turn.wrapping_add(1);
+            let turn = turn(dice);
             done.queries += 1;
             if done.queries > allowed {
                 done.limited += 1;
                 return Fate::Done;
             }
-            if let Some(length) = fast::answer(index, asker, query, *turn, reply) {
+            if let Some(length) = fast::answer(index, asker, query, turn, reply) {
                 done.fast += 1;
                 return Fate::Reply(length);
             }
             // Of one that is too long the header is enough to say so.
             let query = if query.len() > QUERY_MAX { &query[..HEADER_LEN] } else { query };
-            match answer(index, task, query, Transport::Udp, *turn) {
+            match answer(index, task, query, Transport::Udp, turn) {
                 Decision::Reply(bytes) => match reply.get_mut(..bytes.len()) {
                     Some(room) => {
                         room.copy_from_slice(&bytes);
@@ -432,6 +440,15 @@ async fn serve_stream(shared: Arc<Shared>, task: TaskId, mut stream: TcpStream) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Clients ask for A, then for AAAA.
+    #[test]
+    fn every_address_comes_first_at_some_time() {
+        let shared = Shared::new().unwrap();
+        let pairs = (0..300).map(|_| [shared.turn() % 4, shared.turn() % 4]);
+        let first: std::collections::BTreeSet<_> = pairs.map(|[a, _]| a).collect();
+        assert_eq!(first.len(), 4);
+    }
 
     #[test]
     fn a_task_gets_its_share_and_no_more() {

@@ -178,6 +178,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             mode: EndpointMode::Vip,
             vip: Some("10.0.0.2".parse().unwrap()),
             ports: Vec::new(),
+            idle: false,
         }],
         endpoints: (1..=replicas)
             .map(|n| EndpointRecord {
@@ -189,6 +190,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
                 task_name: format!("web.{n}.{}", TaskId::from_bits(n.into())),
                 service,
                 state: EndpointState::Ready,
+                host_ports: Vec::new(),
             })
             .collect(),
         tasks,

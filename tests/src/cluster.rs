@@ -345,6 +345,19 @@ impl Cluster {
         })
     }
 
+    /// Waits until `node ls` on `ask` has a node out of reach: `Disconnected`, or `Down` by then.
+    ///
+    /// # Errors
+    /// When it is reached all the time.
+    pub fn wait_away(&self, ask: &str, node: &str) -> Result<()> {
+        eventually(&format!("{node} to be away"), SOON, || {
+            let nodes = self.meshctl(ask, "node ls")?.ok()?;
+            let row = row_of(&nodes, node);
+            ensure!(row.contains("Disconnected") || row.contains("Down"), "{nodes}");
+            Ok(())
+        })
+    }
+
     /// All tasks of a service, also past ones, newest first.
     ///
     /// # Errors

@@ -4,19 +4,32 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
     path::Path,
     process::Command,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::http;
 use serde_json::{Map, Value, json};
 
-use crate::cluster::{SOON, eventually, run};
+use crate::cluster::{SOON, eventually, list, run};
 
-/// Each call: its name, its method, its path and its body. `{container}` is that of service `web`.
+/// Each call: its name, its method, its path and its body. `{container}` is that of service `web`,
+/// `{node}` the node.
 const CALLS: &[(&str, &str, &str, &str)] = &[
+    ("info", "GET", "/info", ""),
+    ("version", "GET", "/version", ""),
+    ("swarm", "GET", "/swarm", ""),
+    ("nodes", "GET", "/nodes?filters={\"role\":[\"manager\"]}", ""),
+    ("node", "GET", "/nodes/{node}", ""),
+    ("no node", "GET", "/nodes/nosuch", ""),
+    ("networks", "GET", "/networks?filters={\"name\":[\"front\"]}", ""),
+    ("ingress", "GET", "/networks?filters={\"name\":[\"ingress\"]}", ""),
+    ("network", "GET", "/networks/front?verbose=true", ""),
+    ("no network", "GET", "/networks/nosuch", ""),
+    ("disk", "GET", "/system/df", ""),
     ("service", "GET", "/services/web?insertDefaults=true", ""),
     ("services", "GET", "/services?status=true&filters={\"name\":[\"web\"]}", ""),
     ("tasks", "GET", "/tasks?filters={\"service\":[\"web\"]}", ""),
@@ -51,70 +64,152 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
     ("volume filter", "GET", "/volumes?filters={\"bogus\":[\"x\"]}", ""),
 ];
 
+/// What is told of the life of service `web` when it is over: the names of the lists, and filters.
+const EVENTS: &[(&str, &str)] = &[
+    ("events", "\"type\":[\"service\"],\"service\":[\"web\"]"),
+    (
+        "container events",
+        "\"service\":[\"web\"],\"event\":[\"create\",\"start\",\"die\",\"destroy\"]",
+    ),
+    ("network events", "\"network\":[\"front\"]"),
+];
+
 /// Keys whose numbers and texts are another time's or another machine's.
 const ANY: &[&str] = &[
+    "BuildTime",
+    "CertIssuerPublicKey",
+    "CertIssuerSubject",
+    "CgroupVersion",
+    "CpuCfsPeriod",
+    "CpuCfsQuota",
     "Created",
+    "DockerRootDir",
+    "DriverStatus",
+    "EndpointID",
     "FinishedAt",
     "Gateway",
+    "GitCommit",
+    "GoVersion",
     "GraphDriver",
     "HostnamePath",
     "HostsPath",
     "IPAddress",
     "Index",
+    "KernelVersion",
     "Layers",
+    "LayersSize",
     "LogPath",
     "MacAddress",
+    "MemTotal",
+    "MemoryBytes",
+    "MemoryLimit",
     "Mountpoint",
+    "NCPU",
+    "NEventsListener",
+    "NFd",
+    "NGoroutines",
+    "NanoCPUs",
+    "OSVersion",
+    "OperatingSystem",
     "PID",
     "Pid",
+    "PidsLimit",
     "Processes",
     "RepoDigests",
     "ResolvConfPath",
+    "Runtimes",
     "SandboxKey",
     "Size",
+    "SizeRootFs",
     "SharedSize",
+    "SwapLimit",
+    "TrustRoot",
     "VirtualSize",
     "blkio_stats",
+    "com.docker.network.driver.overlay.vxlanid_list",
     "cpu_stats",
+    "execDuration",
     "memory_stats",
     "networks",
     "pids_stats",
     "precpu_stats",
     "preread",
     "read",
+    "time",
+    "timeNano",
 ];
 
-/// Makes service `web` with the stock command line and sends the calls. What is another one each
-/// time is left out of the answers.
+/// What depends on the machine alone, down to whether there is any.
+const MACHINE: &[&str] = &["SecurityOptions", "Warnings"];
+
+/// Makes service `web` on network `front` with the stock command line, sends the calls, and removes
+/// the service. What is another one each time is left out of the answers. The node must have no
+/// other containers.
 ///
 /// # Errors
 /// When there is no such service in the end, or no answer at all.
 pub fn ask(socket: &Path) -> Result<Value> {
-    let node = send(socket, "GET", "/info", "")?.json()?;
-    let node = node["Swarm"]["NodeID"].as_str().context("the node is in no cluster")?;
-    let here = format!("--constraint=node.id=={node}");
-    let mut create = Command::new("docker");
-    create.env("DOCKER_HOST", format!("unix://{}", socket.display()));
-    create.args("service create --detach --no-resolve-image --name web --label a=b".split(' '));
-    create.args(["--env", "A=1", "--hostname", "box", &here, "busybox", "sleep", "1d"]);
-    run(create, b"")?.ok()?;
+    let docker = |line: &str| {
+        let mut command = Command::new("docker");
+        command.env("DOCKER_HOST", format!("unix://{}", socket.display()));
+        command.args(line.split_whitespace());
+        run(command, b"")?.ok()
+    };
+    let info = send(socket, "GET", "/info", "")?.json()?;
+    let node = info["Swarm"]["NodeID"].as_str().context("the node is in no cluster")?;
+    let host = info["Name"].as_str().context("the node has no name")?;
+    let begin = now()?;
+    docker("network create --driver overlay front")?;
+    docker(&format!(
+        "service create --detach --no-resolve-image --name web --label a=b --env A=1 --hostname \
+         box --network front --stop-grace-period 1s --constraint node.id=={node} busybox sleep 1d"
+    ))?;
     let container = eventually("the service's container", SOON, || {
-        let path = "/containers/json?filters={\"name\":[\"web\"]}";
-        let containers = send(socket, "GET", path, "")?.json()?;
+        let get = |path: &str| send(socket, "GET", path, "")?.json();
+        let containers = get("/containers/json?filters={\"name\":[\"web\"]}")?;
         let id = containers[0]["Id"].as_str().map(str::to_owned);
-        let tasks = send(socket, "GET", "/tasks", "")?.json()?;
-        ensure!(tasks.to_string().contains("\"running\""), "{tasks}");
-        id.with_context(|| containers.to_string())
+        let tasks = get("/tasks?filters={\"service\":[\"web\"]}")?;
+        ensure!(list(&tasks).iter().any(|task| task["Status"]["State"] == "running"), "{tasks}");
+        id.context("there is none")
     })?;
     let mut answers = Map::new();
+    let mut say = |name: &str, status: u16, body: &Value| {
+        // Its name is the machine's.
+        let body = body.to_string().replace(&format!("\"{host}\""), "\"(node)\"");
+        let said = json!({ "status": status, "body": settled(&serde_json::from_str(&body)?) });
+        answers.insert(name.to_owned(), said);
+        Ok::<_, anyhow::Error>(())
+    };
     for (name, method, path, body) in CALLS {
-        let path = path.replace("{container}", &container);
+        let path = path.replace("{container}", &container).replace("{node}", node);
         let answer = send(socket, method, &path, body).with_context(|| (*name).to_owned())?;
         let body = answer.json().unwrap_or_else(|_| Value::String("no JSON".to_owned()));
-        let said = json!({ "status": answer.status, "body": settled(&body) });
-        answers.insert((*name).to_owned(), said);
+        say(name, answer.status, &body)?;
+    }
+    docker("service update --detach --label-add c=d web")?;
+    docker("service rm web")?;
+    let events = |filters: &str| {
+        let path = format!("/events?since={begin}&until={}&filters={{{filters}}}", now()?);
+        send(socket, "GET", &path, "")
+    };
+    eventually("the end of its container", SOON, || {
+        ensure!(!events("\"event\":[\"destroy\"],\"service\":[\"web\"]")?.body.is_empty());
+        Ok(())
+    })?;
+    for (name, filters) in EVENTS {
+        let answer = events(filters).with_context(|| (*name).to_owned())?;
+        // One after the other, as they came.
+        let lines = serde_json::Deserializer::from_slice(&answer.body).into_iter();
+        let lines = lines.collect::<Result<Vec<Value>, _>>().context("events")?;
+        say(name, answer.status, &Value::Array(lines))?;
     }
     Ok(Value::Object(answers))
+}
+
+/// In seconds since the Unix epoch.
+fn now() -> Result<String> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
+    Ok(format!("{}.{:09}", now.as_secs(), now.subsec_nanos()))
 }
 
 fn send(socket: &Path, method: &str, path: &str, body: &str) -> Result<http::Answer> {
@@ -136,7 +231,8 @@ fn settled(value: &Value) -> Value {
                 let any = ANY.contains(&key.as_str()) && !value.is_null() && *value != json!("");
                 (kind(key), if any { kind_of(value) } else { settled(value) })
             };
-            Value::Object(fields.iter().map(field).collect())
+            let fields = fields.iter().filter(|(key, _)| !MACHINE.contains(&key.as_str()));
+            Value::Object(fields.map(field).collect())
         }
         Value::Array(items) => Value::Array(items.iter().map(settled).collect()),
         Value::String(text) if text.starts_with("Up ") => json!("(up)"),
@@ -158,10 +254,14 @@ fn kind_of(value: &Value) -> Value {
     Value::String(word.to_owned())
 }
 
-/// A word, or what it is if it is another one each time: an id, a time, a digest.
+/// A word, or what it is if it is another one each time: an id, a time, a digest, an address.
 fn kind(word: &str) -> String {
     if word.starts_with("20") && word.as_bytes().get(10) == Some(&b'T') {
         return "(time)".to_owned();
+    }
+    let address = word.find([':', '/']).unwrap_or(word.len());
+    if word[..address].parse::<Ipv4Addr>().is_ok() {
+        return format!("(address){}", &word[address..]);
     }
     let named = |c: char| c.is_ascii_alphanumeric() || c == ':';
     let mut out = String::new();
@@ -173,6 +273,7 @@ fn kind(word: &str) -> String {
             64 if hex => "(container)",
             12 if hex && name.bytes().any(|b| b.is_ascii_digit()) => "(container)",
             25 if id => "(id)",
+            50 if id => "(secret)",
             71 if name.starts_with("sha256:") => "(digest)",
             _ => name,
         });

@@ -28,19 +28,46 @@ fn table() -> BTreeMap<String, BTreeSet<String>> {
     verbs
 }
 
-/// The lines of `docker … --help` under a heading.
-fn help(words: &[&str], heading: &str) -> Option<Vec<String>> {
-    // Without a daemon nothing is hidden.
+/// A verb, as `docker … --help` tells of it.
+struct Verb {
+    /// All of its names, `container ls` and `ps`, if there is more than one.
+    names: Vec<String>,
+    flags: BTreeSet<String>,
+}
+
+/// All verbs that begin with these words.
+fn verbs(words: &[&str]) -> BTreeMap<String, Verb> {
+    // Without a daemon nothing is hidden, and without a directory of settings there are no plugins.
+    let nowhere = concat!(env!("CARGO_TARGET_TMPDIR"), "/no-docker");
     let output = Command::new("docker")
         .args(words)
         .arg("--help")
-        .env("DOCKER_HOST", "unix:///nonexistent")
+        .env("DOCKER_HOST", format!("unix://{nowhere}"))
+        .env("DOCKER_CONFIG", nowhere)
+        .env_remove("DOCKER_CONTEXT")
         .output()
-        .ok()?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let section = text.split("\n\n").find(|part| part.trim_start().starts_with(heading));
-    let lines = section.unwrap_or_default().trim_start().lines().skip(1);
-    Some(lines.map(str::to_owned).collect())
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    let commands = under(&text, "Commands:").filter_map(|line| line.split_whitespace().next());
+    // Those of plugins have a star.
+    let commands: Vec<&str> = commands.filter(|name| !name.ends_with('*')).collect();
+    if commands.is_empty() {
+        let names = under(&text, "Aliases:").flat_map(|line| line.split(", "));
+        let names = names.filter_map(|name| name.trim().strip_prefix("docker "));
+        let verb = Verb {
+            names: names.map(str::to_owned).collect(),
+            flags: under(&text, "Options:").filter_map(flag).collect(),
+        };
+        return [(words.join(" "), verb)].into();
+    }
+    commands.iter().flat_map(|command| verbs(&[words, &[*command]].concat())).collect()
+}
+
+/// The lines under headings that end like this.
+fn under<'a>(text: &'a str, heading: &'a str) -> impl Iterator<Item = &'a str> {
+    let parts = text.split("\n\n").map(|part| part.trim_start_matches('\n'));
+    let parts = parts.filter(move |part| part.lines().next().is_some_and(|l| l.ends_with(heading)));
+    parts.flat_map(|part| part.lines().skip(1))
 }
 
 /// `-f, --filter filter   Filter output` as `-f --filter=`; nothing for a text's second line.
@@ -80,24 +107,21 @@ fn the_table_has_every_verb_and_flag_of_docker() {
     }
     let table = table();
     let mut wrong = Vec::new();
-    let groups: BTreeSet<&str> =
-        table.keys().filter_map(|verb| Some(verb.split_once(' ')?.0)).collect();
-    for group in groups {
-        for line in help(&[group], "Commands:").unwrap() {
-            let verb = line.split_whitespace().next().unwrap_or_default().trim_end_matches('*');
-            if !table.contains_key(&format!("{group} {verb}")) {
-                wrong.push(format!("{group} {verb} is missing"));
-            }
+    let docker = verbs(&[]);
+    for (verb, Verb { names, .. }) in &docker {
+        if !table.contains_key(verb) && !names.iter().any(|name| table.contains_key(name)) {
+            wrong.push(format!("{verb} is missing"));
         }
     }
     for (verb, flags) in &table {
-        let words: Vec<&str> = verb.split(' ').collect();
-        let theirs: BTreeSet<String> =
-            help(&words, "Options:").unwrap().iter().filter_map(|line| flag(line)).collect();
+        let Some(Verb { flags: theirs, .. }) = docker.get(verb) else {
+            wrong.push(format!("{verb} is not in docker"));
+            continue;
+        };
         for missing in theirs.difference(flags) {
             wrong.push(format!("{verb} {missing} is missing"));
         }
-        for more in flags.difference(&theirs).filter(|flag| !LATER.contains(&flag.as_str())) {
+        for more in flags.difference(theirs).filter(|flag| !LATER.contains(&flag.as_str())) {
             wrong.push(format!("{verb} {more} is not in docker"));
         }
     }

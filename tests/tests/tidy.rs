@@ -307,8 +307,8 @@ fn the_licence_and_the_readme_are_there() {
 const LOG_FIELDS: &[&str] = &[
     "address", "at", "cluster", "dropped", "epoch", "error", "event", "group", "healed", "image",
     "kind", "left_out", "log", "lost", "most", "network", "node", "number", "numbers", "objects",
-    "path", "peer", "place", "reason", "role", "route", "service", "socket", "state", "status",
-    "step", "suite", "task", "term", "version",
+    "path", "payload", "peer", "place", "reason", "role", "route", "service", "socket", "state",
+    "status", "step", "suite", "task", "term", "uid", "version",
 ];
 
 /// The fields of each log line in a text.

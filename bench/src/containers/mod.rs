@@ -7,10 +7,12 @@
 mod engine;
 mod image;
 mod record;
+pub(crate) mod scale;
 mod side;
+pub(crate) mod stacks;
 mod watch;
 
-use std::{path::PathBuf, time::Duration};
+use std::{fmt::Debug, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -41,21 +43,7 @@ pub(crate) struct Containers {
 }
 
 pub(crate) fn run(options: &Containers) -> Result<()> {
-    ensure!(options.rounds > 0, "--rounds is at least 1");
-    let sides = [mesh()?, engine::start()?];
-    let mut rounds = [const { Vec::new() }; 2];
-    // The first of each finds cold caches: it is not counted.
-    for round in 0..=options.rounds {
-        for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            let side = &sides[at];
-            eprintln!("round {round} · {}", side.name);
-            let found = side.measure(round).with_context(|| side.name.to_owned())?;
-            eprintln!("   {found:.1?}");
-            if round > 0 {
-                rounds[at].push(found);
-            }
-        }
-    }
+    let rounds = in_turns(options, Side::measure)?;
     let row = |at: usize, measure: &str, unit: &str, target: f64| {
         let of = |name, rounds: &Vec<[f64; 4]>| {
             Figure::new(name, rounds.iter().map(|round| round[at]).collect(), 0, 0)
@@ -88,6 +76,29 @@ pub(crate) fn run(options: &Containers) -> Result<()> {
         engine::version()?,
     );
     table::write(&options.out, "containers", &heading, "stalled / errors", &rows)
+}
+
+/// Starts both clusters and measures them in turns: the rounds of mesh, and those of Docker.
+fn in_turns<T: Debug>(
+    options: &Containers,
+    measure: impl Fn(&Side, usize) -> Result<T>,
+) -> Result<[Vec<T>; 2]> {
+    ensure!(options.rounds > 0, "--rounds is at least 1");
+    let sides = [mesh()?, engine::start()?];
+    let mut rounds = [const { Vec::new() }; 2];
+    // The first of each finds cold caches: it is not counted.
+    for round in 0..=options.rounds {
+        for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
+            let side = &sides[at];
+            eprintln!("round {round} · {}", side.name);
+            let found = measure(side, round).with_context(|| side.name.to_owned())?;
+            eprintln!("   {found:.1?}");
+            if round > 0 {
+                rounds[at].push(found);
+            }
+        }
+    }
+    Ok(rounds)
 }
 
 /// A lab that is gone when dropped.

@@ -18,6 +18,8 @@ pub(crate) struct Record {
 
 pub(crate) fn record(options: &Record) -> Result<()> {
     let engine = engine::start()?;
+    // The benchmark's own would be in the answers.
+    engine.clear()?;
     let answers = oracle::ask(&engine.socket)?;
     let text = serde_json::to_string_pretty(&answers)? + "\n";
     fs::write(&options.out, text).with_context(|| format!("write {}", options.out.display()))

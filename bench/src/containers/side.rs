@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{MANY, PATIENCE, image, watch};
 
 /// The network of [`MANY`] tasks, and their service.
-const NETWORK: &str = "many";
+pub(super) const NETWORK: &str = "many";
 /// The service whose task asks the others.
 const PROBER: &str = "prober";
 
@@ -36,7 +36,7 @@ pub(super) struct Side {
 }
 
 impl Side {
-    fn tell(&self, line: &str) -> Result<()> {
+    pub(super) fn tell(&self, line: &str) -> Result<()> {
         self.with(&self.cli, line)
     }
 
@@ -64,8 +64,18 @@ impl Side {
         self.until("the prober to run", || self.prober().map(|_| true))
     }
 
+    /// Removes what [`Self::furnish`] made.
+    pub(super) fn clear(&self) -> Result<()> {
+        self.tell(&format!("service rm {PROBER}"))?;
+        self.until("the prober to go", || {
+            let left = http::call(&self.socket, "GET", "/containers/json?all=true", None)?;
+            Ok(left.as_array().is_some_and(Vec::is_empty))
+        })?;
+        self.tell(&format!("network rm {NETWORK}"))
+    }
+
     /// The network namespace of the prober.
-    fn prober(&self) -> Result<PathBuf> {
+    pub(super) fn prober(&self) -> Result<PathBuf> {
         let tasks = self.tasks(PROBER)?;
         let pid = tasks.iter().find_map(|task| {
             let runs = task["Status"]["State"] == "running";
@@ -74,7 +84,7 @@ impl Side {
         Ok(format!("/proc/{}/ns/net", pid.context("the prober does not run")?).into())
     }
 
-    fn until(&self, what: &str, done: impl Fn() -> Result<bool>) -> Result<()> {
+    pub(super) fn until(&self, what: &str, done: impl Fn() -> Result<bool>) -> Result<()> {
         let begin = Instant::now();
         while !done().unwrap_or(false) {
             ensure!(begin.elapsed() < PATIENCE, "{}: waited in vain for {what}", self.name);

@@ -15,17 +15,18 @@ use mesh_lab::Lab;
 use super::PATIENCE;
 
 /// How long a server that is there may take to accept.
-const ANSWER: Duration = Duration::from_millis(150);
+const ANSWER: Duration = Duration::from_millis(50);
 
 /// Calls `start`, and says how long it took from then until some process of this machine runs
 /// `sleep ARGUMENT`.
 pub(super) fn until_runs(argument: &str, start: impl FnOnce() -> Result<()>) -> Result<Duration> {
-    let before = processes()?;
+    // A look at all processes would take a good part of a core from those who are measured.
+    let before = newest()?;
     let wanted = format!("sleep\0{argument}\0").into_bytes();
     let begin = Instant::now();
     let watching = thread::spawn(move || {
         while begin.elapsed() < PATIENCE {
-            for pid in processes()?.difference(&before) {
+            for pid in before + 1..=newest()? {
                 if fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line == wanted) {
                     return Ok(begin.elapsed());
                 }
@@ -60,12 +61,17 @@ pub(super) fn until_answer(
     bail!("{} of {count} tasks answer after {PATIENCE:?}", answered.len())
 }
 
+/// Asks all at once: one that is not there yet is waited for, and would hold up the others.
 fn answering(addresses: Vec<String>) -> Vec<String> {
     let answers = |address: &String| {
         let to = address.parse().map(|ip| SocketAddr::new(ip, 80));
         to.is_ok_and(|to| TcpStream::connect_timeout(&to, ANSWER).is_ok())
     };
-    addresses.into_iter().filter(answers).collect()
+    thread::scope(|scope| {
+        let asked: Vec<_> =
+            addresses.into_iter().map(|a| scope.spawn(move || answers(&a).then_some(a))).collect();
+        asked.into_iter().filter_map(|asked| asked.join().ok().flatten()).collect()
+    })
 }
 
 /// What all processes of some programs take, in MiB: shared pages count in parts.
@@ -85,6 +91,13 @@ pub(super) fn memory(programs: &[&str]) -> Result<f64> {
         }
     }
     Ok(kib / 1024.0)
+}
+
+/// The number that was given last to a process or a thread.
+fn newest() -> Result<u32> {
+    let load = fs::read_to_string("/proc/loadavg").context("read /proc/loadavg")?;
+    let newest = load.split_whitespace().next_back().and_then(|pid| pid.parse().ok());
+    newest.context("/proc/loadavg names no process")
 }
 
 fn processes() -> Result<BTreeSet<u32>> {

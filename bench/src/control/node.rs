@@ -1,7 +1,7 @@
 //! One manager without the rest of the daemon: raft, the store, and calls over mutual TLS.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -14,12 +14,12 @@ use clap::Args;
 use futures::stream::BoxStream;
 use mesh_control::{
     command::{Command, InitCluster, NewNode, NodeReport, Proposal},
-    model::{ClusterSpec, NodeDescription, NodeSpec, NodeState, NodeStatus, Role},
+    model::{NodeState, NodeStatus, Role},
 };
 use mesh_raft::{Raft, RaftConfig, RpcKind};
-use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber};
+use mesh_types::{ClusterId, NodeId, NodeNumber};
 use meshd::{
-    identity::Identity,
+    identity::{Identity, Lock},
     pki::{self, Root, Subject},
     rpc::{
         Joiner, RaftTransport, Refusals, RpcClient, RpcError, RpcErrorKind, RpcHandler, RpcServer,
@@ -27,9 +27,9 @@ use meshd::{
         frames::{FrameReader, FrameWriter},
         messages::{
             ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
-            LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, RenewRequest,
-            RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
-            UsageRequest, UsageResponse,
+            LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
+            PayloadsResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+            SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         },
     },
     tls::{ClientTls, ServerTls},
@@ -93,6 +93,7 @@ fn identity(number: u64, dir: &Path) -> Result<Identity> {
         cert_pem: read("cert")?,
         key_pem: read("key")?.into(),
         data_key: [number as u8; 32],
+        lock: Lock::Off,
     })
 }
 
@@ -156,29 +157,13 @@ async fn write(raft: &Raft, command: Command) -> Result<(), String> {
 }
 
 fn report(value: String) -> Command {
-    let status = NodeStatus { state: NodeState::Ready, message: value, lost: false };
+    let status = NodeStatus { state: NodeState::Ready, message: value, ..NodeStatus::default() };
     Command::ReportNodes(vec![NodeReport { id: id(1), status: Some(status), description: None }])
 }
 
 fn init() -> InitCluster {
-    InitCluster {
-        id: CLUSTER,
-        spec: ClusterSpec::default(),
-        ca_cert_pem: String::new(),
-        ca_key_pem: String::new(),
-        worker_secret: [1; 16],
-        manager_secret: [2; 16],
-        gossip_key: [3; 32],
-        ingress: NetworkId::from_bits(1),
-        ingress_encrypted: false,
-        first: NewNode {
-            id: id(1),
-            spec: NodeSpec { role: Role::Manager, ..NodeSpec::default() },
-            description: NodeDescription::default(),
-            address: address(1),
-            vtep: IpAddr::V4(Ipv4Addr::LOCALHOST),
-        },
-    }
+    let first = NewNode::example(id(1), Role::Manager, address(1));
+    InitCluster { id: CLUSTER, ..InitCluster::example(first) }
 }
 
 /// Raft's calls, and no others.
@@ -250,6 +235,10 @@ impl RpcHandler for Handler {
     }
 
     async fn usage(&self, _: Subject, _: UsageRequest) -> Result<UsageResponse, RpcError> {
+        nothing()
+    }
+
+    async fn payloads(&self, _: Subject, _: PayloadsRequest) -> Result<PayloadsResponse, RpcError> {
         nothing()
     }
 

@@ -12,6 +12,7 @@ mod testing;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,11 +21,11 @@ use mesh_types::{
     Protocol, TaskId,
     resources::Bytes,
     spec::Runtime,
-    task::{InterfaceKind, TaskAssignment, TaskState, TaskStatus},
+    task::{InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
 };
 
 pub use self::health::{Health, HealthResult, HealthStatus};
-use super::{TaskView, restarts::Restarts, sockets::Sockets};
+use super::{AgentView, TaskView, restarts::Restarts, sockets::Sockets};
 
 /// Between SIGTERM and SIGKILL unless the service says otherwise (as in Swarm).
 const GRACE: Duration = Duration::from_secs(10);
@@ -66,7 +67,11 @@ pub(super) enum Step {
     /// Tell its end by [`Outcome::Ended`] or [`Outcome::Lost`]; not a step in the sequence.
     Watch,
     /// Look at the sockets of its network namespace.
-    Look(PathBuf),
+    Look {
+        netns: PathBuf,
+        /// Also at its connections.
+        connections: bool,
+    },
     /// Find out whether it is well; not a step in the sequence.
     Test(Box<Test>),
     /// Give its new connections to others.
@@ -107,6 +112,8 @@ pub(super) struct Tested {
 pub(super) enum Outcome {
     /// Of a fetch that goes on: how far it is.
     Fetching(String),
+    /// Of a fetch that cannot go on yet: why.
+    Waiting(String),
     Prepared(PathBuf, Option<HealthCheck>),
     Started(u32),
     /// Of a look, with how long it took from when it was asked for.
@@ -256,6 +263,11 @@ impl Task {
         self.kept && self.files && self.process == Process::Ended && self.busy.is_none()
     }
 
+    /// It is in no set any more, but not gone yet.
+    fn leaves(&self) -> bool {
+        !self.named && !self.rests()
+    }
+
     fn view(&self) -> Option<TaskView> {
         Some(TaskView {
             assignment: self.assignment.clone()?,
@@ -316,6 +328,26 @@ impl Task {
     }
 }
 
+/// Shows a task as it is now; whether those who follow must hear of it. Tests that found it well
+/// come all the time, and are there for who looks.
+fn replace(all: &mut BTreeMap<TaskId, Arc<TaskView>>, id: TaskId, now: Option<TaskView>) -> bool {
+    let before = all.get(&id).map(|before| &**before);
+    if before == now.as_ref() {
+        return false;
+    }
+    let health = |view: &TaskView| view.health.as_ref().map(Health::kept);
+    let news = before.zip(now.as_ref()).is_none_or(|(before, now)| {
+        (&before.assignment, &before.status, &before.netns)
+            != (&now.assignment, &now.status, &now.netns)
+            || health(before) != health(now)
+    });
+    match now {
+        Some(now) => all.insert(id, Arc::new(now)),
+        None => all.remove(&id),
+    };
+    news
+}
+
 /// The state machine of a node's tasks.
 #[derive(Debug, Default)]
 pub(super) struct Core {
@@ -324,8 +356,8 @@ pub(super) struct Core {
     /// A whole set has come. Before, what has no assignment is left alone: it may be ours, and only
     /// the file with the assignments was lost.
     assigned: bool,
-    /// Something but looks happened since this was asked last.
-    changed: bool,
+    /// The tasks that something but looks happened to since this was asked last.
+    changed: BTreeSet<TaskId>,
     managers: Managers,
 }
 
@@ -344,7 +376,7 @@ pub(super) enum Managers {
 impl Core {
     /// Goes on after a restart from what was kept and what was found; no manager was heard yet.
     pub(super) fn restore(now_ms: u64, kept: Vec<Kept>, found: Vec<(TaskId, FoundState)>) -> Self {
-        let mut core = Self { changed: true, managers: Managers::Lost, ..Self::default() };
+        let mut core = Self { managers: Managers::Lost, ..Self::default() };
         for Kept { assignment, status, restarts, health } in kept {
             let mut task = Task::new();
             let id = assignment.id;
@@ -361,68 +393,84 @@ impl Core {
         for (id, task) in &mut core.tasks {
             task.restore(now_ms, found.remove(id));
         }
-        let ids: Vec<TaskId> = core.tasks.keys().copied().collect();
-        ids.into_iter().for_each(|id| core.advance(now_ms, id));
+        core.advance_all(now_ms);
         core
     }
 
-    /// The whole set of this node's tasks, and those of its ended ones whose output is kept.
-    pub(super) fn handle_assign(
-        &mut self,
-        now_ms: u64,
-        set: Vec<TaskAssignment>,
-        ended: &BTreeSet<TaskId>,
-    ) {
+    /// What managers say of this node's tasks: everything at first.
+    pub(super) fn handle_assign(&mut self, now_ms: u64, set: TaskSet) {
         self.assigned = true;
-        self.changed = true;
-        let mut set: BTreeMap<TaskId, TaskAssignment> =
-            set.into_iter().map(|assignment| (assignment.id, assignment)).collect();
-        for (id, task) in &mut self.tasks {
-            task.named = set.contains_key(id);
-            task.kept = ended.contains(id);
-            if let Some(assignment) = set.remove(id) {
-                task.assignment = Some(assignment);
+        let TaskSet { assigned, ended, gone } = set;
+        // Those that a whole set does not name are gone.
+        let mut named: BTreeMap<TaskId, Option<TaskAssignment>> = gone
+            .unwrap_or_else(|| self.tasks.keys().copied().collect())
+            .into_iter()
+            .chain(ended.iter().copied())
+            .map(|id| (id, None))
+            .collect();
+        named.extend(assigned.into_iter().map(|assignment| (assignment.id, Some(assignment))));
+        let ids: Vec<TaskId> = named.keys().copied().collect();
+        for (id, assignment) in named {
+            let is_new = !self.tasks.contains_key(&id);
+            if is_new && assignment.is_none() {
+                continue;
+            }
+            let task = self.tasks.entry(id).or_insert_with(Task::new);
+            task.named = assignment.is_some();
+            task.kept = ended.contains(&id);
+            if assignment.is_some() {
+                task.assignment = assignment;
             } else if let Some(assignment) = &mut task.assignment {
                 assignment.desired = TaskState::Remove;
                 // Managers know nothing of it any more, so its addresses may soon be another's.
                 assignment.drain = Duration::ZERO;
             }
+            if is_new {
+                task.say(now_ms, TaskState::Accepted, "accepted");
+            }
         }
-        for (id, assignment) in set {
-            let mut task = Task::new();
-            task.assignment = Some(assignment);
-            task.named = true;
-            task.say(now_ms, TaskState::Accepted, "accepted");
-            self.tasks.insert(id, task);
+        for id in ids {
+            self.advance(now_ms, id);
+            self.changed.insert(id);
         }
-        let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.advance(now_ms, id));
     }
 
     /// Whether there are managers changed.
     pub(super) fn handle_managers(&mut self, now_ms: u64, managers: Managers) {
         self.managers = managers;
-        self.changed = true;
         if managers == Managers::There {
             // From now on they decide.
             let paused = |task: &&mut Task| task.busy == Some(Busy::Pause);
             self.tasks.values_mut().filter(paused).for_each(|task| task.report_end(now_ms));
         }
+        self.advance_all(now_ms);
+    }
+
+    fn advance_all(&mut self, now_ms: u64) {
         let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.advance(now_ms, id));
+        for id in ids {
+            self.advance(now_ms, id);
+            self.changed.insert(id);
+        }
     }
 
     /// How a step went.
     pub(super) fn handle_outcome(&mut self, now_ms: u64, id: TaskId, outcome: Outcome) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
-        let look = matches!(outcome, Outcome::Looked(..) | Outcome::Tested(_))
-            .then(|| (task.status.clone(), task.health.as_ref().map(Health::kept)));
+        let look = matches!(outcome, Outcome::Looked(..)).then(|| task.status.clone());
         match outcome {
             Outcome::Fetching(progress) => {
                 if task.busy == Some(Busy::Fetch) {
                     task.say(now_ms, TaskState::Preparing, &progress);
                 }
-                self.changed = true;
+                self.changed.insert(id);
+                return;
+            }
+            Outcome::Waiting(why) => {
+                if task.busy == Some(Busy::Fetch) {
+                    task.report(TaskStatus { err: why, ..task.status.clone() });
+                }
+                self.changed.insert(id);
                 return;
             }
             Outcome::Ended(exit) => task.ended(now_ms, &exit),
@@ -432,9 +480,10 @@ impl Core {
         }
         self.advance(now_ms, id);
         // There are many looks, and most tell nothing new.
-        let now = self.tasks.get(&id);
-        let now = now.map(|task| (task.status.clone(), task.health.as_ref().map(Health::kept)));
-        self.changed |= look.is_none() || look != now;
+        let now = self.tasks.get(&id).map(|task| task.status.clone());
+        if look.is_none() || look != now {
+            self.changed.insert(id);
+        }
     }
 
     /// How a task is, or how its process ended.
@@ -443,8 +492,8 @@ impl Core {
         Some(task.end.as_ref().unwrap_or(&task.status))
     }
 
-    /// Whether there may be something new to keep or to publish since this was asked last.
-    pub(super) fn take_changed(&mut self) -> bool {
+    /// Of which tasks there may be something new to keep or to publish since this was asked last.
+    pub(super) fn take_changed(&mut self) -> BTreeSet<TaskId> {
         std::mem::take(&mut self.changed)
     }
 
@@ -453,32 +502,26 @@ impl Core {
         self.actions.pop_front()
     }
 
-    /// What must survive a restart.
-    pub(super) fn kept(&self) -> Vec<Kept> {
-        let keep = |task: &Task| {
-            Some(Kept {
-                assignment: task.assignment.clone()?,
-                status: task.status.clone(),
-                restarts: task.restarts.clone(),
-                health: task.health.as_ref().map(Health::kept),
-            })
-        };
-        self.tasks.values().filter_map(keep).collect()
+    /// What must survive a restart of a task.
+    pub(super) fn kept(&self, id: TaskId) -> Option<Kept> {
+        let task = self.tasks.get(&id)?;
+        Some(Kept {
+            assignment: task.assignment.clone()?,
+            status: task.status.clone(),
+            restarts: task.restarts.clone(),
+            health: task.health.as_ref().map(Health::kept),
+        })
     }
 
-    /// The tasks that are in the node's set.
-    pub(super) fn assigned_tasks(&self) -> impl Iterator<Item = TaskView> {
-        self.tasks.values().filter(|task| task.named).filter_map(Task::view)
-    }
-
-    /// Those that are in no set any more: they are ending, or their output is kept.
-    pub(super) fn left_tasks(&self) -> impl Iterator<Item = TaskView> {
-        self.tasks.values().filter(|task| !task.named).filter_map(Task::view)
-    }
-
-    /// How many tasks there are that are in no set any more, but not gone yet.
-    pub(super) fn leaving(&self) -> usize {
-        self.tasks.values().filter(|task| !task.named && !task.rests()).count()
+    /// Shows others how a task is now; whether that is anything new.
+    pub(super) fn show(&self, id: TaskId, view: &mut AgentView) -> bool {
+        let task = self.tasks.get(&id);
+        let named = task.filter(|task| task.named).and_then(Task::view);
+        let left = task.filter(|task| !task.named).and_then(Task::view);
+        let leaves = task.is_some_and(Task::leaves);
+        let left_before = if leaves { !view.leaving.insert(id) } else { view.leaving.remove(&id) };
+        let news = [replace(&mut view.tasks, id, named), replace(&mut view.left, id, left)];
+        news.contains(&true) || leaves != left_before
     }
 
     /// Decides the next step of one task.
@@ -721,6 +764,7 @@ impl Task {
             Outcome::Looked(sockets, took) => self.looked(now_ms, &sockets, took),
             Outcome::Done
             | Outcome::Fetching(_)
+            | Outcome::Waiting(_)
             | Outcome::Ended(_)
             | Outcome::Lost(_)
             | Outcome::Tested(_) => match busy {
@@ -780,4 +824,4 @@ impl Task {
 
 #[cfg(test)]
 #[path = "core_tests.rs"]
-mod tests;
+pub(super) mod tests;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesh_types::{
-    NodeId, ServiceId,
+    fixtures::assignment,
     spec::{RestartCondition, TaskSpec},
 };
 use proptest::prelude::*;
@@ -15,24 +15,32 @@ mod histories;
 #[path = "core/testing_tests.rs"]
 mod testing_tests;
 
-fn task(number: u128, desired: TaskState) -> TaskAssignment {
-    TaskAssignment {
-        id: TaskId::from_bits(number),
-        name: format!("web.{number}.x"),
-        service: ServiceId::from_bits(1),
-        service_name: "web".into(),
-        service_labels: Default::default(),
-        slot: Some(1),
-        node: NodeId::from_bits(1),
-        spec: TaskSpec {
-            runtime: Runtime::Process,
-            args: vec!["sleep".into()],
-            ..TaskSpec::default()
-        },
-        leases: Vec::new(),
-        desired,
-        drain: Duration::ZERO,
-        ports: Vec::new(),
+pub(crate) fn task(number: u128, desired: TaskState) -> TaskAssignment {
+    let args = vec!["sleep".into()];
+    let spec = TaskSpec { runtime: Runtime::Process, args, ..TaskSpec::default() };
+    TaskAssignment { desired, ..assignment(number, spec) }
+}
+
+impl Core {
+    fn handle_whole(
+        &mut self,
+        now_ms: u64,
+        assigned: Vec<TaskAssignment>,
+        ended: &BTreeSet<TaskId>,
+    ) {
+        self.handle_assign(now_ms, TaskSet { assigned, ended: ended.clone(), gone: None });
+    }
+
+    fn all_kept(&self) -> Vec<Kept> {
+        self.tasks.keys().filter_map(|id| self.kept(*id)).collect()
+    }
+
+    fn assigned_tasks(&self) -> impl Iterator<Item = TaskView> {
+        self.tasks.values().filter(|task| task.named).filter_map(Task::view)
+    }
+
+    fn leaving(&self) -> usize {
+        self.tasks.values().filter(|task| task.leaves()).count()
     }
 }
 
@@ -42,6 +50,10 @@ fn exit(code: i32) -> Exit {
 
 fn netns() -> PathBuf {
     "/proc/7/ns/net".into()
+}
+
+fn look(connections: bool) -> Step {
+    Step::Look { netns: netns(), connections }
 }
 
 /// The steps that are to be done now, by name.
@@ -54,7 +66,7 @@ fn steps(core: &mut Core) -> Vec<&'static str> {
             Step::Attach(..) => "attach",
             Step::Start => "start",
             Step::Watch => "watch",
-            Step::Look(_) => "look",
+            Step::Look { .. } => "look",
             Step::Test(_) => "test",
             Step::Close => "close",
             Step::Pause => "pause",
@@ -74,7 +86,7 @@ struct Single {
 impl Single {
     fn new(desired: TaskState) -> Self {
         let mut core = Core::default();
-        core.handle_assign(1, vec![task(1, desired)], &BTreeSet::new());
+        core.handle_whole(1, vec![task(1, desired)], &BTreeSet::new());
         Self { core, id: TaskId::from_bits(1) }
     }
 
@@ -89,7 +101,7 @@ impl Single {
     }
 
     fn want(&mut self, desired: TaskState) {
-        self.core.handle_assign(2, vec![task(1, desired)], &BTreeSet::new());
+        self.core.handle_whole(2, vec![task(1, desired)], &BTreeSet::new());
     }
 
     #[track_caller]
@@ -107,6 +119,29 @@ impl Single {
         let status = self.status();
         assert_eq!((status.state, &*status.message, &*status.err), (state, message, err));
     }
+}
+
+#[test]
+fn a_change_touches_the_tasks_that_it_names_and_no_others() {
+    let mut core = Core::default();
+    let all = |desired| (1..=3).map(|id| task(id, desired)).collect();
+    core.handle_whole(1, all(TaskState::Running), &BTreeSet::new());
+    assert_eq!(steps(&mut core), ["prepare"; 3]);
+    core.take_changed();
+    let id = TaskId::from_bits;
+    let assigned = vec![task(4, TaskState::Running), task(2, TaskState::Shutdown)];
+    let gone = Some(BTreeSet::from([id(3), id(9)]));
+    core.handle_assign(2, TaskSet { assigned, ended: BTreeSet::new(), gone });
+    assert_eq!(steps(&mut core), ["prepare"], "the others are being prepared");
+    assert_eq!(core.take_changed(), BTreeSet::from([2, 3, 4, 9].map(id)));
+    let mut view = AgentView::default();
+    for task in 1..=9 {
+        core.show(id(task), &mut view);
+    }
+    assert_eq!(view.tasks.keys().copied().collect::<Vec<_>>(), [1, 2, 4].map(id));
+    assert_eq!((view.leaving, core.leaving()), (BTreeSet::from([id(3)]), 1));
+    assert_eq!(view.tasks[&id(2)].assignment.desired, TaskState::Shutdown);
+    assert_eq!(view.left[&id(3)].assignment.desired, TaskState::Remove);
 }
 
 #[test]
@@ -128,7 +163,7 @@ fn a_task_goes_through_swarms_states() {
     assert_eq!(single.status().exit_code, Some(0));
     // Its output stays until it is forgotten.
     assert!(steps(&mut single.core).is_empty());
-    single.core.handle_assign(4, Vec::new(), &BTreeSet::new());
+    single.core.handle_whole(4, Vec::new(), &BTreeSet::new());
     single.step("remove", Outcome::Done);
     assert_eq!(single.core.leaving(), 0);
 }
@@ -140,18 +175,18 @@ fn the_output_of_what_ended_is_kept_as_long_as_it_is_named() {
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(3)));
     single.step("detach", Outcome::Done);
     // Managers heard of its end: it is none of the node's tasks any more.
-    single.core.handle_assign(4, Vec::new(), &ended);
+    single.core.handle_whole(4, Vec::new(), &ended);
     assert!(steps(&mut single.core).is_empty());
     assert_eq!(single.core.leaving(), 0, "nobody waits for what has ended");
     // A daemon that was started again finds it.
     let found = vec![(single.id, FoundState::Exited(exit(3)))];
-    let mut again = Core::restore(5, single.core.kept(), found);
-    again.handle_assign(6, Vec::new(), &ended);
+    let mut again = Core::restore(5, single.core.all_kept(), found);
+    again.handle_whole(6, Vec::new(), &ended);
     again.handle_managers(7, Managers::There);
     single.core = again;
     single.step("detach", Outcome::Done);
     assert!(steps(&mut single.core).is_empty());
-    single.core.handle_assign(8, Vec::new(), &BTreeSet::new());
+    single.core.handle_whole(8, Vec::new(), &BTreeSet::new());
     single.step("remove", Outcome::Done);
 }
 
@@ -177,7 +212,7 @@ fn failures_carry_their_reason() {
         let mut single = Single::running();
         let mut task = task(1, TaskState::Running);
         task.spec.resources.limits.amount.memory_bytes = limit;
-        single.core.handle_assign(2, vec![task], &BTreeSet::new());
+        single.core.handle_whole(2, vec![task], &BTreeSet::new());
         let exit = Exit { oom: true, ..exit(137) };
         single.core.handle_outcome(3, single.id, Outcome::Ended(exit));
         single.step("detach", Outcome::Done);
@@ -213,7 +248,7 @@ fn a_stop_uses_the_services_signal_and_grace() {
     let mut assignment = task(1, TaskState::Shutdown);
     assignment.spec.stop_signal = Some("SIGQUIT".into());
     assignment.spec.stop_grace_period = Some(Duration::from_secs(3));
-    single.core.handle_assign(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
     let action = single.core.poll_action().unwrap();
     assert_eq!(action.step, Step::Stop { signal: Some(3), grace: Duration::from_secs(3) });
     single.core.handle_outcome(3, single.id, Outcome::Done);
@@ -234,14 +269,14 @@ fn one_that_left_the_set_is_stopped_as_its_service_says() {
     let mut single = Single::running();
     let mut assignment = task(1, TaskState::Running);
     assignment.spec.stop_signal = Some("SIGINT".into());
-    single.core.handle_assign(2, vec![assignment], &BTreeSet::new());
-    single.core.handle_assign(3, Vec::new(), &BTreeSet::new());
+    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_whole(3, Vec::new(), &BTreeSet::new());
     let action = single.core.poll_action().unwrap();
     assert_eq!(action.step, Step::Stop { signal: Some(2), grace: GRACE });
     assert_eq!((single.core.leaving(), single.core.assigned_tasks().count()), (1, 0));
     // Also when meshd restarts before it is done, and no manager is there.
     let running = FoundState::Running { netns: netns(), pid: 42 };
-    let mut core = Core::restore(9, single.core.kept(), vec![(single.id, running)]);
+    let mut core = Core::restore(9, single.core.all_kept(), vec![(single.id, running)]);
     assert_eq!(steps(&mut core), ["watch", "stop"]);
 }
 
@@ -275,7 +310,7 @@ fn what_must_succeed_is_tried_again_later_and_says_why() {
 #[test]
 fn a_restart_takes_a_running_task_over() {
     let single = Single::running();
-    let kept = single.core.kept();
+    let kept = single.core.all_kept();
     let found = |state| vec![(TaskId::from_bits(1), state)];
     let running = FoundState::Running { netns: netns(), pid: 42 };
     let mut core = Core::restore(9, kept.clone(), found(running.clone()));
@@ -306,12 +341,12 @@ fn a_restart_takes_a_running_task_over() {
     let mut core = Core::restore(9, Vec::new(), found(running));
     assert_eq!(steps(&mut core), ["watch"]);
     let mut other = Core::restore(9, Vec::new(), Vec::new());
-    core.handle_assign(10, vec![task(1, TaskState::Running)], &BTreeSet::new());
+    core.handle_whole(10, vec![task(1, TaskState::Running)], &BTreeSet::new());
     assert_eq!(steps(&mut core), ["attach"]);
     core.handle_outcome(10, single.id, Outcome::Done);
-    core.handle_assign(11, Vec::new(), &BTreeSet::new());
+    core.handle_whole(11, Vec::new(), &BTreeSet::new());
     assert_eq!(steps(&mut core), ["stop"]);
-    other.handle_assign(12, Vec::new(), &BTreeSet::new());
+    other.handle_whole(12, Vec::new(), &BTreeSet::new());
     assert_eq!(other.leaving(), 0);
 }
 
@@ -337,7 +372,7 @@ const UDP: (Protocol, u16) = (Protocol::Udp, 7);
 /// A server whose process was started, with its first look under way.
 fn started_server() -> Single {
     let mut core = Core::default();
-    core.handle_assign(1, vec![server(TaskState::Running, 1000)], &BTreeSet::new());
+    core.handle_whole(1, vec![server(TaskState::Running, 1000)], &BTreeSet::new());
     let mut single = Single { core, id: TaskId::from_bits(1) };
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
@@ -362,12 +397,12 @@ fn a_server_runs_once_all_its_ports_are_open() {
     single.core.handle_outcome(3, single.id, saw(&[TCP], 0));
     single.assert_status(TaskState::Starting, "started; it does not listen yet", "");
     let again = single.core.poll_action().unwrap();
-    assert_eq!((again.step, again.after), (Step::Look(netns()), LOOK_OPENING));
-    assert!(single.core.take_changed());
+    assert_eq!((again.step, again.after), (look(false), LOOK_OPENING));
+    assert!(!single.core.take_changed().is_empty());
     single.core.handle_outcome(3, single.id, saw(&[TCP], 0));
-    assert!(!single.core.take_changed(), "a look that tells nothing new costs nothing");
+    assert!(single.core.take_changed().is_empty(), "a look that tells nothing new costs nothing");
     single.step("look", saw(&[TCP, UDP], 0));
-    assert!(single.core.take_changed());
+    assert!(!single.core.take_changed().is_empty());
     single.assert_status(TaskState::Running, "started", "");
     assert!(steps(&mut single.core).is_empty());
 }
@@ -385,7 +420,7 @@ fn a_server_that_never_listens_runs_all_the_same_and_says_so() {
     assert!(steps(&mut single.core).is_empty());
     // Nobody is asked again after a restart of meshd.
     let running = FoundState::Running { netns: netns(), pid: 42 };
-    let mut core = Core::restore(9, single.core.kept(), vec![(single.id, running)]);
+    let mut core = Core::restore(9, single.core.all_kept(), vec![(single.id, running)]);
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert!(steps(&mut core).is_empty());
@@ -400,7 +435,7 @@ fn a_server_that_ends_while_it_starts_has_failed() {
     single.assert_status(TaskState::Failed, "started", "task: non-zero exit (1)");
     // One that is not wanted any more has no connections to wait for.
     let mut single = started_server();
-    single.core.handle_assign(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.core.handle_outcome(3, single.id, saw(&[TCP], 1));
     assert_eq!(steps(&mut single.core), ["stop"]);
 }
@@ -414,7 +449,7 @@ fn one_on_a_network_is_waited_for_a_moment() {
         address: "10.0.1.5/24".parse().unwrap(),
     }];
     let mut core = Core::default();
-    core.handle_assign(1, vec![assignment], &BTreeSet::new());
+    core.handle_whole(1, vec![assignment], &BTreeSet::new());
     let mut single = Single { core, id: TaskId::from_bits(1) };
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
@@ -431,7 +466,7 @@ fn one_on_a_network_is_waited_for_a_moment() {
 #[test]
 fn connections_end_before_the_task_does() {
     let mut single = running_server();
-    single.core.handle_assign(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
     single.step("look", saw(&[TCP], 3));
     single.assert_status(TaskState::Running, "draining: 3 connections open", "");
@@ -440,7 +475,7 @@ fn connections_end_before_the_task_does() {
     single.step("look", saw(&[TCP], 1));
     single.step("look", saw(&[TCP], 0));
     let again = single.core.poll_action().unwrap();
-    assert_eq!((again.step, again.after), (Step::Look(netns()), LOOK_DRAINING));
+    assert_eq!((again.step, again.after), (look(true), LOOK_DRAINING));
     single.core.handle_outcome(3, single.id, saw(&[TCP], 0));
     assert_eq!(steps(&mut single.core), ["stop"]);
     single.core.handle_outcome(3, single.id, Outcome::Done);
@@ -452,7 +487,7 @@ fn connections_end_before_the_task_does() {
 #[test]
 fn draining_has_an_end() {
     let mut single = running_server();
-    single.core.handle_assign(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     // One that takes new connections all the while ends, too.
     single.step("close", Outcome::Failed("no map".into()));
     for _ in 0..10 {
@@ -462,18 +497,18 @@ fn draining_has_an_end() {
 
     // Cut short by a later word.
     let mut single = running_server();
-    single.core.handle_assign(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
     single.step("look", saw(&[TCP], 1));
     single.step("look", saw(&[TCP], 1));
     assert_eq!(steps(&mut single.core), ["look"]);
-    single.core.handle_assign(3, vec![server(TaskState::Remove, 100)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Remove, 100)], &BTreeSet::new());
     single.core.handle_outcome(3, single.id, saw(&[TCP], 1));
     assert_eq!(steps(&mut single.core), ["stop"]);
 
     // And by the task's own end.
     let mut single = running_server();
-    single.core.handle_assign(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
     assert_eq!(steps(&mut single.core), ["look"]);
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(0)));
@@ -486,7 +521,7 @@ fn draining_has_an_end() {
 #[test]
 fn draining_is_told_once_a_second() {
     let mut single = running_server();
-    single.core.handle_assign(3, vec![server(TaskState::Shutdown, 10_000)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 10_000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
     let mut told = Vec::new();
     for open in 1..=30 {
@@ -506,18 +541,18 @@ fn draining_is_told_once_a_second() {
 #[test]
 fn a_restart_while_draining_drains_anew_with_its_interfaces() {
     let mut single = running_server();
-    single.core.handle_assign(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
     single.step("look", saw(&[TCP], 1));
     let found = || vec![(single.id, FoundState::Running { netns: netns(), pid: 42 })];
-    let mut core = Core::restore(9, single.core.kept(), found());
+    let mut core = Core::restore(9, single.core.all_kept(), found());
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert_eq!(steps(&mut core), ["close"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert_eq!(steps(&mut core), ["look"]);
     // Without interfaces there is nothing to wait for.
-    let mut core = Core::restore(9, single.core.kept(), found());
+    let mut core = Core::restore(9, single.core.all_kept(), found());
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
     assert_eq!(steps(&mut core), ["stop"]);
@@ -595,7 +630,7 @@ fn restarts_without_managers_keep_to_the_policy() {
         assignment.spec.restart.condition = condition;
         assignment.spec.restart.max_attempts = Some(1);
         let mut single = Single::running();
-        single.core.handle_assign(2, vec![assignment], &BTreeSet::new());
+        single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
         ended_alone(&mut single, code);
         single
     };
@@ -616,7 +651,7 @@ fn one_that_ended_while_meshd_was_away_is_started_again_and_counted_on() {
     let mut assignment = task(1, TaskState::Running);
     assignment.spec.restart.max_attempts = Some(2);
     let mut single = Single::running();
-    single.core.handle_assign(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
     ended_alone(&mut single, 1);
     single.step("pause", Outcome::Done);
     single.step("prepare", Outcome::Prepared(netns(), None));
@@ -624,7 +659,7 @@ fn one_that_ended_while_meshd_was_away_is_started_again_and_counted_on() {
     single.step("start", Outcome::Started(43));
     let found = || vec![(TaskId::from_bits(1), FoundState::Exited(exit(4)))];
     for left in [true, false] {
-        let core = Core::restore(9, single.core.kept(), found());
+        let core = Core::restore(9, single.core.all_kept(), found());
         single = Single { core, id: TaskId::from_bits(1) };
         single.step("detach", Outcome::Done);
         single.core.handle_managers(10, Managers::Away);
@@ -644,7 +679,7 @@ fn an_image_is_fetched_before_anything_is_made_of_it() {
     let mut web = task(1, TaskState::Running);
     (web.spec.runtime, web.spec.image) = (Runtime::Oci, "nginx:latest".into());
     let assigned = |core: &mut Core, desired| {
-        core.handle_assign(1, vec![TaskAssignment { desired, ..web.clone() }], &BTreeSet::new());
+        core.handle_whole(1, vec![TaskAssignment { desired, ..web.clone() }], &BTreeSet::new());
     };
     let new = || {
         let mut core = Core::default();

@@ -6,29 +6,31 @@
 //! without any manager.
 
 mod core;
+mod host_network;
+mod payloads;
 mod report;
 mod resolv;
 mod restarts;
+mod shelf;
 mod sockets;
 mod test;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::Context;
 use async_trait::async_trait;
 use mesh_executor::{
-    ExecSession, ExecSpec, Executor, ExecutorError, TaskContext, contract::write_atomic,
-    parse_signal,
+    ExecSession, ExecSpec, Executor, ExecutorError, FoundState, TaskContext, parse_signal,
 };
 use mesh_metrics::list;
 use mesh_types::{
     TaskId,
-    task::{TaskAssignment, TaskState, TaskStatus},
+    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
     template,
 };
 use tokio::{
@@ -36,9 +38,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::core::{Action, Core, Kept, Managers, Outcome, Step};
+use self::{
+    core::{Action, Core, Managers, Outcome, Step},
+    payloads::Payloads,
+    shelf::{Change, Shelf},
+};
 pub use self::{
     core::{Health, HealthResult, HealthStatus},
+    payloads::{PayloadError, PayloadSource},
     report::StatusFeed,
     sockets::Sockets,
 };
@@ -77,11 +84,11 @@ pub trait Plumber: Send + Sync {
     /// It is tried again then.
     async fn detach(&self, task: TaskId) -> anyhow::Result<()>;
 
-    /// What the task's namespace listens on, and who is connected to that.
+    /// What the task's namespace listens on and, if these are wanted, the connections to that.
     ///
     /// # Errors
     /// When its process is gone.
-    fn sockets(&self, netns: &Path) -> std::io::Result<Sockets> {
+    fn sockets(&self, netns: &Path, _connections: bool) -> std::io::Result<Sockets> {
         Sockets::of(netns)
     }
 }
@@ -97,6 +104,8 @@ pub struct AgentConfig {
     pub path_dir: Option<PathBuf>,
     /// The tasks' `/etc/resolv.conf`.
     pub resolv_conf: String,
+    /// Who has the tasks' secrets and configs.
+    pub payloads: Arc<dyn PayloadSource>,
 }
 
 impl AgentConfig {
@@ -117,7 +126,7 @@ pub struct TaskView {
     pub status: TaskStatus,
     /// Its network namespace, while it has one.
     pub netns: Option<PathBuf>,
-    /// Whether it is well, if that is tested. Successes since the last news may be missing.
+    /// Whether it is well, if that is tested.
     pub health: Option<Health>,
 }
 
@@ -125,11 +134,19 @@ pub struct TaskView {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AgentView {
     /// Those that are assigned.
-    pub tasks: BTreeMap<TaskId, TaskView>,
+    pub tasks: BTreeMap<TaskId, Arc<TaskView>>,
     /// Those that are assigned no more: they are ending, or their output is kept.
-    pub left: BTreeMap<TaskId, TaskView>,
-    /// How many others are still being removed.
-    pub leaving: usize,
+    pub left: BTreeMap<TaskId, Arc<TaskView>>,
+    /// Those that are assigned no more, and not gone yet.
+    pub leaving: BTreeSet<TaskId>,
+}
+
+impl AgentView {
+    /// One of them, assigned or not.
+    #[must_use]
+    pub fn get(&self, task: TaskId) -> Option<&Arc<TaskView>> {
+        self.tasks.get(&task).or_else(|| self.left.get(&task))
+    }
 }
 
 /// Starts agents.
@@ -152,7 +169,8 @@ impl std::fmt::Debug for AgentHandle {
 }
 
 enum Input {
-    Assign(Vec<TaskAssignment>, BTreeSet<TaskId>),
+    Assign(TaskSet),
+    Leave,
     Outcome(TaskId, Outcome),
     Managers(Managers),
 }
@@ -168,25 +186,36 @@ impl Agent {
         executor: Arc<dyn Executor>,
         plumber: Arc<dyn Plumber>,
     ) -> anyhow::Result<AgentHandle> {
-        let kept = load(&config.file())?;
+        let shelf = Shelf::open(config.file())?;
         let found = executor.list().await.context("cannot list this node's tasks")?;
-        let core = Core::restore(now_ms(), kept, found);
+        let payloads = Payloads::default();
+        // Of one that has ended, the shim is just overwriting them.
+        let ended = |state: &FoundState| matches!(state, FoundState::Exited(_) | FoundState::Lost);
+        let lives: BTreeSet<TaskId> =
+            found.iter().filter(|(_, state)| !ended(state)).map(|(id, _)| *id).collect();
+        let kept = shelf.tasks().map(|kept| &kept.assignment);
+        payloads.take_over(&*executor, kept.filter(|task| lives.contains(&task.id)));
+        let core = Core::restore(now_ms(), shelf.tasks().cloned().collect(), found);
         let (inputs, receiver) = mpsc::unbounded_channel();
-        let (publisher, view) = watch::channel(Arc::new(view_of(&core)));
-        let driver = Driver {
+        let (publisher, view) = watch::channel(Arc::default());
+        let mut driver = Driver {
             hands: Arc::new(Hands {
                 config,
                 executor: Arc::clone(&executor),
                 plumber,
+                payloads,
                 view: view.clone(),
                 inputs: inputs.downgrade(),
             }),
             core,
-            saved: Vec::new(),
+            shelf: Arc::new(Mutex::new(shelf)),
+            unsynced: false,
+            leaves: false,
             // Weak, so that the driver ends with the last handle.
             inputs: inputs.downgrade(),
             publisher,
         };
+        driver.settle().await;
         tokio::spawn(driver.run(receiver));
         // No session yet, which is no news until it stays so.
         let (managed, changes) = watch::channel(false);
@@ -234,11 +263,11 @@ impl AgentHandle {
         self.managed.send_if_modified(|old| std::mem::replace(old, managed) != managed);
     }
 
-    /// Gives the agent the whole set of this node's tasks. What is not in it is stopped and
-    /// removed; of those in `ended` the output is kept.
-    pub fn assign(&self, set: Vec<TaskAssignment>, ended: BTreeSet<TaskId>) {
+    /// Gives the agent this node's tasks, or changes of them. What is none of them any more is
+    /// stopped and removed; of those that ended the output is kept.
+    pub fn assign(&self, set: TaskSet) {
         // The driver lives as long as a handle does.
-        let _ = self.inputs.send(Input::Assign(set, ended));
+        let _ = self.inputs.send(Input::Assign(set));
     }
 
     /// The statuses to report to a manager.
@@ -282,21 +311,21 @@ impl AgentHandle {
     /// Waits until the managers have taken all tasks away, at most for `limit`.
     pub async fn released(&self, limit: Duration) {
         let mut view = self.view.clone();
-        let gone = view.wait_for(|view| view.tasks.is_empty() && view.leaving == 0);
+        let gone = view.wait_for(|view| view.tasks.is_empty() && view.leaving.is_empty());
         // Whatever is left then is ended by `stop_all`.
         let _ = timeout(limit, gone).await;
     }
 
-    /// Stops and removes all tasks, for `swarm leave`.
+    /// Stops and removes all tasks, for `swarm leave`. The agent takes no others after that.
     ///
     /// # Errors
     /// When some are still there after `limit`.
     pub async fn stop_all(&self, limit: Duration) -> anyhow::Result<()> {
-        self.assign(Vec::new(), BTreeSet::new());
+        let _ = self.inputs.send(Input::Leave);
         let mut view = self.view.clone();
-        let gone = view.wait_for(|view| view.tasks.is_empty() && view.leaving == 0);
+        let gone = view.wait_for(|view| view.tasks.is_empty() && view.leaving.is_empty());
         let in_time = timeout(limit, gone).await.is_ok();
-        let left = self.view.borrow().leaving;
+        let left = self.view.borrow().leaving.len();
         anyhow::ensure!(in_time, "{left} tasks are still ending after {} s", limit.as_secs());
         Ok(())
     }
@@ -306,7 +335,11 @@ impl AgentHandle {
 struct Driver {
     hands: Arc<Hands>,
     core: Core,
-    saved: Vec<Kept>,
+    shelf: Arc<Mutex<Shelf>>,
+    /// Something was kept that must also last over a power cut.
+    unsynced: bool,
+    /// A session that is being aborted may still send assignments: they no longer count.
+    leaves: bool,
     inputs: mpsc::WeakUnboundedSender<Input>,
     publisher: watch::Sender<Arc<AgentView>>,
 }
@@ -314,18 +347,13 @@ struct Driver {
 impl Driver {
     async fn run(mut self, mut receiver: mpsc::UnboundedReceiver<Input>) {
         loop {
-            if self.core.take_changed() {
-                // Kept before it is acted upon: a restart must know every task that has begun.
-                self.save().await;
-                self.publisher.send_if_modified(|view| {
-                    let new = view_of(&self.core);
-                    let changed = **view != new;
-                    *view = Arc::new(new);
-                    changed
-                });
-            }
+            self.settle().await;
             while let Some(action) = self.core.poll_action() {
                 self.spawn(action);
+            }
+            // While the tasks go on: a power cut would end them anyway.
+            if std::mem::take(&mut self.unsynced) {
+                self.with_shelf(Shelf::sync).await;
             }
             let Some(input) = receiver.recv().await else { return };
             self.handle(input);
@@ -336,9 +364,37 @@ impl Driver {
         }
     }
 
+    /// Keeps and publishes what changed.
+    async fn settle(&mut self) {
+        let changed = self.core.take_changed();
+        if changed.is_empty() {
+            return;
+        }
+        // Kept before it is acted upon: a restart must know every task that has begun.
+        self.keep(&changed).await;
+        self.publisher.send_if_modified(|view| {
+            let view = Arc::make_mut(view);
+            let mut news = false;
+            for id in &changed {
+                news |= self.core.show(*id, view);
+            }
+            news
+        });
+        let view = self.publisher.borrow();
+        let is_over =
+            |task: &&TaskId| view.tasks.get(task).is_none_or(|task| task.status.state.is_final());
+        let over = changed.iter().filter(is_over);
+        over.for_each(|task| self.hands.payloads.forget(*task));
+    }
+
     fn handle(&mut self, input: Input) {
         match input {
-            Input::Assign(set, ended) => self.core.handle_assign(now_ms(), set, &ended),
+            Input::Leave => {
+                self.leaves = true;
+                self.core.handle_assign(now_ms(), TaskSet::default());
+            }
+            Input::Assign(_) if self.leaves => {}
+            Input::Assign(set) => self.core.handle_assign(now_ms(), set),
             Input::Managers(managers) => self.core.handle_managers(now_ms(), managers),
             Input::Outcome(task, outcome) => {
                 let ended = matches!(outcome, Outcome::Ended(_) | Outcome::Lost(_));
@@ -365,7 +421,10 @@ impl Driver {
         let inputs = self.inputs.clone();
         tokio::spawn(async move {
             let began = Instant::now();
-            sleep(action.after).await;
+            // The shortest sleep takes a millisecond, and a start has several steps.
+            if !action.after.is_zero() {
+                sleep(action.after).await;
+            }
             let mut outcome = hands.carry_out(action.task, action.step).await;
             match &mut outcome {
                 Outcome::Looked(_, took) => *took = began.elapsed(),
@@ -380,27 +439,25 @@ impl Driver {
         });
     }
 
-    async fn save(&mut self) {
-        let kept = self.core.kept();
-        if kept == self.saved {
-            return;
-        }
-        let path = self.hands.config.file();
-        let written = match serde_json::to_vec(&kept) {
-            Ok(bytes) => {
-                let path = path.clone();
-                let write = move || write_atomic(&path, &bytes);
-                tokio::task::spawn_blocking(write).await.map_err(anyhow::Error::from)
-            }
-            Err(error) => Err(error.into()),
+    async fn keep(&mut self, changed: &BTreeSet<TaskId>) {
+        let change = |task: &TaskId| Change { task: *task, kept: self.core.kept(*task) };
+        let changes = changed.iter().map(change).collect();
+        self.unsynced |= self.with_shelf(|shelf| shelf.keep(changes)).await.unwrap_or_default();
+    }
+
+    /// Waits for the disk. Tasks go on if that fails: they matter more than a later restart.
+    async fn with_shelf<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Shelf) -> std::io::Result<T> + Send + 'static,
+    ) -> Option<T> {
+        let shelf = Arc::clone(&self.shelf);
+        let work = move || work(&mut shelf.lock().unwrap_or_else(PoisonError::into_inner));
+        let done = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other);
+        let complain = |error: &std::io::Error| {
+            let path = self.hands.config.file();
+            tracing::error!(path = %path.display(), %error, "cannot keep the assignments");
         };
-        match written.and_then(|written| written.map_err(anyhow::Error::from)) {
-            Ok(()) => self.saved = kept,
-            // Tried again at the next change. Tasks go on: they matter more than a later restart.
-            Err(error) => {
-                tracing::error!(path = %path.display(), %error, "cannot keep the assignments");
-            }
-        }
+        done.flatten().inspect_err(complain).ok()
     }
 }
 
@@ -409,6 +466,7 @@ struct Hands {
     config: AgentConfig,
     executor: Arc<dyn Executor>,
     plumber: Arc<dyn Plumber>,
+    payloads: Payloads,
     view: watch::Receiver<Arc<AgentView>>,
     inputs: mpsc::WeakUnboundedSender<Input>,
 }
@@ -418,11 +476,12 @@ impl Hands {
         if step == Step::Watch {
             return self.watch(task).await;
         }
-        if let Step::Look(netns) = step {
+        if let Step::Look { netns, connections } = step {
             let plumber = Arc::clone(&self.plumber);
             // Its process may end at any time: then it has no sockets.
-            let looked = tokio::task::spawn_blocking(move || plumber.sockets(&netns).ok()).await;
-            return Outcome::Looked(looked.ok().flatten().unwrap_or_default(), Duration::ZERO);
+            let look = move || plumber.sockets(&netns, connections).unwrap_or_default();
+            let looked = tokio::task::spawn_blocking(look).await;
+            return Outcome::Looked(looked.unwrap_or_default(), Duration::ZERO);
         }
         if let Step::Test(asked) = step {
             return Outcome::Tested(Box::new(test::run(&*self.executor, task, *asked).await));
@@ -440,7 +499,7 @@ impl Hands {
         let result = if outcome.is_ok() { "done" } else { "failed" };
         list::TASK_STEPS.count(&[&name.replace(' ', "_"), result]);
         outcome.unwrap_or_else(|error| {
-            let reason = format!("{error:#}");
+            let reason = mesh_types::whole(&error);
             tracing::warn!(%task, step = name, reason, "task step failed");
             Outcome::Failed(reason)
         })
@@ -467,19 +526,34 @@ impl Hands {
                 }
             }
         };
+        let fetch = async {
+            self.executor.fetch(assignment, &sender).await?;
+            let tell = |why| {
+                if let Some(inputs) = self.inputs.upgrade() {
+                    let _ = inputs.send(Input::Outcome(task, Outcome::Waiting(why)));
+                }
+            };
+            let (source, filled) = (&*self.config.payloads, self.filled_in(assignment.clone())?);
+            let fetched = self.payloads.fetch(source, &filled, self.node(), tell).await;
+            fetched.map_err(anyhow::Error::msg)
+        };
         tokio::select! {
-            fetched = self.executor.fetch(assignment, &sender) => fetched?,
+            fetched = fetch => fetched?,
             _ = unwanted => anyhow::bail!("it is not wanted any more"),
             () = tell => {}
         }
         Ok(Outcome::Done)
     }
 
-    /// With what its templates stand for on this node.
-    fn filled_in(&self, task: TaskAssignment) -> anyhow::Result<TaskAssignment> {
+    fn node(&self) -> template::NodeFacts<'_> {
         let architecture = std::env::consts::ARCH;
-        let node = template::NodeFacts { hostname: &self.config.node_name, architecture };
-        let spec = template::expand(&task, node).map_err(anyhow::Error::msg)?;
+        template::NodeFacts { hostname: &self.config.node_name, architecture }
+    }
+
+    /// With what its templates stand for on this node, and told what it got of it.
+    fn filled_in(&self, task: TaskAssignment) -> anyhow::Result<TaskAssignment> {
+        let mut spec = template::expand(&task, self.node()).map_err(anyhow::Error::msg)?;
+        spec.env.extend(task.generic.environment());
         Ok(TaskAssignment { spec, ..task })
     }
 
@@ -488,7 +562,13 @@ impl Hands {
             Step::Prepare(assignment) => {
                 check(&assignment)?;
                 let assignment = self.filled_in(*assignment)?;
-                let context = context(&self.config, &assignment);
+                let mut context = context(&self.config, &assignment);
+                if assignment.spec.host_network {
+                    let node = &self.config.node_name;
+                    host_network::adapt(&mut context, &assignment.spec, node).await?;
+                }
+                let files = self.payloads.files(&assignment);
+                context.files = files.map_err(anyhow::Error::msg)?;
                 let prepared = self.executor.prepare(&assignment, &context).await?;
                 return Ok(Outcome::Prepared(prepared.netns, prepared.health));
             }
@@ -498,7 +578,7 @@ impl Hands {
             Step::Detach => self.plumber.detach(task).await?,
             Step::Stop { signal, grace } => self.executor.stop(task, signal, grace).await?,
             Step::Remove => self.executor.remove(task).await?,
-            Step::Fetch(_) | Step::Watch | Step::Look(_) | Step::Test(_) | Step::Pause => {}
+            Step::Fetch(_) | Step::Watch | Step::Look { .. } | Step::Test(_) | Step::Pause => {}
         }
         Ok(Outcome::Done)
     }
@@ -525,7 +605,7 @@ impl Step {
             Self::Attach(..) => "attaching the network",
             Self::Start => "starting",
             Self::Watch => "watching",
-            Self::Look(_) => "looking at the sockets",
+            Self::Look { .. } => "looking at the sockets",
             Self::Test(_) => "testing its health",
             Self::Stop { .. } => "stopping",
             Self::Close => "closing to new connections",
@@ -545,11 +625,13 @@ fn check(assignment: &TaskAssignment) -> anyhow::Result<()> {
 }
 
 fn context(config: &AgentConfig, task: &TaskAssignment) -> TaskContext {
-    let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.short());
-    let hosts =
-        task.leases.iter().map(|lease| (lease.address.ip(), hostname.clone())).collect::<Vec<_>>();
+    let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
+    // The address of its way out is nobody's to connect to, unless the task has no other.
+    let is_own = |lease: &&EndpointLease| matches!(lease.kind, InterfaceKind::Overlay { .. });
+    let has_own = task.leases.iter().any(|lease| is_own(&lease));
+    let leases = task.leases.iter().filter(|lease| !has_own || is_own(lease));
     TaskContext {
-        hosts,
+        hosts: leases.map(|lease| (lease.address.ip(), hostname.clone())).collect(),
         hostname,
         resolv_conf: resolv::resolv_conf(&config.resolv_conf, &task.spec.dns),
         env: vec![
@@ -559,26 +641,7 @@ fn context(config: &AgentConfig, task: &TaskAssignment) -> TaskContext {
             format!("MESH_NODE={}", config.node_name),
         ],
         path_dir: config.path_dir.clone(),
-    }
-}
-
-fn view_of(core: &Core) -> AgentView {
-    let view = |task: TaskView| (task.assignment.id, task);
-    AgentView {
-        tasks: core.assigned_tasks().map(view).collect(),
-        left: core.left_tasks().map(view).collect(),
-        leaving: core.leaving(),
-    }
-}
-
-fn load(path: &Path) -> anyhow::Result<Vec<Kept>> {
-    match std::fs::read(path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| {
-            let path = path.display();
-            format!("{path} is damaged: move it away, and tasks are taken over from a manager")
-        }),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+        files: Vec::new(),
     }
 }
 

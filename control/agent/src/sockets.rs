@@ -1,13 +1,30 @@
-//! What a network namespace listens on, and the connections to it, as its processes' `/proc` tells.
+//! What a network namespace listens on, and the connections to it.
+//!
+//! The kernel is asked by `sock_diag`: for what listens alone it looks at those few sockets, while
+//! for connections, and for `/proc`, it walks the table of the whole machine. Where it knows no
+//! `sock_diag`, `/proc` has to do.
 
 use std::{
     collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    os::fd::AsRawFd,
     path::Path,
 };
 
 use mesh_types::Protocol;
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
+};
+
+/// A state of include/net/tcp_states.h, as the bit that `sock_diag` has for it.
+const LISTEN: u32 = 1 << 0x0A;
+/// UDP: not connected to anybody.
+const CLOSE: u32 = 1 << 0x07;
+/// All but SYN_SENT, and those where the other side has acknowledged all: FIN_WAIT2, TIME_WAIT,
+/// CLOSE. What is still to be sent dies with the namespace.
+const CONNECTED: u32 =
+    1 << 0x01 | 1 << 0x03 | 1 << 0x04 | 1 << 0x08 | 1 << 0x09 | 1 << 0x0B | 1 << 0x0C;
 
 /// The sockets of a network namespace that other machines may reach.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -21,7 +38,25 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// Those of the namespace `netns`, which must be a path like `/proc/7/ns/net`.
+    /// Those of the calling thread's namespace, without connections unless these are wanted.
+    ///
+    /// # Errors
+    /// When the kernel does not tell.
+    pub fn here(connections: bool) -> io::Result<Self> {
+        let tcp = if connections { LISTEN | CONNECTED } else { LISTEN };
+        let mut sockets = Self::default();
+        for (protocol, states) in [(Protocol::Tcp, tcp), (Protocol::Udp, CLOSE)] {
+            for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+                dump(family, protocol, states, |state, address, port| {
+                    sockets.count(protocol, state, address, port);
+                })?;
+            }
+        }
+        Ok(sockets)
+    }
+
+    /// Those of the namespace `netns`, which must be a path like `/proc/7/ns/net`, as `/proc` has
+    /// them.
     ///
     /// # Errors
     /// When its process is gone.
@@ -58,22 +93,86 @@ impl Sockets {
             else {
                 continue;
             };
-            let Some((address, port)) = parse(local) else { continue };
-            // The states are those of include/net/tcp_states.h.
-            match (protocol, state) {
-                // UDP: not connected to anybody, so it takes from anyone.
-                (Protocol::Tcp, "0A") | (Protocol::Udp, "07") if !address.is_loopback() => {
-                    self.listening.insert((protocol, port));
-                }
-                // All but SYN_SENT, and those where the other side has acknowledged all:
-                // FIN_WAIT2, TIME_WAIT, CLOSE. What is still to be sent dies with the namespace.
-                (Protocol::Tcp, "01" | "03" | "04" | "08" | "09" | "0B" | "0C") => {
-                    self.connections.push(port);
-                }
-                _ => {}
-            }
+            let state =
+                u32::from_str_radix(state, 16).ok().and_then(|state| 1_u32.checked_shl(state));
+            let (Some((address, port)), Some(state)) = (parse(local), state) else { continue };
+            self.count(protocol, state, address, port);
         }
     }
+
+    fn count(&mut self, protocol: Protocol, state: u32, address: IpAddr, port: u16) {
+        match (protocol, state) {
+            (Protocol::Tcp, LISTEN) | (Protocol::Udp, CLOSE) if !address.is_loopback() => {
+                self.listening.insert((protocol, port));
+            }
+            (Protocol::Tcp, state) if state & CONNECTED != 0 => self.connections.push(port),
+            _ => {}
+        }
+    }
+}
+
+/// Asks for the sockets in these states: state, local address and port of each. The structs are
+/// those of include/uapi/linux/inet_diag.h.
+fn dump(
+    family: AddressFamily,
+    protocol: Protocol,
+    states: u32,
+    mut each: impl FnMut(u32, IpAddr, u16),
+) -> io::Result<()> {
+    const BY_FAMILY: u16 = 20;
+    const REQUEST_DUMP: u16 = 0x301;
+    const ERROR: u16 = 2;
+    const DONE: u16 = 3;
+    const HEAD: usize = 16;
+    let family = u8::try_from(family as i32).map_err(io::Error::other)?;
+    let mut request = vec![0; HEAD + 56];
+    let length = u32::try_from(request.len()).map_err(io::Error::other)?;
+    request[..4].copy_from_slice(&length.to_ne_bytes());
+    request[4..6].copy_from_slice(&BY_FAMILY.to_ne_bytes());
+    request[6..8].copy_from_slice(&REQUEST_DUMP.to_ne_bytes());
+    request[HEAD..HEAD + 2].copy_from_slice(&[family, protocol.number()]);
+    request[HEAD + 4..HEAD + 8].copy_from_slice(&states.to_ne_bytes());
+    let socket = socket(
+        AddressFamily::Netlink,
+        SockType::Datagram,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkSockDiag,
+    )?;
+    send(socket.as_raw_fd(), &request, MsgFlags::empty())?;
+    let mut buffer = vec![0; 32 << 10];
+    loop {
+        let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+        let mut rest = &buffer[..length];
+        while let Some((head, _)) = rest.split_first_chunk::<HEAD>() {
+            let [a, b, c, d, kind @ ..] = *head;
+            let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+            let kind = u16::from_ne_bytes([kind[0], kind[1]]);
+            let message = rest.get(HEAD..length).ok_or(io::ErrorKind::InvalidData)?;
+            match kind {
+                DONE => return Ok(()),
+                ERROR => {
+                    let code = message.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+                    return Err(io::Error::from_raw_os_error(-code));
+                }
+                _ => {
+                    let socket = found(message).ok_or(io::ErrorKind::InvalidData)?;
+                    each(socket.0, socket.1, socket.2);
+                }
+            }
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}
+
+fn found(message: &[u8]) -> Option<(u32, IpAddr, u16)> {
+    let [family, state, _, _, port @ ..] = message.first_chunk::<6>()?;
+    let address = message.get(8..24)?;
+    let address = if i32::from(*family) == AddressFamily::Inet as i32 {
+        IpAddr::from(*address.first_chunk::<4>()?)
+    } else {
+        Ipv6Addr::from(*address.first_chunk::<16>()?).to_canonical()
+    };
+    Some((1_u32.checked_shl((*state).into())?, address, u16::from_be_bytes(*port)))
 }
 
 /// `0100007F:0050`: the address as words in the machine's order, the port.
@@ -137,11 +236,17 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         // Not accepted, and counted all the same.
         let _client = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
-        let sockets = Sockets::of(Path::new("/proc/self/ns/net")).unwrap();
+        let by_proc = || Sockets::of(Path::new("/proc/self/ns/net")).unwrap();
+        for sockets in [by_proc(), Sockets::here(true).unwrap()] {
+            assert!(sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");
+            assert!(sockets.connections.contains(&port), "{sockets:?}");
+        }
+        let sockets = Sockets::here(false).unwrap();
         assert!(sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");
-        assert!(sockets.connections.contains(&port), "{sockets:?}");
+        assert!(sockets.connections.is_empty(), "these cost a walk over the whole machine's");
         drop(listener);
-        let sockets = Sockets::of(Path::new("/proc/self/ns/net")).unwrap();
-        assert!(!sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");
+        for sockets in [by_proc(), Sockets::here(true).unwrap()] {
+            assert!(!sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");
+        }
     }
 }

@@ -5,12 +5,14 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use mesh_executor::{Exit, FoundState, Prepared, SIGTERM};
+use mesh_executor::{ExecControl, Exit, FoundState, Prepared, SIGTERM};
 use mesh_types::{
-    NodeId, Protocol, ServiceId,
+    PayloadId, Protocol,
+    fixtures::assignment,
+    payload::PayloadContent,
     spec::{Runtime, TaskSpec},
 };
-use tokio::sync::Notify;
+use tokio::{net::unix::pipe, sync::Notify};
 
 use super::*;
 
@@ -21,11 +23,32 @@ struct Fake {
     notes: Mutex<Vec<String>>,
     running: Mutex<BTreeMap<TaskId, Option<Exit>>>,
     context: Mutex<Option<TaskContext>>,
+    /// The variables of the last task that was prepared.
+    env: Mutex<Vec<String>>,
     changed: Notify,
     refuse_to_attach: AtomicBool,
     /// A fetch ends once this is set.
     fetched: watch::Sender<bool>,
     sockets: Mutex<Sockets>,
+    /// Each process that joined a task has one: while it lives, it is not killed.
+    joined: Arc<()>,
+}
+
+/// A process that joined a task, and never ends by itself.
+#[derive(Debug)]
+struct Hangs(#[expect(dead_code, reason = "it is counted")] Arc<()>);
+
+#[async_trait]
+impl ExecControl for Hangs {
+    async fn signal(&mut self, _: i32) -> Result<(), ExecutorError> {
+        Ok(())
+    }
+    async fn started(&mut self) -> Result<(), ExecutorError> {
+        Ok(())
+    }
+    async fn wait(&mut self) -> Result<i32, ExecutorError> {
+        std::future::pending().await
+    }
 }
 
 impl Fake {
@@ -58,10 +81,11 @@ impl Executor for Fake {
     }
     async fn prepare(
         &self,
-        _: &TaskAssignment,
+        task: &TaskAssignment,
         context: &TaskContext,
     ) -> Result<Prepared, ExecutorError> {
         self.note("prepare");
+        self.env.lock().unwrap().clone_from(&task.spec.env);
         *self.context.lock().unwrap() = Some(context.clone());
         Ok(Prepared { netns: "/proc/1/ns/net".into(), health: None })
     }
@@ -112,8 +136,12 @@ impl Executor for Fake {
         });
         Ok(found.collect())
     }
-    async fn exec(&self, task: TaskId, _: ExecSpec) -> Result<ExecSession, ExecutorError> {
-        Err(ExecutorError::Lost(task))
+    async fn exec(&self, _: TaskId, _: ExecSpec) -> Result<ExecSession, ExecutorError> {
+        let [(stdin, _), (said, stdout), (_, stderr)] = [(); 3].map(|()| pipe::pipe().unwrap());
+        said.writable().await.unwrap();
+        said.try_write(b"not yet").unwrap();
+        let control = Box::new(Hangs(Arc::clone(&self.joined)));
+        Ok(ExecSession { stdin, stdout, stderr, terminal: None, control })
     }
     fn logs(&self, _: TaskId) -> [PathBuf; 2] {
         [PathBuf::new(), PathBuf::new()]
@@ -135,9 +163,28 @@ impl Plumber for Fake {
         self.note("detach");
         Ok(())
     }
-    fn sockets(&self, _: &Path) -> std::io::Result<Sockets> {
+    fn sockets(&self, _: &Path, _: bool) -> std::io::Result<Sockets> {
         Ok(self.sockets.lock().unwrap().clone())
     }
+}
+
+/// Has no secret and no config.
+#[derive(Debug)]
+struct Nobody;
+
+#[async_trait]
+impl PayloadSource for Nobody {
+    async fn payload(
+        &self,
+        _: TaskId,
+        _: PayloadId,
+    ) -> Result<Option<PayloadContent>, PayloadError> {
+        Err(PayloadError::NotYet("nobody is there".to_owned()))
+    }
+}
+
+fn whole(task: TaskAssignment) -> TaskSet {
+    TaskSet { assigned: vec![task], ..TaskSet::default() }
 }
 
 struct Fixture {
@@ -152,34 +199,20 @@ impl Fixture {
             std::env::temp_dir().join(format!("mesh-agent-{}-{name}", std::process::id()));
         let _ = std::fs::remove_dir_all(&state_dir);
         std::fs::create_dir_all(&state_dir).unwrap();
-        let lease = mesh_types::task::EndpointLease {
+        let lease = EndpointLease {
             endpoint: mesh_types::EndpointId::new(5).unwrap(),
-            kind: mesh_types::task::InterfaceKind::LocalGateway,
+            kind: InterfaceKind::LocalGateway,
             address: "10.0.0.5/24".parse().unwrap(),
         };
-        let task = TaskAssignment {
-            id: TaskId::from_bits(5),
-            name: "web.1.abc".into(),
-            service: ServiceId::from_bits(1),
-            service_name: "web".into(),
-            service_labels: Default::default(),
-            slot: Some(1),
-            node: NodeId::from_bits(1),
-            spec: TaskSpec {
-                runtime: Runtime::Process,
-                args: vec!["sleep".into()],
-                ..TaskSpec::default()
-            },
-            leases: vec![lease],
-            desired: TaskState::Running,
-            drain: Duration::ZERO,
-            ports: Vec::new(),
-        };
+        let args = vec!["sleep".into()];
+        let spec = TaskSpec { runtime: Runtime::Process, args, ..TaskSpec::default() };
+        let task = TaskAssignment { leases: vec![lease], ..assignment(5, spec) };
         let config = AgentConfig {
             state_dir,
             node_name: "w1".into(),
             path_dir: None,
             resolv_conf: AgentConfig::RESOLV_CONF.into(),
+            payloads: Arc::new(Nobody),
         };
         Self { fake: Arc::default(), config, task }
     }
@@ -207,23 +240,41 @@ impl Drop for Fixture {
 
 #[tokio::test]
 async fn a_task_is_run_reported_and_removed() {
-    let fixture = Fixture::new("run");
+    let mut fixture = Fixture::new("run");
+    fixture.task.id = TaskId::from_bits(u128::MAX);
+    fixture.task.generic = mesh_types::generic::Generic::parse("gpu=B,gpu=A").unwrap();
     let handle = fixture.start().await;
     handle.set_managed(true);
-    handle.assign(vec![fixture.task.clone()], BTreeSet::new());
+    handle.assign(whole(fixture.task.clone()));
     fixture.until(&handle, TaskState::Running).await;
     assert_eq!(fixture.fake.notes(), ["prepare", "attach /proc/1/ns/net", "start"]);
     let context = fixture.fake.context.lock().unwrap().clone().unwrap();
-    assert_eq!(context.hostname, fixture.task.id.short());
-    assert_eq!(context.hosts, [("10.0.0.5".parse().unwrap(), fixture.task.id.short())]);
-    for entry in ["MESH_TASK=web.1.abc", "MESH_SERVICE=web", "MESH_NODE=w1"] {
+    assert_eq!(context.hostname, fixture.task.id.hostname());
+    assert_eq!(context.hosts, [("10.0.0.5".parse().unwrap(), fixture.task.id.hostname())]);
+    for entry in ["MESH_TASK=web.1.x", "MESH_SERVICE=web", "MESH_NODE=w1"] {
         assert!(context.env.iter().any(|have| have == entry), "{entry}");
     }
+    assert_eq!(*fixture.fake.env.lock().unwrap(), ["DOCKER_RESOURCE_GPU=A,B"]);
     fixture.fake.end(fixture.task.id, 3);
     let status = fixture.until(&handle, TaskState::Failed).await;
     assert_eq!(status.err, "task: non-zero exit (3)");
     handle.stop_all(DEADLINE).await.unwrap();
     assert_eq!(fixture.fake.notes()[3..], ["detach", "remove"]);
+}
+
+#[test]
+fn the_way_out_is_no_address_of_the_task() {
+    let mut fixture = Fixture::new("hosts");
+    let kind = InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 };
+    let address = "10.0.1.7/24".parse().unwrap();
+    let endpoint = mesh_types::EndpointId::new(6).unwrap();
+    fixture.task.leases.push(EndpointLease { endpoint, kind, address });
+    let name = fixture.task.id.hostname();
+    let hosts = context(&fixture.config, &fixture.task).hosts;
+    assert_eq!(hosts, [("10.0.1.7".parse().unwrap(), name.clone())]);
+    fixture.task.leases.pop();
+    let hosts = context(&fixture.config, &fixture.task).hosts;
+    assert_eq!(hosts, [("10.0.0.5".parse().unwrap(), name)]);
 }
 
 #[tokio::test]
@@ -233,7 +284,7 @@ async fn a_server_is_waited_for_at_both_ends() {
     fixture.task.ports = vec![(Protocol::Tcp, 80)];
     // Far longer than the test waits for anything.
     fixture.task.drain = DEADLINE * 10;
-    handle.assign(vec![fixture.task.clone()], BTreeSet::new());
+    handle.assign(whole(fixture.task.clone()));
     fixture.until(&handle, TaskState::Starting).await;
     let set = |listening: &[(Protocol, u16)], connections: &[u16]| {
         let listening = listening.iter().copied().collect();
@@ -245,7 +296,7 @@ async fn a_server_is_waited_for_at_both_ends() {
     assert_eq!(status.message, "started");
     let mut ending = fixture.task.clone();
     ending.desired = TaskState::Shutdown;
-    handle.assign(vec![ending], BTreeSet::new());
+    handle.assign(whole(ending));
     let mut view = handle.watch();
     let id = fixture.task.id;
     let drains =
@@ -264,7 +315,7 @@ async fn statuses_come_until_they_are_confirmed() {
     let fixture = Fixture::new("feed");
     let handle = fixture.start().await;
     let mut feed = handle.statuses();
-    handle.assign(vec![fixture.task.clone()], BTreeSet::new());
+    handle.assign(whole(fixture.task.clone()));
     fixture.until(&handle, TaskState::Running).await;
     let first = timeout(DEADLINE, feed.next()).await.unwrap().unwrap();
     let again = timeout(DEADLINE, feed.next()).await.unwrap().unwrap();
@@ -275,7 +326,9 @@ async fn statuses_come_until_they_are_confirmed() {
     feed.restart();
     assert_eq!(timeout(DEADLINE, feed.next()).await.unwrap().unwrap(), first);
     feed.confirm(first);
-    handle.stop_all(DEADLINE).await.unwrap();
+    // The last word of a session comes too late to keep the task.
+    let late = async { handle.assign(whole(fixture.task.clone())) };
+    tokio::join!(handle.stop_all(DEADLINE), late).0.unwrap();
     drop(handle);
     assert!(
         timeout(DEADLINE, feed.next()).await.unwrap().is_none(),
@@ -287,7 +340,7 @@ async fn statuses_come_until_they_are_confirmed() {
 async fn a_restarted_agent_goes_on_without_a_manager() {
     let fixture = Fixture::new("restart");
     let handle = fixture.start().await;
-    handle.assign(vec![fixture.task.clone()], BTreeSet::new());
+    handle.assign(whole(fixture.task.clone()));
     fixture.until(&handle, TaskState::Running).await;
     drop(handle);
     let handle = fixture.start().await;
@@ -307,7 +360,7 @@ async fn what_cannot_be_plugged_is_rejected_with_the_reason() {
     let handle = fixture.start().await;
     handle.set_managed(true);
     fixture.fake.refuse_to_attach.store(true, Ordering::Relaxed);
-    handle.assign(vec![fixture.task.clone()], BTreeSet::new());
+    handle.assign(whole(fixture.task.clone()));
     let status = fixture.until(&handle, TaskState::Rejected).await;
     assert_eq!(status.err, "network: no device");
     assert!(!fixture.fake.notes().contains(&"start".to_owned()));
@@ -319,19 +372,32 @@ async fn an_image_is_fetched_for_as_long_as_the_task_is_wanted() {
     let handle = fixture.start().await;
     handle.set_managed(true);
     (fixture.task.spec.runtime, fixture.task.spec.image) = (Runtime::Oci, "web:1".into());
-    handle.assign(vec![fixture.task.clone()], BTreeSet::new());
+    handle.assign(whole(fixture.task.clone()));
     let status = fixture.until(&handle, TaskState::Preparing).await;
     assert_eq!(status.message, "pulling web:1");
     // It is told to go while the registry is silent.
     let ending = TaskAssignment { desired: TaskState::Shutdown, ..fixture.task.clone() };
-    handle.assign(vec![ending], BTreeSet::new());
+    handle.assign(whole(ending));
     fixture.until(&handle, TaskState::Shutdown).await;
-    assert_eq!(fixture.fake.notes(), ["fetch web:1"]);
+    let mut notes = fixture.fake.notes();
+    // That follows, and may have begun.
+    notes.retain(|note| note != "remove");
+    assert_eq!(notes, ["fetch web:1"]);
 
     fixture.fake.fetched.send_replace(true);
     fixture.task.id = TaskId::from_bits(6);
-    handle.assign(vec![fixture.task.clone()], BTreeSet::new());
+    handle.assign(whole(fixture.task.clone()));
     fixture.until(&handle, TaskState::Running).await;
+}
+
+#[tokio::test]
+async fn a_health_check_that_hangs_is_killed() {
+    let fake = Fake::default();
+    let (argv, limit) = (vec!["true".into()], Duration::from_millis(50));
+    let asked = core::Test { pid: Some(7), argv, timeout: limit };
+    let result = test::run(&fake, TaskId::from_bits(5), asked).await.result;
+    assert_eq!(result.output, "Health check exceeded timeout (50ms): not yet");
+    assert_eq!((result.exit_code, Arc::strong_count(&fake.joined)), (-1, 1));
 }
 
 #[tokio::test]

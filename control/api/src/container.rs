@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Map, is_default};
+use crate::{Healthcheck, Map, Ulimit, is_default};
 
 /// A container in a list.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -24,6 +24,9 @@ pub struct ContainerSummary {
     pub ports: Vec<ContainerPort>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_rw: Option<u64>,
+    /// With its image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub size_root_fs: Option<u64>,
     pub labels: Map,
     /// `created`, `running` or `exited`.
     pub state: String,
@@ -40,7 +43,11 @@ pub struct ContainerSummary {
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct ContainerPort {
+    #[serde(rename = "IP", skip_serializing_if = "Option::is_none")]
+    pub ip: Option<String>,
     pub private_port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_port: Option<u16>,
     #[serde(rename = "Type")]
     pub protocol: String,
 }
@@ -120,6 +127,9 @@ pub struct Container {
     pub host_config: HostConfig,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_rw: Option<u64>,
+    /// With its image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub size_root_fs: Option<u64>,
     pub mounts: Vec<MountPoint>,
     pub config: ContainerConfig,
     pub network_settings: NetworkSettings,
@@ -188,7 +198,17 @@ pub struct HostConfig {
     pub dns: Vec<String>,
     pub dns_options: Vec<String>,
     pub dns_search: Vec<String>,
+    /// `NAME:ADDRESS`.
+    pub extra_hosts: Vec<String>,
+    pub group_add: Vec<String>,
+    pub init: bool,
+    pub oom_score_adj: i32,
     pub readonly_rootfs: bool,
+    /// `seccomp=unconfined`, as `docker run --security-opt` takes them.
+    pub security_opt: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub sysctls: Map,
+    pub ulimits: Vec<Ulimit>,
     pub privileged: bool,
 }
 
@@ -215,6 +235,8 @@ pub struct ContainerConfig {
     pub attach_stderr: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub exposed_ports: BTreeMap<String, Map>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub healthcheck: Option<Healthcheck>,
     pub tty: bool,
     pub open_stdin: bool,
     pub stdin_once: bool,
@@ -239,7 +261,7 @@ pub struct NetworkSettings {
     #[serde(rename = "SandboxID")]
     pub sandbox_id: String,
     pub sandbox_key: String,
-    /// `80/tcp`. Nothing is bound to one node: published ports are the cluster's.
+    /// By `80/tcp`: the ports of this node that lead there (`mode=host`).
     pub ports: BTreeMap<String, Option<Vec<Map>>>,
     pub networks: BTreeMap<String, EndpointSettings>,
 }

@@ -147,7 +147,10 @@ pub struct SeccompOptions {
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct AppArmorOptions {
-    /// `default` or `disabled`.
+    /// `default` or `disabled`; `custom`, which Docker does not have.
     #[serde(skip_serializing_if = "is_default")]
     pub mode: String,
+    /// For `custom`: the name of a profile that the nodes have.
+    #[serde(skip_serializing_if = "is_default")]
+    pub profile: String,
 }

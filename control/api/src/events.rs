@@ -9,11 +9,11 @@ use crate::{Map, is_default};
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct Event {
-    /// `service`, `node`, `network` or `task`; `container` on its node; `daemon` for what is about
-    /// the stream itself.
+    /// `service`, `node`, `network` or `task`; `container` and `image` on their node; `daemon` for
+    /// what is about the stream itself.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// `create`, `update` or `remove`; of a container `start`, `die` and more.
+    /// `create`, `update` or `remove`; of a container `start`, `die` and more, of an image `pull`.
     pub action: String,
     pub actor: Actor,
     /// `swarm`, or `local` for the daemon's own.

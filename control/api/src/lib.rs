@@ -10,15 +10,18 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 mod container;
 mod container_spec;
 mod events;
 mod image;
+mod job;
 mod limits;
 mod network;
 mod node;
 mod own;
+mod payload;
 mod service;
 mod swarm;
 mod system;
@@ -39,10 +42,11 @@ pub use events::{Actor, Event};
 pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,
 };
-pub use limits::{API_VERSION, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION};
+pub use job::{JobStatus, ReplicatedJob};
+pub use limits::{API_VERSION, BACKUP_BYTES_MAX, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION};
 pub use network::{
-    AttachedContainer, ConfigFrom, Ipam, IpamConfig, Network, NetworkCreate, NetworkCreated,
-    NetworkPeer, NetworkService, NetworkTask, NetworksPruned,
+    AttachedContainer, ConfigFrom, HOST_NETWORK, Ipam, IpamConfig, Network, NetworkCreate,
+    NetworkCreated, NetworkPeer, NetworkService, NetworkTask, NetworksPruned,
 };
 pub use node::{
     EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeStatus, Platform,
@@ -50,21 +54,26 @@ pub use node::{
 };
 pub use own::{
     Counter, EncryptionInfo, ExecRequest, Frame, FrameError, FrameKind, GossipKey, NetworkPath,
-    NetworkPaths, NodePaths, NodeStats, Status, StatusNode,
+    NetworkPaths, NodePaths, NodeStats, Status, StatusManager, StatusNode,
+};
+pub use payload::{
+    ConfigReference, Data, FileTarget, Payload, PayloadCreated, PayloadSpec, SecretReference,
 };
 pub use service::{
-    ContainerSpec, DnsConfig, Endpoint, EndpointSpec, GlobalMode, Limit, NetworkTarget, Placement,
-    PlacementPreference, Port, ReplicatedMode, Reservation, ResourceRequirements, RestartPolicy,
-    Service, ServiceCreated, ServiceMode, ServiceSpec, ServiceStatus, SpreadOver, TaskTemplate,
-    UpdateConfig, UpdateStatus, VirtualIp,
+    ContainerSpec, DiscreteResource, DnsConfig, Endpoint, EndpointSpec, GenericResource,
+    GlobalMode, Limit, NamedResource, NetworkTarget, Placement, PlacementPreference, Port,
+    ReplicatedMode, Reservation, ResourceRequirements, RestartPolicy, Service, ServiceCreated,
+    ServiceMode, ServiceSpec, ServiceStatus, SpreadOver, TaskTemplate, UpdateConfig, UpdateStatus,
+    VirtualIp,
 };
 pub use swarm::{
-    CaConfig, ClusterSpec, Dispatcher, EncryptionConfig, JoinTokens, Orchestration, RaftConfig,
-    Swarm, SwarmInit, SwarmJoin,
+    CaConfig, ClusterSpec, Dispatcher, EncryptionConfig, ExternalCa, JoinTokens, Orchestration,
+    RaftConfig, Swarm, SwarmInit, SwarmJoin, SwarmRestore, SwarmUnlock,
 };
 pub use system::{ComponentVersion, Info, RemoteManager, SwarmInfo, VersionInfo};
 pub use task::{
-    ContainerStatus, IpamOptions, NetworkAttachment, NetworkRef, NetworkRefSpec, Task, TaskStatus,
+    ContainerStatus, IpamOptions, NetworkAttachment, NetworkRef, NetworkRefSpec, PortStatus, Task,
+    TaskStatus,
 };
 pub use volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUsage, VolumesPruned};
 
@@ -84,6 +93,18 @@ pub struct ErrorBody {
 pub struct Version {
     /// To be sent back as `?version=`.
     pub index: u64,
+}
+
+/// Leaves out what is `null`: Go clients write that for nothing.
+pub fn strip_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(strip_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(strip_nulls),
+        _ => {}
+    }
 }
 
 /// Whether a value is its type's default: left out of the JSON, as Go's `omitempty` does.

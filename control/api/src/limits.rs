@@ -8,3 +8,5 @@ pub const MIN_API_VERSION: (u32, u32) = (1, 24);
 pub const BODY_BYTES_MAX: usize = 4 << 20;
 /// Where the daemon listens unless it is told otherwise.
 pub const DEFAULT_SOCKET: &str = "/run/mesh/mesh.sock";
+/// The largest backup that is made or restored: managers send each other no larger snapshot.
+pub const BACKUP_BYTES_MAX: usize = 256 << 20;

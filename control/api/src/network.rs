@@ -52,6 +52,9 @@ pub struct Ipam {
     pub config: Vec<IpamConfig>,
 }
 
+/// The name and the id of the network that stands for each node's own.
+pub const HOST_NETWORK: &str = "host";
+
 /// A subnet.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

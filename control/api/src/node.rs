@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Map, Version, is_default};
+use crate::{GenericResource, Map, Version, is_default};
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -20,6 +20,9 @@ pub struct Node {
     /// Absent for workers: clients tell managers by it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_status: Option<ManagerStatus>,
+    /// Our own: what its operator should look at on the machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub advice: Vec<String>,
 }
 
 /// What the operator set.
@@ -49,13 +52,14 @@ pub struct NodeDescription {
     pub tls_info: TlsInfo,
 }
 
-/// See [`NodeDescription`].
+/// What a machine is, or what one an image is for: there, what is empty may be anything.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct Platform {
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub architecture: String,
-    #[serde(rename = "OS")]
+    #[serde(rename = "OS", skip_serializing_if = "String::is_empty")]
     pub os: String,
 }
 
@@ -67,6 +71,8 @@ pub struct Resources {
     #[serde(rename = "NanoCPUs")]
     pub nano_cpus: u64,
     pub memory_bytes: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub generic_resources: Vec<GenericResource>,
 }
 
 /// See [`NodeDescription`].
@@ -116,4 +122,7 @@ pub struct ManagerStatus {
     pub reachability: String,
     /// Address and port for other managers.
     pub addr: String,
+    /// Our own: it does not vote, for it left, or joined a moment ago.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_vote: bool,
 }

@@ -57,6 +57,23 @@ pub struct Status {
     pub nodes: Vec<StatusNode>,
     /// The key that seals gossip; of generation 0 on workers.
     pub gossip_key: GossipKey,
+    /// The managers that vote, as this node last heard of them: also while there is no leader.
+    pub managers: Vec<StatusManager>,
+}
+
+/// See [`Status`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StatusManager {
+    /// Its id.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Address and port for other managers.
+    pub addr: String,
+    /// Whether it answers the node that was asked.
+    pub answers: bool,
 }
 
 /// How far the key of gossip is.
@@ -111,6 +128,8 @@ pub struct NodePaths {
     pub mtu: u32,
     /// To the nodes that it shares an encrypted network with.
     pub paths: Vec<NetworkPath>,
+    /// What its operator should look at: firewalls that drop what tasks send, and more.
+    pub advice: Vec<String>,
 }
 
 /// The encrypted path to one node.
@@ -200,7 +219,8 @@ pub enum FrameKind {
     Stdout = 1,
     /// From the process.
     Stderr = 2,
-    /// How it ended will not be known; the payload says why. The last frame.
+    /// It could not be run, or how it ended will not be known; the payload says why. `Exit`
+    /// follows.
     Failed = 3,
     /// The exit status, 4 bytes big endian. The last frame.
     Exit = 4,

@@ -4,7 +4,10 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{DriverConfig, Healthcheck, Map, Mount, Privileges, Ulimit, Version, is_default};
+use crate::{
+    ConfigReference, DriverConfig, Healthcheck, JobStatus, Map, Mount, Platform, Privileges,
+    ReplicatedJob, SecretReference, Ulimit, Version, is_default,
+};
 
 /// A service.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -27,9 +30,15 @@ pub struct Service {
     /// Only with `status=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_status: Option<ServiceStatus>,
+    /// Only of jobs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_status: Option<JobStatus>,
     /// Nothing is filled in for the `{{…}}` of its spec, which is older than templates.
     #[serde(skip_serializing_if = "is_default")]
     pub plain_templates: bool,
+    /// Published ports that do not answer on some nodes, since a program there had them first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub port_warnings: Vec<String>,
 }
 
 /// How an update goes or went.
@@ -139,7 +148,7 @@ pub struct ServiceSpec {
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct UpdateConfig {
-    /// 0: all at once.
+    /// 0, or left out: all at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallelism: Option<u64>,
     /// Nanoseconds.
@@ -172,6 +181,9 @@ pub struct Placement {
     /// How many of its tasks one node may run; 0: no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub max_replicas: u64,
+    /// What machines its image is for; a node must be one of these.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub platforms: Vec<Platform>,
 }
 
 /// One preference. There is one kind.
@@ -192,7 +204,7 @@ pub struct SpreadOver {
 }
 
 /// What a task may take of its node, and what is kept for it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ResourceRequirements {
     /// The kernel holds the task to these.
@@ -225,7 +237,7 @@ pub struct Limit {
 }
 
 /// What is kept for a task; 0: nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Reservation {
     /// Billionths of a CPU.
@@ -234,6 +246,39 @@ pub struct Reservation {
     /// Bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_bytes: i64,
+    /// How many things of which kinds.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub generic_resources: Vec<GenericResource>,
+}
+
+/// Things that a node has, a task wants or a task got: exactly one field is set.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct GenericResource {
+    /// One thing, by its name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub named_resource_spec: Option<NamedResource>,
+    /// So many, one like the other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub discrete_resource_spec: Option<DiscreteResource>,
+}
+
+/// See [`GenericResource`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct NamedResource {
+    pub kind: String,
+    pub value: String,
+}
+
+/// See [`GenericResource`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct DiscreteResource {
+    pub kind: String,
+    pub value: i64,
 }
 
 /// What each task runs.
@@ -316,6 +361,10 @@ pub struct ContainerSpec {
     pub healthcheck: Option<Healthcheck>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub privileges: Option<Privileges>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SecretReference>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub configs: Vec<ConfigReference>,
 }
 
 /// How tasks find names.
@@ -370,6 +419,10 @@ pub struct ServiceMode {
     pub replicated: Option<ReplicatedMode>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub global: Option<GlobalMode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicated_job: Option<ReplicatedJob>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub global_job: Option<GlobalMode>,
 }
 
 /// A number of tasks, anywhere.

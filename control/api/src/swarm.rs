@@ -91,7 +91,7 @@ pub struct CaConfig {
     /// Nanoseconds.
     pub node_cert_expiry: u64,
     #[serde(rename = "ExternalCAs", skip_serializing_if = "Vec::is_empty")]
-    pub external_cas: Vec<serde_json::Value>,
+    pub external_cas: Vec<ExternalCa>,
     #[serde(rename = "SigningCACert", skip_serializing_if = "String::is_empty")]
     pub signing_ca_cert: String,
     #[serde(rename = "SigningCAKey", skip_serializing_if = "String::is_empty")]
@@ -99,6 +99,20 @@ pub struct CaConfig {
     /// Counted up, it asks for another root.
     #[serde(skip_serializing_if = "is_default")]
     pub force_rotate: u64,
+}
+
+/// See [`CaConfig`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct ExternalCa {
+    pub protocol: String,
+    #[serde(rename = "URL")]
+    pub url: String,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub options: Map,
+    #[serde(rename = "CACert")]
+    pub ca_cert: String,
 }
 
 /// See [`ClusterSpec`].
@@ -144,4 +158,26 @@ pub struct SwarmJoin {
     pub remote_addrs: Vec<String>,
     pub join_token: String,
     pub availability: String,
+}
+
+/// `POST /swarm/unlock`, and the answer to `GET /swarm/unlockkey`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_debug_implementations, reason = "the key is never printed")]
+pub struct SwarmUnlock {
+    /// `SWMKEY-1-…`; empty without autolock.
+    pub unlock_key: String,
+}
+
+/// The first line of the body of `POST /mesh/swarm/restore`. The backup follows it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "as in `SwarmInit` and `SwarmUnlock`")]
+#[allow(missing_debug_implementations, reason = "the key is never printed")]
+pub struct SwarmRestore {
+    pub listen_addr: String,
+    pub advertise_addr: String,
+    pub data_path_addr: String,
+    pub availability: String,
+    pub unlock_key: String,
 }

@@ -20,6 +20,8 @@ pub struct VersionInfo {
     pub os: String,
     pub arch: String,
     pub kernel_version: String,
+    /// Left out by who does not know.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub build_time: String,
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{IpamConfig, Map, TaskTemplate, Version, is_default};
+use crate::{GenericResource, IpamConfig, Map, Port, TaskTemplate, Version, is_default};
 
 /// A task.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -26,9 +26,15 @@ pub struct Task {
     pub node_id: String,
     pub status: TaskStatus,
     pub desired_state: String,
+    /// The run of a job that it belongs to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_iteration: Option<Version>,
     /// Docker's spelling.
     #[serde(rename = "NetworksAttachments")]
     pub networks_attachments: Vec<NetworkAttachment>,
+    /// What it got of its node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub generic_resources: Vec<GenericResource>,
 }
 
 /// How far a task is.
@@ -43,8 +49,19 @@ pub struct TaskStatus {
     pub err: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container_status: Option<ContainerStatus>,
-    /// `{}`: ports published on one node alone do not exist yet.
-    pub port_status: Map,
+    pub port_status: PortStatus,
+    /// mesh's own: the task ended, and its restart policy has no attempts left.
+    #[serde(skip_serializing_if = "is_default")]
+    pub attempts_spent: bool,
+}
+
+/// The ports that a task publishes on its own node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PortStatus {
+    /// With those that the cluster chose filled in.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<Port>,
 }
 
 /// The process of a task.

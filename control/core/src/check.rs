@@ -5,13 +5,15 @@
 //! so that the rest of it can be changed.
 
 mod container;
+mod host;
 mod mounts;
+mod payloads;
 
 use mesh_types::{
     resources::Limits,
     signal::parse_signal,
     spec::{Runtime, ServiceSpec, TaskSpec},
-    template,
+    template::{self, quoted},
 };
 
 use crate::{
@@ -23,6 +25,8 @@ use crate::{
 const HOSTNAME_MAX: usize = 64;
 /// What it takes as one argument or variable (execve(2)), with the NUL behind it.
 const STRING_MAX: usize = 128 * 1024 - 1;
+/// Each is about 120 bytes of the entry that makes the service, and no entry is over 2 MiB.
+const PORTS_MAX: usize = 16_000;
 /// More processes than it can number (`PID_MAX_LIMIT`) it refuses as a limit.
 const PIDS_MAX: u64 = 4 * 1024 * 1024;
 /// It counts the CPU time of a tenth of a second in 44 bits of microseconds.
@@ -38,6 +42,10 @@ impl Command {
             Self::CreateService { spec, .. } => (spec, Vec::new()),
             Self::UpdateService { id, spec, .. } => {
                 (spec, store.services.get(id).map_or_else(Vec::new, |old| faults(&old.spec)))
+            }
+            Self::CreatePayload { kind, spec, .. } => {
+                let fault = spec.fault(*kind);
+                return fault.map_or(Ok(()), |fault| Err(Rejection::Invalid(fault)));
             }
             _ => return Ok(()),
         };
@@ -67,9 +75,17 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
         resources,
         spread: _,
         max_per_node: _,
+        platforms: _,
         container: of_container,
+        host_ports: _,
+        host_network: _,
     } = &spec.task;
     let mut faults = Vec::new();
+    if spec.ports.len() > PORTS_MAX {
+        // Without their number: a service that has too many may lose them step by step.
+        faults
+            .push(format!("too many published ports for one service: publish at most {PORTS_MAX}"));
+    }
     let program = (command.iter().chain(args)).map(|text| ("argument", text));
     let program = program.chain(env.iter().map(|text| ("environment variable", text)));
     let labels = labels.iter().chain(&spec.labels).flat_map(|(name, value)| [name, value]);
@@ -105,6 +121,7 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
     }
     faults.extend(hostname.as_ref().and_then(|name| hostname_fault(name, container)));
     faults.extend(stop_signal.as_ref().and_then(|signal| parse_signal(signal).err()));
+    faults.extend(host::faults(spec));
     faults.extend(limits_fault(&resources.limits));
     faults.extend(container::faults(of_container, *runtime, &resources.limits));
     faults.extend(template::faults(&spec.task, &spec.name, &spec.labels));
@@ -138,18 +155,10 @@ fn limits_fault(limits: &Limits) -> Option<String> {
     (cpus >= CPUS_MAX).then(|| format!("invalid limit of {cpus} CPUs: give less than {CPUS_MAX}"))
 }
 
-/// A text as it may stand in a sentence: short, and without control characters.
-fn quoted(text: &str) -> String {
-    const MOST: usize = 80;
-    let more = if text.chars().nth(MOST).is_some() { "…" } else { "" };
-    let text: String = text.chars().take(MOST).collect();
-    format!("`{}{more}`", text.escape_debug())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{Bench, service, service_id};
+    use crate::fixtures::{Bench, port, service, service_id};
 
     fn create(change: impl FnOnce(&mut TaskSpec)) -> Result<(), Rejection> {
         let mut spec = service("web", 1, &[]);
@@ -186,6 +195,19 @@ mod tests {
             assert!(text.contains(value) && text.contains(remedy), "{text}");
             assert!(text.len() < 250 && !text.contains(['\n', '\0']), "{text}");
         }
+    }
+
+    #[test]
+    fn a_service_has_so_many_ports_at_most() {
+        let publish = |last: u16| {
+            let spec =
+                ServiceSpec { ports: (1..=last).map(port).collect(), ..service("web", 1, &[]) };
+            let create = Command::CreateService { id: service_id(1), spec: Box::new(spec) };
+            create.check(&Store::default())
+        };
+        assert_eq!(publish(16_000), Ok(()));
+        let refused = publish(20_000).unwrap_err().to_string();
+        assert!(refused.contains("too many") && refused.contains("at most 16000"), "{refused}");
     }
 
     #[test]
@@ -235,5 +257,18 @@ mod tests {
         assert!(update(&|task| task.stop_signal = Some("SIGBAR".into())).is_err());
         assert_eq!(update(&|task| task.stop_signal = None), Ok(()));
         assert!(update(&|task| task.stop_signal = Some("SIGFOO".into())).is_err());
+    }
+
+    #[test]
+    fn a_service_with_too_many_ports_loses_them_step_by_step() {
+        let mut bench = Bench::with_nodes(1);
+        let with_ports = |count: u16| {
+            let ports = (10_000..10_000 + count).map(port).collect();
+            ServiceSpec { ports, ..service("old", 1, &[]) }
+        };
+        let id = bench.create_service(1, with_ports(17_300));
+        let (version, spec) = (bench.version(id), Box::new(with_ports(16_900)));
+        let fewer = Command::UpdateService { id, version, spec };
+        assert_eq!(fewer.check(&bench.store), Ok(()));
     }
 }

@@ -6,8 +6,9 @@ use std::{
 };
 
 use mesh_types::{
-    ClusterId, Epoch, NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId,
-    spec::{NetworkSpec, ServiceSpec},
+    ClusterId, Epoch, NetworkId, NodeId, NodeNumber, PayloadId, Revision, ServiceId, TaskId,
+    payload::PayloadKind,
+    spec::{Labels, NetworkSpec, ServiceSpec},
     task::{TaskState, TaskStatus},
 };
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,8 @@ use thiserror::Error;
 use crate::{
     level::Level,
     model::{
-        CaRotation, ClusterSpec, NodeDescription, NodeSpec, NodeStatus, Role, RootId, UpdateState,
+        CaRotation, ClusterSpec, NodeDescription, NodeSpec, NodeStatus, PayloadSpec, Role, RootId,
+        UnlockKey, UpdateState,
     },
 };
 
@@ -44,6 +46,15 @@ pub enum Command {
         version: Revision,
         /// The whole new spec.
         spec: NodeSpec,
+    },
+    /// A worker is reached at another address from now on.
+    MoveNode {
+        /// Which.
+        id: NodeId,
+        /// Its advertised address with the managers' port.
+        address: SocketAddr,
+        /// Where its tunnels end.
+        vtep: IpAddr,
     },
     /// What the leader learned about nodes.
     ReportNodes(Vec<NodeReport>),
@@ -147,8 +158,33 @@ pub enum Command {
         /// Whether the new key was in use already, as the leader saw it.
         in_use: bool,
     },
+    /// Turns autolock on, replaces its key, or turns it off.
+    SetUnlockKey(Option<UnlockKey>),
     /// All managers understand this level: from here on it is used.
     RaiseLevel(Level),
+    /// Keeps a secret or a config.
+    CreatePayload {
+        /// A fresh id.
+        id: PayloadId,
+        /// What it is.
+        kind: PayloadKind,
+        /// What the user gave.
+        spec: PayloadSpec,
+    },
+    /// Gives it other labels.
+    UpdatePayload {
+        /// Which.
+        id: PayloadId,
+        /// Its version as the user saw it.
+        version: Revision,
+        /// All of them.
+        labels: Labels,
+    },
+    /// Removes one that no service refers to.
+    RemovePayload {
+        /// Which.
+        id: PayloadId,
+    },
 }
 
 /// See [`Command::Init`].
@@ -177,6 +213,25 @@ pub struct InitCluster {
     pub first: NewNode,
 }
 
+impl InitCluster {
+    /// A cluster for tests and benchmarks: its secrets are nobody's.
+    #[must_use]
+    pub fn example(first: NewNode) -> Self {
+        Self {
+            id: ClusterId::from_bits(1),
+            spec: ClusterSpec::default(),
+            ca_cert_pem: String::new(),
+            ca_key_pem: String::new(),
+            worker_secret: [1; 16],
+            manager_secret: [2; 16],
+            gossip_key: [3; 32],
+            ingress: NetworkId::from_bits(1),
+            ingress_encrypted: false,
+            first,
+        }
+    }
+}
+
 /// See [`Command::AddNode`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewNode {
@@ -190,6 +245,20 @@ pub struct NewNode {
     pub address: SocketAddr,
     /// Where its tunnels end.
     pub vtep: IpAddr,
+}
+
+impl NewNode {
+    /// A node for tests and benchmarks, which says nothing of itself.
+    #[must_use]
+    pub fn example(id: NodeId, role: Role, address: SocketAddr) -> Self {
+        Self {
+            id,
+            spec: NodeSpec { role, ..NodeSpec::default() },
+            description: NodeDescription::default(),
+            address,
+            vtep: address.ip(),
+        }
+    }
 }
 
 /// See [`Command::ReportNodes`].
@@ -264,6 +333,19 @@ pub enum TaskChange {
         /// Which.
         id: TaskId,
     },
+    /// A task missed the progress deadline of its service's update. Only a cluster of level 2 has
+    /// such deadlines.
+    Overdue {
+        /// Which.
+        id: TaskId,
+    },
+    /// A job's schedule starts its next run. Only a cluster of level 2 has jobs.
+    RunJob {
+        /// Which.
+        service: ServiceId,
+        /// Its version when that was decided: a decision that is made twice starts one run.
+        version: Revision,
+    },
     /// Forgets an ended task.
     Delete {
         /// Which.
@@ -333,8 +415,9 @@ pub fn touched(changes: &[TaskChange]) -> BTreeSet<TaskId> {
             | TaskChange::Desire { id, .. }
             | TaskChange::Conclude { id, .. }
             | TaskChange::Release { id }
+            | TaskChange::Overdue { id }
             | TaskChange::Delete { id } => Some(*id),
-            TaskChange::Update { .. } => None,
+            TaskChange::Update { .. } | TaskChange::RunJob { .. } => None,
         })
         .collect()
 }

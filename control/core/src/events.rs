@@ -6,18 +6,19 @@
 //! nothing here depends on them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
 };
 
 use mesh_types::{
-    NetworkId, NodeId, Revision, ServiceId, TaskId,
+    Revision,
+    payload::PayloadKind,
     spec::{Labels, ServiceMode},
 };
 
 use crate::{
-    model::{Meta, Network, Node, Service, Task},
-    store::Store,
+    model::{Meta, Network, Node, Payload, Service, Task},
+    store::{ObjectId, Store},
 };
 
 /// What an event is about.
@@ -31,6 +32,10 @@ pub enum EventKind {
     Service,
     /// A task.
     Task,
+    /// A secret.
+    Secret,
+    /// A config.
+    Config,
 }
 
 impl EventKind {
@@ -42,6 +47,8 @@ impl EventKind {
             Self::Network => "network",
             Self::Service => "service",
             Self::Task => "task",
+            Self::Secret => "secret",
+            Self::Config => "config",
         }
     }
 }
@@ -91,6 +98,7 @@ pub type Number = u64;
 /// What was seen of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Seen {
+    kind: EventKind,
     version: Revision,
     /// What names it.
     about: Labels,
@@ -105,12 +113,9 @@ pub struct Forgotten(pub u64);
 /// The latest events.
 #[derive(Debug)]
 pub struct EventLog {
-    /// Nothing is news at the first look.
-    looked: bool,
-    nodes: BTreeMap<NodeId, Seen>,
-    networks: BTreeMap<NetworkId, Seen>,
-    services: BTreeMap<ServiceId, Seen>,
-    tasks: BTreeMap<TaskId, Seen>,
+    /// The store's revision at the last look.
+    looked: Option<Revision>,
+    seen: BTreeMap<ObjectId, Seen>,
     events: VecDeque<Arc<Event>>,
     /// The number of the next event.
     next: Number,
@@ -121,27 +126,19 @@ impl EventLog {
     /// A history that keeps so many events.
     #[must_use]
     pub fn keeping(most: usize) -> Self {
-        Self {
-            looked: false,
-            nodes: BTreeMap::new(),
-            networks: BTreeMap::new(),
-            services: BTreeMap::new(),
-            tasks: BTreeMap::new(),
-            events: VecDeque::new(),
-            next: 0,
-            most,
-        }
+        Self { looked: None, seen: BTreeMap::new(), events: VecDeque::new(), next: 0, most }
     }
 
     /// Takes in what has changed since the last look; the number of the event to come next.
     pub fn look(&mut self, store: &Store, now_ms: u64) -> Number {
-        let mut fresh = Vec::new();
-        let out = &mut fresh;
-        diff(EventKind::Node, &mut self.nodes, store.nodes.iter(), now_ms, out);
-        diff(EventKind::Network, &mut self.networks, store.networks.iter(), now_ms, out);
-        diff(EventKind::Service, &mut self.services, store.services.iter(), now_ms, out);
-        diff(EventKind::Task, &mut self.tasks, store.tasks.iter(), now_ms, out);
-        if std::mem::replace(&mut self.looked, true) {
+        let looked = self.looked.replace(store.revision);
+        let changes = looked
+            .and_then(|revision| store.changes(revision))
+            .unwrap_or_else(|| store.objects().chain(self.seen.keys().copied()).collect());
+        let mut fresh: Vec<Event> =
+            changes.into_iter().filter_map(|id| self.compare(store, id, now_ms)).collect();
+        // Nothing is news at the first look.
+        if looked.is_some() {
             fresh.sort_by_key(|event| event.at_ms);
             self.next += fresh.len() as u64;
             self.events.extend(fresh.into_iter().map(Arc::new));
@@ -149,6 +146,48 @@ impl EventLog {
             self.events.drain(..excess);
         }
         self.next
+    }
+
+    /// What became of an object since it was seen last.
+    fn compare(&mut self, store: &Store, id: ObjectId, now_ms: u64) -> Option<Event> {
+        let object: Option<&dyn Observed> = match id {
+            ObjectId::Node(id) => store.nodes.get(&id).map(|n| n as _),
+            ObjectId::Network(id) => store.networks.get(&id).map(|n| n as _),
+            ObjectId::Service(id) => store.services.get(&id).map(|s| s as _),
+            ObjectId::Task(id) => store.tasks.get(&id).map(|t| t as _),
+            ObjectId::Payload(id) => store.payloads.get(&id).map(|p| p as _),
+        };
+        let Some(object) = object else {
+            let Seen { kind, about: attributes, .. } = self.seen.remove(&id)?;
+            let (action, id) = (Action::Remove, id.to_string());
+            return Some(Event { at_ms: now_ms, kind, action, id, attributes });
+        };
+        let kind = object.kind();
+        let event = |at_ms, action, attributes| {
+            Some(Event { at_ms, kind, action, id: id.to_string(), attributes })
+        };
+        let meta = object.meta();
+        if self.seen.get(&id).is_some_and(|before| before.version == meta.version) {
+            return None;
+        }
+        let (about, now) = (object.about(), object.now());
+        let after = Seen { kind, version: meta.version, about, now };
+        let mut attributes = after.about.clone();
+        let Some(before) = self.seen.insert(id, after.clone()) else {
+            return event(meta.created_ms, Action::Create, attributes);
+        };
+        // Managers and nodes write to a task more than there is to tell.
+        if kind == EventKind::Task && before.now == after.now {
+            return None;
+        }
+        for (what, new) in after.now {
+            let old = before.now.get(what).cloned().unwrap_or_default();
+            if old != new {
+                attributes.insert(format!("{what}.old"), old);
+                attributes.insert(format!("{what}.new"), new);
+            }
+        }
+        event(meta.updated_ms, Action::Update, attributes)
     }
 
     /// The number of the event to come next.
@@ -180,59 +219,10 @@ impl EventLog {
 
 /// What events tell of an object.
 trait Observed {
+    fn kind(&self) -> EventKind;
     fn meta(&self) -> &Meta;
     fn about(&self) -> Labels;
     fn now(&self) -> BTreeMap<&'static str, String>;
-}
-
-/// Tells what became of objects, and remembers how they are. Objects whose version is known are
-/// only counted.
-fn diff<'a, K: Ord + Copy + ToString + 'a, T: Observed + 'a>(
-    kind: EventKind,
-    seen: &mut BTreeMap<K, Seen>,
-    objects: impl Iterator<Item = (&'a K, &'a T)> + Clone,
-    now_ms: u64,
-    out: &mut Vec<Event>,
-) {
-    let mut there = 0;
-    for (key, object) in objects.clone() {
-        there += 1;
-        let meta = object.meta();
-        let before = seen.get(key);
-        if before.is_some_and(|before| before.version == meta.version) {
-            continue;
-        }
-        let after = Seen { version: meta.version, about: object.about(), now: object.now() };
-        let mut attributes = after.about.clone();
-        let (action, at_ms) = match before {
-            None => (Action::Create, meta.created_ms),
-            Some(before) => {
-                for (what, new) in &after.now {
-                    let old = before.now.get(what).map_or("", String::as_str);
-                    if old != new {
-                        attributes.insert(format!("{what}.old"), old.to_owned());
-                        attributes.insert(format!("{what}.new"), new.clone());
-                    }
-                }
-                (Action::Update, meta.updated_ms)
-            }
-        };
-        out.push(Event { at_ms, kind, action, id: key.to_string(), attributes });
-        seen.insert(*key, after);
-    }
-    if seen.len() == there {
-        return;
-    }
-    let keys: BTreeSet<K> = objects.map(|(key, _)| *key).collect();
-    seen.retain(|key, gone| {
-        let stays = keys.contains(key);
-        if !stays {
-            let (action, id) = (Action::Remove, key.to_string());
-            let attributes = std::mem::take(&mut gone.about);
-            out.push(Event { at_ms: now_ms, kind, action, id, attributes });
-        }
-        stays
-    });
 }
 
 fn named(name: &str) -> Labels {
@@ -240,6 +230,10 @@ fn named(name: &str) -> Labels {
 }
 
 impl Observed for Node {
+    fn kind(&self) -> EventKind {
+        EventKind::Node
+    }
+
     fn meta(&self) -> &Meta {
         &self.meta
     }
@@ -258,6 +252,10 @@ impl Observed for Node {
 }
 
 impl Observed for Network {
+    fn kind(&self) -> EventKind {
+        EventKind::Network
+    }
+
     fn meta(&self) -> &Meta {
         &self.meta
     }
@@ -272,6 +270,10 @@ impl Observed for Network {
 }
 
 impl Observed for Service {
+    fn kind(&self) -> EventKind {
+        EventKind::Service
+    }
+
     fn meta(&self) -> &Meta {
         &self.meta
     }
@@ -292,7 +294,32 @@ impl Observed for Service {
     }
 }
 
+impl Observed for Payload {
+    fn kind(&self) -> EventKind {
+        match self.kind {
+            PayloadKind::Secret => EventKind::Secret,
+            PayloadKind::Config => EventKind::Config,
+        }
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    fn about(&self) -> Labels {
+        named(&self.spec.name)
+    }
+
+    fn now(&self) -> BTreeMap<&'static str, String> {
+        BTreeMap::new()
+    }
+}
+
 impl Observed for Task {
+    fn kind(&self) -> EventKind {
+        EventKind::Task
+    }
+
     fn meta(&self) -> &Meta {
         &self.meta
     }
@@ -379,6 +406,28 @@ mod tests {
     }
 
     #[test]
+    fn secrets_are_news_and_what_is_in_them_is_not() {
+        let mut bench = Bench::with_nodes(1);
+        let mut log = EventLog::keeping(100);
+        log.look(&bench.store, 0);
+        let (id, kind) = (mesh_types::PayloadId::from_bits(1), PayloadKind::Secret);
+        let (labels, data) = (Labels::new(), b"hunter2".to_vec().into());
+        let spec = crate::model::PayloadSpec {
+            name: "key".into(),
+            labels,
+            data,
+            template: false,
+            driver: None,
+        };
+        bench.apply(Command::CreatePayload { id, kind, spec }).unwrap();
+        log.look(&bench.store, 0);
+        bench.apply(Command::RemovePayload { id }).unwrap();
+        log.look(&bench.store, 0);
+        assert_eq!(lines(&log, 0), ["secret create name=key", "secret remove name=key"]);
+        assert!(!format!("{:?}", log.from(0)).contains("hunter2"));
+    }
+
+    #[test]
     fn tasks_tell_how_they_fare() {
         let mut bench = Bench::with_nodes(1);
         let mut log = EventLog::keeping(100);
@@ -393,6 +442,20 @@ mod tests {
         assert_eq!(event.attributes["state.old"], "assigned");
         assert_eq!(event.attributes["state.new"], "failed");
         assert_eq!(event.attributes["service"], "web");
+    }
+
+    #[test]
+    fn a_task_that_fares_as_before_is_no_news() {
+        let mut bench = Bench::with_nodes(1);
+        let web = bench.create_service(1, service("web", 1, &[]));
+        bench.run();
+        let task = bench.live(web)[0].clone();
+        let mut log = EventLog::keeping(100);
+        let next = log.look(&bench.store, 0);
+        bench.now_ms += 1;
+        bench.report(task.id, task.status.state);
+        assert_ne!(bench.store.tasks[&task.id].meta.version, task.meta.version, "it was written");
+        assert_eq!(log.look(&bench.store, 0), next);
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Small specs and a store to try them on.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{
-    ClusterId, NetworkId, NodeId, Protocol, Revision, ServiceId, TaskId,
-    resources::Amount,
+    NetworkId, NodeId, Protocol, Revision, ServiceId, TaskId,
+    resources::Stock,
     spec::{
         EndpointMode, NetworkAttachment, NetworkSpec, PortSpec, RestartPolicy, Runtime,
         ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy,
@@ -15,15 +15,13 @@ use mesh_types::{
 use crate::{
     command::{Command, InitCluster, NewNode, NodeReport, Outcome, Proposal, Rejection},
     leader::{LeaderMemory, decide},
-    model::{
-        ClusterSpec, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Service, Stop,
-        Task,
-    },
+    model::{NodeDescription, NodeState, NodeStatus, Role, Service, Silent, Stop, Task},
     store::Store,
 };
 
 /// What each node has.
-pub(crate) const NODE_CAPACITY: Amount = Amount { nano_cpus: 4_000_000_000, memory_bytes: 8 << 30 };
+pub(crate) const NODE_CAPACITY: Stock =
+    Stock { nano_cpus: 4_000_000_000, memory_bytes: 8 << 30, generic: BTreeMap::new() };
 
 pub(crate) fn node_id(number: u128) -> NodeId {
     NodeId::from_bits(number)
@@ -38,35 +36,19 @@ pub(crate) fn service_id(number: u128) -> ServiceId {
 }
 
 pub(crate) fn new_node(number: u8, role: Role) -> NewNode {
-    let address = IpAddr::from([192, 0, 2, number]);
-    NewNode {
-        id: node_id(u128::from(number)),
-        spec: NodeSpec { role, ..NodeSpec::default() },
-        description: NodeDescription {
-            hostname: format!("n{number}"),
-            host_routes: ["192.0.2.0/24".parse().unwrap()].into(),
-            nano_cpus: NODE_CAPACITY.nano_cpus,
-            memory_bytes: NODE_CAPACITY.memory_bytes,
-            ..NodeDescription::default()
-        },
-        address: (address, 2377).into(),
-        vtep: address,
-    }
+    let id = node_id(u128::from(number));
+    let description = NodeDescription {
+        hostname: format!("n{number}"),
+        host_routes: ["192.0.2.0/24".parse().unwrap()].into(),
+        nano_cpus: NODE_CAPACITY.nano_cpus,
+        memory_bytes: NODE_CAPACITY.memory_bytes,
+        ..NodeDescription::default()
+    };
+    NewNode { description, ..NewNode::example(id, role, ([192, 0, 2, number], 2377).into()) }
 }
 
 pub(crate) fn init() -> InitCluster {
-    InitCluster {
-        id: ClusterId::from_bits(1),
-        spec: ClusterSpec::default(),
-        ca_cert_pem: String::new(),
-        ca_key_pem: String::new(),
-        worker_secret: [1; 16],
-        manager_secret: [2; 16],
-        gossip_key: [3; 32],
-        ingress: network_id(0),
-        ingress_encrypted: false,
-        first: new_node(1, Role::Manager),
-    }
+    InitCluster { ingress: network_id(0), ..InitCluster::example(new_node(1, Role::Manager)) }
 }
 
 pub(crate) fn network(name: &str, subnet: Option<&str>) -> NetworkSpec {
@@ -76,6 +58,7 @@ pub(crate) fn network(name: &str, subnet: Option<&str>) -> NetworkSpec {
         subnet: subnet.map(|text| text.parse().unwrap()),
         gateway: None,
         ip_range: None,
+        aux_addresses: BTreeMap::new(),
         mtu: None,
         attachable: false,
         internal: false,
@@ -163,12 +146,19 @@ impl Bench {
     }
 
     pub(crate) fn node_status(&mut self, number: u8, state: NodeState, lost: bool) {
+        self.say_of_node(number, NodeStatus { state, lost, ..NodeStatus::default() });
+    }
+
+    /// Its daemon is heard, its data path is not.
+    pub(crate) fn cut_off(&mut self, number: u8, lost: bool) {
+        let state = if lost { NodeState::Down } else { NodeState::Disconnected };
+        let silent = Silent::DataPath;
+        self.say_of_node(number, NodeStatus { state, lost, silent, ..NodeStatus::default() });
+    }
+
+    pub(crate) fn say_of_node(&mut self, number: u8, status: NodeStatus) {
         let id = node_id(u128::from(number));
-        let report = NodeReport {
-            id,
-            status: Some(NodeStatus { state, lost, ..NodeStatus::default() }),
-            description: None,
-        };
+        let report = NodeReport { id, status: Some(status), description: None };
         self.apply(Command::ReportNodes(vec![report])).unwrap();
     }
 
@@ -200,13 +190,16 @@ impl Bench {
             let all = self.store.nodes.keys();
             self.memory.acked = all.map(|node| (*node, self.store.revision)).collect();
         }
-        let ids = &mut self.ids;
-        let mut fresh = || {
+        let fresh = |ids: &mut u128| {
             *ids += 1;
             // Ids do not come in order.
             ids.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
         };
-        let decision = decide(&self.store, &mut self.memory, self.now_ms, &mut fresh);
+        let (mut afresh, mut same) = (self.memory.afresh(), self.ids);
+        let expected = decide(&self.store, &mut afresh, self.now_ms, &mut || fresh(&mut same));
+        let ids = &mut self.ids;
+        let decision = decide(&self.store, &mut self.memory, self.now_ms, &mut || fresh(ids));
+        assert_eq!(decision, expected, "a look at everything finds something else");
         let busy = !decision.commands.is_empty();
         for command in decision.commands {
             self.apply(command).unwrap();
@@ -260,7 +253,8 @@ impl Bench {
 
     /// Whether a task's node hears nothing now.
     pub(crate) fn is_deaf(&self, task: &Task) -> bool {
-        task.node.and_then(|id| self.store.nodes.get(&id)).is_none_or(Node::is_down)
+        let node = task.node.and_then(|id| self.store.nodes.get(&id));
+        node.is_none_or(|node| node.is_down() && !node.is_cut_off())
     }
 
     /// The tasks of a service that are not over.

@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{Command, Rejection},
-    model::{ClusterSpec, Node, NodeDescription, NodeSpec, Role},
+    model::{ClusterSpec, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role},
     store::Store,
 };
 
@@ -108,8 +108,10 @@ impl Command {
             Self::Init(init) => init.first.description.lower(level),
             Self::AddNode(new) => new.description.lower(level),
             Self::ReportNodes(reports) => {
-                let said = reports.iter_mut().filter_map(|report| report.description.as_mut());
-                said.for_each(|description| description.lower(level));
+                for report in reports {
+                    report.description.iter_mut().for_each(|said| said.lower(level));
+                    report.status.iter_mut().for_each(|status| status.lower(level));
+                }
             }
             Self::ReportTasks { statuses, .. } if level < Level(2) => {
                 statuses.iter_mut().for_each(|(_, status)| status.unhealthy = false);
@@ -132,6 +134,9 @@ impl Command {
             Self::CreateNetwork { spec, .. } => network(spec),
             Self::UpdateNode { spec, .. } => node(spec),
             Self::UpdateCluster { spec, .. } => cluster(spec),
+            Self::SetUnlockKey(_) => Some(Need(Level(2), "--autolock")),
+            Self::MoveNode { .. } => Some(Need(Level(2), "another address of a node")),
+            Self::CreatePayload { kind, .. } => Some(Need(Level(2), kind.name())),
             // The leader proposes it once all managers know it.
             Self::RaiseLevel(_) => None,
             Self::Init(_)
@@ -148,7 +153,9 @@ impl Command {
             | Self::RotateCa { .. }
             | Self::FinishCaRotation { .. }
             | Self::RotateGossipKey { .. }
-            | Self::AdvanceGossipKey { .. } => None,
+            | Self::AdvanceGossipKey { .. }
+            | Self::UpdatePayload { .. }
+            | Self::RemovePayload { .. } => None,
         }
     }
 }
@@ -157,16 +164,19 @@ fn service(spec: &ServiceSpec) -> Option<Need> {
     let ServiceSpec {
         name: _,
         labels: _,
-        mode: _,
+        mode,
         task: of_task,
         networks: _,
         endpoint_mode: _,
         ports: _,
-        update: _,
-        rollback: _,
+        update,
+        rollback,
         raw: _,
     } = spec;
-    task(of_task)
+    let job = mode.is_job().then_some(Need(Level(2), "a job"));
+    let deadline = update.deadline.or(rollback.deadline);
+    let deadline = deadline.map(|_| Need(Level(2), "a progress deadline"));
+    task(of_task).max(job).max(deadline)
 }
 
 /// Of managers, and of the node that is to run it.
@@ -186,15 +196,23 @@ fn task(spec: &TaskSpec) -> Option<Need> {
         constraints,
         force_update: _,
         dns: _,
-        resources: _,
+        resources,
         spread: _,
         max_per_node: _,
+        platforms,
         container: asked,
+        host_ports,
+        host_network,
     } = spec;
-    let container = *runtime == Runtime::Oci || !asked.is_default();
+    let generic = !resources.reserved.generic.is_empty();
+    let generic = generic.then_some(Need(Level(2), "--generic-resource"));
+    let container = *runtime == Runtime::Oci || !platforms.is_empty() || !asked.is_default();
     let container = container.then_some(Need(Level(2), "a container"));
     let templates = asked.templates.then_some(Need(Level(2), "a template (`{{…}}`)"));
-    let needs = [container, templates, constraints.iter().filter_map(constraint).max()];
+    let constraint = constraints.iter().filter_map(constraint).max();
+    let host_ports = (!host_ports.is_empty()).then_some(Need(Level(2), "--publish mode=host"));
+    let host_network = host_network.then_some(Need(Level(2), "--network host"));
+    let needs = [container, generic, templates, constraint, host_ports, host_network];
     needs.into_iter().flatten().max()
 }
 
@@ -218,6 +236,7 @@ fn network(spec: &NetworkSpec) -> Option<Need> {
         subnet: _,
         gateway: _,
         ip_range: _,
+        aux_addresses,
         mtu: _,
         attachable: _,
         internal: _,
@@ -225,7 +244,7 @@ fn network(spec: &NetworkSpec) -> Option<Need> {
         encrypted: _,
         options: _,
     } = spec;
-    None
+    (!aux_addresses.is_empty()).then_some(Need(Level(2), "--aux-address"))
 }
 
 fn node(spec: &NodeSpec) -> Option<Need> {
@@ -243,8 +262,9 @@ fn cluster(spec: &ClusterSpec) -> Option<Need> {
         certificate_secs: _,
         reschedule_after_secs: _,
         encryption: _,
+        external_cas,
     } = spec;
-    None
+    (!external_cas.is_empty()).then_some(Need(Level(2), "--external-ca"))
 }
 
 impl NodeDescription {
@@ -263,9 +283,35 @@ impl NodeDescription {
             level,
             runtimes,
             engine_labels,
+            held_ports,
+            generic,
+            unsealed,
+            advice,
         } = self;
         if to < Level(2) {
             (*level, *runtimes, *engine_labels) = Default::default();
+            (*held_ports, *generic, *unsealed, *advice) = Default::default();
+        }
+    }
+
+    /// As a store of a level keeps it.
+    #[must_use]
+    pub fn at(mut self, level: Level) -> Self {
+        self.lower(level);
+        self
+    }
+}
+
+impl NodeStatus {
+    /// Leaves out what came after a level.
+    fn lower(&mut self, to: Level) {
+        let Self { state, message: _, lost: _, silent, since_ms } = self;
+        if to < Level(2) {
+            // The versions before know no node that comes back from there, or is lost after it.
+            if *state == NodeState::Disconnected {
+                *state = NodeState::Down;
+            }
+            (*silent, *since_ms) = Default::default();
         }
     }
 

@@ -1,11 +1,12 @@
 //! What may be written while managers of several versions apply one log.
 
-use mesh_types::{spec::Labels, task::TaskState};
+use mesh_types::{generic::Generic, spec::Labels, task::TaskState};
 
 use super::*;
 use crate::{
     command::NodeReport,
     fixtures::{Bench, new_node, node_id, service, service_id},
+    model::Silent,
     stream::assignments,
 };
 
@@ -26,6 +27,10 @@ fn described() -> NodeDescription {
         level: Level::OWN,
         runtimes: ["process".to_owned()].into(),
         engine_labels: Labels::from([("disk".to_owned(), "ssd".to_owned())]),
+        held_ports: [("22/tcp".to_owned(), "sshd".to_owned())].into(),
+        generic: Generic::parse("gpu=a").unwrap(),
+        unsealed: Some("a program has its port".to_owned()),
+        advice: vec!["a firewall drops it: let it pass".to_owned()],
         ..new_node(2, Role::Worker).description
     }
 }
@@ -67,6 +72,31 @@ fn what_is_new_waits_for_the_level() {
     say(&mut bench, 2, described());
     assert_eq!(stored(&bench), described());
     assert_eq!(create.clone().fit(bench.store.level), Ok(create));
+}
+
+/// The first release would wait for ever for a node that is disconnected to be lost.
+#[test]
+fn what_became_of_a_node_is_said_in_words_that_all_managers_know() {
+    let new = NodeStatus {
+        state: NodeState::Disconnected,
+        message: "silent".into(),
+        lost: false,
+        silent: Silent::Both,
+        since_ms: Some(5),
+    };
+    let old =
+        NodeStatus { state: NodeState::Down, message: "silent".into(), ..NodeStatus::default() };
+    let report = |status: &NodeStatus| {
+        let status = Some(status.clone());
+        Command::ReportNodes(vec![NodeReport { id: node_id(1), status, description: None }])
+    };
+    assert_eq!(report(&new).fit(Level(1)), Ok(report(&old)));
+    assert_eq!(report(&new).fit(Level(2)), Ok(report(&new)));
+    let address = std::net::SocketAddr::from(([192, 0, 2, 9], 2377));
+    let moved = Command::MoveNode { id: node_id(2), address, vtep: address.ip() };
+    let refusal = moved.clone().fit(Level(1)).unwrap_err().to_string();
+    assert!(refusal.contains("another address of a node"), "{refusal}");
+    assert_eq!(moved.clone().fit(Level(2)), Ok(moved));
 }
 
 #[test]

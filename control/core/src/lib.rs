@@ -26,6 +26,7 @@ pub mod limit;
 pub mod model;
 pub mod pace;
 pub mod routes;
+pub mod schedule;
 pub mod store;
 pub mod stream;
 pub mod token;

@@ -9,16 +9,26 @@ use ipnetwork::IpNetwork;
 use mesh_types::{
     ClusterId, Encryption, EndpointId, Epoch, NetworkId, NodeId, NodeNumber, Revision, ServiceId,
     TaskId, Vni,
-    resources::Amount,
+    generic::Generic,
+    resources::Stock,
     spec::{
-        Constraint, ConstraintKey, Labels, NetworkAttachment, NetworkSpec, PortSpec, ServiceSpec,
-        TaskSpec, UpdatePolicy,
+        Constraint, ConstraintKey, Labels, NetworkAttachment, NetworkSpec, Platform, PortSpec,
+        ServiceSpec, TaskSpec, UpdatePolicy,
     },
     task::{EndpointLease, TaskState, TaskStatus},
 };
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
+
+mod job;
+mod managers;
+mod pause;
+mod payload;
+
+pub use job::JobRun;
+pub use managers::{ExternalCa, Recovered, UnlockKey};
+pub use payload::{Payload, PayloadSpec};
 
 /// What every object has. Times are milliseconds since the Unix epoch, as the proposer saw them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -42,7 +52,7 @@ pub struct Cluster {
     pub spec: ClusterSpec,
     /// The root certificate, PEM.
     pub ca_cert_pem: String,
-    /// The root key, PEM (PKCS #8). The log is sealed at rest.
+    /// The root key, PEM (PKCS #8); empty if only an external CA has it. The log is sealed at rest.
     pub ca_key_pem: String,
     /// The secret of the worker token.
     pub worker_secret: [u8; 16],
@@ -75,6 +85,12 @@ pub struct Cluster {
     /// while, their word in raft is not.
     #[serde(default)]
     pub removed_managers: Vec<NodeId>,
+    /// With autolock: the key that seals the managers' own keys on their disks.
+    #[serde(default)]
+    pub unlock_key: Option<UnlockKey>,
+    /// The last recovery from a lost quorum or a backup.
+    #[serde(default)]
+    pub recovered: Option<Recovered>,
 }
 
 impl Cluster {
@@ -204,6 +220,37 @@ pub struct ClusterSpec {
     /// How encrypted networks are.
     #[serde(default)]
     pub encryption: Encryption,
+    /// Servers that sign the nodes' certificates in place of the managers.
+    #[serde(default)]
+    pub external_cas: Vec<ExternalCa>,
+}
+
+impl ClusterSpec {
+    /// Reads an address pool.
+    ///
+    /// # Errors
+    /// Why it is none, with the text.
+    pub fn pool(text: &str) -> Result<IpNetwork, String> {
+        let pool: IpNetwork = text.parse().map_err(|error| format!("`{text}`: {error}"))?;
+        if !pool.is_ipv4() {
+            return Err(format!("{pool}: networks have IPv4 subnets alone"));
+        }
+        if pool.ip() != pool.network() {
+            return Err(format!("{pool}: it should be {}/{}", pool.network(), pool.prefix()));
+        }
+        Ok(pool)
+    }
+
+    /// Whether each address pool has room for a subnet.
+    ///
+    /// # Errors
+    /// Which one has none.
+    pub fn check_pools(&self) -> Result<(), String> {
+        match self.address_pools.iter().find(|pool| pool.prefix() > self.subnet_len) {
+            Some(pool) => Err(format!("{pool} is smaller than one subnet of /{}", self.subnet_len)),
+            None => Ok(()),
+        }
+    }
 }
 
 impl Default for ClusterSpec {
@@ -221,6 +268,7 @@ impl Default for ClusterSpec {
             certificate_secs: 90 * 24 * 3600,
             reschedule_after_secs: 15,
             encryption: Encryption::default(),
+            external_cas: Vec::new(),
         }
     }
 }
@@ -259,23 +307,52 @@ impl Node {
         self.voter.unwrap_or(self.number)
     }
 
-    /// Its daemon is not heard, or left: it can neither be told nor tell anything.
+    /// It is out of reach, or left: nobody waits for what it has to tell.
     #[must_use]
     pub fn is_down(&self) -> bool {
         matches!(self.status.state, NodeState::Down | NodeState::Disconnected)
     }
 
+    /// Its daemon does what it is told, but most other nodes get no answer from its data path.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.is_down() && self.status.silent == Silent::DataPath
+    }
+
+    /// Whether its tasks serve anybody, as far as the others can tell.
+    #[must_use]
+    pub fn serves(&self) -> bool {
+        let missed = matches!(self.status.silent, Silent::DataPath | Silent::Both);
+        !(self.status.lost || self.is_down() && missed)
+    }
+
     /// What its tasks can have of it.
     #[must_use]
-    pub fn capacity(&self) -> Amount {
-        let NodeDescription { nano_cpus, memory_bytes, .. } = self.description;
-        Amount { nano_cpus, memory_bytes }
+    pub fn capacity(&self) -> Stock {
+        let NodeDescription { nano_cpus, memory_bytes, generic, .. } = &self.description;
+        let (nano_cpus, memory_bytes) = (*nano_cpus, *memory_bytes);
+        Stock { nano_cpus, memory_bytes, generic: generic.counts() }
     }
 
     /// Whether it can run a task, as far as that does not change from one moment to the next.
     #[must_use]
     pub fn suits(&self, task: &TaskSpec) -> bool {
-        self.understands(task) && self.runs(task) && self.satisfies(&task.constraints)
+        self.understands(task)
+            && self.runs(task)
+            && self.satisfies(&task.constraints)
+            && self.is_one_of(&task.platforms)
+    }
+
+    /// Whether an image for these platforms is for it, too. One that names none may be.
+    #[must_use]
+    pub fn is_one_of(&self, platforms: &[Platform]) -> bool {
+        let NodeDescription { architecture: own, os, .. } = &self.description;
+        let same = |platform: &Platform| {
+            let wanted = &platform.architecture;
+            (wanted.is_empty() || architecture(wanted) == architecture(own))
+                && (platform.os.is_empty() || platform.os == *os)
+        };
+        platforms.is_empty() || platforms.iter().any(same)
     }
 
     /// Whether it has the task's runtime. One that names none is of a version that had one alone.
@@ -414,11 +491,33 @@ pub struct NodeDescription {
     /// Labels that the machine's own configuration gives it.
     #[serde(default)]
     pub engine_labels: Labels,
+    /// Published ports that programs of the machine had first, as `22/tcp`, and the program's name:
+    /// they do not answer there. The first [`NodeDescription::HELD_MAX`] of them.
+    #[serde(default)]
+    pub held_ports: BTreeMap<String, String>,
+    /// Its generic resources.
+    #[serde(default)]
+    pub generic: Generic,
+    /// Why it cannot seal packets of encrypted networks, if so: peers only miss it.
+    #[serde(default)]
+    pub unsealed: Option<String>,
+    /// What its operator should look at on the machine, a sentence each with the remedy: the first
+    /// [`NodeDescription::ADVICE_MAX`], of [`NodeDescription::ADVICE_LENGTH_MAX`] characters.
+    #[serde(default)]
+    pub advice: Vec<String>,
 }
 
 impl NodeDescription {
     /// The most addresses and routes of its own: more are condensed ([`crate::routes`]).
     pub const ROUTES_MAX: usize = 16_384;
+    /// The most ports of its programs.
+    pub const HELD_MAX: usize = 256;
+    /// The most characters of a reason.
+    pub const REASON_MAX: usize = 512;
+    /// The most pieces of advice.
+    pub const ADVICE_MAX: usize = 16;
+    /// The most characters of one: commands are in it.
+    pub const ADVICE_LENGTH_MAX: usize = 1024;
 
     /// Whether it is within what a node may say of itself: every manager keeps it, and every change
     /// of it.
@@ -448,6 +547,27 @@ impl NodeDescription {
                 NAMES_MAX
             ));
         }
+        let held = self.held_ports.iter().flat_map(|(port, program)| [port, program]);
+        if self.held_ports.len() > Self::HELD_MAX || held.into_iter().any(|t| t.len() > TEXT_MAX) {
+            return Err(format!(
+                "the node names too many ports of its programs, or too long ones: {} of {TEXT_MAX} \
+                 bytes can be kept",
+                Self::HELD_MAX
+            ));
+        }
+        if self.unsealed.iter().any(|why| why.chars().count() > Self::REASON_MAX) {
+            let max = Self::REASON_MAX;
+            return Err(format!("the node says why it cannot seal in more than {max} characters"));
+        }
+        let long = |what: &String| what.chars().count() > Self::ADVICE_LENGTH_MAX;
+        if self.advice.len() > Self::ADVICE_MAX || self.advice.iter().any(long) {
+            return Err(format!(
+                "the node has too much advice for its operator: {} pieces of {} characters can be \
+                 kept",
+                Self::ADVICE_MAX,
+                Self::ADVICE_LENGTH_MAX
+            ));
+        }
         if host_routes.len() > Self::ROUTES_MAX {
             return Err(format!(
                 "the node has {} addresses and routes of its own; subnets can be kept apart from \
@@ -456,6 +576,7 @@ impl NodeDescription {
                 Self::ROUTES_MAX
             ));
         }
+        self.generic.check()?;
         if keys.trusts.len().max(keys.opens.len()) > KEYS_MAX {
             return Err(format!("the node says that it holds more than {KEYS_MAX} keys"));
         }
@@ -470,9 +591,48 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// Why it is not ready.
     pub message: String,
-    /// Neither its daemon nor its data path was heard for [`ClusterSpec::reschedule_after_secs`]:
-    /// its tasks are replaced. (A node whose daemon alone is silent is down, and keeps its tasks.)
+    /// It was out of reach for [`ClusterSpec::reschedule_after_secs`]: its tasks are replaced. (A
+    /// node whose daemon alone is silent keeps them.)
     pub lost: bool,
+    /// What of it is not heard.
+    #[serde(default)]
+    pub silent: Silent,
+    /// Since when it is as it is, ms since the epoch; `None`: nobody said.
+    #[serde(default)]
+    pub since_ms: Option<u64>,
+}
+
+impl NodeStatus {
+    /// The reason of a node that left.
+    const LEFT: &str = "the node left the cluster";
+
+    /// Of a node that says that it leaves.
+    #[must_use]
+    pub fn left() -> Self {
+        let (state, message) = (NodeState::Down, Self::LEFT.to_owned());
+        Self { state, message, lost: true, ..Self::default() }
+    }
+
+    /// Whether the node said that it leaves. It comes back under another id or not at all.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.state == NodeState::Down && self.message == Self::LEFT
+    }
+}
+
+/// What of a node is not heard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Silent {
+    /// Nothing, or nobody said what.
+    #[default]
+    Nothing,
+    /// Its daemon. Its tasks serve on.
+    Daemon,
+    /// Its data path, for most other nodes: its tasks serve hardly anybody. It can be told.
+    DataPath,
+    /// Both.
+    Both,
 }
 
 /// The leader's verdict about a node.
@@ -482,11 +642,12 @@ pub enum NodeState {
     /// Never heard of since the leader changed.
     #[default]
     Unknown,
-    /// Missed its heartbeats.
+    /// It left, or is out of reach for so long that its tasks are replaced. (Below level 2 also
+    /// one that is `Disconnected`.)
     Down,
     /// Has a session.
     Ready,
-    /// Left.
+    /// Out of reach. Its tasks stay where they are, for now.
     Disconnected,
 }
 
@@ -536,6 +697,8 @@ pub enum Holder {
     Vip(ServiceId),
     /// An interface of a task.
     Endpoint(TaskId, EndpointId),
+    /// The user keeps it free (`--aux-address`).
+    Auxiliary,
 }
 
 /// A service.
@@ -562,17 +725,27 @@ pub struct Service {
     pub update: Option<UpdateStatus>,
     /// The places whose new task ended too early in that update, one task each.
     pub update_failures: Vec<UpdateFailure>,
+    /// Its current run, if it is a job.
+    #[serde(default)]
+    pub job: Option<JobRun>,
 }
 
 impl Service {
     /// Whether a task would be made differently today. A spec that came back is not out of date.
     #[must_use]
     pub fn outdates(&self, task: &Task) -> bool {
-        // Who has its image needs no credentials any more.
+        if let Some(run) = self.job {
+            return task.iteration != Some(run.iteration);
+        }
         let same = |of_task: &TaskSpec| {
             let mut wanted = self.spec.task.clone();
+            // Who has its image needs no credentials any more.
             if (TaskState::Ready..=TaskState::Running).contains(&task.status.state) {
                 wanted.container.registry_auth.clone_from(&of_task.container.registry_auth);
+            }
+            // They say where an image can run: of the same image, clients may learn that later.
+            if task.status.state > TaskState::Pending {
+                wanted.platforms.clone_from(&of_task.platforms);
             }
             *of_task == wanted
         };
@@ -596,7 +769,7 @@ impl Service {
     }
 }
 
-/// A new task that ended before its update's monitoring was over.
+/// A new task that ended before its update's monitoring was over, or did not run in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateFailure {
     /// The task.
@@ -605,6 +778,9 @@ pub struct UpdateFailure {
     pub slot: Option<u64>,
     /// Its node, for a global service.
     pub node: Option<NodeId>,
+    /// It missed the progress deadline.
+    #[serde(default)]
+    pub overdue: bool,
 }
 
 /// How an update goes.
@@ -699,6 +875,15 @@ pub struct Task {
     pub running: Option<(Revision, u64)>,
     /// The task of its place that it was made beside, to take over from it (start first).
     pub replaces: Option<TaskId>,
+    /// The run of a job that it belongs to.
+    #[serde(default)]
+    pub iteration: Option<u64>,
+    /// The ports that it holds on its node, from its assignment until it has ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<PortSpec>,
+    /// What it has of its node's generic resources.
+    #[serde(default)]
+    pub generic: Generic,
 }
 
 /// How a task is ended without losing a connection: first it takes no new ones anywhere, then its
@@ -719,7 +904,30 @@ pub enum Stop {
     Released,
 }
 
+/// Where a service wants one task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Place {
+    /// A slot of a replicated service.
+    Slot(u64),
+    /// A node, for a global service.
+    Node(NodeId),
+}
+
+impl Place {
+    /// `None`: one that no service has.
+    #[must_use]
+    pub fn new(slot: Option<u64>, node: Option<NodeId>) -> Option<Self> {
+        slot.map(Self::Slot).or_else(|| node.map(Self::Node))
+    }
+}
+
 impl Task {
+    /// Where its service wants it. It never changes.
+    #[must_use]
+    pub fn place(&self) -> Option<Place> {
+        Place::new(self.slot, self.node)
+    }
+
     /// `<service>.<slot>.<task id>`; the node id stands for the slot of a global service's task.
     #[must_use]
     pub fn name(&self) -> String {

@@ -3,6 +3,7 @@
 //! well, everything runs. The revision stream is followed along on random paths.
 
 mod failures;
+mod jobs;
 mod versions;
 
 use std::{
@@ -14,12 +15,12 @@ use mesh_history::Dice;
 use mesh_types::{
     NetworkId, NodeId, Revision, ServiceId, TaskId,
     record::{RecordSet, Scope},
-    resources::Amount,
+    resources::Stock,
     spec::{
         EndpointMode, FailureAction, RestartCondition, ServiceMode, ServiceSpec, UpdateOrder,
         UpdatePolicy,
     },
-    task::{InterfaceKind, TaskState},
+    task::{InterfaceKind, TaskSet, TaskState},
 };
 
 use crate::{
@@ -30,7 +31,7 @@ use crate::{
     },
     model::{Availability, Holder, Node, NodeState, Role, Stop, Task, UpdateState},
     store::Store,
-    stream::{RecordLog, assignments, subscription},
+    stream::{NodeTasks, RecordLog, assignments},
 };
 
 /// Some seconds' worth, unoptimised.
@@ -71,6 +72,8 @@ struct Sim {
 /// Receivers of the stream that turn to two managers, one of them late.
 struct Follow {
     logs: [RecordLog; 2],
+    /// What nodes were told of their tasks.
+    told: BTreeMap<NodeId, (NodeTasks, TaskSet)>,
     sets: Vec<RecordSet>,
     scopes: BTreeSet<Scope>,
 }
@@ -81,7 +84,8 @@ impl Sim {
         bench.mute = true;
         let logs = [RecordLog::default(), RecordLog::with_tombstones(4)];
         let sets = vec![RecordSet::default(); 3];
-        let follow = Follow { logs, sets, scopes: BTreeSet::from([Scope::Cluster]) };
+        let (told, scopes) = (BTreeMap::new(), BTreeSet::from([Scope::Cluster]));
+        let follow = Follow { logs, told, sets, scopes };
         let (dice, endpoints) = (Dice::new(seed), BTreeMap::new());
         Self { bench, dice, next_object: 1, next_node: 4, endpoints, follow }
     }
@@ -161,6 +165,7 @@ impl Sim {
             monitor: Duration::from_secs(self.dice.below(6)),
             max_failure_ppm: self.dice.pick(&[0, 300_000]).unwrap(),
             order: self.dice.pick(&orders).unwrap(),
+            deadline: self.dice.chance(30).then_some(Duration::from_secs(8)),
         }
     }
 
@@ -182,7 +187,7 @@ impl Sim {
         let before = self.bench.store.clone();
         self.bench.round();
         let memory = &self.bench.memory;
-        for (id, task) in &before.tasks {
+        for (id, task) in before.tasks.iter() {
             let Stop::Draining { at, since_ms } = task.stop else { continue };
             if self.bench.store.tasks.get(id).is_none_or(|task| task.stop != Stop::Released) {
                 continue;
@@ -277,9 +282,12 @@ impl Sim {
                     [NodeState::Down, NodeState::Ready, NodeState::Ready, NodeState::Unknown];
                 let state = self.dice.pick(&states).unwrap_or_default();
                 let number = u8::try_from(id.bits()).unwrap();
-                if state == NodeState::Down && self.dice.chance(50) {
+                if state == NodeState::Down && self.dice.chance(30) {
+                    let lost = self.dice.chance(50);
+                    self.bench.cut_off(number, lost);
+                } else if state == NodeState::Down && self.dice.chance(50) {
                     // Its daemon alone is silent.
-                    self.bench.node_status(number, state, false);
+                    self.bench.node_status(number, NodeState::Disconnected, false);
                 } else {
                     self.bench.node_state(number, state);
                 }
@@ -304,7 +312,8 @@ impl Sim {
     /// Some tasks of reachable nodes go on, fail, or obey.
     fn nodes_report(&mut self) {
         for node in self.nodes() {
-            if self.bench.store.nodes[&node].status.state == NodeState::Down {
+            let seen = &self.bench.store.nodes[&node];
+            if seen.is_down() && !seen.is_cut_off() {
                 continue;
             }
             for assigned in assignments(&self.bench.store, node) {
@@ -370,6 +379,8 @@ impl Sim {
             let count = match service.spec.mode {
                 ServiceMode::Replicated { replicas } => usize::try_from(replicas).unwrap(),
                 ServiceMode::Global => store.nodes.len(),
+                // They have their own checks.
+                ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => continue,
             };
             // An update goes on for as long as a task waits for room.
             let waits = wanted.iter().any(|task| lacks_room(task));
@@ -406,6 +417,7 @@ fn check_leases(store: &Store) {
         assert!(vnis.insert(network.vni));
         for (address, holder) in &network.leases {
             let known = match holder {
+                Holder::Auxiliary => network.spec.aux_addresses.values().any(|aux| aux == address),
                 Holder::Gateway => *address == network.gateway,
                 Holder::Vip(service) => {
                     store.services[service].vips.contains(&(network.id, *address))
@@ -458,17 +470,17 @@ fn check_leases(store: &Store) {
 
 /// No node has more reserved than it has.
 fn check_room(store: &Store) {
-    let mut reserved: BTreeMap<NodeId, Amount> = BTreeMap::new();
+    let mut reserved: BTreeMap<NodeId, Stock> = BTreeMap::new();
     for task in store.tasks.values() {
         let state = task.status.state;
         if let Some(node) = task.node.filter(|_| state >= TaskState::Assigned && !state.is_final())
         {
             let sum = reserved.entry(node).or_default();
-            *sum = sum.plus(task.spec.resources.reserved);
+            *sum = sum.plus(&task.spec.resources.reserved);
         }
     }
     for (node, sum) in reserved {
-        assert_eq!(sum.min(NODE_CAPACITY), sum, "more is reserved than there is on {node}");
+        assert_eq!(sum.min(&NODE_CAPACITY), sum, "more is reserved than there is on {node}");
     }
 }
 
@@ -505,6 +517,28 @@ fn snapshot(log: &RecordLog, wanted: &BTreeSet<Scope>) -> RecordSet {
 }
 
 impl Follow {
+    /// Tells a node what it has not heard yet of its tasks; the scopes that it subscribes to.
+    fn tell(&mut self, store: &Store, node: NodeId) -> BTreeSet<Scope> {
+        let (tasks, told) =
+            self.told.entry(node).or_insert_with(|| (NodeTasks::new(node), TaskSet::default()));
+        if let Some(TaskSet { assigned, ended, gone }) = tasks.update(store) {
+            let stays = |id: &TaskId| {
+                gone.as_ref().is_some_and(|gone| !gone.contains(id))
+                    && !ended.contains(id)
+                    && !assigned.iter().any(|task| task.id == *id)
+            };
+            told.assigned.retain(|task| stays(&task.id));
+            told.ended.retain(stays);
+            told.assigned.extend(assigned);
+            told.assigned.sort_by_key(|task| task.id);
+            told.ended.extend(ended);
+        }
+        let mut afresh = NodeTasks::new(node);
+        assert_eq!(Some(&*told), afresh.update(store).as_ref(), "not all was told");
+        assert_eq!(tasks.scopes(store), afresh.scopes(store));
+        tasks.scopes(store)
+    }
+
     fn step(&mut self, store: &Store, dice: &mut Dice) {
         self.scopes.extend(store.networks.keys().map(|id| Scope::Network(*id)));
         let [prompt, late] = &mut self.logs;
@@ -522,14 +556,14 @@ impl Follow {
         let everything = self.scopes.clone();
         assert_eq!(snapshot(&self.logs[0], &everything), snapshot(&truth, &everything));
         let index = dice.below(self.sets.len() as u64) as usize;
-        let log = &self.logs[dice.below(2) as usize];
-        let set = &mut self.sets[index];
+        let manager = dice.below(2) as usize;
         let wanted: BTreeSet<Scope> = if dice.chance(50) {
             let nodes: Vec<NodeId> = store.nodes.keys().copied().collect();
-            dice.pick(&nodes).map(|node| subscription(store, node)).unwrap_or_default()
+            dice.pick(&nodes).map(|node| self.tell(store, node)).unwrap_or_default()
         } else {
             self.scopes.iter().filter(|_| dice.chance(60)).copied().collect()
         };
+        let (log, set) = (&self.logs[manager], &mut self.sets[index]);
         let from = set.revision;
         let delta = log.delta(from, &set.scopes, &wanted);
         let behind = delta.to == from && delta.scopes != wanted;
@@ -556,7 +590,7 @@ fn random_histories_keep_the_promises_and_converge() {
         }
         sim.heal();
         sim.check_converged();
-        let bytes = rmp_serde::to_vec(&sim.bench.store).unwrap();
+        let bytes = rmp_serde::to_vec_named(&sim.bench.store).unwrap();
         assert_eq!(rmp_serde::from_slice::<Store>(&bytes).unwrap(), sim.bench.store);
     }
 }

@@ -5,28 +5,45 @@
 //! trace. Each object that a command changes gets the log index as its version: [`crate::stream`]
 //! relies on that.
 
+mod aux_addresses;
+mod changes;
 mod cluster;
+mod host_ports;
 mod keys;
 pub mod leases;
 mod names;
 mod networks;
 mod nodes;
+mod payloads;
+mod recovery;
 mod services;
 pub mod subnets;
+mod table;
 mod tasks;
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
-use mesh_types::{NetworkId, NodeId, Revision, ServiceId, TaskId};
+use mesh_types::{NodeId, Revision, TaskId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{Command, Outcome, Proposal, Rejection},
     level::Level,
-    model::{Cluster, Meta, Network, Node, Service, Task},
+    model::{Cluster, Meta, Network, Node, Payload, Service, Task},
 };
 
+pub(crate) use self::{
+    host_ports::{Claim, Claims},
+    tasks::first_task,
+};
+
+pub use changes::ObjectId;
+pub use recovery::{Marks, Survivor};
 pub use subnets::{NODE_LOCAL_GATEWAY, NODE_LOCAL_RANGE};
+pub use table::{Row, Table};
 
 /// The first and last port that are leased to services that leave the published port open.
 pub const LEASED_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -42,15 +59,24 @@ pub struct Store {
     /// The cluster, once initialised.
     pub cluster: Option<Cluster>,
     /// Nodes.
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: Table<Node>,
     /// Networks.
-    pub networks: BTreeMap<NetworkId, Network>,
+    pub networks: Table<Network>,
     /// Services.
-    pub services: BTreeMap<ServiceId, Service>,
+    pub services: Table<Service>,
     /// Tasks.
-    pub tasks: BTreeMap<TaskId, Task>,
+    pub tasks: Table<Task>,
+    /// Secrets and configs.
+    #[serde(default)]
+    pub payloads: Table<Payload>,
     /// Node-local `gw0` addresses in use, by node.
     pub local_gateways: BTreeMap<NodeId, BTreeMap<IpAddr, TaskId>>,
+    /// The tasks that hold host ports, by node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_ports: BTreeMap<NodeId, BTreeSet<TaskId>>,
+    /// See [`Store::changes`].
+    #[serde(skip)]
+    changes: changes::Changes,
 }
 
 /// When a proposal is applied: the log index and the proposer's clock.
@@ -81,8 +107,13 @@ impl Store {
     /// # Errors
     /// [`Rejection`], equal on every manager.
     pub fn apply(&mut self, revision: Revision, proposal: &Proposal) -> Result<Outcome, Rejection> {
-        self.revision = revision;
-        let at = At { revision, now_ms: proposal.now_ms };
+        let before = std::mem::replace(&mut self.revision, revision);
+        let outcome = self.carry_out(At { revision, now_ms: proposal.now_ms }, proposal);
+        self.remember_changes(before);
+        outcome
+    }
+
+    fn carry_out(&mut self, at: At, proposal: &Proposal) -> Result<Outcome, Rejection> {
         if let Command::Init(init) = &proposal.command {
             return self.init(at, init);
         }
@@ -99,6 +130,7 @@ impl Store {
             Command::Init(_) | Command::RaiseLevel(_) => unreachable!("handled above"),
             Command::AddNode(node) => self.add_node(at, node),
             Command::UpdateNode { id, version, spec } => self.update_node(at, *id, *version, spec),
+            Command::MoveNode { id, address, vtep } => self.move_node(at, *id, *address, *vtep),
             Command::ReportNodes(reports) => Ok(self.report_nodes(at, reports)),
             Command::RemoveNode { id, force } => self.remove_node(at, *id, *force),
             Command::CreateNetwork { id, spec } => self.create_network(at, *id, spec),
@@ -111,9 +143,7 @@ impl Store {
             Command::RollBackService { id, version } => self.roll_back_service(at, *id, *version),
             Command::RemoveService { id } => self.remove_service(at, *id),
             Command::ChangeTasks(changes) => {
-                for change in changes {
-                    self.change_task(at, change);
-                }
+                self.change_tasks(at, changes);
                 Ok(Outcome::Done)
             }
             Command::ReportTasks { node, statuses } => {
@@ -122,12 +152,20 @@ impl Store {
             }
             Command::UpdateCluster { version, spec } => self.update_cluster(at, *version, spec),
             Command::RotateToken { role, secret } => self.rotate_token(at, *role, *secret),
+            Command::SetUnlockKey(key) => Ok(self.set_unlock_key(at, *key)),
             Command::RotateCa { forced, rotation } => self.rotate_ca(at, *forced, rotation),
             Command::FinishCaRotation { id } => Ok(self.finish_ca_rotation(at, id)),
             Command::RotateGossipKey { key } => self.rotate_gossip_key(at, *key),
             Command::AdvanceGossipKey { epoch, in_use } => {
                 Ok(self.advance_gossip_key(at, *epoch, *in_use))
             }
+            Command::CreatePayload { id, kind, spec } => {
+                self.create_payload(at, (*id, *kind), spec)
+            }
+            Command::UpdatePayload { id, version, labels } => {
+                self.update_payload(at, *id, *version, labels)
+            }
+            Command::RemovePayload { id } => self.remove_payload(*id),
         }
     }
 

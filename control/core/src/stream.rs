@@ -6,18 +6,18 @@ use std::{
 };
 
 use mesh_types::{
-    NodeId, NodeNumber, Protocol, Revision, TaskId,
+    NetworkId, NodeId, NodeNumber, Protocol, Revision, TaskId,
     record::{
         Delta, EndpointRecord, EndpointState, NetworkRecord, NodeRecord, Record, RecordKey, Scope,
         ServiceRecord,
     },
-    spec::{Labels, PortSpec, TaskSpec},
-    task::{TaskAssignment, TaskState},
+    spec::{Labels, PortSpec, ServiceMode, TaskSpec},
+    task::{InterfaceKind, TaskAssignment, TaskSet, TaskState},
 };
 
 use crate::{
     model::{Network, Node, Role, Service, Stop, Task},
-    store::Store,
+    store::{ObjectId, Store},
 };
 
 /// What a task's open connections get to end before the task is told to stop.
@@ -47,18 +47,9 @@ pub struct RecordLog {
     buried: BTreeSet<(Revision, RecordKey)>,
     /// Revisions that were skipped: strictly between key and value.
     gaps: BTreeMap<Revision, Revision>,
-    /// The records of each object; which of them to derive again is told by the objects' versions.
-    sources: BTreeMap<Source, Vec<RecordKey>>,
+    /// The records of each object that has some.
+    sources: BTreeMap<ObjectId, Vec<RecordKey>>,
     limit: usize,
-}
-
-/// An object that records are derived from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Source {
-    Node(NodeId),
-    Network(mesh_types::NetworkId),
-    Service(mesh_types::ServiceId),
-    Task(TaskId),
 }
 
 impl Default for RecordLog {
@@ -79,13 +70,12 @@ impl Default for RecordLog {
 }
 
 impl RecordLog {
-    /// Brings the log up to the store. Costs one comparison of numbers per object of the store;
-    /// records are derived only of objects that changed.
+    /// Brings the log up to the store. Costs a look at each object that changed since.
     pub fn update(&mut self, store: &Store) {
         if self.begun && store.revision <= self.revision {
             return;
         }
-        let since = self.begun.then_some(self.revision);
+        let changes = store.changes(self.revision).filter(|_| self.begun);
         if !self.begun {
             self.begun = true;
             self.floor = store.revision;
@@ -93,33 +83,43 @@ impl RecordLog {
             self.gaps.insert(self.revision, store.revision);
         }
         self.revision = store.revision;
-        let fresh = |version: Revision| since.is_none_or(|since| version > since);
-        let nodes_differ = self.nodes_differ(store);
-        self.bury_missing(store);
-        // Where a machine joined again under a new id, its newest membership owns its tunnel's end.
-        // Any change of any node may shift that, and nodes are few.
-        if store.nodes.values().any(|node| fresh(node.meta.version)) || nodes_differ {
-            let mut newest: BTreeMap<std::net::IpAddr, NodeNumber> = BTreeMap::new();
-            for node in store.nodes.values() {
-                let number = newest.entry(node.vtep).or_insert(node.number);
-                *number = (*number).max(node.number);
-            }
-            for node in store.nodes.values() {
-                let current = newest.get(&node.vtep) == Some(&node.number);
-                let record = current.then(|| node_record(node));
-                self.derive(Source::Node(node.id), record.into_iter().collect());
-            }
+        let changes = changes
+            .unwrap_or_else(|| store.objects().chain(self.sources.keys().copied()).collect());
+        if matches!(changes.first(), Some(ObjectId::Node(_))) {
+            self.derive_nodes(store, &changes);
         }
-        for network in store.networks.values().filter(|network| fresh(network.meta.version)) {
-            self.derive(Source::Network(network.id), vec![network_record(network)]);
-        }
-        for service in store.services.values().filter(|service| fresh(service.meta.version)) {
-            self.derive(Source::Service(service.id), service_records(store, service));
-        }
-        for task in store.tasks.values().filter(|task| fresh(task.meta.version)) {
-            self.derive(Source::Task(task.id), endpoint_records(store, task));
+        for id in changes {
+            let records = match id {
+                ObjectId::Node(_) | ObjectId::Payload(_) => continue,
+                ObjectId::Network(id) => store.networks.get(&id).map(|n| vec![network_record(n)]),
+                ObjectId::Service(id) => {
+                    store.services.get(&id).map(|service| service_records(store, service))
+                }
+                ObjectId::Task(id) => store.tasks.get(&id).map(|t| endpoint_records(store, t)),
+            };
+            self.derive(id, records.unwrap_or_default());
         }
         self.compact();
+    }
+
+    /// Where a machine joined again under a new id, its newest membership owns its tunnel's end;
+    /// one that is down gives way to a node that has its address by now. Any change of any node may
+    /// shift that, and nodes are few.
+    fn derive_nodes(&mut self, store: &Store, changes: &BTreeSet<ObjectId>) {
+        let mut owners: BTreeMap<std::net::IpAddr, (bool, NodeNumber)> = BTreeMap::new();
+        let claim = |node: &Node| (!node.is_down(), node.number);
+        for node in store.nodes.values() {
+            let owner = owners.entry(node.vtep).or_insert(claim(node));
+            *owner = (*owner).max(claim(node));
+        }
+        let gone =
+            |id: &&ObjectId| matches!(id, ObjectId::Node(node) if !store.nodes.contains_key(node));
+        changes.iter().filter(gone).for_each(|id| self.derive(*id, Vec::new()));
+        for node in store.nodes.values() {
+            let current = owners.get(&node.vtep) == Some(&claim(node));
+            let record = current.then(|| node_record(node));
+            self.derive(ObjectId::Node(node.id), record.into_iter().collect());
+        }
     }
 
     /// The step that brings a node from `from`, holding `held`, up to date on `wanted`.
@@ -160,7 +160,7 @@ impl RecordLog {
     }
 
     fn of_scope(&self, scope: Scope) -> impl Iterator<Item = &Record> {
-        use mesh_types::{EndpointId, NetworkId, ServiceId};
+        use mesh_types::{EndpointId, ServiceId};
         let all = u128::MAX;
         let ranges = match scope {
             Scope::Cluster => [
@@ -180,36 +180,14 @@ impl RecordLog {
             .map(|(_, (_, record))| record)
     }
 
-    /// A node that went may leave its tunnel's end to another.
-    fn nodes_differ(&self, store: &Store) -> bool {
-        let known = self.sources.keys().filter(|source| matches!(source, Source::Node(_))).count();
-        known != store.nodes.len()
-    }
-
-    /// Removes the records of objects that are gone.
-    fn bury_missing(&mut self, store: &Store) {
-        let gone: Vec<Source> = self
-            .sources
-            .keys()
-            .filter(|source| match source {
-                Source::Node(id) => !store.nodes.contains_key(id),
-                Source::Network(id) => !store.networks.contains_key(id),
-                Source::Service(id) => !store.services.contains_key(id),
-                Source::Task(id) => !store.tasks.contains_key(id),
-            })
-            .copied()
-            .collect();
-        for source in gone {
-            self.derive(source, Vec::new());
-            self.sources.remove(&source);
-        }
-    }
-
     /// Replaces the records of one object.
-    fn derive(&mut self, source: Source, records: Vec<Record>) {
+    fn derive(&mut self, source: ObjectId, records: Vec<Record>) {
         let keys: Vec<RecordKey> = records.iter().map(Record::key).collect();
-        let before = self.sources.insert(source, keys.clone()).unwrap_or_default();
-        for key in before.into_iter().filter(|key| !keys.contains(key)) {
+        let before = match keys.is_empty() {
+            true => self.sources.remove(&source),
+            false => self.sources.insert(source, keys.clone()),
+        };
+        for key in before.into_iter().flatten().filter(|key| !keys.contains(key)) {
             self.remove(key);
         }
         for record in records {
@@ -283,8 +261,8 @@ fn network_record(network: &Network) -> Record {
 }
 
 fn service_records(store: &Store, service: &Service) -> Vec<Record> {
-    let record = |network, aliases: &[String], ports: &[PortSpec]| {
-        let vip = service.vips.iter().find(|(id, _)| *id == network).map(|(_, vip)| *vip);
+    let vip = |network| service.vips.iter().find(|(id, _)| *id == network).map(|(_, vip)| *vip);
+    let record = |network, vip, aliases: &[String], ports: &[PortSpec]| {
         Record::Service(ServiceRecord {
             network,
             id: service.id,
@@ -293,16 +271,17 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
             mode: service.spec.endpoint_mode,
             vip,
             ports: ports.to_vec(),
+            idle: service.spec.mode == ServiceMode::Replicated { replicas: 0 },
         })
     };
     let mut records: Vec<Record> = service
         .spec
         .networks
         .iter()
-        .map(|attachment| record(attachment.network, &attachment.aliases, &[]))
+        .map(|joined| record(joined.network, vip(joined.network), &joined.aliases, &[]))
         .collect();
     if let Some(ingress) = store.ingress().filter(|_| !service.ports.is_empty()) {
-        records.push(record(ingress.id, &[], &service.ports));
+        records.push(record(ingress.id, None, &[], &service.ports));
     }
     records
 }
@@ -331,6 +310,10 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
                 task_name: task.name(),
                 service: task.service,
                 state,
+                host_ports: match lease.kind {
+                    InterfaceKind::IngressGateway { .. } => task.host_ports.clone(),
+                    InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => Vec::new(),
+                },
             }))
         })
         .collect()
@@ -342,57 +325,147 @@ fn placed(task: &Task) -> Option<NodeId> {
     task.node.filter(|_| there)
 }
 
-/// The scopes that a node subscribes to: the cluster, the ingress network, its tasks' networks.
-/// Costs a walk over all tasks.
-#[must_use]
-pub fn subscription(store: &Store, node: NodeId) -> BTreeSet<Scope> {
-    let mut scopes = BTreeSet::from([Scope::Cluster]);
-    scopes.extend(store.ingress().map(|network| Scope::Network(network.id)));
-    for task in store.tasks.values().filter(|task| placed(task) == Some(node)) {
-        scopes.extend(task.leases.iter().filter_map(|l| l.kind.network()).map(Scope::Network));
-    }
-    scopes
+/// What one node is told of its tasks, brought up to the store at the cost of what changed.
+///
+/// Its set are all tasks that it should have: also those that it is to end. A task leaves the set
+/// once it ended; until it is forgotten, the node keeps its output.
+#[derive(Debug)]
+pub struct NodeTasks {
+    node: NodeId,
+    seen: Option<Revision>,
+    assigned: BTreeMap<TaskId, TaskAssignment>,
+    ended: BTreeSet<TaskId>,
+    /// How many interfaces of its tasks are on each network.
+    networks: BTreeMap<NetworkId, usize>,
 }
 
-/// The whole set of tasks that a node should have: also those that it is to end. A task leaves the
-/// set once it ended. What it does not understand it is told to end. Costs a walk over all tasks.
+impl NodeTasks {
+    /// Of a node that was told nothing yet.
+    #[must_use]
+    pub fn new(node: NodeId) -> Self {
+        let (assigned, ended, networks) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        Self { node, seen: None, assigned, ended, networks }
+    }
+
+    /// What the node is to be told: everything at first, then what changed since; `None`: nothing.
+    pub fn update(&mut self, store: &Store) -> Option<TaskSet> {
+        let seen = self.seen.replace(store.revision);
+        let changes = seen
+            .and_then(|seen| store.changes(seen))
+            .filter(|changes| !changes.contains(&ObjectId::Node(self.node)));
+        let tasks: BTreeSet<TaskId> = match changes {
+            Some(changes) => changes.into_iter().flat_map(|id| touched(store, id)).collect(),
+            None => {
+                let known = self.assigned.keys().chain(&self.ended);
+                store.tasks.keys().chain(known).copied().collect()
+            }
+        };
+        let mut gone = BTreeSet::new();
+        let mut set = TaskSet::default();
+        for id in tasks {
+            let task = store.tasks.get(&id).filter(|task| task.node == Some(self.node));
+            let assigned = task.and_then(|task| assignment(store, task));
+            let kept =
+                |task: &Task| task.status.state.is_final() && task.desired < TaskState::Remove;
+            let ended = task.is_some_and(kept);
+            let before = (self.assigned.get(&id), self.ended.contains(&id));
+            if before == (assigned.as_ref(), ended) {
+                continue;
+            }
+            self.count(id, assigned.as_ref());
+            match &assigned {
+                Some(assigned) => self.assigned.insert(id, assigned.clone()),
+                None => self.assigned.remove(&id),
+            };
+            set.assigned.extend(assigned);
+            if ended {
+                self.ended.insert(id);
+                set.ended.insert(id);
+            } else {
+                self.ended.remove(&id);
+                gone.extend((!self.assigned.contains_key(&id)).then_some(id));
+            }
+        }
+        let news = !(set.assigned.is_empty() && set.ended.is_empty() && gone.is_empty());
+        set.gone = seen.map(|_| gone);
+        (news || seen.is_none()).then_some(set)
+    }
+
+    /// All of them, for a node that does not understand changes.
+    #[must_use]
+    pub fn whole(&self) -> TaskSet {
+        let assigned = self.assigned.values().cloned().collect();
+        TaskSet { assigned, ended: self.ended.clone(), gone: None }
+    }
+
+    /// Its interfaces are now on the networks of this assignment.
+    fn count(&mut self, id: TaskId, now: Option<&TaskAssignment>) {
+        let networks = |task: &TaskAssignment| {
+            task.leases.iter().filter_map(|lease| lease.kind.network()).collect::<Vec<_>>()
+        };
+        for network in now.into_iter().flat_map(networks) {
+            *self.networks.entry(network).or_default() += 1;
+        }
+        for network in self.assigned.get(&id).into_iter().flat_map(networks) {
+            if let Some(count) = self.networks.get_mut(&network) {
+                *count -= 1;
+            }
+        }
+        self.networks.retain(|_, count| *count > 0);
+    }
+
+    /// The scopes that it subscribes to: the cluster, the ingress network, its tasks' networks.
+    #[must_use]
+    pub fn scopes(&self, store: &Store) -> BTreeSet<Scope> {
+        let ingress = store.ingress().map(|network| network.id);
+        let networks = self.networks.keys().copied().chain(ingress).map(Scope::Network);
+        networks.chain([Scope::Cluster]).collect()
+    }
+}
+
+/// The tasks that a node is told something else of when an object changes.
+fn touched(store: &Store, id: ObjectId) -> Vec<TaskId> {
+    match id {
+        ObjectId::Task(id) => vec![id],
+        // Its labels and ports, and whether it is there.
+        ObjectId::Service(id) => store.tasks.of(id).map(|task| task.id).collect(),
+        ObjectId::Node(_) | ObjectId::Network(_) | ObjectId::Payload(_) => Vec::new(),
+    }
+}
+
+/// What its node is told of a task. What that does not understand it is told to end.
+fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
+    let node = placed(task)?;
+    let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
+    let spec = || TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
+    // In the host's network, a task's connections cannot be told from those of the host.
+    let drains = store.services.contains_key(&task.service) && !task.spec.host_network;
+    Some(TaskAssignment {
+        id: task.id,
+        name: task.name(),
+        service: task.service,
+        service_name: task.service_name.clone(),
+        service_labels: labels(store, task),
+        slot: task.slot,
+        node,
+        spec: if understood { spec() } else { TaskSpec::default() },
+        leases: task.leases.clone(),
+        // It runs on until whoever balances to it knows that it drains.
+        desired: match task.stop {
+            _ if !understood => task.desired.max(TaskState::Shutdown),
+            Stop::Draining { .. } => task.desired.min(TaskState::Running),
+            Stop::No | Stop::Released => task.desired,
+        },
+        drain: if drains { DRAIN } else { Duration::ZERO },
+        ports: targets(store, task),
+        generic: task.generic.clone(),
+    })
+}
+
+/// The whole set of tasks that a node should have. Costs a walk over all tasks.
 #[must_use]
 pub fn assignments(store: &Store, node: NodeId) -> Vec<TaskAssignment> {
-    let about = store.nodes.get(&node);
-    let understood = |task: &Task| about.is_some_and(|node| node.understands(&task.spec));
-    store
-        .tasks
-        .values()
-        .filter(|task| placed(task) == Some(node))
-        .map(|task| TaskAssignment {
-            id: task.id,
-            name: task.name(),
-            service: task.service,
-            service_name: task.service_name.clone(),
-            service_labels: labels(store, task),
-            slot: task.slot,
-            node,
-            spec: if understood(task) { task.spec.clone() } else { TaskSpec::default() },
-            leases: task.leases.clone(),
-            // It runs on until whoever balances to it knows that it drains.
-            desired: match task.stop {
-                _ if !understood(task) => task.desired.max(TaskState::Shutdown),
-                Stop::Draining { .. } => task.desired.min(TaskState::Running),
-                Stop::No | Stop::Released => task.desired,
-            },
-            drain: if store.services.contains_key(&task.service) { DRAIN } else { Duration::ZERO },
-            ports: targets(store, task),
-        })
-        .collect()
-}
-
-/// The tasks of a node that ended and are not forgotten yet: it keeps their output.
-#[must_use]
-pub fn ended(store: &Store, node: NodeId) -> BTreeSet<TaskId> {
-    let of = store.tasks.values().filter(|task| {
-        task.node == Some(node) && task.status.state.is_final() && task.desired < TaskState::Remove
-    });
-    of.map(|task| task.id).collect()
+    NodeTasks::new(node).update(store).unwrap_or_default().assigned
 }
 
 /// The labels of a task's service, if its templates may ask for them.
@@ -404,7 +477,8 @@ fn labels(store: &Store, task: &Task) -> Labels {
 /// The published ports of a task's service, as the task listens on them.
 fn targets(store: &Store, task: &Task) -> Vec<(Protocol, u16)> {
     let ports = store.services.get(&task.service).map(|service| service.ports.as_slice());
-    ports.unwrap_or_default().iter().map(|port| (port.protocol, port.target)).collect()
+    let ports = ports.unwrap_or_default().iter().chain(&task.host_ports);
+    ports.map(|port| (port.protocol, port.target)).collect()
 }
 
 #[cfg(test)]
@@ -424,8 +498,7 @@ mod tests {
         log.update(&Store::default());
         let ahead = Revision::new(7).unwrap();
         let held = BTreeSet::from([Scope::Cluster]);
-        let wanted =
-            BTreeSet::from([Scope::Cluster, Scope::Network(mesh_types::NetworkId::from_bits(1))]);
+        let wanted = BTreeSet::from([Scope::Cluster, Scope::Network(NetworkId::from_bits(1))]);
         let delta = log.delta(ahead, &held, &wanted);
         assert_eq!(delta, Delta { to: ahead, scopes: held, ..Delta::default() });
     }

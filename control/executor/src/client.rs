@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use async_trait::async_trait;
 use mesh_types::TaskId;
 use nix::{
     fcntl::OFlag,
@@ -22,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    ExecControl, ExecSession, ExecSpec, ExecTerminal,
+    ExecControl, ExecSession, ExecSpec, ExecTerminal, ExecutorError,
     contract::{self, Request, Response, TaskDir},
     terminal,
 };
@@ -89,6 +90,59 @@ impl Conn {
     }
 }
 
+/// A process that a shim runs for as long as the connection stands.
+#[derive(Debug)]
+struct Process {
+    task: TaskId,
+    conn: Conn,
+    /// It ended while its start was waited for.
+    ended: Option<i32>,
+}
+
+impl Process {
+    fn lost(&self) -> ExecutorError {
+        ExecutorError::Lost(self.task)
+    }
+}
+
+#[async_trait]
+impl ExecControl for Process {
+    async fn signal(&mut self, signal: i32) -> Result<(), ExecutorError> {
+        self.conn.send(&Request::Signal { signal }).await.map_err(|_| self.lost())
+    }
+
+    async fn started(&mut self) -> Result<(), ExecutorError> {
+        // Answered when it runs.
+        self.conn.send(&Request::Status).await.map_err(|_| self.lost())?;
+        let Ok(answer) = timeout(START_TIMEOUT, self.conn.receive()).await else {
+            let seconds = START_TIMEOUT.as_secs();
+            return Err(ExecutorError::Exec(format!(
+                "the command did not start within {seconds} s: do its files answer?"
+            )));
+        };
+        match answer {
+            Ok(Some(Response::Status(_))) => Ok(()),
+            Ok(Some(Response::Exited { code })) => {
+                self.ended = Some(code);
+                Ok(())
+            }
+            Ok(Some(Response::Error { message })) => Err(ExecutorError::Exec(explained(message))),
+            Ok(None) | Err(_) => Err(self.lost()),
+        }
+    }
+
+    async fn wait(&mut self) -> Result<i32, ExecutorError> {
+        if let Some(code) = self.ended {
+            return Ok(code);
+        }
+        match self.conn.receive().await {
+            Ok(Some(Response::Exited { code })) => Ok(code),
+            Ok(Some(Response::Error { message })) => Err(ExecutorError::Exec(explained(message))),
+            Ok(Some(Response::Status(_)) | None) | Err(_) => Err(self.lost()),
+        }
+    }
+}
+
 /// Runs one more process in a task.
 pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Result<ExecSession> {
     let ExecSpec { argv, env, dir: at, user, tty } = spec;
@@ -97,7 +151,7 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
         let request = Request::ExecAs { argv, env, dir: at, user, tty };
         let conn = Conn::open_with_fds(dir, &request, &[theirs.into()]).await?;
         let stderr = pipe::Receiver::from_owned_fd(ended_pipe()?)?;
-        let control = ExecControl { task, conn, ended: None };
+        let control = Box::new(Process { task, conn, ended: None });
         let Some(master) = received(ours).await? else {
             // It was not started; the control tells why.
             let stdout = pipe::Receiver::from_owned_fd(ended_pipe()?)?;
@@ -132,7 +186,7 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
         stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
         stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
         terminal: None,
-        control: ExecControl { task, conn, ended: None },
+        control: Box::new(Process { task, conn, ended: None }),
     })
 }
 
@@ -156,7 +210,7 @@ pub(crate) async fn attach(task: TaskId, dir: &TaskDir) -> io::Result<ExecSessio
         stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
         stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
         terminal: None,
-        control: ExecControl { task, conn, ended: None },
+        control: Box::new(Process { task, conn, ended: None }),
     })
 }
 

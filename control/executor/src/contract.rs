@@ -8,17 +8,22 @@
 //! | `etc/` | meshd | `resolv.conf`, `hosts`, `hostname` as the task sees them |
 //! | `shim.pid` | shim | its process id; `/proc/<it>/ns/net` is the task's network namespace |
 //! | `sock` | shim | a unix stream socket; one JSON line per [`Request`], one per [`Response`] |
+//! | `docker.sock` | shim | leads to the node's API, for a container that mounts it |
 //! | `pid` | shim, at start | the process id of the task's init on the host |
 //! | `exit.json` | shim, by rename | [`Exit`]; once it is there, the task has ended |
 //! | `log.json`, `log.json.1` | shim | output: lines of `{"log","stream","time"}`, newest file first |
 //! | `shim.log` | shim | what went wrong in the shim itself |
 //! | `root/` | shim | where it mounts a container's files, seen by itself and the container alone |
 //! | `upper/`, `work/` | overlayfs | what a container writes |
+//! | `given/` | shim | where it keeps secrets and configs in memory, seen by itself alone |
 //! | `config.json`, `container/` | shim | what libcontainer is told, and keeps |
 //!
 //! The shim answers `sock` from the end of `prepare` until the task has ended; then it leaves
 //! `exit.json` and goes. A directory with neither a listening socket nor `exit.json` is that of a
 //! task that was lost (its shim was killed, or the machine restarted).
+//!
+//! Files in `given/` are named `0`, `1`… in the order of the task's spec. The shim removes their
+//! names before it overwrites them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,7 +79,7 @@ impl TaskDir {
         self.0.join("spec.json")
     }
 
-    /// The files laid over the task's `/etc`.
+    /// The task's own files in `/etc`.
     #[must_use]
     pub fn etc(&self) -> PathBuf {
         self.0.join("etc")
@@ -128,6 +133,18 @@ impl TaskDir {
         self.0.join("upper")
     }
 
+    /// Where the shim mounts memory for what no disk may hold.
+    #[must_use]
+    pub fn given(&self) -> PathBuf {
+        self.0.join("given")
+    }
+
+    /// What a container gets as `docker.sock`.
+    #[must_use]
+    pub fn api_socket(&self) -> PathBuf {
+        self.0.join("docker.sock")
+    }
+
     /// For overlayfs alone.
     #[must_use]
     pub fn work(&self) -> PathBuf {
@@ -145,12 +162,14 @@ impl TaskDir {
         Ok((dir.into(), path))
     }
 
-    /// Reads a JSON file of this directory; `None` if it is not there.
+    /// Reads a JSON file of this directory; `None` if it is not there, or empty: then a power cut
+    /// came before any of it was written.
     ///
     /// # Errors
     /// When it cannot be read or is not what it should be.
     pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         match fs::read(path) {
+            Ok(bytes) if bytes.is_empty() => Ok(None),
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -164,17 +183,26 @@ impl TaskDir {
 /// # Errors
 /// Those of the file system.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace(path, bytes, File::sync_all)?;
+    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+/// The same for what tells only of tasks that run: a power cut ends them, and may take it along. So
+/// no start of a task waits for the disk.
+///
+/// # Errors
+/// Those of the file system.
+pub fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace(path, bytes, |_| Ok(()))
+}
+
+fn replace(path: &Path, bytes: &[u8], sync: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
-    let temporary = PathBuf::from(temporary);
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    if let Some(parent) = path.parent() {
-        File::open(parent)?.sync_all()?;
-    }
-    Ok(())
+    sync(&file)?;
+    fs::rename(&temporary, path)
 }
 
 /// What a shim runs.
@@ -204,6 +232,15 @@ pub struct ShimSpec {
     /// What makes it a container. Without it, `argv` is a program of the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerSpec>,
+    /// It stays in the node's network namespace.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_network: bool,
+    /// The node's API socket, to which [`TaskDir::api_socket`] leads if the container mounts it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api: Option<PathBuf>,
+    /// The directory in which its output is linked in Docker's layout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_links: Option<PathBuf>,
 }
 
 /// What becomes of a task's output.
@@ -259,6 +296,9 @@ pub struct ContainerSpec {
     /// What else keeps it in.
     #[serde(default)]
     pub privileges: Privileges,
+    /// The profile of AppArmor that it is under.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apparmor: Option<String>,
     /// What it sees besides the image's files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<ContainerMount>,

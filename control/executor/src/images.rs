@@ -44,6 +44,9 @@ pub trait Images: Send + Sync {
         ImageHealth::default()
     }
 
+    /// The task has ended, and only shows its image: whoever insists may remove that.
+    fn ended(&self, _task: TaskId) {}
+
     /// The task is gone: its image may go too.
     fn release(&self, task: TaskId);
 }

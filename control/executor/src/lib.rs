@@ -12,9 +12,11 @@
 //! be of different releases.
 
 mod about;
+pub mod apparmor;
 pub mod cgroup;
 mod client;
 pub mod contract;
+mod log_links;
 mod log_server;
 pub mod logs;
 #[cfg(fuzzing)]
@@ -23,8 +25,11 @@ pub mod fuzz {
 
     pub use crate::logs::fuzz_line as log_line;
 }
+mod docker_paths;
+mod given;
 mod health;
 mod images;
+pub mod journal;
 mod mounts;
 mod oci;
 mod program;
@@ -36,13 +41,14 @@ mod terminal;
 pub mod usage;
 
 use std::{
+    fmt,
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use async_trait::async_trait;
-use mesh_types::{TaskId, task::TaskAssignment};
+use mesh_types::{TaskId, payload::Sensitive, task::TaskAssignment};
 use thiserror::Error;
 use tokio::{net::unix::pipe, sync::watch};
 
@@ -51,6 +57,8 @@ pub use mesh_volume::remove_tree;
 pub use self::{
     about::About,
     contract::Exit,
+    docker_paths::DockerPaths,
+    given::TaskFile,
     health::{HealthCheck, ImageHealth},
     images::{Image, Images, NoImages},
     runtimes::{ExecutorConfig, Runtimes},
@@ -161,6 +169,15 @@ pub trait Executor: Send + Sync {
         None
     }
 
+    /// What is in the files that a running task was given, so many of them, in their order
+    /// ([`TaskContext::files`]). It is in memory alone, so a daemon that starts asks for it.
+    ///
+    /// # Errors
+    /// If the task has none, or not any more.
+    fn given(&self, _task: TaskId, _count: usize) -> std::io::Result<Vec<Sensitive>> {
+        Err(std::io::ErrorKind::NotFound.into())
+    }
+
     /// Sends a signal to a running task, and nothing else follows from it.
     ///
     /// # Errors
@@ -183,6 +200,8 @@ pub struct TaskContext {
     pub env: Vec<String>,
     /// Put in front of its PATH.
     pub path_dir: Option<PathBuf>,
+    /// Files of its container that no disk may hold.
+    pub files: Vec<TaskFile>,
 }
 
 /// A task that is ready to be plugged and started.
@@ -230,7 +249,7 @@ pub struct ExecSpec {
     pub tty: Option<(u16, u16)>,
 }
 
-/// A process that [`Executor::exec`] started. Dropping `control` kills it.
+/// A process that [`Executor::exec`] started.
 #[derive(Debug)]
 pub struct ExecSession {
     /// Its standard input; drop it to end that.
@@ -242,7 +261,7 @@ pub struct ExecSession {
     /// Its terminal, if it has one of its own: all output comes as standard output then.
     pub terminal: Option<ExecTerminal>,
     /// Its signals and its end.
-    pub control: ExecControl,
+    pub control: Box<dyn ExecControl>,
 }
 
 /// The terminal of a process that [`Executor::exec`] started.
@@ -259,72 +278,26 @@ impl ExecTerminal {
     }
 }
 
-/// Signals for, and the end of, a process that [`Executor::exec`] started.
-#[derive(Debug)]
-pub struct ExecControl {
-    task: TaskId,
-    conn: client::Conn,
-    /// It ended while its start was waited for.
-    ended: Option<i32>,
-}
-
-impl ExecControl {
+/// Signals for, and the end of, a process that [`Executor::exec`] started. Dropping it kills that.
+#[async_trait]
+pub trait ExecControl: fmt::Debug + Send {
     /// Sends it a signal.
     ///
     /// # Errors
-    /// [`ExecutorError::Lost`] when the shim is gone.
-    pub async fn signal(&mut self, signal: i32) -> Result<(), ExecutorError> {
-        self.conn.send(&contract::Request::Signal { signal }).await.map_err(|_| self.lost())
-    }
+    /// [`ExecutorError::Lost`] when nobody can tell any more what becomes of it.
+    async fn signal(&mut self, signal: i32) -> Result<(), ExecutorError>;
 
     /// Waits until its program runs.
     ///
     /// # Errors
-    /// [`ExecutorError::Exec`] if it cannot, or takes too long; [`ExecutorError::Lost`] when the
-    /// shim is gone.
-    pub async fn started(&mut self) -> Result<(), ExecutorError> {
-        // Answered when it runs.
-        self.conn.send(&contract::Request::Status).await.map_err(|_| self.lost())?;
-        let limit = client::START_TIMEOUT;
-        let Ok(answer) = tokio::time::timeout(limit, self.conn.receive()).await else {
-            let seconds = limit.as_secs();
-            return Err(ExecutorError::Exec(format!(
-                "the command did not start within {seconds} s: do its files answer?"
-            )));
-        };
-        match answer {
-            Ok(Some(contract::Response::Status(_))) => Ok(()),
-            Ok(Some(contract::Response::Exited { code })) => {
-                self.ended = Some(code);
-                Ok(())
-            }
-            Ok(Some(contract::Response::Error { message })) => {
-                Err(ExecutorError::Exec(client::explained(message)))
-            }
-            Ok(None) | Err(_) => Err(self.lost()),
-        }
-    }
+    /// [`ExecutorError::Exec`] if it cannot, or takes too long; else as [`Self::signal`].
+    async fn started(&mut self) -> Result<(), ExecutorError>;
 
     /// Waits for its end: the exit status, 128 + n for signal n. May be dropped and called again.
     ///
     /// # Errors
-    /// [`ExecutorError::Exec`] if it never ran, [`ExecutorError::Lost`] when the shim is gone.
-    pub async fn wait(&mut self) -> Result<i32, ExecutorError> {
-        if let Some(code) = self.ended {
-            return Ok(code);
-        }
-        match self.conn.receive().await {
-            Ok(Some(contract::Response::Exited { code })) => Ok(code),
-            Ok(Some(contract::Response::Error { message })) => {
-                Err(ExecutorError::Exec(client::explained(message)))
-            }
-            Ok(Some(contract::Response::Status(_)) | None) | Err(_) => Err(self.lost()),
-        }
-    }
-
-    fn lost(&self) -> ExecutorError {
-        ExecutorError::Lost(self.task)
-    }
+    /// [`ExecutorError::Exec`] if it never ran; else as [`Self::signal`].
+    async fn wait(&mut self) -> Result<i32, ExecutorError>;
 }
 
 /// Why an executor did not do it.

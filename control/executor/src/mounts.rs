@@ -17,8 +17,8 @@ use mesh_volume::{NewVolume, Volumes};
 use tokio::sync::watch;
 
 use crate::{
-    Image,
-    contract::{ContainerMount, ContainerMountSource},
+    DockerPaths, Image,
+    contract::{ContainerMount, ContainerMountSource, TaskDir},
 };
 
 /// Who looks at which directory of the host, and since when: its server may be gone, and each who
@@ -36,6 +36,7 @@ pub(crate) async fn ready(
     task: &TaskAssignment,
     image: Image,
     volumes: Option<Volumes>,
+    docker: Option<(DockerPaths, TaskDir)>,
 ) -> Result<Vec<ContainerMount>, String> {
     let wanted = wanted(&task.spec.container.mounts, &image);
     if wanted.is_empty() {
@@ -48,13 +49,19 @@ pub(crate) async fn ready(
     let work = move || {
         let each = wanted.iter().map(|mount| match awaited.strong_count() {
             0 => Err("it took too long".to_owned()),
-            _ => one(mount, &image, volumes.as_ref(), &user),
+            _ => one(mount, &image, volumes.as_ref(), docker.as_ref(), &user),
         });
         each.collect::<Result<Vec<_>, _>>()
     };
     let done = tokio::task::spawn_blocking(work).await;
     drop(waiting);
     done.unwrap_or_else(|error| Err(format!("cannot make the mounts: {error}")))
+}
+
+/// Whether one of the mounts is a bind of this path.
+pub(crate) fn binds(mounts: &[ContainerMount], source: &Path) -> bool {
+    let mut sources = mounts.iter().map(|mount| &mount.source);
+    sources.any(|of| matches!(of, ContainerMountSource::Bind { path, .. } if path == source))
 }
 
 /// Copies what the image has into the task's volumes with names, while there is time for that: it
@@ -145,6 +152,7 @@ fn one(
     mount: &Mount,
     image: &Image,
     volumes: Option<&Volumes>,
+    docker: Option<&(DockerPaths, TaskDir)>,
     user: &str,
 ) -> Result<ContainerMount, String> {
     let target = clean(&mount.target);
@@ -154,14 +162,18 @@ fn one(
     }
     let source = match &mount.source {
         MountSource::Bind { path, propagation, non_recursive, writable_below, create } => {
-            let path = PathBuf::from(path);
+            let (cleaned, path) = (clean(path), PathBuf::from(path));
             if !path.is_absolute() {
                 return Err(format!(
                     "invalid mount config for type \"bind\": mount path must be absolute: {}",
                     path.display()
                 ));
             }
-            find_source(&path, *create)?;
+            let ours = docker.map(|(paths, task)| paths.source(&cleaned, task)).transpose()?;
+            let path = match ours.flatten() {
+                Some(ours) => ours,
+                None => find_source(&path, *create).map(|()| path)?,
+            };
             ContainerMountSource::Bind {
                 path,
                 propagation: propagation.clone().unwrap_or_default(),

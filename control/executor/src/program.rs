@@ -85,6 +85,7 @@ pub(crate) fn of_image(
         ulimits: asked.ulimits,
         oom_score_adj: asked.oom_score_adj,
         privileges: asked.privileges,
+        apparmor: None,
         mounts: Vec::new(),
     };
     Ok(Program { argv, env: with_defaults(env, context), dir, container: Some(container) })
@@ -110,26 +111,13 @@ fn with_defaults(env: Vec<String>, context: &TaskContext) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::{NodeId, ServiceId, TaskId, spec::TaskSpec, task::TaskState};
+    use mesh_types::{fixtures::assignment, spec::TaskSpec};
     use oci_spec::image::{ConfigBuilder, ImageConfigurationBuilder};
 
     use super::*;
 
     fn task(spec: TaskSpec) -> TaskAssignment {
-        TaskAssignment {
-            id: TaskId::from_bits(1),
-            name: "web.1".into(),
-            service: ServiceId::from_bits(1),
-            service_name: "web".into(),
-            service_labels: Default::default(),
-            slot: Some(1),
-            node: NodeId::from_bits(1),
-            spec,
-            leases: Vec::new(),
-            desired: TaskState::Running,
-            drain: std::time::Duration::ZERO,
-            ports: Vec::new(),
-        }
+        assignment(1, spec)
     }
 
     fn strings(texts: &[&str]) -> Vec<String> {

@@ -6,6 +6,7 @@
 //! holds no state itself, so a restarted meshd knows as much as the one before.
 
 use std::{
+    collections::BTreeMap,
     ffi::OsStr,
     fmt, fs, io,
     os::{
@@ -21,7 +22,8 @@ use std::{
 use async_trait::async_trait;
 use mesh_types::{
     TaskId,
-    container::{HostEntry, LogDriver},
+    container::{HostEntry, LogDriver, Ulimit},
+    payload::Sensitive,
     spec::Runtime,
     task::TaskAssignment,
 };
@@ -29,12 +31,12 @@ use mesh_volume::Volumes;
 use tokio::{io::AsyncReadExt, process::Command, sync::watch, time::timeout};
 
 use crate::{
-    ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, HealthCheck, ImageHealth,
-    Images, Prepared, SIGTERM, TaskContext,
-    cgroup::{self, Cgroup, Hierarchies, Plan},
+    DockerPaths, ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, HealthCheck,
+    ImageHealth, Images, Prepared, SIGTERM, TaskContext, TaskFile, apparmor,
+    cgroup::{self, Cgroup, Hierarchies, Plan, QuickMoves},
     client::{self, Conn, START_TIMEOUT, is_gone},
     contract::{self, Request, Response, ShimLog, ShimSpec, ShimStatus, TaskDir},
-    log_server, mounts, parse_signal,
+    given, log_links, log_server, mounts, parse_signal,
     program::{self, Program},
     remove_tree, shim, sys,
 };
@@ -65,8 +67,12 @@ pub struct ExecutorConfig {
     pub volumes: Option<Volumes>,
     /// Where output goes of tasks that do not say it.
     pub log_driver: LogDriver,
+    /// Limits of the processes of containers, where those do not say them.
+    pub ulimits: BTreeMap<String, Ulimit>,
     /// This node, as log servers are told.
     pub node_name: String,
+    /// What containers get that mount Docker's paths. Without it, those are paths like any other.
+    pub docker_paths: Option<DockerPaths>,
 }
 
 impl ExecutorConfig {
@@ -80,7 +86,9 @@ impl ExecutorConfig {
             log_bytes_max: 10 << 20,
             volumes: None,
             log_driver: LogDriver::default(),
+            ulimits: BTreeMap::new(),
             node_name: String::new(),
+            docker_paths: None,
         }
     }
 }
@@ -89,6 +97,7 @@ impl ExecutorConfig {
 pub struct Runtimes {
     config: ExecutorConfig,
     hierarchies: Hierarchies,
+    moves: Arc<QuickMoves>,
     images: Arc<dyn Images>,
     /// The shims' program, which containers must not change.
     shim_program: OwnedFd,
@@ -114,7 +123,9 @@ impl Runtimes {
             return Err(unsupported("the cgroup parent must be an absolute path"));
         }
         cgroup::check_parent(&config.cgroup_parent).map_err(ExecutorError::Unsupported)?;
-        let hierarchies = Hierarchies::observe(&config.cgroup_parent).map_err(|error| {
+        let observed = Hierarchies::observe(&config.cgroup_parent);
+        let observed = observed.and_then(|all| Ok((QuickMoves::new(all.unified())?, all)));
+        let (moves, hierarchies) = observed.map_err(|error| {
             unsupported(&format!("cannot tell its cgroup controllers: {error}"))
         })?;
         let shim_program = sys::sealed_program(&config.shim_program)
@@ -126,7 +137,7 @@ impl Runtimes {
                 tracing::warn!(%error, "cannot let go of the volumes of tasks that are gone");
             }
         }
-        Ok(Self { config, hierarchies, images, shim_program })
+        Ok(Self { config, hierarchies, moves, images, shim_program })
     }
 
     fn dir(&self, task: TaskId) -> TaskDir {
@@ -240,7 +251,7 @@ impl Runtimes {
         Ok(format!("/proc/{pid}/ns/net").into())
     }
 
-    /// Writes the task directory and sets the task's limits. Waits for the disk.
+    /// Writes the task directory and sets the task's limits.
     fn lay_out(
         dir: &TaskDir,
         spec: &ShimSpec,
@@ -250,8 +261,10 @@ impl Runtimes {
     ) -> Result<(), ExecutorError> {
         Self::write_dir(dir, spec, context, hosts)
             .map_err(|error| ExecutorError::io("write the task directory", dir.path(), error))?;
+        let cgroup = Cgroup::new(&spec.cgroup);
+        cgroup.create().map_err(|error| ExecutorError::io("make", cgroup.path(), error))?;
         limits
-            .apply(&Cgroup::new(&spec.cgroup))
+            .apply(&cgroup)
             .map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))
     }
 
@@ -270,21 +283,27 @@ impl Runtimes {
         fs::write(dir.etc().join("resolv.conf"), &context.resolv_conf)?;
         fs::write(dir.etc().join("hostname"), format!("{}\n", context.hostname))?;
         fs::write(dir.etc().join("hosts"), hosts_file(context, hosts))?;
-        contract::write_atomic(&dir.spec(), &serde_json::to_vec(spec)?)
+        contract::write_unsynced(&dir.spec(), &serde_json::to_vec(spec)?)
     }
 
-    /// Starts the shim and waits for its word.
-    async fn start_shim(&self, dir: &TaskDir) -> Result<(), ExecutorError> {
+    /// Starts the shim, hands it the container's files, and waits for its word.
+    async fn start_shim(&self, task: TaskId, files: &[TaskFile]) -> Result<(), ExecutorError> {
+        let dir = self.dir(task);
+        let files = given::input(files).map_err(|error| {
+            ExecutorError::io("hand its files to the shim in", dir.path(), error)
+        })?;
         let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
         let log = fs::File::create(dir.shim_log())
             .map_err(|error| ExecutorError::io("create", &dir.shim_log(), error))?;
+        // Not earlier: nobody makes a cgroup while one waits to be moved.
+        self.moves.begin();
         let mut child = Command::new(program)
             .arg0("meshd")
             .arg("task-shim")
             .arg(dir.path())
             .env_clear()
             .current_dir("/")
-            .stdin(Stdio::null())
+            .stdin(files)
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
@@ -372,9 +391,10 @@ impl Runtimes {
         released.map_err(|error| ExecutorError::io("let go of the volumes of", dir.path(), error))
     }
 
-    /// Unmounts what was mounted for an ended task alone: another node may mount it now. The task
-    /// keeps its volumes until it is removed.
-    async fn unmount_volumes(&self, task: TaskId) {
+    /// Lets go of what an ended task needs no more. What was mounted for it alone is unmounted:
+    /// another node may mount it now. The task keeps its volumes until it is removed.
+    async fn ended(&self, task: TaskId) {
+        self.images.ended(task);
         let Some(volumes) = self.config.volumes.clone() else { return };
         let unmounted = tokio::task::spawn_blocking(move || volumes.end(&task.to_string()));
         if timeout(ANSWER_TIMEOUT, unmounted).await.is_err() {
@@ -438,6 +458,11 @@ impl Runtimes {
         });
         let destroyed = destroyed.await.map_err(io::Error::other).flatten();
         destroyed.map_err(|error| ExecutorError::io("remove the cgroup", &path, error))?;
+        if let Some(paths) = &self.config.docker_paths
+            && let Err(error) = log_links::remove(&paths.logs_of(task))
+        {
+            tracing::warn!(%task, %error, "cannot remove the links to a task's output");
+        }
         // What filled the disk goes first: all that follows may have to write.
         let written = dir.upper();
         let removed = tokio::task::spawn_blocking(move || remove_tree(&written)).await;
@@ -510,8 +535,13 @@ impl Executor for Runtimes {
             program.map_err(ExecutorError::Prepare)?;
         let log = self.log(task, context, &argv, &env).map_err(ExecutorError::Prepare)?;
         self.clear(task.id).await?;
+        let docker = self.config.docker_paths.as_ref();
         if let (Some(container), Some(image)) = (&mut container, image) {
-            match mounts::ready(task, image, self.config.volumes.clone()).await {
+            for (name, limit) in &self.config.ulimits {
+                container.ulimits.entry(name.clone()).or_insert(*limit);
+            }
+            let docker = docker.map(|paths| (paths.clone(), self.dir(task.id)));
+            match mounts::ready(task, image, self.config.volumes.clone(), docker).await {
                 Ok(mounts) => container.mounts = mounts,
                 Err(reason) => {
                     self.release_volumes(task.id).await?;
@@ -527,7 +557,11 @@ impl Executor for Runtimes {
         }
         let limits = self.hierarchies.plan(&cgroup, &limits, (&task.spec.container).into());
         let limits = limits.map_err(ExecutorError::Prepare)?;
-        let spec = ShimSpec {
+        let api = container.as_ref().is_some_and(|of| mounts::binds(&of.mounts, &dir.api_socket()));
+        // As with Docker: a collector would ship again what another driver has sent.
+        let json =
+            log.as_ref().is_none_or(|(_, log)| ["", "json-file"].contains(&&*log.driver.name));
+        let mut spec = ShimSpec {
             id: task.id,
             argv,
             env,
@@ -538,18 +572,27 @@ impl Executor for Runtimes {
             log_bytes_max: log.as_ref().map_or(self.config.log_bytes_max, |(bytes, _)| *bytes),
             log: log.map(|(_, log)| log),
             container,
+            host_network: task.spec.host_network,
+            api: docker.filter(|_| api).map(|paths| paths.socket.clone()),
+            log_links: docker.filter(|_| json).map(|paths| paths.logs_of(task.id)),
         };
         let written = {
             let (dir, context) = (dir.clone(), context.clone());
             let hosts = task.spec.container.hosts.clone();
-            let lay_out = move || Self::lay_out(&dir, &spec, &context, &limits, &hosts);
+            let lay_out = move || {
+                if let Some(container) = &mut spec.container {
+                    container.apparmor =
+                        apparmor::profile(&container.privileges).map_err(ExecutorError::Prepare)?;
+                }
+                Self::lay_out(&dir, &spec, &context, &limits, &hosts)
+            };
             tokio::task::spawn_blocking(lay_out).await
         };
         let written = written.unwrap_or_else(|error| {
             Err(ExecutorError::io("write", dir.path(), io::Error::other(error)))
         });
         let made = match written {
-            Ok(()) => self.start_shim(&dir).await,
+            Ok(()) => self.start_shim(task.id, &context.files).await,
             Err(error) => Err(error),
         };
         let netns = made.and_then(|()| {
@@ -597,7 +640,7 @@ impl Executor for Runtimes {
     async fn wait(&self, task: TaskId) -> Result<Exit, ExecutorError> {
         let exit = self.exit(task).await;
         if matches!(exit, Ok(_) | Err(ExecutorError::Lost(_))) {
-            self.unmount_volumes(task).await;
+            self.ended(task).await;
         }
         exit
     }
@@ -627,7 +670,7 @@ impl Executor for Runtimes {
                 FoundState::Lost
             });
             if matches!(state, FoundState::Exited(_) | FoundState::Lost) {
-                self.unmount_volumes(task).await;
+                self.ended(task).await;
             }
             found.push((task, state));
         }
@@ -636,6 +679,19 @@ impl Executor for Runtimes {
 
     async fn exec(&self, task: TaskId, spec: ExecSpec) -> Result<ExecSession, ExecutorError> {
         let dir = self.dir(task);
+        let made_of = dir.spec();
+        // The machine may have dropped the profile since the container started.
+        let load = move || match TaskDir::read_json::<ShimSpec>(&made_of) {
+            Ok(Some(ShimSpec { container: Some(container), .. }))
+                if container.apparmor.as_deref() == Some(apparmor::DEFAULT) =>
+            {
+                apparmor::load()
+            }
+            _ => Ok(()),
+        };
+        if let Ok(Err(reason)) = tokio::task::spawn_blocking(load).await {
+            return Err(ExecutorError::Exec(reason));
+        }
         let session = client::exec(task, &dir, spec).await;
         session.map_err(|error| not_entered(task, &dir, error))
     }
@@ -660,6 +716,10 @@ impl Executor for Runtimes {
 
     fn files(&self, task: TaskId) -> Option<TaskDir> {
         Some(self.dir(task))
+    }
+
+    fn given(&self, task: TaskId, count: usize) -> io::Result<Vec<Sensitive>> {
+        given::from_shim(&self.dir(task), count)
     }
 
     async fn signal(&self, task: TaskId, signal: i32) -> Result<(), ExecutorError> {

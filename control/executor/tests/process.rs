@@ -10,12 +10,18 @@
 
 #[path = "process/containers.rs"]
 mod containers;
+#[path = "process/exec.rs"]
+mod exec;
+#[path = "process/given.rs"]
+mod given;
 #[path = "process/limits.rs"]
 mod limits;
 #[path = "process/logging.rs"]
 mod logging;
 #[path = "process/mounts.rs"]
 mod mounts;
+#[path = "process/surroundings.rs"]
+mod surroundings;
 #[path = "process/terminals.rs"]
 mod terminals;
 
@@ -35,12 +41,13 @@ use std::{
 
 use mesh_executor::{
     ExecSpec, Executor, ExecutorConfig, ExecutorError, FoundState, Runtimes, TaskContext,
+    cgroup::Cgroup,
 };
 use mesh_types::{
-    NodeId, ServiceId, TaskId,
+    TaskId,
     resources::{Amount, Limits},
     spec::{Runtime, TaskSpec},
-    task::{TaskAssignment, TaskState},
+    task::TaskAssignment,
 };
 use mesh_volume::Volumes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -51,16 +58,18 @@ use containers::{
     containers_have_their_limits, exec_joins_the_container, the_container_outlives_the_daemon,
     users_come_from_the_image, what_an_image_lacks_is_said,
 };
+use exec::{
+    a_command_that_hangs_holds_up_nobody, exec_errors, exec_joins_the_task, exec_signals_and_hangup,
+};
+use given::{
+    files_are_given_and_on_no_disk, files_are_taken_before_the_start,
+    files_come_over_those_of_image_and_volume, files_may_be_where_links_lead_to_nothing,
+};
 use limits::{
     cpu_time_is_limited, limits_go_with_the_task, memory_is_limited, processes_are_limited,
 };
-use terminals::{
-    a_program_has_a_terminal_and_listeners, commands_have_terminals, commands_run_as_others,
-    listeners_hear_both_streams_to_the_end, listeners_that_take_nothing_are_let_go,
-};
-
 use logging::{
-    a_dead_log_server_holds_up_nobody, a_log_server_gets_all_of_the_output,
+    a_dead_log_server_holds_up_nobody, a_log_server_gets_all_of_the_output, output_is_kept,
     without_a_log_that_is_said,
 };
 use mounts::{
@@ -68,6 +77,14 @@ use mounts::{
     an_ended_task_keeps_no_device_mounted, mounts_are_where_and_as_they_should_be,
     mounts_lead_nowhere_else, mounts_of_the_host_come_through,
     templates_of_volumes_wait_for_their_task, what_cannot_be_mounted_is_said,
+};
+use surroundings::{
+    environment_and_directory, namespaces_are_its_own, no_change_of_the_hosts_etc_comes_by_halves,
+    the_host_keeps_its_etc, the_task_sees_its_own_etc,
+};
+use terminals::{
+    a_program_has_a_terminal_and_listeners, commands_have_terminals, commands_run_as_others,
+    listeners_hear_both_streams_to_the_end, listeners_that_take_nothing_are_let_go,
 };
 
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -88,6 +105,7 @@ const TESTS: &[Test] = &tests![
     other_reasons_not_to_start,
     the_task_sees_its_own_etc,
     the_host_keeps_its_etc,
+    no_change_of_the_hosts_etc_comes_by_halves,
     environment_and_directory,
     namespaces_are_its_own,
     orphans_are_reaped_and_killed,
@@ -130,6 +148,10 @@ const TESTS: &[Test] = &tests![
     templates_of_volumes_wait_for_their_task,
     a_directory_of_the_host_stays_as_it_is,
     an_ended_task_keeps_no_device_mounted,
+    files_are_given_and_on_no_disk,
+    files_are_taken_before_the_start,
+    files_may_be_where_links_lead_to_nothing,
+    files_come_over_those_of_image_and_volume,
     commands_have_terminals,
     commands_run_as_others,
     a_program_has_a_terminal_and_listeners,
@@ -145,18 +167,26 @@ fn main() {
             std::process::exit(i32::from(done.is_err()));
         }
         Some("hold") => hold(Path::new(&args[2])),
-        filter => run(filter.filter(|text| !text.starts_with('-'))),
+        _ => run(&args[1..]),
     }
 }
 
-fn run(filter: Option<&str>) {
+/// Takes the arguments of Rust's own test harness that choose and list tests.
+fn run(args: &[String]) {
+    let filters: Vec<_> = args.iter().filter(|arg| !arg.starts_with('-')).collect();
+    let wanted = |name: &str| filters.is_empty() || filters.iter().any(|part| name.contains(*part));
+    let chosen = TESTS.iter().filter(|(name, _)| wanted(name));
+    if args.iter().any(|arg| arg == "--list") {
+        return chosen.for_each(|(name, _)| println!("{name}: test"));
+    }
     if !nix::unistd::geteuid().is_root() {
         eprintln!("skipped: these tests need root");
         return;
     }
+    clear_up();
     let before = World::look();
     let mut failed = Vec::new();
-    for (name, test) in TESTS.iter().filter(|(name, _)| filter.is_none_or(|f| name.contains(f))) {
+    for (name, test) in chosen {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -179,6 +209,19 @@ fn run(filter: Option<&str>) {
         let _ = fs::remove_dir(parent);
     }
     assert!(failed.is_empty(), "failed: {failed:?}");
+}
+
+/// Ends what runs of these tests left that were killed themselves. Their tasks' ids begin with the
+/// process id.
+fn clear_up() {
+    for entry in fs::read_dir(cgroup_parent()).into_iter().flatten().flatten() {
+        let id = entry.file_name().to_str().and_then(|name| name.parse::<TaskId>().ok());
+        let runs = |id: TaskId| Path::new(&format!("/proc/{}", id.bits() >> 64)).exists();
+        if id.is_some_and(|id| !runs(id)) {
+            let path = entry.path();
+            Cgroup::new(&path).destroy(&twins(&path), DEADLINE).unwrap();
+        }
+    }
 }
 
 /// What could leak.
@@ -264,6 +307,7 @@ impl Fixture {
             hosts: vec![("10.0.0.5".parse().unwrap(), "box".into())],
             env: vec!["MESH_NODE=n1".into()],
             path_dir: Some("/opt/mesh-test".into()),
+            files: Vec::new(),
         };
         Self { dir, executor, task: assignment(bits, argv), context }
     }
@@ -336,20 +380,8 @@ fn strings(texts: &[&str]) -> Vec<String> {
 }
 
 fn assignment(bits: u128, argv: &[&str]) -> TaskAssignment {
-    TaskAssignment {
-        id: TaskId::from_bits(bits),
-        name: "web.1.x".into(),
-        service: ServiceId::from_bits(1),
-        service_name: "web".into(),
-        service_labels: Default::default(),
-        slot: Some(1),
-        node: NodeId::from_bits(1),
-        spec: TaskSpec { runtime: Runtime::Process, args: strings(argv), ..TaskSpec::default() },
-        leases: Vec::new(),
-        desired: TaskState::Running,
-        drain: Duration::ZERO,
-        ports: Vec::new(),
-    }
+    let spec = TaskSpec { runtime: Runtime::Process, args: strings(argv), ..TaskSpec::default() };
+    mesh_types::fixtures::assignment(bits, spec)
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
@@ -390,12 +422,12 @@ async fn nothing_runs_before_start() {
     let netns = fixture.prepare().await;
     assert_ne!(fs::read_link(&netns).unwrap(), fs::read_link("/proc/self/ns/net").unwrap());
     assert_eq!(fixture.output(), "");
-    // Interfaces can be plugged now: the loopback is there, and down.
+    // Interfaces can be plugged now: the loopback is there, and up.
     let target = format!("--net={}", netns.display());
     let links =
         std::process::Command::new("nsenter").args([&target, "ip", "-o", "link"]).output().unwrap();
     let links = String::from_utf8(links.stdout).unwrap();
-    assert!(links.contains("lo:") && links.contains("state DOWN"), "{links}");
+    assert!(links.contains("lo:") && links.contains("LOOPBACK,UP"), "{links}");
     fixture.end().await;
 }
 
@@ -473,66 +505,6 @@ async fn other_reasons_not_to_start() {
     let fixture = Fixture::new(&[]);
     let refused = fixture.executor.prepare(&fixture.task, &fixture.context).await;
     assert!(refused.unwrap_err().to_string().contains("no command given"));
-    fixture.end().await;
-}
-
-async fn the_task_sees_its_own_etc() {
-    let fixture = Fixture::sh("cat /etc/resolv.conf /etc/hosts /etc/hostname; hostname");
-    let output = fixture.run().await;
-    assert!(output.starts_with("nameserver 127.0.0.11\n"), "{output}");
-    assert!(output.contains("10.0.0.5\tbox\n") && output.contains("127.0.0.1\tlocalhost"));
-    assert!(output.ends_with("box\nbox\n"), "{output}");
-    fixture.end().await;
-}
-
-async fn the_host_keeps_its_etc() {
-    let before = fs::read("/etc/hosts").unwrap_or_default();
-    let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
-    let fixture = Fixture::sh("echo 10.9.9.9 bad >> /etc/hosts; mount -t tmpfs x /mnt; echo done");
-    let output = fixture.run().await;
-    // Its two streams come in any order.
-    assert!(output.lines().any(|line| line == "done"), "{output}");
-    assert_eq!(fs::read("/etc/hosts").unwrap_or_default(), before);
-    assert_eq!(fs::read_to_string("/proc/sys/kernel/hostname").unwrap(), host);
-    assert!(!fs::read_to_string("/proc/self/mounts").unwrap().contains("x /mnt tmpfs"));
-    fixture.end().await;
-}
-
-async fn environment_and_directory() {
-    let mut fixture = Fixture::sh("env; echo PWD=$(pwd); ls /proc/self/fd");
-    fixture.task.spec.env = vec!["COLOUR=blue and green".into()];
-    fixture.task.spec.dir = Some("/usr".into());
-    let output = fixture.run().await;
-    for line in ["COLOUR=blue and green", "MESH_NODE=n1", "HOSTNAME=box", "PWD=/usr"] {
-        assert!(output.lines().any(|have| have == line), "no {line} in {output}");
-    }
-    assert!(output.contains("PATH=/opt/mesh-test:/usr/local/sbin"), "{output}");
-    assert!(!output.contains("CARGO"), "meshd's environment leaks: {output}");
-    // Standard streams, and the directory that ls itself reads.
-    assert!(output.ends_with("0\n1\n2\n3\n"), "descriptors leak: {output}");
-    fixture.end().await;
-}
-
-async fn namespaces_are_its_own() {
-    let kinds = ["net", "mnt", "pid", "uts", "ipc", "cgroup"];
-    let script = "for n in net mnt pid uts ipc cgroup; do readlink /proc/self/ns/$n; done; \
-        ls -d /proc/[0-9]* | wc -l; ls /sys/class/net; cat /proc/self/cgroup | grep ^0; echo $PPID; exec sleep 1000";
-    let fixture = Fixture::sh(script);
-    let pid = fixture.start().await;
-    fixture.until_output("0::").await;
-    fixture.until_output("\n1\n").await;
-    let output = fixture.output();
-    let lines: Vec<&str> = output.lines().collect();
-    for (kind, line) in kinds.iter().zip(&lines) {
-        let host = fs::read_link(format!("/proc/self/ns/{kind}")).unwrap();
-        assert_ne!(&host.to_string_lossy(), line, "{kind} is shared with the host");
-    }
-    // Its init, the shell, `ls` and perhaps `wc`: nothing of the host's.
-    assert!(lines[6].trim().parse::<u32>().unwrap() <= 5, "{output}");
-    assert_eq!(lines[7], "lo", "{output}");
-    assert_eq!(lines[8], "0::/", "{output}");
-    let cgroup = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
-    assert!(cgroup.contains(&format!("/{}/task", fixture.id())), "{cgroup}");
     fixture.end().await;
 }
 
@@ -641,137 +613,6 @@ async fn a_silent_shim_is_not_lost() {
     kill(shim, Signal::SIGKILL).unwrap();
     until("the task's end", || !alive(pid)).await;
     assert_eq!(found(fixture.executor.list().await.unwrap()), FoundState::Lost);
-    fixture.end().await;
-}
-
-async fn exec_joins_the_task() {
-    let mut fixture = Fixture::sh("echo ready; exec sleep 1000");
-    fixture.task.spec.env = vec!["COLOUR=blue".into()];
-    let pid = fixture.start().await;
-    for kind in ["net", "mnt", "pid", "uts", "ipc", "cgroup"] {
-        let (code, out, err) =
-            fixture.exec(&["readlink", &format!("/proc/self/ns/{kind}")], b"").await;
-        assert_eq!((code, err.as_str()), (0, ""));
-        let task = fs::read_link(format!("/proc/{pid}/ns/{kind}")).unwrap();
-        assert_eq!(out.trim(), task.to_string_lossy(), "{kind}");
-    }
-    let script = "cat; echo $COLOUR >&2; hostname; exit 5";
-    let (code, out, err) = fixture.exec(&["sh", "-c", script], b"from stdin\n").await;
-    assert_eq!((code, out.as_str(), err.as_str()), (5, "from stdin\nbox\n", "blue\n"));
-    let spec = ExecSpec {
-        argv: strings(&["sh", "-c", "echo $COLOUR; pwd"]),
-        env: vec!["COLOUR=red".into()],
-        dir: Some("/usr".into()),
-        ..ExecSpec::default()
-    };
-    let mut session = fixture.executor.exec(fixture.id(), spec).await.unwrap();
-    let mut out = String::new();
-    session.stdout.read_to_string(&mut out).await.unwrap();
-    assert_eq!(out, "red\n/usr\n");
-    assert_eq!(session.control.wait().await.unwrap(), 0);
-    // Much more than a pipe holds, in both directions at once.
-    let mut session = fixture
-        .executor
-        .exec(fixture.id(), ExecSpec { argv: strings(&["cat"]), ..ExecSpec::default() })
-        .await
-        .unwrap();
-    let data = vec![b'x'; 1 << 20];
-    let (mut stdin, mut stdout) = (session.stdin, session.stdout);
-    let sent = data.len();
-    let writer = tokio::spawn(async move { stdin.write_all(&data).await });
-    let mut back = Vec::new();
-    stdout.read_to_end(&mut back).await.unwrap();
-    writer.await.unwrap().unwrap();
-    assert_eq!(back.len(), sent);
-    assert_eq!(session.control.wait().await.unwrap(), 0);
-    fixture.end().await;
-}
-
-async fn exec_signals_and_hangup() {
-    let fixture = Fixture::new(&["sleep", "1000"]);
-    fixture.start().await;
-    let script = "trap 'exit 42' INT; echo $$; while :; do sleep 0.05; done";
-    let spec = ExecSpec { argv: strings(&["sh", "-c", script]), ..ExecSpec::default() };
-    let mut session = fixture.executor.exec(fixture.id(), spec.clone()).await.unwrap();
-    let mut byte = [0];
-    session.stdout.read_exact(&mut byte).await.unwrap();
-    session.control.signal(2).await.unwrap();
-    assert_eq!(session.control.wait().await.unwrap(), 42);
-    // A client that goes away takes its process along, with all that this started.
-    let script = "sleep 1234 & (sleep 1234; true) & echo; wait";
-    let spec = ExecSpec { argv: strings(&["sh", "-c", script]), ..ExecSpec::default() };
-    let mut session = fixture.executor.exec(fixture.id(), spec).await.unwrap();
-    session.stdout.read_exact(&mut byte).await.unwrap();
-    let procs = cgroup_parent().join(fixture.id().to_string()).join("task/cgroup.procs");
-    let count = || fs::read_to_string(&procs).unwrap().lines().count();
-    assert!(count() > 2);
-    drop(session);
-    until("the end of the exec", || count() == 2).await;
-    fixture.end().await;
-}
-
-async fn exec_errors() {
-    let fixture = Fixture::new(&["sleep", "1000"]);
-    let id = fixture.id();
-    let spec = |argv: &[&str]| ExecSpec { argv: strings(argv), ..ExecSpec::default() };
-    let absent = fixture.executor.exec(id, spec(&["true"])).await.unwrap_err();
-    assert!(absent.to_string().contains("not running on this node"), "{absent}");
-    fixture.prepare().await;
-    let mut early = fixture.executor.exec(id, spec(&["true"])).await.unwrap();
-    assert!(early.control.wait().await.unwrap_err().to_string().contains("not running"));
-    fixture.executor.start(id).await.unwrap();
-    let mut missing = fixture.executor.exec(id, spec(&["nosuch"])).await.unwrap();
-    let message = missing.control.wait().await.unwrap_err().to_string();
-    assert_eq!(message, "exec: \"nosuch\": executable file not found in $PATH");
-    let mut missing = fixture.executor.exec(id, spec(&["nosuch"])).await.unwrap();
-    assert_eq!(missing.control.started().await.unwrap_err().to_string(), message);
-    let mut short = fixture.executor.exec(id, spec(&["sh", "-c", "exit 3"])).await.unwrap();
-    short.control.started().await.unwrap();
-    assert_eq!(short.control.wait().await.unwrap(), 3);
-    let huge = "x".repeat(300 * 1024);
-    assert!(fixture.executor.exec(id, spec(&["echo", &huge])).await.is_err());
-    // The task does not mind.
-    assert_eq!(fixture.exec(&["true"], b"").await.0, 0);
-    fixture.end().await;
-}
-
-async fn a_command_that_hangs_holds_up_nobody() {
-    let fixture = Fixture::new(&["sleep", "1000"]);
-    fixture.start().await;
-    // It gets stuck on its way in, as one does whose files do not answer.
-    let freeze = cgroup_parent().join(fixture.id().to_string()).join("task/cgroup.freeze");
-    fs::write(&freeze, "1").unwrap();
-    let spec = ExecSpec { argv: strings(&["sh", "-c", "exit 3"]), ..ExecSpec::default() };
-    let mut session = fixture.executor.exec(fixture.id(), spec).await.unwrap();
-    fixture.executor.signal(fixture.id(), libc::SIGCONT).await.unwrap();
-    fs::write(&freeze, "0").unwrap();
-    assert_eq!(session.control.wait().await.unwrap(), 3);
-    fixture.end().await;
-}
-
-async fn output_is_kept() {
-    let fixture = Fixture::sh("echo out; echo err >&2; printf 'no newline'");
-    fixture.start().await;
-    fixture.code().await;
-    let [_, log] = fixture.executor.logs(fixture.id());
-    let text = fs::read_to_string(log).unwrap();
-    let entries: Vec<serde_json::Value> =
-        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let has = |stream: &str, log: &str| {
-        entries.iter().any(|entry| entry["stream"] == stream && entry["log"] == log)
-    };
-    assert!(has("stdout", "out\n") && has("stderr", "err\n") && has("stdout", "no newline"));
-    assert!(entries.iter().all(|entry| entry["time"].as_str().unwrap().ends_with('Z')));
-    fixture.end().await;
-    // A flood stays bounded, its end is there, and the task is not held up.
-    let mut fixture = Fixture::sh("seq 1 200000");
-    let limits = ExecutorConfig { log_bytes_max: 100_000, ..config(&fixture.dir) };
-    fixture.executor = runtimes(limits);
-    let output = fixture.run().await;
-    assert!(output.ends_with("200000\n"));
-    for path in fixture.executor.logs(fixture.id()) {
-        assert!(fs::metadata(path).unwrap().len() <= 100_000);
-    }
     fixture.end().await;
 }
 

@@ -26,8 +26,8 @@ pub use self::{
     reference::{DOCKER_IO, Reference, ReferenceError},
     registry::{ManifestError, Registry, RegistryConfig, RegistryError, Resolved},
     store::{
-        Collected, ContentError, Hold, Keep, LayerError, LoadError, PullError, Pushed, RemoveError,
-        Removed, Saved, Source, Store, StoreError,
+        Action, Collected, ContentError, Event, Hold, Keep, LayerError, LoadError, PullError,
+        Pushed, RemoveError, Removed, Saved, Source, Store, StoreError,
     },
     unpack::{Limits, UnpackError},
 };

@@ -11,7 +11,7 @@ use clap_complete::{
 };
 use serde_json::Value;
 
-use crate::{Usage, client::Client, output::say};
+use crate::{Usage, client::Client, lab, output::say, service, stack};
 
 /// Set by the shell's script when it asks for candidates.
 const VARIABLE: &str = "MESHCTL_COMPLETE";
@@ -50,7 +50,7 @@ pub(crate) struct ManArgs {
 
 /// Answers a shell that asks for candidates, and ends; goes on for people.
 pub(crate) fn answer_shell(command: impl Fn() -> clap::Command) {
-    CompleteEnv::with_factory(|| with_names(command())).var(VARIABLE).bin(BIN).complete();
+    CompleteEnv::with_factory(|| with_names(command(), "")).var(VARIABLE).bin(BIN).complete();
 }
 
 /// `meshctl completion`: the script that makes a shell ask.
@@ -66,8 +66,9 @@ pub(crate) fn script(shell: Shell) -> Result<()> {
 /// `meshctl man`.
 pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<()> {
     if let Some(dir) = &args.dir {
-        return clap_mangen::generate_to(command, dir)
-            .with_context(|| format!("cannot write the pages to {}", dir.display()));
+        let written =
+            std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
+        return written.with_context(|| format!("cannot write the pages to {}", dir.display()));
     }
     let mut command = command;
     command.build();
@@ -83,40 +84,90 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<()> {
     say(String::from_utf8(page).context("the page is no text")?)
 }
 
-/// Where an argument takes names of objects: their list, and the name in each.
-fn names_of(argument: &str) -> Option<(&'static str, &'static str)> {
-    match argument {
-        "service" | "services" => Some(("/services", "/Spec/Name")),
-        "node" | "nodes" => Some(("/nodes", "/Description/Hostname")),
-        "network" | "networks" => Some(("/networks", "/Name")),
-        "image" | "images" => Some(("/images/json", "/RepoTags/0")),
-        _ => None,
+/// What arguments name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Config,
+    Image,
+    /// Of a lab.
+    Machine,
+    Network,
+    Node,
+    Secret,
+    Service,
+    Stack,
+    Task,
+    Volume,
+}
+
+impl Kind {
+    /// What an argument takes, by its id and the first word of its verb.
+    fn of(argument: &str, group: &str) -> &'static [Self] {
+        // Flags that change a list name the same things as those that make it.
+        let change = ["_add", "_rm"].into_iter().find_map(|end| argument.strip_suffix(end));
+        match change.unwrap_or(argument) {
+            "payloads" if group == "secret" => &[Self::Secret],
+            "payloads" | "config" => &[Self::Config],
+            "image" | "images" => &[Self::Image],
+            "network" | "networks" => &[Self::Network],
+            "node" if group == "lab" => &[Self::Machine],
+            "node" | "nodes" => &[Self::Node],
+            "secret" => &[Self::Secret],
+            "service" | "services" => &[Self::Service],
+            "service_or_task" => &[Self::Service, Self::Task],
+            "stack" | "stacks" => &[Self::Stack],
+            "task" | "tasks" => &[Self::Task],
+            "volume" | "volumes" => &[Self::Volume],
+            _ => &[],
+        }
+    }
+
+    /// The names that there are.
+    async fn names(self) -> Result<Vec<String>> {
+        let (path, list, name) = match self {
+            Self::Machine => return lab::machines(),
+            Self::Stack => return stack::names(&Client::new(None)?).await,
+            Self::Task => return service::ps::running(&Client::new(None)?).await,
+            Self::Config => ("/configs", "", "/Spec/Name"),
+            Self::Image => ("/images/json", "", "/RepoTags/0"),
+            Self::Network => ("/networks", "", "/Name"),
+            Self::Node => ("/nodes", "", "/Description/Hostname"),
+            Self::Secret => ("/secrets", "", "/Spec/Name"),
+            Self::Service => ("/services", "", "/Spec/Name"),
+            Self::Volume => ("/volumes", "/Volumes", "/Name"),
+        };
+        let answer: Value = Client::new(None)?.get(path).await?;
+        let objects = answer.pointer(list).and_then(Value::as_array).into_iter().flatten();
+        let names = objects.filter_map(|object| object.pointer(name)?.as_str());
+        Ok(names.map(str::to_owned).collect())
     }
 }
 
 /// With the names of what is there, asked for when a shell wants them.
-fn with_names(command: clap::Command) -> clap::Command {
-    let command = command.mut_args(|arg| match names_of(arg.get_id().as_str()) {
-        Some((path, name)) => arg.add(ArgValueCandidates::new(move || candidates(path, name))),
-        None => arg,
+fn with_names(command: clap::Command, group: &str) -> clap::Command {
+    let command = command.mut_args(|arg| match Kind::of(arg.get_id().as_str(), group) {
+        [] => arg,
+        kinds => arg.add(ArgValueCandidates::new(|| candidates(kinds))),
     });
-    command.mut_subcommands(with_names)
+    command.mut_subcommands(|command| {
+        let own = command.get_name().to_owned();
+        with_names(command, if group.is_empty() { &own } else { group })
+    })
 }
 
-/// The names of objects; none where no daemon answers.
-fn candidates(path: &str, name: &str) -> Vec<CompletionCandidate> {
-    let ask = async {
-        let client = Client::new(None).ok()?;
-        client.get::<Vec<Value>>(path).await.ok()
+/// The names of objects: those that come in time.
+fn candidates(kinds: &[Kind]) -> Vec<CompletionCandidate> {
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return Vec::new();
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let found = runtime.ok().and_then(|runtime| {
-        runtime.block_on(async { tokio::time::timeout(PATIENCE, ask).await.ok().flatten() })
-    });
-    let named = found.into_iter().flatten().filter_map(|object| {
-        object.pointer(name).and_then(Value::as_str).map(CompletionCandidate::new)
-    });
-    named.collect()
+    let mut names = Vec::new();
+    let ask = async {
+        for kind in kinds {
+            names.extend(kind.names().await.unwrap_or_default());
+        }
+    };
+    let _ = runtime.block_on(async { tokio::time::timeout(PATIENCE, ask).await });
+    names.into_iter().map(CompletionCandidate::new).collect()
 }
 
 #[cfg(test)]
@@ -126,7 +177,7 @@ mod tests {
     use super::*;
 
     fn completed(words: &[&str]) -> Vec<String> {
-        let mut command = with_names(crate::Cli::command());
+        let mut command = with_names(crate::Cli::command(), "");
         let args: Vec<std::ffi::OsString> = words.iter().map(Into::into).collect();
         let at = args.len() - 1;
         let found = clap_complete::engine::complete(&mut command, args, at, None).unwrap();
@@ -144,12 +195,44 @@ mod tests {
     }
 
     #[test]
+    fn arguments_that_take_names_are_known() {
+        fn check(command: &clap::Command, verb: &str, missing: &mut Vec<String>) {
+            for one in command.get_subcommands() {
+                check(one, &format!("{verb} {}", one.get_name()), missing);
+            }
+            let named = |arg: &&clap::Arg| {
+                let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+                arg.is_positional() && (help.contains("Name") || help.contains("its name"))
+            };
+            for arg in command.get_positionals().filter(named) {
+                let group = verb.split(' ').nth(1).unwrap_or_default();
+                if Kind::of(arg.get_id().as_str(), group).is_empty() {
+                    missing.push(format!("{verb} {}", arg.get_id()));
+                }
+            }
+        }
+        let mut missing = Vec::new();
+        check(&crate::Cli::command(), "meshctl", &mut missing);
+        assert!(missing.is_empty(), "`Kind::of` does not know what these name: {missing:?}");
+    }
+
+    #[test]
+    fn flags_that_change_a_list_complete_names() {
+        for flag in ["network", "secret", "config"] {
+            let kinds = Kind::of(flag, "service");
+            assert!(!kinds.is_empty(), "{flag}");
+            for change in ["add", "rm"] {
+                assert_eq!(Kind::of(&format!("{flag}_{change}"), "service"), kinds);
+            }
+        }
+    }
+
+    #[test]
     fn every_verb_has_a_page() {
         let dir = std::env::temp_dir().join(format!("meshctl-man-{}", std::process::id()));
-        std::fs::create_dir(&dir).unwrap();
-        let args = ManArgs { dir: Some(dir.clone()), verb: Vec::new() };
+        let args = ManArgs { dir: Some(dir.join("new")), verb: Vec::new() };
         man(&args, crate::Cli::command()).unwrap();
-        let page = std::fs::read_to_string(dir.join("meshctl-service-create.1")).unwrap();
+        let page = std::fs::read_to_string(dir.join("new/meshctl-service-create.1")).unwrap();
         assert!(page.contains("replicas"), "{page}");
         std::fs::remove_dir_all(&dir).unwrap();
         let none = ManArgs { dir: None, verb: vec!["bogus".into()] };

@@ -34,7 +34,7 @@ pub(crate) struct DfArgs {
     /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
-    /// Show each image, container and volume
+    /// Show each image, container and volume, and what the daemon itself keeps
     #[arg(short, long)]
     verbose: bool,
 }
@@ -74,6 +74,8 @@ struct Disk {
     images: Vec<ImageSummary>,
     containers: Vec<Value>,
     volumes: Vec<Value>,
+    /// What the daemon keeps for itself.
+    daemon: Vec<Value>,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
@@ -99,7 +101,7 @@ struct Sum {
 }
 
 impl Disk {
-    fn sums(&self) -> [(&'static str, Sum); 3] {
+    fn sums(&self) -> [(&'static str, Sum); 4] {
         // Layers that images share go with the last of them.
         let used = self.images.iter().filter(|image| image.containers > 0);
         let own = |image: &ImageSummary| {
@@ -127,6 +129,7 @@ impl Disk {
             ("Images", images),
             ("Containers", sum(&self.containers, "/SizeRw", runs)),
             ("Local Volumes", sum(&self.volumes, "/UsageData/Size", used)),
+            ("Daemon", sum(&self.daemon, "/Size", |_| true)),
         ]
     }
 }
@@ -171,6 +174,9 @@ fn each(disk: &Disk, format: &Format) -> Result<()> {
     for one in &disk.volumes {
         let (uses, size) = (number(one, "/UsageData/RefCount"), number(one, "/UsageData/Size"));
         row("volume", "", &text(&one["Name"]), uses, size);
+    }
+    for one in &disk.daemon {
+        row("daemon", "", &text(&one["Name"]), 1, number(one, "/Size"));
     }
     table.print(format)
 }
@@ -235,11 +241,12 @@ mod tests {
         let disk = json!({"LayersSize": 100, "Images": [
                 {"Size": 60, "SharedSize": 20, "Containers": 2}, {"Size": 60, "SharedSize": 20}],
             "Containers": [{"State": "running", "SizeRw": 5}, {"State": "exited", "SizeRw": 7}],
-            "Volumes": [{"UsageData": {"Size": 9, "RefCount": 1}}]});
+            "Volumes": [{"UsageData": {"Size": 9, "RefCount": 1}}], "Daemon": [{"Size": 3}]});
         let disk: Disk = serde_json::from_value(disk).unwrap();
-        let [(_, images), (_, containers), (_, volumes)] = disk.sums();
+        let [(_, images), (_, containers), (_, volumes), (_, daemon)] = disk.sums();
         assert_eq!(images, Sum { total: 2, active: 1, bytes: 100, reclaimable: 60 });
         assert_eq!(containers, Sum { total: 2, active: 1, bytes: 12, reclaimable: 7 });
         assert_eq!(volumes, Sum { total: 1, active: 1, bytes: 9, reclaimable: 0 });
+        assert_eq!(daemon, Sum { total: 1, active: 1, bytes: 3, reclaimable: 0 });
     }
 }

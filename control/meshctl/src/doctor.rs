@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use mesh_api::{NetworkPath, NetworkPaths};
+use mesh_api::{NetworkPath, NetworkPaths, NodePaths};
 use serde_json::json;
 
 use crate::{
@@ -17,6 +17,8 @@ pub(crate) enum Command {
     ///
     /// Every node tries its path to every node that it shares an encrypted network with. Where
     /// packets do not pass, or only smaller ones, the cause is named, and the exit status is 1.
+    /// What its operator should look at on a node, such as a firewall that drops what tasks send to
+    /// the world, is a warning.
     #[command(after_help = fields(&[], &[COLUMNS]))]
     Network(NetworkArgs),
 }
@@ -42,7 +44,18 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     let Command::Network(args) = command;
     let told: NetworkPaths = client.get("/mesh/network-paths?probe=true").await?;
     let mut table = Table::new(COLUMNS);
-    let (mut tried, mut failed) = (0, 0);
+    let (mut tried, mut failed, mut warned) = (0, 0, false);
+    let row = |node: &NodePaths, result: &str, path: &NetworkPath, cause: Option<String>| {
+        vec![
+            json!(node.name),
+            json!(path.name),
+            json!(result),
+            json!(path.probed_mtu),
+            json!(path.mtu),
+            json!(path.round_trip.map(paths::micros).unwrap_or_default()),
+            json!(cause.unwrap_or_default()),
+        ]
+    };
     for node in &told.nodes {
         let silent = (!node.error.is_empty()).then(|| (NetworkPath::default(), Some(&*node.error)));
         let paths = node.paths.iter().map(|path| (path.clone(), None));
@@ -50,18 +63,16 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             let cause = error.map(str::to_owned).or_else(|| cause(&path));
             tried += 1;
             failed += usize::from(cause.is_some());
-            table.values(vec![
-                json!(node.name),
-                json!(path.name),
-                json!(if cause.is_some() { "failed" } else { "ok" }),
-                json!(path.probed_mtu),
-                json!(path.mtu),
-                json!(path.round_trip.map(paths::micros).unwrap_or_default()),
-                json!(cause.unwrap_or_default()),
-            ]);
+            let result = if cause.is_some() { "failed" } else { "ok" };
+            table.values(row(node, result, &path, cause));
+        }
+        for what in &node.advice {
+            warned = true;
+            let no_path = NetworkPath::default();
+            table.values(row(node, "warning", &no_path, Some(what.clone())));
         }
     }
-    if tried == 0 && args.format == Format::Table {
+    if tried == 0 && !warned && args.format == Format::Table {
         return say("No two nodes share an encrypted network: there is nothing to try.");
     }
     table.print(&args.format)?;

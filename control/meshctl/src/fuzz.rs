@@ -4,6 +4,11 @@ use serde_json::json;
 
 use crate::output::{Format, template::Template};
 
+/// A stack's file: refused, or read, printed, read again and merged.
+pub fn stack(data: &[u8]) {
+    crate::stack::reads_back(data);
+}
+
 /// A template: refused, or rendered, or an error.
 pub fn template(text: &str) {
     let Ok(template) = text.parse::<Template>() else { return };

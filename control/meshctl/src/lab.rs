@@ -1,10 +1,10 @@
 //! `meshctl lab`: the command line of the lab library. Its names and outputs are a contract with
 //! scripts of others.
 //!
-//! It ignores `MESH_HOST` and `DOCKER_HOST`: a lab is always on this machine. Two commands are
-//! hidden: `init` is what a machine of a lab runs as, `daemon` turns into its `meshd`. [`run`] must
-//! be called before any thread is started, since only a process of one thread can change mount
-//! namespaces.
+//! It ignores `MESH_HOST` and `DOCKER_HOST`: a lab is always on this machine, and `MESH_LAB` says
+//! which. Two commands are hidden: `init` is what a machine of a lab runs as, `daemon` turns into
+//! its `meshd`. [`run`] must be called before any thread is started, since only a process of one
+//! thread can change mount namespaces.
 
 use std::{
     fs::File,
@@ -20,6 +20,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use mesh_lab::{
     DaemonSignal, Family, Impairment, Lab, LabName, Role, Row, Share, Topology, UpOptions,
 };
+use mesh_types::whole;
 use nix::sys::{
     signal::{SigSet, Signal},
     signalfd::SignalFd,
@@ -27,13 +28,18 @@ use nix::sys::{
 
 /// What tells `meshctl` and `docker` which daemon to speak to.
 const HOST_VARIABLES: [&str; 2] = ["MESH_HOST", "DOCKER_HOST"];
+/// What tells `meshctl lab` which lab is meant.
+const LAB_VARIABLE: &str = "MESH_LAB";
+/// Which one it is without that.
+const USUAL: &str = "lab";
 
 /// Whole clusters on this machine, in network namespaces.
 #[derive(Debug, Args)]
 pub(crate) struct LabArgs {
-    /// The lab's name; several run side by side.
-    #[arg(long, global = true, default_value = "lab", value_name = "NAME")]
-    name: LabName,
+    /// The lab's name; several run side by side. Else the one that `lab env` chose (MESH_LAB), or
+    /// `lab`
+    #[arg(long, global = true, value_name = "NAME")]
+    name: Option<LabName>,
     #[command(subcommand)]
     command: LabCommand,
 }
@@ -56,7 +62,8 @@ enum LabCommand {
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Print what makes `meshctl` and `docker` on the host speak to a node
+    /// Print what makes `meshctl` and `docker` on the host speak to a node, and `meshctl lab` mean
+    /// this lab
     Env {
         /// The node
         node: String,
@@ -103,6 +110,9 @@ enum LabCommand {
         /// A manager in place of a worker
         #[arg(long)]
         manager: bool,
+        /// An argument added to those that the daemons of this lab have (repeat it for more)
+        #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
+        meshd_arg: Vec<String>,
     },
     /// Remove a node from a running lab
     RmNode {
@@ -218,6 +228,7 @@ enum LinkAction {
 /// Runs one `meshctl lab` command. `exec` does not come back: the process becomes the command.
 pub(crate) fn run(args: LabArgs) -> Result<ExitCode> {
     let LabArgs { name, command } = args;
+    let name = name.map_or_else(chosen, Ok)?;
     match command {
         LabCommand::Up(args) => up(&name, args)?,
         LabCommand::Ps { format } => ps(&Lab::open(&name)?.ps(), format)?,
@@ -228,6 +239,7 @@ pub(crate) fn run(args: LabArgs) -> Result<ExitCode> {
             for variable in HOST_VARIABLES {
                 say(&format!("export {variable}=unix://{}\n", socket.display()))?;
             }
+            say(&format!("export {LAB_VARIABLE}={name}\n"))?;
         }
         LabCommand::Node { node, action } => node_action(&Lab::open(&name)?, &node, action)?,
         LabCommand::Link { node, action } => match action {
@@ -243,9 +255,9 @@ pub(crate) fn run(args: LabArgs) -> Result<ExitCode> {
         }
         LabCommand::Heal => Lab::open(&name)?.heal()?,
         LabCommand::Capture { node, write } => capture(&Lab::open(&name)?, &node, write)?,
-        LabCommand::AddNode { manager } => {
+        LabCommand::AddNode { manager, meshd_arg } => {
             let role = if manager { Role::Manager } else { Role::Worker };
-            let node = Lab::open(&name)?.add_node(role)?;
+            let node = Lab::open(&name)?.add_node(role, meshd_arg)?;
             say(&format!("{}\n", node.name))?;
         }
         LabCommand::RmNode { node } => Lab::open(&name)?.remove_node(&node)?,
@@ -295,22 +307,34 @@ fn up(name: &LabName, args: UpArgs) -> Result<()> {
         println!("{} {step:<58} {:>6.2} s", tick(), begin.elapsed().as_secs_f64());
     };
     Lab::up(name, options, &progress)?;
-    let named = if name.as_str() == "lab" { String::new() } else { format!(" --name {name}") };
     println!(
-        "lab {name} is up; `eval $(meshctl lab env m1{named})` points meshctl and docker at it"
+        "lab {name} is up; `eval $(meshctl lab env m1 --name {name})` points meshctl and docker at \
+         it"
     );
     if registry {
         println!(
             "its registry has what the nodes take for docker.io's; fill it with an archive of \
              `docker save`:\n  meshctl image load -i FILE\n  meshctl image tag NAME \
              {place}/library/NAME\n  meshctl image push {place}/library/NAME\n\
-             or with what else containers-transports(5) has:\n  meshctl lab exec{named} client -- \
-             skopeo --insecure-policy copy --dest-tls-verify=false SOURCE \
+             or with what else containers-transports(5) has:\n  meshctl lab exec --name {name} \
+             client -- skopeo --insecure-policy copy --dest-tls-verify=false SOURCE \
              docker://{place}/library/NAME",
             place = mesh_lab::registry::address()
         );
     }
     Ok(())
+}
+
+/// The lab that is meant where none is named.
+fn chosen() -> Result<LabName> {
+    let name = std::env::var_os(LAB_VARIABLE).filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| USUAL.into());
+    name.to_string_lossy().parse().with_context(|| format!("the value of {LAB_VARIABLE}"))
+}
+
+/// The machines of the lab that was chosen.
+pub(crate) fn machines() -> Result<Vec<String>> {
+    Ok(Lab::open(&chosen()?)?.ps().into_iter().map(|row| row.name).collect())
 }
 
 fn tick() -> &'static str {
@@ -438,7 +462,7 @@ fn down_all() -> Result<()> {
     let mut failed = Vec::new();
     for name in mesh_lab::known_labs()? {
         if let Err(e) = down(&name) {
-            failed.push(format!("{e:#}"));
+            failed.push(whole(&e));
         }
     }
     if !failed.is_empty() {

@@ -18,10 +18,12 @@ mod network;
 mod node;
 mod output;
 mod paths;
+mod payload;
 mod role;
 mod service;
 mod settings;
 mod since;
+mod stack;
 mod status;
 mod swarm;
 mod system;
@@ -94,6 +96,15 @@ enum Command {
     /// Run and scale services
     #[command(subcommand)]
     Service(service::Command),
+    /// Run the services of Compose files
+    #[command(subcommand)]
+    Stack(stack::Command),
+    /// Keep passwords and keys for the containers of services
+    #[command(subcommand)]
+    Secret(payload::Command),
+    /// Keep configuration files for the containers of services
+    #[command(subcommand)]
+    Config(payload::Command),
     /// Make, look at and remove the volumes of a node
     #[command(subcommand)]
     Volume(volume::Command),
@@ -223,6 +234,9 @@ fn run(cli: Cli, raw: &[String]) -> Result<ExitCode> {
             Command::Logout(args) => login::logout(&args),
             Command::System(command) => disk::run(&client, command).await,
             Command::Service(command) => service::run(&client, command, raw).await,
+            Command::Stack(command) => stack::run(&client, command).await,
+            Command::Secret(command) => payload::run(&client, payload::Kind::Secret, command).await,
+            Command::Config(command) => payload::run(&client, payload::Kind::Config, command).await,
             Command::Volume(command) => volume::run(&client, command).await,
             Command::Task(command) => return task::run(&client, command).await,
             Command::Events(args) => events::run(&client, args).await,

@@ -240,7 +240,7 @@ pub(crate) fn logout(args: &LogoutArgs) -> Result<()> {
 }
 
 /// Asks whoever sits at the terminal; a password is not shown.
-fn asked(question: &str, shown: bool) -> Result<String> {
+pub(crate) fn asked(question: &str, shown: bool) -> Result<String> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
         bail!(Usage("there is no terminal to ask: give --username and --password-stdin".into()));

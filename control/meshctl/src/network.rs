@@ -81,6 +81,9 @@ pub(crate) struct CreateArgs {
     /// Lease addresses from this part of the subnet only
     #[arg(long, default_value = "", hide_default_value = true, value_name = "CIDR")]
     ip_range: String,
+    /// Never lease this address of the subnet (may be repeated)
+    #[arg(long, value_name = "NAME=IP")]
+    aux_address: Vec<String>,
     /// Packets between nodes are encrypted (`--encrypt=false`: they are not)
     #[arg(
         long,
@@ -163,7 +166,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<()> {
         subnet: args.subnet,
         ip_range: args.ip_range,
         gateway: args.gateway,
-        ..IpamConfig::default()
+        auxiliary_addresses: key_values(&args.aux_address).collect(),
     };
     let config = if config == IpamConfig::default() { Vec::new() } else { vec![config] };
     let request = NetworkCreate {

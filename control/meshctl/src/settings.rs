@@ -1,18 +1,26 @@
 //! `meshctl swarm update`, `swarm ca` and `swarm rotate-gossip-key`.
 
-use std::time::Duration;
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use mesh_api::{EncryptionConfig, Node, Status, Swarm, TlsInfo};
+use mesh_api::{EncryptionConfig, ExternalCa, Node, Status, Swarm, TlsInfo};
 use serde_json::{Value, json};
 
 use crate::{
     client::{Client, NOTHING},
     output::say,
     service::duration,
+    swarm::autolock,
 };
 
+/// No more is read of a certificate or key.
+const PEM_BYTES_MAX: u64 = 256 << 10;
 /// Between looks.
 const POLL: Duration = Duration::from_millis(200);
 
@@ -27,6 +35,13 @@ pub(crate) struct UpdateArgs {
     /// Life of node certificates, from their next renewal on
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     cert_expiry: Option<u64>,
+    /// Seal the managers' keys on disk: a restarted manager then needs `swarm unlock`
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
+    autolock: Option<bool>,
+    /// A server that signs the nodes' certificates: protocol=cfssl,url=URL (may be repeated)
+    #[arg(long, value_parser = external_ca, value_name = "SPEC")]
+    external_ca: Vec<ExternalCa>,
     #[command(flatten)]
     encryption: EncryptionArgs,
 }
@@ -54,16 +69,21 @@ impl EncryptionArgs {
 pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let mut swarm: Value = client.get("/swarm").await?;
     let mut spec = swarm["Spec"].take();
+    let locked = spec["EncryptionConfig"]["AutoLockManagers"] == true;
     if !edit(&mut spec, &args) {
         bail!(crate::Usage(
             "nothing to change: give --task-history-limit, --reschedule-after, --cert-expiry, \
-             --key-rotation or --data-path-cipher"
+             --autolock, --external-ca, --key-rotation or --data-path-cipher"
                 .into()
         ));
     }
     let version = &swarm["Version"]["Index"];
     client.tell(&format!("/swarm/update?version={version}"), Some(&spec)).await?;
-    say("Swarm updated.")
+    say("Swarm updated.")?;
+    if args.autolock == Some(true) && !locked {
+        autolock::show(client, false).await?;
+    }
+    Ok(())
 }
 
 /// Makes of a spec what the flags say; whether they say anything.
@@ -72,6 +92,12 @@ fn edit(spec: &mut Value, args: &UpdateArgs) -> bool {
         ("Orchestration", "TaskHistoryRetentionLimit", args.task_history_limit.map(|n| json!(n))),
         ("Orchestration", "RescheduleAfter", args.reschedule_after.map(|n| json!(n))),
         ("CAConfig", "NodeCertExpiry", args.cert_expiry.map(|n| json!(n))),
+        (
+            "CAConfig",
+            "ExternalCAs",
+            (!args.external_ca.is_empty()).then(|| json!(args.external_ca)),
+        ),
+        ("EncryptionConfig", "AutoLockManagers", args.autolock.map(|on| json!(on))),
         ("EncryptionConfig", "KeyRotation", args.encryption.key_rotation.map(|n| json!(n))),
         (
             "EncryptionConfig",
@@ -96,6 +122,18 @@ pub(crate) struct CaArgs {
     /// later it has to join again (`node rm` it to wait no longer)
     #[arg(long)]
     rotate: bool,
+    /// With --rotate: your own root certificate, PEM
+    #[arg(long, requires = "rotate", value_name = "FILE")]
+    ca_cert: Option<PathBuf>,
+    /// With --ca-cert: its key, PEM (PKCS #8)
+    #[arg(long, requires = "ca_cert", value_name = "FILE")]
+    ca_key: Option<PathBuf>,
+    /// With --rotate: life of node certificates
+    #[arg(long, requires = "rotate", value_parser = duration, value_name = "DURATION")]
+    cert_expiry: Option<u64>,
+    /// A server that signs the nodes' certificates: protocol=cfssl,url=URL (may be repeated)
+    #[arg(long, requires = "ca_cert", value_parser = external_ca, value_name = "SPEC")]
+    external_ca: Vec<ExternalCa>,
     /// With --rotate: do not wait until it is done
     #[arg(short, long, requires = "rotate")]
     detach: bool,
@@ -115,11 +153,44 @@ pub(crate) async fn root(client: &Client, args: &CaArgs) -> Result<()> {
     say(swarm.tls_info.trust_root.trim_end())
 }
 
+/// The daemon checks the values.
+fn external_ca(text: &str) -> Result<ExternalCa> {
+    let mut ca = ExternalCa::default();
+    for field in text.split(',') {
+        match field.split_once('=') {
+            Some(("protocol", protocol)) => ca.protocol = protocol.into(),
+            Some(("url", url)) => ca.url = url.into(),
+            Some(("cacert", file)) => ca.ca_cert = pem(Path::new(file))?,
+            _ => bail!("`{field}` is none of protocol=cfssl, url=URL and cacert=FILE"),
+        }
+    }
+    Ok(ca)
+}
+
+fn pem(file: &Path) -> Result<String> {
+    let text = File::open(file).and_then(|file| io::read_to_string(file.take(PEM_BYTES_MAX)));
+    let text = text.with_context(|| format!("cannot read {} as PEM", file.display()))?;
+    // The daemon would take empty ones for a request to make a root itself.
+    ensure!(text.contains("-----BEGIN "), "{} is not in PEM format", file.display());
+    Ok(text)
+}
+
 async fn rotate(client: &Client, args: &CaArgs) -> Result<()> {
     let mut swarm: Value = client.get("/swarm").await?;
     let mut spec = swarm["Spec"].take();
     let asked = spec["CAConfig"]["ForceRotate"].as_u64().unwrap_or_default();
     spec["CAConfig"]["ForceRotate"] = json!(asked + 1);
+    for (key, file) in [("SigningCACert", &args.ca_cert), ("SigningCAKey", &args.ca_key)] {
+        if let Some(file) = file {
+            spec["CAConfig"][key] = json!(pem(file)?);
+        }
+    }
+    if !args.external_ca.is_empty() {
+        spec["CAConfig"]["ExternalCAs"] = json!(args.external_ca);
+    }
+    if let Some(expiry) = args.cert_expiry {
+        spec["CAConfig"]["NodeCertExpiry"] = json!(expiry);
+    }
     let version = &swarm["Version"]["Index"];
     client.tell(&format!("/swarm/update?version={version}"), Some(&spec)).await?;
     if args.detach {
@@ -240,6 +311,8 @@ mod tests {
             task_history_limit: None,
             reschedule_after: None,
             cert_expiry: None,
+            autolock: None,
+            external_ca: Vec::new(),
             encryption: EncryptionArgs::default(),
         };
         let mut spec =

@@ -1,5 +1,8 @@
 //! `meshctl swarm`.
 
+pub(crate) mod autolock;
+mod backup;
+
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use mesh_api::{CaConfig, ClusterSpec, Info, Node, Orchestration, Swarm, SwarmInit, SwarmJoin};
@@ -39,6 +42,20 @@ pub(crate) enum Command {
         #[arg(short, long)]
         detach: bool,
     },
+    /// Unlock a manager that was restarted with autolock on; reads the key from standard input
+    Unlock,
+    /// Show or rotate the key that unlocks managers
+    UnlockKey(autolock::KeyArgs),
+    /// Save the cluster's state to a file while the cluster runs
+    ///
+    /// The file holds all secrets and the root's key. With autolock it is sealed with the unlock
+    /// key. Volumes and images are not in it.
+    Backup(backup::BackupArgs),
+    /// Bring a cluster back from a backup, with this node as its only manager
+    ///
+    /// This node must be in no cluster, and the cluster's managers must be gone. The unlock key of
+    /// a sealed backup is read from standard input.
+    Restore(backup::RestoreArgs),
     /// Show or rotate a join token
     JoinToken {
         /// Whose
@@ -99,10 +116,18 @@ struct AddressArgs {
 pub(crate) struct InitArgs {
     #[command(flatten)]
     address: AddressArgs,
+    /// After a lost quorum: go on with this manager's state, and make the other managers workers
+    #[arg(long)]
+    force_new_cluster: bool,
+    /// Seal the managers' keys on disk: a restarted manager then needs `swarm unlock`
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
+    autolock: Option<bool>,
     /// VXLAN's UDP port, 1024-49151; 4789 if not given
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "PORT")]
     data_path_port: u32,
-    /// Subnets of networks are leased from here (may be repeated); 10.0.0.0/8 if not given
+    /// Subnets of networks are leased from here (may be repeated); if not given, from where this
+    /// node's configuration says, which is 10.0.0.0/8 unless somebody changed it
     #[arg(long, value_delimiter = ',', value_name = "SUBNET")]
     default_addr_pool: Vec<String>,
     /// The prefix length of leased subnets
@@ -149,6 +174,10 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Update(args) => settings::update(client, args).await,
         Command::Ca(args) => settings::root(client, &args).await,
         Command::RotateGossipKey { detach } => settings::rotate_gossip_key(client, detach).await,
+        Command::Unlock => autolock::unlock(client).await,
+        Command::UnlockKey(args) => autolock::key(client, &args).await,
+        Command::Backup(args) => backup::save(client, &args).await,
+        Command::Restore(args) => backup::restore(client, args).await,
         Command::JoinToken { role, quiet, rotate } => token(client, role, quiet, rotate).await,
     }
 }
@@ -171,13 +200,22 @@ async fn init(client: &Client, args: InitArgs) -> Result<()> {
             ca_config: CaConfig { node_cert_expiry: args.cert_expiry, ..CaConfig::default() },
             ..ClusterSpec::default()
         },
-        ..SwarmInit::default()
+        force_new_cluster: args.force_new_cluster,
+        auto_lock_managers: args.autolock == Some(true),
     };
     let node: String = client.post("/swarm/init", Some(&request)).await?;
+    if let Ok(info) = client.get("/info").await {
+        warn(&info);
+    }
     say(format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
     let swarm: Swarm = client.get("/swarm").await?;
     join_line(client, &node, &swarm, TokenRole::Worker).await?;
-    say("\nTo add a manager, run 'meshctl swarm join-token manager' and follow the instructions.")
+    say("\nTo add a manager, run 'meshctl swarm join-token manager' and follow the instructions.")?;
+    if request.auto_lock_managers {
+        say("")?;
+        autolock::show(client, false).await?;
+    }
+    Ok(())
 }
 
 async fn join(client: &Client, args: JoinArgs) -> Result<()> {
@@ -191,8 +229,14 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
     };
     client.tell("/swarm/join", Some(&request)).await?;
     let info: Info = client.get("/info").await?;
+    warn(&info);
     let role = if info.swarm.control_available { "manager" } else { "worker" };
     say(format!("This node joined a swarm as a {role}."))
+}
+
+/// What keeps this machine from being a good node, with the remedies.
+fn warn(info: &Info) {
+    info.advice.iter().for_each(|what| eprintln!("warning: this node: {what}"));
 }
 
 async fn token(client: &Client, role: TokenRole, quiet: bool, rotate: bool) -> Result<()> {

@@ -64,7 +64,7 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
         let EncryptionInfo { backend, cipher, epoch, mtu } = encryption;
         lines.push(format!(" Encryption: {cipher}"));
         lines.push(format!("  Backend: {backend}"));
-        lines.extend(epoch.map(|epoch| format!("  Epoch: {epoch}")));
+        lines.extend(epoch.map(|epoch| format!("  Key Generation: {epoch}")));
         lines.push(format!("  MTU: {mtu}"));
     }
     if !info.swarm.error.is_empty() {

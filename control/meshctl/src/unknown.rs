@@ -1,5 +1,10 @@
 //! Flags and verbs that Docker has and mesh does not have yet: refused as that, not as a typing
-//! error.
+//! error. Numbers that are none, in words for people.
+
+use std::{
+    error::Error as _,
+    num::{IntErrorKind, ParseIntError},
+};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
@@ -104,7 +109,9 @@ pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
             let word = context(ContextKind::InvalidArg)?;
             let word = word.split(['=', ' ']).next()?;
             let verbs = verbs(TABLE)?;
-            let verb = verbs.iter().find(|verb| has_verb(raw, verb.name))?;
+            // `docker inspect` is another one than `docker image inspect`.
+            let said = verbs.iter().filter(|verb| has_verb(raw, verb.name));
+            let verb = said.max_by_key(|verb| verb.name.len())?;
             let flag = verb.flags.iter().find(|flag| flag.names.contains(&word))?;
             flag.fate.say(&format!("{word} of `docker {}`", verb.name), flag.reason)
         }
@@ -120,6 +127,18 @@ pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
             };
             verb.fate.say(&format!("`docker {}`", verb.name), verb.reason)
         }
+        ErrorKind::ValueValidation => {
+            let why = err.source()?.downcast_ref::<ParseIntError>()?;
+            let flag = context(ContextKind::InvalidArg)?.split(' ').next()?;
+            let value = context(ContextKind::InvalidValue)?;
+            Some(match why.kind() {
+                IntErrorKind::PosOverflow => format!("`{value}` is too large for {flag}"),
+                _ if value.parse::<i64>().is_ok() => {
+                    format!("`{value}` is no number for {flag}: use 0 or more")
+                }
+                _ => format!("`{value}` is no whole number, which {flag} wants"),
+            })
+        }
         _ => None,
     }
 }
@@ -128,24 +147,45 @@ pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
 const ELSEWHERE: &[(&str, &str)] = &[
     ("attach", "`meshctl task exec -it TASK -- CMD`"),
     ("exec", "`meshctl task exec TASK -- CMD`"),
-    ("inspect", "`meshctl service inspect`, or `node` or `network inspect`"),
     ("kill", "`meshctl service rm` or `scale`"),
     ("logs", "`meshctl task logs TASK` or `service logs SERVICE`"),
     ("ps", "`meshctl service ps SERVICE`, or `meshctl node ps NODE`"),
     ("rm", "`meshctl service rm`"),
-    ("run", "`meshctl service create --runtime process -- CMD`"),
+    ("run", "`meshctl service create IMAGE`"),
     ("stats", "`meshctl task stats`"),
     ("stop", "`meshctl service scale SERVICE=0`"),
     ("top", "`meshctl node ps`"),
     ("update", "`meshctl service update`"),
 ];
 
-/// A container's verb, given to meshctl itself.
+/// The short forms of verbs for images, and the long ones.
+const OF_IMAGES: &[(&str, &str)] = &[
+    ("build", "image build"),
+    ("history", "image history"),
+    ("images", "image ls"),
+    ("import", "image import"),
+    ("load", "image load"),
+    ("pull", "image pull"),
+    ("push", "image push"),
+    ("rmi", "image rm"),
+    ("save", "image save"),
+    ("tag", "image tag"),
+];
+
+/// A container's or an image's verb, given to meshctl itself.
 fn elsewhere(word: &str, raw: &[String]) -> Option<String> {
+    if raw.get(1)? != word {
+        return None;
+    }
+    if let Some((_, long)) = OF_IMAGES.iter().find(|(verb, _)| *verb == word) {
+        let verb = verbs(TABLE)?.into_iter().find(|verb| verb.name == *long)?;
+        let refused = verb.fate.say(&format!("`docker {word}`"), verb.reason);
+        return refused.or_else(|| Some(format!("`docker {word}` is `meshctl {long}`")));
+    }
     let (_, instead) = ELSEWHERE.iter().find(|(verb, _)| *verb == word)?;
-    (raw.get(1)? == word).then(|| {
-        format!("`docker {word}` is about single containers; meshctl runs services: use {instead}")
-    })
+    Some(format!(
+        "`docker {word}` is about single containers; meshctl runs services: use {instead}"
+    ))
 }
 
 /// `; did you mean `NAME`?` where one of the names is near enough; nothing otherwise. What precedes
@@ -245,8 +285,27 @@ mod tests {
         assert_eq!(said("meshctl secrets ls"), None);
         assert!(said("meshctl ps").unwrap().contains("meshctl service ps"));
         assert_eq!(said("meshctl network ps"), None);
-        let said = said("meshctl secret create x").unwrap();
-        assert!(said.starts_with("`docker secret create` is not implemented yet"), "{said}");
+        for (short, long) in OF_IMAGES {
+            let said = said(&format!("meshctl {short} x")).unwrap();
+            let refused = said.contains("is not implemented yet by mesh: ");
+            assert!(refused || said == format!("`docker {short}` is `meshctl {long}`"), "{said}");
+            assert_eq!(refused, ["build", "import"].contains(short), "{said}");
+        }
+        let said = said("meshctl image import x").unwrap();
+        assert!(said.starts_with("`docker image import` is not implemented yet"), "{said}");
+    }
+
+    #[test]
+    fn what_is_no_number_is_told_plainly() {
+        for (value, text) in [
+            ("-1", "`-1` is no number for --replicas: use 0 or more"),
+            ("two", "`two` is no whole number, which --replicas wants"),
+            ("1.5", "`1.5` is no whole number, which --replicas wants"),
+            ("99999999999999999999", "`99999999999999999999` is too large for --replicas"),
+        ] {
+            let line = format!("meshctl service create --replicas={value} nginx");
+            assert_eq!(said(&line).as_deref(), Some(text), "{value}");
+        }
     }
 
     #[test]

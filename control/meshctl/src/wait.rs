@@ -5,12 +5,17 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use mesh_api::{Node, Service, Task};
+use mesh_types::whole;
 use tokio::time::Instant;
 
 use crate::{
     client::{Client, escape, is_missing},
     output::say,
-    service::{duration, progress},
+    service::{
+        duration,
+        job::{self, Run},
+        progress,
+    },
 };
 
 /// Between looks.
@@ -65,7 +70,7 @@ pub(crate) struct NodeArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ServiceCondition {
-    /// All tasks of its spec run, and no update is under way
+    /// All tasks of its spec run, and no update is under way; a job is complete
     Converged,
     /// The same, and the last update was not rolled back
     Updated,
@@ -157,7 +162,7 @@ async fn until(
             Ok(Look::Done) => return say(format!("{what}: done")),
             Ok(Look::NotYet(missing)) => missing,
             // A manager that was there is away for a moment: another leads soon.
-            Err(err) if !last.is_empty() && may_pass(&err) => format!("{err:#}"),
+            Err(err) if !last.is_empty() && may_pass(&err) => whole(&err),
             Err(err) => return Err(err),
         };
         if missing != last && !patience.quiet {
@@ -180,7 +185,7 @@ fn may_pass(err: &anyhow::Error) -> bool {
     }
 }
 
-/// An update that stopped short: nothing changes any more.
+/// An update or a job that stopped short: nothing changes any more.
 #[derive(Debug)]
 struct Stopped(String);
 
@@ -212,6 +217,12 @@ async fn service(
         *id = Some(found.id);
         return Ok(Look::NotYet("it exists".to_owned()));
     }
+    match job::look(client, &found).await? {
+        Some(Run::Going(how_far)) => return Ok(Look::NotYet(how_far)),
+        Some(Run::Complete) => return Ok(Look::Done),
+        Some(Run::Failed(why)) => bail!(Stopped(why)),
+        None => {}
+    }
     let update = found.update_status.clone().unwrap_or_default();
     let stopped = update.state.ends_with("paused")
         || condition == ServiceCondition::Updated && update.state.starts_with("rollback");
@@ -224,7 +235,10 @@ async fn service(
             Look::NotYet(format!("{}, {}", update.state, view.told()))
         }
         _ if view.converged() => Look::Done,
-        _ => Look::NotYet(view.told()),
+        _ => match &view.failed {
+            Some(failed) => bail!(Stopped(format!("{name}: {failed}; it is not started again"))),
+            None => Look::NotYet(view.told()),
+        },
     })
 }
 
@@ -264,7 +278,8 @@ fn judged(node: &Node, tasks: &[Task], condition: NodeCondition) -> Look {
             (node.status.state == "ready", format!("it is {}", node.status.state))
         }
         NodeCondition::Down => {
-            (node.status.state == "down", format!("it is {}", node.status.state))
+            let away = matches!(&node.status.state[..], "down" | "disconnected");
+            (away, format!("it is {}", node.status.state))
         }
         NodeCondition::Drained if node.spec.availability != "drain" => {
             (false, format!("its availability is {}", node.spec.availability))
@@ -317,6 +332,7 @@ mod tests {
         assert_eq!(judge(&node("ready", "active"), &[], C::Ready), "done");
         assert_eq!(judge(&node("ready", "active"), &[], C::Down), "it is ready");
         assert_eq!(judge(&node("down", "active"), &[], C::Down), "done");
+        assert_eq!(judge(&node("disconnected", "active"), &[], C::Down), "done");
         let tasks = [task("n1", "running"), task("n1", "shutdown"), task("n2", "running")];
         let drained = node("ready", "drain");
         assert_eq!(judge(&node("ready", "active"), &[], C::Drained), "its availability is active");

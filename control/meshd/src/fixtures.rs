@@ -6,7 +6,7 @@ use mesh_control::model::Role;
 use mesh_types::{ClusterId, NodeId, NodeNumber};
 
 use crate::{
-    identity::Identity,
+    identity::{Identity, Lock},
     pki::{self, Root, Subject},
 };
 
@@ -41,6 +41,7 @@ impl Cluster {
             cert_pem: self.root.sign(subject, &public, life, since).unwrap(),
             key_pem,
             data_key: [n as u8; 32],
+            lock: Lock::Off,
         }
     }
 

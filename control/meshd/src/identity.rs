@@ -1,6 +1,9 @@
 //! Who this node is, on disk: `identity/` in the state directory with `key.pem`, `cert.pem`,
 //! `ca.pem` and `node.json`. The set changes as a whole: it is written beside and renamed into
 //! place, so a crash leaves the old or the new one, never a key without its certificate.
+//! With autolock, `keys.sealed` takes the place of `key.pem` and of the data key: see [`Lock`].
+
+mod lock;
 
 use std::{
     collections::BTreeSet,
@@ -18,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
+pub use self::lock::Lock;
 use crate::{
     pki::{self, PkiError, Subject},
     tls,
@@ -65,6 +69,8 @@ pub struct Identity {
     pub key_pem: Zeroizing<String>,
     /// Seals the raft log and other data at rest. Never leaves the node.
     pub data_key: [u8; 32],
+    /// How the two keys are kept on disk, and whether they are known.
+    pub lock: Lock,
 }
 
 impl std::fmt::Debug for Identity {
@@ -87,10 +93,12 @@ struct NodeFile {
     voter: Option<NodeNumber>,
     cluster: ClusterId,
     role: Role,
-    data_key: String,
+    /// `None`: it is sealed.
+    data_key: Option<String>,
 }
 
 const KEY: &str = "key.pem";
+const SEALED: &str = "keys.sealed";
 const CERT: &str = "cert.pem";
 const CA: &str = "ca.pem";
 const NODE: &str = "node.json";
@@ -133,7 +141,7 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`]; an incomplete or contradictory identity is never taken for none.
     pub fn load(state_dir: &Path) -> Result<Option<Self>, IdentityError> {
-        let Places { current, old, .. } = places(state_dir);
+        let Places { current, old, new } = places(state_dir);
         // A crash between the two renames of `save`.
         if !current.exists() && old.exists() {
             fs::rename(&old, &current).map_err(io_at(&current))?;
@@ -149,11 +157,17 @@ impl Identity {
             |name: &str, why: String| IdentityError::Malformed { path: current.join(name), why };
         let file: NodeFile =
             serde_json::from_str(&read(NODE)?).map_err(|e| bad(NODE, e.to_string()))?;
-        let data_key = STANDARD
-            .decode(&file.data_key)
-            .ok()
-            .and_then(|key| <[u8; 32]>::try_from(key).ok())
-            .ok_or_else(|| bad(NODE, "the data key is not 32 bytes of base64".into()))?;
+        let (key_pem, data_key, lock) = match &file.data_key {
+            None => (Zeroizing::default(), [0; 32], Lock::Locked(read(SEALED)?.to_string())),
+            Some(data_key) => {
+                let data_key = STANDARD
+                    .decode(data_key)
+                    .ok()
+                    .and_then(|key| <[u8; 32]>::try_from(key).ok())
+                    .ok_or_else(|| bad(NODE, "the data key is not 32 bytes of base64".into()))?;
+                (read(KEY)?, data_key, Lock::Off)
+            }
+        };
         let identity = Self {
             node: file.node,
             number: file.number,
@@ -162,10 +176,13 @@ impl Identity {
             role: file.role,
             ca_pem: read(CA)?.to_string(),
             cert_pem: read(CERT)?.to_string(),
-            key_pem: read(KEY)?,
+            key_pem,
             data_key,
+            lock,
         };
         identity.check().map_err(|e| bad(CERT, e))?;
+        // A crash may have left a set with keys in clear text. The next `save` reports a failure.
+        let _ = (remove_dir(&old), remove_dir(&new));
         Ok(Some(identity))
     }
 
@@ -178,6 +195,9 @@ impl Identity {
         let expected = Subject { node: self.node, role: self.role, cluster: self.cluster };
         if subject != expected {
             return Err(format!("the certificate is of {subject:?}, not of {expected:?}"));
+        }
+        if self.is_locked() {
+            return Ok(());
         }
         let key = pki::public_key(&self.key_pem).map_err(text)?;
         if pki::PublicKey::of(&cert).map_err(text)? != key {
@@ -193,6 +213,7 @@ impl Identity {
     pub fn save(&self, state_dir: &Path) -> Result<(), IdentityError> {
         let Places { current, new, old } = places(state_dir);
         self.check().map_err(|why| IdentityError::Malformed { path: current.clone(), why })?;
+        let sealed = self.sealed_keys().map_err(io_at(&current))?;
         private_dir(state_dir)?;
         remove_dir(&new)?;
         private_dir(&new)?;
@@ -202,11 +223,14 @@ impl Identity {
             voter: Some(self.voter),
             cluster: self.cluster,
             role: self.role,
-            data_key: STANDARD.encode(self.data_key),
+            data_key: sealed.is_none().then(|| STANDARD.encode(self.data_key)),
         };
         let json = serde_json::to_string_pretty(&file)
             .map_err(|e| io_at(&new.join(NODE))(io::Error::other(e)))?;
-        write(&new.join(KEY), &self.key_pem)?;
+        match &sealed {
+            Some(sealed) => write(&new.join(SEALED), sealed)?,
+            None => write(&new.join(KEY), &self.key_pem)?,
+        }
         write(&new.join(CERT), &self.cert_pem)?;
         write(&new.join(CA), &self.ca_pem)?;
         write(&new.join(NODE), &json)?;
@@ -312,6 +336,7 @@ mod tests {
             cert_pem,
             key_pem,
             data_key: fresh_data_key().unwrap(),
+            lock: Lock::Off,
         }
     }
 

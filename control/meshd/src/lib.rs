@@ -4,6 +4,8 @@
 //! Read `node` first: a node is inactive or a member, and a member is a set of tasks around the
 //! revision stream.
 
+mod backup;
+mod cfssl;
 pub mod config;
 pub mod dns_process;
 #[cfg(test)]

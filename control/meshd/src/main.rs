@@ -1,11 +1,18 @@
 //! `meshd`: the daemon, and the small processes that it starts of itself: the resolver, and a shim
 //! for each task.
 
-use std::{fs, path::PathBuf, process::ExitCode, sync::Arc};
+use std::{
+    ffi::OsString,
+    fs,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+};
 
 use anyhow::{Context, Result};
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use mesh_server::{Limits, metrics};
+use mesh_types::whole;
 use meshd::{
     config,
     dns_process::DnsArgs,
@@ -52,12 +59,6 @@ enum Other {
     /// Holds a socket, its standard input, until it is killed.
     #[command(hide = true)]
     Hold,
-    /// Keeps one task: its namespaces, its output, its exit status.
-    #[command(hide = true)]
-    TaskShim {
-        /// The task's directory.
-        dir: PathBuf,
-    },
 }
 
 /// What can be done with a configuration.
@@ -92,11 +93,31 @@ enum Format {
 }
 
 fn main() -> ExitCode {
+    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let result = match arguments.as_slice() {
+        // Keeps one task: its namespaces, its output, its exit status. It begins with each of them,
+        // so it does not wait for a parser of all options. It forks: nothing here has threads yet.
+        [what, dir] if what == "task-shim" => {
+            mesh_executor::shim::main(Path::new(dir)).map_err(Into::into)
+        }
+        _ => run(),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            for line in whole(&error).lines() {
+                eprintln!("meshd: {line}");
+            }
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Does what the command line says.
+fn run() -> Result<()> {
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let result = match cli.other {
-        // Forks, so it comes before anything that has threads.
-        Some(Other::TaskShim { dir }) => mesh_executor::shim::main(&dir).map_err(Into::into),
+    match cli.other {
         Some(Other::Dns(args)) => {
             log::start("info", LogFormat::Text);
             args.run().map_err(Into::into)
@@ -116,15 +137,6 @@ fn main() -> ExitCode {
         None => config::effective(&matches, cli.config.as_deref())
             .map_err(Into::into)
             .and_then(|effective| daemon(effective.options)),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            for line in format!("{error:#}").lines() {
-                eprintln!("meshd: {line}");
-            }
-            ExitCode::FAILURE
-        }
     }
 }
 
@@ -157,6 +169,8 @@ fn daemon(options: Options) -> Result<()> {
         nix::unistd::geteuid().is_root(),
         "meshd makes namespaces, links and BPF programs: run it as root"
     );
+    // A core dump would have the secrets of tasks and the cluster's keys.
+    nix::sys::prctl::set_dumpable(false).context("ruling out core dumps")?;
     // What containers see of their files must not depend on who started the daemon.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     service::take_descriptors();
@@ -186,9 +200,14 @@ async fn serve(options: Options) -> Result<()> {
     tracing::info!(socket = %socket.display(), version = env!("CARGO_PKG_VERSION"), "serving");
     tokio::spawn(log::tell_left_out());
     service::notify("READY=1");
+    let mut again = false;
     tokio::select! {
         served = mesh_server::serve(listener, Limits::default(), Arc::clone(&node) as _) => {
             served.context("serving the API")?;
+        }
+        reason = node.must_restart() => {
+            tracing::error!(reason, "the daemon ends, to start with that");
+            again = true;
         }
         _ = term.recv() => {}
         _ = int.recv() => {}
@@ -197,5 +216,9 @@ async fn serve(options: Options) -> Result<()> {
     // Tasks, the resolver, and everything in the kernel go on.
     tracing::info!("stopping; tasks and traffic go on");
     let _ = fs::remove_file(&socket);
+    if again {
+        // Also where a failure alone has it started again.
+        std::process::exit(1);
+    }
     Ok(())
 }

@@ -2,14 +2,22 @@
 //! and a key of the configuration file ([`crate::config`]); those for tests are flags alone.
 
 use std::{
+    collections::BTreeMap,
     convert::Infallible,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
 
 use clap::{ArgAction, Args, ValueEnum, builder::BoolishValueParser};
+use ipnetwork::IpNetwork;
+use mesh_control::model::ClusterSpec;
 use mesh_linux::PublishOn;
-use mesh_types::{container::LogDriver, record::NodeRecord, spec::Labels};
+use mesh_types::{
+    container::{LogDriver, Ulimit},
+    generic::Generic,
+    record::NodeRecord,
+    spec::Labels,
+};
 use tracing_subscriber::EnvFilter;
 
 use crate::log::LogFormat;
@@ -51,6 +59,17 @@ pub struct Options {
         value_name = "KEY=VALUE,..."
     )]
     pub engine_labels: Option<Labels>,
+    /// Things of this machine that tasks can reserve by `service create --generic-resource`: a
+    /// number of each kind, or the name of each thing, which one task has at a time.
+    #[arg(
+        long,
+        env = "MESH_GENERIC_RESOURCES",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = Generic::parse,
+        value_name = "KIND=N|KIND=NAME,..."
+    )]
+    pub generic_resources: Generic,
     /// The address that other nodes reach this one at, unless `swarm init` or `join` gives one.
     #[arg(long, env = "MESH_ADVERTISE_ADDR", value_parser = own_address, value_name = "IP")]
     pub advertise_addr: Option<IpAddr>,
@@ -65,6 +84,25 @@ pub struct Options {
     /// underlay link.
     #[arg(long, env = "MESH_PUBLISH_ON", value_parser = publish_on, value_name = "all|LINK|IP,...")]
     pub publish_on: Option<PublishOn>,
+    /// For the whole cluster, if it is made on this node: where the subnets of its networks are
+    /// leased from, unless `swarm init --default-addr-pool` says it.
+    #[arg(
+        long,
+        env = "MESH_DEFAULT_ADDR_POOL",
+        default_value = "10.0.0.0/8",
+        value_parser = pools,
+        value_name = "SUBNET,..."
+    )]
+    pub default_addr_pool: Pools,
+    /// The prefix length of those subnets.
+    #[arg(
+        long,
+        env = "MESH_DEFAULT_ADDR_POOL_MASK_LENGTH",
+        default_value_t = 24,
+        value_parser = clap::value_parser!(u32).range(8..=29),
+        value_name = "BITS"
+    )]
+    pub default_addr_pool_mask_length: u32,
     /// Where BPF objects are pinned.
     #[arg(
         long,
@@ -161,6 +199,24 @@ pub struct Options {
         value_name = "HOST[:PORT],..."
     )]
     pub insecure_registries: List,
+    /// Where registries with a private CA have its certificate: HOST:PORT/ca.crt, and what they
+    /// want to be shown in client.cert and client.key, as Docker has it.
+    #[arg(
+        long,
+        env = "MESH_REGISTRY_CERTS_DIR",
+        default_value = "/etc/docker/certs.d",
+        value_name = "DIR"
+    )]
+    pub registry_certs_dir: PathBuf,
+    /// On managers: where the programs are that `secret create --driver` names.
+    #[arg(
+        long,
+        env = "MESH_SECRET_DRIVERS_DIR",
+        default_value = "/etc/mesh/secret-drivers",
+        value_parser = absolute,
+        value_name = "DIR"
+    )]
+    pub secret_drivers_dir: PathBuf,
     /// Where the output of tasks goes whose services do not say it: json-file, local, none,
     /// journald, syslog, gelf or fluentd.
     #[arg(long, env = "MESH_LOG_DRIVER", default_value = "json-file", value_name = "DRIVER")]
@@ -175,6 +231,17 @@ pub struct Options {
         value_name = "KEY=VALUE,..."
     )]
     pub log_opts: Labels,
+    /// Limits of each process in this node's containers, where their service has none of that
+    /// name, as of `service create --ulimit`: nofile=1024:4096,core=0.
+    #[arg(
+        long,
+        env = "MESH_DEFAULT_ULIMITS",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = ulimits,
+        value_name = "NAME=SOFT[:HARD],..."
+    )]
+    pub default_ulimits: BTreeMap<String, Ulimit>,
     /// Days for which an image stays on this node that nothing uses; 0: for as long as there is
     /// space. One that somebody pulled, loaded or tagged by hand stays in any case.
     #[arg(
@@ -245,6 +312,27 @@ pub struct List(pub Vec<String>);
 fn list(text: &str) -> Result<List, Infallible> {
     let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
     Ok(List(items.map(str::to_owned).collect()))
+}
+
+/// Subnets that other subnets are leased from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pools(pub Vec<IpNetwork>);
+
+fn pools(text: &str) -> Result<Pools, String> {
+    let Ok(List(pools)) = list(text);
+    if pools.is_empty() {
+        return Err("a cluster needs at least one".to_owned());
+    }
+    pools.iter().map(|pool| ClusterSpec::pool(pool)).collect::<Result<_, _>>().map(Pools)
+}
+
+fn ulimits(text: &str) -> Result<BTreeMap<String, Ulimit>, String> {
+    let Ok(List(limits)) = list(text);
+    let limit = |text: &String| {
+        let (name, limit) = Ulimit::parse(text)?;
+        limit.fault(&name).map_or(Ok((name, limit)), Err)
+    };
+    limits.iter().map(limit).collect()
 }
 
 /// What seals a node's packets of encrypted networks.
@@ -355,6 +443,9 @@ impl Options {
             let why = format!("{data} and the advertised {advertised} are IPv4 and IPv6");
             found.push(("data_path_addr", why));
         }
+        if let Err(why) = self.cluster().check_pools() {
+            found.push(("default_addr_pool", why));
+        }
         if let Err(why) = self.logging().check() {
             let at_fault =
                 if why.starts_with("there is no log driver") { "log_driver" } else { "log_opts" };
@@ -384,10 +475,27 @@ impl Options {
         LogDriver { name: self.log_driver.clone(), options: self.log_opts.clone() }
     }
 
+    /// What a cluster that is made here is like.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterSpec {
+        ClusterSpec {
+            address_pools: self.default_addr_pool.0.clone(),
+            // In range: the option is.
+            subnet_len: u8::try_from(self.default_addr_pool_mask_length).unwrap_or(u8::MAX),
+            ..ClusterSpec::default()
+        }
+    }
+
     /// Where task directories are.
     #[must_use]
     pub fn tasks_dir(&self) -> PathBuf {
         self.state_dir.join("tasks")
+    }
+
+    /// Where the output of tasks is in Docker's layout.
+    #[must_use]
+    pub fn logs_dir(&self) -> PathBuf {
+        self.state_dir.join("containers")
     }
 
     /// Where images are.

@@ -7,14 +7,17 @@
 //! While another root takes the root's place, certificates come with the new root's key signed by
 //! the old root: a text of PEM may hold several.
 
+mod own;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mesh_control::model::Role;
 use mesh_types::{ClusterId, NodeId};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
-    SubjectPublicKeyInfo, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use thiserror::Error;
@@ -45,6 +48,9 @@ pub enum PkiError {
     /// A certificate without the names of a node.
     #[error("the certificate names no node of a cluster: {0}")]
     Names(String),
+    /// A root whose subject cannot be repeated in the certificates that it signs.
+    #[error("the root's subject must have each attribute once, on its own, in ASCII or UTF-8")]
+    RootName,
     /// A key of another kind than ECDSA on P-256.
     #[error("the key is not an ECDSA P-256 key")]
     Key,
@@ -75,7 +81,7 @@ pub struct Subject {
 pub struct Root {
     /// The certificate, PEM. Goes into the store and to every node.
     pub cert_pem: String,
-    /// The key, PEM (PKCS #8). Goes into the store alone.
+    /// The key, PEM (PKCS #8). Goes into the store alone. Empty if only an external CA has it.
     pub key_pem: Zeroizing<String>,
 }
 
@@ -124,10 +130,18 @@ impl Root {
     ) -> Result<String, PkiError> {
         let failed = failed("the cluster's next root");
         let issuer = self.issuer().map_err(&failed)?;
-        let key = KeyPair::from_pem(&successor.key_pem).map_err(&failed)?;
+        let der = parse_pem(&successor.cert_pem)?;
+        let successor = parse_der(&der)?;
+        let key = SubjectPublicKeyInfo::from_der(successor.public_key().raw).map_err(&failed)?;
         let mut params = root_params(cluster, now, 0);
+        params.distinguished_name = own::name(&successor)?;
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(&key, &issuer).map_err(&failed)?.pem())
+    }
+
+    /// A request that another CA sign this root, PEM.
+    pub(crate) fn request(&self) -> Result<String, PkiError> {
+        request_for(own::name(&parse_der(&parse_pem(&self.cert_pem)?)?)?, &self.key_pem)
     }
 
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, rcgen::Error> {
@@ -172,8 +186,10 @@ fn root_params(cluster: ClusterId, now: SystemTime, below: u8) -> CertificatePar
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(below));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, "swarm-ca");
-    params.distinguished_name.push(DnType::OrganizationName, cluster.to_string());
+    // In Go's order and string type: CFSSL encodes the name anew when it signs this root.
+    let text = |text: &str| text.try_into().map_or_else(|_| text.into(), DnValue::PrintableString);
+    params.distinguished_name.push(DnType::OrganizationName, text(&cluster.to_string()));
+    params.distinguished_name.push(DnType::CommonName, text("swarm-ca"));
     valid(&mut params, now, ROOT_LIFE);
     params
 }
@@ -248,6 +264,25 @@ pub fn generate_key() -> Result<Zeroizing<String>, PkiError> {
 pub fn public_key(key_pem: &str) -> Result<PublicKey, PkiError> {
     let key = KeyPair::from_pem(key_pem).map_err(failed("this node"))?;
     Ok(PublicKey::of_pair(&key))
+}
+
+/// A signing request for a node's key, PEM. It has no names: the manager adds them.
+pub(crate) fn request(key_pem: &str) -> Result<String, PkiError> {
+    request_for(DistinguishedName::new(), key_pem)
+}
+
+fn request_for(name: DistinguishedName, key_pem: &str) -> Result<String, PkiError> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = name;
+    let request = KeyPair::from_pem(key_pem).and_then(|key| params.serialize_request(&key)?.pem());
+    request.map_err(failed("a signing request"))
+}
+
+/// A certificate as PEM.
+pub(crate) fn to_pem(cert: &CertificateDer<'_>) -> String {
+    // 48 bytes make a line of 64 characters.
+    let lines: String = cert.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
 }
 
 /// A certificate that a node signs itself, to show its key when it joins. It vouches for nothing.

@@ -39,6 +39,9 @@ pub enum TlsError {
     /// A key that does not parse.
     #[error("the node's key cannot be used: {0}")]
     Key(String),
+    /// The key is sealed.
+    #[error("this manager is locked")]
+    Locked,
     /// rustls.
     #[error("TLS: {0}")]
     Tls(#[from] Error),
@@ -139,10 +142,40 @@ pub(crate) fn issuer(
     roots.iter().find(signed).map(|root| pki::digest(root))
 }
 
+/// Whether a node that trusts `root` alone accepts a certificate now. Both are PEM.
+pub(crate) fn accepts(root: &str, chain: &str, cluster: ClusterId) -> Result<(), TlsError> {
+    let roots = Arc::new(store(pki::parse_pems(root)?)?);
+    let verifier = ServerVerifier {
+        trust: Trust::Roots(Arc::clone(&roots), cluster),
+        expect: Expect::Member,
+        algorithms: provider().signature_verification_algorithms,
+    };
+    let chain = pki::parse_pems(chain)?;
+    let (leaf, rest) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+    verifier.verify_server_cert(leaf, rest, &any_name(), &[], UnixTime::now())?;
+    let clients = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+    clients.map_err(refused)?.verify_client_cert(leaf, rest, UnixTime::now())?;
+    Ok(())
+}
+
+/// For an HTTPS server that is no node, and has a certificate of `root` for its host name.
+pub(crate) fn web_client(
+    root: &str,
+    caller: Option<&Identity>,
+) -> Result<Arc<ClientConfig>, TlsError> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(store(pki::parse_pems(root)?)?);
+    let Some(caller) = caller else { return Ok(Arc::new(config.with_no_client_auth())) };
+    let (certs, key) = chain(&[&caller.cert_pem], &caller.key_pem)?;
+    Ok(Arc::new(config.with_client_auth_cert(certs, key)?))
+}
+
 /// What a listener needs.
 #[derive(Debug, Clone)]
 pub struct ServerTls {
-    pub(crate) config: Arc<ServerConfig>,
+    /// `None` while the node is locked.
+    pub(crate) config: Option<Arc<ServerConfig>>,
     verifier: Arc<MemberOrJoiner>,
 }
 
@@ -159,6 +192,9 @@ impl ServerTls {
                 .build()
                 .map_err(|e| TlsError::Key(e.to_string()))?;
         let verifier = Arc::new(MemberOrJoiner { members, cluster: identity.cluster });
+        if identity.is_locked() {
+            return Ok(Self { config: None, verifier });
+        }
         let (certs, key) = chain(&[&identity.cert_pem, &identity.ca_pem], &identity.key_pem)?;
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -167,7 +203,7 @@ impl ServerTls {
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Self { config: Arc::new(config), verifier })
+        Ok(Self { config: Some(Arc::new(config)), verifier })
     }
 
     /// Who a client is, after the handshake.
@@ -250,7 +286,8 @@ impl ClientCertVerifier for MemberOrJoiner {
 /// What a client needs: its own certificate and whom it trusts.
 #[derive(Debug, Clone)]
 pub struct ClientTls {
-    certs: Arc<Chain>,
+    /// `None` while the node is locked.
+    certs: Option<Arc<Chain>>,
     trust: Trust,
 }
 
@@ -268,9 +305,10 @@ impl ClientTls {
     /// # Errors
     /// [`TlsError`] if the identity is unusable.
     pub fn member(identity: &Identity) -> Result<Self, TlsError> {
-        let certs = chain(&[&identity.cert_pem], &identity.key_pem)?;
+        let certs = || chain(&[&identity.cert_pem], &identity.key_pem).map(Arc::new);
+        let certs = (!identity.is_locked()).then(certs).transpose()?;
         let roots = Arc::new(store(pki::parse_pems(&identity.ca_pem)?)?);
-        Ok(Self { certs: Arc::new(certs), trust: Trust::Roots(roots, identity.cluster) })
+        Ok(Self { certs, trust: Trust::Roots(roots, identity.cluster) })
     }
 
     /// For a node that wants to join: its new key, and the root's digest of the token.
@@ -288,7 +326,7 @@ impl ClientTls {
         root_digest: [u8; 32],
     ) -> Result<Self, TlsError> {
         let certs = chain(&[cert_pem], key_pem)?;
-        Ok(Self { certs: Arc::new(certs), trust: Trust::Digest(root_digest) })
+        Ok(Self { certs: Some(Arc::new(certs)), trust: Trust::Digest(root_digest) })
     }
 
     /// The configuration of one connection.
@@ -299,7 +337,7 @@ impl ClientTls {
             expect,
             algorithms: provider.signature_verification_algorithms,
         };
-        let (certs, key) = &*self.certs;
+        let (certs, key) = self.certs.as_deref().ok_or(TlsError::Locked)?;
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()

@@ -24,7 +24,7 @@ use crate::{
     types::{CodecError, Entry, LogId, SnapshotMeta, Vote, decode, encode},
 };
 
-const FILE: &str = "raft.redb";
+pub(crate) const FILE: &str = "raft.redb";
 const TABLE: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("meta");
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
@@ -32,9 +32,9 @@ const SNAPSHOT: &str = "snapshot";
 /// Present once the log's directory was made: from then on it must be there.
 const HAS_LOG: &str = "log";
 /// The directory of the log's files.
-const LOG_DIR: &str = "log";
+pub(crate) const LOG_DIR: &str = "log";
 /// The file of the commit index.
-const COMMITTED: &str = "committed";
+pub(crate) const COMMITTED: &str = "committed";
 
 /// Why the store on disk cannot be used.
 #[derive(Debug, Error)]
@@ -137,12 +137,13 @@ pub(crate) struct Meta {
 /// All that a manager keeps.
 #[derive(Debug)]
 pub(crate) struct Disk {
-    meta: Arc<Meta>,
     log: Log,
     committed: File,
+    /// Dropped last: its lock keeps others away until the log's writer has ended.
+    meta: Arc<Meta>,
 }
 
-fn cannot_open(
+pub(crate) fn cannot_open(
     path: &Path,
     source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
 ) -> DiskError {
@@ -150,7 +151,7 @@ fn cannot_open(
 }
 
 /// A file that only its owner reads, made if it is not there.
-fn private(path: &Path) -> Result<File, DiskError> {
+pub(crate) fn private(path: &Path) -> Result<File, DiskError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     options.open(path).map_err(|error| cannot_open(path, error))

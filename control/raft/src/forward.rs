@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 use crate::{
     config::Timed,
     handle::{Core, Inner},
+    leadership::ended,
     network::{RpcKind, call},
     types::{Answer, Member, Types, Write},
 };
@@ -53,15 +54,17 @@ pub enum ProposeError {
         revision: Revision,
     },
     /// Refused before raft: no entry may be that large.
-    #[error("the change is too large: {bytes} bytes, at most {limit} are possible")]
+    #[error(
+        "what is sent is too large: {bytes} bytes, and the cluster keeps at most {limit} of one \
+         object: shorten its labels, environment or other long values"
+    )]
     TooLarge {
         /// Its size.
         bytes: usize,
         /// The limit.
         limit: usize,
     },
-    /// Raft stopped here: shut down, or its disk failed. A disk failure needs a restart of the
-    /// daemon once the disk is well.
+    /// Raft ended here: [`Leadership::stopped`](crate::Leadership::stopped).
     #[error("the store of this manager stopped: {0}")]
     Stopped(String),
 }
@@ -85,7 +88,7 @@ pub enum VoterError {
     NoLeader,
     /// The new manager did not catch up in time: it is not reachable, or not running.
     #[error(
-        "manager {0} did not catch up with the log in time; is its port 2377 reachable from the other managers?"
+        "manager {0} did not catch up with the log in time; is its port (2377 unless it has another) reachable from the other managers?"
     )]
     Lagging(NodeNumber),
     /// The last voter cannot go.
@@ -171,8 +174,8 @@ impl Inner {
             }
             let (now, asked) = {
                 let metrics = metrics.borrow_watched();
-                if let Err(fatal) = &metrics.running_state {
-                    return Err(GaveUp::Refused(Refusal::Stopped(fatal.to_string())));
+                if metrics.running_state.is_err() {
+                    return Err(GaveUp::Refused(Refusal::Stopped(ended(&metrics))));
                 }
                 (leader(&metrics), metrics.current_leader)
             };
@@ -181,10 +184,15 @@ impl Inner {
                 Leader::Other(id, member) => {
                     let called = call(&*self.transport, (id, member), kind, request, left);
                     tokio::select! {
-                        answer = called => answer.unwrap_or_else(|error| {
-                            tracing::debug!(%kind, number = id, %error, "forwarding failed");
-                            Verdict::Again
-                        }),
+                        answer = called => match answer {
+                            // That one's store ended, not this one's: another one will lead.
+                            Ok(Verdict::Refused(Refusal::Stopped(_))) => Verdict::Again,
+                            Ok(verdict) => verdict,
+                            Err(error) => {
+                                tracing::debug!(%kind, number = id, %error, "forwarding failed");
+                                Verdict::Again
+                            }
+                        },
                         // The leader that was asked may be gone: ask its successor.
                         Ok(_) = metrics
                             .wait_until(|m| m.current_leader.is_some_and(|new| new != id)) =>
@@ -203,7 +211,7 @@ impl Inner {
                     // Either way it is tried again.
                     let changed = metrics.wait_until(|m| m.current_leader != asked);
                     if let Ok(Err(_)) = timeout(pause, changed).await {
-                        let why = "it was shut down".to_owned();
+                        let why = ended(&metrics.borrow_watched());
                         return Err(GaveUp::Refused(Refusal::Stopped(why)));
                     }
                 }

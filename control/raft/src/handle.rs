@@ -25,10 +25,11 @@ use crate::{
     forward::{
         Applied, GaveUp, ProposeError, ReadError, Refusal, Verdict, VoterChange, VoterError,
     },
-    leadership::{LastHeard, Leadership, Progress, judge},
+    leadership::{LastHeard, Leadership, Progress, ended, judge},
     log::LogStore,
     machine::{Machine, Shared},
     network::{Envelope, Network, RpcKind, SnapshotRequest, Transport},
+    seed,
     types::{CodecError, Member, Snapshot, Types, Write, WriteId, decode, encode},
 };
 
@@ -136,7 +137,9 @@ impl Raft {
         let (dir, key, resume) = (config.dir.clone(), config.data_key, config.resume);
         let observe = config.observe;
         let place = dir.display().to_string();
+        let voter = config.number;
         let opened = tokio::task::spawn_blocking(move || {
+            seed::plant(&dir, voter, &key)?;
             let open = if resume { Disk::resume } else { Disk::open };
             let disk = Arc::new(open(&dir, &key)?);
             let machine = Machine::load(Arc::clone(&disk), observe)
@@ -573,7 +576,8 @@ impl Watcher {
             }
         }
         // Raft is gone: nobody leads here.
-        self.sender.send_replace(Leadership::default());
+        let stopped = Some(ended(&metrics.borrow_watched()));
+        self.sender.send_replace(Leadership { stopped, ..Leadership::default() });
     }
 
     fn publish(&self, metrics: &RaftMetrics<Types>) {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh_types::NodeNumber;
-use openraft::{Instant as _, RaftMetrics, ServerState};
+use openraft::{Instant as _, RaftMetrics, ServerState, errors::Fatal};
 
 use crate::types::{LogId, Types};
 
@@ -31,6 +31,20 @@ pub struct Leadership {
     pub has_quorum: bool,
     /// Voters that answered the leader lately, as the leader sees it; empty on followers.
     pub reachable: BTreeSet<NodeNumber>,
+    /// Why raft ended here, if it did: its disk failed, or it did itself. It takes another
+    /// [`Raft::start`](crate::Raft::start).
+    pub stopped: Option<String>,
+}
+
+/// Why raft ended. Where it panicked it could not say so itself.
+pub(crate) fn ended(metrics: &RaftMetrics<Types>) -> String {
+    match &metrics.running_state {
+        Err(Fatal::StorageError(error)) => error.to_string(),
+        Err(Fatal::Stopped) => "it was shut down".to_owned(),
+        Err(Fatal::Panicked) | Ok(()) => {
+            "raft itself failed, which is a fault of meshd: its log says more".to_owned()
+        }
+    }
 }
 
 /// How far the log is.
@@ -89,7 +103,10 @@ pub(crate) fn judge(
     let voters: BTreeMap<_, _> = membership.voter_ids().filter_map(member).collect();
     let learners = membership.learner_ids().filter_map(|id| NodeNumber::new(id).ok()).collect();
     let leading = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
-    let has_quorum = if leading {
+    let stopped = metrics.running_state.is_err().then(|| ended(metrics));
+    let has_quorum = if stopped.is_some() {
+        false
+    } else if leading {
         voters.len() == 1 || metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < patience)
     } else {
         metrics.current_leader.is_some_and(|id| id != metrics.id) && heard.within(patience)
@@ -110,5 +127,6 @@ pub(crate) fn judge(
         learners,
         has_quorum,
         reachable,
+        stopped,
     }
 }

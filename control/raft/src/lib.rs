@@ -21,6 +21,7 @@ mod log;
 mod machine;
 mod network;
 mod seal;
+mod seed;
 mod segment;
 mod types;
 
@@ -30,8 +31,9 @@ pub use forward::{Applied, NO_LEADER, ProposeError, ReadError, VoterError};
 pub use handle::{BootstrapError, Raft, ServeError, StartError};
 pub use leadership::{Leadership, Progress};
 pub use mesh_control::pace::Timers;
-pub use network::{RpcKind, Transport, TransportError, UnknownKind};
-pub use seal::SealError;
+pub use network::{RpcKind, Transport, TransportError, UnknownKind, carriage};
+pub use seal::{SealError, Sealer};
+pub use seed::{salvage, stage};
 pub use types::CodecError;
 
 #[cfg(test)]

@@ -144,6 +144,7 @@ enum Job {
 }
 
 /// Where a reader finds an entry.
+#[allow(clippy::large_enum_variant, reason = "short-lived; a box would cost each read")]
 enum Place {
     Memory(Entry),
     File(u64, Arc<File>, Range<u32>),

@@ -1,7 +1,7 @@
 //! The state machine: the store in memory. Snapshots are the store as a whole, on the disk.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashSet, VecDeque},
     io,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
     time::Instant,
@@ -35,6 +35,9 @@ const REMEMBERED: usize = 4096;
 struct Image {
     store: Store,
     recent: VecDeque<(WriteId, Answer)>,
+    /// The ids of these.
+    #[serde(skip)]
+    known: HashSet<WriteId>,
 }
 
 #[derive(Debug, Default)]
@@ -117,13 +120,18 @@ impl State {
 
 impl Image {
     fn write(&mut self, index: u64, revision: Revision, write: crate::types::Write) -> Answer {
-        if let Some((_, answer)) = self.recent.iter().rev().find(|(id, _)| *id == write.id) {
+        if self.known.contains(&write.id)
+            && let Some((_, answer)) = self.recent.iter().rev().find(|(id, _)| *id == write.id)
+        {
             return answer.clone();
         }
         let answer = Answer { index, result: self.store.apply(revision, &write.proposal) };
-        if self.recent.len() >= REMEMBERED {
-            self.recent.pop_front();
+        if self.recent.len() >= REMEMBERED
+            && let Some((oldest, _)) = self.recent.pop_front()
+        {
+            self.known.remove(&oldest);
         }
+        self.known.insert(write.id);
         self.recent.push_back((write.id, answer.clone()));
         answer
     }
@@ -152,6 +160,31 @@ impl Machine {
     pub(crate) fn shared(&self) -> Arc<Shared> {
         Arc::clone(&self.shared)
     }
+
+    /// The store after those of `entries` that the snapshot does not hold.
+    pub(crate) fn replay(self, entries: Vec<Entry>) -> io::Result<Store> {
+        let mut state = self.shared.state_mut();
+        let applied = state.applied.map(|id| id.index);
+        for entry in entries.into_iter().filter(|entry| Some(entry.log_id.index) > applied) {
+            check_level(&entry)?;
+            state.apply(entry);
+        }
+        Ok(std::mem::take(&mut state.image.store))
+    }
+}
+
+fn check_level(entry: &Entry) -> io::Result<()> {
+    if let EntryPayload::Normal(write) = &entry.payload
+        && let Command::RaiseLevel(level) = write.proposal.command
+    {
+        understood(level)?;
+    }
+    Ok(())
+}
+
+/// The data of a snapshot that holds this store.
+pub(crate) fn snapshot_of(store: Store) -> Result<Vec<u8>, CodecError> {
+    encode(&Image { store, ..Image::default() })
 }
 
 /// From the second level on the level comes first, as one byte. So the versions that know of none
@@ -170,7 +203,8 @@ fn restore(meta: &SnapshotMeta, data: &[u8]) -> io::Result<State> {
         _ => (Level::FIRST, data),
     };
     understood(level)?;
-    let image = decode(image).map_err(io::Error::other)?;
+    let mut image: Image = decode(image).map_err(io::Error::other)?;
+    image.known = image.recent.iter().map(|(id, _)| *id).collect();
     Ok(State { image, applied: meta.last_log_id, membership: meta.last_membership.clone() })
 }
 
@@ -232,11 +266,7 @@ impl RaftStateMachine<Types> for Machine {
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            if let EntryPayload::Normal(write) = &entry.payload
-                && let Command::RaiseLevel(level) = write.proposal.command
-            {
-                understood(level)?;
-            }
+            check_level(&entry)?;
             let began = Instant::now();
             let reply = self.shared.state_mut().apply(entry);
             (self.observe)(Timed::Apply, began.elapsed());

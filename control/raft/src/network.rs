@@ -147,6 +147,13 @@ pub(crate) enum CallError {
     Codec(#[from] CodecError),
 }
 
+/// How long so many bytes are under way on the slowest link between managers, one of 1 Mbit/s. That
+/// comes on top of every limit for an answer: a snapshot may have 64 MiB.
+#[must_use]
+pub fn carriage(bytes: usize) -> Duration {
+    Duration::from_micros(bytes as u64 * 8)
+}
+
 /// Encodes, calls, decodes.
 pub(crate) async fn call<Req: Serialize, Resp: DeserializeOwned>(
     transport: &dyn Transport,
@@ -158,6 +165,7 @@ pub(crate) async fn call<Req: Serialize, Resp: DeserializeOwned>(
     let number = NodeNumber::new(target)
         .map_err(|e| TransportError::Unreachable(format!("raft node {target}: {e}")))?;
     let body = encode(&Envelope { to: target, body: request })?;
+    let timeout = timeout + carriage(body.len());
     let call = transport.call(number, member.address, kind, body.into(), timeout);
     // The transport keeps the time; this holds it to that.
     let answer = match tokio::time::timeout(timeout, call).await {
@@ -273,5 +281,41 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         self.call(RpcKind::TransferLeader, &request, option.hard_ttl()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Says how long it was given.
+    struct Clock;
+
+    #[async_trait]
+    impl Transport for Clock {
+        async fn call(
+            &self,
+            _: NodeNumber,
+            _: SocketAddr,
+            _: RpcKind,
+            _: Bytes,
+            timeout: Duration,
+        ) -> Result<Bytes, TransportError> {
+            Err(TransportError::Timeout(timeout))
+        }
+    }
+
+    #[tokio::test]
+    async fn what_is_large_may_take_longer() {
+        let member = Member { address: (std::net::Ipv4Addr::LOCALHOST, 1).into() };
+        let second = Duration::from_secs(1);
+        for (bytes, least) in [(10, 1), (1 << 20, 9), (64 << 20, 537)] {
+            let body = "x".repeat(bytes);
+            let called = call::<_, ()>(&Clock, (1, member), RpcKind::Append, &body, second).await;
+            let Err(CallError::Transport(TransportError::Timeout(given))) = called else {
+                panic!("{called:?}")
+            };
+            assert_eq!(given.as_secs(), least);
+        }
     }
 }

@@ -22,7 +22,8 @@ pub enum SealError {
     Open,
 }
 
-pub(crate) struct Sealer {
+/// Seals and opens records with one key.
+pub struct Sealer {
     key: LessSafeKey,
     random: SystemRandom,
 }
@@ -34,7 +35,11 @@ impl std::fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    pub(crate) fn new(key: &[u8; 32]) -> Result<Self, SealError> {
+    /// With this key.
+    ///
+    /// # Errors
+    /// [`SealError::Key`].
+    pub fn new(key: &[u8; 32]) -> Result<Self, SealError> {
         let key = UnboundKey::new(&CHACHA20_POLY1305, key).map_err(|_| SealError::Key)?;
         Ok(Self { key: LessSafeKey::new(key), random: SystemRandom::new() })
     }
@@ -42,7 +47,10 @@ impl Sealer {
     /// Nonce, ciphertext, tag. A random 96-bit nonce is safe for 2³² records under one key (NIST
     /// SP 800-38D section 8.3): a log at 100 entries per second takes over a year for 1 % of that
     /// collision bound, and a node that joins again has a new key.
-    pub(crate) fn seal(&self, place: &str, mut plain: Vec<u8>) -> Result<Vec<u8>, SealError> {
+    ///
+    /// # Errors
+    /// [`SealError::Random`].
+    pub fn seal(&self, place: &str, mut plain: Vec<u8>) -> Result<Vec<u8>, SealError> {
         let mut nonce = [0; NONCE_LEN];
         self.random.fill(&mut nonce).map_err(|_| SealError::Random)?;
         self.key
@@ -58,7 +66,11 @@ impl Sealer {
         Ok(out)
     }
 
-    pub(crate) fn open(&self, place: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
+    /// Opens what was sealed for the same place.
+    ///
+    /// # Errors
+    /// [`SealError::Open`].
+    pub fn open(&self, place: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>().ok_or(SealError::Open)?;
         let mut body = body.to_vec();
         let length = self

@@ -44,6 +44,7 @@ impl fmt::Display for Write {
             Command::Init(_) => "init",
             Command::AddNode(_) => "add-node",
             Command::UpdateNode { .. } => "update-node",
+            Command::MoveNode { .. } => "move-node",
             Command::ReportNodes(_) => "report-nodes",
             Command::RemoveNode { .. } => "remove-node",
             Command::CreateNetwork { .. } => "create-network",
@@ -57,6 +58,9 @@ impl fmt::Display for Write {
             Command::ReportTasks { .. } => "report-tasks",
             Command::RotateToken { .. } => "rotate-token",
             Command::RaiseLevel(_) => "raise-level",
+            Command::CreatePayload { .. } => "create-payload",
+            Command::UpdatePayload { .. } => "update-payload",
+            Command::RemovePayload { .. } => "remove-payload",
             #[allow(unreachable_patterns, reason = "commands are added by others at any time")]
             _ => "command",
         };

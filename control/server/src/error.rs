@@ -74,6 +74,27 @@ impl ApiError {
         )
     }
 
+    /// The manager waits for its unlock key.
+    #[must_use]
+    pub fn locked() -> Self {
+        Self::unavailable(
+            "Swarm is encrypted and needs to be unlocked before it can be used. Please use \
+             \"docker swarm unlock\" to unlock it.",
+        )
+    }
+
+    /// Unlock of a node that is not locked.
+    #[must_use]
+    pub fn not_locked() -> Self {
+        Self::conflict("swarm is not locked")
+    }
+
+    /// An unlock key that is malformed, or not the right one.
+    #[must_use]
+    pub fn invalid_unlock_key() -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "swarm could not be unlocked: invalid key provided")
+    }
+
     /// No leader with a majority behind it.
     #[must_use]
     pub fn no_leader() -> Self {

@@ -29,6 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 pub use self::local::LocalEvents;
 use super::{
     ApiError, Shared,
+    images::forms,
     logs::unix_ns,
     request::{Filters, Params},
 };
@@ -178,34 +179,39 @@ impl Wanted {
             && self.until_ns.is_none_or(|until| at_ns <= until)
     }
 
-    /// Of what happened on this node.
+    /// Of what happened on this node. As Docker, an object's filter takes all whose id or name
+    /// begins so, of whatever kind: `service=web` has the containers of `web` too.
     fn has_local(&self, event: &api::Event) -> bool {
+        const OBJECTS: [&str; 9] = [
+            "config",
+            "container",
+            "daemon",
+            "network",
+            "node",
+            "plugin",
+            "secret",
+            "service",
+            "volume",
+        ];
         let attributes = &event.actor.attributes;
-        let about = |attribute: &str, wanted: &str| {
-            attributes.get(attribute).is_some_and(|have| have == wanted)
-        };
+        let name = attributes.get("name").map_or("", String::as_str);
+        let is = |wanted: &str| event.actor.id.starts_with(wanted) || name.starts_with(wanted);
         // What a command is comes after the colon.
         let action = event.action.split(':').next().unwrap_or_default();
-        let others = ["config", "daemon", "network", "node", "plugin", "secret", "service", "task"];
         let image = |wanted: &str| {
-            let image = attributes.get("image").map_or("", String::as_str);
-            let name = image.split('@').next().unwrap_or_default();
-            [image, name, name.rsplit_once(':').map_or(name, |(name, _)| name)].contains(&wanted)
+            let of_image = event.kind == "image";
+            let name = attributes.get(if of_image { "name" } else { "image" });
+            forms(name.map_or("", String::as_str)).contains(&wanted)
+                || of_image && forms(&event.actor.id).contains(&wanted)
         };
         self.in_time(event.time_nano)
             && self.filters.any("type", |wanted| wanted == event.kind)
             && self.filters.any("event", |wanted| wanted == action || wanted == event.action)
             && self.filters.any("scope", |wanted| wanted == "local")
             && self.filters.labels("label", attributes)
-            && self.filters.any("container", |wanted| {
-                event.kind == "container"
-                    && (event.actor.id.starts_with(wanted) || about("name", wanted))
-            })
             && self.filters.any("image", image)
-            && self
-                .filters
-                .any("volume", |wanted| event.kind == "volume" && event.actor.id == wanted)
-            && others.iter().all(|key| self.filters.values(key).is_none())
+            && OBJECTS.iter().all(|key| self.filters.any(key, is))
+            && self.filters.values("task").is_none()
     }
 
     fn has(&self, event: &Event) -> bool {
@@ -222,7 +228,7 @@ impl Wanted {
                 (event.kind == kind && is(wanted)) || of_task()
             })
         };
-        let elsewhere = ["config", "container", "daemon", "image", "plugin", "secret", "volume"];
+        let elsewhere = ["container", "daemon", "image", "plugin", "volume"];
         let kind = event.kind.name();
         // Docker has none of these: who wants them says so.
         let task_wanted = || {
@@ -241,6 +247,8 @@ impl Wanted {
             && about("node", EventKind::Node)
             && about("network", EventKind::Network)
             && about("task", EventKind::Task)
+            && about("secret", EventKind::Secret)
+            && about("config", EventKind::Config)
             && elsewhere.iter().all(|key| self.filters.values(key).is_none())
     }
 }
@@ -338,13 +346,13 @@ mod tests {
         for filters in [
             "",
             r#"{"type":["container"],"scope":["local"],"label":["tier=front"]}"#,
-            r#"{"event":["exec_start"],"container":["web.1.x"]}"#,
+            r#"{"event":["exec_start"],"container":["web.1"]}"#,
+            r#"{"service":["web"]}"#,
             r#"{"container":["ab"],"image":["nginx"]}"#,
         ] {
             assert!(passes(filters), "{filters}");
         }
-        for filters in [r#"{"type":["service"]}"#, r#"{"container":["web"]}"#, r#"{"node":["a"]}"#]
-        {
+        for filters in [r#"{"type":["service"]}"#, r#"{"service":["eb"]}"#, r#"{"task":["web"]}"#] {
             assert!(!passes(filters), "{filters}");
         }
     }
@@ -397,25 +405,9 @@ mod tests {
         use mesh_control::{command::*, model::*};
         let revision = store.revision.next().unwrap();
         let command = if number == 1 {
-            let first = NewNode {
-                id: mesh_types::NodeId::from_bits(1),
-                spec: NodeSpec { role: Role::Manager, ..NodeSpec::default() },
-                description: NodeDescription::default(),
-                address: ([192, 0, 2, 1], 2377).into(),
-                vtep: [192, 0, 2, 1].into(),
-            };
-            Command::Init(Box::new(InitCluster {
-                id: mesh_types::ClusterId::from_bits(1),
-                spec: ClusterSpec::default(),
-                ca_cert_pem: String::new(),
-                ca_key_pem: String::new(),
-                worker_secret: [1; 16],
-                manager_secret: [2; 16],
-                gossip_key: [3; 32],
-                ingress: mesh_types::NetworkId::from_bits(number),
-                ingress_encrypted: false,
-                first,
-            }))
+            let (id, address) = (mesh_types::NodeId::from_bits(1), ([192, 0, 2, 1], 2377));
+            let first = NewNode::example(id, Role::Manager, address.into());
+            Command::Init(Box::new(InitCluster::example(first)))
         } else {
             let sent = serde_json::json!({"Name": format!("n{number}"), "Driver": "overlay"});
             let spec = super::super::convert::network::spec(serde_json::from_value(sent).unwrap());

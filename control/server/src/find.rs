@@ -1,31 +1,65 @@
-//! Look-up of objects as users name them: by id, then by name, then by a prefix of the id.
+//! Look-up of objects as users name them: by id, then by name, in any case if need be, then by a
+//! prefix of the id. A node that is down gives way to the one of the same name that is there: the
+//! machine joined again.
+
+use std::{fmt::Display, str::FromStr};
 
 use axum::http::StatusCode;
 use mesh_control::{
-    model::{Network, Node, Service, Task},
-    store::Store,
+    model::{Network, Node, NodeState, Payload, Service, Task},
+    store::{Row, Store, Table},
 };
+use mesh_types::{TaskId, payload::PayloadKind};
 
 use super::ApiError;
 
+/// So many ids are named where a name or prefix has several.
+const SHOWN_MAX: usize = 5;
+
 pub(super) fn node<'a>(store: &'a Store, needle: &str) -> Result<&'a Node, ApiError> {
-    pick("node", needle, store.nodes.values().map(|n| (n.id.to_string(), n.name().to_owned(), n)))
+    let there = |node: &Node| node.status.state != NodeState::Down;
+    let all = store.nodes.values().map(|n| (n.id.to_string(), n.name().to_owned(), n));
+    pick("node", needle, all, there)
 }
 
 pub(super) fn network<'a>(store: &'a Store, needle: &str) -> Result<&'a Network, ApiError> {
-    let all = store.networks.values();
-    pick("network", needle, all.map(|n| (n.id.to_string(), n.spec.name.clone(), n)))
+    named("network", &store.networks, needle, |network| &network.spec.name)
 }
 
 pub(super) fn service<'a>(store: &'a Store, needle: &str) -> Result<&'a Service, ApiError> {
-    let all = store.services.values();
-    pick("service", needle, all.map(|s| (s.id.to_string(), s.spec.name.clone(), s)))
+    named("service", &store.services, needle, |service| &service.spec.name)
+}
+
+/// One of a table that knows its rows by id and name: only who means neither has to wait for a look
+/// at all of them.
+fn named<'a, R: Row<Id: FromStr + Display, Rank = (String, u128)>>(
+    kind: &str,
+    all: &'a Table<R>,
+    needle: &str,
+    name: fn(&R) -> &String,
+) -> Result<&'a R, ApiError> {
+    let known = needle.parse().ok().and_then(|id| all.get(&id));
+    let known = known.or_else(|| all.named(needle).filter(|row| name(row) == needle));
+    let rows = || all.iter().map(|(id, row)| (id.to_string(), name(row).clone(), row));
+    known.map_or_else(|| pick(kind, needle, rows(), |_| true), Ok)
+}
+
+pub(super) fn payload<'a>(
+    store: &'a Store,
+    kind: PayloadKind,
+    needle: &str,
+) -> Result<&'a Payload, ApiError> {
+    let all = store.payloads.of_kind(kind).map(|p| (p.id.to_string(), p.spec.name.clone(), p));
+    pick(kind.name(), needle, all, |_| true)
 }
 
 /// A task's name is `<service>.<slot>.<id>`; `<service>.<slot>` finds the slot's newest task.
 pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiError> {
+    if let Some(task) = needle.parse::<TaskId>().ok().and_then(|id| store.tasks.get(&id)) {
+        return Ok(task);
+    }
     let all = store.tasks.values();
-    let found = pick("task", needle, all.map(|t| (t.id.to_string(), t.name(), t)));
+    let found = pick("task", needle, all.map(|t| (t.id.to_string(), t.name(), t)), |_| true);
     if let Err(ApiError { status: StatusCode::NOT_FOUND, .. }) = found {
         let newest = store
             .tasks
@@ -34,35 +68,62 @@ pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiEr
                 task.slot.is_some_and(|slot| format!("{}.{slot}", task.service_name) == needle)
             })
             .max_by_key(|task| (!task.status.state.is_final(), task.meta.created_ms, task.id));
-        return newest.map_or(found, Ok);
+        return newest.ok_or_else(|| no_task(store, needle));
     }
     found
 }
 
+/// Nothing is a task of this name. It may be that of a service.
+fn no_task(store: &Store, needle: &str) -> ApiError {
+    let service = service(store, needle).ok();
+    let of = |task: &&Task| service.is_some_and(|service| task.service == service.id);
+    let rank = |task: &&Task| (task.status.state.is_final(), task.slot);
+    ApiError::not_found(match store.tasks.values().filter(of).min_by_key(rank) {
+        None => format!("task {needle} not found"),
+        Some(task) => {
+            let slot = task.slot.map(|slot| format!("{}.{slot}", task.service_name));
+            let name = slot.unwrap_or_else(|| task.name());
+            format!("`{needle}` is a service: name a task, like `{name}`")
+        }
+    })
+}
+
+/// `there`: of several that have the name, those that it is not are passed over.
 fn pick<'a, T>(
     kind: &str,
     needle: &str,
     objects: impl Iterator<Item = (String, String, &'a T)>,
+    there: impl Fn(&T) -> bool,
 ) -> Result<&'a T, ApiError> {
-    let (mut named, mut prefixed) = (Vec::new(), Vec::new());
+    let (mut named, mut alike, mut prefixed) = (Vec::new(), Vec::new(), Vec::new());
     for (id, name, object) in objects {
         if id == needle {
             return Ok(object);
         }
         if name == needle {
-            named.push(object);
+            named.push((id, object));
+        } else if name.eq_ignore_ascii_case(needle) {
+            alike.push((id, object));
         } else if !needle.is_empty() && id.starts_with(needle) {
-            prefixed.push(object);
+            prefixed.push((id, object));
         }
     }
-    let candidates = if named.is_empty() { prefixed } else { named };
-    match candidates.as_slice() {
+    if named.iter().any(|(_, object)| there(object)) {
+        named.retain(|(_, object)| there(object));
+    }
+    let candidates = [named, alike, prefixed].into_iter().find(|found| !found.is_empty());
+    match candidates.unwrap_or_default().as_slice() {
         [] => Err(ApiError::not_found(format!("{kind} {needle} not found"))),
-        [one] => Ok(one),
-        many => Err(ApiError::bad_request(format!(
-            "{kind} {needle} is ambiguous ({} matches found)",
-            many.len()
-        ))),
+        [(_, one)] => Ok(one),
+        many => {
+            let ids: Vec<_> = many.iter().take(SHOWN_MAX).map(|(id, _)| id.as_str()).collect();
+            let more = if many.len() > ids.len() { ", …" } else { "" };
+            Err(ApiError::bad_request(format!(
+                "{kind} {needle} is ambiguous ({} matches found): use an id, {}{more}",
+                many.len(),
+                ids.join(" or ")
+            )))
+        }
     }
 }
 
@@ -72,16 +133,32 @@ mod tests {
 
     #[test]
     fn id_wins_over_name_and_name_over_prefix() {
-        let objects = [("ab1", "x"), ("ab2", "ab1"), ("cd3", "ab")];
+        let objects =
+            [("ab1", "x"), ("ab2", "ab1"), ("cd3", "ab"), ("e4", "Net"), ("e5", "A"), ("e6", "a")];
         let find = |needle| {
-            pick("thing", needle, objects.iter().map(|o| (o.0.to_owned(), o.1.to_owned(), o)))
-                .map(|object| object.0)
-                .map_err(|err| err.message)
+            let all = objects.iter().map(|o| (o.0.to_owned(), o.1.to_owned(), o));
+            pick("thing", needle, all, |_| true).map(|object| object.0).map_err(|err| err.message)
         };
         assert_eq!(find("ab1"), Ok("ab1"));
         assert_eq!(find("ab"), Ok("cd3"));
         assert_eq!(find("c"), Ok("cd3"));
-        assert_eq!(find("a").unwrap_err(), "thing a is ambiguous (2 matches found)");
+        assert_eq!((find("NET"), find("net")), (Ok("e4"), Ok("e4")));
+        assert_eq!((find("A"), find("a")), (Ok("e5"), Ok("e6")));
+        let refused = "thing e is ambiguous (3 matches found): use an id, e4 or e5 or e6";
+        assert_eq!(find("e").unwrap_err(), refused);
         assert_eq!(find("").unwrap_err(), "thing  not found");
+    }
+
+    #[test]
+    fn what_is_there_wins_over_what_is_not() {
+        let objects =
+            [("a1", "x", false), ("b2", "x", true), ("c3", "y", false), ("d4", "y", false)];
+        let find = |needle| {
+            let all = objects.iter().map(|o| (o.0.to_owned(), o.1.to_owned(), o));
+            pick("thing", needle, all, |object| object.2).map(|object| object.0)
+        };
+        assert_eq!(find("x").unwrap(), "b2");
+        assert_eq!(find("a1").unwrap(), "a1");
+        assert!(find("y").unwrap_err().message.contains("c3 or d4"));
     }
 }

@@ -1,7 +1,7 @@
 //! What `cargo xtask fuzz` calls.
 
 use mesh_api as api;
-use mesh_control::store::Store;
+use mesh_control::{model::ClusterSpec, store::Store};
 
 use super::{
     convert,
@@ -21,7 +21,10 @@ pub fn body(store: &Store, data: &[u8]) {
         }
         1 => drop(typed::<api::NetworkCreate>(value).and_then(convert::network::spec)),
         2 => drop(typed::<api::NodeSpec>(value).and_then(convert::node::spec)),
-        3 => drop(typed::<api::SwarmInit>(value).and_then(convert::cluster::init)),
+        3 => {
+            let request = typed::<api::SwarmInit>(value);
+            drop(request.and_then(|init| convert::cluster::init(init, ClusterSpec::default())));
+        }
         4 => drop(typed::<api::SwarmJoin>(value).and_then(convert::cluster::join)),
         _ => drop(typed::<api::ClusterSpec>(value)),
     }

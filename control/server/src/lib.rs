@@ -5,6 +5,8 @@
 //! (`swarm`, `nodes`, `networks`, `services`, `tasks`, `own`); what a JSON object and an object of
 //! the store have to do with each other is in `convert`.
 
+mod autolock;
+mod backup;
 pub mod containers;
 mod convert;
 mod distribution;
@@ -13,6 +15,7 @@ pub mod events;
 mod find;
 #[cfg(fuzzing)]
 pub mod fuzz;
+mod held_ports;
 mod images;
 mod keys;
 mod listen;
@@ -24,7 +27,9 @@ pub mod node_api;
 mod nodes;
 mod own;
 mod paths;
+mod refused;
 mod request;
+mod rest;
 pub mod routes;
 mod secrets;
 mod services;
@@ -35,7 +40,11 @@ mod tasks;
 pub mod usage;
 mod volumes;
 
-use std::{io, sync::Arc, time::Instant};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::{
     Extension, Router,
@@ -47,7 +56,8 @@ use axum::{
 use mesh_api::{API_VERSION, MIN_API_VERSION};
 use mesh_control::store::Store;
 use mesh_metrics::list;
-use tokio::net::UnixListener;
+use tokio::{net::UnixListener, time::timeout_at};
+use tower::ServiceExt as _;
 
 pub use error::ApiError;
 pub use listen::Limits;
@@ -69,8 +79,10 @@ pub async fn serve(
 }
 
 fn router(node_api: Shared) -> Router {
-    routes::router(&node_api)
-        .fallback(not_found)
+    let routes = routes::router(&node_api);
+    let again = routes.clone().fallback(not_found).with_state(node_api.clone());
+    routes
+        .fallback(move |request| again.oneshot(routes::with_whole_name(request)))
         .method_not_allowed_fallback(not_found)
         .layer(Extension(Arc::<containers::Execs>::default()))
         .layer(middleware::from_fn_with_state(node_api.clone(), finish))
@@ -104,22 +116,24 @@ fn strip_version(mut request: Request) -> Request {
     request
 }
 
-/// `/v1.51/info` → `("1.51", "/info")`.
+/// `/v1.51/info` → `("1.51", "/info")`. Any digits and dots are a version, as in Docker.
 fn split_version(path: &str) -> Option<(&str, &str)> {
     let rest = path.strip_prefix("/v")?;
     let (version, _) = rest.split_once('/')?;
-    let numeric = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    let (major, minor) = version.split_once('.')?;
-    (numeric(major) && numeric(minor)).then(|| (version, &rest[version.len()..]))
+    let numeric = version.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    (numeric && !version.is_empty()).then(|| (version, &rest[version.len()..]))
 }
 
 /// Why a version cannot be spoken.
 fn refuse_version(version: &str) -> Option<Response> {
-    let (major, minor) = version.split_once('.')?;
-    // A number too long to parse is too new.
-    let number = |text: &str| text.parse::<u32>().unwrap_or(u32::MAX);
-    let asked = (number(major), number(minor));
-    if asked > API_VERSION {
+    let number = |text: &str| match text {
+        "" => 0,
+        // A number too long to parse is too new.
+        text => text.parse::<u32>().unwrap_or(u32::MAX),
+    };
+    let asked: Vec<u32> = version.split('.').map(number).collect();
+    let known = |(major, minor): (u32, u32)| [major, minor];
+    if asked[..] > known(API_VERSION)[..] {
         let (major, minor) = API_VERSION;
         return Some(
             ApiError::bad_request(format!(
@@ -129,7 +143,7 @@ fn refuse_version(version: &str) -> Option<Response> {
             .into_response(),
         );
     }
-    if asked < MIN_API_VERSION {
+    if asked[..] < known(MIN_API_VERSION)[..] {
         let (major, minor) = MIN_API_VERSION;
         // Plain text, as Docker does: clients that old know no JSON errors.
         let text = format!(
@@ -153,10 +167,19 @@ async fn finish(
     let method = method_name(request.method());
     // One of the router's, never what a client wrote.
     let route = request.extensions().get::<MatchedPath>().cloned();
+    let (parts, body) = request.into_parts();
+    let (body, rest) = rest::lend(body);
+    let request = Request::from_parts(parts, body);
     let mut response = match refusal {
-        Some(refusal) => refusal,
+        Some(refusal) => {
+            drop(request);
+            refusal
+        }
         None => next.run(request).await,
     };
+    if response.status().is_client_error() || response.status().is_server_error() {
+        rest.discard().await;
+    }
     let route = route.as_ref().map_or("none", MatchedPath::as_str);
     list::API_REQUESTS.count(&[method, route, response.status().as_str()]);
     list::API_SECONDS.observe_since(&[method], began);
@@ -198,6 +221,23 @@ fn read<T>(node_api: &Shared, look: impl FnOnce(&Store) -> T) -> Result<T, ApiEr
     seen.ok_or_else(ApiError::no_leader)
 }
 
+/// Waits while something holds on the store, at most for so long.
+async fn wait_while(
+    node_api: &Shared,
+    limit: Duration,
+    holds: impl Fn(&Store) -> bool,
+) -> Result<(), ApiError> {
+    let deadline = tokio::time::Instant::now() + limit;
+    let mut news = node_api.events()?.next;
+    loop {
+        news.borrow_and_update();
+        let holds = read(node_api, &holds)?;
+        if !holds || !matches!(timeout_at(deadline, news.changed()).await, Ok(Ok(()))) {
+            return Ok(());
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -208,7 +248,8 @@ mod tests {
     fn versions_are_taken_off_the_path() {
         assert_eq!(split_version("/v1.51/info"), Some(("1.51", "/info")));
         assert_eq!(split_version("/v1.24/services/v1.2"), Some(("1.24", "/services/v1.2")));
-        for path in ["/info", "/version", "/v1/info", "/v1.x/info", "/v1.51", "/v/x", "/"] {
+        assert_eq!(split_version("/v1/info"), Some(("1", "/info")));
+        for path in ["/info", "/version", "/v1.x/info", "/v1.51", "/v/x", "/"] {
             assert_eq!(split_version(path), None, "{path}");
         }
     }
@@ -217,7 +258,9 @@ mod tests {
     fn only_known_versions_pass() {
         assert!(refuse_version("1.24").is_none() && refuse_version("1.51").is_none());
         assert!(refuse_version("1.12").is_some() && refuse_version("1.52").is_some());
-        assert!(refuse_version("99999999999.1").is_some());
+        for odd in ["1", "1.", ".", "1.51.1", "99999999999.1"] {
+            assert!(refuse_version(odd).is_some(), "{odd}");
+        }
     }
 
     proptest! {

@@ -39,6 +39,12 @@ pub(super) struct Place {
     _permit: Arc<OwnedSemaphorePermit>,
 }
 
+/// The user behind a connection, as the kernel says. A request has it among its extensions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Caller {
+    pub(super) uid: u32,
+}
+
 /// Refusals that are logged.
 const LOGGED: Rate = Rate { burst: 5, every: Duration::from_secs(10) };
 
@@ -87,9 +93,11 @@ async fn connection(
     router: Router,
     prepare: fn(Request) -> Request,
 ) {
+    let caller = stream.peer_cred().ok().map(|peer| Caller { uid: peer.uid() });
     let service = service_fn(move |request: http::Request<Incoming>| {
         let mut request = prepare(request.map(Body::new));
         request.extensions_mut().insert(place.clone());
+        caller.map(|caller| request.extensions_mut().insert(caller));
         let answer = router.clone().oneshot(request);
         async move { answer.await as Result<Response, Infallible> }
     });

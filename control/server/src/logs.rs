@@ -238,7 +238,8 @@ fn context(about: &Placed) -> String {
     )
 }
 
-fn frame(out: &mut BytesMut, stream: u8, payload: &[u8]) {
+/// Adds one of Docker's frames.
+pub(super) fn frame(out: &mut BytesMut, stream: u8, payload: &[u8]) {
     out.put_slice(&[stream, 0, 0, 0]);
     out.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
     out.put_slice(payload);
@@ -309,9 +310,16 @@ impl Gather {
         let since_ns = self.wanted.since_ns;
         let asked = tasks.iter().map(|task| (*task, since_ns)).collect();
         let mut sources = self.open(asked, self.wanted.tail).await;
+        let begun_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(since_ns);
         let mut next = BTreeMap::new();
         self.told_so_far(&mut sources, &mut next).await?;
         if self.wanted.follow {
+            if self.wanted.tail.is_some() {
+                // What was left out stays so when the stream of a task begins again.
+                for task in sources.iter().flat_map(|source| &source.tasks) {
+                    next.entry(task.task).or_insert(begun_ns.max(since_ns));
+                }
+            }
             return self.follow(sources, next).await;
         }
         let missing: Vec<String> = sources.into_iter().filter_map(|source| source.failed).collect();

@@ -1,6 +1,6 @@
 //! `/networks`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use axum::{
     Json,
@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use mesh_api as api;
 use mesh_control::{
     command::Command,
-    model::{Role, Task},
+    model::{Role, Service, Task},
     store::Store,
 };
 use mesh_types::{NetworkId, NodeId, spec::NetworkAttachment};
@@ -19,19 +19,22 @@ use serde::Deserialize;
 
 use super::{
     ApiError, Shared,
-    convert::{
-        self,
-        network::{PREDEFINED, container_id},
-    },
+    convert::{self, network::PREDEFINED},
     find,
     logs::unix_ns,
     node_api::SwarmState,
     paths, read,
-    request::{Body, Filters, Params},
+    request::{Body, Filters, Params, like},
+    wait_while,
 };
 
+/// Tasks of services that were removed hold their networks until they have ended: who removes one
+/// after the other, as `docker stack rm` does, waits for that as long. (Docker removes the network
+/// under them. Its client for Python hangs up after 60 s.)
+const ENDING: Duration = Duration::from_secs(30);
+
 /// This node, if it is a manager, and can show networks.
-fn manager(node_api: &Shared) -> Option<NodeId> {
+pub(super) fn manager(node_api: &Shared) -> Option<NodeId> {
     match node_api.local().swarm {
         SwarmState::Active(member) if member.role == Role::Manager => Some(member.node),
         _ => None,
@@ -73,10 +76,9 @@ fn used(store: &Store, id: NetworkId) -> bool {
         || store.tasks.values().any(|task| !task.leases.is_empty() && joins(&task.networks))
 }
 
-/// Names and ids match in part, as Docker does for networks.
 fn matches(filters: &Filters, network: &api::Network) -> bool {
-    filters.any("id", |id| network.id.contains(id))
-        && filters.any("name", |name| network.name.contains(name))
+    filters.any("id", |id| like(id, &network.id))
+        && filters.any("name", |name| like(name, &network.name))
         && filters.any("driver", |driver| network.driver == driver)
         && filters.any("scope", |scope| network.scope == scope)
         && filters.any("type", |kind| kind == "custom")
@@ -93,6 +95,15 @@ pub(super) async fn inspect(
     let Some(here) = manager(&node_api) else { return Err(missing()) };
     if !["", "swarm", "global"].contains(&params.text("scope")) {
         return Err(missing());
+    }
+    if id == api::HOST_NETWORK {
+        return Ok(Json(convert::host::network()));
+    }
+    // So the stock CLI looks for the network that a service is to join.
+    if params.text("scope") == "swarm"
+        && let Some(refused) = convert::network::refused(&id)
+    {
+        return Err(refused);
     }
     let verbose = params.flag("verbose");
     let (mut shown, encrypted, ingress, mtu, nodes) = read(&node_api, |store| {
@@ -119,9 +130,19 @@ pub(super) async fn create(
     body: Body,
 ) -> Result<(StatusCode, Json<api::NetworkCreated>), ApiError> {
     let spec = convert::network::spec(body.parse()?)?;
-    if matches!(node_api.local().swarm, SwarmState::Inactive) {
-        // Docker's status for this one.
-        return Err(ApiError { status: StatusCode::FORBIDDEN, ..ApiError::not_in_swarm() });
+    // Docker's statuses and words for these two.
+    match node_api.local().swarm {
+        SwarmState::Inactive => {
+            return Err(ApiError { status: StatusCode::FORBIDDEN, ..ApiError::not_in_swarm() });
+        }
+        SwarmState::Active(member) if member.role == Role::Worker => {
+            return Err(ApiError::new(
+                StatusCode::FORBIDDEN,
+                "Cannot create a multi-host network from a worker node. Please create the network \
+                 from a manager node.",
+            ));
+        }
+        _ => {}
     }
     let id = NetworkId::from_bits(node_api.fresh_id());
     node_api.propose(Command::CreateNetwork { id, spec }).await.map_err(without_grpc)?;
@@ -149,18 +170,34 @@ pub(super) async fn remove(
         ));
     }
     let id = read(&node_api, |store| find::network(store, &id).map(|network| network.id))??;
+    wait_while(&node_api, ENDING, |store| soon_free(store, id)).await?;
     node_api.propose(Command::RemoveNetwork { id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Whether nothing holds a network but tasks of removed services, whose nodes can end them.
+fn soon_free(store: &Store, id: NetworkId) -> bool {
+    let joins = |service: &Service| service.spec.networks.iter().any(|to| to.network == id);
+    let ends = |task: &Task| {
+        let node = task.node.and_then(|node| store.nodes.get(&node));
+        !store.services.contains_key(&task.service)
+            && node.is_none_or(|node| !node.is_down() || node.is_cut_off())
+    };
+    let mut left = store.tasks_left_on(id).peekable();
+    left.peek().is_some() && left.all(ends) && !store.services.values().any(joins)
+}
+
 /// `POST /networks/prune`: removes the networks that nothing uses. What comes to be used meanwhile
-/// stays.
+/// stays. A node that is no manager knows of none.
 pub(super) async fn prune(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<api::NetworksPruned>, ApiError> {
     let filters = params.filters(&["label", "label!", "until"])?;
     let until_ms = until_ms(&filters)?;
+    if manager(&node_api).is_none() {
+        return Ok(Json(api::NetworksPruned::default()));
+    }
     let unused: Vec<(NetworkId, String)> = read(&node_api, |store| {
         let networks = store.networks.values().filter(|network| {
             !network.spec.ingress
@@ -241,7 +278,7 @@ fn refuse_attachment(
         let network = &find::network(store, network)?.spec.name;
         let task = || find::task(store, container).map(|task| task.service_name.clone());
         let by_container = || {
-            let is = |task: &&Task| container_id(task).starts_with(&container[..]);
+            let is = |task: &&Task| task.id.container_id().starts_with(&container[..]);
             store.tasks.values().find(is).map(|task| task.service_name.clone())
         };
         let service = task().ok().or_else(|| by_container().filter(|_| !container.is_empty()));

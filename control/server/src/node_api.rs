@@ -2,7 +2,7 @@
 //! put a store without raft behind it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -11,14 +11,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_control::{
     command::{Command, Outcome},
-    model::{Availability, ClusterSpec, Role},
+    model::{Availability, CaRotation, Cluster, ClusterSpec, ExternalCa, Role, UnlockKey},
     store::Store,
 };
 use mesh_image::{Registry, Store as Images};
 use mesh_types::{
-    ClusterId, NodeId, NodeNumber, TaskId,
+    ClusterId, NodeId, NodeNumber, Revision, TaskId,
     output::{LogsOutput, LogsRequest},
     path::PathsResponse,
+    payload::Sensitive,
+    spec::Labels,
     usage::{UsageRequest, UsageResponse},
 };
 use mesh_volume::Volumes;
@@ -58,14 +60,58 @@ pub trait NodeApi: Send + Sync + 'static {
     /// [`ApiError::no_leader`]: without a majority nobody knows what the others acknowledged.
     async fn catch_up(&self) -> Result<(), ApiError>;
 
-    /// Begins to replace the root certificate; `forced`: how often that was asked for by now.
-    async fn rotate_ca(&self, forced: u64) -> Result<(), ApiError>;
+    /// Tries out a root and the `external` CAs, and leaves those of them that sign for it. `None`:
+    /// that root signs already.
+    ///
+    /// # Errors
+    /// 400 if nodes would get no certificates that work.
+    async fn next_root(
+        &self,
+        cluster: &Cluster,
+        root: NextRoot,
+        external: &mut Vec<ExternalCa>,
+    ) -> Result<Option<CaRotation>, ApiError>;
+
+    /// Changes the cluster's unlock key. Returns once this manager's disk is sealed with it.
+    ///
+    /// # Errors
+    /// Those of [`NodeApi::propose`]; 500 if the disk fails.
+    async fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), ApiError>;
+
+    /// Opens the keys of a locked manager.
+    ///
+    /// # Errors
+    /// [`ApiError::not_locked`], [`ApiError::invalid_unlock_key`].
+    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError>;
+
+    /// The store as this manager has it, as a file.
+    ///
+    /// # Errors
+    /// Those of [`NodeApi::recall`].
+    async fn backup(&self) -> Result<Vec<u8>, ApiError>;
+
+    /// Makes this node the manager that made a backup, and the only one of its cluster.
+    ///
+    /// # Errors
+    /// [`ApiError::already_in_swarm`]; 400 for a bad file, 401 without the right key, 409 while
+    /// the cluster has working managers.
+    async fn restore(&self, request: RestoreRequest) -> Result<NodeId, ApiError>;
 
     /// Shows the store, as this node has it, to `f`, called at most once.
     ///
     /// # Errors
     /// [`ApiError::not_in_swarm`], [`ApiError::worker`], [`ApiError::no_leader`].
     fn read(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError>;
+
+    /// Shows the store as this node last heard of it, also without a majority: for what helps to
+    /// get one back.
+    ///
+    /// # Errors
+    /// [`ApiError::not_in_swarm`], [`ApiError::worker`].
+    fn recall(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError>;
+
+    /// The managers that vote, as this node last heard of them. None outside a cluster.
+    fn managers(&self) -> Vec<KnownManager>;
 
     /// Has a command applied: locally or, on a follower, through the leader. Returns once the store
     /// that [`NodeApi::read`] shows holds the result, so that a client reads its own writes.
@@ -173,6 +219,8 @@ pub struct EngineFacts {
     pub kernel: String,
     /// `PRETTY_NAME` of os-release.
     pub operating_system: String,
+    /// `VERSION_ID` of os-release.
+    pub os_version: String,
     /// `uname -m`.
     pub architecture: String,
     /// CPUs.
@@ -183,12 +231,22 @@ pub struct EngineFacts {
     pub state_dir: String,
     /// What the operator should look at on this machine.
     pub advice: Vec<String>,
-    /// Tasks that run here now.
-    pub tasks_running: usize,
+    /// What the kernel holds containers by, as `docker info` says it: `name=apparmor`.
+    pub security: Vec<String>,
     /// Whether tasks can be limited in CPU time, memory and processes.
     pub can_limit: [bool; 3],
     /// The version of the cgroups that limit them.
     pub cgroup_version: u32,
+    /// What a cluster that is made here is like, where its maker says nothing else.
+    pub cluster: ClusterSpec,
+    /// Labels of the machine.
+    pub labels: Labels,
+    /// Where the output of tasks goes whose services do not say it.
+    pub log_driver: String,
+    /// Registries that are asked for images of docker.io before it is.
+    pub registry_mirrors: Vec<String>,
+    /// Registries that need no certificate: names, and networks, which have a slash.
+    pub insecure_registries: Vec<String>,
 }
 
 /// Whether this node is in a cluster.
@@ -198,6 +256,8 @@ pub enum SwarmState {
     Inactive,
     /// A join goes on.
     Pending,
+    /// A manager that waits for its unlock key.
+    Locked,
     /// In one.
     Active(Membership),
     /// It cannot go on; why.
@@ -221,9 +281,24 @@ pub struct Membership {
     pub managers: Vec<(NodeId, SocketAddr)>,
 }
 
+/// A manager, as a node last heard of it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownManager {
+    /// Its id.
+    pub node: NodeId,
+    /// Its name; its id if that is all that is known.
+    pub name: String,
+    /// Where other nodes reach it.
+    pub address: SocketAddr,
+    /// Whether it answers this node now.
+    pub answers: bool,
+}
+
 /// Who leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leadership {
+    /// The managers that vote: one that left, or was just admitted, does not.
+    pub voters: BTreeSet<NodeNumber>,
     /// The leader.
     pub leader: NodeNumber,
     /// Managers that answer, as far as this node can tell; the leader is always among them.
@@ -239,17 +314,68 @@ pub enum NodeAddress {
     Link(String),
 }
 
-/// See [`NodeApi::init`].
-#[derive(Debug, Clone)]
-pub struct InitRequest {
-    /// The advertised address; `None`: the daemon's option, else the host's only address.
+/// How a node is to be reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Addresses {
+    /// Where it listens for other nodes; `None`: at all its addresses.
+    pub listen: Option<NodeAddress>,
+    /// The port of managers.
+    pub port: u16,
+    /// The advertised address; `None`: the daemon's option, else where it listens, else the host's
+    /// only address.
     pub advertise: Option<NodeAddress>,
     /// Where tunnels end; `None`: the daemon's option, else the advertised address.
     pub data_path: Option<NodeAddress>,
+}
+
+/// See [`NodeApi::init`].
+#[derive(Debug, Clone)]
+pub struct InitRequest {
+    /// How the node is to be reached.
+    pub addresses: Addresses,
     /// Whether the first node takes tasks.
     pub availability: Availability,
     /// What the operator set, defaults filled in.
     pub spec: ClusterSpec,
+    /// Go on with the cluster that this node is a manager of, as its only manager.
+    pub force_new: bool,
+    /// Turn autolock on.
+    pub autolock: bool,
+    /// The root certificate; `None`: one is made.
+    pub root: Option<OwnRoot>,
+}
+
+/// Which root is to sign after an update.
+#[derive(Debug, Clone)]
+pub enum NextRoot {
+    /// The one that signs now.
+    Same,
+    /// One that the manager makes.
+    New,
+    /// The operator's.
+    Own(OwnRoot),
+}
+
+/// A root certificate and its key as the operator gave them, not checked yet.
+#[derive(Debug, Clone)]
+pub struct OwnRoot {
+    /// PEM.
+    pub cert: String,
+    /// PEM; empty if only an external CA has it.
+    pub key: Sensitive,
+}
+
+/// See [`NodeApi::restore`].
+#[derive(Debug, Clone)]
+pub struct RestoreRequest {
+    /// How the node is to be reached.
+    pub addresses: Addresses,
+    /// Whether the node takes tasks; `Active` leaves that as the backup has it.
+    pub availability: Availability,
+    /// For the backup of a cluster with autolock.
+    pub unlock_key: Option<UnlockKey>,
+    /// What [`NodeApi::backup`] gave.
+    pub backup: Sensitive,
 }
 
 /// See [`NodeApi::join`].
@@ -259,10 +385,8 @@ pub struct JoinRequest {
     pub remotes: Vec<String>,
     /// The join token.
     pub token: String,
-    /// As in [`InitRequest`].
-    pub advertise: Option<NodeAddress>,
-    /// As in [`InitRequest`].
-    pub data_path: Option<NodeAddress>,
+    /// How the node is to be reached.
+    pub addresses: Addresses,
     /// Whether the node takes tasks.
     pub availability: Availability,
 }
@@ -335,6 +459,19 @@ pub enum ExecOutput {
     Failed(String),
 }
 
+impl ExecOutput {
+    /// The exit status of what ended with this, as a shell has it: 127 where there is no such
+    /// program, 126 where it could not be run.
+    #[must_use]
+    pub fn status(&self) -> i32 {
+        match self {
+            Self::Exit(status) => *status,
+            Self::Failed(why) if why.contains("not found") || why.contains("no such") => 127,
+            _ => 126,
+        }
+    }
+}
+
 /// A node's counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStats {
@@ -344,6 +481,10 @@ pub struct NodeStats {
     pub hostname: String,
     /// Sorted by name.
     pub counters: Vec<Counter>,
+    /// How far its kernel is; `None` of an earlier release.
+    pub applied: Option<Revision>,
+    /// Published ports that programs there had first, as `22/tcp`, and the program.
+    pub held_ports: BTreeMap<String, String>,
 }
 
 /// One counter of the data plane, summed over CPUs.

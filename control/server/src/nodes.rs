@@ -35,7 +35,7 @@ pub(super) async fn list(
                 && filters.any("name", |name| node.name().starts_with(name))
                 && filters.any("role", |role| role == node.spec.role.name())
                 && filters.any("membership", |membership| membership == "accepted")
-                && filters.labels("label", &node.spec.labels)
+                && filters.labels("label", &node.description.engine_labels)
                 && filters.labels("node.label", &node.spec.labels)
         };
         store

@@ -20,7 +20,9 @@ use tokio::{
 use super::{
     ApiError, Shared, find,
     listen::Place,
-    node_api::{ExecInput, ExecOutput, ExecRequest, ExecSession, SwarmState, TerminalSize},
+    node_api::{
+        ExecInput, ExecOutput, ExecRequest, ExecSession, KnownManager, SwarmState, TerminalSize,
+    },
     read,
     request::{Body, Params},
 };
@@ -38,6 +40,10 @@ pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::S
             status.state = "pending".into();
             return Ok(Json(status));
         }
+        SwarmState::Locked => {
+            status.state = "locked".into();
+            return Ok(Json(status));
+        }
         SwarmState::Error(why) => {
             status.state = "error".into();
             status.error = why;
@@ -49,6 +55,13 @@ pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::S
     status.node_id = member.node.to_string();
     status.cluster_id = member.cluster.to_string();
     status.role = member.role.name().into();
+    let of = |manager: KnownManager| api::StatusManager {
+        id: manager.node.to_string(),
+        name: manager.name,
+        addr: manager.address.to_string(),
+        answers: manager.answers,
+    };
+    status.managers = node_api.managers().into_iter().map(of).collect();
     if member.role == Role::Worker {
         return Ok(Json(status));
     }
@@ -196,16 +209,18 @@ async fn relay(stream: impl AsyncRead + AsyncWrite, session: ExecSession) {
 }
 
 async fn write_output(writer: &mut (impl AsyncWrite + Unpin), item: ExecOutput) -> io::Result<()> {
+    let status = item.status();
     let (kind, bytes) = match item {
         ExecOutput::Stdout(bytes) => (FrameKind::Stdout, bytes),
         ExecOutput::Stderr(bytes) => (FrameKind::Stderr, bytes),
         ExecOutput::Failed(why) => (FrameKind::Failed, Bytes::from(why)),
-        ExecOutput::Exit(status) => {
-            return writer.write_all(&Frame::number(FrameKind::Exit, status).encode()).await;
-        }
+        ExecOutput::Exit(_) => (FrameKind::Exit, Bytes::new()),
     };
     for chunk in bytes.chunks(Frame::PAYLOAD_MAX as usize) {
         writer.write_all(&Frame { kind, payload: chunk.to_vec() }.encode()).await?;
+    }
+    if matches!(kind, FrameKind::Failed | FrameKind::Exit) {
+        writer.write_all(&Frame::number(FrameKind::Exit, status).encode()).await?;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use axum::{Json, extract::State};
 use futures::{StreamExt as _, stream};
 use mesh_api as api;
+use mesh_control::model::{Node, NodeStatus};
 use mesh_types::{
     Mtu, NodeId,
     path::{PathReport, PathState, PathsResponse},
@@ -19,28 +20,40 @@ const AT_ONCE: usize = 16;
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// `GET /mesh/network-paths[?probe=true]`: what each node says of its paths. One that does not
-/// answer is listed with the reason.
+/// answer is listed with the reason; one that left is none of them.
 pub(super) async fn all(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<api::NetworkPaths>, ApiError> {
     let probe = params.flag("probe");
-    let mut nodes = read(&node_api, |store| {
-        let known = store.nodes.values();
-        known.map(|n| (n.number, n.id, n.name().to_owned(), n.is_down())).collect::<Vec<_>>()
+    let (mut nodes, mut left) = (Vec::new(), BTreeSet::new());
+    // Where no majority is reached, this may say why.
+    node_api.recall(&mut |store| {
+        let away = |node: &Node| (node.is_down() && !node.is_cut_off()).then(|| why_away(node));
+        let (gone, known): (Vec<_>, Vec<_>) =
+            store.nodes.values().partition(|node| node.status.has_left());
+        left = gone.into_iter().map(|node| node.id).collect();
+        nodes = known.into_iter().map(|n| (n.number, n.id, n.name().to_owned(), away(n))).collect();
     })?;
     nodes.sort_unstable();
-    let asked = stream::iter(nodes).map(|(_, id, name, down)| {
-        let node_api = &node_api;
+    let asked = stream::iter(nodes).map(|(_, id, name, away)| {
+        let (node_api, left) = (&node_api, &left);
         async move {
-            let answer = match down {
-                true => Err(ApiError::unavailable(format!("node {name} is down"))),
-                false => node_api.paths(Some(id), probe).await,
+            let mut answer = match away {
+                Some(why) => Err(ApiError::unavailable(why)),
+                None => node_api.paths(Some(id), probe).await,
             };
+            // The others go on to try until it is removed.
+            answer.iter_mut().for_each(|said| said.paths.retain(|path| !left.contains(&path.node)));
             of_node(id, name, answer)
         }
     });
     Ok(Json(api::NetworkPaths { nodes: asked.buffered(AT_ONCE).collect().await }))
+}
+
+fn why_away(node: &Node) -> String {
+    let NodeStatus { state, message, .. } = &node.status;
+    format!("node {} is {}: {message}", node.name(), state.name())
 }
 
 fn of_node(id: NodeId, name: String, answer: Result<PathsResponse, ApiError>) -> api::NodePaths {
@@ -52,6 +65,7 @@ fn of_node(id: NodeId, name: String, answer: Result<PathsResponse, ApiError>) ->
             address: answer.address.map(|address| address.to_string()).unwrap_or_default(),
             mtu: bytes(answer.mtu),
             paths: answer.paths.into_iter().map(path).collect(),
+            advice: answer.advice,
             ..shown
         },
     }
@@ -118,11 +132,12 @@ fn summary(
 
 /// As one of the security options of an engine: `docker info` shows the name and the profile.
 pub(super) fn security_option(info: &api::EncryptionInfo) -> String {
-    let api::EncryptionInfo { backend, cipher, epoch, mtu } = info;
-    let mut profile = format!("{cipher} by {backend} backend");
-    if let Some(epoch) = epoch {
-        profile.push_str(&format!("; epoch {epoch}"));
-    }
+    let api::EncryptionInfo { backend, cipher, epoch: _, mtu } = info;
+    let mut profile = match &backend[..] {
+        "user" => format!("{cipher} by a process of meshd"),
+        "kernel" => format!("{cipher} by the kernel"),
+        _ => "this node cannot encrypt".to_owned(),
+    };
     if *mtu > 0 {
         profile.push_str(&format!("; MTU {mtu}"));
     }
@@ -165,6 +180,7 @@ mod tests {
             address: None,
             mtu: Mtu::new(1408).ok(),
             paths: vec![report(2, aes, 4), report(3, chacha, 9), report(4, None, 1)],
+            advice: Vec::new(),
         };
         let of = |numbers: &[u128]| {
             summary(&answer, "auto", |node| numbers.iter().any(|n| node == NodeId::from_bits(*n)))
@@ -173,9 +189,12 @@ mod tests {
         assert_eq!((&*all.cipher, all.epoch), ("aes-256-gcm and chacha20-poly1305", Some(9)));
         assert_eq!(
             security_option(&of(&[2])),
-            "name=overlay-encryption,profile=aes-256-gcm by user backend; epoch 4; MTU 1408"
+            "name=overlay-encryption,profile=aes-256-gcm by a process of meshd; MTU 1408"
         );
-        let none = summary(&PathsResponse { backend: "none".into(), ..answer }, "auto", |_| false);
+        let none = PathsResponse { backend: "none".into(), mtu: None, ..answer };
+        let none = summary(&none, "auto", |_| false);
+        let said = "name=overlay-encryption,profile=this node cannot encrypt";
+        assert_eq!(security_option(&none), said);
         assert_eq!((&*none.cipher, none.epoch), ("auto", None));
     }
 }

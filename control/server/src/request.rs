@@ -12,6 +12,8 @@ use axum::{
     http::{StatusCode, header, request::Parts},
 };
 use bytes::Bytes;
+use mesh_api::strip_nulls;
+use regex::Regex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -71,24 +73,16 @@ impl<S: Send + Sync> FromRequest<S> for Body {
     }
 }
 
-/// Takes in the body of a request that is refused: a client that still sends it would see a broken
-/// connection instead of the answer.
-pub(super) async fn discard(request: Request) {
-    let BodyLimit(limit) = request.extensions().get().copied().unwrap_or(BodyLimit(0));
-    // One that is too large or too slow is no concern of ours.
-    let _ = timeout(BODY, to_bytes(request.into_body(), limit)).await;
-}
-
 impl Body {
     #[cfg(fuzzing)]
     pub(super) fn of(bytes: &[u8]) -> Self {
         Self(Bytes::copy_from_slice(bytes))
     }
 
-    /// The body as it was sent.
+    /// The body as it was sent. None is an object without fields, as in Docker.
     pub(super) fn value(&self) -> Result<Value, ApiError> {
         if self.0.is_empty() {
-            return Err(ApiError::bad_request("invalid JSON: got EOF while reading request body"));
+            return Ok(Value::Object(serde_json::Map::new()));
         }
         let value: Value = serde_json::from_slice(&self.0)
             .map_err(|err| ApiError::bad_request(format!("invalid JSON: {err}")))?;
@@ -111,18 +105,6 @@ pub(super) fn typed<T: DeserializeOwned>(mut value: Value) -> Result<T, ApiError
     strip_nulls(&mut value);
     serde_json::from_value(value)
         .map_err(|err| ApiError::bad_request(format!("invalid JSON: {err}")))
-}
-
-/// Go writes nil maps and slices as `null`: the same as leaving them out.
-fn strip_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(strip_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(strip_nulls),
-        _ => {}
-    }
 }
 
 /// A request's query parameters.
@@ -168,6 +150,12 @@ impl Params {
     pub(super) fn filters(&self, known: &[&str]) -> Result<Filters, ApiError> {
         Filters::parse(self.text("filters"), known)
     }
+}
+
+/// Whether a text is meant, as Docker looks for many a name: word for word, or by a regular
+/// expression that is found in it.
+pub(super) fn like(wanted: &str, text: &str) -> bool {
+    wanted == text || Regex::new(wanted).is_ok_and(|wanted| wanted.is_match(text))
 }
 
 /// Conditions on a list: values of one key are alternatives, keys come together.
@@ -285,6 +273,12 @@ mod tests {
             |text: &str| Filters::parse(text, &["label"]).unwrap().labels("label", &labels);
         assert!(matches(r#"{"label":["tier"]}"#) && matches(r#"{"label":["tier=web"]}"#));
         assert!(!matches(r#"{"label":["tier=db"]}"#) && !matches(r#"{"label":["tier","x"]}"#));
+    }
+
+    #[test]
+    fn names_are_expressions_as_in_docker() {
+        assert!(like("^web", "web.1") && like("eb", "web.1") && like("web.1", "web.1"));
+        assert!(!like("^eb", "web.1") && !like("(", "web.1") && like("(", "("));
     }
 
     #[test]

@@ -12,10 +12,9 @@ use axum::{
 use mesh_api::BODY_BYTES_MAX;
 
 use super::{
-    ApiError, Shared, containers, distribution, events, images, logs, metrics, networks, nodes,
-    own, paths, read,
-    request::{BodyLimit, discard},
-    secrets, services, swarm, system, task_stats, tasks, usage, volumes,
+    ApiError, Shared, autolock, backup, containers, distribution, events, images, logs, metrics,
+    networks, nodes, own, paths, read, refused, request::BodyLimit, secrets, services, swarm,
+    system, task_stats, tasks, usage, volumes,
 };
 
 /// What a route asks of the node that it comes to.
@@ -80,17 +79,25 @@ fn table() -> Vec<Row> {
         row(POST, "/images/create", (Nothing, 0), images::create),
         row(POST, "/images/prune", (Nothing, 0), images::prune),
         row(GET, "/images/get", (Nothing, 0), images::get),
+        row(GET, "/images/search", (Nothing, 0), refused::always),
         // It takes an archive as it comes, of any size.
         row(POST, "/images/load", (Nothing, 0), images::load),
         row(GET, "/images/{*image}", (Nothing, 0), images::one),
         row(POST, "/images/{*image}", (Nothing, 0), images::change),
         row(DELETE, "/images/{*image}", (Nothing, 0), images::remove),
         row(POST, "/build/prune", (Nothing, 0), usage::prune_builds),
+        row(POST, "/build", (Nothing, 0), refused::always),
+        row(POST, "/build/cancel", (Nothing, 0), refused::always),
+        // BuildKit's.
+        row(POST, "/session", (Nothing, 0), refused::always),
+        row(POST, "/grpc", (Nothing, 0), refused::always),
         row(POST, "/swarm/init", (Nothing, JSON), swarm::init),
         row(POST, "/swarm/join", (Nothing, JSON), swarm::join),
         row(POST, "/swarm/leave", (Nothing, 0), swarm::leave),
         row(GET, "/swarm", (Manager, 0), swarm::inspect),
         row(POST, "/swarm/update", (Manager, JSON), swarm::update),
+        row(GET, "/swarm/unlockkey", (Manager, 0), autolock::key),
+        row(POST, "/swarm/unlock", (Nothing, JSON), autolock::unlock),
         row(GET, "/nodes", (Manager, 0), nodes::list),
         row(GET, "/nodes/{id}", (Manager, 0), nodes::inspect),
         row(DELETE, "/nodes/{id}", (Manager, 0), nodes::remove),
@@ -98,7 +105,7 @@ fn table() -> Vec<Row> {
         // Docker shows networks of its own on nodes that are no managers.
         row(GET, "/networks", (Store, 0), networks::list),
         row(POST, "/networks/create", (Store, JSON), networks::create),
-        row(POST, "/networks/prune", (Manager, 0), networks::prune),
+        row(POST, "/networks/prune", (Store, 0), networks::prune),
         row(GET, "/networks/{id}", (Store, 0), networks::inspect),
         row(POST, "/networks/{id}/connect", (Manager, JSON), networks::connect),
         row(POST, "/networks/{id}/disconnect", (Manager, JSON), networks::disconnect),
@@ -110,21 +117,21 @@ fn table() -> Vec<Row> {
         row(POST, "/services/{id}/update", (Manager, JSON), services::update),
         row(GET, "/services/{id}/logs", (Manager, 0), logs::of_service),
         row(GET, "/secrets", (Manager, 0), secrets::list),
-        row(POST, "/secrets/create", (Manager, JSON), secrets::refuse_body),
-        row(GET, "/secrets/{id}", (Manager, 0), secrets::refuse),
-        row(DELETE, "/secrets/{id}", (Manager, 0), secrets::refuse),
-        row(POST, "/secrets/{id}/update", (Manager, JSON), secrets::refuse_body),
+        row(POST, "/secrets/create", (Manager, JSON), secrets::create),
+        row(GET, "/secrets/{id}", (Manager, 0), secrets::inspect),
+        row(DELETE, "/secrets/{id}", (Manager, 0), secrets::remove),
+        row(POST, "/secrets/{id}/update", (Manager, JSON), secrets::update),
         row(GET, "/configs", (Manager, 0), secrets::list),
-        row(POST, "/configs/create", (Manager, JSON), secrets::refuse_body),
-        row(GET, "/configs/{id}", (Manager, 0), secrets::refuse),
-        row(DELETE, "/configs/{id}", (Manager, 0), secrets::refuse),
-        row(POST, "/configs/{id}/update", (Manager, JSON), secrets::refuse_body),
+        row(POST, "/configs/create", (Manager, JSON), secrets::create),
+        row(GET, "/configs/{id}", (Manager, 0), secrets::inspect),
+        row(DELETE, "/configs/{id}", (Manager, 0), secrets::remove),
+        row(POST, "/configs/{id}/update", (Manager, JSON), secrets::update),
         row(GET, "/tasks", (Manager, 0), tasks::list),
         row(GET, "/tasks/{id}", (Manager, 0), tasks::inspect),
         row(GET, "/tasks/{id}/logs", (Manager, 0), logs::of_task),
         // What a node shows of its own containers needs no manager.
         row(GET, "/containers/json", (Nothing, 0), containers::list),
-        row(POST, "/containers/create", (Nothing, JSON), containers::refuse_create),
+        row(POST, "/containers/create", (Nothing, JSON), refused::always),
         row(GET, "/containers/{id}/json", (Nothing, 0), containers::inspect),
         row(GET, "/containers/{id}/logs", (Nothing, 0), containers::logs),
         row(POST, "/containers/{id}/exec", (Nothing, JSON), containers::create_exec),
@@ -139,15 +146,19 @@ fn table() -> Vec<Row> {
         row(POST, "/containers/{id}/kill", (Nothing, 0), containers::kill),
         row(GET, "/containers/{id}/top", (Nothing, 0), containers::top),
         row(GET, "/containers/{id}/stats", (Nothing, 0), containers::stats),
-        row(POST, "/containers/{id}/rename", (Nothing, 0), containers::refuse),
-        row(POST, "/containers/{id}/pause", (Nothing, 0), containers::refuse),
-        row(POST, "/containers/{id}/unpause", (Nothing, 0), containers::refuse),
-        row(POST, "/containers/{id}/update", (Nothing, JSON), containers::refuse),
-        row(GET, "/containers/{id}/archive", (Nothing, 0), containers::refuse),
-        row(PUT, "/containers/{id}/archive", (Nothing, 0), containers::refuse),
-        row(GET, "/containers/{id}/changes", (Nothing, 0), containers::refuse),
-        row(GET, "/containers/{id}/export", (Nothing, 0), containers::refuse),
-        row(POST, "/commit", (Nothing, 0), containers::refuse_create),
+        row(POST, "/containers/{id}/rename", (Nothing, 0), refused::of_container),
+        row(POST, "/containers/{id}/pause", (Nothing, 0), refused::of_container),
+        row(POST, "/containers/{id}/unpause", (Nothing, 0), refused::of_container),
+        row(POST, "/containers/{id}/update", (Nothing, JSON), refused::of_container),
+        row(GET, "/containers/{id}/archive", (Nothing, 0), refused::of_container),
+        row(PUT, "/containers/{id}/archive", (Nothing, 0), refused::of_container),
+        row(GET, "/containers/{id}/changes", (Nothing, 0), refused::of_container),
+        row(GET, "/containers/{id}/export", (Nothing, 0), refused::of_container),
+        row(GET, "/containers/{id}/attach/ws", (Nothing, 0), refused::of_container),
+        row(GET, "/containers/{id}/checkpoints", (Nothing, 0), refused::always),
+        row(POST, "/containers/{id}/checkpoints", (Nothing, 0), refused::always),
+        row(DELETE, "/containers/{id}/checkpoints/{name}", (Nothing, 0), refused::always),
+        row(POST, "/commit", (Nothing, 0), refused::always),
         row(GET, "/exec/{id}/json", (Nothing, 0), containers::inspect_exec),
         row(POST, "/exec/{id}/start", (Nothing, JSON), containers::start_exec),
         row(POST, "/exec/{id}/resize", (Nothing, 0), containers::resize_exec),
@@ -157,14 +168,22 @@ fn table() -> Vec<Row> {
         row(GET, "/volumes/{name}", (Nothing, 0), volumes::inspect),
         row(DELETE, "/volumes/{name}", (Nothing, 0), volumes::remove),
         row(PUT, "/volumes/{name}", (Nothing, JSON), volumes::update),
+        row(GET, "/plugins", (Nothing, 0), refused::no_plugins),
+        row(GET, "/plugins/{*name}", (Nothing, 0), refused::plugin),
+        row(POST, "/plugins/{*name}", (Nothing, 0), refused::always),
+        row(DELETE, "/plugins/{*name}", (Nothing, 0), refused::always),
         row(GET, "/metrics", (Nothing, 0), metrics::answer),
         row(GET, "/mesh/status", (Nothing, 0), own::status),
         row(GET, "/mesh/node/stats", (Nothing, 0), own::stats),
         row(GET, "/mesh/task/stats", (Manager, 0), task_stats::all),
         row(POST, "/mesh/task/{id}/exec", (Manager, JSON), own::exec),
         row(POST, "/mesh/gossip-key/rotate", (Manager, 0), own::rotate_gossip_key),
-        row(GET, "/mesh/network-paths", (Manager, 0), paths::all),
+        // It helps to find out why there is no majority.
+        row(GET, "/mesh/network-paths", (Nothing, 0), paths::all),
         row(POST, "/mesh/network-keys/rotate", (Manager, 0), own::rotate_keys),
+        // A manager without a majority is backed up too. A restore reads its body itself.
+        row(GET, "/mesh/swarm/backup", (Nothing, 0), backup::make),
+        row(POST, "/mesh/swarm/restore", (Nothing, 0), backup::restore),
     ]
 }
 
@@ -180,6 +199,25 @@ pub(super) fn router(node_api: &Shared) -> Router<Shared> {
     })
 }
 
+/// Hides the slashes in a name, as in `/containers/a/b/json`: no pattern fits them, and yet the
+/// answer is what is said of any unknown name.
+pub(super) fn with_whole_name(mut request: Request) -> Request {
+    let (method, uri) = (request.method().as_str(), request.uri());
+    let whole = |rule: Rule| {
+        let (start, rest) = rule.path.split_once('{').filter(|_| rule.method == method)?;
+        let (_, end) = rest.split_once('}').filter(|(_, end)| !end.contains('{'))?;
+        let name = uri.path().strip_prefix(start)?.strip_suffix(end)?;
+        Some((end.len(), format!("{start}{}{end}", name.replace('/', "%2F"))))
+    };
+    // The longest end is the verb; without it, that would belong to the name.
+    let whole = rules().filter_map(whole).max_by_key(|(length, _)| *length);
+    let query = uri.query().map_or(String::new(), |query| format!("?{query}"));
+    if let Some(uri) = whole.and_then(|(_, path)| format!("{path}{query}").parse().ok()) {
+        *request.uri_mut() = uri;
+    }
+    request
+}
+
 /// Holds a request against its rule, before its handler looks at it.
 async fn guard(
     State((node_api, rule)): State<(Shared, Rule)>,
@@ -187,10 +225,7 @@ async fn guard(
     next: Next,
 ) -> Result<Response, ApiError> {
     request.extensions_mut().insert(BodyLimit(rule.body));
-    if let Err(refusal) = admit(&node_api, rule.needs).await {
-        discard(request).await;
-        return Err(refusal);
-    }
+    admit(&node_api, rule.needs).await?;
     Ok(next.run(request).await)
 }
 

@@ -1,27 +1,164 @@
-//! `/secrets` and `/configs`: there are none yet. Clients that list them before they do something
-//! else (`docker stack rm`) go on.
+//! `/secrets` and `/configs`: the same but for what their answers hold.
 
-use axum::{Json, http::StatusCode};
-use serde_json::Value;
+use std::time::Duration;
 
-use super::{ApiError, request::Body};
+use axum::{
+    Json,
+    extract::{FromRequestParts, Path, State},
+    http::{StatusCode, request::Parts},
+};
+use mesh_api as api;
+use mesh_control::{
+    command::{Command, Rejection},
+    model::UpdateState,
+    store::Store,
+};
+use mesh_types::{PayloadId, Revision, payload::PayloadKind};
+
+use super::{
+    ApiError, Shared, convert, find,
+    listen::Caller,
+    networks, read,
+    request::{Body, Params},
+    wait_while,
+};
+
+/// Clients take an update for done once its tasks run, a moment before it cannot be rolled back any
+/// more: who removes what it replaced waits for that as long.
+const UPDATING: Duration = Duration::from_secs(30);
+
+/// Which of the two a request is about, by its path.
+pub(super) struct Kind(PayloadKind);
+
+/// Who sent a request, for the log.
+pub(super) struct Who(Option<u32>);
+
+impl<S: Send + Sync> FromRequestParts<S> for Who {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Ok(Self(parts.extensions.get().map(|caller: &Caller| caller.uid)))
+    }
+}
+
+impl Who {
+    /// Logs what was done, by which user of which node.
+    fn did(&self, node_api: &Shared, what: &str, kind: PayloadKind, name: &str) {
+        let (kind, uid) = (kind.name(), self.0);
+        let node = networks::manager(node_api).map(tracing::field::display);
+        tracing::info!(kind, payload = name, node, uid, "{what}");
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Kind {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        let configs = parts.uri.path().starts_with("/configs");
+        Ok(Self(if configs { PayloadKind::Config } else { PayloadKind::Secret }))
+    }
+}
 
 /// `GET /secrets`, `GET /configs`.
-pub(super) async fn list() -> Json<Vec<Value>> {
-    Json(Vec::new())
+pub(super) async fn list(
+    Kind(kind): Kind,
+    State(node_api): State<Shared>,
+    params: Params,
+) -> Result<Json<Vec<api::Payload>>, ApiError> {
+    let known: &[&str] = match kind {
+        PayloadKind::Secret => &["id", "label", "name", "names"],
+        PayloadKind::Config => &["id", "label", "name"],
+    };
+    let filters = params.filters(known)?;
+    let payloads = read(&node_api, |store| {
+        let all = store.payloads.of_kind(kind);
+        let wanted = all.filter(|payload| {
+            let spec = &payload.spec;
+            filters.any("id", |id| payload.id.to_string().starts_with(id))
+                && filters.any("name", |name| spec.name.starts_with(name))
+                && filters.any("names", |name| spec.name == name)
+                && filters.labels("label", &spec.labels)
+        });
+        wanted.map(convert::payloads::payload).collect()
+    })?;
+    Ok(Json(payloads))
 }
 
-/// What comes without a body.
-pub(super) async fn refuse() -> ApiError {
-    ApiError::new(
-        StatusCode::NOT_IMPLEMENTED,
-        "secrets and configs are not implemented yet by mesh: give the values in the environment \
-         of the service (--env, --env-file)",
-    )
+/// `GET /secrets/{id}`, `GET /configs/{id}`.
+pub(super) async fn inspect(
+    Kind(kind): Kind,
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<Json<api::Payload>, ApiError> {
+    read(&node_api, |store| {
+        find::payload(store, kind, &id).map(convert::payloads::payload).map(Json)
+    })?
 }
 
-/// What comes with one. It is read first: else the client says `broken pipe`.
-pub(super) async fn refuse_body(body: Body) -> Result<(), ApiError> {
-    body.value()?;
-    Err(refuse().await)
+/// `POST /secrets/create`, `POST /configs/create`.
+pub(super) async fn create(
+    Kind(kind): Kind,
+    who: Who,
+    State(node_api): State<Shared>,
+    body: Body,
+) -> Result<(StatusCode, Json<api::PayloadCreated>), ApiError> {
+    let spec = convert::payloads::spec(body.parse()?)?;
+    let (id, name) = (PayloadId::from_bits(node_api.fresh_id()), spec.name.clone());
+    node_api.propose(Command::CreatePayload { id, kind, spec }).await?;
+    who.did(&node_api, "created", kind, &name);
+    Ok((StatusCode::CREATED, Json(api::PayloadCreated { id: id.to_string() })))
+}
+
+/// `POST /secrets/{id}/update`, `POST /configs/{id}/update`. `docker stack deploy` sends all of it
+/// each time.
+pub(super) async fn update(
+    Kind(kind): Kind,
+    who: Who,
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    params: Params,
+    body: Body,
+) -> Result<(), ApiError> {
+    let version = params.version(kind.name())?;
+    let version = Revision::new(version).map_err(|err| ApiError::bad_request(err.to_string()))?;
+    let sent: api::PayloadSpec = body.parse()?;
+    let id = read(&node_api, |store| {
+        let known = find::payload(store, kind, &id)?;
+        let data = sent.data.as_ref().map(|data| data.0.bytes()).filter(|data| !data.is_empty());
+        let same = data.is_none_or(|data| data == known.spec.data.bytes());
+        let driver = sent.driver.as_ref().map(|it| &it.name).filter(|name| !name.is_empty());
+        let same_driver = driver.is_none() || driver == known.spec.driver.as_ref();
+        if sent.name != known.spec.name || !same || !same_driver {
+            let why = "only updates to Labels are allowed";
+            return Err(ApiError::from(Rejection::Invalid(why.to_owned())));
+        }
+        Ok(known.id)
+    })??;
+    node_api.propose(Command::UpdatePayload { id, version, labels: sent.labels }).await?;
+    who.did(&node_api, "changed the labels", kind, &sent.name);
+    Ok(())
+}
+
+/// `DELETE /secrets/{id}`, `DELETE /configs/{id}`.
+pub(super) async fn remove(
+    Kind(kind): Kind,
+    who: Who,
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let (id, name) = read(&node_api, |store| {
+        find::payload(store, kind, &id).map(|known| (known.id, known.spec.name.clone()))
+    })??;
+    wait_while(&node_api, UPDATING, |store| soon_free(store, id)).await?;
+    node_api.propose(Command::RemovePayload { id }).await?;
+    who.did(&node_api, "removed", kind, &name);
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Whether nothing holds it but updates that go on.
+fn soon_free(store: &Store, id: PayloadId) -> bool {
+    let mut held = store.may_return_to(id).peekable();
+    held.peek().is_some()
+        && held.all(|(_, state)| state == UpdateState::Updating)
+        && store.users_of(id).next().is_none()
 }

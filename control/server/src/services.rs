@@ -14,15 +14,15 @@ use mesh_image::{Credentials, Reference};
 use mesh_types::{
     Revision, ServiceId,
     container::RegistryAuth,
-    spec::{Runtime, ServiceMode, ServiceSpec},
+    spec::{Runtime, ServiceSpec},
 };
 
 use super::{
     ApiError, Shared,
     convert::{self, spec::service_spec},
     distribution::credentials,
-    find, keys, names, read,
-    request::{Body, Filters, Params},
+    find, held_ports, keys, names, read,
+    request::{Body, Filters, Params, typed},
 };
 
 /// `GET /services`.
@@ -45,10 +45,7 @@ pub(super) async fn list(
 }
 
 fn matches(filters: &Filters, service: &Service) -> bool {
-    let mode = match service.spec.mode {
-        ServiceMode::Replicated { .. } => "replicated",
-        ServiceMode::Global => "global",
-    };
+    let mode = service.spec.mode.name();
     filters.any("id", |id| service.id.to_string().starts_with(id))
         && filters.any("name", |name| service.spec.name.starts_with(name))
         && filters.any("mode", |wanted| wanted == mode)
@@ -69,11 +66,10 @@ pub(super) async fn inspect(
     })?
 }
 
-fn warnings(outcome: Outcome) -> Option<Vec<String>> {
-    match outcome {
-        Outcome::Warnings(warnings) if !warnings.is_empty() => Some(warnings),
-        _ => None,
-    }
+fn warnings(outcome: Outcome, held: Vec<String>) -> Option<Vec<String>> {
+    let said = if let Outcome::Warnings(said) = outcome { said } else { Vec::new() };
+    let all: Vec<String> = said.into_iter().chain(held).collect();
+    (!all.is_empty()).then_some(all)
 }
 
 /// Has the nodes show the registry what the client sent along (`--with-registry-auth`). Without
@@ -100,6 +96,38 @@ fn authorize(
     Ok(())
 }
 
+/// What makes another service of it is refused with Docker's status and words.
+fn refuse_another(spec: &ServiceSpec, before: &ServiceSpec) -> Result<(), ApiError> {
+    let kind = |spec: &ServiceSpec| std::mem::discriminant(&spec.mode);
+    let why = if spec.name != before.name {
+        "renaming services is not supported"
+    } else if kind(spec) != kind(before) {
+        "service mode change is not allowed"
+    } else {
+        return Ok(());
+    };
+    let message = format!("rpc error: code = Unimplemented desc = {why}");
+    Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message))
+}
+
+/// The same words make the same tasks as before, also where an older release read them otherwise:
+/// whoever scales its services gets no new tasks for those that run.
+fn keep_tasks(spec: &mut ServiceSpec, before: &ServiceSpec) {
+    // The stock CLI adds the default tag to whatever it sends back.
+    if spec.task.image.strip_suffix(":latest") == Some(&before.task.image) {
+        spec.task.image.clone_from(&before.task.image);
+    }
+    let template = |spec| {
+        let spec = typed::<api::ServiceSpec>(convert::service::raw_spec(spec)).ok()?;
+        Some(spec.task_template)
+    };
+    if template(before).is_some_and(|old| template(spec) == Some(old)) {
+        let sent = std::mem::replace(&mut spec.task, before.task.clone());
+        // Clients send these outside of the template.
+        (spec.task.host_ports, spec.task.host_network) = (sent.host_ports, sent.host_network);
+    }
+}
+
 /// Where its image comes from.
 fn registry(spec: &ServiceSpec) -> Option<String> {
     let image = spec.task.image.parse::<Reference>().ok();
@@ -118,7 +146,8 @@ pub(super) async fn create(
         let mut sent = sent;
         keys::settle::<api::ServiceSpec>(&mut sent);
         if sent.get("Name").is_none_or(|name| name.is_null() || name == "") {
-            sent["Name"] = names::make_up(random, |name| find::service(store, name).is_ok()).into();
+            sent["Name"] =
+                names::make_up(random, |name| store.services.named(name).is_some()).into();
         }
         let mut spec = service_spec(store, sent)?;
         authorize(&mut spec, &headers, None)?;
@@ -126,7 +155,8 @@ pub(super) async fn create(
     })??;
     let id = ServiceId::from_bits(node_api.fresh_id());
     let outcome = node_api.propose(Command::CreateService { id, spec: Box::new(spec) }).await?;
-    let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome) };
+    let held = held_ports::ask(&node_api, id).await;
+    let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, held) };
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -141,7 +171,7 @@ pub(super) async fn update(
     let version = params.version("service")?;
     let version = Revision::new(version).map_err(|err| ApiError::bad_request(err.to_string()))?;
     let rollback = match params.text("rollback") {
-        "" => false,
+        "" | "none" => false,
         "previous" => true,
         other => {
             return Err(ApiError::bad_request(format!("unrecognized rollback option {other}")));
@@ -154,24 +184,33 @@ pub(super) async fn update(
     };
     // With `rollback` the body does not count.
     let sent = if rollback { None } else { Some(body.value()?) };
-    let command = read(&node_api, |store| {
+    let (id, before, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         let id = service.id;
-        Ok::<_, ApiError>(match sent {
+        let command = match sent {
             None => Command::RollBackService { id, version },
             Some(sent) => {
                 let mut spec = service_spec(store, sent)?;
+                refuse_another(&spec, &service.spec)?;
                 let before = match &service.previous_spec {
                     previous if from_previous => previous.as_deref(),
                     _ => Some(&service.spec),
                 };
+                keep_tasks(&mut spec, &service.spec);
                 authorize(&mut spec, &headers, before)?;
                 Command::UpdateService { id, version, spec: Box::new(spec) }
             }
-        })
+        };
+        Ok::<_, ApiError>((id, service.ports.clone(), command))
     })??;
     let outcome = node_api.propose(command).await?;
-    Ok(Json(serde_json::json!({ "Warnings": warnings(outcome) })))
+    // It is done: who cannot look now has no warnings, and no error.
+    let ports = read(&node_api, |store| store.services.get(&id).map(|now| now.ports.clone()));
+    let held = match ports {
+        Ok(Some(ports)) if ports != before => held_ports::ask(&node_api, id).await,
+        _ => Vec::new(),
+    };
+    Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, held) })))
 }
 
 /// `DELETE /services/{id}`.
@@ -182,4 +221,35 @@ pub(super) async fn remove(
     let id = read(&node_api, |store| find::service(store, &id).map(|service| service.id))??;
     node_api.propose(Command::RemoveService { id }).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_control::store::Store;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_service_of_an_older_release_is_scaled_without_new_tasks() {
+        let made = |replicas: u64, variable: &str| {
+            let container = json!({
+                "Image": "host", "Args": ["true"], "Env": [variable], "Mounts": null,
+                "Labels": {"mesh.runtime": "process"},
+            });
+            let sent = json!({
+                "Name": "web", "TaskTemplate": {"ContainerSpec": container},
+                "Mode": {"Replicated": {"Replicas": replicas}},
+            });
+            service_spec(&Store::default(), sent).unwrap()
+        };
+        let mut before = made(1, "A={{.Task.Slot}}");
+        before.task.container.templates = false;
+        let updated = |mut spec: ServiceSpec| {
+            keep_tasks(&mut spec, &before);
+            spec.task
+        };
+        assert_eq!(updated(made(3, "A={{.Task.Slot}}")), before.task);
+        assert!(updated(made(3, "B={{.Task.Slot}}")).container.templates);
+    }
 }

@@ -5,7 +5,9 @@ use mesh_api as api;
 use mesh_control::{command::Command, model::Role};
 
 use super::{
-    ApiError, Shared, convert, read,
+    ApiError, Shared, autolock, convert,
+    node_api::NextRoot,
+    read,
     request::{Body, Params},
 };
 
@@ -23,7 +25,7 @@ pub(super) async fn init(
     State(node_api): State<Shared>,
     body: Body,
 ) -> Result<Json<String>, ApiError> {
-    let request = convert::cluster::init(body.parse()?)?;
+    let request = convert::cluster::init(body.parse()?, node_api.local().engine.cluster)?;
     let node = node_api.init(request).await?;
     Ok(Json(node.to_string()))
 }
@@ -46,31 +48,44 @@ pub(super) async fn update(
     body: Body,
 ) -> Result<(), ApiError> {
     let version = params.version("swarm")?;
-    if params.flag("rotateManagerUnlockKey") {
-        return Err(ApiError::not_implemented(
-            "swarm unlock-key --rotate (rotateManagerUnlockKey)",
-        ));
-    }
     let sent: api::ClusterSpec = body.parse()?;
-    let (current, spec, forced) = read(&node_api, |store| {
-        let cluster = store.cluster.as_ref();
-        cluster.map(|cluster| (cluster.meta.version, cluster.spec.clone(), cluster.ca_forced))
-    })?
-    .ok_or_else(ApiError::no_leader)?;
-    let rotate_ca = Some(sent.ca_config.force_rotate).filter(|wanted| *wanted > forced);
-    if current.get() != version {
+    let (cluster, level) = read(&node_api, |store| (store.cluster.clone(), store.level))?;
+    let cluster = cluster.ok_or_else(ApiError::no_leader)?;
+    if cluster.meta.version.get() != version {
         return Err(mesh_control::command::Rejection::OutOfSequence.into());
     }
+    let own_root = convert::ca::own_root(&sent.ca_config)?;
+    let forced = sent.ca_config.force_rotate;
     // A body without a spec, as simple clients send to rotate tokens, changes nothing.
-    if sent != api::ClusterSpec::default() {
-        let new = convert::cluster::update(sent, &spec)?;
-        if new != spec {
-            let spec = Box::new(new);
-            node_api.propose(Command::UpdateCluster { version: current, spec }).await?;
-        }
+    let (locks, mut spec) = if sent == api::ClusterSpec::default() {
+        (cluster.unlock_key.is_some(), cluster.spec.clone())
+    } else {
+        (sent.encryption_config.auto_lock_managers, convert::cluster::update(sent, &cluster.spec)?)
+    };
+    let rotate_key = params.flag("rotateManagerUnlockKey");
+    let key = autolock::next(&node_api, cluster.unlock_key, locks, rotate_key)?;
+    if key != cluster.unlock_key {
+        Command::SetUnlockKey(key).fit(level)?;
     }
-    if let Some(wanted) = rotate_ca {
-        node_api.rotate_ca(wanted).await?;
+    let root = match own_root {
+        Some(own) => NextRoot::Own(own),
+        None if forced > cluster.ca_forced => NextRoot::New,
+        None => NextRoot::Same,
+    };
+    let rotation = node_api.next_root(&cluster, root, &mut spec.external_cas).await?;
+
+    // All input is checked by now.
+    if spec != cluster.spec {
+        let (version, spec) = (cluster.meta.version, Box::new(spec));
+        node_api.propose(Command::UpdateCluster { version, spec }).await?;
+    }
+    if key != cluster.unlock_key {
+        node_api.set_unlock_key(key).await?;
+    }
+    if let Some(rotation) = rotation.map(Box::new) {
+        let forced = forced.max(cluster.ca_forced.saturating_add(1));
+        node_api.propose(Command::RotateCa { forced, rotation }).await?;
+        tracing::info!("another root certificate takes the place of the cluster's");
     }
     for (flag, role) in [("rotateWorkerToken", Role::Worker), ("rotateManagerToken", Role::Manager)]
     {

@@ -6,27 +6,36 @@ use axum::{
     http::{HeaderMap, HeaderValue, header},
     response::IntoResponse,
 };
+use ipnetwork::IpNetwork;
 use jiff::Timestamp;
 use mesh_api::{
     API_VERSION, ComponentVersion, Info, MIN_API_VERSION, Map, RemoteManager, SwarmInfo,
     VersionInfo,
 };
 use mesh_control::model::Role;
+use mesh_image::DOCKER_IO;
+use mesh_types::logging::DRIVERS;
 use serde_json::{Value, json};
 
 use super::{
-    Shared, convert,
-    node_api::{LocalState, Membership, SwarmState},
+    Shared,
+    containers::{self, DRIVER},
+    convert,
+    node_api::{EngineFacts, LocalState, Membership, SwarmState},
     paths, read,
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// When this was built, for who builds it with that: in seconds since the Unix epoch, as
+/// reproducible builds have it. Others say nothing, since no time is theirs.
+const BUILT: Option<&str> = option_env!("SOURCE_DATE_EPOCH");
 
 /// `GET` and `HEAD /_ping`.
 pub(super) async fn ping(State(node_api): State<Shared>) -> impl IntoResponse {
     let swarm = match node_api.local().swarm {
         SwarmState::Inactive => "inactive",
         SwarmState::Pending => "pending",
+        SwarmState::Locked => "locked",
         SwarmState::Error(_) => "error",
         SwarmState::Active(Membership { role: Role::Worker, .. }) => "active/worker",
         SwarmState::Active(Membership { role: Role::Manager, .. }) => "active/manager",
@@ -65,8 +74,7 @@ pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo>
         os: "linux".into(),
         arch: go_arch(&engine.architecture).into(),
         kernel_version: engine.kernel,
-        // Builds are reproducible, so they have no time; clients want one all the same.
-        build_time: "1970-01-01T00:00:00.000000000+00:00".into(),
+        build_time: BUILT.and_then(built).unwrap_or_default(),
         components: Vec::new(),
     };
     let details = [
@@ -88,6 +96,11 @@ pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo>
     Json(VersionInfo { components: vec![engine], ..info })
 }
 
+fn built(seconds: &str) -> Option<String> {
+    let at = Timestamp::from_second(seconds.parse().ok()?).ok()?;
+    Some(at.to_string())
+}
+
 /// `GET /info`: on managers with the cluster. It answers without a leader too, and says so.
 pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     let local = node_api.local();
@@ -100,14 +113,18 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     let warnings = lacking.chain(engine.advice.iter().cloned());
     let warnings: Vec<String> = warnings.map(|what| format!("WARNING: {what}")).collect();
     let version = engine.cgroup_version.to_string();
+    let labels: Vec<String> = engine.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
+    let registries = registries(&engine);
+    let (containers, running) = containers::count(&node_api).await;
     let encryption = paths::here(&node_api, |_| true).await;
-    let security: Vec<String> = encryption.iter().map(paths::security_option).collect();
+    let mut security = engine.security;
+    security.extend(encryption.iter().map(paths::security_option));
     let info = Info {
         id: swarm.node_id.clone(),
         name: engine.hostname,
         server_version: VERSION.into(),
-        containers: engine.tasks_running,
-        containers_running: engine.tasks_running,
+        containers,
+        containers_running: running,
         kernel_version: engine.kernel,
         operating_system: engine.operating_system,
         os_type: "linux".into(),
@@ -122,16 +139,22 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     };
     // What clients expect of any engine, and what does not vary here.
     let mut full = json!({
-        "ContainersPaused": 0, "ContainersStopped": 0,
-        "Images": node_api.images().list().len(), "Driver": "none",
+        "ContainersPaused": 0, "ContainersStopped": containers - running,
+        "Images": node_api.images().list().len(), "Driver": DRIVER,
         "DriverStatus": [],
-        "Plugins": {"Volume": [], "Network": ["overlay"], "Authorization": null, "Log": []},
+        "Plugins": {
+            "Volume": ["local"], "Network": ["overlay"], "Authorization": null, "Log": DRIVERS,
+        },
+        "OSVersion": engine.os_version, "ExperimentalBuild": false,
+        "IndexServerAddress": "https://index.docker.io/v1/",
+        // Containers run on without their daemon.
+        "LiveRestoreEnabled": true,
         "MemoryLimit": memory, "SwapLimit": memory, "CpuCfsPeriod": cpu, "CpuCfsQuota": cpu,
         "CPUShares": false, "CPUSet": false, "PidsLimit": pids, "IPv4Forwarding": true,
         "OomKillDisable": false, "Debug": false, "NFd": 0, "NGoroutines": 0, "NEventsListener": 0,
-        "LoggingDriver": "json-file", "CgroupDriver": "cgroupfs", "CgroupVersion": version,
-        "RegistryConfig": {"InsecureRegistryCIDRs": [], "IndexConfigs": {}},
-        "Labels": [],
+        "LoggingDriver": engine.log_driver, "CgroupDriver": "cgroupfs", "CgroupVersion": version,
+        "RegistryConfig": registries,
+        "Labels": labels,
         "Runtimes": {"oci": {"path": "meshd"}, "process": {"path": "meshd"}},
         "DefaultRuntime": "oci",
         "SecurityOptions": security, "Warnings": warnings,
@@ -143,6 +166,28 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     Json(full)
 }
 
+/// The registries that this node treats in another way than most.
+fn registries(engine: &EngineFacts) -> Value {
+    let (networks, names): (Vec<&String>, Vec<&String>) =
+        engine.insecure_registries.iter().partition(|entry| entry.contains('/'));
+    // Clients read no other form of a network. Those of this machine are always insecure.
+    let networks = networks.into_iter().filter_map(|entry| entry.parse::<IpNetwork>().ok());
+    let networks = networks.map(|network| network.to_string());
+    let networks = ["::1/128", "127.0.0.0/8"].map(str::to_owned).into_iter().chain(networks);
+    let host = |name: &str, mirrors: &[String], official: bool| {
+        let host =
+            json!({"Name": name, "Mirrors": mirrors, "Secure": official, "Official": official});
+        (name.to_owned(), host)
+    };
+    let official = host(DOCKER_IO, &engine.registry_mirrors, true);
+    let hosts = names.into_iter().map(|name| host(name, &[], false)).chain([official]);
+    json!({
+        "InsecureRegistryCIDRs": networks.collect::<Vec<_>>(),
+        "IndexConfigs": hosts.collect::<Value>(),
+        "Mirrors": engine.registry_mirrors,
+    })
+}
+
 fn swarm_info(node_api: &Shared, local: &LocalState) -> SwarmInfo {
     let member = match &local.swarm {
         SwarmState::Inactive => {
@@ -150,6 +195,9 @@ fn swarm_info(node_api: &Shared, local: &LocalState) -> SwarmInfo {
         }
         SwarmState::Pending => {
             return SwarmInfo { local_node_state: "pending".into(), ..SwarmInfo::default() };
+        }
+        SwarmState::Locked => {
+            return SwarmInfo { local_node_state: "locked".into(), ..SwarmInfo::default() };
         }
         SwarmState::Error(why) => {
             return SwarmInfo {
@@ -186,5 +234,16 @@ fn swarm_info(node_api: &Shared, local: &LocalState) -> SwarmInfo {
             SwarmInfo { nodes: Some(nodes), managers: Some(managers), cluster, ..info }
         }
         Err(err) => SwarmInfo { error: err.message, ..info },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_a_build_is_what_its_maker_says() {
+        assert_eq!(built("1766451600").as_deref(), Some("2025-12-23T01:00:00Z"));
+        assert_eq!((built(""), built("now")), (None, None));
     }
 }

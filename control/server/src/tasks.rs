@@ -8,6 +8,7 @@ use axum::{
 };
 use mesh_api as api;
 use mesh_control::{model::Task, store::Store};
+use mesh_types::{spec::Labels, task::TaskState};
 
 use super::{
     ApiError, Shared, convert, find, read,
@@ -29,7 +30,7 @@ pub(super) async fn list(
         "_up-to-date",
         "runtime",
     ])?;
-    filters.only("desired-state", &["running", "shutdown", "accepted"])?;
+    filters.only("desired-state", &TaskState::ALL.map(TaskState::name))?;
     filters.only("_up-to-date", &["true", "false", "1", "0"])?;
     read(&node_api, |store| {
         let services = resolve(&filters, "service", |name| {
@@ -55,22 +56,24 @@ fn resolve<T: Ord>(
 }
 
 fn matches(filters: &Filters, store: &Store, task: &Task) -> bool {
+    // As in Docker, it is found by the labels of its service.
+    let none = Labels::new();
+    let service = store.services.get(&task.service);
+    let labels = service.map_or(&none, |service| &service.spec.labels);
     filters.any("id", |id| task.id.to_string().starts_with(id))
         && filters.any("name", |name| task.name().starts_with(name))
-        && filters.any("desired-state", |state| {
-            // `Ready` is on its way to running: it has waited for its restart delay.
-            let desired = match convert::task::desired(task).name() {
-                "ready" => "running",
-                "remove" => "shutdown",
-                other => other,
-            };
-            state == desired
+        && filters.any("desired-state", |state| match (state, convert::task::desired(task)) {
+            // On its way there: it waits for its restart delay, or to be forgotten.
+            ("running", TaskState::Ready) | ("shutdown", TaskState::Remove) => true,
+            (state, desired) => {
+                state == desired.name() || state == convert::task::goal(task).name()
+            }
         })
         && filters.any("_up-to-date", |wanted| {
             convert::task::up_to_date(store, task) == ["true", "1"].contains(&wanted)
         })
         && filters.any("runtime", |runtime| runtime == "container")
-        && filters.labels("label", &task.spec.labels)
+        && filters.labels("label", labels)
 }
 
 /// `GET /tasks/{id}`.

@@ -6,11 +6,11 @@ use axum::{
     http::StatusCode,
 };
 use mesh_api as api;
+use mesh_types::TaskId;
 use mesh_volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 
 use super::{
     ApiError, Shared,
-    containers::id_of,
     request::{Body, Filters, Params},
 };
 
@@ -26,7 +26,7 @@ impl From<VolumeError> for ApiError {
             return Self::new(status, error.to_string());
         };
         // Those who use it are tasks; clients know them by their containers.
-        let id = |user: &str| user.parse().map_or_else(|_| user.to_owned(), id_of);
+        let id = |user: &str| user.parse().map_or_else(|_| user.to_owned(), TaskId::container_id);
         let users = users.split(", ").map(id).collect::<Vec<_>>().join(", ");
         Self::new(status, VolumeError::InUse { name, users }.to_string())
     }

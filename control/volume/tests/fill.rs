@@ -191,21 +191,23 @@ fn a_dead_server_holds_up_its_own_volume_alone() {
     let place = image.dir.path().join("dead");
     fs::create_dir(&place).unwrap();
     let Some(dead) = Dead::mount(&place) else { return };
+    let (sender, answers) = mpsc::channel();
     let take = |user: &'static str| {
         let (volumes, new) = (volumes.clone(), bound("far", &place.join("srv")));
-        soon(move || volumes.take(new, user).map(|volume| volume.name).unwrap_err().to_string())
+        let sender = sender.clone();
+        thread::spawn(move || {
+            let taken = volumes.take(new, user).map(|volume| volume.name);
+            sender.send(taken.unwrap_err().to_string())
+        });
     };
-    let first = thread::spawn({
-        let (volumes, new) = (volumes.clone(), bound("far", &place.join("srv")));
-        move || volumes.take(new, "a").map(|volume| volume.name)
-    });
-    while volumes.get("far").is_err() {
-        thread::yield_now();
-    }
-    let told = take("b").expect("each attempt waits");
-    assert!(told.contains("still waiting for") && told.contains("dead/srv"), "{told}");
+    let told = || answers.recv_timeout(Duration::from_secs(20)).expect("each attempt waits");
+    // One of them mounts it, and hangs.
+    ["a", "b"].into_iter().for_each(take);
+    let waited = told();
+    assert!(waited.contains("still waiting for") && waited.contains("dead/srv"), "{waited}");
     let from = Instant::now();
-    assert_eq!(take("c"), Some(told));
+    take("c");
+    assert_eq!(told(), waited);
     assert!(from.elapsed() < Duration::from_secs(2), "it has been waited for already");
     // Others go on, and those who wait can be let go.
     for user in ["a", "b", "c"] {
@@ -214,7 +216,7 @@ fn a_dead_server_holds_up_its_own_volume_alone() {
     }
     volumes.take(named("near"), "d").unwrap();
     drop(dead);
-    first.join().unwrap().unwrap_err();
+    told();
     volumes.remove("far").unwrap();
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
 };
 
@@ -16,11 +16,12 @@ use mesh_types::{
 };
 
 use crate::{
-    maglev, nft,
+    host_ports, maglev, nft,
     object::{
         AddressUse, Config, EndpointEntry, GSO_MAX, Hook, Key, LinkRef, NetnsId, NodeEntry, Ns,
         PortEntry, Program, SEALED_PORT, Tunnel, Value, Veth, Vxlan, host_name,
     },
+    ports::{Answers, Ports},
 };
 
 /// A network namespace and the interfaces that are plugged into it.
@@ -52,6 +53,8 @@ pub struct Underlay {
     pub addresses: BTreeMap<IpAddr, bool>,
     /// Links beside the uplink, by kernel index, by which such an address is called.
     pub entrances: BTreeSet<u32>,
+    /// Links whose packets have no Ethernet header, by kernel index.
+    pub bare: BTreeSet<u32>,
     /// Links that can have no program for what leaves by them, by kernel index.
     pub one_way: BTreeSet<u32>,
     /// The next hop towards each known tunnel end. A missing one counts as on-link.
@@ -65,6 +68,12 @@ pub struct Underlay {
 /// "yes", and writes 1 itself when somebody turns it on for all: so this one stays ours, whatever
 /// else of ours is lost.
 pub const FORWARDING: &str = "2";
+
+/// Settings of the host's own `lo`, below `net/ipv4/conf/lo/`: answers to calls of this host to
+/// itself come in there, from its own addresses. Nobody else can send anything there.
+pub const LOOPBACK_SETTINGS: [&str; 2] = ["accept_local", "route_localnet"];
+/// What says that we turned them on: any number but 0 does that.
+pub const LOOPBACK_ON: &str = "3";
 
 /// The link that encrypted networks leave by and come in by, one per node: plain Ethernet whose
 /// MACs say what each frame is. Whoever is behind it seals and opens.
@@ -128,6 +137,8 @@ pub struct Input<'a> {
     pub sealed: Option<&'a SealedLink>,
     /// The largest inner IP packet that reaches a node sealed, where less than the link's MTU does.
     pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
+    /// Who has published ports here.
+    pub ports: &'a Ports,
     /// The node's settings.
     pub options: &'a Options,
     /// The result of an earlier round, whose tables are reused where the backends are the same. It
@@ -155,19 +166,31 @@ pub enum SlotKey {
     Published(Protocol, u16),
 }
 
+/// Where a published port leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Target {
+    /// The task's port; 0: as it was called.
+    pub port: u16,
+    /// Where the mesh answers the published port.
+    pub answers: Answers,
+}
+
 /// A service to balance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     /// Its name, for messages.
     pub name: String,
     /// Its virtual address or its published ports, with each port's target.
-    pub keys: BTreeMap<SlotKey, u16>,
+    pub keys: BTreeMap<SlotKey, Target>,
     /// The VNI of its backends.
     pub vni: u32,
     /// What tells its table from another service's with the same backends.
     pub seed: u64,
     /// Who gets new flows, sorted.
     pub backends: Vec<EndpointId>,
+    /// It has no tasks, and nobody wants any: who calls it is refused at once. Else the call's next
+    /// packet may be served.
+    pub idle: bool,
     /// The Maglev table over them.
     pub table: Arc<[EndpointId]>,
 }
@@ -248,15 +271,25 @@ impl Builder<'_> {
                 change_type: options.change_type,
                 gateway_ranges: [Some(options.gateway_range), ingress]
                     .map(|range| range.map(canonical)),
+                own: own_address(underlay),
             })),
         );
+        for setting in LOOPBACK_SETTINGS {
+            self.sysctl(Ns::Node, None, format!("net/ipv4/conf/lo/{setting}"), LOOPBACK_ON);
+        }
+        self.hook(Hook::HostLo, LinkRef::Index(LOOPBACK_IFINDEX));
         for (address, answers) in &underlay.addresses {
             self.put(Key::LocalAddr(*address), Value::LocalAddr { answers: *answers });
         }
-        for index in &underlay.entrances {
-            self.hook(Hook::FromLink(*index), LinkRef::Index(*index));
-            if !underlay.one_way.contains(index) {
-                self.hook(Hook::ToLink(*index), LinkRef::Index(*index));
+        for &index in &underlay.entrances {
+            let (from, to) = if underlay.bare.contains(&index) {
+                (Hook::FromBare(index), Hook::ToBare(index))
+            } else {
+                (Hook::FromLink(index), Hook::ToLink(index))
+            };
+            self.hook(from, LinkRef::Index(index));
+            if !underlay.one_way.contains(&index) {
+                self.hook(to, LinkRef::Index(index));
             }
         }
         self.hook(Hook::FromUplink, LinkRef::Index(underlay.ifindex));
@@ -491,36 +524,63 @@ impl Builder<'_> {
         for record in self.input.records.services.values() {
             let Some(network) = self.input.records.networks.get(&record.network) else { continue };
             let vni = network.vni.get();
-            let keys: BTreeMap<SlotKey, u16> = if network.ingress {
+            let keys: BTreeMap<SlotKey, Target> = if network.ingress {
                 let port = |p: &mesh_types::spec::PortSpec| {
-                    (SlotKey::Published(p.protocol, p.published), p.target)
+                    let answers = self.input.ports.answers((p.protocol, p.published));
+                    let target = Target { port: p.target, answers };
+                    (SlotKey::Published(p.protocol, p.published), target)
                 };
                 record.ports.iter().map(port).filter(|(key, _)| taken.insert(*key)).collect()
             } else {
-                let key = record.vip.map(|vip| (SlotKey::Vip(vni, vip), 0));
+                let key = record.vip.map(|vip| (SlotKey::Vip(vni, vip), Target::default()));
                 key.into_iter().filter(|(key, _)| taken.insert(*key)).collect()
             };
             if !keys.is_empty() {
                 services.push(self.service(record, network, keys));
             }
         }
+        services.extend(self.host_ports(&taken));
         services
+    }
+
+    /// One service for each local endpoint that has host ports. The mesh keeps those that it has
+    /// `taken`: other nodes send their clients here.
+    fn host_ports(&self, taken: &BTreeSet<SlotKey>) -> Vec<Service> {
+        let Input { records, node, ports, .. } = *self.input;
+        let mut by_endpoint = BTreeMap::new();
+        for (port, (endpoint, target)) in host_ports::of_node(records, node, |e| self.serves(e)) {
+            let key = SlotKey::Published(port.0, port.1);
+            if !taken.contains(&key) {
+                let (_, keys) =
+                    by_endpoint.entry(endpoint.id).or_insert((endpoint, BTreeMap::new()));
+                keys.insert(key, Target { port: target, answers: ports.answers(port) });
+            }
+        }
+        let service = |(endpoint, keys): (&EndpointRecord, _)| {
+            let backends = Vec::from_iter(self.serves(endpoint).then_some(endpoint.id));
+            let table = self.table(&keys, &backends, 0);
+            let (name, vni) = (endpoint.task_name.clone(), self.ingress_vni);
+            Service { name, keys, vni, seed: 0, backends, idle: false, table }
+        };
+        by_endpoint.into_values().map(service).collect()
+    }
+
+    /// Whether an endpoint takes new flows.
+    fn serves(&self, endpoint: &EndpointRecord) -> bool {
+        endpoint.state == EndpointState::Ready
+            && self.objects.contains_key(&Key::Endpoint(endpoint.id))
+            && !self.closed.contains(&endpoint.id)
     }
 
     fn service(
         &self,
         record: &ServiceRecord,
         network: &NetworkRecord,
-        keys: BTreeMap<SlotKey, u16>,
+        keys: BTreeMap<SlotKey, Target>,
     ) -> Service {
-        let ready: Vec<&EndpointRecord> = self
-            .input
-            .records
-            .backends(record.network, record.id)
-            .filter(|backend| backend.state == EndpointState::Ready)
-            .filter(|backend| self.objects.contains_key(&Key::Endpoint(backend.id)))
-            .filter(|backend| !self.closed.contains(&backend.id))
-            .collect();
+        let all: Vec<_> = self.input.records.backends(record.network, record.id).collect();
+        let ready: Vec<&EndpointRecord> =
+            all.iter().copied().filter(|backend| self.serves(backend)).collect();
         let withdrawn = self.withdrawn(network);
         let reachable = |backend: &&&EndpointRecord| !withdrawn.contains(&backend.node);
         let mut backends: Vec<EndpointId> =
@@ -532,12 +592,13 @@ impl Builder<'_> {
         let seed = (record.id.bits() >> 64) as u64 ^ record.id.bits() as u64;
         let table = self.table(&keys, &backends, seed);
         let (name, vni) = (record.name.clone(), network.vni.get());
-        Service { name, keys, vni, seed, backends, table }
+        let idle = record.idle && all.is_empty();
+        Service { name, keys, vni, seed, backends, idle, table }
     }
 
     fn table(
         &self,
-        keys: &BTreeMap<SlotKey, u16>,
+        keys: &BTreeMap<SlotKey, Target>,
         backends: &[EndpointId],
         seed: u64,
     ) -> Arc<[EndpointId]> {
@@ -550,6 +611,16 @@ impl Builder<'_> {
             None => maglev::table(backends, seed).into(),
         }
     }
+}
+
+/// The tunnel's end, or else another address of IPv4, where published ports answer.
+fn own_address(underlay: &Underlay) -> Option<Ipv4Addr> {
+    let known = std::iter::once(&underlay.vtep).chain(underlay.addresses.keys());
+    let mut answering = known.filter(|address| underlay.addresses.get(address) == Some(&true));
+    answering.find_map(|address| match address {
+        IpAddr::V4(v4) => Some(*v4),
+        IpAddr::V6(_) => None,
+    })
 }
 
 /// Without host bits, as the maps hold it.

@@ -4,25 +4,29 @@
 //! - [`plan`](fn@plan::plan): [`Desired`] against [`Observed`] -> the [`Op`]s that lead from one to
 //!   the other, in an order that is safe while packets flow.
 //! - [`maglev`]: the balancing tables, equal on every node.
+//! - [`ports`]: published ports that programs of the host had first.
 //! - [`probe`]: questions that a peer's programs answer, daemon or not.
 //!
 //! Nothing here touches a kernel, reads a clock or draws randomness; `mesh-linux` observes and
 //! applies. Everything is ordered (`BTreeMap`), so equal inputs give equal bytes.
 
 pub mod desired;
+mod host_ports;
 pub mod maglev;
 pub mod nft;
 pub mod object;
 pub mod plan;
+pub mod ports;
 pub mod probe;
 mod slots;
 
 pub use desired::{
-    Attachment, Desired, Input, Options, SealedKind, SealedLink, Service, SlotKey, Underlay,
-    desired,
+    Attachment, Desired, Input, Options, SealedKind, SealedLink, Service, SlotKey, Target,
+    Underlay, desired,
 };
 pub use object::{
     AddressUse, Config, EndpointEntry, Hook, Key, LinkRef, MapId, NetnsId, NodeEntry, Ns,
     PortEntry, Program, ServiceEntry, Stray, Tunnel, Value, Veth, host_name,
 };
 pub use plan::{Observed, Op, Plan, Refusal, plan};
+pub use ports::{Answers, PortKey, Ports, Programs, PublishedPort};

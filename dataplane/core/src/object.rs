@@ -3,7 +3,11 @@
 //! Links that are ours are named, not numbered: their kernel indexes are not known before they
 //! exist, and a re-created link gets another one. The shell translates both ways ([`LinkRef`]).
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
@@ -12,6 +16,8 @@ use mesh_types::{
     net::{Mtu, Protocol},
 };
 use serde::{Deserialize, Serialize};
+
+use crate::ports::Answers;
 
 /// The identity of a network namespace: device and inode of its `nsfs` file. Unique while the
 /// namespace lives.
@@ -109,6 +115,10 @@ pub enum Hook {
     FromLink(u32),
     /// Egress of such a link: the underlay's program.
     ToLink(u32),
+    /// As [`Hook::FromLink`], of a link without Ethernet headers.
+    FromBare(u32),
+    /// As [`Hook::ToLink`], of such a link.
+    ToBare(u32),
     /// Ingress of the VXLAN device.
     FromVxlan,
     /// Ingress of the sealed link.
@@ -117,6 +127,8 @@ pub enum Hook {
     ToSealed,
     /// Egress of a task's `lo`.
     TaskLo(NetnsId),
+    /// Egress of the host's own `lo`.
+    HostLo,
 }
 
 /// What is attached at a [`Hook`].
@@ -335,6 +347,10 @@ pub enum Value {
         service: u32,
         /// The task's port.
         target: u16,
+        /// Where the mesh answers.
+        answers: Answers,
+        /// See [`Service::idle`](crate::desired::Service::idle).
+        idle: bool,
     },
     /// Of a map entry: bytes that we would not write.
     Unknown(Vec<u8>),
@@ -456,6 +472,8 @@ pub struct ServiceEntry {
     pub vip: Option<IpAddr>,
     /// The VNI of its backends.
     pub vni: u32,
+    /// See [`Service::idle`](crate::desired::Service::idle).
+    pub idle: bool,
 }
 
 /// A value of `ADDRESSES`.
@@ -500,6 +518,8 @@ pub struct Config {
     pub change_type: bool,
     /// The ranges of `gw0` addresses: node-local, ingress.
     pub gateway_ranges: [Option<IpNetwork>; 2],
+    /// What stands for 127.0.0.1 where this host calls published ports there, if they answer.
+    pub own: Option<Ipv4Addr>,
 }
 
 impl Key {
@@ -552,7 +572,7 @@ impl Key {
             Self::Unknown(..) => 19,
             // It takes for the host's own what the other programs did not mark as the mesh's, as
             // those of an earlier release do not.
-            Self::Hook(Hook::ToUplink | Hook::ToLink(_)) => 21,
+            Self::Hook(Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_)) => 21,
             Self::Hook(_) => 20,
             Self::Stray(..) => 22,
         }
@@ -606,10 +626,13 @@ impl fmt::Display for Key {
             Self::Hook(Hook::ToUplink) => write!(f, "program to_uplink"),
             Self::Hook(Hook::FromLink(index)) => write!(f, "program from_uplink on link {index}"),
             Self::Hook(Hook::ToLink(index)) => write!(f, "program to_uplink on link {index}"),
+            Self::Hook(Hook::FromBare(index)) => write!(f, "program from_bare on link {index}"),
+            Self::Hook(Hook::ToBare(index)) => write!(f, "program to_bare on link {index}"),
             Self::Hook(Hook::FromVxlan) => write!(f, "program from_vxlan"),
             Self::Hook(Hook::FromSealed) => write!(f, "program from_sealed"),
             Self::Hook(Hook::ToSealed) => write!(f, "program to_sealed"),
             Self::Hook(Hook::TaskLo(ns)) => write!(f, "program task_lo in {ns}"),
+            Self::Hook(Hook::HostLo) => write!(f, "program host_lo"),
             Self::Stray(Ns::Node, stray) => write!(f, "stray {stray}"),
             Self::Stray(Ns::Task(ns), stray) => write!(f, "stray {stray} in {ns}"),
         }

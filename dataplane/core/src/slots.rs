@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    desired::{Desired, Service, SlotKey},
+    desired::{Desired, Service, SlotKey, Target},
     object::{AddressUse, Key, ServiceEntry, Value},
     plan::{Observed, Refusal},
 };
@@ -53,12 +53,14 @@ fn write(objects: &mut BTreeMap<Key, Value>, service: &Service, index: u32, offs
                 objects.insert(Key::MapAddress(vni, address), used);
             }
             SlotKey::Published(protocol, port) => {
-                let value = Value::Published { service: index, target: *target };
+                let Target { port: target, answers } = *target;
+                let idle = service.idle;
+                let value = Value::Published { service: index, target, answers, idle };
                 objects.insert(Key::Published(protocol, port), value);
             }
         }
     }
-    let entry = ServiceEntry { offset, len, vip, vni: service.vni };
+    let entry = ServiceEntry { offset, len, vip, vni: service.vni, idle: service.idle };
     objects.insert(Key::Service(index), Value::Service(entry));
     if len > 0 {
         objects.insert(Key::Table(offset), Value::Table(service.table.clone()));

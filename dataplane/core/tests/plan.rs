@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_dataplane::{
     AddressUse, Attachment, Desired, Hook, Input, Key, LinkRef, MapId, NetnsId, Ns, Observed, Op,
-    Options, Program, SealedKind, SealedLink, SlotKey, Stray, Underlay, Value, desired, plan,
+    Options, Ports, Program, Programs, SealedKind, SealedLink, SlotKey, Stray, Underlay, Value,
+    desired, plan,
 };
 use mesh_types::{
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, ServiceId, TaskId, Vni},
@@ -49,6 +50,8 @@ struct World {
     /// Endpoint: node, service, state; on the ingress network if the id is even.
     endpoints: BTreeMap<u64, (u64, u64, u8)>,
     services: BTreeSet<u64>,
+    /// Those that were scaled to 0.
+    idle: BTreeSet<u64>,
     /// Namespace: endpoints plugged in.
     attached: BTreeMap<u64, BTreeSet<u64>>,
     mtu: u32,
@@ -61,6 +64,7 @@ struct World {
     withdrawn_sealed: BTreeSet<u64>,
     /// By node.
     path_mtu: BTreeMap<u64, u32>,
+    programs: Programs,
 }
 
 impl World {
@@ -102,6 +106,7 @@ impl World {
                     mode: EndpointMode::Vip,
                     vip: (!ingress).then(|| format!("10.0.200.{service}").parse().unwrap()),
                     ports: if ingress { vec![port] } else { Vec::new() },
+                    idle: self.idle.contains(service),
                 }));
             }
         }
@@ -120,6 +125,7 @@ impl World {
                     1 => EndpointState::Draining,
                     _ => EndpointState::Ready,
                 },
+                host_ports: Vec::new(),
             }));
         }
         set
@@ -170,6 +176,9 @@ impl World {
         let tunnel = Mtu::new(self.mtu).unwrap().inside_esp(false);
         let path_mtu =
             self.path_mtu.iter().map(|(node, mtu)| (number(*node), Mtu::new(*mtu).unwrap()));
+        let mut ports = Ports::default();
+        ports.follow(number(1), records);
+        ports.settle(self.programs.clone(), &BTreeSet::new());
         desired(&Input {
             node: number(1),
             records,
@@ -180,7 +189,8 @@ impl World {
                 mac: Mac([2, 0, 0, 0, 0, 9]),
                 vtep: "192.0.2.1".parse().unwrap(),
                 addresses: BTreeMap::from([("192.0.2.1".parse().unwrap(), true)]),
-                entrances: BTreeSet::from([3]),
+                entrances: BTreeSet::from([3, 4]),
+                bare: BTreeSet::from([4]),
                 next_hops: BTreeMap::new(),
                 one_way: BTreeSet::new(),
                 unforwarded: BTreeSet::from(["eth0".to_owned()]),
@@ -190,6 +200,7 @@ impl World {
             withdrawn_sealed: &self.withdrawn_sealed.iter().map(|id| number(*id)).collect(),
             sealed: self.sealed.clone().map(|kind| SealedLink { kind, mtu: tunnel }).as_ref(),
             path_mtu: &path_mtu.collect(),
+            ports: &ports,
             options: &Options {
                 vxlan_port: 4789,
                 esp_port: 4500,
@@ -368,6 +379,19 @@ fn withdrawn_nodes_get_nothing_while_others_are_there() {
     assert_eq!(world.desired().services[0].backends, [endpoint(1), endpoint(3)]);
 }
 
+/// Who has no tasks may soon have some, unless nobody wants any.
+#[test]
+fn a_service_that_was_scaled_to_0_is_idle_after_its_last_task() {
+    let mut world = small();
+    world.idle = world.services.clone();
+    assert!(!world.desired().services[0].idle);
+    world.endpoints.clear();
+    world.attached.clear();
+    assert!(world.desired().services[0].idle);
+    world.idle.clear();
+    assert!(!world.desired().services[0].idle);
+}
+
 /// Each plane is judged by itself.
 #[test]
 fn withdrawal_is_by_plane() {
@@ -465,6 +489,7 @@ fn worlds() -> impl Strategy<Value = World> {
             World {
                 nodes,
                 endpoints,
+                idle: services.iter().copied().filter(|id| id.is_multiple_of(2)).collect(),
                 services,
                 attached: by_netns,
                 mtu,
@@ -474,6 +499,7 @@ fn worlds() -> impl Strategy<Value = World> {
                 sealed,
                 withdrawn_sealed,
                 path_mtu,
+                programs: Programs::new(),
             }
         },
     )
@@ -629,7 +655,11 @@ proptest! {
             prop_assert_eq!(before.index(key), model.index(key));
             if new.table.len() == old.table.len() {
                 let slice = Key::Service(model.index(key));
-                prop_assert_eq!(&before.0.objects[&slice], &model.0.objects[&slice]);
+                let of = |model: &Model| match &model.0.objects[&slice] {
+                    Value::Service(entry) => (entry.offset, entry.len, entry.vip, entry.vni),
+                    other => panic!("{other:?} is no service"),
+                };
+                prop_assert_eq!(of(&before), of(&model));
             }
         }
     }
@@ -639,5 +669,27 @@ proptest! {
     fn memory_is_only_a_shortcut(first in worlds(), second in worlds()) {
         let old = first.desired();
         prop_assert_eq!(second.desired_after(Some(&old)), second.desired());
+    }
+}
+
+#[test]
+fn a_host_port_leads_to_the_newest_local_task_that_serves() {
+    // The states of a task and of its successor; a third task serves on another node.
+    for (old, new, backend) in [(2, 0, Some(2)), (2, 2, Some(4)), (2, 1, Some(2)), (1, 0, None)] {
+        let world = World {
+            nodes: [1, 2].into(),
+            endpoints: [(2, (1, 1, old)), (4, (1, 1, new)), (6, (2, 1, 2))].into(),
+            attached: [(1, [2].into()), (2, [4].into())].into(),
+            mtu: 1500,
+            ..World::default()
+        };
+        let mut records = world.records();
+        for record in records.endpoints.values_mut() {
+            record.host_ports.push(PortSpec { protocol: Protocol::Tcp, target: 80, published: 81 });
+        }
+        let services = world.desired_of(&records, &world.attachments(), None).services;
+        assert_eq!(services.len(), 1);
+        assert_eq!(services[0].keys[&SlotKey::Published(Protocol::Tcp, 81)].port, 80);
+        assert_eq!(services[0].backends, Vec::from_iter(backend.map(endpoint)));
     }
 }

@@ -73,18 +73,18 @@ impl Apply<'_> {
             (Key::Veth(endpoint), Value::Veth(veth)) => self.veth(*endpoint, veth, old),
             (Key::Loopback(netns), _) => {
                 let change = LinkChange { up: Some(true), ..LinkChange::default() };
-                let socket = &mut self.task(*netns)?.socket;
+                let socket = self.task_socket(*netns)?;
                 rtnl::set_link(socket, LOOPBACK_IFINDEX, &change)?;
                 address_anew(socket, LOOPBACK_IFINDEX, LOOPBACK_ADDRESS)
             }
             (Key::Address(endpoint, address), _) => {
-                let (task, index) = self.task_link(*endpoint)?;
-                address_anew(&mut task.socket, index, *address)
+                let (socket, index) = self.task_link(*endpoint)?;
+                address_anew(socket, index, *address)
             }
             (Key::DefaultRoute(netns), Value::DefaultRoute { endpoint, gateway }) => {
-                let task = self.task(*netns)?;
-                let index = *task.index_of.get(endpoint).ok_or(OpError::NoLink)?;
-                Ok(rtnl::add_route(&mut task.socket, None, Some(*gateway), index, true)?)
+                let index = *self.task(*netns)?.index_of.get(endpoint).ok_or(OpError::NoLink)?;
+                let socket = self.task_socket(*netns)?;
+                Ok(rtnl::add_route(socket, None, Some(*gateway), index, true)?)
             }
             (Key::HostRoute(to), Value::HostRoute(link)) => {
                 let index = self.index(*link)?;
@@ -132,15 +132,15 @@ impl Apply<'_> {
                 gone_is_fine(rtnl::delete_link(self.socket, index))
             }
             Key::Address(endpoint, address) => {
-                let (task, index) = self.task_link(*endpoint)?;
-                gone_is_fine(rtnl::delete_address(&mut task.socket, index, *address))
+                let (socket, index) = self.task_link(*endpoint)?;
+                gone_is_fine(rtnl::delete_address(socket, index, *address))
             }
             Key::DefaultRoute(netns) => {
                 let Value::DefaultRoute { endpoint, gateway } = old else { return Ok(()) };
-                let task = self.task(*netns)?;
-                let Some(index) = task.index_of.get(endpoint) else { return Ok(()) };
-                let gateway = Some(*gateway);
-                gone_is_fine(rtnl::delete_route(&mut task.socket, None, gateway, *index, 0))
+                let index_of = &self.task(*netns)?.index_of;
+                let Some(index) = index_of.get(endpoint).copied() else { return Ok(()) };
+                let (socket, gateway) = (self.task_socket(*netns)?, Some(*gateway));
+                gone_is_fine(rtnl::delete_route(socket, None, gateway, index, 0))
             }
             Key::HostRoute(to) => {
                 let Value::HostRoute(link) = old else { return Ok(()) };
@@ -167,7 +167,7 @@ impl Apply<'_> {
     fn delete_stray(&mut self, ns: Ns, stray: &Stray) -> Result<(), OpError> {
         let socket = match ns {
             Ns::Node => &mut *self.socket,
-            Ns::Task(netns) => &mut self.task(netns)?.socket,
+            Ns::Task(netns) => self.task_socket(netns)?,
         };
         gone_is_fine(match *stray {
             Stray::Link { index, .. } => rtnl::delete_link(socket, index),
@@ -200,15 +200,19 @@ impl Apply<'_> {
         self.round.tasks.get_mut(&netns).ok_or(OpError::NoNetns)
     }
 
-    fn task_link(&mut self, endpoint: EndpointId) -> Result<(&mut TaskNs, u32), OpError> {
-        self.round
-            .tasks
-            .values_mut()
-            .find_map(|task| {
-                let index = *task.index_of.get(&endpoint)?;
-                Some((task, index))
-            })
-            .ok_or(OpError::NoLink)
+    /// A socket in a task's namespace.
+    fn task_socket(&mut self, netns: NetnsId) -> Result<&mut Socket, OpError> {
+        let home = self.home;
+        self.task(netns)?.socket(home)
+    }
+
+    /// The same, and the task's end of a pair there.
+    fn task_link(&mut self, endpoint: EndpointId) -> Result<(&mut Socket, u32), OpError> {
+        let of = |task: &mut TaskNs| task.index_of.get(&endpoint).copied();
+        let mut tasks = self.round.tasks.values_mut();
+        let found = tasks.find_map(|task| of(task).map(|index| (task, index)));
+        let (task, index) = found.ok_or(OpError::NoLink)?;
+        Ok((task.socket(self.home)?, index))
     }
 
     fn sysctl(&mut self, ns: Ns, path: &str, value: &str) -> Result<(), OpError> {
@@ -268,8 +272,10 @@ impl Apply<'_> {
         self.round.links.insert(LinkRef::Veth(endpoint), link.index);
         let peer = link.peer.ok_or(OpError::NoLink)?;
         task.index_of.insert(endpoint, peer);
+        let socket = task.socket(self.home)?;
+        rtnl::quick_arp(socket, peer)?;
         let up = LinkChange { up: Some(true), ..LinkChange::default() };
-        rtnl::set_link(&mut task.socket, peer, &up)?;
+        rtnl::set_link(socket, peer, &up)?;
         let change = LinkChange { alias: Some(LINK_ALIAS), ..LinkChange::default() };
         Ok(rtnl::set_link(self.socket, link.index, &change)?)
     }
@@ -297,15 +303,15 @@ impl Apply<'_> {
             alias: None,
             gso_max,
         };
-        let (ns, index) = self.task_link(endpoint)?;
-        rtnl::set_link(&mut ns.socket, index, &task)?;
+        let (socket, index) = self.task_link(endpoint)?;
+        rtnl::set_link(socket, index, &task)?;
         Ok(())
     }
 
     fn attach(&mut self, hook: Hook, link: LinkRef) -> Result<(), OpError> {
         let (bpf, index) = (self.bpf, self.index(link)?);
         match hook {
-            Hook::TaskLo(netns) => bpf.attach(&mut self.task(netns)?.socket, hook, index),
+            Hook::TaskLo(netns) => bpf.attach(self.task_socket(netns)?, hook, index),
             _ => bpf.attach(self.socket, hook, index),
         }
     }
@@ -317,15 +323,16 @@ impl Apply<'_> {
             (Hook::FromVxlan, _) => LinkRef::Vxlan(Tunnel::Clear),
             (Hook::ToSealed, _) => LinkRef::Vxlan(Tunnel::Sealed),
             (Hook::FromLink(index) | Hook::ToLink(index), _) => LinkRef::Index(index),
+            (Hook::FromBare(index) | Hook::ToBare(index), _) => LinkRef::Index(index),
             (_, Value::Hook(Program::Current(link))) => *link,
-            (Hook::TaskLo(_), _) => LinkRef::Index(LOOPBACK_IFINDEX),
+            (Hook::TaskLo(_) | Hook::HostLo, _) => LinkRef::Index(LOOPBACK_IFINDEX),
             _ => LinkRef::Index(0),
         };
         let index = self.round.links.index(link).filter(|index| *index != 0);
         match hook {
             // Gone with its namespace.
             Hook::TaskLo(netns) if !self.round.tasks.contains_key(&netns) => Ok(()),
-            Hook::TaskLo(netns) => bpf.detach(&mut self.task(netns)?.socket, hook, index),
+            Hook::TaskLo(netns) => bpf.detach(self.task_socket(netns)?, hook, index),
             _ => bpf.detach(self.socket, hook, index),
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! Pins, below `<pin_dir>/v<SCHEMA>/`: `maps/<NAME>` and, with tcx, `links/<hook>`. A daemon that
 //! starts opens the maps that are there and puts its own programs into the links that are there:
-//! no packet sees a hook without a program. Before tcx (6.6), and on `lo`, there are clsact
-//! filters, known again by priority and handle and replaced in one request.
+//! no packet sees a hook without a program. Before tcx (6.6), and on the links of tasks, there are
+//! clsact filters, known again by priority and handle and replaced in one request.
 
 use std::{
     collections::BTreeMap,
@@ -12,9 +12,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use aya::{Ebpf, EbpfLoader, programs::SchedClassifier};
-use mesh_dataplane::{Hook, LinkRef, MapId, Tunnel, object::endpoint_of};
-use mesh_ebpf_abi::{Counter, FlowKey, FlowValue, SCHEMA, map, prog};
+use aya::{
+    Ebpf, EbpfLoader,
+    programs::{CgroupSockAddr, ProgramError, SchedClassifier},
+};
+use mesh_dataplane::{
+    Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
+};
+use mesh_ebpf_abi::{Counter, FlowKey, FlowValue, NETNS, SCHEMA, map, prog};
 
 use crate::{
     bpf_sys::{self, RawMap, SharedArray, TCX_EGRESS, TCX_INGRESS, TcxInfo},
@@ -67,6 +72,8 @@ pub(crate) struct Bpf {
     links: PathBuf,
     /// All pinned maps, to pin them again.
     pins: BTreeMap<&'static str, (OwnedFd, u32)>,
+    /// Why this kernel does not take the programs of [`GUARDS`].
+    unguarded: Option<String>,
     pub(crate) tcx: bool,
 }
 
@@ -85,15 +92,22 @@ fn pinned_maps() -> impl Iterator<Item = &'static str> {
     MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS)
 }
 
-const PROGRAMS: [&str; 7] = [
+const PROGRAMS: [&str; 10] = [
     prog::FROM_TASK,
     prog::FROM_UPLINK,
     prog::TO_UPLINK,
     prog::FROM_VXLAN,
     prog::FROM_SEALED,
     prog::TO_SEALED,
+    prog::FROM_BARE,
+    prog::TO_BARE,
     prog::TASK_LO,
+    prog::HOST_LO,
 ];
+
+/// What is asked when a program of this host binds a socket, each with its kind of attachment.
+const GUARDS: [(&str, u32); 2] =
+    [(prog::BIND4, bpf_sys::CGROUP_BIND4), (prog::BIND6, bpf_sys::CGROUP_BIND6)];
 
 /// The directory of this layout's pins.
 pub(crate) fn versioned(pin_dir: &Path) -> PathBuf {
@@ -134,6 +148,15 @@ impl Bpf {
         for name in PROGRAMS {
             ids.insert(name, load_program(&mut ebpf, name)?);
         }
+        let mut unguarded = None;
+        for (name, _) in GUARDS {
+            match load_guard(&mut ebpf, name) {
+                Ok(id) => {
+                    ids.insert(name, id);
+                }
+                Err(error) => unguarded = Some(format!("program {name}: {}", chain(&error))),
+            }
+        }
         Ok(Self {
             ebpf,
             ids,
@@ -145,6 +168,7 @@ impl Bpf {
             directory,
             links,
             pins,
+            unguarded,
             tcx,
         })
     }
@@ -154,8 +178,12 @@ impl Bpf {
     }
 
     fn program(&self, hook: Hook) -> io::Result<BorrowedFd<'_>> {
+        self.program_named(program_of(hook))
+    }
+
+    fn program_named(&self, name: &str) -> io::Result<BorrowedFd<'_>> {
         let missing = || io::Error::other("the program is not loaded");
-        let program = self.ebpf.program(program_of(hook)).ok_or_else(missing)?;
+        let program = self.ebpf.program(name).ok_or_else(missing)?;
         Ok(program.fd().map_err(io::Error::other)?.as_fd())
     }
 
@@ -181,9 +209,38 @@ impl Bpf {
             if there.is_ok_and(|there| there == *id) {
                 continue;
             }
-            make_way(&path)?;
+            bpf_sys::make_way(&path)?;
             bpf_sys::pin(map.as_fd(), &path)?;
             done.push(*name);
+        }
+        Ok(done)
+    }
+
+    /// Has programs of this host told that published ports are in use: their `bind` asks ours, at
+    /// the root of all cgroups. Returns what was done.
+    pub(crate) fn guard_ports(&self) -> io::Result<Vec<String>> {
+        if let Some(why) = &self.unguarded {
+            return Err(io::Error::other(why.clone()));
+        }
+        let mut done = Vec::new();
+        for (name, kind) in GUARDS {
+            let (path, program) = (self.links.join(name), self.program_named(name)?);
+            if let Ok(link) = bpf_sys::open_pin(&path)
+                && let Ok(Some(at)) = bpf_sys::program_at(link.as_fd())
+            {
+                if self.ids.get(name) == Some(&at) {
+                    continue;
+                }
+                if bpf_sys::update_link(link.as_fd(), program).is_ok() {
+                    done.push(format!("change program {name}"));
+                    continue;
+                }
+            }
+            bpf_sys::make_way(&path)?;
+            let root = fs::File::open(cgroup_root()?)?;
+            let link = bpf_sys::attach_cgroup(program, root.as_fd(), kind)?;
+            bpf_sys::pin(link.as_fd(), &path)?;
+            done.push(format!("create program {name}"));
         }
         Ok(done)
     }
@@ -213,11 +270,18 @@ impl Bpf {
         bpf_sys::test_run(self.program(hook)?, ifindex, frame)
     }
 
-    /// Whether the hook's program is attached by a pinned tcx link. Not so on a task's `lo`: making
-    /// a tcx link waits for an RCU grace period under the RTNL lock (`tcx_entry_sync`, measured
-    /// 15 ms), which every task start on the machine would pay for once more.
-    fn is_pinned(&self, hook: Hook) -> bool {
-        self.tcx && !matches!(hook, Hook::TaskLo(_))
+    /// Whether the hook's program gets a pinned tcx link. Not so on the links of tasks:
+    /// making a tcx link waits for an RCU grace period under the RTNL lock (`tcx_entry_sync`,
+    /// measured 15 ms), which every task start on the machine would pay for.
+    pub(crate) fn is_pinned(&self, hook: Hook) -> bool {
+        self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_))
+    }
+
+    fn unpin(&self, hook: Hook) -> io::Result<()> {
+        match fs::remove_file(self.links.join(name_of(hook))) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Attaches the hook's program to a link of the socket's namespace (with tcx: the calling
@@ -229,19 +293,21 @@ impl Bpf {
         ifindex: u32,
     ) -> Result<(), OpError> {
         let program = self.program(hook)?;
-        if !self.is_pinned(hook) {
-            let (parent, name) = (parent_of(hook), program_of(hook));
-            rtnl::add_clsact(socket, ifindex)?;
-            return Ok(rtnl::set_filter(socket, ifindex, parent, program, name)?);
-        }
         let path = self.links.join(name_of(hook));
+        // Also where an earlier release made one and we would not: to take it off waits, too.
         if let Ok(link) = bpf_sys::open_pin(&path) {
             let at = bpf_sys::link_info(link.as_fd()).ok().flatten();
             if at.is_some_and(|info| info.ifindex == ifindex) {
                 return Ok(bpf_sys::update_link(link.as_fd(), program)?);
             }
         }
-        make_way(&path)?;
+        if !self.is_pinned(hook) {
+            let (parent, name) = (parent_of(hook), program_of(hook));
+            rtnl::add_clsact(socket, ifindex)?;
+            rtnl::set_filter(socket, ifindex, parent, program, name)?;
+            return Ok(self.unpin(hook)?);
+        }
+        bpf_sys::make_way(&path)?;
         let link = bpf_sys::attach_tcx(program, ifindex, side_of(hook))?;
         Ok(bpf_sys::pin(link.as_fd(), &path)?)
     }
@@ -253,11 +319,9 @@ impl Bpf {
         hook: Hook,
         ifindex: Option<u32>,
     ) -> Result<(), OpError> {
+        self.unpin(hook)?;
         if self.is_pinned(hook) {
-            return match fs::remove_file(self.links.join(name_of(hook))) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
-                _ => Ok(()),
-            };
+            return Ok(());
         }
         let Some(ifindex) = ifindex else { return Ok(()) };
         match rtnl::delete_filter(socket, ifindex, parent_of(hook)) {
@@ -304,19 +368,21 @@ impl Bpf {
     }
 }
 
-/// Clears a path that something of ours is to be pinned at.
-fn make_way(path: &Path) -> io::Result<()> {
-    if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent)?;
-    }
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+/// Where all cgroups (v2) are.
+fn cgroup_root() -> io::Result<PathBuf> {
+    let mounts = procfs::process::Process::myself().and_then(|own| own.mountinfo());
+    let mounts = mounts.map_err(io::Error::other)?;
+    let root = mounts.into_iter().find(|mount| mount.fs_type == "cgroup2" && mount.root == "/");
+    root.map(|mount| mount.mount_point).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
 }
 
 fn load_object(map_dir: &Path, sizes: &MapSizes) -> Result<Ebpf, OpenError> {
+    let own = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
+        what: "cannot tell this network namespace from others".to_owned(),
+        source,
+    })?;
     let mut loader = EbpfLoader::new();
+    loader.override_global(NETNS, &own, true);
     for name in pinned_maps() {
         loader.map_pin_path(name, map_dir.join(name));
     }
@@ -341,6 +407,13 @@ fn load_program(ebpf: &mut Ebpf, name: &'static str) -> Result<u32, OpenError> {
         program.try_into().map_err(|error| failed(chain(&error)))?;
     program.load().map_err(|error| failed(chain(&error)))?;
     Ok(program.info().map_err(|error| failed(chain(&error)))?.id())
+}
+
+fn load_guard(ebpf: &mut Ebpf, name: &'static str) -> Result<u32, ProgramError> {
+    let missing = || ProgramError::InvalidName { name: name.to_owned() };
+    let program: &mut CgroupSockAddr = ebpf.program_mut(name).ok_or_else(missing)?.try_into()?;
+    program.load()?;
+    Ok(program.info()?.id())
 }
 
 /// An error with its causes: aya's own messages leave them out.
@@ -387,20 +460,25 @@ fn program_of(hook: Hook) -> &'static str {
         Hook::FromTask(_) => prog::FROM_TASK,
         Hook::FromUplink | Hook::FromLink(_) => prog::FROM_UPLINK,
         Hook::ToUplink | Hook::ToLink(_) => prog::TO_UPLINK,
+        Hook::FromBare(_) => prog::FROM_BARE,
+        Hook::ToBare(_) => prog::TO_BARE,
         Hook::FromVxlan => prog::FROM_VXLAN,
         Hook::FromSealed => prog::FROM_SEALED,
         Hook::ToSealed => prog::TO_SEALED,
         Hook::TaskLo(_) => prog::TASK_LO,
+        Hook::HostLo => prog::HOST_LO,
     }
 }
 
 /// The side of the link that the hook is on.
 pub(crate) fn parent_of(hook: Hook) -> u32 {
     match hook {
-        Hook::TaskLo(_) | Hook::ToUplink | Hook::ToLink(_) | Hook::ToSealed => rtnl::EGRESS,
+        Hook::TaskLo(_) | Hook::HostLo => rtnl::EGRESS,
+        Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToSealed => rtnl::EGRESS,
         Hook::FromTask(_)
         | Hook::FromUplink
         | Hook::FromLink(_)
+        | Hook::FromBare(_)
         | Hook::FromVxlan
         | Hook::FromSealed => rtnl::INGRESS,
     }
@@ -419,7 +497,10 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
         (LinkRef::Vxlan(Tunnel::Clear), false) => Hook::FromVxlan,
         (LinkRef::Vxlan(Tunnel::Sealed), false) => Hook::FromSealed,
         (LinkRef::Vxlan(Tunnel::Sealed), true) => Hook::ToSealed,
+        (LinkRef::Index(LOOPBACK_IFINDEX), true) => Hook::HostLo,
         (LinkRef::Index(_), false) if name == prog::FROM_SEALED => Hook::FromSealed,
+        (LinkRef::Index(index), false) if name == prog::FROM_BARE => Hook::FromBare(index),
+        (LinkRef::Index(index), true) if name == prog::TO_BARE => Hook::ToBare(index),
         (LinkRef::Index(index), false) if index == uplink => Hook::FromUplink,
         (LinkRef::Index(index), true) if index == uplink => Hook::ToUplink,
         (LinkRef::Index(index), false) => Hook::FromLink(index),
@@ -436,16 +517,21 @@ fn name_of(hook: Hook) -> String {
         Hook::ToUplink => "to-uplink".to_owned(),
         Hook::FromLink(index) => format!("{FROM_LINK}{index}"),
         Hook::ToLink(index) => format!("{TO_LINK}{index}"),
+        Hook::FromBare(index) => format!("{FROM_BARE}{index}"),
+        Hook::ToBare(index) => format!("{TO_BARE}{index}"),
         Hook::FromVxlan => "vxlan".to_owned(),
         Hook::FromSealed => "sealed".to_owned(),
         Hook::ToSealed => "to-sealed".to_owned(),
         Hook::TaskLo(netns) => format!("lo-{}", netns.ino),
+        Hook::HostLo => "lo".to_owned(),
     }
 }
 
 /// Begin the names of pinned links on links other than the underlay's; the index follows.
 const FROM_LINK: &str = "from-";
 const TO_LINK: &str = "to-";
+const FROM_BARE: &str = "from-bare-";
+const TO_BARE: &str = "to-bare-";
 
 fn hook_named(name: &str) -> Option<Hook> {
     let index = |start: &str| name.strip_prefix(start)?.parse().ok();
@@ -455,12 +541,19 @@ fn hook_named(name: &str) -> Option<Hook> {
     if let Some(index) = index(TO_LINK) {
         return Some(Hook::ToLink(index));
     }
+    if let Some(index) = index(FROM_BARE) {
+        return Some(Hook::FromBare(index));
+    }
+    if let Some(index) = index(TO_BARE) {
+        return Some(Hook::ToBare(index));
+    }
     match name {
         "uplink" => Some(Hook::FromUplink),
         "to-uplink" => Some(Hook::ToUplink),
         "vxlan" => Some(Hook::FromVxlan),
         "sealed" => Some(Hook::FromSealed),
         "to-sealed" => Some(Hook::ToSealed),
+        "lo" => Some(Hook::HostLo),
         name => endpoint_of(name).map(Hook::FromTask),
     }
 }

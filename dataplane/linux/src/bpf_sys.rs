@@ -6,16 +6,17 @@
 
 use std::{
     ffi::CString,
-    io,
+    fs, io,
     os::{
         fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
-        unix::ffi::OsStrExt,
+        unix::{ffi::OsStrExt, net::UnixDatagram},
     },
     path::Path,
     ptr::NonNull,
     sync::atomic::{AtomicU64, Ordering},
 };
 
+const BPF_MAP_CREATE: i32 = 0;
 const BPF_MAP_LOOKUP_ELEM: i32 = 1;
 const BPF_MAP_UPDATE_ELEM: i32 = 2;
 const BPF_MAP_DELETE_ELEM: i32 = 3;
@@ -28,15 +29,21 @@ const BPF_PROG_TEST_RUN: i32 = 10;
 const BPF_PROG_GET_FD_BY_ID: i32 = 13;
 const BPF_OBJ_GET_INFO_BY_FD: i32 = 15;
 const BPF_PROG_QUERY: i32 = 16;
+const BPF_MAP_LOOKUP_BATCH: i32 = 24;
 const BPF_LINK_CREATE: i32 = 28;
 const BPF_LINK_UPDATE: i32 = 29;
 const BPF_LINK_GET_FD_BY_ID: i32 = 30;
 const BPF_LINK_DETACH: i32 = 34;
+const BPF_MAP_TYPE_ARRAY: u32 = 2;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_LINK_TYPE_TCX: u32 = 11;
 /// `bpf_attach_type`.
 pub(crate) const TCX_INGRESS: u32 = 46;
 pub(crate) const TCX_EGRESS: u32 = 47;
+pub(crate) const CGROUP_BIND4: u32 = 8;
+pub(crate) const CGROUP_BIND6: u32 = 9;
+/// `include/uapi/asm-generic/socket.h`.
+const SO_NETNS_COOKIE: i32 = 71;
 
 /// `union bpf_attr`: zeroed, filled at the offsets of the command's struct.
 #[repr(C, align(8))]
@@ -56,6 +63,11 @@ impl Attr {
     }
     fn fd(self, at: usize, fd: BorrowedFd) -> Self {
         self.u32(at, fd.as_raw_fd() as u32)
+    }
+    /// What the kernel wrote there.
+    fn read_u32(&self, at: usize) -> u32 {
+        let [a, b, c, d] = [0, 1, 2, 3].map(|byte| self.0[at + byte]);
+        u32::from_ne_bytes([a, b, c, d])
     }
 
     /// # Safety
@@ -105,6 +117,28 @@ pub(crate) fn open_pin(path: &Path) -> io::Result<OwnedFd> {
     unsafe { Attr::new().u64(0, path.as_ptr() as u64).call_fd(BPF_OBJ_GET) }
 }
 
+/// Clears a path that something of ours is to be pinned at.
+pub(crate) fn make_way(path: &Path) -> io::Result<()> {
+    if let Some(parent) = path.parent() {
+        fs::create_dir_all(parent)?;
+    }
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Makes an array for values of so many bytes. Its keys are `u32`.
+pub(crate) fn create_array(value: usize, entries: u32) -> io::Result<OwnedFd> {
+    let attr = Attr::new()
+        .u32(0, BPF_MAP_TYPE_ARRAY)
+        .u32(4, size_of::<u32>() as u32)
+        .u32(8, value as u32)
+        .u32(12, entries);
+    // SAFETY: no pointers in it.
+    unsafe { attr.call_fd(BPF_MAP_CREATE) }
+}
+
 /// Attaches a program to a link of the calling thread's namespace (6.6 and later).
 pub(crate) fn attach_tcx(program: BorrowedFd, ifindex: u32, attach: u32) -> io::Result<OwnedFd> {
     let attr = Attr::new().fd(0, program).u32(4, ifindex).u32(8, attach);
@@ -112,11 +146,40 @@ pub(crate) fn attach_tcx(program: BorrowedFd, ifindex: u32, attach: u32) -> io::
     unsafe { attr.call_fd(BPF_LINK_CREATE) }
 }
 
+/// Attaches a program to a cgroup, beside those of others.
+pub(crate) fn attach_cgroup(
+    program: BorrowedFd,
+    cgroup: BorrowedFd,
+    attach: u32,
+) -> io::Result<OwnedFd> {
+    attach_tcx(program, cgroup.as_raw_fd() as u32, attach)
+}
+
+/// The number by which programs know the calling thread's network namespace.
+pub(crate) fn netns_cookie() -> io::Result<u64> {
+    let socket = UnixDatagram::unbound()?;
+    let (mut cookie, mut len) = (0u64, size_of::<u64>() as libc::socklen_t);
+    // SAFETY: the kernel writes at most `len` bytes, which `cookie` has.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            SO_NETNS_COOKIE,
+            (&raw mut cookie).cast(),
+            &raw mut len,
+        )
+    };
+    if result == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Replaces the program of a link, with no packet in between seeing neither.
 pub(crate) fn update_link(link: BorrowedFd, program: BorrowedFd) -> io::Result<()> {
     // SAFETY: no pointers in it.
     unsafe { Attr::new().fd(0, link).fd(4, program).call(BPF_LINK_UPDATE) }.map(|_| ())
 }
+
+/// Entries of a map that are read by one call.
+const BATCH: usize = 1024;
 
 /// What a tcx link is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -128,13 +191,26 @@ pub(crate) struct TcxInfo {
     pub(crate) ifindex: u32,
 }
 
-/// What a link is; `None` if it is no tcx link.
-pub(crate) fn link_info(link: BorrowedFd) -> io::Result<Option<TcxInfo>> {
+/// `struct bpf_link_info`.
+fn raw_link_info(link: BorrowedFd) -> io::Result<[u64; 16]> {
     let mut info = [0u64; 16];
     let attr =
         Attr::new().fd(0, link).u32(4, size_of_val(&info) as u32).u64(8, info.as_mut_ptr() as u64);
     // SAFETY: `info` is as long as said and lives through the call.
     unsafe { attr.call(BPF_OBJ_GET_INFO_BY_FD)? };
+    Ok(info)
+}
+
+/// The program that a link to a cgroup has; `None`: somebody took it off.
+pub(crate) fn program_at(link: BorrowedFd) -> io::Result<Option<u32>> {
+    // type, id | prog_id, (padding) | cgroup.cgroup_id
+    let info = raw_link_info(link)?;
+    Ok((info[2] != 0).then_some((info[1].to_le() & 0xffff_ffff) as u32))
+}
+
+/// What a link is; `None` if it is no tcx link.
+pub(crate) fn link_info(link: BorrowedFd) -> io::Result<Option<TcxInfo>> {
+    let info = raw_link_info(link)?;
     // type, id | prog_id, (padding) | tcx.ifindex, tcx.attach_type
     let low = |word: u64| (word & 0xffff_ffff) as u32;
     if low(info[0].to_le()) != BPF_LINK_TYPE_TCX {
@@ -167,8 +243,7 @@ pub(crate) fn attached(ifindex: u32, attach: u32) -> io::Result<Vec<(u32, u32)>>
         }
         other => other?,
     };
-    let [a, b, c, d] = [24, 25, 26, 27].map(|at| attr.0[at]);
-    let count = u32::from_ne_bytes([a, b, c, d]) as usize;
+    let count = attr.read_u32(24) as usize;
     Ok(programs.into_iter().zip(links).take(count).collect())
 }
 
@@ -301,6 +376,11 @@ impl RawMap {
         Self { fd, key, value }
     }
 
+    /// To pin it.
+    pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+
     fn attr(&self, key: &[u8]) -> Attr {
         assert_eq!(key.len(), self.key, "the key has the map's size");
         Attr::new().fd(0, self.fd.as_fd()).u64(8, key.as_ptr() as u64)
@@ -369,20 +449,45 @@ impl RawMap {
         }
     }
 
-    /// All entries, at most `limit` of them.
+    /// All entries, at most `limit` of them. For hash tables and arrays.
     ///
     /// # Errors
     /// The kernel refuses.
     pub fn dump(&self, limit: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let mut entries = Vec::new();
-        let mut key = None;
-        for _ in 0..limit {
-            key = self.next(key.as_deref())?;
-            let Some(key) = &key else { break };
-            if let Some(value) = self.get(key)? {
-                entries.push((key.clone(), value));
+        let mut room = BATCH;
+        // Where the kernel goes on: a bucket's number, or a key.
+        let mut place: Option<Vec<u8>> = None;
+        while entries.len() < limit {
+            let (mut keys, mut values) = (vec![0; room * self.key], vec![0; room * self.value]);
+            let mut next = vec![0; self.key.max(size_of::<u32>())];
+            let mut attr = Attr::new()
+                .u64(0, place.as_ref().map_or(0, |place| place.as_ptr() as u64))
+                .u64(8, next.as_mut_ptr() as u64)
+                .u64(16, keys.as_mut_ptr() as u64)
+                .u64(24, values.as_mut_ptr() as u64)
+                .u32(32, room as u32)
+                .fd(36, self.fd.as_fd());
+            // SAFETY: there is room for as many keys and values as said, and for a place.
+            let done = match unsafe { attr.call_back(BPF_MAP_LOOKUP_BATCH) } {
+                Ok(_) => false,
+                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
+                // One bucket has more.
+                Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
+                    room *= 2;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let found = keys.chunks(self.key).zip(values.chunks(self.value));
+            let found = found.map(|(key, value)| (key.to_vec(), value.to_vec()));
+            entries.extend(found.take(attr.read_u32(32) as usize));
+            if done {
+                break;
             }
+            place = Some(next);
         }
+        entries.truncate(limit);
         Ok(entries)
     }
 }

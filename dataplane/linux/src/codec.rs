@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    AddressUse, Config, EndpointEntry, Key, LinkRef, MapId, NodeEntry, PortEntry, ServiceEntry,
-    Tunnel, Value, object::SEALED_PORT,
+    AddressUse, Answers, Config, EndpointEntry, Key, LinkRef, MapId, NodeEntry, PortEntry,
+    ServiceEntry, Tunnel, Value, object::SEALED_PORT,
 };
 use mesh_ebpf_abi as abi;
 use mesh_types::{
@@ -189,11 +189,17 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             maglev_len: entry.len,
             vip: entry.vip.map_or([0; 16], wide),
             vni: entry.vni,
-            pad: 0,
+            flags: if entry.idle { abi::SERVICE_IDLE } else { 0 },
         }),
-        Value::Published { service, target } => {
-            bytes(&abi::Published { service: *service, target_be: target.to_be(), pad: 0 })
-        }
+        Value::Published { service, target, answers, idle } => bytes(&abi::Published {
+            service: *service,
+            target_be: target.to_be(),
+            flags: match answers {
+                Answers::Nowhere => abi::PUBLISHED_HELD,
+                Answers::Outside => abi::PUBLISHED_OUTSIDE,
+                Answers::Everywhere => 0,
+            } | if *idle { abi::PUBLISHED_IDLE } else { 0 },
+        }),
         Value::LocalAddr { answers } => {
             bytes(if *answers { &abi::ADDR_ANSWERS } else { &abi::ADDR_SILENT })
         }
@@ -228,7 +234,8 @@ fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
         sealed_ingress_vni: vni(true),
         sealed_mtu: sealed.map_or(0, |(.., mtu)| mtu),
         esp_port_be: config.esp_port.to_be(),
-        pad: [0; 3],
+        pad: 0,
+        own: config.own.map_or(0, |own| u32::from(own).to_be()),
     })
 }
 
@@ -339,11 +346,22 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 len: value.maglev_len,
                 vip: (value.vip != [0; 16]).then(|| narrow(value.vip)),
                 vni: value.vni,
+                idle: value.flags & abi::SERVICE_IDLE != 0,
             })
         }
         MapId::Published => {
             let value: abi::Published = parse(value)?;
-            Value::Published { service: value.service, target: u16::from_be(value.target_be) }
+            Value::Published {
+                service: value.service,
+                target: u16::from_be(value.target_be),
+                idle: value.flags & abi::PUBLISHED_IDLE != 0,
+                answers: match value.flags & !abi::PUBLISHED_IDLE {
+                    abi::PUBLISHED_HELD => Answers::Nowhere,
+                    abi::PUBLISHED_OUTSIDE => Answers::Outside,
+                    0 => Answers::Everywhere,
+                    _ => return None,
+                },
+            }
         }
         MapId::LocalAddrs => match parse::<u32>(value)? {
             abi::ADDR_ANSWERS => Value::LocalAddr { answers: true },
@@ -371,6 +389,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                     range_of(&value.gateway_subnets[0]),
                     range_of(&value.gateway_subnets[1]),
                 ],
+                own: (value.own != 0).then(|| u32::from_be(value.own).into()),
             }))
         }
     })
@@ -469,6 +488,7 @@ mod tests {
             uplink_mac: Mac([2, 3, 4, 5, 6, 7]),
             via_device: true,
             change_type: false,
+            own: Some("192.0.2.1".parse().unwrap()),
             gateway_ranges: [Some("172.30.0.0/20".parse().unwrap()), None],
         };
         let device = LinkRef::Vxlan(Tunnel::Sealed);

@@ -1,41 +1,49 @@
 //! The engine: the node's kernel state, brought to what it should be, round after round.
 
+mod attach;
+mod flows;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     net::IpAddr,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Attachment, Desired, Hook, Input, Key, NetnsId, Op, Options, SealedKind, SealedLink, Underlay,
-    desired, object::SEALED_NAME, plan,
+    Answers, Attachment, Desired, Hook, Input, Key, MapId, NetnsId, Op, Options, PortKey, Ports,
+    PublishedPort, SealedKind, SealedLink, SlotKey, Underlay, Value, desired, object::SEALED_NAME,
+    plan,
 };
 use mesh_ebpf_abi::Counter;
-use mesh_ebpf_core::flow;
 use mesh_types::{
-    ids::{EndpointId, NodeNumber},
-    net::Mtu,
+    ids::NodeNumber,
+    net::{Mtu, Protocol},
     record::RecordSet,
-    task::InterfaceSpec,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::{
     apply::Apply,
     bpf::{Bpf, MapSizes, versioned},
     codec,
-    error::{Failure, OpError, OpenError},
+    error::{Failure, Missing, OpError, OpenError},
     netlink::Socket,
-    netns::{Netns, NetnsPath, on_thread},
+    netns::{Netns, on_thread},
     nft::Nft,
-    observe::observe,
+    observe::{Kernel, observe},
     preflight::{self, Features},
+    reserved::{Kept, Reserved},
     rtnl,
+    seen::{Seen, Tables},
+    sockets,
     underlay::{self, PublishOn},
 };
+
+use self::attach::alive;
+pub use self::attach::{AttachError, Lease};
 
 /// A node's data plane settings.
 #[derive(Debug, Clone)]
@@ -62,21 +70,6 @@ pub struct EngineConfig {
     pub gateway_range: IpNetwork,
     /// Sizes of the maps. Maps that are pinned already keep theirs.
     pub maps: MapSizes,
-}
-
-/// What was plugged in where. Keep it: an engine that starts must be given the leases that still
-/// hold ([`Engine::restore`]) before its first round, which removes what nobody holds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    /// The namespace's path.
-    pub path: PathBuf,
-    /// Which namespace that was: a path may come to mean another.
-    pub netns: NetnsId,
-    /// Its interfaces.
-    pub interfaces: Vec<InterfaceSpec>,
-    /// It gets no new flows any more.
-    #[serde(default)]
-    pub closed: bool,
 }
 
 /// What one round did.
@@ -106,30 +99,6 @@ impl Report {
     }
 }
 
-/// Why interfaces could not be plugged in. Nothing of them is left.
-#[derive(Debug, thiserror::Error)]
-pub enum AttachError {
-    /// The namespace cannot be opened.
-    #[error("cannot open the network namespace {}: {source}", path.display())]
-    Netns {
-        /// Its path.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The request contradicts itself or another lease.
-    #[error("{0}")]
-    Invalid(String),
-    /// The kernel refused.
-    #[error("cannot plug into {}: {}", path.display(), reasons.join("; "))]
-    Failed {
-        /// The namespace's path.
-        path: PathBuf,
-        /// One sentence per failure.
-        reasons: Vec<String>,
-    },
-}
-
 /// The data plane of the node whose namespace the opening thread is in.
 #[derive(Debug)]
 pub struct Engine {
@@ -147,7 +116,23 @@ pub struct Engine {
     leases: Vec<Lease>,
     /// Given up, but their namespaces are still to be cleaned.
     leaving: Vec<Lease>,
-    last: Option<Desired>,
+    last: Option<Arc<Desired>>,
+    /// What should be, and what that was made from.
+    wanted: Option<(Grounds, Arc<Desired>)>,
+    /// What the node's namespace held a moment ago.
+    host: Option<(Instant, Arc<Tables>)>,
+    /// What those of the tasks hold.
+    seen: Seen,
+    /// Who has published ports here.
+    ports: Ports,
+    /// Those that the kernel gives to nobody who asks for any.
+    reserved: Reserved,
+    /// Why it may give out some all the same, if so.
+    unreserved: Option<String>,
+    /// Why programs are not told that published ports are in use, if they are not.
+    unguarded: Option<String>,
+    /// Why it is not known whether programs have published ports, if so.
+    unseen: Option<String>,
     /// Of all rounds so far.
     healed: u64,
     /// Where the flow collector goes on.
@@ -158,8 +143,21 @@ pub struct Engine {
     flows: u64,
 }
 
-/// Entries that the flow collector looks at in one call.
-const FLOW_STEPS: usize = 8192;
+/// All that the desired state is made from, apart from settings.
+#[derive(Debug, PartialEq, Eq)]
+struct Grounds {
+    records: Arc<RecordSet>,
+    underlay: Underlay,
+    attachments: Vec<Attachment>,
+    withdrawn: BTreeSet<NodeNumber>,
+    withdrawn_sealed: BTreeSet<NodeNumber>,
+    sealed: Option<SealedLink>,
+    path_mtu: BTreeMap<NodeNumber, Mtu>,
+    ports: Ports,
+}
+
+/// All that is asked about the node's namespace within this time has one answer.
+const JUST_NOW: Duration = Duration::from_millis(500);
 
 impl Engine {
     /// Checks the machine, then loads the programs over the maps that are pinned, if any. Nothing
@@ -168,6 +166,21 @@ impl Engine {
     /// # Errors
     /// [`OpenError::Missing`] before anything is changed; else what failed.
     pub fn open(config: EngineConfig) -> Result<Self, OpenError> {
+        let uplink = config.uplink.as_deref();
+        let none = std::iter::empty();
+        let mut socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
+        let host = Tables::read(&mut socket);
+        let host = host.map_err(|error| OpenError::Uplink(error.to_string()))?;
+        underlay::read(&mut socket, &host, &config.publish_on, uplink, config.vtep, none)
+            .map_err(OpenError::Uplink)?;
+        Self::open_anywhere(config)
+    }
+
+    /// The same, whether or not the node's address is there: for a [`teardown`](Self::teardown).
+    ///
+    /// # Errors
+    /// As [`Engine::open`].
+    pub fn open_anywhere(config: EngineConfig) -> Result<Self, OpenError> {
         let missing = preflight::preflight(&config.pin_dir);
         if !missing.is_empty() {
             return Err(OpenError::Missing(missing));
@@ -175,19 +188,13 @@ impl Engine {
         let (mut features, _) =
             preflight::probe().map_err(|missing| OpenError::Missing(vec![missing]))?;
         features.tcx &= !config.force_clsact;
-        let io = |what: &str| {
-            let what = what.to_owned();
-            move |source| OpenError::Io { what, source }
-        };
-        let mut socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
+        let socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
         let nft = Nft::open(mesh_dataplane::nft::TABLE).map_err(io("cannot open nfnetlink"))?;
-        let uplink = config.uplink.as_deref();
-        let none = std::iter::empty();
-        underlay::read(&mut socket, &config.publish_on, uplink, config.vtep, none)
-            .map_err(|error| OpenError::Uplink(error.to_string()))?
-            .map_err(OpenError::Uplink)?;
         let bpf = Bpf::load(&config.pin_dir, &config.maps, features.tcx)?;
         let home = Netns::current().map_err(io("cannot open the node's network namespace"))?;
+        let ports = Ports::new(answered(&bpf).map_err(io("cannot read the published ports"))?);
+        let reserved = Reserved::open(&config.pin_dir);
+        let reserved = reserved.map_err(io("cannot read which ports are reserved"))?;
         Ok(Self {
             home,
             config,
@@ -203,6 +210,14 @@ impl Engine {
             leases: Vec::new(),
             leaving: Vec::new(),
             last: None,
+            wanted: None,
+            host: None,
+            seen: Seen::new(),
+            ports,
+            reserved,
+            unreserved: None,
+            unguarded: None,
+            unseen: None,
             healed: 0,
             flow_cursor: None,
             flows_seen: 0,
@@ -274,18 +289,85 @@ impl Engine {
         self.healed
     }
 
-    /// Reads the underlay.
+    /// Who has published ports on this host. Keep it: an engine that starts must be given it
+    /// ([`Engine::restore_ports`]) before its first round, which else gives those whose program is
+    /// away to the mesh, and those of the mesh to whoever came while the host started.
+    pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
+        self.ports.iter()
+    }
+
+    /// What [`Engine::ports`] said in an earlier daemon.
+    pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>) {
+        self.ports.restore(kept);
+    }
+
+    /// Why programs that come later are not told that a published port is in use, if so.
+    #[must_use]
+    pub fn unguarded(&self) -> Option<&str> {
+        self.unguarded.as_deref()
+    }
+
+    /// Why programs that ask for any port may be given a published one, if so.
+    #[must_use]
+    pub fn unreserved(&self) -> Option<&str> {
+        self.unreserved.as_deref()
+    }
+
+    /// Why it is not known whether programs had new published ports first, if so. Those may not
+    /// answer here until it is.
+    #[must_use]
+    pub fn unseen(&self) -> Option<&str> {
+        self.unseen.as_deref()
+    }
+
+    /// A look for programs that wait where the mesh answers and hear of nobody: they came while
+    /// nobody could tell them, before the first daemon of the host say. For any thread of this
+    /// namespace.
+    pub fn look_for_unheard(&mut self) -> impl FnOnce() -> Vec<Missing> + Send + use<> {
+        // Of UDP it is not to be seen who waits and who asks.
+        let ours = |port: &&PublishedPort| {
+            port.protocol == Protocol::Tcp && port.answers != Answers::Nowhere
+        };
+        let ours = self.ports.iter().filter(ours).map(|port| ((port.protocol, port.port), ()));
+        let ours: BTreeMap<PortKey, ()> = ours.collect();
+        let addresses = self.underlay().map(|underlay| underlay.addresses);
+        move || {
+            // Without the node's addresses it is not known what a program hears.
+            let programs = addresses.ok().and_then(|at| sockets::programs_at(&ours, &at).ok());
+            let unheard = programs.into_iter().flatten();
+            let unheard = unheard.filter(|(_, (left, _))| *left == Answers::Nowhere);
+            let said = |((protocol, port), (_, program))| Missing {
+                what: format!(
+                    "{program} waits at port {port}/{protocol}, which is published: who calls it \
+                     reaches the service"
+                ),
+                remedy: format!("give {program} another port, or publish another one"),
+            };
+            unheard.map(said).collect()
+        }
+    }
+
+    /// What the node's namespace holds, or held when a round began just now.
+    fn host(&mut self) -> Result<Arc<Tables>, OpError> {
+        let host = match self.host.take() {
+            Some((read, host)) if read.elapsed() < JUST_NOW => (read, host),
+            _ => (Instant::now(), Arc::new(Tables::read(&mut self.socket)?)),
+        };
+        Ok(Arc::clone(&self.host.insert(host).1))
+    }
+
+    /// The underlay, as it was a moment ago.
     ///
     /// # Errors
     /// A sentence: the uplink is gone, or the kernel did not answer.
     pub fn underlay(&mut self) -> Result<Underlay, String> {
+        let unread = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
+        let host = self.host().map_err(|error| unread(&error))?;
         let vteps = self.records.nodes.values().map(|node| node.vtep);
         let vteps = vteps.filter(|vtep| *vtep != self.config.vtep);
         let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
-        let unread = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
-        let underlay =
-            underlay::read(&mut self.socket, publish_on, uplink.as_deref(), *vtep, vteps);
-        let mut underlay = underlay.map_err(|error| unread(&error))??;
+        let mut underlay =
+            underlay::read(&mut self.socket, &host, publish_on, uplink.as_deref(), *vtep, vteps)?;
         if !self.bpf.tcx {
             let one_way = rtnl::ingress_only(&mut self.socket);
             underlay.one_way = one_way.map_err(|error| unread(&error))?;
@@ -293,12 +375,13 @@ impl Engine {
         Ok(underlay)
     }
 
-    /// The node's own networks and routes, without ours: a subnet must overlap none.
+    /// The node's own networks and routes, without ours: a subnet must overlap none. As they were
+    /// a moment ago.
     ///
     /// # Errors
     /// The kernel did not answer.
     pub fn host_routes(&mut self) -> Result<BTreeSet<IpNetwork>, OpError> {
-        underlay::host_routes(&mut self.socket)
+        Ok(underlay::host_routes(&*self.host()?))
     }
 
     /// The addresses that tasks have their way out by.
@@ -310,10 +393,11 @@ impl Engine {
 
     /// Whether published ports would answer on more links if the operator chose them all.
     pub fn could_publish_on_more(&mut self) -> bool {
+        let Ok(host) = self.host() else { return false };
         let EngineConfig { uplink, vtep, .. } = &self.config;
-        let none = std::iter::empty();
-        let all = underlay::read(&mut self.socket, &PublishOn::All, uplink.as_deref(), *vtep, none);
-        matches!(all, Ok(Ok(underlay)) if !underlay.entrances.is_empty())
+        let (uplink, none) = (uplink.as_deref(), std::iter::empty());
+        let all = underlay::read(&mut self.socket, &host, &PublishOn::All, uplink, *vtep, none);
+        all.is_ok_and(|underlay| !underlay.entrances.is_empty())
     }
 
     /// What the kernel should hold now.
@@ -321,8 +405,22 @@ impl Engine {
     /// # Errors
     /// As [`Engine::underlay`].
     pub fn desired(&mut self) -> Result<Desired, String> {
+        self.host = None;
+        let tasks = self.tasks();
+        self.desired_with(&tasks).map(Arc::unwrap_or_clone)
+    }
+
+    /// The namespaces of all leases that are there.
+    fn tasks(&self) -> BTreeMap<NetnsId, Netns> {
+        let held = self.leases.iter().chain(&self.leaving);
+        held.filter_map(|lease| Some((lease.netns, alive(lease)?))).collect()
+    }
+
+    fn desired_with(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Arc<Desired>, String> {
         let underlay = self.underlay()?;
-        let live = |lease: &&Lease| is_alive(lease);
+        self.ports.follow(self.config.node, &self.records);
+        self.look_at_ports(&underlay);
+        let live = |lease: &&Lease| tasks.contains_key(&lease.netns);
         let attachments: Vec<Attachment> = self
             .leases
             .iter()
@@ -333,6 +431,20 @@ impl Engine {
                 closed: lease.closed,
             })
             .collect();
+        let grounds = Grounds {
+            records: Arc::clone(&self.records),
+            underlay,
+            attachments,
+            withdrawn: self.withdrawn.clone(),
+            withdrawn_sealed: self.withdrawn_sealed.clone(),
+            sealed: self.sealed.clone(),
+            path_mtu: self.path_mtu.clone(),
+            ports: self.ports.clone(),
+        };
+        // Of hundreds of tasks that is a lot, and mostly nothing has changed.
+        if let Some((_, desired)) = self.wanted.as_ref().filter(|(before, _)| *before == grounds) {
+            return Ok(Arc::clone(desired));
+        }
         let capacity = u32::try_from(self.bpf.maglev.len()).unwrap_or(u32::MAX);
         let options = Options {
             vxlan_port: self.config.vxlan_port,
@@ -342,18 +454,21 @@ impl Engine {
             gateway_range: self.config.gateway_range,
             maglev_capacity: capacity,
         };
-        Ok(desired(&Input {
+        let desired = Arc::new(desired(&Input {
             node: self.config.node,
-            records: &self.records,
-            underlay: &underlay,
-            attachments: &attachments,
-            withdrawn: &self.withdrawn,
-            withdrawn_sealed: &self.withdrawn_sealed,
-            sealed: self.sealed.as_ref(),
-            path_mtu: &self.path_mtu,
+            records: &grounds.records,
+            underlay: &grounds.underlay,
+            attachments: &grounds.attachments,
+            withdrawn: &grounds.withdrawn,
+            withdrawn_sealed: &grounds.withdrawn_sealed,
+            sealed: grounds.sealed.as_ref(),
+            path_mtu: &grounds.path_mtu,
+            ports: &grounds.ports,
             options: &options,
-            previous: self.last.as_ref(),
-        }))
+            previous: self.last.as_deref(),
+        }));
+        self.wanted = Some((grounds, Arc::clone(&desired)));
+        Ok(desired)
     }
 
     /// One round: computes what should be, observes, and applies the difference.
@@ -364,41 +479,92 @@ impl Engine {
     }
 
     fn round_now(&mut self) -> Report {
-        match self.desired() {
-            Ok(desired) => self.reconcile_now(desired),
+        let mut report = self.round_once();
+        // Programs are told by now that new ports are in use. Who came before that has its port.
+        if !self.ports.unsure().is_empty()
+            && let Ok(underlay) = self.underlay()
+            && self.look_at_ports(&underlay)
+        {
+            let again = self.round_once();
+            report.applied.extend(again.applied);
+            report.healed += again.healed;
+            (report.failures, report.gone) = (again.failures, again.gone);
+        }
+        report
+    }
+
+    fn round_once(&mut self) -> Report {
+        self.host = None;
+        let tasks = self.tasks();
+        match self.desired_with(&tasks) {
+            Ok(desired) => self.reconcile_now(desired, tasks),
             Err(message) => {
                 let failures = vec![Failure { key: None, message }];
-                Report { failures, gone: self.gone(), ..Report::default() }
+                Report { failures, gone: self.gone(&tasks), ..Report::default() }
+            }
+        }
+    }
+
+    /// Looks up who has the ports of which that is not known for sure. Whether one changed hands.
+    fn look_at_ports(&mut self, underlay: &Underlay) -> bool {
+        self.unseen = None;
+        if self.ports.unsure().is_empty() {
+            return false;
+        }
+        let programs = sockets::programs_at(self.ports.unsure(), &underlay.addresses);
+        // Who binds a port that the maps have is told that it is in use.
+        match programs.and_then(|programs| Ok((programs, answered(&self.bpf)?))) {
+            Ok((programs, told)) => self.ports.settle(programs, &told),
+            Err(error) => {
+                self.unseen = Some(error.to_string());
+                false
             }
         }
     }
 
     /// Brings the kernel to `desired`, continuing past failures.
     pub async fn reconcile(&mut self, desired: &Desired) -> Report {
-        blocking(|| self.reconcile_now(desired.clone())).unwrap_or_else(Report::broken)
+        let reconcile = || {
+            self.host = None;
+            self.reconcile_now(Arc::new(desired.clone()), self.tasks())
+        };
+        blocking(reconcile).unwrap_or_else(Report::broken)
     }
 
-    fn reconcile_now(&mut self, desired: Desired) -> Report {
-        let mut report = Report { gone: self.gone(), ..Report::default() };
-        let paths: BTreeMap<NetnsId, PathBuf> = self
-            .leases
-            .iter()
-            .chain(&self.leaving)
-            .filter(|lease| is_alive(lease))
-            .map(|lease| (lease.netns, lease.path.clone()))
-            .collect();
+    fn reconcile_now(&mut self, desired: Arc<Desired>, tasks: BTreeMap<NetnsId, Netns>) -> Report {
+        let mut report = Report { gone: self.gone(&tasks), ..Report::default() };
+        // What is done before the rest is even seen says nothing about that.
+        let mut made = Vec::new();
         match self.bpf.pin_again() {
             Ok(pins) => {
                 report.healed += pins.len();
-                report.applied.extend(pins.iter().map(|pin| format!("create pin {pin}")));
+                made.extend(pins.iter().map(|pin| format!("create pin {pin}")));
             }
             Err(error) => {
                 let message = format!("cannot pin the maps: {error}");
                 report.failures.push(Failure { key: None, message });
             }
         }
-        let round =
-            observe(&self.home, &mut self.socket, &self.bpf, &mut self.nft, &paths, &desired);
+        // Where published ports answer on one link, programs have always been at the others.
+        if !desired.objects.is_empty() && self.config.publish_on != PublishOn::Uplink {
+            let guarded = self.bpf.guard_ports();
+            self.unguarded = guarded.as_ref().err().map(ToString::to_string);
+            let guards = guarded.unwrap_or_default();
+            report.healed += if self.last.is_some() { guards.len() } else { 0 };
+            made.extend(guards);
+        }
+        let reserved = self.reserve_ports(&desired);
+        made.extend((reserved != Kept::Good).then(|| "change the reserved ports".to_owned()));
+        report.healed += usize::from(reserved == Kept::Repaired && self.last.is_some());
+        let host = self.host();
+        let kernel = Kernel {
+            home: &self.home,
+            socket: &mut self.socket,
+            bpf: &self.bpf,
+            nft: &mut self.nft,
+            seen: &mut self.seen,
+        };
+        let round = host.and_then(|host| observe(kernel, &host, tasks, &desired));
         let mut round = match round {
             Ok(round) => round,
             Err(error) => {
@@ -407,6 +573,7 @@ impl Engine {
                 return report;
             }
         };
+        report.applied = made;
         let plan = plan(&desired, &round.observed);
         for refusal in &plan.refusals {
             report.failures.push(Failure { key: None, message: refusal.to_string() });
@@ -419,6 +586,7 @@ impl Engine {
             round: &mut round,
         };
         let done = apply.all(&plan.ops, &mut report.failures);
+        self.changed(&plan.ops).into_iter().for_each(|task| self.seen.forget(task));
         if report.is_converged() {
             match self.bpf.forget_other_layouts() {
                 Ok(pins) => report.applied.extend(pins.iter().map(|pin| format!("delete {pin}"))),
@@ -432,6 +600,29 @@ impl Engine {
         self.healed = self.healed.saturating_add(report.healed as u64);
         self.last = Some(desired);
         report
+    }
+
+    /// Has the kernel give no port at which the mesh answers to who asks for any.
+    fn reserve_ports(&mut self, desired: &Arc<Desired>) -> Kept {
+        if !self.last.as_ref().is_some_and(|last| Arc::ptr_eq(last, desired)) {
+            let keys = desired.services.iter().flat_map(|service| &service.keys);
+            let ports = keys.filter_map(|(key, target)| match key {
+                SlotKey::Published(_, port) if target.answers != Answers::Nowhere => Some(*port),
+                _ => None,
+            });
+            self.reserved.publish(ports.collect());
+        }
+        let kept = self.reserved.keep();
+        self.unreserved = match &kept {
+            Err(error) => Some(error.to_string()),
+            Ok(_) if self.reserved.is_short() => Some(
+                "the host needs the rest of net.ipv4.ip_local_port_range itself: publish fewer \
+                 ports of that, or make it wider"
+                    .to_owned(),
+            ),
+            Ok(_) => None,
+        };
+        kept.unwrap_or(Kept::Good)
     }
 
     /// Fills in what was done, and how much of it was repair.
@@ -457,113 +648,9 @@ impl Engine {
         }
     }
 
-    /// Leases whose namespace is gone.
-    fn gone(&self) -> Vec<Lease> {
-        self.leases.iter().filter(|lease| !is_alive(lease)).cloned().collect()
-    }
-
-    /// Plugs interfaces into a namespace. When it returns they exist, are up, and are programmed.
-    /// The same call again changes nothing.
-    ///
-    /// # Errors
-    /// Nothing of it is left then.
-    pub async fn attach(
-        &mut self,
-        netns: &NetnsPath,
-        interfaces: &[InterfaceSpec],
-    ) -> Result<Lease, AttachError> {
-        let failed = |error: io::Error| AttachError::Failed {
-            path: netns.to_owned(),
-            reasons: vec![error.to_string()],
-        };
-        blocking(|| self.attach_now(netns, interfaces)).map_err(failed)?
-    }
-
-    fn attach_now(
-        &mut self,
-        path: &Path,
-        interfaces: &[InterfaceSpec],
-    ) -> Result<Lease, AttachError> {
-        let open = Netns::open(path);
-        let failed = |source| AttachError::Netns { path: path.to_owned(), source };
-        let netns = open.map_err(failed)?.id();
-        let endpoints: BTreeSet<EndpointId> = interfaces.iter().map(|i| i.endpoint).collect();
-        // A daemon that was restarted plugs all tasks again; what was closed stays so.
-        let closed = self.leases.iter().any(|held| {
-            let same = |interface: &InterfaceSpec| endpoints.contains(&interface.endpoint);
-            held.closed && held.netns == netns && held.interfaces.iter().all(same)
-        });
-        let lease = Lease { path: path.to_owned(), netns, interfaces: interfaces.to_vec(), closed };
-        self.check(&lease)?;
-        let before = self.leases.clone();
-        self.leases.retain(|held| held.netns != netns);
-        self.leases.push(lease.clone());
-        let report = self.round_now();
-        let reasons: Vec<String> = report
-            .failures
-            .iter()
-            .filter(|failure| match &failure.key {
-                None => report.applied.is_empty(),
-                Some(key) => concerns(key, netns, &endpoints),
-            })
-            .map(|failure| failure.message.clone())
-            .collect();
-        if reasons.is_empty() {
-            return Ok(lease);
-        }
-        self.leases = before;
-        self.leaving = vec![lease];
-        self.round_now();
-        self.leaving.clear();
-        Err(AttachError::Failed { path: path.to_owned(), reasons })
-    }
-
-    fn check(&self, lease: &Lease) -> Result<(), AttachError> {
-        let invalid = |text: String| Err(AttachError::Invalid(text));
-        let mut names = BTreeSet::new();
-        for interface in &lease.interfaces {
-            let name = &interface.ifname;
-            let good = !name.is_empty()
-                && name.len() < 16
-                && name != "lo"
-                && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':');
-            if !good {
-                return invalid(format!("`{name}` is not a name for a network interface"));
-            }
-            if !names.insert(name) {
-                return invalid(format!("two interfaces are named `{name}`"));
-            }
-            let elsewhere = self.leases.iter().find(|held| {
-                held.netns != lease.netns
-                    && is_alive(held)
-                    && held.interfaces.iter().any(|i| i.endpoint == interface.endpoint)
-            });
-            if let Some(held) = elsewhere {
-                let (id, path) = (interface.endpoint, held.path.display());
-                return invalid(format!("endpoint {id} is plugged into {path}: detach that first"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives new flows of a lease's endpoints to others, whoever sends them; those that it has go
-    /// on. For a task that is about to end. One that is not held changes nothing.
-    pub async fn close(&mut self, lease: &Lease) -> Report {
-        for held in self.leases.iter_mut().filter(|held| held.netns == lease.netns) {
-            held.closed = true;
-        }
-        self.round().await
-    }
-
-    /// Unplugs what a lease holds. One that is not held changes nothing.
-    pub async fn detach(&mut self, lease: &Lease) -> Report {
-        let (left, kept) = std::mem::take(&mut self.leases)
-            .into_iter()
-            .partition(|held| held.netns == lease.netns);
-        (self.leaving, self.leases) = (left, kept);
-        let report = self.round().await;
-        self.leaving.clear();
-        report
+    /// Leases whose namespace is gone: it is none of these.
+    fn gone(&self, tasks: &BTreeMap<NetnsId, Netns>) -> Vec<Lease> {
+        self.leases.iter().filter(|lease| !tasks.contains_key(&lease.netns)).cloned().collect()
     }
 
     /// All counters, summed over CPUs.
@@ -582,62 +669,6 @@ impl Engine {
         self.bpf.test_run(hook, ifindex, frame)
     }
 
-    /// How many entries the flow table has, as the collector's last whole walk found it, and how
-    /// many it has room for.
-    #[must_use]
-    pub fn flows(&self) -> (u64, u64) {
-        (self.flows, self.bpf.flow_capacity.into())
-    }
-
-    /// Collects flows that ended: a slice of the table in each call, so that a call every second
-    /// costs little. Returns how many entries it removed. `now_ns` is CLOCK_MONOTONIC.
-    pub fn collect_flows(&mut self, now_ns: u64) -> usize {
-        let table = &self.bpf.flows;
-        let steps = FLOW_STEPS.max(self.bpf.flow_capacity as usize / 64);
-        let mut removed = 0;
-        for _ in 0..steps {
-            let Ok(next) = table.next(self.flow_cursor.as_deref()) else { break };
-            let previous = std::mem::replace(&mut self.flow_cursor, next);
-            if previous.is_none() {
-                self.flows_seen = 0;
-            }
-            if self.flow_cursor.is_none() {
-                // Of the entry before the end nothing more will be said than that it was there.
-                self.flows = self.flows_seen + u64::from(previous.is_some());
-            }
-            // The entry before the cursor is judged: once removed it cannot lead on.
-            let Some(key) = previous.as_deref().and_then(codec::flow_key) else {
-                if self.flow_cursor.is_none() {
-                    break;
-                }
-                continue;
-            };
-            let read = |key: &_| {
-                let value = table.get(&codec::flow_bytes(key)).ok()??;
-                codec::flow_value(&value)
-            };
-            let Some(value) = read(&key) else { continue };
-            let partner = flow::partner(&key, &value);
-            let other = partner.as_ref().and_then(read);
-            if !flow::expired(now_ns, &key, &value, other.as_ref()) {
-                self.flows_seen += 1;
-            } else {
-                // The cursor may be the partner: then the walk begins anew, which is harmless.
-                for key in std::iter::once(key).chain(partner.filter(|_| other.is_some())) {
-                    let bytes = codec::flow_bytes(&key);
-                    removed += usize::from(table.delete(&bytes).is_ok());
-                    if self.flow_cursor.as_deref() == Some(bytes.as_slice()) {
-                        self.flows_seen = 0;
-                    }
-                }
-            }
-            if self.flow_cursor.is_none() {
-                break;
-            }
-        }
-        removed
-    }
-
     /// Removes everything that is ours: links, routes, the nft table, attachments, pins; and turns
     /// forwarding off where we turned it on.
     pub async fn teardown(mut self) -> Report {
@@ -645,14 +676,23 @@ impl Engine {
     }
 
     fn teardown_now(&mut self) -> Report {
-        underlay::stop_forwarding(&mut self.socket);
-        let mut report = self.reconcile_now(Desired::default());
+        underlay::restore_settings(&mut self.socket);
+        self.host = None;
+        let mut report = self.reconcile_now(Arc::default(), self.tasks());
         if let Ok(underlay) = self.underlay() {
             // A filter of an earlier daemon is not known to be at this link.
             let uplink = Some(underlay.ifindex);
             for hook in [Hook::FromUplink, Hook::ToUplink] {
                 let _ = self.bpf.detach(&mut self.socket, hook, uplink);
             }
+        }
+        let reserved = match self.unreserved.take() {
+            Some(why) => Err(io::Error::other(why)),
+            None => self.reserved.remove(),
+        };
+        if let Err(error) = reserved {
+            let message = format!("cannot give back reserved ports: {error}");
+            report.failures.push(Failure { key: None, message });
         }
         let directory = versioned(&self.config.pin_dir);
         if let Err(error) = fs::remove_dir_all(&directory) {
@@ -665,22 +705,23 @@ impl Engine {
     }
 }
 
-fn is_alive(lease: &Lease) -> bool {
-    Netns::open(&lease.path).is_ok_and(|netns| netns.id() == lease.netns)
+/// The published ports that the programs answer by what is pinned.
+fn answered(bpf: &Bpf) -> io::Result<BTreeSet<PortKey>> {
+    let entries = bpf.map(MapId::Published).dump(usize::from(u16::MAX) * 2)?;
+    let none = codec::LinkTable::default();
+    let ours = entries.into_iter().filter_map(|(key, value)| {
+        match codec::decode(MapId::Published, &key, &value, &none) {
+            (_, Value::Published { answers: Answers::Nowhere, .. }) => None,
+            (Key::Published(protocol, port), Value::Published { .. }) => Some((protocol, port)),
+            _ => None,
+        }
+    });
+    Ok(ours.collect())
 }
 
-/// Whether an object is part of what a lease asked for.
-fn concerns(key: &Key, netns: NetnsId, endpoints: &BTreeSet<EndpointId>) -> bool {
-    use mesh_dataplane::Ns;
-    match key {
-        Key::Sysctl { ns: Ns::Task(of), .. } | Key::Loopback(of) | Key::DefaultRoute(of) => {
-            *of == netns
-        }
-        Key::Hook(Hook::TaskLo(of)) => *of == netns,
-        Key::Endpoint(endpoint) => endpoints.contains(endpoint),
-        Key::HostRoute(_) => true,
-        key => key.veth().is_some_and(|endpoint| endpoints.contains(&endpoint)),
-    }
+fn io(what: &str) -> impl FnOnce(io::Error) -> OpenError {
+    let what = what.to_owned();
+    move |source| OpenError::Io { what, source }
 }
 
 /// Runs system calls on a thread of their own, which may visit other namespaces; without holding

@@ -3,9 +3,13 @@
 //! The node forwards that, so a firewall that drops what is forwarded drops it too, unseen by our
 //! counters. Its rules are its owner's: they are named here, with the remedy, and left alone.
 
-use std::{fs, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    process::Command,
+};
 
-use ipnetwork::IpNetwork;
+use ipnetwork::{IpNetwork, Ipv4Network};
 
 use crate::error::Missing;
 
@@ -47,17 +51,12 @@ fn tables(listing: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 fn judge(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
-    let drops = |line: &str| {
-        line.contains("hook forward") && line.contains("policy drop")
-            || line.starts_with(":FORWARD DROP")
-    };
-    // It accepts by policy, and refuses at its chain's end.
+    let chains = Chains::read(table);
+    // It goes by zones: what it does with which packets is not to be seen here.
     let zones = name == "inet firewalld";
-    if !zones && !table.lines().any(drops) {
-        return None;
-    }
-    let unknown: Vec<&str> =
-        ranges.iter().map(String::as_str).filter(|range| !table.contains(range)).collect();
+    let is_dropped =
+        |range: &&str| if zones { !table.contains(range) } else { chains.block(range) };
+    let unknown: Vec<&str> = ranges.iter().map(String::as_str).filter(is_dropped).collect();
     if unknown.is_empty() {
         return None;
     }
@@ -69,23 +68,155 @@ fn judge(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
         let add =
             |range: &str| format!("firewall-cmd --permanent --zone=trusted --add-source={range}");
         format!("{}; firewall-cmd --reload", each(&add))
-    } else if table.contains("DOCKER-USER") {
+    } else if table.contains("ufw-") && !chains.rules.contains_key("DOCKER-USER") {
+        each(&|range| format!("ufw route allow from {range}"))
+    } else if let Some(chain) =
+        ["DOCKER-USER", "FORWARD"].iter().find(|chain| chains.rules.contains_key(*chain))
+    {
         each(&|range| {
             format!(
-                "iptables -I DOCKER-USER -s {range} -j ACCEPT; iptables -I DOCKER-USER -d {range} \
+                "iptables -I {chain} -s {range} -j ACCEPT; iptables -I {chain} -d {range} \
                  -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
             )
         })
-    } else if table.contains("ufw-") {
-        each(&|range| format!("ufw route allow from {range}"))
     } else {
         let ranges = unknown.join(" and ");
-        format!("let its forward chain accept what comes from {ranges}, and answers to that")
+        format!(
+            "let its forward chain accept what comes from {ranges}, and answers to that, before it \
+             drops the rest"
+        )
     };
     let what = format!(
         "tasks do not reach the world: this host's firewall drops what it forwards (table {name})"
     );
     Some(Missing { what, remedy })
+}
+
+/// The chains of a table, as `nft` lists them or `iptables-save` does.
+#[derive(Debug, Default)]
+struct Chains<'a> {
+    rules: BTreeMap<&'a str, Vec<&'a str>>,
+    /// Those that see what is forwarded, and whether they drop what no rule decides.
+    forward: Vec<(&'a str, bool)>,
+}
+
+/// What a rule does with all packets of a range that come to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fate<'a> {
+    Drop,
+    Accept,
+    Return,
+    /// Another chain decides; `true`: or the end of this one.
+    Chain(&'a str, bool),
+    /// It is about some of them, or decides nothing.
+    Open,
+}
+
+impl<'a> Chains<'a> {
+    fn read(table: &'a str) -> Self {
+        let (mut chains, mut current) = (Self::default(), None);
+        for line in table.lines().map(str::trim) {
+            if let Some(name) = line.strip_prefix("chain ") {
+                current = name.strip_suffix(" {");
+                chains.rules.extend(current.map(|name| (name, Vec::new())));
+            } else if let Some(rest) = line.strip_prefix(':') {
+                let (name, policy) = rest.split_once(' ').unwrap_or((rest, ""));
+                chains.rules.insert(name, Vec::new());
+                if name == "FORWARD" {
+                    chains.forward.push((name, policy.starts_with("DROP")));
+                }
+            } else if let Some((name, rule)) =
+                line.strip_prefix("-A ").and_then(|rest| rest.split_once(' '))
+            {
+                chains.rules.entry(name).or_default().push(rule);
+            } else if line == "}" {
+                current = None;
+            } else if let Some(name) = current {
+                if line.starts_with("type ") && line.contains(" hook forward ") {
+                    chains.forward.push((name, line.contains("policy drop")));
+                } else {
+                    chains.rules.entry(name).or_default().push(line);
+                }
+            }
+        }
+        chains
+    }
+
+    /// Whether forwarded packets from a range are dropped.
+    fn block(&self, range: &str) -> bool {
+        let mut forward = self.forward.iter();
+        forward
+            .any(|&(name, policy)| self.drops(name, range, &mut BTreeSet::new()).unwrap_or(policy))
+    }
+
+    /// Whether a chain drops them; `None`: it leaves that to others. One that was seen did.
+    fn drops(&self, chain: &'a str, range: &str, seen: &mut BTreeSet<&'a str>) -> Option<bool> {
+        if !seen.insert(chain) {
+            return None;
+        }
+        for &rule in self.rules.get(chain)? {
+            match self.fate(rule, range) {
+                Fate::Drop => return Some(true),
+                Fate::Accept => return Some(false),
+                Fate::Return => return None,
+                Fate::Chain(other, last) => {
+                    let drops = self.drops(other, range, seen);
+                    if drops.is_some() || last {
+                        return drops;
+                    }
+                }
+                Fate::Open if self.admits(rule, range, &mut BTreeSet::new()) => return Some(false),
+                Fate::Open => {}
+            }
+        }
+        None
+    }
+
+    /// Whether a rule, or a chain that it leads to, accepts some packets of a range by name. Its
+    /// owner has thought of the tasks then.
+    fn admits(&self, rule: &'a str, range: &str, seen: &mut BTreeSet<&'a str>) -> bool {
+        // Behind a jump that names the range, no rule has to name it again.
+        let range = if rule.contains(range) { "" } else { range };
+        rule.split([' ', ',']).any(|word| match self.rules.get(word) {
+            Some(rules) => {
+                seen.insert(word) && rules.iter().any(|rule| self.admits(rule, range, seen))
+            }
+            None => word.eq_ignore_ascii_case("accept") && range.is_empty(),
+        })
+    }
+
+    fn fate(&self, rule: &'a str, range: &str) -> Fate<'a> {
+        // What is in quotes is one word, whatever it says.
+        let parts = rule.split('"').enumerate();
+        let mut words = parts.flat_map(|(part, text)| match part % 2 {
+            0 => text.split_whitespace().collect(),
+            _ => vec![text],
+        });
+        while let Some(word) = words.next() {
+            match word {
+                "-m" if words.next() != Some("comment") => return Fate::Open,
+                "saddr" | "-s" if words.next().is_some_and(|source| covers(source, range)) => {}
+                "ip" | "counter" | "log" | "-m" | "-j" | "jump" | "xt" | "target" => {}
+                "prefix" | "level" | "flags" | "group" | "--comment" => {
+                    words.next();
+                }
+                "drop" | "reject" | "DROP" | "REJECT" => return Fate::Drop,
+                "accept" | "ACCEPT" => return Fate::Accept,
+                "return" | "RETURN" => return Fate::Return,
+                "goto" | "-g" => {
+                    return words.next().map_or(Fate::Open, |to| Fate::Chain(to, true));
+                }
+                to if self.rules.contains_key(to) => return Fate::Chain(to, false),
+                _ => return Fate::Open,
+            }
+        }
+        Fate::Open
+    }
+}
+
+fn covers(outer: &str, inner: &str) -> bool {
+    let both = outer.parse::<Ipv4Network>().ok().zip(inner.parse().ok());
+    both.is_some_and(|(outer, inner)| outer.is_supernet_of(inner))
 }
 
 #[cfg(test)]
@@ -112,18 +243,79 @@ mod tests {
     fn each_firewall_has_its_remedy() {
         assert!(remedies(&filter("accept", "")).is_empty());
         for (more, remedy) in [
-            ("", "let its forward chain accept"),
+            ("", "iptables -I FORWARD -s 172.30.0.0/20"),
             ("\tchain DOCKER-USER {\n\t}\n", "iptables -I DOCKER-USER -s 172.30.0.0/20"),
             ("\tchain ufw-user-forward {\n\t}\n", "ufw route allow from 172.30.0.0/20"),
         ] {
             let said = remedies(&filter("drop", more));
             assert!(said.len() == 1 && said[0].starts_with(remedy), "{said:?}");
             let known = format!("\tchain x {{\n\t\tip saddr {RANGE} accept\n\t}}\n");
-            assert!(remedies(&filter("drop", &format!("{more}{known}"))).is_empty());
+            let table = filter("drop", &format!("{more}{known}"));
+            assert_eq!(remedies(&table), said, "forwarded packets do not come to that chain");
+            for jump in ["jump x", "oifname \"eth0\" jump x"] {
+                let table = table.replace("drop;\n", &format!("drop;\n\t\t{jump}\n"));
+                assert!(remedies(&table).is_empty(), "{jump}");
+            }
         }
+        let jump = format!("drop;\n\t\tip saddr {RANGE} oifname \"eth0\" jump x counter");
+        assert!(remedies(&filter(&jump, "\tchain x {\n\t\taccept\n\t}\n")).is_empty());
         let zones = "table inet firewalld {\n\tchain filter_FORWARD {\n\t}\n}\n";
         assert!(remedies(zones)[0].contains("--add-source=172.30.0.0/20; firewall-cmd --reload"));
         let old = "*filter\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\nCOMMIT\n";
         assert!(judge("old", old, &[RANGE.to_owned()]).is_some());
+    }
+
+    /// Whether it drops what no rule is about, as `nft` and `iptables-save` print it.
+    #[test]
+    fn a_chain_may_drop_the_rest_by_its_last_rule() {
+        let listed = |policy: &str, rules: &[&str]| {
+            let rules: String = rules.iter().map(|rule| format!("\t\t{rule}\n")).collect();
+            let table = format!(
+                "table inet filter {{\n\tset no {{\n\t\ttype ipv4_addr\n\t}}\n\n\
+                 \tchain refuse {{\n\t\tip saddr 192.0.2.9 return\n\t\tcounter drop\n\t}}\n\n\
+                 \tchain input {{\n\t\ttype filter hook input priority filter; policy accept;\n\
+                 \t\tdrop\n\t}}\n\n\
+                 \tchain forward {{\n\t\ttype filter hook forward priority filter; \
+                 policy {policy};\n{rules}\t}}\n}}\n"
+            );
+            remedies(&table)
+                .iter()
+                .any(|said| said.contains("accept what comes from 172.30.0.0/20"))
+        };
+        let some = "ct state established,related accept";
+        assert!(!listed("accept", &[]) && listed("drop", &[some]));
+        for last in [
+            "drop",
+            "reject",
+            "counter reject with icmpx admin-prohibited",
+            "log prefix \"no accept: \" level info drop comment \"all else\"",
+            "ip saddr 172.30.0.0/20 counter drop",
+            "ip saddr 172.16.0.0/12 drop",
+            "jump refuse",
+            "goto refuse",
+            "counter xt target \"REJECT\"",
+        ] {
+            assert!(listed("accept", &[some, "iifname \"br0\" accept", last]), "{last}");
+            assert!(!listed("accept", &[some, "accept", last]), "{last}");
+        }
+        for some_packets in [
+            "iifname \"eth1\" drop",
+            "ct state vmap { invalid : drop, new : jump refuse }",
+            "ip saddr != 172.30.0.0/20 drop",
+            "ip saddr 10.0.0.0/8 drop",
+            "limit rate 5/second reject",
+            "log prefix \"drop\"",
+        ] {
+            assert!(!listed("accept", &[some_packets]), "{some_packets}");
+        }
+        let saved = |rules: &str| {
+            let table = format!(
+                "*filter\n:INPUT DROP [0:0]\n:FORWARD ACCEPT [0:0]\n:MORE - [0:0]\n{rules}COMMIT\n"
+            );
+            judge("old", &table, &[RANGE.to_owned()]).is_some()
+        };
+        assert!(!saved("-A FORWARD -i eth1 -j DROP\n-A FORWARD -j LOG\n"));
+        assert!(saved("-A FORWARD -j REJECT --reject-with icmp-host-prohibited\n"));
+        assert!(saved("-A FORWARD -j MORE\n-A MORE -m comment --comment \"all else\" -j DROP\n"));
     }
 }

@@ -7,7 +7,8 @@
 //! The kernel is reached through rtnetlink ([`mod@netlink`], `rtnl`), `/proc/sys`, the `nft`
 //! program, and bpf(2) by way of `aya` (`bpf`, `bpf_sys`). Everything that is not ours is left as
 //! it is: ours are links named `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>` that carry our
-//! alias, routes of protocol 109, the table `ip mesh`, and what is pinned in our directory.
+//! alias, routes of protocol 109, the table `ip mesh`, what is pinned in our directory, and the
+//! reserved ports that a map there names.
 
 mod apply;
 mod bpf;
@@ -18,11 +19,15 @@ mod error;
 mod firewall;
 mod netlink;
 pub mod netns;
+mod news;
 mod nft;
 mod observe;
 mod packet;
 mod preflight;
+mod reserved;
 mod rtnl;
+mod seen;
+mod sockets;
 mod underlay;
 mod xfrm;
 
@@ -34,5 +39,6 @@ pub use firewall::obstacles;
 pub use netlink::NetlinkError;
 pub use packet::PacketSocket;
 pub use preflight::{Features, ensure_bpffs, preflight};
+pub use reserved::leave_free_ports;
 pub use underlay::{PublishOn, uplink_mtu};
 pub use xfrm::{Installed, KernelBackend, KernelConfig, KernelError, PeerUsage, Usage};

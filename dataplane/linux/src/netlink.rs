@@ -9,7 +9,7 @@
 use std::{
     ffi::CStr,
     io,
-    os::fd::{AsRawFd, FromRawFd, OwnedFd},
+    os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
 };
 
 use zeroize::Zeroize as _;
@@ -180,7 +180,11 @@ impl Socket {
         Self::open(libc::NETLINK_ROUTE)
     }
 
-    fn set(&self, level: i32, option: i32, value: &[u8]) -> io::Result<()> {
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+
+    pub(crate) fn set(&self, level: i32, option: i32, value: &[u8]) -> io::Result<()> {
         // SAFETY: pointer and length describe `value`.
         let result = unsafe {
             libc::setsockopt(

@@ -10,7 +10,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
     Desired, Hook, Key, LinkRef, MapId, NetnsId, Ns, Observed, Program, Stray, Tunnel, Value, Veth,
-    desired::LOOPBACK_IFINDEX,
+    desired::{LOOPBACK_IFINDEX, LOOPBACK_ON},
     object::{LINK_ALIAS, Vxlan, endpoint_of},
 };
 use mesh_types::{ids::EndpointId, mac::Mac, net::Mtu};
@@ -23,7 +23,8 @@ use crate::{
     netlink::Socket,
     netns::Netns,
     nft::Nft,
-    rtnl::{self, Link, Route},
+    rtnl::{self, Filter, Link, Route},
+    seen::{Seen, Tables, TaskTables},
 };
 
 /// Most entries of a map that one round looks at. Larger maps are not healed beyond it.
@@ -33,10 +34,25 @@ const DUMP_LIMIT: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct TaskNs {
     pub(crate) netns: Netns,
-    /// Opened inside it.
-    pub(crate) socket: Socket,
+    /// Opened inside it, once something is to be read or changed there.
+    socket: Option<Socket>,
     /// Its veths: index there.
     pub(crate) index_of: BTreeMap<EndpointId, u32>,
+}
+
+impl TaskNs {
+    fn new(netns: Netns) -> Self {
+        Self { netns, socket: None, index_of: BTreeMap::new() }
+    }
+
+    /// A socket inside it.
+    pub(crate) fn socket(&mut self, home: &Netns) -> Result<&mut Socket, OpError> {
+        let socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => self.netns.visit(home, Socket::route)?,
+        };
+        Ok(self.socket.insert(socket))
+    }
 }
 
 /// The kernel as one round sees it: what is there, and the handles to change it.
@@ -47,43 +63,44 @@ pub(crate) struct Round {
     pub(crate) observed: Observed,
 }
 
-/// Reads everything. `paths` are the namespaces of live attachments.
+/// By what the kernel is read.
+#[derive(Debug)]
+pub(crate) struct Kernel<'a> {
+    pub(crate) home: &'a Netns,
+    /// In the node's namespace.
+    pub(crate) socket: &'a mut Socket,
+    pub(crate) bpf: &'a Bpf,
+    pub(crate) nft: &'a mut Nft,
+    pub(crate) seen: &'a mut Seen,
+}
+
+/// Reads everything. `host` is what the node's namespace holds, `tasks` are the namespaces of live
+/// attachments.
 pub(crate) fn observe(
-    home: &Netns,
-    socket: &mut Socket,
-    bpf: &Bpf,
-    nft: &mut Nft,
-    paths: &BTreeMap<NetnsId, PathBuf>,
+    Kernel { home, socket, bpf, nft, seen }: Kernel<'_>,
+    host: &Tables,
+    tasks: BTreeMap<NetnsId, Netns>,
     desired: &Desired,
 ) -> Result<Round, OpError> {
     let mut round = Round::default();
-    let veths = round.node_links(socket, desired)?;
-    for (id, path) in paths {
-        // One that ended since it was looked at has nothing to observe.
-        if let Ok(task) = open_task(home, *id, path) {
-            round.tasks.insert(*id, task);
-        }
-    }
+    let veths = round.node_links(&host.links, desired);
+    round.tasks = tasks.into_iter().map(|(id, netns)| (id, TaskNs::new(netns))).collect();
+    seen.update(home, socket, &mut round.tasks)?;
     for (endpoint, link) in &veths {
         round.put(Key::Veth(*endpoint), Value::Veth(unplugged(link)));
     }
+    let host_ends = veths.iter().map(|(endpoint, link)| (link.index, (*endpoint, link))).collect();
     let tasks: Vec<NetnsId> = round.tasks.keys().copied().collect();
     for id in tasks {
-        round.task_objects(home, id, &veths, desired)?;
+        let Some(held) = seen.get(id) else { continue };
+        round.task_objects(home, id, held, &host_ends, desired)?;
+        let place = (LinkRef::Index(LOOPBACK_IFINDEX), LOOPBACK_IFINDEX, rtnl::EGRESS);
+        round.filters(&held.filters, bpf, Ns::Task(id), place, |_| Some(Hook::TaskLo(id)));
     }
-    round.node_objects(socket, nft, desired)?;
-    round.hooks(socket, bpf, desired)?;
+    round.node_objects(socket, nft, host, desired)?;
+    round.hooks(socket, bpf, &host.links, desired)?;
     round.maps(bpf)?;
     Ok(round)
-}
-
-fn open_task(home: &Netns, id: NetnsId, path: &Path) -> Result<TaskNs, OpError> {
-    let netns = Netns::open(path)?;
-    if netns.id() != id {
-        return Err(OpError::NoNetns);
-    }
-    let socket = netns.visit(home, Socket::route)?;
-    Ok(TaskNs { netns, socket, index_of: BTreeMap::new() })
 }
 
 /// A pair whose task side is in no attached namespace.
@@ -162,14 +179,10 @@ impl Round {
         self.observed.objects.insert(key, value);
     }
 
-    fn node_links(
-        &mut self,
-        socket: &mut Socket,
-        desired: &Desired,
-    ) -> Result<BTreeMap<EndpointId, Link>, OpError> {
+    fn node_links(&mut self, links: &[Link], desired: &Desired) -> BTreeMap<EndpointId, Link> {
         let mut veths = BTreeMap::new();
-        for link in rtnl::links(socket)? {
-            if let Some(tunnel) = tunnel(&link) {
+        for link in links {
+            if let Some(tunnel) = tunnel(link) {
                 self.links.insert(LinkRef::Vxlan(tunnel), link.index);
                 let value = Value::Vxlan(Vxlan {
                     port: link.vxlan_port.unwrap_or(0),
@@ -178,42 +191,40 @@ impl Round {
                     collects_metadata: link.vxlan_metadata && !link.vxlan_learning,
                 });
                 self.put(Key::Vxlan(tunnel), value);
-            } else if let Some(endpoint) = our_veth(&link).or_else(|| wanted_veth(&link, desired)) {
+            } else if let Some(endpoint) = our_veth(link).or_else(|| wanted_veth(link, desired)) {
                 self.links.insert(LinkRef::Veth(endpoint), link.index);
-                veths.insert(endpoint, link);
-            } else if is_stray(&link) {
-                let stray = Stray::Link { index: link.index, name: link.name };
+                veths.insert(endpoint, link.clone());
+            } else if is_stray(link) {
+                let stray = Stray::Link { index: link.index, name: link.name.clone() };
                 self.put(Key::Stray(Ns::Node, stray), Value::Present);
             }
         }
-        Ok(veths)
+        veths
     }
 
     fn task_objects(
         &mut self,
         home: &Netns,
         id: NetnsId,
-        veths: &BTreeMap<EndpointId, Link>,
+        TaskTables { tables: Tables { links, addresses, routes }, all, .. }: &TaskTables,
+        host_ends: &BTreeMap<u32, (EndpointId, &Link)>,
         desired: &Desired,
     ) -> Result<(), OpError> {
         let Some(mut task) = self.tasks.remove(&id) else { return Ok(()) };
-        let links = rtnl::links(&mut task.socket)?;
-        let addresses = rtnl::addresses(&mut task.socket)?;
-        let routes = rtnl::routes(&mut task.socket)?;
-        for link in &links {
+        for link in links {
             if link.flags & rtnl::IFF_LOOPBACK != 0 {
-                if link.works() && has_loopback(&addresses, &routes) {
+                if link.works() && has_loopback(addresses, routes) {
                     self.put(Key::Loopback(id), Value::Present);
                 }
                 continue;
             }
             // The pair's two ends name each other.
-            let ours = veths.iter().find(|(_, host)| {
-                link.kind == "veth"
-                    && host.peer == Some(link.index)
-                    && link.peer == Some(host.index)
-            });
-            let Some((endpoint, host)) = ours else { continue };
+            let other = link.peer.filter(|_| link.kind == "veth");
+            let other = other.and_then(|peer| host_ends.get(&peer));
+            let Some((endpoint, host)) = other.filter(|(_, host)| host.peer == Some(link.index))
+            else {
+                continue;
+            };
             task.index_of.insert(*endpoint, link.index);
             let veth = Veth {
                 netns: Some(id),
@@ -229,11 +240,11 @@ impl Round {
         let endpoint_at: BTreeMap<u32, EndpointId> =
             task.index_of.iter().map(|(endpoint, index)| (*index, *endpoint)).collect();
         let mut broken = BTreeSet::new();
-        for (index, address) in addresses {
+        for &(index, address) in addresses {
             // Addresses that the task gave itself are its own affair (the source guard drops them).
             let key = endpoint_at.get(&index).map(|endpoint| Key::Address(*endpoint, address));
             if let Some(key) = key.filter(|key| desired.objects.contains_key(key)) {
-                if has_routes(&routes, index, address) {
+                if has_routes(routes, index, address) {
                     self.put(key, Value::Present);
                 } else {
                     broken.insert(index);
@@ -254,9 +265,10 @@ impl Round {
                 _ => self.put(Key::Stray(Ns::Task(id), stray_route(route)), Value::Present),
             }
         }
-        let wanted = sysctls(desired, Ns::Task(id));
-        if !wanted.is_empty() {
-            let values = task.netns.visit(home, || Ok(read_sysctls(&wanted)))?;
+        let (told, unread) = settings(desired, Ns::Task(id), links.iter().chain([all]));
+        self.observed.objects.extend(told);
+        if !unread.is_empty() {
+            let values = task.netns.visit(home, || Ok(read_sysctls(&unread)))?;
             self.observed.objects.extend(values);
         }
         self.tasks.insert(id, task);
@@ -267,10 +279,18 @@ impl Round {
         &mut self,
         socket: &mut Socket,
         nft: &mut Nft,
+        host: &Tables,
         desired: &Desired,
     ) -> Result<(), OpError> {
-        self.observed.objects.extend(read_sysctls(&sysctls(desired, Ns::Node)));
-        for route in rtnl::routes(socket)? {
+        let (told, unread) = settings(desired, Ns::Node, host.links.iter());
+        for (key, value) in told.into_iter().chain(read_sysctls(&unread)) {
+            // What the host itself turned on is on, and stays its own.
+            let wanted = desired.objects.get(&key).filter(|wanted| **wanted == loopback_on());
+            let on = wanted.filter(|_| value != Value::Sysctl("0".to_owned()));
+            let value = on.cloned().unwrap_or(value);
+            self.put(key, value);
+        }
+        for route in &host.routes {
             if !route.is_main() || route.protocol != rtnl::ROUTE_PROTOCOL {
                 continue;
             }
@@ -281,10 +301,10 @@ impl Round {
                     let link = self.links.link(oif);
                     self.put(Key::HostRoute(to.ip()), Value::HostRoute(link));
                 }
-                _ => self.put(Key::Stray(Ns::Node, stray_route(&route)), Value::Present),
+                _ => self.put(Key::Stray(Ns::Node, stray_route(route)), Value::Present),
             }
         }
-        for (index, address) in rtnl::addresses(socket)? {
+        for &(index, address) in &host.addresses {
             let link_local = matches!(address.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
             if self.links.is_ours(index) && !link_local {
                 let stray = Stray::Address { index, address };
@@ -305,52 +325,50 @@ impl Round {
         Ok(())
     }
 
-    fn hooks(&mut self, socket: &mut Socket, bpf: &Bpf, desired: &Desired) -> Result<(), OpError> {
+    fn hooks(
+        &mut self,
+        socket: &mut Socket,
+        bpf: &Bpf,
+        links: &[Link],
+        desired: &Desired,
+    ) -> Result<(), OpError> {
         let uplink = match desired.objects.get(&Key::Hook(Hook::FromUplink)) {
             Some(Value::Hook(Program::Current(LinkRef::Index(index)))) => *index,
             _ => 0,
         };
-        let mut pinned = BTreeSet::new();
-        for (hook, TcxInfo { link, program, ifindex }) in bpf.pinned()? {
-            let current = ifindex != 0 && bpf.is_current(hook, program);
-            let at = self.links.link(ifindex);
-            let state = if current { Program::Current(at) } else { Program::Stale };
-            self.put(Key::Hook(hook), Value::Hook(state));
-            pinned.insert(link);
-        }
-        let tasks: Vec<NetnsId> = self.tasks.keys().copied().collect();
-        for id in tasks {
-            let Some(mut task) = self.tasks.remove(&id) else { continue };
-            let at = LinkRef::Index(LOOPBACK_IFINDEX);
-            let hook = |_: &str| Some(Hook::TaskLo(id));
-            let place = (at, LOOPBACK_IFINDEX, rtnl::EGRESS);
-            self.filters(&mut task.socket, bpf, Ns::Task(id), place, hook)?;
-            self.tasks.insert(id, task);
-        }
+        let pinned: BTreeMap<Hook, TcxInfo> = bpf.pinned()?.into_iter().collect();
+        let pins: BTreeSet<u32> = pinned.values().map(|info| info.link).collect();
         let one_way = if bpf.tcx { BTreeSet::new() } else { rtnl::ingress_only(socket)? };
-        for link in rtnl::links(socket)? {
+        for link in links {
+            let at = self.links.link(link.index);
             if bpf.tcx {
                 for side in [TCX_INGRESS, TCX_EGRESS] {
                     for (program, by) in bpf_sys::attached(link.index, side)? {
-                        if !pinned.contains(&by) && bpf.is_ours(program) {
+                        if !pins.contains(&by) && bpf.is_ours(program) {
                             let (index, egress) = (link.index, side == TCX_EGRESS);
                             let stray = Stray::Tcx { index, program, link: by, egress };
                             self.put(Key::Stray(Ns::Node, stray), Value::Present);
                         }
                     }
                 }
-                continue;
             }
-            let at = self.links.link(link.index);
             // There both sides are one.
             let sides = [rtnl::INGRESS, rtnl::EGRESS];
             let sides = &sides[..if one_way.contains(&link.index) { 1 } else { 2 }];
             for &parent in sides {
                 let hook = |name: &str| hook_at(at, parent, name, uplink);
-                if hook("").is_some() {
-                    self.filters(socket, bpf, Ns::Node, (at, link.index, parent), hook)?;
+                let by_filter = |hook| !bpf.is_pinned(hook) && !pinned.contains_key(&hook);
+                if hook("").is_some_and(by_filter) {
+                    let filters = rtnl::filters(socket, link.index, parent)?;
+                    self.filters(&filters, bpf, Ns::Node, (at, link.index, parent), hook);
                 }
             }
+        }
+        for (hook, TcxInfo { program, ifindex, .. }) in pinned {
+            let current = ifindex != 0 && bpf.is_current(hook, program);
+            let at = self.links.link(ifindex);
+            let state = if current { Program::Current(at) } else { Program::Stale };
+            self.put(Key::Hook(hook), Value::Hook(state));
         }
         Ok(())
     }
@@ -359,13 +377,13 @@ impl Round {
     /// which hook it is at.
     fn filters(
         &mut self,
-        socket: &mut Socket,
+        filters: &[Filter],
         bpf: &Bpf,
         ns: Ns,
         (at, index, parent): (LinkRef, u32, u32),
         hook: impl Fn(&str) -> Option<Hook>,
-    ) -> Result<(), OpError> {
-        for filter in rtnl::filters(socket, index, parent)? {
+    ) {
+        for filter in filters {
             let Some(hook) = hook(&filter.name) else { continue };
             let current = filter.program.is_some_and(|program| bpf.is_current(hook, program));
             if filter.ours {
@@ -377,7 +395,6 @@ impl Round {
                 self.put(Key::Stray(ns, stray), Value::Present);
             }
         }
-        Ok(())
     }
 
     fn maps(&mut self, bpf: &Bpf) -> Result<(), OpError> {
@@ -417,9 +434,41 @@ fn is_multicast(address: IpAddr) -> bool {
     address.is_multicast() || address == IpAddr::from([255, 255, 255, 255])
 }
 
-fn sysctls(desired: &Desired, of: Ns) -> Vec<Key> {
-    let is = |key: &&Key| matches!(key, Key::Sysctl { ns, .. } if *ns == of);
-    desired.objects.keys().filter(is).cloned().collect()
+/// The settings of a namespace that are wanted: those that the links told, and those to be read.
+fn settings<'a>(
+    desired: &Desired,
+    of: Ns,
+    links: impl Iterator<Item = &'a Link>,
+) -> (Vec<(Key, Value)>, Vec<Key>) {
+    let links: BTreeMap<&str, &Link> = links.map(|link| (link.name.as_str(), link)).collect();
+    let (mut told, mut unread) = (Vec::new(), Vec::new());
+    // Of thousands of namespaces, these keys are side by side.
+    let first = Key::Sysctl { ns: of, veth: None, path: String::new() };
+    for key in desired.objects.range(first..).map(|(key, _)| key) {
+        let Key::Sysctl { ns, path, .. } = key else { break };
+        if *ns != of {
+            break;
+        }
+        let about = path.strip_prefix("net/").and_then(|path| path.split_once("/conf/"));
+        let about = about.and_then(|(version, path)| Some((version, path.rsplit_once('/')?)));
+        let link = about.map(|(_, (name, _))| links.get(name));
+        match (about, link) {
+            // It has none before it is there.
+            (_, Some(None)) => {}
+            (Some((version, (_, setting))), Some(Some(link))) => {
+                match link.setting(version, setting) {
+                    Some(value) => told.push((key.clone(), Value::Sysctl(value.to_string()))),
+                    None => unread.push(key.clone()),
+                }
+            }
+            _ => unread.push(key.clone()),
+        }
+    }
+    (told, unread)
+}
+
+fn loopback_on() -> Value {
+    Value::Sysctl(LOOPBACK_ON.to_owned())
 }
 
 /// Reads settings in the calling thread's namespace. One that is not there is left out.

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeSet,
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     os::fd::{AsRawFd, BorrowedFd},
 };
@@ -10,9 +11,12 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_types::mac::Mac;
 
-use crate::netlink::{
-    NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NetlinkError, Request, Socket, attrs, text_of, u16_at,
-    u32_at,
+use crate::{
+    netlink::{
+        NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NetlinkError, Reply, Request, Socket, attrs,
+        text_of, u16_at, u32_at,
+    },
+    news::PeerId,
 };
 
 /// `rtm_protocol` of our routes, by which we know them again. Free in `rtnetlink.h` and in
@@ -37,6 +41,9 @@ const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_IFALIAS: u16 = 20;
 const IFLA_NET_NS_FD: u16 = 28;
+const IFLA_AF_SPEC: u16 = 26;
+const IFLA_INET_CONF: u16 = 1;
+const IFLA_INET6_CONF: u16 = 2;
 const IFLA_GSO_MAX_SIZE: u16 = 41;
 const IFLA_EXT_MASK: u16 = 29;
 const RTEXT_FILTER_SKIP_STATS: u32 = 1 << 3;
@@ -68,12 +75,61 @@ pub(crate) struct Link {
     pub(crate) vxlan_port: Option<u16>,
     pub(crate) vxlan_metadata: bool,
     pub(crate) vxlan_learning: bool,
+    settings: Settings,
+}
+
+/// What `/proc/sys/net/ipv{4,6}/conf/LINK` has, as far as we set it. There the kernel looks for the
+/// file among those of all namespaces, so with many of them it is slow.
+#[derive(Debug, Clone, Default)]
+struct Settings {
+    forwarding: Option<u32>,
+    rp_filter: Option<u32>,
+    accept_local: Option<u32>,
+    route_localnet: Option<u32>,
+    accept_ra: Option<u32>,
+    disable_ipv6: Option<u32>,
+}
+
+impl Settings {
+    fn parse(spec: &[u8]) -> Self {
+        let mut settings = Self::default();
+        for (family, values) in attrs(spec) {
+            let at = |wanted: u16, index: usize| {
+                let mut found = attrs(values).filter(|(kind, _)| *kind == wanted);
+                u32_at(found.next()?.1, index * 4)
+            };
+            // By their places in `linux/ip.h`, which counts from 1, and `linux/ipv6.h`.
+            if i32::from(family) == libc::AF_INET {
+                settings.forwarding = at(IFLA_INET_CONF, 0);
+                settings.rp_filter = at(IFLA_INET_CONF, 7);
+                settings.accept_local = at(IFLA_INET_CONF, 22);
+                settings.route_localnet = at(IFLA_INET_CONF, 25);
+            } else if i32::from(family) == libc::AF_INET6 {
+                settings.accept_ra = at(IFLA_INET6_CONF, 3);
+                settings.disable_ipv6 = at(IFLA_INET6_CONF, 26);
+            }
+        }
+        settings
+    }
 }
 
 impl Link {
     /// Whether it does what links of ours do: up, resolving addresses, nobody's port.
     pub(crate) fn works(&self) -> bool {
         self.flags & (IFF_UP | IFF_NOARP) == IFF_UP && self.master.is_none()
+    }
+
+    /// A setting by its path below `/proc/sys/net/ipv{4,6}/conf/LINK`; `None`: it was not read.
+    pub(crate) fn setting(&self, version: &str, name: &str) -> Option<u32> {
+        match (version, name) {
+            ("ipv4", "forwarding") => self.settings.forwarding,
+            ("ipv4", "rp_filter") => self.settings.rp_filter,
+            ("ipv4", "accept_local") => self.settings.accept_local,
+            ("ipv4", "route_localnet") => self.settings.route_localnet,
+            ("ipv6", "accept_ra") => self.settings.accept_ra,
+            ("ipv6", "disable_ipv6") => self.settings.disable_ipv6,
+            _ => None,
+        }
     }
 }
 
@@ -97,6 +153,7 @@ fn parse_link(body: &[u8]) -> Option<Link> {
             IFLA_MASTER => link.master = u32_at(value, 0).filter(|master| *master != 0),
             IFLA_IFALIAS => link.alias = text_of(value),
             IFLA_LINKINFO => parse_info(value, &mut link),
+            IFLA_AF_SPEC => link.settings = Settings::parse(value),
             _ => {}
         }
     }
@@ -477,6 +534,34 @@ pub(crate) fn delete_route(
     socket.change(request.u32(RTA_PRIORITY, metric))
 }
 
+const NETNSA_NSID: u16 = 1;
+const NETNSA_FD: u16 = 3;
+/// `NETNSA_NSID_NOT_ASSIGNED`, which also asks for one of the kernel's choice.
+const NO_PEER_ID: i32 = -1;
+
+/// What the socket's namespace calls another one, which gets an id if it has none.
+pub(crate) fn peer_id(socket: &mut Socket, netns: BorrowedFd) -> Result<PeerId, NetlinkError> {
+    let about = |kind: u16| Request::new(kind, 0, &[0; 4]).u32(NETNSA_FD, netns.as_raw_fd() as u32);
+    if let Some(id) = known_id(socket.get(about(libc::RTM_GETNSID))?) {
+        return Ok(id);
+    }
+    let new = about(libc::RTM_NEWNSID).attr(NETNSA_NSID, &NO_PEER_ID.to_ne_bytes());
+    match socket.change(new) {
+        // The kernel gave it one meanwhile.
+        Err(error) if !error.is(libc::EEXIST) => return Err(error),
+        _ => {}
+    }
+    let id = known_id(socket.get(about(libc::RTM_GETNSID))?);
+    id.ok_or_else(|| io::Error::other("a network namespace got no id").into())
+}
+
+fn known_id(reply: Option<Reply>) -> Option<PeerId> {
+    let reply = reply?;
+    let (_, id) = attrs(reply.body.get(4..)?).find(|(kind, _)| *kind == NETNSA_NSID)?;
+    let id = u32_at(id, 0)? as i32;
+    (id != NO_PEER_ID).then_some(PeerId(id))
+}
+
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 
@@ -486,6 +571,23 @@ fn ndmsg(address: IpAddr, index: u32) -> [u8; 12] {
     bytes[4..8].copy_from_slice(&index.to_ne_bytes());
     bytes[8..10].copy_from_slice(&NUD_PERMANENT.to_ne_bytes());
     bytes
+}
+
+const NETCONFA_IFINDEX: u16 = 1;
+const NETCONFA_RP_FILTER: u16 = 3;
+/// Stands for the settings that count for all links.
+const NETCONFA_IFINDEX_ALL: i32 = -1;
+
+/// What `/proc/sys/net/ipv4/conf/all` has, as if that were a link.
+pub(crate) fn all_links(socket: &mut Socket) -> Result<Link, NetlinkError> {
+    let request = Request::new(libc::RTM_GETNETCONF, 0, &[libc::AF_INET as u8, 0, 0, 0])
+        .attr(NETCONFA_IFINDEX, &NETCONFA_IFINDEX_ALL.to_ne_bytes());
+    let reply = socket.get(request)?;
+    let body = reply.as_ref().and_then(|reply| reply.body.get(4..)).unwrap_or_default();
+    let rp_filter = attrs(body).find(|(kind, _)| *kind == NETCONFA_RP_FILTER);
+    let rp_filter = rp_filter.and_then(|(_, value)| u32_at(value, 0));
+    let settings = Settings { rp_filter, ..Settings::default() };
+    Ok(Link { name: "all".to_owned(), settings, ..Link::default() })
 }
 
 /// Permanent neighbour entries: link, address, MAC.
@@ -528,6 +630,31 @@ pub(crate) fn delete_neighbour(
 ) -> Result<(), NetlinkError> {
     let request =
         Request::new(libc::RTM_DELNEIGH, 0, &ndmsg(address, index)).attr(NDA_DST, &octets(address));
+    socket.change(request)
+}
+
+const NDTA_NAME: u16 = 1;
+const NDTA_PARMS: u16 = 6;
+const NDTPA_IFINDEX: u16 = 1;
+const NDTPA_RETRANS_TIME: u16 = 5;
+const NDTPA_MCAST_PROBES: u16 = 11;
+/// In milliseconds. The kernel's own are 1000 and 3: a task that calls another one a moment before
+/// the node knows it would wait for a second. Our programs answer these questions on the node, so
+/// they cost nothing.
+const ARP_INTERVAL: u64 = 100;
+/// Three seconds in all, as by default.
+const ARP_PROBES: u32 = 30;
+
+/// Lets a link ask for the MACs of addresses more often.
+pub(crate) fn quick_arp(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
+    let request = Request::new(libc::RTM_SETNEIGHTBL, 0, &[libc::AF_INET as u8, 0, 0, 0])
+        .text(NDTA_NAME, "arp_cache")
+        .nest(NDTA_PARMS, &[], |request| {
+            request
+                .u32(NDTPA_IFINDEX, index)
+                .attr(NDTPA_RETRANS_TIME, &ARP_INTERVAL.to_ne_bytes())
+                .u32(NDTPA_MCAST_PROBES, ARP_PROBES)
+        });
     socket.change(request)
 }
 

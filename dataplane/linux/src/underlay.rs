@@ -2,19 +2,22 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     net::IpAddr,
 };
 
 use ipnetwork::IpNetwork;
-use mesh_dataplane::{Underlay, desired::FORWARDING};
+use mesh_dataplane::{
+    Underlay,
+    desired::{FORWARDING, LOOPBACK_ON, LOOPBACK_SETTINGS},
+};
 use mesh_types::{mac::Mac, net::Mtu};
 
 use crate::{
-    error::OpError,
     netlink::Socket,
     observe::{is_ours, sysctl_path},
-    rtnl::{self, Link},
+    rtnl::{self, Link, Route},
+    seen::Tables,
 };
 
 /// Where published ports answer.
@@ -40,16 +43,17 @@ impl PublishOn {
     }
 }
 
-/// Reads the underlay. `name` is the uplink's; without it the link that has `vtep`.
+/// Reads the underlay. `host` is what the node's namespace holds, `name` the uplink's; without it
+/// the link that has `vtep`.
 pub(crate) fn read(
     socket: &mut Socket,
+    host: &Tables,
     publish: &PublishOn,
     name: Option<&str>,
     vtep: IpAddr,
     vteps: impl Iterator<Item = IpAddr>,
-) -> Result<Result<Underlay, String>, OpError> {
-    let links = rtnl::links(socket)?;
-    let addresses = rtnl::addresses(socket)?;
+) -> Result<Underlay, String> {
+    let Tables { links, addresses, routes } = host;
     let uplink = match name {
         Some(name) => links.iter().find(|link| link.name == name),
         None => {
@@ -58,56 +62,71 @@ pub(crate) fn read(
         }
     };
     let Some(uplink) = uplink else {
-        return Ok(Err(match name {
+        return Err(match name {
             Some(name) => format!("there is no link {name}: name another with --uplink"),
             None => format!("no link has the address {vtep}: check --data-path-addr"),
-        }));
+        });
     };
     let next_hops = next_hops(socket, vteps);
-    Ok(Ok(Underlay {
+    Ok(Underlay {
         ifindex: uplink.index,
         name: uplink.name.clone(),
         mtu: Mtu::new(uplink.mtu).unwrap_or(Mtu::MAX),
         mac: uplink.mac.unwrap_or(Mac([0; 6])),
         vtep,
-        addresses: own_addresses(&links, &addresses, publish),
-        entrances: entrances(&links, &addresses, publish, uplink.index),
+        addresses: own_addresses(links, addresses, publish),
+        entrances: entrances(links, addresses, publish, uplink.index),
+        bare: links.iter().filter(|link| link.mac.is_none()).map(|link| link.index).collect(),
         next_hops,
         one_way: BTreeSet::new(),
-        unforwarded: unforwarded(&links, &addresses, uplink.index),
-    }))
+        unforwarded: unforwarded(links, addresses, routes, uplink.index),
+    })
 }
 
-/// Links with an address of IPv4, and the uplink, unless they are ours or the host forwards from
-/// them by its own will.
-fn unforwarded(links: &[Link], addresses: &[(u32, IpNetwork)], uplink: u32) -> BTreeSet<String> {
+/// Links with an address of IPv4 or a route by them, and the uplink, unless they are ours or the
+/// host forwards from them by its own will.
+fn unforwarded(
+    links: &[Link],
+    addresses: &[(u32, IpNetwork)],
+    routes: &[Route],
+    uplink: u32,
+) -> BTreeSet<String> {
+    // Some have no address of their own, and lead to the world all the same.
+    let ways: BTreeSet<u32> =
+        routes.iter().filter(|route| route.v4 && route.is_main()).filter_map(|r| r.oif).collect();
     let used = |link: &&Link| {
         let own = |(index, address): &(u32, IpNetwork)| *index == link.index && address.is_ipv4();
         // One that lost its address keeps the setting, and must not become a way for strangers.
-        let kept = || forwarding(&link.name).is_ok_and(|value| value == FORWARDING);
-        link.index == uplink || addresses.iter().any(own) || kept()
+        let kept = || forwarding(link).is_some_and(|value| value == FORWARDING);
+        link.index == uplink || ways.contains(&link.index) || addresses.iter().any(own) || kept()
     };
     let ours = |link: &&Link| is_ours(link) || link.flags & rtnl::IFF_LOOPBACK != 0;
     // Nobody calls a link by what would mean more than a name in an nft table.
     let plain = |link: &&Link| !link.name.contains(['"', '\\', '*']);
-    let by_us = |link: &&Link| matches!(forwarding(&link.name).as_deref(), Ok("0" | FORWARDING));
+    let by_us = |link: &&Link| matches!(forwarding(link).as_deref(), Some("0" | FORWARDING));
     let found = links.iter().filter(|link| !ours(link)).filter(plain).filter(used).filter(by_us);
     found.map(|link| link.name.clone()).collect()
 }
 
-fn forwarding(link: &str) -> io::Result<String> {
-    let text = fs::read_to_string(forwarding_path(link))?;
-    Ok(text.trim_end().to_owned())
+fn forwarding(link: &Link) -> Option<String> {
+    link.setting("ipv4", "forwarding").map(|value| value.to_string())
 }
 
 fn forwarding_path(link: &str) -> std::path::PathBuf {
     sysctl_path(&format!("net/ipv4/conf/{link}/forwarding"))
 }
 
-/// Turns forwarding off again where we turned it on.
-pub(crate) fn stop_forwarding(socket: &mut Socket) {
+/// Turns off again what we turned on: forwarding, and what `lo` takes.
+pub(crate) fn restore_settings(socket: &mut Socket) {
+    for setting in LOOPBACK_SETTINGS {
+        let path = sysctl_path(&format!("net/ipv4/conf/lo/{setting}"));
+        if fs::read_to_string(&path).is_ok_and(|value| value.trim_end() == LOOPBACK_ON) {
+            // One that cannot be written now could not be before.
+            let _ = fs::write(path, "0");
+        }
+    }
     for link in rtnl::links(socket).unwrap_or_default() {
-        if forwarding(&link.name).is_ok_and(|value| value == FORWARDING) {
+        if forwarding(&link).is_some_and(|value| value == FORWARDING) {
             // A link that went meanwhile forwards nothing.
             let _ = fs::write(forwarding_path(&link.name), "0");
         }
@@ -122,8 +141,8 @@ pub(crate) fn stop_forwarding(socket: &mut Socket) {
 pub fn uplink_mtu(name: Option<&str>, vtep: IpAddr) -> Result<Mtu, String> {
     let unanswered = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
     let mut socket = Socket::route().map_err(|error| unanswered(&error))?;
-    let underlay = read(&mut socket, &PublishOn::All, name, vtep, std::iter::empty());
-    Ok(underlay.map_err(|error| unanswered(&error))??.mtu)
+    let host = Tables::read(&mut socket).map_err(|error| unanswered(&error))?;
+    Ok(read(&mut socket, &host, &PublishOn::All, name, vtep, std::iter::empty())?.mtu)
 }
 
 /// The node's addresses that peers and clients may know it by, with their links.
@@ -150,8 +169,7 @@ fn own_addresses(
     found
 }
 
-/// The links beside the uplink that published ports are called by. Their programs read Ethernet
-/// headers, which not every link has.
+/// The links beside the uplink that published ports are called by.
 fn entrances(
     links: &[Link],
     addresses: &[(u32, IpNetwork)],
@@ -162,7 +180,7 @@ fn entrances(
         return BTreeSet::new();
     }
     known(links, addresses)
-        .filter(|(link, ip)| link.index != uplink && link.mac.is_some() && ip.is_ipv4())
+        .filter(|(link, ip)| link.index != uplink && ip.is_ipv4())
         .filter(|(link, ip)| link.flags & rtnl::IFF_LOOPBACK == 0 && publish.names(link, *ip))
         .map(|(link, _)| link.index)
         .collect()
@@ -189,17 +207,16 @@ fn next_hops(socket: &mut Socket, vteps: impl Iterator<Item = IpAddr>) -> BTreeM
 
 /// The node's own networks and routes, without ours and without the default route: what a new
 /// network's subnet must not overlap.
-pub(crate) fn host_routes(socket: &mut Socket) -> Result<BTreeSet<IpNetwork>, OpError> {
-    let links = rtnl::links(socket)?;
+pub(crate) fn host_routes(Tables { links, addresses, routes }: &Tables) -> BTreeSet<IpNetwork> {
     let ours: BTreeSet<u32> =
         links.iter().filter(|link| is_ours(link)).map(|link| link.index).collect();
     let mut found = BTreeSet::new();
-    for (index, address) in rtnl::addresses(socket)? {
-        if !ours.contains(&index) && !is_link_local(address.ip()) {
+    for (index, address) in addresses {
+        if !ours.contains(index) && !is_link_local(address.ip()) {
             found.extend(IpNetwork::new(address.network(), address.prefix()));
         }
     }
-    for route in rtnl::routes(socket)? {
+    for route in routes {
         let foreign = route.is_main()
             && route.protocol != rtnl::ROUTE_PROTOCOL
             && route.oif.is_none_or(|oif| !ours.contains(&oif));
@@ -207,5 +224,5 @@ pub(crate) fn host_routes(socket: &mut Socket) -> Result<BTreeSet<IpNetwork>, Op
             found.insert(to);
         }
     }
-    Ok(found)
+    found
 }

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::Labels;
+use crate::{payload::PayloadRef, spec::Labels, template::quoted};
 
 /// What is not given is as the image has it, else as the node does.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -44,6 +44,8 @@ pub struct Container {
     pub swappiness: Option<u8>,
     /// Directories and files from outside.
     pub mounts: Vec<Mount>,
+    /// Secrets and configs of the cluster.
+    pub payloads: Vec<PayloadRef>,
     /// How to tell whether it is well.
     pub health: Option<Health>,
     /// What else keeps it in.
@@ -147,6 +149,39 @@ pub struct Ulimit {
     pub hard: Option<u64>,
 }
 
+impl Ulimit {
+    /// Reads a limit with its name: `nofile=1024:4096`. One number is both, -1 is no limit.
+    ///
+    /// # Errors
+    /// How one is written.
+    pub fn parse(text: &str) -> Result<(String, Self), String> {
+        let invalid = || format!("`{text}` is not a limit: use NAME=SOFT or NAME=SOFT:HARD");
+        let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
+        let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
+        let limit = |text: &str| match text.parse::<i64>() {
+            Ok(-1) => Ok(None),
+            Ok(number) => u64::try_from(number).map(Some).map_err(|_| invalid()),
+            Err(_) => Err(invalid()),
+        };
+        Ok((name.to_owned(), Self { soft: limit(soft)?, hard: limit(hard)? }))
+    }
+
+    /// Why it cannot be set under a name.
+    #[must_use]
+    pub fn fault(&self, name: &str) -> Option<String> {
+        if !ULIMITS.contains(&name) {
+            return Some(format!("invalid ulimit {}: use {}", quoted(name), ULIMITS.join(", ")));
+        }
+        let upside_down = self.hard.is_some_and(|hard| self.soft.is_none_or(|soft| soft > hard));
+        upside_down.then(|| {
+            format!(
+                "invalid ulimit {name}: the soft limit is above the hard one; write \
+                 {name}=SOFT:HARD"
+            )
+        })
+    }
+}
+
 /// A directory or file from outside.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
@@ -156,6 +191,17 @@ pub struct Mount {
     pub read_only: bool,
     /// What it is.
     pub source: MountSource,
+}
+
+impl Container {
+    /// Whether it writes to files that outlast it.
+    #[must_use]
+    pub fn keeps_files(&self) -> bool {
+        let keeps = |source: &MountSource| {
+            matches!(source, MountSource::Bind { .. } | MountSource::Volume { name: Some(_), .. })
+        };
+        self.mounts.iter().any(|mount| !mount.read_only && keeps(&mount.source))
+    }
 }
 
 /// What is mounted.
@@ -231,6 +277,8 @@ pub struct Privileges {
     pub seccomp_profile: Option<String>,
     /// AppArmor does not hold it.
     pub apparmor_unconfined: bool,
+    /// Another profile of AppArmor than the usual one, which its node must have.
+    pub apparmor_profile: Option<String>,
 }
 
 /// Where the output of a task goes.

@@ -150,6 +150,25 @@ long_id!(
     TaskId
 );
 
+impl TaskId {
+    /// The id of its container: 64 hexadecimal digits as Docker's, its own 128 bits twice.
+    #[must_use]
+    pub fn container_id(self) -> String {
+        format!("{0:032x}{0:032x}", self.0)
+    }
+
+    /// The host name of its container, unless that is given another: the first 12 digits of the
+    /// container's id, as Docker has it.
+    #[must_use]
+    pub fn hostname(self) -> String {
+        self.container_id()[..12].to_owned()
+    }
+}
+long_id!(
+    /// A secret or a config.
+    PayloadId
+);
+
 macro_rules! small_id {
     ($(#[$doc:meta])* $name:ident, $repr:ty, $what:literal, $min:expr, $max:expr) => {
         $(#[$doc])*
@@ -260,6 +279,12 @@ mod tests {
     fn long_ids_have_25_characters() {
         assert_eq!(NodeId::from_bits(0).to_string(), "0".repeat(25));
         assert_eq!(NodeId::from_bits(u128::MAX).to_string(), "f5lxx1zz5pnorynqglhzmsp33");
+    }
+
+    #[test]
+    fn containers_have_ids_as_dockers() {
+        let task = TaskId::from_bits(0x0012_3456_789a_bcde << 64);
+        assert_eq!((task.container_id().len(), &*task.hostname()), (64, "00123456789a"));
     }
 
     #[test]

@@ -9,14 +9,18 @@
 
 #![forbid(unsafe_code)]
 
+pub mod cause;
 pub mod container;
 pub mod encryption;
+pub mod fixtures;
+pub mod generic;
 pub mod ids;
 pub mod logging;
 pub mod mac;
 pub mod net;
 pub mod output;
 pub mod path;
+pub mod payload;
 pub mod placement;
 pub mod record;
 pub mod resources;
@@ -28,10 +32,11 @@ pub mod template;
 pub mod usage;
 pub mod volume;
 
+pub use cause::whole;
 pub use encryption::{Encryption, Suite};
 pub use ids::{
-    ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, Revision, ServiceId,
-    Spi, TaskId, Vni,
+    ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, PayloadId, Revision,
+    ServiceId, Spi, TaskId, Vni,
 };
 pub use mac::{Mac, MacKind};
 pub use net::{Mtu, Protocol};

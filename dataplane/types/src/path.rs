@@ -25,6 +25,9 @@ pub struct PathsResponse {
     pub mtu: Option<Mtu>,
     /// One per node that it shares an encrypted network with.
     pub paths: Vec<PathReport>,
+    /// What its operator should look at: firewalls that drop what tasks send, and more.
+    #[serde(default)]
+    pub advice: Vec<String>,
 }
 
 /// The encrypted path from the node that is asked to another one.

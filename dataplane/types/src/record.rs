@@ -154,6 +154,9 @@ pub struct ServiceRecord {
     pub vip: Option<IpAddr>,
     /// Its published ports; filled in on the ingress network alone.
     pub ports: Vec<PortSpec>,
+    /// Nobody wants tasks of it: once there are none, who calls it is refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub idle: bool,
 }
 
 /// An endpoint: one interface of one task.
@@ -175,6 +178,9 @@ pub struct EndpointRecord {
     pub service: ServiceId,
     /// Whether new flows go to it.
     pub state: EndpointState,
+    /// Ports of its own node that lead to it (`mode=host`); on the ingress network alone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<PortSpec>,
 }
 
 /// Whether new flows go to an endpoint.

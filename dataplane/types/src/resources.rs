@@ -1,6 +1,8 @@
-//! CPU time, memory and processes: what a node has, what a task may take, what is kept for it.
+//! What a node has, what a task may take of it, what is kept for it: CPU time, memory, processes,
+//! and things that the node's operator counts.
 
 use core::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,31 +15,54 @@ pub struct Amount {
     pub memory_bytes: u64,
 }
 
-impl Amount {
+/// What a node has, or what of it is kept for a task. Zero is none of it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Stock {
+    /// Billionths of a CPU.
+    pub nano_cpus: u64,
+    /// Bytes.
+    pub memory_bytes: u64,
+    /// How many things of each kind that has any, like `gpu`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub generic: BTreeMap<String, u64>,
+}
+
+impl Stock {
+    /// None of anything.
+    pub const NOTHING: &'static Self =
+        &Self { nano_cpus: 0, memory_bytes: 0, generic: BTreeMap::new() };
+
     /// This and that.
     #[must_use]
-    pub fn plus(self, other: Self) -> Self {
-        Self {
-            nano_cpus: self.nano_cpus.saturating_add(other.nano_cpus),
-            memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
-        }
+    pub fn plus(&self, other: &Self) -> Self {
+        self.with(other, u64::saturating_add)
     }
 
     /// What is left of it; never less than nothing.
     #[must_use]
-    pub fn minus(self, other: Self) -> Self {
-        Self {
-            nano_cpus: self.nano_cpus.saturating_sub(other.nano_cpus),
-            memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
-        }
+    pub fn minus(&self, other: &Self) -> Self {
+        self.with(other, u64::saturating_sub)
     }
 
     /// The smaller one of each.
     #[must_use]
-    pub fn min(self, other: Self) -> Self {
+    pub fn min(&self, other: &Self) -> Self {
+        self.with(other, u64::min)
+    }
+
+    /// How many things of a kind.
+    #[must_use]
+    pub fn count(&self, kind: &str) -> u64 {
+        self.generic.get(kind).copied().unwrap_or(0)
+    }
+
+    fn with(&self, other: &Self, join: fn(u64, u64) -> u64) -> Self {
+        let kinds: BTreeSet<&String> = self.generic.keys().chain(other.generic.keys()).collect();
+        let joined = |kind: &String| (kind.clone(), join(self.count(kind), other.count(kind)));
         Self {
-            nano_cpus: self.nano_cpus.min(other.nano_cpus),
-            memory_bytes: self.memory_bytes.min(other.memory_bytes),
+            nano_cpus: join(self.nano_cpus, other.nano_cpus),
+            memory_bytes: join(self.memory_bytes, other.memory_bytes),
+            generic: kinds.into_iter().map(joined).filter(|(_, count)| *count > 0).collect(),
         }
     }
 }
@@ -52,12 +77,12 @@ pub struct Limits {
 }
 
 /// What a task asks of its node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Resources {
     /// The kernel holds it to these.
     pub limits: Limits,
     /// The scheduler counts this on its node.
-    pub reserved: Amount,
+    pub reserved: Stock,
 }
 
 /// Bytes for people, 1024 by 1024: `64MiB`, `1.5GiB`.
@@ -82,12 +107,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_add_up_and_never_wrap() {
-        let small = Amount { nano_cpus: 1, memory_bytes: 2 };
-        let most = Amount { nano_cpus: u64::MAX, memory_bytes: 5 };
-        assert_eq!(small.plus(most), Amount { nano_cpus: u64::MAX, memory_bytes: 7 });
-        assert_eq!(small.minus(most), Amount::default());
-        assert_eq!(most.min(Amount { nano_cpus: 3, memory_bytes: 9 }).nano_cpus, 3);
+    fn stocks_add_up_and_never_wrap() {
+        let stock = |nano_cpus, memory_bytes, generic: &[(&str, u64)]| Stock {
+            nano_cpus,
+            memory_bytes,
+            generic: generic.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect(),
+        };
+        let small = stock(1, 2, &[("gpu", 1)]);
+        let most = stock(u64::MAX, 5, &[("gpu", 3), ("ssd", 1)]);
+        assert_eq!(small.plus(&most), stock(u64::MAX, 7, &[("gpu", 4), ("ssd", 1)]));
+        assert_eq!(small.minus(&most), Stock::default());
+        assert_eq!(most.minus(&small).generic, stock(0, 0, &[("gpu", 2), ("ssd", 1)]).generic);
+        assert_eq!(most.min(&stock(3, 9, &[("ssd", 2)])), stock(3, 5, &[("ssd", 1)]));
     }
 
     #[test]

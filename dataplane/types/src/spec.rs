@@ -30,6 +30,9 @@ pub struct NetworkSpec {
     pub gateway: Option<IpAddr>,
     /// Addresses are leased from this part of the subnet only.
     pub ip_range: Option<IpNetwork>,
+    /// Addresses of the subnet that are never leased, by the names that the user gave them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub aux_addresses: BTreeMap<String, IpAddr>,
     /// MTU of the tasks' interfaces, or `None` to derive it from the underlay.
     pub mtu: Option<Mtu>,
     /// Plain containers and CNI pods may attach.
@@ -81,6 +84,34 @@ pub enum ServiceMode {
     },
     /// One task on each eligible node.
     Global,
+    /// A number of slots, each of which runs a task to its end.
+    ReplicatedJob {
+        /// How many at a time; zero: all at once.
+        max_concurrent: u64,
+        /// How many in all.
+        completions: u64,
+    },
+    /// Each eligible node runs one task to its end.
+    GlobalJob,
+}
+
+impl ServiceMode {
+    /// As users write it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Replicated { .. } => "replicated",
+            Self::Global => "global",
+            Self::ReplicatedJob { .. } => "replicated-job",
+            Self::GlobalJob => "global-job",
+        }
+    }
+
+    /// Whether its tasks are meant to end.
+    #[must_use]
+    pub fn is_job(self) -> bool {
+        matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
+    }
 }
 
 /// One network that a service's tasks join.
@@ -109,8 +140,16 @@ pub struct PortSpec {
     pub protocol: Protocol,
     /// The port that the task listens on.
     pub target: u16,
-    /// The port on every node; 0 in a spec means "lease one of 30000–32767".
+    /// The port that clients call; 0 in a spec: the cluster chooses one.
     pub published: u16,
+}
+
+impl PortSpec {
+    /// The port that it occupies on a node.
+    #[must_use]
+    pub fn key(&self) -> (Protocol, u16) {
+        (self.protocol, self.published)
+    }
 }
 
 /// What a task runs. `mesh_control::level` says how a field is added.
@@ -154,9 +193,19 @@ pub struct TaskSpec {
     /// How many tasks of its service one node may run; zero: no limit.
     #[serde(default)]
     pub max_per_node: u64,
+    /// Which machines its image is for: a node must be one of these. None: any may be.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub platforms: Vec<Platform>,
     /// What it asks of its container, if it runs in one.
     #[serde(default, skip_serializing_if = "Container::is_default")]
     pub container: Container,
+    /// Ports that are published on its own node alone (`mode=host`). In an assignment, those that
+    /// the cluster chose are filled in.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<PortSpec>,
+    /// It runs in its node's network namespace (`--network host`).
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub host_network: bool,
 }
 
 /// How a task finds names.
@@ -185,6 +234,9 @@ pub struct UpdatePolicy {
     pub max_failure_ppm: u32,
     /// Whether the old task ends before or after the new one takes traffic.
     pub order: UpdateOrder,
+    /// A new task that does not run within this time counts as failed; `None`: it is waited for.
+    #[serde(default)]
+    pub deadline: Option<Duration>,
 }
 
 impl Default for UpdatePolicy {
@@ -197,6 +249,7 @@ impl Default for UpdatePolicy {
             monitor: Duration::from_secs(5),
             max_failure_ppm: 0,
             order: UpdateOrder::StopFirst,
+            deadline: None,
         }
     }
 }
@@ -263,6 +316,15 @@ pub enum ConstraintKey {
 pub struct Spread {
     /// The label's key.
     pub label: String,
+}
+
+/// A kind of machine that an image is for. What is empty may be anything.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Platform {
+    /// As images or kernels name it: `amd64` is `x86_64`.
+    pub architecture: String,
+    /// `linux`.
+    pub os: String,
 }
 
 /// Which executor runs a task.

@@ -1,11 +1,12 @@
 //! Task states, leases, and what a manager tells a node to run.
 
 use core::time::Duration;
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    generic::Generic,
     ids::{EndpointId, NetworkId, NodeId, ServiceId, TaskId, Vni},
     mac::Mac,
     net::{Mtu, Protocol},
@@ -52,6 +53,24 @@ pub enum TaskState {
 }
 
 impl TaskState {
+    /// All of them, from the first to the last.
+    pub const ALL: [Self; 14] = [
+        Self::New,
+        Self::Pending,
+        Self::Assigned,
+        Self::Accepted,
+        Self::Preparing,
+        Self::Ready,
+        Self::Starting,
+        Self::Running,
+        Self::Complete,
+        Self::Shutdown,
+        Self::Failed,
+        Self::Rejected,
+        Self::Remove,
+        Self::Orphaned,
+    ];
+
     /// As users read it.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -159,7 +178,20 @@ impl InterfaceKind {
     }
 }
 
-/// A task as its node is told to run it. A node always gets its whole set.
+/// What a node is told of its tasks. It keeps the output of those that ended, until they are
+/// forgotten.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TaskSet {
+    /// Those that it should have, also to end them.
+    pub assigned: Vec<TaskAssignment>,
+    /// Those that ended there.
+    pub ended: BTreeSet<TaskId>,
+    /// `None`: these are all. Else all others stay as they are, but for these, which are none of
+    /// the node's any more.
+    pub gone: Option<BTreeSet<TaskId>>,
+}
+
+/// A task as its node is told to run it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskAssignment {
     /// The task.
@@ -191,6 +223,9 @@ pub struct TaskAssignment {
     /// it does.
     #[serde(default)]
     pub ports: Vec<(Protocol, u16)>,
+    /// What it got of its node's generic resources.
+    #[serde(default)]
+    pub generic: Generic,
 }
 
 /// All that the data plane needs to plug one interface into a network namespace.

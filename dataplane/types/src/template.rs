@@ -1,6 +1,6 @@
 //! Go templates in what a service asks of its tasks: `{{.Task.Slot}}` in a variable, the host name
 //! or a mount. They are tried out when a service is made ([`faults`]), and filled in on the task's
-//! node ([`expand`]).
+//! node ([`expand`]). A secret or config may be one as a whole ([`expand_payload`]).
 //!
 //! The engine is `gotmpl`, which bounds depth and width; here is which names and functions there
 //! are, and how long a result may get. Swarm's are the same.
@@ -9,12 +9,13 @@ use core::fmt;
 use std::{collections::BTreeMap, sync::Arc};
 
 use gotmpl::{
-    FuncMap, MissingKey, TemplateError, Value,
+    FuncMap, MissingKey, TemplateError, Value, ValueFunc,
     parse::{Expr, ListNode, Node, Parser, PipeNode, Pos, SmolStr},
 };
 
 use crate::{
     container::MountSource,
+    payload::PayloadKind,
     spec::{Labels, TaskSpec},
     task::TaskAssignment,
 };
@@ -47,6 +48,10 @@ const FUNCTIONS: &[&str] = &[
 /// Those of them that make longer texts of others.
 const MAKERS: &[&str] = &["html", "join", "js", "print", "printf", "println", "urlquery"];
 
+/// What secrets and configs that are templates have besides, with one text each. They make texts
+/// too.
+const OF_PAYLOADS: &[&str] = &["config", "env", "secret"];
+
 /// The node of a task, as templates see it.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeFacts<'a> {
@@ -73,6 +78,14 @@ pub fn expand(task: &TaskAssignment, node: NodeFacts<'_>) -> Result<TaskSpec, St
     if !spec.container.templates {
         return Ok(spec);
     }
+    match fill_in(&mut spec, &facts(task, node)).into_iter().next() {
+        None => Ok(spec),
+        Some(fault) => Err(fault),
+    }
+}
+
+/// What a template may name, of a task on its node.
+fn facts(task: &TaskAssignment, node: NodeFacts<'_>) -> Value {
     let slot = task.slot.map_or_else(|| task.node.to_string(), |slot| slot.to_string());
     let data = data(&[
         ("Service.ID", &task.service.to_string()),
@@ -85,10 +98,41 @@ pub fn expand(task: &TaskAssignment, node: NodeFacts<'_>) -> Result<TaskSpec, St
         ("Task.Name", &task.name),
         ("Task.Slot", &slot),
     ]);
-    match fill_in(&mut spec, &with_labels(data, &task.service_labels)).into_iter().next() {
-        None => Ok(spec),
-        Some(fault) => Err(fault),
-    }
+    with_labels(data, &task.service_labels)
+}
+
+/// Answers what a template asks for by one of its functions: which, and with what.
+pub type Asked = Arc<dyn Fn(&str, &str) -> Result<String, String> + Send + Sync>;
+
+/// Fills in the template that a secret or config is. Its functions `env`, `secret` and `config` are
+/// `asked`.
+///
+/// # Errors
+/// The place in it, and why.
+pub fn expand_payload(
+    text: &str,
+    task: &TaskAssignment,
+    node: NodeFacts<'_>,
+    asked: &Asked,
+) -> Result<String, String> {
+    let function = |name: &&'static str| {
+        let (name, asked) = (*name, Arc::clone(asked));
+        let answer: ValueFunc = Arc::new(move |args| match args {
+            [Value::String(what)] => asked(name, what)
+                .map(|text| Value::String(text.into()))
+                .map_err(TemplateError::Exec),
+            _ => Err(TemplateError::Exec(format!("use {name} \"NAME\""))),
+        });
+        (name.to_owned(), answer)
+    };
+    let functions = OF_PAYLOADS.iter().map(function).collect();
+    render(text, &facts(task, node), functions, PayloadKind::Config.limit())
+}
+
+/// What is wrong with such a template, as far as it can be told without a task.
+#[must_use]
+pub fn payload_fault(text: &str) -> Option<String> {
+    parsed(text, OF_PAYLOADS).err()
 }
 
 /// What is wrong with the templates of a service: each text, the place in it, and why. They are
@@ -120,7 +164,7 @@ fn fill_in(spec: &mut TaskSpec, data: &Value) -> Vec<String> {
         if !text.contains("{{") {
             return;
         }
-        match render(text, data) {
+        match render(text, data, FuncMap::new(), RESULT_MAX) {
             Ok(made) if what == HOSTNAME && !is_hostname(&made) => {
                 let made: String = made.chars().take(HOSTNAME_MAX + 1).collect();
                 faults.push(format!(
@@ -130,7 +174,7 @@ fn fill_in(spec: &mut TaskSpec, data: &Value) -> Vec<String> {
                 ));
             }
             Ok(made) => *text = made,
-            Err(why) => faults.push(format!("template in {what} `{}`: {why}", short(text))),
+            Err(why) => faults.push(format!("template in {what} {}: {why}", quoted(text))),
         }
     });
     faults
@@ -195,24 +239,28 @@ fn with_labels(mut data: BTreeMap<Arc<str>, Value>, labels: &Labels) -> Value {
     Value::Map(data.into())
 }
 
-/// What a template makes.
-fn render(text: &str, data: &Value) -> Result<String, String> {
+/// A template that uses nothing but what there is; `more`: functions besides the usual ones.
+fn parsed(text: &str, more: &[&str]) -> Result<ListNode, String> {
     let (tree, defines) = Parser::new(text, "{{", "}}").and_then(Parser::parse).map_err(said)?;
     if let Some(define) = defines.first() {
         return Err(place(text, define.pos, "`define` and `block` are not for these templates"));
     }
-    list(&tree).map_err(|(pos, why)| place(text, pos, &why))?;
-    let mut functions = FuncMap::new();
+    list(&tree, more).map_err(|(pos, why)| place(text, pos, &why))?;
+    Ok(tree)
+}
+
+/// What a template makes, which may have `most` bytes.
+fn render(text: &str, data: &Value, mut functions: FuncMap, most: usize) -> Result<String, String> {
+    let more: Vec<&str> = functions.keys().map(String::as_str).collect();
+    let tree = parsed(text, &more)?;
     functions.insert("join".to_owned(), Arc::new(join));
     functions.insert("index".to_owned(), Arc::new(index));
     let template = gotmpl::Template::new(NAME).funcs(functions).missing_key(MissingKey::Error);
     let template = template.max_range_iters(1).add_parse_tree(NAME, tree);
-    let mut made = Bounded(String::new());
+    let mut made = Bounded(String::new(), most);
     match template.execute_template_fmt(&mut made, NAME, data) {
         Ok(()) => Ok(made.0),
-        Err(_) if made.0.len() > RESULT_MAX => {
-            Err(format!("it makes more than {RESULT_MAX} bytes"))
-        }
+        Err(_) if made.0.len() > most => Err(format!("it makes more than {most} bytes")),
         Err(error) => Err(said(error)),
     }
 }
@@ -220,13 +268,13 @@ fn render(text: &str, data: &Value) -> Result<String, String> {
 /// The template's own name, which its errors do not show.
 const NAME: &str = "text";
 
-/// Takes no more than [`RESULT_MAX`] bytes, and what breaks that.
-struct Bounded(String);
+/// Takes no more than so many bytes, and what breaks that.
+struct Bounded(String, usize);
 
 impl fmt::Write for Bounded {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0.push_str(text);
-        if self.0.len() > RESULT_MAX { Err(fmt::Error) } else { Ok(()) }
+        if self.0.len() > self.1 { Err(fmt::Error) } else { Ok(()) }
     }
 }
 
@@ -265,28 +313,30 @@ fn place(text: &str, pos: Pos, why: &str) -> String {
     format!("line {}, column {column}: {why}", before.matches('\n').count() + 1)
 }
 
-fn short(text: &str) -> String {
+/// A text as it may stand in a sentence: short, and without control characters.
+#[must_use]
+pub fn quoted(text: &str) -> String {
     const MOST: usize = 80;
     let more = if text.chars().nth(MOST).is_some() { "…" } else { "" };
     let text: String = text.chars().take(MOST).collect();
-    format!("{}{more}", text.escape_debug())
+    format!("`{}{more}`", text.escape_debug())
 }
 
 type Fault = (Pos, String);
 
 /// Names and functions are checked in all branches, also in those that are not taken.
-fn list(nodes: &ListNode) -> Result<(), Fault> {
+fn list(nodes: &ListNode, more: &[&str]) -> Result<(), Fault> {
     let refused = |pos: Pos, word: &str| {
         Err((pos, format!("`{word}` is not for these templates, which have no lists")))
     };
     nodes.nodes.iter().try_for_each(|node| match node {
         Node::Text(_) => Ok(()),
-        Node::List(inner) => list(inner),
-        Node::Action(action) => pipe(&action.pipe),
+        Node::List(inner) => list(inner, more),
+        Node::Action(action) => pipe(&action.pipe, more),
         Node::If(branch) => {
-            pipe(&branch.pipe)?;
-            list(&branch.body)?;
-            branch.else_body.iter().try_for_each(list)
+            pipe(&branch.pipe, more)?;
+            list(&branch.body, more)?;
+            branch.else_body.iter().try_for_each(|body| list(body, more))
         }
         Node::Range(branch) => refused(branch.pos, "range"),
         Node::With(branch) => refused(branch.pos, "with"),
@@ -298,22 +348,25 @@ fn list(nodes: &ListNode) -> Result<(), Fault> {
 
 /// What makes a text of others may do so once in an action, and not by way of variables: a few
 /// words could come to more than fits into the memory.
-fn pipe(pipe: &PipeNode) -> Result<(), Fault> {
+fn pipe(pipe: &PipeNode, more: &[&str]) -> Result<(), Fault> {
     if !pipe.decl.is_empty() {
         return Err((pipe.pos, "there are no variables in these templates".to_owned()));
     }
     if makers(pipe) > 1 {
-        let makers = MAKERS.join(", ");
+        let makers = [MAKERS, more].concat().join(", ");
         return Err((pipe.pos, format!("use one of {makers} at a time")));
     }
-    pipe.commands.iter().flat_map(|command| &command.args).try_for_each(expression)
+    let mut args = pipe.commands.iter().flat_map(|command| &command.args);
+    args.try_for_each(|expr| expression(expr, more))
 }
 
 /// How many functions of a pipeline make texts.
 fn makers(pipe: &PipeNode) -> usize {
     fn of(expr: &Expr) -> usize {
         match expr {
-            Expr::Identifier(_, name) => usize::from(MAKERS.contains(&name.as_str())),
+            Expr::Identifier(_, name) => {
+                usize::from([MAKERS, OF_PAYLOADS].concat().contains(&name.as_str()))
+            }
             Expr::Pipe(_, inner) => makers(inner),
             Expr::Chain(_, inner, _) => of(inner),
             _ => 0,
@@ -322,16 +375,18 @@ fn makers(pipe: &PipeNode) -> usize {
     pipe.commands.iter().flat_map(|command| &command.args).map(of).sum()
 }
 
-fn expression(expr: &Expr) -> Result<(), Fault> {
+fn expression(expr: &Expr, more: &[&str]) -> Result<(), Fault> {
     match expr {
         Expr::Field(pos, path) => field(*pos, path),
         Expr::Variable(pos, name, path) if name == "$" && !path.is_empty() => field(*pos, path),
-        Expr::Identifier(pos, name) if !FUNCTIONS.contains(&name.as_str()) => {
-            let known = FUNCTIONS.join(", ");
+        Expr::Identifier(pos, name)
+            if !FUNCTIONS.contains(&name.as_str()) && !more.contains(&name.as_str()) =>
+        {
+            let known = [FUNCTIONS, more].concat().join(", ");
             Err((*pos, format!("there is no function `{name}`; there are {known}")))
         }
-        Expr::Pipe(_, inner) => pipe(inner),
-        Expr::Chain(_, inner, _) => expression(inner),
+        Expr::Pipe(_, inner) => pipe(inner, more),
+        Expr::Chain(_, inner, _) => expression(inner, more),
         _ => Ok(()),
     }
 }
@@ -354,8 +409,8 @@ mod tests {
     use super::*;
     use crate::{
         container::{Container, Mount},
-        ids::{NodeId, ServiceId, TaskId},
-        task::TaskState,
+        fixtures::assignment,
+        ids::{NodeId, ServiceId},
     };
 
     fn task(env: &[&str], hostname: &str) -> TaskAssignment {
@@ -370,28 +425,18 @@ mod tests {
                 writable_below: false,
             },
         };
+        let spec = TaskSpec {
+            env: env.iter().map(|entry| (*entry).to_owned()).collect(),
+            hostname: (!hostname.is_empty()).then(|| hostname.to_owned()),
+            container: Container { templates: true, mounts: vec![mount], ..Container::default() },
+            ..TaskSpec::default()
+        };
         TaskAssignment {
-            id: TaskId::from_bits(1),
-            name: "web.2.x".into(),
             service: ServiceId::from_bits(2),
-            service_name: "web".into(),
             service_labels: Labels::from([("a.b".to_owned(), "c".to_owned())]),
             slot: Some(2),
             node: NodeId::from_bits(3),
-            spec: TaskSpec {
-                env: env.iter().map(|entry| (*entry).to_owned()).collect(),
-                hostname: (!hostname.is_empty()).then(|| hostname.to_owned()),
-                container: Container {
-                    templates: true,
-                    mounts: vec![mount],
-                    ..Container::default()
-                },
-                ..TaskSpec::default()
-            },
-            leases: Vec::new(),
-            desired: TaskState::Running,
-            drain: core::time::Duration::ZERO,
-            ports: Vec::new(),
+            ..assignment(1, spec)
         }
     }
 
@@ -410,7 +455,7 @@ mod tests {
             ("plain", "plain"),
             ("{{.Service.Name}}-{{ .Task.Slot }}@{{.Node.Hostname}}", "web-2@w1"),
             ("{{.Node.Platform.OS}}/{{.Node.Platform.Architecture}}", "linux/x86_64"),
-            ("{{.Task.Name}} {{.Task.ID}}", "web.2.x 0000000000000000000000001"),
+            ("{{.Task.Name}} {{.Task.ID}}", "web.1.x 0000000000000000000000001"),
             ("{{.Service.ID}}", "0000000000000000000000002"),
             ("{{$.Node.ID}}", "0000000000000000000000003"),
             ("{{index .Service.Labels \"a.b\"}}", "c"),
@@ -461,6 +506,33 @@ mod tests {
             let said = fault(env, hostname);
             assert!(said.contains(place) && said.contains(words), "{env} {hostname}: {said}");
         }
+    }
+
+    #[test]
+    fn a_payload_asks_for_variables_and_other_payloads() {
+        let asked: Asked = Arc::new(|function, what| match what {
+            "none" => Err(format!("no {function} none")),
+            "big" => Ok("x".repeat(500 << 10)),
+            _ => Ok(format!("<{function} {what}>")),
+        });
+        let node = NodeFacts { hostname: "w1", architecture: "x86_64" };
+        let made = |text: &str| expand_payload(text, &task(&[], ""), node, &asked);
+        let text =
+            "{{env \"A\"}} {{secret \"key\"}} {{.Task.Slot}} {{if eq (env \"A\") \"b\"}}c{{end}}";
+        assert_eq!(made(text).as_deref(), Ok("<env A> <secret key> 2 "));
+        assert_eq!(payload_fault(text), None);
+        for (text, words) in [
+            ("{{secret \"none\"}}", "no secret none"),
+            ("{{secret}}", "use secret"),
+            ("{{config \"big\"}}{{config \"big\"}}{{config \"big\"}}", "more than 1024000 bytes"),
+            ("{{join (env \"big\") (env \"big\")}}", "at a time"),
+            ("{{nosuch \"a\"}}", "no function `nosuch`"),
+        ] {
+            assert!(made(text).unwrap_err().contains(words), "{text}: {:?}", made(text));
+        }
+        assert!(
+            payload_fault("a\n{{range .Service.Labels}}{{end}}").unwrap().starts_with("line 2")
+        );
     }
 
     #[test]

@@ -147,9 +147,11 @@ pub struct Service {
     pub vip: Addr,
     /// The network of its backends.
     pub vni: u32,
-    /// Must be zero.
-    pub pad: u32,
+    /// `SERVICE_*`.
+    pub flags: u32,
 }
+/// It has no tasks, and nobody wants any: who calls it is refused.
+pub const SERVICE_IDLE: u32 = 1;
 
 /// Value of [`map::LOCAL_ADDRS`]: published ports answer at this address.
 pub const ADDR_ANSWERS: u32 = 1;
@@ -176,9 +178,16 @@ pub struct Published {
     pub service: u32,
     /// The task's port, network order.
     pub target_be: u16,
-    /// Must be zero.
-    pub pad: u16,
+    /// `PUBLISHED_*`.
+    pub flags: u16,
 }
+/// A program of this host had the port first: here it is that program's, not the mesh's. What other
+/// nodes send on to backends here arrives all the same.
+pub const PUBLISHED_HELD: u16 = 1;
+/// A program of this host had the port first at the loopback alone: there it is that program's.
+pub const PUBLISHED_OUTSIDE: u16 = 2;
+/// Its service is [`SERVICE_IDLE`]: this host refuses who calls, as at any port where nobody waits.
+pub const PUBLISHED_IDLE: u16 = 4;
 
 /// The node's own settings: the one entry of [`map::CONFIG`].
 #[repr(C)]
@@ -214,7 +223,10 @@ pub struct Config {
     /// ESP's UDP port, network order.
     pub esp_port_be: u16,
     /// Must be zero.
-    pub pad: [u16; 3],
+    pub pad: u16,
+    /// An IPv4 address of this node, network order: it stands for 127.0.0.1 where this host calls
+    /// published ports there; 0: they do not answer there.
+    pub own: u32,
 }
 
 /// A range of addresses. A mask of zeros matches nothing.
@@ -265,7 +277,7 @@ pub const FLOW_VIP_REPLY: u8 = 2;
 pub const FLOW_MESH: u8 = 3;
 /// `gw0` to client: the replies of [`FLOW_MESH`], as the backend sends them.
 pub const FLOW_MESH_REPLY: u8 = 4;
-/// `gw0` of a client task to a published port of its own node.
+/// `gw0` of a client task to a published port of its own node, or this host itself to one.
 pub const FLOW_SELF: u8 = 5;
 /// Published port of this node to this node: the replies of [`FLOW_SELF`].
 pub const FLOW_SELF_REPLY: u8 = 6;
@@ -285,9 +297,10 @@ pub const FLOW_HOST: u8 = 7;
 pub struct FlowValue {
     /// What replaces the destination (forward) or the source (reply).
     pub addr: Addr,
-    /// Forward: the backend's endpoint. [`FLOW_SELF_REPLY`]: the client's.
+    /// Forward: the backend's endpoint. [`FLOW_SELF_REPLY`]: the client's; 0: this host itself.
     pub endpoint: u64,
-    /// [`FLOW_MESH_REPLY`]: the number of the ingress node.
+    /// [`FLOW_MESH_REPLY`]: the number of the ingress node. [`FLOW_SELF`], [`FLOW_SELF_REPLY`]: the
+    /// address that the client called, network order.
     pub node: u64,
     /// When the last packet passed, to the second: CLOCK_MONOTONIC, nanoseconds.
     pub last_ns: u64,
@@ -313,6 +326,8 @@ pub const FLOW_STATE_ALONE: u16 = 16;
 
 /// Of a hairpin's two entries, the one of the replies.
 pub const FLOW_STATE_HAIRPIN_REPLY: u16 = 32;
+/// Somebody reset it, and nobody has gone on since.
+pub const FLOW_STATE_RESET: u16 = 64;
 
 /// Entries of [`map::VIP_CLIENTS`].
 pub const VIP_CLIENTS_CAPACITY: u32 = 8192;
@@ -366,9 +381,23 @@ pub mod prog {
     /// Egress of the underlay link: which flows of the host leave from published ports; and, where
     /// the kernel seals, what should have been sealed.
     pub const TO_UPLINK: &str = "to_uplink";
+    /// Ingress of a link without Ethernet headers: the routing mesh.
+    pub const FROM_BARE: &str = "from_bare";
+    /// Egress of such a link: which flows of the host leave from published ports.
+    pub const TO_BARE: &str = "to_bare";
     /// Egress of a task's `lo`: port 53 to the resolver and back.
     pub const TASK_LO: &str = "task_lo";
+    /// Egress of the host's own `lo`: its calls to published ports of its own.
+    pub const HOST_LO: &str = "host_lo";
+    /// `bind(2)` of IPv4 sockets: published ports are in use.
+    pub const BIND4: &str = "bind4";
+    /// The same of IPv6 sockets.
+    pub const BIND6: &str = "bind6";
 }
+
+/// The variable of the object that says whose sockets [`prog::BIND4`] and [`prog::BIND6`] judge:
+/// the cookie of the node's network namespace (`SO_NETNS_COOKIE`).
+pub const NETNS: &str = "NETNS";
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $variant:ident = $value:literal, $name:literal;)*) => {

@@ -25,7 +25,8 @@ pub const fn words(addr: &Addr) -> [u32; 4] {
     ]
 }
 
-const MAPPED: u32 = 0xffff_u32.to_be();
+/// The third word of an IPv4 address.
+pub const MAPPED: u32 = 0xffff_u32.to_be();
 
 /// Whether `addr` is this IPv4 address.
 #[inline(always)]

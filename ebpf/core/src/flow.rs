@@ -3,13 +3,16 @@
 //! A flow has an entry per direction. Both hold the decision that was taken for it; each names the
 //! other ([`partner`]). New flows begin in the LRU table; a flow moves to the table of established
 //! ones when its client sends on after a reply was seen, and back to the LRU when both sides have
-//! closed it. So the LRU may evict what it likes: established flows are not in it, and an evicted
-//! half of a new flow is put back by the next packet ([`Step::CheckPartner`]).
+//! closed it, or one has reset it. So the LRU may evict what it likes: established flows are not in
+//! it, and an evicted half of a new flow is put back by the next packet ([`Step::CheckPartner`]).
+//!
+//! A reset may be forged, or be refused by the side that it is for (RFC 5961 section 3). So it only
+//! makes the flow end (RFC 7857 section 2.1): whoever goes on finds it as it was.
 
 use mesh_ebpf_abi::{
-    FLOW_HOST, FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE,
-    FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, FLOW_STATE_HAIRPIN, FLOW_STATE_HAIRPIN_REPLY,
-    FLOW_STATE_REPLIED, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue,
+    FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FLOW_STATE_FIN,
+    FLOW_STATE_FIN_REPLY, FLOW_STATE_HAIRPIN, FLOW_STATE_HAIRPIN_REPLY, FLOW_STATE_REPLIED,
+    FLOW_STATE_RESET, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue,
 };
 
 use crate::{
@@ -26,12 +29,16 @@ pub const TCP_ESTABLISHED_NS: u64 = 7860 * SECOND;
 pub const UDP_ESTABLISHED_NS: u64 = 180 * SECOND;
 /// How long a new or closing flow's decision holds without a packet.
 pub const NEW_NS: u64 = 60 * SECOND;
+/// The same after a reset: the 4 minutes of RFC 7857 section 2.1.
+pub const RESET_NS: u64 = 240 * SECOND;
 /// After this an entry without its partner is collected.
 pub const ORPHAN_NS: u64 = 10 * SECOND;
 /// Timestamps are refreshed no more often than this.
 const REFRESH_NS: u64 = SECOND;
 
 const CLOSED: u16 = FLOW_STATE_FIN | FLOW_STATE_FIN_REPLY;
+/// After any of these a SYN begins another flow.
+const ENDING: u16 = CLOSED | FLOW_STATE_RESET;
 
 /// The key of a packet's flow.
 #[inline(always)]
@@ -119,24 +126,32 @@ pub const fn write_partner_of(
             out.sport_be = value.client_port_be;
             out.dport_be = value.port_be;
         }
-        // A task's call to its own node: the node's address stands for the task's.
+        // A call to one's own node: the node's address stands for the caller's.
         FLOW_SELF => {
             out.kind = FLOW_SELF_REPLY;
-            out.src = copy(&key.dst);
-            out.dst = copy(&key.dst);
+            out.src = copy(&value.addr);
+            out.dst = copy(&value.addr);
             out.sport_be = key.dport_be;
             out.dport_be = value.client_port_be;
         }
         FLOW_SELF_REPLY => {
             out.kind = FLOW_SELF;
             out.src = copy(&value.addr);
-            out.dst = copy(&key.src);
+            out.dst = wide(called(key, value));
             out.sport_be = value.client_port_be;
             out.dport_be = key.sport_be;
         }
         _ => return false,
     }
     true
+}
+
+/// The address that a client called, by the entry of the replies to a call to its own node.
+#[inline(always)]
+#[must_use]
+pub const fn called(key: &FlowKey, value: &FlowValue) -> u32 {
+    // An earlier release's entries do not say it: there it is the address that answers.
+    if value.node != 0 { value.node as u32 } else { low(&key.src) }
 }
 
 /// The other direction's entry, made from one of them. With [`partner`] it puts back what the LRU
@@ -211,7 +226,7 @@ pub const fn is_closed(state: u16) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn is_answered(state: u16) -> bool {
-    state & (FLOW_STATE_REPLIED | FLOW_STATE_FIN_REPLY) != 0
+    state & (FLOW_STATE_REPLIED | FLOW_STATE_FIN_REPLY | FLOW_STATE_RESET) != 0
 }
 
 /// Whether a hairpin's entry is that of the replies.
@@ -246,8 +261,6 @@ pub enum Step {
     Promote,
     /// Set this state and move both to the LRU: the flow ends.
     Close(u16),
-    /// Remove both.
-    Remove,
 }
 
 /// Whether TCP flags can change the state of an established flow.
@@ -258,15 +271,10 @@ pub const fn changes_state(flags: u8) -> bool {
 }
 
 /// What a packet of a flow does to it.
-///
-/// A reset ends a flow of the host's own for good only with its silence: the host's connection
-/// tracking may think it forged, and then the flow goes on.
 #[inline(always)]
 #[must_use]
-pub const fn step(kind: u8, is_established: bool, state: u16, reply: bool, flags: u8) -> Step {
-    if kind == FLOW_HOST && flags & TCP_RST != 0 {
-        if is_closed(state) { Step::Keep } else { Step::Close(state | CLOSED) }
-    } else if is_established {
+pub const fn step(is_established: bool, state: u16, reply: bool, flags: u8) -> Step {
+    if is_established {
         established(state, reply, flags)
     } else {
         unestablished(state, reply, flags)
@@ -281,12 +289,12 @@ pub const fn established(state: u16, reply: bool, flags: u8) -> Step {
         return Step::Keep;
     }
     if flags & TCP_RST != 0 {
-        return Step::Remove;
+        return Step::Close(state | FLOW_STATE_RESET);
     }
     if flags & TCP_SYN != 0 {
         return if reply || flags & TCP_ACK != 0 {
             Step::Keep
-        } else if state & CLOSED != 0 {
+        } else if state & ENDING != 0 {
             Step::Restart
         } else {
             // The client lost its state, or the packet is late. The backend answers with what it
@@ -308,8 +316,19 @@ pub const fn established(state: u16, reply: bool, flags: u8) -> Step {
 #[inline(always)]
 #[must_use]
 pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
+    let reset = state & FLOW_STATE_RESET != 0;
     if flags & TCP_RST != 0 {
-        return Step::Remove;
+        return if reset { Step::Keep } else { Step::MarkBoth(state | FLOW_STATE_RESET) };
+    }
+    if reset && flags & TCP_SYN == 0 {
+        let closes = if flags & TCP_FIN == 0 {
+            0
+        } else if reply {
+            FLOW_STATE_FIN_REPLY
+        } else {
+            FLOW_STATE_FIN
+        };
+        return Step::MarkBoth(state & !FLOW_STATE_RESET | closes);
     }
     let closed = state & CLOSED == CLOSED;
     if reply {
@@ -326,7 +345,7 @@ pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
         };
     }
     if flags & TCP_SYN != 0 {
-        return if state & CLOSED != 0 { Step::Restart } else { Step::CheckPartner };
+        return if state & ENDING != 0 { Step::Restart } else { Step::CheckPartner };
     }
     if flags & TCP_FIN != 0 && state & FLOW_STATE_FIN == 0 {
         return Step::MarkBoth(state | FLOW_STATE_FIN);
@@ -352,20 +371,22 @@ pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
 pub const fn relayed(state: u16, flags: u8) -> Option<u16> {
     if restarts(state, flags) {
         None
-    } else if flags & (TCP_FIN | TCP_RST) != 0 {
+    } else if flags & TCP_RST != 0 {
+        Some(state | FLOW_STATE_RESET)
+    } else if flags & TCP_FIN != 0 {
         Some(state | CLOSED)
     } else if flags & TCP_SYN != 0 {
         Some(state)
     } else {
-        Some(state | FLOW_STATE_REPLIED)
+        Some(state & !FLOW_STATE_RESET | FLOW_STATE_REPLIED)
     }
 }
 
-/// Whether a client's packet begins a new flow where an old one was closed.
+/// Whether a client's packet begins a new flow where an old one ended.
 #[inline(always)]
 #[must_use]
 pub const fn restarts(state: u16, flags: u8) -> bool {
-    flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN && state & CLOSED != 0
+    flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN && state & ENDING != 0
 }
 
 /// Whether the entry's timestamp should be set to `now`.
@@ -381,7 +402,13 @@ pub const fn is_stale(now_ns: u64, value: &FlowValue) -> bool {
 #[must_use]
 pub const fn is_forgotten(now_ns: u64, protocol: u8, value: &FlowValue) -> bool {
     let used = value.state & FLOW_STATE_REPLIED != 0 && !is_closed(value.state);
-    let limit = if used { established_ns(protocol) } else { NEW_NS };
+    let limit = if value.state & FLOW_STATE_RESET != 0 {
+        RESET_NS
+    } else if used {
+        established_ns(protocol)
+    } else {
+        NEW_NS
+    };
     now_ns.saturating_sub(value.last_ns) >= limit
 }
 

@@ -1,6 +1,6 @@
 //! Connection tracking against a plain model: partners, states, ages.
 
-use mesh_ebpf_abi::{FLOW_STATE_HAIRPIN, FLOW_STATE_HAIRPIN_REPLY};
+use mesh_ebpf_abi::{FLOW_HOST, FLOW_STATE_HAIRPIN, FLOW_STATE_HAIRPIN_REPLY};
 use proptest::prelude::*;
 
 use super::*;
@@ -29,9 +29,12 @@ fn forward() -> impl Strategy<Value = (FlowKey, FlowValue)> {
             let (kind, addr, port_be, client_port_be) = match which {
                 0 => (FLOW_VIP, backend, dport_be, sport_be),
                 1 => (FLOW_MESH, backend, to, remapped),
-                2 => (FLOW_SELF, service, dport_be, remapped),
+                2 => (FLOW_SELF, backend, dport_be, remapped),
                 _ => (FLOW_VIP, client, dport_be, sport_be),
             };
+            // The address that was called; here the node's may be another, as for 127.0.0.1.
+            let node = if which == 2 { service.max(1).into() } else { node };
+            let tuple = Tuple { dst: if which == 2 { service.max(1) } else { service }, ..tuple };
             let value = FlowValue {
                 addr: wide(addr),
                 endpoint,
@@ -90,7 +93,9 @@ proptest! {
     #[test]
     fn established_flows_end_by_their_own_word(state in 0u16..32, reply: bool, flags: u8) {
         match established(state, reply, flags) {
-            Step::Remove => prop_assert!(flags & RST != 0),
+            Step::Close(next) if flags & RST != 0 => {
+                prop_assert_eq!(next, state | FLOW_STATE_RESET);
+            }
             Step::Close(next) => {
                 prop_assert!(flags & TCP_FIN != 0 && is_closed(next) && !is_closed(state));
             }
@@ -139,6 +144,8 @@ proptest! {
         prop_assert_eq!(is_forgotten(now, protocol, &used), now - value.last_ns >= limit);
         let closed = FlowValue { state: used.state | CLOSED, ..used };
         prop_assert_eq!(is_forgotten(now, protocol, &closed), now - value.last_ns >= NEW_NS);
+        let reset = FlowValue { state: used.state | FLOW_STATE_RESET, ..used };
+        prop_assert_eq!(is_forgotten(now, protocol, &reset), now - value.last_ns >= RESET_NS);
     }
 
     #[test]
@@ -167,21 +174,18 @@ impl Model {
         match step {
             Step::Keep => {}
             Step::Mark(state) => self.state[own] = state,
-            Step::MarkBoth(state) => {
+            Step::MarkBoth(state) | Step::Close(state) => {
+                self.established &= !matches!(step, Step::Close(_));
                 self.state[own] = state;
-                self.state[1 - own] |= state & CLOSED;
+                let other = &mut self.state[1 - own];
+                *other = *other & !FLOW_STATE_RESET | state & ENDING;
             }
             Step::CheckPartner => {
                 let replied = self.state[1] & FLOW_STATE_REPLIED != 0;
                 self.established |= replied && flags & SYN == 0;
             }
-            Step::Close(state) => {
-                self.established = false;
-                self.state[own] = state;
-                self.state[1 - own] |= state & CLOSED;
-            }
             Step::Promote => self.established = true,
-            Step::Remove | Step::Restart => self.gone = true,
+            Step::Restart => self.gone = true,
         }
         step
     }
@@ -214,12 +218,28 @@ fn a_connection_from_syn_to_the_last_ack() {
     assert_eq!(flow.packet(false, SYN), Step::Restart);
 }
 
+/// Whoever sends it, and whatever the flow's state: it begins to end, and is as before once both
+/// sides go on. A new one may begin at once.
 #[test]
-fn a_reset_ends_a_flow_in_any_state() {
+fn a_reset_ends_a_flow_unless_it_goes_on() {
     for established in [false, true] {
-        for reply in [false, true] {
-            let mut flow = Model { established, ..Model::default() };
-            assert_eq!(flow.packet(reply, RST), Step::Remove);
+        for (reply, goes_on) in [(false, false), (false, true), (true, false), (true, true)] {
+            let begun = || {
+                let mut flow = Model { established, ..Model::default() };
+                flow.packet(reply, RST);
+                assert!(!flow.established && !flow.gone);
+                assert_eq!(flow.packet(reply, RST), Step::Keep);
+                flow
+            };
+            assert_eq!(begun().packet(false, SYN), Step::Restart);
+            let mut flow = begun();
+            flow.packet(goes_on, ACK);
+            assert!(flow.state.into_iter().all(|state| state & FLOW_STATE_RESET == 0));
+            for _ in 0..2 {
+                flow.packet(true, ACK);
+                flow.packet(false, ACK);
+            }
+            assert!(flow.established && !flow.gone);
         }
     }
 }
@@ -269,18 +289,19 @@ fn a_relayed_flow_is_held_while_its_client_goes_on() {
     };
     assert!(is_forgotten(NEW_NS, PROTOCOL_TCP, &at(open)));
     assert!(!is_forgotten(NEW_NS, PROTOCOL_TCP, &at(used)));
-    for end in [TCP_FIN | TCP_ACK, TCP_RST] {
+    for (end, after, held) in [(FIN, CLOSED, NEW_NS), (RST, 0, RESET_NS)] {
         let ended = relayed(used, end).unwrap();
-        assert!(is_closed(ended) && is_forgotten(NEW_NS, PROTOCOL_TCP, &at(ended)));
+        assert!(!is_forgotten(held - 1, PROTOCOL_TCP, &at(ended)));
+        assert!(is_forgotten(held, PROTOCOL_TCP, &at(ended)));
         // Its last packets still follow it; a new flow of the same ports does not.
-        assert_eq!(relayed(ended, TCP_ACK), Some(ended));
+        assert_eq!(relayed(ended, TCP_ACK), Some(used | after));
         assert_eq!(relayed(ended, TCP_SYN), None);
     }
 }
 
 #[test]
 fn a_void_decision_is_told_before_it_is_followed() {
-    for state in [0, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, CLOSED, FLOW_STATE_REPLIED] {
+    for state in [0, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, CLOSED, FLOW_STATE_REPLIED, ENDING] {
         for flags in [TCP_SYN, TCP_SYN | TCP_ACK, TCP_ACK, TCP_FIN, TCP_RST, 0] {
             let void = established(state, false, flags) == Step::Restart;
             assert_eq!(restarts(state, flags), void, "{state} {flags}");
@@ -290,7 +311,9 @@ fn a_void_decision_is_told_before_it_is_followed() {
 
 /// A state that flows of the host's own can have.
 fn host_state() -> impl Strategy<Value = u16> {
-    (0u16..8).prop_map(|state| state | FLOW_STATE_ALONE)
+    (0u16..8, any::<bool>()).prop_map(|(state, reset)| {
+        state | FLOW_STATE_ALONE | if reset { FLOW_STATE_RESET } else { 0 }
+    })
 }
 
 proptest! {
@@ -298,11 +321,9 @@ proptest! {
     /// answer is the host's again. Only the host begins anew, by a SYN where somebody had closed.
     #[test]
     fn nobody_outside_ends_a_flow_of_the_host(state in host_state(), held: bool, flags: u8) {
-        let answer = step(FLOW_HOST, held, state, true, flags);
-        prop_assert!(!matches!(answer, Step::Remove | Step::Restart), "{answer:?}");
-        let own = step(FLOW_HOST, held, state, false, flags);
-        prop_assert_ne!(own, Step::Remove);
-        prop_assert!(own != Step::Restart || (flags & SYN != 0 && state & CLOSED != 0));
+        prop_assert_ne!(step(held, state, true, flags), Step::Restart);
+        let own = step(held, state, false, flags);
+        prop_assert!(own != Step::Restart || (flags & SYN != 0 && state & ENDING != 0));
     }
 
     /// Who answers a question to a group is known by the ports alone; who answers another one, by

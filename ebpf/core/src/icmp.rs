@@ -16,6 +16,8 @@ pub const ECHO: u8 = 8;
 pub const TIME_EXCEEDED: u8 = 11;
 /// Parameter problem.
 pub const PARAMETER_PROBLEM: u8 = 12;
+/// Of [`UNREACHABLE`]: nobody waits at the port.
+pub const PORT_UNREACHABLE: u8 = 3;
 /// Of [`UNREACHABLE`]: fragmentation needed, DF set (RFC 1191 section 4).
 pub const FRAGMENTATION_NEEDED: u8 = 4;
 
@@ -40,12 +42,14 @@ pub const fn echo_reply_checksum(request: &IcmpHeader) -> u16 {
     checksum::update16(request.checksum, from, to)
 }
 
-/// "Fragmentation needed" to the sender of a packet, whose first bytes are `quote`.
+/// "Destination unreachable" to the sender of a packet, whose first bytes are `quote`. `mtu` is
+/// that of [`FRAGMENTATION_NEEDED`], and else 0.
 #[inline(always)]
 #[must_use]
-pub const fn too_big(
+pub const fn unreachable(
     source: u32,
     sender: u32,
+    code: u8,
     mtu: u16,
     quote: &[u32; QUOTE / 4],
 ) -> (Ipv4Header, IcmpHeader) {
@@ -63,13 +67,8 @@ pub const fn too_big(
         dst: sender,
     };
     ip.checksum = checksum::ipv4(&ip);
-    let mut icmp = IcmpHeader {
-        kind: UNREACHABLE,
-        code: FRAGMENTATION_NEEDED,
-        checksum: 0,
-        id_be: 0,
-        value_be: mtu.to_be(),
-    };
+    let mut icmp =
+        IcmpHeader { kind: UNREACHABLE, code, checksum: 0, id_be: 0, value_be: mtu.to_be() };
     icmp.checksum = checksum::icmp(&icmp, checksum::sum_words(quote));
     (ip, icmp)
 }
@@ -125,7 +124,7 @@ mod tests {
 
         #[test]
         fn errors_verify_and_say_the_mtu(source: u32, sender: u32, mtu: u16, quote: [u32; 7]) {
-            let (ip, icmp) = too_big(source, sender, mtu, &quote);
+            let (ip, icmp) = unreachable(source, sender, FRAGMENTATION_NEEDED, mtu, &quote);
             prop_assert!(ip.is_valid() && verifies(&ip.to_bytes()));
             prop_assert_eq!(u16::from_be(ip.total_len_be), ERROR_LEN);
             let mut bytes: Vec<u8> = icmp.to_bytes().to_vec();

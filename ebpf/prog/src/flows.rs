@@ -2,13 +2,13 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use mesh_ebpf_abi::{
-    Counter, FLOW_STATE_ALONE, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FlowKey,
-    FlowValue,
+    Counter, FLOW_STATE_ALONE, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED,
+    FLOW_STATE_RESET, FlowKey, FlowValue,
 };
 use mesh_ebpf_core::{
     addr,
     flow::{self, Step},
-    wire::{TCP_RST, TCP_SYN},
+    wire::TCP_SYN,
 };
 
 use crate::maps::{FLOWS, FLOWS_NEW, SCRATCH, count};
@@ -90,8 +90,7 @@ impl Entry {
     /// Removes the flow.
     #[inline(always)]
     pub fn forget(&self, key: &FlowKey) {
-        // As a reset does.
-        transition(key, self, 0, u32::from(TCP_RST));
+        transition(key, self, 0, FORGET);
     }
 
     #[inline(always)]
@@ -101,12 +100,18 @@ impl Entry {
     }
 }
 
+/// In place of TCP's flags, which have 8 bits: the flow is to go.
+const FORGET: u32 = 1 << 8;
+
 /// The steps that few packets of a flow take. Gives 0 if the decision is void.
 #[inline(never)]
 fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
-    let (reply, flags) = (reply != 0, flags as u8);
     let value = entry.value();
-    let step = flow::step(key.kind, entry.established, value.state, reply, flags);
+    let step = if flags == FORGET {
+        Step::Restart
+    } else {
+        flow::step(entry.established, value.state, reply != 0, flags as u8)
+    };
     match step {
         Step::Keep => return 1,
         Step::Mark(state) => {
@@ -127,7 +132,7 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
         }
         Step::CheckPartner => {
             if paired {
-                check_partner(key, entry, flags & TCP_SYN != 0, scratch);
+                check_partner(key, entry, flags as u8 & TCP_SYN != 0, scratch);
             }
         }
         Step::Promote => {
@@ -149,12 +154,12 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
             }
             let _ = FLOWS.remove(key);
         }
-        Step::Remove | Step::Restart => {
+        Step::Restart => {
             remove(entry.established, key);
             if paired {
                 remove(entry.established, &scratch.partner);
             }
-            return u32::from(step == Step::Remove);
+            return 0;
         }
     }
     1
@@ -164,8 +169,9 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
 fn mark(established: bool, key: &FlowKey, state: u16) {
     let at = if established { FLOWS.get_ptr_mut(key) } else { FLOWS_NEW.get_ptr_mut(key) };
     if let Some(at) = at {
+        let shared = state & (FLOW_STATE_FIN | FLOW_STATE_FIN_REPLY | FLOW_STATE_RESET);
         // SAFETY: as in `Entry::value`.
-        unsafe { (*at).state |= state & (FLOW_STATE_FIN | FLOW_STATE_FIN_REPLY) };
+        unsafe { (*at).state = (*at).state & !FLOW_STATE_RESET | shared };
     }
 }
 

@@ -16,15 +16,14 @@ use mesh_ebpf_core::{
     addr, flow,
     hash::Tuple,
     icmp,
-    mac::Mac,
-    wire::{EthHeader, PROTOCOL_TCP, PROTOCOL_UDP, TCP_RST, TcpHeader},
+    wire::{Ipv4Header, PROTOCOL_TCP, PROTOCOL_UDP, TCP_RST, TcpHeader},
 };
 
 use crate::{
     flows,
     maps::count,
     mesh,
-    packet::{Ip, L4, Outer, PASS, Verdict, read},
+    packet::{Ip, Outer, PASS, Verdict, read},
 };
 
 /// `tc_index` of what the mesh itself sends out: nobody else sets it after our programs.
@@ -45,11 +44,12 @@ pub fn is_marked(ctx: &TcContext) -> bool {
 }
 
 /// Notes the flow of a packet that leaves by a link, if its answers will come to a published port.
-/// There are no options, and this is no later fragment.
+/// There are no options, and this is no later fragment. Its IP header is at `AT`; `group`: it goes
+/// to more than one host.
 #[inline(always)]
-pub fn leaves(ctx: &TcContext, config: &Config, eth: &EthHeader, outer: &Outer) {
+pub fn leaves<const AT: usize>(ctx: &TcContext, config: &Config, group: bool, outer: &Outer) {
     let (protocol, sport_be) = (outer.ip.protocol, outer.udp.sport_be);
-    if mesh::port(protocol, sport_be).is_none() {
+    if mesh::reserved(protocol, sport_be).is_none() {
         return;
     }
     // Who asks for an address has none yet (RFC 2131).
@@ -59,14 +59,13 @@ pub fn leaves(ctx: &TcContext, config: &Config, eth: &EthHeader, outer: &Outer) 
         return;
     }
     let flags = if protocol == PROTOCOL_TCP {
-        read::<TcpHeader>(ctx, L4).map_or(0, |tcp| tcp.flags)
+        read::<TcpHeader>(ctx, AT + Ipv4Header::LEN).map_or(0, |tcp| tcp.flags)
     } else {
         0
     };
     let (src, dst, dport_be) = (outer.ip.src, outer.ip.dst, outer.udp.dport_be);
     let answer = icmp::reversed(&Tuple { src, dst, sport_be, dport_be, protocol });
     let mut key = flow::key(FLOW_HOST, 0, &answer);
-    let group = Mac::from_words(eth.dst).is_group();
     if group {
         flow::to_group(&mut key);
     }
@@ -127,7 +126,8 @@ fn is_answer(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u32 {
     }
     if tcp {
         // Connected before the port was published, or before the programs were here.
-        return u32::from(is_connected(skb, key));
+        let state = socket(skb, key);
+        return u32::from(state < 32 && CONNECTED >> state & 1 != 0);
     }
     flow::to_group(key);
     u32::from(flows::find(key, now).is_some())
@@ -137,8 +137,12 @@ fn is_answer(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u32 {
 /// listening, and what a listener has not accepted yet.
 const CONNECTED: u32 = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 8 | 1 << 9 | 1 << 11;
 
-#[inline(always)]
-fn is_connected(skb: *mut __sk_buff, key: &FlowKey) -> bool {
+/// What is said of any UDP socket: its state would say no more.
+const UNCONNECTED: u32 = 7;
+
+/// The state of the host's socket that a packet with this key is for; 0: there is none.
+#[inline(never)]
+pub fn socket(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
     let mut pair = MaybeUninit::<bpf_sock_tuple>::uninit();
     let at: *mut u32 = pair.as_mut_ptr().cast();
     let size = 12;
@@ -149,13 +153,21 @@ fn is_connected(skb: *mut __sk_buff, key: &FlowKey) -> bool {
         at.write_volatile(addr::low(&key.src));
         at.add(1).write_volatile(addr::low(&key.dst));
         at.add(2).write_volatile(ports);
+        if key.protocol != PROTOCOL_TCP {
+            let socket = bpf::bpf_sk_lookup_udp(skb.cast(), at.cast(), size, CURRENT_NETNS, 0);
+            if socket.is_null() {
+                return 0;
+            }
+            bpf::bpf_sk_release(socket.cast());
+            return UNCONNECTED;
+        }
         let socket = bpf::bpf_skc_lookup_tcp(skb.cast(), at.cast(), size, CURRENT_NETNS, 0);
         if socket.is_null() {
-            return false;
+            return 0;
         }
         let state = (*socket).state;
         bpf::bpf_sk_release(socket.cast());
-        state < 32 && CONNECTED >> state & 1 != 0
+        state
     }
 }
 

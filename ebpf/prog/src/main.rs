@@ -6,9 +6,12 @@
 #![no_std]
 #![no_main]
 
+mod bare;
+mod bind;
 mod flows;
 mod from_task;
 mod host;
+mod host_lo;
 mod maps;
 mod mesh;
 mod packet;
@@ -23,8 +26,8 @@ use core::mem::MaybeUninit;
 
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_SHOT},
-    macros::classifier,
-    programs::TcContext,
+    macros::{cgroup_sock_addr, classifier},
+    programs::{SockAddrContext, TcContext},
 };
 
 use crate::{
@@ -116,10 +119,40 @@ pub fn to_uplink(ctx: TcContext) -> i32 {
     act(encode(tunnel::to_uplink(&ctx)))
 }
 
+/// Ingress of a link without Ethernet headers.
+#[classifier]
+pub fn from_bare(ctx: TcContext) -> i32 {
+    finish!(ctx, bare::from_bare)
+}
+
+/// Egress of a link without Ethernet headers.
+#[classifier]
+pub fn to_bare(ctx: TcContext) -> i32 {
+    act(encode(bare::to_bare(&ctx)))
+}
+
 /// Egress of a task's `lo`.
 #[classifier]
 pub fn task_lo(ctx: TcContext) -> i32 {
     act(encode(task_lo::run(&ctx)))
+}
+
+/// Egress of the host's own `lo`.
+#[classifier]
+pub fn host_lo(ctx: TcContext) -> i32 {
+    finish!(ctx, host_lo::run)
+}
+
+/// A socket of IPv4 is bound.
+#[cgroup_sock_addr(bind4)]
+pub fn bind4(ctx: SockAddrContext) -> i32 {
+    bind::v4(&ctx)
+}
+
+/// A socket of IPv6 is bound.
+#[cgroup_sock_addr(bind6)]
+pub fn bind6(ctx: SockAddrContext) -> i32 {
+    bind::v6(&ctx)
 }
 
 #[cfg(not(test))]

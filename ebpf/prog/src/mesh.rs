@@ -8,7 +8,8 @@ use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     ADDR_ANSWERS, Config, Counter, EP_CLOSED, EP_INGRESS, EP_SEALED, EP_WITHDRAWN, Endpoint,
     FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FlowKey, FlowValue,
-    NODE_PORTS, PORT_INGRESS, Port, Published, PublishedKey, SEALED_PORT,
+    NODE_PORTS, PORT_INGRESS, PUBLISHED_HELD, PUBLISHED_IDLE, Port, Published, PublishedKey,
+    SEALED_PORT,
 };
 use mesh_ebpf_core::{
     addr, flow, guard, hash,
@@ -19,7 +20,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    flows, host,
+    flows, host, host_lo,
     maps::{ENDPOINTS, LOCAL_ADDRS, NODES, PUBLISHED, VTEPS, count, get},
     packet::{self, ENCAP, ENCAP_V6, Ip, PASS, TUNNEL, Verdict, Way, oversize, to_peer, to_route},
     quote,
@@ -58,13 +59,21 @@ pub fn published(protocol: u8, port_be: u16, node: u32) -> Option<&'static Publi
     if is_answering(node) { Some(found) } else { None }
 }
 
-/// What a port is published for.
+/// What a port is published for, unless it is this host's own for now: nobody is there to serve it.
 #[inline(always)]
 pub fn port(protocol: u8, port_be: u16) -> Option<&'static Published> {
+    let found = reserved(protocol, port_be)?;
+    if found.flags & PUBLISHED_IDLE == 0 { Some(found) } else { None }
+}
+
+/// What a port is published for, unless a program of this host had it first.
+#[inline(always)]
+pub fn reserved(protocol: u8, port_be: u16) -> Option<&'static Published> {
     if !matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
         return None;
     }
-    get!(PUBLISHED, &PublishedKey { port_be, protocol, pad: 0 })
+    let found = get!(PUBLISHED, &PublishedKey { port_be, protocol, pad: 0 })?;
+    if found.flags & PUBLISHED_HELD == 0 { Some(found) } else { None }
 }
 
 /// Whether published ports answer at this address.
@@ -392,14 +401,8 @@ pub fn from_gateway(
         }
         if let Some(found) = published(ip.tuple.protocol, ip.tuple.dport_be, ip.tuple.dst) {
             // The task calls its own node.
-            let mut client_port_be = 0;
-            call_self(&ip.tuple, ip.tcp_flags.into(), port.endpoint, &mut client_port_be);
-            if client_port_be == 0 {
-                return Err(Counter::DropFlowTable);
-            }
             let node = ip.tuple.dst;
-            translate::end(ctx, ip, End::Source, node, client_port_be)?;
-            return ingress::<false>(ctx, config, ip, way, found);
+            return from_here(ctx, config, ip, way, found, port.endpoint, node);
         }
     } else if port.flags & PORT_INGRESS != 0
         && ip.has_l4
@@ -496,7 +499,7 @@ fn send_out(
     Ok(TUNNEL)
 }
 
-/// A reply leaves the cluster here, or is for a task here that called its own node.
+/// A reply leaves the cluster here, or is for who called its own node: a task, or this host.
 #[inline(always)]
 fn leave(ctx: &TcContext, config: &Config, ip: &mut Ip) -> Verdict {
     count(Counter::MeshOut);
@@ -509,7 +512,11 @@ fn leave(ctx: &TcContext, config: &Config, ip: &mut Ip) -> Verdict {
     let entry = flows::find(key, now).ok_or(Counter::DropMesh)?;
     let value = entry.value();
     let (client, port_be, id) = (addr::low(&value.addr), value.client_port_be, value.endpoint);
+    let called = flow::called(key, value);
     entry.advance(key, true, flags, now);
+    if id == 0 {
+        return host_lo::deliver(ctx, ip, called, client, port_be);
+    }
     let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropNoEndpoint)?;
     if endpoint.ifindex == 0 {
         return Err(Counter::DropNoEndpoint);
@@ -519,10 +526,35 @@ fn leave(ctx: &TcContext, config: &Config, ip: &mut Ip) -> Verdict {
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// A task calls a published port of its own node: the node's address and a free port stand for the
-/// task's, so that the backend's answers come back here, even if the backend is the task itself.
+/// From a task of this node, or from this host (`endpoint` 0), to a published port of the node
+/// itself, at its address `node`.
+#[inline(always)]
+pub fn from_here(
+    ctx: &TcContext,
+    config: &Config,
+    ip: &mut Ip,
+    way: &mut Way,
+    published: &Published,
+    endpoint: u64,
+    node: u32,
+) -> Verdict {
+    let mut client_port_be = 0;
+    call_self(&ip.tuple, ip.tcp_flags.into(), endpoint, node, &mut client_port_be);
+    if client_port_be == 0 {
+        return Err(Counter::DropFlowTable);
+    }
+    if ip.tuple.dst != node {
+        let port_be = ip.tuple.dport_be;
+        translate::end(ctx, ip, End::Destination, node, port_be)?;
+    }
+    translate::end(ctx, ip, End::Source, node, client_port_be)?;
+    ingress::<false>(ctx, config, ip, way, published)
+}
+
+/// Somebody calls a published port of its own node: the node's address and a free port stand for
+/// the caller's, so that answers come back here, even if the backend is the caller itself.
 #[inline(never)]
-fn call_self(tuple: &Tuple, flags: u32, endpoint: u64, client_port_be: &mut u16) {
+fn call_self(tuple: &Tuple, flags: u32, endpoint: u64, node: u32, client_port_be: &mut u16) {
     let now = flows::now();
     let key = flow::key(FLOW_SELF, 0, tuple);
     if let Some(entry) = flows::find(&key, now) {
@@ -533,9 +565,9 @@ fn call_self(tuple: &Tuple, flags: u32, endpoint: u64, client_port_be: &mut u16)
     }
     let created = flows::create::<FLOW_SELF>(&key, true, hash::flow(tuple), |value| {
         *value = FlowValue {
-            addr: addr::copy(&key.dst),
+            addr: addr::wide(node),
             endpoint,
-            node: 0,
+            node: addr::low(&key.dst).into(),
             last_ns: now,
             port_be: key.dport_be,
             client_port_be: key.sport_be,

@@ -229,16 +229,23 @@ pub const fn parse_len(offset: usize) -> usize {
     offset + Ipv4Header::LEN + TcpHeader::LEN
 }
 
+/// The kernel's index of `lo` in every namespace.
+pub const LOOPBACK: u32 = 1;
+
 /// To another link's peer, in another network namespace.
 #[inline(always)]
-pub fn to_peer(ctx: &TcContext, config: &Config, ifindex: u32) -> Verdict {
+pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
+    if ifindex(ctx) == LOOPBACK {
+        // From the host itself, on its way out: there the kernel knows links alone.
+        return to_link(to);
+    }
     // Before 6.15 the packet keeps its type, and the peer's IP layer drops what is "for another
     // host": a frame of another MAC than the link's it came in by.
     if config.flags & CONFIG_CHANGE_TYPE != 0 && !is_to_host(ctx) {
         ctx.change_type(PACKET_HOST).map_err(|_| Counter::DropHelper)?;
     }
     // SAFETY: no memory is handed over.
-    Ok(unsafe { bpf::bpf_redirect_peer(ifindex, 0) } as i32)
+    Ok(unsafe { bpf::bpf_redirect_peer(to, 0) } as i32)
 }
 
 /// Out of the link itself.
@@ -477,25 +484,36 @@ pub fn oversize(ctx: &TcContext, ip: &Ip, mtu: u32) -> Option<Verdict> {
     if guard::fits(len, segment(ctx), u32::from(ip.headers), mtu) {
         return None;
     }
-    if !ip.dont_fragment {
+    // By `lo` the host would take the error for one about all that it sends to itself.
+    if !ip.dont_fragment || ifindex(ctx) == LOOPBACK {
         return Some(Err(Counter::DropTooBig));
     }
-    if too_big(ctx, mtu) == 0 {
+    if unreachable(ctx, icmp::FRAGMENTATION_NEEDED.into(), mtu) == 0 {
         return Some(Err(Counter::DropHelper));
     }
     count(Counter::TooBigSent);
     Some(to_link(ifindex(ctx)))
 }
 
+/// Tells the sender of a packet that nobody takes it.
+#[inline(always)]
+pub fn refuse(ctx: &TcContext) -> Verdict {
+    if unreachable(ctx, icmp::PORT_UNREACHABLE.into(), 0) == 0 {
+        return Err(Counter::DropHelper);
+    }
+    count(Counter::DropNoBackend);
+    to_link(ifindex(ctx))
+}
+
 /// Turns a packet into the error about it, addressed to its sender as if from its destination.
 /// Gives 0 if that fails.
 #[inline(never)]
-fn too_big(ctx: &TcContext, mtu: u32) -> u32 {
-    u32::from(write_too_big(ctx, mtu).is_some())
+fn unreachable(ctx: &TcContext, code: u32, mtu: u32) -> u32 {
+    u32::from(write_unreachable(ctx, code as u8, mtu as u16).is_some())
 }
 
 #[inline(always)]
-fn write_too_big(ctx: &TcContext, mtu: u32) -> Option<()> {
+fn write_unreachable(ctx: &TcContext, code: u8, mtu: u16) -> Option<()> {
     let eth: EthHeader = read(ctx, 0)?;
     let quote: [u32; icmp::QUOTE / 4] = read(ctx, L3)?;
     let [_, _, _, src, dst, ..] = quote;
@@ -505,7 +523,7 @@ fn write_too_big(ctx: &TcContext, mtu: u32) -> Option<()> {
         return None;
     }
     pull(ctx, len as usize);
-    let (ip, message) = icmp::too_big(dst, src, mtu as u16, &quote);
+    let (ip, message) = icmp::unreachable(dst, src, code, mtu, &quote);
     write(ctx, L4 + IcmpHeader::LEN, quote).ok()?;
     write(ctx, L4, message).ok()?;
     write(ctx, L3, ip).ok()?;

@@ -371,7 +371,8 @@ pub fn to_uplink(ctx: &TcContext) -> Verdict {
     if seals && sealed && guard::is_vtep(config, outer.ip.src) {
         return Err(Counter::DropClearPort);
     }
-    host::leaves(ctx, config, &eth, &outer);
+    let group = Mac::from_words(eth.dst).is_group();
+    host::leaves::<L3>(ctx, config, group, &outer);
     Ok(PASS)
 }
 

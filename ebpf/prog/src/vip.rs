@@ -4,7 +4,7 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_WITHDRAWN, Endpoint, FLOW_STATE_HAIRPIN,
-    FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port, VIP_CLIENTS_CAPACITY,
+    FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port, SERVICE_IDLE, VIP_CLIENTS_CAPACITY,
 };
 use mesh_ebpf_core::{
     addr, flow, guard, hash, icmp,
@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 use crate::{
     flows,
     maps::{ADDRESSES, ENDPOINTS, MAGLEV, SERVICES, VIP_CLIENTS, count, get},
-    packet::{Ip, L3, L4, Verdict, Way, header, ifindex, oversize, read, to_link, to_peer},
+    packet::{Ip, L3, L4, Verdict, Way, header, ifindex, oversize, read, refuse, to_link, to_peer},
     quote,
     translate::{self, End},
 };
@@ -58,11 +58,12 @@ pub fn from_client(
             }
         }
     }
-    let mut chosen = Choice { endpoint: 0, hairpin: false, error: Counter::DropNoBackend };
+    let error = Counter::DropNoBackend;
+    let mut chosen = Choice { endpoint: 0, hairpin: false, idle: false, error };
     let client = Client { endpoint: port.endpoint, ifindex: ifindex(ctx), hash, now };
     balance(key, &client, &mut chosen);
     if chosen.endpoint == 0 {
-        return Err(chosen.error);
+        return if chosen.idle { refuse(ctx) } else { Err(chosen.error) };
     }
     let endpoint = get!(ENDPOINTS, &chosen.endpoint).ok_or(Counter::DropNoBackend)?;
     forward(ctx, config, port, ip, way, chosen.endpoint, endpoint, chosen.hairpin)
@@ -79,6 +80,8 @@ struct Choice {
     /// 0: none.
     endpoint: u64,
     hairpin: bool,
+    /// There is none, and none to come.
+    idle: bool,
     error: Counter,
 }
 
@@ -93,7 +96,10 @@ fn balance(key: &FlowKey, client: &Client, choice: &mut Choice) {
         choice.error = Counter::DropNoEndpoint;
         return;
     }
-    let Some(id) = pick(found.service, client.hash) else { return };
+    let Some(id) = pick(found.service, client.hash) else {
+        choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
+        return;
+    };
     let Some(endpoint) = get!(ENDPOINTS, &id) else { return };
     let hairpin = id == client.endpoint;
     let created = flows::create::<FLOW_VIP>(key, false, client.hash, |value| {

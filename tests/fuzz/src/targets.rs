@@ -36,6 +36,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "dns-query", run: dns_query, seeds: dns_seeds },
     Target { name: "dns-upstream", run: dns_upstream, seeds: upstream_seeds },
     Target { name: "template", run: template, seeds: template_seeds },
+    Target { name: "stack", run: meshctl::fuzz::stack, seeds: stack_seeds },
     Target { name: "image", run: mesh_image::fuzz::text, seeds: mesh_image::fuzz::texts },
     Target { name: "layer", run: mesh_image::fuzz::layer, seeds: mesh_image::fuzz::layers },
     Target { name: "log", run: mesh_executor::fuzz::log_line, seeds: log_seeds },
@@ -307,6 +308,16 @@ fn template_seeds() -> Vec<Vec<u8>> {
         r#"{{with .Spec}}{{json .Labels}}{{index .Labels "x"}}{{end}}{{/* x */}}"#,
         r#"{{define "t"}}{{.}}{{end}}{{template "t" .Name}}{{printf "%5.2f|%-8q" 1.5 .ID}}"#,
         r#"{{truncate .ID 2}}{{pad .Name 1 2}}{{join .Ports "/"}}{{.Label "a"}}"#,
+    ])
+}
+
+fn stack_seeds() -> Vec<Vec<u8>> {
+    text_of(&[
+        "services:\n  web:\n    image: a:${A:-1}\n    ports: [80:80, {target: 1}]\n    \
+         volumes: ['./a:/b:ro']\n    environment: [A=1, B]\n",
+        "x: &x {image: a}\nservices: {a: {<<: *x, deploy: {replicas: 0x2}, ulimits: {core: 1}}}",
+        "services: {a: {command: 'a \"b c\"', healthcheck: {test: x, interval: 1m30s}}}",
+        "networks: {a: {external: {name: b}, labels: {c: 1.10}}}\nvolumes: {d: }\n",
     ])
 }
 

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
+use mesh_types::whole;
 use serde_json::{Value, json};
 
 use crate::{
@@ -99,7 +100,7 @@ pub(crate) fn remove(places: &Places, manager: &Member, node: &Member, runs: boo
         wait_for(&format!("{} to remove {}", manager.name, node.name), READY_DEADLINE, || {
             // While the quorum changes there may be no majority for a moment.
             if let Err(e) = http::call(&places.socket(&manager.name), "DELETE", &path, None) {
-                said = format!("{e:#}");
+                said = whole(&e);
             }
             Ok(matches!(id_of(places, manager, &node.name), Ok(None)))
         });

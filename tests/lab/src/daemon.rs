@@ -103,6 +103,7 @@ pub(crate) fn command(
         .arg(path_dir)
         .args(["--conntrack-entries", CONNTRACK_ENTRIES])
         .args(&record.meshd_args)
+        .args(record.node_args.get(&node.name).into_iter().flatten())
         .args(extra)
         .env_remove("MESH_HOST")
         .env_remove("DOCKER_HOST");

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use mesh_types::whole;
 use nix::mount::{MntFlags, umount2};
 
 use crate::{
@@ -31,7 +32,7 @@ pub fn down(name: &LabName) -> Result<bool> {
         let _lock = DirLock::wait(&places.run)?;
         let mut attempt = |result: Result<()>| {
             if let Err(e) = result {
-                failed.push(format!("{e:#}"));
+                failed.push(whole(&e));
             }
         };
         attempt(machine::kill_cgroup(&places.cgroup));
@@ -54,7 +55,7 @@ pub fn down(name: &LabName) -> Result<bool> {
         attempt(remove_tree(&places.run));
     }
     if let Err(e) = host::release_mounts() {
-        failed.push(format!("{e:#}"));
+        failed.push(whole(&e));
     }
     if !failed.is_empty() {
         bail!("lab {name} is not wholly removed:\n  - {}", failed.join("\n  - "));

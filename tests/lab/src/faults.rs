@@ -31,13 +31,11 @@ const BURST: u32 = 32 << 10;
 const LATENCY: &str = "50ms";
 /// Packets that a delayed link holds: 1 s at 100,000 a second.
 const HELD_MAX: &str = "100000";
-/// What makes one packet of many, or many of one: off while a link is impaired.
-const OFFLOADS: [&str; 4] = [
-    "tcp-segmentation-offload",
-    "generic-segmentation-offload",
-    "generic-receive-offload",
-    "tx-udp-segmentation",
-];
+/// How many packets a link may be given as one (`GSO_MAX_SEGS` of the kernel). While it is impaired
+/// each comes alone, so that what happens to one happens to one packet of the wire.
+const TOGETHER: &str = "65535";
+/// See [`TOGETHER`].
+const ONE_BY_ONE: &str = "1";
 
 /// A share of packets, in parts of a million; read from `5%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -239,16 +237,12 @@ impl Partition {
 pub(crate) struct Faults {
     pub(crate) partition: Option<Partition>,
     pub(crate) impaired: BTreeMap<String, Impairment>,
-    /// Offloads that were on, of the node's end and of the switch's.
-    #[serde(default)]
-    pub(crate) offloads: BTreeMap<String, [Vec<String>; 2]>,
 }
 
 impl Faults {
     /// A node is gone for good.
     pub(crate) fn forget(&mut self, node: &str) {
         self.impaired.remove(node);
-        self.offloads.remove(node);
         if let Some(partition) = &mut self.partition {
             for group in &mut partition.groups {
                 group.retain(|name| name != node);
@@ -258,7 +252,7 @@ impl Faults {
 
     /// The script that makes the table what it should be, or takes it away.
     fn script(&self) -> String {
-        let Self { partition, impaired, offloads: _ } = self;
+        let Self { partition, impaired } = self;
         let (mut forward, mut input, mut output) = (Vec::new(), Vec::new(), Vec::new());
         for cut in partition.iter().flat_map(Partition::cuts) {
             // What the router's own stack sends or gets is its own or the client's.
@@ -315,28 +309,23 @@ impl Faults {
         })
     }
 
-    /// Makes a node's link as bad as it should be. `offloads` remembers what was on before.
-    pub(crate) fn impair_link(&mut self, router: &File, netns: &File, node: &str) -> Result<()> {
+    /// Makes a node's link as bad as it should be.
+    pub(crate) fn impair_link(&self, router: &File, netns: &File, node: &str) -> Result<()> {
         let Some(impairment) = self.impaired.get(node) else { return Ok(()) };
         let discipline = impairment.discipline();
-        let ends = [(netns, UPLINK), (router, node)];
-        let mut were_on = [Vec::new(), Vec::new()];
-        for ((end, link), were_on) in ends.into_iter().zip(&mut were_on) {
-            *were_on = wire::on_thread_in(end, || {
-                let on = offloads_on(link)?;
-                set_offloads(link, &on, "off")?;
+        for (end, link) in [(netns, UPLINK), (router, node)] {
+            wire::on_thread_in(end, || {
+                batch(link, ONE_BY_ONE)?;
                 // None there is no failure.
                 let _ = tc(&["qdisc", "del", "dev", link, "root"]);
                 if let Some(discipline) = &discipline {
                     let words = discipline.split(' ').collect::<Vec<_>>();
                     tc(&[&["qdisc", "add", "dev", link, "root"], words.as_slice()].concat())?;
                 }
-                Ok(on)
+                Ok(())
             })
             .with_context(|| format!("impair the link of {node}"))?;
         }
-        // Of one that was impaired already, what was on before that counts.
-        self.offloads.entry(node.to_owned()).or_insert(were_on);
         Ok(())
     }
 
@@ -345,12 +334,10 @@ impl Faults {
         if self.impaired.remove(node).is_none() {
             return Ok(());
         }
-        let were_on = self.offloads.remove(node).unwrap_or_default();
-        let ends = [(netns, UPLINK), (router, node)];
-        for ((end, link), were_on) in ends.into_iter().zip(&were_on) {
+        for (end, link) in [(netns, UPLINK), (router, node)] {
             wire::on_thread_in(end, || {
                 let _ = tc(&["qdisc", "del", "dev", link, "root"]);
-                set_offloads(link, were_on, "on")
+                batch(link, TOGETHER)
             })
             .with_context(|| format!("clear the link of {node}"))?;
         }
@@ -358,19 +345,10 @@ impl Faults {
     }
 }
 
-/// The offloads of a link, in the calling thread's namespace, that are on and can be changed.
-fn offloads_on(link: &str) -> Result<Vec<String>> {
-    let listed = fed(Command::new("ethtool").args(["-k", link]), "")?;
-    let on = |name: &&&str| listed.lines().any(|line| line.trim() == format!("{name}: on"));
-    Ok(OFFLOADS.iter().filter(on).map(|&name| name.to_owned()).collect())
-}
-
-fn set_offloads(link: &str, names: &[String], state: &str) -> Result<()> {
-    if names.is_empty() {
-        return Ok(());
-    }
-    let settings = names.iter().flat_map(|name| [name.as_str(), state]);
-    fed(Command::new("ethtool").args(["-K", link]).args(settings), "").map(drop)
+/// Says how many packets a link, in the calling thread's namespace, may be given as one.
+fn batch(link: &str, most: &str) -> Result<()> {
+    let words = ["link", "set", "dev", link, "gso_max_segs", most];
+    fed(Command::new("ip").args(words), "").map(drop)
 }
 
 fn tc(words: &[&str]) -> Result<()> {

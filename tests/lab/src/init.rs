@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use mesh_types::whole;
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
@@ -32,7 +33,7 @@ pub fn run_init(lab: &LabName, name: &str) -> Result<()> {
     let outside = match set_up(lab, name) {
         Ok(outside) => outside,
         Err(e) => {
-            println!("{e:#}");
+            println!("{}", whole(&e));
             return Err(e);
         }
     };
@@ -138,11 +139,12 @@ pub(crate) fn update_hosts(places: &Places, members: &[Member]) -> Result<()> {
     Ok(())
 }
 
-/// A sysfs that shows this machine's links, with the host's cgroups and bpffs in it.
+/// A sysfs that shows this machine's links, with the host's cgroups, bpffs and security modules.
 fn remount_sys() -> Result<()> {
     let none = None::<&str>;
     let cgroup = host::cgroup_root()?;
-    let kept: Vec<_> = [Path::new("/sys/fs/cgroup"), Path::new(BPFFS)]
+    let kept: Vec<_> = ["/sys/fs/cgroup", BPFFS, "/sys/kernel/security"]
+        .map(Path::new)
         .into_iter()
         .chain((!cgroup.starts_with("/sys/fs/cgroup")).then_some(cgroup.as_path()))
         .filter(|path| path.starts_with("/sys") && path.exists())

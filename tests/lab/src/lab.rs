@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use mesh_types::whole;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -47,6 +48,9 @@ pub(crate) struct Record {
     #[serde(default)]
     pub(crate) other_meshds: BTreeMap<String, PathBuf>,
     pub(crate) meshd_args: Vec<String>,
+    /// What single nodes' daemons have besides.
+    #[serde(default)]
+    pub(crate) node_args: BTreeMap<String, Vec<String>>,
     /// Names of the nodes that there are now.
     nodes: Vec<String>,
     #[serde(default)]
@@ -156,8 +160,9 @@ impl Lab {
         };
         let nodes = topology.nodes().map(|node| node.name).collect();
         let faults = Faults::default();
-        let other_meshds = BTreeMap::new();
-        let record = Record { topology, meshctl, meshd, other_meshds, meshd_args, nodes, faults };
+        let (other_meshds, node_args) = (BTreeMap::new(), BTreeMap::new());
+        let record =
+            Record { topology, meshctl, meshd, other_meshds, meshd_args, node_args, nodes, faults };
         record.write(&places)?;
         let lab = Self { name: name.clone(), places, record };
         lab.build(registry, progress)?;
@@ -465,7 +470,7 @@ impl Lab {
             let router = machine::open_netns(&self.name, "router")?;
             if let Err(e) = wire::remove_port(&router, &node.name) {
                 // A crash of a crashed node: its link is gone.
-                ensure!(machine::init_pid(&self.places, &node.name).is_none(), "{e:#}");
+                ensure!(machine::init_pid(&self.places, &node.name).is_none(), "{}", whole(&e));
             }
         }
         crate::down::remove_machine(&self.name, &self.places, &node.name)?;
@@ -579,7 +584,7 @@ impl Lab {
     ///
     /// # Errors
     /// When the lab is full, the cluster has no majority, or the node does not come up.
-    pub fn add_node(&self, role: Role) -> Result<Member> {
+    pub fn add_node(&self, role: Role, meshd_args: Vec<String>) -> Result<Member> {
         let (letter, max) = match role {
             Role::Manager => ('m', MANAGERS_MAX),
             Role::Worker => ('w', WORKERS_MAX),
@@ -601,6 +606,7 @@ impl Lab {
             self.name
         );
         record.nodes.push(node.name.clone());
+        record.node_args.insert(node.name.clone(), meshd_args);
         record.nodes.sort_by_key(|name| Member::named(name).map(|node| node.address));
         record.write(&self.places)?;
         init::update_hosts(&self.places, &record.members())?;
@@ -652,6 +658,7 @@ impl Lab {
             }
         }
         record.nodes.retain(|name| *name != node.name);
+        record.node_args.remove(&node.name);
         record.faults.forget(&node.name);
         self.apply_faults(&record)?;
         init::update_hosts(&self.places, &record.members())

@@ -5,6 +5,7 @@ use std::{fs, path::Path};
 use anyhow::{Result, bail};
 
 use crate::{host, wire};
+use mesh_types::whole;
 
 /// Says everything that is missing, each with its remedy, in one error.
 pub(crate) fn check(meshd: &Path) -> Result<()> {
@@ -24,7 +25,8 @@ pub(crate) fn check(meshd: &Path) -> Result<()> {
     if !filesystems.lines().any(|line| line.trim_end().ends_with("\tbpf")) {
         missing.push("bpffs: a kernel with CONFIG_BPF_SYSCALL".to_owned());
     }
-    missing.extend(wire::probe_bridge().err().map(|e| format!("{e:#}; try: modprobe bridge")));
+    missing
+        .extend(wire::probe_bridge().err().map(|e| format!("{}; try: modprobe bridge", whole(&e))));
     // What the daemons will ask for. A bpffs that is not mounted is no lack: `up` mounts it.
     let lacking = mesh_linux::preflight(Path::new(host::BPFFS)).into_iter();
     let lacking = lacking.filter(|m| !m.what.starts_with("a bpffs"));

@@ -166,6 +166,15 @@ pub struct Member {
     pub address6: Ipv6Addr,
 }
 
+/// The MAC of the link with an address. A machine that crashed comes back with the same, and the
+/// router keeps its own when machines come and go: so their neighbours' tables stay true, as with
+/// real cards.
+pub(crate) fn mac_of(address: Ipv4Addr) -> [u8; 6] {
+    let [a, b, c, d] = address.octets();
+    // Locally administered, unicast, and of none of the kinds that mesh gives a meaning.
+    [0xee, 0, a, b, c, d]
+}
+
 impl Member {
     /// The node of a name, `None` if it is no node's.
     #[must_use]
@@ -197,13 +206,10 @@ impl Member {
         Ipv4Addr::new(a, b, c, host)
     }
 
-    /// The MAC of its link, made of its address: a machine that crashed comes back with the same,
-    /// so that its neighbours' tables stay true, as with a real card.
+    /// The MAC of its link.
     #[must_use]
     pub fn mac(&self) -> [u8; 6] {
-        let [a, b, c, d] = self.address.octets();
-        // Locally administered, unicast, and of none of the kinds that mesh gives a meaning.
-        [0xee, 0, a, b, c, d]
+        mac_of(self.address)
     }
 
     /// The last number of the IPv4 address of the node whose link has this MAC, `None` if it is

@@ -15,7 +15,7 @@ use rtnetlink::{
 
 use crate::topology::{
     Member, PREFIX, PREFIX6, ROUTER, ROUTER_OUTSIDE, ROUTER_OUTSIDE6, ROUTER_SECOND, ROUTER6, Role,
-    Topology,
+    Topology, mac_of,
 };
 
 /// The underlay switch, in the router's namespace.
@@ -65,8 +65,10 @@ fn inside<T: Send, F: Future<Output = Result<T>>>(
 pub(crate) fn set_up_router(router: &File) -> Result<()> {
     inside(router, async |handle| {
         loopback_up(&handle).await?;
-        for switch in [SWITCH, SECOND_SWITCH] {
-            let made = handle.link().add(LinkBridge::new(switch).up().build()).execute().await;
+        for (switch, address) in [(SWITCH, ROUTER), (SECOND_SWITCH, ROUTER_SECOND)] {
+            // Without one of its own a bridge takes that of a port, another one when ports change.
+            let link = LinkBridge::new(switch).address(mac_of(address).to_vec()).up();
+            let made = handle.link().add(link.build()).execute().await;
             made.with_context(|| format!("make the switch {switch}"))?;
         }
         let second = index_of(&handle, SECOND_SWITCH).await?;
@@ -125,6 +127,7 @@ fn connect_second(router: &File, member: &Member, netns: &File) -> Result<()> {
     inside(router, async |handle| {
         let far_end = LinkMessageBuilder::<LinkUnspec>::new()
             .name(SECOND)
+            .address(mac_of(member.second_address()).to_vec())
             .setns_by_fd(netns.as_raw_fd())
             .build();
         let link = LinkVeth::new(&second_port(&member.name), SECOND)

@@ -31,7 +31,7 @@ const BRIEF: &str = "sleep 1";
 const SETTLED: Duration = Duration::from_secs(40);
 
 /// Dice from `MESH_TESTS_SEED`, or new ones; the seed is printed in any case.
-fn dice() -> Result<Dice> {
+pub(super) fn dice() -> Result<Dice> {
     let given = env::var("MESH_TESTS_SEED").ok().map(|seed| seed.parse());
     let now = || SystemTime::UNIX_EPOCH.elapsed().map_or(1, |now| now.subsec_nanos().into());
     let seed = given.transpose().context("MESH_TESTS_SEED is no number")?.unwrap_or_else(now);
@@ -40,7 +40,8 @@ fn dice() -> Result<Dice> {
 }
 
 /// Prints what a node holds of tasks, without what differs from time to time: `D` is its state
-/// directory, `G` its cgroup, `PINS` its pins.
+/// directory, `G` its cgroup, `PINS` its pins. Version 1 of cgroups has the same below each
+/// controller.
 const HELD: &str = r#"
 echo links; ip -br link | grep -oE '^(mv|mesh-)[0-9a-z]*' | sort
 echo namespaces; ip netns list-id | wc -l
@@ -52,7 +53,9 @@ for m in ADDRESSES ENDPOINTS PORTS NODES VTEPS SERVICES PUBLISHED LOCAL_ADDRS; d
     bpftool -j map dump pinned $PINS/v2/maps/$m | sed 's/},{"key"/}\n{"key"/g' | tr -d '[]' | sort
 done
 echo pins; ls $PINS/v2/maps $PINS/v2/links
-echo cgroups; (cd $G && find . -type d | sort)
+echo cgroups; find /sys/fs/cgroup -type d -path "*/mesh/${G#*/mesh/}/*" | sort
+# Other labs' namespaces come and go there.
+echo mounts; cut -d' ' -f5 /proc/self/mountinfo | grep -v ^/run/netns | sort
 echo processes; for p in $(find $G -name cgroup.procs | xargs cat); do
     tr '\0' ' ' 2> /dev/null < /proc/$p/cmdline | cut -d' ' -f1-2; echo
 done 2> /dev/null | grep -E 'meshd|whoami|sleep|sh -c .sleep' | sort
@@ -62,7 +65,7 @@ grep -oE '"ino":[0-9]+' $D/leases.json 2> /dev/null; true
 "#;
 
 /// Of each node, what [`HELD`] prints.
-fn held(c: &Cluster) -> Result<BTreeMap<String, String>> {
+pub(super) fn held(c: &Cluster) -> Result<BTreeMap<String, String>> {
     let places = c.lab.places();
     let of = |node: mesh_lab::Member| {
         let (state, cgroup) = (places.state_dir(&node.name), places.cgroup_of(&node.name));
@@ -74,7 +77,10 @@ fn held(c: &Cluster) -> Result<BTreeMap<String, String>> {
     c.lab.nodes().into_iter().map(of).collect()
 }
 
-fn same(before: &BTreeMap<String, String>, now: &BTreeMap<String, String>) -> Result<()> {
+pub(super) fn same(
+    before: &BTreeMap<String, String>,
+    now: &BTreeMap<String, String>,
+) -> Result<()> {
     for (node, before) in before {
         let now = now.get(node).with_context(|| format!("{node} is gone"))?;
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
@@ -497,6 +503,7 @@ fn comes_back(c: &Cluster, old: &BTreeSet<String>) -> Result<()> {
     one_owner(c)?;
     let log = fs::read_to_string(c.lab.places().log("w2"))?;
     ensure!(log.contains("removed from the cluster"), "its log does not say why");
+    ensure!(state_of(c, "w2")? != "active", "it still calls itself active");
     Ok(())
 }
 

@@ -402,11 +402,27 @@ fn shells_learn_names(c: &Cluster) -> Result<()> {
     c.service("--name webby --replicas 1", "sleep infinity")?;
     let meshctl = c.lab.meshctl().to_string_lossy();
     let ask = |words: &str, at: u32| -> Result<String> {
-        let env = format!("MESHCTL_COMPLETE=fish _CLAP_COMPLETE_INDEX={at}");
+        let lab = c.lab.name();
+        let env = format!("MESH_LAB={lab} MESHCTL_COMPLETE=fish _CLAP_COMPLETE_INDEX={at}");
         c.client("sh", "m1", &["-c", &format!("{env} {meshctl} -- meshctl {words}")])?.ok()
     };
-    ensure!(ask("service inspect ''", 3)?.contains("webby"));
-    ensure!(ask("node update ''", 3)?.contains("w2"));
+    c.meshctl("m1", "volume create things")?.ok()?;
+    for (words, names) in [
+        ("service inspect ''", &["webby"][..]),
+        ("node update ''", &["w2"]),
+        ("service logs ''", &["webby", "webby.1"]),
+        ("task exec ''", &["webby.1"]),
+        ("volume rm ''", &["things"]),
+        ("lab node ''", &["router"]),
+    ] {
+        // On a busy machine some names come too late.
+        eventually("names", SOON, || {
+            let told = ask(words, 3)?;
+            let known = |name: &&str| told.lines().any(|line| line == *name);
+            ensure!(names.iter().all(known), "{words}: {told}");
+            Ok(())
+        })?;
+    }
     ensure!(ask("service ''", 2)?.contains("rollback"));
     for shell in ["bash", "zsh", "fish"] {
         let script = c.meshctl("m1", &format!("completion {shell}"))?.ok()?;
@@ -426,10 +442,8 @@ fn an_unknown_runtime_is_refused(c: &Cluster) -> Result<()> {
 
 fn unknown_flags_are_refused_by_name(c: &Cluster) -> Result<()> {
     let create = |flag: &str| format!("service create --name x {flag} --runtime process -- true");
-    for flag in ["--secret key", "--config file", "--mount type=bind,src=/a,dst=/b"] {
-        let name = flag.split(' ').next().unwrap_or_default();
-        c.meshctl("m1", &create(flag))?.refused(&[name])?;
-    }
+    c.meshctl("m1", &create("--mount type=bind,src=/a,dst=/b"))?.refused(&["--mount"])?;
+    c.meshctl("m1", &create("--secret key"))?.refused(&["secret key not found"])?;
     let stock = "service create --name x --container-label mesh.runtime=process \
                  --mount type=tmpfs,dst=/b host true";
     c.docker("m1", stock)?.refused(&["mount"])?;
@@ -440,7 +454,6 @@ fn unknown_flags_are_refused_by_name(c: &Cluster) -> Result<()> {
 const VALUES: &[(&str, &str)] = &[
     ("--cap-add", "NET_ADMIN"),
     ("--cap-drop", "ALL"),
-    ("--config", "nope"),
     ("--credential-spec", "file://x"),
     ("--dns", "192.0.2.1"),
     ("--dns-option", "ndots:2"),
@@ -469,7 +482,6 @@ const VALUES: &[(&str, &str)] = &[
     ("--replicas-max-per-node", "1"),
     ("--reserve-cpu", "0.5"),
     ("--reserve-memory", "64m"),
-    ("--secret", "nope"),
     ("--sysctl", "net.core.somaxconn=9"),
     ("--tty", ""),
     ("--ulimit", "nofile=9"),

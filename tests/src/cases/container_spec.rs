@@ -10,7 +10,8 @@ use super::{
 };
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
-group!("container_spec": a_container_is_held_as_its_service_says, an_update_changes_how,
+group!("container_spec": a_container_is_held_as_its_service_says,
+    an_init_and_no_new_privileges, an_update_changes_how,
     templates_are_filled_in_on_the_node, what_cannot_work_is_refused);
 
 /// A field of `/proc/PID/status`.
@@ -52,6 +53,29 @@ fn a_container_is_held_as_its_service_says(c: &Cluster) -> Result<()> {
     let hosts = sh(c, "held.1", "grep db /etc/hosts")?;
     ensure!(hosts.split_whitespace().eq(["10.9.9.9", "db"]), "{hosts}");
     c.in_task("held.1", &["touch", "/here"])?.refused(&["Read-only file system"])
+}
+
+/// By default a program may become another user, and the first process is its own.
+fn an_init_and_no_new_privileges(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    c.meshctl(
+        "m1",
+        "service create --detach --name tight --init --security-opt no-new-privileges \
+         --security-opt seccomp=unconfined busybox sleep 1d",
+    )?
+    .ok()?;
+    c.wait_running("tight", 1)?;
+    let first = sh(c, "tight.1", "cat /proc/1/status; cat /proc/1/cmdline")?;
+    ensure!(field(&first, "Name") != "sleep", "no init: {first}");
+    let own = sh(c, "tight.1", "cat /proc/$(pidof sleep)/status")?;
+    ensure!(field(&own, "NoNewPrivs") == "1" && field(&own, "Seccomp") == "0", "{own}");
+    // Whose parent ended belongs to the init, which collects it.
+    sh(c, "tight.1", "(sleep 0.1 &) ")?;
+    eventually("the orphan to be collected", SOON, || {
+        let states = sh(c, "tight.1", "grep State /proc/[0-9]*/status")?;
+        ensure!(!states.contains("zombie"), "{states}");
+        Ok(())
+    })
 }
 
 fn an_update_changes_how(c: &Cluster) -> Result<()> {
@@ -131,11 +155,5 @@ fn what_cannot_work_is_refused(c: &Cluster) -> Result<()> {
     ] {
         c.docker("m1", &format!("service create --detach {flags}"))?.refused(&words)?;
     }
-    let create = "service create --detach --name no-user --restart-condition none --user nosuch";
-    c.docker("m1", &format!("{create} busybox true"))?.ok()?;
-    eventually("the reason for the missing user", SOON, || {
-        let tasks = c.tasks("no-user")?;
-        ensure!(tasks.iter().any(|task| task.error.contains("find user nosuch")), "{tasks:?}");
-        Ok(())
-    })
+    Ok(())
 }

@@ -1,27 +1,42 @@
 //! Containers of real images, which the nodes pull from the lab's registry by their usual names.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::registry;
+use serde_json::Value;
 
-use super::group;
-use crate::cluster::{Cluster, SOON, eventually};
+use super::{group, images::push_foreign};
+use crate::cluster::{Cluster, SOON, eventually, field};
 
 group!("containers": an_image_answers_through_every_node, containers_find_each_other,
-    a_container_outlives_its_daemon, what_is_missing_is_said);
+    a_container_outlives_its_daemon, what_cannot_run_is_said_and_paced);
 
 /// What `cargo xtask images` made.
-const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/images");
+pub(super) const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/images");
 
 /// Puts an image into the lab's registry.
 pub(super) fn push(c: &Cluster, name: &str) -> Result<()> {
+    push_as(c, name, name)
+}
+
+/// The same under another name of Docker Hub's.
+pub(super) fn push_as(c: &Cluster, name: &str, other: &str) -> Result<()> {
     let layout = Path::new(IMAGES).join(name);
     ensure!(layout.exists(), "there is no image {name}: `cargo xtask images` makes it");
     let from = format!("oci:{}:latest", layout.display());
-    let to = format!("docker://{}/library/{name}", registry::address());
+    let library = if other.contains('/') { "" } else { "library/" };
+    copy(c, &from, &format!("docker://{}/{library}{other}", registry::address()))
+}
+
+fn copy(c: &Cluster, from: &str, to: &str) -> Result<()> {
     let copy =
-        ["skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false", &from, &to];
+        ["skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false", from, to];
     c.on("client", &copy)?.ok().map(drop)
 }
 
@@ -83,20 +98,65 @@ fn a_container_outlives_its_daemon(c: &Cluster) -> Result<()> {
     sh(c, "box.1", "ls /left-here").map(drop)
 }
 
-fn what_is_missing_is_said(c: &Cluster) -> Result<()> {
+/// `busybox:cut`: its layer ends in the middle. It is what all digests say, so only who unpacks it
+/// can tell.
+fn push_cut(c: &Cluster) -> Result<()> {
+    let dir = c.lab.places().state.join("cut");
+    let (path, manifest) = (format!("dir:{}", dir.display()), dir.join("manifest.json"));
+    copy(c, &format!("oci:{IMAGES}/busybox:latest"), &path)?;
+    let read = |of: &Value| -> Result<Vec<u8>> {
+        Ok(fs::read(dir.join(field(of, "digest")?.replace("sha256:", "")))?)
+    };
+    let write = |of: &mut Value, content: &[u8]| -> Result<()> {
+        let new = dir.join("new");
+        fs::write(&new, content)?;
+        let sum = c.on("client", &["sha256sum", &new.display().to_string()])?.ok()?;
+        let hex = sum.split(' ').next().context("no sum")?;
+        (of["digest"], of["size"]) = (format!("sha256:{hex}").into(), content.len().into());
+        Ok(fs::rename(&new, dir.join(hex))?)
+    };
+    let mut image: Value = serde_json::from_slice(&fs::read(&manifest)?)?;
+    let layer = read(&image["layers"][0])?;
+    write(&mut image["layers"][0], &layer[..layer.len() / 2])?;
+    // Nodes that have busybox's own layer would take that.
+    let mut config: Value = serde_json::from_slice(&read(&image["config"])?)?;
+    config["rootfs"]["diff_ids"][0] = image["layers"][0]["digest"].clone();
+    write(&mut image["config"], config.to_string().as_bytes())?;
+    fs::write(&manifest, image.to_string())?;
+    copy(c, &path, &format!("docker://{}/library/busybox:cut", registry::address()))
+}
+
+/// Whoever made the service hears why, and nobody is asked for the impossible all the time.
+fn what_cannot_run_is_said_and_paced(c: &Cluster) -> Result<()> {
+    const FAILURES: usize = 3;
     push(c, "busybox")?;
-    for (name, command, reason) in [
-        ("image", "nosuch:1 true", "nosuch:1 not found in registry"),
-        ("program", "busybox nosuch", "nosuch"),
-    ] {
-        let options = format!("service create --detach --name no-{name} --restart-condition none");
-        c.docker("m1", &format!("{options} {command}"))?.ok()?;
-        eventually(&format!("the reason for the missing {name}"), SOON, || {
-            let tasks = c.tasks(&format!("no-{name}"))?;
-            let said = tasks.iter().any(|task| task.error.contains(reason));
-            ensure!(said, "{tasks:?}");
-            Ok(())
+    push_foreign(c)?;
+    push_cut(c)?;
+    let begin = Instant::now();
+    let bad = [
+        ("image", "nosuch:1 true", "Rejected", "nosuch:1 not found in registry"),
+        ("end", "busybox:cut true", "Rejected", "cannot be used: "),
+        ("platform", "--no-resolve-image busybox:foreign true", "Rejected", "linux/s390x"),
+        ("user", "--user nosuch busybox true", "Failed", "find user nosuch"),
+        ("program", "busybox nosuch", "Failed", "nosuch"),
+    ];
+    for (name, what, ..) in bad {
+        let create = format!("service create --detach --name no-{name} --restart-delay 100ms");
+        c.docker("m1", &format!("{create} {what}"))?.ok()?;
+    }
+    for (name, _, state, reason) in bad {
+        let failures = eventually(&format!("failures for want of the {name}"), SOON, || {
+            let columns = "{{.CurrentState}}|{{.Error}}";
+            let list = format!("service ps --no-trunc --format {columns} no-{name}");
+            let told = c.docker("m1", &list)?.ok()?;
+            let failed = |line: &&str| line.starts_with(state) && line.contains(reason);
+            let failures = told.lines().filter(failed).count();
+            ensure!(failures >= FAILURES, "{told}");
+            Ok(failures)
         })?;
+        // There is 1 s between the first two, and each pause is twice as long as the one before.
+        let (took, least) = (begin.elapsed(), Duration::from_secs((1 << (failures - 1)) - 1));
+        ensure!(took >= least, "no {name}: {failures} failures in {took:?}");
     }
     Ok(())
 }

@@ -111,6 +111,8 @@ fn resolv_conf_and_hosts(c: &Cluster) -> Result<()> {
     let tasks = c.wait_running("shell", 1)?;
     let address = tasks[0].addresses.get("app").cloned().unwrap_or_default();
     ensure!(own.starts_with(&address), "box is {own:?}, not {address}");
+    let all = c.task_sh("shell.1", "hostname -i")?;
+    ensure!(all == address, "it has {all:?}, not {address} alone");
     Ok(())
 }
 

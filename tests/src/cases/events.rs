@@ -179,9 +179,9 @@ fn disk_use_and_facts_are_told(c: &Cluster) -> Result<()> {
         let said = c.docker(node, "system df")?.ok()?;
         let row = |kind: &str| said.lines().find(|line| line.starts_with(kind)).unwrap_or_default();
         ensure!(row("Containers").contains(" 1 "), "{node}: {said}");
-        ensure!(row("Local Volumes").contains('2'), "{node}: {said}");
-        let said = c.docker(node, "system df -v")?.ok()?;
-        ensure!(said.contains("raft") && said.contains("state"), "{node}: {said}");
+        ensure!(row("Local Volumes").contains(" 0 "), "{node}: {said}");
+        let said = c.meshctl(node, "system df -v --format {{.Type}}|{{.Name}}")?.ok()?;
+        ensure!(said.contains("daemon|raft") && said.contains("daemon|state"), "{node}: {said}");
         let info = c.docker(node, "info")?;
         ensure!(!info.stdout.contains("WARNING") && !info.stderr.contains("WARNING"), "{info:?}");
         let managers = if node == "m1" { "Managers: 3" } else { "Is Manager: false" };

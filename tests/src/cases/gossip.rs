@@ -49,7 +49,7 @@ fn a_joiner_knows_all_at_once(c: &Cluster) -> Result<()> {
     members(&c.lab, SOON, &names(&c.lab), 4)?;
     // What the command line does too, which opens the lab anew for each command.
     let lab = Lab::open(c.lab.name())?;
-    let joined = lab.add_node(Role::Worker)?.name;
+    let joined = lab.add_node(Role::Worker, Vec::new())?.name;
     let result = (|| {
         let lab = Lab::open(c.lab.name())?;
         let took = members(&lab, Duration::from_secs(3), &names(&lab), 5)?;

@@ -24,7 +24,8 @@ const HEALED: Duration = Duration::from_secs(2);
 /// A task of `each` on `w1` and its peer on `w2`, with packets passing.
 fn set_up(c: &Cluster) -> Result<(Task, Task)> {
     c.network("app")?;
-    c.service("--name each --mode global --network app --publish 8080:80", crate::cluster::WHOAMI)?;
+    let options = "--name each --mode global --network app --publish 8080:80 --publish 40000:80";
+    c.service(options, crate::cluster::WHOAMI)?;
     let tasks = c.wait_running("each", 5)?;
     let on = |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task there");
     let pair = (on("w1")?, on("w2")?);
@@ -128,6 +129,7 @@ const WAVES: &[Wave] = &[
     keeps(&["ip neigh replace $GW lladdr 02:11:22:33:44:55 dev $G nud stale"]),
     // Settings.
     keeps(&[
+        "echo > $NET4/ip_local_reserved_ports",
         "echo 0 > $NET4/conf/eth0/forwarding",
         "echo 0 > $NET4/conf/$G/forwarding",
         "echo 1 > $NET4/conf/$G/rp_filter",
@@ -164,8 +166,9 @@ const WAVES: &[Wave] = &[
         "clobber VTEPS",
         "clobber SERVICES",
         "clobber PUBLISHED",
-        "clobber LOCAL_ADDRS",
         "clobber CONFIG",
+        // Last comes one that is compared whole.
+        "clobber LOCAL_ADDRS",
     ]),
     keeps(&[
         "invent ADDRESSES",
@@ -179,28 +182,34 @@ const WAVES: &[Wave] = &[
     ]),
     // Programs: let go of, detached, replaced by another, attached twice.
     keeps(&[
-        "rm $PINS/links/$E",
-        "rm $PINS/links/$G",
+        "tc qdisc del dev $E clsact",
+        "tc filter del dev $G ingress",
         "rm $PINS/links/uplink",
         "rm $PINS/links/to-uplink",
         "rm $PINS/links/from-[0-9]*",
         "rm $PINS/links/to-[0-9]*",
         "rm $PINS/links/vxlan",
+        "rm $PINS/links/lo",
+        "rm $PINS/links/bind4",
+        "rm $PINS/links/bind6",
         "[ ! -e $PINS/links/sealed ] || rm $PINS/links/sealed",
     ]),
     keeps(&[
-        "bpftool link detach pinned $PINS/links/$E",
+        "tc filter del dev $E ingress",
         "bpftool link detach pinned $PINS/links/uplink",
         "bpftool link detach pinned $PINS/links/to-uplink",
         "bpftool link detach pinned $PINS/links/from-[0-9]*",
         "bpftool link detach pinned $PINS/links/to-[0-9]*",
         "bpftool link detach pinned $PINS/links/vxlan",
+        "bpftool link detach pinned $PINS/links/lo",
+        "bpftool link detach pinned $PINS/links/bind4",
+        "bpftool link detach pinned $PINS/links/bind6",
         "[ ! -e $PINS/links/sealed ] || bpftool link detach pinned $PINS/links/sealed",
         "n tc qdisc del dev lo clsact",
     ]),
     keeps(&[
         "rm $PINS/links/uplink; bpftool link pin id $(link_id vxlan) $PINS/links/uplink",
-        "bpftool link pin id $(link_id $E) $PINS/links/mv00000000ff",
+        "bpftool link pin id $(link_id vxlan) $PINS/links/mv00000000ff",
         "n tc filter del dev lo egress",
     ]),
     keeps(&["bpftool prog pin id $(program_of vxlan) $PINS/other; \
@@ -249,7 +258,7 @@ ip -o -4 addr show | grep -oE '(mv|mesh-|dup|lost).*' || true
 n ip -o -4 addr show | grep -oE '[a-z]+[0-9]* +inet [^ ]+'
 ip -4 route show table all | grep -E '^(blackhole )?10\.|proto 109|dev (mv|mesh-)' || true
 n ip -4 route show table all | sort; ip neigh show nud permanent | grep -E 'dev (mv|mesh-)'
-grep . $NET4/conf/eth0/forwarding $NET4/conf/mv*/forwarding
+grep . $NET4/ip_local_reserved_ports $NET4/conf/eth0/forwarding $NET4/conf/mv*/forwarding
 grep . $NET4/conf/mv*/rp_filter $NET6/conf/mv*/disable_ipv6
 n sh -c "grep . $NET4/conf/all/rp_filter $NET4/conf/[eg]*/rp_filter $NET6/conf/[eg]*/accept_ra \
     $NET6/conf/[eg]*/disable_ipv6"
@@ -263,7 +272,7 @@ for m in $PINS/maps/*; do echo $m $(bpftool -j map show pinned $m | grep -oE '"i
 for l in $PINS/links/*; do
     echo $l $(bpftool -j link show pinned $l | grep -oE '"prog_id":[0-9]+')
 done
-n tc filter show dev lo egress
+tc filter show dev $E ingress; tc filter show dev $G ingress; n tc filter show dev lo egress
 "#;
 
 /// `w1`, which is harmed.

@@ -4,31 +4,40 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use mesh_lab::registry;
+use mesh_lab::{Impairment, registry};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use serde_json::json;
 
 use super::{containers::push, group};
-use crate::cluster::{Cluster, Ran, SOON, eventually, run};
+use crate::cluster::{Cluster, Ran, SOON, Task, eventually, run};
 
 group!("images": the_stock_cli_handles_images, an_image_goes_when_nothing_uses_it,
-    a_closed_registry_wants_a_login);
+    a_closed_registry_wants_a_login, a_registry_proves_who_it_is,
+    a_node_lost_while_it_pulls_goes_on_later, an_image_removed_while_its_task_starts_comes_back,
+    an_image_waits_for_a_node_that_it_is_for);
 
 fn ids(c: &Cluster, node: &str, name: &str) -> Result<String> {
     c.docker(node, &format!("image ls --quiet {name}"))?.ok()
 }
 
-fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
-    push(c, "busybox")?;
-    // Tasks of earlier cases may still be on their way out.
+/// Tasks of earlier cases may still be on their way out.
+pub(super) fn no_images(c: &Cluster) -> Result<()> {
     eventually("nodes without images", SOON, || {
         for node in ["w1", "w2"] {
             c.docker(node, "image prune --all --force")?.ok()?;
             ensure!(ids(c, node, "")?.is_empty(), "{node} has some");
         }
         Ok(())
-    })?;
+    })
+}
+
+fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    no_images(c)?;
     let pulled = c.docker("w1", "pull busybox")?.ok()?;
     for line in ["latest: Pulling from library/busybox", "Pull complete", "Digest: sha256:"] {
         ensure!(pulled.contains(line), "{pulled}");
@@ -62,7 +71,12 @@ fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     c.docker("w2", "image prune --all --force")?.ok()?;
     ensure!(ids(c, "w2", "")?.is_empty(), "something is left");
     c.docker("w1", "system df --verbose")?.ok()?;
-    c.docker("w1", "rmi busybox")?.ok().map(drop)
+    c.docker("w1", "rmi busybox")?.ok()?;
+    for (node, action) in [("w1", "pull busybox:latest"), ("w2", &*format!("push {own}"))] {
+        let told = c.docker(node, "events --since 1h --until 0s --filter type=image")?.ok()?;
+        ensure!(told.contains(&format!("image {action} (")), "{node}: {told}");
+    }
+    Ok(())
 }
 
 fn an_image_goes_when_nothing_uses_it(c: &Cluster) -> Result<()> {
@@ -109,16 +123,21 @@ struct Closed {
 }
 
 impl Closed {
-    fn start(c: &Cluster) -> Result<Self> {
+    /// With a certificate for this name, it speaks TLS alone.
+    fn start(c: &Cluster, name: Option<&str>) -> Result<Self> {
         let dir = c.lab.places().state.join("closed");
         fs::create_dir_all(&dir)?;
+        let tls = match name {
+            Some(name) => certify(&dir, name)?,
+            None => serde_json::Value::Null,
+        };
         // `open-sesame`
         let hash = "$2b$04$abcdefghijklmnopqrstuuXcjcm5avyCiJoD2uS24xa2lb6fjMB3G";
         fs::write(dir.join("people"), format!("me:{hash}\n"))?;
-        let config = serde_json::json!({
+        let config = json!({
             "version": "0.1", "log": {"level": "warn"},
             "storage": {"filesystem": {"rootdirectory": dir.join("data")}},
-            "http": {"addr": "0.0.0.0:5001"},
+            "http": {"addr": "0.0.0.0:5001", "tls": tls},
             "auth": {"htpasswd": {"realm": "lab", "path": dir.join("people")}},
         });
         fs::write(dir.join("config.yml"), config.to_string())?;
@@ -129,8 +148,12 @@ impl Closed {
         let address = format!("{}:5001", registry::address().ip());
         let closed = Self { process: serve.spawn()?, address, config: dir.join("docker") };
         eventually("the closed registry to answer", SOON, || {
-            let url = format!("http://{}/v2/", closed.address);
-            c.on("w1", &["curl", "--silent", "--fail", "-u", "me:open-sesame", &url])?.ok()
+            let url = format!(
+                "{}://{}/v2/",
+                if name.is_some() { "https" } else { "http" },
+                closed.address
+            );
+            c.on("w1", &["curl", "--silent", "--fail", "-k", "-u", "me:open-sesame", &url])?.ok()
         })?;
         Ok(closed)
     }
@@ -152,7 +175,7 @@ impl Drop for Closed {
 
 fn a_closed_registry_wants_a_login(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    let closed = Closed::start(c)?;
+    let closed = Closed::start(c, None)?;
     let image = format!("{}/own/box", closed.address);
     for program in ["docker", "meshctl"] {
         let run = |node: &str, line: &str| closed.run(c, program, node, line);
@@ -198,6 +221,168 @@ fn a_closed_registry_wants_a_login(c: &Cluster) -> Result<()> {
             Ok(())
         })?;
         run("m1", &format!("image rm {image}"))?.ok()?;
+    }
+    Ok(())
+}
+
+/// Makes a private CA, `ca.pem`, and a certificate of it. What a registry is told of that.
+fn certify(dir: &Path, name: &str) -> Result<serde_json::Value> {
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
+    fs::write(dir.join("ca.pem"), ca.self_signed(&ca_key)?.pem())?;
+    let of_registry = CertificateParams::new([name.to_owned()])?;
+    let of_registry = of_registry.signed_by(&key, &Issuer::new(ca, ca_key))?;
+    let (certificate, secret) = (dir.join("registry.pem"), dir.join("registry.key"));
+    fs::write(&certificate, of_registry.pem())?;
+    fs::write(&secret, key.serialize_pem())?;
+    Ok(json!({ "certificate": certificate, "key": secret }))
+}
+
+/// The system of `m1` trusts this CA while something is done, as after `update-ca-certificates`.
+fn trusted(c: &Cluster, ca: &Path, doing: impl FnOnce() -> Result<()>) -> Result<()> {
+    const ALL: &str = "/etc/ssl/certs/ca-certificates.crt";
+    let restarted = |script: &str| {
+        c.on("m1", &["sh", "-ec", script])?.ok()?;
+        c.lab.restart_daemon_with("m1", &[])?;
+        c.wait_node("m1", "m1", "Ready")
+    };
+    let ca = ca.display();
+    restarted(&format!("cat {ALL} {ca} > {ca}.all; mount --bind {ca}.all {ALL}"))?;
+    let done = doing();
+    restarted(&format!("umount {ALL}"))?;
+    done
+}
+
+/// By its name it must have the right certificate; by its address the nodes take any.
+fn a_registry_proves_who_it_is(c: &Cluster) -> Result<()> {
+    const NAME: &str = "v4only.example.test";
+    const UNKNOWN: &[&str] = &["UnknownIssuer", "registry_certs_dir"];
+    push(c, "busybox")?;
+    let closed = Closed::start(c, Some(NAME))?;
+    let run = |line: &str| closed.run(c, "docker", "m1", line);
+    let (by_name, by_address) = (format!("{NAME}:5001"), &closed.address);
+    let login = |registry: &str| run(&format!("login -u me -p open-sesame {registry}"));
+    run("pull busybox")?.ok()?;
+    run(&format!("tag busybox {by_address}/own/box"))?.ok()?;
+    run(&format!("push {by_address}/own/box"))?.refused(&["docker login"])?;
+    login(by_address)?.ok()?;
+    run(&format!("push {by_address}/own/box"))?.ok()?;
+    run(&format!("rmi busybox {by_address}/own/box"))?.ok()?;
+
+    login(&by_name)?.refused(UNKNOWN)?;
+    let dir = c.lab.places().state.join("closed");
+    let (ca, certs) = (dir.join("ca.pem"), dir.join("certs.d"));
+    let own = certs.join(&by_name);
+    fs::create_dir_all(&own)?;
+    c.lab.restart_daemon_with("w2", &["--registry-certs-dir", &certs.display().to_string()])?;
+    trusted(c, &ca, || {
+        login(&by_name)?.ok()?;
+        let at = "--constraint node.hostname==w2 --restart-delay 1s";
+        let with = "service create --detach --with-registry-auth --name proven";
+        run(&format!("{with} {at} {by_name}/own/box sleep 1d"))?.ok()?;
+        eventually("the reason of the task", SOON, || {
+            let tasks = c.tasks("proven")?;
+            let said = |error: &str| UNKNOWN.iter().all(|word| error.contains(word));
+            ensure!(tasks.iter().any(|task| said(&task.error)), "{tasks:?}");
+            Ok(())
+        })?;
+        fs::copy(&ca, own.join("ca.crt"))?;
+        c.wait_running("proven", 1).map(drop)
+    })?;
+    c.lab.restart_daemon_with("w2", &[])
+}
+
+/// What a node has of its images, by directory: how many files, and their bytes.
+fn files(c: &Cluster, node: &str, directory: &str) -> (usize, u64) {
+    let path = c.lab.places().state_dir(node).join("images").join(directory);
+    let files = fs::read_dir(path).into_iter().flatten().flatten();
+    files.fold((0, 0), |(count, bytes), file| {
+        (count + 1, bytes + file.metadata().map_or(0, |about| about.len()))
+    })
+}
+
+/// The machine dies when a part of a layer is there.
+fn a_node_lost_while_it_pulls_goes_on_later(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    no_images(c)?;
+    let slow = Impairment { rate: Some(1_000_000), ..Impairment::default() };
+    let workers = ["w1", "w2"];
+    workers.iter().try_for_each(|node| c.lab.impair(node, slow))?;
+    let at = "--constraint node.role==worker";
+    c.docker("m1", &format!("service create --detach --name lost {at} busybox sleep 1d"))?.ok()?;
+    let half = eventually("a part of a layer", SOON, || {
+        let half = workers.iter().position(|node| files(c, node, "tmp").1 > 100_000);
+        half.context("nobody has any")
+    });
+    let at = half.as_ref().map_or(0, |at| *at);
+    let (lost, other) = (workers[at], workers[1 - at]);
+    c.lab.crash(lost)?;
+    c.lab.clear(other)?;
+    let moved = eventually("the task to run elsewhere", Duration::from_secs(60), || {
+        let running = c.running("lost")?;
+        ensure!(running.iter().any(|task| task.node == other), "{:?}", c.tasks("lost")?);
+        Ok(())
+    });
+    c.lab.start(lost)?;
+    c.lab.clear(lost)?;
+    half.and(moved)?;
+    c.wait_node("m1", lost, "Ready")?;
+    c.docker(lost, "pull busybox")?.ok()?;
+    let (left, layers) = (files(c, lost, "tmp").0, files(c, lost, "l").0);
+    ensure!(left == 0 && layers == files(c, other, "l").0, "{left} left, {layers} layers");
+    c.docker(lost, "rmi busybox")?.ok().map(drop)
+}
+
+/// Somebody removes it again and again until the task holds it.
+fn an_image_removed_while_its_task_starts_comes_back(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    c.docker("w1", "pull busybox")?.ok()?;
+    // By its id: a task brings it back by its digest, without the tag.
+    let id = c.docker("w1", "image inspect --format {{.Id}} busybox")?.ok()?;
+    let image = format!("/images/{}?force=1", id.trim());
+    let at = "--constraint node.hostname==w1";
+    c.docker("m1", &format!("service create --detach --name race {at} busybox sleep 1d"))?.ok()?;
+    eventually("the image to be in use", SOON, || {
+        let removed = c.lab.call("w1", "DELETE", &image, None);
+        let said = removed.err().context("it was removed")?.to_string();
+        ensure!(said.contains("is being used by task race.1"), "{said}");
+        Ok(())
+    })?;
+    c.wait_running("race", 1)?;
+    c.in_task("race.1", &["true"])?.ok().map(drop)
+}
+
+/// `busybox:foreign`, for one kind of machine, which the lab has none of.
+pub(super) fn push_foreign(c: &Cluster) -> Result<()> {
+    let mut variant = c.api("GET", "/distribution/busybox/json")?["Descriptor"].take();
+    variant["platform"] = json!({"architecture": "s390x", "os": "linux"});
+    let kind = "application/vnd.oci.image.index.v1+json";
+    let index = json!({"schemaVersion": 2, "mediaType": kind, "manifests": [variant]}).to_string();
+    let url = format!("http://{}/v2/library/busybox/manifests/foreign", registry::address());
+    let header = format!("Content-Type: {kind}");
+    let put = ["curl", "--silent", "--fail", "-X", "PUT", "-H", &header, "--data", &index, &url];
+    c.on("client", &put)?.ok().map(drop)
+}
+
+fn an_image_waits_for_a_node_that_it_is_for(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    push_foreign(c)?;
+    for program in ["docker", "meshctl"] {
+        let run = |line: &str| {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            c.client(program, "m1", &words)?.ok()
+        };
+        let name = format!("foreign-{program}");
+        run(&format!("service create --detach --name {name} busybox:foreign sleep 1d"))?;
+        eventually("the reason of the task", SOON, || {
+            let tasks = c.tasks(&name)?;
+            let told = |task: &Task| task.error.contains("unsupported platform on");
+            ensure!(tasks.len() == 1 && tasks.iter().all(told), "{tasks:?}");
+            Ok(())
+        })?;
+        run(&format!("service update --detach --image busybox {name}"))?;
+        c.wait_running(&name, 1)?;
     }
     Ok(())
 }

@@ -38,7 +38,7 @@ fn leave(c: &Cluster, node: &str) -> Result<()> {
     Ok(())
 }
 
-fn leave_all(c: &Cluster) -> Result<()> {
+pub(super) fn leave_all(c: &Cluster) -> Result<()> {
     leave(c, "w1")?;
     leave(c, "m1")
 }
@@ -92,6 +92,8 @@ fn join_and_leave(c: &Cluster) -> Result<()> {
     c.meshctl("w1", "swarm leave")?.ok()?;
     ensure!(state(c, "w1")? == "inactive");
     line_of_w1("down")?;
+    // Who left is missed by nobody.
+    c.meshctl("m1", "doctor network")?.ok()?;
     leave(c, "m1")
 }
 
@@ -168,14 +170,22 @@ fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
     let init = |port: u16| {
         let address = c.lab.member("m1")?.address;
         let cipher = "--data-path-cipher chacha20-poly1305";
-        let ports = format!("--data-path-port {port}");
+        let ports = format!("--listen-addr {address}:2399 --data-path-port {port}");
         c.meshctl("m1", &format!("swarm init --advertise-addr {address} {ports} {cipher}"))
     };
     for taken in [4600, 4790] {
         init(taken)?.refused(&[&taken.to_string(), "--data-path-port"])?;
     }
     init(5789)?.ok()?;
-    join(c, "w1", &token(c, "m1", "worker")?)?.ok()?;
+    // Its managers find each other there, too.
+    let told = c.meshctl("m1", "swarm join-token manager")?.ok()?;
+    ensure!(told.contains(" 192.0.2.11:2399"), "{told}");
+    let there = format!("--token {} 192.0.2.11:2399", token(c, "m1", "manager")?);
+    c.docker("w1", &format!("swarm join --listen-addr 0.0.0.0:2399 {there}"))?.ok()?;
+    let taken = "service create --name no --publish 2399:80 --runtime process -- true";
+    eventually("w1 to know of the port", SOON, || {
+        c.meshctl("w1", taken)?.refused(&["2399", "managers"])
+    })?;
     let sealed = on_each(c, "--encrypt")?;
     let (from, _, address) = connected(c, &sealed, "m1", "w1")?;
     says(c, &from, &address)?;
@@ -186,8 +196,8 @@ fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
     let (from, _, address) = connected(c, &clear, "m1", "w1")?;
     let seen = c.wire()?.in_the_clear(&c.lab, || says(c, &from, &address))?;
     ensure!(seen > 0, "nothing is said in the clear");
-    let sockets = c.on("w1", &["ss", "-Hlun"])?.ok()?;
-    for port in [":4600 ", ":5789 "] {
+    let sockets = c.on("w1", &["ss", "-Hltun"])?.ok()?;
+    for port in [":4600 ", ":5789 ", ":2399 "] {
         ensure!(sockets.contains(port), "nobody listens at {port}: {sockets}");
     }
     c.empty()?;

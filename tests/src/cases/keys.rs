@@ -88,10 +88,17 @@ fn another_root_takes_its_place(c: &Cluster) -> Result<()> {
         c.wait_node("m1", node, "Ready")?;
     }
     untouched(c, &before)?;
-    // And ours: again, with another root.
-    let shown = c.meshctl("m3", "swarm ca --rotate")?.ok()?;
+    // And ours: again, with the operator's own root.
+    let file = |name| c.lab.places().state_dir("m3").join(name).display().to_string();
+    let (cert, key) = (file("own.crt"), file("own.key"));
+    let make = "openssl req -x509 -newkey rsa:2048 -nodes -days 800 -subj /C=NL/CN=Own";
+    let make: Vec<_> = make.split(' ').chain(["-out", &cert, "-keyout", &key]).collect();
+    c.on("m3", &make)?.ok()?;
+    let rotate = format!("swarm ca --rotate --ca-cert {cert} --ca-key");
+    c.docker("m3", &format!("{rotate} {}", file("identity/key.pem")))?.refused(&["not the key"])?;
+    let shown = c.meshctl("m3", &format!("{rotate} {key}"))?.ok()?;
     ensure!(shown.contains("5 of 5 nodes") && shown.contains("old one is dropped"), "{shown}");
-    ensure!(root(c, "m1")? != new_root, "the root is the old one");
+    ensure!(root(c, "m1")? == std::fs::read_to_string(cert)?.trim(), "the root is another one");
     all_trust(c, "m1", &ALL)?;
     untouched(c, &before)
 }
@@ -139,7 +146,7 @@ fn who_was_away_is_shut_out_and_told(c: &Cluster) -> Result<()> {
 }
 
 fn shut_out(c: &Cluster, before: &[String]) -> Result<()> {
-    c.wait_node("m1", AWAY, "Down")?;
+    c.wait_away("m1", AWAY)?;
     c.meshctl("m1", "swarm ca --rotate --detach")?.ok()?;
     eventually("all others to have certificates of the new root", SOON, || {
         let swarm = c.lab.call("m1", "GET", "/swarm", None)?;

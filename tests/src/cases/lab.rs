@@ -105,7 +105,17 @@ fn env_points_at_the_node(c: &Cluster) -> Result<()> {
     let socket = c.lab.places().socket("w1");
     let said = lab_command(c, "env w1")?.ok()?;
     let line = |name: &str| format!("export {name}=unix://{}", socket.display());
-    ensure!(said == format!("{}\n{}", line("MESH_HOST"), line("DOCKER_HOST")), "{said:?}");
+    let hosts = format!("{}\n{}", line("MESH_HOST"), line("DOCKER_HOST"));
+    ensure!(said == format!("{hosts}\nexport MESH_LAB={}", c.lab.name()), "{said:?}");
+    // From now on other commands of the shell mean this lab too.
+    let mut chosen = Command::new("sh");
+    chosen.args(["-c", r#"eval "$("$0" lab env w1 --name "$1")" && "$0" lab env w1"#]);
+    chosen.arg(c.lab.meshctl()).arg(c.lab.name().as_str());
+    ensure!(run(chosen, b"")?.ok()? == said, "another lab is chosen");
+    // An empty variable chooses none: then it is the usual lab.
+    let mut none = Command::new(c.lab.meshctl());
+    none.args(["lab", "env", "nosuch"]).env("MESH_LAB", "");
+    run(none, b"")?.refused(&["lab lab"])?;
     lab_command(c, "env client")?.refused(&["client"])
 }
 
@@ -142,6 +152,11 @@ fn daemons_and_machines_end_and_return(c: &Cluster) -> Result<()> {
         }
     }
     c.on("m1", &["ping", "-c1", "-W2", "192.0.2.21"])?.ok()?;
+    // Else all who know the router would look for it at a card that is gone.
+    let router = c.on("router", &["ip", "-brief", "link", "show", "type", "bridge"])?.ok()?;
+    for card in ["ee:00:c0:00:02:01", "ee:00:cb:00:71:01"] {
+        ensure!(router.contains(card), "the router has no {card}: {router}");
+    }
     lab_command(c, "node client stop")?.refused(&["client"])
 }
 
@@ -371,8 +386,8 @@ fn partitions_cut_one_way_and_both(c: &Cluster) -> Result<()> {
     lab_command(c, "heal")?.ok().map(drop)
 }
 
-fn offloads(c: &Cluster) -> Result<String> {
-    c.on("w1", &["sh", "-c", "ethtool -k eth0; tc qdisc show dev eth0"])?.ok()
+fn link(c: &Cluster) -> Result<String> {
+    c.on("w1", &["sh", "-c", "ip -d link show eth0; tc qdisc show dev eth0"])?.ok()
 }
 
 /// How long a megabyte by TCP takes.
@@ -397,9 +412,10 @@ fn megabyte(c: &Cluster, from: &str, to: &str) -> Result<Duration> {
 
 fn links_lose_and_are_slow(c: &Cluster) -> Result<()> {
     const SENT: usize = 2000;
-    let before = offloads(c)?;
+    let before = link(c)?;
     lab_command(c, "link w1 impair --loss 20%")?.ok()?;
-    ensure!(offloads(c)? != before, "offloads are on while the link is impaired");
+    let impaired = link(c)?;
+    ensure!(impaired.contains("gso_max_segs 1 "), "packets go together: {impaired}");
     for (from, to) in [("m1", "w1"), ("w1", "m1")] {
         let came = arriving(c, from, to, SENT)?;
         // 1600 ± 18 (one standard deviation); ten of them are never seen.
@@ -417,7 +433,7 @@ fn links_lose_and_are_slow(c: &Cluster) -> Result<()> {
     lab_command(c, "link w1 impair")?.refused(&["--loss"])?;
     lab_command(c, "link w1 impair --loss 5")?.refused(&["5%"])?;
     lab_command(c, "link w1 clear")?.ok()?;
-    let after = offloads(c)?;
+    let after = link(c)?;
     ensure!(before == after, "after clear: {after}");
     ensure!(arriving(c, "m1", "w1", 200)? == 200, "a link that was cleared loses packets");
     Ok(())
@@ -457,7 +473,8 @@ fn nodes_come_and_go(c: &Cluster) -> Result<()> {
     lab("up --managers 1 --workers 0")?.ok()?;
     let result = (|| -> Result<()> {
         lab("rm-node m1")?.refused(&["last manager", "down"])?;
-        ensure!(lab("add-node")?.ok()? == "w1");
+        let labelled = "add-node --meshd-arg --engine-labels --meshd-arg zone=b";
+        ensure!(lab(labelled)?.ok()? == "w1");
         ensure!(lab("add-node --manager")?.ok()? == "m2");
         let lab_now = mesh_lab::Lab::open(&name)?;
         let listed = |node: &str| -> Result<Vec<String>> {
@@ -468,6 +485,10 @@ fn nodes_come_and_go(c: &Cluster) -> Result<()> {
         for node in ["w1", "m2"] {
             ensure!(listed(node)? == ["ready"], "{node} is {:?}", listed(node)?);
         }
+        lab("node w1 restart")?.ok()?;
+        let pid = lab_now.ps().into_iter().find_map(|row| row.pid.filter(|_| row.name == "w1"));
+        let line = fs::read_to_string(format!("/proc/{}/cmdline", pid.context("no daemon")?))?;
+        ensure!(line.contains("--engine-labels\0zone=b"), "w1 has lost its arguments: {line:?}");
         run(lab_now.exec("m1", &["ping", "-c1", "-W2", "w1"]), b"")?.ok()?;
         for node in ["m2", "w1"] {
             lab(&format!("rm-node {node}"))?.ok()?;

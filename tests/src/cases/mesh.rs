@@ -213,17 +213,25 @@ fn a_wide_range_leaves_nodes_their_own(c: &Cluster) -> Result<()> {
 fn ask_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
     // A daemon that starts opens all its connections anew.
     c.lab.end_daemon(node, mesh_lab::DaemonSignal::Stop)?;
-    c.wait_node("m1", node, "Down")?;
+    c.wait_away("m1", node)?;
     c.lab.start(node)?;
     c.wait_node("m1", node, "Ready")?;
-    let dig = "dig +short +time=2 +tries=1 -b 0.0.0.0#40001 www.example.test @198.51.100.7";
+    // The kernel happens to choose a published port.
+    let choose = |port: &str| {
+        let range = format!("net.ipv4.ip_local_port_range={port} {port}");
+        c.on(node, &["sysctl", "-qw", &range])?.ok()
+    };
+    choose("40001")?;
+    let dig = "dig +short +time=2 +tries=1 www.example.test @198.51.100.7";
     let address = c.on(node, &dig.split(' ').collect::<Vec<_>>())?.ok()?;
     ensure!(address == CLIENT.to_string(), "www.example.test is at {address:?}");
     let url = format!("http://{CLIENT}/");
-    let ask = |port| ["curl", "-s", "--max-time", "5", "--local-port", port, &url];
-    for (port, ran) in
-        [("34002", c.on(node, &ask("34002"))?), ("34003", c.in_task("web.1", &ask("34003"))?)]
-    {
+    let ask = ["curl", "-s", "--max-time", "5", &url];
+    // One that is not reserved: some are left to the host.
+    choose("34902")?;
+    let own = c.on(node, &ask)?;
+    let from = [&ask[..4], &["--local-port", "34903", &url]].concat();
+    for (port, ran) in [("34902", own), ("34903", c.in_task("web.1", &from)?)] {
         let answer: Value = serde_json::from_str(&ran.ok()?)?;
         let seen = field(&answer, "client")?;
         ensure!(seen.ends_with(port), "from port {port} it is seen as {seen}");

@@ -2,6 +2,7 @@
 //! workers alike.
 
 use std::{
+    collections::BTreeSet,
     io::{Read as _, Write as _},
     process::Stdio,
     thread,
@@ -12,9 +13,9 @@ use anyhow::{Context, Result, ensure};
 use super::{containers::push, group};
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("node_containers": ids_and_names_agree_everywhere, commands_and_terminals_reach_containers,
+group!("node_containers": ids_and_names_agree_everywhere, inspect_tells_what_it_has, commands_and_terminals_reach_containers,
     one_attaches_to_a_program, what_is_done_by_hand_is_its_services_to_mend,
-    tasks_are_looked_into_from_any_manager);
+    tasks_are_looked_into_from_any_manager, what_nothing_uses_is_pruned);
 
 /// A service of busybox on one node, that runs a line of shell; its container's id.
 fn run_on(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Result<String> {
@@ -57,6 +58,25 @@ fn ids_and_names_agree_everywhere(c: &Cluster) -> Result<()> {
     let (image, user) = ("{{.Image}}", "{{.State.Running}} {{.Config.WorkingDir}}");
     let shown = c.client("docker", "w1", &["inspect", "-f", &format!("{image} {user}"), &id])?;
     ensure!(shown.clone().ok()?.starts_with("sha256:"), "{shown:?}");
+    Ok(())
+}
+
+fn inspect_tells_what_it_has(c: &Cluster) -> Result<()> {
+    let options = "--mount type=volume,source=data,target=/data --health-interval 1s";
+    let id = run_on(c, "w1", "box", &format!("{options} --health-cmd true"), "sleep 1d")?;
+    let told = |what: &str| {
+        c.client("docker", "w1", &["inspect", "-f", &format!("{{{{json .{what}}}}}"), &id])?.ok()
+    };
+    let check = told("Config.Healthcheck")?;
+    ensure!(check == r#"{"Test":["CMD-SHELL","true"],"Interval":1000000000}"#, "{check}");
+    let place = c.docker("w1", "volume inspect -f {{.Mountpoint}} data")?.ok()?;
+    let mounts = told("Mounts")?;
+    ensure!(mounts.contains(&format!(r#""Source":"{place}""#)), "{mounts}");
+    eventually("five tests of its health", SOON, || {
+        let tests = told("State.Health.Log")?.matches(r#""ExitCode":0"#).count();
+        ensure!(tests == 5, "{tests} are told of");
+        Ok(())
+    })?;
     Ok(())
 }
 
@@ -148,7 +168,8 @@ fn one_attaches_to_a_program(c: &Cluster) -> Result<()> {
             ensure!(!c.docker("w1", told)?.ok()?.is_empty(), "nobody is");
             Ok(())
         })?;
-        c.docker("w1", &format!("exec {id} touch /end"))?.ok()?;
+        // Detached: whoever is still there at the end of the program is killed.
+        c.docker("w1", &format!("exec -d {id} touch /end"))?.ok()?;
         attached.join().map_err(|_| anyhow::anyhow!("attach panicked"))?
     })?;
     ensure!(attached.status == 6 && attached.stdout.starts_with("tick\n"), "{attached:?}");
@@ -200,5 +221,68 @@ fn tasks_are_looked_into_from_any_manager(c: &Cluster) -> Result<()> {
     ensure!(stats == "w2|1", "{stats}");
     let user = c.meshctl("m1", "task exec -u 1 box.1 -- id -u")?.ok()?;
     ensure!(user == "1", "{user}");
+    for (command, status) in [("nosuch", 127), ("/etc/passwd", 126)] {
+        let ran = c.meshctl("m1", &format!("task exec box.1 -- {command}"))?;
+        ensure!(ran.status == status && ran.stderr.contains(command), "{ran:?}");
+    }
     Ok(())
+}
+
+/// As Docker has it: containers that ended and networks; with `--all` images too, and with
+/// `--volumes` the volumes whose names nobody chose.
+fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
+    eventually("what earlier cases left to go", SOON, || {
+        c.docker("m1", "system prune --all --force")?.ok()?;
+        let holds = c.docker("m1", "ps --all --quiet")?.ok()?;
+        ensure!(holds.is_empty(), "{holds}");
+        Ok(())
+    })?;
+    for name in ["kept", "unused"] {
+        c.network(name)?;
+    }
+    let options = "--network kept --mount source=used,target=/used";
+    run_on(c, "m1", "stays", options, "exec sleep 1d")?;
+    let once = "service create --detach --name once --restart-condition none --constraint \
+                node.hostname==m1 busybox true";
+    c.docker("m1", once)?.ok()?;
+    let ended = eventually("a container that ended", SOON, || {
+        let ended = c.docker("m1", "ps -aq --no-trunc -f status=exited -f name=once")?.ok()?;
+        ensure!(ended.len() == 64, "{ended:?}");
+        Ok(ended)
+    })?;
+    push(c, "redis")?;
+    c.docker("m1", "pull redis")?.ok()?;
+    c.docker("m1", "volume create named")?.ok()?;
+    let nameless = c.docker("m1", "volume create")?.ok()?;
+    let has = |what: &str| -> Result<BTreeSet<String>> {
+        Ok(c.docker("m1", what)?.ok()?.lines().map(str::to_owned).collect())
+    };
+    let all = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
+    let (networks, images) = ("network ls --format {{.Name}}", "image ls --format {{.Repository}}");
+
+    // Nothing is that old.
+    let none = c.docker("m1", "system prune --all --force --filter until=24h")?.ok()?;
+    ensure!(none == "Total reclaimed space: 0B", "{none}");
+    let said = c.docker("m1", "system prune --force")?.ok()?;
+    let goes = format!("Deleted Containers:\n{ended}\n\nDeleted Networks:\nunused\n\nTotal recl");
+    ensure!(said.starts_with(&goes), "{said}");
+    ensure!(has("ps -aq --no-trunc")?.len() == 1, "another container");
+    ensure!(has(networks)? == all(&["ingress", "kept"]), "{:?}", has(networks));
+    ensure!(has(images)? == all(&["busybox", "redis"]), "{:?}", has(images));
+    ensure!(has("volume ls -q")?.contains(&nameless), "it was not asked for");
+
+    let said = c.docker("m1", "system prune --all --volumes --force")?.ok()?;
+    let goes = format!("Deleted Volumes:\n{nameless}\n\nDeleted Images:\nuntagged: redis");
+    ensure!(said.starts_with(&goes) && !said.contains("busybox"), "{said}");
+    ensure!(said.contains("\nuntagged: redis:latest\n") && said.contains("\ndeleted: sha256:"));
+    let reclaimed = said.lines().last().unwrap_or_default();
+    ensure!(reclaimed.ends_with("MB"), "the image took more than {reclaimed}");
+    ensure!(has(images)? == all(&["busybox"]), "{:?}", has(images));
+    ensure!(has("volume ls -q")? == all(&["named", "used"]), "{:?}", has("volume ls -q"));
+    c.docker("m1", "system df")?.ok()?;
+    // Who is no manager has no networks.
+    c.docker("w1", "system prune --all --volumes --force")?.ok()?;
+    c.docker("m1", "volume rm named")?.ok()?;
+    c.docker("m1", "service rm stays")?.ok()?;
+    eventually("the volume to be free", SOON, || c.docker("m1", "volume rm used")?.ok()).map(drop)
 }

@@ -1,17 +1,34 @@
 //! The API against the answers of Docker's own engine.
 
-use anyhow::{Context, Result};
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
 
 use super::{containers::push, group};
-use crate::{cluster::Cluster, oracle};
+use crate::{
+    cluster::{Cluster, SOON, eventually, list},
+    oracle,
+};
 
 group!("oracle": answers_are_those_of_docker);
 
 fn answers_are_those_of_docker(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    let engine = serde_json::from_str(include_str!("../../oracle/engine.json"))
-        .context("tests/oracle/engine.json")?;
+    let read = |name: &str| {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("oracle").join(name);
+        fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    };
+    let engine = serde_json::from_str(&read("engine.json")?).context("engine.json")?;
+    // What earlier cases left would be in the answers.
+    eventually("a node that holds nothing", SOON, || {
+        c.docker("m1", "system prune --all --force")?.ok()?;
+        c.docker("m1", "volume prune --all --force")?.ok()?;
+        let holds = c.api("GET", "/system/df")?;
+        let held = ["Containers", "Images", "Volumes"].map(|what| list(&holds[what]).len());
+        ensure!(held == [0; 3], "{holds}");
+        Ok(())
+    })?;
     let ours = oracle::ask(&c.lab.places().socket("m1"))?;
     let differences = oracle::differences(&engine, &ours);
-    oracle::judge(&differences, include_str!("../../oracle/differences.txt"))
+    oracle::judge(&differences, &read("differences.txt")?)
 }

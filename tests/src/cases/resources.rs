@@ -15,8 +15,9 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 group!("resources": what_takes_too_much_memory_is_killed_and_says_so, processes_stop_at_their_limit,
     cpu_time_is_held, limits_outlive_the_daemon_and_go_with_the_task,
-    what_is_reserved_is_kept_and_a_task_waits, spread_over_labels_and_not_too_many_on_a_node,
-    nonsense_is_refused_before_anything_changes, both_clients_show_and_change_them);
+    what_is_reserved_is_kept_and_a_task_waits, each_task_gets_its_own_things,
+    spread_over_labels_and_not_too_many_on_a_node, nonsense_is_refused_before_anything_changes,
+    both_clients_show_and_change_them);
 
 /// A shell's way to fill memory.
 const HOG: &str = "head -c 200m /dev/zero | tail";
@@ -163,6 +164,37 @@ fn what_is_reserved_is_kept_and_a_task_waits(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service update --detach --reserve-memory 0 huge")?.ok()?;
     c.wait_running("huge", 1)?;
     Ok(())
+}
+
+/// What a node's operator counts, tasks get there, and are told.
+fn each_task_gets_its_own_things(c: &Cluster) -> Result<()> {
+    let restart = |options: &[&str]| {
+        c.lab.replace_daemon("w2", &c.lab.meshctl().with_file_name("meshd"), options)?;
+        c.wait_node("m1", "w2", "Ready")
+    };
+    restart(&["--generic-resources", "gpu=A,gpu=B"])?;
+    let tried = (|| {
+        let line = "service create --detach --name gpus --replicas 3 --generic-resource gpu=1 \
+                    --container-label mesh.runtime=process host sleep infinity";
+        c.docker("m1", line)?.ok()?;
+        let told = |task: &crate::cluster::Task| {
+            c.in_task(&task.id, &["printenv", "DOCKER_RESOURCE_GPU"])?.ok()
+        };
+        let tasks = c.wait_running("gpus", 2)?;
+        let mut told = tasks.iter().map(told).collect::<Result<Vec<_>>>()?;
+        told.sort();
+        ensure!(told == ["A", "B"], "{told:?}");
+        let node = c.api("GET", "/nodes/w2")?;
+        let has = &node["Description"]["Resources"]["GenericResources"];
+        ensure!(has[1]["NamedResourceSpec"]["Value"] == "B", "{has}");
+        eventually("the third to say what it lacks", SOON, || {
+            let shown = c.docker("m1", "service ps --no-trunc gpus")?.ok()?;
+            ensure!(shown.contains("insufficient gpu on 5 nodes"), "{shown}");
+            Ok(())
+        })
+    })();
+    restart(&[])?;
+    tried
 }
 
 fn spread_over_labels_and_not_too_many_on_a_node(c: &Cluster) -> Result<()> {

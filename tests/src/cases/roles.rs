@@ -18,7 +18,7 @@ fn tasks(c: &Cluster) -> Result<Vec<(String, String)>> {
 }
 
 /// Ids and nodes of the tasks that run, by the word of a manager.
-fn running(c: &Cluster, ask: &str) -> Result<Vec<(String, String)>> {
+pub(super) fn running(c: &Cluster, ask: &str) -> Result<Vec<(String, String)>> {
     let filters = "%7B%22service%22:%5B%22all%22%5D,%22desired-state%22:%5B%22running%22%5D%7D";
     let tasks = c.lab.call(ask, "GET", &format!("/tasks?filters={filters}"), None)?;
     let of = list(&tasks).iter().filter(|task| task["Status"]["State"] == "running");
@@ -29,14 +29,14 @@ fn running(c: &Cluster, ask: &str) -> Result<Vec<(String, String)>> {
 }
 
 /// None of the tasks has ended.
-fn untouched(c: &Cluster, ask: &str, before: &[(String, String)]) -> Result<()> {
+pub(super) fn untouched(c: &Cluster, ask: &str, before: &[(String, String)]) -> Result<()> {
     let now = running(c, ask)?;
     ensure!(now == before, "tasks were touched: {before:?} {now:?}");
     Ok(())
 }
 
 /// Waits until a node is a manager that answers, or a worker, by its own word and by that of `ask`.
-fn wait_role(c: &Cluster, ask: &str, node: &str, manager: bool) -> Result<()> {
+pub(super) fn wait_role(c: &Cluster, ask: &str, node: &str, manager: bool) -> Result<()> {
     eventually(
         &format!("{node} to be a {}", if manager { "manager" } else { "worker" }),
         SOON,

@@ -386,10 +386,22 @@ fn who_cannot_seal_takes_no_task(c: &Cluster) -> Result<()> {
     let tasks = c.wait_running("web", 5)?;
     ensure!(tasks.iter().all(|task| task.node != NODE), "{tasks:?}");
     let said = c.meshctl("m1", "service ps --no-trunc web")?.ok()?;
-    let refused = said.lines().find(|line| line.contains(NODE)).context(said.clone())?;
-    for word in ["Rejected", "network app is encrypted", "4500"] {
-        ensure!(refused.contains(word), "{refused:?} lacks {word:?}");
+    // An id may contain it, too.
+    let on = |line: &&str| line.split_whitespace().any(|word| word == NODE);
+    // Once its peers miss it, it gets none.
+    if let Some(refused) = said.lines().find(on) {
+        for word in ["Rejected", "network app is encrypted", "4500"] {
+            ensure!(refused.contains(word), "{refused:?} lacks {word:?}");
+        }
     }
+    eventually("managers to say why", SOON, || {
+        let status = c.meshctl("m1", "status")?;
+        let said = [NODE, "it cannot seal packets", "in use"].iter().all(|word| {
+            status.stdout.lines().any(|line| line.contains(NODE) && line.contains(word))
+        });
+        ensure!(said, "{status:?}");
+        Ok(())
+    })?;
     drop(port);
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
     c.lab.start(NODE)?;

@@ -240,7 +240,7 @@ fn a_clear_network_too(c: &Cluster) -> Result<()> {
 /// One more node joins by an address of IPv6, has a task, and leaves.
 fn a_node_comes_and_goes(c: &Cluster) -> Result<()> {
     let before = tasks(c, "")?;
-    let node = c.lab.add_node(mesh_lab::Role::Worker)?;
+    let node = c.lab.add_node(mesh_lab::Role::Worker, Vec::new())?;
     let tasks = c.wait_running("each", before.len() + 1)?;
     let new = tasks.iter().find(|task| task.node == node.name).context("no task there")?;
     for old in &before {

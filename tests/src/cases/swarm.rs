@@ -45,9 +45,8 @@ fn settings_change_and_count(c: &Cluster) -> Result<()> {
 
 fn settings_that_mean_nothing_here_are_refused(c: &Cluster) -> Result<()> {
     for (flag, word) in [
-        ("--autolock", "autolock"),
         ("--dispatcher-heartbeat 10s", "dispatcher-heartbeat"),
-        ("--external-ca protocol=cfssl,url=https://192.0.2.9", "external-ca"),
+        ("--external-ca protocol=cfssl,url=ftp://192.0.2.9", "external-ca"),
         ("--max-snapshots 3", "max-snapshots"),
         ("--snapshot-interval 100", "snapshot-interval"),
         ("--cert-expiry 1s", "certificate expiry"),

@@ -125,7 +125,7 @@ fn a_dead_daemon_fails_no_request(c: &Cluster) -> Result<()> {
     let report = under_load(c, || {
         scale(c, 7)?;
         // Else its task may be among those that are told to end, and cannot be.
-        c.wait_node("m1", "w2", "Down")?;
+        c.wait_away("m1", "w2")?;
         scale(c, 3)?;
         let old = ids(c, "web")?;
         let there = c.running("web")?.iter().filter(|task| task.node == "w2").count();
@@ -191,15 +191,15 @@ fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     c.wait_node("m1", "w1", "Ready")
 }
 
-/// Down in the list, and still in every balancer: its data path answers.
+/// Disconnected in the list, and still in every balancer: its data path answers.
 fn a_dead_daemon_keeps_its_tasks(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 5 {WEB}"))?;
     let before = ids(c, "web")?;
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     let report = under_load(c, || {
-        c.wait_node("m1", "w1", "Down")?;
+        c.wait_node("m1", "w1", "Disconnected")?;
         // Longer than `reschedule-after`, counted from its silence.
-        thread::sleep(Duration::from_secs(8));
+        thread::sleep(Duration::from_secs(14));
         Ok(())
     });
     let after = ids(c, "web");

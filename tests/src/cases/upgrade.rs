@@ -13,6 +13,7 @@ use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually, field, list},
     load::{Load, RATE},
     released,
+    runner::Skipped,
 };
 
 group!("upgrade": node_by_node_under_load, all_at_once);
@@ -21,15 +22,16 @@ group!("upgrade": node_by_node_under_load, all_at_once);
 const RELEASE: &str = "b079404";
 /// What the first release does not know.
 const NEW: &str = "--name new --constraint engine.labels.disk==ssd --network app";
+/// Plain text to the first release.
+const TEMPLATE: &str = "{{.Node.Hostname}}";
 
-/// A cluster of the last release with something in it. `None`: that release is not at hand.
-fn begin(c: &Cluster) -> Result<Option<PathBuf>> {
-    let Some(old) = released::meshd(RELEASE)? else {
-        println!(
-            "    skipped: no meshd of release {RELEASE} here; `cargo xtask nightly upgrade` builds it"
-        );
-        return Ok(None);
-    };
+/// A cluster of the last release with something in it. Without that release it is no test.
+fn begin(c: &Cluster) -> Result<PathBuf> {
+    let old = released::meshd(RELEASE)?.ok_or_else(|| {
+        Skipped(format!(
+            "no meshd of release {RELEASE} here; `cargo xtask nightly upgrade` builds and tests it"
+        ))
+    })?;
     for node in c.lab.nodes() {
         let info = c.lab.call(&node.name, "GET", "/info", None)?;
         if field(&info["Swarm"], "LocalNodeState")? != "inactive" {
@@ -40,8 +42,9 @@ fn begin(c: &Cluster) -> Result<Option<PathBuf>> {
     c.lab.form_cluster(&|_| {})?;
     c.meshctl("m1", "node update --label-add zone=a w1")?.ok()?;
     c.network("app --label tier=front")?;
-    c.service("--name web --mode global --label a=b --network app --publish 8080:80", WHOAMI)?;
-    Ok(Some(old))
+    let web = "--name web --mode global --label a=b --network app --publish 8080:80";
+    c.service(&format!("{web} --env TEXT={TEMPLATE}"), WHOAMI)?;
+    Ok(old)
 }
 
 /// All that users and their tasks rely on.
@@ -95,9 +98,7 @@ fn new_works(c: &Cluster) -> Result<()> {
 }
 
 fn node_by_node_under_load(c: &Cluster) -> Result<()> {
-    if begin(c)?.is_none() {
-        return Ok(());
-    }
+    begin(c)?;
     let before = known(c)?;
     let load = Load::start(c, 8080, RATE)?;
     for node in ["m2", "w1", "m3"] {
@@ -114,7 +115,7 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
 }
 
 fn all_at_once(c: &Cluster) -> Result<()> {
-    let Some(old) = begin(c)? else { return Ok(()) };
+    let old = begin(c)?;
     let before = known(c)?;
     for node in c.lab.nodes() {
         c.lab.end_daemon(&node.name, DaemonSignal::Stop)?;
@@ -125,7 +126,29 @@ fn all_at_once(c: &Cluster) -> Result<()> {
     }
     new_works(c)?;
     same(&before, &known(c)?)?;
+    old_behaviour_stays_and_is_named(c)?;
     there_is_no_way_back(c, &old)
+}
+
+/// An upgrade opens no port on another link, and fills in no template.
+fn old_behaviour_stays_and_is_named(c: &Cluster) -> Result<()> {
+    eventually("status to name both", SOON, || {
+        let status = c.meshctl("m1", "status")?.stdout;
+        let says = |who, what| status.lines().any(|line| line.contains(who) && line.contains(what));
+        ensure!(says("w1", "`publish_on`") && says("web", "as it is written"), "{status}");
+        Ok(())
+    })?;
+    eventually("the first link", SOON, || c.fetch("client", "http://192.0.2.21:8080/"))?;
+    ensure!(c.fetch("client", "http://203.0.113.21:8080/").is_err(), "the second link answers");
+    let old = c.wait_running("web", 4)?.remove(0);
+    c.meshctl("m1", &format!("node update --availability drain {}", old.node))?.ok()?;
+    c.wait_running("web", 3)?;
+    c.meshctl("m1", &format!("node update --availability active {}", old.node))?.ok()?;
+    for task in c.wait_running("web", 4)?.iter().filter(|task| task.node == old.node) {
+        let text = c.task_sh(&task.id, "echo $TEXT")?;
+        ensure!(text == TEMPLATE, "a new task has {text}");
+    }
+    Ok(())
 }
 
 /// The last release would drop what it does not know, so it must not take part any more. Nothing is

@@ -5,7 +5,7 @@ mod trial;
 mod verdict;
 
 use std::{
-    env,
+    env, fmt,
     path::Path,
     process::ExitCode,
     sync::atomic::{AtomicUsize, Ordering},
@@ -26,9 +26,21 @@ use verdict::{Tried, Verdict};
 pub struct Case {
     /// What, in words.
     pub name: &'static str,
-    /// Tries it.
+    /// Tries it. The error is [`Skipped`] where that cannot be done.
     pub run: fn(&Cluster) -> Result<()>,
 }
+
+/// Why a case cannot run here, which is no failure of mesh.
+#[derive(Debug)]
+pub struct Skipped(pub String);
+
+impl fmt::Display for Skipped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Skipped {}
 
 /// Cases that belong together.
 #[derive(Debug, Clone, Copy)]
@@ -114,7 +126,8 @@ fn try_plans(plans: &[Plan]) -> Result<bool> {
         }
     };
     println!("\n{}", verdict.after(begin.elapsed()));
-    Ok(verdict.holds())
+    let closed = verdict.notes().close();
+    Ok(verdict.holds() && closed.inspect_err(|e| println!("{e:#}")).is_ok())
 }
 
 /// Tries all jobs once.

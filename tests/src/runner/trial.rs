@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow};
 use mesh_lab::{Lab, LabName, UpOptions, down};
 
 use super::{
-    Case, Plan,
+    Case, Plan, Skipped,
     verdict::{Failure, Tried},
 };
 use crate::{cluster::Cluster, wire::Wire};
@@ -142,6 +142,10 @@ impl Tried {
             Ok(()) => {
                 println!("test {name} ... ok ({took:.1} s)");
                 self.passed.push(name.to_owned());
+            }
+            Err(e) if e.is::<Skipped>() => {
+                println!("test {name} ... skipped: {e}");
+                self.skipped.insert(name.to_owned(), e.to_string());
             }
             Err(e) => {
                 println!("test {name} ... FAILED ({took:.1} s)\n    {e:#}");

@@ -2,10 +2,13 @@
 //! A case that fails once among hundreds, on a machine that is busy with others, says little of
 //! mesh; one that fails again in a fresh lab, alone, does.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-/// So many may fail at first and pass alone. More of them are no accident.
-const UNSTABLE_MAX: usize = 3;
+use xtask::notes::Notes;
+
 /// With more failures than these the run has failed whatever a second try says: the time is better
 /// spent on mending.
 const AGAIN_MAX: usize = 10;
@@ -28,6 +31,8 @@ pub(super) struct Failure {
 pub(super) struct Tried {
     pub(super) passed: Vec<String>,
     pub(super) failed: Vec<Failure>,
+    /// Cases that cannot run here, and why.
+    pub(super) skipped: BTreeMap<String, String>,
 }
 
 impl Tried {
@@ -35,6 +40,7 @@ impl Tried {
     pub(super) fn and(mut self, other: Self) -> Self {
         self.passed.extend(other.passed);
         self.failed.extend(other.failed);
+        self.skipped.extend(other.skipped);
         self
     }
 
@@ -56,15 +62,19 @@ pub(super) struct Verdict {
     failed: Vec<Failure>,
     /// Those that failed at first only, with the reason of then.
     unstable: Vec<Failure>,
+    skipped: BTreeMap<String, String>,
 }
 
 impl Verdict {
     /// Of the first try, and of the second one, of [`Tried::again`], if there was any.
     pub(super) fn new(first: Tried, second: Option<Tried>) -> Self {
         let mut passed: BTreeSet<_> = first.passed.into_iter().collect();
+        let mut skipped = first.skipped;
         let Some(second) = second else {
-            return Self { passed: passed.len(), failed: first.failed, unstable: Vec::new() };
+            let (passed, failed) = (passed.len(), first.failed);
+            return Self { passed, failed, unstable: Vec::new(), skipped };
         };
+        skipped.extend(second.skipped);
         passed.extend(second.passed);
         let (mut failed, open): (Vec<_>, Vec<_>) =
             first.failed.into_iter().partition(|failure| failure.proven);
@@ -73,38 +83,40 @@ impl Verdict {
         passed.retain(|case| !lost.contains(case));
         let mut unstable = Vec::new();
         for failure in open {
-            if failure.cases.iter().all(|case| passed.contains(case)) {
+            let settled = |case| passed.contains(case) || skipped.contains_key(case);
+            if failure.cases.iter().all(settled) {
                 unstable.push(failure);
             } else if failure.cases.iter().all(|case| !lost.contains(case)) {
                 // Nobody tried it again.
                 failed.push(failure);
             }
         }
-        Self { passed: passed.len(), failed, unstable }
+        Self { passed: passed.len(), failed, unstable, skipped }
     }
 
-    /// Whether the run is good.
+    /// Whether nothing failed.
     pub(super) fn holds(&self) -> bool {
-        self.failed.is_empty() && self.unstable.len() <= UNSTABLE_MAX
+        self.failed.is_empty()
     }
 
-    /// The closing lines.
+    /// What is to be said beside that.
+    pub(super) fn notes(&self) -> Notes {
+        let because = |(name, reason): (&String, &String)| format!("{name}: {reason}");
+        let unstable = self.unstable.iter().map(|failure| (&failure.name, &failure.reason));
+        Notes {
+            unstable: unstable.map(because).collect(),
+            skipped: self.skipped.iter().map(because).collect(),
+        }
+    }
+
+    /// What passed, and what failed.
     pub(super) fn after(&self, took: Duration) -> String {
         let cases: BTreeSet<_> = self.failed.iter().flat_map(|failure| &failure.cases).collect();
-        let (passed, failed, unstable) = (self.passed, cases.len(), self.unstable.len());
+        let (passed, failed) = (self.passed, cases.len());
         let took = took.as_secs_f64();
         let mut said = format!("lab tests: {passed} passed, {failed} failed in {took:.1} s");
         for Failure { name, reason, .. } in &self.failed {
             said += &format!("\n    {name}: {reason}");
-        }
-        if unstable > 0 {
-            said += &format!("\n{unstable} unstable: failed at first, passed alone");
-        }
-        for Failure { name, reason, .. } in &self.unstable {
-            said += &format!("\n    {name}: {reason}");
-        }
-        if unstable > UNSTABLE_MAX {
-            said += &format!("\nmore than {UNSTABLE_MAX} unstable ones fail the run");
         }
         said
     }
@@ -129,7 +141,7 @@ mod tests {
 
     fn tried(passed: &[&str], failed: &[&str]) -> Tried {
         let failed = failed.iter().map(|name| failure(name, &[name])).collect();
-        Tried { passed: names(passed), failed }
+        Tried { passed: names(passed), failed, ..Tried::default() }
     }
 
     fn said(verdict: &Verdict) -> String {
@@ -150,11 +162,8 @@ mod tests {
         assert_eq!(first.again(), BTreeSet::from(["b", "c"]));
         let well = Verdict::new(first.clone(), Some(tried(&["b", "c"], &[])));
         assert!(well.holds());
-        assert_eq!(
-            said(&well),
-            "lab tests: 3 passed, 0 failed in 9.0 s\n1 unstable: failed at first, passed alone\n    \
-             lab: lab broke"
-        );
+        assert_eq!(said(&well), "lab tests: 3 passed, 0 failed in 9.0 s");
+        assert_eq!(well.notes().unstable, ["lab: lab broke"]);
         let ill = Verdict::new(first.clone(), Some(tried(&["b"], &["c"])));
         assert!(!ill.holds());
         assert_eq!(said(&ill), "lab tests: 2 passed, 1 failed in 9.0 s\n    c: c broke");
@@ -182,13 +191,18 @@ mod tests {
     }
 
     #[test]
-    fn too_many_unstable_ones_fail_the_run() {
-        let few = ["a", "b", "c"];
-        assert!(Verdict::new(tried(&[], &few), Some(tried(&few, &[]))).holds());
-        let many = ["a", "b", "c", "d"];
-        let verdict = Verdict::new(tried(&[], &many), Some(tried(&many, &[])));
-        assert!(!verdict.holds());
-        assert!(said(&verdict).ends_with("more than 3 unstable ones fail the run"));
+    fn what_is_skipped_neither_passed_nor_failed() {
+        let skipped = BTreeMap::from([("b".to_owned(), "none here".to_owned())]);
+        let skips = Tried { skipped, ..Tried::default() };
+        let lab = Tried { failed: vec![failure("lab", &["b"])], ..Tried::default() };
+        for verdict in [
+            Verdict::new(tried(&["a"], &[]).and(skips.clone()), None),
+            Verdict::new(tried(&["a"], &[]).and(lab), Some(skips)),
+        ] {
+            assert!(verdict.holds());
+            assert_eq!(verdict.passed, 1);
+            assert_eq!(verdict.notes().skipped, ["b: none here"]);
+        }
     }
 
     #[test]

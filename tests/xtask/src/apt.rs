@@ -138,3 +138,35 @@ pub(crate) fn available<'a>(packages: &[&'a str]) -> Option<&'a str> {
     };
     packages.iter().copied().find(|package| has_candidate(package))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{env, process};
+
+    use super::{INSTALL, apt_get, fs, output};
+
+    /// What apt-get would do on a machine that has `old`, which `new` conflicts with.
+    #[test]
+    fn nothing_is_removed_for_what_is_installed() {
+        let machine = env::temp_dir().join(format!("mesh-apt-{}", process::id()));
+        let at = |name: &str| machine.join(name).display().to_string();
+        let about = "Version: 1\nArchitecture: all\nMaintainer: me\nDescription: none\n";
+        fs::create_dir_all(at("new/DEBIAN")).unwrap();
+        let new = format!("Package: new\nConflicts: old\n{about}");
+        fs::write(at("new/DEBIAN/control"), new).unwrap();
+        output("dpkg-deb", &["--build", &at("new"), &at("new.deb")]).unwrap();
+        let old = format!("Package: old\nStatus: install ok installed\n{about}\n");
+        fs::write(at("status"), old).unwrap();
+        let installs = |more: &[&str]| {
+            let mut apt = apt_get();
+            apt.args(INSTALL).args(["--simulate", &at("new.deb")]).args(more);
+            apt.arg(format!("--option=Dir::State={}", at("")));
+            apt.arg(format!("--option=Dir::State::status={}", at("status")));
+            apt.arg(format!("--option=Dir::Cache={}", at("")));
+            apt.status().unwrap().success()
+        };
+        assert!(installs(&["--option=APT::Get::Remove=true"]), "for another reason");
+        assert!(!installs(&[]));
+        fs::remove_dir_all(machine).unwrap();
+    }
+}

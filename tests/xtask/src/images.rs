@@ -43,10 +43,43 @@ const IMAGES: &[Image] = &[
     Image { name: "busybox", packages: &[], files: &[], links: &[], config: &["--config.cmd=sh"] },
     Image {
         name: "nginx",
-        packages: &["nginx", "nginx-common", "libcrypt1", "libpcre2-8-0", "libssl3", "zlib1g"],
+        // The second part is what curl needs, with which health checks are written.
+        packages: &[
+            "nginx",
+            "nginx-common",
+            "libcrypt1",
+            "libpcre2-8-0",
+            "libssl3",
+            "zlib1g",
+            "curl",
+            "libbrotli1",
+            "libcom-err2",
+            "libcurl4",
+            "libffi8",
+            "libgmp10",
+            "libgnutls30",
+            "libgssapi-krb5-2",
+            "libhogweed6",
+            "libidn2-0",
+            "libk5crypto3",
+            "libkeyutils1",
+            "libkrb5-3",
+            "libkrb5support0",
+            "libldap-2.5-0",
+            "libnettle8",
+            "libnghttp2-14",
+            "libp11-kit0",
+            "libpsl5",
+            "librtmp1",
+            "libsasl2-2",
+            "libssh2-1",
+            "libtasn1-6",
+            "libunistring2",
+            "libzstd1",
+        ],
         files: &[(
             "etc/nginx/conf.d/default.conf",
-            "server {\n    listen 80;\n    root /usr/share/nginx/html;\n    \
+            "server {\n    listen 80;\n    listen [::]:80;\n    root /usr/share/nginx/html;\n    \
              add_header X-Served-By $hostname;\n}\n",
         )],
         links: &[
@@ -147,7 +180,8 @@ const IMAGES: &[Image] = &[
     },
 ];
 
-/// Makes a database where there is none yet, and serves it to everybody.
+/// Makes a database where there is none yet, and serves it: to everybody, unless
+/// `POSTGRES_PASSWORD_FILE` is set.
 const POSTGRES: &str = r#"set -e
 data=/var/lib/postgresql/data
 bin=/usr/lib/postgresql/15/bin
@@ -157,8 +191,10 @@ if [ "$(busybox id -u)" = 0 ]; then
     exec busybox su postgres -s /bin/sh -c 'exec sh /entry'
 fi
 if [ ! -s "$data/PG_VERSION" ]; then
-    $bin/initdb -D "$data" --auth=trust --locale=C --encoding=UTF8
-    echo 'host all all all trust' >>"$data/pg_hba.conf"
+    $bin/initdb -D "$data" --auth=trust --locale=C --encoding=UTF8 \
+        ${POSTGRES_PASSWORD_FILE:+--pwfile "$POSTGRES_PASSWORD_FILE"}
+    method=${POSTGRES_PASSWORD_FILE:+scram-sha-256}
+    echo "host all all all ${method:-trust}" >>"$data/pg_hba.conf"
 fi
 exec $bin/postgres -D "$data" -c listen_addresses='*' -k /tmp -c jit=off
 "#;

@@ -1,6 +1,9 @@
-//! How a program that cargo runs calls cargo itself.
+//! What `cargo xtask` shares with the tests that it runs: how a program that cargo runs calls cargo
+//! itself, and what is said at a run's end.
 
 use std::{env, process::Command};
+
+pub mod notes;
 
 /// What cargo tells a program about the program's own package: how the names of these variables
 /// begin. Nobody else sets them.

@@ -1,12 +1,14 @@
 //! `cargo xtask`: the automation of this repository. It depends on no crate of the workspace, since
 //! it installs what the others need to build.
 
+mod again;
 mod apt;
 mod demo;
 mod ebpf;
 mod fuzz;
 mod images;
 mod nightly;
+mod package;
 mod peer;
 mod released;
 mod setup;
@@ -46,8 +48,8 @@ enum Command {
         #[command(subcommand)]
         part: Option<Part>,
     },
-    /// Run a benchmark: `overlay`, `encrypted`, `dns`, `control` beside their peers, `trust` while
-    /// things fail
+    /// Run a benchmark: `overlay`, `encrypted`, `dns`, `control`, `containers`, `stacks` beside
+    /// their peers, `trust` while things fail, `scale` with many tasks and services
     Bench {
         /// The benchmark
         name: String,
@@ -90,6 +92,12 @@ enum Command {
         #[arg(long)]
         check: bool,
     },
+    /// Make a Debian package and a tarball in target/dist
+    Package {
+        /// Install each into an empty Debian, run a lab from it, and remove it
+        #[arg(long)]
+        test: bool,
+    },
     /// Make the images that labs run as containers, of Debian's packages
     Images,
     /// Install the system packages that demo, tests and benchmarks use
@@ -129,8 +137,9 @@ fn main() -> Result<()> {
             fuzz::build()?.run(target.as_deref(), plan)
         }
         Command::Ebpf { check } => ebpf::run(check),
+        Command::Package { test } => package::run(test),
         Command::Images => images::make(),
-        Command::Setup => setup::install(setup::ALL),
+        Command::Setup => setup::install_all(),
     }
 }
 

@@ -36,7 +36,9 @@ pub(crate) const ALL: &[Tool] = &[
     tool("tcpdump", &["tcpdump"]),
     // For the tests alone.
     tool("ethtool", &["ethtool"]),
+    tool("jq", &["jq"]),
     tool("bpftool", &["bpftool"]),
+    tool("cfssl", &["golang-cfssl"]),
     tool("tshark", &["tshark"]),
     tool("docker", &["docker-cli", "docker.io"]),
     tool("qemu-system-x86_64", &["qemu-system-x86"]),
@@ -54,6 +56,9 @@ pub(crate) const IMAGES: &[Tool] = &[
     tool("docker-registry", &["docker-registry"]),
     tool("busybox", &["busybox-static"]),
 ];
+
+/// What makes the empty system that packages are tested in.
+pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
 
 /// What libFuzzer is compiled with.
 pub(crate) const FUZZ: &[Tool] = &[tool("c++", &["g++"])];
@@ -82,6 +87,12 @@ const ENGINE: &str = "target/peers/docker";
 const ENGINE_FROM: &str = "sid";
 /// What says whether a package may start its daemon (invoke-rc.d(8)).
 const POLICY: &str = "/usr/sbin/policy-rc.d";
+
+/// Installs all that tests and benchmarks use, and Docker's engine, which a lab has beside mesh.
+pub(crate) fn install_all() -> Result<()> {
+    install(ALL)?;
+    install_peers("containers")
+}
 
 /// Installs what a benchmark compares mesh with. None of it serves this machine, now or after its
 /// next start.

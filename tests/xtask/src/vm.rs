@@ -15,7 +15,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use xtask::cargo;
+use xtask::{
+    cargo,
+    notes::{Notes, UNSTABLE_MAX},
+};
 
 mod systemd;
 
@@ -65,25 +68,32 @@ const TESTS: &[&str] = &[
     "wire::mixed",
     "wire::via_device",
     "wire::sealed_kernel",
+    "a_firewall_in_the_way_is_named",
     "a_namespace_that_ends_is_reported",
+    "a_program_keeps_its_port",
+    "a_published_port_is_in_use",
     "a_restart_cuts_nothing",
+    "answers_to_published_ports_arrive",
     "corruption_heals",
+    "every_link_has_the_published_ports",
+    "filters_behind_ours_are_asked",
     "foreign_objects_are_untouched",
+    "no_host_becomes_a_router",
     "the_way_out_is_masqueraded",
     "xfrm::",
 ];
-/// A machine without KVM boots in 10 s and runs these tests in a minute or two.
-const DEADLINE: Duration = Duration::from_secs(600);
+/// A machine without KVM boots in 10 s and runs these tests in ten minutes at most.
+const DEADLINE: Duration = Duration::from_secs(1200);
 
 /// Runs an integration test in every kernel, all at once: the cases that `filter` names, else
 /// [`TESTS`]. Gives whether there are any.
-pub(crate) fn run(test: &str, filter: Option<&str>) -> Result<bool> {
+pub(crate) fn run(test: &str, filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     let dir = fs::canonicalize(".")?.join("target/vm");
     fs::create_dir_all(&dir)?;
     let newest = |(series, prefix): &(&'static str, &str)| Kernel::fetch(&dir, series, prefix);
     if filter == Some(systemd::NAME) {
         let kernel = KERNELS.last().context("no kernel")?;
-        return systemd::run(&dir, &newest(kernel)?).map(|()| true);
+        return sum_up([systemd::run(&dir, &newest(kernel)?)], notes).map(|()| true);
     }
     let tests = executables(test)?;
     ensure!(!tests.is_empty(), "no integration test {test:?} found");
@@ -103,23 +113,46 @@ pub(crate) fn run(test: &str, filter: Option<&str>) -> Result<bool> {
         let panicked = |_| Err(anyhow!("a thread that runs a kernel panicked"));
         threads.into_iter().map(|t| t.join().unwrap_or_else(panicked)).collect()
     });
-    let failures: Vec<_> =
-        results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    sum_up(results, notes)?;
     Ok(true)
 }
 
-fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], filter: Option<&str>) -> Result<()> {
+/// Notes what passed at the second try alone, in all guests.
+fn sum_up(guests: impl IntoIterator<Item = Result<Vec<String>>>, notes: &mut Notes) -> Result<()> {
+    let mut failures = Vec::new();
+    for guest in guests {
+        match guest {
+            Ok(names) => notes.unstable.extend(names),
+            Err(error) => failures.push(format!("{error:#}")),
+        }
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+fn run_in(
+    dir: &Path,
+    kernel: &Kernel,
+    tests: &[PathBuf],
+    filter: Option<&str>,
+) -> Result<Vec<String>> {
     let Kernel { series, release, .. } = kernel;
     println!("vm {series}: booting {release}");
     let start = Instant::now();
-    let initrd = initramfs(dir, kernel, tests, filter)?;
-    let result = boot(dir, kernel, series, &initrd, tests.len());
+    let words = filter.map_or_else(|| TESTS.join(" "), |filter| format!("'{filter}'"));
+    let guest = Guest { dir, kernel, name: series, programs: tests.len() };
+    let result = guest.run(|failed| {
+        let arguments = match failed {
+            [] => format!("--test-threads=2 {words}"),
+            _ => format!("--test-threads=1 --exact {}", failed.join(" ")),
+        };
+        initramfs(dir, kernel, tests, &arguments)
+    });
     println!("vm {series}: {} s", start.elapsed().as_secs());
-    let cases = result?;
+    let (cases, unstable) = result?;
     // The names above may have got stale.
     ensure!(filter.is_some() || cases >= TESTS.len(), "only {cases} tests ran in {series}");
-    Ok(())
+    Ok(unstable)
 }
 
 /// Builds the integration tests of a name and lists them.
@@ -264,12 +297,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn initramfs(
-    dir: &Path,
-    kernel: &Kernel,
-    tests: &[PathBuf],
-    filter: Option<&str>,
-) -> Result<PathBuf> {
+fn initramfs(dir: &Path, kernel: &Kernel, tests: &[PathBuf], arguments: &str) -> Result<PathBuf> {
     let root = dir.join(format!("initramfs-{}", kernel.release));
     let _ = fs::remove_dir_all(&root);
     for sub in ["bin", "dev", "proc", "sys", "run", "tmp", "tests", "modules", "var/lib", "etc"] {
@@ -291,7 +319,7 @@ fn initramfs(
         // Debug information is most of the size, and a guest without KVM unpacks it slowly.
         quiet(Command::new("strip").arg("--strip-debug").arg(root.join(&inside)))?;
     }
-    fs::write(root.join("init"), init_script(&order, filter))?;
+    fs::write(root.join("init"), init_script(&order, arguments))?;
     quiet(Command::new("chmod").arg("-R").arg("a+rx").arg(&root))?;
     pack(&root, &dir.join(format!("initramfs-{}.cpio.gz", kernel.release)))
 }
@@ -339,12 +367,11 @@ fn which(program: &str) -> Result<PathBuf> {
     bail!("{program} is not installed: `cargo xtask setup` installs it")
 }
 
-fn init_script(modules: &[String], filter: Option<&str>) -> String {
+fn init_script(modules: &[String], arguments: &str) -> String {
     let load: String = modules
         .iter()
         .map(|m| format!("insmod /modules/{m} || echo \"no module {m}\"\n"))
         .collect();
-    let filter = filter.map_or_else(|| TESTS.join(" "), |filter| format!("'{filter}'"));
     format!(
         r#"#!/bin/busybox sh
 /bin/busybox mount -t proc proc /proc
@@ -361,7 +388,7 @@ dmesg -n 1
 {load}ip link set lo up
 echo "VM-KERNEL $(uname -r)"
 for test in /tests/*; do
-  $test --test-threads=2 {filter} 2>&1
+  $test {arguments} 2>&1
   echo "VM-RESULT $test $?"
 done
 poweroff -f
@@ -375,79 +402,123 @@ fn cpus() -> String {
     (all / KERNELS.len()).clamp(1, 2).to_string()
 }
 
-/// Boots, shows what the guest prints, and judges its results. Returns how many tests passed.
-fn boot(dir: &Path, kernel: &Kernel, name: &str, initrd: &Path, tests: usize) -> Result<usize> {
-    let log_path = dir.join(format!("{name}.log"));
-    let mut log = fs::File::create(&log_path)?;
-    let mut child = Command::new("qemu-system-x86_64")
-        .args(["-M", "q35", "-cpu", "qemu64", "-accel", "tcg,thread=multi", "-smp", &cpus()])
-        .args(["-m", "3072", "-nographic", "-no-reboot", "-nic", "none"])
-        .arg("-kernel")
-        .arg(kernel.root.join(format!("boot/vmlinuz-{}", kernel.release)))
-        .arg("-initrd")
-        .arg(initrd)
-        // Without KVM on a busy machine the guest's timer may be late, and its kernel would panic.
-        .args(["-append", "console=ttyS0 panic=-1 quiet no_timer_check"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::inherit())
-        .spawn()
-        .context("starting qemu-system-x86_64: `cargo xtask setup` installs it")?;
-    let stdout = child.stdout.take().context("qemu has no standard output")?;
-    let (lines, received) = mpsc::channel();
-    thread::spawn(move || {
-        for line in BufReader::new(stdout).split(b'\n').map_while(Result::ok) {
-            let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-            if lines.send(line).is_err() {
-                return;
-            }
-        }
-    });
-    let start = Instant::now();
-    let deadline = start + DEADLINE;
-    let mut heard = Heard::default();
-    let late = loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match received.recv_timeout(left) {
-            Ok(line) => {
-                writeln!(log, "[{:6.1}] {line}", start.elapsed().as_secs_f32())?;
-                if heard.line(&line) {
-                    println!("  {name}: {line}");
-                }
-            }
-            Err(error) => break error == RecvTimeoutError::Timeout,
-        }
-    };
-    let _ = child.kill();
-    let _ = child.wait();
-    println!("  {name}: {} tests passed", heard.cases);
-    let Heard { passed, failed, .. } = &heard;
-    if failed.is_empty() && *passed == tests {
-        return Ok(heard.cases);
-    }
-    for line in heard.why() {
-        println!("  {name}: {line}");
-    }
-    bail!(
-        "{name} ({}): {passed} of {tests} test programs passed, failed: {failed:?}{}; \
-         the guest's whole output is in {}",
-        kernel.release,
-        if late { format!(", ended after {} s", DEADLINE.as_secs()) } else { String::new() },
-        log_path.display()
-    )
+/// A machine that is booted to run tests.
+struct Guest<'a> {
+    dir: &'a Path,
+    kernel: &'a Kernel,
+    name: &'a str,
+    /// How many programs say how their tests went.
+    programs: usize,
 }
 
+impl Guest<'_> {
+    /// Boots what `image` gives for no names, to run all tests, and if some fail what it gives for
+    /// these, to run them alone. Gives how many passed, and those that did at the second try only.
+    fn run(&self, image: impl Fn(&[String]) -> Result<PathBuf>) -> Result<(usize, Vec<String>)> {
+        let Self { name, programs, .. } = self;
+        let first = self.boot(name, &image(&[])?)?;
+        if first.holds(*programs) {
+            return Ok((first.cases, Vec::new()));
+        }
+        let failed = first.again(*programs);
+        ensure!(!failed.is_empty(), self.failure(name, &first));
+        println!("  {name}: trying again, alone: {}", failed.join(", "));
+        let again = format!("{name}-again");
+        let second = self.boot(&again, &image(failed)?)?;
+        let all_passed = second.holds(*programs) && second.cases >= failed.len();
+        ensure!(all_passed, self.failure(&again, &second));
+        let unstable = failed.iter().map(|test| format!("{name}: {test}")).collect();
+        Ok((first.cases + failed.len(), unstable))
+    }
+
+    /// Boots, and shows what the guest prints. The log's name is `name`.
+    fn boot(&self, name: &str, initrd: &Path) -> Result<Heard> {
+        let mut log = fs::File::create(self.log(name))?;
+        let mut child = Command::new("qemu-system-x86_64")
+            .args(["-M", "q35", "-cpu", "qemu64", "-accel", "tcg,thread=multi", "-smp", &cpus()])
+            .args(["-m", "3072", "-nographic", "-no-reboot", "-nic", "none"])
+            .arg("-kernel")
+            .arg(self.kernel.root.join(format!("boot/vmlinuz-{}", self.kernel.release)))
+            .arg("-initrd")
+            .arg(initrd)
+            // Without KVM on a busy machine the guest's timer may be late, and its kernel would
+            // panic.
+            .args(["-append", "console=ttyS0 panic=-1 quiet no_timer_check"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::inherit())
+            .spawn()
+            .context("starting qemu-system-x86_64: `cargo xtask setup` installs it")?;
+        let stdout = child.stdout.take().context("qemu has no standard output")?;
+        let (lines, received) = mpsc::channel();
+        thread::spawn(move || {
+            for line in BufReader::new(stdout).split(b'\n').map_while(Result::ok) {
+                let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+                if lines.send(line).is_err() {
+                    return;
+                }
+            }
+        });
+        let start = Instant::now();
+        let deadline = start + DEADLINE;
+        let mut heard = Heard::default();
+        heard.late = loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match received.recv_timeout(left) {
+                Ok(line) => {
+                    writeln!(log, "[{:6.1}] {line}", start.elapsed().as_secs_f32())?;
+                    if heard.line(&line) {
+                        println!("  {name}: {line}");
+                    }
+                }
+                Err(error) => break error == RecvTimeoutError::Timeout,
+            }
+        };
+        let _ = child.kill();
+        let _ = child.wait();
+        println!("  {name}: {} tests passed", heard.cases);
+        if !heard.holds(self.programs) {
+            heard.why().iter().for_each(|line| println!("  {name}: {line}"));
+        }
+        Ok(heard)
+    }
+
+    fn log(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}.log"))
+    }
+
+    /// What is said of a run that has failed.
+    fn failure(&self, name: &str, Heard { passed, failed, late, .. }: &Heard) -> String {
+        let late = match late {
+            true => format!(", ended after {} s", DEADLINE.as_secs()),
+            false => String::new(),
+        };
+        format!(
+            "{name} ({}): {passed} of {} test programs passed, failed: {failed:?}{late}; the \
+             guest's whole output is in {}",
+            self.kernel.release,
+            self.programs,
+            self.log(name).display()
+        )
+    }
+}
+
+/// How a test program of Rust ends where tests failed, and not it itself.
+const TESTS_FAILED: &str = "101";
 /// How many lines tell why a guest failed.
 const WHY: usize = 150;
 
 /// What a guest said.
 #[derive(Default)]
 struct Heard {
-    /// Test programs that passed, and names of those that did not.
+    /// Test programs that passed, and those that came to their end with tests that failed.
     passed: usize,
-    failed: Vec<String>,
-    /// Tests that passed.
+    ended: usize,
+    /// Tests that passed, and the names of those that did not.
     cases: usize,
+    failed: Vec<String>,
+    /// Whether it was ended, since that took too long.
+    late: bool,
     /// What the tests that failed printed: between `failures:` and `test result:`.
     failures: Vec<String>,
     /// Whether more of that is to come.
@@ -473,14 +544,28 @@ impl Heard {
         let result = line.split_once("VM-RESULT ").and_then(|(_, rest)| rest.rsplit_once(' '));
         match result {
             Some((_, "0")) => self.passed += 1,
-            Some((test, _)) => self.failed.push(test.to_owned()),
+            Some((_, TESTS_FAILED)) => self.ended += 1,
             None if line.starts_with("test ") || line.contains("VM-KERNEL") => {
                 self.cases += usize::from(line.ends_with(" ok"));
+                let test = line.strip_prefix("test ").and_then(|l| l.strip_suffix(" ... FAILED"));
+                self.failed.extend(test.map(str::to_owned));
                 return true;
             }
-            None => {}
+            _ => {}
         }
         false
+    }
+
+    /// Whether all is well with so many test programs.
+    fn holds(&self, programs: usize) -> bool {
+        self.failed.is_empty() && self.passed == programs
+    }
+
+    /// The tests that get a second try: none if others were not tried at all, or if so many failed
+    /// that the run has failed whatever a second try says.
+    fn again(&self, programs: usize) -> &[String] {
+        let all_tried = self.passed + self.ended == programs;
+        if all_tried && self.failed.len() <= UNSTABLE_MAX { &self.failed } else { &[] }
     }
 
     /// Why it failed: the output of the tests that did, or what came last if the guest ended, or
@@ -500,7 +585,9 @@ impl Heard {
 
 #[cfg(test)]
 mod tests {
-    use super::{Heard, WHY};
+    use anyhow::anyhow;
+
+    use super::{Heard, Notes, UNSTABLE_MAX, WHY, sum_up};
 
     fn heard(text: &str) -> (Heard, Vec<&str>) {
         let mut heard = Heard::default();
@@ -516,11 +603,30 @@ mod tests {
              test result: FAILED. 1 passed; 1 failed\n\nVM-RESULT /tests/00-kernel 101\nbye",
         );
         assert_eq!((heard.passed, heard.cases), (0, 1));
-        assert_eq!(heard.failed, ["/tests/00-kernel"]);
+        assert_eq!(heard.failed, ["b"]);
         assert_eq!(shown.len(), 4, "{shown:?}");
         let why = heard.why().join("\n");
         assert!(why.contains("---- b stdout ----\nscene: 3 s\ntest tube broke"), "{why}");
         assert!(!why.contains("bye") && !why.contains("test a"), "{why}");
+    }
+
+    #[test]
+    fn only_failures_among_tests_that_all_ran_are_tried_again() {
+        let again = |text: &str| heard(text).0.again(1).join(" ");
+        assert_eq!(again("test a ... ok\ntest b ... FAILED\nVM-RESULT x 101"), "b");
+        assert_eq!(again("test a ... ok\ntest b ... FAILED\nVM-RESULT x 134"), "");
+        assert_eq!(again("test b ... FAILED\nKernel panic"), "");
+        let many = "test b ... FAILED\n".repeat(UNSTABLE_MAX + 1);
+        assert_eq!(again(&format!("{many}VM-RESULT x 101")), "");
+    }
+
+    #[test]
+    fn what_was_unstable_is_noted_of_all_guests() {
+        let guest = |name: &str| Ok(vec![name.to_owned()]);
+        let mut notes = Notes::default();
+        assert!(sum_up([guest("a"), Err(anyhow!("died")), guest("b")], &mut notes).is_err());
+        assert_eq!(notes.unstable, ["a", "b"]);
+        assert!(sum_up([guest("c")], &mut notes).is_ok());
     }
 
     #[test]

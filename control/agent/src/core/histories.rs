@@ -105,7 +105,7 @@ impl World {
         // Whose files are found holds its image again.
         self.real.values_mut().for_each(|real| real.held = real.found().is_some());
         let found = self.real.iter().filter_map(|(id, real)| Some((*id, real.found()?))).collect();
-        self.core = Core::restore(self.now, self.core.kept(), found);
+        self.core = Core::restore(self.now, self.core.all_kept(), found);
     }
 
     fn run(&mut self, op: Op) {
@@ -135,7 +135,7 @@ impl World {
                 let named: BTreeSet<TaskId> = set.iter().map(|t| t.id).collect();
                 let known = self.reported.keys().copied();
                 self.forgotten.extend(known.filter(|id| !named.contains(id)));
-                self.core.handle_assign(self.now, set, &BTreeSet::new());
+                self.core.handle_whole(self.now, set, &BTreeSet::new());
             }
             Op::Carry(index, well) => self.carry(index, well),
             Op::Exit(id, code) => {
@@ -199,7 +199,7 @@ impl Real {
                 assert!(self.plugged, "closed while it is not plugged: {self:?}");
                 Outcome::Done
             }
-            Step::Look(_) => Outcome::Looked(Sockets::default(), Duration::from_millis(100)),
+            Step::Look { .. } => Outcome::Looked(Sockets::default(), Duration::from_millis(100)),
             Step::Test(_) => unreachable!("its result is chosen"),
             Step::Watch => match &self.ended {
                 Some(exit) => Outcome::Ended(exit.clone()),

@@ -31,7 +31,7 @@ impl Task {
             return self.attach();
         }
         self.opening.as_ref()?;
-        Some((Busy::Look, Step::Look(self.netns.clone()?)))
+        Some((Busy::Look, Step::Look { netns: self.netns.clone()?, connections: false }))
     }
 
     /// What comes before it is told to stop: nobody sends it new connections any more, and those
@@ -58,7 +58,7 @@ impl Task {
         if looks.waited >= limit || (looks.quiet >= LOOKS_QUIET && looks.waited >= least) {
             return None;
         }
-        Some((Busy::Look, Step::Look(self.netns.clone()?)))
+        Some((Busy::Look, Step::Look { netns: self.netns.clone()?, connections: true }))
     }
 
     fn next_before_start(&mut self, now_ms: u64) -> Option<(Busy, Step)> {

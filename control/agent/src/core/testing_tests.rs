@@ -67,7 +67,7 @@ fn one_that_falls_ill_leaves_balancing_and_then_ends_as_failed() {
     let mut single = started();
     let assignment =
         TaskAssignment { drain: Duration::from_secs(9), ..task(1, TaskState::Running) };
-    single.core.handle_assign(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
     [0, 1, 1].into_iter().for_each(|code| single.test(code));
     let status = single.status();
     assert!(status.unhealthy && status.state == TaskState::Running, "{status:?}");
@@ -92,7 +92,7 @@ fn one_that_never_was_well_is_stopped_at_once() {
     let mut single = started();
     let assignment =
         TaskAssignment { drain: Duration::from_secs(9), ..task(1, TaskState::Running) };
-    single.core.handle_assign(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
     while !single.status().unhealthy {
         single.test(1);
     }
@@ -107,7 +107,7 @@ fn one_that_never_was_well_is_stopped_at_once() {
 fn health_goes_on_over_a_restart_of_the_daemon() {
     let found = || FoundState::Running { netns: netns(), pid: 42 };
     let restart = |single: Single| {
-        let core = Core::restore(9, single.core.kept(), vec![(single.id, found())]);
+        let core = Core::restore(9, single.core.all_kept(), vec![(single.id, found())]);
         let mut single = Single { core, id: single.id };
         assert_eq!(steps(&mut single.core), ["watch", "attach"]);
         single.core.handle_outcome(9, single.id, Outcome::Done);
@@ -134,4 +134,20 @@ fn a_late_result_of_an_earlier_process_is_none_of_this_one() {
     assert!(steps(&mut single.core).contains(&"stop"));
     single.tested(Some(42), Duration::ZERO, 1);
     assert!(steps(&mut single.core).is_empty());
+}
+
+#[test]
+fn every_test_is_shown_and_successes_are_not_kept() {
+    let mut single = started();
+    single.test(0);
+    let kept = single.core.all_kept();
+    for tests in 2..=5 {
+        single.core.take_changed();
+        single.test(0);
+        assert!(single.core.take_changed().contains(&single.id));
+        let mut view = AgentView::default();
+        single.core.show(single.id, &mut view);
+        assert_eq!(view.tasks[&single.id].health.as_ref().unwrap().log.len(), tests);
+    }
+    assert_eq!(single.core.all_kept(), kept);
 }

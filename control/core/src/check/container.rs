@@ -1,12 +1,13 @@
 //! What can never work of what a service asks of its container.
 
 use mesh_types::{
-    container::{CAPABILITIES, Container, HostEntry, ULIMITS},
+    container::{CAPABILITIES, Container, HostEntry},
+    payload::PayloadKind,
     resources::Limits,
     spec::Runtime,
 };
 
-use super::{mounts, quoted};
+use super::{mounts, payloads, quoted};
 
 /// Longer names are no host's (RFC 1035).
 const NAME_MAX: usize = 253;
@@ -50,6 +51,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         swap_bytes,
         swappiness,
         mounts: of_mounts,
+        payloads: of_payloads,
         health: _,
         privileges,
         log: _,
@@ -86,6 +88,8 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
             (*oom_score_adj != 0, "--oom-score-adj"),
             (*privileges != Default::default(), "--security-opt"),
             (!of_mounts.is_empty(), "--mount"),
+            (of_payloads.iter().any(|p| p.kind == PayloadKind::Secret), "--secret"),
+            (of_payloads.iter().any(|p| p.kind == PayloadKind::Config), "--config"),
         ];
         let given = given.into_iter().filter(|(given, _)| *given);
         faults.extend(given.map(|(_, flag)| {
@@ -97,6 +101,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         return faults;
     }
     faults.extend(mounts::faults(of_mounts));
+    faults.extend(payloads::faults(of_payloads, of_mounts));
     let names = user.iter().map(|user| ("user", user));
     for (what, name) in names.chain(groups.iter().map(|group| ("group", group))) {
         if name.is_empty() || name.contains(|c: char| c.is_control() || c.is_whitespace()) {
@@ -117,16 +122,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
     }
     faults.extend(hosts.iter().filter_map(host_fault));
     faults.extend(sysctls.iter().filter_map(|(name, value)| sysctl_fault(name, value)));
-    for (name, limit) in ulimits {
-        if !ULIMITS.contains(&name.as_str()) {
-            faults.push(format!("invalid ulimit {}: use {}", quoted(name), ULIMITS.join(", ")));
-        } else if limit.hard.is_some_and(|hard| limit.soft.is_none_or(|soft| soft > hard)) {
-            faults.push(format!(
-                "invalid ulimit {name}: the soft limit is above the hard one; write \
-                 {name}=SOFT:HARD"
-            ));
-        }
-    }
+    faults.extend(ulimits.iter().filter_map(|(name, limit)| limit.fault(name)));
     if !(-1000..=1000).contains(oom_score_adj) {
         faults.push(format!("invalid oom score adjustment {oom_score_adj}: use -1000 to 1000"));
     }

@@ -12,7 +12,7 @@ use super::quoted;
 /// The kernel takes no longer path (`PATH_MAX`).
 const PATH_MAX: usize = 4095;
 /// More is a mistake, and costs each start time.
-const MOUNTS_MAX: usize = 256;
+pub(super) const MOUNTS_MAX: usize = 256;
 
 /// All that is wrong, each in one sentence.
 pub(super) fn faults(mounts: &[Mount]) -> Vec<String> {
@@ -54,7 +54,8 @@ fn fault(mount: &Mount) -> Option<String> {
     Some(format!("invalid mount config for type {kind:?}: {why}"))
 }
 
-fn target(target: &str) -> Option<String> {
+/// Why nothing can be mounted at a path.
+pub(super) fn target(target: &str) -> Option<String> {
     let shown = quoted(target);
     // The kernel's own view of the container, and what holds it in.
     let clean = Path::new(target).components();

@@ -7,16 +7,18 @@ use super::{
     restart::{self, Standing},
     scheduler::takes,
     update::{self, Standings},
-    view::{Pause, Place, Places, Round, occupant},
+    view::{Pause, Places, Round, occupant},
 };
-use crate::model::Service;
+use crate::model::{Place, Service};
 
 pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
     let task_spec = &service.spec.task;
     let mut standings = Standings::default();
     for (place, tasks) in places {
         let (Place::Node(node), Some(task)) = (place, occupant(tasks)) else { continue };
-        if round.evicts(*node, task_spec) {
+        // One that is to stay as it is needs no other node than it has.
+        let wanted = if service.outdates(task) { task_spec } else { &task.spec };
+        if round.evicts(*node, wanted) {
             for task in tasks.iter().filter(|task| task.desired <= TaskState::Running) {
                 round.end(task, TaskState::Shutdown);
             }

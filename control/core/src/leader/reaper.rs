@@ -6,25 +6,36 @@ use std::collections::BTreeMap;
 use mesh_types::{ServiceId, task::TaskState};
 
 use super::{
-    restart,
-    view::{Place, Places, Round, occupant},
+    job, restart,
+    view::{Places, Round, occupant},
 };
-use crate::{command::TaskChange, model::Task};
+use crate::{
+    command::TaskChange,
+    model::{Place, Task},
+};
 
 pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
     let history = round.store.cluster.as_ref().map_or(0, |cluster| cluster.spec.task_history);
     let history = usize::try_from(history).unwrap_or(usize::MAX);
     for (service, places) in all {
-        let known = round.store.services.contains_key(service);
+        round.turn_to(*service);
+        let service = round.store.services.get(service);
+        let known = service.is_some();
         for (place, tasks) in places {
-            let keep = if known && !vacant(round, *place, tasks) { history } else { 0 };
+            let job = service.filter(|service| job::has_place(round.store, service, *place));
+            let keep =
+                if job.is_some() || known && !vacant(round, *place, tasks) { history } else { 0 };
             let current = occupant(tasks).filter(|_| known);
             // What failed to take over from it says how long the next one waits.
             let attempt = current.and_then(|task| restart::last_attempt(tasks, task));
-            let needed = [current, attempt].map(|task| task.map(|task| task.id));
+            // Without it the job would run there again.
+            let result = job.and_then(|job| job::completed(job, tasks));
+            let needed = [current, attempt, result].map(|task| task.map(|task| task.id));
             let ended: Vec<&Task> = tasks
                 .iter()
                 .filter(|task| task.status.state.is_final() && !needed.contains(&Some(task.id)))
+                // `service ps` shows it as the reason of the pause.
+                .filter(|task| keep == 0 || service.is_none_or(|it| it.paused_by(task).is_none()))
                 .copied()
                 .collect();
             let excess = ended.len().saturating_sub(keep);

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use mesh_types::{NodeId, task::TaskState};
+use mesh_types::{NodeId, spec::UpdateOrder, task::TaskState};
 
 use super::{
     restart,
     update::{self, Standings},
-    view::{Pause, Place, Places, Round, occupant},
+    view::{Pause, Places, Round, occupant},
 };
-use crate::model::{Service, Task};
+use crate::model::{Place, Service, Task};
 
 pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>, replicas: u64) {
     let mut slots: BTreeMap<u64, &Task> = BTreeMap::new();
@@ -39,12 +39,15 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         }
         let leaves = !task.status.state.is_final() && round.leaves(task);
         let serves = task.status.state == TaskState::Running;
-        if round.stranded(task) && !task.status.state.is_final() || leaves && !serves {
-            // Nobody is served there: replaced at once, wherever there is room.
+        // Its successor may find the same files, on whatever node: two at once would harm them.
+        let alone = service.spec.update.order == UpdateOrder::StopFirst
+            && task.spec.container.keeps_files();
+        if round.stranded(task) && !task.status.state.is_final() || leaves && (alone || !serves) {
+            // Nobody is served there, or must be for a moment: replaced wherever there is room.
             restart::replace(round, service, place, tasks, task, Pause::NONE);
             standings.moves(place);
-        } else if leaves {
-            // A drained node, or one that no longer fits: nobody must miss it.
+        } else if leaves || serves && round.is_missed(task) {
+            // A drained node, one that no longer fits or is cut off: nobody must miss it.
             restart::succeed(round, service, place, tasks, task);
             standings.moves(place);
         } else {
@@ -70,7 +73,8 @@ fn surplus(round: &Round<'_>, slots: &BTreeMap<u64, &Task>, replicas: usize) -> 
     let mut excess = slots.len().saturating_sub(replicas);
     let mut victims = Vec::with_capacity(excess);
     let runs = |task: &Task| {
-        task.status.state == TaskState::Running && task.node.is_some() && !round.leaves(task)
+        let stays = !round.leaves(task) && !round.is_missed(task);
+        task.status.state == TaskState::Running && task.node.is_some() && stays
     };
     let mut idle: Vec<(bool, TaskState, u64)> = (slots.iter().filter(|(_, task)| !runs(task)))
         .map(|(slot, task)| (!task.status.state.is_final(), task.status.state, u64::MAX - slot))

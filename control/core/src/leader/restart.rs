@@ -2,11 +2,11 @@
 
 use mesh_types::task::TaskState;
 
-use super::view::{Pause, Place, Round};
+use super::view::{Pause, Round};
 use crate::{
     command::TaskChange,
     level::Level,
-    model::{Service, Task},
+    model::{Place, Service, Task},
 };
 
 /// A successor waits this long for its predecessor's end where the node can be told, then starts
@@ -39,6 +39,14 @@ pub(super) fn judge(task: &Task, now_ms: u64) -> Verdict {
     let attempts = if task.window_over(task.status.since_ms) { 0 } else { task.attempts };
     let again = policy.wants_again(task.status.state) && !policy.is_spent(attempts);
     if again { Verdict::Restart(pause_after(task, now_ms)) } else { Verdict::Done }
+}
+
+/// Whether a task gets no successor only because its restart policy's attempts are used up.
+#[must_use]
+pub fn attempts_spent(task: &Task) -> bool {
+    let state = task.status.state;
+    let holds_its_place = state.is_final() && task.desired <= TaskState::Running;
+    holds_its_place && task.spec.restart.wants_again(state) && judge(task, 0) == Verdict::Done
 }
 
 /// How long the successor of a task that ended waits. After one that ran it is the policy's delay,
@@ -242,11 +250,12 @@ fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool)
     }
     let start_ms = task.start_at_ms.unwrap_or(0);
     let seconds = start_ms.saturating_sub(task.meta.created_ms).div_ceil(1000);
+    // The reason comes first: `docker service ps` cuts what is long.
     let why = before.map_or("", |before| &before.status.err);
     let colon = if why.is_empty() { "" } else { ": " };
     let err = match due {
         true => String::new(),
-        false => format!("waits for {seconds} s, as the last task never ran{colon}{why}"),
+        false => format!("{why}{colon}waits for {seconds} s, as the last task never ran"),
     };
     round.push(TaskChange::Explain { id: task.id, err });
 }

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
+use mesh_types::{
+    ServiceId,
+    spec::ServiceMode,
+    task::{TaskState, TaskStatus},
+};
 
 use crate::{
     command::Command,
@@ -36,8 +40,10 @@ fn pause(bench: &mut Bench, service: ServiceId, end: TaskState) -> u64 {
     bench.settle();
     let failed = newest(bench, service);
     assert_eq!(failed.status.state, TaskState::Assigned, "{failed:#?}");
-    bench.report(failed.id, end);
     let since_ms = bench.now_ms;
+    let status = TaskStatus { state: end, err: "no room".into(), since_ms, ..Default::default() };
+    let (node, statuses) = (failed.node.unwrap(), vec![(failed.id, status)]);
+    bench.apply(Command::ReportTasks { node, statuses }).unwrap();
     loop {
         bench.memory = LeaderMemory::default();
         let wake = bench.settle();
@@ -47,7 +53,7 @@ fn pause(bench: &mut Bench, service: ServiceId, end: TaskState) -> u64 {
             assert_eq!((next.desired, next.status.err.as_str()), (TaskState::Running, ""));
             return bench.now_ms - since_ms;
         }
-        assert!(next.status.err.starts_with("waits for "), "{next:#?}");
+        assert!(next.status.err.starts_with("no room: waits for "), "{next:#?}");
         bench.now_ms = wake.expect("somebody has to look again");
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_types::{NodeId, ServiceId, TaskId, resources::Amount, spec::TaskSpec, task::TaskState};
+use mesh_types::{NodeId, ServiceId, TaskId, resources::Stock, spec::TaskSpec, task::TaskState};
 
 use super::{
     scheduler::{is_copy, is_enough, takes},
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     model::{Node, Task},
-    store::Store,
+    store::{Claim, Claims, Store},
 };
 
 /// The node that a task burdens.
@@ -21,24 +21,57 @@ pub(super) fn placed(task: &Task) -> Option<NodeId> {
     task.node.filter(|_| counts)
 }
 
+/// What nodes carry.
+#[derive(Debug, Default)]
+pub(super) struct Burdens {
+    tasks: BTreeMap<TaskId, (NodeId, Stock)>,
+    /// How many tasks, and what these reserve.
+    nodes: BTreeMap<NodeId, (usize, Stock)>,
+}
+
+impl Burdens {
+    /// A task is as given now, or gone.
+    pub(super) fn update(&mut self, id: TaskId, task: Option<&Task>) {
+        if let Some((node, reserved)) = self.tasks.remove(&id)
+            && let Some((tasks, sum)) = self.nodes.get_mut(&node)
+        {
+            (*tasks, *sum) = (tasks.saturating_sub(1), sum.minus(&reserved));
+        }
+        if let Some((task, node)) = task.and_then(|task| Some((task, placed(task)?))) {
+            let reserved = &task.spec.resources.reserved;
+            let (tasks, sum) = self.nodes.entry(node).or_default();
+            (*tasks, *sum) = (*tasks + 1, sum.plus(reserved));
+            self.tasks.insert(id, (node, reserved.clone()));
+        }
+    }
+
+    /// The tasks of each node.
+    pub(super) fn load(&self) -> BTreeMap<NodeId, usize> {
+        self.nodes.iter().map(|(node, (tasks, _))| (*node, *tasks)).collect()
+    }
+}
+
 /// What each node has left, apart from what is kept for tasks that come in another one's place.
 #[derive(Debug, Clone)]
 pub(super) struct Room {
-    free: BTreeMap<NodeId, Amount>,
+    free: BTreeMap<NodeId, Stock>,
     /// Whose place that is, where, and how much of what is not free any more.
-    kept: BTreeMap<TaskId, (NodeId, Amount)>,
+    kept: BTreeMap<TaskId, (NodeId, Stock)>,
     /// Tasks of a service on each node, of those services that it mattered of.
     copies: BTreeMap<ServiceId, BTreeMap<NodeId, usize>>,
 }
 
 impl Room {
-    pub(super) fn of(store: &Store, places: &BTreeMap<ServiceId, Places<'_>>) -> Self {
+    /// `places`: those of all services that have tasks without a node.
+    pub(super) fn of(
+        store: &Store,
+        burdens: &Burdens,
+        places: &BTreeMap<ServiceId, Places<'_>>,
+    ) -> Self {
         let free = store.nodes.values().map(|node| (node.id, node.capacity())).collect();
         let mut room = Self { free, kept: BTreeMap::new(), copies: BTreeMap::new() };
-        for task in store.tasks.values() {
-            if let Some(node) = placed(task) {
-                room.take(node, task.spec.resources.reserved);
-            }
+        for (node, (_, reserved)) in &burdens.nodes {
+            room.take(*node, reserved);
         }
         let all = places.values().flat_map(BTreeMap::values);
         let mut successors: Vec<_> = all.flat_map(|tasks| successors(tasks)).collect();
@@ -54,8 +87,9 @@ impl Room {
     /// whatever it gives back is for nobody else. Whether it does.
     pub(super) fn keep(&mut self, store: &Store, old: &Task, new: &Task) -> bool {
         let kept = self.hold(store, old, new.service, &new.spec);
+        let fits = kept.is_some();
         self.kept.extend(kept.map(|kept| (new.id, kept)));
-        kept.is_some()
+        fits
     }
 
     /// The same for one that is being made: for this round. Where, and how much of what was free.
@@ -65,15 +99,16 @@ impl Room {
         old: &Task,
         service: ServiceId,
         new: &TaskSpec,
-    ) -> Option<(NodeId, Amount)> {
+    ) -> Option<(NodeId, Stock)> {
         let node = old.node.and_then(|id| store.nodes.get(&id))?;
-        let wanted = new.resources.reserved;
-        let freed = placed(old).map_or(Amount::default(), |_| old.spec.resources.reserved);
+        let wanted = &new.resources.reserved;
+        let freed = placed(old).map_or(Stock::NOTHING, |_| &old.spec.resources.reserved);
         let fits = takes(node, new)
             && self.would_do(node, wanted, freed)
+            && store.choose_host_ports(&Claim::after(old, new), node.id, &Claims::new()).is_some()
             && !is_enough(new, || self.others(store, old, service, node.id));
         let more = wanted.minus(freed);
-        fits.then(|| self.take(node.id, more)).map(|()| (node.id, more))
+        fits.then(|| self.take(node.id, &more)).map(|()| (node.id, more))
     }
 
     /// Tasks of a service on a node, but for this one.
@@ -81,7 +116,7 @@ impl Room {
         let copies = self.copies.entry(service).or_insert_with(|| {
             let mut copies = BTreeMap::new();
             let on = |task: &Task| placed(task).filter(|node| is_copy(task, service, *node));
-            for node in store.tasks.values().filter_map(on) {
+            for node in store.tasks.of(service).filter_map(on) {
                 *copies.entry(node).or_default() += 1;
             }
             copies
@@ -95,7 +130,7 @@ impl Room {
         if let Some((node, kept)) = self.kept.remove(&task)
             && let Some(free) = self.free.get_mut(&node)
         {
-            *free = free.plus(kept);
+            *free = free.plus(&kept);
         }
     }
 
@@ -105,7 +140,7 @@ impl Room {
     }
 
     /// Reserves something on a node.
-    pub(super) fn take(&mut self, node: NodeId, wanted: Amount) {
+    pub(super) fn take(&mut self, node: NodeId, wanted: &Stock) {
         if let Some(free) = self.free.get_mut(&node) {
             *free = free.minus(wanted);
         }
@@ -113,21 +148,23 @@ impl Room {
 
     /// What a node has too little of for a task, for people. Nothing is wanted of it: nothing is
     /// lacking.
-    pub(super) fn lacks(&self, node: NodeId, task: &Task) -> Option<&'static str> {
-        let kept = self.kept.get(&task.id).filter(|(on, _)| *on == node);
-        let free = self.free(node).plus(kept.map_or(Amount::default(), |(_, kept)| *kept));
-        lacking(free, task.spec.resources.reserved)
+    pub(super) fn lacks<'a>(&self, node: NodeId, task: &'a Task) -> Vec<&'a str> {
+        let (free, wanted) = (self.free(node), &task.spec.resources.reserved);
+        match self.kept.get(&task.id) {
+            Some((on, kept)) if *on == node => lacking(&free.plus(kept), wanted),
+            _ => lacking(free, wanted),
+        }
     }
 
     /// Whether a node would do for `wanted` if `without` were given back.
-    fn would_do(&self, node: &Node, wanted: Amount, without: Amount) -> bool {
+    fn would_do(&self, node: &Node, wanted: &Stock, without: &Stock) -> bool {
         // Not more than there is, if more is reserved than that.
         let free = self.free(node.id).plus(without);
-        lacking(free.min(node.capacity()), wanted).is_none()
+        lacking(&free.min(&node.capacity()), wanted).is_empty()
     }
 
-    fn free(&self, node: NodeId) -> Amount {
-        self.free.get(&node).copied().unwrap_or_default()
+    fn free(&self, node: NodeId) -> &Stock {
+        self.free.get(&node).unwrap_or(Stock::NOTHING)
     }
 }
 
@@ -139,7 +176,7 @@ fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
         let soon = task.status.state == TaskState::New && task.status.err.is_empty();
         (soon || task.status.state == TaskState::Pending)
             && task.desired <= TaskState::Running
-            && task.spec.resources.reserved != Amount::default()
+            && task.spec.resources.reserved != *Stock::NOTHING
     };
     let pair = |(index, new): (usize, &&'a Task)| {
         let mut before = tasks.iter().take(index).rev().filter(|old| old.node.is_some());
@@ -152,13 +189,13 @@ fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
     tasks.iter().enumerate().filter(|(_, task)| waits(task)).filter_map(pair).collect()
 }
 
-fn lacking(free: Amount, wanted: Amount) -> Option<&'static str> {
-    let cpus = free.nano_cpus < wanted.nano_cpus;
-    let memory = free.memory_bytes < wanted.memory_bytes;
-    match (cpus, memory) {
-        (false, false) => None,
-        (true, false) => Some("CPUs"),
-        (false, true) => Some("memory"),
-        (true, true) => Some("CPUs and memory"),
-    }
+fn lacking<'a>(free: &Stock, wanted: &'a Stock) -> Vec<&'a str> {
+    let usual = [
+        ("CPUs", free.nano_cpus, wanted.nano_cpus),
+        ("memory", free.memory_bytes, wanted.memory_bytes),
+    ];
+    let generic = wanted.generic.iter();
+    let generic = generic.map(|(kind, count)| (kind.as_str(), free.count(kind), *count));
+    let lacking = usual.into_iter().chain(generic).filter(|(_, free, wanted)| free < wanted);
+    lacking.map(|(what, ..)| what).collect()
 }

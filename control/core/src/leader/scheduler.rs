@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
-    NodeId, Revision, ServiceId,
+    NodeId, Revision, ServiceId, TaskId,
     spec::{Spread, TaskSpec},
     task::TaskState,
 };
@@ -13,11 +13,12 @@ use mesh_types::{
 use super::{
     restart::{is_held, ran},
     room::{Room, placed},
-    view::Round,
+    view::{Places, Round},
 };
 use crate::{
     command::TaskChange,
     model::{Availability, Node, NodeState, Task},
+    store::{Claim, Claims},
 };
 
 /// This many failures of the same spec within [`FAILURE_WINDOW_MS`] rank a node last (Swarm's
@@ -29,23 +30,32 @@ const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1000;
 /// A node's `gw0` range has room for this many tasks.
 const NODE_TASKS: usize = 65_000;
 
-pub(super) fn plan(round: &mut Round<'_>) {
-    let store = round.store;
-    let mut pending: BTreeMap<ServiceId, Vec<&Task>> = BTreeMap::new();
-    let mut use_of = Use { load: BTreeMap::new(), room: round.room.clone() };
-    for task in store.tasks.values() {
-        let state = task.status.state;
-        let wanted = task.desired <= TaskState::Running && !is_held(task);
-        if state == TaskState::Pending && wanted && !round.ends(task.id) {
-            pending.entry(task.service).or_default().push(task);
-        }
-        if let Some(node) = placed(task) {
-            *use_of.load.entry(node).or_default() += 1;
-        }
-    }
-    for (service, mut tasks) in pending {
+pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
+    let mut use_of = Use {
+        load: round.memory.rest.burdens.load(),
+        room: round.room.clone(),
+        ports: Claims::new(),
+    };
+    let made = std::mem::take(&mut round.made);
+    let mut new: BTreeMap<ServiceId, Vec<&Task>> = BTreeMap::new();
+    made.iter().for_each(|task| new.entry(task.service).or_default().push(task));
+    // Services whose tasks all wait already come first.
+    let (waiting, growing): (Vec<_>, Vec<_>) =
+        all.iter().partition(|(id, _)| !new.contains_key(id));
+    for (service, places) in waiting.into_iter().chain(growing) {
+        let pending = |task: &&Task| {
+            task.status.state == TaskState::Pending
+                && task.desired <= TaskState::Running
+                && !is_held(task)
+                && !round.ends(task.id)
+        };
+        let mut tasks: Vec<&Task> = places.values().flatten().copied().filter(pending).collect();
         tasks.sort_by_key(|task| task.age());
-        spread(round, service, &tasks, &mut use_of);
+        tasks.extend(new.remove(service).into_iter().flatten());
+        if !tasks.is_empty() {
+            round.turn_to(*service);
+            spread(round, *service, &tasks, &mut use_of);
+        }
     }
 }
 
@@ -54,6 +64,7 @@ struct Use {
     /// Tasks of each node.
     load: BTreeMap<NodeId, usize>,
     room: Room,
+    ports: Claims,
 }
 
 /// Whether a node takes such new tasks.
@@ -141,7 +152,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], use_of: &m
     let mut failures: BTreeMap<NodeId, usize> = BTreeMap::new();
     let current = store.services.get(&service);
     let spec_version = current.map(|service| service.spec_version);
-    for task in store.tasks.values().filter(|task| task.service == service) {
+    for task in store.tasks.of(service) {
         if let Some(node) = placed(task).filter(|node| is_copy(task, service, *node)) {
             *copies.entry(node).or_default() += 1;
         }
@@ -164,32 +175,35 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], use_of: &m
     let over = current.map_or(&[][..], |service| &service.spec.task.spread);
     let mut branches = Branches::new(nodes, over);
     // Nothing is given back in a round: what one task was refused for, the next one like it is.
-    type Like = (Revision, Option<NodeId>, Option<NodeId>);
+    type Like = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<Like, String> = BTreeMap::new();
     for task in tasks {
-        let reserved = task.spec.resources.reserved;
+        let ports = |node| store.choose_host_ports(&Claim::of(task), node, &use_of.ports);
         let fits = |(_, copies, _, id): &Rank| {
             task.node.is_none_or(|chosen| chosen == *id)
-                && use_of.room.lacks(*id, task).is_none()
+                && use_of.room.lacks(*id, task).is_empty()
                 && !is_enough(&task.spec, || *copies)
                 && store.nodes.get(id).is_some_and(|node| node.suits(&task.spec))
+                && ports(*id).is_some()
         };
-        let like = (task.spec_version, task.node, use_of.room.kept_on(task.id));
+        let heir = store.inherits_host_ports(task).then_some(task.id);
+        let like = (task.spec_version, task.node, use_of.room.kept_on(task.id), heir);
         let best = if refused.contains_key(&like) { None } else { branches.best(fits) };
         let Some((path, rank)) = best else {
-            let err =
-                refused.entry(like).or_insert_with(|| refusal(round, task, &use_of.room, &copies));
+            let err = refused.entry(like).or_insert_with(|| refusal(round, task, use_of, &copies));
             if *err != task.status.err {
                 round.push(TaskChange::Explain { id: task.id, err: err.clone() });
             }
             continue;
         };
         let node = rank.3;
+        let claimed = ports(node).unwrap_or_default();
+        use_of.ports.extend(claimed.iter().map(|port| (node, port.key())));
         branches.put(&path, rank);
         *copies.entry(node).or_default() += 1;
         *use_of.load.entry(node).or_default() += 1;
         use_of.room.give_up(task.id);
-        use_of.room.take(node, reserved);
+        use_of.room.take(node, &task.spec.resources.reserved);
         round.push(TaskChange::Assign { id: task.id, node });
     }
 }
@@ -198,58 +212,51 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], use_of: &m
 fn refusal(
     round: &Round<'_>,
     task: &Task,
-    room: &Room,
+    Use { room, ports, .. }: &Use,
     copies: &BTreeMap<NodeId, usize>,
 ) -> String {
     let nodes = round.store.nodes.values();
-    let asked: Vec<&Node> =
-        nodes.filter(|node| task.node.is_none_or(|chosen| chosen == node.id)).collect();
-    let mut lacking: BTreeMap<&str, usize> = BTreeMap::new();
-    let (mut unfit, mut old, mut other, mut enough) = (0, 0, 0, 0);
-    let mut unavailable =
-        [(0, "down"), (0, "not heard of yet"), (0, "drained"), (0, "paused"), (0, "full")];
-    for node in &asked {
-        let ready = available(node);
-        if ready && !node.satisfies(&task.spec.constraints) {
-            unfit += 1;
-        } else if ready && !node.understands(&task.spec) {
-            old += 1;
-        } else if ready && !node.runs(&task.spec) {
-            other += 1;
-        } else if let Some(what) = room.lacks(node.id, task)
-            && ready
-        {
-            *lacking.entry(what).or_default() += 1;
-        } else if ready && is_enough(&task.spec, || copies.get(&node.id).copied().unwrap_or(0)) {
-            enough += 1;
-        } else {
-            let why = match (node.status.state, node.spec.availability) {
-                (NodeState::Down | NodeState::Disconnected, _) => 0,
-                (NodeState::Unknown, _) => 1,
-                (NodeState::Ready, Availability::Drain) => 2,
-                (NodeState::Ready, Availability::Pause) => 3,
-                (NodeState::Ready, Availability::Active) => 4,
-            };
-            unavailable[why].0 += 1;
+    let asked = nodes.filter(|node| task.node.is_none_or(|chosen| chosen == node.id));
+    // In the order in which they are said.
+    let mut unfit: BTreeMap<(u8, String), usize> = BTreeMap::new();
+    let mut unavailable = [
+        (0, "down"),
+        (0, "disconnected"),
+        (0, "not heard of yet"),
+        (0, "drained"),
+        (0, "paused"),
+        (0, "full"),
+    ];
+    for node in asked {
+        let (spec, lacks) = (&task.spec, room.lacks(node.id, task));
+        let enough = || is_enough(spec, || copies.get(&node.id).copied().unwrap_or(0));
+        let why = match (node.status.state, node.spec.availability) {
+            (NodeState::Down, _) => Err(0),
+            (NodeState::Disconnected, _) => Err(1),
+            (NodeState::Unknown, _) => Err(2),
+            (NodeState::Ready, Availability::Drain) => Err(3),
+            (NodeState::Ready, Availability::Pause) => Err(4),
+            _ if !node.satisfies(&spec.constraints) => {
+                Ok((0, "scheduling constraints not satisfied".to_owned()))
+            }
+            _ if !node.is_one_of(&spec.platforms) => Ok((1, "unsupported platform".to_owned())),
+            _ if !node.understands(spec) => Ok((2, "meshd too old for this task".to_owned())),
+            _ if !node.runs(spec) => Ok((3, format!("no runtime {}", spec.runtime.name()))),
+            _ if !lacks.is_empty() => Ok((4, format!("insufficient {}", lacks.join(" and ")))),
+            _ if enough() => Ok((5, "max replicas per node reached".to_owned())),
+            _ if round.store.choose_host_ports(&Claim::of(task), node.id, ports).is_none() => {
+                Ok((6, "host-mode port already in use".to_owned()))
+            }
+            (NodeState::Ready, Availability::Active) => Err(5),
+        };
+        match why {
+            Ok(why) => *unfit.entry(why).or_default() += 1,
+            Err(at) => unavailable[at].0 += 1,
         }
     }
     let nodes = |count: usize| format!("{count} {}", if count == 1 { "node" } else { "nodes" });
-    let mut reasons = Vec::new();
-    if unfit > 0 {
-        reasons.push(format!("scheduling constraints not satisfied on {}", nodes(unfit)));
-    }
-    if old > 0 {
-        reasons.push(format!("meshd too old for this task on {}", nodes(old)));
-    }
-    if other > 0 {
-        reasons.push(format!("no runtime {} on {}", task.spec.runtime.name(), nodes(other)));
-    }
-    for (what, count) in lacking {
-        reasons.push(format!("insufficient {what} on {}", nodes(count)));
-    }
-    if enough > 0 {
-        reasons.push(format!("max replicas per node reached on {}", nodes(enough)));
-    }
+    let unfit = unfit.into_iter().map(|((_, why), count)| format!("{why} on {}", nodes(count)));
+    let mut reasons: Vec<String> = unfit.collect();
     let parts: Vec<_> = unavailable.iter().filter(|(count, _)| *count > 0).collect();
     if !parts.is_empty() {
         let rest = parts.iter().map(|(count, _)| count).sum();

@@ -4,16 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
     NodeId, ServiceId,
-    resources::Amount,
-    spec::{ServiceMode, ServiceSpec, UpdateOrder},
+    generic::{Generic, Things},
+    resources::Stock,
+    spec::{Platform, Runtime, ServiceMode, ServiceSpec, UpdateOrder},
+    task::TaskState,
 };
 use proptest::prelude::*;
 
 use crate::{
-    command::Command,
-    fixtures::{Bench, NODE_CAPACITY, node_id, service},
-    leader::room::placed,
-    model::{Node, Task, UpdateState},
+    command::{Command, NodeReport},
+    fixtures::{Bench, node_id, service},
+    leader::{room::placed, tests::availability},
+    level::Level,
+    model::{Availability, Node, Task, UpdateState},
 };
 
 const CPU: u64 = 1_000_000_000;
@@ -21,7 +24,8 @@ const GIB: u64 = 1 << 30;
 
 fn reserving(name: &str, replicas: u64, cpus: u64, gib: u64) -> ServiceSpec {
     let mut spec = service(name, replicas, &[]);
-    spec.task.resources.reserved = Amount { nano_cpus: cpus * CPU, memory_bytes: gib * GIB };
+    let reserved = &mut spec.task.resources.reserved;
+    (reserved.nano_cpus, reserved.memory_bytes) = (cpus * CPU, gib * GIB);
     spec
 }
 
@@ -111,6 +115,133 @@ fn a_node_runs_no_more_than_it_may() {
     assert_eq!(bench.running(web), 5);
 }
 
+/// What waited and what is new count together.
+#[test]
+fn a_node_that_comes_back_runs_no_more_than_it_may() {
+    let mut bench = Bench::with_nodes(2);
+    availability(&mut bench, 2, Availability::Drain);
+    let mut spec = service("web", 2, &[]);
+    spec.task.max_per_node = 1;
+    let web = bench.create_service(1, spec);
+    bench.run();
+    availability(&mut bench, 2, Availability::Active);
+    let more = |spec: &mut ServiceSpec| spec.mode = ServiceMode::Replicated { replicas: 3 };
+    bench.update_service(web, more).unwrap();
+    rest(&mut bench);
+    assert_eq!(by_node(&bench, web).into_values().collect::<Vec<_>>(), [1, 1]);
+}
+
+/// A cluster with a node for each of these architectures, as their kernels name them.
+fn machines(architectures: &[&str]) -> Bench {
+    let mut bench = Bench::with_nodes(u8::try_from(architectures.len()).unwrap());
+    let described = (1..).zip(architectures).map(|(number, architecture)| {
+        let Node { id, mut description, .. } = bench.store.nodes[&node_id(number)].clone();
+        (description.architecture, description.os) = ((*architecture).into(), "linux".into());
+        description.level = Level::OWN;
+        NodeReport { id, status: None, description: Some(description) }
+    });
+    let described = Command::ReportNodes(described.collect());
+    bench.apply(described).unwrap();
+    bench
+}
+
+fn platforms(names: &[&str]) -> Vec<Platform> {
+    let platform = |name: &&str| {
+        let (os, architecture) = name.split_once('/').unwrap();
+        Platform { architecture: architecture.into(), os: os.into() }
+    };
+    names.iter().map(platform).collect()
+}
+
+#[test]
+fn an_image_runs_only_where_it_can() {
+    let nodes = |names: &[&str]| -> Vec<u128> {
+        let mut bench = machines(&["x86_64", "aarch64", "riscv64"]);
+        let mut spec = service("web", 0, &[]);
+        spec.mode = ServiceMode::Global;
+        spec.task.platforms = platforms(names);
+        let web = bench.create_service(1, spec);
+        bench.run();
+        let on = |number: &u128| by_node(&bench, web).contains_key(&node_id(*number));
+        (1..=3).filter(on).collect()
+    };
+    assert_eq!(nodes(&[]), [1, 2, 3]);
+    assert_eq!(nodes(&["linux/amd64"]), [1]);
+    assert_eq!(nodes(&["linux/x86_64", "linux/arm64"]), [1, 2]);
+    assert_eq!(nodes(&["linux/", "windows/amd64"]), [1, 2, 3], "what is empty may be anything");
+    assert_eq!(nodes(&["/riscv64"]), [3]);
+    assert_eq!(nodes(&["windows/amd64"]), [0; 0]);
+}
+
+#[test]
+fn a_task_without_a_node_for_its_image_says_so() {
+    let mut bench = machines(&["x86_64", "x86_64"]);
+    let mut spec = service("web", 1, &[]);
+    spec.task.platforms = platforms(&["linux/arm64"]);
+    let web = bench.create_service(1, spec);
+    bench.run();
+    let text = "no suitable node (unsupported platform on 2 nodes)";
+    assert_eq!(waits(&bench, web), BTreeSet::from([text.to_owned()]));
+    bench.update_service(web, |spec| spec.task.platforms = platforms(&["linux/amd64"])).unwrap();
+    bench.run();
+    assert_eq!(bench.running(web), 1);
+}
+
+#[test]
+fn constraints_and_runtimes_choose_nodes() {
+    let nodes = |constraint: &str, runtime: Runtime| -> Vec<u128> {
+        let mut bench = machines(&["x86_64", "aarch64"]);
+        let Node { id, mut description, .. } = bench.store.nodes[&node_id(2)].clone();
+        description.runtimes = BTreeSet::from([Runtime::Process.name().to_owned()]);
+        description.engine_labels.insert("disk".to_owned(), "ssd".to_owned());
+        let report = NodeReport { id, status: None, description: Some(description) };
+        bench.apply(Command::ReportNodes(vec![report])).unwrap();
+        let mut spec = service("web", 0, &[]);
+        spec.mode = ServiceMode::Global;
+        spec.task.runtime = runtime;
+        spec.task.constraints.extend(constraint.parse());
+        let web = bench.create_service(1, spec);
+        bench.run();
+        let on = |number: &u128| by_node(&bench, web).contains_key(&node_id(*number));
+        (1..=2).filter(on).collect()
+    };
+    let second = nodes("node.platform.arch==arm64", Runtime::Process);
+    assert_eq!(second, [2]);
+    assert_eq!(nodes("node.platform.arch!=aarch64", Runtime::Process), [1]);
+    assert_eq!(nodes("node.platform.os==Linux", Runtime::Process), [1, 2]);
+    assert_eq!(nodes("node.platform.os==windows", Runtime::Process), [0; 0]);
+    assert_eq!(nodes("engine.labels.disk==ssd", Runtime::Process), [2]);
+    assert_eq!(nodes("node.ip==0.0.0.0/0", Runtime::Process), [1, 2]);
+    assert_eq!(nodes("node.ip!=0.0.0.0/0", Runtime::Process), [0; 0]);
+    // The second node has no containers.
+    assert_eq!(nodes("node.platform.os==linux", Runtime::Oci), [1]);
+}
+
+/// Clients learn them from a registry, one time or the other: the image is the same.
+#[test]
+fn platforms_alone_replace_no_task() {
+    for (mode, left) in [(ServiceMode::Replicated { replicas: 2 }, 2), (ServiceMode::Global, 1)] {
+        let mut bench = machines(&["x86_64", "aarch64"]);
+        let web = bench.create_service(1, ServiceSpec { mode, ..service("web", 2, &[]) });
+        bench.run();
+        let before = by_node(&bench, web);
+        let ids = |bench: &Bench| bench.live(web).iter().map(|task| task.id).collect::<Vec<_>>();
+        let tasks = ids(&bench);
+        let arm = platforms(&["linux/arm64"]);
+        bench.update_service(web, |spec| spec.task.platforms = arm).unwrap();
+        rest(&mut bench);
+        assert_eq!((by_node(&bench, web), ids(&bench)), (before, tasks), "{mode:?}");
+        let update = bench.store.services[&web].update.as_ref().map(|update| update.state);
+        assert_eq!(update, Some(UpdateState::Completed));
+        // The next ones go by them.
+        let task = bench.live(web).into_iter().find(|task| task.node == Some(node_id(1)));
+        let id = task.unwrap().id;
+        bench.report(id, TaskState::Failed);
+        rest(&mut bench);
+        assert_eq!(by_node(&bench, web), BTreeMap::from([(node_id(2), left)]), "{mode:?}");
+    }
+}
+
 /// Start first would wait for ever for what only the old task's end can give.
 #[test]
 fn without_room_for_both_the_new_one_comes_in_the_old_ones_place() {
@@ -157,7 +288,7 @@ fn an_update_makes_room_for_its_own() {
         assert_eq!((bench.running(own), bench.running(other)), (1, 0), "{order:?}");
         // So it is when the task fails: its place is its own.
         let task = bench.live(own)[0].id;
-        bench.report(task, mesh_types::task::TaskState::Failed);
+        bench.report(task, TaskState::Failed);
         rest(&mut bench);
         assert_eq!((bench.running(own), bench.running(other)), (1, 0), "{order:?}");
     }
@@ -222,19 +353,73 @@ fn tasks_are_spread_over_labels_first() {
     assert_eq!(counts, [1, 1, 2, 4, 4]);
 }
 
+/// Declares what a node has that no kernel counts.
+fn declare(bench: &mut Bench, number: u8, generic: &str) {
+    let id = node_id(number.into());
+    let mut description = bench.store.nodes[&id].description.clone();
+    description.level = Level::OWN;
+    description.generic = Generic::parse(generic).unwrap();
+    let report = NodeReport { id, status: None, description: Some(description) };
+    bench.apply(Command::ReportNodes(vec![report])).unwrap();
+}
+
+fn needing(name: &str, replicas: u64, generic: &[(&str, u64)]) -> ServiceSpec {
+    let mut spec = service(name, replicas, &[]);
+    spec.task.resources.reserved.generic =
+        generic.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect();
+    spec
+}
+
+#[test]
+fn each_task_has_its_own_things() {
+    let mut bench = Bench::with_nodes(3);
+    let gpus = bench.create_service(1, needing("gpus", 2, &[("gpu", 2)]));
+    bench.run();
+    let text = "no suitable node (meshd too old for this task on 3 nodes)";
+    assert_eq!(waits(&bench, gpus), BTreeSet::from([text.to_owned()]));
+    (1..=3).for_each(|number| declare(&mut bench, number, ""));
+    bench.run();
+    let text = "no suitable node (insufficient gpu on 3 nodes)";
+    assert_eq!(waits(&bench, gpus), BTreeSet::from([text.to_owned()]));
+    declare(&mut bench, 1, "gpu=c,gpu=a,gpu=b,ssd=3");
+    bench.run();
+    assert_eq!((bench.running(gpus), waits(&bench, gpus).len()), (1, 1));
+    let mixed = bench.create_service(2, needing("mixed", 2, &[("gpu", 1), ("ssd", 2)]));
+    bench.run();
+    assert_eq!(bench.running(mixed), 1);
+    let told = |bench: &Bench, id| {
+        let tasks = bench.live(id).into_iter().filter(|task| placed(task).is_some());
+        tasks.flat_map(|task| task.generic.environment()).collect::<Vec<_>>()
+    };
+    assert_eq!(told(&bench, gpus), ["DOCKER_RESOURCE_GPU=a,b"]);
+    assert_eq!(told(&bench, mixed), ["DOCKER_RESOURCE_GPU=c", "DOCKER_RESOURCE_SSD=2"]);
+    // What one gives back another one gets.
+    bench.apply(Command::RemoveService { id: gpus }).unwrap();
+    declare(&mut bench, 1, "gpu=c,gpu=a,gpu=b,ssd=4");
+    bench.run();
+    let told = told(&bench, mixed);
+    assert!(told.contains(&"DOCKER_RESOURCE_GPU=a".to_owned()) && told.len() == 4, "{told:?}");
+}
+
 proptest! {
-    /// Whatever is asked for: no node has more reserved than it has or more tasks than it may, and
-    /// what waits fits nowhere.
+    /// Whatever is asked for: no node has more reserved than it has or more tasks than it may, no
+    /// two tasks have the same thing, and what waits fits nowhere.
     #[test]
     fn room_is_neither_overdrawn_nor_left(
-        asked in prop::collection::vec((0_u64..5, 0_u64..5, 0_u64..9, 0_u64..3), 1..8),
+        asked in prop::collection::vec((0_u64..5, 0_u64..5, 0_u64..9, 0_u64..3, 0_u64..4), 1..8),
         gone in prop::collection::vec(any::<bool>(), 8),
     ) {
         let mut bench = Bench::with_nodes(4);
         label(&mut bench, 1, "zone", "a");
+        for (number, generic) in [(1, "gpu=a,gpu=b,gpu=c"), (2, "gpu=a"), (3, "gpu=2"), (4, "")] {
+            declare(&mut bench, number, generic);
+        }
         let mut ids = Vec::new();
-        for (number, (replicas, cpus, gib, most)) in (1_u128..).zip(&asked) {
+        for (number, (replicas, cpus, gib, most, gpus)) in (1_u128..).zip(&asked) {
             let mut spec = reserving(&format!("s{number}"), *replicas, *cpus, *gib);
+            if *gpus > 0 {
+                spec.task.resources.reserved.generic.insert("gpu".into(), *gpus);
+            }
             spec.task.max_per_node = *most;
             spec.task.spread = vec!["node.labels.zone".parse().unwrap()];
             ids.push(bench.create_service(number, spec));
@@ -254,17 +439,20 @@ proptest! {
 fn check(bench: &Bench) -> Result<(), TestCaseError> {
     let tasks = || bench.store.tasks.values();
     let mut free = BTreeMap::new();
-    for node in bench.store.nodes.keys() {
-        let mut used = Amount::default();
-        for task in tasks().filter(|task| placed(task) == Some(*node)) {
-            used = used.plus(task.spec.resources.reserved);
+    for (id, node) in bench.store.nodes.iter() {
+        let (mut used, mut named) = (Stock::default(), BTreeSet::new());
+        for task in tasks().filter(|task| placed(task) == Some(*id)) {
+            used = used.plus(&task.spec.resources.reserved);
+            prop_assert_eq!(&task.generic.counts(), &task.spec.resources.reserved.generic);
+            let mut names = task.generic.0.values().flat_map(Things::names);
+            prop_assert!(names.all(|name| named.insert(name)), "{named:?}");
         }
-        prop_assert!(used.nano_cpus <= NODE_CAPACITY.nano_cpus, "{used:?}");
-        prop_assert!(used.memory_bytes <= NODE_CAPACITY.memory_bytes, "{used:?}");
-        free.insert(*node, NODE_CAPACITY.minus(used));
+        let all = node.capacity();
+        prop_assert_eq!(used.min(&all), used.clone(), "more than there is");
+        free.insert(*id, all.minus(&used));
     }
     for task in tasks().filter(|task| !task.status.state.is_final()) {
-        let (most, wanted) = (task.spec.max_per_node, task.spec.resources.reserved);
+        let (most, wanted) = (task.spec.max_per_node, &task.spec.resources.reserved);
         let on = |node| {
             let here = |other: &&Task| other.service == task.service && placed(other) == Some(node);
             tasks().filter(here).count() as u64

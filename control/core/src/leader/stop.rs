@@ -1,8 +1,10 @@
 //! Lets tasks end that nobody balances to any more, and gives up those of nodes lost for long.
 
-use mesh_types::task::TaskState;
+use std::collections::BTreeMap;
 
-use super::view::Round;
+use mesh_types::{ServiceId, task::TaskState};
+
+use super::view::{Places, Round};
 use crate::{
     command::TaskChange,
     model::{Stop, Task},
@@ -12,14 +14,17 @@ use crate::{
 /// number).
 const ORPHAN_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
-pub(super) fn plan(round: &mut Round<'_>) {
-    for task in round.store.tasks.values().filter(|task| !task.status.state.is_final()) {
-        if let Stop::Draining { at, since_ms } = task.stop
-            && (!serves_on(round, task) || round.known(at, since_ms))
-        {
-            round.push(TaskChange::Release { id: task.id });
+pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
+    for (service, places) in all {
+        round.turn_to(*service);
+        for task in places.values().flatten().filter(|task| !task.status.state.is_final()) {
+            if let Stop::Draining { at, since_ms } = task.stop
+                && (!serves_on(round, task) || round.known(at, since_ms))
+            {
+                round.push(TaskChange::Release { id: task.id });
+            }
+            orphan(round, task);
         }
-        orphan(round, task);
     }
 }
 
@@ -32,7 +37,8 @@ fn serves_on(round: &Round<'_>, task: &Task) -> bool {
 fn orphan(round: &mut Round<'_>, task: &Task) {
     let placed = task.node.filter(|_| task.status.state >= TaskState::Assigned);
     let Some(node) = placed.and_then(|node| round.store.nodes.get(&node)) else { return };
-    let Some(since_ms) = node.lost_since_ms else { return };
+    // One that is cut off tells how its tasks are.
+    let Some(since_ms) = node.lost_since_ms.filter(|_| !node.is_cut_off()) else { return };
     let deadline = since_ms.saturating_add(ORPHAN_AFTER_MS);
     if round.now_ms >= deadline {
         let err = format!("node {} is lost for 24 hours", node.name());

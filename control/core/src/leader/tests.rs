@@ -1,18 +1,23 @@
 //! Decisions, case by case. Whole histories are in `crate::sim`.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use mesh_types::{
     NodeId, ServiceId, TaskId,
-    spec::{FailureAction, RestartCondition, ServiceMode, ServiceSpec, UpdateOrder},
+    container::{Mount, MountSource},
+    spec::{FailureAction, Labels, RestartCondition, ServiceMode, ServiceSpec, UpdateOrder},
     task::TaskState,
 };
 
 use crate::{
-    command::{Command, Rejection},
+    command::{Command, NodeReport, Rejection},
     fixtures::{Bench, node_id, service, told},
     leader::{LeaderMemory, decide, view::CHANGES_MAX},
-    model::{Availability, NodeState, Stop, Task, UpdateState},
+    level::Level,
+    model::{Availability, NodeState, NodeStatus, Silent, Stop, Task, UpdateState},
     stream::assignments,
 };
 
@@ -28,7 +33,7 @@ fn spread(bench: &Bench, id: ServiceId) -> BTreeMap<NodeId, usize> {
     counts
 }
 
-fn availability(bench: &mut Bench, number: u128, availability: Availability) {
+pub(super) fn availability(bench: &mut Bench, number: u128, availability: Availability) {
     let id = node_id(number);
     let node = bench.store.nodes[&id].clone();
     let mut spec = node.spec;
@@ -87,6 +92,21 @@ fn scaling_down_takes_what_can_be_told_first() {
     bench.update_service(web, |spec| spec.mode = replicas(0)).unwrap();
     bench.run();
     assert_eq!(bench.live(web).len(), 0);
+}
+
+#[test]
+fn a_successor_waits_until_the_task_before_has_ended() {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 1, &[]));
+    bench.run();
+    let old = bench.live(web)[0].id;
+    assert!(!bench.store.tasks.waits(&bench.store.tasks[&old]));
+    bench.update_service(web, |spec| spec.task.force_update = 1).unwrap();
+    bench.settle();
+    let new = bench.live(web).iter().map(|task| task.id).find(|id| *id != old).unwrap();
+    assert!(bench.store.tasks.waits(&bench.store.tasks[&new]));
+    bench.report(old, TaskState::Shutdown);
+    assert!(!bench.store.tasks.waits(&bench.store.tasks[&new]));
 }
 
 #[test]
@@ -210,6 +230,38 @@ fn a_drained_node_is_left_without_delay() {
     assert_eq!(bench.running(every), 2);
 }
 
+/// As a database on a file server.
+#[test]
+fn who_keeps_files_is_alone_with_them() {
+    for (read_only, alone) in [(false, true), (true, false)] {
+        let mut bench = Bench::with_nodes(2);
+        for id in [node_id(1), node_id(2)] {
+            let mut description = bench.store.nodes[&id].description.clone();
+            description.level = Level::OWN;
+            let report = NodeReport { id, status: None, description: Some(description) };
+            bench.apply(Command::ReportNodes(vec![report])).unwrap();
+        }
+        let mut spec = service("db", 1, &[]);
+        let source = MountSource::Volume {
+            name: Some("data".into()),
+            no_copy: false,
+            subpath: None,
+            driver: None,
+            options: Labels::new(),
+            labels: Labels::new(),
+        };
+        spec.task.container.mounts = vec![Mount { target: "/data".into(), read_only, source }];
+        let db = bench.create_service(1, spec);
+        bench.run();
+        let node = bench.live(db)[0].node.unwrap();
+        availability(&mut bench, if node == node_id(1) { 1 } else { 2 }, Availability::Drain);
+        bench.run();
+        let [task] = bench.live(db)[..] else { panic!("one task") };
+        assert_ne!(task.node, Some(node));
+        assert_eq!(task.replaces.is_none(), alone, "read-only: {read_only}");
+    }
+}
+
 #[test]
 fn a_lost_nodes_tasks_are_replaced_and_end_when_it_is_back() {
     let mut bench = Bench::with_nodes(3);
@@ -323,11 +375,14 @@ fn a_huge_service_is_made_in_several_transactions() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(sizes, [CHANGES_MAX, CHANGES_MAX, 5000 - 2 * CHANGES_MAX]);
+    // Each task is made, and put on a node.
+    let [max, last] = [CHANGES_MAX, 2 * 5000 - 4 * CHANGES_MAX];
+    assert_eq!(sizes, [max, max, max, max, last]);
     for command in decision.commands {
         bench.apply(command).unwrap();
     }
     assert_eq!(bench.live(huge).len(), 5000);
+    assert!(bench.live(huge).iter().all(|task| task.node.is_some()));
 }
 
 /// All tasks of a service that should run, with their nodes.
@@ -415,6 +470,68 @@ fn a_node_whose_daemon_alone_is_silent_keeps_its_tasks() {
     bench.run();
     assert_eq!((bench.live(web).len(), bench.running(web)), (2, 2));
     assert!(bench.store.tasks.values().any(|t| t.status.state == TaskState::Orphaned));
+}
+
+#[test]
+fn a_node_that_is_cut_off_gives_its_tasks_away_where_there_is_room() {
+    let mut bench = Bench::with_nodes(3);
+    let there = Some(node_id(3));
+    let web = bench.create_service(1, service("web", 3, &[]));
+    let every =
+        bench.create_service(2, ServiceSpec { mode: ServiceMode::Global, ..service("x", 0, &[]) });
+    let mut pinned = service("pinned", 1, &[]);
+    pinned.task.constraints.push("node.hostname==n3".parse().unwrap());
+    let pinned = bench.create_service(3, pinned);
+    bench.run();
+    let live = |bench: &Bench, id| {
+        bench.live(id).into_iter().map(|task| (task.id, task.node)).collect::<BTreeSet<_>>()
+    };
+    let before = [web, every, pinned].map(|id| live(&bench, id));
+    bench.cut_off(3, false);
+    bench.run();
+    assert_eq!([web, every, pinned].map(|id| live(&bench, id)), before, "nothing moves yet");
+    let new = bench.create_service(4, service("new", 4, &[]));
+    bench.run();
+    assert!(live(&bench, new).iter().all(|(_, node)| *node != there));
+
+    bench.cut_off(3, true);
+    bench.run();
+    assert_eq!((bench.live(web).len(), bench.running(web)), (3, 3));
+    assert!(live(&bench, web).iter().all(|(_, node)| *node != there));
+    assert_eq!(live(&bench, every), before[1], "no other node could have it");
+    // It runs on beside the one that finds no better place.
+    assert_eq!(bench.running(pinned), 1);
+    let err = wanted(&bench, pinned).into_iter().find_map(|task| {
+        (task.status.state == TaskState::Pending).then(|| task.status.err.clone())
+    });
+    assert!(err.is_some_and(|err| err.contains("1 down")), "{:?}", bench.live(pinned));
+    // A day later too.
+    bench.now_ms += 25 * 3600 * 1000;
+    bench.run();
+    assert_eq!((bench.running(pinned), bench.running(every)), (1, 3));
+    bench.node_state(3, NodeState::Ready);
+    bench.run();
+    assert_eq!((bench.live(pinned).len(), bench.running(pinned)), (1, 1));
+}
+
+/// As with an upgrade of its daemon.
+#[test]
+fn a_daemon_that_comes_back_soon_starts_its_tasks() {
+    let mut bench = Bench::with_nodes(2);
+    let web = bench.create_service(1, service("web", 2, &[]));
+    bench.settle();
+    let (state, since_ms) = (NodeState::Disconnected, Some(bench.now_ms));
+    let status = NodeStatus { state, since_ms, silent: Silent::Daemon, ..NodeStatus::default() };
+    bench.say_of_node(2, status);
+    let there = |bench: &Bench| {
+        let on = |task: &&&Task| task.node == Some(node_id(2));
+        wanted(bench, web).iter().filter(on).count()
+    };
+    let wake = bench.settle().expect("a look at it later");
+    assert_eq!(there(&bench), 1);
+    bench.now_ms = wake;
+    bench.run();
+    assert_eq!((there(&bench), bench.running(web)), (0, 2));
 }
 
 /// What runs there serves on, cannot be told to end, and may never be.

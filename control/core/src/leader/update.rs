@@ -4,7 +4,7 @@
 //! task serves and the policy's delay is over. Whatever else is on its way up or down in the
 //! service takes seats too, so that an update never adds to a trouble that is there already. A
 //! place whose new task failed has no seat: whether the update goes on at all is then the failure
-//! action's to say.
+//! action's to say. A task that misses the progress deadline has failed too.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +15,11 @@ use mesh_types::{
 
 use super::{
     restart::{self, Standing},
-    view::{Pause, Place, Places, Round, occupant},
+    view::{Pause, Places, Round, occupant},
 };
 use crate::{
     command::TaskChange,
-    model::{Service, Task, UpdateFailure, UpdateState},
+    model::{Place, Service, Task, UpdateFailure, UpdateState},
 };
 
 /// How the places of a service stand.
@@ -48,7 +48,7 @@ impl Standings {
 }
 
 fn failed_at(failure: &UpdateFailure) -> Option<Place> {
-    failure.slot.map(Place::Slot).or_else(|| failure.node.map(Place::Node))
+    Place::new(failure.slot, failure.node)
 }
 
 pub(super) fn plan(
@@ -59,18 +59,28 @@ pub(super) fn plan(
 ) {
     let Some((state, policy)) = service.rolls() else { return };
     for (place, tasks) in places {
-        if restart::stopping(round, tasks) {
+        // An update passes over a task that lacks an address, unless it has a deadline for it.
+        let lacking = occupant(tasks).filter(|task| task.status.state == TaskState::New);
+        let awaited = lacking.is_some_and(|task| service.deadline_ms(task).is_some());
+        if awaited || restart::stopping(round, tasks) {
             standings.moves(*place);
         }
     }
     let wanted = places.values().filter(|tasks| occupant(tasks).is_some()).count();
-    if let Some(change) = give_up(service, state, wanted) {
+    if let Some(change) = give_up(round, service, state, wanted) {
         round.push(change);
         return;
     }
     for failed in service.update_failures.iter().filter_map(failed_at) {
         standings.moving.remove(&failed);
         standings.outdated.remove(&failed);
+    }
+    for task in standings.moving.iter().filter_map(|place| occupant(places.get(place)?)) {
+        match service.deadline_ms(task) {
+            Some(at_ms) if at_ms <= round.now_ms => round.push(TaskChange::Overdue { id: task.id }),
+            Some(at_ms) => round.wake(at_ms),
+            None => {}
+        }
     }
     let delay_ms = u64::try_from(policy.delay.as_millis()).unwrap_or(u64::MAX);
     let monitor_ms = u64::try_from(policy.monitor.as_millis()).unwrap_or(u64::MAX);
@@ -121,7 +131,12 @@ pub(super) fn plan(
 }
 
 /// What happens if too many of the new tasks failed.
-fn give_up(service: &Service, state: UpdateState, places: usize) -> Option<TaskChange> {
+fn give_up(
+    round: &Round<'_>,
+    service: &Service,
+    state: UpdateState,
+    places: usize,
+) -> Option<TaskChange> {
     let (_, policy) = service.rolls()?;
     let last = service.update_failures.last()?;
     let failed = u64::try_from(service.update_failures.len()).unwrap_or(u64::MAX);
@@ -131,7 +146,7 @@ fn give_up(service: &Service, state: UpdateState, places: usize) -> Option<TaskC
         return None;
     }
     let back = state == UpdateState::RollbackStarted;
-    let why = format!("due to failure or early termination of task {}", last.task);
+    let why = reason(round, last);
     match policy.on_failure {
         FailureAction::Continue => None,
         FailureAction::Rollback if !back && service.previous_spec.is_some() => {
@@ -146,6 +161,20 @@ fn give_up(service: &Service, state: UpdateState, places: usize) -> Option<TaskC
     }
 }
 
+/// Why an update gives up: Docker's words, then the task's own.
+fn reason(round: &Round<'_>, failure: &UpdateFailure) -> String {
+    let id = failure.task;
+    let what = match failure.overdue {
+        true => format!("because task {id} missed the progress deadline"),
+        false => format!("due to failure or early termination of task {id}"),
+    };
+    match round.store.tasks.get(&id).map(|task| &task.status) {
+        Some(status) if !status.err.is_empty() => format!("{what}: {}", status.err),
+        Some(status) if failure.overdue => format!("{what}: {}", status.message),
+        _ => what,
+    }
+}
+
 fn change(service: &Service, state: UpdateState, message: String) -> TaskChange {
     TaskChange::Update { service: service.id, spec_version: service.spec_version, state, message }
 }
@@ -156,3 +185,7 @@ pub(super) fn serving<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     let old = restart::predecessor(tasks, current);
     Some(old.filter(|old| old.status.state == TaskState::Running).unwrap_or(current))
 }
+
+#[cfg(test)]
+#[path = "update_tests.rs"]
+mod tests;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, Revision, ServiceId, TaskId, spec::TaskSpec, task::TaskState};
 
-use super::{Decision, LeaderMemory, room::Room};
+use super::{LeaderMemory, rest::Found, room::Room};
 use crate::{
     command::{Command, TaskChange},
-    model::{Availability, Node, Service, Task},
-    store::Store,
+    model::{Availability, Node, NodeState, Place, Service, Task},
+    store::{At, Store, first_task},
 };
 
 /// One transaction has no more changes: an entry of the log has a maximum, and one service with
@@ -18,20 +18,8 @@ pub(super) const CHANGES_MAX: usize = 2048;
 /// Nobody waits longer than this for nodes to apply a change.
 const ACK_WAIT_MS: u64 = 10_000;
 
-/// Where a service wants one task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Place {
-    /// A slot of a replicated service.
-    Slot(u64),
-    /// A node, for a global service.
-    Node(NodeId),
-}
-
-impl Place {
-    fn of(task: &Task) -> Option<Self> {
-        task.slot.map(Self::Slot).or_else(|| task.node.map(Self::Node))
-    }
-}
+/// A node whose daemon is silent has so long to come back and start its tasks.
+const BACK_MS: u64 = 7_000;
 
 /// How long a new task waits, and how far it may go meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,26 +36,27 @@ impl Pause {
 /// The tasks of one service by place, oldest first.
 pub(super) type Places<'a> = BTreeMap<Place, Vec<&'a Task>>;
 
-/// Of a service that has no task.
-pub(super) const NO_PLACES: &Places<'static> = &BTreeMap::new();
-
-/// All tasks.
-pub(super) fn places(store: &Store) -> BTreeMap<ServiceId, Places<'_>> {
-    let mut all: BTreeMap<ServiceId, Places<'_>> = BTreeMap::new();
-    for task in store.tasks.values() {
-        if let Some(place) = Place::of(task) {
-            all.entry(task.service).or_default().entry(place).or_default().push(task);
+/// Those of one service.
+pub(super) fn places(store: &Store, service: ServiceId) -> Places<'_> {
+    let mut places = Places::new();
+    for task in store.tasks.of(service) {
+        if let Some(place) = task.place() {
+            places.entry(place).or_default().push(task);
         }
     }
-    for tasks in all.values_mut().flat_map(BTreeMap::values_mut) {
-        tasks.sort_by_key(|task| task.age());
-    }
-    all
+    places
 }
 
 /// The task that a place counts on: the newest that should run (or wait to), ended or not.
 pub(super) fn occupant<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     tasks.iter().rev().find(|task| task.desired <= TaskState::Running).copied()
+}
+
+/// What every node that is waited for has applied; `None`: there is none to wait for.
+pub(super) fn acked(store: &Store, memory: &LeaderMemory) -> Option<u64> {
+    let silent = |node: &Node| memory.silent.contains(&node.id) && !memory.listening;
+    let heard = store.nodes.values().filter(|node| !node.is_down() && !silent(node));
+    heard.map(|node| memory.acked.get(&node.id).map_or(0, |revision| revision.get())).min()
 }
 
 /// One round.
@@ -77,10 +66,15 @@ pub(super) struct Round<'a> {
     fresh: &'a mut dyn FnMut() -> u128,
     changes: Vec<TaskChange>,
     ending: BTreeSet<TaskId>,
-    wake_at_ms: Option<u64>,
-    /// What every node that is waited for has applied; `None`: there is none to wait for.
+    /// Tasks that are made in this round, in new places: they need not wait for another one to get
+    /// a node.
+    pub(super) made: Vec<Task>,
+    /// The service that is looked at now.
+    service: ServiceId,
+    found: Found,
+    /// See [`acked`].
     acked: Option<u64>,
-    silent: BTreeSet<NodeId>,
+    pub(super) memory: &'a LeaderMemory,
     /// As the round began, less what it keeps for successors.
     pub(super) room: Room,
 }
@@ -89,22 +83,25 @@ impl<'a> Round<'a> {
     pub(super) fn new(
         store: &'a Store,
         places: &BTreeMap<ServiceId, Places<'_>>,
-        memory: &LeaderMemory,
+        memory: &'a LeaderMemory,
         now_ms: u64,
         fresh: &'a mut dyn FnMut() -> u128,
     ) -> Self {
-        let (changes, ending) = (Vec::new(), BTreeSet::new());
-        let silent = |node: &Node| memory.silent.contains(&node.id) && !memory.listening;
-        let heard = |node: &&Node| !node.is_down() && !silent(node);
-        let acked = store
-            .nodes
-            .values()
-            .filter(heard)
-            .map(|node| memory.acked.get(&node.id).map_or(0, |revision| revision.get()))
-            .min();
-        let silent = memory.silent.clone();
-        let room = Room::of(store, places);
-        Self { store, now_ms, fresh, changes, ending, wake_at_ms: None, acked, silent, room }
+        let (changes, ending, made) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let acked = acked(store, memory);
+        let room = Room::of(store, &memory.rest.burdens, places);
+        let (service, found) = (ServiceId::from_bits(0), Found::default());
+        Self { store, now_ms, fresh, changes, ending, made, service, found, acked, memory, room }
+    }
+
+    /// What is found and asked for from here on is this service's.
+    pub(super) fn turn_to(&mut self, service: ServiceId) {
+        self.service = service;
+    }
+
+    /// The service waits for others: the next round looks at it again.
+    pub(super) fn look_again(&mut self) {
+        self.found.restless.insert(self.service);
     }
 
     /// Whether all nodes have applied a change, or had the time to. Looks again when they had it.
@@ -113,6 +110,7 @@ impl<'a> Round<'a> {
         let known =
             self.acked.is_none_or(|acked| acked >= revision.get()) || self.now_ms >= deadline;
         if !known {
+            self.look_again();
             self.wake(deadline);
         }
         known
@@ -125,6 +123,8 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn push(&mut self, change: TaskChange) {
+        // Until it is seen to be done.
+        self.look_again();
         self.changes.push(change);
     }
 
@@ -169,6 +169,10 @@ impl<'a> Round<'a> {
             self.room.hold(self.store, old, service.id, &service.spec.task);
         }
         let id = TaskId::from_bits((self.fresh)());
+        if there.is_empty() && !waits {
+            let at = At { revision: self.store.revision, now_ms: self.now_ms };
+            self.made.push(first_task(at, id, service, (slot, node)));
+        }
         let service = service.id;
         self.push(TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces });
     }
@@ -188,53 +192,73 @@ impl<'a> Round<'a> {
 
     /// A node that can be told nothing now.
     pub(super) fn is_deaf(&self, node: NodeId) -> bool {
-        self.store.nodes.get(&node).is_none_or(Node::is_down)
+        let is_deaf = |node: &Node| node.is_down() && !node.is_cut_off();
+        self.store.nodes.get(&node).is_none_or(is_deaf)
     }
 
     /// A node that was not heard for a moment: others are better for new tasks.
     pub(super) fn is_silent(&self, node: NodeId) -> bool {
-        self.silent.contains(&node)
+        self.memory.silent.contains(&node)
     }
 
     /// A node that runs nothing any more as far as anybody can tell.
     pub(super) fn lost(&self, node: NodeId) -> bool {
-        self.store.nodes.get(&node).is_none_or(|node| node.status.lost)
+        self.store.nodes.get(&node).is_none_or(|node| node.status.lost && !node.is_cut_off())
     }
 
     /// Whether a node must not keep such a task.
     pub(super) fn evicts(&self, node: NodeId, task: &TaskSpec) -> bool {
-        self.store.nodes.get(&node).is_none_or(|node| {
-            node.status.lost || node.spec.availability == Availability::Drain || !node.suits(task)
-        })
+        self.lost(node)
+            || self.store.nodes.get(&node).is_none_or(|node| {
+                node.spec.availability == Availability::Drain || !node.suits(task)
+            })
     }
 
-    /// Whether a task has to go elsewhere.
+    /// Whether a task has to go elsewhere, even if nobody can take over.
     pub(super) fn leaves(&self, task: &Task) -> bool {
         task.node.is_some_and(|node| self.evicts(node, &task.spec))
     }
 
+    /// Whether a task should be elsewhere: most others do not reach it where it is. It stays until
+    /// another one serves, for all that anybody knows it may serve somebody.
+    pub(super) fn is_missed(&self, task: &Task) -> bool {
+        let node = task.node.and_then(|node| self.store.nodes.get(&node));
+        node.is_some_and(|node| node.status.lost && node.is_cut_off())
+    }
+
     /// A task that serves nobody as far as anybody can tell, and will not soon: its node is lost,
-    /// or its daemon was before the task ran.
+    /// or was out of reach before the task ran.
     pub(super) fn stranded(&self, task: &Task) -> bool {
         let placed = task.node.filter(|_| task.status.state >= TaskState::Assigned);
+        let away = |node: &Node| {
+            node.is_down() && back_until(node).is_none_or(|until_ms| until_ms <= self.now_ms)
+        };
         placed.is_some_and(|node| {
-            let down = self.store.nodes.get(&node).is_none_or(Node::is_down);
-            self.lost(node) || (down && task.status.state < TaskState::Running)
+            let away = self.store.nodes.get(&node).is_none_or(away);
+            self.lost(node) || (away && task.status.state < TaskState::Running)
         })
     }
 
-    /// Looks again at this time at the latest.
+    /// Looks at the service again at this time at the latest.
     pub(super) fn wake(&mut self, at_ms: u64) {
-        self.wake_at_ms = Some(self.wake_at_ms.map_or(at_ms, |before| before.min(at_ms)));
+        let wake = self.found.wakes.entry(self.service).or_insert(at_ms);
+        *wake = at_ms.min(*wake);
     }
 
-    pub(super) fn decision(self) -> Decision {
+    /// What was asked for, and what to remember of this round.
+    pub(super) fn finish(self) -> (Vec<Command>, Found) {
         let mut commands = Vec::new();
         let mut changes = self.changes.into_iter().peekable();
         while changes.peek().is_some() {
             let some = changes.by_ref().take(CHANGES_MAX).collect();
             commands.push(Command::ChangeTasks(some));
         }
-        Decision { commands, wake_at_ms: self.wake_at_ms }
+        (commands, self.found)
     }
+}
+
+/// Until when a node whose daemon alone is silent may come back before its tasks go elsewhere.
+pub(super) fn back_until(node: &Node) -> Option<u64> {
+    let alone = node.status.state == NodeState::Disconnected && node.serves();
+    Some(node.status.since_ms.filter(|_| alone)?.saturating_add(BACK_MS))
 }

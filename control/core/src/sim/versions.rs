@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mesh_history::Dice;
 use mesh_types::{
     NodeNumber, Revision,
-    spec::{ConstraintKey, Labels, ServiceSpec},
+    spec::{ConstraintKey, Labels, Platform, ServiceSpec},
 };
 
 use super::{Replay, SEEDS, seeds};
@@ -25,6 +25,9 @@ fn as_first_release(mut command: Command) -> Option<Command> {
         said.level = Level::default();
         said.runtimes.clear();
         said.engine_labels.clear();
+        said.held_ports.clear();
+        said.unsealed = None;
+        said.advice.clear();
     };
     let knows = |spec: &ServiceSpec| {
         let mut keys = spec.task.constraints.iter().map(|constraint| &constraint.key);
@@ -37,6 +40,7 @@ fn as_first_release(mut command: Command) -> Option<Command> {
             all.iter_mut().filter_map(|report| report.description.as_mut()).for_each(drop_new);
         }
         Command::CreateService { spec, .. } if !knows(spec) => return None,
+        Command::CreateService { spec, .. } => spec.task.platforms.clear(),
         _ => {}
     }
     Some(command)
@@ -139,6 +143,9 @@ impl Sim {
                 let mut spec = service(&format!("s{}", self.objects), 1, &[]);
                 let constraint = self.dice.pick(&["node.role==worker", "engine.labels.disk==ssd"]);
                 spec.task.constraints.extend(constraint.map(|text| text.parse().unwrap()));
+                if self.dice.chance(20) {
+                    spec.task.platforms.push(Platform::default());
+                }
                 let id = service_id(self.objects);
                 self.propose(number, Command::CreateService { id, spec: Box::new(spec) });
             }
@@ -223,6 +230,9 @@ fn described(number: u8, version: Level) -> Option<NodeDescription> {
             level: version,
             runtimes: ["process".to_owned()].into(),
             engine_labels: Labels::from([("disk".to_owned(), "ssd".to_owned())]),
+            held_ports: [("22/tcp".to_owned(), "sshd".to_owned())].into(),
+            unsealed: Some("a program has its port".to_owned()),
+            advice: vec!["a firewall drops it: let it pass".to_owned()],
             ..old
         },
     })

@@ -46,15 +46,17 @@ impl Store {
             next_node: NodeNumber::MIN,
             next_vni: Vni::MIN,
             removed_managers: Vec::new(),
+            unlock_key: None,
+            recovered: None,
         };
         // Built aside: should the ingress network find no subnet, nothing was written.
         let mut store = Self {
             revision: at.revision,
             level: self.level,
             cluster: Some(cluster),
-            nodes: BTreeMap::from([(init.first.id, node_of(at, &init.first, NodeNumber::MIN))]),
             ..Self::default()
         };
+        store.nodes.insert(init.first.id, node_of(at, &init.first, NodeNumber::MIN));
         if let Some(cluster) = &mut store.cluster {
             cluster.next_node = NodeNumber::MIN.next().unwrap_or(NodeNumber::MAX);
         }
@@ -111,6 +113,7 @@ fn ingress_spec(encrypted: bool) -> NetworkSpec {
         subnet: None,
         gateway: None,
         ip_range: None,
+        aux_addresses: Default::default(),
         mtu: None,
         attachable: false,
         internal: false,

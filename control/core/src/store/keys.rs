@@ -7,7 +7,7 @@ use mesh_types::Epoch;
 use super::{At, Store};
 use crate::{
     command::{Command, Outcome, Rejection},
-    model::{CaRotation, NextGossipKey, NodeKeys, RootId},
+    model::{CaRotation, NextGossipKey, NodeKeys, RootId, UnlockKey},
 };
 
 /// A node that is down has this long to come back and take part in the rotation of the root; later
@@ -44,6 +44,14 @@ impl Store {
             cluster.ca_id = Some(rotation.id);
             cluster.ca_cert_pem = rotation.cert_pem;
             cluster.ca_key_pem = rotation.key_pem;
+            at.touch(&mut cluster.meta);
+        }
+        Outcome::Done
+    }
+
+    pub(super) fn set_unlock_key(&mut self, at: At, key: Option<UnlockKey>) -> Outcome {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.unlock_key = key;
             at.touch(&mut cluster.meta);
         }
         Outcome::Done

@@ -90,7 +90,7 @@ impl Store {
             let index = u8::try_from(index).unwrap_or(u8::MAX);
             InterfaceKind::Overlay { network: attachment.network, index }
         });
-        let gateway = if task.published {
+        let gateway = if task.is_on_ingress() {
             let ingress = self.ingress().ok_or("there is no ingress network for its ports")?;
             Some(InterfaceKind::IngressGateway { network: ingress.id })
         } else {
@@ -120,7 +120,7 @@ impl Store {
         task: &Task,
         node: NodeId,
     ) -> Result<Option<EndpointLease>, String> {
-        if task.published || !self.has_way_out(task) {
+        if task.is_on_ingress() || task.spec.host_network || !self.has_way_out(task) {
             return Ok(None);
         }
         let endpoint = self.next_endpoint().ok_or(NO_ENDPOINT)?;
@@ -187,6 +187,7 @@ impl Store {
 
     /// Gives back all that a task holds.
     pub(super) fn release_leases(&mut self, id: TaskId) {
+        self.release_host_ports(id);
         let Some(task) = self.tasks.get_mut(&id) else { return };
         let node = task.node;
         for lease in std::mem::take(&mut task.leases) {

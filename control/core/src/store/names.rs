@@ -25,11 +25,6 @@ pub(super) fn check(name: &str) -> Result<(), Rejection> {
     }
 }
 
-/// DNS does not tell upper from lower case (RFC 4343), so neither may names.
-pub(super) fn same(a: &str, b: &str) -> bool {
-    a.eq_ignore_ascii_case(b)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -42,6 +37,5 @@ mod tests {
         for bad in ["", "-web", "web-", "a.b", "a b", "ä", "_x", &"a".repeat(64)] {
             assert!(check(bad).is_err(), "{bad}");
         }
-        assert!(same("Web", "wEB"));
     }
 }

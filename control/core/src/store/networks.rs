@@ -1,17 +1,20 @@
 //! Networks: a VNI, a subnet and a gateway are leased in the transaction that makes one.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use mesh_types::{NetworkId, Vni, spec::NetworkSpec};
+use mesh_types::{
+    NetworkId, Vni,
+    spec::{NetworkAttachment, NetworkSpec},
+};
 
 use super::{
-    At, Store, names,
+    At, Store, aux_addresses, names,
     subnets::{self, NODE_LOCAL_RANGE, bits},
 };
 use crate::{
     command::{Outcome, Rejection},
-    model::{Holder, Network},
+    model::{Network, Task},
 };
 
 impl Store {
@@ -25,7 +28,7 @@ impl Store {
         if self.networks.contains_key(&id) {
             return Err(Rejection::Exists(format!("network with id {id} already exists")));
         }
-        if self.networks.values().any(|other| names::same(&other.spec.name, &spec.name)) {
+        if self.networks.named(&spec.name).is_some() {
             return Err(Rejection::Exists(format!(
                 "network with name {} already exists",
                 spec.name
@@ -56,7 +59,7 @@ impl Store {
             vni,
             subnet,
             gateway,
-            leases: BTreeMap::from([(gateway, Holder::Gateway)]),
+            leases: aux_addresses::first_leases(spec, gateway)?,
             cursor: 0,
             rotated: None,
         };
@@ -83,25 +86,8 @@ impl Store {
             .values()
             .filter(|service| service.spec.networks.iter().any(|a| a.network == id))
             .map(|service| format!("service {}", service.spec.name));
-        // A task outlives its service while it ends, and holds its address until it has.
-        let tasks = self
-            .tasks
-            .values()
-            .filter(|task| !task.status.state.is_final())
-            .filter(|task| !self.services.contains_key(&task.service))
-            .filter(|task| task.networks.iter().any(|a| a.network == id))
-            .map(|task| format!("task {}", task.name()));
-        let updated = self
-            .tasks
-            .values()
-            .filter(|task| task.leases.iter().any(|lease| lease.kind.network() == Some(id)))
-            .filter(|task| {
-                self.services
-                    .get(&task.service)
-                    .is_some_and(|s| !s.spec.networks.iter().any(|a| a.network == id))
-            })
-            .map(|task| format!("task {}", task.name()));
-        let users: Vec<String> = services.chain(tasks).chain(updated).collect();
+        let tasks = self.tasks_left_on(id).map(|task| format!("task {}", task.name()));
+        let users: Vec<String> = services.chain(tasks).collect();
         if !users.is_empty() {
             return Err(Rejection::Precondition(format!(
                 "network {name} is in use by {}",
@@ -110,6 +96,19 @@ impl Store {
         }
         self.networks.remove(&id);
         Ok(Outcome::Done)
+    }
+
+    /// The tasks that still hold a network which their service is not on, or not any more.
+    pub fn tasks_left_on(&self, id: NetworkId) -> impl Iterator<Item = &Task> {
+        let joined = move |to: &[NetworkAttachment]| to.iter().any(|a| a.network == id);
+        self.tasks.values().filter(move |task| match self.services.get(&task.service) {
+            // It outlives its service while it ends, and holds its address until it has.
+            None => !task.status.state.is_final() && joined(&task.networks),
+            Some(service) => {
+                !joined(&service.spec.networks)
+                    && task.leases.iter().any(|lease| lease.kind.network() == Some(id))
+            }
+        })
     }
 
     /// Counts up what the nodes of an encrypted network hold their keys against.
@@ -129,17 +128,20 @@ impl Store {
                 )));
             }
         }
-        let mut encrypted: Vec<&mut Network> = (self.networks.values_mut())
+        let encrypted: Vec<NetworkId> = (self.networks.values())
             .filter(|found| found.spec.encrypted && network.is_none_or(|id| id == found.id))
+            .map(|found| found.id)
             .collect();
         if encrypted.is_empty() {
             return Err(Rejection::Precondition(
                 "no network is encrypted: there are no keys".into(),
             ));
         }
-        for network in &mut encrypted {
-            network.rotated = Some(at.revision);
-            at.touch(&mut network.meta);
+        for id in encrypted {
+            if let Some(network) = self.networks.get_mut(&id) {
+                network.rotated = Some(at.revision);
+                at.touch(&mut network.meta);
+            }
         }
         Ok(Outcome::Done)
     }

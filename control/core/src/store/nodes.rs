@@ -1,5 +1,7 @@
 //! Nodes: admitted with a number of their own, watched, removed.
 
+use std::net::{IpAddr, SocketAddr};
+
 use mesh_types::{NodeId, NodeNumber, Revision, TaskId, task::TaskState};
 
 use super::{At, Store, services::esp_port};
@@ -22,7 +24,7 @@ pub(super) fn node_of(at: At, new: &NewNode, number: NodeNumber) -> Node {
         status: NodeStatus {
             state: NodeState::Unknown,
             message: "not heard of yet".into(),
-            lost: false,
+            ..NodeStatus::default()
         },
         lost_since_ms: None,
     }
@@ -37,33 +39,7 @@ impl Store {
             return Err(Rejection::Exists(format!("node {} already exists", new.id)));
         }
         self.may_manage(new.spec.role, &new.description)?;
-        // Frames are taken from a node by the address where its tunnels end: whoever holds a token
-        // must not say that it is another one's, which is there.
-        let taken = |node: &&Node| {
-            node.status.state == NodeState::Ready
-                && (node.vtep == new.vtep || node.address.ip() == new.address.ip())
-        };
-        if let Some(other) = self.nodes.values().find(taken) {
-            return Err(Rejection::Precondition(format!(
-                "address {} is that of node {} ({}), which is up: if that is this machine as it \
-                 was before, wait until it is down, or remove it",
-                new.address.ip(),
-                other.name(),
-                other.id
-            )));
-        }
-        // A tunnel's two ends are of one family.
-        let other_family = |node: &&Node| node.vtep.is_ipv4() != new.vtep.is_ipv4();
-        if let Some(other) = self.nodes.values().find(other_family) {
-            let family = if other.vtep.is_ipv4() { "IPv4" } else { "IPv6" };
-            return Err(Rejection::Precondition(format!(
-                "tunnels of this cluster are over {family} (those of node {} end at {}), and this \
-                 node's would end at {}: join with an --advertise-addr of that family",
-                other.name(),
-                other.vtep,
-                new.vtep
-            )));
-        }
+        self.may_be_at(new.id, new.address.ip(), new.vtep)?;
         let clear = self.cluster.as_ref().map(|cluster| cluster.spec.data_path_port);
         if clear == Some(esp_port(&new.description)) {
             return Err(Rejection::Precondition(format!(
@@ -75,6 +51,60 @@ impl Store {
         let number = self.lease_number()?;
         self.nodes.insert(new.id, node_of(at, new, number));
         Ok(Outcome::Node(number))
+    }
+
+    /// Refuses an address that another node has.
+    fn may_be_at(&self, id: NodeId, address: IpAddr, vtep: IpAddr) -> Result<(), Rejection> {
+        let others = || self.nodes.values().filter(|node| node.id != id);
+        // Frames are taken from a node by the address where its tunnels end: whoever holds a token
+        // must not say that it is another one's, which is there.
+        let taken = |node: &&Node| {
+            node.status.state == NodeState::Ready
+                && (node.vtep == vtep || node.address.ip() == address)
+        };
+        if let Some(other) = others().find(taken) {
+            return Err(Rejection::Precondition(format!(
+                "address {address} is that of node {} ({}), which is up: if that is this machine \
+                 as it was before, wait until it is down, or remove it",
+                other.name(),
+                other.id
+            )));
+        }
+        // A tunnel's two ends are of one family.
+        let other_family = |node: &&Node| node.vtep.is_ipv4() != vtep.is_ipv4();
+        if let Some(other) = others().find(other_family) {
+            let family = if other.vtep.is_ipv4() { "IPv4" } else { "IPv6" };
+            return Err(Rejection::Precondition(format!(
+                "tunnels of this cluster are over {family} (those of node {} end at {}), and this \
+                 node's would end at {vtep}: join with an --advertise-addr of that family",
+                other.name(),
+                other.vtep,
+            )));
+        }
+        Ok(())
+    }
+
+    pub(super) fn move_node(
+        &mut self,
+        at: At,
+        id: NodeId,
+        address: SocketAddr,
+        vtep: IpAddr,
+    ) -> Result<Outcome, Rejection> {
+        let node = self.nodes.get(&id).ok_or_else(|| not_found(id))?;
+        if node.spec.role == Role::Manager {
+            return Err(Rejection::Precondition(format!(
+                "node {} is a manager, and keeps the address {} for the others to find it",
+                node.name(),
+                node.address
+            )));
+        }
+        self.may_be_at(id, address.ip(), vtep)?;
+        if let Some(node) = self.nodes.get_mut(&id) {
+            (node.address, node.vtep) = (address, vtep);
+            at.touch(&mut node.meta);
+        }
+        Ok(Outcome::Done)
     }
 
     /// Refuses a manager that would not understand the log.
@@ -186,6 +216,7 @@ impl Store {
             self.conclude(at, task, TaskState::Orphaned, &why);
         }
         self.local_gateways.remove(&id);
+        self.host_ports.remove(&id);
         if self.nodes.remove(&id).is_some_and(|node| node.spec.role == Role::Manager) {
             self.no_manager(id, true);
         }
@@ -193,7 +224,7 @@ impl Store {
     }
 
     /// Remembers that a node is a manager no more, or forgets that.
-    fn no_manager(&mut self, id: NodeId, so: bool) {
+    pub(super) fn no_manager(&mut self, id: NodeId, so: bool) {
         let Some(cluster) = &mut self.cluster else { return };
         cluster.removed_managers.retain(|removed| *removed != id);
         if so {

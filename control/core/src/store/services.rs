@@ -9,10 +9,11 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{At, LEASED_PORTS, Store, names};
+use super::{At, LEASED_PORTS, Store, names, table::PortKey};
 use crate::{
     command::{Outcome, Rejection},
-    model::{Holder, NodeDescription, Service, UpdateState, UpdateStatus},
+    level::Level,
+    model::{Holder, JobRun, NodeDescription, Service, UpdateState, UpdateStatus},
 };
 
 impl Store {
@@ -26,7 +27,7 @@ impl Store {
         if self.services.contains_key(&id) {
             return Err(Rejection::Exists(format!("service with id {id} already exists")));
         }
-        if self.services.values().any(|other| names::same(&other.spec.name, &spec.name)) {
+        if self.services.named(&spec.name).is_some() {
             return Err(Rejection::Exists(format!(
                 "name conflicts with an existing object: service {} already exists",
                 spec.name
@@ -47,6 +48,7 @@ impl Store {
             removing: false,
             update: None,
             update_failures: Vec::new(),
+            job: JobRun::first(spec, at.now_ms),
         };
         self.services.insert(id, service);
         Ok(Outcome::Warnings(Vec::new()))
@@ -84,14 +86,17 @@ impl Store {
         let outdated = old.spec.task != spec.task
             || old.spec.networks != spec.networks
             || old.ports.is_empty() != ports.is_empty();
+        let run = old.job.map(|run| run.after_update((&old.spec, spec), outdated, at.now_ms));
+        let new_run = run.zip(old.job).is_some_and(|(new, old)| new.iteration != old.iteration);
         let held = old.vips.clone();
         self.move_vips(id, &held, &vips);
-        if let Some(service) = self.services.get_mut(&id) {
+        if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
             service.previous_spec = Some(Box::new(previous));
             service.vips = vips;
             service.ports = ports;
-            if outdated {
+            service.job = run;
+            if outdated || new_run {
                 service.spec_version = at.revision;
             }
             let next = match service.update.as_ref().map(|update| update.state) {
@@ -108,8 +113,20 @@ impl Store {
                 (None, None) => {}
             }
             at.touch(&mut service.meta);
+            self.services.insert(id, service);
         }
         Ok(())
+    }
+
+    /// See [`crate::command::TaskChange::RunJob`].
+    pub(super) fn run_job(&mut self, at: At, id: ServiceId, version: Revision) {
+        if let Some(service) = self.services.get_mut(&id)
+            && let Some(run) = service.job.filter(|_| service.meta.version == version)
+        {
+            service.job = Some(run.next(at.now_ms));
+            service.spec_version = at.revision;
+            at.touch(&mut service.meta);
+        }
     }
 
     /// How the leader's loops say that an update goes on, see
@@ -179,8 +196,7 @@ impl Store {
     pub(super) fn remove_service(&mut self, at: At, id: ServiceId) -> Result<Outcome, Rejection> {
         let service = self.services.remove(&id).ok_or_else(|| not_found(id))?;
         self.move_vips(id, &service.vips, &[]);
-        let tasks: Vec<TaskId> =
-            self.tasks.values().filter(|task| task.service == id).map(|task| task.id).collect();
+        let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();
         for task in tasks {
             self.desire(at, task, TaskState::Remove);
             // Nobody finds it by name any more; it need not drain.
@@ -211,11 +227,13 @@ impl Store {
                 )));
             }
         }
+        self.check_payloads(&spec.task.container.payloads)?;
         // Interfaces are `eth0`…; the index is one byte.
         if spec.networks.len() > 128 {
             return Err(Rejection::Invalid("a service joins at most 128 networks".into()));
         }
-        if let ServiceMode::Replicated { replicas } = spec.mode
+        if let ServiceMode::Replicated { replicas }
+        | ServiceMode::ReplicatedJob { completions: replicas, .. } = spec.mode
             && replicas > MAX_REPLICAS
         {
             return Err(Rejection::Invalid(format!(
@@ -246,23 +264,34 @@ impl Store {
         spec: &ServiceSpec,
         old: &[PortSpec],
     ) -> Result<Vec<PortSpec>, Rejection> {
-        let others = self.services.values().filter(|service| service.id != id);
-        let mut taken: BTreeSet<(Protocol, u16)> = others
-            .flat_map(|service| &service.ports)
-            .map(|port| (port.protocol, port.published))
-            .collect();
+        self.check_host_ports(id, spec)?;
+        if spec.ports.is_empty() {
+            return Ok(Vec::new());
+        }
+        let before: BTreeSet<_> = old.iter().map(PortSpec::key).collect();
         let mut ports = spec.ports.clone();
         let mut own = BTreeSet::new();
+        let leased = self.host_ports_of_others(id);
+        let other_owner = |key| {
+            self.services.with_port(key).chain(leased.get(&key).copied()).find(|s| s.id != id)
+        };
         for port in ports.iter().filter(|port| port.published != 0) {
             let key = (port.protocol, port.published);
-            if let Some(what) = reserved(self, key) {
+            // A node that joined later may have taken a port that is published: that must not keep
+            // the service from changing. (The first release refuses it.)
+            let kept = self.level > Level::FIRST && before.contains(&key);
+            if let Some(what) = reserved(self, key).filter(|_| !kept) {
                 return Err(Rejection::Invalid(format!(
                     "port '{}/{}' is used by mesh itself for {what} and cannot be published",
                     port.published, port.protocol
                 )));
             }
-            if taken.contains(&key) {
-                return Err(self.port_conflict(id, key));
+            self.check_not_on_mesh(id, key)?;
+            if let Some(owner) = other_owner(key).filter(|_| !kept) {
+                return Err(Rejection::Invalid(format!(
+                    "port '{}' is already in use by service '{}' ({}) as a host-published port",
+                    port.published, owner.spec.name, owner.id
+                )));
             }
             if !own.insert(key) {
                 return Err(Rejection::Invalid(format!(
@@ -271,14 +300,15 @@ impl Store {
                 )));
             }
         }
-        taken.extend(own);
+        own.extend(spec.task.host_ports.iter().map(PortSpec::key));
         for port in ports.iter_mut().filter(|port| port.published == 0) {
+            let is_free = |key| !own.contains(&key) && other_owner(key).is_none();
             let kept = old.iter().find(|before| {
                 (before.protocol, before.target) == (port.protocol, port.target)
                     && LEASED_PORTS.contains(&before.published)
-                    && !taken.contains(&(before.protocol, before.published))
+                    && is_free(before.key())
             });
-            let free = || LEASED_PORTS.into_iter().find(|p| !taken.contains(&(port.protocol, *p)));
+            let free = || LEASED_PORTS.into_iter().find(|p| is_free((port.protocol, *p)));
             port.published =
                 kept.map(|before| before.published).or_else(free).ok_or_else(|| {
                     Rejection::Exhausted(format!(
@@ -288,24 +318,28 @@ impl Store {
                         LEASED_PORTS.end()
                     ))
                 })?;
-            taken.insert((port.protocol, port.published));
+            own.insert(port.key());
         }
         Ok(ports)
     }
 
-    fn port_conflict(&self, id: ServiceId, (protocol, published): (Protocol, u16)) -> Rejection {
-        let owner = self.services.values().filter(|service| service.id != id).find(|service| {
-            service.ports.iter().any(|p| (p.protocol, p.published) == (protocol, published))
-        });
-        let owner = owner.map_or_else(String::new, |service| {
-            format!("'{}' ({})", service.spec.name, service.id)
-        });
-        Rejection::Invalid(format!(
-            "port '{published}' is already in use by service {owner} as an ingress port"
-        ))
+    /// Refuses a port that another service publishes on all nodes.
+    pub(super) fn check_not_on_mesh(&self, id: ServiceId, key: PortKey) -> Result<(), Rejection> {
+        let Some(owner) = self.mesh_owner(key, Some(id)) else { return Ok(()) };
+        Err(Rejection::Invalid(format!(
+            "port '{}' is already in use by service '{}' ({}) as an ingress port",
+            key.1, owner.spec.name, owner.id
+        )))
     }
 
-    /// The virtual addresses: one per network, those held before stay.
+    /// The service that publishes a port on all nodes.
+    pub(super) fn mesh_owner(&self, key: PortKey, except: Option<ServiceId>) -> Option<&Service> {
+        let mut owners = self.services.with_port(key).filter(|owner| Some(owner.id) != except);
+        owners.find(|owner| owner.spec.task.host_ports.iter().all(|port| port.key() != key))
+    }
+
+    /// The virtual addresses: one per network, those held before stay. One on the ingress network
+    /// belongs to published ports, which clients list; nothing is balanced there by address.
     fn choose_vips(
         &self,
         spec: &ServiceSpec,
@@ -314,15 +348,20 @@ impl Store {
         if spec.endpoint_mode == EndpointMode::Dnsrr {
             return Ok(Vec::new());
         }
-        spec.networks
-            .iter()
-            .map(|attachment| {
-                if let Some(held) = old.iter().find(|(id, _)| *id == attachment.network) {
+        // The first release has none on the ingress network; its services get one when they change.
+        let published = !spec.ports.is_empty() && self.level > Level::FIRST;
+        let ingress = self.ingress().filter(|_| published).map(|network| network.id);
+        let joined = spec.networks.iter().map(|attachment| attachment.network);
+        joined
+            .chain(ingress)
+            .map(|id| {
+                if let Some(held) = old.iter().find(|(network, _)| *network == id) {
                     return Ok(*held);
                 }
-                let network = self.networks.get(&attachment.network).ok_or_else(|| {
-                    Rejection::NotFound(format!("network {} not found", attachment.network))
-                })?;
+                let network = self
+                    .networks
+                    .get(&id)
+                    .ok_or_else(|| Rejection::NotFound(format!("network {id} not found")))?;
                 let vip = network.free_address().ok_or_else(|| {
                     Rejection::Exhausted(format!(
                         "could not find an available IP while allocating VIP: {}",
@@ -356,6 +395,10 @@ impl Store {
 
 impl Service {
     fn begin(&mut self, at: At, state: UpdateState, message: String) {
+        // A job has runs instead of rolling updates.
+        if self.job.is_some() {
+            return;
+        }
         let started_ms = at.now_ms;
         self.update = Some(UpdateStatus { state, started_ms, completed_ms: None, message });
         self.update_failures.clear();
@@ -387,10 +430,14 @@ pub(super) fn esp_port(node: &NodeDescription) -> u16 {
 }
 
 /// Ports that the mesh would take from the nodes' own daemons: it answers before the host does.
-fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static str> {
+pub(super) fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static str> {
     let data = store.cluster.as_ref().map_or(4789, |cluster| cluster.spec.data_path_port);
     match key {
         (Protocol::Tcp, 2377) => Some("its managers"),
+        // The first release has no other port for them.
+        (Protocol::Tcp, port) if store.level > Level::FIRST && takes_managers(store, port) => {
+            Some("its managers")
+        }
         (Protocol::Tcp | Protocol::Udp, MEMBERSHIP_PORT) => Some("membership"),
         (Protocol::Udp, port) if port == data => Some("its tunnels"),
         (Protocol::Udp, port) if port == SEALED_PORT || takes_esp(store, port) => {
@@ -398,6 +445,10 @@ fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static str> {
         }
         _ => None,
     }
+}
+
+fn takes_managers(store: &Store, port: u16) -> bool {
+    store.nodes.values().any(|node| node.address.port() == port)
 }
 
 fn takes_esp(store: &Store, port: u16) -> bool {

@@ -1,31 +1,44 @@
 //! Tasks: made, allocated, assigned, reported on, ended. Status and desired state only go up.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mesh_types::{
     NodeId, Revision, ServiceId, TaskId,
+    generic::{Generic, Things},
     task::{TaskState, TaskStatus},
 };
 
-use super::{At, Store};
+use super::{At, Claim, Claims, Store};
 use crate::{
     command::TaskChange,
-    model::{Stop, Task, UpdateFailure},
+    model::{Place, Service, Stop, Task, UpdateFailure},
 };
 
+/// The tasks that may have things with names, by node. Most commands never ask for them, and they
+/// are looked for once in a command.
+type Holders = Option<BTreeMap<NodeId, Vec<TaskId>>>;
+
 impl Store {
-    pub(super) fn change_task(&mut self, at: At, change: &TaskChange) {
+    pub(super) fn change_tasks(&mut self, at: At, changes: &[TaskChange]) {
+        let mut holders = None;
+        changes.iter().for_each(|change| self.change_task(at, change, &mut holders));
+    }
+
+    fn change_task(&mut self, at: At, change: &TaskChange, holders: &mut Holders) {
         match change {
             TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces } => {
-                let place = Place { slot: *slot, node: *node };
                 let wish =
                     Wish { desired: *desired, start_at_ms: *start_at_ms, replaces: *replaces };
-                self.create_task(at, *id, *service, place, wish);
+                self.create_task(at, *id, *service, (*slot, *node), wish);
             }
             TaskChange::Allocate { id } => self.allocate(at, *id),
-            TaskChange::Assign { id, node } => self.assign(at, *id, *node),
+            TaskChange::Assign { id, node } => self.assign(at, *id, *node, holders),
             TaskChange::Explain { id, err } => self.explain(at, *id, err),
             TaskChange::Desire { id, state } => self.desire(at, *id, *state),
             TaskChange::Conclude { id, state, err } => self.conclude(at, *id, *state, err),
             TaskChange::Release { id } => self.release(at, *id),
+            TaskChange::Overdue { id } => self.count_overdue(at, *id),
+            TaskChange::RunJob { service, version } => self.run_job(at, *service, *version),
             TaskChange::Delete { id } => self.forget(*id),
             TaskChange::Update { service, spec_version, state, message } => {
                 self.advance_update(at, *service, *spec_version, *state, message);
@@ -33,54 +46,39 @@ impl Store {
         }
     }
 
-    fn create_task(&mut self, at: At, id: TaskId, service: ServiceId, place: Place, wish: Wish) {
+    fn create_task(
+        &mut self,
+        at: At,
+        id: TaskId,
+        service: ServiceId,
+        (slot, node): (Option<u64>, Option<NodeId>),
+        wish: Wish,
+    ) {
         let Some(service) = self.services.get(&service) else { return };
-        let unknown = place.node.is_some_and(|node| !self.nodes.contains_key(&node));
-        let past = self.tasks.values().filter(|t| t.service == service.id && place.holds(t));
-        let mut newest: Option<&Task> = None;
-        let mut taken = false;
-        for task in past {
-            taken |= task.desired <= TaskState::Running
+        let unknown = node.is_some_and(|node| !self.nodes.contains_key(&node));
+        let past: Vec<&Task> = self.tasks.at(service.id, Place::new(slot, node)).collect();
+        let taken = past.iter().any(|task| {
+            task.desired <= TaskState::Running
                 && !task.status.state.is_final()
-                && wish.replaces != Some(task.id);
-            if newest.is_none_or(|other| other.age() < task.age()) {
-                newest = Some(task);
-            }
-        }
+                && wish.replaces != Some(task.id)
+        });
+        // A job's task may have completed since the leader decided to replace it.
+        let done = service.job.is_some() && past.iter().any(|task| service.is_completed_by(task));
         // A place has one live task, beside the one that it takes over from: a decision that was
         // made twice over the same view does no harm.
-        if unknown || taken || self.tasks.contains_key(&id) {
+        if unknown || taken || done || self.tasks.contains_key(&id) {
             return;
         }
-        let (attempts, attempts_since_ms) = newest
+        let (attempts, attempts_since_ms) = past
+            .last()
             .map_or((0, at.now_ms), |before| next_attempt(before, service.spec_version, at.now_ms));
         let task = Task {
-            id,
-            meta: at.made(),
-            service: service.id,
-            service_name: service.spec.name.clone(),
-            slot: place.slot,
-            node: place.node,
-            spec_version: service.spec_version,
-            spec: service.spec.task.clone(),
-            networks: service.spec.networks.clone(),
-            published: !service.ports.is_empty(),
-            leases: Vec::new(),
             desired: wish.desired,
-            status: TaskStatus {
-                state: TaskState::New,
-                since_ms: at.now_ms,
-                message: "created".into(),
-                ..TaskStatus::default()
-            },
             start_at_ms: wish.start_at_ms,
-            history: vec![(TaskState::New, at.now_ms)],
-            made: at.revision,
             attempts,
             attempts_since_ms,
-            stop: Stop::No,
-            running: None,
             replaces: wish.replaces,
+            ..first_task(at, id, service, (slot, node))
         };
         self.tasks.insert(id, task);
         self.allocate(at, id);
@@ -100,22 +98,77 @@ impl Store {
         }
     }
 
-    fn assign(&mut self, at: At, id: TaskId, node: NodeId) {
+    fn assign(&mut self, at: At, id: TaskId, node: NodeId, holders: &mut Holders) {
         let Some(task) = self.tasks.get(&id) else { return };
         let fits = task.node.is_none_or(|chosen| chosen == node) && self.nodes.contains_key(&node);
         if task.status.state != TaskState::Pending || task.desired > TaskState::Running || !fits {
             return;
         }
-        match self.choose_local_gateway(task, node) {
-            Ok(lease) => {
+        let Some(ports) = self.choose_host_ports(&Claim::of(task), node, &Claims::new()) else {
+            let reason = format!("host-mode port already in use on node {}", self.node_name(node));
+            return self.explain(at, id, &reason);
+        };
+        let chosen = self.choose_generic(task, node, holders);
+        let chosen = chosen.and_then(|got| Ok((got, self.choose_local_gateway(task, node)?)));
+        match chosen {
+            Ok((generic, lease)) => {
+                self.take_host_ports(id, node, ports);
                 self.take_leases(id, Some(node), lease.into_iter().collect());
+                if let Some(holders) = holders {
+                    holders.entry(node).or_default().push(id);
+                }
                 if let Some(task) = self.tasks.get_mut(&id) {
                     task.node = Some(node);
+                    task.generic = generic;
                 }
                 self.enter(at, id, TaskState::Assigned, "scheduler assigned task to node");
             }
             Err(reason) => self.explain(at, id, &reason),
         }
+    }
+
+    /// What a task gets of its node's generic resources. The leader counts them; of those with
+    /// names it gets some that no other task there has.
+    fn choose_generic(
+        &self,
+        task: &Task,
+        node: NodeId,
+        holders: &mut Holders,
+    ) -> Result<Generic, String> {
+        let wanted = &task.spec.resources.reserved.generic;
+        let got = wanted.iter().map(|(kind, count)| {
+            let all = self.nodes.get(&node).and_then(|node| node.description.generic.0.get(kind));
+            let taken = match all {
+                Some(Things::Names(_)) => {
+                    let holders = holders.get_or_insert_with(|| self.holders());
+                    self.taken(kind, holders.get(&node).map_or(&[], Vec::as_slice))
+                }
+                _ => BTreeSet::new(),
+            };
+            let got = all.and_then(|all| all.take(*count, &taken));
+            let short = || format!("insufficient {kind} on node {}", self.node_name(node));
+            Ok((kind.clone(), got.ok_or_else(short)?))
+        });
+        got.collect::<Result<_, _>>().map(Generic)
+    }
+
+    fn holders(&self) -> BTreeMap<NodeId, Vec<TaskId>> {
+        let mut holders: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for task in self.tasks.values().filter(|task| !task.status.state.is_final()) {
+            if let Some(node) = task.node
+                && task.generic.0.values().flat_map(Things::names).next().is_some()
+            {
+                holders.entry(node).or_default().push(task.id);
+            }
+        }
+        holders
+    }
+
+    /// What these tasks have of a kind, unless they ended meanwhile.
+    fn taken(&self, kind: &str, holders: &[TaskId]) -> BTreeSet<&String> {
+        let tasks = holders.iter().filter_map(|id| self.tasks.get(id));
+        let live = tasks.filter(|task| !task.status.state.is_final());
+        live.filter_map(|task| task.generic.0.get(kind)).flat_map(Things::names).collect()
     }
 
     fn explain(&mut self, at: At, id: TaskId, reason: &str) {
@@ -223,12 +276,18 @@ impl Store {
             task.status.state,
             TaskState::Complete | TaskState::Failed | TaskState::Rejected
         );
-        let node = task.node.filter(|_| task.slot.is_none());
-        let known = service.update_failures.iter().any(|f| (f.slot, f.node) == (task.slot, node));
         let wanted = task.desired <= TaskState::Running;
-        if early && by_itself && wanted && !known && task.spec_version == service.spec_version {
-            service.update_failures.push(UpdateFailure { task: id, slot: task.slot, node });
-            at.touch(&mut service.meta);
+        if early && by_itself && wanted && task.spec_version == service.spec_version {
+            blame(at, service, task, false);
+        }
+    }
+
+    /// So does one that missed the progress deadline, unless it has come to run meanwhile.
+    fn count_overdue(&mut self, at: At, id: TaskId) {
+        let Some(task) = self.tasks.get(&id) else { return };
+        let Some(service) = self.services.get_mut(&task.service) else { return };
+        if service.deadline_ms(task).is_some() {
+            blame(at, service, task, true);
         }
     }
 
@@ -244,28 +303,61 @@ impl Store {
     }
 }
 
+/// Counts a task against its service's update, unless its place counts already.
+fn blame(at: At, service: &mut Service, task: &Task, overdue: bool) {
+    let (slot, node) = (task.slot, task.node.filter(|_| task.slot.is_none()));
+    if !service.update_failures.iter().any(|known| (known.slot, known.node) == (slot, node)) {
+        service.update_failures.push(UpdateFailure { task: task.id, slot, node, overdue });
+        at.touch(&mut service.meta);
+    }
+}
+
+/// A task that is just made, and to run: the first one in its place.
+pub(crate) fn first_task(
+    at: At,
+    id: TaskId,
+    service: &Service,
+    (slot, node): (Option<u64>, Option<NodeId>),
+) -> Task {
+    Task {
+        id,
+        meta: at.made(),
+        service: service.id,
+        service_name: service.spec.name.clone(),
+        slot,
+        node,
+        spec_version: service.spec_version,
+        spec: service.task_spec(),
+        networks: service.spec.networks.clone(),
+        published: !service.ports.is_empty(),
+        leases: Vec::new(),
+        desired: TaskState::Running,
+        status: TaskStatus {
+            state: TaskState::New,
+            since_ms: at.now_ms,
+            message: "created".into(),
+            ..TaskStatus::default()
+        },
+        start_at_ms: None,
+        history: vec![(TaskState::New, at.now_ms)],
+        made: at.revision,
+        attempts: 0,
+        attempts_since_ms: at.now_ms,
+        stop: Stop::No,
+        running: None,
+        replaces: None,
+        iteration: service.job.map(|run| run.iteration),
+        host_ports: Vec::new(),
+        generic: Generic::default(),
+    }
+}
+
 /// What is asked of a new task.
 #[derive(Debug, Clone, Copy)]
 struct Wish {
     desired: TaskState,
     start_at_ms: Option<u64>,
     replaces: Option<TaskId>,
-}
-
-/// Where a task belongs: a slot, or a node for global services.
-#[derive(Debug, Clone, Copy)]
-struct Place {
-    slot: Option<u64>,
-    node: Option<NodeId>,
-}
-
-impl Place {
-    fn holds(self, task: &Task) -> bool {
-        match self.slot {
-            Some(_) => task.slot == self.slot,
-            None => task.slot.is_none() && task.node == self.node,
-        }
-    }
 }
 
 /// How often a place was restarted, counting its next task, and since when: the restart policy's

@@ -1,7 +1,10 @@
 //! The store's promises, command by command, and the words of its refusals.
 
+use std::collections::BTreeSet;
+
 use mesh_types::{
     Revision, Vni,
+    record::{Record, Scope},
     spec::{EndpointMode, NetworkSpec, ServiceMode},
     task::{InterfaceKind, TaskState, TaskStatus},
 };
@@ -9,7 +12,9 @@ use mesh_types::{
 use crate::{
     command::{Command, InitCluster, Proposal, Rejection, TaskChange},
     fixtures::{Bench, init, network, network_id, new_node, node_id, port, service, service_id},
+    level::Level,
     model::{Availability, ClusterSpec, NodeSpec, NodeState, Role},
+    stream::RecordLog,
 };
 
 fn text<T: std::fmt::Debug>(result: Result<T, Rejection>) -> String {
@@ -220,6 +225,37 @@ fn addresses_are_reused_late() {
         assert!(!seen.contains(&address(&bench)), "reused {:?}", address(&bench));
         seen.push(address(&bench));
     }
+}
+
+#[test]
+fn published_ports_have_a_virtual_address_too() {
+    let mut bench = Bench::with_nodes(1);
+    let app = bench.create_network(1, network("app", None));
+    let ingress = bench.store.ingress().unwrap().id;
+    let mut spec = service("web", 1, &[app]);
+    spec.ports = vec![port(8080)];
+    let web = bench.create_service(1, spec);
+    let on = |bench: &Bench| -> Vec<_> {
+        bench.store.services[&web].vips.iter().map(|(network, _)| *network).collect()
+    };
+    assert_eq!(on(&bench), [app], "older managers would have another store");
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.update_service(web, |spec| spec.mode = ServiceMode::Replicated { replicas: 2 }).unwrap();
+    assert_eq!(on(&bench), [app, ingress]);
+    bench.run();
+    assert_eq!(bench.running(web), 2);
+    let mut log = RecordLog::default();
+    log.update(&bench.store);
+    // Nobody is balanced to there by address.
+    let scope = BTreeSet::from([Scope::Network(ingress)]);
+    let records = log.delta(Revision::MIN, &BTreeSet::new(), &scope).upserts;
+    let vips = records.iter().filter_map(|record| match record {
+        Record::Service(service) => Some(service.vip),
+        _ => None,
+    });
+    assert_eq!(vips.collect::<Vec<_>>(), [None]);
+    bench.update_service(web, |spec| spec.ports.clear()).unwrap();
+    assert_eq!(on(&bench), [app]);
 }
 
 #[test]
@@ -502,4 +538,29 @@ fn an_address_is_one_nodes() {
     let mut new = new_node(9, Role::Worker);
     new.vtep = address;
     bench.apply(Command::AddNode(Box::new(new))).unwrap();
+}
+
+/// As by DHCP.
+#[test]
+fn a_worker_moves_to_an_address_that_nobody_has() {
+    let mut bench = Bench::with_nodes(3);
+    let to = |number: u128, last: u8| {
+        let vtep = std::net::IpAddr::from([192, 0, 2, last]);
+        Command::MoveNode { id: node_id(number), address: (vtep, 2377).into(), vtep }
+    };
+    assert!(text(bench.apply(to(2, 3))).contains("192.0.2.3 is that of node n3"));
+    assert!(text(bench.apply(to(1, 9))).contains("is a manager"));
+    bench.apply(to(2, 9)).unwrap();
+    assert_eq!(bench.store.nodes[&node_id(2)].address, ([192, 0, 2, 9], 2377).into());
+    // Frames from there are its own once the other one is known to be gone, though that is newer.
+    bench.node_state(3, NodeState::Down);
+    bench.apply(to(2, 3)).unwrap();
+    let mut log = RecordLog::default();
+    log.update(&bench.store);
+    let all = log.delta(Revision::MIN, &BTreeSet::new(), &[Scope::Cluster].into()).upserts;
+    let numbers = all.iter().filter_map(|record| match record {
+        Record::Node(node) => Some(node.number.get()),
+        _ => None,
+    });
+    assert_eq!(numbers.collect::<Vec<_>>(), [1, 2]);
 }

@@ -105,6 +105,11 @@ impl Hierarchies {
         Ok(found)
     }
 
+    /// Where the cgroup2 hierarchy is mounted.
+    pub(crate) fn unified(&self) -> &Path {
+        &self.unified
+    }
+
     /// Reads proc_pid_mountinfo(5).
     fn parse(mounts: &str, parent: &Path) -> Self {
         let mut found = Self::default();

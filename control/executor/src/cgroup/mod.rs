@@ -4,6 +4,7 @@
 //! the task to its limits is in [`limits`].
 
 mod limits;
+mod moves;
 
 use std::{
     fs, io,
@@ -12,6 +13,7 @@ use std::{
 };
 
 pub use self::limits::{Hierarchies, Plan, Swap};
+pub(crate) use self::moves::QuickMoves;
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 /// A task's cgroup.
@@ -58,6 +60,11 @@ impl Cgroup {
     pub fn create(&self) -> io::Result<()> {
         fs::create_dir_all(self.task())?;
         fs::create_dir_all(self.shim())
+    }
+
+    /// Moves the calling process into the shim's leaf.
+    pub(crate) fn join_as_shim(&self) -> io::Result<()> {
+        fs::write(self.shim().join("cgroup.procs"), "0")
     }
 
     /// Whether the kernel's out-of-memory killer struck among the task's processes, as far as a

@@ -1,5 +1,6 @@
-//! What a process of a container may do: its user, capabilities, limits and system calls. The
-//! container's first process and those of an `exec` take this on in the same way, last of all.
+//! What a process of a container may do: its user, capabilities, limits, system calls and profile
+//! of AppArmor. The container's first process and those of an `exec` take this on in the same way,
+//! last of all.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +28,7 @@ use super::{
     seccomp,
     user::{self, User},
 };
-use crate::{contract::ContainerSpec, sys};
+use crate::{apparmor, contract::ContainerSpec, sys};
 
 /// Docker's.
 const CAPABILITIES: [Capability; 14] = [
@@ -53,6 +54,7 @@ pub(crate) struct Confinement {
     user: User,
     capabilities: CapsHashSet,
     no_new_privileges: bool,
+    apparmor: Option<String>,
     /// Empty: none.
     filter: Vec<sock_filter>,
     ulimits: BTreeMap<String, Ulimit>,
@@ -70,9 +72,15 @@ impl Confinement {
             Some(profile) => seccomp::profile::compile(profile, &capabilities)?,
             None => seccomp::compile(&capabilities),
         };
-        let no_new_privileges = privileges.no_new_privileges;
-        let (ulimits, oom_score_adj) = (asked.ulimits.clone(), asked.oom_score_adj);
-        Ok(Self { user, capabilities, no_new_privileges, filter, ulimits, oom_score_adj })
+        Ok(Self {
+            user,
+            capabilities,
+            no_new_privileges: privileges.no_new_privileges,
+            apparmor: asked.apparmor.clone(),
+            filter,
+            ulimits: asked.ulimits.clone(),
+            oom_score_adj: asked.oom_score_adj,
+        })
     }
 
     /// The same for another user, by the files that the calling process sees.
@@ -105,6 +113,7 @@ impl Confinement {
         for (name, limit) in &self.ulimits {
             limit_resource(name, *limit)?;
         }
+        self.apparmor.as_deref().map_or(Ok(()), apparmor::confine_program)?;
         own_streams(uid).map_err(|error| format!("cannot give the streams to {uid}: {error}"))?;
         let about = |error: &dyn std::fmt::Display| format!("cannot set capabilities: {error}");
         for capability in caps::read(None, CapSet::Bounding).map_err(|e| about(&e))? {
@@ -151,10 +160,19 @@ fn text(path: &str) -> Result<String, String> {
 }
 
 impl Confinement {
-    /// For a process under it that runs no program of its own, which would cost root what is above
-    /// its bounds.
-    pub(crate) fn give_up_the_rest(&self) -> Result<(), String> {
+    /// Puts the calling process under it, which must be root and run no program of its own: that
+    /// would cost root what is above its bounds.
+    pub(crate) fn apply_now(&self) -> Result<(), String> {
         let about = |error: caps::errors::CapsError| format!("cannot set capabilities: {error}");
+        // Before the filter, which may allow no more than to write.
+        let apparmor = match &self.apparmor {
+            Some(profile) => Some((apparmor::open_current()?, profile)),
+            None => None,
+        };
+        self.apply()?;
+        if let Some((current, profile)) = apparmor {
+            apparmor::confine_now(current, profile)?;
+        }
         if self.user.uid != 0 {
             return Ok(());
         }

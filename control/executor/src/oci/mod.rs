@@ -48,7 +48,8 @@ use self::{mounts::Mounts, sysctl::Sysctls};
 use crate::{
     cgroup::Cgroup,
     contract::{ContainerSpec, ShimSpec, TaskDir},
-    shim::{Cgroups, Stdio, become_program, stay_as_init},
+    given::Given,
+    shim::{Cgroups, Stdio, become_program, hide_other_cgroups, stay_as_init},
     sys,
     terminal::Terminal,
 };
@@ -56,13 +57,16 @@ use crate::{
 /// Where libcontainer looks for cgroups.
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// A container that runs.
-pub(crate) struct Running {
+/// A container that waits for its start.
+pub(crate) struct Made {
+    container: Container,
     pub(crate) pid: Pid,
     /// For the processes that join it.
     pub(crate) confinement: Confinement,
     /// The environment of its program.
     pub(crate) env: Vec<String>,
+    /// Ends when the program runs; has the reason if it does not.
+    failure: fs::File,
 }
 
 /// Lets every user of the container listen on any port and send pings, as Docker does: the network
@@ -77,19 +81,22 @@ pub(crate) fn open_network() -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a container and starts its program. Returns when that runs.
+/// Makes a container, with its secrets and configs. Its network need not be plugged yet.
 ///
 /// # Errors
 /// The sentence that the user should read.
-pub(crate) fn start(
+pub(crate) fn make(
     dir: &TaskDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
+    given: &Given,
     mut stdio: Stdio,
-) -> Result<Running, String> {
+) -> Result<Made, String> {
     // While the host's mounts are still our own: some are to be shared with them.
-    let mounts = Mounts::open(&container.mounts, dir)?;
+    let mut mounts = Mounts::open(&container.mounts, dir)?;
     own_mounts().map_err(|error| format!("cannot make a mount namespace: {error}"))?;
+    given.attach(dir)?;
+    mounts.give(given)?;
     let files = rootfs::stack(dir, &container.layers)?;
     let (passwd, group) = (files.text("/etc/passwd")?, files.text("/etc/group")?);
     let mut user = user::find(&container.user, &passwd, &group)?;
@@ -111,10 +118,10 @@ pub(crate) fn start(
 
     let (reader, writer) =
         pipe2(OFlag::O_CLOEXEC).map_err(|error| format!("cannot make a pipe: {error}"))?;
+    let cgroups = Cgroups::open(spec)?;
     let entry = Entry(Rc::new(Inner {
         argv: spec.argv.clone(),
         env: env.clone(),
-        cgroups: Cgroups::open(spec)?,
         sysctls: Sysctls::open(container)?,
         confinement: confinement.clone(),
         mounts,
@@ -123,20 +130,33 @@ pub(crate) fn start(
         init: container.init,
         failure: writer,
     }));
-    let mut made = in_nursery(&cgroup, |nursery| {
+    let container = in_nursery(&cgroup, |nursery| {
         let config = config::config(dir, spec, container, &files.path, nursery);
         fs::write(dir.path().join("config.json"), config.to_string())
             .map_err(|error| format!("cannot write config.json: {error}"))?;
         create(dir, entry, stdio)
     })?;
-    let pid = made.pid().ok_or("the container ended before it was started")?;
-    made.start().map_err(|error| reason("cannot start the container", &error))?;
-    let failure = io::read_to_string(fs::File::from(reader)).unwrap_or_else(|e| e.to_string());
-    if failure.is_empty() {
-        let _ = fs::remove_dir(cgroup.nursery());
-        Ok(Running { pid: Pid::from_raw(pid.as_raw()), confinement, env })
-    } else {
-        Err(failure)
+    let pid = container.pid().ok_or("the container ended before it was started")?;
+    let pid = Pid::from_raw(pid.as_raw());
+    // Here, and not by itself once it is started: the network may still be plugged in meanwhile.
+    cgroups.take(pid)?;
+    let _ = fs::remove_dir(cgroup.nursery());
+    Ok(Made { container, pid, confinement, env, failure: reader.into() })
+}
+
+impl Made {
+    /// Starts its program. Returns when that runs.
+    ///
+    /// # Errors
+    /// The sentence that the user should read.
+    pub(crate) fn start(&mut self) -> Result<(), String> {
+        let started = self.container.start();
+        started.map_err(|error| reason("cannot start the container", &error))?;
+        match io::read_to_string(&self.failure) {
+            Ok(failure) if failure.is_empty() => Ok(()),
+            Ok(failure) => Err(failure),
+            Err(error) => Err(error.to_string()),
+        }
     }
 }
 
@@ -199,7 +219,6 @@ struct Entry(Rc<Inner>);
 struct Inner {
     argv: Vec<String>,
     env: Vec<String>,
-    cgroups: Cgroups,
     sysctls: Sysctls,
     confinement: Confinement,
     mounts: Mounts,
@@ -213,36 +232,25 @@ struct Inner {
 
 impl Executor for Entry {
     fn exec(&self, _: &Spec) -> Result<(), ExecutorError> {
-        let Inner {
-            argv,
-            env,
-            cgroups,
-            sysctls,
-            confinement,
-            mounts,
-            dir,
-            terminal,
-            init,
-            failure,
-        } = &*self.0;
+        let Inner { argv, env, sysctls, confinement, mounts, dir, terminal, init, failure } =
+            &*self.0;
         let prepare = || {
             terminal.as_ref().map_or(Ok(()), Terminal::take)?;
             mounts.attach(dir.as_deref())?;
-            cgroups.enter(MsFlags::MS_RDONLY)?;
+            hide_other_cgroups(MsFlags::MS_RDONLY)?;
             sysctls.apply()?;
             if *init {
-                stay_as_init(|| {
-                    confinement.apply()?;
-                    confinement.give_up_the_rest()
-                })?;
+                stay_as_init(|| confinement.apply_now())?;
             }
             confinement.apply()
         };
         become_program(argv, env, failure.as_fd(), prepare)
     }
 
-    /// The program is looked for when it is run.
+    /// The program is looked for when it is run. What calls this is the container's first process,
+    /// which then waits for the start: without the shim that would never come.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
+        sys::die_with_parent();
         Ok(())
     }
 

@@ -14,8 +14,8 @@ use std::{
 
 use libcontainer::syscall::{
     linux::{
-        AT_RECURSIVE, MOUNT_ATTR_RDONLY, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH,
-        MountAttr,
+        AT_RECURSIVE, MOUNT_ATTR_NODEV, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY,
+        MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH, MountAttr,
     },
     syscall::create_syscall,
 };
@@ -27,7 +27,10 @@ use nix::{
 use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
 
 use super::{config::OWN_FILES, rootfs::Files};
-use crate::contract::{ContainerMount, ContainerMountSource, TaskDir};
+use crate::{
+    contract::{ContainerMount, ContainerMountSource, TaskDir},
+    given::Given,
+};
 
 /// As it comes with `AT_EMPTY_PATH`: what the descriptor leads to.
 const EMPTY_PATH: u32 = libc::AT_EMPTY_PATH.cast_unsigned();
@@ -79,13 +82,28 @@ impl Mounts {
                     let file = File::open(dir.etc().join(name));
                     let file = file.map_err(|error| format!("cannot open {name}: {error}"))?;
                     let attributes = attributes(0, libc::MS_PRIVATE);
-                    let tree = tree(&file.into(), false, &attributes, false)?;
+                    let tree = tree(&file, false, &attributes, false)?;
                     let what = What::Tree { tree, is_dir: false, need };
                     places.insert(at + 1, Place { target, what });
                 }
             }
         }
         Ok(Self(places))
+    }
+
+    /// Adds the files that the container is given. They come last: a volume may have the directory
+    /// that they are in.
+    ///
+    /// # Errors
+    /// The sentence that the user should read.
+    pub(super) fn give(&mut self, given: &Given) -> Result<(), String> {
+        let flags = MOUNT_ATTR_RDONLY | MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
+        for (target, file) in given.files() {
+            let tree = tree(file, false, &attributes(flags, libc::MS_PRIVATE), false)?;
+            let what = What::Tree { tree, is_dir: false, need: Need::Must };
+            self.0.push(Place { target: target.clone(), what });
+        }
+        Ok(())
     }
 
     /// Makes the places that the image lacks, while that can be written to.
@@ -228,7 +246,7 @@ fn below(volume: &OwnedFd, subpath: &Path) -> io::Result<OwnedFd> {
 /// A copy of what is mounted at `source`, which is nowhere yet. With `above_alone`, what is mounted
 /// below it gets none of the attributes but the propagation.
 fn tree(
-    source: &OwnedFd,
+    source: &impl AsRawFd,
     recursive: bool,
     attributes: &MountAttr,
     above_alone: bool,

@@ -2,11 +2,12 @@
 
 use std::{
     collections::BTreeSet,
+    ffi::OsString,
     fs::{self, File, OpenOptions},
     io::{self, Read},
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::fs::OpenOptionsExt,
+        unix::{ffi::OsStrExt, fs::OpenOptionsExt},
     },
     path::{Path, PathBuf},
 };
@@ -104,17 +105,47 @@ impl Files {
         }
     }
 
+    /// Where a path leads. Symbolic links of images may lead to what is not there: that is made, as
+    /// runc does, and the links stay.
+    fn follow(&self, path: &Path) -> PathBuf {
+        /// As many as the kernel follows.
+        const LINKS_MAX: usize = 40;
+        let parts = |path: &Path| -> Vec<OsString> {
+            path.components().rev().map(|part| part.as_os_str().to_owned()).collect()
+        };
+        let (mut found, mut left, mut links) = (PathBuf::from("/"), parts(path), 0);
+        while let Some(part) = left.pop() {
+            match part.as_bytes() {
+                b"/" => found = "/".into(),
+                b"." => {}
+                b".." => drop(found.pop()),
+                _ => {
+                    found.push(part);
+                    if links < LINKS_MAX
+                        && let Ok(target) = self.root.readlink(&found)
+                    {
+                        found.pop();
+                        left.extend(parts(&target));
+                        links += 1;
+                    }
+                }
+            }
+        }
+        found
+    }
+
     /// Makes an empty file that is not there yet, and the directories above it.
     pub(super) fn make_file(&self, path: &Path) -> Result<(), String> {
         if self.root.resolve(path).is_ok() {
             return Ok(());
         }
-        if let Some(parent) = path.parent() {
+        let place = self.follow(path);
+        if let Some(parent) = place.parent() {
             self.make_dir(parent)?;
         }
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o644);
         let flags = OpenFlags::O_CREAT | OpenFlags::O_EXCL | OpenFlags::O_CLOEXEC;
-        match self.root.create_file(path, flags, &mode) {
+        match self.root.create_file(place, flags, &mode) {
             Ok(_) => Ok(()),
             Err(error) => Err(format!("cannot make the file \"{}\": {error}", path.display())),
         }
@@ -123,7 +154,7 @@ impl Files {
     /// Makes a directory that is not there yet, as Docker does for the working directory.
     pub(super) fn make_dir(&self, path: &Path) -> Result<(), String> {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        match self.root.mkdir_all(path, &mode) {
+        match self.root.mkdir_all(self.follow(path), &mode) {
             Ok(_) => Ok(()),
             Err(error) => Err(format!("cannot make the directory \"{}\": {error}", path.display())),
         }

@@ -5,6 +5,8 @@
 
 pub(super) mod profile;
 
+use std::collections::HashMap;
+
 use caps::{Capability, CapsHashSet};
 use libc::{
     BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W,
@@ -106,22 +108,30 @@ fn by_argument(name: &str) -> Option<Verdict> {
     })
 }
 
-fn verdict(name: &str, caps: &CapsHashSet) -> Verdict {
-    let named = |list: &str| list.split_whitespace().any(|one| one == name);
-    let needs = || PRIVILEGED.iter().filter(|(_, calls)| named(calls));
-    if needs().any(|(cap, _)| caps.contains(cap)) {
-        return Verdict::Allow;
+/// The calls that are named above, and whether these capabilities allow them.
+fn named(caps: &CapsHashSet) -> HashMap<&'static str, bool> {
+    let mut named: HashMap<_, _> = REFUSED.split_whitespace().map(|call| (call, false)).collect();
+    for (cap, calls) in PRIVILEGED {
+        for call in calls.split_whitespace() {
+            *named.entry(call).or_default() |= caps.contains(cap);
+        }
     }
-    if let Some(verdict) = by_argument(name) {
-        return verdict;
+    named
+}
+
+fn verdict(name: &str, named: &HashMap<&str, bool>) -> Verdict {
+    let allowed = named.get(name);
+    match by_argument(name) {
+        Some(verdict) if allowed != Some(&true) => verdict,
+        _ if allowed == Some(&false) => Verdict::Refuse(libc::EPERM),
+        _ => Verdict::Allow,
     }
-    let refused = needs().next().is_some() || named(REFUSED);
-    if refused { Verdict::Refuse(libc::EPERM) } else { Verdict::Allow }
 }
 
 /// The filter for a process with these capabilities.
 pub(crate) fn compile(caps: &CapsHashSet) -> Vec<sock_filter> {
-    program(|names| ranges(names, caps), &|verdict: &Verdict| decide(*verdict))
+    let named = named(caps);
+    program(|names| ranges(names, &named), &|verdict: &Verdict| decide(*verdict))
 }
 
 /// A filter that looks each call up in a table of its instruction set.
@@ -143,9 +153,9 @@ fn program<V>(
 }
 
 /// Where the verdict changes as calls are counted up.
-fn ranges(names: Names, caps: &CapsHashSet) -> Vec<(u32, Verdict)> {
+fn ranges(names: Names, named: &HashMap<&str, bool>) -> Vec<(u32, Verdict)> {
     let absent = Verdict::Refuse(libc::ENOSYS);
-    let known = (0..=NEWEST).map(|n| (n, names(n).map_or(absent, |name| verdict(name, caps))));
+    let known = (0..=NEWEST).map(|n| (n, names(n).map_or(absent, |name| verdict(name, named))));
     let mut ranges: Vec<_> = known.chain([(NEWEST + 1, absent)]).collect();
     ranges.dedup_by_key(|(_, verdict)| *verdict);
     ranges

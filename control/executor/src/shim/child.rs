@@ -6,7 +6,7 @@
 //! its status; the kernel then kills whatever is left in the namespace.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Write as _},
     os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
@@ -18,6 +18,7 @@ use nix::{
     unistd::{Pid, chdir, dup, getcwd, pipe2, setpgid, setsid, tcsetpgrp},
 };
 
+use super::files;
 use crate::{
     cgroup::Cgroup,
     contract::{ShimSpec, TaskDir},
@@ -65,8 +66,9 @@ pub(super) fn start_task(
         nix::unistd::sethostname(&spec.hostname)
             .map_err(|error| format!("cannot set the host name `{}`: {error}", spec.hostname))?;
         let cgroups = Cgroups::open(spec)?;
-        mount_all(dir)?;
-        cgroups.enter(MsFlags::empty())
+        files::mount_all(dir)?;
+        cgroups.join()?;
+        hide_other_cgroups(MsFlags::empty())
     })?;
     let reason = io::read_to_string(File::from(reader)).unwrap_or_else(|error| error.to_string());
     if reason.is_empty() { Ok(pid) } else { Err(reason) }
@@ -279,8 +281,8 @@ fn fail(writer: BorrowedFd<'_>, reason: &str) -> ! {
     sys::exit_now(127)
 }
 
-/// The task's cgroups, open while they can still be seen. They are joined last: with a share of a
-/// thousandth of a CPU, what setting up costs would take half a minute.
+/// The task's cgroups, open while they can still be seen. A task comes into them late: with a share
+/// of a thousandth of a CPU, what setting up costs would take half a minute.
 pub(crate) struct Cgroups(Vec<(PathBuf, File)>);
 
 impl Cgroups {
@@ -296,76 +298,28 @@ impl Cgroups {
         spec.twins.iter().chain([&task]).map(open).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Moves the calling process.
     fn join(&self) -> Result<(), String> {
+        self.take(Pid::from_raw(0))
+    }
+
+    /// Moves a process.
+    pub(crate) fn take(&self, pid: Pid) -> Result<(), String> {
         self.0.iter().try_for_each(|(path, file)| {
-            let mut file: &File = file;
-            file.write_all(b"0").map_err(|error| format!("cannot join {}: {error}", path.display()))
+            let (mut file, pid): (&File, _) = (file, pid.to_string());
+            let moved = file.write_all(pid.as_bytes());
+            moved.map_err(|error| format!("cannot join {}: {error}", path.display()))
         })
     }
-
-    /// Joins them, and shows the calling process nothing else of cgroups: its own, if the kernel
-    /// lets it, mounted with `flags` besides the usual ones.
-    pub(crate) fn enter(&self, flags: MsFlags) -> Result<(), String> {
-        self.join()?;
-        unshare(CloneFlags::CLONE_NEWCGROUP)
-            .map_err(|error| format!("cannot make a cgroup namespace: {error}"))?;
-        let none: Option<&str> = None;
-        let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-        let _ = mount(Some("cgroup2"), "/sys/fs/cgroup", Some("cgroup2"), flags, none);
-        Ok(())
-    }
 }
 
-/// What the task sees of the file system: the host's, but its own `/etc` files, `/proc`, `/sys`.
-fn mount_all(dir: &TaskDir) -> Result<(), String> {
-    let attempt = |what: &str, result: nix::Result<()>| {
-        result.map_err(|error| format!("cannot mount {what}: {error}"))
-    };
+/// Shows the calling process no cgroups but its own: these, if the kernel lets it, mounted with
+/// `flags` besides the usual ones.
+pub(crate) fn hide_other_cgroups(flags: MsFlags) -> Result<(), String> {
+    unshare(CloneFlags::CLONE_NEWCGROUP)
+        .map_err(|error| format!("cannot make a cgroup namespace: {error}"))?;
     let none: Option<&str> = None;
-    // Slave rather than private: nothing of ours reaches the host, but an unmount on the host
-    // reaches us, so that a task does not keep the host's file systems busy.
-    let slave = MsFlags::MS_REC | MsFlags::MS_SLAVE;
-    attempt("/ as slave", mount(none, "/", none, slave, none))?;
-    mount_etc(&dir.etc()).map_err(|error| format!("cannot lay files over /etc: {error}"))?;
-    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    attempt("/proc", mount(Some("proc"), "/proc", Some("proc"), plain, none))?;
-    // sysfs shows the network namespace of whoever mounted it. The host's mounts below it (BPF
-    // pins, other cgroups) vanish from sight.
-    attempt("/sys", mount(Some("sysfs"), "/sys", Some("sysfs"), plain, none))?;
-    // A comfort: a host may lack it, and a task rarely needs it.
-    let shm = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    let _ = mount(Some("shm"), "/dev/shm", Some("tmpfs"), shm, Some("mode=1777,size=64m"));
-    Ok(())
-}
-
-/// Lays the files in `ours` over `/etc`.
-///
-/// By a read-only overlay, because a file that is bind-mounted over `/etc/resolv.conf` disappears
-/// when the host replaces that file by rename, as DHCP clients do (the kernel drops mounts on a
-/// dentry that goes: `detach_mounts`), and because the host may have it as a dangling symbolic
-/// link. Where there is no overlayfs, file by file.
-fn mount_etc(ours: &Path) -> io::Result<()> {
-    let none: Option<&str> = None;
-    let mut option = "lowerdir=".to_owned();
-    for byte in ours.to_string_lossy().chars() {
-        // overlayfs.rst: colons separate layers, commas options.
-        if matches!(byte, ':' | ',' | '\\') {
-            option.push('\\');
-        }
-        option.push(byte);
-    }
-    option.push_str(":/etc");
-    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    if mount(Some("mesh-etc"), "/etc", Some("overlay"), flags, Some(option.as_str())).is_ok() {
-        return Ok(());
-    }
-    for entry in fs::read_dir(ours)? {
-        let entry = entry?;
-        let target = Path::new("/etc").join(entry.file_name());
-        mount(Some(&entry.path()), &target, none, MsFlags::MS_BIND, none).map_err(|error| {
-            let kind = io::Error::from(error).kind();
-            io::Error::new(kind, format!("{}: {error}", target.display()))
-        })?;
-    }
+    let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    let _ = mount(Some("cgroup2"), "/sys/fs/cgroup", Some("cgroup2"), flags, none);
     Ok(())
 }

@@ -12,7 +12,7 @@ use mesh_types::{container::LogDriver, spec::Labels};
 use serde::Serialize;
 
 use super::forward::Forward;
-use crate::contract::ShimSpec;
+use crate::{contract::ShimSpec, log_links};
 
 /// A line longer than this is written in parts, as Docker's json-file driver does.
 pub(super) const PART_BYTES_MAX: usize = 16 * 1024;
@@ -85,6 +85,8 @@ pub(super) struct LogFile {
     forward: Option<Forward>,
     /// Nothing is kept here.
     off: bool,
+    /// Where the files are linked in Docker's layout.
+    links: Option<PathBuf>,
 }
 
 impl LogFile {
@@ -93,11 +95,23 @@ impl LogFile {
         let file = OpenOptions::new().append(true).create(true).open(&current)?;
         let bytes = file.metadata()?.len();
         let (attributes, forward, off) = (None, None, false);
-        Ok(Self { current, old, bytes_max, file: Some(file), bytes, attributes, forward, off })
+        Ok(Self {
+            current,
+            old,
+            bytes_max,
+            file: Some(file),
+            bytes,
+            attributes,
+            forward,
+            off,
+            links: None,
+        })
     }
 
     /// Does what the task's log driver wants besides.
     pub(super) fn follow(&mut self, spec: &ShimSpec, forward: Option<Forward>) {
+        self.links.clone_from(&spec.log_links);
+        self.link();
         let Some(log) = &spec.log else { return };
         self.forward = forward;
         let attributes = &log.writer.attributes;
@@ -148,6 +162,16 @@ impl LogFile {
         let renamed = fs::rename(&self.current, &self.old);
         self.file = renamed.and_then(|()| File::create(&self.current)).ok();
         self.bytes = 0;
+        self.link();
+    }
+
+    /// The task runs on if that fails: its output is kept all the same.
+    fn link(&self) {
+        let Some(dir) = &self.links else { return };
+        if let Err(error) = log_links::add(dir, &self.current) {
+            // The disk may be full, where `eprintln!` would panic.
+            let _ = writeln!(io::stderr(), "task shim: link to {}: {error}", dir.display());
+        }
     }
 }
 
@@ -195,6 +219,8 @@ mod tests {
         fs::create_dir_all(&dir).unwrap();
         let (current, old) = (dir.join("log.json"), dir.join("log.json.1"));
         let mut log = LogFile::open(current.clone(), old.clone(), 1000).unwrap();
+        let links = dir.join("ab");
+        log.links = Some(links.clone());
         for number in 0..100 {
             log.write("stdout", format!("line {number}\n").as_bytes());
         }
@@ -204,6 +230,10 @@ mod tests {
         let last: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
         assert_eq!(last["log"], "line 99\n");
         assert_eq!(last["stream"], "stdout");
+        assert_eq!(fs::read_to_string(links.join("ab-json.log")).unwrap(), text);
+        assert_eq!(fs::read(links.join("ab-json.log.1")).unwrap(), fs::read(&old).unwrap());
+        log_links::remove(&links).unwrap();
+        assert!(!links.exists());
         fs::remove_dir_all(&dir).unwrap();
     }
 

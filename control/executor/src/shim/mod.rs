@@ -4,8 +4,10 @@
 //! Single-threaded, no async runtime: one `poll` loop over the socket, its connections, the output
 //! pipes and a signalfd. The contract with meshd is [`crate::contract`].
 
+mod api_relay;
 mod child;
 mod conn;
+mod files;
 mod forward;
 mod listener;
 mod log;
@@ -33,7 +35,7 @@ use nix::{
     unistd::{Pid, pipe2, setsid},
 };
 
-pub(crate) use self::child::{Cgroups, Stdio, become_program, stay_as_init};
+pub(crate) use self::child::{Cgroups, Stdio, become_program, hide_other_cgroups, stay_as_init};
 use self::{
     child::Program,
     conn::{Conn, Input},
@@ -43,7 +45,11 @@ use self::{
 };
 use crate::{
     cgroup::Cgroup,
-    contract::{Exit, Request, Response, ShimSpec, ShimStatus, TaskDir, VERSION, write_atomic},
+    contract::{
+        ContainerMount, ContainerMountSource, Exit, Request, Response, ShimSpec, ShimStatus,
+        TaskDir, VERSION, write_atomic, write_unsynced,
+    },
+    given::Given,
     oci::{self, Confinement},
     sys,
     terminal::{self, Terminal},
@@ -102,6 +108,12 @@ enum Phase {
     Quit,
 }
 
+/// A container with the socket that its terminal's master comes by, if it has one.
+struct Made {
+    container: oci::Made,
+    master: Option<UnixStream>,
+}
+
 /// One output pipe of the task.
 struct Output {
     stream: &'static str,
@@ -123,8 +135,13 @@ struct Shim {
     spec: ShimSpec,
     cgroup: Cgroup,
     phase: Phase,
+    /// A container that waits for its start, or why there can be none. `None`: nothing is made
+    /// before the start.
+    made: Option<Result<Made, String>>,
     /// What holds the processes of a container that runs.
     confinement: Option<Confinement>,
+    /// The container's secrets and configs.
+    given: Given,
     /// Its home was given, and is not its user's.
     home_given: bool,
     /// What its program reads, if that stays open; the terminal's master if it has one.
@@ -162,14 +179,23 @@ impl Shim {
             .ok_or_else(|| io::Error::other("task shim: there is no spec.json"))?;
         let cgroup = Cgroup::new(&spec.cgroup);
         what("make the task's cgroup", cgroup.create())?;
-        let procs = cgroup.shim().join("cgroup.procs");
-        what("join the task's cgroup", fs::write(procs, "0"))?;
+        if spec.log.is_some() || spec.api.is_some() {
+            // The processes that are forked below belong there too.
+            what("join the task's cgroup", cgroup.join_as_shim())?;
+        }
+        if let Some(api) = &spec.api {
+            what("make the socket of the API", api_relay::start(&dir, api))?;
+        }
         // Log servers are reached as the host reaches them.
         let forward = spec.log.as_ref().map(Forward::start).transpose();
         let forward = what("start the log driver", forward)?.flatten();
-        what("make a network namespace", unshare(CloneFlags::CLONE_NEWNET))?;
-        if spec.container.is_some() {
-            what("set up the network namespace", oci::open_network())?;
+        if !spec.host_network {
+            what("make a network namespace", unshare(CloneFlags::CLONE_NEWNET))?;
+            // So that names can be served there while the network is plugged in.
+            what("bring lo up", sys::loopback_up())?;
+            if spec.container.is_some() {
+                what("set up the network namespace", oci::open_network())?;
+            }
         }
         let mut mask = SigSet::empty();
         mask.add(Signal::SIGCHLD);
@@ -183,13 +209,15 @@ impl Shim {
         let listener = what("bind the socket", UnixListener::bind(socket))?;
         what("set up the socket", listener.set_nonblocking(true))?;
         let pid = std::process::id().to_string();
-        what("write shim.pid", write_atomic(&dir.shim_pid(), pid.as_bytes()))?;
+        what("write shim.pid", write_unsynced(&dir.shim_pid(), pid.as_bytes()))?;
         Ok(Self {
             dir,
             spec,
             cgroup,
             phase: Phase::Created,
+            made: None,
             confinement: None,
+            given: Given::default(),
             home_given: false,
             input: None,
             listener,
@@ -204,12 +232,14 @@ impl Shim {
 
     /// Serves until the task has ended, then leaves the record and nothing else.
     fn run(&mut self) {
+        self.get_ready();
         while matches!(self.phase, Phase::Created | Phase::Running(_)) {
             self.turn();
         }
         if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
             eprintln!("task shim: kill {}: {error}", self.spec.cgroup.display());
         }
+        drop(std::mem::take(&mut self.given));
         self.drain_outputs();
         // What an `exec` started dies with the task.
         for conn in self.conns.iter_mut().filter(|conn| conn.exec.is_some()) {
@@ -226,6 +256,26 @@ impl Shim {
             }
         }
         self.dismiss_listeners();
+    }
+
+    /// Does what can be done without a network while that is plugged in. Most of it is waiting for
+    /// the kernel.
+    fn get_ready(&mut self) {
+        let joined = if self.spec.log.is_none() { self.cgroup.join_as_shim() } else { Ok(()) };
+        let joined = joined.map_err(|error| format!("cannot join the task's cgroup: {error}"));
+        // Files of the host are taken as they are when it starts, which may be a while from now.
+        let is_bind =
+            |mount: &ContainerMount| matches!(mount.source, ContainerMountSource::Bind { .. });
+        let early =
+            self.spec.container.as_ref().is_some_and(|asked| !asked.mounts.iter().any(is_bind));
+        let taken = joined.and_then(|()| Given::take());
+        self.made = match taken {
+            Ok(given) => {
+                self.given = given;
+                early.then(|| self.make_container())
+            }
+            Err(message) => Some(Err(message)),
+        };
     }
 
     /// Those who listened get all of it, if they take it, and the program's exit status.
@@ -425,15 +475,10 @@ impl Shim {
         if !matches!(self.phase, Phase::Created) {
             return Ok(());
         }
-        let plain = |error: io::Error| format!("cannot make the task's streams: {error}");
-        let (stdio, master) = self.streams().map_err(plain)?;
-        match self.run_program(stdio) {
+        match self.run_program() {
             Ok(pid) => {
                 self.phase = Phase::Running(pid);
-                if let Some(master) = master {
-                    self.watch_terminal(&master).map_err(plain)?;
-                }
-                write_atomic(&self.dir.pid(), pid.to_string().as_bytes())
+                write_unsynced(&self.dir.pid(), pid.to_string().as_bytes())
                     .map_err(|error| format!("cannot write the pid file: {error}"))
             }
             Err(message) => {
@@ -481,22 +526,37 @@ impl Shim {
         Ok(())
     }
 
-    /// Runs the task's program, in one of the two ways that there are.
-    fn run_program(&mut self, stdio: Stdio) -> Result<Pid, String> {
+    fn make_container(&mut self) -> Result<Made, String> {
+        let Some(asked) = &self.spec.container else { return Err("it is none".to_owned()) };
         self.home_given = self.spec.env.iter().any(|entry| entry.starts_with("HOME="));
-        if stdio.terminal.is_some() {
+        if asked.tty {
             name_terminal(&mut self.spec.env);
         }
-        let spec = &self.spec;
-        let Some(container) = &spec.container else {
-            let (argv, env, dir) = (&spec.argv, &spec.env, spec.dir.as_deref());
+        let (stdio, master) = self.streams().map_err(no_streams)?;
+        let Some(asked) = &self.spec.container else { return Err("it is none".to_owned()) };
+        let container = oci::make(&self.dir, &self.spec, asked, &self.given, stdio)?;
+        Ok(Made { container, master })
+    }
+
+    /// Runs the task's program, in one of the two ways that there are.
+    fn run_program(&mut self) -> Result<Pid, String> {
+        let made = self.made.take().transpose()?;
+        if made.is_none() && self.spec.container.is_none() {
+            let (stdio, _) = self.streams().map_err(no_streams)?;
+            let (argv, env, dir) = (&self.spec.argv, &self.spec.env, self.spec.dir.as_deref());
             let program = Program { argv, env, dir, stdio, confinement: None, user: None };
-            return child::start_task(&self.dir, spec, &program);
-        };
-        let running = oci::start(&self.dir, spec, container, stdio)?;
-        self.spec.env = running.env;
-        self.confinement = Some(running.confinement);
-        Ok(running.pid)
+            return child::start_task(&self.dir, &self.spec, &program);
+        }
+        let made = made.map_or_else(|| self.make_container(), Ok);
+        let Made { mut container, master } = made?;
+        container.start()?;
+        let oci::Made { pid, confinement, env, .. } = container;
+        self.spec.env = env;
+        self.confinement = Some(confinement);
+        if let Some(master) = master {
+            self.watch_terminal(&master).map_err(no_streams)?;
+        }
+        Ok(pid)
     }
 
     /// Has a command started for a connection, and does not wait for it: its files may be slow.
@@ -651,6 +711,10 @@ impl Output {
             }
         }
     }
+}
+
+fn no_streams(error: io::Error) -> String {
+    format!("cannot make the task's streams: {error}")
 }
 
 fn nonblocking(fd: &OwnedFd) -> io::Result<()> {

@@ -8,6 +8,7 @@ use std::{
 
 use async_trait::async_trait;
 use mesh_executor::{Image, Images};
+use mesh_types::container::Ulimit;
 use nix::sys::{
     signal::{Signal, kill},
     stat::{Mode, SFlag, makedev, mknod},
@@ -67,6 +68,8 @@ fn image() -> String {
         symlink("/../../groups", etc.join("group")).unwrap();
         // Where it leads nothing is, as in images that make it at their start.
         symlink("/run/resolv.conf", etc.join("resolv.conf")).unwrap();
+        symlink("../srv/./site/conf", etc.join("site")).unwrap();
+        symlink("/srv", dir.join("lower/sites")).unwrap();
         let config = serde_json::json!({
             "architecture": "amd64",
             "os": "linux",
@@ -274,6 +277,15 @@ pub(super) async fn containers_have_their_limits() {
     fixture.task.spec.resources.limits.pids = 2;
     let output = fixture.run().await;
     assert!(output.contains("two\n") && !output.contains("three"), "{output}");
+    fixture.end().await;
+    // What the node says of each process holds where the task does not.
+    let limits = "awk '/core file|open files/ {print $(NF-1)}' /proc/self/limits";
+    let mut fixture = Fixture::container(&["sh", "-c", limits]);
+    let limit = |text| Ulimit::parse(text).unwrap();
+    let ulimits = [limit("nofile=100"), limit("core=7")].into();
+    fixture.executor = runtimes(ExecutorConfig { ulimits, ..config(&fixture.dir) });
+    fixture.task.spec.container.ulimits.extend([limit("nofile=50")]);
+    assert_eq!(fixture.run().await, "7\n50\n");
     fixture.end().await;
     // Making a container takes more than this in a second.
     let mut fixture = Fixture::container(&["true"]);

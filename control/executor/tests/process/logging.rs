@@ -16,6 +16,32 @@ fn logged(script: &str, name: &str, options: &[(&str, &str)]) -> Fixture {
     fixture
 }
 
+pub(super) async fn output_is_kept() {
+    let fixture = Fixture::sh("echo out; echo err >&2; printf 'no newline'");
+    fixture.start().await;
+    fixture.code().await;
+    let [_, log] = fixture.executor.logs(fixture.id());
+    let text = fs::read_to_string(log).unwrap();
+    let entries: Vec<serde_json::Value> =
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let has = |stream: &str, log: &str| {
+        entries.iter().any(|entry| entry["stream"] == stream && entry["log"] == log)
+    };
+    assert!(has("stdout", "out\n") && has("stderr", "err\n") && has("stdout", "no newline"));
+    assert!(entries.iter().all(|entry| entry["time"].as_str().unwrap().ends_with('Z')));
+    fixture.end().await;
+    // A flood stays bounded, its end is there, and the task is not held up.
+    let mut fixture = Fixture::sh("seq 1 200000");
+    let limits = ExecutorConfig { log_bytes_max: 100_000, ..config(&fixture.dir) };
+    fixture.executor = runtimes(limits);
+    let output = fixture.run().await;
+    assert!(output.ends_with("200000\n"));
+    for path in fixture.executor.logs(fixture.id()) {
+        assert!(fs::metadata(path).unwrap().len() <= 100_000);
+    }
+    fixture.end().await;
+}
+
 /// The task ends long before its server reads.
 pub(super) async fn a_log_server_gets_all_of_the_output() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -20,7 +20,7 @@ fn volume(name: Option<&str>, target: &str) -> Mount {
     Mount { target: target.into(), read_only: false, source }
 }
 
-fn bind(path: &Path, target: &str) -> Mount {
+pub(super) fn bind(path: &Path, target: &str) -> Mount {
     let source = MountSource::Bind {
         path: path.to_string_lossy().into_owned(),
         propagation: None,

@@ -9,6 +9,9 @@ use thiserror::Error;
 use super::manifest::ManifestError;
 use crate::{Digest, Platform};
 
+/// Characters of a registry's own words that are passed on.
+const MESSAGE_MAX: usize = 300;
+
 /// What can go wrong with a registry.
 #[derive(Debug, Error)]
 pub enum RegistryError {
@@ -157,6 +160,29 @@ impl RegistryError {
     pub(super) fn is_answer(&self) -> bool {
         !matches!(self, Self::Unreachable { .. } | Self::Broken { .. })
     }
+
+    /// One error of two addresses, `before` being that of the one asked first. Both are named. What
+    /// one said is worth more than that the other could not be reached.
+    pub(super) fn beside(self, before: Self) -> Self {
+        let (mut worse, other) = if before.is_answer() { (before, self) } else { (self, before) };
+        match &mut worse {
+            Self::Unreachable { reason: why, .. }
+            | Self::Broken { reason: why, .. }
+            | Self::Answer { reason: why, .. }
+            | Self::Denied { said: why, .. }
+            | Self::Closed { said: why, .. }
+            | Self::Login { said: why, .. }
+            | Self::NotFound { said: why, .. }
+            | Self::TooMany { said: why, .. }
+            | Self::Status { said: why, .. } => *why = format!("{why}; {other}"),
+            // Those of mistakes in settings and images, whoever has them.
+            Self::Setting { .. }
+            | Self::Digest { .. }
+            | Self::Manifest { .. }
+            | Self::Platform { .. } => {}
+        }
+        worse
+    }
 }
 
 fn list(platforms: &[Platform]) -> String {
@@ -176,7 +202,10 @@ pub(super) fn cause(error: &(dyn Error + 'static)) -> String {
         return "it does not speak HTTPS; list the registry as insecure to do without".to_owned();
     }
     if said.contains("certificate") {
-        return format!("{said}; trust its CA, or list the registry as insecure");
+        return format!(
+            "{said}; put its CA's certificate into registry_certs_dir, or list the registry as \
+             insecure"
+        );
     }
     said
 }
@@ -197,8 +226,14 @@ pub(super) fn said(status: StatusCode, body: &[u8]) -> String {
     let errors = serde_json::from_slice::<Errors>(body).ok();
     let said = errors.and_then(|errors| errors.errors.into_iter().next()).map(|one| {
         let code = one.code.to_lowercase().replace('_', " ");
-        let text = if one.message.is_empty() { code } else { format!("{code}: {}", one.message) };
-        text.chars().filter(|c| !c.is_control()).take(300).collect::<String>()
+        let message: String =
+            one.message.chars().filter(|c| !c.is_control()).take(MESSAGE_MAX).collect();
+        // Most messages are the code in other letters, or begin with it.
+        match message.to_lowercase().starts_with(&code) {
+            true => message,
+            false if message.is_empty() => code,
+            false => format!("{code}: {message}"),
+        }
     });
     said.unwrap_or_else(|| status.to_string())
 }
@@ -212,16 +247,45 @@ mod tests {
     #[test]
     fn the_remedy_is_in_the_cause() {
         let cause = |text: &str| cause(&io::Error::other(rustls::Error::General(text.to_owned())));
-        assert!(cause("invalid peer certificate").contains("trust its CA"));
+        assert!(cause("invalid peer certificate").contains("its CA's certificate"));
         let plain = "received corrupt message of type InvalidContentType";
         assert!(cause(plain).contains("does not speak HTTPS"));
+    }
+
+    #[test]
+    fn a_mirror_is_named_beside_its_registry() {
+        let dead = |host: &str| RegistryError::Unreachable {
+            host: host.to_owned(),
+            reason: "Connection refused".to_owned(),
+        };
+        assert_eq!(
+            dead("docker.io").beside(dead("mirror:5000")).to_string(),
+            "cannot reach registry docker.io: Connection refused; \
+             cannot reach registry mirror:5000: Connection refused"
+        );
+        let empty = RegistryError::NotFound {
+            name: "a:1".to_owned(),
+            host: "mirror:5000".to_owned(),
+            said: "manifest unknown".to_owned(),
+        };
+        let both = dead("docker.io").beside(empty);
+        assert!(both.is_answer(), "{both}");
+        assert_eq!(
+            both.to_string(),
+            "a:1 not found in registry mirror:5000: manifest unknown; \
+             cannot reach registry docker.io: Connection refused"
+        );
     }
 
     #[test]
     fn registries_speak_for_themselves() {
         let body =
             br#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest\u001b unknown"}]}"#;
-        assert_eq!(said(StatusCode::NOT_FOUND, body), "manifest unknown: manifest unknown");
+        assert_eq!(said(StatusCode::NOT_FOUND, body), "manifest unknown");
+        let body = br#"{"errors":[{"code":"DENIED","message":"requested access is denied"}]}"#;
+        assert_eq!(said(StatusCode::NOT_FOUND, body), "denied: requested access is denied");
+        let body = br#"{"errors":[{"code":"NAME_UNKNOWN"}]}"#;
+        assert_eq!(said(StatusCode::NOT_FOUND, body), "name unknown");
         assert_eq!(said(StatusCode::NOT_FOUND, b"<html>"), "404 Not Found");
         assert_eq!(said(StatusCode::NOT_FOUND, br#"{"errors":[]}"#), "404 Not Found");
     }

@@ -7,6 +7,7 @@
 //! [`Repository`]: repository::Repository
 
 mod auth;
+mod certs;
 mod endpoint;
 mod error;
 mod manifest;
@@ -17,6 +18,7 @@ mod tls;
 use std::{
     collections::BTreeMap,
     io,
+    path::PathBuf,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -29,12 +31,14 @@ use hyper_util::{
     rt::{TokioExecutor, TokioTimer},
 };
 use rustls::ClientConfig;
-use rustls_pki_types::CertificateDer;
 use tokio::time::timeout;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::auth::fuzz;
-use self::endpoint::Endpoints;
+use self::{
+    certs::Certs,
+    endpoint::{Endpoint, Endpoints},
+};
 pub use self::{error::RegistryError, manifest::ManifestError};
 pub(crate) use self::{
     manifest::{Blob, Manifest, choose},
@@ -59,8 +63,9 @@ pub struct RegistryConfig {
     /// Registries that need no certificate and may speak plain HTTP: `HOST`, `HOST:PORT`, or a
     /// network such as `10.0.0.0/8` for those called by address. This machine always may.
     pub insecure: Vec<String>,
-    /// CAs that are trusted besides the system's.
-    pub roots: Vec<CertificateDer<'static>>,
+    /// Has a directory for each registry with certificates of its own, `HOST[:PORT]/ca.crt`. They
+    /// are read when the registry is asked.
+    pub certs_dir: Option<PathBuf>,
     /// How long a registry may say nothing.
     pub silence: Duration,
     /// How long to wait before each new attempt at what failed halfway; as many attempts as there
@@ -73,7 +78,7 @@ impl Default for RegistryConfig {
         Self {
             mirrors: Vec::new(),
             insecure: Vec::new(),
-            roots: Vec::new(),
+            certs_dir: None,
             silence: Duration::from_secs(30),
             pauses: [1, 2, 4, 8, 15].map(Duration::from_secs).to_vec(),
         }
@@ -95,6 +100,9 @@ pub struct Registry {
     endpoints: Endpoints,
     verified: HttpClient,
     unverified: HttpClient,
+    certs_dir: Option<PathBuf>,
+    /// Clients of registries with certificates of their own, and with which they were made.
+    certified: Mutex<BTreeMap<String, (Certs, HttpClient)>>,
     silence: Duration,
     pauses: Vec<Duration>,
     /// Registries that did not answer a question, and when.
@@ -122,12 +130,36 @@ impl Registry {
     pub fn new(config: &RegistryConfig) -> Result<Self, RegistryError> {
         Ok(Self {
             endpoints: Endpoints::new(config)?,
-            verified: client(tls::verified(&config.roots)?),
+            verified: client(tls::verified(&Certs::default())?),
             unverified: client(tls::unverified()?),
+            certs_dir: config.certs_dir.clone(),
+            certified: Mutex::default(),
             silence: config.silence,
             pauses: config.pauses.clone(),
             silent: Mutex::default(),
         })
+    }
+
+    /// Who speaks to an endpoint.
+    fn client(&self, endpoint: &Endpoint) -> Result<HttpClient, RegistryError> {
+        let host = &endpoint.host;
+        let certs = match &self.certs_dir {
+            _ if !endpoint.verified => return Ok(self.unverified.clone()),
+            Some(all) => Certs::read(&all.join(host))?,
+            None => Certs::default(),
+        };
+        if certs.is_empty() {
+            return Ok(self.verified.clone());
+        }
+        let mut certified = self.certified.lock().unwrap_or_else(PoisonError::into_inner);
+        match certified.get(host) {
+            Some((same, client)) if *same == certs => Ok(client.clone()),
+            _ => {
+                let client = client(tls::verified(&certs)?);
+                certified.insert(host.clone(), (certs, client.clone()));
+                Ok(client)
+            }
+        }
     }
 
     /// What a name means now: the answer to `GET /distribution/NAME/json`. Clients ask before they
@@ -168,7 +200,9 @@ impl Registry {
         let found = repository.manifest(reference.digest()).await?;
         let platforms = match &found.manifest {
             Manifest::List(variants) => {
-                variants.iter().filter_map(|variant| variant.platform.clone()).collect()
+                // One that names none may be for any.
+                let platforms = variants.iter().map(|variant| variant.platform.clone());
+                platforms.collect::<Option<_>>().unwrap_or_default()
             }
             Manifest::Image { config, .. } => vec![repository.config(config).await?.platform],
         };

@@ -189,8 +189,11 @@ impl<'a> Repository<'a> {
                 Err(error) => error,
             };
             tracing::debug!(address = endpoint.base, %error, "registry without an answer");
-            // What a mirror said is worth more than that nobody else could be reached.
-            worst = worst.filter(RegistryError::is_answer).or(Some(error));
+            worst = Some(match worst {
+                Some(before) if self.endpoints[0].mirror => error.beside(before),
+                // The same registry, with and without TLS.
+                _ => error,
+            });
         }
         // There is always an endpoint.
         Err(worst.unwrap_or_else(|| self.unusable("it has no address")))
@@ -292,9 +295,7 @@ impl<'a> Repository<'a> {
         let agent = concat!("mesh/", env!("CARGO_PKG_VERSION"));
         let request = request.header(USER_AGENT, agent).body(body);
         let request = request.map_err(|error| self.unusable(&error.to_string()))?;
-        let registry = self.registry;
-        let client = if endpoint.verified { &registry.verified } else { &registry.unverified };
-        client.request(request).await.map_err(|error| {
+        self.registry.client(endpoint)?.request(request).await.map_err(|error| {
             let (host, reason) = (endpoint.host.clone(), cause(&error));
             if error.is_connect() {
                 RegistryError::Unreachable { host, reason }

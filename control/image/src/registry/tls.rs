@@ -1,5 +1,5 @@
-//! Which certificates are believed: those of the system's CAs and of the settings; for insecure
-//! registries, any.
+//! Which certificates are believed: those of the system's CAs and of the registry's own; where a
+//! registry is insecure, any.
 
 use std::sync::Arc;
 
@@ -12,19 +12,23 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::RegistryError;
+use super::{RegistryError, certs::Certs};
 
 /// TLS for registries that must prove who they are.
-pub(super) fn verified(roots: &[CertificateDer<'static>]) -> Result<ClientConfig, RegistryError> {
+pub(super) fn verified(certs: &Certs) -> Result<ClientConfig, RegistryError> {
     let mut store = RootCertStore::empty();
     // Systems have odd certificates among the good ones, and none is fine for private registries.
     store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    for root in roots {
-        store.add(root.clone()).map_err(|error| setting(&error))?;
-    }
+    store.add_parsable_certificates(certs.roots());
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(|error| setting(&error))?;
-    Ok(builder.with_root_certificates(store).with_no_client_auth())
+    let builder = builder.with_root_certificates(store);
+    match certs.identity()? {
+        Some((chain, key)) => {
+            builder.with_client_auth_cert(chain, key).map_err(|error| setting(&error))
+        }
+        None => Ok(builder.with_no_client_auth()),
+    }
 }
 
 /// TLS for registries that are listed as insecure: nobody else listens, but anybody may speak.
@@ -37,8 +41,8 @@ pub(super) fn unverified() -> Result<ClientConfig, RegistryError> {
 }
 
 fn setting(error: &rustls::Error) -> RegistryError {
-    let (value, why) = (String::new(), error.to_string());
-    RegistryError::Setting { what: "a CA of registries", value, why }
+    let (value, why) = (error.to_string(), "cannot be used".to_owned());
+    RegistryError::Setting { what: "registry certificate:", value, why }
 }
 
 #[derive(Debug)]

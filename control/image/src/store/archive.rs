@@ -17,7 +17,7 @@ use thiserror::Error;
 use tokio::sync::mpsc;
 
 use super::{
-    Inner, LayerError, Store, StoreError,
+    Action, Inner, LayerError, Store, StoreError,
     add::{New, top_of},
     content::{Content, ContentError, Source},
     files::doing,
@@ -122,7 +122,9 @@ impl Store {
         let (spool, found) = read.await.map_err(wrong)??;
         let mut loaded = Vec::new();
         for found in found {
-            loaded.push(self.take_in(&spool, found).await?);
+            let (image, names) = self.take_in(&spool, found).await?;
+            self.0.tell(Action::Load, image.id, None);
+            loaded.push((image, names));
         }
         Ok(loaded)
     }
@@ -248,7 +250,11 @@ impl Saved {
             let json = json.to_string();
             append(&mut archive, name, json.len() as u64, json.as_bytes())?;
         }
-        archive.into_inner()?.flush()
+        archive.into_inner()?.flush()?;
+        for (hold, ..) in &self.images {
+            self.store.tell(Action::Save, hold.key.0, None);
+        }
+        Ok(())
     }
 }
 

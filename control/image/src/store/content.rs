@@ -15,6 +15,7 @@ use crate::{
     Credentials, Digest, Hold, Reference, Registry, RegistryError,
     digest::Hasher,
     registry::{Blob, Manifest},
+    unpack::{CHECK_EVERY, UnpackError, has_room},
 };
 
 /// What an image consists of.
@@ -49,6 +50,9 @@ pub enum ContentError {
     /// The registry that it should go to.
     #[error(transparent)]
     Registry(#[from] RegistryError),
+    /// There is no space for what has to be fetched again.
+    #[error(transparent)]
+    Full(UnpackError),
     /// The disk.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -134,9 +138,17 @@ impl Store {
         let partial = Partial(self.0.files.new_blob());
         let new = &partial.0;
         let mut file = File::create(new).map_err(doing("create", new))?;
-        let mut hasher = Hasher::default();
+        let (mut hasher, mut unchecked) = (Hasher::default(), CHECK_EVERY);
         let come = async {
             while let Some(piece) = download.next().await? {
+                unchecked += piece.len() as u64;
+                if unchecked >= CHECK_EVERY {
+                    unchecked = 0;
+                    if !has_room(&file).map_err(doing("read", new))? {
+                        let full = UnpackError::Full(self.0.files.root().to_owned());
+                        return Err(ContentError::Full(full));
+                    }
+                }
                 hasher.update(&piece);
                 file.write_all(&piece).map_err(doing("write", new))?;
             }

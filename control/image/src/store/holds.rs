@@ -22,11 +22,19 @@ use crate::{Digest, Image, Progress};
 pub(super) struct Holds {
     next: u64,
     /// Who uses an image.
-    images: BTreeMap<(Digest, u64), String>,
+    images: BTreeMap<(Digest, u64), Holder>,
     /// When images were let go, since somebody looked.
     released: BTreeMap<Digest, Timestamp>,
     /// What pulls need or make: layers by the digest of their archive, and blobs.
     content: BTreeMap<Digest, (usize, Arc<Slot>)>,
+}
+
+/// Who uses an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Holder {
+    pub(super) name: String,
+    /// It runs no more.
+    pub(super) ended: bool,
 }
 
 /// Where pulls of the same content meet: one of them does the work.
@@ -55,12 +63,15 @@ impl Slot {
 impl Holds {
     pub(super) fn add(&mut self, id: Digest, holder: &str) -> (Digest, u64) {
         self.next += 1;
-        self.images.insert((id, self.next), holder.to_owned());
+        let holder = Holder { name: holder.to_owned(), ended: false };
+        self.images.insert((id, self.next), holder);
         (id, self.next)
     }
 
-    pub(super) fn holder(&self, id: Digest) -> Option<String> {
-        self.images.range((id, 0)..=(id, u64::MAX)).next().map(|(_, holder)| holder.clone())
+    /// Somebody who uses the image, one who runs if there is any.
+    pub(super) fn holder(&self, id: Digest) -> Option<Holder> {
+        let holders = self.images.range((id, 0)..=(id, u64::MAX)).map(|(_, holder)| holder);
+        holders.min_by_key(|holder| holder.ended).cloned()
     }
 
     pub(super) fn uses(&self) -> BTreeMap<Digest, usize> {
@@ -93,6 +104,13 @@ impl Hold {
     /// The image that is held.
     pub fn image(&self) -> Option<Image> {
         self.store.image(&self.store.now(), self.key.0)
+    }
+
+    /// Whoever holds the image has ended: a person may now remove it by force.
+    pub fn ended(&self) {
+        if let Some(holder) = self.store.holds().images.get_mut(&self.key) {
+            holder.ended = true;
+        }
     }
 }
 

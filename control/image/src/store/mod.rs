@@ -9,6 +9,7 @@ mod add;
 mod archive;
 mod collect;
 mod content;
+mod events;
 mod files;
 mod holds;
 mod layer;
@@ -32,6 +33,7 @@ pub use self::{
     archive::{LoadError, Saved},
     collect::{Collected, Keep},
     content::{ContentError, Source},
+    events::{Action, Event},
     holds::Hold,
     layer::LayerError,
     pull::PullError,
@@ -39,6 +41,7 @@ pub use self::{
     state::{RemoveError, Removed},
 };
 use self::{
+    events::Listener,
     files::{Files, doing},
     holds::Holds,
     state::{State, Tree},
@@ -60,6 +63,7 @@ struct Inner {
     next_tree: AtomicU64,
     limits: Limits,
     keep: Keep,
+    listener: Listener,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -160,6 +164,7 @@ impl Store {
             now: RwLock::new(Arc::new(Snapshot { state, configs })),
             writer: Mutex::default(),
             holds: Mutex::default(),
+            listener: Listener::default(),
         })))
     }
 
@@ -234,19 +239,15 @@ impl Store {
     pub async fn tag(&self, id: Digest, name: &Reference) -> Result<(), StoreError> {
         let name = name.tagged().unwrap_or_else(|| name.clone());
         self.blocking(move |inner| {
-            inner.change(|now| {
-                if !now.state.images.contains_key(&id) {
-                    return Err(RemoveError::NotFound(id.to_string()).into());
-                }
-                now.state.tag(id, &name);
-                Ok(())
-            })
+            inner.tag(id, &name)?;
+            inner.tell(Action::Tag, id, Some(&name));
+            Ok(())
         })
         .await
     }
 
     /// Takes a name from an image. The image goes with its last name, and with its id; `force` lets
-    /// an id remove several names.
+    /// an id remove several names, and takes the image from those who have ended.
     ///
     /// # Errors
     /// [`RemoveError`] says why it stays.
@@ -306,6 +307,16 @@ impl Inner {
         Ok(changed)
     }
 
+    fn tag(&self, id: Digest, name: &Reference) -> Result<(), StoreError> {
+        self.change(|now| {
+            if !now.state.images.contains_key(&id) {
+                return Err(RemoveError::NotFound(id.to_string()).into());
+            }
+            now.state.tag(id, name);
+            Ok(())
+        })
+    }
+
     fn remove(&self, name: &str, force: bool) -> Result<Vec<Removed>, StoreError> {
         self.remove_from(|state, holds| Ok(state.remove(name, force, |id| holds.holder(id))?))
     }
@@ -316,7 +327,8 @@ impl Inner {
         take: impl FnOnce(&mut State, &Holds) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let one = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = Snapshot::clone(&self.now());
+        let before = self.now();
+        let mut next = Snapshot::clone(&before);
         // As long as this is locked, nobody can hold what goes; afterwards it is not there.
         let holds = self.holds();
         let removed = take(&mut next.state, &holds)?;
@@ -324,6 +336,7 @@ impl Inner {
         let trees = next.state.sweep(|layer| holds.is_claimed(layer));
         self.publish(next.clone());
         drop(holds);
+        self.tell_removed(&before, &next.state);
         // On a full disk there is room for the state only once the files are gone. A state that
         // names what is not there is understood.
         let written = self.files.write_state(&next.state);
@@ -452,7 +465,7 @@ mod tests {
         let store = Store::open(directory.path()).unwrap();
         let layer = store.find("a:1").unwrap().layers.remove(0);
         let hold = store.hold(id, "container web.1").unwrap();
-        let error = store.remove("a:1", true).await.unwrap_err();
+        let error = store.remove(&id.hex(), true).await.unwrap_err();
         assert!(error.to_string().contains("used by container web.1"), "{error}");
         store.tag(id, &"b".parse().unwrap()).await.unwrap();
         assert_eq!(store.remove("a:1", false).await.unwrap().len(), 1);

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    Store, StoreError,
+    Action, Store, StoreError,
     add::{New, top_of},
     holds::{Claim, Slot},
     layer::{Job, LayerError},
@@ -101,21 +101,17 @@ impl Store {
         let claim = Claim::new(self.0.clone());
         let slot = claim.take(digest);
         let pull = Pull { store: self, claim, slot, repository, reference, platform, progress };
-        if let Some(image) = pull.present(digest).await? {
-            return Ok(image);
+        let present = pull.present(digest).await?;
+        // What a digest names is not asked for again: that is no news.
+        let is_news = present.is_none() || reference.digest().is_none();
+        let image = match present {
+            Some(image) => image,
+            None => pull.in_turn(digest).await?,
+        };
+        if is_news {
+            self.0.tell(Action::Pull, image.id, Some(reference));
         }
-        // Who comes second finds the image, unless the first one failed or wanted another platform.
-        let _turn = pull.slot.turn(|theirs| drop(progress.send_replace(theirs.clone()))).await;
-        if let Some(image) = pull.present(digest).await? {
-            return Ok(image);
-        }
-        let mut done = pull.run(digest).await;
-        for all in [false, true] {
-            if done.as_ref().is_err_and(PullError::is_full) && self.make_room(all).await? {
-                done = pull.run(digest).await;
-            }
-        }
-        done
+        Ok(image)
     }
 }
 
@@ -145,7 +141,26 @@ impl Pull<'_> {
             return Ok(image);
         }
         // It may have been removed just now: then it is pulled again.
-        Ok(self.store.tag(id, &tag).await.ok().and_then(|()| self.store.get(&tag)))
+        let name = tag.clone();
+        let tagged = self.store.blocking(move |inner| inner.tag(id, &name)).await;
+        Ok(tagged.ok().and_then(|()| self.store.get(&tag)))
+    }
+
+    /// Fetches it, unless somebody else does.
+    async fn in_turn(&self, digest: Digest) -> Result<Image, PullError> {
+        let show = |theirs: &Progress| drop(self.progress.send_replace(theirs.clone()));
+        let _turn = self.slot.turn(show).await;
+        // Who comes second finds the image, unless the first one failed or wanted another platform.
+        if let Some(image) = self.present(digest).await? {
+            return Ok(image);
+        }
+        let mut done = self.run(digest).await;
+        for all in [false, true] {
+            if done.as_ref().is_err_and(PullError::is_full) && self.store.make_room(all).await? {
+                done = self.run(digest).await;
+            }
+        }
+        done
     }
 
     async fn run(&self, digest: Digest) -> Result<Image, PullError> {

@@ -4,7 +4,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
 
 use super::{
-    Store,
+    Action, Store,
     content::{ContentError, Source},
     holds::Claim,
 };
@@ -94,6 +94,7 @@ impl Store {
             })
         })
         .await?;
+        self.0.tell(Action::Push, image.id, Some(reference));
         Ok(Pushed { digest: content.digest, size: content.manifest.len() })
     }
 }

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::holds::Holder;
 use crate::{Digest, Platform, Reference};
 
 /// All that is kept over a restart.
@@ -81,6 +82,17 @@ pub enum RemoveError {
          repositories", .0.short()
     )]
     Named(Digest),
+    /// Somebody uses it who would not notice its removal.
+    #[error(
+        "conflict: unable to delete {} (must be forced) - image is being used by {holder}",
+        .id.short()
+    )]
+    Used {
+        /// The image.
+        id: Digest,
+        /// Who uses it.
+        holder: String,
+    },
     /// Somebody runs it.
     #[error(
         "conflict: unable to delete {} (cannot be forced) - image is being used by {holder}",
@@ -141,12 +153,14 @@ impl State {
         }
     }
 
-    /// Takes a name from an image, and the image with its last name. `holder` says who uses one.
+    /// Takes a name from an image, and the image with its last name. `holder` says who uses one. As
+    /// in Docker, force takes the last name of an image that runs, and only that; an image whose
+    /// users have ended goes.
     pub(super) fn remove(
         &mut self,
         name: &str,
         force: bool,
-        holder: impl Fn(Digest) -> Option<String>,
+        holder: impl Fn(Digest) -> Option<Holder>,
     ) -> Result<Vec<Removed>, RemoveError> {
         let reference = name.parse::<Reference>().ok();
         let by_name = reference.and_then(|reference| Some((self.get(&reference)?, reference)));
@@ -156,6 +170,7 @@ impl State {
         let record = id.and_then(|id| self.images.get_mut(&id));
         let (Some(id), Some(record)) = (id, record) else { return Err(not_found()) };
 
+        let named = by_name.is_some();
         let mut names: BTreeSet<_> =
             record.repo_tags.union(&record.repo_digests).cloned().collect();
         if let Some((_, reference)) = by_name {
@@ -174,13 +189,17 @@ impl State {
             }
         }
         let last = names.len() == record.repo_tags.len() + record.repo_digests.len();
-        if let Some(holder) = holder(id).filter(|_| last) {
-            return Err(RemoveError::Held { id, holder });
+        let holder = holder(id).filter(|_| last);
+        let runs = holder.as_ref().is_some_and(|holder| !holder.ended);
+        match holder.map(|holder| holder.name) {
+            Some(holder) if runs && !named => return Err(RemoveError::Held { id, holder }),
+            Some(holder) if !force => return Err(RemoveError::Used { id, holder }),
+            _ => {}
         }
         record.repo_tags.retain(|tag| !names.contains(tag));
         record.repo_digests.retain(|digest| !names.contains(digest));
         let mut removed: Vec<_> = names.into_iter().map(Removed::Untagged).collect();
-        if last {
+        if last && !runs {
             self.images.remove(&id);
             removed.push(Removed::Deleted(id));
         }
@@ -233,7 +252,7 @@ mod tests {
         State { images, ..State::default() }
     }
 
-    fn nobody(_: Digest) -> Option<String> {
+    fn nobody(_: Digest) -> Option<Holder> {
         None
     }
 
@@ -296,12 +315,25 @@ mod tests {
 
     #[test]
     fn who_uses_an_image_keeps_it() {
-        let mut state = state(vec![(b"a", record("linux/amd64", &["n:1", "n:2"], &[]))]);
-        let used = |_| Some("container web.1".to_owned());
-        assert!(state.remove("n:1", false, used).is_ok());
-        let error = state.remove("n:2", true, used).unwrap_err();
-        assert!(error.to_string().ends_with("image is being used by container web.1"), "{error}");
-        assert_eq!(state.find("n:2"), Some(Digest::of(b"a")));
+        let id = Digest::of(b"a");
+        let full = state(vec![(b"a", record("linux/amd64", &["n:1", "n:2"], &[]))]);
+        let user = |ended| move |_| Some(Holder { name: "task web.1".to_owned(), ended });
+        for (name, ended, why) in [
+            ("n:2", false, "(must be forced) - image is being used by task web.1"),
+            ("n:2", true, "(must be forced) - image is being used by task web.1"),
+            (&id.hex(), false, "(cannot be forced) - image is being used by task web.1"),
+            (&id.hex(), true, "(must be forced) - image is being used by task web.1"),
+        ] {
+            let mut state = full.clone();
+            assert!(state.remove("n:1", false, user(ended)).is_ok());
+            let error = state.remove(name, false, user(ended)).unwrap_err().to_string();
+            assert!(error.ends_with(why), "{name}, {ended}: {error}");
+            assert_eq!(state.find("n:2"), Some(id));
+            let forced = state.remove(name, true, user(ended));
+            assert_eq!(forced.is_err(), why.starts_with("(cannot"), "{name}, {ended}");
+            // What runs may lose its image's name, not the image.
+            assert_eq!(state.images.contains_key(&id), !ended, "{name}");
+        }
     }
 
     #[test]

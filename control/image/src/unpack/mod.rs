@@ -34,7 +34,7 @@ use self::{entries::Entries, tree::Tree};
 use crate::{Digest, digest::Hasher};
 
 /// How often the disk is asked for its free space, in bytes of the archive.
-const CHECK_EVERY: u64 = 8 << 20;
+pub(crate) const CHECK_EVERY: u64 = 8 << 20;
 /// Bytes that are decompressed at a time, and how many times ahead of the files.
 const PIECE: usize = 128 << 10;
 const PIECES_AHEAD: usize = 8;

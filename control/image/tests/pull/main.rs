@@ -12,11 +12,12 @@ use std::{
     fs,
     os::unix::fs::MetadataExt as _,
     path::Path,
+    sync::mpsc,
     time::{Duration, Instant},
 };
 
 use mesh_image::{
-    Credentials, Image, Keep, LayerState, Limits, Platform, Progress, PullError, Reference,
+    Action, Credentials, Image, Keep, LayerState, Limits, Platform, Progress, PullError, Reference,
     Registry, RegistryConfig, Store,
 };
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
@@ -121,6 +122,25 @@ async fn an_image_is_pulled_once() {
     assert_eq!((again.id, again.layers), (image.id, image.layers));
     assert!(made.layers.iter().all(|layer| server.asked_for(*layer) == 1));
     assert_eq!((node.count("l"), node.count("blobs"), node.count("tmp")), (2, 4, 0));
+}
+
+/// As in Docker: also of one that is up to date, but not of one that can be no other.
+#[tokio::test]
+async fn a_pull_is_told() {
+    let (server, node) = (Server::start(), Node::new());
+    let made = push(&server, "v1", &[Layer::of(&[("a", b"")])]);
+    let (tell, told) = mpsc::channel();
+    node.store.listen(move |event| {
+        let name = event.name.map(ToString::to_string).unwrap_or_default();
+        tell.send((event.action, event.id, name)).unwrap();
+    });
+    let (tag, digest) = ("a:v1".to_owned(), format!("a@{}", made.manifest));
+    for name in [&digest, &tag, &tag, &digest] {
+        node.pull(&server, name).await.unwrap();
+    }
+    let pulled = |name| (Action::Pull, made.config, named(&server, name).to_string());
+    let told: Vec<_> = told.try_iter().collect();
+    assert_eq!(told, [pulled(&digest), pulled(&tag), pulled(&tag)]);
 }
 
 #[tokio::test]

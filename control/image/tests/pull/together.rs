@@ -1,7 +1,5 @@
 //! Pulls and removals at the same time.
 
-use std::sync::mpsc;
-
 use tokio::join;
 
 use super::*;

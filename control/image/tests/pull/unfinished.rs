@@ -7,6 +7,8 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
+use mesh_image::Source;
+
 use super::*;
 use crate::server::{Answer, Request};
 
@@ -173,4 +175,32 @@ async fn a_full_disk_loses_what_nobody_needs_and_no_more() {
     assert!(error.contains("almost full"), "{error}");
     until(|| node.count("l") == 3 && node.count("tmp") == 0).await;
     assert!(second.layers.iter().all(|layer| layer.is_dir()));
+}
+
+/// What `save` fetches again is small enough to fit, but the rest of the disk is for others.
+#[tokio::test]
+async fn what_was_dropped_comes_back_only_where_there_is_room() {
+    let (server, disk) = (Server::start(), Disk::of("6m"));
+    let directory = tempfile::tempdir_in(disk.0.path()).unwrap();
+    let keep = Keep { unused: None, free_percent: 100 };
+    let store = Store::with_rules(directory.path(), Limits::default(), keep).unwrap();
+    let node = Node::with_store(directory, store);
+    push(&server, "v1", &[Layer::of(&[("a", b"")])]);
+    let image = node.pull(&server, "a:v1").await.unwrap();
+    node.store.keep(image.id).await.unwrap();
+    assert!(node.store.collect().await.unwrap().compressed > 0);
+
+    let ballast = disk.0.path().join("ballast");
+    let mut file = fs::File::create(&ballast).unwrap();
+    let written = std::io::copy(&mut std::io::repeat(0), &mut file).unwrap_err();
+    assert_eq!(written.kind(), std::io::ErrorKind::StorageFull);
+    file.set_len(file.metadata().unwrap().len() - (128 << 10)).unwrap();
+    let names = [named(&server, "a:v1").to_string()];
+    let (registry, credentials) = (&node.registry, &Credentials::Anonymous);
+    let save = || node.store.save(&names, Source { registry, credentials, known_to: None });
+    let error = save().await.unwrap_err().to_string();
+    assert!(error.contains("almost full"), "{error}");
+    drop(file);
+    fs::remove_file(ballast).unwrap();
+    save().await.unwrap();
 }

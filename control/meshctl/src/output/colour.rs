@@ -46,7 +46,10 @@ impl Tint {
                 | "Starting",
             ) => Some(Self::Between),
             ("Replicas", counts) => {
-                let (running, wanted) = counts.split_once('/')?;
+                // A job is judged by what it has completed.
+                let of_job =
+                    cell.split_once(" completed").and_then(|(all, _)| all.rsplit('(').next());
+                let (running, wanted) = of_job.unwrap_or(counts).split_once('/')?;
                 Some(if running == wanted { Self::Good } else { Self::Between })
             }
             _ => None,
@@ -99,6 +102,7 @@ mod tests {
         assert_eq!(tint("Status", "Ready"), Some(Tint::Good));
         assert_eq!(tint("CurrentState", "Failed 3 seconds ago"), Some(Tint::Bad));
         assert_eq!(tint("Replicas", "2/3"), Some(Tint::Between));
+        assert_eq!(tint("Replicas", "0/2 (3/3 completed)"), Some(Tint::Good));
         assert_eq!(tint("Replicas", "3/3"), Some(Tint::Good));
         assert_eq!((tint("Name", "Ready"), tint("Error", "")), (None, None));
         assert_eq!(Tint::Good.paint("x"), "\u{1b}[32mx\u{1b}[0m");

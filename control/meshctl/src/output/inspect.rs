@@ -93,7 +93,7 @@ fn names(json: &Value, into: &mut BTreeSet<String>) {
 const KNOWN: &str = "
     ID Version Index CreatedAt UpdatedAt Created Name Labels Spec PreviousSpec
     Endpoint UpdateStatus ServiceStatus JobStatus State StartedAt CompletedAt Message
-    RunningTasks DesiredTasks CompletedTasks JobIteration LastExecution
+    RunningTasks DesiredTasks CompletedTasks JobIteration LastExecution TotalTasks FailedTasks
     TaskTemplate Mode Replicated Replicas Global ReplicatedJob GlobalJob MaxConcurrent
     TotalCompletions UpdateConfig RollbackConfig Parallelism Delay FailureAction Monitor
     MaxFailureRatio Order Networks EndpointSpec Ports Protocol TargetPort PublishedPort
@@ -103,6 +103,7 @@ const KNOWN: &str = "
     StartPeriod StartInterval Hosts DNSConfig Nameservers Search Options Secrets Configs
     Isolation Init Sysctls CapabilityAdd CapabilityDrop Ulimits OomScoreAdj
     Resources Limits Reservations NanoCPUs MemoryBytes Pids GenericResources
+    NamedResourceSpec DiscreteResourceSpec Kind Value
     RestartPolicy Condition MaxAttempts Window Placement Constraints Preferences Spread
     SpreadDescriptor MaxReplicas Platforms Architecture OS Target Aliases DriverOpts
     ForceUpdate Runtime LogDriver

@@ -11,6 +11,7 @@ use std::io::{self, Write as _};
 
 use anyhow::{Context, Result};
 use jiff::{Timestamp, Unit};
+use mesh_types::whole;
 use serde::Serialize;
 
 pub(crate) use colour::{Tint, on_stdout};
@@ -42,7 +43,7 @@ pub(crate) fn error_text(err: &anyhow::Error) -> String {
     if err.is::<crate::client::Refused>() {
         err.to_string()
     } else {
-        format!("{} {err:#}", colour::on_stderr(Tint::Bad, "error:"))
+        format!("{} {}", colour::on_stderr(Tint::Bad, "error:"), whole(err))
     }
 }
 

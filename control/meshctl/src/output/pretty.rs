@@ -1,6 +1,7 @@
 //! `inspect --pretty`: the stock CLI's screens, which are templates there too.
 
 use anyhow::Result;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
 use super::{say, template::Template};
@@ -54,7 +55,15 @@ Labels:
  {{$k}}{{if $v}}={{$v}}{{end}}
 {{- end}}{{end}}
 Service Mode:   {{if .Spec.Mode.Replicated}}Replicated
- Replicas:      {{.Spec.Mode.Replicated.Replicas}}{{else}}Global{{end}}
+ Replicas:      {{.Spec.Mode.Replicated.Replicas}}
+{{- else}}{{if .Spec.Mode.ReplicatedJob}}Replicated Job
+ Max Concurrent: {{.Spec.Mode.ReplicatedJob.MaxConcurrent}}
+{{- else}}Global{{if .JobStatus}} Job{{end}}{{end}}{{end}}
+{{- with .JobStatus}}
+ Last Run:      {{.LastExecution}}
+ Completed:     {{.CompletedTasks}} of {{.TotalTasks}}
+ Failed:        {{.FailedTasks}}
+{{- end}}
 {{- if .UpdateStatus}}
 UpdateStatus:
  State:         {{.UpdateStatus.State}}
@@ -94,6 +103,30 @@ ContainerSpec:
 {{- if .Dir}}
  Dir:           {{.Dir}}
 {{- end}}
+{{- if .Init}}
+ Init:          {{.Init}}
+{{- end}}
+{{- if .User}}
+ User:          {{.User}}
+{{- end}}
+{{- if or .CapabilityAdd .CapabilityDrop}}
+Capabilities:
+{{- with .CapabilityAdd}}
+ Add:           {{join . \", \"}}
+{{- end}}
+{{- with .CapabilityDrop}}
+ Drop:          {{join . \", \"}}
+{{- end}}{{end}}
+{{- if .Sysctls}}
+SysCtls:
+{{- range $k, $v := .Sysctls}}
+ {{$k}}: {{$v}}
+{{- end}}{{end}}
+{{- if .Ulimits}}
+Ulimits:
+{{- range .Ulimits}}
+ {{.Name}}: {{.Soft}}:{{.Hard}}
+{{- end}}{{end}}
 {{- if .Mounts}}
 Mounts:
 {{- range .Mounts}}
@@ -102,7 +135,47 @@ Mounts:
   ReadOnly:     {{if .ReadOnly}}true{{else}}false{{end}}
   Type:         {{.Type}}
 {{- end}}{{end}}
+{{- if .Configs}}
+Configs:
+{{- range .Configs}}
+ Target:        {{with .File}}{{.Name}}{{end}}
+  Source:       {{.ConfigName}}
+{{- end}}{{end}}
+{{- if .Secrets}}
+Secrets:
+{{- range .Secrets}}
+ Target:        {{with .File}}{{.Name}}{{end}}
+  Source:       {{.SecretName}}
+{{- end}}{{end}}
+{{- with .Healthcheck}}
+Healthcheck:
+{{- with .Test}}
+ Test:          {{join . \" \"}}
 {{- end}}
+{{- with .Interval}}
+ Interval:      {{.}}
+{{- end}}
+{{- with .Timeout}}
+ Timeout:       {{.}}
+{{- end}}
+{{- with .Retries}}
+ Retries:       {{.}}
+{{- end}}
+{{- with .StartPeriod}}
+ Start period:  {{.}}
+{{- end}}
+{{- with .StartInterval}}
+ Start interval: {{.}}
+{{- end}}{{end}}
+{{- end}}
+{{- with .Spec.TaskTemplate.LogDriver}}
+Log Driver:
+ Name:          {{.Name}}
+{{- with .Options}}
+ LogOpts:
+{{- range $k, $v := .}}
+  {{$k}}: {{$v}}
+{{- end}}{{end}}{{end}}
 {{- with .Spec.TaskTemplate.Resources}}{{if or .Reservations .Limits}}
 Resources:
 {{- with .Reservations}}
@@ -141,11 +214,31 @@ Ports:
 {{- end}}{{end}}
 ";
 
+const PAYLOAD: &str = "\
+ID:              {{.ID}}
+Name:            {{.Spec.Name}}
+{{- if .Spec.Labels}}
+Labels:
+{{- range $k, $v := .Spec.Labels}}
+ - {{$k}}{{if $v}}={{$v}}{{end}}
+{{- end}}{{end}}
+{{- with .Spec.Driver}}
+Driver:          {{.Name}}
+{{- end}}
+Created at:      {{.CreatedAt}}
+Updated at:      {{.UpdatedAt}}
+{{- with .Spec.Data}}
+Data:
+{{.}}
+{{- end}}
+";
+
 /// Whose screen.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Screen {
     Node,
     Service,
+    Payload,
 }
 
 /// Prints objects for people.
@@ -153,12 +246,25 @@ pub(crate) fn pretty(objects: &[Value], screen: Screen) -> Result<()> {
     let text = match screen {
         Screen::Node => NODE,
         Screen::Service => SERVICE,
+        Screen::Payload => PAYLOAD,
     };
     let template: Template = text.parse().map_err(anyhow::Error::msg)?;
     objects
         .iter()
         .try_for_each(|one| say(template.render(&readable(one)).map_err(anyhow::Error::msg)?))
 }
+
+/// Fields in nanoseconds.
+const DURATIONS: [&str; 8] = [
+    "Delay",
+    "Interval",
+    "Monitor",
+    "StartInterval",
+    "StartPeriod",
+    "StopGracePeriod",
+    "Timeout",
+    "Window",
+];
 
 /// Fields in nanoseconds, of CPUs and of bytes, as people read them.
 fn readable(object: &Value) -> Value {
@@ -167,9 +273,10 @@ fn readable(object: &Value) -> Value {
             let mut made: serde_json::Map<String, Value> = fields
                 .iter()
                 .map(|(key, field)| match (&key[..], field.as_u64()) {
-                    ("Delay" | "Monitor" | "Window" | "StopGracePeriod", Some(nanos)) => {
-                        (key.clone(), Value::from(seconds(nanos)))
+                    (key, Some(nanos)) if DURATIONS.contains(&key) => {
+                        (key.to_owned(), Value::from(seconds(nanos)))
                     }
+                    ("Data", None) => (key.clone(), Value::from(text(field))),
                     _ => (key.clone(), readable(field)),
                 })
                 .collect();
@@ -186,6 +293,12 @@ fn readable(object: &Value) -> Value {
         Value::Array(items) => items.iter().map(readable).collect(),
         other => other.clone(),
     }
+}
+
+/// What is in a config.
+fn text(field: &Value) -> String {
+    let bytes = BASE64_STANDARD.decode(field.as_str().unwrap_or_default()).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 fn seconds(nanos: u64) -> String {
@@ -245,6 +358,43 @@ mod tests {
             assert!(text.contains(line), "{line:?} is not in\n{text}");
         }
         assert!(!text.contains("no value") && !text.contains("UpdateStatus"), "{text}");
+    }
+
+    #[test]
+    fn what_a_container_is_given_is_shown() {
+        let service = json!({"ID": "s1", "Spec": {"Name": "web", "Mode": {"Global": {}},
+            "TaskTemplate": {
+                "ContainerSpec": {"Image": "nginx", "User": "app:web", "Init": true,
+                    "CapabilityAdd": ["CAP_NET_ADMIN", "CAP_CHOWN"], "Sysctls": {"a.b": "1"},
+                    "Ulimits": [{"Name": "nofile", "Soft": 1, "Hard": -1}],
+                    "Configs": [{"ConfigName": "site-2", "File": {"Name": "/etc/site"}}],
+                    "Secrets": [{"SecretName": "key-3", "File": {"Name": "key"}}],
+                    "Healthcheck": {"Test": ["CMD-SHELL", "true"], "Interval": 2_000_000_000_u64,
+                        "Retries": 4}},
+                "LogDriver": {"Name": "syslog", "Options": {"tag": "web"}}}},
+            "Endpoint": {"Spec": {}}});
+        let text = shown(&service, SERVICE);
+        for lines in [
+            " Image:         nginx\n Init:          true\n User:          app:web\nCapabilities:\n",
+            " Add:           CAP_NET_ADMIN, CAP_CHOWN\nSysCtls:\n a.b: 1\nUlimits:\n nofile: 1:-1\n",
+            "Configs:\n Target:        /etc/site\n  Source:       site-2\n",
+            "Secrets:\n Target:        key\n  Source:       key-3\nHealthcheck:\n",
+            " Test:          CMD-SHELL true\n Interval:      2s\n Retries:       4\nLog Driver:\n",
+            " Name:          syslog\n LogOpts:\n  tag: web\nEndpoint Mode:  vip\n",
+        ] {
+            assert!(text.contains(lines), "{lines:?} is not in\n{text}");
+        }
+        assert!(!text.contains("no value"), "{text}");
+    }
+
+    #[test]
+    fn configs_are_shown_with_what_is_in_them() {
+        let config = json!({"ID": "c1", "CreatedAt": "t", "UpdatedAt": "u",
+            "Spec": {"Name": "site", "Labels": {}, "Data": "eD0xCg=="}});
+        let text = shown(&config, PAYLOAD);
+        assert!(text.ends_with("Updated at:      u\nData:\nx=1\n\n"), "{text:?}");
+        let secret = json!({"ID": "s1", "CreatedAt": "t", "UpdatedAt": "u", "Spec": {"Name": "k"}});
+        assert!(shown(&secret, PAYLOAD).ends_with("Updated at:      u\n"));
     }
 
     #[test]

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use mesh_api::{NetworkTarget, Port};
+use mesh_api::{NetworkTarget, Platform, Port};
 use serde_json::{Map, Value, json};
 
 use super::{
-    create::{EndpointMode, RUNTIME_LABEL, resolved},
+    flags::{key_values, words},
     health::HealthArgs,
-    key_values,
+    image::resolved,
     log_driver::LogArgs,
-    publish,
+    publish::{self, EndpointMode},
     restart::RestartArgs,
-    update::{list, object, words},
+    spec::{RUNTIME_LABEL, list, object},
 };
 use crate::client::{Client, escape};
 
@@ -24,6 +24,9 @@ pub(super) struct ChangeArgs {
     /// The image, a mere label for processes
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
+    /// What machines it is for, once that is known.
+    #[arg(skip)]
+    platforms: Vec<Platform>,
     /// What the command's words are given to, as one text with a shell's quotes; empty: nothing
     #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
@@ -58,8 +61,9 @@ pub(super) struct ChangeArgs {
     /// Publish a port, as `service create --publish` (may be repeated)
     #[arg(long, value_parser = publish::parse, value_name = "PORT")]
     publish_add: Vec<Vec<Port>>,
-    /// Publish no more what goes to a target port: TARGET[/PROTOCOL] (may be repeated)
-    #[arg(long, value_parser = publish::parse, value_name = "TARGET")]
+    /// Publish no more what goes to a target port, or of that one port alone:
+    /// [PUBLISHED:]TARGET[/PROTOCOL] (may be repeated)
+    #[arg(long, value_parser = publish::parse, value_name = "PORT")]
     publish_rm: Vec<Vec<Port>>,
     /// How its name resolves
     #[arg(long, value_enum)]
@@ -78,7 +82,7 @@ impl ChangeArgs {
         let mut ids = Networks::new();
         for name in added.chain(&self.network_rm) {
             let network: mesh_api::Network =
-                client.get(&format!("/networks/{}", escape(name))).await?;
+                client.get(&format!("/networks/{}?scope=swarm", escape(name))).await?;
             ids.insert(name.clone(), network.id);
         }
         Ok(ids)
@@ -110,7 +114,8 @@ impl ChangeArgs {
         let found: Value = client.get(&format!("/services/{}", escape(service))).await?;
         let labels = &found["Spec"]["TaskTemplate"]["ContainerSpec"]["Labels"];
         if labels[RUNTIME_LABEL] != "process" {
-            self.image = Some(resolved(client, image).await);
+            let (image, platforms) = resolved(client, image).await;
+            (self.image, self.platforms) = (Some(image), platforms);
         }
         Ok(())
     }
@@ -144,6 +149,15 @@ impl ChangeArgs {
         if !given.is_empty() {
             object(spec, &["TaskTemplate", "ContainerSpec"])?.extend(given);
         }
+        if !self.platforms.is_empty() {
+            let placement = object(spec, &["TaskTemplate", "Placement"])?;
+            placement.insert("Platforms".into(), json!(self.platforms));
+        } else if self.image.is_some()
+            && let Some(Value::Object(placement)) = spec.pointer_mut("/TaskTemplate/Placement")
+        {
+            // They were those of another image.
+            placement.remove("Platforms");
+        }
         Ok(())
     }
 
@@ -166,21 +180,35 @@ impl ChangeArgs {
     fn publish(&self, have: &mut Vec<Value>) -> Result<()> {
         // What is left out means tcp.
         let protocol = |port: &Value| port["Protocol"].as_str().unwrap_or("tcp").to_owned();
-        let removed = |port: &Value| {
-            self.publish_rm
-                .iter()
-                .flatten()
-                .any(|rm| port["TargetPort"] == rm.target_port && protocol(port) == rm.protocol)
-        };
-        have.retain(|port| !removed(port));
+        for rm in self.publish_rm.iter().flatten() {
+            let removed = |port: &Value| {
+                port["TargetPort"] == rm.target_port
+                    && protocol(port) == rm.protocol
+                    && (rm.published_port == 0 || port["PublishedPort"] == rm.published_port)
+            };
+            let before = have.len();
+            have.retain(|port| !removed(port));
+            if have.len() == before {
+                let (target, protocol) = (rm.target_port, &rm.protocol);
+                let published = match rm.published_port {
+                    0 => String::new(),
+                    port => format!("{port}:"),
+                };
+                // No error: who says it twice has what they want.
+                eprintln!("warning: the service does not publish {published}{target}/{protocol}");
+            }
+        }
         for port in self.publish_add.iter().flatten() {
             let port = serde_json::to_value(port).context("cannot write a port")?;
             let same = |other: &Value| {
                 let keys = ["TargetPort", "PublishedPort"];
                 keys.iter().all(|key| other[key] == port[key]) && protocol(other) == protocol(&port)
             };
-            if !have.iter().any(same) {
-                have.push(port);
+            let on_host = |port: &Value| port["PublishMode"] == "host";
+            match have.iter_mut().find(|other| same(other)) {
+                Some(other) if on_host(other) != on_host(&port) => *other = port,
+                Some(_) => {}
+                None => have.push(port),
             }
         }
         Ok(())
@@ -258,6 +286,27 @@ mod tests {
     }
 
     #[test]
+    fn platforms_are_those_of_the_image() {
+        let spec = |platforms: Value| json!({"TaskTemplate": {"Placement": platforms}});
+        let before = spec(json!({"Platforms": [{"OS": "linux"}], "MaxReplicas": 1}));
+        assert_eq!(
+            changed("--hostname h", before.clone())["TaskTemplate"]["Placement"],
+            before["TaskTemplate"]["Placement"]
+        );
+        let made = changed("--image y", before.clone());
+        assert_eq!(made["TaskTemplate"]["Placement"], json!({"MaxReplicas": 1}));
+        let arm = Platform { architecture: "arm64".into(), os: "linux".into() };
+        let change =
+            ChangeArgs { image: Some("y".into()), platforms: vec![arm], ..ChangeArgs::default() };
+        for (mut spec, most) in [(before, json!(1)), (json!({}), Value::Null)] {
+            change.apply(&mut spec, &Networks::new()).unwrap();
+            let placement = &spec["TaskTemplate"]["Placement"];
+            let platforms = json!([{"Architecture": "arm64", "OS": "linux"}]);
+            assert_eq!((&placement["Platforms"], &placement["MaxReplicas"]), (&platforms, &most));
+        }
+    }
+
+    #[test]
     fn networks_and_ports_come_and_go() {
         let spec = json!({"TaskTemplate": {"Networks": [{"Target": "id-app", "Aliases": ["x"]}]}});
         let made = changed("--network-rm app --network-add name=db,alias=y", spec.clone());
@@ -277,5 +326,17 @@ mod tests {
             .map(|port| format!("{}{}", port["Protocol"], port["PublishedPort"]))
             .collect();
         assert_eq!(shown, ["\"udp\"8080", "\"tcp\"8081"]);
+    }
+
+    #[test]
+    fn one_of_several_ports_is_removed() {
+        let port = |published| json!({"TargetPort": 80, "PublishedPort": published});
+        let spec = |ports: &[Value]| json!({"EndpointSpec": {"Ports": ports}});
+        let both = spec(&[port(5000), port(5001)]);
+        assert_eq!(changed("--publish-rm 5001:80", both.clone()), spec(&[port(5000)]));
+        assert_eq!(changed("--publish-rm 80", both.clone()), spec(&[]));
+        for other in ["5002:80", "81", "80/udp"] {
+            assert_eq!(changed(&format!("--publish-rm {other}"), both.clone()), both, "{other}");
+        }
     }
 }

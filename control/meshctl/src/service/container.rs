@@ -11,16 +11,16 @@ use mesh_api::{ContainerSpec, Ulimit};
 use serde_json::{Map, Value, json};
 
 use super::{
-    key_values,
-    update::{list, object},
+    flags::key_values,
+    spec::{list, object},
 };
 
 #[derive(Debug, Default, Args)]
-pub(super) struct ContainerArgs {
+pub(crate) struct ContainerArgs {
     /// Who runs in its containers: a name of the image's own files or a number, and maybe a group:
     /// USER[:GROUP]
     #[arg(short, long, value_name = "USER")]
-    user: Option<String>,
+    pub(crate) user: Option<String>,
     /// Its program has a terminal (`--tty=false`: it has none)
     #[arg(
         short,
@@ -30,7 +30,7 @@ pub(super) struct ContainerArgs {
         require_equals = true,
         default_missing_value = "true"
     )]
-    tty: Option<bool>,
+    pub(crate) tty: Option<bool>,
     /// What the image has cannot be changed (`--read-only=false`: it can)
     #[arg(
         long,
@@ -39,7 +39,7 @@ pub(super) struct ContainerArgs {
         require_equals = true,
         default_missing_value = "true"
     )]
-    read_only: Option<bool>,
+    pub(crate) read_only: Option<bool>,
     /// A small init starts its program, passes signals on, and collects what ended
     #[arg(
         long,
@@ -48,20 +48,21 @@ pub(super) struct ContainerArgs {
         require_equals = true,
         default_missing_value = "true"
     )]
-    init: Option<bool>,
+    pub(crate) init: Option<bool>,
     /// A capability besides the usual ones, like NET_ADMIN; ALL: every one (may be repeated)
     #[arg(long, value_name = "CAPABILITY")]
-    cap_add: Vec<String>,
+    pub(crate) cap_add: Vec<String>,
     /// A capability that its containers do without; ALL: every one (may be repeated)
     #[arg(long, value_name = "CAPABILITY")]
-    cap_drop: Vec<String>,
+    pub(crate) cap_drop: Vec<String>,
     /// How much sooner it is killed than others when a node is short of memory: -1000 to 1000
     #[arg(long, value_name = "SCORE", allow_negative_numbers = true)]
-    oom_score_adj: Option<i64>,
+    pub(crate) oom_score_adj: Option<i64>,
     /// What keeps its containers in: no-new-privileges[=false], seccomp=unconfined,
-    /// seccomp=default, seccomp=FILE with a profile, or apparmor=unconfined (may be repeated)
+    /// seccomp=default, seccomp=FILE with a profile, apparmor=unconfined, apparmor=default or
+    /// apparmor=PROFILE that the nodes have (may be repeated)
     #[arg(long, value_parser = security_opt, value_name = "OPTION")]
-    security_opt: Vec<(&'static str, Value)>,
+    pub(crate) security_opt: Vec<(&'static str, Value)>,
 }
 
 const CONTAINER: &[&str] = &["TaskTemplate", "ContainerSpec"];
@@ -140,10 +141,13 @@ fn security_opt(text: &str) -> Result<(&'static str, Value), String> {
         }
         ("apparmor", "unconfined") => ("AppArmor", json!({"Mode": "disabled"})),
         ("apparmor", "default") => ("AppArmor", json!({"Mode": "default"})),
+        ("apparmor", name) if !name.is_empty() => {
+            ("AppArmor", json!({"Mode": "custom", "Profile": name}))
+        }
         _ => {
             return Err(format!(
                 "`{text}` is unknown: use no-new-privileges, seccomp=unconfined, seccomp=default, \
-                 seccomp=FILE or apparmor=unconfined"
+                 seccomp=FILE, apparmor=unconfined, apparmor=default or apparmor=PROFILE"
             ));
         }
     })
@@ -158,24 +162,24 @@ fn capability(name: &str) -> String {
 
 /// The lists of a new service.
 #[derive(Debug, Default, Args)]
-pub(super) struct ContainerListArgs {
+pub(crate) struct ContainerListArgs {
     /// One more group of the user, by name or number (may be repeated)
     #[arg(long, value_name = "GROUP")]
-    group: Vec<String>,
+    pub(crate) group: Vec<String>,
     /// A line of its /etc/hosts: NAME:IP (may be repeated)
     #[arg(long, value_parser = host, value_name = "NAME:IP")]
-    host: Vec<String>,
+    pub(crate) host: Vec<String>,
     /// A setting of the kernel for its containers alone, like net.core.somaxconn=1024 (may be
     /// repeated)
     #[arg(long, value_parser = sysctl, value_name = "KEY=VALUE")]
-    sysctl: Vec<String>,
+    pub(crate) sysctl: Vec<String>,
     /// A limit of each process, like nofile=1024:4096; -1: no limit (may be repeated)
     #[arg(long, value_parser = ulimit, value_name = "NAME=SOFT[:HARD]")]
-    ulimit: Vec<Ulimit>,
+    pub(crate) ulimit: Vec<Ulimit>,
 }
 
 /// The container of a new service, as far as these flags are about it.
-pub(super) fn new(args: &ContainerArgs, lists: ContainerListArgs) -> Result<ContainerSpec> {
+pub(crate) fn new(args: &ContainerArgs, lists: ContainerListArgs) -> Result<ContainerSpec> {
     let mut spec = json!({});
     args.apply(&mut spec)?;
     ContainerListChangeArgs {
@@ -271,7 +275,7 @@ impl ContainerListChangeArgs {
 }
 
 /// `NAME:IP` as a line of hosts(5).
-fn host(text: &str) -> Result<String, String> {
+pub(crate) fn host(text: &str) -> Result<String, String> {
     let invalid = || format!("`{text}` is not a host: use NAME:IP");
     let (name, address) = text.split_once([':', '=']).ok_or_else(invalid)?;
     let bare = address.trim_matches(['[', ']']);

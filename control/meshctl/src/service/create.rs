@@ -5,28 +5,28 @@ use std::{net::IpAddr, path::PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use mesh_api::{
-    ContainerSpec, DnsConfig, EndpointSpec, GlobalMode, Mount, NetworkTarget, Placement,
-    PlacementPreference, Port, ReplicatedMode, ServiceCreated, ServiceMode, ServiceSpec,
-    TaskTemplate, UpdateConfig,
+    ContainerSpec, DnsConfig, EndpointSpec, GenericResource, GlobalMode, Mount, NetworkTarget,
+    Placement, PlacementPreference, Port, ReplicatedJob, ReplicatedMode, ServiceCreated,
+    ServiceMode, ServiceSpec, TaskTemplate, UpdateConfig,
 };
 
 use super::{
-    WaitArgs,
     container::{self, ContainerArgs, ContainerListArgs},
+    flags::{env, labels, words},
+    generic,
     health::HealthArgs,
-    labels,
+    image::resolved,
     log_driver::LogArgs,
     mount,
+    payload::PayloadArgs,
     policy::PolicyArgs,
-    progress, publish,
+    progress::{self, WaitArgs},
+    publish::{self, EndpointMode},
     resources::{ResourceArgs, preference},
     restart::RestartArgs,
-    update::words,
+    spec::RUNTIME_LABEL,
 };
 use crate::{Usage, client::Client, login, output::say};
-
-/// The container label that chooses the executor.
-pub(super) const RUNTIME_LABEL: &str = "mesh.runtime";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Mode {
@@ -34,9 +34,9 @@ enum Mode {
     Replicated,
     /// One task on each node
     Global,
-    #[value(hide = true)]
+    /// A number of tasks that run to their end
     ReplicatedJob,
-    #[value(hide = true)]
+    /// One task on each node that runs to its end
     GlobalJob,
 }
 
@@ -46,23 +46,6 @@ enum Runtime {
     Oci,
     /// A program of the host in the task's own namespaces
     Process,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum EndpointMode {
-    /// One virtual address per network
-    Vip,
-    /// The addresses of the tasks
-    Dnsrr,
-}
-
-impl EndpointMode {
-    pub(super) fn word(self) -> &'static str {
-        match self {
-            Self::Vip => "vip",
-            Self::Dnsrr => "dnsrr",
-        }
-    }
 }
 
 #[derive(Debug, Args)]
@@ -76,11 +59,15 @@ pub(crate) struct CreateArgs {
     /// The number of tasks; 1 if not given
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     replicas: Option<u64>,
-    /// Join a network: NAME or name=NAME,alias=ALIAS (may be repeated)
+    /// Tasks of a replicated job that run at a time; all if not given
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max_concurrent: Option<u64>,
+    /// Join a network: NAME or name=NAME,alias=ALIAS; `host` is the node's own (may be repeated)
     #[arg(long, value_parser = publish::network, value_name = "NETWORK")]
     network: Vec<NetworkTarget>,
     /// Publish a port on every node: PUBLISHED:TARGET[/PROTOCOL], or
-    /// published=…,target=…,protocol=tcp|udp (may be repeated)
+    /// published=…,target=…,protocol=tcp|udp; with mode=host only on the node of each task (may be
+    /// repeated)
     #[arg(short, long, value_parser = publish::parse, value_name = "PORT")]
     publish: Vec<Vec<Port>>,
     /// Set a variable; without a value, that of this environment (may be repeated)
@@ -138,7 +125,13 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_parser = mount::parse, value_name = "MOUNT")]
     mount: Vec<Mount>,
     #[command(flatten)]
+    payloads: PayloadArgs,
+    #[command(flatten)]
     resources: ResourceArgs,
+    /// Reserve so many things of a kind for each task, like gpu=2, of those that nodes declare in
+    /// their configuration (may be repeated)
+    #[arg(long, value_parser = generic::parse, value_name = "KIND=N")]
+    generic_resource: Vec<GenericResource>,
     #[command(flatten)]
     policy: PolicyArgs,
     /// What runs its tasks: `oci` unless given; sets the container label mesh.runtime
@@ -166,13 +159,21 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
     }
     env.append(&mut args.env);
     args.env = env;
+    let payloads = args.payloads.references(client).await?;
     let (wait, with_registry_auth) = (args.wait, args.with_registry_auth);
     let mut spec = spec(args, raw, |name| std::env::var(name).ok())?;
     if let Some(container) = &mut spec.task_template.container_spec
         && !wait.no_resolve_image
         && container.labels.get(RUNTIME_LABEL).is_none_or(|runtime| runtime == "oci")
     {
-        container.image = resolved(client, &container.image).await;
+        let (image, platforms) = resolved(client, &container.image).await;
+        container.image = image;
+        if !platforms.is_empty() {
+            spec.task_template.placement.get_or_insert_default().platforms = platforms;
+        }
+    }
+    if let Some(container) = &mut spec.task_template.container_spec {
+        (container.secrets, container.configs) = (payloads.secrets, payloads.configs);
     }
     let image = spec.task_template.container_spec.as_ref().map(|container| &container.image[..]);
     let sender = match image.filter(|_| with_registry_auth) {
@@ -185,34 +186,6 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
     }
     say(&created.id)?;
     progress::wait(client, &created.id, progress::Goal::Update, wait).await
-}
-
-/// The image with its digest, so that all nodes run the same one, now and later. Without an answer
-/// of the registry it stays as it is, with a warning.
-pub(super) async fn resolved(client: &Client, image: &str) -> String {
-    if image.contains('@') {
-        return image.to_owned();
-    }
-    let path = format!("/distribution/{image}/json");
-    // A damaged file is no reason: the image may be public.
-    let client = login::header(image).map_or(client.clone(), |login| client.logged_in(login));
-    match client.get::<serde_json::Value>(&path).await {
-        Ok(found) => with_digest(image, found["Descriptor"]["digest"].as_str().unwrap_or_default()),
-        Err(error) => {
-            eprintln!(
-                "warning: cannot tell which image {image} is now ({error:#}): each node asks the \
-                 registry itself, and they may come to run different ones"
-            );
-            image.to_owned()
-        }
-    }
-}
-
-fn with_digest(image: &str, digest: &str) -> String {
-    // A colon in front of a slash belongs to the registry's port.
-    let tagged = image.rsplit('/').next().is_some_and(|name| name.contains(':'));
-    let tag = if tagged { "" } else { ":latest" };
-    if digest.is_empty() { image.to_owned() } else { format!("{image}{tag}@{digest}") }
 }
 
 fn spec(
@@ -244,16 +217,20 @@ fn spec(
         )),
     };
     let max_replicas = args.resources.replicas_max_per_node.unwrap_or(0);
-    if max_replicas > 0 && args.mode != Mode::Replicated {
-        let what = "--replicas-max-per-node goes with --mode replicated alone";
+    if max_replicas > 0 && matches!(args.mode, Mode::Global | Mode::GlobalJob) {
+        let what = "--replicas-max-per-node goes with --mode replicated or replicated-job";
         bail!(Usage(what.to_owned()));
     }
-    let placement =
-        Placement { constraints: args.constraint, preferences: args.placement_pref, max_replicas };
+    let placement = Placement {
+        constraints: args.constraint,
+        preferences: args.placement_pref,
+        max_replicas,
+        platforms: Vec::new(),
+    };
     Ok(ServiceSpec {
         name: if args.name.is_empty() { random_name() } else { args.name },
         labels: labels(&args.label),
-        mode: mode(args.mode, args.replicas)?,
+        mode: mode(args.mode, args.replicas, args.max_concurrent)?,
         task_template: TaskTemplate {
             container_spec: Some(ContainerSpec {
                 image,
@@ -270,7 +247,7 @@ fn spec(
                 healthcheck: args.health.healthcheck()?,
                 ..container::new(&args.container, args.container_lists)?
             }),
-            resources: args.resources.requirements()?,
+            resources: args.resources.requirements(args.generic_resource)?,
             restart_policy: args.restart.policy(),
             placement: (placement != Placement::default()).then_some(placement),
             networks: args.network,
@@ -315,38 +292,33 @@ fn image_and_command(words: &[String], raw: &[String]) -> (Option<String>, Vec<S
     }
 }
 
-fn mode(mode: Mode, replicas: Option<u64>) -> Result<ServiceMode> {
-    match (mode, replicas) {
-        (Mode::Replicated, replicas) => Ok(ServiceMode {
-            replicated: Some(ReplicatedMode { replicas: Some(replicas.unwrap_or(1)) }),
-            global: None,
-        }),
-        (Mode::Global, None) => Ok(ServiceMode { replicated: None, global: Some(GlobalMode {}) }),
-        (Mode::Global, Some(_)) => {
-            bail!(Usage("--replicas goes with --mode replicated alone".to_owned()))
-        }
-        (Mode::ReplicatedJob | Mode::GlobalJob, _) => bail!(Usage(
-            "jobs (--mode replicated-job, global-job) are not implemented yet by mesh".to_owned()
-        )),
+fn mode(mode: Mode, replicas: Option<u64>, max_concurrent: Option<u64>) -> Result<ServiceMode> {
+    if max_concurrent.is_some() && mode != Mode::ReplicatedJob {
+        bail!(Usage("--max-concurrent goes with --mode replicated-job alone".to_owned()));
     }
+    let mut made = ServiceMode::default();
+    match mode {
+        Mode::Global | Mode::GlobalJob if replicas.is_some() => {
+            bail!(Usage("--replicas goes with --mode replicated or replicated-job".to_owned()))
+        }
+        Mode::Replicated => {
+            made.replicated = Some(ReplicatedMode { replicas: replicas.or(Some(1)) })
+        }
+        Mode::Global => made.global = Some(GlobalMode {}),
+        Mode::ReplicatedJob => {
+            let max_concurrent = max_concurrent.or(replicas);
+            made.replicated_job =
+                Some(ReplicatedJob { max_concurrent, total_completions: replicas });
+        }
+        Mode::GlobalJob => made.global_job = Some(GlobalMode {}),
+    }
+    Ok(made)
 }
 
 /// The variables of an `--env-file`: a line each, but for blank ones and comments.
-fn env_lines(text: &str) -> impl Iterator<Item = String> {
+pub(crate) fn env_lines(text: &str) -> impl Iterator<Item = String> {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
     lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned)
-}
-
-/// `KEY` alone takes its value from here, and is left out where there is none, as Docker does.
-pub(super) fn env(flags: &[String], environment: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    let entry = |flag: &String| {
-        if flag.contains('=') {
-            Some(flag.clone())
-        } else {
-            environment(flag).map(|value| format!("{flag}={value}"))
-        }
-    };
-    flags.iter().filter_map(entry).collect()
 }
 
 /// A name for a service whose user gave none.
@@ -459,9 +431,6 @@ mod tests {
             let container = parsed(line).unwrap().task_template.container_spec.unwrap();
             assert_eq!((container.image, container.args.len()), ("nginx".into(), 2), "{line}");
         }
-        assert_eq!(with_digest("nginx", "sha256:1"), "nginx:latest@sha256:1");
-        assert_eq!(with_digest("a.test:5000/b", "sha256:1"), "a.test:5000/b:latest@sha256:1");
-        assert_eq!(with_digest("a/b:1.2", "sha256:1"), "a/b:1.2@sha256:1");
     }
 
     #[test]
@@ -477,10 +446,10 @@ mod tests {
             "meshctl service create --name w -- true",
             "meshctl service create --mode global --replicas 2 --runtime process -- true",
             "meshctl service create --mode global --replicas-max-per-node 2 --runtime process x",
-            "meshctl service create --mode replicated-job --runtime process -- true",
+            "meshctl service create --mode global-job --max-concurrent 2 --runtime process -- true",
         ] {
             assert!(parsed(line).unwrap_err().is::<Usage>(), "{line}");
         }
-        assert!(parsed("meshctl service create -p mode=host,target=80 x").is_err());
+        assert!(parsed("meshctl service create -p mode=node,target=80 x").is_err());
     }
 }

@@ -5,7 +5,7 @@ use clap::Args;
 use mesh_api::Healthcheck;
 use serde_json::{Value, json};
 
-use super::{duration, update::object};
+use super::{flags::duration, spec::object};
 use crate::Usage;
 
 #[derive(Debug, Default, Args)]

@@ -5,7 +5,7 @@ use clap::Args;
 use mesh_api::DriverConfig;
 use serde_json::{Value, json};
 
-use super::{labels, update::object};
+use super::{flags::labels, spec::object};
 use crate::Usage;
 
 #[derive(Debug, Default, Args)]

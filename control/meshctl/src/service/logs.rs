@@ -11,7 +11,7 @@ use http::StatusCode;
 use http_body_util::BodyExt as _;
 use mesh_api::{Node, Service, Task};
 
-use super::spec_of;
+use super::spec::spec_of;
 use crate::{
     client::{Client, Refused, escape},
     output::short,
@@ -49,7 +49,7 @@ pub(crate) struct LogsArgs {
     no_trunc: bool,
     /// A service, or a task: its id, its name, or `SERVICE.SLOT`
     #[arg(value_name = "SERVICE|TASK")]
-    target: String,
+    service_or_task: String,
 }
 
 fn tail(text: &str) -> Result<String, String> {
@@ -61,7 +61,7 @@ fn tail(text: &str) -> Result<String, String> {
 }
 
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
-    let target = escape(&args.target);
+    let target = escape(&args.service_or_task);
     let service = client.get::<Service>(&format!("/services/{target}?insertDefaults=false")).await;
     let (kind, width) = match service {
         Ok(service) => ("services", width(&spec_of(&service)?.mode)),
@@ -69,7 +69,7 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
             let task = client.get::<Task>(&format!("/tasks/{target}")).await;
             if let Err(err) = task {
                 if is_missing(&err) {
-                    bail!("no such task or service: {}", args.target);
+                    bail!("no such task or service: {}", args.service_or_task);
                 }
                 return Err(err);
             }
@@ -110,7 +110,8 @@ fn is_missing(err: &anyhow::Error) -> bool {
 /// Digits of the highest slot, so that lines stand under each other.
 fn width(mode: &mesh_api::ServiceMode) -> usize {
     let replicas = mode.replicated.as_ref().and_then(|mode| mode.replicas);
-    replicas.map_or(0, |replicas| replicas.to_string().len())
+    let last_of_job = mode.replicated_job.and_then(|job| job.total_completions?.checked_sub(1));
+    replicas.or(last_of_job).map_or(0, |replicas| replicas.to_string().len())
 }
 
 /// Splits Docker's frames off what comes: stream, three zeros, length, payload.
@@ -252,7 +253,7 @@ mod tests {
     fn lines_stand_under_each_other() {
         let replicas = |n| mesh_api::ServiceMode {
             replicated: Some(mesh_api::ReplicatedMode { replicas: Some(n) }),
-            global: None,
+            ..Default::default()
         };
         assert_eq!(width(&replicas(9)), 1);
         assert_eq!(width(&replicas(10)), 2);

@@ -3,23 +3,39 @@
 mod change;
 mod container;
 mod create;
+mod flags;
+mod generic;
 mod health;
+mod image;
+pub(crate) mod job;
 mod log_driver;
 pub(crate) mod logs;
 mod mount;
 mod names;
+mod payload;
 mod policy;
 pub(crate) mod progress;
 pub(crate) mod ps;
 mod publish;
 mod resources;
 mod restart;
+mod spec;
 mod update;
 
-use anyhow::{Context, Result, bail};
-use clap::{Args, Subcommand};
-use mesh_api::{Map, Port, Service, ServiceSpec, ServiceStatus};
-use serde_json::{Value, json};
+use anyhow::{Result, bail};
+use clap::Subcommand;
+use mesh_api::{Network, Port, Service};
+use serde_json::Value;
+
+pub(crate) use container::{ContainerArgs, ContainerListArgs, host, new as container};
+pub(crate) use create::env_lines;
+pub(crate) use flags::{duration, key_values, words};
+pub(crate) use image::resolved;
+use progress::{WaitArgs, warn};
+pub(crate) use publish::parse as published;
+pub(crate) use resources::{bytes, cpus};
+use spec::{image_name, set_replicas};
+pub(crate) use spec::{mode_name, spec_of};
 
 use crate::{
     Usage,
@@ -77,32 +93,20 @@ pub(crate) enum Command {
     },
 }
 
-/// How the verbs that change tasks wait for them.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct WaitArgs {
-    /// Do not wait until the tasks are as they should be
-    #[arg(short, long)]
-    detach: bool,
-    /// No progress
-    #[arg(short, long)]
-    quiet: bool,
-    /// Let each node ask the registry which image is meant, instead of asking it now, for all
-    #[arg(long)]
-    no_resolve_image: bool,
-}
-
 pub(crate) async fn run(client: &Client, command: Command, raw: &[String]) -> Result<()> {
     match command {
         Command::Create(args) => create::run(client, *args, raw).await,
-        Command::Ls(args) => list(client, args).await,
+        Command::Ls(args) => list(client, args, std::iter::empty()).await,
         Command::Ps(args) => ps::run(client, args).await,
         Command::Logs(args) => logs::run(client, args).await,
         Command::Inspect { services, pretty, format } => {
             let path = |name: &str| format!("/services/{name}?insertDefaults=true");
-            let (found, failed) = inspect_all(client, &services, path).await;
-            match pretty {
-                true => output::pretty(&found, Screen::Service)?,
-                false => objects(&found, &format)?,
+            let (mut found, failed) = inspect_all(client, &services, path).await;
+            if pretty {
+                name_networks(&mut found, &client.get::<Vec<Network>>("/networks").await?);
+                output::pretty(&found, Screen::Service)?;
+            } else {
+                objects(&found, &format)?;
             }
             failed
         }
@@ -119,7 +123,7 @@ pub(crate) async fn run(client: &Client, command: Command, raw: &[String]) -> Re
     }
 }
 
-const COLUMNS: &[(&str, &str)] = &[
+pub(crate) const COLUMNS: &[(&str, &str)] = &[
     ("ID", "ID"),
     ("NAME", "Name"),
     ("MODE", "Mode"),
@@ -127,10 +131,15 @@ const COLUMNS: &[(&str, &str)] = &[
     ("IMAGE", "Image"),
     ("PORTS", "Ports"),
 ];
-const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
+pub(crate) const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
-async fn list(client: &Client, args: ListArgs) -> Result<()> {
-    let query = args.query(FILTERS, std::iter::empty())?;
+/// Prints services; `of` are filters besides those of the flags.
+pub(crate) async fn list(
+    client: &Client,
+    args: ListArgs,
+    of: impl Iterator<Item = String>,
+) -> Result<()> {
+    let query = args.query(FILTERS, of)?;
     let services: Vec<Service> = client.get(&format!("/services?status=true&{query}")).await?;
     let mut services = services
         .into_iter()
@@ -147,17 +156,17 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     for (spec, service) in services {
         let status = service.service_status.unwrap_or_default();
         let container = spec.task_template.container_spec.unwrap_or_default();
+        let per_node = spec.task_template.placement.map_or(0, |placement| placement.max_replicas);
+        let more = match (&service.job_status, per_node) {
+            (Some(run), _) => format!(" ({})", job::completed(run)),
+            (None, 0) => String::new(),
+            (None, most) => format!(" (max {most} per node)"),
+        };
         table.row(vec![
             id(&service),
             spec.name,
-            if spec.mode.global.is_some() { "global" } else { "replicated" }.to_owned(),
-            match spec.task_template.placement.map_or(0, |placement| placement.max_replicas) {
-                0 => format!("{}/{}", status.running_tasks, status.desired_tasks),
-                most => {
-                    let ServiceStatus { running_tasks, desired_tasks, .. } = status;
-                    format!("{running_tasks}/{desired_tasks} (max {most} per node)")
-                }
-            },
+            mode_name(&service).to_owned(),
+            format!("{}/{}{more}", status.running_tasks, status.desired_tasks),
             image_name(&container.image),
             ports(&service.endpoint.ports),
         ]);
@@ -165,36 +174,25 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     table.print(&args.format)
 }
 
-/// The typed part of a service's spec.
-fn spec_of(service: &Service) -> Result<ServiceSpec> {
-    let mut spec = service.spec.clone();
-    strip_nulls(&mut spec);
-    serde_json::from_value(spec)
-        .with_context(|| format!("the spec of service {} is not understood", service.id))
-}
-
-/// A spec is echoed as it was sent, and Go clients send `null` for nothing.
-fn strip_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(strip_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(strip_nulls),
-        _ => {}
-    }
-}
-
-/// Without the digest, as Docker prints it.
-fn image_name(image: &str) -> String {
-    image.split_once('@').map_or(image, |(name, _)| name).to_owned()
-}
-
-/// `*:8080->80/tcp`.
+/// `*:8080->80/tcp`; ports in a row are one range: `*:8000-8010->80-90/tcp`.
 pub(crate) fn ports(ports: &[Port]) -> String {
-    let one =
-        |port: &Port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol);
-    ports.iter().map(one).collect::<Vec<_>>().join(", ")
+    let place = |port: &Port, on: u32| {
+        (port.protocol.clone(), port.published_port + on, port.target_port + on)
+    };
+    // Host ports are shown with their tasks.
+    let mut sorted: Vec<&Port> = ports.iter().filter(|port| port.publish_mode != "host").collect();
+    sorted.sort_by_key(|port| place(port, 0));
+    let range = |ports: &[&Port], of: fn(&Port) -> u32| match ports {
+        [one] => of(one).to_string(),
+        [first, .., last] => format!("{}-{}", of(first), of(last)),
+        [] => String::new(),
+    };
+    let ranges = sorted.chunk_by(|one, next| place(one, 1) == place(next, 0)).map(|ports| {
+        let published = range(ports, |port| port.published_port);
+        let target = range(ports, |port| port.target_port);
+        format!("*:{published}->{target}/{}", ports[0].protocol)
+    });
+    ranges.collect::<Vec<_>>().join(", ")
 }
 
 /// All objects that are found, and the last failure; earlier ones are printed.
@@ -218,57 +216,30 @@ pub(crate) async fn inspect_all(
     (found, failed)
 }
 
-/// `KEY=VALUE` flags as a map; a key alone has an empty value.
-pub(crate) fn key_values(flags: &[String]) -> impl Iterator<Item = (String, String)> {
-    flags.iter().map(|flag| {
-        let (key, value) = flag.split_once('=').unwrap_or((flag, ""));
-        (key.to_owned(), value.to_owned())
-    })
-}
-
-/// Go's durations (`1h30m`, `500ms`, `1.5s`) in nanoseconds.
-pub(crate) fn duration(text: &str) -> Result<u64, String> {
-    let invalid =
-        || format!("`{text}` is not a duration: use a number and a unit, like 5s or 1m30s");
-    if text == "0" {
-        return Ok(0);
-    }
-    let mut rest = text;
-    let mut nanos = 0.0_f64;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
-        let (number, tail) = rest.split_at(digits);
-        let end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(end);
-        let factor = match unit {
-            "ns" => 1.0,
-            "us" | "µs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            _ => return Err(invalid()),
-        };
-        nanos += number.parse::<f64>().map_err(|_| invalid())? * factor;
-        rest = tail;
-    }
-    // Go keeps durations in 63 bits.
-    if text.is_empty() || nanos > i64::MAX as f64 {
-        Err(invalid())
-    } else {
-        Ok(nanos.round() as u64)
+/// Puts the names of the services' networks where their ids are.
+fn name_networks(services: &mut [Value], networks: &[Network]) {
+    let joined = services.iter_mut().filter_map(|service| {
+        service.pointer_mut("/Spec/TaskTemplate/Networks").and_then(Value::as_array_mut)
+    });
+    for target in joined.flatten().filter_map(|joined| joined.get_mut("Target")) {
+        if let Some(network) = networks.iter().find(|network| *target == network.id) {
+            *target = Value::from(&*network.name);
+        }
     }
 }
 
 async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> {
     let mut wanted = Vec::new();
     for pair in pairs {
-        let parsed =
-            pair.split_once('=').and_then(|(name, n)| Some((name, n.parse::<u64>().ok()?)));
-        match parsed {
-            Some(pair) => wanted.push(pair),
-            None => bail!(Usage(format!(
+        let Some((name, replicas)) = pair.split_once('=') else {
+            bail!(Usage(format!(
                 "invalid scale specifier `{pair}`: expected SERVICE=REPLICAS, like web=3"
+            )))
+        };
+        match replicas.parse() {
+            Ok(replicas) => wanted.push((name, replicas)),
+            Err(_) => bail!(Usage(format!(
+                "`{replicas}` is no number of replicas for {name}: use 0 or more, like {name}=3"
             ))),
         }
     }
@@ -291,54 +262,39 @@ async fn scale_one(client: &Client, name: &str, replicas: u64) -> Result<String>
     Ok(id)
 }
 
-/// Puts the number of tasks into a spec.
-fn set_replicas(spec: &mut Value, name: &str, replicas: u64) -> Result<()> {
-    match spec.pointer_mut("/Mode/Replicated").and_then(Value::as_object_mut) {
-        Some(mode) => {
-            mode.insert("Replicas".into(), json!(replicas));
-            Ok(())
-        }
-        None => bail!("service {name} is not replicated: only such a service has replicas"),
-    }
-}
-
-/// Warnings of the daemon go to standard error.
-fn warn(warnings: &Value) {
-    for warning in warnings.as_array().into_iter().flatten().filter_map(Value::as_str) {
-        eprintln!("warning: {warning}");
-    }
-}
-
-/// The labels of `--label` flags.
-fn labels(flags: &[String]) -> Map {
-    key_values(flags).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn durations_are_gos() {
-        assert_eq!(duration("5s"), Ok(5_000_000_000));
-        assert_eq!(duration("1m30s"), Ok(90_000_000_000));
-        assert_eq!(duration("1.5s"), Ok(1_500_000_000));
-        assert_eq!(duration("250ms"), Ok(250_000_000));
-        assert_eq!(duration("0"), Ok(0));
-        for bad in ["", "5", "s", "5x", "-1s", "5s3", "1e3s", "999999999999h", "1..2s"] {
-            assert!(duration(bad).is_err(), "{bad}");
-        }
+    fn people_know_networks_by_name() {
+        let joined = |targets: [&str; 2]| {
+            let targets = targets.map(|target| json!({"Target": target}));
+            json!({"Spec": {"TaskTemplate": {"Networks": targets}}})
+        };
+        let mut services = [joined(["n1", "n2"]), json!({"Spec": {}})];
+        let known = Network { id: "n1".into(), name: "front".into(), ..Network::default() };
+        name_networks(&mut services, &[known]);
+        assert_eq!(services[0], joined(["front", "n2"]), "n2 was removed meanwhile");
     }
 
     #[test]
     fn ports_are_printed_as_dockers() {
-        let port = |published| Port {
-            protocol: "tcp".into(),
-            target_port: 80,
-            published_port: published,
+        let port = |published_port, target_port, protocol: &str| Port {
+            protocol: protocol.into(),
+            target_port,
+            published_port,
             ..Port::default()
         };
-        assert_eq!(ports(&[port(8080), port(8081)]), "*:8080->80/tcp, *:8081->80/tcp");
+        let same = [port(8081, 80, "tcp"), port(8080, 80, "tcp")];
+        assert_eq!(ports(&same), "*:8080->80/tcp, *:8081->80/tcp");
+        let mut range: Vec<Port> = (0..=10).map(|at| port(8010 - at, 90 - at, "tcp")).collect();
+        range.extend([port(8011, 91, "udp"), port(7, 7, "tcp"), port(8012, 92, "tcp")]);
+        let folded = "*:7->7/tcp, *:8000-8010->80-90/tcp, *:8012->92/tcp, *:8011->91/udp";
+        assert_eq!(ports(&range), folded);
+        assert_eq!(ports(&[]), "");
         assert_eq!(image_name("a:v1@sha256:00"), "a:v1");
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     resources::bytes,
-    update::{list, object},
+    spec::{list, object},
 };
 
 /// What a service that is there mounts, and what no more.

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::update::{list, object};
+use super::spec::{list, object};
 
 #[derive(Debug, Args)]
 pub(super) struct NameArgs {

@@ -7,19 +7,22 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
+use clap::Args;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use mesh_api::{Node, Service, Task, UpdateStatus};
-use tokio::time::Instant;
+use mesh_types::whole;
+use serde_json::Value;
+use tokio::{task::JoinSet, time::Instant};
 
-use super::WaitArgs;
+use super::job;
 use crate::{
     client::{Client, filter_query},
     output::{natural, say},
 };
 
 /// Between looks.
-const POLL: Duration = Duration::from_millis(200);
+pub(super) const POLL: Duration = Duration::from_millis(200);
 /// Tasks have to stay up this long, unless the service says how long.
 const MONITOR: Duration = Duration::from_secs(5);
 /// More tasks than this are shown as one sum.
@@ -37,15 +40,33 @@ const STATES: [&str; 9] = [
     "complete",
 ];
 
+/// How the verbs that change tasks wait for them.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct WaitArgs {
+    /// Do not wait until the tasks are as they should be
+    #[arg(short, long)]
+    detach: bool,
+    /// No progress
+    #[arg(short, long)]
+    quiet: bool,
+    /// Let each node ask the registry which image is meant, instead of asking it now, for all
+    #[arg(long)]
+    pub(super) no_resolve_image: bool,
+}
+
 /// One look at a service.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct View {
     /// Tasks that have to run.
     wanted: usize,
-    /// Tasks that do.
+    /// Tasks that do, or did what they had to.
     running: usize,
-    /// State and error of each place (slot or node).
+    /// State of each place (slot or node), and what there is to say of it: an error, a pull.
     places: BTreeMap<Place, (String, String)>,
+    /// Tasks whose program was started.
+    started: usize,
+    /// A task that failed for good.
+    pub(crate) failed: Option<String>,
 }
 
 impl View {
@@ -67,21 +88,96 @@ type Place = (Vec<(String, u64)>, String);
 
 /// What is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Goal {
+pub(crate) enum Goal {
     /// The tasks of the spec as it was sent.
     Update,
     /// Those of the spec before.
     Rollback,
 }
 
+/// Warnings of the daemon go to standard error.
+pub(crate) fn warn(warnings: &Value) {
+    for warning in warnings.as_array().into_iter().flatten().filter_map(Value::as_str) {
+        eprintln!("warning: {warning}");
+    }
+}
+
 /// Waits until the service has converged and stays so, unless told not to. Ctrl-C ends the wait,
 /// not the service.
-pub(super) async fn wait(client: &Client, id: &str, goal: Goal, how: WaitArgs) -> Result<()> {
+pub(crate) async fn wait(client: &Client, id: &str, goal: Goal, how: WaitArgs) -> Result<()> {
     if how.detach {
         return Ok(());
     }
+    until_ctrl_c(id, converge(client, id, goal, Show::new(how.quiet))).await
+}
+
+/// The same for several services at once, so that their monitor periods overlap.
+pub(crate) async fn wait_for_all(
+    client: &Client,
+    services: Vec<(String, Goal)>,
+    quiet: bool,
+) -> Result<()> {
+    let mut waits = JoinSet::new();
+    for (name, goal) in services {
+        let client = client.clone();
+        waits.spawn(async move {
+            let converged = converge(&client, &name, goal, Show::summary(&name, quiet));
+            converged.await.map_err(|err| anyhow!("{name}: {}", whole(&err)))
+        });
+    }
+    let all = async {
+        while let Some(ended) = waits.join_next().await {
+            ended??;
+        }
+        Ok(())
+    };
+    until_ctrl_c("SERVICE", all).await
+}
+
+/// Waits until all tasks of a service's spec have reached one of [`STATES`].
+pub(crate) async fn wait_for_state(
+    client: &Client,
+    name: &str,
+    goal: Goal,
+    state: &str,
+    timeout: Duration,
+    quiet: bool,
+) -> Result<()> {
+    let (mut show, begin) = (Show::summary(name, quiet), Instant::now());
+    let enough: Vec<_> = STATES.into_iter().skip_while(|known| *known != state).collect();
+    loop {
+        let service: Service = client.get(&format!("/services/{name}")).await?;
+        if service.job_status.is_some() {
+            let mut last = String::new();
+            let tell = |line: String| {
+                last.clone_from(&line);
+                show.line(line)
+            };
+            let ended = tokio::time::timeout(timeout, job::wait(client, name, &enough, tell)).await;
+            return ended.map_err(|_| anyhow!("after {} s, {last}", timeout.as_secs_f64()))?;
+        }
+        let view = look(client, &service).await?;
+        let update = Update::of(service.update_status.as_ref(), goal)?;
+        let there = view.places.values().filter(|(state, _)| enough.contains(&&state[..])).count();
+        let unplaced = view.wanted == 0 && is_global(&service);
+        // An update that goes on may still be rolled back.
+        if there.min(view.started) >= view.wanted && !unplaced && update != Update::Going {
+            return Ok(());
+        }
+        show.view(&view)?;
+        if let Some(failed) = view.failed {
+            bail!(failed);
+        }
+        if begin.elapsed() >= timeout {
+            bail!("after {} s, {}", timeout.as_secs_f64(), view.told());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn until_ctrl_c(id: &str, wait: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::select! {
-        result = converge(client, id, goal, how.quiet) => result,
+        result = wait => result,
         _ = tokio::signal::ctrl_c() => {
             eprintln!("Operation continuing in background.");
             eprintln!("Use `meshctl service ps {id}` to check progress.");
@@ -90,15 +186,26 @@ pub(super) async fn wait(client: &Client, id: &str, goal: Goal, how: WaitArgs) -
     }
 }
 
-async fn converge(client: &Client, id: &str, goal: Goal, quiet: bool) -> Result<()> {
-    let mut show = Show::new(quiet);
+async fn converge(client: &Client, id: &str, goal: Goal, mut show: Show) -> Result<()> {
     let mut stable_since: Option<Instant> = None;
     loop {
         let service: Service = client.get(&format!("/services/{id}?insertDefaults=false")).await?;
+        if let Some(run) = &service.job_status {
+            show.bars = None;
+            if !run.next_execution.is_empty() {
+                return show.line(format!("job scheduled for {}", run.next_execution));
+            }
+            return job::wait(client, id, &["complete"], |line| show.line(line)).await;
+        }
         let view = look(client, &service).await?;
         let update = Update::of(service.update_status.as_ref(), goal)?;
         show.update(service.update_status.as_ref())?;
         show.view(&view)?;
+        if let Some(failed) = &view.failed {
+            bail!(
+                "{failed}; it is not started again: see --restart-condition and --restart-max-attempts"
+            );
+        }
         let converged = view.running == view.wanted && (view.wanted > 0 || !is_global(&service));
         if converged && update != Update::Going {
             // A complete update has watched its tasks itself.
@@ -150,18 +257,47 @@ fn is_global(service: &Service) -> bool {
 }
 
 fn monitor(service: &Service) -> Duration {
-    let nanos = service.spec.pointer("/UpdateConfig/Monitor").and_then(serde_json::Value::as_u64);
+    let nanos = service.spec.pointer("/UpdateConfig/Monitor").and_then(Value::as_u64);
     nanos.filter(|nanos| *nanos > 0).map_or(MONITOR, Duration::from_nanos)
 }
 
 /// The tasks of a service's spec as they are now.
 pub(crate) async fn look(client: &Client, service: &Service) -> Result<View> {
+    if let Some(run) = &service.job_status {
+        let count = |tasks| usize::try_from(tasks).unwrap_or(usize::MAX);
+        let (wanted, running) = (count(run.total_tasks), count(run.completed_tasks));
+        return Ok(View {
+            wanted,
+            running,
+            places: BTreeMap::new(),
+            started: running,
+            failed: None,
+        });
+    }
     let filters = [format!("service={}", service.id), "_up-to-date=true".to_owned()];
     let tasks: Vec<Task> = client.get(&format!("/tasks?{}", filter_query(&filters)?)).await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    let replicas =
-        service.spec.pointer("/Mode/Replicated/Replicas").and_then(serde_json::Value::as_u64);
+    let replicas = service.spec.pointer("/Mode/Replicated/Replicas").and_then(Value::as_u64);
     Ok(view(tasks, &nodes, replicas))
+}
+
+/// What a node does for a task that it prepares, and how far it is: mostly with the pull of its
+/// image, whose name is left out.
+pub(crate) fn preparation(task: &Task) -> Option<String> {
+    let image = task.spec.container_spec.as_ref().map_or("", |container| &container.image);
+    let said = task.status.message.replace(&format!("pulling {image}"), "pulling");
+    (task.status.state == "preparing" && said != "preparing").then_some(said)
+}
+
+/// Whether a task ended, and its restart policy wants no other.
+fn is_over(task: &Task) -> bool {
+    let condition = task.spec.restart_policy.as_ref().map_or("", |policy| &policy.condition);
+    match task.status.state.as_str() {
+        _ if task.status.attempts_spent => true,
+        "complete" => ["none", "on-failure"].contains(&condition),
+        "failed" | "rejected" => condition == "none",
+        _ => false,
+    }
 }
 
 /// One task per place counts: that which is wanted most, then that which is least far. Tasks on
@@ -172,6 +308,8 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
     let rank = |state: &str| STATES.iter().position(|known| *known == state).unwrap_or(usize::MAX);
     let running_rank = rank("running");
     let mut chosen: BTreeMap<Place, Task> = BTreeMap::new();
+    // Why tasks failed, by when they were made: the next one may only wait for its turn.
+    let mut failures: BTreeMap<Place, BTreeMap<String, String>> = BTreeMap::new();
     for task in tasks {
         if !task.node_id.is_empty() && !up.contains(&task.node_id[..]) {
             continue;
@@ -183,25 +321,53 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
                 .find(|node| node.id == task.node_id)
                 .map_or_else(|| task.node_id.clone(), |node| node.description.hostname.clone()),
         };
-        let key = |task: &Task| (rank(&task.desired_state), rank(&task.status.state));
+        let key =
+            |task: &Task| (rank(&task.desired_state), !is_over(task), rank(&task.status.state));
         let place = (natural(&name), name);
+        let failed = matches!(&task.status.state[..], "failed" | "rejected");
+        let why = if failed { task.status.err.clone() } else { String::new() };
+        failures.entry(place.clone()).or_default().insert(task.created_at.clone(), why);
         if chosen.get(&place).is_none_or(|other| key(&task) < key(other)) {
             chosen.insert(place, task);
         }
     }
-    chosen.retain(|_, task| rank(&task.desired_state) <= running_rank);
-    let running = chosen.values().filter(|task| task.status.state == "running").count();
+    chosen.retain(|_, task| rank(&task.desired_state) <= running_rank || is_over(task));
+    let serves = |task: &&Task| {
+        task.status.state == "running" || (task.status.state == "complete" && is_over(task))
+    };
+    let started = chosen.values().filter(|task| task.status.container_status.is_some()).count();
+    let running = chosen.values().filter(serves).count();
+    let failed = chosen
+        .iter()
+        .find(|(_, task)| is_over(task) && !serves(task))
+        .map(|((_, name), task)| format!("task {name} {}: {}", task.status.state, task.status.err));
     let wanted =
         replicas.map_or(chosen.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
     let places = chosen
         .into_iter()
-        .map(|(place, task)| (place, (task.status.state, task.status.err)))
+        .map(|(place, task)| {
+            let doing = preparation(&task).unwrap_or_default();
+            let Task { status, created_at, .. } = task;
+            let waits = status.err.is_empty() && status.state != "running";
+            let before = failures.get(&place).and_then(|all| all.range(..created_at).next_back());
+            let said = match before {
+                Some((_, why)) if waits && !why.is_empty() => {
+                    format!("the last task failed: {why}")
+                }
+                _ if waits => doing,
+                _ => status.err,
+            };
+            (place, (status.state, said))
+        })
         .collect();
-    View { wanted, running, places }
+    View { wanted, running, places, started, failed }
 }
 
 /// Where progress goes.
+#[derive(Default)]
 struct Show {
+    /// The service, where it is one of several: it gets a line for each change, with its name.
+    name: Option<String>,
     quiet: bool,
     bars: Option<Bars>,
     last: Option<View>,
@@ -223,7 +389,11 @@ impl Show {
             overall.set_style(plain("overall progress: {pos} out of {len} tasks"));
             Bars { all, overall, places: BTreeMap::new() }
         });
-        Self { quiet, bars, last: None, verifying: false, rolling_back: false }
+        Self { quiet, bars, ..Self::default() }
+    }
+
+    fn summary(name: &str, quiet: bool) -> Self {
+        Self { name: Some(name.to_owned()), quiet, ..Self::default() }
     }
 
     fn line(&self, text: String) -> Result<()> {
@@ -234,7 +404,10 @@ impl Show {
                 let _ = bars.all.println(text);
                 Ok(())
             }
-            None => say(text),
+            None => match &self.name {
+                Some(name) => say(format!("{name}: {text}")),
+                None => say(text),
+            },
         }
     }
 
@@ -258,13 +431,18 @@ impl Show {
             Some(bars) => bars.update(view),
             None => self.print(view)?,
         }
-        self.last = Some(View { places: view.places.clone(), ..*view });
+        self.last = Some(view.clone());
         Ok(())
     }
 
     /// What changed since the last look.
     fn print(&self, view: &View) -> Result<()> {
         let last = self.last.as_ref();
+        if self.name.is_some() {
+            let told = view.told();
+            let known = last.is_some_and(|last| last.told() == told);
+            return if known { Ok(()) } else { self.line(told) };
+        }
         if last.is_none_or(|last| (last.running, last.wanted) != (view.running, view.wanted)) {
             self.line(format!("overall progress: {} out of {} tasks", view.running, view.wanted))?;
         }
@@ -372,6 +550,55 @@ mod tests {
         assert_eq!((seen.running, seen.wanted), (1, 3));
         let names: Vec<_> = seen.places.keys().map(|(_, name)| name.as_str()).collect();
         assert_eq!(names, ["1", "3"]);
+    }
+
+    #[test]
+    fn what_ended_for_good_is_waited_for_no_longer() {
+        let seen = |condition: &str, state: &str| {
+            let mut task = task(Some(1), "a", "shutdown", state);
+            let policy =
+                mesh_api::RestartPolicy { condition: condition.into(), ..Default::default() };
+            task.spec.restart_policy = Some(policy);
+            task.status.err = "exit".into();
+            let seen = view(vec![task], &[node("a", "ready")], Some(1));
+            (seen.converged(), seen.failed)
+        };
+        let failed = Some("task 1 failed: exit".to_owned());
+        assert_eq!(seen("none", "complete"), (true, None));
+        assert_eq!(seen("on-failure", "complete"), (true, None));
+        assert_eq!(seen("none", "failed"), (false, failed));
+        for (condition, state) in
+            [("any", "complete"), ("on-failure", "failed"), ("none", "shutdown")]
+        {
+            assert_eq!(seen(condition, state), (false, None), "{condition} {state}");
+        }
+    }
+
+    #[test]
+    fn a_task_that_waits_says_why_the_last_one_failed() {
+        let mut failed = task(Some(1), "a", "shutdown", "failed");
+        failed.status.err = "no such program".into();
+        failed.created_at = "1".into();
+        let next = Task { created_at: "2".into(), ..task(Some(1), "a", "ready", "ready") };
+        let seen = view(vec![next, failed], &[node("a", "ready")], Some(1));
+        assert_eq!(seen.told(), "0 of 1 tasks run (1: the last task failed: no such program)");
+    }
+
+    #[test]
+    fn a_pull_is_seen() {
+        let mut pulls = task(Some(1), "a", "running", "preparing");
+        pulls.spec.container_spec =
+            Some(mesh_api::ContainerSpec { image: "a:1@sha256:0".into(), ..Default::default() });
+        let mut seen = |message: &str| {
+            pulls.status.message = message.into();
+            let seen = view(vec![pulls.clone()], &[node("a", "ready")], Some(1));
+            seen.places.values().map(told).collect::<String>()
+        };
+        assert_eq!(seen("preparing"), "preparing");
+        assert_eq!(seen("pulling a:1@sha256:0"), "preparing: pulling");
+        let far = "0 of 1 layers, 4MiB of 39MiB";
+        let said = seen(&format!("pulling a:1@sha256:0: {far}"));
+        assert_eq!(said, format!("preparing: pulling: {far}"));
     }
 
     #[test]

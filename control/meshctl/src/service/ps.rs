@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use clap::Args;
 use jiff::Timestamp;
-use mesh_api::{Node, Service, Task};
+use mesh_api::{Node, Port, Service, Task};
 
-use super::{image_name, spec_of};
+use super::{
+    progress::preparation,
+    spec::{image_name, spec_of},
+};
 use crate::{
-    client::{Client, escape},
+    client::{Client, escape, filter_query},
     output::{ListArgs, Table, ago, error_text, natural, say, short, title},
 };
 
@@ -49,12 +52,17 @@ const ERROR_LEN: usize = 30;
 
 pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
     let mut names = BTreeMap::new();
+    let mut warnings = Vec::new();
     let mut missing = None;
     for needle in &args.services {
         let path = format!("/services/{}?insertDefaults=false", escape(needle));
         match client.get::<Service>(&path).await {
             Ok(service) => {
-                names.insert(service.id.clone(), spec_of(&service)?.name);
+                let name = spec_of(&service)?.name;
+                let paused = service.update_status.filter(|it| it.state.ends_with("paused"));
+                warnings.extend(paused.map(|it| format!("service {name}: {}", it.message)));
+                names.insert(service.id, name);
+                warnings.extend(service.port_warnings);
             }
             Err(err) => {
                 eprintln!("{}", error_text(&err));
@@ -65,6 +73,9 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
     if !names.is_empty() {
         let of = names.keys().map(|id| format!("service={id}"));
         print(client, &args.list, &names, of).await?;
+    }
+    for warning in warnings {
+        eprintln!("warning: {warning}");
     }
     match missing {
         Some(needle) => bail!("no such service: {needle}"),
@@ -80,6 +91,18 @@ pub(crate) async fn of_nodes(client: &Client, args: &TaskListArgs, nodes: &[Stri
         .map(|service| Ok((service.id.clone(), spec_of(&service)?.name)))
         .collect::<Result<BTreeMap<_, _>>>()?;
     print(client, args, &names, nodes.iter().map(|node| format!("node={node}"))).await
+}
+
+/// The tasks of services that a filter tells from others.
+pub(crate) async fn of_services(
+    client: &Client,
+    args: &TaskListArgs,
+    services: &[Service],
+    filter: String,
+) -> Result<()> {
+    let name = |service: &Service| Ok((service.id.clone(), spec_of(service)?.name));
+    let names = services.iter().map(name).collect::<Result<BTreeMap<_, _>>>()?;
+    print(client, args, &names, std::iter::once(filter)).await
 }
 
 async fn print(
@@ -110,16 +133,42 @@ async fn print(
             image_name(image),
             nodes.get(&task.node_id).unwrap_or(&task.node_id).clone(),
             title(&task.desired_state),
-            format!(
-                "{} {} ago",
-                title(&task.status.state),
-                lower(&ago(&task.status.timestamp, now))
-            ),
+            state(task, now),
             error(&task.status.err, args.list.no_trunc),
-            String::new(),
+            host_ports(task),
         ]);
     }
     table.print(&args.list.format)
+}
+
+/// `*:8080->80/tcp,*:53->53/udp`.
+fn host_ports(task: &Task) -> String {
+    let text =
+        |port: &Port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol);
+    task.status.port_status.ports.iter().map(text).collect::<Vec<_>>().join(",")
+}
+
+/// What can be typed for each task that is to run: `web.1`, or the whole name if it has no slot.
+pub(crate) async fn running(client: &Client) -> Result<Vec<String>> {
+    let filter = filter_query(&["desired-state=running".to_owned()])?;
+    let tasks: Vec<Task> = client.get(&format!("/tasks?{filter}")).await?;
+    let services: Vec<Service> = client.get("/services").await?;
+    let name = |task: &Task| {
+        let service = services.iter().find(|service| service.id == task.service_id)?;
+        let service = service.spec["Name"].as_str()?;
+        Some(match task.slot {
+            Some(slot) => format!("{service}.{slot}"),
+            None => format!("{service}.{}.{}", task.node_id, task.id),
+        })
+    };
+    Ok(tasks.iter().filter_map(name).collect())
+}
+
+/// `Running 5 seconds ago`, `Preparing 5 seconds ago (pulling: 1 of 2 layers, 4MiB of 39MiB)`.
+fn state(task: &Task, now: Timestamp) -> String {
+    let since = lower(&ago(&task.status.timestamp, now));
+    let doing = preparation(task).map_or(String::new(), |doing| format!(" ({doing})"));
+    format!("{} {since} ago{doing}", title(&task.status.state))
 }
 
 /// `Running less than a second ago`, `Running about a minute ago`.

@@ -1,9 +1,28 @@
-//! The values of `--publish` and `--network`, in Docker's short and long forms.
+//! How a service is reached: the values of `--publish` and `--network`, in Docker's short and long
+//! forms, and of `--endpoint-mode`.
 
+use clap::ValueEnum;
 use mesh_api::{NetworkTarget, Port};
 
-/// `[PUBLISHED:]TARGET[/PROTOCOL]` with ranges, or `published=…,target=…,protocol=…,mode=ingress`.
-pub(super) fn parse(text: &str) -> Result<Vec<Port>, String> {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum EndpointMode {
+    /// One virtual address per network
+    Vip,
+    /// The addresses of the tasks
+    Dnsrr,
+}
+
+impl EndpointMode {
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            Self::Vip => "vip",
+            Self::Dnsrr => "dnsrr",
+        }
+    }
+}
+
+/// `[PUBLISHED:]TARGET[/PROTOCOL]` with ranges, or `published=…,target=…,protocol=…,mode=…`.
+pub(crate) fn parse(text: &str) -> Result<Vec<Port>, String> {
     if text.contains('=') { long(text).map(|port| vec![port]) } else { short(text) }
 }
 
@@ -18,14 +37,11 @@ fn long(text: &str) -> Result<Port, String> {
             "published" | "publish" => port.published_port = number(value)?.into(),
             "target" => port.target_port = number(value)?.into(),
             "protocol" => port.protocol = protocol(value)?,
-            "mode" if value == "ingress" => {}
-            "mode" if value == "host" => {
-                return Err("mode=host is not implemented yet by mesh: use mode=ingress".into());
-            }
+            "mode" if ["ingress", "host"].contains(&value) => port.publish_mode = value.into(),
             other => {
                 return Err(format!(
                     "invalid field `{other}={value}`: use published, target, protocol and \
-                     mode=ingress"
+                     mode=ingress or mode=host"
                 ));
             }
         }
@@ -117,12 +133,13 @@ mod tests {
         assert_eq!(pairs("8080-8081:80-81/udp"), [(8080, 80), (8081, 81)]);
         assert_eq!(pairs("published=8080,target=80,protocol=udp,mode=ingress"), [(8080, 80)]);
         assert_eq!(parse("53:53/udp").unwrap()[0].protocol, "udp");
+        assert_eq!(parse("mode=host,target=80").unwrap()[0].publish_mode, "host");
     }
 
     #[test]
     fn what_cannot_be_published_is_named() {
         for (text, word) in [
-            ("mode=host,target=80", "mode=host"),
+            ("mode=node,target=80", "mode=node"),
             ("80:80/sctp", "sctp"),
             ("127.0.0.1:80:80", "one address"),
             ("0:80", "`0`"),

@@ -3,10 +3,10 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
-use mesh_api::{PlacementPreference, ResourceRequirements, SpreadOver};
+use mesh_api::{GenericResource, PlacementPreference, ResourceRequirements, SpreadOver};
 use serde_json::{Value, json};
 
-use super::update::{list, object};
+use super::spec::{list, object};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ResourceArgs {
@@ -69,9 +69,16 @@ impl ResourceArgs {
     }
 
     /// The part of a new spec that is about resources.
-    pub(super) fn requirements(&self) -> Result<Option<ResourceRequirements>> {
+    pub(super) fn requirements(
+        &self,
+        generic: Vec<GenericResource>,
+    ) -> Result<Option<ResourceRequirements>> {
         let mut spec = json!({});
         self.apply(&mut spec)?;
+        if !generic.is_empty() {
+            object(&mut spec, &["TaskTemplate", "Resources", "Reservations"])?
+                .insert("GenericResources".into(), json!(generic));
+        }
         match spec.pointer_mut("/TaskTemplate/Resources") {
             None => Ok(None),
             Some(made) => serde_json::from_value(made.take()).context("cannot write resources"),
@@ -113,7 +120,7 @@ impl PreferenceArgs {
 }
 
 /// CPUs in billionths: a decimal number with at most nine decimals.
-fn cpus(text: &str) -> Result<i64, String> {
+pub(crate) fn cpus(text: &str) -> Result<i64, String> {
     let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
     let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
     if whole.is_empty() && decimals.is_empty() || !digits(whole) || !digits(decimals) {
@@ -132,7 +139,7 @@ fn swap(text: &str) -> Result<i64, String> {
 }
 
 /// Bytes as Docker reads them: `64m`, `64MB` and `64MiB` are the same, `1.5g` is more.
-pub(super) fn bytes(text: &str) -> Result<i64, String> {
+pub(crate) fn bytes(text: &str) -> Result<i64, String> {
     let invalid = || format!("`{text}` is not a size: use a number and a unit, like 64m or 1.5g");
     let end = text.rfind(|c: char| c.is_ascii_digit()).ok_or_else(invalid)? + 1;
     let (number, unit) = text.split_at(end);
@@ -218,8 +225,8 @@ mod tests {
         let expected = json!({"Resources": {"Limits": {"Pids": 5, "MemoryBytes": 64 << 20}, "X": 1,
             "Reservations": {"NanoCPUs": 0}}, "Placement": {"MaxReplicas": 2}});
         assert_eq!(spec["TaskTemplate"], expected);
-        let made = args.requirements().unwrap().unwrap();
+        let made = args.requirements(Vec::new()).unwrap().unwrap();
         assert_eq!(made.limits.unwrap().memory_bytes, 64 << 20);
-        assert_eq!(ResourceArgs::default().requirements().unwrap(), None);
+        assert_eq!(ResourceArgs::default().requirements(Vec::new()).unwrap(), None);
     }
 }

@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use mesh_api::RestartPolicy;
 
-use super::duration;
+use super::flags::duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum RestartCondition {

@@ -3,19 +3,20 @@
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use mesh_api::UpdateConfig;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{
-    WaitArgs,
     change::ChangeArgs,
     container::{ContainerArgs, ContainerListChangeArgs},
-    create::env,
+    flags::{env, words},
+    generic::GenericArgs,
     mount::MountChangeArgs,
     names::NameArgs,
+    payload::PayloadChangeArgs,
     policy::PolicyArgs,
-    progress,
+    progress::{self, WaitArgs, warn},
     resources::{PreferenceArgs, ResourceArgs},
-    set_replicas, warn,
+    spec::{list, object, set_replicas},
 };
 use crate::{
     Usage,
@@ -26,7 +27,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct UpdateArgs {
-    /// Replace its tasks even if nothing else changes
+    /// Replace its tasks even if nothing else changes; run a job again
     #[arg(long)]
     force: bool,
     /// The command's arguments, as one text with a shell's quotes
@@ -41,6 +42,9 @@ pub(crate) struct UpdateArgs {
     /// The number of tasks
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     replicas: Option<u64>,
+    /// Tasks of a replicated job that run at a time
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max_concurrent: Option<u64>,
     /// Run it only on nodes where this holds, like node.labels.zone==a (may be repeated)
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_add: Vec<String>,
@@ -56,9 +60,13 @@ pub(crate) struct UpdateArgs {
     #[command(flatten)]
     mounts: MountChangeArgs,
     #[command(flatten)]
+    payloads: PayloadChangeArgs,
+    #[command(flatten)]
     names: NameArgs,
     #[command(flatten)]
     preferences: PreferenceArgs,
+    #[command(flatten)]
+    generic: GenericArgs,
     #[command(flatten)]
     resources: ResourceArgs,
     #[command(flatten)]
@@ -89,10 +97,12 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
     let environment = |name: &str| std::env::var(name).ok();
     let command = args.args.as_deref().map(words).transpose()?;
     let networks = args.change.networks(client).await?;
+    let payloads = args.payloads.references(client).await?;
     let change = |spec: &mut Value| {
         let before = args.rollback.then(|| spec.clone());
         edit(spec, &args, command.as_deref(), environment)?;
         args.change.apply(spec, &networks)?;
+        args.payloads.apply(spec, &payloads)?;
         if before.is_some_and(|before| before != *spec) {
             bail!(Usage("other flags may not be combined with --rollback".to_owned()));
         }
@@ -147,6 +157,12 @@ fn edit(
     if let Some(replicas) = args.replicas {
         set_replicas(spec, &args.service, replicas)?;
     }
+    if let Some(most) = args.max_concurrent {
+        let Some(Value::Object(job)) = spec.pointer_mut("/Mode/ReplicatedJob") else {
+            bail!("service {} is no replicated job: leave out --max-concurrent", args.service)
+        };
+        job.insert("MaxConcurrent".into(), json!(most));
+    }
     if args.force {
         let template = object(spec, &["TaskTemplate"])?;
         let before = template.get("ForceUpdate").and_then(Value::as_u64).unwrap_or(0);
@@ -182,6 +198,7 @@ fn edit(
     args.mounts.apply(spec)?;
     args.names.apply(spec)?;
     args.preferences.apply(spec)?;
+    args.generic.apply(spec)?;
     args.resources.apply(spec)?;
     policy(spec, "UpdateConfig", args.policy.update())?;
     policy(spec, "RollbackConfig", args.policy.rollback())
@@ -208,61 +225,6 @@ fn same(a: &str, b: &str) -> bool {
         (key.trim().to_owned(), operator.to_owned(), value.trim().to_owned())
     };
     parts(a) == parts(b)
-}
-
-/// The object at a path, made where there is none.
-pub(super) fn object<'a>(spec: &'a mut Value, path: &[&str]) -> Result<&'a mut Map<String, Value>> {
-    let mut at = spec;
-    for key in path {
-        let Value::Object(fields) = at else { bail!("the service's spec has no object at {key}") };
-        at = fields.entry(*key).or_insert(Value::Null);
-        if at.is_null() {
-            *at = json!({});
-        }
-    }
-    at.as_object_mut().with_context(|| format!("the service's spec has no object at {path:?}"))
-}
-
-/// The list at a key, made if there is none.
-pub(super) fn list<'a>(
-    fields: &'a mut Map<String, Value>,
-    key: &str,
-) -> Result<&'a mut Vec<Value>> {
-    let at = fields.entry(key).or_insert(Value::Null);
-    if at.is_null() {
-        *at = json!([]);
-    }
-    at.as_array_mut().with_context(|| format!("the service's spec has no list at {key}"))
-}
-
-/// Splits a text as a shell does: at blanks, except in quotes and after a backslash.
-pub(super) fn words(text: &str) -> Result<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match (letter, quote) {
-            (end, Some(open)) if end == open => quote = None,
-            ('"' | '\'', None) => {
-                quote = Some(letter);
-                word.get_or_insert_default();
-            }
-            ('\\', None | Some('"')) => {
-                let Some(next) = letters.next() else { bail!(unfinished(text, "backslash")) };
-                word.get_or_insert_default().push(next);
-            }
-            (blank, None) if blank.is_whitespace() => words.extend(word.take()),
-            (other, _) => word.get_or_insert_default().push(other),
-        }
-    }
-    if quote.is_some() {
-        bail!(unfinished(text, "quote"));
-    }
-    words.extend(word);
-    Ok(words)
-}
-
-fn unfinished(text: &str, what: &str) -> Usage {
-    Usage(format!("invalid command `{text}`: a {what} without its other half"))
 }
 
 #[cfg(test)]
@@ -393,19 +355,5 @@ mod tests {
             assert!(edited(flags, spec()).is_err(), "{flags}");
         }
         assert!(edited("--force", json!({"TaskTemplate": 1})).is_err());
-    }
-
-    #[test]
-    fn texts_split_as_in_a_shell() {
-        let cases: [(&str, &[&str]); 5] = [
-            ("", &[]),
-            ("  a  b ", &["a", "b"]),
-            ("a '' \"b c\"d", &["a", "", "b cd"]),
-            (r#"a\ b "\"" '\'"#, &["a b", "\"", "\\"]),
-            ("x=\"y z\"", &["x=y z"]),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(words(text).unwrap(), expected, "{text}");
-        }
     }
 }

@@ -4,10 +4,10 @@ mod report;
 
 use anyhow::Result;
 use clap::Args;
-use mesh_api::{Info, Network, Node, Service, Task};
+use mesh_api::{Info, Network, Node, Service, Status, StatusManager, Task};
 
 use crate::{
-    client::Client,
+    client::{Client, Refused},
     output::{ObjectFormat, object, on_stdout, say},
 };
 
@@ -33,6 +33,8 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
 #[derive(Debug, Default)]
 struct Seen {
     info: Info,
+    /// The managers as the node last heard of them, where no majority of them tells the rest.
+    managers: Vec<StatusManager>,
     nodes: Vec<Node>,
     services: Vec<Service>,
     networks: Vec<Network>,
@@ -44,8 +46,19 @@ async fn read(client: &Client) -> Result<Seen> {
     if !info.swarm.control_available {
         return Ok(Seen { info, ..Seen::default() });
     }
+    let nodes: Vec<Node> = match client.get("/nodes").await {
+        Err(err) if err.is::<Refused>() => {
+            let status: Status = client.get("/mesh/status").await?;
+            if status.managers.is_empty() {
+                return Err(err);
+            }
+            return Ok(Seen { info, managers: status.managers, ..Seen::default() });
+        }
+        nodes => nodes?,
+    };
     Ok(Seen {
-        nodes: client.get("/nodes").await?,
+        managers: Vec::new(),
+        nodes,
         services: client.get("/services?status=true").await?,
         networks: client.get("/networks").await?,
         tasks: client.get("/tasks").await?,

@@ -1,10 +1,13 @@
 //! From what a manager knows to what an operator should. No IO.
 
-use mesh_api::{Node, Service, Task};
+use mesh_api::{JobStatus, Node, Service, Task};
 use serde::Serialize;
 
 use super::Seen;
-use crate::output::{Tint, natural, title};
+use crate::{
+    output::{Tint, natural, title},
+    service::{job, mode_name, progress::preparation},
+};
 
 /// Lists longer than this show what needs a look alone.
 const ROWS_MAX: usize = 12;
@@ -66,6 +69,27 @@ struct ServiceLine {
     /// Of the last update, empty without one.
     update: String,
     ports: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job: Option<JobLine>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct JobLine {
+    #[serde(flatten)]
+    run: JobStatus,
+    problem: Option<String>,
+}
+
+impl JobLine {
+    fn warning(&self) -> Option<String> {
+        let why = self.problem.as_ref().map(|why| format!(": {why}"));
+        let (done, failed) = (job::completed(&self.run), self.run.failed_tasks);
+        match failed {
+            0 => Some(format!("{done}{}", why?)),
+            _ => Some(format!("{done}, {failed} failed{}", why.unwrap_or_default())),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -82,6 +106,7 @@ pub(super) fn report(seen: &Seen) -> Report {
         id: swarm.node_id.clone(),
         name: seen.info.name.clone(),
         role: match (swarm.node_id.is_empty(), swarm.control_available) {
+            _ if swarm.local_node_state == "locked" => "manager",
             (true, _) => "none",
             (false, true) => "manager",
             (false, false) => "worker",
@@ -95,17 +120,38 @@ pub(super) fn report(seen: &Seen) -> Report {
     report.warnings.extend(seen.info.advice.iter().map(|what| format!("this node: {what}")));
     if !swarm.control_available {
         report.warnings.push(match report.node.role {
+            "manager" => "this manager is locked: `meshctl swarm unlock`".to_owned(),
             "none" => "this node is in no cluster: `meshctl swarm init` or `join`".to_owned(),
             _ => "this node is a worker: ask a manager for the rest".to_owned(),
         });
         return report;
     }
+    if !seen.managers.is_empty() {
+        report.quorum = Some(Quorum::of(
+            seen.managers.len(),
+            seen.managers.iter().filter(|manager| manager.answers).count(),
+            String::new(),
+        ));
+        report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
+        let silent = seen.managers.iter().filter(|manager| !manager.answers);
+        report.warnings.extend(
+            silent.map(|manager| format!("manager {} ({}) is silent", manager.name, manager.addr)),
+        );
+        return report;
+    }
     report.quorum = Some(quorum(&seen.nodes));
     report.nodes = nodes(seen);
-    report.services = services(&seen.services);
+    report.services = services(seen);
     report.networks = networks(seen);
     report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
     report.warnings.extend(of_nodes(&seen.nodes));
+    // What this node says of itself is there already.
+    let others = seen.nodes.iter().filter(|node| node.id != swarm.node_id);
+    let advice = |node: &Node| {
+        let name = node.description.hostname.clone();
+        node.advice.clone().into_iter().map(move |what| format!("node {name}: {what}"))
+    };
+    report.warnings.extend(others.flat_map(advice));
     if swarm.cluster.as_ref().is_some_and(|cluster| cluster.root_rotation_in_progress) {
         report.warnings.push("the root certificate is being rotated".to_owned());
     }
@@ -113,18 +159,21 @@ pub(super) fn report(seen: &Seen) -> Report {
     report
 }
 
+/// Of the managers that vote: those that left by force do not.
 fn quorum(nodes: &[Node]) -> Quorum {
-    let managers: Vec<_> = nodes.iter().filter(|node| node.spec.role == "manager").collect();
-    let status = |node: &&&Node| node.manager_status.clone().unwrap_or_default();
-    let reachable = managers.iter().filter(|node| status(node).reachability == "reachable").count();
-    let needed = managers.len() / 2 + 1;
-    let leader = managers.iter().find(|node| status(node).leader);
-    Quorum {
-        managers: managers.len(),
-        reachable,
-        needed,
-        margin: reachable.saturating_sub(needed),
-        leader: leader.map(|node| node.description.hostname.clone()).unwrap_or_default(),
+    let managers = nodes.iter().filter_map(|node| Some((node, node.manager_status.as_ref()?)));
+    let voters: Vec<_> = managers.filter(|(_, status)| !status.no_vote).collect();
+    let reachable = voters.iter().filter(|(_, status)| status.reachability == "reachable").count();
+    let leader = voters.iter().find(|(_, status)| status.leader);
+    let leader = leader.map(|(node, _)| node.description.hostname.clone());
+    Quorum::of(voters.len(), reachable, leader.unwrap_or_default())
+}
+
+impl Quorum {
+    fn of(managers: usize, reachable: usize, leader: String) -> Self {
+        let needed = managers / 2 + 1;
+        let margin = reachable.saturating_sub(needed);
+        Self { managers, reachable, needed, margin, leader }
     }
 }
 
@@ -185,7 +234,7 @@ fn nodes(seen: &Seen) -> Vec<NodeLine> {
 fn of_nodes(nodes: &[Node]) -> Vec<String> {
     let mut said: Vec<_> = nodes
         .iter()
-        .filter(|node| node.status.state != "ready")
+        .filter(|node| node.status.state != "ready" || !node.status.message.is_empty())
         .map(|node| {
             let why = match node.status.message.is_empty() {
                 true => String::new(),
@@ -198,18 +247,20 @@ fn of_nodes(nodes: &[Node]) -> Vec<String> {
     said
 }
 
-fn services(services: &[Service]) -> Vec<ServiceLine> {
-    let mut lines: Vec<_> = services
+fn services(seen: &Seen) -> Vec<ServiceLine> {
+    let mut lines: Vec<_> = seen
+        .services
         .iter()
         .map(|service| {
             let status = service.service_status.unwrap_or_default();
             let update = service.update_status.as_ref();
             ServiceLine {
                 name: name(service),
-                mode: match service.spec.pointer("/Mode/Global") {
-                    Some(mode) if !mode.is_null() => "global",
-                    _ => "replicated",
-                },
+                mode: mode_name(service),
+                job: service.job_status.clone().map(|run| {
+                    let tasks = seen.tasks.iter().filter(|task| task.service_id == service.id);
+                    JobLine { problem: job::problem(&run, tasks), run }
+                }),
                 running: status.running_tasks,
                 desired: status.desired_tasks,
                 update: update.map(|status| status.state.replace('_', " ")).unwrap_or_default(),
@@ -228,22 +279,29 @@ fn name(service: &Service) -> String {
 fn of_services(seen: &Seen, lines: &[ServiceLine]) -> Vec<String> {
     let mut said = Vec::new();
     for line in lines {
+        if let Some(job) = &line.job {
+            said.extend(job.warning().map(|warning| format!("job {}: {warning}", line.name)));
+            continue;
+        }
         let service = seen.services.iter().find(|service| name(service) == line.name);
         let Some(service) = service else { continue };
         let of = |task: &&Task| task.service_id == service.id;
         if let Some(update) = &service.update_status {
+            // Where an update failed, its spec is none to go back to.
+            let failed = service.previous_spec.is_none();
             let what = match &update.state[..] {
                 "paused" => "its update is paused",
                 "rollback_paused" => "its rollback is paused",
-                "rollback_started" => "its update is being rolled back",
-                "rollback_completed" => "its last update was rolled back",
+                "rollback_started" if failed => "its update is being rolled back",
+                "rollback_completed" if failed => "its last update was rolled back",
                 _ => "",
             };
             if !what.is_empty() {
                 said.push(format!("service {}: {what}: {}", line.name, update.message));
             }
         }
-        if line.running < line.desired && line.update != "updating" {
+        let rolls = matches!(&line.update[..], "updating" | "rollback started");
+        if line.running < line.desired && !rolls {
             let why = newest_error(seen.tasks.iter().filter(of));
             said.push(format!(
                 "service {}: {} of {} tasks run{why}",
@@ -258,6 +316,8 @@ fn of_services(seen: &Seen, lines: &[ServiceLine]) -> Vec<String> {
             let tasks = if count == 1 { "task was" } else { "tasks were" };
             said.push(format!("service {}: {count} {tasks} rejected{why}", line.name));
         }
+        let held = service.port_warnings.iter();
+        said.extend(held.map(|warning| format!("service {}: {warning}", line.name)));
         if service.plain_templates {
             said.push(format!(
                 "service {0}: its tasks get `{{{{…}}}}` as it is written, as before this version; \
@@ -269,11 +329,14 @@ fn of_services(seen: &Seen, lines: &[ServiceLine]) -> Vec<String> {
     said
 }
 
-/// What the newest task that has an error says.
+/// What the newest task that has an error says; if none has, the newest that is being prepared.
 fn newest_error<'a>(tasks: impl Iterator<Item = &'a Task>) -> String {
-    let newest =
-        tasks.filter(|task| !task.status.err.is_empty()).max_by_key(|task| &task.status.timestamp);
-    newest.map(|task| format!(": {}", task.status.err)).unwrap_or_default()
+    let said = |task: &'a Task| {
+        let error = Some(task.status.err.clone()).filter(|err| !err.is_empty());
+        let is_error = error.is_some();
+        Some((is_error, &task.status.timestamp, error.or_else(|| preparation(task))?))
+    };
+    tasks.filter_map(said).max().map(|(_, _, said)| format!(": {said}")).unwrap_or_default()
 }
 
 fn networks(seen: &Seen) -> Vec<NetworkLine> {
@@ -315,6 +378,10 @@ impl Report {
                 paint(tint, &reachable),
                 quorum.needed
             ));
+            if self.nodes.is_empty() {
+                out.extend(self.warnings(colours));
+                return out.join("\n");
+            }
             let ready = self.nodes.iter().filter(|node| node.status == "Ready").count();
             out.push(format!("Nodes     {ready} of {} ready", self.nodes.len()));
             out.extend(self.node_lines(all, colours));
@@ -324,10 +391,13 @@ impl Report {
             out.push(format!("Networks  {}", self.networks.len()));
             out.extend(self.network_lines(all));
         }
-        for warning in &self.warnings {
-            out.push(format!("{} {warning}", paint(Tint::Between, "Warning:")));
-        }
+        out.extend(self.warnings(colours));
         out.join("\n")
+    }
+
+    fn warnings(&self, colours: bool) -> impl Iterator<Item = String> {
+        let word = if colours { Tint::Between.paint("Warning:") } else { "Warning:".to_owned() };
+        self.warnings.iter().map(move |warning| format!("{word} {warning}"))
     }
 
     fn node_lines(&self, all: bool, colours: bool) -> Vec<String> {
@@ -353,7 +423,10 @@ impl Report {
             vec![
                 service.name.clone(),
                 service.mode.to_owned(),
-                format!("{}/{}", service.running, service.desired),
+                match &service.job {
+                    Some(line) => job::completed(&line.run),
+                    None => format!("{}/{}", service.running, service.desired),
+                },
                 service.update.clone(),
                 service.ports.clone(),
             ]
@@ -383,7 +456,9 @@ impl NodeLine {
 impl ServiceLine {
     fn is_well(&self) -> bool {
         let update = matches!(&self.update[..], "" | "completed" | "rollback completed");
-        self.running == self.desired && update
+        self.job
+            .as_ref()
+            .map_or(self.running == self.desired && update, |job| job.warning().is_none())
     }
 }
 

@@ -1,6 +1,6 @@
 //! What `meshctl status` says of clusters in every state.
 
-use mesh_api::{ManagerStatus, Network, UpdateStatus};
+use mesh_api::{ManagerStatus, Network, StatusManager, UpdateStatus};
 use serde_json::json;
 
 use super::*;
@@ -113,6 +113,42 @@ fn managers_are_counted() {
     assert!(!even.contains("no margin") && even.contains("no more losses than 3"), "{even}");
 }
 
+/// They are managers until somebody removes them, and their votes went with them.
+#[test]
+fn managers_that_left_do_not_count() {
+    let mut seen = seen();
+    for left in &mut seen.nodes[1..3] {
+        left.status.state = "down".into();
+        let status = left.manager_status.as_mut().unwrap();
+        (status.reachability, status.no_vote) = ("unreachable".into(), true);
+    }
+    let said = report(&seen).text(false, false);
+    assert!(said.contains("1 of 1 managers reachable, 1 needed; m1 leads"), "{said}");
+    assert!(said.contains("one manager alone") && !said.contains("no quorum"), "{said}");
+}
+
+#[test]
+fn without_a_majority_the_missing_managers_are_named() {
+    let manager = |name: &str, answers| StatusManager {
+        name: name.into(),
+        addr: "192.0.2.1:2377".into(),
+        answers,
+        ..StatusManager::default()
+    };
+    let managers = vec![manager("m1", true), manager("m2", false), manager("m3", false)];
+    let mut seen = Seen { managers, ..Seen { nodes: Vec::new(), ..seen() } };
+    seen.info.swarm.error = "no leader".into();
+    let expected = "\
+Node      m1: manager, active
+Quorum    1 of 3 managers reachable, 2 needed; no leader
+Warning: this node: no leader
+Warning: no quorum: 1 of 3 managers are reachable, 2 are needed; nothing can be changed until they \
+are back, what runs goes on
+Warning: manager m2 (192.0.2.1:2377) is silent
+Warning: manager m3 (192.0.2.1:2377) is silent";
+    assert_eq!(report(&seen).text(false, false), expected);
+}
+
 #[test]
 fn what_needs_a_look_is_a_warning() {
     let mut seen = seen();
@@ -123,6 +159,8 @@ fn what_needs_a_look_is_a_warning() {
         service("back", 2, 2, "rollback_completed"),
         service("new", 0, 2, "updating"),
     ];
+    seen.services[1].port_warnings = vec!["sshd had port 22/tcp first".into()];
+    seen.services[2].plain_templates = true;
     seen.tasks = vec![
         task("id-api", "", "pending", "no suitable node", "2"),
         task("id-api", "id-w1", "rejected", "older", "1"),
@@ -134,12 +172,42 @@ fn what_needs_a_look_is_a_warning() {
         "service api: 1 of 3 tasks run: no suitable node",
         "service api: 1 task was rejected: older",
         "service back: its last update was rolled back: because",
+        "service back: sshd had port 22/tcp first",
+        "service new: its tasks get `{{…}}` as it is written, as before this version; \
+         `meshctl service update --force new` fills it in",
     ];
     assert_eq!(report.warnings, expected);
     let json = serde_json::to_value(&report).unwrap();
     assert_eq!(json["Quorum"]["Leader"], "m1");
     assert_eq!(json["Services"][0]["Running"], 1);
     assert_eq!(json["Warnings"].as_array().unwrap().len(), expected.len());
+}
+
+#[test]
+fn a_pull_is_no_secret() {
+    let mut seen = seen();
+    seen.services = vec![service("api", 0, 1, "")];
+    let mut pulls = task("id-api", "id-w1", "preparing", "", "2");
+    pulls.status.message = "pulling: 0 of 1 layers, 4MiB of 39MiB".into();
+    seen.tasks = vec![pulls, task("id-api", "id-w1", "shutdown", "", "3")];
+    let said = "service api: 0 of 1 tasks run: pulling: 0 of 1 layers, 4MiB of 39MiB";
+    assert_eq!(report(&seen).warnings, [said]);
+    seen.tasks.push(task("id-api", "id-w1", "failed", "no such program", "1"));
+    assert_eq!(report(&seen).warnings, ["service api: 0 of 1 tasks run: no such program"]);
+}
+
+#[test]
+fn a_rollback_that_was_asked_for_is_no_warning() {
+    let mut seen = seen();
+    seen.services = vec![
+        service("back", 2, 2, "rollback_completed"),
+        service("goes", 1, 2, "rollback_started"),
+        service("stuck", 2, 2, "rollback_paused"),
+    ];
+    for service in &mut seen.services {
+        service.previous_spec = Some(service.spec.clone());
+    }
+    assert_eq!(report(&seen).warnings, ["service stuck: its rollback is paused: because"]);
 }
 
 #[test]
@@ -159,6 +227,13 @@ fn what_the_node_advises_is_a_warning() {
     let mut seen = seen();
     seen.info.advice = vec!["set `publish_on`".into()];
     assert_eq!(report(&seen).warnings, ["this node: set `publish_on`"]);
+    // Managers know what the others advise too.
+    for node in &mut seen.nodes[..2] {
+        node.advice = vec!["set `publish_on`".into()];
+    }
+    seen.info.swarm.node_id = seen.nodes[0].id.clone();
+    let expected = ["this node: set `publish_on`", "node m2: set `publish_on`"];
+    assert_eq!(report(&seen).warnings, expected);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use mesh_api::{ExecRequest, Frame, FrameKind};
 use tokio::{
@@ -15,7 +15,10 @@ use tokio::{
 };
 
 use super::terminal;
-use crate::client::{Client, escape};
+use crate::{
+    client::{Client, escape},
+    output::error_text,
+};
 
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
@@ -90,9 +93,9 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
         });
     }
     // While a sender is left the connection stays open both ways, which keeps the process alive.
-    let status = read_frames(reader).await.with_context(|| format!("task {}", args.task))?;
+    let status = read_frames(&args.task, reader).await;
     drop(send);
-    Ok(ExitCode::from(u8::try_from(status).unwrap_or(u8::MAX)))
+    status.map(ExitCode::from).with_context(|| format!("task {}", args.task))
 }
 
 async fn write_frames(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {
@@ -116,8 +119,8 @@ async fn read_stdin(send: mpsc::Sender<Frame>) {
     }
 }
 
-/// Copies output until the process has ended; its exit status.
-async fn read_frames(mut reader: impl AsyncRead + Unpin) -> Result<i32> {
+/// Copies output until the command has ended; its exit status. Why it could not be run is printed.
+async fn read_frames(task: &str, mut reader: impl AsyncRead + Unpin) -> Result<u8> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
     loop {
         let mut header = [0; Frame::HEADER_LEN];
@@ -140,14 +143,30 @@ async fn read_frames(mut reader: impl AsyncRead + Unpin) -> Result<i32> {
                 stderr.write_all(&payload).await.context("cannot write the output")?;
                 stderr.flush().await.context("cannot write the output")?;
             }
-            FrameKind::Failed => bail!("{}", String::from_utf8_lossy(&payload)),
+            FrameKind::Failed => {
+                let why = anyhow!("{}", String::from_utf8_lossy(&payload));
+                eprintln!("{}", error_text(&why.context(format!("task {task}"))));
+            }
             FrameKind::Exit => {
-                let frame = Frame { kind, payload };
-                return frame.as_number().context("the daemon sent no exit status");
+                let status = Frame { kind, payload }.as_number();
+                let status = status.context("the daemon sent no exit status")?;
+                return Ok(u8::try_from(status).unwrap_or(u8::MAX));
             }
             FrameKind::Stdin | FrameKind::Signal | FrameKind::Resize => {
                 bail!("the daemon sent a {kind:?} frame")
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_command_that_cannot_be_run_has_a_status_too() {
+        let why = Frame { kind: FrameKind::Failed, payload: b"no such file".to_vec() };
+        let sent = [why.encode(), Frame::number(FrameKind::Exit, 127).encode()].concat();
+        assert_eq!(read_frames("web.1", &sent[..]).await.unwrap(), 127);
     }
 }

@@ -28,9 +28,11 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("dns", "give `service create --dns`"),
     ("dns-search", "give `service create --dns-search`"),
     ("dns-opts", "give `service create --dns-option`"),
-    ("default-ulimits", "give `service create --ulimit`"),
+    ("init", "give `service create --init`"),
+    ("no-new-privileges", "give `meshctl service create --security-opt no-new-privileges`"),
+    ("seccomp-profile", "give `meshctl service create --security-opt seccomp=FILE`"),
+    ("cgroup-parent", "set `cgroup_parent` to the directory of a cgroup (v2)"),
     ("mtu", "give `network create --opt com.docker.network.driver.mtu=…`"),
-    ("node-generic-resources", "the scheduler does not count resources yet"),
     ("bip", "there is no bridge network"),
     ("fixed-cidr", "there is no bridge network"),
     ("bridge", "there is no bridge network"),
@@ -56,6 +58,9 @@ fn translate(json: &str, name: &str) -> serde_json::Result<Imported> {
     let mut sent: Map<String, Value> = serde_json::from_str(json)?;
     let mut made = Imported { text: format!("# From {name}.\n"), left_out: Vec::new() };
     made.log_driver(sent.remove("log-driver"), sent.remove("log-opts"));
+    if let Some(pools) = sent.remove("default-address-pools") {
+        made.pools(&pools);
+    }
     for (key, value) in sent {
         match one(&key, &value) {
             Ok((ours, value)) => made.set(&key, ours, &value),
@@ -77,6 +82,7 @@ fn one(key: &str, value: &Value) -> Result<(&'static str, String), String> {
         "registry-mirrors" => ("registry_mirrors", quoted(&list()?.join(","))),
         "insecure-registries" => ("insecure_registries", quoted(&list()?.join(","))),
         "labels" => ("engine_labels", quoted(&list()?.join(","))),
+        "node-generic-resources" => ("generic_resources", quoted(&list()?.join(","))),
         "group" => ("socket_group", text()?),
         "metrics-addr" => ("metrics_addr", text()?),
         "swarm-default-advertise-addr" => ("advertise_addr", text()?),
@@ -93,7 +99,7 @@ fn one(key: &str, value: &Value) -> Result<(&'static str, String), String> {
             [host] if host.starts_with("unix://") => ("socket", quoted(&host["unix://".len()..])),
             _ => return Err("the API has one unix socket alone: `socket`".to_owned()),
         },
-        "default-address-pools" => return Err(pools(value)),
+        "default-ulimits" => ("default_ulimits", quoted(&ulimits(value)?)),
         _ => {
             let known = ELSEWHERE.iter().find(|(known, _)| *known == key);
             return Err(known.map_or("there is nothing like it here", |(_, why)| why).to_owned());
@@ -101,19 +107,37 @@ fn one(key: &str, value: &Value) -> Result<(&'static str, String), String> {
     })
 }
 
-/// They are the cluster's, not a node's.
-fn pools(value: &Value) -> String {
-    let pools: Vec<&Value> = value.as_array().into_iter().flatten().collect();
-    let bases = pools.iter().filter_map(|pool| pool["base"].as_str());
-    let mut flags: String = bases.map(|base| format!(" --default-addr-pool {base}")).collect();
-    // One length holds for all of them.
-    if let Some(size) = pools.first().and_then(|pool| pool["size"].as_u64()) {
-        flags.push_str(&format!(" --default-addr-pool-mask-length {size}"));
-    }
-    format!("the whole cluster has them: `meshctl swarm init{flags}`")
+fn ulimits(value: &Value) -> Result<String, String> {
+    let limits = value.as_object().ok_or_else(|| "not an object".to_owned())?;
+    // What Docker does not find there is 0.
+    let one = |(name, limit): (&String, &Value)| {
+        let [soft, hard] = ["Soft", "Hard"].map(|key| limit[key].as_i64().unwrap_or(0));
+        format!("{name}={soft}:{hard}")
+    };
+    Ok(limits.iter().map(one).collect::<Vec<_>>().join(","))
 }
 
 impl Imported {
+    /// Subnets of one length come from all pools here.
+    fn pools(&mut self, sent: &Value) {
+        let key = "default-address-pools";
+        let pool = |pool: &Value| Some((pool["base"].as_str()?.to_owned(), pool["size"].as_u64()?));
+        let pools = sent.as_array().and_then(|pools| pools.iter().map(pool).collect());
+        let Some(pools): Option<Vec<(String, u64)>> = pools else {
+            return self.left_out.push(format!("`{key}`: not a list of pools with base and size"));
+        };
+        let Some((_, size)) = pools.first() else { return };
+        if pools.iter().any(|(_, other)| other != size) {
+            return self.left_out.push(format!(
+                "`{key}`: the pools have subnets of different sizes, and here one holds for all: \
+                 set `default_addr_pool` and `default_addr_pool_mask_length`"
+            ));
+        }
+        let bases: Vec<&str> = pools.iter().map(|(base, _)| base.as_str()).collect();
+        self.set(key, "default_addr_pool", &quoted(&bases.join(",")));
+        self.set(key, "default_addr_pool_mask_length", &size.to_string());
+    }
+
     /// Adds a line, if the daemon would take it.
     fn set(&mut self, key: &str, ours: &str, value: &str) {
         let line = format!("{ours} = {value}\n");
@@ -181,8 +205,14 @@ mod tests {
             "labels": ["zone=a", "disk=ssd"],
             "data-root": "/data/docker/",
             "hosts": ["unix:///run/m.sock"],
-            "default-address-pools": [{"base": "10.10.0.0/16", "size": 24}],
+            "default-address-pools": [{"base": "10.10.0.0/16", "size": 26}],
+            "default-ulimits": {"nofile": {"Name": "nofile", "Hard": 64000, "Soft": 1024}},
+            "node-generic-resources": ["gpu=UUID1", "gpu=UUID2", "ssd=4"],
             "live-restore": true,
+            "init": true,
+            "no-new-privileges": true,
+            "seccomp-profile": "/etc/docker/seccomp.json",
+            "cgroup-parent": "/docker",
             "metrics-addr": "nowhere",
             "bip": "10.9.0.1/24",
             "shiny": 1
@@ -199,6 +229,10 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
             r#"engine_labels = "zone=a,disk=ssd""#,
             r#"state_dir = "/data/docker/mesh""#,
             r#"socket = "/run/m.sock""#,
+            r#"default_addr_pool = "10.10.0.0/16""#,
+            "default_addr_pool_mask_length = 26",
+            r#"default_ulimits = "nofile=1024:64000""#,
+            r#"generic_resources = "gpu=UUID1,gpu=UUID2,ssd=4""#,
         ] {
             assert!(made.text.lines().any(|have| have == line), "{line}: {}", made.text);
         }
@@ -206,15 +240,35 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
         let left_out = made.left_out.join("\n");
         for said in [
             "`log-opts`: `compress`: log option compress=true",
-            "meshctl swarm init --default-addr-pool 10.10.0.0/16 --default-addr-pool-mask-length 24",
             "`live-restore`: not needed",
+            "`init`: give `service create --init`",
+            "`no-new-privileges`: give `meshctl service create --security-opt",
+            "`seccomp-profile`: give `meshctl service create --security-opt",
+            "`cgroup-parent`: set `cgroup_parent`",
             "`metrics-addr`: ",
             "`bip`: there is no bridge",
             "`shiny`: there is nothing like it here",
         ] {
             assert!(left_out.contains(said), "{said}: {left_out}");
         }
-        assert_eq!(made.left_out.len(), 6, "{left_out}");
+        assert_eq!(made.left_out.len(), 9, "{left_out}");
+    }
+
+    #[test]
+    fn pools_that_do_not_go_together_are_named() {
+        for (pools, said) in [
+            (
+                r#"[{"base": "10.1.0.0/16", "size": 24}, {"base": "10.2.0.0/16", "size": 26}]"#,
+                "sizes",
+            ),
+            (r#"[{"base": "10.1.0.0/16"}]"#, "base and size"),
+            (r#""10.1.0.0/16""#, "base and size"),
+            (r#"[{"base": "10.1.0.9/16", "size": 24}]"#, "it should be 10.1.0.0/16"),
+        ] {
+            let made = translate(&format!(r#"{{"default-address-pools": {pools}}}"#), "d").unwrap();
+            assert!(made.left_out.concat().contains(said), "{pools}: {:?}", made.left_out);
+            assert!(!made.text.contains("default_addr_pool ="), "{}", made.text);
+        }
     }
 
     #[test]

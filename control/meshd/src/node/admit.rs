@@ -6,7 +6,7 @@ use std::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use mesh_control::{
@@ -21,9 +21,11 @@ use super::{
     clock,
     handler::{addresses, denied, not_proposed, unavailable},
     manager::Manager,
+    signer::sign,
 };
 use crate::{
-    pki::{self, PublicKey, Root, Subject},
+    identity::Identity,
+    pki,
     rpc::{
         Joiner, RpcError, RpcErrorKind,
         messages::{ClusterKeys, JoinRequest, JoinResponse},
@@ -66,26 +68,6 @@ fn judge(token: &str, cluster: &Cluster) -> Result<Role, Wrong> {
         (_, false) => Err("its root is another one: it is of another cluster, or out of date"),
         (Err(_), true) => Err("its secret is none of this cluster, or was rotated"),
     }
-}
-
-/// A node's certificate, signed by the root that signs now. While it takes another one's place, its
-/// own comes along, signed by that one.
-pub(super) fn sign(
-    cluster: &Cluster,
-    node: NodeId,
-    role: Role,
-    key: &PublicKey,
-) -> Result<String, RpcError> {
-    let (cert, key_pem, cross) = match &cluster.ca_rotation {
-        Some(next) => (&next.cert_pem, &next.key_pem, next.cross_pem.as_str()),
-        None => (&cluster.ca_cert_pem, &cluster.ca_key_pem, ""),
-    };
-    let root = Root { cert_pem: cert.clone(), key_pem: key_pem.clone().into() };
-    let subject = Subject { node, role, cluster: cluster.id };
-    let life = Duration::from_secs(cluster.spec.certificate_secs);
-    let signed = root.sign(subject, key, life, SystemTime::now());
-    let leaf = signed.map_err(|error| RpcError::new(RpcErrorKind::Internal, error))?;
-    Ok(leaf + cross)
 }
 
 impl Door {
@@ -157,6 +139,7 @@ impl Door {
         manager: &Manager,
         from: &Joiner,
         request: JoinRequest,
+        caller: Option<&Identity>,
     ) -> Result<JoinResponse, RpcError> {
         let (cluster, role) = self.judge(manager, from.remote, &request.token).await?;
         let invalid = |why| RpcError::new(RpcErrorKind::Invalid, why);
@@ -169,7 +152,8 @@ impl Door {
             }
             _ => request.address,
         };
-        let cert_pem = sign(&cluster, node, role, &from.public_key)?;
+        let applicant = (&from.public_key, request.csr.as_deref());
+        let cert_pem = sign(&cluster, (node, role), applicant, caller).await?;
         let new = NewNode {
             id: node,
             spec: NodeSpec { role, availability: request.availability, ..NodeSpec::default() },
@@ -193,6 +177,7 @@ impl Door {
             address,
             data_path_port: cluster.spec.data_path_port,
             encryption: cluster.spec.encryption,
+            unlock_key: cluster.unlock_key.filter(|_| role == Role::Manager),
         })
     }
 }

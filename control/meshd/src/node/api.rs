@@ -4,14 +4,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use async_trait::async_trait;
 use mesh_control::{
     command::{Command, Outcome},
     level::Level,
-    model::{CaRotation, Role},
+    model::{CaRotation, Cluster, ExternalCa, Role, UnlockKey},
     store::Store,
     token::JoinToken,
 };
@@ -22,26 +22,29 @@ use mesh_server::{
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
-        Counter, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, Leadership,
-        LocalState, Membership, NodeApi, NodeStats, SwarmState,
+        Counter, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager,
+        Leadership, LocalState, Membership, NextRoot, NodeApi, NodeStats, RestoreRequest,
+        SwarmState,
     },
 };
-use mesh_types::{NodeId, NodeNumber, TaskId, task::TaskState};
+use mesh_types::{NodeId, NodeNumber, TaskId, task::TaskState, whole};
 use mesh_volume::Volumes;
 use tokio::sync::mpsc;
 
 use super::{
     Node, State, bootstrap, containers::NodeContainers, exec, logs, manager::Manager,
-    member::Member,
+    member::Member, recovery, roots,
 };
 use crate::{
+    backup::Backup,
     gossip::GOSSIP_PORT,
-    pki::{self, Root},
+    identity::Identity,
+    pki,
     rpc::{
         CallError, Route,
         messages::{
-            self, LogsOutput, LogsRequest, PathsRequest, PathsResponse, StatsResponse,
-            UsageRequest, UsageResponse,
+            self, LogsOutput, LogsRequest, ManagerAddress, PathsRequest, PathsResponse,
+            StatsResponse, UsageRequest, UsageResponse,
         },
     },
     tls::Expect,
@@ -49,19 +52,27 @@ use crate::{
 
 /// A call to another node on behalf of the API.
 const PATIENCE: Duration = Duration::from_secs(10);
+const BUSY: &str = "this node is joining or leaving already";
+const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `swarm leave` \
+    cleans up here, then it can join again";
 
 impl Node {
-    fn member(&self) -> Result<Arc<Member>, ApiError> {
+    pub(super) fn member(&self) -> Result<Arc<Member>, ApiError> {
         match self.state() {
             State::Active(member) => Ok(member),
             State::Inactive | State::Pending => Err(ApiError::not_in_swarm()),
             State::Error(why) => {
-                Err(ApiError::internal(format!("this node cannot take up its membership: {why}")))
+                let why =
+                    format!("this node cannot take up its membership: {why}. It is tried again");
+                Err(ApiError::unavailable(why))
             }
         }
     }
 
     fn manager(&self) -> Result<(Arc<Member>, Arc<Manager>), ApiError> {
+        if self.is_locked() {
+            return Err(ApiError::locked());
+        }
         let member = self.member()?;
         let manager = member.manager().ok_or_else(ApiError::worker)?;
         Ok((member, manager))
@@ -84,17 +95,18 @@ impl Node {
         &self,
         make: impl Future<Output = Result<Arc<Member>, ApiError>>,
     ) -> Result<NodeId, ApiError> {
-        let Ok(_changing) = self.changing.try_lock() else {
-            return Err(ApiError::unavailable("this node is joining or leaving already"));
-        };
+        let changing = self.changing.try_lock().map_err(|_| ApiError::unavailable(BUSY))?;
         if matches!(self.state(), State::Active(_) | State::Error(_)) {
             return Err(ApiError::already_in_swarm());
         }
         self.set_state(State::Pending);
         match make.await {
             Ok(member) => {
-                let node = member.identity().node;
+                let (node, dataplane) = (member.identity().node, member.dataplane.clone());
                 self.set_state(State::Active(member));
+                drop(changing);
+                // Who asked for this then hears what is in the way here.
+                dataplane.looked().await;
                 Ok(node)
             }
             Err(error) => {
@@ -105,14 +117,31 @@ impl Node {
     }
 }
 
-fn not_proposed(error: ProposeError) -> ApiError {
-    match error {
-        ProposeError::Rejected(rejection) => rejection.into(),
-        ProposeError::NoLeader => ApiError::no_leader(),
-        ProposeError::TooLarge { .. } => ApiError::bad_request(error.to_string()),
-        ProposeError::Behind { .. } => ApiError::deadline_exceeded(),
-        ProposeError::Stopped(_) => ApiError::internal(error.to_string()),
+/// Why a manager cannot decide anything, or know that what it has is current. `stopped`: its store
+/// has, and why.
+fn undecided(member: &Member, stopped: Option<&str>) -> ApiError {
+    let (own, settings) = (member.identity(), member.settings.borrow());
+    let managers = &settings.managers;
+    // One that is demoted hears of it a moment before it is a worker.
+    let listed = managers.is_empty() || managers.iter().any(|manager| manager.node == own.node);
+    if own.role == Role::Worker || !listed {
+        return ApiError::worker();
     }
+    match stopped {
+        None => ApiError::no_leader(),
+        Some(why) => ApiError::unavailable(format!(
+            "the store of this manager stopped: {why}. It starts again by itself once it can; \
+             until then ask another manager"
+        )),
+    }
+}
+
+/// Whether a manager has a majority behind it, or why not.
+fn quorum(member: &Member, manager: &Manager) -> Result<(), ApiError> {
+    let leadership = manager.raft.leadership();
+    let leadership = leadership.borrow();
+    let decides = leadership.has_quorum;
+    decides.then_some(()).ok_or_else(|| undecided(member, leadership.stopped.as_deref()))
 }
 
 fn not_called(node: &str, error: &CallError) -> ApiError {
@@ -124,23 +153,30 @@ fn not_called(node: &str, error: &CallError) -> ApiError {
 
 impl Node {
     async fn leave_now(&self, force: bool) -> Result<(), ApiError> {
-        let Ok(_changing) = self.changing.try_lock() else {
-            return Err(ApiError::unavailable("this node is joining or leaving already"));
-        };
+        // An attempt to take up the membership ends soon.
+        let changing = tokio::time::timeout(PATIENCE, self.changing.lock()).await;
+        let _changing = changing.map_err(|_| ApiError::unavailable(BUSY))?;
+        if self.is_locked() && !force {
+            return Err(ApiError::unavailable(
+                "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore \
+                 this message.",
+            ));
+        }
         let member = match self.state() {
             State::Active(member) => member,
             State::Inactive | State::Pending => return Err(ApiError::not_part_of_swarm()),
             State::Error(_) if force => {
                 super::member::sweep(&self.machine)
                     .await
-                    .map_err(|error| ApiError::internal(format!("{error:#}")))?;
+                    .map_err(|error| ApiError::internal(whole(&error)))?;
                 self.machine.images.release_all();
                 self.set_state(State::Inactive);
                 return Ok(());
             }
             State::Error(why) => {
                 return Err(ApiError::unavailable(format!(
-                    "this node cannot take up its membership ({why}). Use `--force` to forget it."
+                    "this node cannot take up its membership ({why}). That is tried again; use \
+                     `--force` to forget it."
                 )));
             }
         };
@@ -153,7 +189,7 @@ impl Node {
         }
         self.set_state(State::Inactive);
         member.leave().await.map_err(|error| {
-            ApiError::internal(format!("left, but something is left behind: {error:#}"))
+            ApiError::internal(format!("left, but something is left behind: {}", whole(&error)))
         })
     }
 }
@@ -171,14 +207,15 @@ impl NodeApi for Node {
     fn local(&self) -> LocalState {
         let mut engine = self.machine.engine.clone();
         let swarm = match self.state() {
+            _ if self.is_locked() => SwarmState::Locked,
             State::Inactive => SwarmState::Inactive,
             State::Pending => SwarmState::Pending,
             State::Error(why) => SwarmState::Error(why),
             State::Active(member) => {
-                let running = |t: &mesh_agent::TaskView| t.status.pid.is_some();
-                engine.tasks_running =
-                    member.agent.snapshot().tasks.values().filter(|t| running(t)).count();
-                engine.advice = member.dataplane.advice();
+                engine.advice.clone_from(&member.dataplane.advice().borrow());
+                if *member.removed.borrow() {
+                    return LocalState { engine, swarm: SwarmState::Error(REMOVED.to_owned()) };
+                }
                 let settings = member.settings.borrow();
                 let identity = member.identity();
                 SwarmState::Active(Membership {
@@ -228,7 +265,14 @@ impl NodeApi for Node {
         let mut reachable: BTreeSet<NodeNumber> = if leadership.me_leader {
             leadership.reachable.iter().filter_map(node).collect()
         } else {
-            let alive = member.alive();
+            let mut alive = member.alive();
+            // A locked manager answers gossip, but has neither a session nor a vote.
+            manager.raft.read(|store| {
+                for node in store.nodes.values().filter(|node| node.is_down() && !node.is_cut_off())
+                {
+                    alive.remove(&node.number);
+                }
+            });
             leadership.voters.keys().filter_map(node).filter(|n| alive.contains(n)).collect()
         };
         let leader = node(&leader)?;
@@ -236,55 +280,123 @@ impl NodeApi for Node {
         // Itself, once it is among them.
         let own = leadership.voters.contains_key(&manager.raft.number());
         reachable.extend(own.then(|| member.identity().number));
-        Some(Leadership { leader, reachable })
+        let voters = leadership.voters.keys().filter_map(node).collect();
+        Some(Leadership { voters, leader, reachable })
     }
 
-    async fn catch_up(&self) -> Result<(), ApiError> {
-        // Why there is no manager is the read's to say.
-        let Ok((_, manager)) = self.manager() else { return Ok(()) };
-        if !manager.raft.leadership().borrow().has_quorum {
-            return Err(ApiError::no_leader());
-        }
-        match manager.raft.read_barrier().await {
-            Ok(_) => Ok(()),
-            Err(ReadError::NoLeader) => Err(ApiError::no_leader()),
-            Err(stopped @ ReadError::Stopped(_)) => Err(ApiError::internal(stopped.to_string())),
-        }
+    fn managers(&self) -> Vec<KnownManager> {
+        let State::Active(member) = self.state() else { return Vec::new() };
+        let (own, alive) = (member.identity().node, member.alive());
+        let records = member.handler.records.get().map(|records| Arc::clone(&records.borrow()));
+        let voters =
+            member.manager().map(|manager| manager.raft.leadership().borrow().voters.clone());
+        // A worker, or one whose store ended, knows the list alone.
+        let voters = voters.filter(|voters| !voters.is_empty());
+        let managers = member.settings.borrow().managers.clone();
+        let votes = |manager: &ManagerAddress| {
+            voters.as_ref().is_none_or(|voters| voters.contains_key(&manager.number))
+        };
+        let known = |manager: ManagerAddress| {
+            let mut records = records.iter().flat_map(|records| records.nodes.values());
+            let record = records.find(|record| record.id == manager.node);
+            KnownManager {
+                node: manager.node,
+                name: record.map_or_else(|| manager.node.to_string(), |record| record.name.clone()),
+                address: manager.address,
+                answers: manager.node == own
+                    || record.is_some_and(|record| alive.contains(&record.number)),
+            }
+        };
+        managers.into_iter().filter(votes).map(known).collect()
     }
 
-    fn read(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError> {
+    fn recall(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError> {
         let (_, manager) = self.manager()?;
-        if !manager.raft.leadership().borrow().has_quorum {
-            return Err(ApiError::no_leader());
-        }
         manager.raft.read(|store| f(store));
         Ok(())
     }
 
-    async fn rotate_ca(&self, forced: u64) -> Result<(), ApiError> {
-        let (_, manager) = self.manager()?;
-        let cluster = manager.raft.read(|store| store.cluster.clone());
-        let cluster = cluster.ok_or_else(ApiError::no_leader)?;
-        let (now, internal) =
-            (SystemTime::now(), |e: pki::PkiError| ApiError::internal(e.to_string()));
-        let replaces = cluster.ca_cert_pem.clone();
-        let old = Root { cert_pem: cluster.ca_cert_pem, key_pem: cluster.ca_key_pem.into() };
-        let new = Root::generate(cluster.id, now).map_err(internal)?;
-        let rotation = CaRotation {
-            id: new.digest().map_err(internal)?,
-            cross_pem: old.cross_sign(&new, cluster.id, now).map_err(internal)?,
-            cert_pem: new.cert_pem,
-            key_pem: new.key_pem.to_string(),
-            replaces,
-            started_ms: 0,
-        };
-        tracing::info!("another root certificate takes the place of the cluster's");
-        self.propose(Command::RotateCa { forced, rotation: Box::new(rotation) }).await.map(drop)
+    async fn catch_up(&self) -> Result<(), ApiError> {
+        // Why there is no manager is the read's to say.
+        let Ok((member, manager)) = self.manager() else { return Ok(()) };
+        quorum(&member, &manager)?;
+        manager.raft.read_barrier().await.map(drop).map_err(|error| match error {
+            ReadError::NoLeader => undecided(&member, None),
+            ReadError::Stopped(why) => undecided(&member, Some(&why)),
+        })
+    }
+
+    fn read(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError> {
+        let (member, manager) = self.manager()?;
+        quorum(&member, &manager)?;
+        manager.raft.read(|store| f(store));
+        Ok(())
+    }
+
+    async fn next_root(
+        &self,
+        cluster: &Cluster,
+        root: NextRoot,
+        external: &mut Vec<ExternalCa>,
+    ) -> Result<Option<CaRotation>, ApiError> {
+        if matches!(root, NextRoot::Same) && *external == cluster.spec.external_cas {
+            return Ok(None);
+        }
+        let (member, manager) = self.manager()?;
+        let older = manager.raft.read(|store| {
+            let older = store.nodes.values().find(|node| node.description.level <= Level::FIRST);
+            older.map(|node| node.name().to_owned())
+        });
+        if let Some(node) = older.filter(|_| !external.is_empty()) {
+            return Err(ApiError::bad_request(format!(
+                "--external-ca needs this version of meshd on all managers and on node {node}: \
+                 upgrade them first"
+            )));
+        }
+        roots::next(cluster, root, external, &member.identity()).await
+    }
+
+    async fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
+        self.propose(Command::SetUnlockKey(key)).await?;
+        self.member()?.follow_unlock_key().await.map_err(|error| {
+            let what = "autolock is changed, but not on this manager's disk yet: keep the old key";
+            bootstrap::internal(error.context(what))
+        })
+    }
+
+    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
+        self.to_the_end(|node| async move { node.unlock_now(key).await }).await
+    }
+
+    async fn backup(&self) -> Result<Vec<u8>, ApiError> {
+        let (member, manager) = self.manager()?;
+        let (node, store) = (member.identity().node, manager.raft.read(Store::clone));
+        if !store.nodes.contains_key(&node) {
+            return Err(ApiError::no_leader());
+        }
+        let publishes_everywhere = member.settings.borrow().publishes_everywhere;
+        let backup = Backup { node, publishes_everywhere, store };
+        let file = tokio::task::block_in_place(|| backup.encode()).map_err(bootstrap::internal)?;
+        tracing::info!("a backup with all secrets and keys was handed out");
+        Ok(file)
+    }
+
+    async fn restore(&self, request: RestoreRequest) -> Result<NodeId, ApiError> {
+        self.to_the_end(|node| async move {
+            node.become_member(recovery::restore(&node.machine, request)).await
+        })
+        .await
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
-        let (_, manager) = self.manager()?;
-        manager.propose(command).await.map_err(not_proposed)
+        let (member, manager) = self.manager()?;
+        manager.propose(command).await.map_err(|error| match error {
+            ProposeError::Rejected(rejection) => rejection.into(),
+            ProposeError::NoLeader => undecided(&member, None),
+            ProposeError::TooLarge { .. } => ApiError::bad_request(error.to_string()),
+            ProposeError::Behind { .. } => ApiError::deadline_exceeded(),
+            ProposeError::Stopped(why) => undecided(&member, Some(&why)),
+        })
     }
 
     fn fresh_id(&self) -> u128 {
@@ -293,6 +405,18 @@ impl NodeApi for Node {
 
     async fn init(&self, request: InitRequest) -> Result<NodeId, ApiError> {
         self.to_the_end(|node| async move {
+            if request.force_new {
+                if !matches!(node.state(), State::Inactive) {
+                    return node.force_new(request).await;
+                }
+                // A new cluster would erase what was copied here while the daemon ran.
+                if !matches!(Identity::load(&node.machine.options.state_dir), Ok(None)) {
+                    return Err(ApiError::conflict(
+                        "the state directory was filled after meshd started: restart meshd, then \
+                         try again",
+                    ));
+                }
+            }
             node.become_member(bootstrap::init(&node.machine, request)).await
         })
         .await
@@ -400,11 +524,11 @@ impl NodeApi for Node {
     async fn node_stats(&self, node: Option<NodeId>) -> Result<NodeStats, ApiError> {
         let member = self.member()?;
         let own = member.identity().node;
-        let (node, hostname, counters) = match node.filter(|node| *node != own) {
+        let (node, hostname, told) = match node.filter(|node| *node != own) {
             None => {
-                let counters = member.handler.counters().await;
-                let counters = counters.map_err(|error| ApiError::internal(error.message))?;
-                (own, self.machine.engine.hostname.clone(), counters)
+                let told = member.handler.told().await;
+                let told = told.map_err(|error| ApiError::internal(error.message))?;
+                (own, self.machine.engine.hostname.clone(), told)
             }
             Some(node) => {
                 let (_, manager) = self.manager()?;
@@ -417,15 +541,16 @@ impl NodeApi for Node {
                     .call(address, Expect::Node(node), Route::Stats, &(), PATIENCE)
                     .await;
                 let answer = answer.map_err(|error| not_called(found.name(), &error))?;
-                (node, found.name().to_owned(), answer.counters)
+                (node, found.name().to_owned(), answer)
             }
         };
+        let StatsResponse { counters, applied, held_ports } = told;
         let mut counters: Vec<Counter> = counters
             .into_iter()
             .map(|c| Counter { name: c.name, value: c.value, is_drop: c.is_drop })
             .collect();
         counters.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(NodeStats { node, hostname, counters })
+        Ok(NodeStats { node, hostname, counters, applied, held_ports })
     }
 
     async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {

@@ -11,25 +11,26 @@ use std::{
 use mesh_control::{
     command::{Command, InitCluster, NewNode, Proposal},
     level::Level,
-    model::{GossipKeys, NodeSpec, Role},
+    model::{GossipKeys, NodeSpec, Role, UnlockKey},
     token::JoinToken,
 };
 use mesh_raft::Raft;
 use mesh_server::{
     ApiError,
-    node_api::{InitRequest, JoinRequest, NodeAddress},
+    node_api::{Addresses, InitRequest, JoinRequest, NodeAddress},
 };
-use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber};
+use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber, whole};
 
 use super::{
     Machine, clock, facts,
     member::{self, MANAGER_PORT, Member},
     persist::{self, Settings},
+    roots,
 };
 use crate::{
     identity::{self, Identity},
     options::Options,
-    pki::{self, Root, Subject},
+    pki::{self, Subject},
     rpc::{CallError, RpcClient, RpcErrorKind, client, messages},
     tls::ClientTls,
 };
@@ -37,26 +38,25 @@ use crate::{
 /// How long one manager may take to admit this node.
 const JOIN_PATIENCE: Duration = Duration::from_secs(10);
 
-fn internal(error: impl std::fmt::Display) -> ApiError {
-    ApiError::internal(format!("{error:#}"))
+pub(super) fn internal(error: impl Into<anyhow::Error>) -> ApiError {
+    ApiError::internal(whole(&error.into()))
 }
 
 /// Makes a cluster of this node alone.
 pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<Member>, ApiError> {
     let Machine { options, engine, .. } = machine;
-    let ip = match advertised(options, request.advertise.as_ref())? {
-        Some(ip) => ip,
-        None => only_address()?,
-    };
-    let vtep = data_path(options, request.data_path.as_ref())?.unwrap_or(ip);
-    one_family(ip, vtep)?;
+    let Reached { listen, advertise, vtep } = Reached::new(options, &request.addresses)?;
+    let ip = advertise.map_or_else(only_address, Ok)?;
+    let vtep = vtep.unwrap_or(ip);
+    one_family("data path", vtep, ip)?;
     preflight(options)?;
-    member::forget(options).map_err(internal)?;
 
-    let address = SocketAddr::new(ip, MANAGER_PORT);
+    let address = SocketAddr::new(ip, request.addresses.port);
     let now = SystemTime::now();
     let (cluster, node) = (ClusterId::from_bits(rand::random()), NodeId::from_bits(rand::random()));
-    let root = Root::generate(cluster, now).map_err(internal)?;
+    let root = roots::first(cluster, request.root.as_ref(), now)?;
+    member::forget(options).map_err(internal)?;
+    let unlock_key = request.autolock.then(|| UnlockKey(rand::random()));
     let key_pem = pki::generate_key().map_err(internal)?;
     let subject = Subject { node, role: Role::Manager, cluster };
     let life = Duration::from_secs(request.spec.certificate_secs);
@@ -72,10 +72,12 @@ pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<
         cert_pem: root.sign(subject, &public, life, now).map_err(internal)?,
         key_pem,
         data_key: identity::fresh_data_key().map_err(internal)?,
+        lock: unlock_key.into(),
     };
     let settings = Settings {
         level: Level::OWN,
         address,
+        listen,
         vtep,
         data_path_port: request.spec.data_path_port,
         encryption: request.spec.encryption,
@@ -115,7 +117,12 @@ pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<
     // Its one manager understands all that this version has.
     let made = async {
         propose(Command::RaiseLevel(Level::OWN)).await?;
-        propose(command).await
+        let made = propose(command).await?;
+        if unlock_key.is_none() {
+            Ok(made)
+        } else {
+            propose(Command::SetUnlockKey(unlock_key)).await
+        }
     };
     if let Err(error) = made.await {
         raft.shutdown().await;
@@ -134,11 +141,7 @@ pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<
 pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<Member>, ApiError> {
     let Machine { options, engine, .. } = machine;
     let token: JoinToken = request.token.parse().map_err(|_| ApiError::invalid_token())?;
-    let advertise = advertised(options, request.advertise.as_ref())?;
-    let vtep = data_path(options, request.data_path.as_ref())?;
-    if let (Some(advertised), Some(vtep)) = (advertise, vtep) {
-        one_family(advertised, vtep)?;
-    }
+    let Reached { listen, advertise, vtep } = Reached::new(options, &request.addresses)?;
     preflight(options)?;
     member::forget(options).map_err(internal)?;
 
@@ -146,8 +149,9 @@ pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<
     let any = IpAddr::from([0, 0, 0, 0]);
     let call = messages::JoinRequest {
         token: request.token,
+        csr: Some(pki::request(&key_pem).map_err(internal)?),
         description: facts::describe(engine, options),
-        address: SocketAddr::new(advertise.unwrap_or(any), MANAGER_PORT),
+        address: SocketAddr::new(advertise.unwrap_or(any), request.addresses.port),
         vtep,
         availability: request.availability,
     };
@@ -165,10 +169,12 @@ pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<
         cert_pem: answer.cert_pem,
         key_pem,
         data_key: identity::fresh_data_key().map_err(internal)?,
+        lock: answer.unlock_key.into(),
     };
     let settings = Settings {
         level: Level::OWN,
         address: answer.address,
+        listen,
         vtep: vtep.unwrap_or(answer.address.ip()),
         data_path_port: answer.data_path_port,
         encryption: answer.encryption,
@@ -190,11 +196,21 @@ pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<
     keep(options, &identity, &settings)?;
     let role = identity.role.name();
     tracing::info!(node = %identity.node, role, "joined");
-    begin(machine, identity, settings, raft).await
+    let leadership = raft.as_ref().map(|(raft, _)| raft.leadership());
+    let member = begin(machine, identity, settings, raft).await?;
+    if let Some(mut leadership) = leadership {
+        // Until then a new manager would say that there is no leader.
+        let told = leadership.wait_for(|leadership| leadership.leader.is_some());
+        let _ = tokio::time::timeout(LEADER_PATIENCE, told).await;
+    }
+    Ok(member)
 }
 
+/// A new manager hears of the leader within this, or works without one for now.
+const LEADER_PATIENCE: Duration = Duration::from_secs(5);
+
 /// Brings the new member up. One that cannot come up is none: the next start must not find it.
-async fn begin(
+pub(super) async fn begin(
     machine: &Machine,
     identity: Identity,
     settings: Settings,
@@ -203,7 +219,7 @@ async fn begin(
     let started = Member::start(machine, identity, settings, raft).await;
     started.map_err(|error| match member::forget(&machine.options) {
         Ok(()) => internal(error),
-        Err(more) => internal(format!("{error:#}; and {more:#}")),
+        Err(more) => ApiError::internal(format!("{}; and {}", whole(&error), whole(&more))),
     })
 }
 
@@ -254,7 +270,7 @@ fn keep(options: &Options, identity: &Identity, settings: &Settings) -> Result<(
 }
 
 /// The kernel must be able to, before anything changes.
-fn preflight(options: &Options) -> Result<(), ApiError> {
+pub(super) fn preflight(options: &Options) -> Result<(), ApiError> {
     let missing = mesh_linux::preflight(&options.pin_dir);
     if missing.is_empty() {
         return Ok(());
@@ -263,27 +279,40 @@ fn preflight(options: &Options) -> Result<(), ApiError> {
     Err(ApiError::internal(format!("this machine cannot be a node: {}", list.join("; "))))
 }
 
-fn advertised(options: &Options, given: Option<&NodeAddress>) -> Result<Option<IpAddr>, ApiError> {
-    given.map_or(Ok(options.advertise_addr), |address| resolve(address).map(Some))
+/// How the node is reached, as far as the user or its configuration says it.
+pub(super) struct Reached {
+    pub(super) listen: Option<IpAddr>,
+    pub(super) advertise: Option<IpAddr>,
+    pub(super) vtep: Option<IpAddr>,
 }
 
-fn data_path(options: &Options, given: Option<&NodeAddress>) -> Result<Option<IpAddr>, ApiError> {
-    given.map_or(Ok(options.data_path_addr), |address| resolve(address).map(Some))
+impl Reached {
+    pub(super) fn new(options: &Options, given: &Addresses) -> Result<Self, ApiError> {
+        let found = |address: &Option<NodeAddress>| address.as_ref().map(resolve).transpose();
+        let listen = found(&given.listen)?;
+        let advertise = found(&given.advertise)?.or(options.advertise_addr).or(listen);
+        let vtep = found(&given.data_path)?.or(options.data_path_addr);
+        if let Some(advertise) = advertise {
+            vtep.map_or(Ok(()), |vtep| one_family("data path", vtep, advertise))?;
+            listen.map_or(Ok(()), |listen| one_family("listen", listen, advertise))?;
+        }
+        Ok(Self { listen, advertise, vtep })
+    }
 }
 
 /// Nodes meet by addresses of one family.
-fn one_family(advertised: IpAddr, vtep: IpAddr) -> Result<(), ApiError> {
-    if advertised.is_ipv4() == vtep.is_ipv4() {
+pub(super) fn one_family(what: &str, address: IpAddr, advertised: IpAddr) -> Result<(), ApiError> {
+    if advertised.is_ipv4() == address.is_ipv4() {
         return Ok(());
     }
     Err(ApiError::bad_request(format!(
-        "the data path address {vtep} and the advertised {advertised} are IPv4 and IPv6: give \
-         --advertise-addr and --data-path-addr of one family"
+        "the {what} address {address} and the advertised {advertised} are IPv4 and IPv6: give \
+         --advertise-addr, --data-path-addr and --listen-addr of one family"
     )))
 }
 
 /// Addresses of this host by link, without loopback and link-local ones.
-fn host_addresses() -> Result<BTreeSet<(String, IpAddr)>, ApiError> {
+pub(super) fn host_addresses() -> Result<BTreeSet<(String, IpAddr)>, ApiError> {
     let all = nix::ifaddrs::getifaddrs().map_err(internal)?;
     Ok(all
         .filter_map(|entry| {
@@ -321,7 +350,7 @@ fn resolve(address: &NodeAddress) -> Result<IpAddr, ApiError> {
 
 /// The host's only IPv4 address, or its only IPv6 one if it has none of those; with several, the
 /// user must choose.
-fn only_address() -> Result<IpAddr, ApiError> {
+pub(super) fn only_address() -> Result<IpAddr, ApiError> {
     only_of(&host_addresses()?)
 }
 
@@ -382,7 +411,8 @@ mod tests {
     #[test]
     fn a_node_is_of_one_family() {
         let [v4, v6]: [IpAddr; 2] = [[192, 0, 2, 1].into(), "2001:db8::1".parse().unwrap()];
-        assert!(one_family(v4, v4).is_ok() && one_family(v6, v6).is_ok());
-        assert!(one_family(v4, v6).is_err() && one_family(v6, v4).is_err());
+        let together = |a, b| one_family("data path", a, b).is_ok();
+        assert!(together(v4, v4) && together(v6, v6));
+        assert!(!together(v4, v6) && !together(v6, v4));
     }
 }

@@ -2,18 +2,17 @@
 
 mod news;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mesh_agent::{AgentHandle, HealthResult, TaskView};
-use mesh_api::{ContainerHealth, HealthTest};
-use mesh_executor::{About, Executor, ExecutorError, contract::TaskDir, usage};
+use mesh_api::{ContainerHealth, HealthTest, MountPoint};
+use mesh_executor::{
+    About, Executor, ExecutorError,
+    contract::{ContainerMount, ContainerMountSource, TaskDir},
+    usage,
+};
+use mesh_image::Image;
 use mesh_server::{
     ApiError,
     containers::{Container, Containers, End, Interface, Program, time},
@@ -45,7 +44,8 @@ impl Containers for NodeContainers {
     async fn list(&self) -> Result<Vec<Container>, ApiError> {
         let view = self.member.agent.snapshot();
         let executor = Arc::clone(self.member.agent.executor());
-        let tasks: Vec<TaskView> = view.tasks.values().chain(view.left.values()).cloned().collect();
+        let tasks: Vec<Arc<TaskView>> =
+            view.tasks.values().chain(view.left.values()).cloned().collect();
         let read = tokio::task::spawn_blocking(move || {
             let mut known = Vec::new();
             for task in tasks {
@@ -66,14 +66,10 @@ impl Containers for NodeContainers {
         })?;
         let records = self.member.handler.records.get().map(|records| records.borrow().clone());
         let records = records.unwrap_or_default();
-        let mut images = BTreeMap::new();
-        let container = |(task, about, dir): (TaskView, About, PathBuf)| {
-            let spec = &task.assignment.spec;
-            let image = (spec.runtime == Runtime::Oci).then(|| {
-                let id = images.entry(spec.image.clone());
-                id.or_insert_with(|| self.images.id(&spec.image)).clone()
-            });
-            container(task, about, dir, image.flatten(), &records)
+        let container = |(task, about, dir): (Arc<TaskView>, About, PathBuf)| {
+            let of_image = task.assignment.spec.runtime == Runtime::Oci;
+            let image = of_image.then(|| self.images.of(&task.assignment)).flatten();
+            container(Arc::unwrap_or_clone(task), about, dir, image, &records)
         };
         Ok(known.into_iter().map(container).collect())
     }
@@ -193,7 +189,7 @@ fn container(
     task: TaskView,
     about: About,
     dir: PathBuf,
-    image: Option<String>,
+    image: Option<Image>,
     records: &RecordSet,
 ) -> Container {
     let TaskView { assignment, status, netns, health } = task;
@@ -228,6 +224,8 @@ fn container(
             stop_signal: of_image.stop_signal,
         },
         image,
+        mounts: of_image.mounts.into_iter().map(mount).collect(),
+        log: spec.log.map(|log| log.driver),
         health: health.map(|health| ContainerHealth {
             status: health.status.name().to_owned(),
             failing_streak: health.failing_streak,
@@ -237,6 +235,28 @@ fn container(
         dir,
         assignment,
         status,
+    }
+}
+
+fn mount(mount: ContainerMount) -> MountPoint {
+    let text = |path: PathBuf| path.to_string_lossy().into_owned();
+    let shown =
+        MountPoint { destination: text(mount.target), rw: !mount.read_only, ..Default::default() };
+    match mount.source {
+        ContainerMountSource::Bind { path, propagation, .. } => MountPoint {
+            kind: "bind".into(),
+            source: text(path),
+            propagation: if propagation.is_empty() { "rprivate".into() } else { propagation },
+            ..shown
+        },
+        ContainerMountSource::Volume { name, path, .. } => MountPoint {
+            kind: "volume".into(),
+            name,
+            source: text(path),
+            driver: "local".into(),
+            ..shown
+        },
+        ContainerMountSource::Tmpfs { .. } => MountPoint { kind: "tmpfs".into(), ..shown },
     }
 }
 

@@ -4,29 +4,33 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     net::IpAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
-    thread::JoinHandle,
     time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow};
 use ipnetwork::IpNetwork;
 use mesh_control::store::NODE_LOCAL_RANGE;
-use mesh_executor::contract::write_atomic;
+use mesh_dataplane::{Answers, PublishedPort};
+use mesh_executor::contract::{write_atomic, write_unsynced};
 use mesh_linux::{
     Engine, EngineConfig, Lease, MapSizes, Missing, PublishOn, Report, monotonic_ns, obstacles,
 };
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, Revision, TaskId, net::Mtu, record::RecordSet, task::InterfaceSpec};
+use mesh_types::{
+    NodeNumber, Revision, TaskId, net::Mtu, record::RecordSet, task::InterfaceSpec, whole,
+};
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    time::{Instant, MissedTickBehavior},
+    time::{Instant, MissedTickBehavior, timeout},
 };
 
 use super::sealed::ForEngine;
-use crate::{options::Options, rpc::messages::CounterValue};
+use crate::{gossip::update, options::Options, rpc::messages::CounterValue};
 
 /// A round in any case: what was corrupted heals within this time, twice over.
 const TICK: Duration = Duration::from_secs(1);
@@ -37,11 +41,26 @@ const RETRY: Duration = Duration::from_millis(100);
 const RETRIES_MAX: u32 = 5;
 /// The rules of the host's firewalls are looked at so often.
 const FIREWALLS_EVERY: Duration = Duration::from_secs(60);
+/// Who makes a node of this machine waits so long to hear of them.
+const LOOK_MAX: Duration = Duration::from_secs(3);
 /// What is said of nodes that an earlier release made.
 const ONE_LINK: &str = "published ports answer on the underlay's link alone, as before this \
     node's upgrade: set `publish_on` in meshd.toml to `all`, or to links and addresses";
+/// What is said where the kernel does not ask us.
+const UNGUARDED: &str = "programs that bind a published port are not told that it is in use, and \
+    hear of nobody there";
+/// What is said where the kernel may choose a published port.
+const UNRESERVED: &str = "programs that ask for any port may be given a published one, and hear of \
+    nobody there";
+/// What is said where it cannot be seen who has a port.
+const UNSEEN: &str = "new published ports may not answer on this node, since it cannot be seen \
+    whether programs have them";
 /// Which leases hold, for the next daemon.
 const LEASES: &str = "leases.json";
+/// Who has published ports here, also after the next start of the machine.
+const PORTS: &str = "ports.json";
+/// What builds between two releases had in its place.
+const HELD_PORTS: &str = "held-ports.json";
 
 /// What the engine needs to know of its node.
 #[derive(Debug, Clone, Copy)]
@@ -56,27 +75,20 @@ pub(crate) struct Facts {
     pub(crate) publishes_everywhere: bool,
 }
 
+/// A task to plug in.
+struct Attach {
+    task: TaskId,
+    netns: PathBuf,
+    interfaces: Vec<InterfaceSpec>,
+    done: oneshot::Sender<Result<()>>,
+}
+
 enum Request {
-    Attach {
-        task: TaskId,
-        netns: PathBuf,
-        interfaces: Vec<InterfaceSpec>,
-        done: oneshot::Sender<Result<()>>,
-    },
-    Close {
-        task: TaskId,
-        done: oneshot::Sender<Result<()>>,
-    },
-    Detach {
-        task: TaskId,
-        done: oneshot::Sender<Result<()>>,
-    },
-    Counters {
-        done: oneshot::Sender<Vec<CounterValue>>,
-    },
-    Teardown {
-        done: oneshot::Sender<Result<()>>,
-    },
+    Attach(Attach),
+    Close { task: TaskId, done: oneshot::Sender<Result<()>> },
+    Detach { task: TaskId, done: oneshot::Sender<Result<()>> },
+    Counters { done: oneshot::Sender<Vec<CounterValue>> },
+    Teardown { done: oneshot::Sender<Result<()>> },
 }
 
 /// The driver, for the rest of the node.
@@ -87,13 +99,19 @@ pub(crate) struct Handle {
     host_routes: watch::Receiver<BTreeSet<IpNetwork>>,
     underlay_mtu: watch::Receiver<Mtu>,
     flows: watch::Receiver<(u64, u64)>,
+    held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
 }
 
 impl Handle {
     /// What the operator should look at on this machine.
-    pub(crate) fn advice(&self) -> Vec<String> {
-        self.advice.borrow().clone()
+    pub(crate) fn advice(&self) -> watch::Receiver<Vec<String>> {
+        self.advice.clone()
+    }
+
+    /// Waits until the machine was looked at, but not for long.
+    pub(crate) async fn looked(&self) {
+        let _ = timeout(LOOK_MAX, self.advice.clone().changed()).await;
     }
 
     /// How far the kernel is.
@@ -109,6 +127,11 @@ impl Handle {
     /// Entries of the flow table, and how many it has room for.
     pub(crate) fn flows(&self) -> &watch::Receiver<(u64, u64)> {
         &self.flows
+    }
+
+    /// Published ports that programs of this machine had first, as `22/tcp`, and the program.
+    pub(crate) fn held_ports(&self) -> watch::Receiver<BTreeMap<String, String>> {
+        self.held_ports.clone()
     }
 
     /// The MTU of the underlay.
@@ -135,7 +158,7 @@ impl Handle {
         netns: PathBuf,
         interfaces: Vec<InterfaceSpec>,
     ) -> Result<()> {
-        self.ask(|done| Request::Attach { task, netns, interfaces, done }).await?
+        self.ask(|done| Request::Attach(Attach { task, netns, interfaces, done })).await?
     }
 
     /// Gives new flows of a task to others from now on. One that is not plugged in is fine.
@@ -170,26 +193,16 @@ pub(crate) async fn start(
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     sealed: ForEngine,
 ) -> Result<Handle> {
-    let unchosen = if facts.publishes_everywhere { PublishOn::All } else { PublishOn::Uplink };
-    let config = EngineConfig {
-        node: facts.node,
-        vtep: facts.vtep,
-        uplink: options.uplink.clone(),
-        publish_on: options.publish_on.clone().unwrap_or(unchosen),
-        pin_dir: options.pin_dir.clone(),
-        vxlan_port: facts.vxlan_port,
-        esp_port: options.esp_port,
-        via_device: options.vxlan_via_device,
-        force_clsact: false,
-        gateway_range: NODE_LOCAL_RANGE,
-        maps: MapSizes { flows: options.conntrack_entries, ..MapSizes::default() },
-    };
+    let config = engine_config(options, facts);
     let leases_file = options.state_dir.join(LEASES);
+    let ports_file = options.state_dir.join(PORTS);
+    let _ = std::fs::remove_file(options.state_dir.join(HELD_PORTS));
     let (requests, received) = mpsc::channel(64);
     let (applied, applied_watched) = watch::channel(Revision::MIN);
     let (host_routes, host_routes_watched) = watch::channel(BTreeSet::new());
     let (mtu, mtu_watched) = watch::channel(Mtu::ETHERNET);
     let (flows, flows_watched) = watch::channel((0, 0));
+    let (held_ports, held_watched) = watch::channel(BTreeMap::new());
     let one_link = config.publish_on == PublishOn::Uplink;
     let (advice, advice_watched) = watch::channel(Vec::new());
     let (opened, open) = oneshot::channel();
@@ -213,8 +226,11 @@ pub(crate) async fn start(
             };
             let mut driver = Driver {
                 engine,
-                leases: read_leases(&leases_file),
+                leases: read_kept(&leases_file),
                 leases_file,
+                ports: read_kept(&ports_file),
+                ports_file,
+                held_ports,
                 records,
                 withdrawn,
                 sealed,
@@ -230,6 +246,8 @@ pub(crate) async fn start(
                 undone: 0,
             };
             driver.engine.restore(driver.leases.values().cloned().collect());
+            driver.engine.restore_ports(driver.ports.iter().cloned());
+            driver.held_ports.send_replace(driver.held());
             runtime.block_on(async move {
                 driver.look();
                 let _ = opened.send(Ok(()));
@@ -244,29 +262,105 @@ pub(crate) async fn start(
         host_routes: host_routes_watched,
         underlay_mtu: mtu_watched,
         flows: flows_watched,
+        held_ports: held_watched,
         advice: advice_watched,
     })
 }
 
+fn engine_config(options: &Options, facts: Facts) -> EngineConfig {
+    let unchosen = if facts.publishes_everywhere { PublishOn::All } else { PublishOn::Uplink };
+    EngineConfig {
+        node: facts.node,
+        vtep: facts.vtep,
+        uplink: options.uplink.clone(),
+        publish_on: options.publish_on.clone().unwrap_or(unchosen),
+        pin_dir: options.pin_dir.clone(),
+        vxlan_port: facts.vxlan_port,
+        esp_port: options.esp_port,
+        via_device: options.vxlan_via_device,
+        force_clsact: false,
+        gateway_range: NODE_LOCAL_RANGE,
+        maps: MapSizes { flows: options.conntrack_entries, ..MapSizes::default() },
+    }
+}
+
+/// Removes everything of ours from the kernel, for a node that is not up. Its own address may be
+/// gone.
+pub(crate) async fn sweep(options: &Options, facts: Facts) -> Result<()> {
+    let config = engine_config(options, facts);
+    let files = [LEASES, PORTS, HELD_PORTS].map(|name| options.state_dir.join(name));
+    let swept = tokio::task::spawn_blocking(move || {
+        bpffs(&config)?;
+        let mut engine = Engine::open_anywhere(config).context("opening the data plane")?;
+        let leases: BTreeMap<TaskId, Lease> = read_kept(&files[0]);
+        engine.restore(leases.into_values().collect());
+        let report = tokio::runtime::Handle::current().block_on(engine.teardown());
+        nothing_left(report, &files)
+    });
+    swept.await.context("taking down the data plane")?
+}
+
+fn bpffs(config: &EngineConfig) -> Result<()> {
+    let mounted = mesh_linux::ensure_bpffs(&config.pin_dir);
+    mounted.map(drop).with_context(|| format!("no bpffs for {}", config.pin_dir.display()))
+}
+
+/// What remains of a teardown: no lease, and what the kernel kept is an error.
+fn nothing_left(report: Report, kept: &[PathBuf]) -> Result<()> {
+    for file in kept {
+        let _ = std::fs::remove_file(file);
+    }
+    let failures: Vec<String> = report.failures.into_iter().map(|f| f.message).collect();
+    anyhow::ensure!(failures.is_empty(), "left in the kernel: {}", failures.join("; "));
+    Ok(())
+}
+
 fn open_engine(config: EngineConfig) -> Result<Engine> {
-    mesh_linux::ensure_bpffs(&config.pin_dir)
-        .with_context(|| format!("no bpffs for {}", config.pin_dir.display()))?;
+    bpffs(&config)?;
     Engine::open(config).context("opening the data plane")
 }
 
-fn read_leases(path: &std::path::Path) -> BTreeMap<TaskId, Lease> {
-    let Ok(bytes) = std::fs::read(path) else { return BTreeMap::new() };
+/// What an earlier daemon kept. Without it the agent attaches every running task again, and who has
+/// which port is looked up anew: that costs a moment of traffic at most.
+fn read_kept<T: DeserializeOwned + Default>(path: &Path) -> T {
+    let bytes = std::fs::read(path).unwrap_or_default();
+    // Empty: a power cut came before it was written.
+    if bytes.is_empty() {
+        return T::default();
+    }
     serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-        // The agent attaches every running task again, so this costs a moment of traffic at most.
-        tracing::error!(path = %path.display(), %error, "kept leases cannot be read");
-        BTreeMap::new()
+        tracing::error!(path = %path.display(), %error, "what was kept cannot be read");
+        T::default()
     })
+}
+
+/// Keeps it for the next daemon, by one of the two ways to replace a file; whether that worked.
+fn keep(path: &Path, what: &impl Serialize, write: fn(&Path, &[u8]) -> io::Result<()>) -> bool {
+    let kept = serde_json::to_vec(what)
+        .map_err(anyhow::Error::from)
+        .and_then(|bytes| Ok(write(path, &bytes)?));
+    if let Err(error) = &kept {
+        tracing::error!(path = %path.display(), error = %whole(error), "this is not kept");
+    }
+    kept.is_ok()
+}
+
+/// What a look found, once it ends.
+async fn seen(look: &mut Option<oneshot::Receiver<Vec<Missing>>>) -> Vec<Missing> {
+    let Some(running) = look else { return std::future::pending().await };
+    let found = running.await.unwrap_or_default();
+    *look = None;
+    found
 }
 
 struct Driver {
     engine: Engine,
     leases: BTreeMap<TaskId, Lease>,
     leases_file: PathBuf,
+    /// Who has published ports, as it is kept.
+    ports: Vec<PublishedPort>,
+    ports_file: PathBuf,
+    held_ports: watch::Sender<BTreeMap<String, String>>,
     records: watch::Receiver<Arc<RecordSet>>,
     /// Nodes whose data path is silent.
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -279,7 +373,7 @@ struct Driver {
     /// What failed and since when, so that the log says a thing once.
     complaints: BTreeMap<String, Instant>,
     /// A look at the host's firewalls that goes on, and when the next one is due.
-    firewalls: Option<JoinHandle<Vec<Missing>>>,
+    firewalls: Option<oneshot::Receiver<Vec<Missing>>>,
     next_look: Instant,
     /// [`ONE_LINK`], where there are more.
     one_link: bool,
@@ -293,13 +387,31 @@ impl Driver {
     async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // What came behind a batch of tasks.
+        let mut next = None;
         loop {
+            let request = async {
+                match next.take() {
+                    Some(request) => Some(request),
+                    None => requests.recv().await,
+                }
+            };
             tokio::select! {
-                request = requests.recv() => match request {
+                request = request => match request {
                     None => return,
                     Some(Request::Teardown { done }) => {
                         let _ = done.send(self.teardown().await);
                         return;
+                    }
+                    Some(Request::Attach(first)) => {
+                        let mut batch = vec![first];
+                        next = loop {
+                            match requests.try_recv() {
+                                Ok(Request::Attach(more)) => batch.push(more),
+                                other => break other.ok(),
+                            }
+                        };
+                        self.attach(batch).await;
                     }
                     Some(request) => self.serve(request).await,
                 },
@@ -307,11 +419,11 @@ impl Driver {
                 Ok(()) = self.records.changed() => self.round().await,
                 Ok(()) = self.withdrawn.changed() => self.round().await,
                 () = self.sealed.changed() => self.round().await,
+                found = seen(&mut self.firewalls) => self.advise(found),
                 _ = tick.tick() => {
-                    self.look();
                     self.round().await;
+                    self.look();
                     self.collect();
-                    self.look_for_advice();
                 }
             }
             if (1..=RETRIES_MAX).contains(&self.undone) {
@@ -322,9 +434,6 @@ impl Driver {
 
     async fn serve(&mut self, request: Request) {
         match request {
-            Request::Attach { task, netns, interfaces, done } => {
-                let _ = done.send(self.attach(task, netns, interfaces).await);
-            }
             Request::Close { task, done } => {
                 let _ = done.send(self.close(task).await);
             }
@@ -351,30 +460,36 @@ impl Driver {
                 };
                 let _ = done.send(counters.chain([healed]).collect());
             }
-            Request::Teardown { .. } => {}
+            Request::Attach(_) | Request::Teardown { .. } => {}
         }
     }
 
-    async fn attach(
-        &mut self,
-        task: TaskId,
-        netns: PathBuf,
-        interfaces: Vec<InterfaceSpec>,
-    ) -> Result<()> {
+    /// Plugs in all who wait for it, by one round.
+    async fn attach(&mut self, batch: Vec<Attach>) {
         if self.is_blind() {
-            let held = self.leases.get(&task);
-            // Plugged in by an earlier daemon, and nothing was taken away since.
-            if held.is_some_and(|held| held.path == netns && held.interfaces == interfaces) {
-                return Ok(());
+            for Attach { task, netns, interfaces, done } in batch {
+                let held = self.leases.get(&task);
+                // Plugged in by an earlier daemon, and nothing was taken away since.
+                let holds =
+                    held.is_some_and(|held| held.path == netns && held.interfaces == interfaces);
+                let lost = "this node's records are lost, and no manager has sent them anew yet";
+                let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(lost)) });
             }
-            anyhow::bail!("this node's records are lost, and no manager has sent them anew yet");
+            return;
         }
         // It programs everything, like a round.
         self.tell_engine();
-        let lease = self.engine.attach(&netns, &interfaces).await?;
-        self.leases.insert(task, lease);
+        let (who, wanted): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .map(|Attach { task, netns, interfaces, done }| ((task, done), (netns, interfaces)))
+            .unzip();
+        let plugged = self.engine.attach_all(&wanted).await;
+        for ((task, done), plugged) in who.into_iter().zip(plugged) {
+            let plugged = plugged.map(|lease| drop(self.leases.insert(task, lease)));
+            let _ = done.send(plugged.map_err(anyhow::Error::from));
+        }
+        // Nobody waits for this: an attachment that a crash takes from here is made again.
         self.keep_leases();
-        Ok(())
     }
 
     async fn close(&mut self, task: TaskId) -> Result<()> {
@@ -388,11 +503,41 @@ impl Driver {
     }
 
     fn keep_leases(&self) {
-        let kept = serde_json::to_vec(&self.leases)
-            .map_err(anyhow::Error::from)
-            .and_then(|bytes| Ok(write_atomic(&self.leases_file, &bytes)?));
-        if let Err(error) = kept {
-            tracing::error!(path = %self.leases_file.display(), error = %format!("{error:#}"), "leases are not kept");
+        // They end with a power cut.
+        keep(&self.leases_file, &self.leases, write_unsynced);
+    }
+
+    /// Published ports that programs had first.
+    fn held(&self) -> BTreeMap<String, String> {
+        let held = self.engine.ports().filter(|port| port.answers == Answers::Nowhere);
+        let named = |held: &PublishedPort| {
+            (format!("{}/{}", held.port, held.protocol), held.program.clone().unwrap_or_default())
+        };
+        held.map(named).collect()
+    }
+
+    /// Tells of them, if they are others.
+    fn tell_held(&self) {
+        let held = self.held();
+        for (port, program) in &held {
+            if !self.held_ports.borrow().contains_key(port) {
+                tracing::warn!(
+                    reason = %format!("{program} had {port} first"),
+                    "a published port does not answer on this node"
+                );
+            }
+        }
+        update(&self.held_ports, held);
+    }
+
+    /// Keeps who has published ports, if that changed.
+    fn keep_ports(&mut self) {
+        if self.engine.ports().eq(&self.ports) {
+            return;
+        }
+        let ports = self.engine.ports().cloned().collect();
+        if keep(&self.ports_file, &ports, write_atomic) {
+            self.ports = ports;
         }
     }
 
@@ -438,12 +583,19 @@ impl Driver {
         let began = std::time::Instant::now();
         let report = self.engine.round().await;
         let converged = self.judge(report);
+        self.tell_held();
         list::RECONCILER_SECONDS.observe_since(&["dataplane"], began);
         list::RECONCILER_ROUNDS.count(&["dataplane", if converged { "done" } else { "undone" }]);
         self.undone = if converged { 0 } else { self.undone.saturating_add(1) };
         if converged {
             self.applied
                 .send_if_modified(|applied| std::mem::replace(applied, revision) != revision);
+        }
+        // Nobody waits for the disk.
+        self.keep_ports();
+        // The addresses that tasks go out by are among the records.
+        if revision != Revision::MIN {
+            self.look_for_advice();
         }
     }
 
@@ -483,26 +635,36 @@ impl Driver {
         });
     }
 
-    /// Has a look now and then at what the operator should know, and says each thing once.
+    /// Has a look now and then at what the operator should know.
     fn look_for_advice(&mut self) {
-        if let Some(look) = self.firewalls.take_if(|look| look.is_finished()) {
-            let found = look.join().unwrap_or_default();
-            let found = found.iter().map(|Missing { what, remedy }| format!("{what}: {remedy}"));
-            let one_link = self.one_link && self.engine.could_publish_on_more();
-            let advice: Vec<_> =
-                one_link.then(|| ONE_LINK.to_owned()).into_iter().chain(found).collect();
-            for reason in advice.iter().filter(|what| !self.advice.borrow().contains(what)) {
-                tracing::warn!(reason, "this machine needs a look");
-            }
-            self.advice.send_replace(advice);
+        if self.firewalls.is_some() || self.next_look > Instant::now() {
+            return;
         }
-        if self.firewalls.is_none() && self.next_look <= Instant::now() {
-            self.next_look = Instant::now() + FIREWALLS_EVERY;
-            let ranges = self.engine.gateway_ranges();
-            // Beside the rounds: some hosts have rules by the ten thousands.
-            let look = std::thread::Builder::new().name("firewalls".into());
-            self.firewalls = look.spawn(move || obstacles(&ranges)).ok();
+        self.next_look = Instant::now() + FIREWALLS_EVERY;
+        let ranges = self.engine.gateway_ranges();
+        let unheard = self.engine.look_for_unheard();
+        let (done, found) = oneshot::channel();
+        // Beside the rounds: some hosts have rules by the ten thousands.
+        let look = std::thread::Builder::new().name("firewalls".into()).spawn(move || {
+            let _ = done.send(obstacles(&ranges).into_iter().chain(unheard()).collect());
+        });
+        self.firewalls = look.is_ok().then_some(found);
+    }
+
+    /// Says each thing once.
+    fn advise(&mut self, found: Vec<Missing>) {
+        let found = found.iter().map(|Missing { what, remedy }| format!("{what}: {remedy}"));
+        let one_link = self.one_link && self.engine.could_publish_on_more();
+        let unguarded = self.engine.unguarded().map(|why| format!("{UNGUARDED}: {why}"));
+        let unseen = self.engine.unseen().map(|why| format!("{UNSEEN}: {why}"));
+        let own = one_link.then(|| ONE_LINK.to_owned()).into_iter();
+        let unreserved = self.engine.unreserved().map(|why| format!("{UNRESERVED}: {why}"));
+        let own = own.chain(unguarded).chain(unreserved).chain(unseen);
+        let advice: Vec<_> = own.chain(found).collect();
+        for reason in advice.iter().filter(|what| !self.advice.borrow().contains(what)) {
+            tracing::warn!(reason, "this machine needs a look");
         }
+        self.advice.send_replace(advice);
     }
 
     fn collect(&mut self) {
@@ -511,10 +673,6 @@ impl Driver {
     }
 
     async fn teardown(self) -> Result<()> {
-        let report = self.engine.teardown().await;
-        let _ = std::fs::remove_file(&self.leases_file);
-        let failures: Vec<String> = report.failures.into_iter().map(|f| f.message).collect();
-        anyhow::ensure!(failures.is_empty(), "left in the kernel: {}", failures.join("; "));
-        Ok(())
+        nothing_left(self.engine.teardown().await, &[self.leases_file, self.ports_file])
     }
 }

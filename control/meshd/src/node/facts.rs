@@ -3,7 +3,7 @@
 use std::fs;
 
 use mesh_control::{level::Level, model::NodeDescription};
-use mesh_executor::cgroup::Hierarchies;
+use mesh_executor::{apparmor, cgroup::Hierarchies};
 use mesh_server::node_api::EngineFacts;
 use mesh_types::spec::Runtime;
 
@@ -21,14 +21,20 @@ pub(crate) fn read(options: &Options) -> EngineFacts {
         hostname: options.node_name.clone().unwrap_or_else(|| of(|u| u.nodename())),
         kernel: of(|u| u.release()),
         architecture: of(|u| u.machine()),
-        operating_system: pretty_name().unwrap_or_else(|| "Linux".to_owned()),
+        operating_system: os_release("PRETTY_NAME").unwrap_or_else(|| "Linux".to_owned()),
+        os_version: os_release("VERSION_ID").unwrap_or_default(),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         memory_bytes: memory_bytes().unwrap_or_default(),
         state_dir: options.state_dir.display().to_string(),
         advice: Vec::new(),
-        tasks_running: 0,
+        security: security(),
         can_limit: cgroups.can_limit(),
         cgroup_version: cgroups.version(),
+        cluster: options.cluster(),
+        labels: options.engine_labels.clone().unwrap_or_default(),
+        log_driver: options.log_driver.clone(),
+        registry_mirrors: options.registry_mirrors.0.clone(),
+        insecure_registries: options.insecure_registries.0.clone(),
     }
 }
 
@@ -45,15 +51,31 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
         esp_port: Some(options.esp_port),
         level: Level::OWN,
         runtimes: [Runtime::Process, Runtime::Oci].map(|runtime| runtime.name().to_owned()).into(),
-        engine_labels: options.engine_labels.clone().unwrap_or_default(),
+        engine_labels: facts.labels.clone(),
+        generic: options.generic_resources.clone(),
         ..NodeDescription::default()
     }
 }
 
-/// `PRETTY_NAME` of os-release(5).
-fn pretty_name() -> Option<String> {
+/// What AppArmor does for containers, for which its profile is loaded here.
+fn security() -> Vec<String> {
+    if !apparmor::is_enabled() {
+        return Vec::new();
+    }
+    let option = match apparmor::load() {
+        Ok(()) => "name=apparmor",
+        Err(reason) => {
+            tracing::warn!(reason, "containers run without a profile of AppArmor");
+            "name=apparmor,profile=unconfined"
+        }
+    };
+    vec![option.to_owned()]
+}
+
+/// A value of os-release(5).
+fn os_release(name: &str) -> Option<String> {
     let text = fs::read_to_string("/etc/os-release").ok()?;
-    let value = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="))?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
     Some(value.trim_matches('"').to_owned())
 }
 

@@ -1,10 +1,10 @@
 //! Answers other nodes.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, OnceLock, PoisonError, RwLock},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use async_trait::async_trait;
@@ -12,29 +12,36 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use mesh_agent::AgentHandle;
 use mesh_control::{
+    level::Level,
     model::{ClusterSpec, Node, Role},
     pace::HEARTBEAT,
     store::Store,
+    stream::NodeTasks,
 };
 use mesh_esp::keys;
 use mesh_raft::{ProposeError, RpcKind};
 use mesh_types::{
     Encryption, NodeId, NodeNumber, Revision, TaskId,
     record::{NodeRecord, RecordSet, Scope},
-    task::TaskStatus,
+    task::{TaskSet, TaskStatus},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    admit::{Door, sign},
+    admit::Door,
     containers, dataplane, exec, logs,
-    manager::{Assigned, Manager},
+    manager::Manager,
+    payloads::{self, Found},
+    redirect::Uplink,
     sealed::Sealed,
+    secret_driver::Drivers,
+    signer::sign,
 };
 use crate::{
     dns_process::Resolver,
     gossip::{Answers, Unanswered},
+    identity::Identity,
     pki::{self, Subject},
     rpc::{
         Joiner, Refusals, RpcError, RpcErrorKind, RpcHandler, Standing,
@@ -42,18 +49,23 @@ use crate::{
         messages::{
             ClusterKeys, CounterValue, ExecInput, ExecOutput, ExecRequest, JoinRequest,
             JoinResponse, LogsOutput, LogsRequest, ManagerAddress, NodeUpdate, PathsRequest,
-            PathsResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-            SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+            PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse,
+            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest,
+            StatsResponse, UsageRequest, UsageResponse,
         },
     },
 };
 
-/// Changes within this time go out as one update.
+/// Changes that follow each other so closely go out as one update, ...
+const PAUSE: Duration = Duration::from_millis(1);
+/// ... which the first of them does not wait for longer than this.
 const GATHER: Duration = Duration::from_millis(5);
 /// A session begins once this manager is as far as the leader; longer it does not wait for that.
 const CATCH_UP: Duration = Duration::from_secs(3);
 /// The most that a node may say of a task at once, in bytes.
 const TEXT_MAX: usize = 4096;
+const OLD_COPY: &str = "the node knows a later state of the cluster than the manager. If the \
+    manager's state directory was restored from a copy, run `swarm init --force-new-cluster` there";
 const STARTING: &str = "the node is still starting";
 
 /// What a node answers with. The parts come up one after the other, and the listener must be there
@@ -74,6 +86,12 @@ pub(crate) struct Handler {
     pub(crate) gossip: OnceLock<Answers>,
     /// Who is a node and a manager, as this node was told.
     pub(crate) records: OnceLock<watch::Receiver<Arc<RecordSet>>>,
+    /// Gives the secrets of external stores.
+    pub(super) drivers: OnceLock<Arc<Drivers>>,
+    /// Which managers this node follows.
+    pub(super) uplink: OnceLock<Arc<Uplink>>,
+    /// Who this node is, for external CAs.
+    pub(super) identity: OnceLock<watch::Receiver<Arc<Identity>>>,
     /// Lets nodes in.
     door: Door,
     /// Whom it turned away.
@@ -102,6 +120,10 @@ impl Handler {
     /// What calls to a manager come to from now on.
     pub(crate) fn set_manager(&self, manager: Option<Arc<Manager>>) {
         *self.manager.write().unwrap_or_else(PoisonError::into_inner) = manager;
+    }
+
+    fn caller(&self) -> Option<Arc<Identity>> {
+        self.identity.get().map(|identity| Arc::clone(&identity.borrow()))
     }
 
     fn manager(&self) -> Result<Arc<Manager>, RpcError> {
@@ -144,6 +166,15 @@ impl Handler {
             return Ok(());
         }
         Err(denied(format!("node {caller} is no manager of this cluster")))
+    }
+
+    /// The counters, how far the kernel is, and who had published ports first.
+    pub(crate) async fn told(&self) -> Result<StatsResponse, RpcError> {
+        let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
+        // First: who has the ports of a revision is known before that is applied.
+        let applied = Some(*dataplane.applied().borrow());
+        let held_ports = dataplane.held_ports().borrow().clone();
+        Ok(StatsResponse { counters: self.counters().await?, applied, held_ports })
     }
 
     /// The counters of the data plane, of gossip, of the resolver and of what seals.
@@ -191,7 +222,9 @@ impl Handler {
         let (sealed, reached) = self.sealed.get().ok_or_else(starting)?;
         let records = Arc::clone(&self.records.get().ok_or_else(starting)?.borrow());
         let reached = reached.borrow().clone();
-        Ok(sealed.paths(request.probe, &records, &reached).await)
+        let advice = self.dataplane.get().map(|dataplane| dataplane.advice().borrow().clone());
+        let advice = advice.unwrap_or_default();
+        Ok(PathsResponse { advice, ..sealed.paths(request.probe, &records, &reached).await })
     }
 
     /// The manager's side, for a node of the cluster. `NotFound` is final: the node was removed.
@@ -236,7 +269,7 @@ fn own(
 
 /// Waits until this manager knows all that was done before.
 async fn current(manager: &Manager) -> Result<(), RpcError> {
-    let barrier = tokio::time::timeout(CATCH_UP, manager.raft.read_barrier()).await;
+    let barrier = timeout(CATCH_UP, manager.raft.read_barrier()).await;
     let late = |_| unavailable("this manager reaches no majority of the managers");
     barrier.map_err(late)?.map(drop).map_err(unavailable)
 }
@@ -264,7 +297,7 @@ impl RpcHandler for Handler {
     }
 
     async fn join(&self, from: Joiner, request: JoinRequest) -> Result<JoinResponse, RpcError> {
-        self.door.admit(&*self.manager()?, &from, request).await
+        self.door.admit(&*self.manager()?, &from, request, self.caller().as_deref()).await
     }
 
     async fn raft(&self, _: Subject, kind: RpcKind, body: Bytes) -> Result<Bytes, RpcError> {
@@ -281,16 +314,27 @@ impl RpcHandler for Handler {
         // or the node, was removed.
         current(&manager).await?;
         self.known(from.node).await?;
-        manager.heard(&[from.node]);
+        // No node is ahead of the leader, unless the leader runs on an old copy of the state.
+        if manager.is_behind(from.node, request.revision) {
+            tracing::warn!(node = %from.node, reason = OLD_COPY, "a node gets no session");
+            return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
+        }
+        let takes_changes = request.description.level > Level::FIRST;
+        if let Some(place) = request.place {
+            manager.placed(from.node, place).await.map_err(|error| not_proposed(&error))?;
+        }
         let described = manager.described(from.node, request.description).await;
         described.map_err(|error| not_proposed(&error))?;
+        // One that gets no session hears of no task.
+        manager.heard(&[from.node]);
         let (updates, stream) = tokio::sync::mpsc::channel(4);
         tokio::spawn(async move {
             let mut feed = Feed {
                 node: from.node,
                 revision: request.revision,
                 held: request.scopes,
-                assignments: None,
+                tasks: NodeTasks::new(from.node),
+                takes_changes,
                 managers: Vec::new(),
                 keys: None,
             };
@@ -301,8 +345,13 @@ impl RpcHandler for Handler {
                 if updates.send(update).await.is_err() {
                     return;
                 }
-                let _ = tokio::time::timeout(HEARTBEAT, revisions.changed()).await;
-                tokio::time::sleep(GATHER).await;
+                if let Ok(Ok(())) = timeout(HEARTBEAT, revisions.changed()).await {
+                    let began = Instant::now();
+                    while began.elapsed() < GATHER
+                        && let Ok(Ok(())) = timeout(PAUSE, revisions.changed()).await
+                    {
+                    }
+                }
             }
         });
         Ok(ReceiverStream::new(stream).boxed())
@@ -322,12 +371,23 @@ impl RpcHandler for Handler {
         });
         if let Some(voter) = voter.filter(|_| from.role == Role::Manager) {
             manager.understands(voter, request.level);
-            manager.heard(&manager.nodes_of(request.heard, |node| *node));
+            let heard = manager.nodes_of(request.heard, |node| *node);
+            manager.heard(&heard);
+            let mut missed: BTreeMap<_, _> = request.missed_by.into_iter().collect();
+            let mut sealed_only: BTreeMap<_, _> = request.sealed_only_by.into_iter().collect();
+            for node in heard {
+                let of = |said: &mut BTreeMap<_, _>| said.remove(&node).unwrap_or_default();
+                manager.misses(node, of(&mut missed), of(&mut sealed_only));
+            }
             for (node, revision) in manager.nodes_of(request.acks, |(node, _)| *node) {
                 manager.acked(node, revision);
             }
         }
         manager.reached(&manager.nodes_of(request.reached, |node| *node));
+        if let Some(missed) = request.missed {
+            let known = |nodes| manager.nodes_of(nodes, |node| *node);
+            manager.misses(from.node, known(missed), known(request.sealed_only));
+        }
         // What a manager passes on says nothing of its own kernel.
         if request.acked > Revision::MIN {
             manager.acked(from.node, request.acked);
@@ -379,9 +439,11 @@ impl RpcHandler for Handler {
         if role == Role::Worker && request.voter.is_some_and(|voter| !manager.raft.is_out(voter)) {
             return Err(unavailable("the node's vote is still being given back"));
         }
-        let cert_pem = sign(&cluster, from.node, role, &key)?;
+        let (applicant, caller) = ((&key, request.csr.as_deref()), self.caller());
+        let cert_pem = sign(&cluster, (from.node, role), applicant, caller.as_deref()).await?;
         tracing::info!(node = %from.node, role = role.name(), "signed a node's new key");
-        Ok(RenewResponse { role, voter: node.voter(), cert_pem })
+        let unlock_key = cluster.unlock_key.filter(|_| role == Role::Manager);
+        Ok(RenewResponse { role, voter: node.voter(), cert_pem, unlock_key })
     }
 
     async fn logs(&self, _: Subject, request: LogsRequest, output: FrameWriter<LogsOutput>) {
@@ -414,8 +476,12 @@ impl RpcHandler for Handler {
         handle.asked(number, request).await.map_err(unavailable)
     }
 
+    fn recovery(&self, request: RecoveryRequest) -> Result<RecoveryResponse, RpcError> {
+        Ok(self.uplink.get().ok_or_else(|| unavailable(STARTING))?.answer(request))
+    }
+
     async fn stats(&self, _: Subject) -> Result<StatsResponse, RpcError> {
-        Ok(StatsResponse { counters: self.counters().await? })
+        self.told().await
     }
 
     async fn paths(&self, _: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError> {
@@ -425,6 +491,23 @@ impl RpcHandler for Handler {
     async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {
         let agent = self.agent.get().ok_or_else(|| unavailable(STARTING))?;
         Ok(containers::usage_of(agent, request).await)
+    }
+
+    async fn payloads(
+        &self,
+        from: Subject,
+        request: PayloadsRequest,
+    ) -> Result<PayloadsResponse, RpcError> {
+        let manager = self.manager()?;
+        let leads = manager.raft.leadership().borrow().me_leader;
+        match manager.raft.read(|store| payloads::part(store, from.node, request))? {
+            Found::Stored(response) => Ok(response),
+            Found::External(_) if !leads => Err(unavailable("only a leader runs secret drivers")),
+            Found::External(question) => {
+                let drivers = self.drivers.get().ok_or_else(|| unavailable(STARTING))?;
+                Ok(drivers.ask(question).await)
+            }
+        }
     }
 
     async fn leave(&self, from: Subject) -> Result<(), RpcError> {
@@ -438,7 +521,9 @@ struct Feed {
     node: NodeId,
     revision: Revision,
     held: BTreeSet<Scope>,
-    assignments: Option<Assigned>,
+    tasks: NodeTasks,
+    /// Whether the node understands changes of its tasks.
+    takes_changes: bool,
     managers: Vec<ManagerAddress>,
     keys: Option<(ClusterKeys, Common)>,
 }
@@ -463,16 +548,15 @@ impl Feed {
         if manager.is_closed() {
             return None;
         }
-        let view = manager.view(self.node, self.revision, &self.held)?;
+        let view = manager.view(self.node, self.revision, &self.held, &mut self.tasks)?;
         self.revision = view.delta.to;
         self.held.clone_from(&view.delta.scopes);
         let undecided = !manager.raft.leadership().borrow().has_quorum;
         let mut update = NodeUpdate { delta: view.delta, undecided, ..NodeUpdate::default() };
-        if view.assignments.is_some() && self.assignments != view.assignments {
-            if let Some((assignments, ended)) = view.assignments.clone() {
-                (update.assignments, update.ended) = (Some(assignments), ended);
-            }
-            self.assignments = view.assignments;
+        if let Some(news) = view.tasks {
+            let set = if self.takes_changes { news } else { self.tasks.whole() };
+            let TaskSet { assigned, ended, gone } = set;
+            (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
         }
         let managers = addresses(manager);
         if self.managers != managers {
@@ -507,4 +591,4 @@ pub(super) fn addresses(manager: &Manager) -> Vec<ManagerAddress> {
 
 #[cfg(test)]
 #[path = "handler_tests.rs"]
-mod tests;
+pub(super) mod tests;

@@ -4,12 +4,17 @@
 use std::{net::SocketAddr, path::PathBuf, time::SystemTime};
 
 use mesh_control::{
-    command::{Command, InitCluster, NewNode, Proposal},
-    model::{Availability, ClusterSpec, NodeDescription, NodeSpec},
+    command::{Command, InitCluster, NewNode, Proposal, TaskChange},
+    model::{Availability, NodeDescription, NodeSpec, PayloadSpec, UpdateState},
     token::JoinToken,
 };
 use mesh_raft::{Raft, RaftConfig};
-use mesh_types::{NetworkId, NodeNumber};
+use mesh_types::{
+    NodeNumber, PayloadId, ServiceId,
+    payload::{PayloadKind, PayloadRef},
+    spec::{EndpointMode, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
+    task::TaskState,
+};
 
 use super::*;
 use crate::{
@@ -57,15 +62,11 @@ impl Bench {
         bench
             .propose(Command::Init(Box::new(InitCluster {
                 id: bench.cluster.id,
-                spec: ClusterSpec::default(),
                 ca_cert_pem: bench.cluster.root.cert_pem.clone(),
                 ca_key_pem: bench.cluster.root.key_pem.to_string(),
                 worker_secret: SECRETS.0,
                 manager_secret: SECRETS.1,
-                gossip_key: [3; 32],
-                ingress: NetworkId::from_bits(1),
-                ingress_encrypted: false,
-                first: new_node(1, Role::Manager),
+                ..InitCluster::example(new_node(1, Role::Manager))
             })))
             .await;
         bench
@@ -131,6 +132,7 @@ impl Bench {
         let key = pki::generate_key().unwrap();
         let request = JoinRequest {
             token: token.to_owned(),
+            csr: None,
             description: NodeDescription::default(),
             address: SocketAddr::from(([0, 0, 0, 0], 2377)),
             vtep: None,
@@ -146,14 +148,8 @@ impl Bench {
 }
 
 fn new_node(n: u64, role: Role) -> NewNode {
-    let address = [192, 0, 2, n as u8];
-    NewNode {
-        id: NodeId::from_bits(u128::from(n)),
-        spec: NodeSpec { role, ..NodeSpec::default() },
-        description: NodeDescription::default(),
-        address: (address, 2377).into(),
-        vtep: address.into(),
-    }
+    let address = ([192, 0, 2, n as u8], 2377).into();
+    NewNode::example(NodeId::from_bits(u128::from(n)), role, address)
 }
 
 fn client(identity: &Identity) -> RpcClient {
@@ -218,13 +214,16 @@ async fn everybody_gets_as_far_as_certificate_and_store_say() {
             Route::Leave,
             Route::AntiEntropy,
             Route::Keys,
+            Route::Payloads,
         ];
         if open.contains(&route) { Answer::Heard } else { Answer::Denied }
     };
     let of_manager = |route| if route == Route::Join { Answer::Denied } else { Answer::Heard };
     let of_joiner = |route| if route == Route::Join { Answer::Heard } else { Answer::Denied };
     let of_removed = |route| match route {
-        Route::Session | Route::Report | Route::Renew | Route::Leave => Answer::Gone,
+        Route::Session | Route::Report | Route::Renew | Route::Leave | Route::Payloads => {
+            Answer::Gone
+        }
         _ => Answer::Denied,
     };
     let nobody = |_| Answer::Cut;
@@ -341,4 +340,129 @@ async fn a_wrong_token_is_wrong_in_one_way_and_not_often() {
     assert_eq!(bench.counter("join_tries_limited"), limited);
     assert_eq!(bench.manager.raft.read(|store| store.nodes.len()), 3);
     bench.stop().await;
+}
+
+/// One that does not know changes takes them for all of its tasks, and would end the others.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_hears_of_changes_alone_if_it_knows_what_these_are() {
+    let bench = Bench::start("changes").await;
+    let worker = bench.add(2, Role::Worker).await;
+    let node = NodeId::from_bits(2);
+    let service = ServiceId::from_bits(7);
+    bench.propose(Command::CreateService { id: service, spec: Box::new(program()) }).await;
+    let mut sessions = Vec::new();
+    for level in [Level::FIRST, Level::OWN] {
+        let description = NodeDescription { level, ..NodeDescription::default() };
+        let request = SessionRequest { description, ..SessionRequest::default() };
+        let at = bench.server.address();
+        let mut session = worker.session(at, &request, PATIENCE).await.unwrap();
+        let first = session.next().await.unwrap().unwrap();
+        assert_eq!((first.assignments, first.gone), (Some(Vec::new()), None));
+        sessions.push(session);
+    }
+    for slot in 1..=3_u64 {
+        let id = TaskId::from_bits(slot.into());
+        let desired = TaskState::Running;
+        let made = TaskChange::Create {
+            id,
+            service,
+            slot: Some(slot),
+            node: None,
+            desired,
+            start_at_ms: None,
+            replaces: None,
+        };
+        bench.propose(Command::ChangeTasks(vec![made, TaskChange::Assign { id, node }])).await;
+        let mut told = Vec::new();
+        for session in &mut sessions {
+            let of_it = loop {
+                let update = session.next().await.unwrap().unwrap();
+                let tasks = update.assignments.unwrap_or_default();
+                if tasks.iter().any(|task| task.id == id) {
+                    break (tasks.len() as u64, update.gone.is_some());
+                }
+            };
+            told.push(of_it);
+        }
+        assert_eq!(told, [(slot, false), (1, true)]);
+    }
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn secrets_go_to_the_node_of_their_task_alone() {
+    let bench = Bench::start("secrets").await;
+    let (worker, other) = (bench.add(2, Role::Worker).await, bench.add(3, Role::Worker).await);
+    bench.propose(Command::RaiseLevel(Level::OWN)).await;
+    let (id, kind, name) = (PayloadId::from_bits(1), PayloadKind::Secret, "key".to_owned());
+    let (labels, data) = (Default::default(), vec![7; 300_000].into());
+    let spec = PayloadSpec { name: name.clone(), labels, data, template: false, driver: None };
+    bench.propose(Command::CreatePayload { id, kind, spec }).await;
+    let target = name.clone();
+    let wanted = PayloadRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 };
+    let mut spec = Box::new(program());
+    (spec.task.runtime, spec.task.container.payloads) = (Runtime::Oci, vec![wanted]);
+    let service = ServiceId::from_bits(7);
+    bench.propose(Command::CreateService { id: service, spec }).await;
+    let (task, node) = (TaskId::from_bits(1), NodeId::from_bits(2));
+    let made = TaskChange::Create {
+        id: task,
+        service,
+        slot: Some(1),
+        node: None,
+        desired: TaskState::Running,
+        start_at_ms: None,
+        replaces: None,
+    };
+    bench.propose(Command::ChangeTasks(vec![made, TaskChange::Assign { id: task, node }])).await;
+    let ask = async |caller: &RpcClient, payload, from| -> Result<PayloadsResponse, _> {
+        let (at, request) = (bench.server.address(), PayloadsRequest { task, payload, from });
+        caller.call(at, Expect::Manager, Route::Payloads, &request, PATIENCE).await
+    };
+    let refused = async |caller, payload, from| match ask(caller, payload, from).await {
+        Err(CallError::Refused(error)) => error.kind,
+        answer => panic!("{answer:?}"),
+    };
+    let part_from = async |from| match ask(&worker, id, from).await {
+        Ok(PayloadsResponse::Part(part)) => part,
+        answer => panic!("{answer:?}"),
+    };
+    let part = part_from(0).await;
+    let had = part.data.bytes().len();
+    assert!(had < 200_000 && part.left == 300_000 - had, "it comes in parts: {had}");
+    let part = part_from(299_999).await;
+    assert_eq!((part.data.bytes(), part.left), (&[7][..], 0));
+    assert_eq!(refused(&worker, id, 300_001).await, RpcErrorKind::Invalid);
+    let unused = PayloadId::from_bits(2);
+    assert_eq!(refused(&worker, unused, 0).await, RpcErrorKind::Invalid, "not the task's");
+    assert_eq!(refused(&other, id, 0).await, RpcErrorKind::Unavailable);
+
+    // The service needs it no more, and a task from before is still to run.
+    let known = |store: &Store| store.services[&service].clone();
+    let before = bench.manager.raft.read(known);
+    let (version, mut spec) = (before.meta.version, Box::new(before.spec));
+    spec.task.container.payloads.clear();
+    bench.propose(Command::UpdateService { id: service, version, spec }).await;
+    let spec_version = bench.manager.raft.read(known).spec_version;
+    let (state, message) = (UpdateState::Completed, String::new());
+    let done = TaskChange::Update { service, spec_version, state, message };
+    bench.propose(Command::ChangeTasks(vec![done])).await;
+    bench.propose(Command::RemovePayload { id }).await;
+    assert_eq!(ask(&worker, id, 0).await.unwrap(), PayloadsResponse::Removed);
+    bench.stop().await;
+}
+
+pub(in crate::node) fn program() -> ServiceSpec {
+    ServiceSpec {
+        name: "program".into(),
+        labels: Default::default(),
+        mode: ServiceMode::Replicated { replicas: 3 },
+        task: TaskSpec { runtime: Runtime::Process, ..TaskSpec::default() },
+        networks: Vec::new(),
+        endpoint_mode: EndpointMode::Vip,
+        ports: Vec::new(),
+        update: UpdatePolicy::default(),
+        rollback: UpdatePolicy::default(),
+        raw: None,
+    }
 }

@@ -51,6 +51,7 @@ impl NodeImages {
         let registry = Registry::new(&RegistryConfig {
             mirrors: options.registry_mirrors.0.clone(),
             insecure: options.insecure_registries.0.clone(),
+            certs_dir: Some(options.registry_certs_dir.clone()),
             ..RegistryConfig::default()
         })?;
         let (directory, tasks) = (options.images_dir(), options.tasks_dir());
@@ -71,9 +72,19 @@ impl NodeImages {
         Ok(Self { store, registry, held: Mutex::new(held) })
     }
 
-    /// The id of the image that has this name here now.
-    pub(crate) fn id(&self, name: &str) -> Option<String> {
-        self.store.get(&name.parse().ok()?).map(|image| image.id.to_string())
+    /// What a task is made of; of one that is gone, the image that has its name here now.
+    pub(crate) fn of(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
+        self.made_of(task).or_else(|| self.named(&task.spec))
+    }
+
+    fn made_of(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
+        let held = self.held().get(&task.id)?.iter().filter_map(Hold::image).collect();
+        meant(held, self.named(&task.spec).as_ref())
+    }
+
+    /// The image that has a task's name here now.
+    fn named(&self, task: &TaskSpec) -> Option<mesh_image::Image> {
+        self.store.get(&task.image.parse().ok()?)
     }
 
     /// The tasks are gone, by another way than [`Images::release`].
@@ -190,10 +201,13 @@ impl Images for NodeImages {
     }
 
     async fn find(&self, task: &TaskAssignment) -> Result<Image, String> {
-        let held = self.held();
-        let image = held.get(&task.id).into_iter().flatten().find_map(Hold::image);
+        let image = self.made_of(task);
         let image = image.ok_or_else(|| format!("No such image: {}", task.spec.image))?;
         Ok(Image { config: image.config.oci.clone(), layers: image.layers })
+    }
+
+    fn ended(&self, task: TaskId) {
+        self.held().get(&task).into_iter().flatten().for_each(Hold::ended);
     }
 
     fn release(&self, task: TaskId) {
@@ -201,9 +215,18 @@ impl Images for NodeImages {
     }
 
     fn health(&self, task: &TaskSpec) -> ImageHealth {
-        let image = task.image.parse().ok().and_then(|reference| self.store.get(&reference));
-        image.map(|image| health(&image.config)).unwrap_or_default()
+        self.named(task).map(|image| health(&image.config)).unwrap_or_default()
     }
+}
+
+/// Which of the images that a task holds it is made of. There are several after a restart if they
+/// have the same layers; then it is the one that has the task's name.
+fn meant(
+    mut held: Vec<mesh_image::Image>,
+    named: Option<&mesh_image::Image>,
+) -> Option<mesh_image::Image> {
+    let named = held.iter().position(|image| named.is_some_and(|named| named.id == image.id));
+    (!held.is_empty()).then(|| held.swap_remove(named.unwrap_or(0)))
 }
 
 /// What an image says of its health.
@@ -244,6 +267,31 @@ mod tests {
     use mesh_image::{Digest, LayerProgress};
 
     use super::*;
+
+    #[test]
+    fn of_images_with_the_same_layers_a_task_has_the_one_that_it_names() {
+        let image = |command: &str| {
+            let config = format!(
+                r#"{{"architecture":"amd64","os":"linux","config":{{"Cmd":["{command}"]}},
+                "rootfs":{{"type":"layers","diff_ids":[]}}}}"#
+            );
+            mesh_image::Image {
+                id: Digest::of(config.as_bytes()),
+                config: Config::parse(config).unwrap().into(),
+                repo_tags: Vec::new(),
+                repo_digests: Vec::new(),
+                size: 0,
+                layer_sizes: Vec::new(),
+                layers: Vec::new(),
+            }
+        };
+        let [a, b, other] = ["a", "b", "other"].map(image);
+        let of = |named| meant(vec![a.clone(), b.clone()], named).unwrap().id;
+        assert_eq!([of(Some(&a)), of(Some(&b))], [a.id, b.id]);
+        // The name has gone to another image since, or is gone.
+        assert_eq!([of(Some(&other)), of(None)], [a.id; 2]);
+        assert!(meant(Vec::new(), Some(&a)).is_none());
+    }
 
     #[test]
     fn a_pull_is_told_in_one_line() {

@@ -11,7 +11,7 @@ use mesh_esp::{
     Peer, SaId, Tables,
     keys::{Answer, Facts, Failure, Keyring, Output, Request, Settings, Status, Wanted},
 };
-use mesh_types::{Encryption, NodeNumber, Revision};
+use mesh_types::{Encryption, NodeNumber, Revision, whole};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -374,7 +374,7 @@ impl Driver {
 
 async fn put(install: Arc<dyn Install>, generation: u64, peers: Vec<Peer>) -> Done {
     let installed = install.install(peers).await;
-    Done::Installed(installed.map(|()| generation).map_err(|error| format!("{error:#}")))
+    Done::Installed(installed.map(|()| generation).map_err(|error| whole(&error)))
 }
 
 fn failure(error: CallError) -> Failure {

@@ -18,7 +18,7 @@ use mesh_control::{
     model::{Node, NodeState, NodeStatus, Role},
     pace::HEARTBEAT,
     store::Store,
-    stream::{RecordLog, assignments, ended, subscription},
+    stream::{NodeTasks, RecordLog},
 };
 use mesh_metrics::list;
 use mesh_raft::{ProposeError, Raft};
@@ -26,17 +26,15 @@ use mesh_server::events::Feed;
 use mesh_types::{
     NodeId, NodeNumber, Revision, TaskId,
     record::{Delta, Scope},
-    task::{TaskAssignment, TaskState, TaskStatus},
+    task::{TaskSet, TaskState, TaskStatus},
 };
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
 
-use super::{
-    clock,
-    liveness::{LEFT, Liveness},
-};
+use super::{clock, liveness::Liveness};
+use crate::rpc::messages::Place;
 
 /// The leader looks at liveness this often.
 const TICK: Duration = Duration::from_millis(500);
@@ -44,7 +42,7 @@ const TICK: Duration = Duration::from_millis(500);
 const GATHER: Duration = Duration::from_millis(5);
 /// So many events are remembered for those who ask later.
 const EVENTS_MAX: usize = 2048;
-/// Changes come in bursts, and a look costs a walk over all objects.
+/// Changes come in bursts.
 const EVENTS_GATHER: Duration = Duration::from_millis(20);
 
 /// A manager's share of the control plane.
@@ -62,6 +60,8 @@ pub(crate) struct Manager {
     /// Taken by the one who feeds it.
     feeder: Mutex<Option<watch::Sender<Number>>>,
     closed: AtomicBool,
+    /// See [`Manager::is_behind`].
+    ahead: Mutex<BTreeSet<NodeId>>,
 }
 
 impl std::fmt::Debug for Manager {
@@ -70,16 +70,13 @@ impl std::fmt::Debug for Manager {
     }
 }
 
-/// A node's tasks: those to run, and those that ended there and are not forgotten.
-pub(crate) type Assigned = (Vec<TaskAssignment>, BTreeSet<TaskId>);
-
 /// One view of the store for a session.
 #[derive(Debug)]
 pub(crate) struct View {
     /// The step from where the node was.
     pub(crate) delta: Delta,
-    /// Its whole set of tasks, unless this manager is behind the node.
-    pub(crate) assignments: Option<Assigned>,
+    /// What is new of its tasks. Nothing while this manager is behind the node.
+    pub(crate) tasks: Option<TaskSet>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -102,6 +99,7 @@ impl Manager {
             levels: Mutex::default(),
             news: Notify::new(),
             closed: AtomicBool::new(false),
+            ahead: Mutex::default(),
         })
     }
 
@@ -113,6 +111,15 @@ impl Manager {
     /// See [`Manager::close`].
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Relaxed)
+    }
+
+    /// Whether a node was ever ahead of this store. That is remembered: the store's revision
+    /// catches up by itself, with another history.
+    pub(crate) fn is_behind(&self, node: NodeId, revision: Revision) -> bool {
+        if revision > self.raft.read(|store| store.revision) {
+            lock(&self.ahead).insert(node);
+        }
+        lock(&self.ahead).contains(&node)
     }
 
     /// Proposes with this node's clock, on whichever manager leads.
@@ -160,6 +167,20 @@ impl Manager {
         self.propose(Command::ReportNodes(vec![report])).await.map(drop)
     }
 
+    /// A node says where it is reached. Written if that is somewhere else than before.
+    pub(crate) async fn placed(&self, id: NodeId, place: Place) -> Result<(), ProposeError> {
+        let Place { address, vtep } = place;
+        let known = self.raft.read(|store| {
+            store.nodes.get(&id).is_none_or(|node| (node.address, node.vtep) == (address, vtep))
+        });
+        if known {
+            return Ok(());
+        }
+        self.propose(Command::MoveNode { id, address, vtep }).await?;
+        tracing::info!(node = %id, %address, "a node has another address");
+        Ok(())
+    }
+
     /// How far a node's kernel is, by its own word. Leader memory, never in the store.
     pub(crate) fn acked(&self, node: NodeId, revision: Revision) {
         if lock(&self.acked).insert(node, revision) != Some(revision) {
@@ -191,16 +212,25 @@ impl Manager {
         }
     }
 
+    /// A node gets no answer from the data paths of these peers, and none in the clear from those.
+    pub(crate) fn misses(&self, by: NodeId, peers: Vec<NodeId>, sealed_only: Vec<NodeId>) {
+        let (peers, sealed_only) = (peers.into_iter().collect(), sealed_only.into_iter().collect());
+        if lock(&self.liveness).misses(by, peers, sealed_only) {
+            self.news.notify_one();
+        }
+    }
+
     /// What the leader should know: who was heard and reached lately, and how far they are.
     fn hearsay(&self) -> Hearsay {
         let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
         let liveness = lock(&self.liveness);
         let heard = liveness.recent(now, window);
         let reached = liveness.recently_reached(now, window);
+        let (missed, sealed_only) = liveness.missed(now, window);
         drop(liveness);
         let acked = lock(&self.acked);
         let acks = heard.iter().filter_map(|node| Some((*node, *acked.get(node)?))).collect();
-        Hearsay { heard, reached, acks }
+        Hearsay { heard, reached, missed, sealed_only, acks }
     }
 
     /// A node reports how its tasks are.
@@ -226,32 +256,31 @@ impl Manager {
 
     /// A node said that it leaves: it is down at once, and its tasks are replaced.
     pub(crate) async fn left(&self, node: NodeId) -> Result<(), ProposeError> {
-        let status = NodeStatus { state: NodeState::Down, message: LEFT.to_owned(), lost: true };
-        let report = NodeReport { id: node, status: Some(status), description: None };
+        let report = NodeReport { id: node, status: Some(NodeStatus::left()), description: None };
         self.propose(Command::ReportNodes(vec![report])).await.map(drop)
     }
 
-    /// The step that brings a node up to date, and its tasks. `None`: the node is not (or no
-    /// longer) of this cluster. A store that is behind the node says nothing new: an older set of
-    /// tasks would end the younger ones.
+    /// The step that brings a node up to date, and what it was not `told` of its tasks. `None`: the
+    /// node is not (or no longer) of this cluster. A store that is behind the node says nothing
+    /// new: an older set of tasks would end the younger ones.
     pub(crate) fn view(
         &self,
         node: NodeId,
         from: Revision,
         held: &BTreeSet<Scope>,
+        told: &mut NodeTasks,
     ) -> Option<View> {
         self.raft.read(|store| {
             if store.revision < from {
                 let delta = Delta { to: from, scopes: held.clone(), ..Delta::default() };
-                return Some(View { delta, assignments: None });
+                return Some(View { delta, tasks: None });
             }
             store.nodes.get(&node)?;
             let mut log = lock(&self.log);
             log.update(store);
-            let wanted = subscription(store, node);
-            let delta = log.delta(from, held, &wanted);
-            let assigned = (assignments(store, node), ended(store, node));
-            Some(View { delta, assignments: Some(assigned) })
+            let tasks = told.update(store);
+            let delta = log.delta(from, held, &told.scopes(store));
+            Some(View { delta, tasks })
         })
     }
 
@@ -287,15 +316,12 @@ impl Manager {
         loop {
             revisions.borrow_and_update();
             let look = |store: &Store| lock(&self.events.log).look(store, clock::wall_ms());
-            let began = Instant::now();
             let next = self.raft.read(look);
-            let took = began.elapsed();
             feeder.send_if_modified(|known| std::mem::replace(known, next) != next);
             if revisions.changed().await.is_err() {
                 return;
             }
-            // The larger the store, the rarer: a twentieth of a core at most.
-            tokio::time::sleep(EVENTS_GATHER.max(took * 20)).await;
+            tokio::time::sleep(EVENTS_GATHER).await;
         }
     }
 
@@ -382,12 +408,19 @@ impl Manager {
 
     /// One round of the leader's loops. Returns when to look again at the latest.
     async fn round(&self, term: u64, memory: &mut LeaderMemory) -> Option<Instant> {
-        let reports =
-            self.raft.read(|store| lock(&self.liveness).verdicts(store, clock::monotonic()));
+        let reports = self.raft.read(|store| {
+            let (now, now_ms) = (clock::monotonic(), clock::wall_ms());
+            let mut liveness = lock(&self.liveness);
+            // Who judges is not lost, however long the rest of its daemon takes to start: else it
+            // would replace its own tasks, which went on all the while.
+            let own = store.nodes.values().find(|node| node.voter() == self.raft.number());
+            own.into_iter().for_each(|node| liveness.reached(node.id, now));
+            liveness.verdicts(store, now, now_ms)
+        });
         if !reports.is_empty() {
             for report in &reports {
                 let status = report.status.clone().unwrap_or_default();
-                let NodeStatus { state, message, lost } = status;
+                let NodeStatus { state, message, lost, .. } = status;
                 let state = state.name();
                 tracing::info!(node = %report.id, state, lost, reason = message, "node state");
             }
@@ -467,6 +500,10 @@ pub(crate) struct Hearsay {
     pub(crate) heard: Vec<NodeId>,
     /// Their data paths answered.
     pub(crate) reached: Vec<NodeId>,
+    /// Whom the data paths of which nodes do not answer; who misses nobody is left out.
+    pub(crate) missed: Vec<(NodeId, Vec<NodeId>)>,
+    /// The same of those that answer sealed, but not in the clear.
+    pub(crate) sealed_only: Vec<(NodeId, Vec<NodeId>)>,
     /// How far their kernels are.
     pub(crate) acks: Vec<(NodeId, Revision)>,
 }

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -14,27 +14,30 @@ use bytes::Bytes;
 use mesh_agent::{Agent, AgentConfig, AgentHandle};
 use mesh_control::{
     level::Level,
-    model::{GossipKeys, NodeDescription, NodeKeys, Role},
+    model::{GossipKeys, NodeDescription, NodeKeys},
     routes::condensed,
 };
-use mesh_dns::snapshot::Policy;
-use mesh_executor::{Executor, ExecutorConfig, Images, NoImages, Runtimes, remove_tree};
+use mesh_executor::{
+    DockerPaths, Executor, ExecutorConfig, Images, NoImages, Runtimes, remove_tree,
+};
 use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings, probe::Limits};
 use mesh_metrics::list;
 use mesh_raft::{Raft, RaftConfig, Timed};
-use mesh_types::{NodeNumber, net::Mtu, record::RecordSet};
+use mesh_types::{NodeNumber, net::Mtu, record::RecordSet, whole};
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{
-    Machine, containers, dataplane, facts,
+    Machine, autolock, dataplane, facts,
     handler::Handler,
     manager::{AsyncForward, Hearsay, Manager},
+    payloads::FromManagers,
     persist::{self, Settings},
     plumbing::Plumbing,
     probe,
+    redirect::Uplink,
     role::{self, ManagerParts},
-    sealed::{self, ForEngine, Sealed},
-    session::Session,
+    sealed::{self, Sealed},
+    session::{Answers, Session},
 };
 use crate::{
     dns_process::Resolver,
@@ -45,8 +48,12 @@ use crate::{
         RaftTransport, Route, RpcClient, RpcServer,
         messages::{ReportRequest, ReportResponse},
     },
-    tls::{ClientTls, Expect, ServerTls},
+    tls::Expect,
 };
+
+mod stages;
+
+use stages::{Control, Network};
 
 /// The port of managers, Swarm's.
 pub(crate) const MANAGER_PORT: u16 = 2377;
@@ -79,6 +86,8 @@ pub(crate) struct Member {
     tasks: Tasks,
     pub(super) probes: probe::Handle,
     pub(super) sealed: Arc<Sealed>,
+    /// Whether the managers know this node no more.
+    pub(super) removed: watch::Receiver<bool>,
     /// Listens for the calls that every node answers.
     pub(super) server: RpcServer,
     parts: Mutex<Option<ManagerParts>>,
@@ -106,6 +115,15 @@ impl Drop for Tasks {
     }
 }
 
+/// Where a manager's log is, and whose it is.
+pub(super) fn raft_config(
+    options: &Options,
+    identity: &Identity,
+    address: SocketAddr,
+) -> RaftConfig {
+    RaftConfig::new(options.raft_dir(), identity.voter, address, identity.data_key)
+}
+
 /// Starts a manager's raft on its directory. `resume`: the identity was kept, which comes after the
 /// store's first start.
 pub(crate) async fn start_raft(
@@ -115,8 +133,10 @@ pub(crate) async fn start_raft(
     client: &RpcClient,
     resume: bool,
 ) -> Result<Raft> {
-    let mut config =
-        RaftConfig::new(options.raft_dir(), identity.voter, address, identity.data_key);
+    // After a recovery this start erases the old log, so the new identity must be durable.
+    let synced = async { tokio::fs::File::open(&options.state_dir).await?.sync_all().await };
+    synced.await.context("syncing the state directory")?;
+    let mut config = raft_config(options, identity, address);
     config.resume = resume;
     config.observe = |timed, took| {
         let metric = match timed {
@@ -130,14 +150,6 @@ pub(crate) async fn start_raft(
     Raft::start(config, transport).await.context("starting the store")
 }
 
-/// Everything of an address family.
-pub(super) fn any(like: IpAddr, port: u16) -> SocketAddr {
-    match like {
-        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, port).into(),
-        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, port).into(),
-    }
-}
-
 impl Member {
     /// Brings all parts up. `raft`: already started, by `swarm init` and `swarm join`.
     pub(crate) async fn start(
@@ -147,123 +159,69 @@ impl Member {
         raft: Option<(Raft, RpcClient)>,
     ) -> Result<Arc<Self>> {
         let Machine { options, engine, .. } = machine;
-        let (raft, client) = match raft {
-            Some((raft, client)) => (Some(raft), client),
-            None => (None, RpcClient::new(ClientTls::member(&identity)?)),
-        };
-        let handler = Arc::new(Handler::default());
-        let tls = ServerTls::new(&identity)?;
-        let advertised = settings.address;
-        let listen = |port| {
-            RpcServer::bind(any(advertised.ip(), port), tls.clone(), Arc::clone(&handler) as _)
-        };
-        let server = listen(GOSSIP_PORT).await?;
-        let managers_server = match identity.role {
-            Role::Manager => Some(listen(advertised.port()).await?),
-            Role::Worker => {
-                // Of a demotion that a crash cut short.
-                remove_store(options)?;
-                None
-            }
-        };
-        // Here, for a port that another program has must be found out before the kernel is touched.
-        let gossip = start_gossip(&identity, &settings, client.clone())?;
-        let _ = handler.gossip.set(gossip.answers());
+        mesh_linux::leave_free_ports(&options.pin_dir);
+        let control = Control::start(options, &identity, &settings, raft).await?;
         let mut tasks = Tasks::default();
-        let parts = match managers_server {
-            None => None,
-            Some(server) => {
-                let raft = match raft {
-                    Some(raft) => raft,
-                    None => start_raft(options, &identity, advertised, &client, true).await?,
-                };
-                Some(role::lead(&handler, &client, Manager::new(raft), server))
-            }
-        };
         let (records, watched) = watch::channel(Arc::new(persist::records(&options.state_dir)));
-        let _ = handler.records.set(watched.clone());
-        let facts = dataplane::Facts {
-            node: identity.number,
-            vtep: settings.vtep,
-            vxlan_port: settings.data_path_port,
-            publishes_everywhere: settings.publishes_everywhere,
-        };
-        let probes = probe::start(
-            facts.node,
-            limits(options),
-            (facts.vtep, facts.vxlan_port),
-            watched.clone(),
-            gossip.accusations(),
-        )?;
-        probes.judged().await;
+        let _ = control.handler.records.set(watched.clone());
         let gossip_keys = settings.gossip;
+        let whole_until = settings.whole_until(&watched.borrow());
         let (settings, settings_watched) = watch::channel(Arc::new(settings));
-        let sealed = Sealed::start(
+        let network = Network::start(
             options,
-            sealed_facts(options, facts),
-            watched.clone(),
-            settings_watched.clone(),
-            client.clone(),
-            (limits(options), gossip.accusations()),
-            probes.reached.clone(),
+            identity.number,
+            &control,
+            &watched,
+            &settings_watched,
+            &mut tasks,
         )
-        .await;
-        let sealed = Arc::new(sealed);
-        let _ = handler.sealed.set((Arc::clone(&sealed), probes.reached.clone()));
-        sealed.judged().await;
-        let withdrawn = probes.withdrawn.clone();
-        let applied_from = match options.fault_apply_late {
-            0 => watched.clone(),
-            late => delayed(watched.clone(), Duration::from_millis(late), &mut tasks),
+        .await?;
+        let payloads = FromManagers {
+            node: identity.node,
+            client: control.client.clone(),
+            settings: settings_watched.clone(),
+            turn: tokio::sync::Mutex::default(),
         };
-        let for_engine = sealed.for_engine();
-        let dataplane =
-            dataplane::start(options, facts, applied_from, withdrawn, for_engine).await?;
-        let _ = handler.dataplane.set(dataplane.clone());
-        let resolver = Arc::new(Resolver::start(
-            &std::env::current_exe().context("finding meshd's own executable")?,
-            &options.state_dir.join("dns"),
-        )?);
-        let _ = handler.resolver.set(Arc::clone(&resolver));
-        let plumbing = Arc::new(Plumbing::new(
-            watched.clone(),
-            dataplane.clone(),
-            Arc::clone(&sealed),
-            Arc::clone(&resolver),
-            upstreams(),
-            Policy { ttl: options.dns_ttl, rate_limit: options.dns_rate_limit },
-        ));
-        let agent = start_agent(machine, Arc::clone(&plumbing)).await?;
-        let found = agent.snapshot();
-        plumbing
-            .resume(found.tasks.values().filter_map(|t| Some((&t.assignment, t.netns.clone()?))));
-        let _ = handler.agent.set(agent.clone());
-        tasks.spawn(containers::watch(agent.watch(), Arc::clone(&machine.events)));
-        tasks.spawn(names(watched.clone(), plumbing));
+        let (resolver, agent) =
+            network.run_tasks(machine, &control.handler, &watched, payloads, &mut tasks).await?;
+        let (applied, paths) = network.reports(&mut tasks);
+        let Control { client, handler, server, gossip, parts } = control;
+        let Network { probes, sealed, dataplane } = network;
         gossip.update_members(expected(&watched.borrow()));
         let identity = watch::Sender::new(Arc::new(identity));
+        let _ = handler.identity.set(identity.subscribe());
         let held = watch::Sender::new(gossip_keys);
         let keys = Keys { identity: identity.subscribe(), gossip: held.subscribe() };
         let base = NodeDescription { keys: keys.held(), ..facts::describe(engine, options) };
         let (description, described) = watch::channel(base);
-        tasks.spawn(describe(keys, dataplane.clone(), description));
-        // A node has applied what both its kernel and what seals know; a peer is reached by either
-        // way.
-        let applied = merged(dataplane.applied(), sealed.installed(), &mut tasks, |a, b| *a.min(b));
-        let reached = merged(probes.reached.clone(), sealed.reached(), &mut tasks, |a, b| a | b);
+        tasks.spawn(describe(keys, dataplane.clone(), Arc::clone(&sealed), description));
         tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&sealed)));
+        let heard = watch::Sender::new(whole_until);
+        let uplink = Arc::new(Uplink {
+            heard: heard.subscribe(),
+            records: watched.clone(),
+            settings: settings_watched.clone(),
+            decided: Mutex::default(),
+            redirect: watch::Sender::default(),
+        });
+        let _ = handler.uplink.set(Arc::clone(&uplink));
         let session = Session {
             node: identity.borrow().node,
             identity: identity.subscribe(),
             options: options.clone(),
             client: client.clone(),
+            heard,
+            uplink,
+            kept: persist::KeptRecords::new(&options.state_dir),
             records,
             settings,
             agent: agent.clone(),
             description: described,
             applied,
-            reached,
+            paths,
+            removed: watch::Sender::new(false),
         };
+        let removed = session.removed.subscribe();
         tasks.spawn(session.run());
         let member = Self {
             identity,
@@ -278,6 +236,7 @@ impl Member {
             tasks,
             probes,
             sealed,
+            removed,
             server,
             parts: Mutex::new(parts),
             leaving: tokio::sync::Mutex::new(false),
@@ -291,6 +250,8 @@ impl Member {
         });
         let member = Arc::new(member);
         tokio::spawn(role::keep(Arc::downgrade(&member), member.settings.clone()));
+        tokio::spawn(role::keep_store(Arc::downgrade(&member)));
+        tokio::spawn(autolock::keep(Arc::downgrade(&member)));
         Ok(member)
     }
 
@@ -346,7 +307,7 @@ impl Member {
         let mut first = None;
         let mut note = |what: &str, result: Result<()>| {
             if let Err(error) = result {
-                tracing::warn!(step = what, error = %format!("{error:#}"), "leaving went wrong");
+                tracing::warn!(step = what, error = %whole(&error), "leaving went wrong");
                 first.get_or_insert(error.context(what.to_owned()));
             }
         };
@@ -432,10 +393,7 @@ pub(super) async fn sweep(machine: &Machine) -> Result<()> {
             vxlan_port: settings.data_path_port,
             publishes_everywhere: settings.publishes_everywhere,
         };
-        let (_records, watched) = watch::channel(Arc::new(RecordSet::default()));
-        let (_probes, withdrawn) = watch::channel(BTreeSet::new());
-        let nothing = ForEngine::nothing();
-        dataplane::start(options, facts, watched, withdrawn, nothing).await?.teardown().await?;
+        dataplane::sweep(options, facts).await?;
     }
     sealed::sweep(options).await?;
     forget(options)
@@ -452,7 +410,7 @@ pub(crate) fn forget(options: &Options) -> Result<()> {
     Identity::remove(&options.state_dir)?;
     persist::remove(&options.state_dir)?;
     remove_store(options)?;
-    for path in [options.state_dir.join("dns"), options.tasks_dir()] {
+    for path in [options.state_dir.join("dns"), options.tasks_dir(), options.logs_dir()] {
         remove_tree(&path).with_context(|| format!("removing {}", path.display()))?;
     }
     let _ = std::fs::remove_file(options.state_dir.join("agent.json"));
@@ -465,9 +423,16 @@ pub(super) struct Forward {
 
 impl AsyncForward for Forward {
     async fn forward(&self, _leader: NodeNumber, address: SocketAddr, hearsay: Hearsay) {
-        let Hearsay { heard, reached, acks } = hearsay;
-        let level = Level::OWN;
-        let request = ReportRequest { heard, reached, acks, level, ..ReportRequest::default() };
+        let Hearsay { heard, reached, missed, sealed_only, acks } = hearsay;
+        let request = ReportRequest {
+            heard,
+            reached,
+            missed_by: missed,
+            sealed_only_by: sealed_only,
+            acks,
+            level: Level::OWN,
+            ..ReportRequest::default()
+        };
         let sent: Result<ReportResponse, _> = self
             .client
             .call(address, Expect::Manager, Route::Report, &request, Duration::from_secs(1))
@@ -484,13 +449,23 @@ fn executor(machine: &Machine, images: Arc<dyn Images>) -> Result<Runtimes> {
     let config = ExecutorConfig {
         volumes: Some(machine.volumes.clone()),
         log_driver: options.logging(),
+        ulimits: options.default_ulimits.clone(),
         node_name: machine.engine.hostname.clone(),
+        docker_paths: Some(DockerPaths {
+            socket: options.socket.clone(),
+            logs: options.logs_dir(),
+            volumes: options.volumes_dir(),
+        }),
         ..ExecutorConfig::new(options.tasks_dir(), options.cgroup())
     };
     Ok(Runtimes::new(config, images)?)
 }
 
-async fn start_agent(machine: &Machine, plumbing: Arc<Plumbing>) -> Result<AgentHandle> {
+async fn start_agent(
+    machine: &Machine,
+    plumbing: Arc<Plumbing>,
+    payloads: FromManagers,
+) -> Result<AgentHandle> {
     let Machine { options, engine, images, .. } = machine;
     let executor = executor(machine, images.clone())?;
     let config = AgentConfig {
@@ -498,6 +473,7 @@ async fn start_agent(machine: &Machine, plumbing: Arc<Plumbing>) -> Result<Agent
         node_name: engine.hostname.clone(),
         path_dir: options.path_prefix(),
         resolv_conf: AgentConfig::RESOLV_CONF.to_owned(),
+        payloads: Arc::new(payloads),
     };
     Agent::start(config, Arc::new(executor), plumbing).await
 }
@@ -561,6 +537,11 @@ fn expected(records: &RecordSet) -> BTreeMap<NodeNumber, Expected> {
         .values()
         .map(|n| (n.number, Expected { id: n.id, address: gossip(n.address) }))
         .collect()
+}
+
+/// Which peers answer. One that answers, but is to prove first that it goes on, does.
+fn answers(silent: &BTreeSet<NodeNumber>, reached: &BTreeSet<NodeNumber>) -> Answers {
+    Answers { reached: reached.clone(), missed: silent - reached }
 }
 
 /// The same values, each this much later.
@@ -662,22 +643,41 @@ impl Keys {
 async fn describe(
     mut keys: Keys,
     dataplane: dataplane::Handle,
+    sealed: Arc<Sealed>,
     description: watch::Sender<NodeDescription>,
 ) {
-    let mut routes = dataplane.host_routes();
+    let (mut routes, mut ports) = (dataplane.host_routes(), dataplane.held_ports());
+    let (mut seals, mut advice) = (sealed.opened(), dataplane.advice());
     loop {
         keys.identity.borrow_and_update();
         keys.gossip.borrow_and_update();
         let host_routes = condensed(&routes.borrow_and_update(), NodeDescription::ROUTES_MAX);
+        let named = ports.borrow_and_update().clone();
+        let held_ports = named.into_iter().take(NodeDescription::HELD_MAX).collect();
+        let why = seals.borrow_and_update().as_ref().err().cloned();
+        let unsealed = why.map(|why| why.chars().take(NodeDescription::REASON_MAX).collect());
         let held = keys.held();
+        let said = advice.borrow_and_update().clone().into_iter();
+        let said = said.map(|what| what.chars().take(NodeDescription::ADVICE_LENGTH_MAX).collect());
+        let advised = said.take(NodeDescription::ADVICE_MAX).collect();
         description.send_if_modified(|current| {
-            let new = NodeDescription { host_routes, keys: held, ..current.clone() };
+            let new = NodeDescription {
+                host_routes,
+                keys: held,
+                held_ports,
+                unsealed,
+                advice: advised,
+                ..current.clone()
+            };
             let changed = *current != new;
             *current = new;
             changed
         });
         let changed = tokio::select! {
             changed = routes.changed() => changed,
+            changed = ports.changed() => changed,
+            changed = seals.changed() => changed,
+            changed = advice.changed() => changed,
             changed = keys.identity.changed() => changed,
             changed = keys.gossip.changed() => changed,
         };

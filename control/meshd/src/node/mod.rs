@@ -1,16 +1,20 @@
 //! The node: in no cluster, or a member of one.
 //!
 //! - [`bootstrap`] makes members, [`member`] brings their parts up and down; [`admit`] lets in
-//!   those that ask.
+//!   those that ask. [`resume`] goes on after a restart, [`address`] also with another address.
 //! - [`session`] keeps records and assignments coming, [`plumbing`] plugs tasks in, [`dataplane`]
 //!   drives the kernel.
 //! - [`sealed`] has packets of encrypted networks sealed, by keys that [`keys`] agrees on.
 //! - [`images`] has what containers are made of, [`containers`] what becomes of them here.
 //! - [`role`] makes a member a manager, and a worker again.
+//! - [`autolock`] seals a manager's keys. [`recovery`] goes on after a lost quorum or from a
+//!   backup, and [`redirect`] tells the other nodes.
 //! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API.
 
+mod address;
 mod admit;
 mod api;
+mod autolock;
 mod bootstrap;
 mod clock;
 mod containers;
@@ -24,17 +28,26 @@ mod liveness;
 mod logs;
 mod manager;
 mod member;
+mod payloads;
 mod persist;
 mod plumbing;
 mod probe;
+mod reach;
+mod recovery;
+mod redirect;
+mod resume;
 mod role;
+mod roots;
 mod scrape;
 mod sealed;
+mod secret_driver;
 mod session;
+mod signer;
 
 use std::{
     os::unix::fs::PermissionsExt,
-    sync::{Arc, PoisonError, RwLock, Weak},
+    sync::{Arc, Mutex, PoisonError, RwLock, Weak},
+    time::Duration,
 };
 
 use anyhow::{Context, Result};
@@ -42,7 +55,10 @@ use mesh_server::{events::LocalEvents, node_api::EngineFacts};
 use mesh_volume::Volumes;
 
 use self::{images::NodeImages, member::Member};
-use crate::{identity::Identity, options::Options};
+use crate::{
+    identity::{Identity, Lock},
+    options::Options,
+};
 
 /// This machine, whether it is in a cluster or not.
 struct Machine {
@@ -51,6 +67,8 @@ struct Machine {
     images: Arc<NodeImages>,
     events: Arc<LocalEvents>,
     volumes: Volumes,
+    /// The identity's lock, until the membership is taken up.
+    lock: Mutex<Lock>,
 }
 
 /// This node.
@@ -81,7 +99,8 @@ impl std::fmt::Debug for Node {
 
 impl Node {
     /// Takes up the membership that is kept in the state directory, if there is one. What keeps it
-    /// from that is the node's state (`docker info` shows it), not the daemon's end.
+    /// from that is the node's state (`docker info` shows it), not the daemon's end, and it is
+    /// tried again.
     ///
     /// # Errors
     /// If the state directory cannot be used.
@@ -94,18 +113,35 @@ impl Node {
         let directory = options.volumes_dir();
         let open = move || Volumes::open(&directory);
         let volumes = tokio::task::spawn_blocking(open).await?.context("opening the volumes")?;
-        let machine = Machine { options, engine, images, events: Arc::default(), volumes };
+        let events = Arc::<LocalEvents>::default();
+        events.hear_of(&images.store);
+        let machine = Machine { options, engine, images, events, volumes, lock: Mutex::default() };
         let state = match identity {
             None => State::Inactive,
-            Some(identity) => resume(&machine, identity).await,
+            Some(_) => resume::attempt(&machine, Duration::ZERO).await,
         };
-        Ok(Arc::new_cyclic(|me| Self {
+        let node = Arc::new_cyclic(|me| Self {
             machine,
             state: RwLock::new(state),
             changing: tokio::sync::Mutex::new(()),
             scraping: tokio::sync::Mutex::new(()),
             me: Weak::clone(me),
-        }))
+        });
+        tokio::spawn(resume::again(Arc::downgrade(&node)));
+        Ok(node)
+    }
+
+    /// Returns when the daemon has to start anew, with the reason.
+    pub async fn must_restart(&self) -> String {
+        loop {
+            let member = match self.state() {
+                State::Active(member) => Arc::downgrade(&member),
+                State::Inactive | State::Pending | State::Error(_) => Weak::new(),
+            };
+            if let Some(why) = address::lost(member).await {
+                return why;
+            }
+        }
     }
 
     fn state(&self) -> State {
@@ -121,19 +157,4 @@ impl Node {
 fn private_dir(path: &std::path::Path) -> std::io::Result<()> {
     std::fs::create_dir_all(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
-}
-
-async fn resume(machine: &Machine, identity: Identity) -> State {
-    let started = match persist::settings(&machine.options.state_dir) {
-        Ok(settings) => Member::start(machine, identity, settings, None).await,
-        Err(error) => Err(error),
-    };
-    match started {
-        Ok(member) => State::Active(member),
-        Err(error) => {
-            let text = format!("{error:#}");
-            tracing::error!(error = %text, "this node cannot take up its membership");
-            State::Error(text)
-        }
-    }
 }

@@ -3,15 +3,18 @@
 
 use std::{
     fs, io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
 
 use anyhow::{Context, Result};
 use mesh_control::{level::Level, model::GossipKeys};
-use mesh_executor::contract::write_atomic;
-use mesh_types::{Encryption, Revision, record::RecordSet};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use mesh_executor::{contract::write_atomic, journal::Journal};
+use mesh_types::{
+    Encryption, NodeNumber, Revision,
+    record::{Delta, RecordSet},
+};
+use serde::{Deserialize, Serialize};
 
 use crate::rpc::messages::ManagerAddress;
 
@@ -23,6 +26,9 @@ pub(crate) struct Settings {
     pub(crate) level: Level,
     /// The advertised address with the managers' port.
     pub(crate) address: SocketAddr,
+    /// Where it listens for other nodes; `None`: at all its addresses.
+    #[serde(default)]
+    pub(crate) listen: Option<IpAddr>,
     /// Where its tunnels end.
     pub(crate) vtep: IpAddr,
     /// VXLAN's UDP port in this cluster.
@@ -45,6 +51,15 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Where it listens for other nodes at a port.
+    pub(crate) fn listening(&self, port: u16) -> SocketAddr {
+        let everywhere = match self.address.ip() {
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        SocketAddr::new(self.listen.unwrap_or(everywhere), port)
+    }
+
     /// The revision up to which nothing of the records is missing. Those that an older meshd kept
     /// come anew.
     pub(crate) fn whole_until(&self, records: &RecordSet) -> Revision {
@@ -53,6 +68,7 @@ impl Settings {
 }
 
 const SETTINGS: &str = "member.json";
+const STAGED: &str = "member.staged.json";
 const RECORDS: &str = "records.msgpack";
 
 /// Reads the settings.
@@ -68,19 +84,73 @@ pub(crate) fn save_settings(dir: &Path, settings: &Settings) -> Result<()> {
     save(dir, SETTINGS, &bytes)
 }
 
-/// Reads the records; none if there are none, or if they cannot be read: a manager sends them anew.
-pub(crate) fn records(dir: &Path) -> RecordSet {
-    read_msgpack(&dir.join(RECORDS)).unwrap_or_default()
+/// Keeps the settings that hold once a recovery is committed. They name its one manager.
+pub(crate) fn stage_settings(dir: &Path, settings: &Settings) -> Result<()> {
+    save(dir, STAGED, &serde_json::to_vec_pretty(settings)?)
 }
 
-/// Keeps the records.
-pub(crate) fn save_records(dir: &Path, records: &RecordSet) -> Result<()> {
-    save(dir, RECORDS, &rmp_serde::to_vec_named(records)?)
+/// Puts staged settings in place if their manager is `voter`, the identity's; else drops them.
+pub(crate) fn settle(dir: &Path, voter: NodeNumber) -> Result<()> {
+    let path = dir.join(STAGED);
+    let settle = || {
+        let staged: Settings = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            read => serde_json::from_slice(&read?)?,
+        };
+        if staged.managers.iter().any(|manager| manager.number == voter) {
+            fs::rename(&path, dir.join(SETTINGS))?;
+        } else {
+            fs::remove_file(&path)?;
+        }
+        fs::File::open(dir)?.sync_all()
+    };
+    settle().with_context(|| format!("finishing a recovery with {}", path.display()))
+}
+
+/// Reads the records; none if there are none, or if they cannot be read: a manager sends them anew.
+pub(crate) fn records(dir: &Path) -> RecordSet {
+    let path = dir.join(RECORDS);
+    let Ok(bytes) = fs::read(&path) else { return RecordSet::default() };
+    let mut bytes = bytes.as_slice();
+    let mut records: RecordSet = match rmp_serde::from_read(&mut bytes) {
+        Ok(records) => records,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "kept state cannot be read; starting without");
+            return RecordSet::default();
+        }
+    };
+    // The last one may have been cut off by a crash: it comes again.
+    while let Ok(step) = rmp_serde::from_read::<_, Delta>(&mut bytes) {
+        records.apply(step);
+    }
+    records
+}
+
+/// Keeps the records: as they were, with each step behind that.
+#[derive(Debug)]
+pub(crate) struct KeptRecords(Journal);
+
+impl KeptRecords {
+    /// In this directory.
+    pub(crate) fn new(dir: &Path) -> Self {
+        Self(Journal::new(dir.join(RECORDS)))
+    }
+
+    /// Keeps a step that led to these records.
+    pub(crate) fn keep(&mut self, step: &Delta, records: &RecordSet) -> Result<()> {
+        let all = || rmp_serde::to_vec_named(records).map_err(io::Error::other);
+        let mut kept = self.0.keep(&rmp_serde::to_vec_named(step)?, all);
+        // What is lost with a power cut comes again. But whoever begins anew holds nothing else.
+        if !step.reset.is_empty() {
+            kept = kept.and_then(|()| self.0.sync());
+        }
+        kept.context("writing the records")
+    }
 }
 
 /// Forgets all of it.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    for file in [SETTINGS, RECORDS] {
+    for file in [SETTINGS, STAGED, RECORDS] {
         match fs::remove_file(dir.join(file)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -94,22 +164,76 @@ fn save(dir: &Path, file: &str, bytes: &[u8]) -> Result<()> {
     write_atomic(&path, bytes).with_context(|| format!("writing {}", path.display()))
 }
 
-fn read_msgpack<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    let bytes = fs::read(path).ok()?;
-    match rmp_serde::from_slice(&bytes) {
-        Ok(value) => Some(value),
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "kept state cannot be read; starting without");
-            None
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use mesh_types::{
+        NetworkId,
+        record::{NetworkRecord, Record, Scope},
+    };
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn records_are_kept_step_by_step() {
+        let dir = std::env::temp_dir().join(format!("meshd-persist-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        assert_eq!(records(&dir), RecordSet::default());
+        let mut kept = KeptRecords::new(&dir);
+        let mut held = RecordSet::default();
+        for number in 1..=5_u128 {
+            let network = NetworkRecord {
+                id: NetworkId::from_bits(number),
+                name: format!("net{number}"),
+                vni: mesh_types::Vni::MIN,
+                subnet: "10.9.0.0/24".parse().unwrap(),
+                gateway: "10.9.0.1".parse().unwrap(),
+                mtu: None,
+                internal: false,
+                ingress: false,
+                encrypted: false,
+                rotated: None,
+            };
+            let step = Delta {
+                to: Revision::new(number as u64).unwrap(),
+                scopes: [Scope::Cluster].into(),
+                upserts: vec![Record::Network(network)],
+                ..Delta::default()
+            };
+            held.apply(step.clone());
+            kept.keep(&step, &held).unwrap();
+            assert_eq!(records(&dir), held);
+        }
+        let path = dir.join(RECORDS);
+        let bytes = fs::read(&path).unwrap();
+        fs::write(&path, &bytes[..bytes.len() - 3]).unwrap();
+        assert_eq!(records(&dir).revision, Revision::new(4).unwrap(), "half a step is none");
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn staged_settings_count_only_with_their_identity() {
+        let dir = std::env::temp_dir().join(format!("meshd-staged-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let of = |voter: u64| -> Settings {
+            let (node, address) = (mesh_types::NodeId::from_bits(1), "192.0.2.11:2377");
+            let settings = json!({
+                "address": address, "vtep": "192.0.2.11", "data_path_port": 4789,
+                "gossip_key": vec![0; 32],
+                "managers": [{"node": node, "number": voter, "address": address}],
+            });
+            serde_json::from_value(settings).unwrap()
+        };
+        save_settings(&dir, &of(1)).unwrap();
+        // A crash before the new identity was saved, then one after it.
+        for voter in [1, 9] {
+            stage_settings(&dir, &of(9)).unwrap();
+            settle(&dir, NodeNumber::new(voter).unwrap()).unwrap();
+            assert_eq!(settings(&dir).unwrap(), of(voter));
+            assert!(!dir.join(STAGED).exists());
+        }
+        fs::remove_dir_all(&dir).unwrap();
+    }
 
     #[test]
     fn what_an_older_meshd_kept_comes_anew() {

@@ -11,8 +11,9 @@ use std::{
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use mesh_agent::Plumber;
+use mesh_agent::{Plumber, Sockets};
 use mesh_dns::snapshot::{Policy, Snapshot, TaskView};
+use mesh_linux::netns::Netns;
 use mesh_types::{
     NetworkId, Revision, TaskId,
     net::Mtu,
@@ -57,6 +58,7 @@ impl Plumbing {
     /// Goes on with the tasks that an earlier daemon plugged in. Nothing is plugged, unplugged or
     /// told before: the resolver would close the sockets of every task that it does not hear of.
     pub(crate) fn resume<'a>(&self, tasks: impl Iterator<Item = (&'a TaskAssignment, PathBuf)>) {
+        let tasks = tasks.filter(|(task, _)| !task.spec.host_network);
         let views = tasks.map(|(task, netns)| (task.id, task_view(task, netns)));
         self.lock().extend(views);
         self.resumed.send_replace(true);
@@ -83,6 +85,37 @@ impl Plumbing {
         self.plugged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Fails if a program of the node had one of the task's host ports first. No other node would
+    /// answer for it, so the task had better run elsewhere.
+    async fn check_host_ports(&self, task: &TaskAssignment) -> Result<()> {
+        let endpoint = task.leases.iter().find_map(|lease| match lease.kind {
+            InterfaceKind::IngressGateway { network } => Some((network, lease.endpoint)),
+            InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => None,
+        });
+        let Some(endpoint) = endpoint.filter(|_| !task.spec.host_ports.is_empty()) else {
+            return Ok(());
+        };
+        let (mut records, mut applied) = (self.records.clone(), self.dataplane.applied());
+        let looked = async {
+            let since =
+                records.wait_for(|set| set.endpoints.contains_key(&endpoint)).await?.revision;
+            applied.wait_for(|applied| *applied >= since).await.map(drop)
+        };
+        // A data plane that lags is no fault of the task; `status` names held ports later.
+        let _ = tokio::time::timeout(RECORDS_PATIENCE, looked).await;
+        let held = self.dataplane.held_ports();
+        for port in &task.spec.host_ports {
+            let port = format!("{}/{}", port.published, port.protocol);
+            if let Some(program) = held.borrow().get(&port) {
+                anyhow::bail!(
+                    "port {port} is already in use by {program} on this node: stop that program, \
+                     or publish another port"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Waits for the records of all the task's networks.
     async fn records_for(&self, task: &TaskAssignment) -> Result<Arc<RecordSet>> {
         let wanted: Vec<NetworkId> = task.leases.iter().filter_map(|l| l.kind.network()).collect();
@@ -101,6 +134,10 @@ impl Plumbing {
 #[async_trait]
 impl Plumber for Plumbing {
     async fn attach(&self, task: &TaskAssignment, netns: &Path) -> Result<()> {
+        if task.spec.host_network {
+            // The namespace is the node's own: it gets neither interfaces nor a resolver.
+            return Ok(());
+        }
         self.wait_resumed().await;
         let records = self.records_for(task).await?;
         let encrypted = encrypted(task, &records);
@@ -111,26 +148,36 @@ impl Plumber for Plumbing {
             );
         }
         let interfaces = interfaces(task, &records, self.dataplane.underlay_mtu())?;
-        self.dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
-        if encrypted.is_some() {
-            // Else its first packets would find what seals without its endpoint.
-            let mut installed = self.sealed.installed();
-            let known = installed.wait_for(|installed| *installed >= records.revision);
-            let known = tokio::time::timeout(RECORDS_PATIENCE, known).await;
-            known.context("what seals packets on this node does not answer")??;
-        }
-        let view = task_view(task, netns.to_owned());
-        self.lock().insert(task.id, view);
-        self.push_names();
-        self.resolver
-            .wait_ready(task.id, RESOLVER_PATIENCE)
-            .await
-            .context("the task has no resolver")
+        let plugged = async {
+            self.dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
+            if encrypted.is_some() {
+                // Else its first packets would find what seals without its endpoint.
+                let mut installed = self.sealed.installed();
+                let known = installed.wait_for(|installed| *installed >= records.revision);
+                let known = tokio::time::timeout(RECORDS_PATIENCE, known).await;
+                known.context("what seals packets on this node does not answer")??;
+            }
+            Ok(())
+        };
+        // The resolver is at an address of `lo`, which is there before the rest.
+        let resolves = async {
+            self.lock().insert(task.id, task_view(task, netns.to_owned()));
+            self.push_names();
+            let ready = self.resolver.wait_ready(task.id, RESOLVER_PATIENCE).await;
+            ready.context("the task has no resolver")
+        };
+        tokio::try_join!(plugged, resolves)?;
+        self.check_host_ports(task).await
     }
 
     async fn close(&self, task: TaskId) -> Result<()> {
         self.wait_resumed().await;
         self.dataplane.close(task).await
+    }
+
+    fn sockets(&self, netns: &Path, connections: bool) -> std::io::Result<Sockets> {
+        let looked = Netns::open(netns)?.run(|| Sockets::here(connections));
+        looked.or_else(|_| Sockets::of(netns))
     }
 
     async fn detach(&self, task: TaskId) -> Result<()> {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use mesh_dataplane::probe::{decode_reply, encode_request};
 use mesh_gossip::probe::{Limits, Probes};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, record::RecordSet};
+use mesh_types::{NodeNumber, record::RecordSet, whole};
 use tokio::{
     net::UdpSocket,
     sync::watch,
@@ -171,7 +171,7 @@ impl Shell {
         match open(self.vtep) {
             Ok(socket) => self.socket = socket,
             // Tried again after as long a silence.
-            Err(error) => tracing::warn!(error = %format!("{error:#}"), "no other probe socket"),
+            Err(error) => tracing::warn!(error = %whole(&error), "no other probe socket"),
         }
     }
 

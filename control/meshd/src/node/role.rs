@@ -7,11 +7,12 @@
 
 use std::{
     sync::{Arc, Weak},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::{Context, Result, ensure};
 use mesh_control::model::Role;
+use mesh_types::whole;
 use tokio::sync::watch;
 
 use super::{
@@ -19,9 +20,10 @@ use super::{
     manager::Manager,
     member::{self, Member},
     persist::Settings,
+    redirect,
 };
 use crate::{
-    identity::{self, Identity},
+    identity::{self, Identity, Lock},
     pki,
     rpc::{
         Route, RpcClient, RpcServer,
@@ -35,6 +37,13 @@ const RETRY: Duration = Duration::from_millis(500);
 const LOOK: Duration = Duration::from_secs(30);
 /// How long a manager may take to sign.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// How often it is looked whether a manager's store runs.
+const LOOK_AT_STORE: Duration = Duration::from_secs(1);
+/// Between attempts to start one again: the first pause, and the longest.
+const START_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+/// A store that ran for so long ended for another reason than the last time.
+const RAN: Duration = Duration::from_secs(60);
 
 /// What makes a node a manager. Dropped, it is none.
 pub(super) struct ManagerParts {
@@ -58,10 +67,61 @@ pub(super) fn lead(
     manager: Arc<Manager>,
     server: RpcServer,
 ) -> ManagerParts {
-    handler.set_manager(Some(Arc::clone(&manager)));
-    let forward = member::Forward { client: client.clone() };
-    let run = tokio::spawn(Arc::clone(&manager).run(forward)).abort_handle();
+    let run = begin(handler, client, &manager);
     ManagerParts { manager, run, server }
+}
+
+fn begin(
+    handler: &Handler,
+    client: &RpcClient,
+    manager: &Arc<Manager>,
+) -> tokio::task::AbortHandle {
+    handler.set_manager(Some(Arc::clone(manager)));
+    let forward = member::Forward { client: client.clone() };
+    let (manager, client) = (Arc::clone(manager), client.clone());
+    let run = async move {
+        tokio::join!(Arc::clone(&manager).run(forward), redirect::announce(&manager, &client));
+    };
+    tokio::spawn(run).abort_handle()
+}
+
+/// Why a manager's store does not run.
+fn stopped(manager: &Manager) -> Option<String> {
+    let failed = manager.raft.leadership().borrow().stopped.clone();
+    failed.or_else(|| manager.is_closed().then(|| "a recovery stopped it".to_owned()))
+}
+
+/// Starts a manager's store again whenever it ended, until the member is gone: its disk was full
+/// for a while, or raft failed. The node's other parts go on meanwhile.
+pub(super) async fn keep_store(member: Weak<Member>) {
+    let (mut pause, mut tried, mut said) = (START_AGAIN.0, None::<Instant>, String::new());
+    loop {
+        tokio::time::sleep(LOOK_AT_STORE).await;
+        let stopped = {
+            let Some(member) = member.upgrade() else { return };
+            // A recovery stops the store on purpose while it holds this.
+            let _role = member.leaving.lock().await;
+            member.manager().and_then(|manager| stopped(&manager))
+        };
+        let Some(reason) = stopped else { continue };
+        if tried.is_none_or(|tried| tried.elapsed() > RAN) {
+            (pause, said) = (START_AGAIN.0, String::new());
+            tracing::error!(reason, "the store of this manager stopped; it is started again");
+        }
+        tokio::time::sleep(pause).await;
+        (pause, tried) = ((pause * 2).min(START_AGAIN.1), Some(Instant::now()));
+        let Some(member) = member.upgrade() else { return };
+        match member.restart_store().await {
+            Ok(()) => tracing::info!("the store of this manager runs again"),
+            Err(error) => {
+                let error = whole(&error);
+                if said != error {
+                    tracing::warn!(error, "the store of this manager does not start yet");
+                }
+                said = error;
+            }
+        }
+    }
 }
 
 /// Keeps the role and the certificate as they should be, until the member is gone.
@@ -76,7 +136,7 @@ pub(super) async fn keep(member: Weak<Member>, mut settings: watch::Receiver<Arc
         patience = match member.take_role().await {
             Ok(()) => LOOK,
             Err(error) => {
-                let error = format!("{error:#}");
+                let error = whole(&error);
                 if member.identity().expired(SystemTime::now()) {
                     tracing::error!(
                         error,
@@ -98,7 +158,7 @@ impl Member {
     /// Has the role that the managers list says, and a certificate that is not too old.
     async fn take_role(&self) -> Result<()> {
         let leaving = self.leaving.lock().await;
-        if *leaving {
+        if *leaving || self.identity().is_locked() {
             return Ok(());
         }
         let identity = self.identity();
@@ -121,6 +181,7 @@ impl Member {
         let request = RenewRequest {
             public_key: pki::public_key(&key_pem)?.der().to_vec().into(),
             voter: (identity.role == Role::Manager).then_some(identity.voter),
+            csr: Some(pki::request(&key_pem)?),
         };
         let mut answer: Result<RenewResponse> = Err(anyhow::anyhow!("there is no other manager"));
         // Itself last: a manager that is none any more cannot tell, and one to be is none yet.
@@ -146,7 +207,9 @@ impl Member {
             ..Identity::clone(&identity)
         };
         match (identity.role, new.role) {
-            (Role::Worker, Role::Manager) => self.promoted(new).await,
+            (Role::Worker, Role::Manager) => {
+                self.promoted(Identity { lock: answer.unlock_key.into(), ..new }).await
+            }
             (Role::Manager, Role::Worker) => self.demoted(new).await,
             _ => {
                 ensure!(stale, "the manager that was asked knows of no other role");
@@ -174,7 +237,7 @@ impl Member {
         self.use_identity(new)
     }
 
-    fn use_identity(&self, new: Identity) -> Result<()> {
+    pub(super) fn use_identity(&self, new: Identity) -> Result<()> {
         let server = ServerTls::new(&new)?;
         self.client.set_tls(ClientTls::member(&new)?);
         self.server.set_tls(server.clone());
@@ -185,18 +248,42 @@ impl Member {
         Ok(())
     }
 
+    /// Starts the store of a manager again, if it stopped.
+    async fn restart_store(&self) -> Result<()> {
+        let leaving = self.leaving.lock().await;
+        let Some(old) = self.manager().filter(|_| !*leaving) else { return Ok(()) };
+        if stopped(&old).is_none() {
+            return Ok(());
+        }
+        // Nodes that are in a session with it turn to other managers.
+        old.close();
+        old.raft.shutdown().await;
+        self.reopen_store().await
+    }
+
+    /// Puts the store on disk in the place of one that was shut down.
+    pub(super) async fn reopen_store(&self) -> Result<()> {
+        let (identity, address) = (self.identity(), self.settings.borrow().address);
+        let raft = member::start_raft(&self.options, &identity, address, &self.client, true).await;
+        let manager = Manager::new(raft?);
+        if let Some(parts) = self.parts().as_mut() {
+            parts.run.abort();
+            parts.run = begin(&self.handler, &self.client, &manager);
+            parts.manager = manager;
+        }
+        Ok(())
+    }
+
     async fn promoted(&self, new: Identity) -> Result<()> {
         let new = Identity { data_key: identity::fresh_data_key()?, ..new };
-        let address = self.settings.borrow().address;
+        let (address, listening) = {
+            let settings = self.settings.borrow();
+            (settings.address, settings.listening(settings.address.port()))
+        };
         // A store from before a demotion that a crash left: sealed by a key that is gone.
         member::remove_store(&self.options)?;
         let handler = Arc::clone(&self.handler);
-        let server = RpcServer::bind(
-            member::any(address.ip(), address.port()),
-            ServerTls::new(&new)?,
-            handler,
-        )
-        .await?;
+        let server = RpcServer::bind(listening, ServerTls::new(&new)?, handler).await?;
         let client = self.client.clone();
         let raft = member::start_raft(&self.options, &new, address, &client, false).await?;
         // The store's file before the identity that says that there is one.
@@ -211,6 +298,8 @@ impl Member {
     }
 
     async fn demoted(&self, new: Identity) -> Result<()> {
+        // Workers are not locked. The old key must not lie open beside a store that a crash left.
+        let new = Identity { data_key: identity::fresh_data_key()?, lock: Lock::Off, ..new };
         new.save(&self.options.state_dir)?;
         self.handler.set_manager(None);
         let parts = self.parts().take();

@@ -15,17 +15,20 @@ use mesh_control::{
 use mesh_types::{
     NodeId, NodeNumber, Revision,
     record::{Delta, RecordSet},
+    task::TaskSet,
+    whole,
 };
 use tokio::sync::watch;
 
-use super::{clock, persist};
+use super::{clock, persist, redirect::Uplink};
 use crate::{
     identity::Identity,
     options::Options,
     rpc::{
         CallError, Route, RpcClient, RpcErrorKind,
         messages::{
-            ClusterKeys, ManagerAddress, NodeUpdate, ReportRequest, ReportResponse, SessionRequest,
+            ClusterKeys, ManagerAddress, NodeUpdate, Place, ReportRequest, ReportResponse,
+            SessionRequest,
         },
     },
     tls::Expect,
@@ -54,6 +57,10 @@ pub(crate) struct Session {
     pub(crate) client: RpcClient,
     /// The records; this module alone writes them.
     pub(crate) records: watch::Sender<Arc<RecordSet>>,
+    /// Keeps them.
+    pub(crate) kept: persist::KeptRecords,
+    /// Up to which revision they say all there is; this module alone writes it.
+    pub(crate) heard: watch::Sender<Revision>,
     /// What changes with the cluster; this module alone writes it after the start.
     pub(crate) settings: watch::Sender<Arc<persist::Settings>>,
     /// Runs the tasks.
@@ -62,24 +69,78 @@ pub(crate) struct Session {
     pub(crate) description: watch::Receiver<NodeDescription>,
     /// How far the kernel is.
     pub(crate) applied: watch::Receiver<Revision>,
-    /// Whose data path answers probes.
-    pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// Whose data path answers probes, and whose does not.
+    pub(crate) paths: watch::Receiver<DataPaths>,
+    /// The managers know this node no more.
+    pub(crate) removed: watch::Sender<bool>,
+    /// Tells of recoveries, and is told of the manager.
+    pub(super) uplink: Arc<Uplink>,
+}
+
+/// What probes of the peers' data paths came to.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct DataPaths {
+    /// These answer, in the clear or sealed.
+    pub(crate) reached: BTreeSet<NodeNumber>,
+    /// These do not answer, in a way that they should.
+    pub(crate) missed: BTreeSet<NodeNumber>,
+    /// These answer sealed alone. Managers know whether clear networks are in use.
+    pub(crate) sealed_only: BTreeSet<NodeNumber>,
+}
+
+/// Whose tunnel ends answer, and whose do not: in the clear, or inside the tunnel.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Answers {
+    pub(crate) reached: BTreeSet<NodeNumber>,
+    pub(crate) missed: BTreeSet<NodeNumber>,
+}
+
+impl DataPaths {
+    /// Of both ways. Inside the tunnel only those are missed that this node needs to reach there.
+    pub(crate) fn of(clear: &Answers, inside: &Answers) -> Self {
+        let missed = &(&clear.missed - &inside.reached) | &inside.missed;
+        Self {
+            reached: &clear.reached | &inside.reached,
+            sealed_only: &clear.missed - &missed,
+            missed,
+        }
+    }
 }
 
 impl Session {
     /// Runs until aborted.
     pub(crate) async fn run(mut self) {
+        let mut redirects = self.uplink.redirect.subscribe();
+        loop {
+            tokio::select! {
+                () = self.follow() => {}
+                Ok(()) = redirects.changed() => {}
+            }
+            tracing::warn!("the cluster was recovered: this node turns to its new managers");
+            self.agent.set_managed(false);
+            let managers = redirects.borrow_and_update().managers.clone();
+            self.change_settings(|settings| settings.managers = managers);
+        }
+    }
+
+    /// Tries one manager after the other, for ever.
+    async fn follow(&mut self) {
+        // The member keeps the sender for longer than this runs.
+        let _ = self.identity.wait_for(|identity| !identity.is_locked()).await;
         let (mut pause, mut told) = (PAUSE.0, Allowance::default());
         loop {
-            for manager in self.candidates() {
+            let managers = candidates(&self.settings.borrow().managers, self.node);
+            for manager in managers {
                 let began = clock::monotonic();
                 let ended = self.with(manager).await;
                 self.agent.set_managed(false);
+                self.uplink.managed_by(None);
                 match ended {
                     Ok(()) => tracing::info!(address = %manager, "the session ended"),
                     Err(error) if is_removed(&error) => self.removed(),
                     Err(error) => {
-                        let error = format!("{error:#}");
+                        let refused = is_refused(&error);
+                        let error = whole(&error);
                         if is_of_another_root(&error) && told.take(TOLD, clock::monotonic()) {
                             tracing::error!(
                                 address = %manager,
@@ -89,6 +150,8 @@ impl Session {
                                  dropped. Its tasks go on. `node rm` it on a manager, `swarm leave \
                                  --force` here, and join again"
                             );
+                        } else if refused && told.take(TOLD, clock::monotonic()) {
+                            tracing::warn!(address = %manager, error, "this node has no session");
                         } else {
                             tracing::debug!(address = %manager, error, "no session");
                         }
@@ -106,32 +169,25 @@ impl Session {
     /// The cluster gives this node's addresses to others by now: its tasks must not go on. The rest
     /// stays until the operator lets the node leave.
     fn removed(&self) {
+        self.removed.send_replace(true);
         if !self.agent.snapshot().tasks.is_empty() {
             tracing::error!(
                 node = %self.node,
                 "this node was removed from the cluster: its tasks end. `swarm leave` cleans up \
                  here; then it can join again"
             );
-            self.agent.assign(Vec::new(), BTreeSet::new());
+            self.agent.assign(TaskSet::default());
         }
-    }
-
-    /// Managers to try: this node itself first if it is one, then the others in an order of this
-    /// node's own, so that workers spread.
-    fn candidates(&self) -> Vec<SocketAddr> {
-        let mut managers: Vec<ManagerAddress> = self.settings.borrow().managers.clone();
-        let spread = |m: &ManagerAddress| m.node.bits() ^ self.node.bits();
-        managers.sort_by_key(|m| (m.node != self.node, spread(m)));
-        managers.into_iter().map(|m| m.address).collect()
     }
 
     async fn with(&mut self, manager: SocketAddr) -> Result<()> {
         let request = {
-            let records = self.records.borrow();
+            let (records, settings) = (self.records.borrow(), self.settings.borrow());
             SessionRequest {
-                revision: self.settings.borrow().whole_until(&records),
+                revision: *self.heard.borrow(),
                 scopes: records.scopes.clone(),
                 description: self.description.borrow_and_update().clone(),
+                place: Some(Place { address: settings.address, vtep: settings.vtep }),
             }
         };
         let mut identity = self.identity.clone();
@@ -142,12 +198,15 @@ impl Session {
             manager,
             statuses: self.agent.statuses(),
             applied: self.applied.clone(),
-            reached: self.reached.clone(),
+            heard: self.heard.subscribe(),
+            paths: self.paths.clone(),
             records: self.records.subscribe(),
             description: self.description.clone(),
         };
         let reports = tokio::spawn(async move { reporter.run().await });
         let _abort = AbortOnDrop(reports.abort_handle());
+        // A manager that was behind may have said otherwise.
+        self.removed.send_replace(false);
         tracing::info!(address = %manager, "session");
         let mut decided = clock::monotonic();
         loop {
@@ -163,6 +222,7 @@ impl Session {
             self.apply(update);
             // One that follows nobody can replace nothing that ends here.
             self.agent.set_managed(!undecided);
+            self.uplink.managed_by((!undecided).then_some(manager));
             if !undecided {
                 decided = clock::monotonic();
             }
@@ -177,11 +237,12 @@ impl Session {
     }
 
     /// Records first: the agent waits for those of its tasks' networks.
-    fn apply(&self, update: NodeUpdate) {
+    fn apply(&mut self, update: NodeUpdate) {
         let NodeUpdate {
             delta,
             assignments,
             ended,
+            gone,
             managers,
             keys,
             data_path_port,
@@ -189,11 +250,10 @@ impl Session {
             ..
         } = update;
         self.apply_records(delta);
-        if let Some(assignments) = assignments {
-            self.agent.assign(assignments, ended);
+        if let Some(assigned) = assignments {
+            self.agent.assign(TaskSet { assigned, ended, gone });
         }
-        let changed = self.settings.send_if_modified(|settings| {
-            let mut new = (**settings).clone();
+        self.change_settings(|new| {
             if let Some(managers) = managers.filter(|managers| !managers.is_empty()) {
                 new.managers = managers;
             }
@@ -203,6 +263,13 @@ impl Session {
             new.data_path_port = data_path_port.unwrap_or(new.data_path_port);
             new.encryption = encryption.unwrap_or(new.encryption);
             new.level = Level::OWN;
+        });
+    }
+
+    fn change_settings(&self, change: impl FnOnce(&mut persist::Settings)) {
+        let changed = self.settings.send_if_modified(|settings| {
+            let mut new = (**settings).clone();
+            change(&mut new);
             let changed = new != **settings;
             *settings = Arc::new(new);
             changed
@@ -213,23 +280,29 @@ impl Session {
         }
     }
 
-    fn apply_records(&self, delta: Delta) {
+    /// Wakes who follows the records only if these change: the revision moves on with every entry
+    /// of the managers' log.
+    fn apply_records(&mut self, step: Delta) {
+        let to = step.to;
         let content =
-            !(delta.upserts.is_empty() && delta.removals.is_empty() && delta.reset.is_empty());
-        let changed = self.records.send_if_modified(|records| {
-            if !content && records.revision >= delta.to && records.scopes == delta.scopes {
-                return false;
-            }
-            let mut new = (**records).clone();
-            new.apply(delta);
-            *records = Arc::new(new);
-            true
-        });
-        if changed && content {
+            !(step.upserts.is_empty() && step.removals.is_empty() && step.reset.is_empty());
+        if content || self.records.borrow().scopes != step.scopes {
+            self.records.send_modify(|records| Arc::make_mut(records).apply(step.clone()));
             let records = Arc::clone(&self.records.borrow());
-            keep(|| persist::save_records(&self.options.state_dir, &records));
+            keep(|| self.kept.keep(&step, &records));
         }
+        // Afterwards: whoever sees this has to wait for what changed until then.
+        self.heard.send_if_modified(|heard| std::mem::replace(heard, to.max(*heard)) < to);
     }
+}
+
+/// Managers to try: this node itself first if it is one, then the others in an order of this node's
+/// own, so that workers spread.
+pub(super) fn candidates(managers: &[ManagerAddress], node: NodeId) -> Vec<SocketAddr> {
+    let mut managers = managers.to_vec();
+    let spread = |m: &ManagerAddress| m.node.bits() ^ node.bits();
+    managers.sort_by_key(|m| (m.node != node, spread(m)));
+    managers.into_iter().map(|m| m.address).collect()
 }
 
 /// Returns once a node has another certificate than this one.
@@ -247,6 +320,14 @@ fn is_removed(error: &anyhow::Error) -> bool {
     )
 }
 
+/// Whether a manager takes nothing of what this node says, which the operator may have to mend.
+fn is_refused(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(CallError::Refused(refusal)) if refusal.kind == RpcErrorKind::Invalid
+    )
+}
+
 /// Whether a handshake failed for the root of either side's certificate.
 fn is_of_another_root(error: &str) -> bool {
     // As rustls shows the alert that it got, or its own verdict. Roots of one cluster have one
@@ -259,7 +340,7 @@ fn is_of_another_root(error: &str) -> bool {
 /// this thread: there are few of them, and raft's heartbeats must not wait too.
 fn keep(save: impl FnOnce() -> Result<()>) {
     if let Err(error) = tokio::task::block_in_place(save) {
-        tracing::error!(error = %format!("{error:#}"), "state is not kept; a restart without managers would miss it");
+        tracing::error!(error = %whole(&error), "state is not kept; a restart without managers would miss it");
     }
 }
 
@@ -268,17 +349,25 @@ struct Reporter {
     manager: SocketAddr,
     statuses: StatusFeed,
     applied: watch::Receiver<Revision>,
-    reached: watch::Receiver<BTreeSet<NodeNumber>>,
+    heard: watch::Receiver<Revision>,
+    paths: watch::Receiver<DataPaths>,
     records: watch::Receiver<Arc<RecordSet>>,
     description: watch::Receiver<NodeDescription>,
 }
 
 impl Reporter {
     /// The store knows nodes by their ids.
-    fn reached(&self) -> Vec<NodeId> {
+    fn ids(&self, numbers: &BTreeSet<NodeNumber>) -> Vec<NodeId> {
         let records = self.records.borrow();
-        let reached = self.reached.borrow();
-        reached.iter().filter_map(|number| Some(records.nodes.get(number)?.id)).collect()
+        numbers.iter().filter_map(|number| Some(records.nodes.get(number)?.id)).collect()
+    }
+
+    /// How far the kernel is. Once it has all records, that is as far as they are known to go.
+    fn acked(&mut self) -> Revision {
+        // In this order: records that came since are not in the kernel yet.
+        let heard = *self.heard.borrow_and_update();
+        let applied = *self.applied.borrow_and_update();
+        if applied >= self.records.borrow().revision { heard.max(applied) } else { applied }
     }
 
     async fn run(&mut self) -> Result<()> {
@@ -297,18 +386,28 @@ impl Reporter {
                     changed.context("the data plane ended")?;
                     Vec::new()
                 }
+                changed = self.heard.changed() => {
+                    changed.context("the session ended")?;
+                    Vec::new()
+                }
                 changed = self.description.changed() => {
                     changed.context("the node's facts ended")?;
                     description = Some(self.description.borrow().clone());
                     Vec::new()
                 }
+                changed = self.paths.changed() => {
+                    changed.context("the probes ended")?;
+                    Vec::new()
+                }
                 () = tokio::time::sleep(HEARTBEAT) => Vec::new(),
             };
-            let reached = self.reached();
+            let DataPaths { reached, missed, sealed_only } = self.paths.borrow_and_update().clone();
             let request = ReportRequest {
                 statuses,
-                acked: *self.applied.borrow_and_update(),
-                reached,
+                acked: self.acked(),
+                reached: self.ids(&reached),
+                missed: Some(self.ids(&missed)),
+                sealed_only: self.ids(&sealed_only),
                 description,
                 level: Level::OWN,
                 ..ReportRequest::default()

@@ -10,9 +10,9 @@ use super::{
     frames::Splitter,
     messages::{
         ClusterKeys, CounterValue, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
-        LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, RenewRequest,
-        RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
-        UsageResponse,
+        LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
+        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+        SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 
@@ -23,16 +23,11 @@ pub fn message(data: &[u8]) {
     KINDS[usize::from(*kind) % KINDS.len()](body);
 }
 
+/// Those that have [`examples`] come first, in the same order.
 const KINDS: &[fn(&[u8])] = &[
     again::<SessionRequest>,
     again::<NodeUpdate>,
     again::<ReportRequest>,
-    again::<PathsRequest>,
-    again::<PathsResponse>,
-    again::<UsageRequest>,
-    again::<UsageResponse>,
-    again::<keys::Request>,
-    again::<keys::Answer>,
     again::<ExecRequest>,
     again::<ExecInput>,
     again::<ExecOutput>,
@@ -41,10 +36,18 @@ const KINDS: &[fn(&[u8])] = &[
     again::<StatsResponse>,
     again::<RpcError>,
     again::<ReportResponse>,
+    again::<PathsRequest>,
+    again::<PathsResponse>,
+    again::<UsageRequest>,
+    again::<UsageResponse>,
+    again::<keys::Request>,
+    again::<keys::Answer>,
     again::<JoinRequest>,
     again::<JoinResponse>,
     again::<RenewRequest>,
     again::<RenewResponse>,
+    again::<RecoveryRequest>,
+    again::<RecoveryResponse>,
 ];
 
 /// Messages of most kinds, for a fuzzer to begin with.
@@ -89,7 +92,7 @@ pub fn examples() -> Vec<Vec<u8>> {
         bytes(&ExecOutput::Failed("why".into())),
         bytes(&LogsRequest { tasks: vec![(task, 1)], tail: Some(3), ..LogsRequest::default() }),
         bytes(&LogsOutput::Lines(vec![line])),
-        bytes(&StatsResponse { counters: vec![counter] }),
+        bytes(&StatsResponse { counters: vec![counter], ..StatsResponse::default() }),
         bytes(&RpcError::new(RpcErrorKind::Denied, "why")),
         bytes(&ReportResponse { revision, ..ReportResponse::default() }),
     ];

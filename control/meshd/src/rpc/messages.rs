@@ -2,18 +2,20 @@
 //! which earlier ones drop. [`mesh_control::level`] says what else there is to mind.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
 use bytes::Bytes;
 use mesh_control::{
     level::Level,
-    model::{Availability, Cluster, GossipKeys, NodeDescription, Role},
+    model::{Availability, Cluster, GossipKeys, NodeDescription, Role, UnlockKey},
+    store::Marks,
 };
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
-    Encryption, NodeId, NodeNumber, Revision, TaskId,
+    Encryption, NodeId, NodeNumber, PayloadId, Revision, TaskId,
+    payload::Sensitive,
     record::{Delta, Scope},
     task::{TaskAssignment, TaskStatus},
 };
@@ -49,6 +51,9 @@ pub struct JoinRequest {
     pub vtep: Option<IpAddr>,
     /// Whether it takes tasks.
     pub availability: Availability,
+    /// A signing request for its key, PEM, in case the cluster has an external CA.
+    #[serde(default)]
+    pub csr: Option<String>,
 }
 
 impl std::fmt::Debug for JoinRequest {
@@ -100,6 +105,9 @@ pub struct JoinResponse {
     /// How encrypted networks are.
     #[serde(default)]
     pub encryption: Encryption,
+    /// For a manager, with autolock: so its keys never reach its disk in clear text.
+    #[serde(default)]
+    pub unlock_key: Option<UnlockKey>,
 }
 
 impl std::fmt::Debug for JoinResponse {
@@ -124,6 +132,18 @@ pub struct SessionRequest {
     pub scopes: BTreeSet<Scope>,
     /// What it says of itself.
     pub description: NodeDescription,
+    /// Where it is reached now.
+    #[serde(default)]
+    pub place: Option<Place>,
+}
+
+/// Where a node is reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Place {
+    /// Its advertised address with the managers' port.
+    pub address: SocketAddr,
+    /// Where its tunnels end.
+    pub vtep: IpAddr,
 }
 
 /// One step of a session. What is `None` did not change.
@@ -131,11 +151,15 @@ pub struct SessionRequest {
 pub struct NodeUpdate {
     /// Records. Empty but for `to` when only the revision moved on.
     pub delta: Delta,
-    /// The node's whole set of tasks.
+    /// The node's tasks: see [`mesh_types::task::TaskSet`].
     pub assignments: Option<Vec<TaskAssignment>>,
     /// With the assignments: tasks that ended here, whose output is still asked for.
     #[serde(default)]
     pub ended: BTreeSet<TaskId>,
+    /// With the assignments: these are changes. Only to nodes that know this field: others take
+    /// them for all that there are.
+    #[serde(default)]
+    pub gone: Option<BTreeSet<TaskId>>,
     /// The managers.
     pub managers: Option<Vec<ManagerAddress>>,
     /// What the node trusts, and gossips with.
@@ -179,6 +203,20 @@ pub struct ReportRequest {
     /// leader) anybody's who reported to it.
     #[serde(default)]
     pub reached: Vec<NodeId>,
+    /// Nodes whose data path does not answer the reporter. `None`: it is a manager that passes on
+    /// what others say, or of a version that does not tell.
+    #[serde(default)]
+    pub missed: Option<Vec<NodeId>>,
+    /// From a manager to the leader: the same of the nodes that it heard, but for those that miss
+    /// nobody.
+    #[serde(default)]
+    pub missed_by: Vec<(NodeId, Vec<NodeId>)>,
+    /// Nodes whose data path answers the reporter sealed, but not in the clear.
+    #[serde(default)]
+    pub sealed_only: Vec<NodeId>,
+    /// From a manager to the leader: as `missed_by`.
+    #[serde(default)]
+    pub sealed_only_by: Vec<(NodeId, Vec<NodeId>)>,
     /// From a manager to the leader: how far the nodes are that report to it.
     #[serde(default)]
     pub acks: Vec<(NodeId, Revision)>,
@@ -213,6 +251,12 @@ pub struct CounterValue {
 pub struct StatsResponse {
     /// All counters.
     pub counters: Vec<CounterValue>,
+    /// How far its kernel is.
+    #[serde(default)]
+    pub applied: Option<Revision>,
+    /// Published ports that programs there had first, as `22/tcp`, and the program.
+    #[serde(default)]
+    pub held_ports: BTreeMap<String, String>,
 }
 
 /// The first message of [`Route::Exec`](super::Route::Exec).
@@ -269,6 +313,9 @@ pub struct RenewRequest {
     pub public_key: Bytes,
     /// Under which number it has a store.
     pub voter: Option<NodeNumber>,
+    /// A signing request for its key, PEM, in case the cluster has an external CA.
+    #[serde(default)]
+    pub csr: Option<String>,
 }
 
 /// The answer to a [`RenewRequest`].
@@ -280,4 +327,60 @@ pub struct RenewResponse {
     pub voter: NodeNumber,
     /// The certificate, PEM.
     pub cert_pem: String,
+    /// For a manager, with autolock: so its keys never reach its disk in clear text.
+    #[serde(default)]
+    pub unlock_key: Option<UnlockKey>,
+}
+
+/// [`Route::Recovery`](super::Route::Recovery). The default value only asks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RecoveryRequest {
+    /// The first revision after the recovery.
+    pub revision: Revision,
+    /// The managers that a node with a lower revision turns to.
+    pub managers: Vec<ManagerAddress>,
+}
+
+/// The answer to a [`RecoveryRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryResponse {
+    /// The highest revision and ids that the node has seen.
+    pub seen: Marks,
+    /// The manager that it follows, if that one has a quorum.
+    pub managed_by: Option<SocketAddr>,
+}
+
+/// [`Route::Payloads`](super::Route::Payloads). Who asks is in the certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PayloadsRequest {
+    /// For which of its tasks.
+    pub task: TaskId,
+    /// Which of those that the task refers to.
+    pub payload: PayloadId,
+    /// From which byte on.
+    pub from: usize,
+}
+
+/// The answer to a [`PayloadsRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PayloadsResponse {
+    /// What comes there.
+    Part(PayloadPart),
+    /// It was removed from the cluster.
+    Removed,
+    /// Its driver has not answered yet: ask again.
+    Pending(String),
+    /// Its driver gave no value.
+    Failed(String),
+}
+
+/// A part of a payload: a slow link carries it in a few seconds, and other calls beside it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PayloadPart {
+    /// What is in it.
+    pub data: Sensitive,
+    /// So many bytes follow.
+    pub left: usize,
+    /// The whole is a template.
+    pub template: bool,
 }

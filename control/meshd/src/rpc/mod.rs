@@ -55,6 +55,10 @@ pub enum Route {
     AntiEntropy,
     /// Two nodes agree on the keys between them.
     Keys,
+    /// A node asks for the secrets and configs of one of its tasks.
+    Payloads,
+    /// A manager recovers the cluster, or has done so.
+    Recovery,
 }
 
 const MIB: usize = 1 << 20;
@@ -77,6 +81,8 @@ impl Route {
             Self::Leave => "/leave".into(),
             Self::AntiEntropy => "/antientropy".into(),
             Self::Keys => "/keys".into(),
+            Self::Payloads => "/payloads".into(),
+            Self::Recovery => "/recovery".into(),
         }
     }
 
@@ -96,6 +102,8 @@ impl Route {
             "/leave" => Self::Leave,
             "/antientropy" => Self::AntiEntropy,
             "/keys" => Self::Keys,
+            "/payloads" => Self::Payloads,
+            "/recovery" => Self::Recovery,
             _ => Self::Raft(path.strip_prefix("/raft/")?.parse().ok()?),
         })
     }
@@ -107,10 +115,10 @@ impl Route {
             Self::Raft(RpcKind::Snapshot) => 256 * MIB,
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
-            Self::Keys => 4 << 10,
+            Self::Keys | Self::Payloads => 4 << 10,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,
-            Self::Stats | Self::Paths | Self::Usage | Self::Leave => MIB,
+            Self::Stats | Self::Paths | Self::Usage | Self::Leave | Self::Recovery => MIB,
         }
     }
 }

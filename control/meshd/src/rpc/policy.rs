@@ -61,11 +61,11 @@ impl Route {
         let (caller, standing) = match self {
             Self::Join => (Caller::Joiner, Standing::None),
             Self::Raft(_) => (Caller::Manager, Standing::Voice),
-            Self::Session | Self::Report | Self::Renew | Self::Leave => {
+            Self::Session | Self::Report | Self::Renew | Self::Leave | Self::Payloads => {
                 (Caller::Node, Standing::Stored)
             }
             Self::AntiEntropy | Self::Keys => (Caller::Node, Standing::RecordedNode),
-            Self::Exec | Self::Logs | Self::Stats | Self::Paths | Self::Usage => {
+            Self::Exec | Self::Logs | Self::Stats | Self::Paths | Self::Usage | Self::Recovery => {
                 (Caller::Manager, Standing::RecordedManager)
             }
         };

@@ -19,7 +19,10 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited, combinators::BoxBody};
-use hyper::{body::Incoming, service::service_fn};
+use hyper::{
+    body::{Body as _, Incoming},
+    service::service_fn,
+};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mesh_control::limit::{Allowance, Rate};
 use mesh_raft::RpcKind;
@@ -39,14 +42,14 @@ use super::{
     frames::{self, FRAME_LIMIT, FrameReader, FrameWriter},
     messages::{
         ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
-        LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, RenewRequest,
-        RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
-        UsageResponse,
+        LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
+        PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 use crate::{
     pki::{self, PublicKey, Subject},
-    tls::{Peer, ServerTls},
+    tls::{Peer, ServerTls, TlsError},
 };
 
 /// Handshakes that take longer are cut.
@@ -193,6 +196,18 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// What the caller says of the keys between the two.
     async fn keys(&self, from: Subject, request: KeysRequest) -> Result<KeysAnswer, RpcError>;
+
+    /// A part of a secret or config of one of the caller's tasks.
+    async fn payloads(
+        &self,
+        from: Subject,
+        request: PayloadsRequest,
+    ) -> Result<PayloadsResponse, RpcError>;
+
+    /// A manager recovers the cluster, or has done so.
+    fn recovery(&self, _: RecoveryRequest) -> Result<RecoveryResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node follows no managers"))
+    }
 
     /// Full state of gossip, both ways.
     async fn anti_entropy(&self, from: Subject, body: Bytes) -> Result<Bytes, RpcError>;
@@ -393,7 +408,7 @@ async fn connection(
     stream.set_nodelay(true).map_err(broken)?;
     let mut trust = shared.tls.subscribe();
     let tls = trust.borrow_and_update().clone();
-    let acceptor = TlsAcceptor::from(Arc::clone(&tls.config));
+    let acceptor = TlsAcceptor::from(tls.config.clone().ok_or_else(|| broken(TlsError::Locked))?);
     let stream = timeout(HANDSHAKE, acceptor.accept(stream))
         .await
         .map_err(|_| broken(format!("no handshake within {HANDSHAKE:?}")))?
@@ -556,6 +571,11 @@ async fn member_call(
             let request = message(&read(body, route).await?)?;
             done(&handler.keys(from, request).await?)
         }
+        Route::Payloads => {
+            let request = message(&read(body, route).await?)?;
+            done(&handler.payloads(from, request).await?)
+        }
+        Route::Recovery => done(&handler.recovery(message(&read(body, route).await?)?)?),
         Route::Stats => done(&handler.stats(from).await?),
         Route::Paths => {
             let request = message(&read(body, route).await?)?;
@@ -624,11 +644,14 @@ type Unread<'a> = (Incoming, &'a Semaphore);
 
 async fn read((body, bodies): Unread<'_>, route: Route) -> Result<Bytes, RpcError> {
     let limit = route.body_limit().min(u32::MAX as usize);
-    let room = match route {
-        Route::Raft(_) => 0,
-        _ => u32::try_from(limit >> 10).unwrap_or(u32::MAX).min(BODIES_KIB),
+    let (room, carriage) = match route {
+        Route::Raft(_) => {
+            let size = usize::try_from(body.size_hint().lower()).unwrap_or(limit).min(limit);
+            (0, mesh_raft::carriage(size))
+        }
+        _ => (u32::try_from(limit >> 10).unwrap_or(u32::MAX).min(BODIES_KIB), Duration::ZERO),
     };
-    let whole = timeout(BODY, async {
+    let whole = timeout(BODY + carriage, async {
         // It is never closed.
         let _room = bodies.acquire_many(room).await;
         Limited::new(body, limit).collect().await

@@ -30,8 +30,9 @@ use super::{
     frames::{FrameReader, FrameWriter},
     messages::{
         ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogLine, LogsOutput,
-        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, RenewRequest, RenewResponse,
-        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
+        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
+        UsageRequest, UsageResponse,
     },
 };
 use crate::{
@@ -113,6 +114,11 @@ impl RpcHandler for Echo {
         Ok(ReportResponse { revision: request.acked, ..ReportResponse::default() })
     }
 
+    async fn payloads(&self, _: Subject, _: PayloadsRequest) -> Result<PayloadsResponse, RpcError> {
+        self.count();
+        Ok(PayloadsResponse::Removed)
+    }
+
     async fn exec(
         &self,
         _: Subject,
@@ -140,7 +146,7 @@ impl RpcHandler for Echo {
     async fn renew(&self, from: Subject, _: RenewRequest) -> Result<RenewResponse, RpcError> {
         self.count();
         let voter = NodeNumber::MIN;
-        Ok(RenewResponse { role: from.role, voter, cert_pem: String::new() })
+        Ok(RenewResponse { role: from.role, voter, cert_pem: String::new(), unlock_key: None })
     }
 
     async fn logs(&self, _: Subject, request: LogsRequest, output: FrameWriter<LogsOutput>) {
@@ -216,7 +222,9 @@ pub(crate) fn all_routes() -> Vec<Route> {
         Route::Usage => Some(Route::Leave),
         Route::Leave => Some(Route::AntiEntropy),
         Route::AntiEntropy => Some(Route::Keys),
-        Route::Keys => Some(Route::Raft(RpcKind::ALL[0])),
+        Route::Keys => Some(Route::Payloads),
+        Route::Payloads => Some(Route::Recovery),
+        Route::Recovery => Some(Route::Raft(RpcKind::ALL[0])),
         Route::Raft(kind) => {
             let at = RpcKind::ALL.iter().position(|other| *other == kind).unwrap();
             RpcKind::ALL.get(at + 1).copied().map(Route::Raft)
@@ -228,6 +236,7 @@ pub(crate) fn all_routes() -> Vec<Route> {
 fn join_request() -> JoinRequest {
     JoinRequest {
         token: "SWMTKN-1-x-y".into(),
+        csr: None,
         description: NodeDescription::default(),
         address: SocketAddr::from(([0, 0, 0, 0], 2377)),
         vtep: None,
@@ -269,6 +278,7 @@ async fn a_worker_gets_to_no_managers_call() {
                 | Route::Leave
                 | Route::AntiEntropy
                 | Route::Keys
+                | Route::Payloads
         );
         assert_eq!(denied(&answer), !open, "{route}: {answer:?}");
     }

@@ -6,8 +6,8 @@ use std::{
 };
 
 use mesh_control::{
-    command::{Command, Proposal},
-    model::Role,
+    command::{Command, NodeReport, Proposal},
+    model::{NodeStatus, Role},
 };
 
 use mesh_history::Dice;
@@ -229,6 +229,17 @@ async fn voters_come_and_go() {
     assert!(matches!(sole.node(1).remove_voter(number(1)).await, Err(VoterError::Last)));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn who_asks_a_leader_whose_store_ends_asks_the_next_one() {
+    let net = Net::group("ended", 3, 1000).await;
+    let (id, leader) = net.leader(0, PATIENCE).await;
+    let follower = net.node(id % 3 + 1);
+    // It still answers, with that.
+    leader.shutdown().await;
+    follower.read_barrier().await.unwrap();
+    write(&follower, 1).await.unwrap();
+}
+
 /// As a demoted manager that becomes one again, under a new number.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_hands_over_and_goes() {
@@ -305,6 +316,42 @@ async fn a_lost_disk_is_not_a_new_one() {
     leader.add_voter(number(4), address(4)).await.unwrap();
     until(&leader, "three voters", |now| now.voters.len() == 3).await;
     assert_eq!(raft.writes(), leader.writes());
+}
+
+/// A report of about this many bytes.
+fn long(bytes: usize) -> Proposal {
+    let status = NodeStatus { message: "x".repeat(bytes), ..NodeStatus::default() };
+    let id = mesh_types::NodeId::from_bits(1);
+    let report = NodeReport { id, status: Some(status), description: None };
+    Proposal { now_ms: 0, command: Command::ReportNodes(vec![report]) }
+}
+
+/// Without its directory the log cannot go on in another file, as on a disk that is full.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_that_fails_is_named_and_may_come_back() {
+    let net = Net::group("full", 1, 1000).await;
+    let raft = net.node(1);
+    write(&raft, 1).await.unwrap();
+    let log = net.config(1).dir.join("log");
+    let away = log.with_extension("away");
+    std::fs::rename(&log, &away).unwrap();
+    let name = log.display().to_string();
+    let refused = raft.propose(long(1 << 20)).await.unwrap_err().to_string();
+    assert!(refused.contains(&name), "{refused}");
+    until(&raft, "it stops", |now| now.stopped.is_some() && !now.has_quorum).await;
+    let stopped = raft.leadership().borrow().stopped.clone().unwrap();
+    assert!(stopped.contains(&name), "{stopped}");
+    let refused = raft.read_barrier().await.unwrap_err().to_string();
+    assert!(refused.contains(&name), "{refused}");
+
+    std::fs::rename(&away, &log).unwrap();
+    // Who still holds the old handle, for what it says, is in nobody's way.
+    net.stop(1).await;
+    let again = net.start(1).await;
+    until(&again, "it leads", |now| now.me_leader).await;
+    write(&again, 2).await.unwrap();
+    assert_eq!(again.writes().len(), 2);
+    assert_eq!(raft.writes().len(), 1);
 }
 
 struct Nowhere;

@@ -19,11 +19,11 @@ use std::{
 
 use mesh_control::{
     command::{Command, InitCluster, NewNode, Proposal},
-    model::{ClusterSpec, NodeDescription, NodeSpec, Role},
+    model::{NodeSpec, Role},
     store::Store,
 };
 use mesh_history::{Action, Dice, Recorder, check};
-use mesh_types::{ClusterId, NetworkId, NodeId};
+use mesh_types::NodeId;
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
@@ -91,22 +91,9 @@ const NODE: NodeId = NodeId::from_bits(1);
 
 fn init() -> Command {
     Command::Init(Box::new(InitCluster {
-        id: ClusterId::from_bits(1),
-        spec: ClusterSpec::default(),
-        ca_cert_pem: String::new(),
-        ca_key_pem: String::new(),
         worker_secret: [0; 16],
         manager_secret: [0; 16],
-        gossip_key: [0; 32],
-        ingress: NetworkId::from_bits(1),
-        ingress_encrypted: false,
-        first: NewNode {
-            id: NODE,
-            spec: NodeSpec { role: Role::Manager, ..NodeSpec::default() },
-            description: NodeDescription::default(),
-            address: address(1),
-            vtep: address(1).ip(),
-        },
+        ..InitCluster::example(NewNode::example(NODE, Role::Manager, address(1)))
     }))
 }
 

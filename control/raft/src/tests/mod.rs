@@ -4,4 +4,5 @@ mod cluster;
 mod histories;
 mod levels;
 pub(crate) mod net;
+mod seeds;
 mod suite;

@@ -15,7 +15,7 @@ use mesh_api as api;
 use mesh_types::{TaskId, signal::parse_signal, spec::RestartCondition};
 use tokio::time::interval;
 
-use super::{Container, Containers, all, exec::wanted_size, find, id_of, show, tell};
+use super::{Container, Containers, all, exec::wanted_size, find, show, tell};
 use crate::{ApiError, Shared, networks::until_ms, request::Params};
 
 /// Between the signal that asks a container to end and SIGKILL, unless somebody said otherwise.
@@ -236,7 +236,7 @@ pub(crate) async fn prune(
             let size = show::size(&container).await?;
             containers.remove(container.task()).await?;
             pruned.space_reclaimed += size;
-            pruned.containers_deleted.push(id_of(container.task()));
+            pruned.containers_deleted.push(container.task().container_id());
         }
     }
     Ok(Json(pruned))

@@ -6,7 +6,7 @@ use axum::{
 };
 
 use super::{
-    find, id_of,
+    find,
     stream::{Connection, Wanted, carry},
     tell,
 };
@@ -29,7 +29,7 @@ pub(crate) async fn attach(
     if !container.runs() {
         return Err(ApiError::conflict(format!(
             "container {} is not running: you cannot attach to a stopped container",
-            id_of(container.task())
+            container.task().container_id()
         )));
     }
     let streams = params.flag("stream");

@@ -17,7 +17,7 @@ use mesh_types::{TaskId, task::TaskAssignment};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    Containers, find, id_of,
+    Containers, find,
     stream::{Connection, Wanted, carry},
     tell,
 };
@@ -126,7 +126,7 @@ pub(crate) async fn create(
     }
     let (_, container) = find(&node_api, &id).await?;
     if !container.runs() {
-        return Err(not_running(&id_of(container.task())));
+        return Err(not_running(&container.task().container_id()));
     }
     let id = format!("{:032x}{:032x}", node_api.fresh_id(), node_api.fresh_id());
     let now = Now { size: asked.console_size.map(size).unwrap_or_default(), ..Now::default() };
@@ -163,7 +163,8 @@ pub(crate) async fn start(
     let connection = Connection::of(&mut request);
     let how: api::ExecStart = Body::from_request(request, &()).await?.parse()?;
     let exec = execs.find(&id)?;
-    let containers = node_api.containers().ok_or_else(|| not_running(&id_of(exec.task.id)))?;
+    let containers =
+        node_api.containers().ok_or_else(|| not_running(&exec.task.id.container_id()))?;
     {
         let mut now = lock(&exec.now);
         match now.phase {
@@ -275,14 +276,8 @@ impl Exec {
     }
 
     fn ended(&self, last: &ExecOutput) {
-        let code = match last {
-            ExecOutput::Exit(code) => *code,
-            // As a shell has it.
-            ExecOutput::Failed(why) if why.contains("not found") || why.contains("no such") => 127,
-            _ => 126,
-        };
         let mut now = lock(&self.now);
-        now.phase = Phase::Ended(code);
+        now.phase = Phase::Ended(last.status());
         now.input = None;
     }
 }
@@ -313,7 +308,7 @@ pub(crate) async fn inspect(
         open_stderr: asked.attach_stderr,
         open_stdout: asked.attach_stdout,
         can_remove: false,
-        container_id: id_of(exec.task.id),
+        container_id: exec.task.id.container_id(),
         detach_keys: asked.detach_keys.clone(),
         pid: 0,
     }))
@@ -359,20 +354,7 @@ mod tests {
 
     fn exec(number: usize, phase: Phase) -> Exec {
         let now = Mutex::new(Now { phase, ..Now::default() });
-        let task = TaskAssignment {
-            id: TaskId::from_bits(1),
-            name: "web.1.x".into(),
-            service: mesh_types::ServiceId::from_bits(1),
-            service_name: "web".into(),
-            service_labels: Default::default(),
-            slot: Some(1),
-            node: mesh_types::NodeId::from_bits(1),
-            spec: mesh_types::spec::TaskSpec::default(),
-            leases: Vec::new(),
-            desired: mesh_types::task::TaskState::Running,
-            drain: std::time::Duration::ZERO,
-            ports: Vec::new(),
-        };
+        let task = mesh_types::fixtures::assignment(1, Default::default());
         Exec { id: number.to_string(), task, asked: api::ExecCreate::default(), now }
     }
 

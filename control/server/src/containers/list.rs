@@ -1,15 +1,18 @@
 //! `GET /containers/json`: which containers a client wants to see.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    io,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use axum::{Json, extract::State};
 use mesh_api as api;
-use regex::Regex;
 
-use super::{Container, all, id_of, pick, show};
+use super::{Container, all, pick, show};
 use crate::{
     ApiError, Shared,
-    request::{Filters, Params},
+    request::{Filters, Params, like},
+    usage::bytes,
 };
 
 /// What Docker's containers can be asked for.
@@ -54,11 +57,32 @@ pub(crate) async fn list(
     for container in chosen.into_iter().take(limit.unwrap_or(usize::MAX)) {
         let mut summary = show::summary(container, now_ms());
         if params.flag("size") {
-            summary.size_rw = Some(show::size(container).await?);
+            let written = show::size(container).await?;
+            summary.size_rw = Some(written);
+            summary.size_root_fs = Some(show::root_size(container, written));
         }
         shown.push(summary);
     }
     Ok(Json(shown))
+}
+
+/// All of them, each with the bytes that its task takes of the disk, for `GET /system/df`.
+pub(crate) async fn usage(node_api: &Shared) -> Result<Vec<api::ContainerSummary>, ApiError> {
+    let found = all(node_api).await?;
+    let counted = tokio::task::spawn_blocking(move || {
+        let with_size = |container: &Container| {
+            let written = bytes(&container.dir)?;
+            Ok(api::ContainerSummary {
+                size_rw: Some(written),
+                size_root_fs: Some(show::root_size(container, written)),
+                ..show::summary(container, now_ms())
+            })
+        };
+        found.iter().map(with_size).collect::<io::Result<_>>()
+    });
+    counted.await.map_err(io::Error::other).flatten().map_err(|error| {
+        ApiError::internal(format!("cannot tell what containers take of the disk: {error}"))
+    })
 }
 
 /// Refuses values that can never be.
@@ -82,7 +106,7 @@ fn choose<'a>(
     with_ended: bool,
 ) -> Result<Vec<&'a Container>, ApiError> {
     let ids: Vec<_> =
-        all.iter().map(|c| (id_of(c.assignment.id), c.assignment.name.clone())).collect();
+        all.iter().map(|c| (c.assignment.id.container_id(), c.assignment.name.clone())).collect();
     // Those that were made before or after another one.
     let place = |key: &str| {
         let Some(needle) = filters.values(key).and_then(|values| values.first()) else {
@@ -105,14 +129,14 @@ fn matches(container: &Container, filters: &Filters) -> bool {
     let shown = show::summary(container, 0);
     let task = &container.assignment;
     let code = container.end.as_ref().map(|end| end.code);
-    let port = |wanted: &str| {
+    let port = |wanted: &str, number: fn(&api::ContainerPort) -> Option<u16>| {
         let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else {
             return false;
         };
         let has = |port: &api::ContainerPort| {
-            port.protocol == protocol && (first..=last).contains(&port.private_port)
+            port.protocol == protocol && number(port).is_some_and(|at| (first..=last).contains(&at))
         };
         shown.ports.iter().any(has)
     };
@@ -133,16 +157,10 @@ fn matches(container: &Container, filters: &Filters) -> bool {
         && filters.any("volume", |wanted| {
             shown.mounts.iter().any(|mount| mount.name == wanted || mount.destination == wanted)
         })
-        && filters.any("expose", port)
-        // Published ports are the cluster's, none is bound to the node of a container.
-        && filters.any("publish", |_| false)
+        && filters.any("expose", |wanted| port(wanted, |port| Some(port.private_port)))
+        && filters.any("publish", |wanted| port(wanted, |port| port.public_port))
         && filters.any("is-task", |wanted| ["1", "true"].contains(&wanted))
         && filters.any("health", |wanted| wanted == show::health(container))
-}
-
-/// Whether a text is meant: word for word, or by a regular expression that is found in it.
-fn like(wanted: &str, text: &str) -> bool {
-    wanted == text || Regex::new(wanted).is_ok_and(|wanted| wanted.is_match(text))
 }
 
 /// Whether a container is of this image: by its id, or its name with or without tag and digest.
@@ -174,11 +192,5 @@ mod tests {
         for name in ["web", "reg:5000/web:1", "0123", "reg"] {
             assert!(!is_image(name, &shown), "{name}");
         }
-    }
-
-    #[test]
-    fn names_are_expressions_as_in_docker() {
-        assert!(like("^web", "web.1") && like("eb", "web.1") && like("web.1", "web.1"));
-        assert!(!like("^eb", "web.1") && !like("(", "web.1") && like("(", "("));
     }
 }

@@ -15,11 +15,12 @@ use mesh_types::output::{LogLine, LogsOutput, LogsRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{
-    find,
-    stream::{frame, media},
+use super::{find, stream::media};
+use crate::{
+    ApiError, Shared,
+    logs::{frame, unix_ns},
+    request::Params,
 };
-use crate::{ApiError, Shared, logs::unix_ns, request::Params};
 
 /// How lines are shown.
 struct Shape {

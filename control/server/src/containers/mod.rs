@@ -9,7 +9,6 @@ mod attach;
 mod exec;
 mod list;
 mod logs;
-mod refused;
 mod show;
 mod stats;
 mod stream;
@@ -23,8 +22,10 @@ use axum::{
     extract::{Path, State},
 };
 use mesh_api as api;
+use mesh_image::Image;
 use mesh_types::{
     NetworkId, TaskId,
+    container::LogDriver,
     output::{LogsOutput, LogsRequest},
     task::{EndpointLease, TaskAssignment, TaskStatus},
     usage::Usage,
@@ -38,9 +39,9 @@ pub(super) use self::{
         Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec,
         start as start_exec,
     },
-    list::list,
+    list::{list, usage},
     logs::logs,
-    refused::{refuse, refuse_create},
+    show::DRIVER,
     stats::stats,
     top::top,
 };
@@ -142,8 +143,12 @@ pub struct Container {
     pub end: Option<End>,
     /// What runs in it.
     pub program: Program,
-    /// The id of its image; `None` for programs of the host.
-    pub image: Option<String>,
+    /// Its image; `None` for programs of the host.
+    pub image: Option<Image>,
+    /// What is mounted into it.
+    pub mounts: Vec<api::MountPoint>,
+    /// Where its output goes; `None`: to its node alone.
+    pub log: Option<LogDriver>,
     /// Its interfaces.
     pub interfaces: Vec<Interface>,
     /// Whether it is well, if that is tested.
@@ -209,13 +214,6 @@ impl Container {
     }
 }
 
-/// The id that stands for a task's container: 64 hexadecimal digits as Docker's, the task's own 128
-/// bits twice.
-#[must_use]
-pub fn id_of(task: TaskId) -> String {
-    format!("{0:032x}{0:032x}", task.bits())
-}
-
 /// A time as every answer of the API has it, from milliseconds since the Unix epoch.
 #[must_use]
 pub fn time(ms: u64) -> String {
@@ -240,7 +238,7 @@ fn tell<const N: usize>(
 ) {
     let mut attributes = attributes(task);
     attributes.extend(more.map(|(key, value)| (key.to_owned(), value)));
-    node_api.local_events().tell("container", action, id_of(task.id), attributes);
+    node_api.local_events().tell("container", action, task.id.container_id(), attributes);
 }
 
 /// All containers of this node; outside of a cluster it has none.
@@ -251,16 +249,23 @@ async fn all(node_api: &Shared) -> Result<Vec<Container>, ApiError> {
     }
 }
 
+/// How many there are, and how many of them run.
+pub(super) async fn count(node_api: &Shared) -> (usize, usize) {
+    let all = all(node_api).await.unwrap_or_default();
+    (all.len(), all.iter().filter(|container| container.runs()).count())
+}
+
 /// Finds one as users name it: by its id, its name with or without a slash in front, or a prefix of
 /// its id.
-async fn find(
+pub(super) async fn find(
     node_api: &Shared,
     needle: &str,
 ) -> Result<(Arc<dyn Containers>, Container), ApiError> {
     let missing = || ApiError::not_found(format!("No such container: {needle}"));
     let containers = node_api.containers().ok_or_else(missing)?;
     let all = containers.list().await?;
-    let ids: Vec<_> = all.iter().map(|c| (id_of(c.task()), c.assignment.name.clone())).collect();
+    let ids: Vec<_> =
+        all.iter().map(|c| (c.task().container_id(), c.assignment.name.clone())).collect();
     let place = pick(&ids, needle)?.ok_or_else(missing)?;
     let found = all.into_iter().nth(place).ok_or_else(missing)?;
     Ok((containers, found))
@@ -293,7 +298,9 @@ pub(super) async fn inspect(
     let mut shown = show::inspected(&found);
     shown.exec_ids = Some(execs.running_in(found.task())).filter(|ids| !ids.is_empty());
     if params.flag("size") {
-        shown.size_rw = Some(show::size(&found).await?);
+        let written = show::size(&found).await?;
+        shown.size_rw = Some(written);
+        shown.size_root_fs = Some(show::root_size(&found, written));
     }
     Ok(Json(shown))
 }

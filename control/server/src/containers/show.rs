@@ -10,13 +10,23 @@ use std::{
 use mesh_api as api;
 use mesh_types::{
     Protocol,
-    container::MountSource,
-    spec::{Labels, Runtime},
+    container::{LogDriver, Privileges},
+    spec::{Labels, Runtime, TaskSpec},
     task::TaskAssignment,
 };
 
-use super::{Container, Interface, id_of};
-use crate::{ApiError, convert::time, usage::bytes};
+use super::{Container, Interface};
+use crate::{
+    ApiError,
+    convert::{self, health, time},
+    usage::bytes,
+};
+
+/// How the files of containers are put together: Docker's word for overlayfs.
+pub(crate) const DRIVER: &str = "overlay2";
+
+/// Where host ports answer.
+const ANY_ADDRESS: &str = "0.0.0.0";
 
 /// The labels that Swarm gives to the containers of tasks, beside their own.
 pub(super) fn labels(task: &TaskAssignment) -> Labels {
@@ -118,57 +128,110 @@ fn networks(container: &Container) -> BTreeMap<String, api::EndpointSettings> {
         let name = if name.is_empty() { interface.network.to_string() } else { name.clone() };
         (name, settings)
     };
-    container.interfaces.iter().map(of).collect()
+    let host = container.assignment.spec.host_network.then(|| {
+        let network_id = api::HOST_NETWORK.to_owned();
+        (network_id.clone(), api::EndpointSettings { network_id, ..Default::default() })
+    });
+    container.interfaces.iter().map(of).chain(host).collect()
 }
 
-fn mounts(container: &Container) -> Vec<api::MountPoint> {
-    let of = |mount: &mesh_types::container::Mount| {
-        let mut shown = api::MountPoint {
-            destination: mount.target.clone(),
-            rw: !mount.read_only,
-            ..api::MountPoint::default()
-        };
-        match &mount.source {
-            MountSource::Bind { path, propagation, .. } => {
-                shown.kind = "bind".into();
-                shown.source.clone_from(path);
-                shown.propagation = propagation.clone().unwrap_or_else(|| "rprivate".into());
-            }
-            MountSource::Volume { name, driver, .. } => {
-                shown.kind = "volume".into();
-                shown.name = name.clone().unwrap_or_default();
-                shown.driver = driver.clone().unwrap_or_else(|| "local".into());
-            }
-            MountSource::Tmpfs { .. } => shown.kind = "tmpfs".into(),
-        }
-        shown
+/// The id of its image; empty for programs of the host.
+fn image_id(container: &Container) -> String {
+    container.image.as_ref().map(|image| image.id.to_string()).unwrap_or_default()
+}
+
+/// The ports that it listens on for others, by the word of its image and of its service.
+fn ports(container: &Container) -> BTreeSet<(u16, String)> {
+    let published = container.assignment.ports.iter();
+    let published = published.map(|(kind, port)| (*port, protocol(*kind).to_owned()));
+    let config = container.image.as_ref().and_then(|image| image.config.oci.config().as_ref());
+    let exposed = config.and_then(|config| config.exposed_ports().as_ref()).into_iter().flatten();
+    let exposed = exposed.filter_map(|port| {
+        let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+        Some((port.parse().ok()?, protocol.to_owned()))
+    });
+    published.chain(exposed).collect()
+}
+
+/// The ports of this node that lead to a port of the container.
+fn host_ports(container: &Container, (target, kind): &(u16, String)) -> Vec<u16> {
+    let ports = container.assignment.spec.host_ports.iter().filter(|_| container.runs());
+    let ports = ports.filter(|port| port.target == *target && protocol(port.protocol) == kind);
+    ports.map(|port| port.published).collect()
+}
+
+/// A port in a list: once for each host port that leads to it, or once without any.
+fn listed_port(container: &Container, port: &(u16, String)) -> Vec<api::ContainerPort> {
+    let listed = |public_port: Option<u16>| api::ContainerPort {
+        ip: public_port.map(|_| ANY_ADDRESS.to_owned()),
+        private_port: port.0,
+        public_port,
+        protocol: port.1.clone(),
     };
-    container.assignment.spec.container.mounts.iter().map(of).collect()
+    let public = host_ports(container, port);
+    let private = public.is_empty().then_some(None);
+    public.into_iter().map(Some).chain(private).map(listed).collect()
+}
+
+fn bindings(container: &Container) -> BTreeMap<String, Option<Vec<api::Map>>> {
+    let binding = |port: u16| {
+        [("HostIp".into(), ANY_ADDRESS.into()), ("HostPort".into(), port.to_string())].into()
+    };
+    let of = |port: (u16, String)| {
+        let bound: Vec<api::Map> = host_ports(container, &port).into_iter().map(binding).collect();
+        (format!("{}/{}", port.0, port.1), (!bound.is_empty()).then_some(bound))
+    };
+    ports(container).into_iter().map(of).collect()
+}
+
+fn network_mode(spec: &TaskSpec) -> String {
+    if spec.host_network { api::HOST_NETWORK } else { "default" }.to_owned()
+}
+
+/// How its health is told: what its service leaves open its image says.
+fn healthcheck(container: &Container) -> Option<api::Healthcheck> {
+    let of_image = container.image.as_ref().and_then(|image| image.config.healthcheck.as_ref());
+    let of_image = of_image.map(health::of_image);
+    let own = container.assignment.spec.container.health.as_ref().map(health::healthcheck);
+    over(own, of_image)
+}
+
+fn over(
+    own: Option<api::Healthcheck>,
+    of_image: Option<api::Healthcheck>,
+) -> Option<api::Healthcheck> {
+    let (Some(own), Some(of_image)) = (&own, &of_image) else { return own.or(of_image) };
+    let either =
+        |of: fn(&api::Healthcheck) -> i64| if of(own) == 0 { of(of_image) } else { of(own) };
+    Some(api::Healthcheck {
+        test: if own.test.is_empty() { &of_image.test } else { &own.test }.clone(),
+        interval: either(|check| check.interval),
+        timeout: either(|check| check.timeout),
+        start_period: either(|check| check.start_period),
+        start_interval: either(|check| check.start_interval),
+        retries: either(|check| check.retries),
+    })
 }
 
 /// A container in a list.
 pub(super) fn summary(container: &Container, now_ms: u64) -> api::ContainerSummary {
     let task = &container.assignment;
-    let port = |(kind, port): &(Protocol, u16)| api::ContainerPort {
-        private_port: *port,
-        protocol: protocol(*kind).into(),
-    };
     api::ContainerSummary {
-        id: id_of(task.id),
+        id: task.id.container_id(),
         names: vec![format!("/{}", task.name)],
         image: task.spec.image.clone(),
-        image_id: container.image.clone().unwrap_or_default(),
+        image_id: image_id(container),
         command: command(container),
         created: i64::try_from(container.created_ms / 1000).unwrap_or(i64::MAX),
-        // A port may be published several times.
-        ports: task.ports.iter().collect::<BTreeSet<_>>().into_iter().map(port).collect(),
+        ports: ports(container).iter().flat_map(|port| listed_port(container, port)).collect(),
         size_rw: None,
+        size_root_fs: None,
         labels: labels(task),
         state: state(container).into(),
         status: status(container, now_ms),
-        host_config: [("NetworkMode".to_owned(), "default".to_owned())].into(),
+        host_config: [("NetworkMode".to_owned(), network_mode(&task.spec))].into(),
         network_settings: api::SummaryNetworks { networks: networks(container) },
-        mounts: mounts(container),
+        mounts: container.mounts.clone(),
     }
 }
 
@@ -183,10 +246,10 @@ pub(super) fn inspected(container: &Container) -> api::Container {
     let runs = container.runs();
     let lost = state(container) == "exited" && container.end.is_none();
     let end = container.end.as_ref();
-    let ports = task.ports.iter().map(|(kind, port)| format!("{port}/{}", protocol(*kind)));
+    let ports = ports(container).into_iter().map(|(port, protocol)| format!("{port}/{protocol}"));
     let ports: Vec<String> = ports.collect();
     api::Container {
-        id: id_of(task.id),
+        id: task.id.container_id(),
         created: time(container.created_ms),
         path: path.cloned().unwrap_or_default(),
         args: args.unwrap_or_default().to_vec(),
@@ -202,46 +265,73 @@ pub(super) fn inspected(container: &Container) -> api::Container {
             health: container.health.clone(),
             ..api::ContainerState::default()
         },
-        image: container.image.clone().unwrap_or_default(),
+        image: image_id(container),
         resolv_conf_path: file("etc/resolv.conf"),
         hostname_path: file("etc/hostname"),
         hosts_path: file("etc/hosts"),
         log_path: file("log.json"),
         name: format!("/{}", task.name),
-        driver: "overlay2".into(),
+        driver: DRIVER.into(),
         platform: "linux".into(),
-        host_config: host_config(container),
-        mounts: mounts(container),
+        host_config: host_config(&task.spec, container.log.as_ref()),
+        mounts: container.mounts.clone(),
         config: config(container, &ports),
         network_settings: api::NetworkSettings {
-            sandbox_id: id_of(task.id),
+            sandbox_id: task.id.container_id(),
             sandbox_key: container.netns.as_deref().map(text).unwrap_or_default(),
-            ports: ports.into_iter().map(|port| (port, None)).collect(),
+            ports: bindings(container),
             networks: networks(container),
         },
         ..api::Container::default()
     }
 }
 
-fn host_config(container: &Container) -> api::HostConfig {
-    let spec = &container.assignment.spec;
-    let limits = &spec.resources.limits;
+fn host_config(spec: &TaskSpec, log: Option<&LogDriver>) -> api::HostConfig {
+    let (asked, limits) = (&spec.container, &spec.resources.limits);
+    let usual = || LogDriver { name: "json-file".into(), ..LogDriver::default() };
+    let log = log.cloned().unwrap_or_else(usual);
+    let hosts = asked
+        .hosts
+        .iter()
+        .flat_map(|host| host.names.iter().map(move |name| format!("{name}:{}", host.address)));
     let list = |set: &BTreeSet<String>| (!set.is_empty()).then(|| set.iter().cloned().collect());
     api::HostConfig {
-        network_mode: "default".into(),
+        network_mode: network_mode(spec),
         restart_policy: [("Name".to_owned(), "no".to_owned())].into(),
-        log_config: api::LogConfig { kind: "json-file".into(), config: api::Map::new() },
+        log_config: api::LogConfig { kind: log.name, config: log.options },
         memory: limits.amount.memory_bytes,
         nano_cpus: limits.amount.nano_cpus,
         pids_limit: (limits.pids > 0).then_some(limits.pids),
-        cap_add: list(&spec.container.cap_add),
-        cap_drop: list(&spec.container.cap_drop),
+        cap_add: list(&asked.cap_add),
+        cap_drop: list(&asked.cap_drop),
         dns: spec.dns.servers.iter().map(ToString::to_string).collect(),
         dns_options: spec.dns.options.clone(),
         dns_search: spec.dns.search.clone(),
-        readonly_rootfs: spec.container.read_only,
+        extra_hosts: hosts.collect(),
+        group_add: asked.groups.clone(),
+        init: asked.init,
+        oom_score_adj: asked.oom_score_adj,
+        readonly_rootfs: asked.read_only,
+        security_opt: security_options(&asked.privileges),
+        sysctls: asked.sysctls.clone(),
+        ulimits: convert::container::spec(asked).ulimits,
         ..api::HostConfig::default()
     }
+}
+
+/// As `docker run --security-opt` takes them.
+fn security_options(privileges: &Privileges) -> Vec<String> {
+    let unconfined = |is: bool| is.then(|| "unconfined".to_owned());
+    let seccomp = unconfined(privileges.seccomp_unconfined);
+    let apparmor = unconfined(privileges.apparmor_unconfined);
+    [
+        ("seccomp", seccomp.or_else(|| privileges.seccomp_profile.clone())),
+        ("apparmor", apparmor.or_else(|| privileges.apparmor_profile.clone())),
+        ("no-new-privileges", privileges.no_new_privileges.then(|| "true".to_owned())),
+    ]
+    .into_iter()
+    .filter_map(|(option, value)| Some(format!("{option}={}", value?)))
+    .collect()
 }
 
 fn config(container: &Container, ports: &[String]) -> api::ContainerConfig {
@@ -253,6 +343,7 @@ fn config(container: &Container, ports: &[String]) -> api::ContainerConfig {
         hostname: program.hostname.clone(),
         user: program.user.clone(),
         exposed_ports: ports.iter().map(|port| (port.clone(), api::Map::new())).collect(),
+        healthcheck: healthcheck(container),
         tty: spec.container.tty,
         open_stdin: spec.container.stdin,
         env: program.env.clone(),
@@ -271,6 +362,11 @@ fn config(container: &Container, ports: &[String]) -> api::ContainerConfig {
     }
 }
 
+/// The bytes of all files that a container sees when it wrote so many.
+pub(super) fn root_size(container: &Container, written: u64) -> u64 {
+    container.image.as_ref().map_or(0, |image| image.size) + written
+}
+
 /// How much a container wrote beside its image, in bytes.
 pub(super) async fn size(container: &Container) -> Result<u64, ApiError> {
     if container.assignment.spec.runtime == Runtime::Process {
@@ -286,7 +382,59 @@ pub(super) async fn size(container: &Container) -> Result<u64, ApiError> {
 
 #[cfg(test)]
 mod tests {
+    use mesh_types::container::{HostEntry, Ulimit};
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn what_a_container_was_asked_for_is_shown() {
+        let mut spec = TaskSpec::default();
+        let asked = &mut spec.container;
+        (asked.init, asked.oom_score_adj, asked.groups) = (true, -5, vec!["video".into()]);
+        let names = ["db", "db.test"].map(str::to_owned).to_vec();
+        asked.hosts = vec![HostEntry { address: [10, 0, 0, 9].into(), names }];
+        asked.sysctls = [("net.core.somaxconn".to_owned(), "9".to_owned())].into();
+        asked.ulimits = [("core".to_owned(), Ulimit { soft: Some(0), hard: None })].into();
+        asked.privileges = Privileges {
+            no_new_privileges: true,
+            seccomp_unconfined: true,
+            apparmor_profile: Some("mine".into()),
+            ..Privileges::default()
+        };
+        let options = [("tag".to_owned(), "x".to_owned())].into();
+        let log = LogDriver { name: "syslog".into(), options };
+        let security = ["seccomp=unconfined", "apparmor=mine", "no-new-privileges=true"];
+        let shown = serde_json::to_value(host_config(&spec, Some(&log))).unwrap();
+        for (key, value) in [
+            ("ExtraHosts", json!(["db:10.0.0.9", "db.test:10.0.0.9"])),
+            ("GroupAdd", json!(["video"])),
+            ("Init", json!(true)),
+            ("LogConfig", json!({"Type": "syslog", "Config": {"tag": "x"}})),
+            ("OomScoreAdj", json!(-5)),
+            ("SecurityOpt", json!(security)),
+            ("Sysctls", json!({"net.core.somaxconn": "9"})),
+            ("Ulimits", json!([{"Name": "core", "Soft": 0, "Hard": -1}])),
+        ] {
+            assert_eq!(shown[key], value, "{key}");
+        }
+        assert_eq!(host_config(&TaskSpec::default(), None).log_config.kind, "json-file");
+    }
+
+    #[test]
+    fn what_a_service_leaves_open_its_image_says() {
+        let check = |test: &str, interval, retries| api::Healthcheck {
+            test: test.split_whitespace().map(str::to_owned).collect(),
+            interval,
+            retries,
+            ..api::Healthcheck::default()
+        };
+        let image = || Some(check("CMD true", 5, 2));
+        assert_eq!(over(Some(check("", 0, 7)), image()), Some(check("CMD true", 5, 7)));
+        assert_eq!(over(Some(check("NONE", 0, 0)), image()), Some(check("NONE", 5, 2)));
+        assert_eq!(over(None, image()), image());
+        assert_eq!(over(image(), None), image());
+    }
 
     #[test]
     fn durations_read_as_dockers() {

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::{sync::mpsc, time::interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Container, Containers, find, id_of};
+use super::{Container, Containers, find};
 use crate::{ApiError, Shared, request::Params};
 
 /// Between two looks.
@@ -73,7 +73,7 @@ async fn follow(
 }
 
 fn shown(container: &Container, now: Option<&Usage>, earlier: Option<&Usage>) -> Value {
-    let (id, name) = (id_of(container.task()), format!("/{}", container.assignment.name));
+    let (id, name) = (container.task().container_id(), format!("/{}", container.assignment.name));
     let Some(now) = now else { return json!({ "id": id, "name": name }) };
     let disk = |(read, written): (u64, u64)| {
         json!([

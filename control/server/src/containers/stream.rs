@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio::{
@@ -20,6 +20,7 @@ use tokio::{
 use crate::{
     AskedVersion,
     listen::Place,
+    logs::frame,
     node_api::{ExecInput, ExecOutput, ExecSession},
 };
 
@@ -242,13 +243,6 @@ async fn write(
         writer.write_all(&framed).await?;
     }
     writer.flush().await
-}
-
-/// Adds one of Docker's frames.
-pub(crate) fn frame(out: &mut BytesMut, stream: u8, payload: &[u8]) {
-    out.put_slice(&[stream, 0, 0, 0]);
-    out.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
-    out.put_slice(payload);
 }
 
 /// Passes on what a client sends, and its end.

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use ipnetwork::IpNetwork;
 use mesh_api::{self as api, EncryptionConfig, TlsInfo};
 use mesh_control::{
     model::{Availability, Cluster, ClusterSpec},
@@ -12,13 +11,13 @@ use mesh_control::{
 use mesh_types::Suite;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{time, version};
+use super::{ca, time, version};
 use crate::{
     ApiError,
-    node_api::{InitRequest, JoinRequest, JoinTokens, NodeAddress},
+    node_api::{Addresses, InitRequest, JoinRequest, JoinTokens, NodeAddress},
 };
 
-/// The port of managers. Not an option yet.
+/// The port of managers, unless the user gives another.
 const MANAGER_PORT: u16 = 2377;
 const NANOS: u64 = 1_000_000_000;
 /// How often a node is heard.
@@ -29,6 +28,8 @@ pub(crate) fn swarm(cluster: &Cluster, tokens: Option<JoinTokens>) -> api::Swarm
     let rotation = cluster.ca_rotation.as_deref();
     let mut spec = spec(&cluster.spec);
     spec.ca_config.force_rotate = cluster.ca_forced;
+    spec.ca_config.external_cas.retain(|ca| cluster.roots().last() == Some(&&*ca.ca_cert));
+    spec.encryption_config.auto_lock_managers = cluster.unlock_key.is_some();
     api::Swarm {
         id: cluster.id.to_string(),
         version: version(&cluster.meta),
@@ -72,6 +73,7 @@ pub(crate) fn spec(spec: &ClusterSpec) -> api::ClusterSpec {
         dispatcher: api::Dispatcher { heartbeat_period: HEARTBEAT_NANOS },
         ca_config: api::CaConfig {
             node_cert_expiry: spec.certificate_secs.saturating_mul(NANOS),
+            external_cas: spec.external_cas.iter().map(ca::show).collect(),
             ..api::CaConfig::default()
         },
         encryption_config: EncryptionConfig {
@@ -99,28 +101,24 @@ pub(crate) fn tls_info(trusted: &str, issuer: &str) -> TlsInfo {
     info
 }
 
-/// `POST /swarm/init`: zero values mean defaults.
-pub(crate) fn init(request: api::SwarmInit) -> Result<InitRequest, ApiError> {
-    if request.force_new_cluster {
-        return Err(ApiError::not_implemented("--force-new-cluster (ForceNewCluster)"));
-    }
-    if request.auto_lock_managers {
-        return Err(ApiError::not_implemented("--autolock (AutoLockManagers)"));
-    }
-    check_listen(&request.listen_addr)?;
+/// `POST /swarm/init`: zero values mean defaults, which are this node's.
+pub(crate) fn init(
+    request: api::SwarmInit,
+    defaults: ClusterSpec,
+) -> Result<InitRequest, ApiError> {
     refuse_other_settings(&request.spec)?;
     if request.spec.ca_config.force_rotate != 0 {
         return Err(ApiError::not_implemented("ForceRotate in a cluster that is being made"));
     }
-    let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..ClusterSpec::default() };
+    let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..defaults.clone() };
+    // Clients always send a length: this one unless the user gave another.
+    let usual = ClusterSpec::default().subnet_len;
     if !request.default_addr_pool.is_empty() {
-        spec.address_pools = request
-            .default_addr_pool
-            .iter()
-            .map(|pool| address_pool(pool))
-            .collect::<Result<_, _>>()?;
+        let pools = request.default_addr_pool.iter().map(|pool| ClusterSpec::pool(pool));
+        spec.address_pools = pools.collect::<Result<_, _>>().map_err(invalid_pool)?;
+        spec.subnet_len = usual;
     }
-    if request.subnet_size != 0 {
+    if ![0, u32::from(usual)].contains(&request.subnet_size) {
         spec.subnet_len = u8::try_from(request.subnet_size)
             .ok()
             .filter(|len| (8..=29).contains(len))
@@ -131,12 +129,7 @@ pub(crate) fn init(request: api::SwarmInit) -> Result<InitRequest, ApiError> {
                 ))
             })?;
     }
-    if let Some(pool) = spec.address_pools.iter().find(|pool| pool.prefix() > spec.subnet_len) {
-        return Err(ApiError::bad_request(format!(
-            "invalid DefaultAddrPool: {pool} is smaller than one subnet of /{}",
-            spec.subnet_len
-        )));
-    }
+    spec.check_pools().map_err(invalid_pool)?;
     if request.data_path_port != 0 {
         spec.data_path_port = u16::try_from(request.data_path_port)
             .ok()
@@ -149,11 +142,30 @@ pub(crate) fn init(request: api::SwarmInit) -> Result<InitRequest, ApiError> {
             })?;
     }
     set(&mut spec, &request.spec)?;
+    if !request.spec.ca_config.external_cas.is_empty() {
+        return Err(ApiError::bad_request(
+            "--external-ca cannot sign for a root that is only being made: leave it out, then use \
+             `swarm ca --rotate --ca-cert FILE --external-ca …`",
+        ));
+    }
+    let root = ca::own_root(&request.spec.ca_config)?;
+    if request.force_new_cluster && (spec != defaults || root.is_some()) {
+        return Err(ApiError::bad_request(
+            "--force-new-cluster keeps the cluster's settings: give only addresses and \
+             --availability, and use `swarm update` afterwards",
+        ));
+    }
     Ok(InitRequest {
-        advertise: node_address("--advertise-addr", &request.advertise_addr)?,
-        data_path: node_address("--data-path-addr", &request.data_path_addr)?,
+        addresses: addresses(
+            &request.listen_addr,
+            &request.advertise_addr,
+            &request.data_path_addr,
+        )?,
         availability: availability(&request.availability)?,
         spec,
+        force_new: request.force_new_cluster,
+        autolock: request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers,
+        root,
     })
 }
 
@@ -218,6 +230,7 @@ pub(crate) fn update(
     refuse_other_settings(&sent)?;
     let mut spec = current.clone();
     set(&mut spec, &sent)?;
+    spec.external_cas = ca::external(&sent.ca_config)?;
     spec.labels = sent.labels;
     Ok(spec)
 }
@@ -234,25 +247,14 @@ fn refuse_other_settings(spec: &api::ClusterSpec) -> Result<(), ApiError> {
             return Err(ApiError::not_implemented(format!("{flag} other than its default")));
         }
     }
-    let ca = &spec.ca_config;
-    let refused = [
-        ("--autolock (AutoLockManagers)", spec.encryption_config.auto_lock_managers),
-        ("--external-ca (ExternalCAs)", !ca.external_cas.is_empty()),
-        (
-            "a root certificate of your own (--ca-cert, --ca-key; `swarm ca --rotate` makes one)",
-            !(ca.signing_ca_cert.is_empty() && ca.signing_ca_key.is_empty()),
-        ),
-        ("a default log driver (TaskDefaults)", !spec.task_defaults.is_empty()),
-    ];
-    match refused.iter().find(|(_, asked)| *asked) {
-        Some((what, _)) => Err(ApiError::not_implemented(what)),
-        None => Ok(()),
+    if !spec.task_defaults.is_empty() {
+        return Err(ApiError::not_implemented("a default log driver (TaskDefaults)"));
     }
+    Ok(())
 }
 
 /// `POST /swarm/join`.
 pub(crate) fn join(request: api::SwarmJoin) -> Result<JoinRequest, ApiError> {
-    check_listen(&request.listen_addr)?;
     if request.remote_addrs.iter().all(|remote| remote.trim().is_empty()) {
         return Err(ApiError::bad_request(
             "at least one RemoteAddr is required to join: give the address of a manager",
@@ -262,8 +264,11 @@ pub(crate) fn join(request: api::SwarmJoin) -> Result<JoinRequest, ApiError> {
         return Err(ApiError::invalid_token());
     }
     Ok(JoinRequest {
-        advertise: node_address("--advertise-addr", &request.advertise_addr)?,
-        data_path: node_address("--data-path-addr", &request.data_path_addr)?,
+        addresses: addresses(
+            &request.listen_addr,
+            &request.advertise_addr,
+            &request.data_path_addr,
+        )?,
         availability: availability(&request.availability)?,
         remotes: request.remote_addrs,
         token: request.join_token,
@@ -281,43 +286,54 @@ pub(crate) fn availability(text: &str) -> Result<Availability, ApiError> {
     }
 }
 
-/// Managers listen on every address, on port 2377.
-fn check_listen(text: &str) -> Result<(), ApiError> {
-    let wildcard = ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377", "::"];
-    if wildcard.contains(&text) {
-        Ok(())
-    } else {
-        Err(ApiError::not_implemented(format!("--listen-addr {text} (other than 0.0.0.0:2377)")))
+/// What the three flags come to.
+pub(crate) fn addresses(
+    listen: &str,
+    advertise: &str,
+    data_path: &str,
+) -> Result<Addresses, ApiError> {
+    let (listen, port) = node_address("--listen-addr", listen)?;
+    let port = port.unwrap_or(MANAGER_PORT);
+    let (advertised, advertised_port) = node_address("--advertise-addr", advertise)?;
+    if advertised_port.is_some_and(|other| other != port) {
+        return Err(ApiError::not_implemented(format!(
+            "--advertise-addr {advertise}: a port other than that of --listen-addr ({port})"
+        )));
     }
+    let (data_path, _) = node_address("--data-path-addr", data_path)?;
+    let everywhere =
+        |address: &NodeAddress| matches!(address, NodeAddress::Ip(ip) if ip.is_unspecified());
+    let listen = listen.filter(|address| !everywhere(address));
+    Ok(Addresses { listen, port, advertise: advertised, data_path })
 }
 
-/// `IP`, `IP:2377`, `[IP6]:2377` or a link's name.
-fn node_address(flag: &str, text: &str) -> Result<Option<NodeAddress>, ApiError> {
+/// `IP`, `IP:PORT`, `[IP6]:PORT`, a link's name, or that with `:PORT`.
+fn node_address(flag: &str, text: &str) -> Result<(Option<NodeAddress>, Option<u16>), ApiError> {
     if text.is_empty() {
-        return Ok(None);
+        return Ok((None, None));
     }
     if let Ok(ip) = text.parse::<IpAddr>() {
-        return Ok(Some(NodeAddress::Ip(ip)));
+        return Ok((Some(NodeAddress::Ip(ip)), None));
     }
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) => (host.trim_start_matches('[').trim_end_matches(']'), Some(port)),
         None => (text, None),
     };
-    if let Some(port) = port
-        && port.parse() != Ok(MANAGER_PORT)
-    {
-        return Err(ApiError::not_implemented(format!(
-            "{flag} {text}: a port other than {MANAGER_PORT}"
-        )));
-    }
+    let number = |port: &str| port.parse::<u16>().ok().filter(|port| *port > 0);
+    let port = port.map(|port| {
+        number(port).ok_or_else(|| {
+            ApiError::bad_request(format!("{flag} {text}: `{port}` is no port: use 1 to 65535"))
+        })
+    });
+    let port = port.transpose()?;
     if let Ok(ip) = host.parse::<IpAddr>() {
-        return Ok(Some(NodeAddress::Ip(ip)));
+        return Ok((Some(NodeAddress::Ip(ip)), port));
     }
     // IFNAMSIZ is 16 with the final zero; what the kernel refuses in a name, dev_valid_name() says.
     let valid = (1..16).contains(&host.len())
         && !host.contains(|c: char| c == '/' || c == ':' || c.is_whitespace());
     if valid {
-        Ok(Some(NodeAddress::Link(host.to_owned())))
+        Ok((Some(NodeAddress::Link(host.to_owned())), port))
     } else {
         Err(ApiError::bad_request(format!(
             "{flag} must be an IP address or the name of a network interface: `{text}` is neither"
@@ -325,21 +341,8 @@ fn node_address(flag: &str, text: &str) -> Result<Option<NodeAddress>, ApiError>
     }
 }
 
-fn address_pool(text: &str) -> Result<IpNetwork, ApiError> {
-    let pool: IpNetwork = text.parse().map_err(|err| {
-        ApiError::bad_request(format!("invalid DefaultAddrPool: `{text}`: {err}"))
-    })?;
-    if !pool.is_ipv4() {
-        return Err(ApiError::not_implemented(format!("--default-addr-pool {text}: IPv6")));
-    }
-    if pool.ip() != pool.network() {
-        return Err(ApiError::bad_request(format!(
-            "invalid DefaultAddrPool: {pool}: it should be {}/{}",
-            pool.network(),
-            pool.prefix()
-        )));
-    }
-    Ok(pool)
+fn invalid_pool(why: String) -> ApiError {
+    ApiError::bad_request(format!("invalid DefaultAddrPool: {why}"))
 }
 
 #[cfg(test)]
@@ -348,11 +351,15 @@ mod tests {
 
     use super::*;
 
+    fn init(request: api::SwarmInit) -> Result<InitRequest, ApiError> {
+        super::init(request, ClusterSpec::default())
+    }
+
     #[test]
     fn zero_values_are_defaults() {
         let request = init(api::SwarmInit::default()).unwrap();
         assert_eq!(request.spec, ClusterSpec::default());
-        assert_eq!(request.advertise, None);
+        assert_eq!(request.addresses.advertise, None);
     }
 
     #[test]
@@ -392,10 +399,7 @@ mod tests {
         assert_eq!(new.unwrap(), expected);
         let refused = |change: &dyn Fn(&mut api::ClusterSpec)| sent(change).unwrap_err().message;
         for (word, said) in [
-            ("--autolock", refused(&|s| s.encryption_config.auto_lock_managers = true)),
-            ("--external-ca", refused(&|s| s.ca_config.external_cas = vec![1.into()])),
-            ("--ca-cert", refused(&|s| s.ca_config.signing_ca_cert = "PEM".into())),
-            ("--ca-cert", refused(&|s| s.ca_config.signing_ca_cert = "x".into())),
+            ("--external-ca", refused(&|s| s.ca_config.external_cas = vec![<_>::default()])),
             ("--dispatcher-heartbeat", refused(&|s| s.dispatcher.heartbeat_period = 1)),
             ("--snapshot-interval", refused(&|s| s.raft.snapshot_interval = 1)),
             ("--max-snapshots", refused(&|s| s.raft.keep_old_snapshots = 1)),
@@ -427,14 +431,31 @@ mod tests {
     #[test]
     fn addresses_are_ips_or_links() {
         let parse = |text| node_address("--advertise-addr", text);
-        let ip = NodeAddress::Ip([192, 0, 2, 11].into());
-        assert_eq!(parse("192.0.2.11"), Ok(Some(ip.clone())));
-        assert_eq!(parse("192.0.2.11:2377"), Ok(Some(ip)));
-        assert_eq!(parse("eth0"), Ok(Some(NodeAddress::Link("eth0".into()))));
-        assert_eq!(parse("::1"), Ok(Some(NodeAddress::Ip("::1".parse().unwrap()))));
-        assert_eq!(parse("[::1]:2377"), Ok(Some(NodeAddress::Ip("::1".parse().unwrap()))));
-        assert!(parse("192.0.2.11:2378").is_err());
-        assert!(parse("a name that is too long").is_err());
+        let ip = |text: &str| Some(NodeAddress::Ip(text.parse().unwrap()));
+        let link = Some(NodeAddress::Link("eth0".into()));
+        assert_eq!(parse("192.0.2.11"), Ok((ip("192.0.2.11"), None)));
+        assert_eq!(parse("192.0.2.11:2377"), Ok((ip("192.0.2.11"), Some(2377))));
+        assert_eq!(parse("eth0"), Ok((link.clone(), None)));
+        assert_eq!(parse("eth0:99"), Ok((link, Some(99))));
+        assert_eq!(parse("::1"), Ok((ip("::1"), None)));
+        assert_eq!(parse("[::1]:2377"), Ok((ip("::1"), Some(2377))));
+        for bad in ["a name that is too long", "192.0.2.11:0", "192.0.2.11:x", "eth0:99999"] {
+            assert_eq!(parse(bad).unwrap_err().status, 400, "{bad}");
+        }
+    }
+
+    #[test]
+    fn managers_listen_where_they_are_told() {
+        let of = |listen, advertise| addresses(listen, advertise, "");
+        for everywhere in ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377", "::"] {
+            let made = of(everywhere, "").unwrap();
+            assert_eq!((made.listen, made.port), (None, 2377), "{everywhere}");
+        }
+        let made = of("192.0.2.11:2399", "192.0.2.11").unwrap();
+        assert_eq!((made.listen, made.port), (made.advertise, 2399));
+        assert_eq!(of("0.0.0.0:2399", "192.0.2.11:2399").unwrap().port, 2399);
+        let refused = of("0.0.0.0:2399", "192.0.2.11:2377").unwrap_err();
+        assert!(refused.message.contains("--listen-addr (2399)"), "{refused}");
     }
 
     #[test]
@@ -451,5 +472,30 @@ mod tests {
         assert!(pool("10.20.0.1/16", 24).is_err());
         assert!(pool("fd00::/48", 24).is_err());
         assert!(pool("10.20.0.0/16", 31).is_err());
+    }
+
+    #[test]
+    fn what_is_not_said_of_pools_is_the_nodes_own() {
+        let pools = |pool: &str| vec![ClusterSpec::pool(pool).unwrap()];
+        let own = ClusterSpec {
+            address_pools: pools("10.10.0.0/16"),
+            subnet_len: 26,
+            ..ClusterSpec::default()
+        };
+        // Docker's client sends 24 of itself.
+        for (pool, size, expected) in [
+            (None, 0, ("10.10.0.0/16", 26)),
+            (None, 24, ("10.10.0.0/16", 26)),
+            (None, 25, ("10.10.0.0/16", 25)),
+            (Some("10.20.0.0/16"), 24, ("10.20.0.0/16", 24)),
+            (Some("10.20.0.0/16"), 28, ("10.20.0.0/16", 28)),
+        ] {
+            let default_addr_pool = pool.into_iter().map(str::to_owned).collect();
+            let sent =
+                api::SwarmInit { default_addr_pool, subnet_size: size, ..Default::default() };
+            let made = super::init(sent, own.clone()).unwrap().spec;
+            let made = (made.address_pools, made.subnet_len);
+            assert_eq!(made, (pools(expected.0), expected.1), "{pool:?} {size}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use mesh_types::{
     seccomp::Profile,
 };
 
-use super::mounts;
+use super::{mounts, payloads};
 use crate::ApiError;
 
 /// The container of a spec.
@@ -38,6 +38,7 @@ pub(super) fn container(
         ulimits,
         oom_score_adj,
         mounts: mounts::mounts(&sent.mounts)?,
+        payloads: payloads::references(sent)?,
         swap_bytes: resources.and_then(|sent| sent.swap_bytes),
         swappiness: swappiness(resources.and_then(|sent| sent.memory_swappiness))?,
         privileges: sent.privileges.as_ref().map(privileges).transpose()?.unwrap_or_default(),
@@ -46,8 +47,9 @@ pub(super) fn container(
 }
 
 /// The other way round: the part of a spec that this module is about.
-pub(super) fn spec(container: &Container) -> api::ContainerSpec {
+pub(crate) fn spec(container: &Container) -> api::ContainerSpec {
     let limit = |value: Option<u64>| value.map_or(-1, |v| i64::try_from(v).unwrap_or(i64::MAX));
+    let (secrets, configs) = payloads::lists(&container.payloads);
     api::ContainerSpec {
         user: container.user.clone().unwrap_or_default(),
         groups: container.groups.clone(),
@@ -70,6 +72,8 @@ pub(super) fn spec(container: &Container) -> api::ContainerSpec {
             .collect(),
         oom_score_adj: container.oom_score_adj.into(),
         mounts: mounts::spec(&container.mounts),
+        secrets,
+        configs,
         privileges: of_privileges(&container.privileges),
         ..api::ContainerSpec::default()
     }
@@ -104,17 +108,25 @@ fn privileges(sent: &api::Privileges) -> Result<Privileges, ApiError> {
         }
     };
     let apparmor = sent.app_armor.clone().unwrap_or_default();
-    if !["", "default", "disabled"].contains(&apparmor.mode.as_str()) {
-        return Err(invalid(format!(
-            "invalid Privileges.AppArmor with mode `{}`: use default or disabled",
-            apparmor.mode
-        )));
-    }
+    // The kernel takes it in a line of its own words.
+    let is_name =
+        |name: &str| name.len() <= 255 && name.bytes().all(|byte| byte.is_ascii_graphic());
+    let own_profile = match (apparmor.mode.as_str(), apparmor.profile.as_str()) {
+        ("" | "default" | "disabled", "") => None,
+        ("custom", name) if !name.is_empty() && is_name(name) => Some(name.to_owned()),
+        (mode, name) => {
+            return Err(invalid(format!(
+                "invalid Privileges.AppArmor with mode `{mode}` and profile `{name}`: use default \
+                 or disabled, or custom with the name of a profile"
+            )));
+        }
+    };
     Ok(Privileges {
         no_new_privileges: sent.no_new_privileges,
         seccomp_unconfined: seccomp.mode == "unconfined",
         seccomp_profile: profile,
         apparmor_unconfined: apparmor.mode == "disabled",
+        apparmor_profile: own_profile,
     })
 }
 
@@ -136,15 +148,20 @@ fn of_privileges(privileges: &Privileges) -> Option<api::Privileges> {
         let profile = BASE64_STANDARD.encode(profile);
         Some(api::SeccompOptions { mode: mode.to_owned(), profile })
     };
+    let apparmor = |mode: &str, profile: &str| {
+        Some(api::AppArmorOptions { mode: mode.to_owned(), profile: profile.to_owned() })
+    };
     Some(api::Privileges {
         seccomp: match &privileges.seccomp_profile {
             _ if privileges.seccomp_unconfined => seccomp("unconfined", ""),
             Some(profile) => seccomp("custom", profile),
             None => None,
         },
-        app_armor: privileges
-            .apparmor_unconfined
-            .then(|| api::AppArmorOptions { mode: "disabled".to_owned() }),
+        app_armor: match &privileges.apparmor_profile {
+            _ if privileges.apparmor_unconfined => apparmor("disabled", ""),
+            Some(name) => apparmor("custom", name),
+            None => None,
+        },
         no_new_privileges: privileges.no_new_privileges,
     })
 }
@@ -215,6 +232,8 @@ mod tests {
         assert_eq!(there.ulimits["core"], Ulimit { soft: Some(0), hard: None });
         assert_eq!(there.hosts[0].names, ["db", "db.test"]);
         assert_eq!(serde_json::to_value(spec(&there)).unwrap(), json);
+        let own = json!({"Privileges": {"AppArmor": {"Mode": "custom", "Profile": "mine"}}});
+        assert_eq!(serde_json::to_value(spec(&made(own.clone()).unwrap())).unwrap(), own);
         assert!(made(json!({"Init": false, "Hosts": [], "User": ""})).unwrap().is_default());
     }
 
@@ -237,6 +256,11 @@ mod tests {
                 "defaultAction",
             ),
             (json!({"Privileges": {"AppArmor": {"Mode": "x"}}}), 400, "default or disabled"),
+            (
+                json!({"Privileges": {"AppArmor": {"Mode": "custom", "Profile": "a b"}}}),
+                400,
+                "profile `a b`",
+            ),
             (json!({"OomScoreAdj": 5_000_000_000_i64}), 400, "5000000000"),
         ] {
             let err = made(json).unwrap_err();

@@ -51,7 +51,7 @@ fn duration(field: &str, nanos: i64) -> Result<Option<Duration>, ApiError> {
 }
 
 /// As clients see it.
-pub(super) fn healthcheck(health: &Health) -> api::Healthcheck {
+pub(crate) fn healthcheck(health: &Health) -> api::Healthcheck {
     let nanos = |time: Option<Duration>| {
         time.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
     };
@@ -63,6 +63,18 @@ pub(super) fn healthcheck(health: &Health) -> api::Healthcheck {
         start_interval: nanos(health.start_interval),
         retries: i64::from(health.retries.unwrap_or(0)),
     }
+}
+
+/// That of an image.
+pub(crate) fn of_image(check: &mesh_image::Healthcheck) -> api::Healthcheck {
+    healthcheck(&Health {
+        test: check.test.clone(),
+        interval: Some(check.interval),
+        timeout: Some(check.timeout),
+        retries: Some(check.retries),
+        start_period: Some(check.start_period),
+        start_interval: Some(check.start_interval),
+    })
 }
 
 #[cfg(test)]

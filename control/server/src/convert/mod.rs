@@ -1,13 +1,17 @@
 //! Between the API's objects and the store's, by hand: the two change at different speeds.
 
+pub(crate) mod ca;
 pub(super) mod cluster;
-mod container;
+pub(super) mod container;
 mod dns;
-mod health;
+pub(super) mod health;
+pub(super) mod host;
 mod log_driver;
+mod mode;
 mod mounts;
 pub(super) mod network;
 pub(super) mod node;
+pub(super) mod payloads;
 mod resources;
 pub(super) mod service;
 pub(super) mod spec;

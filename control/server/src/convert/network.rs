@@ -17,7 +17,7 @@ use mesh_types::{
 };
 
 use super::time;
-use crate::{ApiError, containers::id_of};
+use crate::ApiError;
 
 /// The driver option that sets the tasks' MTU.
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
@@ -30,9 +30,18 @@ const ENCRYPTED_OPTION: &str = "encrypted";
 /// Docker's names of networks that exist on every engine.
 pub(crate) const PREDEFINED: [&str; 4] = ["bridge", "host", "none", "default"];
 
-/// The id that stands for a task's container.
-pub(crate) fn container_id(task: &Task) -> String {
-    id_of(task.id)
+/// Why a service cannot join a network that exists on every engine of Docker, and what to do in its
+/// place; `None` for other networks.
+pub(crate) fn refused(name: &str) -> Option<ApiError> {
+    let instead = match name {
+        api::HOST_NETWORK => return None,
+        "none" => "let it join a network that was created with --internal",
+        _ => "leave it out, and tasks reach the world all the same",
+    };
+    PREDEFINED.contains(&name).then(|| {
+        let message = format!("--network {name} is not implemented by mesh: {instead}");
+        ApiError::new(StatusCode::NOT_IMPLEMENTED, message)
+    })
 }
 
 /// A network as `network ls` sees it.
@@ -70,7 +79,9 @@ pub(crate) fn ipam_config(network: &Network) -> api::IpamConfig {
         subnet: network.subnet.to_string(),
         ip_range: network.spec.ip_range.map(|range| range.to_string()).unwrap_or_default(),
         gateway: network.gateway.to_string(),
-        ..api::IpamConfig::default()
+        auxiliary_addresses: (network.spec.aux_addresses.iter())
+            .map(|(name, address)| (name.clone(), address.to_string()))
+            .collect(),
     }
 }
 
@@ -101,7 +112,7 @@ pub(crate) fn inspected(
             ipv4_address: lease.address.to_string(),
             ipv6_address: String::new(),
         };
-        shown.containers.insert(container_id(task), container);
+        shown.containers.insert(task.id.container_id(), container);
     }
     let mut nodes: Vec<NodeId> = attached.iter().filter_map(|(task, _)| task.node).collect();
     nodes.sort_unstable();
@@ -183,9 +194,6 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
         return Err(ApiError::not_implemented(what));
     }
     let config = request.ipam.config.into_iter().next().unwrap_or_default();
-    if !config.auxiliary_addresses.is_empty() {
-        return Err(ApiError::not_implemented("--aux-address (IPAM.Config.AuxiliaryAddresses)"));
-    }
     let (mtu, encrypted) = driver_options(&request.options)?;
     let spec = NetworkSpec {
         name: request.name,
@@ -193,6 +201,11 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
         subnet: subnet("subnet", &config.subnet)?,
         gateway: gateway(&config.gateway)?,
         ip_range: subnet("ip-range", &config.ip_range)?,
+        aux_addresses: config
+            .auxiliary_addresses
+            .into_iter()
+            .map(aux_address)
+            .collect::<Result<_, _>>()?,
         mtu,
         attachable: request.attachable,
         internal: request.internal,
@@ -289,6 +302,15 @@ fn subnet(what: &str, text: &str) -> Result<Option<IpNetwork>, ApiError> {
         return Err(ApiError::not_implemented(format!("an IPv6 --{what} ({text})")));
     }
     Ok(Some(parsed))
+}
+
+fn aux_address((name, text): (String, String)) -> Result<(String, IpAddr), ApiError> {
+    match text.parse() {
+        Ok(address) => Ok((name, address)),
+        Err(_) => Err(ApiError::bad_request(format!(
+            "invalid network config: invalid auxiliary address `{name}={text}`: write NAME=IP"
+        ))),
+    }
 }
 
 fn gateway(text: &str) -> Result<Option<IpAddr>, ApiError> {

@@ -1,9 +1,11 @@
 //! Nodes.
 
+use jiff::Timestamp;
 use mesh_api as api;
 use mesh_control::model::{Cluster, Node, NodeKeys, NodeSpec, NodeState, NodeStatus, Role};
+use mesh_types::logging::DRIVERS;
 
-use super::{cluster::availability, time, version};
+use super::{cluster::availability, resources::generic, time, version};
 use crate::{ApiError, node_api::Leadership};
 
 /// A node as clients see it.
@@ -30,18 +32,24 @@ pub(crate) fn node(
             addr: node.address.ip().to_string(),
         },
         manager_status: (node.spec.role == Role::Manager).then(|| manager(node, leadership)),
+        // Of one that is away it is old.
+        advice: if node.is_down() { Vec::new() } else { node.description.advice.clone() },
     }
 }
 
-/// A node that is down keeps its tasks until its data path is silent too: then it is lost.
+/// Why a node is as it is, since when, and what becomes of its tasks.
 fn message(status: &NodeStatus) -> String {
-    match (status.state, status.lost) {
-        (NodeState::Down, true) => format!("{} (lost: its tasks are replaced)", status.message),
-        (NodeState::Down, false) => {
-            format!("{} (not lost: its tasks stay where they are)", status.message)
+    let since = status.since_ms.and_then(|ms| i64::try_from(ms / 1000).ok());
+    let since = since.and_then(|seconds| Timestamp::from_second(seconds).ok());
+    let since = since.map(|since| format!(", since {since}")).unwrap_or_default();
+    let tasks = match (status.state, status.lost) {
+        (NodeState::Down | NodeState::Disconnected, true) => " (lost: its tasks are replaced)",
+        (NodeState::Down | NodeState::Disconnected, false) => {
+            " (not lost: its tasks stay where they are)"
         }
-        _ => status.message.clone(),
-    }
+        (NodeState::Ready | NodeState::Unknown, _) => "",
+    };
+    format!("{}{since}{tasks}", status.message)
 }
 
 fn manager(node: &Node, leadership: Option<&Leadership>) -> api::ManagerStatus {
@@ -54,23 +62,29 @@ fn manager(node: &Node, leadership: Option<&Leadership>) -> api::ManagerStatus {
         leader: leadership.is_some_and(|known| known.leader == node.number),
         reachability: reachability.into(),
         addr: node.address.to_string(),
+        no_vote: leadership.is_some_and(|known| !known.voters.contains(&node.number)),
     }
 }
 
 fn description(node: &Node, cluster: Option<&Cluster>) -> api::NodeDescription {
     let about = &node.description;
-    let plugin = api::Map::from([
-        ("Type".to_owned(), "Network".to_owned()),
-        ("Name".to_owned(), "overlay".to_owned()),
-    ]);
+    let drivers = DRIVERS.iter().map(|name| ("Log", *name));
+    let plugins = drivers.chain([("Network", "overlay"), ("Volume", "local")]);
+    let plugins = plugins.map(|(kind, name)| {
+        [("Type", kind), ("Name", name)].map(|(k, v)| (k.to_owned(), v.to_owned())).into()
+    });
     api::NodeDescription {
         hostname: about.hostname.clone(),
         platform: api::Platform { architecture: about.architecture.clone(), os: about.os.clone() },
-        resources: api::Resources { nano_cpus: about.nano_cpus, memory_bytes: about.memory_bytes },
+        resources: api::Resources {
+            nano_cpus: about.nano_cpus,
+            memory_bytes: about.memory_bytes,
+            generic_resources: generic(&about.generic),
+        },
         engine: api::EngineDescription {
             engine_version: about.engine_version.clone(),
             labels: about.engine_labels.clone(),
-            plugins: vec![plugin],
+            plugins: plugins.collect(),
         },
         tls_info: cluster.map(|cluster| tls_info(&about.keys, cluster)).unwrap_or_default(),
     }
@@ -126,12 +140,18 @@ mod tests {
 
     #[test]
     fn what_becomes_of_the_tasks_of_a_silent_node_is_told() {
-        let told = |state, lost| message(&NodeStatus { state, lost, message: "silent".into() });
+        let since_ms = Some(1_795_218_673_250);
+        let status = NodeStatus { message: "silent".into(), ..NodeStatus::default() };
+        let told = |state, lost| message(&NodeStatus { state, lost, ..status.clone() });
         assert_eq!(told(NodeState::Down, true), "silent (lost: its tasks are replaced)");
         assert_eq!(
             told(NodeState::Down, false),
             "silent (not lost: its tasks stay where they are)"
         );
         assert_eq!(told(NodeState::Ready, false), "silent");
+        assert_eq!(
+            message(&NodeStatus { state: NodeState::Disconnected, since_ms, ..status }),
+            "silent, since 2026-11-20T23:51:13Z (not lost: its tasks stay where they are)"
+        );
     }
 }

@@ -1,10 +1,13 @@
 //! What tasks may take and what is kept for them, and how they are spread: between the API's
 //! numbers and the store's.
 
+use std::collections::BTreeMap;
+
 use mesh_api as api;
 use mesh_types::{
     container::Container,
-    resources::{Amount, Limits, Resources},
+    generic::{Generic, Things, is_name},
+    resources::{Amount, Limits, Resources, Stock},
     spec::Spread,
 };
 
@@ -16,7 +19,8 @@ const MEMORY_BYTES_MIN: u64 = 4 << 20;
 
 pub(super) fn resources(sent: Option<&api::ResourceRequirements>) -> Result<Resources, ApiError> {
     let limits = sent.and_then(|sent| sent.limits).unwrap_or_default();
-    let reserved = sent.and_then(|sent| sent.reservations).unwrap_or_default();
+    let reserved = sent.and_then(|sent| sent.reservations.clone()).unwrap_or_default();
+    let kept = amount("Reservations", reserved.nano_cpus, reserved.memory_bytes)?;
     Ok(Resources {
         limits: Limits {
             amount: amount("Limits", limits.nano_cpus, limits.memory_bytes)?,
@@ -25,8 +29,60 @@ pub(super) fn resources(sent: Option<&api::ResourceRequirements>) -> Result<Reso
                 ApiError::bad_request(format!("invalid pids value {pids}: Must be at least 1"))
             })?,
         },
-        reserved: amount("Reservations", reserved.nano_cpus, reserved.memory_bytes)?,
+        reserved: Stock {
+            nano_cpus: kept.nano_cpus,
+            memory_bytes: kept.memory_bytes,
+            generic: wanted(&reserved.generic_resources)?,
+        },
     })
+}
+
+/// How many things of each kind a task wants. Which ones it gets is told later.
+fn wanted(sent: &[api::GenericResource]) -> Result<BTreeMap<String, u64>, ApiError> {
+    let mut all = BTreeMap::new();
+    for resource in sent {
+        let of = resource.discrete_resource_spec.as_ref().filter(|of| is_name(&of.kind));
+        let count = of.and_then(|of| Some((&of.kind, u64::try_from(of.value).ok()?)));
+        let Some((kind, count)) = count else {
+            return Err(ApiError::bad_request(
+                "Reservations: invalid GenericResources: of each kind a service says how many \
+                 things a task needs, in a DiscreteResourceSpec like {\"Kind\": \"gpu\", \
+                 \"Value\": 2}; nodes have names for them",
+            ));
+        };
+        let sum: &mut u64 = all.entry(kind.clone()).or_default();
+        *sum = sum.saturating_add(count);
+    }
+    all.retain(|_, count| *count > 0);
+    Ok(all)
+}
+
+/// What a node has, or what a task got there.
+pub(super) fn generic(all: &Generic) -> Vec<api::GenericResource> {
+    let of_kind = |(kind, things): (&String, &Things)| match things {
+        Things::Count(count) => vec![discrete(kind, *count)],
+        Things::Names(names) => {
+            let named = |value: &String| api::GenericResource {
+                named_resource_spec: Some(api::NamedResource {
+                    kind: kind.clone(),
+                    value: value.clone(),
+                }),
+                discrete_resource_spec: None,
+            };
+            names.iter().map(named).collect()
+        }
+    };
+    all.0.iter().flat_map(of_kind).collect()
+}
+
+fn discrete(kind: &str, count: u64) -> api::GenericResource {
+    let value = signed(count);
+    let of = api::DiscreteResource { kind: kind.to_owned(), value };
+    api::GenericResource { named_resource_spec: None, discrete_resource_spec: Some(of) }
+}
+
+fn signed(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
 }
 
 fn amount(of: &str, nano_cpus: i64, memory_bytes: i64) -> Result<Amount, ApiError> {
@@ -51,7 +107,6 @@ pub(super) fn requirements(
     resources: &Resources,
     container: &Container,
 ) -> Option<api::ResourceRequirements> {
-    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let limits = &resources.limits;
     let limit = api::Limit {
         nano_cpus: signed(limits.amount.nano_cpus),
@@ -61,6 +116,10 @@ pub(super) fn requirements(
     let reservation = api::Reservation {
         nano_cpus: signed(resources.reserved.nano_cpus),
         memory_bytes: signed(resources.reserved.memory_bytes),
+        generic_resources: {
+            let wanted = resources.reserved.generic.iter();
+            wanted.map(|(kind, count)| discrete(kind, *count)).collect()
+        },
     };
     let requirements = api::ResourceRequirements {
         limits: (limit != api::Limit::default()).then_some(limit),
@@ -100,7 +159,7 @@ mod tests {
         let json = r#"{"Limits":{"NanoCPUs":500000000,"MemoryBytes":67108864,"Pids":9},"Reservations":{"MemoryBytes":4194304}}"#;
         let made = sent(json).unwrap();
         assert_eq!(made.limits.pids, 9);
-        assert_eq!(made.reserved, Amount { nano_cpus: 0, memory_bytes: 4 << 20 });
+        assert_eq!(made.reserved, Stock { memory_bytes: 4 << 20, ..Stock::default() });
         assert_eq!(
             serde_json::to_string(&requirements(&made, &Container::default()).unwrap()).unwrap(),
             json
@@ -108,13 +167,37 @@ mod tests {
         for none in ["{}", r#"{"Limits":{},"Reservations":{}}"#, r#"{"Limits":null}"#] {
             let made = sent(none).unwrap();
             assert_eq!(
-                (made, requirements(&made, &Container::default())),
+                (made.clone(), requirements(&made, &Container::default())),
                 (Resources::default(), None),
                 "{none}"
             );
         }
         let over = spread(&preferences(&["node.labels.zone".parse().unwrap()])).unwrap();
         assert_eq!(over[0].label, "zone");
+    }
+
+    #[test]
+    fn a_service_says_how_many_things_and_a_node_which() {
+        let json = r#"{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu","Value":2}}]}}"#;
+        let made = sent(json).unwrap();
+        assert_eq!(made.reserved.count("gpu"), 2);
+        let shown = requirements(&made, &Container::default()).unwrap();
+        assert_eq!(serde_json::to_string(&shown).unwrap(), json);
+        for (spec, of) in [
+            ("NamedResourceSpec", r#"{"Kind":"gpu","Value":"UUID1"}"#),
+            ("DiscreteResourceSpec", r#"{"Kind":"gpu","Value":-1}"#),
+            ("DiscreteResourceSpec", r#"{"Kind":"a b","Value":1}"#),
+        ] {
+            let json = format!(r#"{{"Reservations":{{"GenericResources":[{{"{spec}":{of}}}]}}}}"#);
+            let err = sent(&json).unwrap_err();
+            assert!(err.status == 400 && err.message.contains("how many"), "{}", err.message);
+        }
+        let of_node = generic(&Generic::parse("gpu=UUID1,ssd=4").unwrap());
+        let expected = serde_json::json!([
+            {"NamedResourceSpec": {"Kind": "gpu", "Value": "UUID1"}},
+            {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 4}},
+        ]);
+        assert_eq!(serde_json::to_value(of_node).unwrap(), expected);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use mesh_api as api;
 use mesh_control::{
-    model::{Service, Task},
+    model::{Node, Service, Task},
     store::Store,
 };
 use mesh_types::{
@@ -13,12 +13,14 @@ use mesh_types::{
     task::TaskState,
     template,
 };
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{
+    host, mode,
     task::{desired, task_template},
     time, update, version,
 };
+use crate::held_ports;
 
 /// A service. `defaults` fills in what the user left out; `status` counts its tasks.
 pub(crate) fn service(
@@ -31,6 +33,7 @@ pub(crate) fn service(
     if defaults {
         insert_defaults(&mut spec);
     }
+    let job_status = mode::job_status(store, service);
     api::Service {
         id: service.id.to_string(),
         version: version(&service.meta),
@@ -40,50 +43,76 @@ pub(crate) fn service(
         previous_spec: service.previous_spec.as_deref().map(raw_spec),
         endpoint: endpoint(store, service),
         update_status: service.update.as_ref().map(update::status),
-        service_status: status.then(|| service_status(store, service)),
+        service_status: status.then(|| service_status(store, service, job_status.as_ref())),
+        job_status,
         plain_templates: !service.spec.task.container.templates
             && template::has_any(&service.spec.task),
+        port_warnings: held_ports::known(store, service),
     }
 }
 
-/// The spec as it was sent; made from the model for one that came by another way.
+/// The spec as it was sent, in the form that Docker's engine gives it; made from the model for one
+/// that came by another way.
 pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
     if let Some(raw) = &spec.raw
-        && let Ok(value) = serde_json::from_str(raw)
+        && let Ok(mut value) = serde_json::from_str(raw)
     {
+        normalize(&mut value, spec);
         return value;
     }
-    let mode = match spec.mode {
-        ServiceMode::Replicated { replicas } => api::ServiceMode {
-            replicated: Some(api::ReplicatedMode { replicas: Some(replicas) }),
-            global: None,
-        },
-        ServiceMode::Global => {
-            api::ServiceMode { replicated: None, global: Some(api::GlobalMode {}) }
-        }
-    };
     let made = api::ServiceSpec {
         name: spec.name.clone(),
         labels: spec.labels.clone(),
         task_template: task_template(&spec.task, &spec.networks),
-        mode,
-        update_config: Some(update::config(&spec.update)),
-        rollback_config: Some(update::config(&spec.rollback)),
+        mode: mode::shown(spec.mode),
+        update_config: Some(update::config(&spec.update)).filter(|_| !spec.mode.is_job()),
+        rollback_config: Some(update::config(&spec.rollback)).filter(|_| !spec.mode.is_job()),
         networks: Vec::new(),
-        endpoint_spec: Some(endpoint_spec(spec.endpoint_mode, &spec.ports)),
+        endpoint_spec: Some(endpoint_spec(spec)),
     };
     serde_json::to_value(made).unwrap_or_default()
 }
 
-fn endpoint_spec(mode: EndpointMode, ports: &[PortSpec]) -> api::EndpointSpec {
-    let mode = match mode {
+/// Takes out what says nothing, and fills in what clients read unchecked. Of policies that is what
+/// they came to: an older release took another number of tasks at a time for one left out.
+fn normalize(sent: &mut Value, spec: &ServiceSpec) {
+    api::strip_nulls(sent);
+    sent["Labels"] = json!(spec.labels);
+    for (key, policy) in [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)] {
+        if let Some(sent) = sent.get_mut(key) {
+            let policy = serde_json::to_value(update::config(policy)).unwrap_or_default();
+            let shown = ["Parallelism", "FailureAction", "MaxFailureRatio", "Order"];
+            shown.into_iter().for_each(|key| fill_in(sent, key, &policy[key]));
+        }
+    }
+    if let Some(endpoint) = sent.get_mut("EndpointSpec") {
+        fill_in(endpoint, "Mode", &json!("vip"));
+        let ports = endpoint.get_mut("Ports").and_then(Value::as_array_mut);
+        for port in ports.into_iter().flatten() {
+            fill_in(port, "Protocol", &json!("tcp"));
+            fill_in(port, "PublishMode", &json!("ingress"));
+        }
+    }
+}
+
+/// Sets a field that an object lacks, or that is empty.
+fn fill_in(object: &mut Value, key: &str, value: &Value) {
+    let lacks = |fields: &Map<String, Value>| fields.get(key).is_none_or(|have| *have == "");
+    if let Some(fields) = object.as_object_mut().filter(|fields| lacks(fields)) {
+        fields.insert(key.to_owned(), value.clone());
+    }
+}
+
+fn endpoint_spec(spec: &ServiceSpec) -> api::EndpointSpec {
+    let mode = match spec.endpoint_mode {
         EndpointMode::Vip => "vip",
         EndpointMode::Dnsrr => "dnsrr",
     };
-    api::EndpointSpec { mode: mode.into(), ports: ports.iter().map(port).collect() }
+    let ports = spec.ports.iter().map(port).chain(host::ports(&spec.task.host_ports));
+    api::EndpointSpec { mode: mode.into(), ports: ports.collect() }
 }
 
-fn port(port: &PortSpec) -> api::Port {
+pub(super) fn port(port: &PortSpec) -> api::Port {
     api::Port {
         name: String::new(),
         protocol: port.protocol.to_string(),
@@ -95,7 +124,9 @@ fn port(port: &PortSpec) -> api::Port {
 
 /// `{"Spec":{}}` for a service with neither network nor port, as Docker does.
 fn endpoint(store: &Store, service: &Service) -> api::Endpoint {
-    if service.vips.is_empty() && service.ports.is_empty() && service.spec.networks.is_empty() {
+    let of_hosts = host::ports(&service.spec.task.host_ports);
+    let ports: Vec<_> = service.ports.iter().map(port).chain(of_hosts).collect();
+    if service.vips.is_empty() && ports.is_empty() && service.spec.networks.is_empty() {
         return api::Endpoint::default();
     }
     let virtual_ip = |(network, address): &(NetworkId, IpAddr)| {
@@ -106,29 +137,38 @@ fn endpoint(store: &Store, service: &Service) -> api::Endpoint {
         })
     };
     api::Endpoint {
-        spec: endpoint_spec(service.spec.endpoint_mode, &service.spec.ports),
-        ports: service.ports.iter().map(port).collect(),
+        spec: endpoint_spec(&service.spec),
+        ports,
         virtual_ips: service.vips.iter().filter_map(virtual_ip).collect(),
     }
 }
 
-/// Running of desired tasks. The desired number of a global service is that of its tasks.
-fn service_status(store: &Store, service: &Service) -> api::ServiceStatus {
-    let tasks: Vec<&Task> =
-        store.tasks.values().filter(|task| task.service == service.id).collect();
+/// Running of desired tasks. One on a node that nobody reaches runs for nobody. The desired number
+/// of a global service is that of its tasks; of a global job, those yet to complete.
+fn service_status(
+    store: &Store,
+    service: &Service,
+    job: Option<&api::JobStatus>,
+) -> api::ServiceStatus {
+    let tasks: Vec<&Task> = store.tasks.of(service.id).collect();
     let wanted = |task: &&&Task| desired(task) <= TaskState::Running;
     let count = |n: usize| n as u64;
+    let runs = |task: &&&Task| {
+        let node = task.node.and_then(|node| store.nodes.get(&node));
+        task.status.state == TaskState::Running && node.is_none_or(Node::serves)
+    };
+    let completed =
+        || count(tasks.iter().filter(|t| t.status.state == TaskState::Complete).count());
     api::ServiceStatus {
-        running_tasks: count(
-            tasks.iter().filter(wanted).filter(|t| t.status.state == TaskState::Running).count(),
-        ),
+        running_tasks: count(tasks.iter().filter(wanted).filter(runs).count()),
         desired_tasks: match service.spec.mode {
             ServiceMode::Replicated { replicas } => replicas,
             ServiceMode::Global => count(tasks.iter().filter(wanted).count()),
+            ServiceMode::ReplicatedJob { max_concurrent: 0, completions } => completions,
+            ServiceMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
+            ServiceMode::GlobalJob => job.map_or(0, |job| job.total_tasks - job.completed_tasks),
         },
-        completed_tasks: count(
-            tasks.iter().filter(|t| t.status.state == TaskState::Complete).count(),
-        ),
+        completed_tasks: job.map_or_else(completed, |job| job.completed_tasks),
     }
 }
 
@@ -147,7 +187,12 @@ fn insert_defaults(spec: &mut Value) {
         ("", "RollbackConfig", update),
         ("", "EndpointSpec", json!({ "Mode": "vip" })),
     ];
+    let job = ["ReplicatedJob", "GlobalJob"].iter().any(|mode| spec["Mode"][mode].is_object());
     for (parent, key, default) in defaults {
+        // Clients send back what they got, and a job with these is refused.
+        if job && ["UpdateConfig", "RollbackConfig"].contains(&key) {
+            continue;
+        }
         let Some(fields) = spec.pointer_mut(parent).and_then(Value::as_object_mut) else {
             continue;
         };
@@ -168,6 +213,35 @@ fn insert_defaults(spec: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::convert::spec::service_spec;
+
+    #[test]
+    fn a_spec_comes_back_as_docker_would_give_it() {
+        let shown = |sent: Value| raw_spec(&service_spec(&Store::default(), sent).unwrap());
+        let container = json!({"Image": "nginx", "Env": ["A=1"], "Odd": {"x": [1]}});
+        let mut with_nulls = container.clone();
+        (with_nulls["Mounts"], with_nulls["Privileges"]) = (json!(null), json!({"Seccomp": null}));
+        let sent = json!({
+            "Name": "web", "Labels": null, "TaskTemplate": {"ContainerSpec": with_nulls},
+            "Networks": null, "UpdateConfig": {"Parallelism": 2, "Delay": 7}, "RollbackConfig": {},
+            "EndpointSpec": {"Ports": [{"TargetPort": 80}, {"TargetPort": 5, "Protocol": "udp"}]},
+        });
+        let mut container = container;
+        container["Privileges"] = json!({});
+        let expected = json!({
+            "Name": "web", "Labels": {}, "TaskTemplate": {"ContainerSpec": container},
+            "Mode": {"Replicated": {"Replicas": 1}},
+            "UpdateConfig": {"Parallelism": 2, "Delay": 7, "FailureAction": "pause",
+                "MaxFailureRatio": 0.0, "Order": "stop-first"},
+            "RollbackConfig": {"Parallelism": 0, "FailureAction": "pause", "MaxFailureRatio": 0.0,
+                "Order": "stop-first"},
+            "EndpointSpec": {"Mode": "vip", "Ports": [
+                {"TargetPort": 80, "Protocol": "tcp", "PublishMode": "ingress"},
+                {"TargetPort": 5, "Protocol": "udp", "PublishMode": "ingress"}]},
+        });
+        assert_eq!(shown(sent), expected);
+        assert_eq!(shown(expected.clone()), expected);
+    }
 
     #[test]
     fn defaults_fill_gaps_and_keep_what_is_there() {

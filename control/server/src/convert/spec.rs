@@ -12,14 +12,14 @@ use mesh_types::{
     Protocol,
     container::Container,
     spec::{
-        Constraint, EndpointMode, NetworkAttachment, PortSpec, RestartCondition, RestartPolicy,
-        Runtime, ServiceMode, ServiceSpec, TaskSpec,
+        Constraint, EndpointMode, NetworkAttachment, Platform, PortSpec, RestartCondition,
+        RestartPolicy, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy,
     },
     template,
 };
 use serde_json::{Value, json};
 
-use super::{container, dns, health, log_driver, resources, update};
+use super::{container, dns, health, host, log_driver, mode, network, resources, update};
 use crate::{ApiError, find, keys, request::typed};
 
 /// The container label that chooses the executor.
@@ -28,8 +28,6 @@ const RUNTIME_LABEL: &str = "mesh.runtime";
 /// Where a spec has what is not implemented, and the flags that set it. Any value there but null,
 /// zero, an empty one or the one in the third column is refused.
 const NOT_IMPLEMENTED: &[(&str, &str, &[&str])] = &[
-    ("/TaskTemplate/ContainerSpec/Secrets", "--secret", &[]),
-    ("/TaskTemplate/ContainerSpec/Configs", "--config", &[]),
     ("/TaskTemplate/ContainerSpec/Privileges/CredentialSpec", "--credential-spec", &[]),
     (
         "/TaskTemplate/ContainerSpec/Privileges/SELinuxContext",
@@ -37,7 +35,6 @@ const NOT_IMPLEMENTED: &[(&str, &str, &[&str])] = &[
         &[r#"{"Disable":true}"#],
     ),
     ("/TaskTemplate/ContainerSpec/Isolation", "--isolation", &[r#""default""#]),
-    ("/TaskTemplate/Resources/Reservations/GenericResources", "--generic-resource", &[]),
     ("/TaskTemplate/PluginSpec", "a plugin service", &[]),
     ("/TaskTemplate/NetworkAttachmentSpec", "a network attachment service", &[]),
     ("/TaskTemplate/Runtime", "a task runtime other than container", &[r#""container""#]),
@@ -54,16 +51,17 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
             "mismatched Runtime and *Spec fields: ContainerSpec is missing",
         ));
     };
-    let task = task_spec(container, &spec.task_template)?;
-    let mode = mode(&sent, &spec.mode)?;
-    let targets = if spec.task_template.networks.is_empty() {
+    let mut task = task_spec(container, &spec.task_template)?;
+    let mode = mode::mode(&spec)?;
+    let mut targets = if spec.task_template.networks.is_empty() {
         spec.networks
     } else {
         spec.task_template.networks
     };
+    let mut endpoint = spec.endpoint_spec.unwrap_or_default();
+    host::take(&mut task, &mut targets, &mut endpoint.ports)?;
     let networks =
         targets.into_iter().map(|t| attachment(store, t)).collect::<Result<Vec<_>, _>>()?;
-    let endpoint = spec.endpoint_spec.unwrap_or_default();
     let endpoint_mode = match endpoint.mode.as_str() {
         "" | "vip" => EndpointMode::Vip,
         "dnsrr" => EndpointMode::Dnsrr,
@@ -73,6 +71,7 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
             )));
         }
     };
+    let deadline = update::deadline(&spec.labels, mode)?;
     let update = update::policy("update", spec.update_config.as_ref())?;
     let rollback = update::policy("rollback", spec.rollback_config.as_ref())?;
     let ports = endpoint.ports.iter().map(port).collect::<Result<Vec<_>, _>>()?;
@@ -85,8 +84,8 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
         networks,
         endpoint_mode,
         ports,
-        update,
-        rollback,
+        update: UpdatePolicy { deadline, ..update },
+        rollback: UpdatePolicy { deadline, ..rollback },
         raw: Some(sent.to_string()),
     })
 }
@@ -181,15 +180,27 @@ fn task_spec(
         resources: resources::resources(asked.resources.as_ref())?,
         spread: resources::spread(&placement.preferences)?,
         max_per_node: placement.max_replicas,
+        platforms: match runtime {
+            // What a registry has by that name is not what runs.
+            Runtime::Process => Vec::new(),
+            Runtime::Oci => placement.platforms.into_iter().map(platform).collect(),
+        },
         container: Container {
             // A program of the host has no image whose test could be meant.
             health: health.filter(|health| runtime == Runtime::Oci || health.test != ["NONE"]),
             log: log_driver::log_driver(asked.log_driver.as_ref())?,
             ..of_container
         },
+        host_ports: Vec::new(),
+        host_network: false,
     };
     spec.container.templates = template::has_any(&spec);
     Ok(spec)
+}
+
+fn platform(sent: api::Platform) -> Platform {
+    let api::Platform { architecture, os } = sent;
+    Platform { architecture, os }
 }
 
 fn constraints(sent: &[String]) -> Result<Vec<Constraint>, ApiError> {
@@ -221,24 +232,6 @@ fn restart_policy(sent: Option<&api::RestartPolicy>) -> Result<RestartPolicy, Ap
     })
 }
 
-fn mode(sent: &Value, mode: &api::ServiceMode) -> Result<ServiceMode, ApiError> {
-    for (key, flag) in [("ReplicatedJob", "replicated-job"), ("GlobalJob", "global-job")] {
-        let job = keys::find(sent, &format!("/Mode/{key}"));
-        if job.is_some_and(|job| !job.is_null()) {
-            return Err(ApiError::not_implemented(format!("--mode {flag} (Mode.{key})")));
-        }
-    }
-    match (&mode.replicated, &mode.global) {
-        (Some(_), Some(_)) => {
-            Err(ApiError::bad_request("Mode: both Replicated and Global are set: choose one"))
-        }
-        (None, Some(_)) => Ok(ServiceMode::Global),
-        (replicated, None) => Ok(ServiceMode::Replicated {
-            replicas: replicated.and_then(|mode| mode.replicas).unwrap_or(1),
-        }),
-    }
-}
-
 fn attachment(store: &Store, target: api::NetworkTarget) -> Result<NetworkAttachment, ApiError> {
     let name = &target.target;
     for alias in &target.aliases {
@@ -246,19 +239,18 @@ fn attachment(store: &Store, target: api::NetworkTarget) -> Result<NetworkAttach
     }
     match find::network(store, name) {
         Ok(network) => Ok(NetworkAttachment { network: network.id, aliases: target.aliases }),
-        Err(_) if super::network::PREDEFINED.contains(&name.as_str()) => {
-            Err(ApiError::not_implemented(format!("--network {name}")))
-        }
         // Docker's status for a network of a spec; a plain look-up answers 404.
-        Err(err) if err.status == StatusCode::NOT_FOUND => Err(ApiError::internal(err.message)),
+        Err(err) if err.status == StatusCode::NOT_FOUND => {
+            Err(network::refused(name).unwrap_or_else(|| ApiError::internal(err.message)))
+        }
         Err(err) => Err(err),
     }
 }
 
-fn port(sent: &api::Port) -> Result<PortSpec, ApiError> {
-    if !["", "ingress"].contains(&sent.publish_mode.as_str()) {
-        return Err(ApiError::not_implemented(format!(
-            "--publish mode={} (EndpointSpec.Ports.PublishMode other than ingress)",
+pub(super) fn port(sent: &api::Port) -> Result<PortSpec, ApiError> {
+    if !["", "ingress", "host"].contains(&sent.publish_mode.as_str()) {
+        return Err(ApiError::bad_request(format!(
+            "EndpointSpec: unknown publish mode `{}`: use ingress or host",
             sent.publish_mode
         )));
     }
@@ -292,9 +284,7 @@ fn port(sent: &api::Port) -> Result<PortSpec, ApiError> {
 
 /// Clients count on the number of replicas and on networks' ids being there.
 fn fill_in(sent: &mut Value, mode: ServiceMode, networks: &[NetworkAttachment]) {
-    if let ServiceMode::Replicated { replicas } = mode {
-        sent["Mode"] = json!({ "Replicated": { "Replicas": replicas } });
-    }
+    sent["Mode"] = json!(mode::shown(mode));
     let in_template = sent
         .pointer("/TaskTemplate/Networks")
         .and_then(Value::as_array)
@@ -312,6 +302,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::convert::{service::raw_spec, task::task_template};
 
     /// What the stock CLI sends when no flag is given but the label.
     fn stock() -> Value {
@@ -383,14 +374,16 @@ mod tests {
             ("/TaskTemplate/ContainerSpec/Image", json!(""), 400, "image reference"),
             ("/TaskTemplate/ContainerSpec/Args", json!([]), 400, "needs a command"),
             ("/TaskTemplate/ContainerSpec", json!(null), 400, "mismatched Runtime"),
-            ("/Mode", json!({"ReplicatedJob": {}}), 501, "replicated-job"),
+            ("/Mode", json!({"ReplicatedJob": {}, "Global": {}}), 400, "choose one"),
             ("/Mode", json!({"Replicated": {"Replicas": -1}}), 400, "invalid JSON"),
+            ("/Labels", json!({"mesh.progress-deadline": "10"}), 400, "like 90s"),
+            ("/Labels", json!({"mesh.progress-deadline": "-5s"}), 400, "at least 1s"),
             ("/EndpointSpec/Mode", json!("x"), 400, "--endpoint-mode"),
             (
                 "/EndpointSpec/Ports",
-                json!([{"TargetPort": 80, "PublishMode": "host"}]),
-                501,
-                "mode=host",
+                json!([{"TargetPort": 80, "PublishMode": "node"}]),
+                400,
+                "ingress or host",
             ),
             ("/EndpointSpec/Ports", json!([{"TargetPort": 80, "Protocol": "sctp"}]), 501, "sctp"),
             ("/EndpointSpec/Ports", json!([{"TargetPort": 70000}]), 400, "70000"),
@@ -400,7 +393,8 @@ mod tests {
                 500,
                 "network nosuch not found",
             ),
-            ("/TaskTemplate/Networks", json!([{"Target": "host"}]), 501, "--network host"),
+            ("/TaskTemplate/Networks", json!([{"Target": "none"}]), 501, "--network none"),
+            ("/TaskTemplate/Networks", json!([{"Target": "host", "Aliases": ["a"]}]), 400, "alias"),
             ("/TaskTemplate/RestartPolicy", json!({"Condition": "x"}), 400, "RestartCondition"),
             (
                 "/TaskTemplate/Placement/Constraints",
@@ -440,11 +434,27 @@ mod tests {
         assert_eq!((spec.update.parallelism, spec.update.delay.as_secs()), (0, 2));
         assert_eq!(spec.update.order, UpdateOrder::StartFirst);
         assert_eq!(spec.rollback.on_failure, FailureAction::Continue);
-        assert_eq!((spec.rollback.parallelism, spec.rollback.order), (1, UpdateOrder::StopFirst));
+        assert_eq!((spec.rollback.parallelism, spec.rollback.order), (0, UpdateOrder::StopFirst));
         let keys: Vec<_> = spec.task.constraints.iter().map(|c| (&c.key, c.equal)).collect();
         let label = ConstraintKey::Label("zone".into());
         assert_eq!(keys, [(&ConstraintKey::Role, true), (&label, false)]);
         assert!(service_spec(&Store::default(), stock()).unwrap().task.constraints.is_empty());
+    }
+
+    #[test]
+    fn platforms_are_those_of_an_image_that_runs() {
+        let mut sent = stock();
+        let platforms = json!([{"Architecture": "arm64", "OS": "linux"}, {"OS": "linux"}]);
+        sent["TaskTemplate"]["Placement"]["Platforms"] = platforms.clone();
+        assert_eq!(service_spec(&Store::default(), sent.clone()).unwrap().task.platforms, []);
+        sent["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({});
+        let spec = service_spec(&Store::default(), sent).unwrap();
+        let of =
+            |architecture: &str| Platform { architecture: architecture.into(), os: "linux".into() };
+        assert_eq!(spec.task.platforms, [of("arm64"), of("")]);
+        assert_eq!(raw_spec(&spec)["TaskTemplate"]["Placement"]["Platforms"], platforms);
+        let of_task = serde_json::to_value(task_template(&spec.task, &[])).unwrap();
+        assert_eq!(of_task["Placement"]["Platforms"], platforms);
     }
 
     #[test]

@@ -2,24 +2,25 @@
 
 use mesh_api as api;
 use mesh_control::{
-    model::{Network, Task},
+    model::{Network, Task, UpdateState},
     store::Store,
 };
 use mesh_types::{
-    spec::{DnsSpec, NetworkAttachment, RestartCondition, TaskSpec},
+    spec::{DnsSpec, NetworkAttachment, Platform, RestartCondition, TaskSpec},
     task::TaskState,
 };
 
-use super::{
-    container, health, log_driver,
-    network::{container_id, ipam_config},
-    resources, time, version,
-};
+use super::{container, health, host, log_driver, network::ipam_config, resources, time, version};
 
-/// Whether a task was made from its service's current spec. Clients that wait for an update count
-/// these alone.
+/// Whether a task is as its service's current spec wants it. Clients that wait for an update count
+/// these alone, and a rollback keeps those that never changed.
 pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
-    store.services.get(&task.service).is_some_and(|s| s.spec_version == task.spec_version)
+    // The stock CLI goes by the least advanced task of a job's slot. It would wait for ever for one
+    // that was given up on a lost node.
+    let given_up = task.iteration.is_some()
+        && task.desired > TaskState::Running
+        && !task.status.state.is_final();
+    !given_up && store.services.get(&task.service).is_some_and(|service| !service.outdates(task))
 }
 
 /// How far a task is to go, in Docker's words. Here what ended counts in its place until another is
@@ -27,6 +28,16 @@ pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
 pub(crate) fn desired(task: &Task) -> TaskState {
     let least = if task.status.state.is_final() { TaskState::Shutdown } else { TaskState::Ready };
     task.desired.max(least)
+}
+
+/// The same as clients see it: a job's task is meant to complete.
+pub(crate) fn goal(task: &Task) -> TaskState {
+    match (task.iteration, desired(task), task.status.state) {
+        (Some(_), TaskState::Running, _) | (Some(_), TaskState::Shutdown, TaskState::Complete) => {
+            TaskState::Complete
+        }
+        (_, desired, _) => desired,
+    }
 }
 
 /// A task.
@@ -41,18 +52,20 @@ pub(crate) fn task(store: &Store, task: &Task) -> api::Task {
         service_id: task.service.to_string(),
         slot: task.slot,
         node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
-        status: status(task),
-        desired_state: desired(task).name().into(),
+        status: status(store, task),
+        desired_state: goal(task).name().into(),
+        job_iteration: task.iteration.map(|index| api::Version { index }),
         networks_attachments: attachments(store, task),
+        generic_resources: resources::generic(&task.generic),
     }
 }
 
 /// Once a task has run its container is known, while it runs with a process id.
-fn status(task: &Task) -> api::TaskStatus {
+fn status(store: &Store, task: &Task) -> api::TaskStatus {
     let status = &task.status;
     let container =
         (status.pid.is_some() || status.exit_code.is_some()).then(|| api::ContainerStatus {
-            container_id: container_id(task),
+            container_id: task.id.container_id(),
             pid: status.pid.unwrap_or_default(),
             exit_code: status.exit_code.unwrap_or_default(),
         });
@@ -60,9 +73,30 @@ fn status(task: &Task) -> api::TaskStatus {
         timestamp: time(status.since_ms),
         state: status.state.name().into(),
         message: status.message.clone(),
-        err: status.err.clone(),
+        err: error(store, task),
         container_status: container,
-        port_status: api::Map::new(),
+        attempts_spent: mesh_control::leader::attempts_spent(task),
+        port_status: api::PortStatus { ports: host::ports(&task.host_ports).collect() },
+    }
+}
+
+/// A task's error, with what only managers know of it: `service ps` has no other column for that.
+fn error(store: &Store, task: &Task) -> String {
+    let status = &task.status;
+    let waits =
+        status.state == TaskState::Ready && status.err.is_empty() && store.tasks.waits(task);
+    let err = if waits { "waits for the last task to end" } else { &status.err };
+    let Some(service) = store.services.get(&task.service) else { return err.to_owned() };
+    let Some(failure) = service.paused_by(task) else { return err.to_owned() };
+    let what = match service.update.as_ref().map(|update| update.state) {
+        Some(UpdateState::RollbackPaused) => "rollback",
+        _ => "update",
+    };
+    match (failure.overdue, err) {
+        (true, "") => format!("{what} paused: deadline missed"),
+        (true, _) => format!("{what} paused: deadline missed: {err}"),
+        (false, "") => format!("{what} paused: ended too early"),
+        (false, _) => format!("{what} paused: {err}"),
     }
 }
 
@@ -98,6 +132,11 @@ fn network_ref(network: &Network) -> api::NetworkRef {
     }
 }
 
+fn platform(of_image: &Platform) -> api::Platform {
+    let Platform { architecture, os } = of_image.clone();
+    api::Platform { architecture, os }
+}
+
 /// What a task runs, from the model: the task's own, which may be older than its service's.
 pub(crate) fn task_template(spec: &TaskSpec, networks: &[NetworkAttachment]) -> api::TaskTemplate {
     let nanos =
@@ -111,6 +150,7 @@ pub(crate) fn task_template(spec: &TaskSpec, networks: &[NetworkAttachment]) -> 
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
         preferences: resources::preferences(&spec.spread),
         max_replicas: spec.max_per_node,
+        platforms: spec.platforms.iter().map(platform).collect(),
     };
     api::TaskTemplate {
         container_spec: Some(api::ContainerSpec {
@@ -145,6 +185,7 @@ pub(crate) fn task_template(spec: &TaskSpec, networks: &[NetworkAttachment]) -> 
                 target: attachment.network.to_string(),
                 aliases: attachment.aliases.clone(),
             })
+            .chain(host::target(spec))
             .collect(),
         force_update: spec.force_update,
         runtime: "container".into(),

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use mesh_api as api;
 use mesh_control::model::UpdateStatus;
-use mesh_types::spec::{FailureAction, UpdateOrder, UpdatePolicy};
+use mesh_types::spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy};
 
 use super::time;
 use crate::ApiError;
 
 /// `UpdateConfig` or `RollbackConfig`; `which` begins the flags that set it. What is left out has
-/// Swarm's default; as there, a monitor of zero does too.
+/// Swarm's default; as there, a monitor of zero does too. A policy that does not say how many tasks
+/// at a time means all, since Go's clients leave no zero out.
 pub(crate) fn policy(
     which: &str,
     sent: Option<&api::UpdateConfig>,
@@ -47,14 +48,30 @@ pub(crate) fn policy(
         return Err(invalid("max-failure-ratio", format!("{ratio} is not between 0 and 1")));
     }
     Ok(UpdatePolicy {
-        parallelism: sent.parallelism.unwrap_or(default.parallelism),
+        parallelism: sent.parallelism.unwrap_or(0),
         delay: duration("delay", sent.delay, default.delay)?,
         on_failure,
         monitor: duration("monitor", sent.monitor.filter(|nanos| *nanos != 0), default.monitor)?,
         // In range: the ratio was checked.
         max_failure_ppm: (ratio * 1e6).round() as u32,
         order,
+        deadline: None,
     })
+}
+
+/// The progress deadline of updates and rollbacks. It is a label of the service, because Docker's
+/// clients drop the fields that they do not know.
+pub(super) fn deadline(labels: &api::Map, mode: ServiceMode) -> Result<Option<Duration>, ApiError> {
+    const LABEL: &str = "mesh.progress-deadline";
+    let Some(text) = labels.get(LABEL) else { return Ok(None) };
+    let invalid = |why| ApiError::bad_request(format!("invalid label {LABEL}={text}: {why}"));
+    if mode.is_job() {
+        return Err(invalid("jobs have no rolling updates: leave it out"));
+    }
+    match text.parse::<jiff::SignedDuration>() {
+        Ok(time) if time.as_secs() >= 1 => Ok(Some(time.unsigned_abs())),
+        _ => Err(invalid("use a duration of at least 1s, like 90s or 10m")),
+    }
 }
 
 /// A policy as clients see it.
@@ -117,9 +134,8 @@ mod tests {
     fn what_is_left_out_is_swarms_default() {
         assert_eq!(policy("update", None), Ok(UpdatePolicy::default()));
         let empty = api::UpdateConfig { monitor: Some(0), ..api::UpdateConfig::default() };
-        assert_eq!(policy("update", Some(&empty)), Ok(UpdatePolicy::default()));
-        let all = api::UpdateConfig { parallelism: Some(0), ..api::UpdateConfig::default() };
-        assert_eq!(policy("update", Some(&all)).unwrap().parallelism, 0);
+        let all = UpdatePolicy { parallelism: 0, ..UpdatePolicy::default() };
+        assert_eq!(policy("update", Some(&empty)), Ok(all));
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! What happened on this node alone: to its containers. It is known here, whatever the node's role,
-//! and to nobody else.
+//! What happened on this node alone: to its containers and images. It is known here, whatever the
+//! node's role, and to nobody else.
 
 use std::{
     collections::VecDeque,
@@ -8,7 +8,10 @@ use std::{
 
 use jiff::Timestamp;
 use mesh_api as api;
+use mesh_image::{Action, Event, Store as Images};
 use tokio::sync::watch;
+
+use crate::images::labels;
 
 /// So many are remembered.
 const KEPT: usize = 1024;
@@ -57,6 +60,17 @@ impl LocalEvents {
         self.next.send_modify(|next| *next += 1);
     }
 
+    /// Tells from now on what happens to these images.
+    pub fn hear_of(self: &Arc<Self>, images: &Images) {
+        let events = Arc::clone(self);
+        images.listen(move |event| {
+            let (id, name) = image(&event);
+            let mut attributes = labels(event.config);
+            attributes.insert("name".to_owned(), name);
+            events.tell("image", event.action.name(), id, attributes);
+        });
+    }
+
     /// All that is remembered, the oldest first.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<api::Event>> {
@@ -80,6 +94,16 @@ impl LocalEvents {
         let oldest = *self.next.borrow() - history.len() as u64;
         let skip = place.checked_sub(oldest).ok_or(oldest.saturating_sub(place))?;
         Ok(history.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX)).cloned().collect())
+    }
+}
+
+/// What Docker calls the image of an event: its id, and its name.
+fn image(event: &Event<'_>) -> (String, String) {
+    match (event.action, event.name) {
+        // What comes and goes has the name that was asked for.
+        (Action::Pull | Action::Push, Some(name)) => (name.to_string(), name.familiar_name()),
+        (_, Some(name)) => (event.id.to_string(), name.to_string()),
+        (_, None) => (event.id.to_string(), event.id.to_string()),
     }
 }
 

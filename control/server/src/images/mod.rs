@@ -12,7 +12,7 @@ use axum::{
 };
 use jiff::Timestamp;
 use mesh_api as api;
-use mesh_image::{Credentials, Image, Reference, RemoveError, Removed, StoreError};
+use mesh_image::{Config, Credentials, Image, Reference, RemoveError, Removed, StoreError};
 use serde_json::{Value, json};
 
 pub(super) use self::stream::{create, get, load};
@@ -42,8 +42,8 @@ fn created(image: &Image) -> Option<Timestamp> {
     image.config.oci.created().as_ref()?.parse().ok()
 }
 
-fn labels(image: &Image) -> api::Map {
-    let config = image.config.oci.config().as_ref();
+pub(super) fn labels(config: &Config) -> api::Map {
+    let config = config.oci.config().as_ref();
     let labels = config.and_then(|config| config.labels().clone()).unwrap_or_default();
     labels.into_iter().collect()
 }
@@ -57,7 +57,7 @@ pub(super) fn summary(image: &Image) -> api::ImageSummary {
         created: created(image).map_or(0, Timestamp::as_second),
         size: image.size,
         shared_size: -1,
-        labels: labels(image),
+        labels: labels(&image.config),
         containers: -1,
     }
 }
@@ -114,7 +114,7 @@ pub(super) async fn list(
             && until_ms.is_none_or(|until| is_older(image, until))
             && before.is_none_or(|before| made < before)
             && since.is_none_or(|since| made > since)
-            && filters.labels("label", &labels(image))
+            && filters.labels("label", &labels(&image.config))
     });
     let mut shown: Vec<_> = images.iter().map(summary).collect();
     if filters.values("reference").is_some() {
@@ -147,12 +147,17 @@ fn is_older(image: &Image, until_ms: u64) -> bool {
 
 /// Whether a name is as a pattern wants it: with its tag, or its last parts alone.
 fn is_like(name: &str, pattern: &str) -> bool {
+    forms(name).iter().any(|whole| matches(whole.as_bytes(), pattern.as_bytes()))
+}
+
+/// A name as it is, without its digest, and without its tag.
+pub(super) fn forms(name: &str) -> [&str; 3] {
     let (path, _) = name.split_once('@').unwrap_or((name, ""));
     let repository = match path.rsplit_once(':') {
         Some((repository, tag)) if !tag.contains('/') => repository,
         _ => path,
     };
-    [name, path, repository].iter().any(|whole| matches(whole.as_bytes(), pattern.as_bytes()))
+    [name, path, repository]
 }
 
 /// `*` and `?` stand for anything but a slash.
@@ -193,7 +198,6 @@ pub(super) async fn one(
         }
         Some((name, "history")) => Ok(Json(history(&find(&node_api, name)?)).into_response()),
         Some((name, "get")) => stream::save(node_api, &[name.to_owned()], &params, &headers).await,
-        None if path == "search" => Err(ApiError::not_implemented("`docker search`")),
         _ => Err(ApiError::not_found("page not found")),
     }
 }
@@ -326,10 +330,11 @@ pub(super) async fn prune(
     before.retain(|image| {
         (all || image.repo_tags.is_empty())
             && until_ms.is_none_or(|until| is_older(image, until))
-            && filters.labels("label", &labels(image))
-            && filters.no_labels("label!", &labels(image))
+            && filters.labels("label", &labels(&image.config))
+            && filters.no_labels("label!", &labels(&image.config))
     });
-    for image in before {
+    let uses = images.uses();
+    for image in before.iter().filter(|image| !uses.contains_key(&image.id)) {
         match images.remove(&image.id.to_string(), true).await {
             Ok(removed) => gone.extend(removed.into_iter().map(deleted)),
             // In use, or gone by now.
@@ -338,6 +343,8 @@ pub(super) async fn prune(
         }
     }
     let space_reclaimed = size.saturating_sub(unpacked(&images.list()));
+    let about = api::Map::from([("reclaimed".to_owned(), space_reclaimed.to_string())]);
+    node_api.local_events().tell("image", "prune", String::new(), about);
     let images_deleted = (!gone.is_empty()).then_some(gone);
     Ok(Json(api::ImagesPruned { images_deleted, space_reclaimed }))
 }

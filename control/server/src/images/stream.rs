@@ -18,7 +18,7 @@ use mesh_image::{
 };
 use serde_json::{Value, json};
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{mpsc, oneshot, watch},
     time::sleep,
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -106,7 +106,8 @@ fn news(before: &Progress, now: &Progress, words: Words) -> Vec<Value> {
 }
 
 /// Does something that takes long, and tells how far it is. What fails before there is anything to
-/// tell has a status of its own. Nobody listens any more: it is given up.
+/// tell has a status of its own. Who reads slowly misses steps, and holds up nothing: others may
+/// wait for the same image. Nobody listens any more: it is given up.
 async fn told(
     first: Value,
     mut progress: watch::Receiver<Progress>,
@@ -114,37 +115,44 @@ async fn told(
     work: impl Future<Output = Result<Vec<Value>, ApiError>> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let mut work = Box::pin(work);
-    let mut done = tokio::select! {
+    let early = tokio::select! {
         done = &mut work => Some(Ok(done?)),
         Ok(()) = progress.changed() => None,
     };
     let (sender, receiver) = mpsc::channel(AHEAD);
     tokio::spawn(async move {
+        let (end, mut ended) = oneshot::channel();
+        let work = async move {
+            let done = match early {
+                Some(done) => done,
+                None => work.await,
+            };
+            let _ = end.send(done.unwrap_or_else(|error: ApiError| vec![failed(&error)]));
+        };
         let tell = async {
             sender.send(line(&first)).await?;
-            let mut before = Progress::default();
+            let (mut before, mut last) = (Progress::default(), None);
             loop {
                 let now = progress.borrow_and_update().clone();
                 for new in news(&before, &now, words) {
                     sender.send(line(&new)).await?;
                 }
                 before = now;
-                if let Some(done) = done.take() {
-                    let last = done.unwrap_or_else(|error: ApiError| vec![failed(&error)]);
+                if let Some(last) = last {
                     for last in last {
                         sender.send(line(&last)).await?;
                     }
                     return Ok::<_, mpsc::error::SendError<_>>(());
                 }
                 tokio::select! {
-                    result = &mut work => done = Some(result),
+                    Ok(said) = &mut ended => last = Some(said),
                     () = sleep(LINES_EVERY) => {}
                 }
             }
         };
         tokio::select! {
             () = sender.closed() => {}
-            _ = tell => {}
+            _ = async { tokio::join!(work, tell) } => {}
         }
     });
     Ok(lines(receiver))
@@ -164,7 +172,8 @@ pub(in super::super) async fn create(
     params: Params,
 ) -> Result<Response, ApiError> {
     if !params.text("fromSrc").is_empty() {
-        return Err(ApiError::not_implemented("`docker import` (fromSrc)"));
+        let message = "docker import is not implemented by mesh: `docker load` takes whole images";
+        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
     }
     let image = params.text("fromImage").trim_end_matches(':');
     let name = match params.text("tag") {
@@ -392,5 +401,24 @@ mod tests {
         assert_eq!(news(&before, &now, pulled), [line]);
         assert_eq!(news(&Progress::default(), &now, pushed).len(), 2);
         assert_eq!(news(&now, &now, pushed), Vec::<Value>::new());
+    }
+    /// Of many layers, so that the lines that wait for the client are soon too many.
+    #[tokio::test]
+    async fn who_does_not_read_holds_up_nothing() {
+        let (show, progress) = watch::channel(Progress::default());
+        let (end, ended) = oneshot::channel();
+        let work = async move {
+            let layer = LayerProgress { digest: Digest::of(b""), state: LayerState::Waiting };
+            show.send_replace(Progress { layers: vec![layer; 4 * AHEAD] });
+            sleep(LINES_EVERY).await;
+            end.send(()).unwrap();
+            Ok(vec![json!("the last")])
+        };
+        let answer = told(json!("the first"), progress, pulled, work).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(10), ended).await.unwrap().unwrap();
+        let said = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+        let said = String::from_utf8(said.to_vec()).unwrap();
+        assert_eq!(said.lines().count(), 2 + 4 * AHEAD, "{said}");
+        assert!(said.ends_with("\"the last\"\r\n"), "{said}");
     }
 }

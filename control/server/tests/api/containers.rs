@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use mesh_api::MountPoint;
 use mesh_control::{store::Store, stream::assignments};
+use mesh_image::{Config, Digest, Image};
 use mesh_server::{
     ApiError,
     containers::{Container, Containers, End, Program},
@@ -49,7 +51,16 @@ impl Containers for OfStore {
                     env: vec!["A=1".into()],
                     ..Program::default()
                 },
-                image: None,
+                image: Some(image()),
+                mounts: vec![MountPoint {
+                    kind: "volume".into(),
+                    name: "data".into(),
+                    source: "/volumes/data".into(),
+                    destination: "/data".into(),
+                    rw: true,
+                    ..MountPoint::default()
+                }],
+                log: None,
                 interfaces: Vec::new(),
                 health: None,
                 netns: None,
@@ -160,16 +171,41 @@ impl Containers for OfStore {
     }
 }
 
+/// One that says what it listens on, and how it wants to be tested.
+fn image() -> Image {
+    let config = json!({
+        "architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": []},
+        "config": {
+            "ExposedPorts": {"9000/tcp": {}, "53/udp": {}},
+            "Healthcheck": {"Test": ["CMD", "true"], "Interval": 5_000_000_000_u64, "Retries": 2},
+        },
+    });
+    Image {
+        id: Digest::of(b"image"),
+        config: Config::parse(config.to_string()).unwrap().into(),
+        repo_tags: Vec::new(),
+        repo_digests: Vec::new(),
+        size: 0,
+        layer_sizes: Vec::new(),
+        layers: Vec::new(),
+    }
+}
+
 /// A manager with one running task, whose container has this id.
 async fn with_one(name: &str) -> (Server, String) {
     let server = Server::manager(name).await;
     server.post("/services/create", web("web")).await;
+    let id = running(&server).await;
+    (server, id)
+}
+
+/// The id of the container of `web.1`, once it runs.
+async fn running(server: &Server) -> String {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     loop {
         let (_, task) = server.get("/tasks/web.1").await;
         if task["Status"]["State"] == "running" {
-            let id = task["Status"]["ContainerStatus"]["ContainerID"].as_str().unwrap().to_owned();
-            return (server, id);
+            return task["Status"]["ContainerStatus"]["ContainerID"].as_str().unwrap().to_owned();
         }
         assert!(tokio::time::Instant::now() < deadline, "{task}");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -197,6 +233,26 @@ async fn ids_and_names_agree_with_the_tasks() {
     assert_eq!(of("%7B%22name%22%3A%5B%22%5Eweb%22%5D%7D").await, (200, 1));
     assert_eq!(of("%7B%22status%22%3A%5B%22exited%22%5D%7D").await, (200, 0));
     assert_eq!(of("%7B%22status%22%3A%5B%22odd%22%5D%7D").await.0, 400);
+}
+
+#[tokio::test]
+async fn images_and_services_say_together_what_a_container_has() {
+    let server = Server::manager("told").await;
+    let mut spec = web("web");
+    spec["EndpointSpec"]["Ports"] =
+        json!([{"TargetPort": 80, "PublishedPort": 8080}, {"TargetPort": 80}]);
+    let (status, answer) = server.post("/services/create", spec).await;
+    assert_eq!(status, 201, "{answer}");
+    let id = running(&server).await;
+    let (_, listed) = server.get("/containers/json").await;
+    let port = |number: u16, kind: &str| json!({"PrivatePort": number, "Type": kind});
+    assert_eq!(listed[0]["Ports"], json!([port(53, "udp"), port(80, "tcp"), port(9000, "tcp")]));
+    let (_, found) = server.get(&format!("/containers/{id}/json")).await;
+    let check = json!({"Test": ["CMD", "true"], "Interval": 5_000_000_000_u64, "Retries": 2});
+    assert_eq!(found["Config"]["Healthcheck"], check);
+    let ports = json!({"53/udp": {}, "80/tcp": {}, "9000/tcp": {}});
+    assert_eq!(found["Config"]["ExposedPorts"], ports);
+    assert_eq!(found["Mounts"][0]["Source"], "/volumes/data");
 }
 
 #[tokio::test]
@@ -283,16 +339,20 @@ async fn the_stock_cli_looks_into_containers() {
     assert_eq!(cli.ok(&format!("start {id}")).await, id, "it runs");
     assert_eq!(cli.ok("container prune -f").await, "Total reclaimed space: 0B");
     assert_eq!(cli.ok(&format!("port {id}")).await, "");
+    assert_eq!(cli.ok("plugin ls -q").await, "");
     let top = cli.ok(&format!("top {id} -eo pid,comm")).await;
     assert_eq!(top.lines().count(), 2, "{top}");
     let format = "{{.MemUsage}}|{{.NetIO}}|{{.PIDs}}";
     let stats = cli.ok(&format!("stats --no-stream --format {format} {id}")).await;
     assert_eq!(stats, "2MiB / 4MiB|1kB / 2kB|5");
+    let disk = cli.ok("system df --format {{.Type}}|{{.TotalCount}}|{{.Active}}").await;
+    assert!(disk.contains("Containers|1|1"), "{disk}");
     for (line, named) in [
         (format!("rename {id} x"), "docker rename is not implemented by mesh"),
         (format!("pause {id}"), "docker pause is not implemented by mesh"),
         (format!("update --memory 64m {id}"), "docker update is not implemented by mesh"),
         (format!("diff {id}"), "docker diff is not implemented by mesh"),
+        ("search nginx".to_owned(), "docker search is not implemented by mesh"),
         (format!("commit {id}"), "docker commit is not implemented by mesh"),
         (format!("cp {id}:/etc/hosts -"), "docker cp is not implemented by mesh"),
         (format!("cp /etc/hosts {id}:/x"), "docker cp is not implemented by mesh"),

@@ -13,7 +13,10 @@ use bytes::Bytes;
 use mesh_control::{
     command::{Command, InitCluster, NewNode, NodeReport, Outcome, Proposal, TaskChange},
     events::{EventLog, Number},
-    model::{CaRotation, NodeDescription, NodeSpec, NodeState, NodeStatus, Role},
+    model::{
+        CaRotation, Cluster, ClusterSpec, ExternalCa, NodeDescription, NodeState, NodeStatus, Role,
+        UnlockKey,
+    },
     store::Store,
 };
 use mesh_image::{Registry, RegistryConfig, Store as Images};
@@ -23,7 +26,8 @@ use mesh_server::{
     events::{Feed, LocalEvents},
     node_api::{
         Counter, EngineFacts, ExecInput, ExecOutput, ExecRequest, ExecSession, InitRequest,
-        JoinRequest, JoinTokens, Leadership, LocalState, Membership, NodeStats, SwarmState,
+        JoinRequest, JoinTokens, KnownManager, Leadership, LocalState, Membership, NextRoot,
+        NodeStats, RestoreRequest, SwarmState,
     },
 };
 use mesh_types::{
@@ -48,6 +52,9 @@ struct State {
     role: Role,
     next_id: u128,
     no_leader: bool,
+    /// Its leader goes once it has done something.
+    last_command: bool,
+    silent: bool,
 }
 
 #[derive(Debug)]
@@ -72,7 +79,9 @@ impl Fake {
     pub(crate) fn at(dir: &Path) -> Self {
         let registry = Registry::new(&RegistryConfig::default()).unwrap();
         let images = Images::open(&dir.join("images")).unwrap();
-        Self(Mutex::default(), Events::default(), registry, OwnVolumes::default(), images)
+        let events = Events::default();
+        events.local.hear_of(&images);
+        Self(Mutex::default(), events, registry, OwnVolumes::default(), images)
     }
 }
 
@@ -119,6 +128,7 @@ impl State {
                 _ if service.removing => 0,
                 ServiceMode::Replicated { replicas } => replicas,
                 ServiceMode::Global => 1,
+                ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => 0,
             };
             for task in self.store.tasks.values().filter(|task| task.service == service.id) {
                 let slot = task.slot.unwrap_or(1);
@@ -215,6 +225,16 @@ impl Fake {
         self.lock().no_leader = no_leader;
     }
 
+    /// Loses its leader when the next command is carried out.
+    pub(crate) fn lose_leader_after_command(&self) {
+        self.lock().last_command = true;
+    }
+
+    /// Its node answers no question about its data plane any more.
+    pub(crate) fn fall_silent(&self) {
+        self.lock().silent = true;
+    }
+
     fn check(state: &State) -> Result<(), ApiError> {
         match (&state.me, state.role, state.no_leader) {
             (None, ..) => Err(ApiError::not_in_swarm()),
@@ -234,6 +254,7 @@ fn description() -> NodeDescription {
         nano_cpus: 2_000_000_000,
         memory_bytes: 1 << 30,
         engine_labels: [("disk".to_owned(), "ssd".to_owned())].into(),
+        held_ports: [("22/tcp".to_owned(), "sshd".to_owned())].into(),
         ..NodeDescription::default()
     }
 }
@@ -264,14 +285,20 @@ impl NodeApi for Fake {
             hostname: "m1".into(),
             kernel: "6.1".into(),
             operating_system: "Debian".into(),
+            os_version: "12".into(),
             architecture: "x86_64".into(),
             cpus: 2,
             memory_bytes: 1 << 30,
             state_dir: "/var/lib/mesh".into(),
             advice: Vec::new(),
-            tasks_running: 0,
+            security: vec!["name=apparmor".into()],
             can_limit: [true, true, false],
             cgroup_version: 1,
+            cluster: ClusterSpec::default(),
+            labels: description().engine_labels,
+            log_driver: "local".into(),
+            registry_mirrors: vec!["https://mirror.test".into()],
+            insecure_registries: vec!["10.0.0.0/8".into(), "reg.test:5000".into()],
         };
         let swarm = match state.me {
             None => SwarmState::Inactive,
@@ -291,7 +318,28 @@ impl NodeApi for Fake {
         let state = self.lock();
         Self::check(&state).ok()?;
         let reachable = BTreeSet::from([NodeNumber::MIN]);
-        Some(Leadership { leader: NodeNumber::MIN, reachable })
+        Some(Leadership { voters: reachable.clone(), leader: NodeNumber::MIN, reachable })
+    }
+
+    fn recall(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError> {
+        let state = self.lock();
+        match Self::check(&state) {
+            Err(_) if state.no_leader => {}
+            checked => checked?,
+        }
+        f(&state.store);
+        Ok(())
+    }
+
+    fn managers(&self) -> Vec<KnownManager> {
+        let state = self.lock();
+        let own = state.me.map(|node| KnownManager {
+            node,
+            name: "m1".into(),
+            address: ([192, 0, 2, 11], 2377).into(),
+            answers: true,
+        });
+        own.into_iter().collect()
     }
 
     async fn metrics(&self) -> String {
@@ -309,28 +357,44 @@ impl NodeApi for Fake {
         Ok(())
     }
 
-    async fn rotate_ca(&self, forced: u64) -> Result<(), ApiError> {
-        let rotation = CaRotation {
+    async fn next_root(
+        &self,
+        cluster: &Cluster,
+        root: NextRoot,
+        _: &mut Vec<ExternalCa>,
+    ) -> Result<Option<CaRotation>, ApiError> {
+        Ok((!matches!(root, NextRoot::Same)).then(|| CaRotation {
             id: [1; 32],
             cert_pem: "another certificate".into(),
             key_pem: "another key".into(),
             cross_pem: "signed by the old one".into(),
-            replaces: self
-                .lock()
-                .store
-                .cluster
-                .as_ref()
-                .map(|c| c.ca_cert_pem.clone())
-                .unwrap_or_default(),
+            replaces: cluster.ca_cert_pem.clone(),
             started_ms: 0,
-        };
-        self.propose(Command::RotateCa { forced, rotation: Box::new(rotation) }).await.map(drop)
+        }))
+    }
+
+    async fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
+        self.propose(Command::SetUnlockKey(key)).await.map(drop)
+    }
+
+    async fn unlock(&self, _: UnlockKey) -> Result<(), ApiError> {
+        Err(ApiError::not_locked())
+    }
+
+    async fn backup(&self) -> Result<Vec<u8>, ApiError> {
+        Err(ApiError::internal("this node has no disk"))
+    }
+
+    async fn restore(&self, _: RestoreRequest) -> Result<NodeId, ApiError> {
+        Err(ApiError::internal("this node has no disk"))
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
         let mut state = self.lock();
         Self::check(&state)?;
-        state.apply(command)
+        let outcome = state.apply(command);
+        state.no_leader = state.last_command;
+        outcome
     }
 
     fn fresh_id(&self) -> u128 {
@@ -344,27 +408,18 @@ impl NodeApi for Fake {
         }
         let (cluster, ingress, node) = (state.fresh(), state.fresh(), state.fresh());
         let id = NodeId::from_bits(node);
+        let address = ([192, 0, 2, 11], 2377).into();
+        let mut first =
+            NewNode { description: description(), ..NewNode::example(id, Role::Manager, address) };
+        first.spec.availability = request.availability;
         state.apply(Command::Init(Box::new(InitCluster {
             id: ClusterId::from_bits(cluster),
             spec: request.spec,
             ca_cert_pem: "no certificate".into(),
             ca_key_pem: "no key".into(),
-            worker_secret: [1; 16],
-            manager_secret: [2; 16],
-            gossip_key: [3; 32],
             ingress: NetworkId::from_bits(ingress),
             ingress_encrypted: mesh_control::ENCRYPTED_BY_DEFAULT,
-            first: NewNode {
-                id,
-                spec: NodeSpec {
-                    role: Role::Manager,
-                    availability: request.availability,
-                    ..NodeSpec::default()
-                },
-                description: description(),
-                address: ([192, 0, 2, 11], 2377).into(),
-                vtep: [192, 0, 2, 11].into(),
-            },
+            ..InitCluster::example(first)
         })))?;
         let ready = NodeReport {
             id,
@@ -413,13 +468,15 @@ impl NodeApi for Fake {
         })
     }
 
-    /// `cat` echoes; anything else says its name on both streams and exits with 3.
+    /// `cat` echoes; `no…` is the reason why it cannot be run; anything else says its name on both
+    /// streams and exits with 3.
     async fn task_exec(&self, _: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError> {
-        if request.argv[0] == "nosuch" {
-            return Err(ApiError::bad_request("nosuch: no such file or directory"));
-        }
         let (input, mut received) = mpsc::channel(4);
         let (send, output) = mpsc::channel(4);
+        if request.argv[0].starts_with("no") {
+            let _ = send.try_send(ExecOutput::Failed(request.argv.join(" ")));
+            return Ok(ExecSession { input, output });
+        }
         tokio::spawn(async move {
             if request.argv[0] == "cat" {
                 while let Some(ExecInput::Stdin(bytes)) = received.recv().await {
@@ -457,8 +514,10 @@ impl NodeApi for Fake {
                 };
                 LogsOutput::Lines(of.filter(|_| wanted(stderr)).map(line).collect())
             };
-            let _ = send.send(told(1, false, b"one\n")).await;
-            let _ = send.send(told(2, true, b"two\n")).await;
+            if request.tail != Some(0) {
+                let _ = send.send(told(1, false, b"one\n")).await;
+                let _ = send.send(told(2, true, b"two\n")).await;
+            }
             let _ = send.send(LogsOutput::Now).await;
             if request.follow {
                 let _ = send.send(told(3, false, b"three\n")).await;
@@ -504,16 +563,22 @@ impl NodeApi for Fake {
             state: PathState::Silent("large packets are lost".into()),
         };
         let (backend, mtu) = ("user".to_owned(), Mtu::new(1408).ok());
-        Ok(PathsResponse { backend, address: None, mtu, paths: vec![path] })
+        let advice = vec!["a firewall drops it: let it pass".to_owned()];
+        Ok(PathsResponse { backend, address: None, mtu, paths: vec![path], advice })
     }
 
     async fn node_stats(&self, _: Option<NodeId>) -> Result<NodeStats, ApiError> {
+        if self.lock().silent {
+            std::future::pending::<()>().await;
+        }
         let node = self.lock().me.ok_or_else(ApiError::not_in_swarm)?;
         let counter = |name: &str, value, is_drop| Counter { name: name.into(), value, is_drop };
         Ok(NodeStats {
             node,
             hostname: "m1".into(),
             counters: vec![counter("forwarded", 42, false), counter("source_guard", 7, true)],
+            applied: None,
+            held_ports: [("22/tcp".to_owned(), "sshd".to_owned())].into(),
         })
     }
 }

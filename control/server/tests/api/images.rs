@@ -82,6 +82,50 @@ async fn images_are_loaded_shown_named_and_removed() {
     assert_eq!(pruned["ImagesDeleted"][1], json!({"Deleted": id}), "{pruned}");
 }
 
+/// What was told of images until now that passes the filters: the action, and the image's name.
+async fn told(server: &Server, filters: &str) -> Vec<String> {
+    let now = jiff::Timestamp::now().as_nanosecond();
+    let until = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
+    let path = format!("/events?until={until}&filters={filters}").replace('"', "%22");
+    let answer = http::send(&server.dir, "GET", &path, "", Vec::new()).await;
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    let events = answer.text();
+    let events = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let shown = events.map(|event| {
+        assert_eq!((&event["Type"], &event["scope"]), (&json!("image"), &json!("local")));
+        let (action, about) = (&event["Action"], &event["Actor"]["Attributes"]);
+        assert!(about["tier"] == "web" || action == "prune", "{event}");
+        let name = about["name"].as_str().unwrap_or_default();
+        let name = if name.starts_with("sha256:") { "ID" } else { name };
+        format!("{} {name}", action.as_str().unwrap())
+    });
+    shown.collect()
+}
+
+#[tokio::test]
+async fn what_happens_to_images_is_told() {
+    let server = Server::start("images-told");
+    load(&server, archive(&["web:1"])).await;
+    server.json("POST", "/images/web:1/tag?repo=a.test:5000/b&tag=2", None).await;
+    http::send(&server.dir, "GET", "/images/web:1/get", "", Vec::new()).await;
+    server.json("DELETE", "/images/web:1", None).await;
+    server.json("POST", "/images/prune?filters={%22dangling%22:{%22false%22:true}}", None).await;
+    let all = [
+        "load ID",
+        "tag a.test:5000/b:2",
+        "save ID",
+        "untag web:1",
+        "untag a.test:5000/b:2",
+        "delete ID",
+        "prune ",
+    ];
+    assert_eq!(told(&server, "{}").await, all);
+    assert_eq!(told(&server, r#"{"type":["image"],"event":["tag"]}"#).await, all[1..2]);
+    assert_eq!(told(&server, r#"{"image":["web"]}"#).await, all[3..4]);
+    assert_eq!(told(&server, r#"{"image":["a.test:5000/b"]}"#).await, [all[1], all[4]]);
+    assert!(told(&server, r#"{"type":["container"]}"#).await.is_empty());
+}
+
 #[tokio::test]
 async fn an_archive_has_every_byte_of_its_images() {
     let (from, to) = (Server::start("images-from"), Server::start("images-to"));
@@ -107,7 +151,7 @@ async fn what_is_wrong_with_images_is_said() {
         ("POST", "/images/nosuch/push?tag=1", 404, "An image does not exist locally"),
         ("POST", "/images/create?fromImage=Web&tag=1", 400, "invalid reference format"),
         ("POST", "/images/create?fromImage=web", 501, "--all-tags"),
-        ("POST", "/images/create?fromSrc=-", 501, "docker import"),
+        ("POST", "/images/create?fromSrc=-", 501, "mesh: `docker load` takes"),
     ] {
         let (was, answer) = server.json(method, path, None).await;
         assert_eq!(was, status, "{method} {path}: {answer}");

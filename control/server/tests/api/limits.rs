@@ -65,6 +65,10 @@ async fn every_route_keeps_its_rule() {
         "/images/load",
         "/images/{*image}",
         "/build/prune",
+        "/build",
+        "/build/cancel",
+        "/session",
+        "/grpc",
         "/swarm/leave",
         "/networks/prune",
         "/containers/prune",
@@ -78,20 +82,66 @@ async fn every_route_keeps_its_rule() {
         "/containers/{id}/rename",
         "/containers/{id}/pause",
         "/containers/{id}/unpause",
+        "/containers/{id}/checkpoints",
         "/commit",
         "/exec/{id}/resize",
         "/volumes/prune",
+        "/plugins/{*name}",
         "/mesh/gossip-key/rotate",
         "/mesh/network-keys/rotate",
+        "/mesh/swarm/restore",
     ];
     assert_eq!(taken, known);
     for method in ["PUT", "PATCH", "CONNECT", "TRACE", "OPTIONS"] {
         for rule in rules() {
             let (status, _) = manager.json(method, &path(rule.path), None).await;
-            assert!([404, 400].contains(&status), "{method} {}: {status}", rule.path);
+            assert!([404, 400, 501].contains(&status), "{method} {}: {status}", rule.path);
         }
     }
     assert_eq!(manager.get("/swarm").await.1, before);
+}
+
+#[tokio::test]
+async fn what_docker_has_and_mesh_has_not_is_refused_by_name() {
+    let server = Server::manager("refused").await;
+    for (method, path, command) in [
+        ("POST", "/build", "docker build"),
+        ("POST", "/session", "docker build"),
+        ("GET", "/images/search?term=x", "docker search"),
+        ("GET", "/plugins/privileges?remote=a/b", "docker plugin"),
+        ("POST", "/plugins/a/b:1/enable", "docker plugin"),
+        ("DELETE", "/plugins/a/b", "docker plugin"),
+        ("GET", "/containers/x/checkpoints", "docker checkpoint"),
+        ("DELETE", "/containers/x/checkpoints/one", "docker checkpoint"),
+    ] {
+        let (status, answer) = server.json(method, path, None).await;
+        let words = format!("{command} is not implemented by mesh: ");
+        assert_eq!(status, 501, "{method} {path}: {answer}");
+        assert!(message(&answer).starts_with(&words), "{method} {path}: {answer}");
+    }
+    assert_eq!(server.get("/plugins").await, (200, json!([])));
+    // Else `docker inspect` would stop there.
+    assert_eq!(server.get("/plugins/a/b/json").await.0, 404);
+    assert_eq!(server.get("/swarm/unlockkey").await, (200, json!({"UnlockKey": ""})));
+    let (status, answer) = server.post("/swarm/unlock", json!({"UnlockKey": "x"})).await;
+    assert_eq!((status, message(&answer)), (409, "swarm is not locked"));
+}
+
+/// More than any buffer holds: who is refused before all is sent must still read the answer.
+#[tokio::test]
+async fn a_refusal_lets_the_client_say_all_first() {
+    let server = Server::start("large");
+    for (method, path, status) in [
+        ("POST", "/build", 501),
+        ("PUT", "/containers/x/archive", 404),
+        ("POST", "/services/create", 503),
+        ("POST", "/swarm/init", 413),
+        ("POST", "/v1.99/swarm/init", 400),
+    ] {
+        let large = vec![b' '; 24 << 20];
+        let answer = http::send(&server.dir, method, path, "application/x-tar", large).await;
+        assert_eq!(answer.status, status, "{path}: {}", answer.text());
+    }
 }
 
 /// Sends bytes, and reads all that comes until the other side closes.

@@ -80,15 +80,17 @@ async fn who_follows_gets_each_line_once_and_the_end() {
     let server = Server::two("logs-follow").await;
     let (_, tasks) = server.get("/tasks").await;
     // The stand-in breaks the stream off again and again: it is taken up where it was.
-    let path = format!("/tasks/{}/logs?stdout=1&follow=1", tasks[0]["ID"].as_str().unwrap());
-    let told = server.logs(&path);
+    let path = format!("/tasks/{}/logs?follow=1", tasks[0]["ID"].as_str().unwrap());
+    let (all, new) = (format!("{path}&stdout=1"), format!("{path}&stderr=1&tail=0"));
+    let told = async { tokio::join!(server.logs(&all), server.logs(&new)) };
     let removed = async {
         tokio::time::sleep(Duration::from_millis(1200)).await;
         server.json("DELETE", "/services/web", None).await
     };
     let both = async { tokio::join!(told, removed) };
-    let (told, _) = tokio::time::timeout(Duration::from_secs(10), both).await.unwrap();
-    assert_eq!(told, [(1, "one\n".to_owned()), (1, "three\n".to_owned())]);
+    let ((all, new), _) = tokio::time::timeout(Duration::from_secs(10), both).await.unwrap();
+    assert_eq!(all, [(1, "one\n".to_owned()), (1, "three\n".to_owned())]);
+    assert_eq!(new, [], "what was there was not asked for");
 }
 
 #[tokio::test]

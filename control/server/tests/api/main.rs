@@ -10,12 +10,21 @@ mod http;
 mod images;
 mod limits;
 mod logs;
+mod networks;
+mod secrets;
 mod stock;
+mod tasks;
 mod volumes;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use fake::Fake;
+use mesh_control::{
+    command::{Command, NewNode, NodeReport},
+    model::{NodeState, NodeStatus, Role},
+};
+use mesh_server::NodeApi;
+use mesh_types::NodeId;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 
@@ -127,13 +136,38 @@ async fn paths_go_with_every_known_version() {
     let (status, answer) = server.get("/v1.99/info").await;
     let words = "client version 1.99 is too new. Maximum supported API version is 1.51";
     assert_eq!((status, message(&answer)), (400, words));
-    let old = http::send(&server.dir, "GET", "/v1.12/info", "", Vec::new()).await;
-    assert_eq!(old.status, 400);
-    assert!(old.header("content-type").starts_with("text/plain"));
-    assert!(String::from_utf8_lossy(&old.body).contains("Minimum supported API version is 1.24"));
+    for path in ["/v1.12/info", "/v1/info"] {
+        let old = http::send(&server.dir, "GET", path, "", Vec::new()).await;
+        assert_eq!(old.status, 400, "{path}");
+        assert!(old.header("content-type").starts_with("text/plain"));
+        assert!(old.text().contains("Minimum supported API version is 1.24"), "{path}");
+    }
     for (method, path) in [("GET", "/nosuch"), ("DELETE", "/info"), ("PUT", "/v1.51/services")] {
         let (status, answer) = server.json(method, path, None).await;
         assert_eq!((status, message(&answer)), (404, "page not found"), "{method} {path}");
+    }
+}
+
+/// An image's name, given for a container's.
+#[tokio::test]
+async fn names_with_slashes_are_unknown_names() {
+    let server = Server::start("slashes");
+    server.post("/swarm/init", json!({})).await;
+    for (method, path, said) in [
+        ("GET", "/v1.51/containers/a/b/json?size=1", "No such container: a/b"),
+        ("GET", "/containers/a/b/c/logs?stdout=1", "No such container: a/b/c"),
+        ("POST", "/containers/library/nginx/exec", "No such container: library/nginx"),
+        ("POST", "/containers/a/b/stop", "No such container: a/b"),
+        ("DELETE", "/containers/a/b", "No such container: a/b"),
+        ("GET", "/services/a/b", "service a/b not found"),
+        ("GET", "/networks/a/b", "network a/b not found"),
+        ("GET", "/volumes/a/b", "get a/b: no such volume"),
+        ("GET", "/containers/a/b/nosuch", "page not found"),
+        ("PUT", "/services/a/b", "page not found"),
+    ] {
+        let body = (method == "POST").then(|| json!({"Cmd": ["ls"]}));
+        let (status, answer) = server.json(method, path, body).await;
+        assert_eq!((status, message(&answer)), (404, said), "{method} {path}");
     }
 }
 
@@ -148,6 +182,7 @@ async fn a_node_outside_says_what_to_do() {
     assert_eq!(server.get("/networks").await, (200, json!([])));
     let overlay = json!({"Name": "app", "Driver": "overlay"});
     assert_eq!(server.post("/networks/create", overlay).await.0, 403);
+    assert_eq!(server.post("/networks/prune", json!({})).await.0, 200);
     let (status, answer) = server.post("/swarm/leave", json!({})).await;
     assert_eq!((status, message(&answer)), (503, "This node is not part of a swarm"));
     let (_, info) = server.get("/info").await;
@@ -155,6 +190,17 @@ async fn a_node_outside_says_what_to_do() {
         "ControlAvailable": false, "Error": "", "RemoteManagers": null});
     assert_eq!(info["Swarm"], swarm);
     assert_eq!(server.get("/mesh/status").await.1["State"], "inactive");
+}
+
+#[tokio::test]
+async fn a_node_shows_its_settings() {
+    let (_, info) = Server::start("settings").get("/info").await;
+    assert_eq!((&info["LoggingDriver"], &info["Labels"]), (&json!("local"), &json!(["disk=ssd"])));
+    let registries = &info["RegistryConfig"];
+    let networks = json!(["::1/128", "127.0.0.0/8", "10.0.0.0/8"]);
+    assert_eq!(registries["InsecureRegistryCIDRs"], networks);
+    assert_eq!(registries["IndexConfigs"]["reg.test:5000"]["Secure"], false);
+    assert_eq!(registries["Mirrors"], json!(["https://mirror.test"]));
 }
 
 #[tokio::test]
@@ -173,6 +219,10 @@ async fn joining_takes_the_right_token() {
     assert_eq!(status, 503);
     assert!(message(&answer).contains("Worker nodes can't be used to view"));
     assert_eq!(server.get("/networks").await, (200, json!([])));
+    assert_eq!(server.post("/networks/prune", json!({})).await.0, 200);
+    let overlay = json!({"Name": "app", "Driver": "overlay"});
+    let (status, answer) = server.post("/networks/create", overlay).await;
+    assert!(status == 403 && message(&answer).contains("from a manager node"), "{answer}");
     assert_eq!(server.post("/swarm/leave", json!({})).await.0, 200);
 }
 
@@ -188,6 +238,7 @@ async fn a_cluster_without_leader_says_so() {
     let (status, info) = server.get("/info").await;
     assert_eq!((status, &info["Swarm"]["LocalNodeState"]), (200, &json!("active")));
     assert!(info["Swarm"]["Error"].as_str().unwrap().contains("does not have a leader"));
+    assert_eq!(server.get("/mesh/network-paths").await.0, 200, "`doctor network` needs it");
     server.fake.set_leaderless(false);
     assert_eq!(server.get("/services").await, (200, json!([])));
 }
@@ -204,7 +255,8 @@ async fn bad_bodies_are_refused_before_they_matter() {
         assert!(answer.text().contains("invalid JSON: "), "{body}: {}", answer.text());
     }
     let answer = send("application/json", Vec::new()).await;
-    assert!(answer.text().contains("got EOF while reading request body"));
+    // Nothing is a spec without fields.
+    assert!(answer.status == 400 && answer.text().contains("ContainerSpec is missing"));
     let answer = send("text/plain", b"{}".to_vec()).await;
     assert_eq!(answer.status, 400);
     assert!(answer.text().contains("unsupported Content-Type header (text/plain)"));
@@ -260,6 +312,15 @@ async fn services_run_through_their_life() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
+    let (_, service) = server.get("/services/web").await;
+    let index = &service["Version"]["Index"];
+    for (key, value) in [("Name", json!("other")), ("Mode", json!({"Global": {}}))] {
+        let mut spec = service["Spec"].clone();
+        spec[key] = value;
+        let path = format!("/services/{id}/update?version={index}&rollback=none");
+        let (status, answer) = server.post(&path, spec).await;
+        assert!(status == 501 && message(&answer).contains("Unimplemented"), "{key}: {answer}");
+    }
     assert_eq!(server.json("DELETE", "/services/web", None).await.0, 200);
     let (status, answer) = server.json("DELETE", "/services/nosuch", None).await;
     assert_eq!((status, message(&answer)), (404, "service nosuch not found"));
@@ -312,21 +373,6 @@ async fn what_can_never_run_is_refused_before_anything_changes() {
 }
 
 #[tokio::test]
-async fn there_are_no_secrets_and_no_configs() {
-    let server = Server::manager("secrets").await;
-    for kind in ["secrets", "configs"] {
-        assert_eq!(server.get(&format!("/{kind}")).await, (200, json!([])));
-        let big = json!({"Name": "a", "Data": "A".repeat(1_400_000)});
-        let (status, answer) = server.post(&format!("/{kind}/create"), big).await;
-        assert!(status == 501 && message(&answer).contains("--env"), "{status} {answer}");
-        for method in ["GET", "DELETE"] {
-            let (status, answer) = server.json(method, &format!("/{kind}/a"), None).await;
-            assert!(status == 501 && message(&answer).contains("--env"), "{status} {answer}");
-        }
-    }
-}
-
-#[tokio::test]
 async fn tasks_are_filtered_by_the_server() {
     let server = Server::manager("tasks").await;
     server.post("/services/create", web("a")).await;
@@ -361,9 +407,46 @@ async fn tasks_are_filtered_by_the_server() {
     assert_eq!((status, message(&answer)), (404, "service nosuch not found"));
     let (status, answer) = tasks(json!({"desired-state": ["x"]})).await;
     assert_eq!((status, message(&answer)), (500, "Invalid desired-state filter: 'x'"));
+    assert_eq!(tasks(json!({"desired-state": ["running"]})).await.1, all);
+    assert_eq!(tasks(json!({"desired-state": ["pending", "orphaned"]})).await, (200, json!([])));
+    // The labels are the service's, not the container's.
+    assert_eq!(tasks(json!({"label": ["tier=front"]})).await.1, all);
+    assert_eq!(tasks(json!({"label": ["mesh.runtime"]})).await.1, json!([]));
     assert_eq!(tasks(json!({"bogus": ["x"]})).await.0, 400);
     let (status, task) = server.get("/tasks/a.1").await;
     assert_eq!((status, &task["ID"]), (200, &of_a[0]["ID"]));
+}
+
+#[tokio::test]
+async fn tasks_that_a_rollback_keeps_are_up_to_date() {
+    let server = Server::manager("kept").await;
+    let converged = async || {
+        let wanted = "%7B%22_up-to-date%22:[%22true%22],%22desired-state%22:[%22running%22]%7D";
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
+        loop {
+            let (_, tasks) = server.get(&format!("/tasks?filters={wanted}")).await;
+            let running = |task: &&Value| task["Status"]["State"] == "running";
+            if tasks.as_array().unwrap().iter().filter(running).count() == 2 {
+                break;
+            }
+            assert!(tokio::time::Instant::now() < deadline, "{tasks}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let mut spec = web("a");
+    spec["Mode"]["Replicated"]["Replicas"] = json!(2);
+    spec["UpdateConfig"] = json!({"Parallelism": 1});
+    server.post("/services/create", spec.clone()).await;
+    converged().await;
+    // The first new task waits for a node, thus the second old one stays.
+    spec["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.hostname==nosuch"]);
+    for query in ["", "&rollback=previous"] {
+        let (_, service) = server.get("/services/a").await;
+        let version = &service["Version"]["Index"];
+        let path = format!("/services/a/update?version={version}{query}");
+        assert_eq!(server.post(&path, spec.clone()).await.0, 200);
+    }
+    converged().await;
 }
 
 #[tokio::test]
@@ -402,6 +485,12 @@ async fn networks_are_leased_shown_and_protected() {
     let (status, answer) = create(json!({"Name": "x", "Driver": "weave"})).await;
     assert_eq!((status, message(&answer)), (404, "plugin \"weave\" not found"));
 
+    for (filter, count) in [("name%22:%5B%22^a.p$", 1), ("name%22:%5B%22^pp", 0)] {
+        let path = format!("/networks?filters=%7B%22{filter}%22%5D%7D").replace('^', "%5E");
+        let (_, found) = server.get(&path).await;
+        assert_eq!(found.as_array().map(Vec::len), Some(count), "{filter}");
+    }
+    assert_eq!(server.get("/networks/APP").await.1["Id"], created["Id"]);
     let (_, network) = server.get("/networks/app?verbose=true").await;
     assert_eq!(network["Id"], created["Id"]);
     assert_eq!(network["Scope"], "swarm");
@@ -428,6 +517,10 @@ async fn networks_are_leased_shown_and_protected() {
     assert_eq!(message(&answer), "bridge is a pre-defined network and cannot be removed");
     let (status, answer) = server.get("/networks/nosuch").await;
     assert_eq!((status, message(&answer)), (404, "network nosuch not found"));
+    assert_eq!(server.get("/networks/host").await.1["Driver"], "host");
+    let (status, answer) = server.get("/networks/none?scope=swarm").await;
+    let said = "--network none is not implemented by mesh: let it join";
+    assert!(status == 501 && message(&answer).starts_with(said), "{answer}");
 }
 
 #[tokio::test]
@@ -442,14 +535,25 @@ async fn encrypted_paths_are_told_with_what_is_wrong() {
     assert_eq!(path["Reason"], "large packets are lost");
     assert_eq!((&path["MTU"], &path["ProbedMTU"]), (&json!(1300), &json!(1408)));
     assert_eq!((&path["Cipher"], &path["ReplayDrops"]), (&json!("aes-256-gcm"), &json!(1)));
+    assert_eq!(node["Advice"], json!(["a firewall drops it: let it pass"]));
     let (_, unprobed) = server.get("/mesh/network-paths").await;
     assert_eq!(unprobed["Nodes"][0]["Paths"][0]["ProbedMTU"], 0);
+
+    // Who left is no peer any more, though the others still try.
+    let id = NodeId::from_bits(77);
+    let new = NewNode::example(id, Role::Worker, ([192, 0, 2, 77], 7946).into());
+    server.fake.propose(Command::AddNode(Box::new(new))).await.unwrap();
+    let left = NodeReport { id, status: Some(NodeStatus::left()), description: None };
+    server.fake.propose(Command::ReportNodes(vec![left])).await.unwrap();
+    let (_, told) = server.get("/mesh/network-paths").await;
+    let nodes = told["Nodes"].as_array().unwrap();
+    assert!(nodes.len() == 1 && nodes[0]["Paths"] == json!([]), "{told}");
 
     let (_, info) = server.get("/info").await;
     let expected = json!({"Backend": "user", "Cipher": "aes-256-gcm", "Epoch": 0, "MTU": 1408});
     assert_eq!(info["Encryption"], expected);
-    let option = "name=overlay-encryption,profile=aes-256-gcm by user backend; epoch 0; MTU 1408";
-    assert_eq!(info["SecurityOptions"], json!([option]));
+    let option = "name=overlay-encryption,profile=aes-256-gcm by a process of meshd; MTU 1408";
+    assert_eq!(info["SecurityOptions"], json!(["name=apparmor", option]));
 
     let (_, swarm) = server.get("/swarm").await;
     let mut spec = swarm["Spec"].clone();
@@ -477,6 +581,12 @@ async fn nodes_and_tokens_change_by_version() {
     assert_eq!(server.post(&update, spec("manager")).await.0, 200);
     let (_, node) = server.get("/nodes/m1").await;
     assert_eq!(node["Description"]["Engine"]["Labels"], json!({"disk": "ssd"}));
+    for (filter, found) in [("label", "disk"), ("node.label", "a"), ("label", "a")] {
+        let path = format!("/nodes?filters=%7B%22{filter}%22:%5B%22{found}%22%5D%7D");
+        let (_, nodes) = server.get(&path).await;
+        let count = usize::from((filter, found) != ("label", "a"));
+        assert_eq!(nodes.as_array().map(Vec::len), Some(count), "{filter}={found}");
+    }
     assert_eq!(node["Description"]["Platform"], json!({"Architecture": "x86_64", "OS": "linux"}));
     assert_eq!(node["Spec"], spec("manager"));
 
@@ -499,12 +609,19 @@ async fn exec_carries_streams_and_status() {
         assert!(tokio::time::Instant::now() < deadline);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+    let (status, answer) = server.get("/tasks/web").await;
+    let said = "`web` is a service: name a task, like `web.1`";
+    assert_eq!((status, message(&answer)), (404, said));
     let path = "/mesh/task/web.1/exec";
     let frames = http::exec(&server.dir, path, json!({"Cmd": ["cat"]}), &[b"hello", b""]).await;
     assert_eq!(frames, [(1, b"hello".to_vec()), (4, 0i32.to_be_bytes().to_vec())]);
     let frames = http::exec(&server.dir, path, json!({"Cmd": ["id", "-u"]}), &[]).await;
     let text = b"id -u\n".to_vec();
     assert_eq!(frames, [(1, text.clone()), (2, text), (4, 3i32.to_be_bytes().to_vec())]);
+    for (why, status) in [("no such file", 127_i32), ("no permission", 126)] {
+        let frames = http::exec(&server.dir, path, json!({"Cmd": [why]}), &[]).await;
+        assert_eq!(frames, [(3, why.into()), (4, status.to_be_bytes().to_vec())]);
+    }
     let (status, _) = server.post(path, json!({"Cmd": ["id"]})).await;
     assert_eq!(status, 400, "without an upgrade");
     assert_eq!(server.post(path, json!({"Cmd": []})).await.0, 400);
@@ -539,4 +656,69 @@ async fn metrics_are_served_past_silent_clients() {
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
     assert!(answer.contains("openmetrics-text") && answer.ends_with("# EOF\n"), "{answer}");
     serve.abort();
+}
+
+/// A service on a port that a program of the node has.
+fn on_a_held_port() -> Value {
+    let mut spec = web("web");
+    let port = |published| json!({"Protocol": "tcp", "TargetPort": 80, "PublishedPort": published});
+    spec["EndpointSpec"]["Ports"] = json!([port(22), port(8080)]);
+    spec
+}
+
+/// A program of a node had a port first: who publishes it is told, and whoever looks later.
+#[tokio::test]
+async fn ports_of_programs_are_named() {
+    let server = Server::manager("held").await;
+    let (status, created) = server.post("/services/create", on_a_held_port()).await;
+    assert_eq!(status, 201, "{created}");
+    let told = created["Warnings"][0].as_str().unwrap();
+    assert!(["sshd", "22/tcp", "m1"].iter().all(|word| told.contains(word)), "{told}");
+    assert!(!told.contains("8080") && told.contains("nor anywhere else"), "{told}");
+    let (_, seen) = server.get("/services/web").await;
+    assert_eq!(seen["PortWarnings"], created["Warnings"]);
+    let (_, other) = server.post("/services/create", web("other")).await;
+    assert_eq!(other["Warnings"], Value::Null);
+}
+
+/// Whether a service answers elsewhere depends on the nodes that are up.
+#[tokio::test]
+async fn ports_that_other_nodes_have_free_are_told_apart() {
+    let server = Server::manager("free").await;
+    server.post("/services/create", on_a_held_port()).await;
+    let id = NodeId::from_bits(7);
+    let node = NewNode::example(id, Role::Worker, ([192, 0, 2, 12], 2377).into());
+    server.fake.propose(Command::AddNode(Box::new(node))).await.unwrap();
+    for (state, words) in
+        [(NodeState::Ready, "but on other nodes"), (NodeState::Down, "nor anywhere else")]
+    {
+        let status = Some(NodeStatus { state, ..NodeStatus::default() });
+        let report = NodeReport { id, status, description: None };
+        server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
+        let (_, seen) = server.get("/services/web").await;
+        assert!(seen["PortWarnings"][0].as_str().unwrap().contains(words), "{seen}");
+    }
+}
+
+/// Whoever is told of an error tries again, and is refused then.
+#[tokio::test]
+async fn an_update_that_was_done_is_no_error() {
+    let server = Server::manager("done").await;
+    server.post("/services/create", web("web")).await;
+    let (_, mut service) = server.get("/services/web").await;
+    service["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(3);
+    let path = format!("/services/web/update?version={}", service["Version"]["Index"]);
+    server.fake.lose_leader_after_command();
+    let (status, answer) = server.post(&path, service["Spec"].take()).await;
+    assert_eq!(status, 200, "{answer}");
+}
+
+/// What it told before is said at once, or nearly so.
+#[tokio::test]
+async fn nobody_waits_long_for_a_silent_node() {
+    let server = Server::manager("silent").await;
+    server.fake.fall_silent();
+    let create = server.post("/services/create", on_a_held_port());
+    let (_, created) = tokio::time::timeout(Duration::from_millis(2900), create).await.unwrap();
+    assert!(created["Warnings"][0].as_str().unwrap().contains("sshd"), "{created}");
 }

@@ -92,7 +92,12 @@ async fn swarm_and_node_verbs() {
     assert!(docker.ok("node promote m1").await.contains("is already a manager"));
     let version = docker.ok("version").await;
     assert!(version.contains("1.51 (minimum version 1.24)"), "{version}");
-    assert!(docker.ok("info").await.contains("Managers: 1"));
+    assert!(!version.contains("1970"), "{version}");
+    let info = docker.ok("info").await;
+    for told in ["Managers: 1", "Storage Driver: overlay2", "Volume: local", "Network: overlay"] {
+        assert!(info.contains(told), "{told}: {info}");
+    }
+    assert!(info.contains("Log: json-file local none journald"), "{info}");
     assert!(docker.fails("swarm leave").await.contains("--force"));
     docker.ok("swarm leave --force").await;
 }
@@ -208,11 +213,10 @@ async fn service_verbs() {
     for (flags, word) in [
         ("--mount type=volume,source=a,target=/a", "--mount"),
         ("--limit-memory 1M", "at least 4MiB"),
-        ("--generic-resource gpu=1", "--generic-resource"),
         ("--constraint node.mood==good", "node.mood"),
         ("--health-cmd true --health-interval 1us", "cannot be less than"),
-        ("--mode replicated-job", "replicated-job"),
-        ("--publish mode=host,target=80", "mode=host"),
+        ("--mode replicated-job --replicas 10001", "too many"),
+        ("--network host --publish 80:80", "cannot be forwarded"),
         ("--user nobody", "--user"),
     ] {
         let line = format!("service create -d --name no {flags} {PROCESS} host true");
@@ -272,4 +276,18 @@ async fn a_minority_says_that_it_has_no_leader() {
     assert!(each < std::time::Duration::from_secs(5), "{each:?} each");
     server.fake.set_leaderless(false);
     assert_eq!(docker.ok("service ls -q").await.lines().count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scaling_a_service_of_another_client_replaces_no_task() {
+    if !installed().await {
+        return;
+    }
+    let server = Server::manager("stock-tag").await;
+    let template = serde_json::json!({"ContainerSpec": {"Image": "nginx"}});
+    let spec = serde_json::json!({"Name": "web", "TaskTemplate": template});
+    assert_eq!(server.post("/services/create", spec).await.0, 201);
+    Cli(&server).ok("service scale -d web=2").await;
+    let (_, service) = server.get("/services/web").await;
+    assert!(service["UpdateStatus"].is_null(), "{service}");
 }

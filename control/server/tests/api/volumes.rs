@@ -31,6 +31,7 @@ async fn volumes_come_and_go_outside_of_a_cluster_too() {
     std::fs::write(format!("{mountpoint}/rows"), [0; 100]).unwrap();
     let (_, disk) = server.get("/system/df").await;
     let volumes = disk["Volumes"].as_array().unwrap();
+    assert_eq!((volumes.len(), &disk["Daemon"][0]["Name"]), (2, &json!("raft")), "{disk}");
     let data = volumes.iter().find(|volume| volume["Name"] == "data").unwrap();
     assert_eq!(data["UsageData"], json!({"Size": 100, "RefCount": 0}));
 

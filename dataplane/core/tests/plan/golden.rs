@@ -1,5 +1,7 @@
 //! What typical changes come to, operation by operation.
 
+use mesh_dataplane::Answers;
+
 use super::*;
 
 fn text(ops: &[Op]) -> String {
@@ -58,6 +60,14 @@ fn golden_changes() {
         "change link mv0000000002\nchange CONFIG\nchange ENDPOINTS[2]\nchange ENDPOINTS[4]\n\
          change PORTS[mv0000000002]\n"
     );
+    // A program had the port first.
+    assert_eq!(
+        diff(&|world| {
+            let sshd = (Answers::Nowhere, "sshd".to_owned());
+            world.programs.insert((Protocol::Tcp, 8001), sshd);
+        }),
+        "change PUBLISHED[8001/tcp]\n"
+    );
     assert_eq!(
         diff(&|world| world.mtu = 9000),
         "change link mesh-vxlan\nchange link mv0000000001\nchange link mv0000000002\n\
@@ -79,6 +89,8 @@ fn golden_vanished_link() {
 const FIRST_START: &str = "\
 create nft table ip mesh
 create sysctl net/ipv4/conf/eth0/forwarding
+create sysctl net/ipv4/conf/lo/accept_local
+create sysctl net/ipv4/conf/lo/route_localnet
 create sysctl net/ipv4/conf/all/rp_filter in netns:[100]
 create link mesh-vxlan
 create link mv0000000001
@@ -128,10 +140,13 @@ create program from_task on mv0000000001
 create program from_task on mv0000000002
 create program from_uplink
 create program from_uplink on link 3
+create program from_bare on link 4
 create program from_vxlan
 create program task_lo in netns:[100]
+create program host_lo
 create program to_uplink
 create program to_uplink on link 3
+create program to_bare on link 4
 ";
 const TAP: &str = "\
 create sysctl net/ipv6/conf/tap0/disable_ipv6

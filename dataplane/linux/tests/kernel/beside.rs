@@ -1,6 +1,7 @@
 //! The mesh beside others on one host: what they attached, asked or forward goes on as before.
 
 use std::{
+    collections::BTreeSet,
     io::{Read, Write},
     net::{Ipv4Addr, TcpListener, UdpSocket},
     time::Duration,
@@ -10,8 +11,9 @@ use mesh_ebpf_abi::Counter;
 
 use crate::{
     cluster::{CLIENT, Cluster, Mode, ROUTER, Seal, vtep},
-    host::{inside, patience, sh},
+    host::{inside, ip, patience, sh},
     net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, hears, udp_from},
+    tube::Tube,
 };
 
 /// The host on the nodes' second link.
@@ -64,12 +66,15 @@ fn answers_to_published_ports_arrive() {
         cluster.settle();
         let _web = Server::start("a", &cluster.netns("a"), 80);
         let outside = cluster.netns("client");
+        for node in [1, 2] {
+            cluster.choose(node, 8080);
+        }
         // One server at an ordinary port, one at the very port that is published: as NTP has it.
         let _servers = [53, 8080].map(|port| Server::start("outside", &outside, port));
         for (from, own, sees) in
-            [("n1", 8080, vtep(1)), ("c", 8081, vtep(1)), ("n2", 8080, vtep(2))]
+            [("n1", 0, (vtep(1), 8080)), ("c", 8081, (vtep(1), 8081)), ("n2", 0, (vtep(2), 8080))]
         {
-            let (from, sees) = (cluster.netns(from), format!("{sees}:{own}"));
+            let (from, sees) = (cluster.netns(from), format!("{}:{}", sees.0, sees.1));
             for port in [53, 8080] {
                 let socket = udp_from(&from, own, CLIENT, port);
                 for _ in 0..3 {
@@ -122,7 +127,8 @@ fn long_answers_and_those_of_strangers_arrive() {
     let mut cluster = Cluster::new("stranger", &[WAYS[0]]);
     cluster.settle();
     let (node, router) = (cluster.netns("n1"), cluster.netns("router"));
-    let own = inside(&node, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 8080)).unwrap());
+    cluster.choose(1, 8080);
+    let own = inside(&node, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap());
     own.set_broadcast(true).unwrap();
     own.set_read_timeout(Some(patience())).unwrap();
     let server = inside(&router, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 67)).unwrap());
@@ -153,7 +159,55 @@ fn every_link_has_the_published_ports() {
             assert_eq!(ask_udp(&side, node, 8080).server, "a");
         }
         let _server = Server::start("side", &side, 53);
-        let own = udp_from(&cluster.netns("n1"), 8080, SIDE, 53);
+        cluster.choose(1, 8080);
+        let own = udp_from(&cluster.netns("n1"), 0, SIDE, 53);
         assert_eq!(exchange_udp(&own, 5).unwrap().server, "side");
+    }
+}
+
+/// The same by a link whose packets have no Ethernet header, as those of VPNs have none.
+#[test]
+fn links_without_ethernet_have_the_published_ports() {
+    let (own, client) = (Ipv4Addr::new(10, 9, 0, 1), Ipv4Addr::new(10, 9, 0, 2));
+    for (name, mode) in [("tube", WAYS[0]), ("tube-cls", WAYS[1])] {
+        let mut cluster = Cluster::new(name, &[mode; 2]);
+        cluster.add_task("a", 1, 1, true);
+        cluster.add_task("b", 2, 2, true);
+        let (node, side) = (cluster.netns("n1"), cluster.second_link());
+        let _tube = Tube::new([(&node, "10.9.0.1/24"), (&side, "10.9.0.2/24")]);
+        cluster.settle();
+        let _servers = ["a", "b"].map(|task| Server::start(task, &cluster.netns(task), 80));
+        // By a backend here, and by one on the other node.
+        let mut seen = BTreeSet::new();
+        for _ in 0..40 {
+            for answer in [ask_tcp(&side, own, 8080), ask_udp(&side, own, 8080)] {
+                assert_eq!(answer.client, answer.own);
+                seen.insert(answer.server);
+            }
+        }
+        assert_eq!(seen.len(), 2, "{seen:?}");
+        Connection::open(&side, own, 8080).unwrap().exchange(1_000_000).unwrap();
+        // What the node itself asks there from such a port is answered to it.
+        let _server = Server::start("side", &side, 53);
+        cluster.choose(1, 8080);
+        let asks = udp_from(&node, 0, client, 53);
+        assert_eq!(exchange_udp(&asks, 5).unwrap().server, "side");
+    }
+}
+
+/// Answers to tasks come in by whatever link the host's routes name, with an address or without.
+#[test]
+fn tasks_are_answered_by_links_without_an_address() {
+    let mut cluster = Cluster::new("nameless", &[WAYS[0]]);
+    cluster.add_task("c", 1, 3, false);
+    let (node, side) = (cluster.netns("n1"), cluster.second_link());
+    // Its only way to the host beside it is such a link; it asks in the name of its uplink.
+    ip(&format!("-n {node} addr flush dev up1"));
+    ip(&format!("-n {node} route add {SIDE}/32 dev up1 src {}", vtep(1)));
+    ip(&format!("-n {side} route add {}/32 dev up1", vtep(1)));
+    cluster.settle();
+    let _server = Server::start("side", &side, 53);
+    for answer in [ask_tcp(&cluster.netns("c"), SIDE, 53), ask_udp(&cluster.netns("c"), SIDE, 53)] {
+        assert_eq!((&*answer.server, answer.client.ip()), ("side", vtep(1).into()));
     }
 }

@@ -360,6 +360,7 @@ impl Cluster {
                 task_name: name.to_owned(),
                 service,
                 state: EndpointState::Ready,
+                host_ports: Vec::new(),
             }));
         };
         publish(OVERLAY, id, address.into());
@@ -407,6 +408,20 @@ impl Cluster {
         }
     }
 
+    /// Takes it back.
+    pub(crate) fn unpublish(&mut self, published: u16) {
+        for service in self.records.services.values_mut() {
+            service.ports.retain(|port| port.published != published);
+        }
+    }
+
+    /// Has a node's kernel choose this port for whoever asks for none: as it happens to choose one
+    /// that is published.
+    pub(crate) fn choose(&self, number: u64, port: u16) {
+        let range = format!("net.ipv4.ip_local_port_range='{port} {port}'");
+        ip(&format!("netns exec {} sysctl -qw {range}", self.netns(&format!("n{number}"))));
+    }
+
     pub(crate) fn task(&self, name: &str) -> Task {
         self.tasks[name].clone()
     }
@@ -436,14 +451,23 @@ impl Cluster {
 
     /// A round on one node, which must converge.
     pub(crate) fn round(&mut self, number: u64) -> Report {
-        let records = Arc::new(self.records.clone());
-        let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
-        let report = inside(&member.netns, || {
-            member.engine.set_records(records);
-            block_on(member.engine.round())
-        });
+        let report = self.drive(number, |engine| block_on(engine.round()));
         assert!(report.is_converged(), "n{number}: {:#?}", report.failures);
         report
+    }
+
+    /// Runs `work` in a node's namespace, with its engine, which knows all records then.
+    pub(crate) fn drive<T: Send>(
+        &mut self,
+        number: u64,
+        work: impl FnOnce(&mut Engine) -> T + Send,
+    ) -> T {
+        let records = Arc::new(self.records.clone());
+        let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
+        inside(&member.netns, || {
+            member.engine.set_records(records);
+            work(&mut member.engine)
+        })
     }
 
     /// A round on every node: all know all records then.
@@ -563,6 +587,7 @@ fn records(modes: &[Mode]) -> RecordSet {
             mode: EndpointMode::Vip,
             vip,
             ports,
+            idle: true,
         }));
     }
     set

@@ -1,13 +1,18 @@
 //! The engine of one node: healing, restart, refusal, what is not ours.
 
-use std::{net::Ipv4Addr, time::Instant};
+use std::{net::Ipv4Addr, sync::Arc, time::Instant};
 
-use mesh_linux::{Engine, EngineConfig, PublishOn, Report, obstacles};
+use mesh_linux::{Engine, EngineConfig, MapSizes, PublishOn, Report, obstacles};
+use mesh_types::{
+    net::Protocol,
+    record::{Record, RecordSet},
+    spec::PortSpec,
+};
 
 use crate::{
     host::{count, ip, patience, ping, sh},
     net::{Asking, Server, udp},
-    node::{Damage, Node},
+    node::{Damage, INGRESS, Node, OVERLAY, WEB},
 };
 
 fn good(report: &Report) {
@@ -35,6 +40,9 @@ fn tasks_of_a_node_reach_each_other() {
         engine.attach(&b, &[net.eth0(3), net.gw0(4)]).await.unwrap();
         println!("second attach: {:?}", started.elapsed());
         ping(&net.name("a"), "10.0.0.3");
+        // A task that comes a moment after it was called is found soon.
+        let asks = format!("ip -n {} ntable show dev eth0", net.name("a"));
+        assert_eq!(count(&asks, "retrans 100 "), 1);
         let report = engine.round().await;
         good(&report);
         assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
@@ -57,9 +65,9 @@ fn corruption_heals() {
         let ns = net.name("a");
         let tcx = engine.features().tcx;
         let links = net.pins.join(format!("v{}/links", mesh_ebpf_abi::SCHEMA));
-        let cut = |pin: &str, link: &str| match tcx {
-            true => format!("rm {}", links.join(pin).display()),
-            false => format!("tc qdisc del dev {link} clsact"),
+        let cut_uplink = match tcx {
+            true => format!("rm {}", links.join("uplink").display()),
+            false => "tc qdisc del dev up0 clsact".to_owned(),
         };
         let forwarding = |link: &str| format!("sysctl -qw net.ipv4.conf.{link}.forwarding=0");
         for (damage, object) in [
@@ -79,8 +87,8 @@ fn corruption_heals() {
             ("ip link set mesh-vxlan down".to_owned(), "change link mesh-vxlan"),
             ("nft delete table ip mesh".to_owned(), "create nft table"),
             ("nft flush chain ip mesh forward".to_owned(), "change nft table"),
-            (cut("uplink", "up0"), "create program"),
-            (cut("mv0000000001", "mv0000000001"), "create program"),
+            (cut_uplink, "create program"),
+            ("tc qdisc del dev mv0000000001 clsact".to_owned(), "create program"),
             (format!("ip netns exec {ns} tc qdisc del dev lo clsact"), "create program"),
         ] {
             sh(&damage);
@@ -170,6 +178,35 @@ fn copies_of_programs_are_removed() {
     });
 }
 
+/// Earlier releases pinned a task's program. A pin that leads elsewhere holds no place.
+#[test]
+fn a_wrong_pin_of_a_task_goes() {
+    run("pinned", async |net| {
+        let mut engine = net.engine();
+        if !engine.features().tcx {
+            return;
+        }
+        let a = net.task("a");
+        engine.set_records(net.records());
+        engine.attach(&a, &[net.eth0(1), net.gw0(2)]).await.unwrap();
+        let links = net.pins.join(format!("v{}/links", mesh_ebpf_abi::SCHEMA));
+        let (of_task, of_uplink) = (links.join("mv0000000001"), links.join("uplink"));
+        sh(&format!(
+            "id=$(bpftool -j link show pinned {} | grep -oE '\"id\":[0-9]+' | cut -c6-)
+             bpftool link pin id $id {}",
+            of_uplink.display(),
+            of_task.display()
+        ));
+        let report = engine.round().await;
+        good(&report);
+        assert!(!of_task.exists(), "{:#?}", report.applied);
+        ping(&net.name("a"), "192.0.2.1");
+        let report = engine.round().await;
+        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        good(&engine.teardown().await);
+    });
+}
+
 /// What others made stays as it is, also where its name looks like ours; and a round does not fail
 /// because of it.
 #[test]
@@ -200,6 +237,91 @@ fn foreign_objects_are_untouched() {
     });
 }
 
+/// Settings of `lo` that the host had on are on when we are gone, and the others are off again.
+#[test]
+fn settings_of_the_host_stay() {
+    run("settings", async |net| {
+        let all = || sh("cd /proc/sys/net/ipv4/conf/lo && cat accept_local route_localnet");
+        sh("sysctl -qw net.ipv4.conf.lo.accept_local=1");
+        let before = all();
+        let mut engine = net.engine();
+        engine.set_records(net.records());
+        good(&engine.round().await);
+        assert!(all().lines().all(|value| value != "0"), "{}", all());
+        let report = engine.round().await;
+        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        good(&engine.teardown().await);
+        assert_eq!(all(), before);
+    });
+}
+
+/// Who asks the kernel for any port is given none that is published. What the host has reserved
+/// stays as it is, whatever becomes of ours.
+#[test]
+fn published_ports_are_reserved() {
+    const LIST: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
+    run("reserved", async |net| {
+        let list = || sh(&format!("cat {LIST}")).trim_end().to_owned();
+        let range = |ports: &str| sh(&format!("sysctl -qw net.ipv4.ip_local_port_range='{ports}'"));
+        range("40000 50000");
+        sh(&format!("echo 40005,50000-50002 > {LIST}"));
+        let publish = |ports: &[u16]| {
+            let mut set = RecordSet::clone(&net.records());
+            let mut web = set.services[&(OVERLAY, WEB)].clone();
+            let port = |published: &u16| PortSpec {
+                protocol: Protocol::Tcp,
+                target: 80,
+                published: *published,
+            };
+            (web.network, web.vip) = (INGRESS, None);
+            web.ports = ports.iter().map(port).collect();
+            set.insert(Record::Service(web));
+            Arc::new(set)
+        };
+        let open = || {
+            let maps = MapSizes { services: 32_768, ..net.config().maps };
+            Engine::open(EngineConfig { maps, ..net.config() }).unwrap()
+        };
+        let mut engine = open();
+        engine.set_records(publish(&[8080, 40004, 40005, 40006, 40007]));
+        good(&engine.round().await);
+        assert_eq!(list(), "40004-40007,50000-50002");
+        let report = engine.round().await;
+        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        // Another daemon knows which of them are ours, and what somebody took off comes back.
+        drop(engine);
+        let mut engine = open();
+        engine.set_records(publish(&[40006]));
+        good(&engine.round().await);
+        assert_eq!(list(), "40005-40006,50000-50002");
+        sh(&format!("echo 50000 > {LIST}"));
+        assert_eq!(engine.round().await.healed, 1);
+        assert_eq!(list(), "40006,50000");
+        // The host needs some itself, and more where it has fewer.
+        let many: Vec<u16> = (39_999..50_000).collect();
+        engine.set_records(publish(&many));
+        good(&engine.round().await);
+        assert_eq!(list(), "40000-47498,50000");
+        assert!(engine.unreserved().is_some_and(|why| why.contains("ip_local_port_range")));
+        range("44000 45999");
+        drop(engine);
+        mesh_linux::leave_free_ports(&net.pins);
+        assert_eq!(list(), "44000-45499,50000");
+        // As many ranges as there can be take more than the kernel reads at once.
+        range("30000 65535");
+        let mut engine = open();
+        let odd: Vec<u16> = (30_001..50_000).step_by(2).collect();
+        engine.set_records(publish(&odd));
+        good(&engine.round().await);
+        // The host's own one is beside the last.
+        assert_eq!(list().split(',').count(), odd.len());
+        assert!(engine.unreserved().is_none());
+        good(&engine.teardown().await);
+        assert_eq!(list(), "50000");
+        net.assert_clean();
+    });
+}
+
 /// A daemon that starts again takes over: maps keep their contents, links stay attached, and not
 /// a packet is lost meanwhile.
 #[test]
@@ -213,7 +335,9 @@ fn a_restart_cuts_nothing() {
         good(&engine.round().await);
         let leases = engine.leases().to_vec();
         let saved = serde_json::to_string(&leases).unwrap();
-        let (maps, links) = (net.dump("ENDPOINTS"), sh("ip -o link | sort"));
+        // The kernel says a moment later whether the other end is up.
+        let links = || sh("ip -o link | sed -E 's/NO-CARRIER,|state [A-Z]+//g' | sort");
+        let before = (net.dump("ENDPOINTS"), links());
         let server = Server::start("b", &net.name("b"), 80);
         let asking = Asking::start(udp(&net.name("a"), Ipv4Addr::new(10, 0, 0, 3), 80));
         drop(engine);
@@ -229,7 +353,7 @@ fn a_restart_cuts_nothing() {
             .filter(|done| !done.starts_with("change program") && !done.contains("nft"))
             .collect();
         assert!(others.is_empty(), "{others:#?}");
-        assert_eq!((net.dump("ENDPOINTS"), sh("ip -o link | sort")), (maps, links));
+        assert_eq!((net.dump("ENDPOINTS"), links()), before);
         let answers = asking.stop();
         assert!(answers > 10, "only {answers} questions");
         drop(server);
@@ -360,6 +484,40 @@ fn the_way_out_is_masqueraded() {
     });
 }
 
+/// A round does not read hundreds of namespaces, and misses nothing that happened in any of them.
+#[test]
+fn many_namespaces_heal_at_once() {
+    const TASKS: u64 = 40;
+    run("many", async |net| {
+        let mut engine = net.engine();
+        engine.set_records(net.records());
+        let wanted: Vec<_> = (1..=TASKS)
+            .map(|id| (net.task(&format!("t{id}")), vec![net.eth0(id), net.gw0(100 + id)]))
+            .collect();
+        assert!(engine.attach_all(&wanted).await.iter().all(Result::is_ok));
+        // One after another each has its turn.
+        for _ in 0..4 {
+            let report = engine.round().await;
+            good(&report);
+            assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        }
+        for (damage, object) in [
+            ("link set eth0 mtu 900", "change link mv"),
+            ("addr flush dev gw0", "create address"),
+            ("route del default", "create default route"),
+            ("link set lo down", "create link lo"),
+        ] {
+            for id in 1..=TASKS {
+                ip(&format!("-n {} {damage}", net.name(&format!("t{id}"))));
+            }
+            let report = engine.round().await;
+            good(&report);
+            let healed = report.applied.iter().filter(|done| done.starts_with(object)).count();
+            assert_eq!(healed as u64, TASKS, "`{damage}`: {:#?}", report.applied);
+        }
+    });
+}
+
 /// A task reaches the world by all links of its node, which is a router between them only if it was
 /// one, or becomes one.
 #[test]
@@ -428,8 +586,14 @@ fn ports_answer_where_they_should() {
             assert!(underlay.entrances.iter().eq(&entrances), "{:?}", underlay.entrances);
             engine.set_records(net.records());
             good(&engine.round().await);
-            let report = engine.round().await;
-            assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+            // What the engine before took off its links may be there for a moment more.
+            let mut rounds = 0;
+            while !engine.round().await.applied.is_empty() {
+                rounds += 1;
+                assert!(rounds < 5, "not level after {rounds} rounds");
+            }
+            let applied = engine.round().await.applied;
+            assert!(applied.is_empty(), "not level: {applied:#?}");
         }
     });
 }

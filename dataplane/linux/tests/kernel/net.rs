@@ -20,7 +20,8 @@ use std::{
 
 use nix::sys::{
     socket::{
-        AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket,
+        AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, bind, connect,
+        sendto, setsockopt, socket,
         sockopt::{ReuseAddr, SendTimeout},
     },
     time::TimeVal,
@@ -97,12 +98,17 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(name: &str, netns: &str, port: u16) -> Self {
-        let any = (Ipv4Addr::UNSPECIFIED, port);
+        Self::start_at(name, netns, Ipv4Addr::UNSPECIFIED, port)
+    }
+
+    /// At one of its addresses.
+    pub(crate) fn start_at(name: &str, netns: &str, address: Ipv4Addr, port: u16) -> Self {
+        let at = (address, port);
         let (tcp, udp) = inside(netns, || {
             let mut both = None;
             // A program that another thread starts has the last server's port until it runs.
             eventually("the server's port is free", || {
-                both = TcpListener::bind(any).ok().zip(UdpSocket::bind(any).ok());
+                both = TcpListener::bind(at).ok().zip(UdpSocket::bind(at).ok());
                 both.is_some()
             });
             both.unwrap()
@@ -115,6 +121,16 @@ impl Server {
         };
         let udp = std::thread::spawn(move || serve_udp(&udp, &name, &stopped));
         Self { netns: netns.to_owned(), port, stop, threads: vec![tcp, udp] }
+    }
+
+    /// Ends it, and waits until nobody has its sockets: a program that another thread starts has
+    /// them until it runs.
+    pub(crate) fn end(self) {
+        let (netns, port) = (self.netns.clone(), self.port);
+        drop(self);
+        eventually("the server's sockets are gone", || {
+            ["tcp", "udp"].iter().all(|table| !waits(&netns, table, port))
+        });
     }
 }
 
@@ -207,17 +223,34 @@ impl Connection {
 }
 
 /// A socket of the calling thread's namespace, from one of its ports, which sockets to other peers
-/// may share.
+/// may share; 0: of the kernel's choice.
 fn connected(kind: SockType, own: u16, to: SocketAddrV4) -> io::Result<OwnedFd> {
     let socket = socket(AddressFamily::Inet, kind, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, ReuseAddr, &true)?;
     // It limits connecting too.
     let limit = TimeVal::new(patience().as_secs().cast_signed(), 0);
     setsockopt(&socket, SendTimeout, &limit)?;
-    let any = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, own);
-    bind(socket.as_raw_fd(), &SockaddrIn::from(any))?;
+    if own != 0 {
+        let any = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, own);
+        bind(socket.as_raw_fd(), &SockaddrIn::from(any))?;
+    }
     connect(socket.as_raw_fd(), &SockaddrIn::from(to))?;
     Ok(socket)
+}
+
+/// Sends a reset for a connection from a namespace. Its receiver drops it: it has no checksum.
+pub(crate) fn forge_reset(netns: &str, from: u16, to: SocketAddrV4) {
+    const RST: u8 = 4;
+    let mut header = [0; 20];
+    header[..2].copy_from_slice(&from.to_be_bytes());
+    header[2..4].copy_from_slice(&to.port().to_be_bytes());
+    (header[12], header[13]) = (5 << 4, RST);
+    inside(netns, || {
+        let flags = SockFlag::SOCK_CLOEXEC;
+        let raw = socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Tcp).unwrap();
+        let to = SockaddrIn::from(SocketAddrV4::new(*to.ip(), 0));
+        sendto(raw.as_raw_fd(), &header, &to, MsgFlags::empty()).unwrap();
+    });
 }
 
 /// Asks over TCP.
@@ -300,6 +333,18 @@ pub(crate) const LAST_ACK: &str = "09";
 pub(crate) fn count_tcp(netns: &str, state: &str) -> usize {
     let table = inside(netns, || fs::read_to_string("/proc/thread-self/net/tcp")).unwrap();
     table.lines().filter(|line| line.split_whitespace().nth(3) == Some(state)).count()
+}
+
+/// Whether a socket of a namespace waits at a port.
+fn waits(netns: &str, table: &str, port: u16) -> bool {
+    let path = format!("/proc/thread-self/net/{table}");
+    let table = inside(netns, || fs::read_to_string(path)).unwrap();
+    let (port, nobody) = (format!(":{port:04X}"), ":0000");
+    table.lines().any(|line| {
+        let mut words = line.split_whitespace().skip(1);
+        let mut ends = |with: &str| words.next().is_some_and(|word| word.ends_with(with));
+        ends(&port) && ends(nobody)
+    })
 }
 
 /// How many resets a namespace has sent.

@@ -190,6 +190,7 @@ impl Node {
             mode: EndpointMode::Vip,
             vip: Some("10.0.0.200".parse().unwrap()),
             ports: Vec::new(),
+            idle: false,
         }));
         for (id, on) in [(1, 1), (3, 1), (9, 2)] {
             set.insert(Record::Endpoint(EndpointRecord {
@@ -201,6 +202,7 @@ impl Node {
                 task_name: format!("web.{id}"),
                 service: WEB,
                 state: EndpointState::Ready,
+                host_ports: Vec::new(),
             }));
         }
         Arc::new(set)

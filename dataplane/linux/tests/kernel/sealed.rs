@@ -187,23 +187,30 @@ fn open_tap() -> File {
     const IFF_TAP: i16 = 2;
     const IFF_NO_PI: i16 = 0x1000;
     const IFF_VNET_HDR: i16 = 0x4000;
-    const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
     const TUNSETOFFLOAD: libc::c_ulong = 0x4004_54d0;
     // Checksums and TCP segments of IPv4 and IPv6.
     const OFFLOADS: libc::c_ulong = 1 | 2 | 4;
+    let file = open_device(TAP, IFF_TAP | IFF_NO_PI | IFF_VNET_HDR);
+    // SAFETY: it takes a number.
+    let done = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETOFFLOAD, OFFLOADS) };
+    assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
+    file
+}
+
+/// Makes a TAP or TUN device in the calling thread's namespace.
+#[allow(unsafe_code, reason = "nix has no ioctls of TAPs")]
+pub(crate) fn open_device(name: &str, flags: i16) -> File {
+    const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
     let file = OpenOptions::new().read(true).write(true).open("/dev/net/tun").unwrap();
     // SAFETY: all zeros are a request.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (to, from) in request.ifr_name.iter_mut().zip(TAP.bytes()) {
+    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = from as libc::c_char;
     }
-    request.ifr_ifru.ifru_flags = IFF_TAP | IFF_NO_PI | IFF_VNET_HDR;
-    // SAFETY: the request lives through the call; the second takes a number.
-    let done = unsafe {
-        libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw const request) == 0
-            && libc::ioctl(file.as_raw_fd(), TUNSETOFFLOAD, OFFLOADS) == 0
-    };
-    assert!(done, "{}", std::io::Error::last_os_error());
+    request.ifr_ifru.ifru_flags = flags;
+    // SAFETY: the request lives through the call.
+    let done = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw const request) };
+    assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
     file
 }
 

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket},
     time::{Duration, Instant},
 };
 
@@ -16,7 +16,8 @@ use crate::{
     host::{eventually, in_vm, inside, ip, patience, ping},
     net::{
         Answer, Connection, ENDPOINT, Forged, LAST_ACK, MESH_FORWARD, MESH_RETURN, Server, ask_tcp,
-        ask_udp, count_tcp, exchange_udp, hears, own_port, resets, send_frame, udp, udp_from,
+        ask_udp, count_tcp, exchange_udp, forge_reset, hears, own_port, resets, send_frame, udp,
+        udp_from,
     },
     node::node,
     xfrm::can_seal,
@@ -120,6 +121,7 @@ const SCENES: &[(&str, Scene)] = &[
     ("mesh through every node", mesh),
     ("one port, many nodes", one_port),
     ("published ports from inside", mesh_from_inside),
+    ("published ports from the nodes", mesh_from_nodes),
     ("errors come back", errors),
     ("path MTU", path_mtu),
     ("strangers", strangers),
@@ -255,6 +257,25 @@ fn mesh_from_inside(cluster: &mut Cluster) {
             both("from inside, TCP", || ask_tcp(&task.netns, vtep(node), 8080), check);
             both("from inside, UDP", || ask_udp(&task.netns, vtep(node), 8080), check);
         }
+    }
+}
+
+/// Nodes call their own published ports, at their address and at 127.0.0.1: the backend sees the
+/// node's address, and each client the address that it called.
+fn mesh_from_nodes(cluster: &mut Cluster) {
+    for node in 1..=3 {
+        let netns = cluster.netns(&format!("n{node}"));
+        let check = |answer: &Answer| assert_eq!(answer.client.ip(), vtep(node), "{answer:?}");
+        for to in [vtep(node), Ipv4Addr::LOCALHOST] {
+            both("from a node, TCP", || ask_tcp(&netns, to, 8080), check);
+            both("from a node, UDP", || ask_udp(&netns, to, 8080), check);
+            Connection::open(&netns, to, 8080).unwrap().exchange(bulk() / 4).unwrap();
+            let refused = Connection::open(&netns, to, 8081).map(|_| ()).expect_err("no listener");
+            assert_eq!(refused.raw_os_error(), Some(libc::ECONNREFUSED), "{refused}");
+        }
+        // What the node has a socket for stays its own.
+        let _own = Server::start("own", &netns, 9999);
+        assert_eq!(ask_tcp(&netns, Ipv4Addr::LOCALHOST, 9999).client.ip(), Ipv4Addr::LOCALHOST);
     }
 }
 
@@ -536,7 +557,10 @@ fn draining(cluster: &mut Cluster) {
             assert_eq!(ask_udp(netns, to, port).server, "b");
         }
     }
-    for (connection, socket) in old {
+    for ((netns, to, port), (connection, socket)) in places.into_iter().zip(old) {
+        // Whoever says that it ended: it goes on, and so does its backend.
+        let own = connection.answer.own.port();
+        forge_reset(netns, own, SocketAddrV4::new(to, port));
         assert_eq!(exchange_udp(&socket, 5).unwrap().server, "a");
         connection.exchange(100_000).unwrap();
     }

@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
+    fmt::Debug,
     fs,
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
     os::unix::fs::PermissionsExt as _,
@@ -112,6 +113,20 @@ pub(crate) fn tables(
     }
 }
 
+/// Opens a backend whose port was given back. What another test forks has copies of all sockets
+/// until its program begins: the port may be in use for a moment more.
+fn on_free_port<T, E: Debug>(open: impl Fn() -> Result<T, E>) -> T {
+    let mut opened = None;
+    eventually("the port is free", || match open() {
+        Err(error) if format!("{error:?}").contains("AddrInUse") => false,
+        other => {
+            opened = Some(other.unwrap());
+            true
+        }
+    });
+    opened.unwrap()
+}
+
 /// Two nodes and the wire between them.
 struct Pair {
     prefix: String,
@@ -198,7 +213,7 @@ impl Pair {
         self.vxlan(number);
         let config = self.config(number, &[]);
         let netns = self.netns(number);
-        let backend = inside(&netns, || KernelBackend::open(config)).unwrap();
+        let backend = inside(&netns, || on_free_port(|| KernelBackend::open(config.clone())));
         End { netns, backend: Backend::Kernel(Box::new(backend)) }
     }
 
@@ -214,7 +229,7 @@ impl Pair {
             dir,
         };
         let netns = self.netns(number);
-        let vtep = inside(&netns, || Vtep::open(config)).unwrap();
+        let vtep = inside(&netns, || on_free_port(|| Vtep::open(config.clone())));
         let link = vtep.link();
         let mac = Mac::from(MacKind::Endpoint(endpoint(number)));
         ip(&format!("-n {netns} link set {link} address {mac}"));
@@ -602,7 +617,7 @@ fn one_way_follows_the_other() {
         drop(pair.user(1));
         Vtep::sweep(&config.directory).unwrap();
         inside(&pair.netns(1), || {
-            let mut kernel = KernelBackend::open(config.clone()).expect("the port is free");
+            let mut kernel = on_free_port(|| KernelBackend::open(config.clone()));
             kernel.install(&pair.tables(1, Some(1), &[1])).unwrap();
             drop(kernel);
             assert!(KernelBackend::is_left(&config.directory));

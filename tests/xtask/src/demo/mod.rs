@@ -2,6 +2,7 @@
 
 mod proofs;
 mod sealed;
+mod stack;
 mod throughput;
 mod traces;
 mod trust;
@@ -96,6 +97,7 @@ impl Demo {
         for (event, claim) in trust::EVENTS {
             self.line(claim, |demo| demo.survives(event));
         }
+        self.line("a stack: database, secret, volume", Self::stack);
         if keep {
             self.print_what_to_try();
         } else {

@@ -53,12 +53,17 @@ impl Demo {
         Ok(format!("{REPLICAS} replicas run; four services were seen to be stable in {took:.1} s"))
     }
 
+    /// Puts an image into the lab's registry.
+    pub(super) fn push(&self, image: &str) -> Result<()> {
+        let source = format!("oci:{}/{image}:latest", fs::canonicalize(images::DIR)?.display());
+        let target = format!("docker://127.0.0.1:5000/library/{image}");
+        let copy = ["skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false"];
+        self.on("client", &[&copy[..], &[&source, &target]].concat()).map(drop)
+    }
+
     /// As somebody types it who knows Docker Swarm.
     pub(super) fn containers(&self) -> Result<String> {
-        let source = format!("oci:{}/nginx:latest", fs::canonicalize(images::DIR)?.display());
-        let target = "docker://127.0.0.1:5000/library/nginx";
-        let copy = ["skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false"];
-        self.on("client", &[&copy[..], &[&source, target]].concat())?;
+        self.push("nginx")?;
         let begin = Instant::now();
         let create = ["docker", "service", "create", "--detach", "--name", "nginx"];
         let replicas = REPLICAS.to_string();

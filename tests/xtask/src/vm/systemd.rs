@@ -6,13 +6,13 @@ use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use anyhow::{Context, Result};
 use xtask::cargo;
 
-use super::{Kernel, boot, copy, copy_with_libraries, load_modules, pack, quiet, text, which};
+use super::{Guest, Kernel, copy, copy_with_libraries, load_modules, pack, quiet, text, which};
 use crate::{apt, images, shell::visible};
 
 /// What it is called where tests are chosen.
 pub(super) const NAME: &str = "systemd";
 /// What [`SCRIPT`] needs beside what the data plane's tests do.
-const MODULES: &[&str] = &["overlay"];
+const MODULES: &[&str] = &["overlay", "loop"];
 const TOOLS: &[&str] = &["ip", "nft"];
 const COMMANDS: &str = "cat echo grep head insmod mkdir poweroff seq sh sleep test";
 /// Prints a line for each test, as Rust's tests do.
@@ -49,8 +49,8 @@ const PROGRAM_32: &[u8] = &[
     0x31, 0xc0, 0x40, 0xb3, 7, 0xcd, 0x80, // xor eax, eax; inc eax; mov bl, 7; int 0x80
 ];
 
-/// Boots it and judges what the script says.
-pub(super) fn run(dir: &Path, kernel: &Kernel) -> Result<()> {
+/// Boots it and judges what the script says. Gives what passed at the second try alone.
+pub(super) fn run(dir: &Path, kernel: &Kernel) -> Result<Vec<String>> {
     println!("vm {NAME}: booting {}", kernel.release);
     visible(&mut cargo(&["build", "--workspace", "--quiet"]))?;
     let root = dir.join("systemd");
@@ -59,7 +59,9 @@ pub(super) fn run(dir: &Path, kernel: &Kernel) -> Result<()> {
     let order = load_modules(kernel, MODULES, &root)?;
     fs::write(root.join("modules/order"), order.join("\n") + "\n")?;
     let image = pack(&root, &dir.join("systemd.cpio.gz"))?;
-    boot(dir, kernel, NAME, &image, 1).map(drop)
+    let guest = Guest { dir, kernel, name: NAME, programs: 1 };
+    // A step follows from those before it: the second try is of all.
+    guest.run(|_| Ok(image.clone())).map(|(_, unstable)| unstable)
 }
 
 fn install(root: &Path) -> Result<()> {
@@ -93,7 +95,9 @@ fn install(root: &Path) -> Result<()> {
     let units = root.join("etc/systemd/system");
     let wanted = units.join("multi-user.target.wants");
     fs::create_dir_all(&wanted)?;
-    copy(Path::new("dist/meshd.service"), &units.join("meshd.service"))?;
+    for unit in ["meshd.service", "mesh-docker-socket.service"] {
+        copy(&Path::new("dist").join(unit), &units.join(unit))?;
+    }
     fs::write(units.join("test.service"), UNIT)?;
     symlink("../test.service", wanted.join("test.service"))?;
     for unit in MASKED {
@@ -101,6 +105,7 @@ fn install(root: &Path) -> Result<()> {
     }
     fs::write(root.join("etc/hostname"), "box\n")?;
     fs::write(root.join("test.sh"), SCRIPT)?;
+    fs::write(root.join("disk"), "words\n".repeat(1000))?;
     fs::create_dir_all(root.join("home/user"))?;
     fs::write(root.join("home/user/program-32"), PROGRAM_32)?;
     quiet(Command::new("chmod").args(["-R", "a+rx"]).arg(root.join("home")))?;
@@ -111,15 +116,15 @@ fn install(root: &Path) -> Result<()> {
     quiet(Command::new("chmod").arg("+x").arg(root.join("init")))
 }
 
-/// systemd and the libraries that it needs, whatever their names are in this release.
+/// systemd, AppArmor and the libraries that they need, whatever their names are in this release.
 fn packages() -> Result<Vec<String>> {
     let only = ["recommends", "suggests", "conflicts", "breaks", "replaces", "enhances"];
     let only = only.map(|kind| format!("--no-{kind}"));
-    let mut arguments = vec!["depends", "--recurse", "systemd"];
+    let mut arguments = vec!["depends", "--recurse", "systemd", "apparmor"];
     arguments.extend(only.iter().map(String::as_str));
     let found = text("apt-cache", &arguments)?;
     let names = found.lines().filter(|line| line.starts_with(|c: char| c.is_alphanumeric()));
     let library = |name: &&str| name.starts_with("lib") || *name == "zlib1g";
-    let own = ["base-files", "base-passwd", "busybox-static", "mount", "systemd"];
+    let own = ["apparmor", "base-files", "base-passwd", "busybox-static", "mount", "systemd"];
     Ok(names.filter(library).chain(own).map(str::to_owned).collect())
 }

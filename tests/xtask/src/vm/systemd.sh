@@ -8,42 +8,90 @@ ip link set uplink up
 ip link set other up
 echo "VM-KERNEL $(cat /proc/sys/kernel/osrelease)"
 
+# How test programs of Rust end: 101 if a test failed.
 failed=0
-# check NAME COMMAND…: whether the command succeeds within a minute. After a failure there is no
-# use in waiting.
+# check NAME COMMAND…: whether the command succeeds within a minute. After a failure the others say
+# nothing.
 check() {
   name=$1; shift
-  for _ in $(seq $((failed ? 1 : 60))); do
+  [ $failed = 0 ] || return
+  for _ in $(seq 60); do
     if "$@" > /run/said 2>&1; then echo "test $name ... ok"; return; fi
     sleep 1
   done
-  failed=1
+  failed=101
   echo "test $name ... FAILED"; cat /run/said
 }
 in_box() { meshctl task exec box.1 "$@"; }
 has_ipc_lock() { in_box sh -c 'test $(( 0x$(grep CapPrm /proc/self/status | cut -f2) >> 14 & 1 )) = 1'; }
 runs_32_bits() { in_box /home/program-32; test $? = 7; }
+is_held() { in_box sh -c 'grep mesh-default /proc/1/attr/current && ! grep unconfined /proc/[0-9]*/attr/current'; }
+drop_profile() { printf mesh-default > /sys/kernel/security/apparmor/.remove; }
+cannot_mount() { in_box test -d /dev/shm && ! in_box mount -t tmpfs none /dev/shm; }
+# refused SERVICE COMMAND…: whether its container may not do that, by the kernel's own word for it.
+refused() { ! meshctl task exec "$@" > /run/refused 2>&1 && grep 'Operation not permitted' /run/refused; }
+makes_disk() { meshctl task exec "$1" sh -c 'test -b /dev/disk || busybox mknod /dev/disk b 7 0'; }
 restarts() { systemctl restart meshd; }
 same_mounts() { test "$(readlink /proc/1/ns/mnt)" = "$(readlink /proc/$(systemctl show --value -p MainPID meshd)/ns/mnt)"; }
+# journal PRIORITY: the lines of `told.1` that the journal has, by every field that docs/logging.md names.
+journal() {
+  id=$(meshctl service ps --quiet --no-trunc told)
+  journalctl --output cat PRIORITY=$1 CONTAINER_NAME=told.1.$id IMAGE_NAME=busybox CONTAINER_ID_FULL=$id \
+    CONTAINER_ID=$(echo $id | cut -c 1-12) CONTAINER_TAG=word SYSLOG_IDENTIFIER=word WORD=said \
+    COM_DOCKER_SWARM_SERVICE_NAME=told
+}
+is_in_the_journal() { test "$(journal 6) $(journal 3)" = "good bad"; }
+is_kept() { test "$(meshctl task logs --raw told.1 2>&1 | sort | xargs)" = "bad good"; }
 nothing_is_left() { ! grep -q /var/lib/mesh/tasks /proc/self/mountinfo && test -z "$(ls /var/lib/mesh/tasks)"; }
 
 check systemd::starts_the_daemon systemctl start meshd
 check systemd::mounts_are_those_of_the_machine same_mounts
 check systemd::makes_a_cluster meshctl swarm init --advertise-addr 192.0.2.1
+check systemd::answers_at_dockers_socket meshctl --host unix:///run/docker.sock node ls
+check systemd::gives_it_back sh -c 'systemctl stop mesh-docker-socket && ! test -L /run/docker.sock'
 check systemd::has_an_image meshctl image load --input /busybox.tar
 check systemd::starts_a_container meshctl service create --detach --name box --no-resolve-image \
-  --cap-add IPC_LOCK --mount type=bind,source=/home/user,target=/home busybox sleep 1d
+  --init --cap-add IPC_LOCK --cap-add SYS_ADMIN \
+  --mount type=bind,source=/home/user,target=/home busybox sleep 1d
 check systemd::runs_the_container in_box true
-if [ $failed = 1 ]; then meshctl service ps --no-trunc box; fi
+if [ $failed != 0 ]; then meshctl service ps --no-trunc box; fi
 check systemd::shows_a_directory_of_home in_box ls /home/program-32
 check systemd::gives_a_capability has_ipc_lock
 check systemd::runs_programs_of_32_bits runs_32_bits
+check systemd::holds_it_by_apparmor is_held
+check systemd::lets_it_mount_nothing cannot_mount
+check systemd::drops_the_profile drop_profile
+check systemd::loads_it_again_for_exec in_box grep mesh-default /proc/self/attr/current
+check systemd::has_a_disk losetup /dev/loop0 /disk
+check systemd::reads_the_disk grep -m 1 words /dev/loop0
+check systemd::starts_one_with_defaults meshctl service create --detach --name plain \
+  --no-resolve-image busybox sleep 1d
+check systemd::starts_one_without_seccomp meshctl service create --detach --name open \
+  --no-resolve-image --security-opt seccomp=unconfined busybox sleep 1d
+check systemd::refuses_a_system_call refused plain.1 busybox unshare -U true
+check systemd::allows_it_without_seccomp meshctl task exec open.1 busybox unshare -U true
+check systemd::starts_one_without_apparmor meshctl service create --detach --name free \
+  --no-resolve-image --cap-add SYS_ADMIN --security-opt apparmor=unconfined busybox sleep 1d
+check systemd::lets_that_one_mount meshctl task exec free.1 mount -t tmpfs none /dev/shm
+# Docker's default capabilities have MKNOD; the last one has SYS_ADMIN too, and no other guard.
+for task in plain.1 free.1; do
+  check "systemd::makes_a_disk_in_$task" makes_disk $task
+  check "systemd::opens_no_disk_in_$task" refused $task cat /dev/disk
+done
+check systemd::removes_them meshctl service rm plain open free
+check systemd::starts_one_that_writes meshctl service create --detach --name told --no-resolve-image \
+  --log-driver journald --log-opt tag=word --log-opt env=WORD --env WORD=said \
+  --log-opt labels=com.docker.swarm.service.name busybox sh -c 'echo good; echo bad >&2; sleep 1d'
+check systemd::has_its_lines_in_the_journal is_in_the_journal
+check systemd::keeps_them_too is_kept
+if [ $failed != 0 ]; then journalctl --output verbose CONTAINER_TAG=word; fi
+check systemd::removes_it meshctl service rm told
 before=$(meshctl service ps --quiet box)
 check systemd::restarts_the_daemon restarts
 check systemd::runs_exec_after_a_restart in_box ls /home/program-32
 check systemd::keeps_the_container test "$before" = "$(meshctl service ps --quiet box)"
 check systemd::removes_the_container meshctl service rm box
 check systemd::leaves_nothing nothing_is_left
-if [ $failed = 1 ]; then journalctl --no-pager -u meshd | tail -n 60; fi
+if [ $failed != 0 ]; then journalctl --no-pager -u meshd | tail -n 60; fi
 echo "VM-RESULT systemd $failed"
 poweroff -f

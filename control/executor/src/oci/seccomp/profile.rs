@@ -94,7 +94,15 @@ fn verdict<'a>(name: &str, rules: &[&'a Rule]) -> Vec<Step<'a>> {
         rules.iter().filter(|rule| rule.name == name || rule.names.iter().any(|n| n == name))
     {
         let tests = rule.args.as_deref().unwrap_or_default();
-        steps.push((tests, answer(rule.action, rule.errno_ret)));
+        let answer = answer(rule.action, rule.errno_ret);
+        // libseccomp takes one test of each argument. So runc makes a rule of each test where two
+        // are of the same one: then any of them will do.
+        let of_earlier = |at: usize| tests[..at].iter().any(|test| test.index == tests[at].index);
+        if (0..tests.len()).any(of_earlier) {
+            steps.extend(tests.chunks(1).map(|test| (test, answer)));
+        } else {
+            steps.push((tests, answer));
+        }
         if tests.is_empty() {
             break;
         }
@@ -214,6 +222,16 @@ mod tests {
         assert!(
             compile("{\"defaultAction\": \"ALLOW\"}", &chown).unwrap_err().contains("SCMP_ACT")
         );
+    }
+
+    #[test]
+    fn two_tests_of_one_argument_are_alternatives() {
+        let test = |value: u64| json!({"index": 0, "value": value, "op": "SCMP_CMP_EQ"});
+        let profile = json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [
+            {"names": ["write"], "action": "SCMP_ACT_ALLOW", "args": [test(1), test(2)]}]});
+        let allowed = [0, 1, 2, 3]
+            .map(|argument| write(&profile, &CapsHashSet::new(), argument) == SECCOMP_RET_ALLOW);
+        assert_eq!(allowed, [false, true, true, false]);
     }
 
     proptest! {

@@ -13,7 +13,7 @@ use mesh_dataplane::{SealedKind, SealedLink, object::SEALED_NAME};
 use mesh_esp::{SaId, Tables, keys};
 use mesh_linux::{Installed, KernelBackend, KernelConfig, PeerUsage};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, net::Mtu};
+use mesh_types::{NodeNumber, net::Mtu, whole};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
@@ -27,7 +27,7 @@ const QUEUES_MAX: usize = 4;
 
 /// What seals on this node. Dropping it leaves that alone: packets need no daemon.
 #[derive(Debug)]
-pub(super) struct Backend {
+pub(crate) struct Backend {
     kind: Kind,
     mtu: Mutex<Mtu>,
     said: Mutex<Said>,
@@ -86,8 +86,9 @@ impl Backend {
                     kernel().or_else(|_| user())?
                 }
                 EncryptionBackend::Auto => user().or_else(|first| {
-                    kernel()
-                        .map_err(|second| anyhow::anyhow!("{first:#}; and the kernel: {second:#}"))
+                    kernel().map_err(|second| {
+                        anyhow::anyhow!("{}; and the kernel: {}", whole(&first), whole(&second))
+                    })
                 })?,
             };
             Ok(Self { kind, mtu: Mutex::new(mtu), said: Mutex::default() })
@@ -212,7 +213,7 @@ impl Backend {
                 peers
             }
             Err(error) => {
-                tracing::debug!(error = %format!("{error:#}"), "no counters of what seals");
+                tracing::debug!(error = %whole(&error), "no counters of what seals");
                 BTreeMap::new()
             }
         }

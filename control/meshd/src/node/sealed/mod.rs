@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use mesh_dataplane::SealedLink;
 use mesh_esp::{Peer, SaId, keys as esp};
 use mesh_gossip::probe::Limits;
-use mesh_types::{NodeNumber, Revision, net::Mtu, record::RecordSet};
+use mesh_types::{NodeNumber, Revision, net::Mtu, record::RecordSet, whole};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::AbortHandle,
@@ -59,18 +59,6 @@ pub(crate) struct ForEngine {
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     /// What is known to pass to each.
     pub(crate) path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
-}
-
-impl ForEngine {
-    /// Of a node on which nothing seals, for what only takes the kernel's state away.
-    pub(crate) fn nothing() -> Self {
-        let (link, withdrawn, path_mtu) = (
-            watch::channel(None),
-            watch::channel(BTreeSet::new()),
-            watch::channel(BTreeMap::new()),
-        );
-        Self { link: link.1, withdrawn: withdrawn.1, path_mtu: path_mtu.1 }
-    }
 }
 
 impl ForEngine {
@@ -124,13 +112,13 @@ impl Drop for Ends {
 }
 
 /// What seals here, or why nothing does, with the remedy.
-type Opened = Result<Arc<Backend>, String>;
+pub(crate) type Opened = Result<Arc<Backend>, String>;
 
 /// The encrypted networks of a running node.
 #[derive(Debug)]
 pub(crate) struct Sealed {
     facts: Facts,
-    backend: watch::Receiver<Opened>,
+    opens: watch::Sender<Opened>,
     view: watch::Receiver<Arc<View>>,
     installed: watch::Receiver<Revision>,
     links: Links,
@@ -185,8 +173,8 @@ impl Sealed {
             links.tell(backend);
             installer.adopt(Arc::clone(backend));
         }
-        let (opens, backend) = watch::channel(opened.clone());
-        ends.spawn(installer.run(asked, backend.clone()));
+        let opens = watch::Sender::new(opened.clone());
+        ends.spawn(installer.run(asked, opens.subscribe()));
         let inputs = probe::Inputs {
             own: facts.node,
             limits,
@@ -211,7 +199,7 @@ impl Sealed {
             agree(&backend);
             ends.spawn(keep(backend, told, looked));
         } else {
-            let options = options.clone();
+            let (options, opens) = (options.clone(), opens.clone());
             ends.spawn(async move {
                 let backend = retry(&options, facts, &opens).await;
                 told.tell(&backend);
@@ -221,7 +209,7 @@ impl Sealed {
         }
         Self {
             facts,
-            backend,
+            opens,
             view: viewed,
             installed: how_far,
             links,
@@ -233,7 +221,12 @@ impl Sealed {
     }
 
     fn backend(&self) -> Opened {
-        self.backend.borrow().clone()
+        self.opens.borrow().clone()
+    }
+
+    /// What seals here, or why nothing does, as that changes.
+    pub(crate) fn opened(&self) -> watch::Receiver<Opened> {
+        self.opens.subscribe()
     }
 
     /// Waits until each peer has answered inside the tunnel or been withdrawn.
@@ -258,6 +251,11 @@ impl Sealed {
     /// Peers that answer inside the tunnel.
     pub(crate) fn reached(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
         self.probes.reached.clone()
+    }
+
+    /// Peers that there are keys with, and that do not answer all the same.
+    pub(crate) fn silent(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
+        self.probes.silent.clone()
     }
 
     /// How each peer fares; after all of them were probed with packets of full size, if that is
@@ -297,6 +295,7 @@ impl Sealed {
             address: backend.is_ok().then_some(self.facts.esp),
             mtu,
             paths: known.reports(),
+            advice: Vec::new(),
         }
     }
 
@@ -326,7 +325,7 @@ impl Sealed {
             return;
         }
         if let Err(error) = backend.set_mtu(mtu).await {
-            tracing::warn!(error = %format!("{error:#}"), "the sealed link keeps its MTU");
+            tracing::warn!(error = %whole(&error), "the sealed link keeps its MTU");
             return;
         }
         self.links.tell(&backend);
@@ -390,7 +389,7 @@ impl Links {
 }
 
 async fn open(options: &Options, facts: Facts) -> Opened {
-    Backend::open(options, facts).await.map(Arc::new).map_err(|error| format!("{error:#}"))
+    Backend::open(options, facts).await.map(Arc::new).map_err(|error| whole(&error))
 }
 
 /// Tries until something seals.
@@ -426,7 +425,7 @@ async fn keep_link(backend: Arc<Backend>, links: Links) {
                 }
             }
             Err(error) => {
-                let error = format!("{error:#}");
+                let error = whole(&error);
                 if said != error {
                     tracing::warn!(error, "what seals cannot be put right");
                 }
@@ -537,7 +536,7 @@ impl Installer {
             again = match self.install(None).await {
                 Ok(()) => None,
                 Err(error) => {
-                    let error = format!("{error:#}");
+                    let error = whole(&error);
                     tracing::warn!(error, "endpoints of encrypted networks are not installed yet");
                     Some(Instant::now() + AGAIN)
                 }

@@ -123,13 +123,14 @@ impl Known<'_> {
     }
 
     fn silence(&self, number: NodeNumber, port: u16, error: Option<String>) -> String {
-        let seen = if self.reached.contains(&number) {
-            format!("answers outside the tunnel alone: is UDP port {port} open both ways?")
+        let (seen, end) = if self.reached.contains(&number) {
+            let port = format!("is UDP port {port} open both ways?");
+            (format!("answers outside the tunnel alone: {port}"), "")
         } else {
-            "answers neither inside the tunnel nor outside".to_owned()
+            ("answers neither inside the tunnel nor outside".to_owned(), ".")
         };
         match error {
-            Some(error) => format!("{seen} New keys: {error}"),
+            Some(error) => format!("{seen}{end} New keys: {error}"),
             None => seen,
         }
     }
@@ -195,8 +196,12 @@ mod tests {
         let state = one(Known { withdrawn: &peer, said: &said, ..known }).state;
         let PathState::Silent(why) = state else { panic!("{state:?}") };
         assert!(why.contains("UDP port 4501") && why.ends_with("refused"), "{why}");
-        let silent = one(Known { withdrawn: &peer, reached: &nobody, ..known }).state;
-        assert!(matches!(silent, PathState::Silent(why) if why.contains("neither")));
+        let silent = Known { withdrawn: &peer, reached: &nobody, ..known };
+        assert!(matches!(one(silent).state, PathState::Silent(why) if why.contains("neither")));
+        let state = one(Known { said: &said, ..silent }).state;
+        assert!(
+            matches!(state, PathState::Silent(why) if why.ends_with("side. New keys: refused"))
+        );
         let report = one(Known { keyed: &BTreeMap::new(), said: &said, ..known });
         assert_eq!((report.state, report.suite), (PathState::NoKeys("refused".into()), None));
         assert_eq!(report.backend, "user");

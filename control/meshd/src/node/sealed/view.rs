@@ -132,6 +132,7 @@ mod tests {
             task_name: String::new(),
             service: ServiceId::from_bits(1),
             state: EndpointState::Ready,
+            host_ports: Vec::new(),
         }
     }
 

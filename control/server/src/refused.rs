@@ -1,19 +1,28 @@
-//! What Docker does to containers and mesh does not: each is refused by its name, with what to do
-//! in its place.
+//! What Docker does and mesh does not: each is refused by its name, with what to do in its place.
 
 use axum::{
+    Json,
     extract::{FromRequest, Path, Request, State},
     http::{Method, StatusCode},
 };
+use serde_json::{Value, json};
 
-use super::find;
-use crate::{
+use super::{
     ApiError, Shared,
+    containers::find,
     request::{Body, BodyLimit},
 };
 
-/// The command that sends a request to such a path of a container, and what to do in its place.
+/// The command that sends a request to such a path, and what to do in its place.
 fn reason(method: &Method, path: &str) -> (&'static str, &'static str) {
+    let mut parts = path.split('/').skip(1);
+    match (parts.next(), parts.nth(1)) {
+        (Some("plugins"), _) => return ("docker plugin", "volumes, networks and logs need none"),
+        (_, Some("checkpoints")) => {
+            return ("docker checkpoint", "containers are not saved while they run");
+        }
+        _ => {}
+    }
     match path.rsplit('/').next().unwrap_or_default() {
         "rename" => ("docker rename", "a container has the name of its task"),
         "pause" | "unpause" => ("docker pause", "`docker service scale SERVICE=0` ends its tasks"),
@@ -24,7 +33,12 @@ fn reason(method: &Method, path: &str) -> (&'static str, &'static str) {
         "archive" => ("docker cp", "read with `docker exec CONTAINER cat FILE > FILE`"),
         "changes" => ("docker diff", "`docker ps --size` says how much was written"),
         "export" => ("docker export", "read with `docker exec CONTAINER tar -c DIRECTORY > FILE`"),
+        "ws" => ("an attachment by WebSocket", "`docker attach` does without"),
         "commit" => ("docker commit", "build an image, and push it to a registry"),
+        "build" | "cancel" | "session" | "grpc" => {
+            ("docker build", "build images elsewhere, and push or load them")
+        }
+        "search" => ("docker search", "look at the registry's own pages"),
         _ => ("docker run", "`docker service create` runs containers"),
     }
 }
@@ -41,7 +55,7 @@ async fn refusal(request: Request) -> Result<ApiError, ApiError> {
 }
 
 /// What is done to a container. An unknown one is that first of all.
-pub(crate) async fn refuse(
+pub(super) async fn of_container(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
     request: Request,
@@ -52,7 +66,20 @@ pub(crate) async fn refuse(
     }
 }
 
-/// What would make a container, or something of one.
-pub(crate) async fn refuse_create(request: Request) -> ApiError {
+/// All else.
+pub(super) async fn always(request: Request) -> ApiError {
     refusal(request).await.unwrap_or_else(|unreadable| unreadable)
+}
+
+/// `GET /plugins/NAME/json`, where `docker inspect` looks for what is nothing else.
+pub(super) async fn plugin(Path(name): Path<String>, request: Request) -> ApiError {
+    match name.strip_suffix("/json") {
+        Some(name) => ApiError::not_found(format!("plugin \"{name}\" not found")),
+        None => always(request).await,
+    }
+}
+
+/// `GET /plugins`.
+pub(super) async fn no_plugins() -> Json<Value> {
+    Json(json!([]))
 }

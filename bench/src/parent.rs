@@ -1,0 +1,66 @@
+//! A parent for a benchmark that makes namespaces and daemons: what it made goes however it ends.
+
+use std::{
+    env,
+    os::unix::process::{CommandExt as _, ExitStatusExt as _},
+    process::{self, Command, ExitStatus},
+};
+
+use anyhow::{Context, Result};
+use nix::{
+    sys::{
+        prctl,
+        signal::{SigSet, SigmaskHow, Signal, killpg},
+    },
+    unistd::Pid,
+};
+
+/// Set for the child.
+const CHILD: &str = "MESH_BENCH_CHILD";
+/// What shells add to the number of the signal that ended a program.
+const KILLED: i32 = 128;
+
+/// Runs the benchmark in a child, and `clean` before and after it, also where somebody ends one of
+/// the two. Does not return in the parent unless it fails.
+pub(crate) fn watch(clean: fn(), run: impl FnOnce() -> Result<()>) -> Result<()> {
+    if env::var_os(CHILD).is_some() {
+        // The parent has them blocked.
+        SigSet::all().thread_unblock()?;
+        prctl::set_pdeathsig(Signal::SIGKILL)?;
+        return run();
+    }
+    let mut signals = SigSet::empty();
+    for signal in [Signal::SIGCHLD, Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM] {
+        signals.add(signal);
+    }
+    let before = signals.thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    clean();
+    let mut child = Command::new(env::current_exe()?)
+        .args(env::args_os().skip(1))
+        .env(CHILD, "1")
+        // A terminal's Ctrl-C is for the parent, which ends them all.
+        .process_group(0)
+        .spawn()
+        .context("starting the benchmark")?;
+    let code = loop {
+        match signals.wait()? {
+            Signal::SIGCHLD => {
+                if let Some(status) = child.try_wait()? {
+                    break code(status);
+                }
+            }
+            signal => {
+                let _ = killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL);
+                child.wait()?;
+                break KILLED + signal as i32;
+            }
+        }
+    };
+    before.thread_set_mask()?;
+    clean();
+    process::exit(code)
+}
+
+fn code(status: ExitStatus) -> i32 {
+    status.code().unwrap_or_else(|| KILLED + status.signal().unwrap_or_default())
+}

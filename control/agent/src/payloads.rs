@@ -1,0 +1,302 @@
+//! Secrets and configs of this node's tasks: asked for when a task is made ready, and kept in
+//! memory for as long as it is this node's, for it may have to start again without any manager.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use mesh_executor::{Executor, TaskFile};
+use mesh_types::{
+    PayloadId, TaskId,
+    payload::{PayloadContent, PayloadKind, PayloadRef, Sensitive},
+    task::TaskAssignment,
+    template::{self, Asked, NodeFacts},
+};
+use tokio::time::sleep;
+
+/// Between two questions to managers that cannot answer.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Why a secret or config is not there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PayloadError {
+    /// It may come: the task waits.
+    NotYet(String),
+    /// Its driver gave none: the task fails.
+    Failed(String),
+}
+
+/// Who has the secrets and configs.
+#[async_trait]
+pub trait PayloadSource: Send + Sync + fmt::Debug {
+    /// One that a task of this node refers to; `None` if it was removed from the cluster.
+    ///
+    /// # Errors
+    /// Why it cannot be had.
+    async fn payload(
+        &self,
+        task: TaskId,
+        id: PayloadId,
+    ) -> Result<Option<PayloadContent>, PayloadError>;
+}
+
+type Contents = BTreeMap<PayloadId, PayloadContent>;
+
+/// What is in the files of tasks that have some, in the order of their specs.
+#[derive(Default)]
+pub(super) struct Payloads(Mutex<BTreeMap<TaskId, Vec<Sensitive>>>);
+
+impl Payloads {
+    fn held(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Sensitive>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has what a task refers to, whose other templates are filled in. Waits for a manager for as
+    /// long as it takes, and tells why.
+    ///
+    /// # Errors
+    /// Why the task can never have it.
+    pub(super) async fn fetch(
+        &self,
+        source: &dyn PayloadSource,
+        task: &TaskAssignment,
+        node: NodeFacts<'_>,
+        tell: impl Fn(String),
+    ) -> Result<(), String> {
+        let wanted = &task.spec.container.payloads;
+        if wanted.is_empty() || self.held().contains_key(&task.id) {
+            return Ok(());
+        }
+        let (mut contents, mut told) = (Contents::new(), String::new());
+        for PayloadRef { id, kind, name, .. } in wanted {
+            while !contents.contains_key(id) {
+                match source.payload(task.id, *id).await {
+                    Ok(Some(content)) => drop(contents.insert(*id, content)),
+                    Ok(None) => return Err(format!("{} {name} was removed", kind.name())),
+                    Err(PayloadError::Failed(why)) => {
+                        return Err(format!("{} {name}: {why}", kind.name()));
+                    }
+                    Err(PayloadError::NotYet(why)) => {
+                        if told != why {
+                            tell(format!("its secrets and configs are with the managers: {why}"));
+                            told = why;
+                        }
+                        sleep(RETRY).await;
+                    }
+                }
+            }
+        }
+        self.keep(task.id, filled_in(task, node, contents)?);
+        Ok(())
+    }
+
+    /// After a restart of the daemon: running tasks have theirs still.
+    pub(super) fn take_over<'a>(
+        &self,
+        executor: &dyn Executor,
+        tasks: impl Iterator<Item = &'a TaskAssignment>,
+    ) {
+        for TaskAssignment { id: task, spec, .. } in tasks {
+            let count = spec.container.payloads.len();
+            if count == 0 {
+                continue;
+            }
+            match executor.given(*task, count) {
+                Ok(files) => self.keep(*task, files),
+                Err(error) => {
+                    tracing::info!(%task, %error, "only managers have its secrets and configs");
+                }
+            }
+        }
+    }
+
+    /// Keeps what is in a task's files. What is in those of others too is in memory once.
+    fn keep(&self, task: TaskId, mut files: Vec<Sensitive>) {
+        let mut held = self.held();
+        for data in &mut files {
+            if let Some(same) = held.values().flatten().find(|other| *other == data) {
+                *data = same.clone();
+            }
+        }
+        held.insert(task, files);
+    }
+
+    /// The files of a task.
+    pub(super) fn files(&self, task: &TaskAssignment) -> Result<Vec<TaskFile>, String> {
+        let wanted = &task.spec.container.payloads;
+        let held = self.held().get(&task.id).cloned().unwrap_or_default();
+        if held.len() != wanted.len() {
+            return Err("this node did not get its secrets and configs".to_owned());
+        }
+        let file = |(wanted, data): (&PayloadRef, Sensitive)| {
+            let PayloadRef { uid, gid, mode, .. } = *wanted;
+            TaskFile { path: wanted.path().into(), uid, gid, mode, data }
+        };
+        Ok(wanted.iter().zip(held).map(file).collect())
+    }
+
+    /// Forgets those of a task.
+    pub(super) fn forget(&self, task: TaskId) {
+        self.held().remove(&task);
+    }
+}
+
+/// What is in a task's files, with what templates among them stand for.
+fn filled_in(
+    task: &TaskAssignment,
+    node: NodeFacts<'_>,
+    contents: Contents,
+) -> Result<Vec<Sensitive>, String> {
+    let contents = Arc::new(contents);
+    let file = |wanted: &PayloadRef| {
+        let about = |why: &str| format!("{} {}: {why}", wanted.kind.name(), wanted.name);
+        let content = contents.get(&wanted.id).ok_or_else(|| about("this node did not get it"))?;
+        if !content.template {
+            return Ok(content.data.clone());
+        }
+        let text = std::str::from_utf8(content.data.bytes());
+        let text = text.map_err(|_| about("a template must be a text"))?;
+        let asked = asked(task, &contents, wanted.kind);
+        let made = template::expand_payload(text, task, node, &asked);
+        Ok(made.map_err(|why| about(&why))?.into_bytes().into())
+    };
+    task.spec.container.payloads.iter().map(file).collect()
+}
+
+/// What templates ask for: variables by name, secrets and configs by the target that the service
+/// gives them, as in Swarm. All may read the errors, so they have no word of a secret's template:
+/// somebody may take the target for the value.
+fn asked(task: &TaskAssignment, held: &Arc<Contents>, by: PayloadKind) -> Asked {
+    let (spec, held) = (task.spec.clone(), Arc::clone(held));
+    Arc::new(move |function, what| {
+        if function == "env" {
+            let mut variables = spec.env.iter().filter_map(|entry| entry.split_once('='));
+            let found = variables.find(|(name, _)| *name == what);
+            return Ok(found.map(|(_, value)| value.to_owned()).unwrap_or_default());
+        }
+        let mut wanted = spec.container.payloads.iter();
+        let found = wanted.find(|one| one.kind.name() == function && one.target == what);
+        let content = found.and_then(|found| held.get(&found.id));
+        let target = match by {
+            PayloadKind::Secret => "the target that it names".to_owned(),
+            PayloadKind::Config => format!("target {what}"),
+        };
+        let content =
+            content.ok_or_else(|| format!("the service has no {function} with {target}"))?;
+        let text = std::str::from_utf8(content.data.bytes());
+        text.map(str::to_owned).map_err(|_| format!("the {function} with {target} is no text"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::{fixtures::assignment, spec::TaskSpec};
+
+    use super::*;
+
+    /// What is there: nothing while nobody answers.
+    #[derive(Debug, Default)]
+    struct Has(Mutex<Option<Vec<PayloadContent>>>);
+
+    impl Has {
+        fn set(&self, there: Option<Vec<PayloadContent>>) {
+            *self.0.lock().unwrap() = there;
+        }
+    }
+
+    #[async_trait]
+    impl PayloadSource for Has {
+        async fn payload(
+            &self,
+            _: TaskId,
+            id: PayloadId,
+        ) -> Result<Option<PayloadContent>, PayloadError> {
+            let there = self.0.lock().unwrap().clone();
+            let there = there.ok_or(PayloadError::NotYet("no manager answers".into()))?;
+            Ok(there.into_iter().find(|content| content.id == id))
+        }
+    }
+
+    fn content(number: u128, data: &str, template: bool) -> PayloadContent {
+        let data = data.as_bytes().to_vec().into();
+        PayloadContent { id: PayloadId::from_bits(number), data, template }
+    }
+
+    fn task(number: u128, targets: &[(PayloadKind, &str)]) -> TaskAssignment {
+        let mut spec = TaskSpec { env: vec!["A=b=c".into()], ..TaskSpec::default() };
+        let payloads = targets.iter().zip(1..).map(|((kind, target), number)| PayloadRef {
+            kind: *kind,
+            id: PayloadId::from_bits(number),
+            name: format!("p{number}"),
+            target: (*target).to_owned(),
+            uid: 5,
+            gid: 6,
+            mode: 0o400,
+        });
+        spec.container.payloads = payloads.collect();
+        assignment(number, spec)
+    }
+
+    const NODE: NodeFacts<'_> = NodeFacts { hostname: "w1", architecture: "x86_64" };
+
+    #[tokio::test]
+    async fn they_are_waited_for_and_kept_until_the_task_is_gone() {
+        let task = task(1, &[(PayloadKind::Secret, "key"), (PayloadKind::Config, "/etc/site")]);
+        let (payloads, source, told) = (Payloads::default(), Has::default(), Mutex::new(vec![]));
+        let fetch = payloads.fetch(&source, &task, NODE, |why| told.lock().unwrap().push(why));
+        tokio::pin!(fetch);
+        let early = tokio::time::timeout(RETRY / 10, &mut fetch).await;
+        assert!(early.is_err(), "it has nothing");
+        let template = "{{secret \"key\"}}@{{.Node.Hostname}} {{env \"A\"}}{{env \"B\"}}";
+        source.set(Some(vec![content(1, "k", false), content(2, template, true)]));
+        fetch.await.unwrap();
+        let why = "its secrets and configs are with the managers: no manager answers";
+        assert_eq!(*told.lock().unwrap(), [why]);
+        let files = payloads.files(&task).unwrap();
+        let shown: Vec<_> =
+            files.iter().map(|file| (file.path.to_str().unwrap(), file.data.bytes())).collect();
+        let expected: [(&str, &[u8]); 2] = [("/run/secrets/key", b"k"), ("/etc/site", b"k@w1 b=c")];
+        assert_eq!(shown, expected);
+        assert_eq!((files[0].uid, files[0].gid, files[0].mode), (5, 6, 0o400));
+
+        // It starts again: nobody needs to be asked.
+        source.set(None);
+        payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap();
+        payloads.forget(task.id);
+        let missing = payloads.files(&task).unwrap_err();
+        assert_eq!(missing, "this node did not get its secrets and configs");
+    }
+
+    #[tokio::test]
+    async fn what_can_never_be_had_is_said() {
+        let template = || vec![content(1, "{{secret \"hunter2\"}}", true)];
+        for (kind, there, words) in [
+            (PayloadKind::Config, template(), "no secret with target hunter2"),
+            (PayloadKind::Secret, template(), "no secret with the target that it names"),
+            (PayloadKind::Config, Vec::new(), "config p1 was removed"),
+        ] {
+            let task = task(1, &[(kind, "site")]);
+            let (payloads, source) = (Payloads::default(), Has(Mutex::new(Some(there))));
+            let refused = payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap_err();
+            let about = format!("{} p1", kind.name());
+            assert!(refused.starts_with(&about) && refused.contains(words), "{refused}");
+            assert!(kind == PayloadKind::Config || !refused.contains("hunter2"), "{refused}");
+        }
+    }
+
+    #[tokio::test]
+    async fn what_tasks_share_is_in_memory_once() {
+        let (payloads, source) = (Payloads::default(), Has::default());
+        let at = async |number| {
+            let task = task(number, &[(PayloadKind::Secret, "key")]);
+            source.set(Some(vec![content(1, "k", false)]));
+            payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap();
+            payloads.files(&task).unwrap()[0].data.bytes().as_ptr()
+        };
+        assert_eq!(at(1).await, at(2).await);
+    }
+}

@@ -1,0 +1,128 @@
+//! `/secrets` and `/configs`, which are the same but for the path, and how a service refers to
+//! them.
+
+use std::fmt;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use mesh_types::payload::Sensitive;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use crate::{DriverConfig, Map, Version, is_default};
+
+/// A secret or a config.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct Payload {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub version: Version,
+    pub created_at: String,
+    pub updated_at: String,
+    pub spec: PayloadSpec,
+}
+
+/// What a user gives to be kept.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct PayloadSpec {
+    pub name: String,
+    pub labels: Map,
+    /// In answers, that of configs alone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data: Option<Data>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub driver: Option<DriverConfig>,
+    /// `golang`, if it is a template.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub templating: Option<DriverConfig>,
+}
+
+/// The answer to `POST /secrets/create` and `/configs/create`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct PayloadCreated {
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
+/// Bytes in base64. They are not printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Data(pub Sensitive);
+
+impl fmt::Debug for Data {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Serialize for Data {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(self.0.bytes()))
+    }
+}
+
+impl<'de> Deserialize<'de> for Data {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let bytes = BASE64_STANDARD.decode(text);
+        // What is wrong with it may be a part of it.
+        let bytes = bytes.map_err(|_| de::Error::custom("Data must be in base64"))?;
+        Ok(Self(bytes.into()))
+    }
+}
+
+/// The file that a container sees.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct FileTarget {
+    pub name: String,
+    #[serde(rename = "UID")]
+    pub uid: String,
+    #[serde(rename = "GID")]
+    pub gid: String,
+    pub mode: u32,
+}
+
+/// A secret that a service wants.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct SecretReference {
+    #[serde(skip_serializing_if = "is_default")]
+    pub file: Option<FileTarget>,
+    #[serde(rename = "SecretID")]
+    pub secret_id: String,
+    pub secret_name: String,
+}
+
+/// A config that a service wants.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct ConfigReference {
+    #[serde(skip_serializing_if = "is_default")]
+    pub file: Option<FileTarget>,
+    #[serde(rename = "ConfigID")]
+    pub config_id: String,
+    pub config_name: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_is_base64_and_in_no_print() {
+        let sent = r#"{"Name":"a","Labels":{},"Data":"aHVudGVyMg=="}"#;
+        let spec: PayloadSpec = serde_json::from_str(sent).unwrap();
+        assert_eq!(spec.data.as_ref().unwrap().0.bytes(), b"hunter2");
+        assert_eq!(serde_json::to_string(&spec).unwrap(), sent);
+        assert!(!format!("{spec:?}").contains("hunter2") && !format!("{spec:?}").contains("aHVu"));
+        let wrong = serde_json::from_str::<PayloadSpec>(r#"{"Data":"hunter2!"}"#).unwrap_err();
+        assert!(!wrong.to_string().contains("hunter2"), "{wrong}");
+    }
+}

@@ -1,0 +1,97 @@
+//! What can never work of the secrets and configs that a service wants in its containers.
+
+use std::path::{Path, PathBuf};
+
+use mesh_types::{container::Mount, payload::PayloadRef};
+
+use super::{mounts, quoted};
+
+/// All that is wrong, each in one sentence.
+pub(super) fn faults(payloads: &[PayloadRef], of_mounts: &[Mount]) -> Vec<String> {
+    let mut faults: Vec<String> = payloads.iter().filter_map(fault).collect();
+    if payloads.len() > mounts::MOUNTS_MAX {
+        let count = payloads.len();
+        faults.push(format!("{count} secrets and configs: give at most {}", mounts::MOUNTS_MAX));
+        return faults;
+    }
+    // A file has nothing below it. Paths compare by their names, however they are written, so what
+    // is below another comes right behind it.
+    let good = payloads.iter().filter(|payload| fault(payload).is_none());
+    let mut targets: Vec<(PathBuf, &PayloadRef)> =
+        good.map(|payload| (payload.path().into(), payload)).collect();
+    targets.sort_by(|(one, _), (other, _)| one.cmp(other));
+    for (path, PayloadRef { kind, name, .. }) in &targets {
+        let mut mounted = of_mounts.iter().map(|mount| &mount.target);
+        if let Some(target) = mounted.find(|target| Path::new(target).starts_with(path)) {
+            let (kind, target) = (kind.name(), quoted(target));
+            faults.push(format!("{kind} {name}: something else is mounted at {target}"));
+        }
+    }
+    for pair in targets.windows(2) {
+        if let [(path, other), (below, payload)] = pair
+            && below.starts_with(path)
+        {
+            faults.push(format!(
+                "{} references '{}' and '{}' have a conflicting target: '{}'",
+                payload.kind.name(),
+                other.name,
+                payload.name,
+                payload.target
+            ));
+        }
+    }
+    faults
+}
+
+fn fault(payload: &PayloadRef) -> Option<String> {
+    let (kind, name) = (payload.kind.name(), &payload.name);
+    if let Some(why) = mounts::target(&payload.path()) {
+        return Some(format!("{kind} {name}: {why}"));
+    }
+    let mode = payload.mode;
+    (mode > 0o777)
+        .then(|| format!("{kind} {name}: invalid mode {mode:o}: give at most 777, like mode=0440"))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::{PayloadId, container::MountSource, payload::PayloadKind};
+
+    use super::*;
+
+    fn payload(kind: PayloadKind, target: &str) -> PayloadRef {
+        let (id, name) = (PayloadId::from_bits(1), target.replace('/', "-"));
+        PayloadRef { kind, id, name, target: target.to_owned(), uid: 0, gid: 0, mode: 0o440 }
+    }
+
+    #[test]
+    fn what_can_never_be_there_is_named() {
+        use PayloadKind::{Config, Secret};
+        let source = MountSource::Tmpfs { size_bytes: None, mode: None, options: Vec::new() };
+        let mount = Mount { target: "/etc/x/".into(), read_only: false, source };
+        let fine = [payload(Secret, "a"), payload(Config, "a"), payload(Config, "/etc/x/y")];
+        assert_eq!(faults(&fine, std::slice::from_ref(&mount)), Vec::<String>::new());
+        let setuid = PayloadRef { mode: 0o4444, ..payload(Secret, "a") };
+        for (payloads, words) in [
+            (vec![payload(Secret, "../x")], "secret ..-x: invalid mount path"),
+            (vec![payload(Config, "proc/x")], "inside /proc"),
+            (vec![payload(Config, "/")], "can't be '/'"),
+            (vec![setuid], "invalid mode 4444"),
+            (vec![payload(Config, "/etc/x")], "something else is mounted at `/etc/x/`"),
+            (
+                vec![payload(Secret, "a"), payload(Config, "/run/secrets/a")],
+                "config references 'a' and '-run-secrets-a' have a conflicting target",
+            ),
+            (vec![payload(Config, "/etc//./x/")], "something else is mounted at `/etc/x/`"),
+            (vec![payload(Config, "/etc")], "something else is mounted at `/etc/x/`"),
+            (vec![payload(Config, "b//c"), payload(Config, "/b/./c/")], "conflicting target"),
+            (
+                vec![payload(Secret, "a/b"), payload(Secret, "a-b"), payload(Secret, "a")],
+                "secret references 'a' and 'a-b' have a conflicting target: 'a/b'",
+            ),
+        ] {
+            let said = faults(&payloads, std::slice::from_ref(&mount));
+            assert!(said.len() == 1 && said[0].contains(words), "{said:?}");
+        }
+    }
+}

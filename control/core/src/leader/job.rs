@@ -1,0 +1,222 @@
+//! Jobs: in each run, every place runs one task to its end.
+//!
+//! The completed task is the record that its place is done, so the reaper keeps it until the next
+//! run. Slots count from 0, which the stock CLI relies on.
+
+use mesh_types::{spec::ServiceMode, task::TaskState};
+
+use super::{
+    restart::{self, Verdict},
+    scheduler::takes,
+    view::{Pause, Places, Round, occupant, places},
+};
+use crate::{
+    command::TaskChange,
+    model::{Place, Service, Task},
+    schedule,
+    store::Store,
+};
+
+/// How a place stands in the current run.
+#[derive(Debug, Clone, Copy)]
+enum Stage<'a> {
+    /// It has no task yet.
+    Open,
+    /// Its task runs, or is on its way to.
+    Active(&'a Task),
+    /// Its task failed, and the restart policy wants another.
+    Retry(&'a Task, Pause),
+    /// Its task failed, and the restart policy gives up.
+    Failed(&'a Task),
+    /// Its task succeeded.
+    Complete(&'a Task),
+}
+
+impl<'a> Stage<'a> {
+    fn of(service: &Service, tasks: &[&'a Task], now_ms: u64) -> Self {
+        let current = occupant(tasks).filter(|task| !service.outdates(task));
+        let live = current.filter(|task| !task.status.state.is_final());
+        // A task that was being replaced may still complete. Its successor is then not needed,
+        // but is not interrupted if it may have started.
+        let started = live.is_some_and(|task| {
+            task.desired == TaskState::Running && task.status.state >= TaskState::Assigned
+        });
+        match (completed(service, tasks), current) {
+            (Some(task), _) if !started => Self::Complete(task),
+            (_, None) => Self::Open,
+            (_, Some(task)) if live.is_some() => Self::Active(task),
+            (_, Some(task)) => match restart::judge(task, now_ms) {
+                Verdict::Restart(pause) => Self::Retry(task, pause),
+                Verdict::Done => Self::Failed(task),
+            },
+        }
+    }
+
+    fn task(self) -> Option<&'a Task> {
+        match self {
+            Self::Open => None,
+            Self::Active(task)
+            | Self::Retry(task, _)
+            | Self::Failed(task)
+            | Self::Complete(task) => Some(task),
+        }
+    }
+}
+
+/// The task of a place that succeeded in the current run.
+pub(super) fn completed<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
+    tasks.iter().rev().find(|task| service.is_completed_by(task)).copied()
+}
+
+/// Whether a service is a job, and the place is one of its own.
+pub(super) fn has_place(store: &Store, service: &Service, place: Place) -> bool {
+    match (service.spec.mode, place) {
+        (ServiceMode::ReplicatedJob { completions, .. }, Place::Slot(slot)) => slot < completions,
+        (ServiceMode::GlobalJob, Place::Node(node)) => store.nodes.contains_key(&node),
+        _ => false,
+    }
+}
+
+fn tasks_at<'p, 'a>(places: &'p Places<'a>, place: Place) -> &'p [&'a Task] {
+    places.get(&place).map_or(&[], Vec::as_slice)
+}
+
+/// Starts the next run when its time has come and the last one is over.
+pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
+    let Some(due_ms) = service.next_run_ms(round.store) else { return };
+    if round.now_ms < due_ms {
+        return round.wake(due_ms);
+    }
+    let run = JobProgress::of(round.store, service).unwrap_or_default();
+    // A task that fits nowhere must not stop the schedule for all others.
+    let live = || round.store.tasks.of(service.id).filter(|task| !task.status.state.is_final());
+    let stuck =
+        |task: &Task| task.status.state < TaskState::Assigned && !task.status.err.is_empty();
+    if run.completed + run.failed == run.total || (live().any(stuck) && live().all(stuck)) {
+        round.push(TaskChange::RunJob { service: service.id, version: service.meta.version });
+    }
+}
+
+/// Ends the tasks that the current run does not count on.
+pub(super) fn retire(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
+    for (place, tasks) in places {
+        let kept = Stage::of(service, tasks, round.now_ms).task().map(|task| task.id);
+        let kept = kept.filter(|_| has_place(round.store, service, *place));
+        for task in tasks {
+            if task.desired <= TaskState::Running && Some(task.id) != kept {
+                round.end(task, TaskState::Shutdown);
+            }
+        }
+    }
+}
+
+pub(super) fn replicated(
+    round: &mut Round<'_>,
+    service: &Service,
+    places: &Places<'_>,
+    max_concurrent: u64,
+    completions: u64,
+) {
+    retire(round, service, places);
+    let (mut open, mut busy) = (Vec::new(), 0);
+    for place in (0..completions).map(Place::Slot) {
+        let tasks = tasks_at(places, place);
+        match Stage::of(service, tasks, round.now_ms) {
+            Stage::Open => open.push(place),
+            Stage::Active(task) => {
+                busy += 1;
+                if round.stranded(task) || round.leaves(task) {
+                    restart::replace(round, service, place, tasks, task, Pause::NONE);
+                }
+            }
+            Stage::Retry(task, pause) => {
+                busy += 1;
+                restart::replace(round, service, place, tasks, task, pause);
+            }
+            Stage::Failed(_) | Stage::Complete(_) => {}
+        }
+    }
+    // Two runs at once would exceed the limit, and might work on the same data. A task whose
+    // daemon is silent runs on, so it is waited for too.
+    if places.values().flatten().any(|task| service.outdates(task) && round.blocks(task, task.node))
+    {
+        return;
+    }
+    let limit = if max_concurrent == 0 { completions } else { max_concurrent };
+    for (place, _) in open.into_iter().zip(busy..limit) {
+        round.create(service, place, tasks_at(places, place), Pause::NONE, None);
+    }
+}
+
+/// A node that joins at noon must not run what is scheduled for the night.
+fn takes_more_nodes(store: &Store, service: &Service) -> bool {
+    !service.spec.labels.contains_key(schedule::LABEL)
+        || store.tasks.of(service.id).all(|task| service.outdates(task))
+}
+
+/// Makes all tasks of a run in one round: the stock CLI counts them once.
+pub(super) fn global(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
+    retire(round, service, places);
+    let open = takes_more_nodes(round.store, service);
+    for node in round.store.nodes.values() {
+        let place = Place::Node(node.id);
+        let tasks = tasks_at(places, place);
+        match Stage::of(service, tasks, round.now_ms) {
+            Stage::Open if open && takes(node, &service.spec.task) => {
+                round.create(service, place, tasks, Pause::NONE, None);
+            }
+            Stage::Active(task) | Stage::Retry(task, _) if round.leaves(task) => {
+                round.end(task, TaskState::Shutdown);
+            }
+            Stage::Retry(task, pause) => {
+                restart::replace(round, service, place, tasks, task, pause)
+            }
+            Stage::Open | Stage::Active(_) | Stage::Failed(_) | Stage::Complete(_) => {}
+        }
+    }
+}
+
+/// How far the current run of a job is, in places.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct JobProgress {
+    /// All that it has.
+    pub total: u64,
+    /// Those whose task succeeded.
+    pub completed: u64,
+    /// Those that the restart policy gave up.
+    pub failed: u64,
+}
+
+impl JobProgress {
+    /// Counts them; `None` for a service that is no job.
+    #[must_use]
+    pub fn of(store: &Store, service: &Service) -> Option<Self> {
+        let (slots, nodes) = match service.spec.mode {
+            _ if service.job?.waits => (0, None),
+            ServiceMode::ReplicatedJob { completions, .. } => (completions, None),
+            ServiceMode::GlobalJob => (0, Some(store.nodes.values())),
+            ServiceMode::Replicated { .. } | ServiceMode::Global => return None,
+        };
+        let slots = (0..slots).map(|slot| (Place::Slot(slot), true));
+        let nodes = nodes.into_iter().flatten();
+        let open = takes_more_nodes(store, service);
+        let nodes =
+            nodes.map(|node| (Place::Node(node.id), open && takes(node, &service.spec.task)));
+        let (places, mut progress) = (places(store, service.id), Self::default());
+        for (place, eligible) in slots.chain(nodes) {
+            // The time decides only how long a retry waits.
+            match Stage::of(service, tasks_at(&places, place), 0) {
+                Stage::Open if !eligible => continue,
+                Stage::Complete(_) => progress.completed += 1,
+                Stage::Failed(_) => progress.failed += 1,
+                Stage::Open | Stage::Active(_) | Stage::Retry(..) => {}
+            }
+            progress.total += 1;
+        }
+        Some(progress)
+    }
+}
+
+#[cfg(test)]
+#[path = "job_tests.rs"]
+mod tests;

@@ -1,0 +1,94 @@
+//! The progress deadline, and what is kept of a pause.
+
+use std::time::Duration;
+
+use mesh_types::ServiceId;
+
+use super::*;
+use crate::{
+    command::Command,
+    fixtures::{Bench, network, service},
+    level::Level,
+    model::UpdateStatus,
+};
+
+/// An update whose tasks fit on no node, with a deadline of a minute.
+fn stuck(on_failure: FailureAction, order: UpdateOrder) -> (Bench, ServiceId) {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 2, &[]));
+    bench.run();
+    let updated = bench.update_service(web, |spec| {
+        spec.task.constraints.push("node.labels.zone==none".parse().unwrap());
+        (spec.update.on_failure, spec.update.order) = (on_failure, order);
+        spec.update.deadline = Some(Duration::from_secs(60));
+    });
+    updated.unwrap();
+    bench.run();
+    (bench, web)
+}
+
+fn after(bench: &mut Bench, web: ServiceId, ms: u64) -> UpdateStatus {
+    bench.now_ms += ms;
+    bench.run();
+    bench.store.services[&web].update.clone().unwrap()
+}
+
+#[test]
+fn a_missed_deadline_pauses_and_starts_anew_on_resuming() {
+    let (mut bench, web) = stuck(FailureAction::Pause, UpdateOrder::StopFirst);
+    for _ in 0..2 {
+        assert_eq!(bench.settle(), Some(bench.now_ms + 60_000));
+        assert_eq!(after(&mut bench, web, 59_999).state, UpdateState::Updating);
+        let UpdateStatus { state, message, .. } = after(&mut bench, web, 1);
+        assert_eq!((state, bench.running(web)), (UpdateState::Paused, 1));
+        assert!(message.contains("progress deadline: no suitable node"), "{message}");
+        bench.update_service(web, |_| {}).unwrap();
+    }
+    let spec = Box::new(bench.store.services[&web].spec.clone());
+    assert!(Command::CreateService { id: web, spec }.fit(Level::FIRST).is_err());
+}
+
+#[test]
+fn a_missed_deadline_rolls_back_in_either_order() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let (mut bench, web) = stuck(FailureAction::Rollback, order);
+        after(&mut bench, web, 60_000);
+        assert_eq!(after(&mut bench, web, 5_000).state, UpdateState::RollbackCompleted);
+        assert_eq!((bench.running(web), bench.live(web).len()), (2, 2));
+    }
+}
+
+#[test]
+fn a_task_without_an_address_misses_the_deadline() {
+    let mut bench = Bench::with_nodes(1);
+    let small = bench.create_network(7, network("small", Some("10.77.0.0/29")));
+    let web = bench.create_service(1, service("web", 8, &[]));
+    bench.run();
+    let updated = bench.update_service(web, |spec| {
+        *spec = service("web", 8, &[small]);
+        spec.update.deadline = Some(Duration::from_secs(60));
+    });
+    updated.unwrap();
+    bench.run();
+    assert_eq!(after(&mut bench, web, 60_000).state, UpdateState::Paused);
+    assert_eq!(bench.running(web), 7);
+}
+
+#[test]
+fn the_task_that_paused_an_update_outlasts_the_history() {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 1, &[]));
+    bench.run();
+    bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
+    bench.run();
+    let first = bench.live(web)[0].id;
+    for _ in 0..10 {
+        bench.report(bench.live(web)[0].id, TaskState::Failed);
+        bench.run();
+        after(&mut bench, web, 5_000);
+    }
+    assert!(bench.store.services[&web].paused_by(&bench.store.tasks[&first]).is_some());
+    bench.update_service(web, |_| {}).unwrap();
+    bench.run();
+    assert!(!bench.store.tasks.contains_key(&first));
+}

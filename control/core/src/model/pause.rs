@@ -1,0 +1,28 @@
+//! When an update stops waiting for a task, and which task it is paused for.
+
+use mesh_types::task::TaskState;
+
+use super::{Service, Task, UpdateFailure, UpdateState};
+
+impl Service {
+    /// When a task that an update waits for has to run at the latest, ms since the epoch. A restart
+    /// delay does not count, and an update that is resumed gives it the whole time again.
+    pub(crate) fn deadline_ms(&self, task: &Task) -> Option<u64> {
+        let (_, policy) = self.rolls()?;
+        let limit_ms = u64::try_from(policy.deadline?.as_millis()).unwrap_or(u64::MAX);
+        let start_ms = task.start_at_ms.unwrap_or(task.meta.created_ms);
+        let since_ms = start_ms.max(self.update.as_ref()?.started_ms);
+        let awaited = task.status.state < TaskState::Running
+            && task.desired <= TaskState::Running
+            && !self.outdates(task);
+        awaited.then(|| since_ms.saturating_add(limit_ms))
+    }
+
+    /// The failure that paused its update or rollback, if that was this task's.
+    #[must_use]
+    pub fn paused_by(&self, task: &Task) -> Option<&UpdateFailure> {
+        let state = self.update.as_ref()?.state;
+        let paused = matches!(state, UpdateState::Paused | UpdateState::RollbackPaused);
+        self.update_failures.last().filter(|failure| paused && failure.task == task.id)
+    }
+}

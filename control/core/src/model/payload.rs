@@ -1,0 +1,136 @@
+//! Secrets and configs, as the store has them.
+
+use mesh_types::{
+    PayloadId,
+    payload::{PayloadKind, Sensitive},
+    spec::Labels,
+    template,
+};
+use serde::{Deserialize, Serialize};
+
+use super::Meta;
+
+/// Longer names Docker does not take.
+const NAME_MAX: usize = 64;
+
+/// A secret or a config. Only its labels ever change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Payload {
+    /// Its id.
+    pub id: PayloadId,
+    /// What it is.
+    pub kind: PayloadKind,
+    /// Version and times.
+    pub meta: Meta,
+    /// What the user gave.
+    pub spec: PayloadSpec,
+}
+
+/// What a user gives to be kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PayloadSpec {
+    /// Unique among those of its kind, in any case.
+    pub name: String,
+    /// User labels.
+    pub labels: Labels,
+    /// What is in it.
+    pub data: Sensitive,
+    /// That is a template, which each task's node fills in.
+    pub template: bool,
+    /// The program on the leader that gives a secret's value; `data` is empty then.
+    #[serde(default)]
+    pub driver: Option<String>,
+}
+
+/// Docker's rule for names. None of them leads out of a directory.
+fn is_name(name: &str) -> bool {
+    let name = name.as_bytes();
+    let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+    let inner = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+    edge(name.first()) && edge(name.last()) && name.iter().all(inner) && name.len() <= NAME_MAX
+}
+
+impl PayloadSpec {
+    /// What can never work of it. The words are Docker's, where it has some.
+    #[must_use]
+    pub fn fault(&self, kind: PayloadKind) -> Option<String> {
+        let bytes = self.data.bytes();
+        if !is_name(&self.name) {
+            return Some(format!(
+                "invalid name, only {NAME_MAX} [a-zA-Z0-9-_.] characters allowed, and the start \
+                 and end character must be [a-zA-Z0-9]"
+            ));
+        }
+        if let Some(driver) = &self.driver {
+            let why = match kind {
+                PayloadKind::Config => "configs have no drivers: make it a secret",
+                _ if !is_name(driver) => "give the name of a program in secret_drivers_dir",
+                _ if !bytes.is_empty() => "the driver gives the value: leave out the file",
+                PayloadKind::Secret => return None,
+            };
+            return Some(format!("invalid --driver {driver}: {why}"));
+        }
+        let limit = kind.limit();
+        if bytes.is_empty() || bytes.len() >= limit {
+            let kind = kind.name();
+            return Some(format!("{kind} data must be larger than 0 and less than {limit} bytes"));
+        }
+        if !self.template {
+            return None;
+        }
+        let fault = match std::str::from_utf8(bytes) {
+            Ok(text) => template::payload_fault(text)?,
+            Err(_) => "it is no text".to_owned(),
+        };
+        let fault = match (kind, fault.split_once(": ")) {
+            // What is wrong there may quote the secret.
+            (PayloadKind::Secret, Some((place, _))) => format!("{place} is no template"),
+            _ => fault,
+        };
+        Some(format!("template in {} {}: {fault}", kind.name(), self.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fault(name: &str, bytes: usize, template: bool) -> String {
+        let data = "{{.Nope}}".bytes().cycle().take(bytes).collect::<Vec<u8>>().into();
+        let spec =
+            PayloadSpec { name: name.into(), labels: Labels::new(), data, template, driver: None };
+        spec.fault(PayloadKind::Secret).unwrap_or_default()
+    }
+
+    #[test]
+    fn names_and_sizes_are_dockers() {
+        for name in ["a", "db.password-2_x", &"n".repeat(64)] {
+            assert_eq!(fault(name, 1, false), "", "{name}");
+        }
+        for name in ["", "-a", "a.", "a b", "ä", "a/b", &"n".repeat(65)] {
+            assert!(fault(name, 1, false).starts_with("invalid name, only 64"), "{name}");
+        }
+        assert_eq!(fault("a", 511_999, false), "");
+        let size = "secret data must be larger than 0 and less than 512000 bytes";
+        assert_eq!((&*fault("a", 0, false), &*fault("a", 512_000, false)), (size, size));
+    }
+
+    #[test]
+    fn a_template_is_tried_without_a_word_of_what_is_in_it() {
+        assert_eq!(fault("a", 9, true), "template in secret a: line 1, column 3 is no template");
+        let data = b"x {{hunter2".to_vec().into();
+        let spec = PayloadSpec {
+            name: "a".into(),
+            labels: Labels::new(),
+            data,
+            template: true,
+            driver: None,
+        };
+        let said = spec.fault(PayloadKind::Secret).unwrap();
+        assert!(said.starts_with("template in secret a: line 1, column "), "{said}");
+        assert!(said.ends_with(" is no template"), "{said}");
+        let said = spec.fault(PayloadKind::Config).unwrap();
+        assert!(said.starts_with("template in config a: line 1, column "), "{said}");
+        assert!(!said.ends_with(" is no template"), "others see it: {said}");
+    }
+}

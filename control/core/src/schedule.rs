@@ -1,0 +1,44 @@
+//! When a scheduled job runs.
+//!
+//! The schedule is a label, because Docker's clients have no field for it. The store asks only
+//! whether the label is there, so managers of different versions need not read it alike.
+
+use chrono::DateTime;
+use croner::Cron;
+
+/// The label of a job with its cron expression, in UTC.
+pub const LABEL: &str = "mesh.schedule";
+/// Enough to list every minute and every hour.
+const BYTES_MAX: usize = 512;
+
+/// The first time after `after_ms` that a schedule names, in ms since the epoch.
+///
+/// # Errors
+/// It is no cron expression, or names no such time.
+pub fn next(schedule: &str, after_ms: u64) -> Result<u64, String> {
+    if schedule.len() > BYTES_MAX || !schedule.is_ascii() {
+        return Err(format!("it has more than {BYTES_MAX} characters, or some that are not ASCII"));
+    }
+    let cron = schedule.parse::<Cron>().map_err(|error| error.to_string())?;
+    let after = DateTime::from_timestamp((after_ms / 1000).cast_signed(), 0);
+    let next = after.and_then(|after| cron.find_next_occurrence(&after, false).ok());
+    Ok(next.ok_or("that time never comes")?.timestamp_millis().unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::next;
+
+    #[test]
+    fn schedules_are_crons() {
+        const HOUR: u64 = 3_600_000;
+        assert_eq!(next("0 3 * * *", 3 * HOUR - 1), Ok(3 * HOUR));
+        assert_eq!(next("0 3 * * *", 3 * HOUR + 1), Ok(27 * HOUR));
+        // The epoch was a Thursday.
+        assert_eq!(next("0 0 * * 0", 0), Ok(72 * HOUR));
+        assert_eq!(next("@hourly", 0), Ok(HOUR));
+        for bad in ["", "daily", "61 * * * *", "*/0 * * * *", "0 0 30 2 *", "ä * * * *"] {
+            assert!(next(bad, 0).is_err(), "{bad}");
+        }
+    }
+}

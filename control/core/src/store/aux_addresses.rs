@@ -1,0 +1,88 @@
+//! Addresses of a network that the user keeps from tasks and services (`--aux-address`).
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use mesh_types::{spec::NetworkSpec, template::quoted};
+
+use super::subnets::{self, bits};
+use crate::{command::Rejection, model::Holder};
+
+const ADDRESSES_MAX: usize = 1024;
+const NAME_MAX: usize = 255;
+
+/// The leases of a new network: its gateway and its auxiliary addresses.
+pub(super) fn first_leases(
+    spec: &NetworkSpec,
+    gateway: IpAddr,
+) -> Result<BTreeMap<IpAddr, Holder>, Rejection> {
+    if spec.aux_addresses.len() > ADDRESSES_MAX {
+        return Err(Rejection::Invalid(format!(
+            "too many auxiliary addresses: give at most {ADDRESSES_MAX}, or use --ip-range"
+        )));
+    }
+    let mut leases = BTreeMap::from([(gateway, Holder::Gateway)]);
+    for (name, &address) in &spec.aux_addresses {
+        let is_host = |(first, last)| (first..=last).contains(&bits(address));
+        let why = match (spec.subnet, leases.insert(address, Holder::Auxiliary)) {
+            _ if name.len() > NAME_MAX => format!("has a name of more than {NAME_MAX} bytes"),
+            (None, _) => "needs a subnet: give --subnet too".to_owned(),
+            (Some(subnet), _)
+                if !(subnet.contains(address) && subnets::hosts(subnet).is_some_and(is_host)) =>
+            {
+                format!("is not a host address of subnet {subnet}")
+            }
+            (_, Some(Holder::Gateway)) => "is the gateway: give another --gateway".to_owned(),
+            (_, Some(_)) => "is given twice".to_owned(),
+            (_, None) => continue,
+        };
+        let name = quoted(name);
+        return Err(Rejection::Invalid(format!("auxiliary address {address} ({name}) {why}")));
+    }
+    Ok(leases)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        command::Command,
+        fixtures::{Bench, network, network_id, service},
+        level::Level,
+    };
+
+    const SUBNET: Option<&str> = Some("10.9.0.0/29");
+
+    fn create(subnet: Option<&str>, hosts: &[u8]) -> Command {
+        let mut spec = network("app", subnet);
+        let named = |(at, host): (usize, &u8)| (at.to_string(), [10, 9, 0, *host].into());
+        spec.aux_addresses = hosts.iter().enumerate().map(named).collect();
+        Command::CreateNetwork { id: network_id(1), spec }
+    }
+
+    #[test]
+    fn they_are_never_leased() {
+        let mut bench = Bench::with_nodes(1);
+        bench.apply(create(SUBNET, &[2, 4, 6])).unwrap();
+        let web = bench.create_service(1, service("web", 2, &[network_id(1)]));
+        bench.run();
+        assert_eq!(bench.store.services[&web].vips[0].1.to_string(), "10.9.0.3");
+        let leases = bench.live(web).into_iter().filter_map(|task| task.leases.first());
+        let leased: Vec<_> = leases.map(|lease| lease.address.to_string()).collect();
+        assert_eq!(leased, ["10.9.0.5/29"]);
+    }
+
+    #[test]
+    fn bad_ones_are_refused() {
+        for (command, words) in [
+            (create(None, &[2]), "--subnet"),
+            (create(SUBNET, &[7]), "not a host address"),
+            (create(SUBNET, &[9]), "not a host address"),
+            (create(SUBNET, &[1]), "is the gateway"),
+            (create(SUBNET, &[2, 2]), "twice"),
+            (create(SUBNET, &[2; 1025]), "at most 1024"),
+        ] {
+            let said = Bench::with_nodes(1).apply(command).unwrap_err().to_string();
+            assert!(said.contains(words), "{said}");
+        }
+        assert!(create(SUBNET, &[2]).fit(Level::FIRST).is_err());
+    }
+}

@@ -1,0 +1,143 @@
+//! Which objects changed lately: who follows the store looks at those alone.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    fmt,
+};
+
+use mesh_types::{NetworkId, NodeId, PayloadId, Revision, ServiceId, TaskId};
+
+use super::Store;
+
+/// So many are remembered. Who is further behind looks at everything.
+const REMEMBERED: usize = 1 << 14;
+
+/// Any object of the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ObjectId {
+    /// A node.
+    Node(NodeId),
+    /// A network.
+    Network(NetworkId),
+    /// A service.
+    Service(ServiceId),
+    /// A task.
+    Task(TaskId),
+    /// A secret or a config.
+    Payload(PayloadId),
+}
+
+impl fmt::Display for ObjectId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(id) => id.fmt(f),
+            Self::Network(id) => id.fmt(f),
+            Self::Service(id) => id.fmt(f),
+            Self::Task(id) => id.fmt(f),
+            Self::Payload(id) => id.fmt(f),
+        }
+    }
+}
+
+/// The latest changes of a store, oldest first. Each manager has its own.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Changes {
+    /// Those after this revision are known. `None`: nothing was written yet since the store is in
+    /// memory.
+    after: Option<Revision>,
+    all: VecDeque<(Revision, ObjectId)>,
+}
+
+/// They are about the store, and no part of it.
+impl PartialEq for Changes {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Changes {}
+
+impl Store {
+    /// Remembers what the entry at the store's revision wrote to; `before`: the revision before it.
+    pub(super) fn remember_changes(&mut self, before: Revision) {
+        let Self { nodes, networks, services, tasks, payloads, changes, revision, .. } = self;
+        changes.after.get_or_insert(before);
+        let touched = (nodes.take_touched().into_iter().map(ObjectId::Node))
+            .chain(networks.take_touched().into_iter().map(ObjectId::Network))
+            .chain(services.take_touched().into_iter().map(ObjectId::Service))
+            .chain(tasks.take_touched().into_iter().map(ObjectId::Task))
+            .chain(payloads.take_touched().into_iter().map(ObjectId::Payload));
+        changes.all.extend(touched.map(|id| (*revision, id)));
+        let excess = changes.all.len().saturating_sub(REMEMBERED);
+        changes.after = changes.all.drain(..excess).next_back().map(|(at, _)| at).or(changes.after);
+    }
+
+    /// What was made, changed or removed after a revision, and perhaps some that was not. `None`:
+    /// that is too long ago, and everything may have changed.
+    #[must_use]
+    pub fn changes(&self, after: Revision) -> Option<BTreeSet<ObjectId>> {
+        if after >= self.revision {
+            return Some(BTreeSet::new());
+        }
+        self.changes.after.filter(|known| *known <= after)?;
+        let first = self.changes.all.partition_point(|(at, _)| *at <= after);
+        Some(self.changes.all.range(first..).map(|(_, id)| *id).collect())
+    }
+
+    /// All objects that there are.
+    pub fn objects(&self) -> impl Iterator<Item = ObjectId> {
+        (self.nodes.keys().copied().map(ObjectId::Node))
+            .chain(self.networks.keys().copied().map(ObjectId::Network))
+            .chain(self.services.keys().copied().map(ObjectId::Service))
+            .chain(self.tasks.keys().copied().map(ObjectId::Task))
+            .chain(self.payloads.keys().copied().map(ObjectId::Payload))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        command::Command,
+        fixtures::{Bench, network, service},
+    };
+
+    #[test]
+    fn whoever_follows_hears_of_what_changed_and_of_no_more() {
+        let mut bench = Bench::with_nodes(2);
+        for number in 0..50 {
+            bench.create_service(number, service(&format!("s{number}"), 1, &[]));
+        }
+        bench.run();
+        let before = bench.store.revision;
+        assert_eq!(bench.store.changes(before), Some(BTreeSet::new()));
+        let app = bench.create_network(1, network("app", None));
+        let web = bench.create_service(100, service("web", 0, &[app]));
+        let changed = BTreeSet::from([ObjectId::Network(app), ObjectId::Service(web)]);
+        assert_eq!(bench.store.changes(before), Some(changed.clone()));
+        // It took an address of the network.
+        let last = bench.store.revision;
+        bench.apply(Command::RemoveService { id: web }).unwrap();
+        assert_eq!(bench.store.changes(last), Some(changed));
+    }
+
+    #[test]
+    fn who_is_far_behind_or_has_another_store_looks_at_everything() {
+        let mut bench = Bench::with_nodes(1);
+        let begin = bench.store.revision;
+        let read: Store =
+            rmp_serde::from_slice(&rmp_serde::to_vec_named(&bench.store).unwrap()).unwrap();
+        assert_eq!(read.changes(Revision::MIN), None, "it never saw them");
+        assert_eq!(read.changes(begin), Some(BTreeSet::new()));
+        let huge = u64::try_from(REMEMBERED / 2).unwrap();
+        bench.create_service(1, service("huge", huge, &[]));
+        assert!(bench.store.changes(begin).is_some());
+        // All are made, then placed.
+        bench.settle();
+        assert_eq!(bench.store.changes(begin), None);
+        assert!(bench.store.changes.all.len() <= REMEMBERED);
+        let last = bench.store.revision;
+        bench.create_service(2, service("web", 0, &[]));
+        assert_eq!(bench.store.changes(last).map(|changes| changes.len()), Some(1));
+    }
+}

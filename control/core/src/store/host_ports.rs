@@ -1,0 +1,172 @@
+//! Ports that a task publishes on its own node (`mode=host`). They are leased when it is assigned.
+//!
+//! A port of a node belongs to one place of one service. A task and its successor hold it together,
+//! and the node sends new flows to the one that serves, so a start-first update needs no spare
+//! node. Tasks in the host's network bind their ports themselves and cannot share them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use mesh_types::{
+    NodeId, ServiceId, TaskId,
+    spec::{PortSpec, ServiceSpec, TaskSpec},
+};
+
+use super::{Store, services::reserved, table::PortKey};
+use crate::{
+    command::Rejection,
+    model::{Service, Task},
+};
+
+/// The cluster chooses host ports from these: above the mesh's and Linux's ephemeral ports.
+const CHOSEN: RangeInclusive<u16> = 61_000..=65_535;
+
+/// Ports that the scheduler has given out in this round, which the store does not show yet.
+pub(crate) type Claims = BTreeSet<(NodeId, PortKey)>;
+
+/// A request for the host ports of a spec.
+pub(crate) struct Claim<'a> {
+    /// A task of the place that asks.
+    task: &'a Task,
+    spec: &'a TaskSpec,
+}
+
+impl<'a> Claim<'a> {
+    /// The request of a task that waits for a node.
+    pub(crate) fn of(task: &'a Task) -> Self {
+        Self { task, spec: &task.spec }
+    }
+
+    /// The request of a successor, once `old` has ended.
+    pub(crate) fn after(old: &'a Task, spec: &'a TaskSpec) -> Self {
+        Self { task: old, spec }
+    }
+
+    fn may_take_over(&self, holder: &Task) -> bool {
+        let same_place = (holder.service, holder.place()) == (self.task.service, self.task.place());
+        let binds = holder.spec.host_network || self.spec.host_network;
+        holder.id == self.task.id || (same_place && !binds)
+    }
+}
+
+impl Task {
+    /// Whether published traffic reaches it through an interface on the ingress network.
+    pub(super) fn is_on_ingress(&self) -> bool {
+        self.published || !(self.spec.host_ports.is_empty() || self.spec.host_network)
+    }
+}
+
+impl Store {
+    /// The ports that a claim gets on a node, with the open ones filled in. Nothing is taken yet.
+    /// `None`: one is in use, or none is left to choose.
+    pub(crate) fn choose_host_ports(
+        &self,
+        claim: &Claim<'_>,
+        node: NodeId,
+        claimed: &Claims,
+    ) -> Option<Vec<PortSpec>> {
+        let mut ports = claim.spec.host_ports.clone();
+        if ports.is_empty() {
+            return Some(ports);
+        }
+        let holders = self.host_ports.get(&node).into_iter().flatten();
+        let (own, others): (Vec<&Task>, Vec<&Task>) =
+            holders.filter_map(|id| self.tasks.get(id)).partition(|task| claim.may_take_over(task));
+        let mut taken: BTreeSet<PortKey> =
+            others.iter().flat_map(|task| &task.host_ports).map(PortSpec::key).collect();
+        let mut take = |key: PortKey| !claimed.contains(&(node, key)) && taken.insert(key);
+        if !named(&ports).all(&mut take) {
+            return None;
+        }
+        // Each task begins elsewhere: a program of the node may have the last one's port.
+        let start = (claim.task.id.bits() % CHOSEN.len() as u128) as usize;
+        for port in ports.iter_mut().filter(|port| port.published == 0) {
+            let inherited = (own.iter().flat_map(|task| &task.host_ports))
+                .filter(|old| (old.protocol, old.target) == (port.protocol, port.target))
+                .map(|old| old.published)
+                .filter(|old| CHOSEN.contains(old));
+            let mut candidates = inherited.chain(CHOSEN.skip(start)).chain(CHOSEN.take(start));
+            port.published = candidates.find(|number| {
+                let key = (port.protocol, *number);
+                self.mesh_owner(key, None).is_none() && take(key) && reserved(self, key).is_none()
+            })?;
+        }
+        Some(ports)
+    }
+
+    /// Whether an earlier task of the same place holds ports that this one may take over.
+    pub(crate) fn inherits_host_ports(&self, task: &Task) -> bool {
+        !task.spec.host_ports.is_empty()
+            && self.tasks.at(task.service, task.place()).any(|old| !old.host_ports.is_empty())
+    }
+
+    /// Takes what [`Self::choose_host_ports`] chose.
+    pub(super) fn take_host_ports(&mut self, id: TaskId, node: NodeId, ports: Vec<PortSpec>) {
+        if let Some(task) = self.tasks.get_mut(&id).filter(|_| !ports.is_empty()) {
+            task.host_ports = ports;
+            self.host_ports.entry(node).or_default().insert(id);
+        }
+    }
+
+    pub(super) fn release_host_ports(&mut self, id: TaskId) {
+        let Some(task) = self.tasks.get_mut(&id) else { return };
+        task.host_ports.clear();
+        if let Some(node) = task.node
+            && let Some(holders) = self.host_ports.get_mut(&node)
+            && holders.remove(&id)
+            && holders.is_empty()
+        {
+            self.host_ports.remove(&node);
+        }
+    }
+
+    /// Refuses host ports that are in use on every node: by the mesh, or by the daemons.
+    pub(super) fn check_host_ports(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+    ) -> Result<(), Rejection> {
+        if spec.task.host_ports.is_empty() {
+            return Ok(());
+        }
+        let old = self.services.get(&id).map_or(&[][..], |old| &old.spec.task.host_ports);
+        let mut own: BTreeSet<PortKey> = named(&spec.ports).collect();
+        for key @ (protocol, port) in named(&spec.task.host_ports) {
+            // A node that joined later must not keep the service from changing.
+            if let Some(what) = reserved(self, key).filter(|_| named(old).all(|old| old != key)) {
+                return Err(Rejection::Invalid(format!(
+                    "port '{port}/{protocol}' is used by mesh itself for {what} and cannot be \
+                     published"
+                )));
+            }
+            self.check_not_on_mesh(id, key)?;
+            if !own.insert(key) {
+                return Err(Rejection::Invalid(format!(
+                    "EndpointSpec: duplicate published ports provided: {port}/{protocol}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// The host ports that tasks of other services hold.
+    pub(super) fn host_ports_of_others(&self, id: ServiceId) -> BTreeMap<PortKey, &Service> {
+        let held = self.host_ports.values().flatten().filter_map(|task| {
+            let task = self.tasks.get(task)?;
+            Some((&task.host_ports, self.services.get(&task.service)?))
+        });
+        let all = held.filter(|(_, service)| service.id != id);
+        all.flat_map(|(ports, service)| named(ports).map(move |key| (key, service))).collect()
+    }
+}
+
+/// Those that are not left to the cluster.
+fn named(ports: &[PortSpec]) -> impl Iterator<Item = PortKey> {
+    ports.iter().filter(|port| port.published != 0).map(PortSpec::key)
+}
+
+#[cfg(test)]
+#[path = "host_ports_tests.rs"]
+mod tests;

@@ -1,0 +1,263 @@
+//! Secrets and configs: kept as they are, and for as long as a service refers to them.
+
+use mesh_types::{
+    PayloadId, Revision,
+    payload::{PAYLOADS_BYTES_MAX, PayloadKind, PayloadRef},
+    spec::{Labels, ServiceSpec},
+};
+
+use super::{At, Store};
+use crate::{
+    command::{Outcome, Rejection},
+    model::{Payload, PayloadSpec, Service, UpdateState},
+};
+
+/// The most that all payloads have together, in bytes: they are in each snapshot, and a manager
+/// that joins gets one as a whole, within a limit of size and of time.
+const ALL_BYTES_MAX: usize = 64 << 20;
+
+impl Store {
+    pub(super) fn create_payload(
+        &mut self,
+        at: At,
+        (id, kind): (PayloadId, PayloadKind),
+        spec: &PayloadSpec,
+    ) -> Result<Outcome, Rejection> {
+        if self.payloads.contains_key(&id) || self.payloads.called(kind, &spec.name).is_some() {
+            let (kind, name) = (kind.name(), &spec.name);
+            return Err(Rejection::Exists(format!("{kind} {name} already exists")));
+        }
+        let there = self.payloads.values().map(|payload| payload.spec.data.bytes().len());
+        let bytes = there.sum::<usize>() + spec.data.bytes().len();
+        if bytes > ALL_BYTES_MAX {
+            let (kind, name) = (kind.name(), &spec.name);
+            return Err(Rejection::Precondition(format!(
+                "{kind} {name}: with it, all secrets and configs would have {bytes} bytes \
+                 together, and the managers keep at most {ALL_BYTES_MAX}: remove those that no \
+                 service needs any more"
+            )));
+        }
+        self.payloads.insert(id, Payload { id, kind, meta: at.made(), spec: spec.clone() });
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn update_payload(
+        &mut self,
+        at: At,
+        id: PayloadId,
+        version: Revision,
+        labels: &Labels,
+    ) -> Result<Outcome, Rejection> {
+        if self.payloads.get(&id).ok_or_else(|| not_found(id))?.meta.version != version {
+            return Err(Rejection::OutOfSequence);
+        }
+        if let Some(payload) = self.payloads.get_mut(&id) {
+            payload.spec.labels.clone_from(labels);
+            at.touch(&mut payload.meta);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Tasks of an older spec have what they need already: services alone hold it.
+    pub(super) fn remove_payload(&mut self, id: PayloadId) -> Result<Outcome, Rejection> {
+        let payload = self.payloads.get(&id).ok_or_else(|| not_found(id))?;
+        let (kind, name) = (payload.kind.name(), &payload.spec.name);
+        let users: Vec<&str> = self.users_of(id).map(|user| user.spec.name.as_str()).collect();
+        if !users.is_empty() {
+            let services = if users.len() == 1 { "service" } else { "services" };
+            return Err(Rejection::Invalid(format!(
+                "{kind} '{name}' is in use by the following {services}: {}",
+                users.join(", ")
+            )));
+        }
+        if let Some((service, state)) = self.may_return_to(id).next() {
+            let (service, state) = (&service.spec.name, state.name());
+            return Err(Rejection::Invalid(format!(
+                "{kind} '{name}' is in use by the previous version of service {service}, which an \
+                 update may still roll back to: remove it once the update is completed (it is \
+                 {state})"
+            )));
+        }
+        self.payloads.remove(&id);
+        Ok(Outcome::Done)
+    }
+
+    /// The services that refer to a payload.
+    pub fn users_of(&self, id: PayloadId) -> impl Iterator<Item = &Service> {
+        self.services.values().filter(move |service| refers(&service.spec, id))
+    }
+
+    /// The services whose spec before refers to a payload while an update to the one after it is
+    /// not over, with how far that is.
+    pub fn may_return_to(&self, id: PayloadId) -> impl Iterator<Item = (&Service, UpdateState)> {
+        self.services.values().filter_map(move |service| {
+            let state = service.update.as_ref()?.state;
+            let unfinished = matches!(state, UpdateState::Updating | UpdateState::Paused);
+            let before = service.previous_spec.as_ref()?;
+            (unfinished && refers(before, id)).then_some((service, state))
+        })
+    }
+
+    /// Refuses what a service refers to and is not there under that id and name.
+    pub(super) fn check_payloads(&self, wanted: &[PayloadRef]) -> Result<(), Rejection> {
+        let find = |wanted: &PayloadRef| {
+            let found = self.payloads.get(&wanted.id);
+            found.filter(|found| found.kind == wanted.kind && found.spec.name == wanted.name)
+        };
+        for kind in [PayloadKind::Secret, PayloadKind::Config] {
+            let missing = wanted.iter().filter(|one| one.kind == kind && find(one).is_none());
+            let missing: Vec<&str> = missing.map(|one| one.name.as_str()).collect();
+            if !missing.is_empty() {
+                let many = if missing.len() == 1 { "" } else { "s" };
+                let (kind, names) = (kind.name(), missing.join(", "));
+                return Err(Rejection::Invalid(format!("{kind}{many} not found: {names}")));
+            }
+        }
+        let sizes = wanted.iter().filter_map(find).map(|found| found.spec.data.bytes().len());
+        let bytes: usize = sizes.sum();
+        if bytes > PAYLOADS_BYTES_MAX {
+            return Err(Rejection::Invalid(format!(
+                "the service's secrets and configs have {bytes} bytes together, which each of its \
+                 nodes keeps in memory: give at most {PAYLOADS_BYTES_MAX}"
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn refers(spec: &ServiceSpec, id: PayloadId) -> bool {
+    spec.task.container.payloads.iter().any(|wanted| wanted.id == id)
+}
+
+fn not_found(id: PayloadId) -> Rejection {
+    Rejection::NotFound(format!("there is no secret or config {id}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::ServiceId;
+
+    use super::*;
+    use crate::{
+        command::{Command, TaskChange},
+        fixtures::{Bench, service, service_id},
+    };
+
+    fn id(number: u128) -> PayloadId {
+        PayloadId::from_bits(3000 + number)
+    }
+
+    fn create(bench: &mut Bench, number: u128, name: &str) -> Result<Outcome, Rejection> {
+        let (labels, data) = (Labels::new(), vec![7; 400 << 10].into());
+        let spec = PayloadSpec { name: name.into(), labels, data, template: false, driver: None };
+        let kind = if name.starts_with("conf") { PayloadKind::Config } else { PayloadKind::Secret };
+        bench.apply(Command::CreatePayload { id: id(number), kind, spec })
+    }
+
+    fn refer(bench: &Bench, number: u128) -> PayloadRef {
+        let Payload { id, kind, spec, .. } = bench.store.payloads[&id(number)].clone();
+        let (name, target) = (spec.name.clone(), spec.name);
+        PayloadRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }
+    }
+
+    fn serve(
+        bench: &mut Bench,
+        number: u128,
+        payloads: Vec<PayloadRef>,
+    ) -> Result<ServiceId, Rejection> {
+        let mut spec = service(&format!("s{number}"), 1, &[]);
+        spec.task.container.payloads = payloads;
+        let id = service_id(number);
+        bench.apply(Command::CreateService { id, spec: Box::new(spec) }).map(|_| id)
+    }
+
+    fn said<T: std::fmt::Debug>(refused: Result<T, Rejection>) -> String {
+        refused.unwrap_err().to_string()
+    }
+
+    #[test]
+    fn names_are_one_among_those_of_a_kind() {
+        let mut bench = Bench::with_nodes(1);
+        create(&mut bench, 1, "key").unwrap();
+        assert_eq!(said(create(&mut bench, 2, "KEY")), "secret KEY already exists");
+        create(&mut bench, 2, "conf").unwrap();
+        let named = |kind, name| bench.store.payloads.called(kind, name).map(|found| found.id);
+        assert_eq!(named(PayloadKind::Secret, "Key"), Some(id(1)));
+        assert_eq!(named(PayloadKind::Config, "key"), None);
+        let of_kind = |kind| bench.store.payloads.of_kind(kind).map(|p| p.id).collect::<Vec<_>>();
+        assert_eq!(of_kind(PayloadKind::Config), [id(2)]);
+    }
+
+    #[test]
+    fn all_together_have_a_limit() {
+        let mut bench = Bench::with_nodes(1);
+        let fit = ALL_BYTES_MAX / (400 << 10);
+        (0..fit).for_each(|n| drop(create(&mut bench, n as u128, &format!("key{n}")).unwrap()));
+        let refused = said(create(&mut bench, 1000, "conf"));
+        for words in ["config conf: ", "67174400 bytes together", "at most 67108864", "remove"] {
+            assert!(refused.contains(words), "{words}: {refused}");
+        }
+        bench.apply(Command::RemovePayload { id: id(0) }).unwrap();
+        create(&mut bench, 1000, "conf").unwrap();
+    }
+
+    #[test]
+    fn labels_alone_change() {
+        let mut bench = Bench::with_nodes(1);
+        create(&mut bench, 1, "key").unwrap();
+        let before = bench.store.payloads[&id(1)].clone();
+        let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
+        let update =
+            |version| Command::UpdatePayload { id: id(1), version, labels: labels.clone() };
+        bench.apply(update(before.meta.version)).unwrap();
+        let after = &bench.store.payloads[&id(1)];
+        assert_eq!((&after.spec.labels, &after.spec.data), (&labels, &before.spec.data));
+        assert_eq!(bench.apply(update(before.meta.version)), Err(Rejection::OutOfSequence));
+    }
+
+    #[test]
+    fn what_services_refer_to_is_there_and_stays() {
+        let mut bench = Bench::with_nodes(1);
+        create(&mut bench, 1, "key").unwrap();
+        create(&mut bench, 2, "conf").unwrap();
+        let (key, conf) = (refer(&bench, 1), refer(&bench, 2));
+        let other = PayloadRef { name: "other".into(), ..key.clone() };
+        assert_eq!(said(serve(&mut bench, 1, vec![other.clone()])), "secret not found: other");
+        let swapped = PayloadRef { kind: PayloadKind::Config, ..key.clone() };
+        assert_eq!(said(serve(&mut bench, 1, vec![swapped])), "config not found: key");
+        let both = vec![other.clone(), other];
+        assert_eq!(said(serve(&mut bench, 1, both)), "secrets not found: other, other");
+        let many = said(serve(&mut bench, 1, vec![key.clone(); 90]));
+        assert!(many.contains("at most 33554432"), "{many}");
+
+        let web = serve(&mut bench, 1, vec![key.clone(), conf]).unwrap();
+        serve(&mut bench, 2, vec![key.clone()]).unwrap();
+        let remove = |number| Command::RemovePayload { id: id(number) };
+        let used = said(bench.apply(remove(1)));
+        assert_eq!(used, "secret 'key' is in use by the following services: s1, s2");
+        let used = said(bench.apply(remove(2)));
+        assert_eq!(used, "config 'conf' is in use by the following service: s1");
+
+        // Another one in its place replaces the tasks. Until that is done there must be a way back;
+        // none leads to what is gone then.
+        bench.run();
+        let before = bench.live(web)[0].id;
+        bench.update_service(web, |spec| spec.task.container.payloads = vec![key]).unwrap();
+        let used = said(bench.apply(remove(2)));
+        let words = "config 'conf' is in use by the previous version of service s1, which an \
+                     update may still roll back to";
+        assert!(used.starts_with(words), "{used}");
+        bench.now_ms += 10_000;
+        bench.run();
+        assert_ne!(bench.live(web)[0].id, before);
+        assert!(bench.apply(remove(2)).is_err(), "the new task may still fail");
+        let (state, message) = (UpdateState::Completed, String::new());
+        let spec_version = bench.store.services[&web].spec_version;
+        let done = TaskChange::Update { service: web, spec_version, state, message };
+        bench.apply(Command::ChangeTasks(vec![done])).unwrap();
+        bench.apply(remove(2)).unwrap();
+        let version = bench.version(web);
+        let back = said(bench.apply(Command::RollBackService { id: web, version }));
+        assert_eq!(back, "config not found: conf");
+    }
+}

@@ -1,0 +1,248 @@
+//! Turns a copy of the store into that of a cluster with one manager.
+//!
+//! The copy may be older than what the nodes know. Nodes ignore revisions below their own, and ids
+//! must never be leased twice, so every counter jumps ahead. Two estimates say how far, and the
+//! higher one wins: what the reachable nodes have seen, and what a cluster of this age can have
+//! used. The first needs no clock. The second covers nodes that are away, also when one backup is
+//! restored several times.
+
+use std::net::{IpAddr, SocketAddr};
+
+use mesh_types::{EndpointId, NodeId, NodeNumber, Revision, Vni, record::RecordSet};
+use serde::{Deserialize, Serialize};
+
+use super::{At, Store};
+use crate::{
+    command::Rejection,
+    level::Level,
+    model::{NodeState, NodeStatus, Recovered, Role},
+};
+
+/// No cluster writes more on average. Revisions stay exact in JSON (2^53) for 2,800 years.
+const REVISIONS_PER_MS: u64 = 100;
+/// No cluster leases endpoints faster on average. Their 40 bits last 139 years at this pace.
+const MS_PER_ENDPOINT: u64 = 4;
+/// What a young cluster may have used beyond these averages.
+const BURST: u64 = 1 << 24;
+/// Revisions and endpoint ids skipped beyond the highest known one.
+const WIDE_GAP: u64 = 1 << 16;
+/// The same for VNIs and node numbers, which have 24 bits (the latter in XFRM policies).
+const NARROW_GAP: u64 = 1 << 12;
+
+/// The highest values that are known to be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Marks {
+    /// Of revisions.
+    pub revision: Revision,
+    /// Of endpoint ids.
+    pub endpoint: Option<EndpointId>,
+    /// Of the numbers of nodes and voters.
+    pub node: Option<NodeNumber>,
+    /// Of VNIs.
+    pub vni: Option<Vni>,
+}
+
+impl Marks {
+    /// Those in a node's records.
+    #[must_use]
+    pub fn of(records: &RecordSet) -> Self {
+        Self {
+            revision: records.revision,
+            endpoint: records.endpoints.keys().map(|(_, id)| *id).max(),
+            node: records.nodes.keys().copied().max(),
+            vni: records.networks.values().map(|network| network.vni).max(),
+        }
+    }
+
+    /// The higher of each.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            revision: self.revision.max(other.revision),
+            endpoint: self.endpoint.max(other.endpoint),
+            node: self.node.max(other.node),
+            vni: self.vni.max(other.vni),
+        }
+    }
+}
+
+/// The node that becomes the only manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Survivor {
+    /// Its id in the store.
+    pub id: NodeId,
+    /// Its advertised address from now on, with the managers' port.
+    pub address: SocketAddr,
+    /// Where its tunnels end from now on.
+    pub vtep: IpAddr,
+}
+
+impl Store {
+    /// Makes `survivor` the only manager, under a new voter number. The other managers become
+    /// workers. Services, tasks and leases stay. This is no log entry: the result starts a new log.
+    ///
+    /// # Errors
+    /// Why this store cannot go on with that node. Nothing has changed then.
+    pub fn recover(
+        &mut self,
+        survivor: Survivor,
+        seen: Marks,
+        now_ms: u64,
+    ) -> Result<(), Rejection> {
+        let Survivor { id, address, vtep } = survivor;
+        let (Some(cluster), Some(own)) = (&mut self.cluster, self.nodes.get(&id)) else {
+            return Err(Rejection::Precondition(format!(
+                "node {id} is not in its own copy of the cluster's state: it was removed, or had \
+                 not caught up yet. Use another manager or a backup"
+            )));
+        };
+        if own.vtep.is_ipv4() != vtep.is_ipv4() {
+            return Err(Rejection::Precondition(format!(
+                "this manager's tunnels ended at {}, and {vtep} is of the other IP version: give \
+                 an --advertise-addr of the cluster's version",
+                own.vtep
+            )));
+        }
+        let age_ms = now_ms.saturating_sub(cluster.meta.created_ms);
+        let ahead = |known: u64, by_age: u64| {
+            known.saturating_add(WIDE_GAP).max(by_age.saturating_add(BURST))
+        };
+        let revision = self.revision.max(seen.revision).get();
+        let revision = ahead(revision, age_ms.saturating_mul(REVISIONS_PER_MS));
+        let endpoint = cluster.next_endpoint.max(seen.endpoint.unwrap_or(EndpointId::MIN));
+        let endpoint = ahead(endpoint.get(), age_ms / MS_PER_ENDPOINT);
+        let voter = cluster.next_node.max(seen.node.unwrap_or(NodeNumber::MIN));
+        let voter = voter.get() + NARROW_GAP;
+        let (Some(revision), Ok(endpoint), Ok(voter), Ok(next_node)) = (
+            Revision::new(revision).ok().filter(|revision| revision.get() < 1 << 53),
+            EndpointId::new(endpoint),
+            NodeNumber::new(voter),
+            NodeNumber::new(voter + 1),
+        ) else {
+            return Err(Rejection::Exhausted(
+                "no revisions or ids are left after those that the cluster may have used: check \
+                 this machine's clock"
+                    .into(),
+            ));
+        };
+        let vni = cluster.next_vni.max(seen.vni.unwrap_or(Vni::MIN));
+
+        let at = At { revision, now_ms };
+        (cluster.next_endpoint, cluster.next_node) = (endpoint, next_node);
+        cluster.next_vni = Vni::new(u64::from(vni.get()) + NARROW_GAP).unwrap_or(Vni::MIN);
+        cluster.recovered = Some(Recovered { revision, at_ms: now_ms });
+        at.touch(&mut cluster.meta);
+        // The only manager runs this version.
+        self.level = Level::OWN;
+        for other in self.nodes.keys().copied().collect::<Vec<_>>() {
+            let Some(node) = self.nodes.get_mut(&other) else { continue };
+            at.touch(&mut node.meta);
+            let role = if other == id { Role::Manager } else { Role::Worker };
+            if other == id {
+                (node.voter, node.address, node.vtep) = (Some(voter), address, vtep);
+                node.status = NodeStatus { state: NodeState::Ready, ..NodeStatus::default() };
+                node.lost_since_ms = None;
+            } else if node.vtep == vtep || node.address.ip() == address.ip() {
+                // This machine was that node, or has taken its address.
+                node.status = NodeStatus::left();
+                node.lost_since_ms.get_or_insert(now_ms);
+            }
+            if std::mem::replace(&mut node.spec.role, role) != role {
+                self.no_manager(other, role == Role::Worker);
+            }
+        }
+        let before = std::mem::replace(&mut self.revision, revision);
+        self.remember_changes(before);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use mesh_types::record::Scope;
+
+    use super::*;
+    use crate::{
+        command::Command,
+        fixtures::{Bench, network, new_node, node_id, service},
+        stream::RecordLog,
+    };
+
+    fn at(last: u8) -> Survivor {
+        let address = SocketAddr::from(([192, 0, 2, last], 2377));
+        Survivor { id: node_id(1), address, vtep: address.ip() }
+    }
+
+    fn counters(store: &Store) -> (Revision, EndpointId) {
+        (store.revision, store.cluster.as_ref().unwrap().next_endpoint)
+    }
+
+    #[test]
+    fn one_manager_is_left_and_tasks_stay() {
+        let mut bench = Bench::with_nodes(2);
+        bench.apply(Command::AddNode(Box::new(new_node(3, Role::Manager)))).unwrap();
+        bench.create_service(1, service("web", 4, &[]));
+        bench.run();
+        let mut store = bench.store.clone();
+        store.recover(at(2), Marks::default(), bench.now_ms).unwrap();
+        assert_eq!(store.tasks, bench.store.tasks);
+        assert!(store.may_be_manager(node_id(1)) && !store.may_be_manager(node_id(3)));
+        let own = &store.nodes[&node_id(1)];
+        assert!(bench.store.nodes.values().all(|node| node.voter() < own.voter()));
+        assert_eq!(own.address, at(2).address);
+        assert!(store.nodes[&node_id(2)].status.has_left(), "two nodes have one address");
+    }
+
+    #[test]
+    fn a_node_that_is_ahead_of_the_copy_gets_its_records_anew() {
+        let mut bench = Bench::with_nodes(2);
+        let mut copy = bench.store.clone();
+        let late = bench.create_network(1, network("late", None));
+        let mut records = RecordSet::default();
+        let follow = |records: &mut RecordSet, store: &Store| {
+            let mut log = RecordLog::default();
+            log.update(store);
+            let wanted = BTreeSet::from([Scope::Cluster]);
+            records.apply(log.delta(records.revision, &records.scopes, &wanted));
+        };
+        follow(&mut records, &bench.store);
+        assert!(records.networks.contains_key(&late));
+        copy.recover(at(1), Marks::default(), bench.now_ms).unwrap();
+        follow(&mut records, &copy);
+        assert!(!records.networks.contains_key(&late));
+    }
+
+    #[test]
+    fn a_second_restore_is_ahead_of_the_first_by_the_clock_or_by_the_nodes() {
+        let mut bench = Bench::with_nodes(2);
+        let copy = bench.store.clone();
+        bench.store.recover(at(1), Marks::default(), bench.now_ms).unwrap();
+        bench.create_service(1, service("web", 20, &[]));
+        bench.run();
+        let (revision, endpoint) = counters(&bench.store);
+        let told = Marks { revision, endpoint: Some(endpoint), ..Marks::default() };
+        for (seen, now_ms) in [(Marks::default(), bench.now_ms + 1000), (told, 0)] {
+            let mut second = copy.clone();
+            second.recover(at(1), seen, now_ms).unwrap();
+            let next = counters(&second);
+            assert!(next.0 > revision && next.1 > endpoint, "{next:?}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_work_changes_nothing() {
+        let Bench { store, now_ms, .. } = Bench::with_nodes(1);
+        for (survivor, now_ms, word) in [
+            (Survivor { id: node_id(9), ..at(1) }, now_ms, "was removed"),
+            (Survivor { vtep: "2001:db8::1".parse().unwrap(), ..at(1) }, now_ms, "IP version"),
+            (at(1), u64::MAX, "clock"),
+        ] {
+            let mut copy = store.clone();
+            let refusal = copy.recover(survivor, Marks::default(), now_ms).unwrap_err();
+            assert!(refusal.to_string().contains(word), "{refusal}");
+            assert_eq!(copy, store);
+        }
+    }
+}

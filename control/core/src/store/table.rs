@@ -1,0 +1,303 @@
+//! A table of the store: objects by id, and in an order of their own, so that those that belong
+//! together are found without a look at all others.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+};
+
+use mesh_types::{
+    NetworkId, NodeId, PayloadId, Protocol, Revision, ServiceId, TaskId, payload::PayloadKind,
+    spec::PortSpec, task::TaskState,
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::model::{Network, Node, Payload, Place, Service, Task};
+
+/// A published port.
+pub(super) type PortKey = (Protocol, u16);
+
+/// An object of a table.
+pub trait Row {
+    /// What it is known by.
+    type Id: Copy + Ord;
+    /// Where it stands among the others. Each has its own, and keeps it.
+    type Rank: Ord;
+
+    /// See [`Row::Rank`].
+    fn rank(&self) -> Self::Rank;
+
+    /// The ports that it is found by. To change them, remove the row and insert it again.
+    fn ports(&self) -> impl Iterator<Item = PortKey> {
+        std::iter::empty()
+    }
+}
+
+/// Objects by id. Read it as the map that it is; whatever writes to it is seen by
+/// [`super::Store::changes`].
+#[derive(Debug, Clone)]
+pub struct Table<R: Row> {
+    rows: BTreeMap<R::Id, R>,
+    /// Made anew from the rows wherever they are read: no part of what managers agree on.
+    ranks: BTreeMap<R::Rank, R::Id>,
+    /// Likewise. `None` is in no entry: a search for a port begins there.
+    ports: BTreeSet<(PortKey, Option<R::Id>)>,
+    touched: BTreeSet<R::Id>,
+}
+
+impl<R: Row> Table<R> {
+    pub(super) fn insert(&mut self, id: R::Id, row: R) {
+        self.touched.insert(id);
+        self.ranks.insert(row.rank(), id);
+        self.ports.extend(row.ports().map(|port| (port, Some(id))));
+        self.rows.insert(id, row);
+    }
+
+    pub(super) fn get_mut(&mut self, id: &R::Id) -> Option<&mut R> {
+        let row = self.rows.get_mut(id)?;
+        self.touched.insert(*id);
+        Some(row)
+    }
+
+    pub(super) fn remove(&mut self, id: &R::Id) -> Option<R> {
+        let row = self.rows.remove(id)?;
+        self.touched.insert(*id);
+        self.ranks.remove(&row.rank());
+        for port in row.ports() {
+            self.ports.remove(&(port, Some(*id)));
+        }
+        Some(row)
+    }
+
+    /// Which rows were written to since this was asked last.
+    pub(super) fn take_touched(&mut self) -> BTreeSet<R::Id> {
+        std::mem::take(&mut self.touched)
+    }
+
+    /// The rows that have a port.
+    pub(super) fn with_port(&self, port: PortKey) -> impl Iterator<Item = &R> {
+        let entries = self.ports.range((port, None)..).take_while(move |(other, _)| *other == port);
+        entries.filter_map(|(_, id)| self.rows.get(id.as_ref()?))
+    }
+
+    /// From this rank on, in their order.
+    fn ranked(&self, from: R::Rank) -> impl Iterator<Item = (&R::Rank, &R)> {
+        self.ranks.range(from..).filter_map(|(rank, id)| Some((rank, self.rows.get(id)?)))
+    }
+}
+
+impl<R: Row> Deref for Table<R> {
+    type Target = BTreeMap<R::Id, R>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.rows
+    }
+}
+
+impl<R: Row> From<BTreeMap<R::Id, R>> for Table<R> {
+    fn from(rows: BTreeMap<R::Id, R>) -> Self {
+        let ranks = rows.iter().map(|(id, row)| (row.rank(), *id)).collect();
+        let ports = rows.iter().flat_map(|(id, row)| row.ports().map(|port| (port, Some(*id))));
+        Self { ports: ports.collect(), rows, ranks, touched: BTreeSet::new() }
+    }
+}
+
+impl<R: Row> Default for Table<R> {
+    fn default() -> Self {
+        BTreeMap::new().into()
+    }
+}
+
+impl<R: Row + PartialEq> PartialEq for Table<R> {
+    fn eq(&self, other: &Self) -> bool {
+        self.rows == other.rows
+    }
+}
+
+impl<R: Row + Eq> Eq for Table<R> {}
+
+impl<R: Row<Id: Serialize> + Serialize> Serialize for Table<R> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.rows.serialize(serializer)
+    }
+}
+
+impl<'de, R: Row<Id: Deserialize<'de>> + Deserialize<'de>> Deserialize<'de> for Table<R> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BTreeMap::deserialize(deserializer).map(Self::from)
+    }
+}
+
+impl Row for Node {
+    type Id = NodeId;
+    type Rank = NodeId;
+
+    fn rank(&self) -> NodeId {
+        self.id
+    }
+}
+
+/// By name. DNS does not tell upper from lower case (RFC 4343), so neither may names.
+impl Row for Network {
+    type Id = NetworkId;
+    type Rank = (String, u128);
+
+    fn rank(&self) -> Self::Rank {
+        (self.spec.name.to_ascii_lowercase(), self.id.bits())
+    }
+}
+
+/// As networks.
+impl Row for Service {
+    type Id = ServiceId;
+    type Rank = (String, u128);
+
+    fn rank(&self) -> Self::Rank {
+        (self.spec.name.to_ascii_lowercase(), self.id.bits())
+    }
+
+    fn ports(&self) -> impl Iterator<Item = PortKey> {
+        self.ports.iter().chain(&self.spec.task.host_ports).map(PortSpec::key)
+    }
+}
+
+impl<R: Row<Rank = (String, u128)>> Table<R> {
+    /// The first one of this name, in whatever case.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<&R> {
+        let name = name.to_ascii_lowercase();
+        let ((other, _), row) = self.ranked((name.clone(), 0)).next()?;
+        (*other == name).then_some(row)
+    }
+}
+
+/// By kind, then as networks.
+impl Row for Payload {
+    type Id = PayloadId;
+    type Rank = (PayloadKind, String, u128);
+
+    fn rank(&self) -> Self::Rank {
+        (self.kind, self.spec.name.to_ascii_lowercase(), self.id.bits())
+    }
+}
+
+impl Table<Payload> {
+    /// Those of a kind, by name.
+    pub fn of_kind(&self, kind: PayloadKind) -> impl Iterator<Item = &Payload> {
+        let payloads = self.ranked((kind, String::new(), 0));
+        payloads.take_while(move |((of, ..), _)| *of == kind).map(|(_, payload)| payload)
+    }
+
+    /// The one of a kind and name, in whatever case.
+    #[must_use]
+    pub fn called(&self, kind: PayloadKind, name: &str) -> Option<&Payload> {
+        let name = name.to_ascii_lowercase();
+        let ((of, other, _), payload) = self.ranked((kind, name.clone(), 0)).next()?;
+        (*of == kind && *other == name).then_some(payload)
+    }
+}
+
+/// By service, by place, the oldest first.
+impl Row for Task {
+    type Id = TaskId;
+    type Rank = (ServiceId, Option<Place>, Revision, TaskId);
+
+    fn rank(&self) -> Self::Rank {
+        (self.service, self.place(), self.made, self.id)
+    }
+}
+
+impl Table<Task> {
+    /// The tasks of a service, place by place, in each the oldest first.
+    pub fn of(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+        let tasks = self.ranked((service, None, Revision::MIN, TaskId::from_bits(0)));
+        tasks.take_while(move |((of, ..), _)| *of == service).map(|(_, task)| task)
+    }
+
+    /// The tasks of one place of a service, the oldest first.
+    pub(super) fn at(
+        &self,
+        service: ServiceId,
+        place: Option<Place>,
+    ) -> impl Iterator<Item = &Task> {
+        let tasks = self.ranked((service, place, Revision::MIN, TaskId::from_bits(0)));
+        tasks
+            .take_while(move |((of, at, ..), _)| (*of, *at) == (service, place))
+            .map(|(_, task)| task)
+    }
+
+    /// Whether a task waits for an earlier one of its place to end.
+    #[must_use]
+    pub fn waits(&self, task: &Task) -> bool {
+        let ends = |other: &Task| {
+            let there = other.status.state >= TaskState::Assigned;
+            there && other.desired > TaskState::Running && !other.status.state.is_final()
+        };
+        let mut before =
+            self.at(task.service, task.place()).take_while(|other| other.id != task.id);
+        task.desired < TaskState::Running
+            && before.any(|other| task.replaces != Some(other.id) && ends(other))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        command::{Command, Rejection},
+        fixtures::{Bench, network, port, service, service_id},
+    };
+
+    #[test]
+    fn names_are_one_in_whatever_case() {
+        let mut bench = Bench::with_nodes(1);
+        for (number, name) in (1..).zip(["web", "webb", "we"]) {
+            bench.create_network(number, network(name, None));
+            bench.create_service(number, service(name, 0, &[]));
+        }
+        let store = &bench.store;
+        assert_eq!(store.services.named("WEB").map(|web| web.id), Some(service_id(1)));
+        assert_eq!(store.networks.named("wEbB").map(|net| net.spec.name.as_str()), Some("webb"));
+        assert!(store.services.named("w").is_none() && store.services.named("x").is_none());
+        let spec = Box::new(service("Web", 0, &[]));
+        let again = bench.apply(Command::CreateService { id: service_id(9), spec });
+        assert!(matches!(again, Err(Rejection::Exists(_))), "{again:?}");
+        bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
+        assert!(bench.store.services.named("web").is_none());
+    }
+
+    #[test]
+    fn services_are_found_by_their_ports_also_after_a_snapshot() {
+        let mut bench = Bench::with_nodes(1);
+        let mut spec = service("web", 0, &[]);
+        spec.ports = vec![port(80), port(81)];
+        let web = bench.create_service(1, spec.clone());
+        spec.ports = vec![port(81), port(82)];
+        let (version, spec) = (bench.version(web), Box::new(spec));
+        bench.apply(Command::UpdateService { id: web, version, spec }).unwrap();
+        let read = rmp_serde::from_slice(&rmp_serde::to_vec_named(&bench.store.services).unwrap());
+        for table in [&bench.store.services, &read.unwrap()] {
+            assert_eq!([80, 81, 82].map(|n| table.with_port(port(n).key()).count()), [0, 1, 1]);
+        }
+    }
+
+    #[test]
+    fn tasks_of_a_service_come_place_by_place_as_they_were_made() {
+        let mut bench = Bench::with_nodes(2);
+        let webs: Vec<_> =
+            (1..4).map(|n| bench.create_service(n, service(&format!("s{n}"), 3, &[]))).collect();
+        for round in 0..4_u32 {
+            bench.run();
+            let failed = bench.live(webs[1])[round as usize % 3].id;
+            bench.report(failed, mesh_types::task::TaskState::Failed);
+            bench.now_ms += 10_000;
+        }
+        bench.run();
+        for web in webs {
+            let found: Vec<_> = bench.store.tasks.of(web).collect();
+            let mut all: Vec<_> =
+                bench.store.tasks.values().filter(|task| task.service == web).collect();
+            all.sort_by_key(|task| (task.place(), task.age()));
+            assert_eq!(found, all);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! AppArmor: what keeps a container from mounting, and from the machine's own settings, whatever
+//! its user and its capabilities. The kernel knows profiles by name; `apparmor_parser` compiles
+//! them.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    process::{Command, Stdio},
+};
+
+use mesh_types::container::Privileges;
+use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
+
+/// The profile of containers that ask for no other. It does what Docker's does, under a name of its
+/// own: Docker would take one of its name for its own, and runc could not signal its containers.
+pub const DEFAULT: &str = "mesh-default";
+/// Whoever asks for this gets ours: Docker's may be missing, and need not let us signal.
+const DOCKERS: &str = "docker-default";
+
+const PROFILE: &str = "\
+profile mesh-default flags=(attach_disconnected, mediate_deleted) {
+  capability,
+  file,
+  network,
+  umount,
+  unix,
+
+  # The machine ends containers and looks into them; they do so among themselves.
+  signal (receive) peer=unconfined,
+  signal (send, receive) peer=mesh-default,
+  ptrace (trace, read, tracedby, readby) peer=mesh-default,
+
+  deny mount,
+
+  # Of /proc, processes are written to, and the limits of shared memory.
+  deny /proc/* w,
+  deny /proc/[^0-9s]*/** w,
+  deny /proc/s[^y]*/** w,
+  deny /proc/sys?*/** w,
+  deny /proc/sys/[^k]** w,
+  deny /proc/sys/kernel/[^s]** w,
+  deny /proc/sys/kernel/s[^h]** w,
+  deny /proc/sys/kernel/sh[^m]** w,
+  deny /proc/{kcore,sysrq-trigger} rwklx,
+
+  # Of /sys, cgroups.
+  deny /sys/[^f]** wklx,
+  deny /sys/f[^s]** wklx,
+  deny /sys/fs/[^c]** wklx,
+  deny /sys/fs/c[^g]** wklx,
+  deny /sys/{firmware,devices/virtual/powercap,kernel/security}/** rwklx,
+}
+";
+
+/// Whether this machine's kernel has it, and has it on.
+#[must_use]
+pub fn is_enabled() -> bool {
+    fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"))
+}
+
+/// Has the kernel know [`DEFAULT`]: at every start of a container and every `exec`, since whoever
+/// reloads the machine's profiles may drop it.
+///
+/// # Errors
+/// Why it does not know it, and what to do.
+pub fn load() -> Result<(), String> {
+    if profiles().is_ok_and(|profiles| lists(&profiles, DEFAULT)) {
+        return Ok(());
+    }
+    let mut parser = Command::new("apparmor_parser");
+    parser.args(["--skip-cache", "--replace"]);
+    parser.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let done = parser.spawn().and_then(|mut parser| {
+        // It says itself why it does not read on.
+        let _ = parser.stdin.take().map(|mut stdin| stdin.write_all(PROFILE.as_bytes()));
+        parser.wait_with_output()
+    });
+    match done {
+        Ok(done) if done.status.success() => Ok(()),
+        Ok(done) => {
+            let said = String::from_utf8_lossy(&done.stderr);
+            Err(format!("apparmor_parser does not load {DEFAULT}: {}", said.trim()))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err("there is no apparmor_parser: install the package apparmor".to_owned())
+        }
+        Err(error) => Err(format!("cannot run apparmor_parser: {error}")),
+    }
+}
+
+/// What the kernel knows, a line each: `NAME (enforce)`.
+fn profiles() -> io::Result<String> {
+    fs::read_to_string("/sys/kernel/security/apparmor/profiles")
+}
+
+fn lists(profiles: &str, name: &str) -> bool {
+    let mut names = profiles.lines().filter_map(|line| Some(line.rsplit_once(" (")?.0));
+    names.any(|listed| listed == name)
+}
+
+/// Whether the kernel has no profile of this name for certain. Other namespaces, several profiles
+/// at once and `unconfined` are not listed as they are asked for: the kernel judges them later.
+fn is_missing(profiles: &str, name: &str) -> bool {
+    name != "unconfined" && !name.contains([':', '&']) && !lists(profiles, name)
+}
+
+fn missing(name: &str) -> String {
+    format!("no AppArmor profile {name} on this node: load it there (apparmor_parser)")
+}
+
+/// The profile that a container is to be under, if any.
+///
+/// # Errors
+/// The sentence that the user should read: he asked for one that this node cannot have.
+pub(crate) fn profile(asked: &Privileges) -> Result<Option<String>, String> {
+    match &asked.apparmor_profile {
+        _ if asked.apparmor_unconfined => Ok(None),
+        Some(name) if !is_enabled() => {
+            Err(format!("no AppArmor profile {name}: this node's kernel has AppArmor off"))
+        }
+        Some(name) if [DEFAULT, DOCKERS].contains(&name.as_str()) => {
+            load().map(|()| Some(DEFAULT.to_owned()))
+        }
+        // Here, since the container may end before it can tell.
+        Some(name) if profiles().is_ok_and(|profiles| is_missing(&profiles, name)) => {
+            Err(missing(name))
+        }
+        Some(name) => Ok(Some(name.clone())),
+        // Why it cannot be loaded was said when the daemon started.
+        None => Ok((is_enabled() && load().is_ok()).then(|| DEFAULT.to_owned())),
+    }
+}
+
+/// From its next program on, the calling process is under this profile.
+pub(crate) fn confine_program(profile: &str) -> Result<(), String> {
+    tell(open("exec")?, "exec", profile)
+}
+
+/// What [`confine_now`] writes to. By then a filter may keep the process from opening files.
+pub(crate) fn open_current() -> Result<File, String> {
+    open("current")
+}
+
+/// The same from now on, for a process that runs no other program.
+pub(crate) fn confine_now(current: File, profile: &str) -> Result<(), String> {
+    tell(current, "changeprofile", profile)
+}
+
+/// A file by which the calling process tells the kernel its profile.
+fn open(name: &str) -> Result<File, String> {
+    let path = format!("/proc/thread-self/attr/apparmor/{name}");
+    let opened = || -> io::Result<File> {
+        let file = File::options().write(true).open(&path)?;
+        // The container may have something else there.
+        if fstatfs(&file)?.filesystem_type() != PROC_SUPER_MAGIC {
+            return Err(io::Error::other("/proc is not the kernel's"));
+        }
+        Ok(file)
+    };
+    opened().map_err(|error| format!("cannot open {path}: {error}"))
+}
+
+fn tell(mut file: File, verb: &str, profile: &str) -> Result<(), String> {
+    let told = file.write_all(format!("{verb} {profile}").as_bytes());
+    told.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => missing(profile),
+        _ => format!("cannot put it under the AppArmor profile {profile}: {error}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_profile_has_its_name() {
+        assert!(PROFILE.starts_with(&format!("profile {DEFAULT} ")));
+        assert!(!PROFILE.contains(DOCKERS));
+    }
+
+    #[test]
+    fn a_missing_profile_is_known_by_the_kernels_list() {
+        let profiles = "mine (enforce)\nmine//hat (complain)\nwith spaces (enforce)\n";
+        for name in ["mine", "mine//hat", "unconfined", ":other:mine", "mine//&other"] {
+            assert!(!is_missing(profiles, name), "{name}");
+        }
+        for name in ["min", "hat", "with", "other"] {
+            assert!(is_missing(profiles, name), "{name}");
+        }
+    }
+}

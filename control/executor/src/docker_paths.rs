@@ -1,0 +1,78 @@
+//! Paths of Docker's engine that common stacks mount, and what stands for them on this node.
+
+use std::{
+    fs,
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+
+use mesh_types::TaskId;
+
+use crate::contract::TaskDir;
+
+const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+const LOGS: &str = "/var/lib/docker/containers";
+const VOLUMES: &str = "/var/lib/docker/volumes";
+
+/// This node's counterparts of Docker's paths.
+#[derive(Debug, Clone)]
+pub struct DockerPaths {
+    /// The socket of the API.
+    pub socket: PathBuf,
+    /// Where output is linked in Docker's layout. It is on the file system of the task directories.
+    pub logs: PathBuf,
+    /// Where volumes are, as `NAME/_data`.
+    pub volumes: PathBuf,
+}
+
+impl DockerPaths {
+    /// What a task gets that binds `source`, which has no `..`; `None`: that path itself.
+    ///
+    /// # Errors
+    /// The sentence that the user should read.
+    pub(crate) fn source(&self, source: &Path, task: &TaskDir) -> Result<Option<PathBuf>, String> {
+        if source == self.socket || SOCKETS.iter().any(|socket| source == Path::new(socket)) {
+            return Ok(Some(task.api_socket()));
+        }
+        let (ours, below) = match source.strip_prefix(LOGS) {
+            Ok(below) => (&self.logs, below),
+            // Docker's own volumes stay within reach: their data may have to be moved.
+            Err(_) if source == Path::new(VOLUMES) && !source.exists() => {
+                (&self.volumes, Path::new(""))
+            }
+            Err(_) => return Ok(None),
+        };
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(ours);
+        made.map_err(|error| format!("cannot make {}: {error}", ours.display()))?;
+        Ok(Some(ours.iter().chain(below).collect()))
+    }
+
+    /// The directory of one task's output.
+    pub(crate) fn logs_of(&self, task: TaskId) -> PathBuf {
+        self.logs.join(task.container_id())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_dockers_paths_are_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        let paths = DockerPaths { socket: at("sock"), logs: at("logs"), volumes: at("volumes") };
+        let task = TaskDir::new(at("task"));
+        for (source, wanted) in [
+            ("/run/docker.sock", Some(task.api_socket())),
+            ("/var/run/docker.sock", Some(task.api_socket())),
+            ("/var/lib/docker/containers", Some(at("logs"))),
+            ("/var/lib/docker/containers/ab", Some(at("logs/ab"))),
+            ("/var/lib/docker/containers2", None),
+            ("/var/lib/docker/volumes/rows/_data", None),
+            ("/var/run", None),
+        ] {
+            assert_eq!(paths.source(Path::new(source), &task), Ok(wanted), "{source}");
+        }
+    }
+}

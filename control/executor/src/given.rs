@@ -1,0 +1,247 @@
+//! Files that a container is given and that no disk may hold: secrets and configs.
+//!
+//! The daemon writes them into memory that has no name, which the task's shim gets as its standard
+//! input: the length of a list, the list as JSON, and what is in the files, one after the other.
+//! The shim puts them on a tmpfs as soon as it runs, since no other memory is kept out of the swap
+//! space. It alone sees that, and mounts them from there into the container. A daemon that starts
+//! while the task runs takes them from there: no other process of the node has them.
+
+use std::{
+    ffi::OsString,
+    fs::{self, File},
+    io::{self, Read, Seek, Write},
+    os::{
+        fd::{AsFd, AsRawFd, OwnedFd},
+        unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown},
+    },
+    path::PathBuf,
+    process::Stdio,
+};
+
+use mesh_types::payload::Sensitive;
+use rustix::{
+    fs::{AtFlags, CWD, MemfdFlags, Mode, OFlags, memfd_create, openat, unlinkat},
+    mount::{
+        FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create,
+        fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount,
+    },
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{contract::TaskDir, sys};
+
+/// A file that a container is given. It cannot be written to there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TaskFile {
+    /// Where it is in the container.
+    pub path: PathBuf,
+    /// Its owner.
+    pub uid: u32,
+    /// Its group.
+    pub gid: u32,
+    /// Its mode.
+    pub mode: u32,
+    /// What is in it.
+    pub data: Sensitive,
+}
+
+/// A file, as the list has it.
+#[derive(Serialize, Deserialize)]
+struct Listed {
+    path: PathBuf,
+    uid: u32,
+    gid: u32,
+    mode: u32,
+    bytes: u64,
+}
+
+/// The standard input of the shim that gets these files.
+pub(crate) fn input(files: &[TaskFile]) -> io::Result<Stdio> {
+    if files.is_empty() {
+        return Ok(Stdio::null());
+    }
+    let listed = |file: &TaskFile| Listed {
+        path: file.path.clone(),
+        uid: file.uid,
+        gid: file.gid,
+        mode: file.mode,
+        bytes: file.data.bytes().len() as u64,
+    };
+    let list = serde_json::to_vec(&files.iter().map(listed).collect::<Vec<_>>())?;
+    let mut memory = File::from(memfd_create("mesh-files", MemfdFlags::CLOEXEC)?);
+    memory.write_all(&(list.len() as u64).to_be_bytes())?;
+    memory.write_all(&list)?;
+    files.iter().try_for_each(|file| memory.write_all(file.data.bytes()))?;
+    memory.rewind()?;
+    Ok(memory.into())
+}
+
+/// What is in the files that a running task's shim has, in their order.
+///
+/// # Errors
+/// If it does not have so many, or not any more.
+pub(crate) fn from_shim(dir: &TaskDir, count: usize) -> io::Result<Vec<Sensitive>> {
+    let pid = fs::read_to_string(dir.shim_pid())?;
+    let mut place = OsString::from(format!("/proc/{}/root", pid.trim()));
+    place.push(dir.given());
+    let place = PathBuf::from(place);
+    (0..count).map(|number| whole(&File::open(place.join(number.to_string()))?)).collect()
+}
+
+/// What is in a file, unless the shim may have begun to overwrite it: it removes the name first.
+fn whole(mut file: &File) -> io::Result<Sensitive> {
+    let mut bytes = Vec::with_capacity(usize::try_from(file.metadata()?.len()).unwrap_or(0));
+    let read = file.read_to_end(&mut bytes);
+    let data = Sensitive::from(bytes);
+    read?;
+    if file.metadata()?.nlink() == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(data) }
+}
+
+/// The files, where the shim has them. Overwritten when dropped.
+#[derive(Default)]
+pub(crate) struct Given {
+    /// The file system that they are on, if there are any.
+    memory: Option<OwnedFd>,
+    /// Where each is to be, and the file. Its name is its number.
+    files: Vec<(PathBuf, File)>,
+}
+
+impl Given {
+    /// Takes over what the daemon gave to this shim, if it did.
+    ///
+    /// # Errors
+    /// The sentence that the user should read.
+    pub(crate) fn take() -> Result<Self, String> {
+        Self::from_input().map_err(|error| unkept(&error))
+    }
+
+    /// Mounts them where a daemon that starts finds them. The calling process must have a mount
+    /// namespace of its own.
+    ///
+    /// # Errors
+    /// The sentence that the user should read.
+    pub(crate) fn attach(&self, dir: &TaskDir) -> Result<(), String> {
+        let Some(memory) = &self.memory else { return Ok(()) };
+        let (place, flags) = (dir.given(), MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
+        let made = fs::create_dir(&place);
+        let attached = made.and_then(|()| Ok(move_mount(memory, "", CWD, &place, flags)?));
+        attached.map_err(|error| unkept(&error))
+    }
+
+    fn from_input() -> io::Result<Self> {
+        let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+        let mut length = [0; 8];
+        if (&input).read(&mut length)? == 0 {
+            return Ok(Self::default());
+        }
+        let mut list = Vec::new();
+        (&input).take(u64::from_be_bytes(length)).read_to_end(&mut list)?;
+        let list: Vec<Listed> = serde_json::from_slice(&list)?;
+        let mut given = Self { memory: Some(memory()?), files: Vec::new() };
+        list.into_iter().try_for_each(|listed| given.add(listed, &input))?;
+        overwrite(&input)?;
+        sys::install_fd(File::open("/dev/null")?.as_raw_fd(), 0)?;
+        Ok(given)
+    }
+
+    fn add(&mut self, listed: Listed, input: &File) -> io::Result<()> {
+        let Listed { path, uid, gid, mode, bytes } = listed;
+        let number = self.files.len();
+        let mut file = self.open(number, OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY)?;
+        let copied = io::copy(&mut input.take(bytes), &mut file)?;
+        if copied != bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        fchown(&file, Some(uid), Some(gid))?;
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        drop(file);
+        // Nothing can be run that somebody may write to.
+        self.files.push((path, self.open(number, OFlags::RDONLY)?));
+        Ok(())
+    }
+
+    fn open(&self, number: usize, flags: OFlags) -> io::Result<File> {
+        let memory = self.memory.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let file = openat(memory, number.to_string(), flags | OFlags::CLOEXEC, Mode::RUSR)?;
+        Ok(file.into())
+    }
+
+    /// Where each is to be, and the file.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&PathBuf, &File)> {
+        self.files.iter().map(|(path, file)| (path, file))
+    }
+}
+
+impl Drop for Given {
+    fn drop(&mut self) {
+        let Some(memory) = &self.memory else { return };
+        for number in 0..self.files.len() {
+            let file = self.open(number, OFlags::WRONLY);
+            let removed = unlinkat(memory, number.to_string(), AtFlags::empty());
+            // The kernel takes the memory back in any case.
+            let _ = removed.map_err(Into::into).and_then(|()| overwrite(&file?));
+        }
+    }
+}
+
+fn unkept(error: &io::Error) -> String {
+    format!("cannot keep the task's secrets and configs: {error}")
+}
+
+/// A tmpfs that is mounted nowhere yet.
+fn memory() -> io::Result<OwnedFd> {
+    let new = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&new, "source", "tmpfs")?;
+    fsconfig_set_string(&new, "mode", "0700")?;
+    // Kernels before 6.4 cannot keep it out of the swap space.
+    let _ = fsconfig_set_flag(&new, "noswap");
+    fsconfig_create(&new)?;
+    // What is in them may be a program.
+    let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    Ok(fsmount(&new, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
+}
+
+/// Leaves nothing of what is in a file.
+fn overwrite(file: &File) -> io::Result<()> {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    let length = file.metadata()?.len();
+    (0..length).step_by(ZEROS.len()).try_for_each(|at| {
+        let left = usize::try_from(length - at).unwrap_or(usize::MAX).min(ZEROS.len());
+        file.write_all_at(&ZEROS[..left], at)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_daemon_that_starts_gets_them_whole_or_not_at_all() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = TaskDir::new(temporary.path());
+        fs::write(dir.shim_pid(), std::process::id().to_string()).unwrap();
+        fs::create_dir(dir.given()).unwrap();
+        let mut input = tempfile::tempfile().unwrap();
+        input.write_all(b"hunter2x=1").unwrap();
+        input.rewind().unwrap();
+        let memory = Some(File::open(dir.given()).unwrap().into());
+        let mut given = Given { memory, files: Vec::new() };
+        let (uid, gid) = (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw());
+        for bytes in [7, 3] {
+            let listed = Listed { path: "/run/secrets/key".into(), uid, gid, mode: 0o600, bytes };
+            given.add(listed, &input).unwrap();
+        }
+        let found = from_shim(&dir, 2).unwrap();
+        assert_eq!((found[0].bytes(), found[1].bytes()), (&b"hunter2"[..], &b"x=1"[..]));
+        assert!(from_shim(&dir, 3).is_err(), "there are two");
+
+        let opened = File::open(dir.given().join("0")).unwrap();
+        drop(given);
+        assert!(from_shim(&dir, 2).is_err(), "the task has ended");
+        assert!(whole(&opened).is_err(), "it is being overwritten");
+        let mut left = String::new();
+        (&opened).rewind().unwrap();
+        (&opened).read_to_string(&mut left).unwrap();
+        assert_eq!(left, "\0".repeat(7));
+    }
+}

@@ -1,0 +1,41 @@
+//! A task's output in Docker's layout, `ID/ID-json.log` and `ID-json.log.1`, for log collectors.
+//!
+//! The files are hard links: they take no space, and unlike symbolic links they can be read where
+//! only this directory is mounted. A container may write to it, so no symbolic link is followed.
+
+use std::{
+    fs, io,
+    os::{fd::OwnedFd, unix::fs::DirBuilderExt as _},
+    path::Path,
+};
+
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, renameat, unlinkat};
+
+/// Links a new log file into `dir`. The one before is renamed, which collectors know as rotation.
+pub(crate) fn add(dir: &Path, log: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let (at, [current, old]) = open(dir)?;
+    // At first there is none. After any other failure the link fails too.
+    let _ = renameat(&at, &current, &at, old);
+    Ok(linkat(CWD, log, &at, current, AtFlags::empty())?)
+}
+
+/// Removes the links with their directory, if there are any.
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
+    let (at, names) = match open(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
+    for name in names {
+        // If one stays, the directory does too, and that is reported.
+        let _ = unlinkat(&at, name, AtFlags::empty());
+    }
+    fs::remove_dir(dir)
+}
+
+fn open(dir: &Path) -> io::Result<(OwnedFd, [String; 2])> {
+    let id = dir.file_name().unwrap_or_default().to_string_lossy();
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let at = rustix::fs::open(dir, flags, Mode::empty())?;
+    Ok((at, [format!("{id}-json.log"), format!("{id}-json.log.1")]))
+}

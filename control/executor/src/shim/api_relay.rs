@@ -1,0 +1,128 @@
+//! The process behind a container's `docker.sock`. It relays each connection to the node's API.
+//!
+//! A bind mount of the daemon's own socket would be dead after its restart, since the next daemon
+//! makes a new one. This socket lives as long as the task.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::{
+        fd::AsRawFd as _,
+        unix::{
+            self,
+            fs::{MetadataExt as _, chown},
+        },
+    },
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    io::{AsyncWriteExt as _, copy},
+    net::{UnixListener, UnixStream},
+    task::JoinSet,
+    time::sleep,
+};
+
+use crate::{
+    contract::TaskDir,
+    sys::{self, Fork},
+};
+
+/// Further connections wait: one task must not take all that the API has.
+const CONNECTIONS_MAX: usize = 448;
+/// A connection waits this long for a daemon that is being restarted.
+const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Makes the task's socket, with the owner and mode of `api`, and starts the process.
+pub(super) fn start(dir: &TaskDir, api: &Path) -> io::Result<()> {
+    let (socket, about) = (dir.api_socket(), fs::metadata(api)?);
+    let listener = {
+        let (_held, short) = dir.socket()?;
+        unix::net::UnixListener::bind(short.with_file_name(socket.file_name().unwrap_or_default()))?
+    };
+    listener.set_nonblocking(true)?;
+    chown(&socket, Some(about.uid()), Some(about.gid()))?;
+    fs::set_permissions(&socket, about.permissions())?;
+    if let Fork::Child = sys::fork_into(0)? {
+        if let Err(error) = run(listener, api) {
+            eprintln!("task shim: relay to {}: {error}", api.display());
+        }
+        sys::exit_now(1);
+    }
+    Ok(())
+}
+
+fn run(listener: unix::net::UnixListener, api: &Path) -> io::Result<()> {
+    sys::die_with_parent();
+    sys::set_name(c"mesh-api");
+    // Standard input has the task's secrets, and meshd reads standard output to its end.
+    let null = File::open("/dev/null")?;
+    sys::install_fd(null.as_raw_fd(), 0)?;
+    sys::install_fd(null.as_raw_fd(), 1)?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let listener = UnixListener::from_std(listener)?;
+        let mut relays = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept(), if relays.len() < CONNECTIONS_MAX => match accepted {
+                    Ok((client, _)) => drop(relays.spawn(relay(client, api.to_owned()))),
+                    Err(_) => sleep(RETRY).await,
+                },
+                Some(_) = relays.join_next() => {}
+            }
+        }
+    })
+}
+
+async fn relay(mut client: UnixStream, api: PathBuf) {
+    let began = Instant::now();
+    let mut daemon = loop {
+        match UnixStream::connect(&api).await {
+            Ok(daemon) => break daemon,
+            Err(_) if began.elapsed() < PATIENCE => sleep(RETRY).await,
+            Err(_) => return,
+        }
+    };
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_daemon, mut to_daemon) = daemon.split();
+    let requests = async {
+        let _ = copy(&mut from_client, &mut to_daemon).await;
+        let _ = to_daemon.shutdown().await;
+        // The answer goes on: `exec` closes its input first, and a refusal may cut a body short.
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = requests => {}
+        _ = copy(&mut from_daemon, &mut to_client) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_late_daemon_answers_a_client_that_closed_its_input() {
+        let dir = tempfile::tempdir().unwrap();
+        let api = dir.path().join("sock");
+        let (mut client, accepted) = UnixStream::pair().unwrap();
+        client.write_all(b"ping").await.unwrap();
+        client.shutdown().await.unwrap();
+        let daemon = async {
+            let (mut stream, _) = UnixListener::bind(&api).unwrap().accept().await.unwrap();
+            let mut asked = Vec::new();
+            stream.read_to_end(&mut asked).await.unwrap();
+            stream.write_all(&asked).await.unwrap();
+        };
+        // The relay is polled first, and finds no socket.
+        let both = async { tokio::join!(relay(accepted, api.clone()), daemon) };
+        tokio::time::timeout(PATIENCE, both).await.unwrap();
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.unwrap();
+        assert_eq!(answer, "ping");
+    }
+}

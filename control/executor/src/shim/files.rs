@@ -1,0 +1,106 @@
+//! What a program of the host sees of the file system: the host's, but for its own `/etc` files,
+//! `/proc` and `/sys`.
+
+use std::{
+    fs::{self, DirEntry, File},
+    io,
+    os::{
+        fd::{AsFd as _, AsRawFd as _},
+        unix::fs::{MetadataExt as _, fchown, symlink},
+    },
+    path::{Path, PathBuf},
+};
+
+use libcontainer::syscall::{
+    linux::{AT_RECURSIVE, MOUNT_ATTR_NODEV, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY, MountAttr},
+    syscall::create_syscall,
+};
+use nix::mount::{MsFlags, mount};
+
+use crate::contract::TaskDir;
+
+/// Mounts all of it in the mount namespace of the calling process, which is its own.
+///
+/// # Errors
+/// The sentence that the user should read.
+pub(super) fn mount_all(dir: &TaskDir) -> Result<(), String> {
+    let attempt = |what: &str, result: nix::Result<()>| {
+        result.map_err(|error| format!("cannot mount {what}: {error}"))
+    };
+    let none: Option<&str> = None;
+    // Slave rather than private: nothing of ours reaches the host, but an unmount on the host
+    // reaches us, so that a task does not keep the host's file systems busy.
+    let slave = MsFlags::MS_REC | MsFlags::MS_SLAVE;
+    attempt("/ as slave", mount(none, "/", none, slave, none))?;
+    mount_etc(&dir.etc()).map_err(|error| format!("cannot make the task's /etc: {error}"))?;
+    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    attempt("/proc", mount(Some("proc"), "/proc", Some("proc"), plain, none))?;
+    // sysfs shows the network namespace of whoever mounted it. The host's mounts below it (BPF
+    // pins, other cgroups) vanish from sight.
+    let at_sys = |kind: &str| mount(Some(kind), "/sys", Some(kind), plain, none);
+    let mounted = match at_sys("sysfs") {
+        // In the host's network it is the same sysfs, which cannot be mounted on top of itself.
+        Err(nix::Error::EBUSY) => at_sys("tmpfs").and_then(|()| at_sys("sysfs")),
+        mounted => mounted,
+    };
+    attempt("/sys", mounted)?;
+    // A comfort: a host may lack it, and a task rarely needs it.
+    let shm = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    let _ = mount(Some("shm"), "/dev/shm", Some("tmpfs"), shm, Some("mode=1777,size=64m"));
+    Ok(())
+}
+
+/// Makes an `/etc` that can only be read: the files in `ours`, copies of the host's other ones, and
+/// the host's directories themselves.
+///
+/// No overlay, which may show anything once the host changes what is under it. And no mount over a
+/// single file: it disappears when the host replaces that by a rename, as most programs do (the
+/// kernel drops mounts on a dentry that goes: `detach_mounts`).
+fn mount_etc(ours: &Path) -> io::Result<()> {
+    // What is mounted over it does not hide it from here.
+    let host = File::open("/etc")?;
+    let theirs = PathBuf::from(format!("/proc/self/fd/{}", host.as_raw_fd()));
+    mount(Some("mesh-etc"), "/etc", Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    for entry in fs::read_dir(ours)?.chain(fs::read_dir(theirs)?) {
+        let entry = entry?;
+        let to = Path::new("/etc").join(entry.file_name());
+        let added = add(&entry, &to);
+        let why = added.as_ref().err().map(io::Error::kind);
+        // Ours came first; and the host may have removed its own by now.
+        if !matches!(why, Some(io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound)) {
+            added.map_err(|error| {
+                io::Error::new(error.kind(), format!("{}: {error}", to.display()))
+            })?;
+        }
+    }
+    let etc = File::open("/etc")?;
+    let attr_set = MOUNT_ATTR_RDONLY | MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
+    let attributes = MountAttr { attr_set, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    let flags = libc::AT_EMPTY_PATH.cast_unsigned() | AT_RECURSIVE;
+    let size = size_of::<MountAttr>();
+    let set = create_syscall().mount_setattr(etc.as_fd(), Path::new(""), flags, &attributes, size);
+    set.map_err(io::Error::other)
+}
+
+/// Adds what is in a directory of the host to the task's.
+fn add(entry: &DirEntry, to: &Path) -> io::Result<()> {
+    let (from, kind) = (entry.path(), entry.file_type()?);
+    if kind.is_dir() {
+        fs::create_dir(to)?;
+        let none: Option<&str> = None;
+        return Ok(mount(Some(&from), to, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?);
+    }
+    if kind.is_symlink() {
+        return symlink(fs::read_link(from)?, to);
+    }
+    // A socket or a pipe has its other end on the host.
+    if !kind.is_file() {
+        return Ok(());
+    }
+    let mut from = File::open(from)?;
+    let about = from.metadata()?;
+    let mut file = File::create_new(to)?;
+    io::copy(&mut from, &mut file)?;
+    fchown(&file, Some(about.uid()), Some(about.gid()))?;
+    file.set_permissions(about.permissions())
+}

@@ -1,0 +1,113 @@
+//! Secrets and configs, as containers see them.
+
+use std::{fs::File, io::Read};
+
+use mesh_executor::TaskFile;
+use mesh_types::container::{Mount, MountSource};
+
+use super::{mounts::bind, *};
+
+const SECRET: &str = "hunter2 is on no disk";
+
+fn file(path: &str, mode: u32, data: &str) -> TaskFile {
+    let data = data.as_bytes().to_vec().into();
+    TaskFile { path: path.into(), uid: 1000, gid: 1001, mode, data }
+}
+
+/// The files below a directory that have a text in them.
+fn with_text(dir: &Path, text: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).unwrap().flatten() {
+        let (path, kind) = (entry.path(), entry.file_type().unwrap());
+        if kind.is_dir() {
+            found.extend(with_text(&path, text));
+        } else if kind.is_file() {
+            let bytes = fs::read(&path).unwrap();
+            let mut parts = bytes.windows(text.len());
+            found.extend(parts.any(|part| part == text.as_bytes()).then_some(path));
+        }
+    }
+    found
+}
+
+pub(super) async fn files_are_given_and_on_no_disk() {
+    let mut fixture = Fixture::container(&["/entry.sh", "sleep", "1000"]);
+    fixture.context.files = vec![
+        file("/run/secrets/key", 0o440, SECRET),
+        file("/etc/app/x.conf", 0o444, "x=1"),
+        file("/entry.sh", 0o755, "#!/bin/sh\nexec \"$@\"\n"),
+    ];
+    fixture.prepare().await;
+    assert_eq!(with_text(&fixture.dir, SECRET), Vec::<PathBuf>::new());
+    let pid = fixture.executor.start(fixture.id()).await.unwrap();
+    for (script, expected) in [
+        ("cat /run/secrets/key", SECRET),
+        ("cat /etc/app/x.conf", "x=1"),
+        ("stat -c '%a %u %g' /run/secrets/key", "440 1000 1001\n"),
+        ("grep -c '^tmpfs /run/secrets/key tmpfs ro,nosuid,nodev,relatime' /proc/mounts", "1\n"),
+        ("su app -c 'cat /run/secrets/key'", SECRET),
+    ] {
+        assert_eq!(fixture.exec_output(script).await, expected, "{script}");
+    }
+    let written = fixture.exec_output("echo x >/run/secrets/key").await;
+    assert!(written.contains("Read-only file system"), "{written}");
+    assert_eq!(with_text(&fixture.dir, SECRET), Vec::<PathBuf>::new());
+    // Who still has it open sees that it was overwritten.
+    let mut open = File::open(format!("/proc/{pid}/root/run/secrets/key")).unwrap();
+    fixture.executor.kill(fixture.id()).await.unwrap();
+    fixture.code().await;
+    let mut left = Vec::new();
+    open.read_to_end(&mut left).unwrap();
+    assert_eq!(left, vec![0; SECRET.len()]);
+    drop(open);
+    fixture.end().await;
+}
+
+/// With files of the host a container is made when it starts, which may be long after. Until then
+/// its shim has them where no swap space is.
+pub(super) async fn files_are_taken_before_the_start() {
+    let mut fixture = Fixture::container(&["cat", "/run/secrets/key"]);
+    fixture.task.spec.container.mounts = vec![bind(&fixture.dir, "/host")];
+    fixture.context.files = vec![file("/run/secrets/key", 0o440, SECRET)];
+    fixture.prepare().await;
+    let shim = fixture.dir.join("tasks").join(fixture.id().to_string()).join("shim.pid");
+    let input = format!("/proc/{}/fd/0", fs::read_to_string(shim).unwrap());
+    until("the shim to take them", || fs::read_link(&input).unwrap() == Path::new("/dev/null"))
+        .await;
+    fixture.executor.start(fixture.id()).await.unwrap();
+    fixture.code().await;
+    assert_eq!(fixture.output(), SECRET);
+    fixture.end().await;
+}
+
+pub(super) async fn files_may_be_where_links_lead_to_nothing() {
+    let mut fixture =
+        Fixture::container(&["cat", "/etc/site", "/srv/site/conf", "/sites/more", "/srv/more"]);
+    fixture.context.files =
+        vec![file("/etc/site", 0o444, "x=1\n"), file("/sites/more", 0o444, "y=1\n")];
+    assert_eq!(fixture.run().await, "x=1\nx=1\ny=1\ny=1\n");
+    fixture.end().await;
+}
+
+pub(super) async fn files_come_over_those_of_image_and_volume() {
+    let mut fixture = Fixture::container(&["sh", "-c", "cat /etc/passwd /data/conf; ls /data"]);
+    let source = MountSource::Volume {
+        name: Some("data".into()),
+        no_copy: false,
+        subpath: None,
+        driver: None,
+        options: Default::default(),
+        labels: Default::default(),
+    };
+    let mount = Mount { target: "/data".into(), read_only: false, source };
+    fixture.task.spec.container.mounts = vec![mount];
+    let large = "y".repeat(900_000) + "\n";
+    fixture.context.files = vec![
+        file("/etc/passwd", 0o444, "root:x:0:0::/:/bin/sh\n"),
+        file("/data/conf", 0o444, &large),
+    ];
+    let output = fixture.run().await;
+    assert!(output.starts_with("root:x:0:0::/:/bin/sh\nyyy"), "{}", &output[..40]);
+    assert!(output.ends_with("y\nconf\n") && output.len() > large.len(), "{}", output.len());
+    fixture.end().await;
+}

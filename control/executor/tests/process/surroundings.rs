@@ -1,0 +1,85 @@
+//! What a program of the host finds around it.
+
+use super::*;
+
+pub(super) async fn the_task_sees_its_own_etc() {
+    let fixture = Fixture::sh("cat /etc/resolv.conf /etc/hosts /etc/hostname; hostname");
+    let output = fixture.run().await;
+    assert!(output.starts_with("nameserver 127.0.0.11\n"), "{output}");
+    assert!(output.contains("10.0.0.5\tbox\n") && output.contains("127.0.0.1\tlocalhost"));
+    assert!(output.ends_with("box\nbox\n"), "{output}");
+    fixture.end().await;
+}
+
+pub(super) async fn the_host_keeps_its_etc() {
+    let before = fs::read("/etc/hosts").unwrap_or_default();
+    let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    let fixture = Fixture::sh("echo 10.9.9.9 bad >> /etc/hosts; mount -t tmpfs x /mnt; echo done");
+    let output = fixture.run().await;
+    // Its two streams come in any order.
+    assert!(output.lines().any(|line| line == "done"), "{output}");
+    assert_eq!(fs::read("/etc/hosts").unwrap_or_default(), before);
+    assert_eq!(fs::read_to_string("/proc/sys/kernel/hostname").unwrap(), host);
+    assert!(!fs::read_to_string("/proc/self/mounts").unwrap().contains("x /mnt tmpfs"));
+    fixture.end().await;
+}
+
+/// The host replaces two files as its programs do, after the task has read one of them.
+pub(super) async fn no_change_of_the_hosts_etc_comes_by_halves() {
+    let files = ["a", "b"].map(|name| format!("/etc/mesh-test-{}-{name}", std::process::id()));
+    files.iter().for_each(|file| fs::write(file, "old\n").unwrap());
+    let go = std::env::temp_dir().join(format!("mesh-test-{}-go", std::process::id()));
+    let [a, b] = &files;
+    let wait = format!("until test -e {}; do sleep 0.02; done", go.display());
+    let fixture = Fixture::sh(&format!("cat {a}; echo read; {wait}; cat {a} {b}"));
+    fixture.start().await;
+    fixture.until_output("read").await;
+    for file in &files {
+        let new = format!("{file}.new");
+        fs::write(&new, "new\n").unwrap();
+        fs::rename(new, file).unwrap();
+    }
+    fs::write(&go, "").unwrap();
+    let code = fixture.code().await;
+    files.iter().chain([&go.display().to_string()]).for_each(|file| fs::remove_file(file).unwrap());
+    assert_eq!((code, &*fixture.output()), (0, "old\nread\nold\nold\n"));
+    fixture.end().await;
+}
+
+pub(super) async fn environment_and_directory() {
+    let mut fixture = Fixture::sh("env; echo PWD=$(pwd); ls /proc/self/fd");
+    fixture.task.spec.env = vec!["COLOUR=blue and green".into()];
+    fixture.task.spec.dir = Some("/usr".into());
+    let output = fixture.run().await;
+    for line in ["COLOUR=blue and green", "MESH_NODE=n1", "HOSTNAME=box", "PWD=/usr"] {
+        assert!(output.lines().any(|have| have == line), "no {line} in {output}");
+    }
+    assert!(output.contains("PATH=/opt/mesh-test:/usr/local/sbin"), "{output}");
+    assert!(!output.contains("CARGO"), "meshd's environment leaks: {output}");
+    // Standard streams, and the directory that ls itself reads.
+    assert!(output.ends_with("0\n1\n2\n3\n"), "descriptors leak: {output}");
+    fixture.end().await;
+}
+
+pub(super) async fn namespaces_are_its_own() {
+    let kinds = ["net", "mnt", "pid", "uts", "ipc", "cgroup"];
+    let script = "for n in net mnt pid uts ipc cgroup; do readlink /proc/self/ns/$n; done; \
+        ls -d /proc/[0-9]* | wc -l; ls /sys/class/net; cat /proc/self/cgroup | grep ^0; echo $PPID; exec sleep 1000";
+    let fixture = Fixture::sh(script);
+    let pid = fixture.start().await;
+    fixture.until_output("0::").await;
+    fixture.until_output("\n1\n").await;
+    let output = fixture.output();
+    let lines: Vec<&str> = output.lines().collect();
+    for (kind, line) in kinds.iter().zip(&lines) {
+        let host = fs::read_link(format!("/proc/self/ns/{kind}")).unwrap();
+        assert_ne!(&host.to_string_lossy(), line, "{kind} is shared with the host");
+    }
+    // Its init, the shell, `ls` and perhaps `wc`: nothing of the host's.
+    assert!(lines[6].trim().parse::<u32>().unwrap() <= 5, "{output}");
+    assert_eq!(lines[7], "lo", "{output}");
+    assert_eq!(lines[8], "0::/", "{output}");
+    let cgroup = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
+    assert!(cgroup.contains(&format!("/{}/task", fixture.id())), "{cgroup}");
+    fixture.end().await;
+}

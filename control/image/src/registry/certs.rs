@@ -1,0 +1,120 @@
+//! Certificates for one registry alone, where Docker has them: in a directory of the registry's
+//! name, `*.crt` are CAs that it may be of, `NAME.cert` with `NAME.key` is what it is shown.
+
+use std::{collections::BTreeMap, fs, io, path::Path};
+
+use rustls_pki_types::{
+    CertificateDer, PrivateKeyDer,
+    pem::{self, PemObject as _},
+};
+
+use super::RegistryError;
+
+/// The files of one registry, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Certs(BTreeMap<String, Vec<u8>>);
+
+/// A certificate, those that lead to its CA, and its key.
+type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+
+impl Certs {
+    /// Reads them. Most registries have no directory.
+    pub(super) fn read(directory: &Path) -> Result<Self, RegistryError> {
+        let entries = match fs::read_dir(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            entries => entries,
+        };
+        let read = || {
+            let mut files = BTreeMap::new();
+            for entry in entries? {
+                let path = entry?.path();
+                let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                if [".crt", ".cert", ".key"].iter().any(|end| name.ends_with(end)) {
+                    files.insert(name, fs::read(path)?);
+                }
+            }
+            Ok::<_, io::Error>(files)
+        };
+        read().map(Self).map_err(|error| {
+            wrong(&directory.display().to_string(), format!("cannot be read: {error}"))
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The CAs. As in Docker, a file that is none keeps nobody from the registry.
+    pub(super) fn roots(&self) -> Vec<CertificateDer<'static>> {
+        let files = self.0.iter().filter(|(name, _)| name.ends_with(".crt"));
+        let roots = files.map(|(name, text)| {
+            certificates(name, text).unwrap_or_else(|error| {
+                tracing::warn!(%error, "a registry's certificate is left out");
+                Vec::new()
+            })
+        });
+        roots.collect::<Vec<_>>().concat()
+    }
+
+    /// What the registry is shown, if it wants to know who asks.
+    pub(super) fn identity(&self) -> Result<Option<Identity>, RegistryError> {
+        let mut files = self.0.iter();
+        let own = files.find_map(|(name, text)| Some((name, name.strip_suffix(".cert")?, text)));
+        let Some((name, stem, text)) = own else { return Ok(None) };
+        let key = format!("{stem}.key");
+        let secret = self.0.get(&key).ok_or_else(|| {
+            wrong(name, format!("has no {key} beside it; the name of a CA's must end with .crt"))
+        })?;
+        let unusable = |error| wrong(&key, format!("is no key: {error}"));
+        let secret = PrivateKeyDer::from_pem_slice(secret).map_err(unusable)?;
+        Ok(Some((certificates(name, text)?, secret)))
+    }
+}
+
+fn certificates(name: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
+    let found = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, pem::Error>>();
+    let found = found.map_err(|error| wrong(name, format!("is no certificate: {error}")))?;
+    let none = || wrong(name, "has no certificate in it".to_owned());
+    if found.is_empty() { Err(none()) } else { Ok(found) }
+}
+
+fn wrong(value: &str, why: String) -> RegistryError {
+    RegistryError::Setting { what: "registry certificate", value: value.to_owned(), why }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    const KEY: &str = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n";
+
+    fn read(files: &[(&str, &str)]) -> Certs {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            fs::write(directory.path().join(name), text).unwrap();
+        }
+        Certs::read(directory.path()).unwrap()
+    }
+
+    #[test]
+    fn names_say_what_files_are_for() {
+        let both = CERTIFICATE.repeat(2);
+        let certs = read(&[("a.crt", &both), ("b.crt", CERTIFICATE), ("README", "x")]);
+        assert_eq!(certs.roots().len(), 3);
+        assert!(certs.identity().unwrap().is_none());
+        let certs = read(&[("client.cert", &both), ("client.key", KEY)]);
+        assert!(certs.roots().is_empty());
+        assert_eq!(certs.identity().unwrap().unwrap().0.len(), 2);
+        assert!(Certs::read(Path::new("/no/such")).unwrap().is_empty());
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_file_is_said() {
+        let said = |certs: Certs| certs.identity().unwrap_err().to_string();
+        assert_eq!(read(&[("a.crt", KEY), ("b.crt", CERTIFICATE)]).roots().len(), 1);
+        assert!(said(read(&[("ca.cert", CERTIFICATE)])).contains("end with .crt"));
+        let lost = read(&[("a.cert", CERTIFICATE), ("a.key", "x")]);
+        assert!(said(lost).contains("a.key"));
+    }
+}

@@ -1,0 +1,166 @@
+//! `meshctl secret` and `meshctl config`: files that the cluster keeps for its containers.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+};
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use mesh_api::{Data, DriverConfig, Payload, PayloadCreated, PayloadSpec};
+
+use crate::{
+    client::{Client, escape},
+    output::{
+        InspectFormat, ListArgs, Screen, Table, ago, fields, for_each, natural, objects, pretty,
+        say,
+    },
+    service::{inspect_all, key_values},
+};
+
+/// No more is read than the daemon needs to refuse it.
+const BYTES_MAX: u64 = 2 << 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Keep a file, or what comes by standard input
+    Create(CreateArgs),
+    /// List them
+    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
+    Ls(ListArgs),
+    /// Show all that is known of them; what is in a secret is not
+    Inspect {
+        /// Names or ids
+        #[arg(required = true)]
+        payloads: Vec<String>,
+        /// For people
+        #[arg(long, conflicts_with = "format")]
+        pretty: bool,
+        #[command(flatten)]
+        format: InspectFormat,
+    },
+    /// Remove those that no service refers to
+    #[command(alias = "remove")]
+    Rm {
+        /// Names or ids
+        #[arg(required = true)]
+        payloads: Vec<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CreateArgs {
+    /// A label (may be repeated)
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    label: Vec<String>,
+    /// `golang`: it is a template, which each node fills in for its tasks
+    #[arg(long, value_name = "DRIVER")]
+    template_driver: Option<String>,
+    /// For secrets: a program on the managers that gives the value, instead of a file
+    #[arg(short, long, value_name = "DRIVER", conflicts_with = "file")]
+    driver: Option<String>,
+    /// Its name
+    name: String,
+    /// The file; `-`: standard input
+    #[arg(required_unless_present = "driver")]
+    file: Option<String>,
+}
+
+/// Which of the two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Secret,
+    Config,
+}
+
+impl Kind {
+    /// What people call it.
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        }
+    }
+
+    /// Where the API has them.
+    pub(crate) fn path(self) -> &'static str {
+        match self {
+            Self::Secret => "/secrets",
+            Self::Config => "/configs",
+        }
+    }
+}
+
+const COLUMNS: &[(&str, &str)] =
+    &[("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt")];
+const MORE: &[(&str, &str)] = &[("DRIVER", "Driver"), ("LABELS", "Labels")];
+const FILTERS: &[&str] = &["id", "label", "name"];
+
+pub(crate) async fn run(client: &Client, kind: Kind, command: Command) -> Result<()> {
+    let all = kind.path();
+    match command {
+        Command::Create(args) => create(client, kind, args).await,
+        Command::Ls(args) => list(client, kind, args).await,
+        Command::Inspect { payloads, pretty: for_people, format } => {
+            let (found, failed) =
+                inspect_all(client, &payloads, |name| format!("{all}/{name}")).await;
+            match for_people {
+                true => pretty(&found, Screen::Payload)?,
+                false => objects(&found, &format)?,
+            }
+            failed
+        }
+        Command::Rm { payloads } => {
+            for_each(&payloads, async |payload| {
+                client.delete(&format!("{all}/{}", escape(&payload))).await?;
+                say(payload)
+            })
+            .await
+        }
+    }
+}
+
+fn read(file: &str) -> Result<Data> {
+    let mut bytes = Vec::new();
+    let read = match file {
+        "-" => io::stdin().take(BYTES_MAX).read_to_end(&mut bytes),
+        file => File::open(file).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes)),
+    };
+    read.with_context(|| format!("cannot read {file}"))?;
+    Ok(Data(bytes.into()))
+}
+
+async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<()> {
+    let driver = |name| DriverConfig { name, ..DriverConfig::default() };
+    let spec = PayloadSpec {
+        name: args.name,
+        labels: key_values(&args.label).collect(),
+        data: args.file.as_deref().map(read).transpose()?,
+        driver: args.driver.map(driver),
+        templating: args.template_driver.map(driver),
+    };
+    let path = format!("{}/create", kind.path());
+    let created: PayloadCreated = client.post(&path, Some(&spec)).await?;
+    say(created.id)
+}
+
+async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<()> {
+    let query = args.query(FILTERS, std::iter::empty())?;
+    let mut payloads: Vec<Payload> = client.get(&format!("{}?{query}", kind.path())).await?;
+    payloads.sort_by_key(|payload| natural(&payload.spec.name));
+    if args.ids_alone() {
+        return payloads.iter().try_for_each(|payload| say(&payload.id));
+    }
+    let now = Timestamp::now();
+    let mut table = Table::with_more(COLUMNS, MORE);
+    for Payload { id, created_at, updated_at, spec, .. } in payloads {
+        let labels: Vec<_> = spec.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
+        let since = |time: &str| format!("{} ago", ago(time, now));
+        let (created, updated) = (since(&created_at), since(&updated_at));
+        let driver = spec.driver.unwrap_or_default().name;
+        let cells = [id, spec.name, created, updated, driver, labels.join(",")];
+        table.labelled(cells.map(Into::into).into(), &spec.labels);
+    }
+    table.print(&args.format)
+}

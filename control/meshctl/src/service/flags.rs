@@ -1,0 +1,129 @@
+//! What the values of flags mean, whatever verb they are of.
+
+use anyhow::{Result, bail};
+use mesh_api::Map;
+
+use crate::Usage;
+
+/// `KEY=VALUE` flags as a map; a key alone has an empty value.
+pub(crate) fn key_values(flags: &[String]) -> impl Iterator<Item = (String, String)> {
+    flags.iter().map(|flag| {
+        let (key, value) = flag.split_once('=').unwrap_or((flag, ""));
+        (key.to_owned(), value.to_owned())
+    })
+}
+
+/// Go's durations (`1h30m`, `500ms`, `1.5s`) in nanoseconds.
+pub(crate) fn duration(text: &str) -> Result<u64, String> {
+    let invalid =
+        || format!("`{text}` is not a duration: use a number and a unit, like 5s or 1m30s");
+    if text == "0" {
+        return Ok(0);
+    }
+    let mut rest = text;
+    let mut nanos = 0.0_f64;
+    while !rest.is_empty() {
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
+        let (number, tail) = rest.split_at(digits);
+        let end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
+        let (unit, tail) = tail.split_at(end);
+        let factor = match unit {
+            "ns" => 1.0,
+            "us" | "µs" => 1e3,
+            "ms" => 1e6,
+            "s" => 1e9,
+            "m" => 60e9,
+            "h" => 3600e9,
+            _ => return Err(invalid()),
+        };
+        nanos += number.parse::<f64>().map_err(|_| invalid())? * factor;
+        rest = tail;
+    }
+    // Go keeps durations in 63 bits.
+    if text.is_empty() || nanos > i64::MAX as f64 {
+        Err(invalid())
+    } else {
+        Ok(nanos.round() as u64)
+    }
+}
+
+/// The labels of `--label` flags.
+pub(super) fn labels(flags: &[String]) -> Map {
+    key_values(flags).collect()
+}
+
+/// `KEY` alone takes its value from here, and is left out where there is none, as Docker does.
+pub(super) fn env(flags: &[String], environment: impl Fn(&str) -> Option<String>) -> Vec<String> {
+    let entry = |flag: &String| {
+        if flag.contains('=') {
+            Some(flag.clone())
+        } else {
+            environment(flag).map(|value| format!("{flag}={value}"))
+        }
+    };
+    flags.iter().filter_map(entry).collect()
+}
+
+/// Splits a text as a shell does: at blanks, except in quotes and after a backslash.
+pub(crate) fn words(text: &str) -> Result<Vec<String>> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut letters = text.chars();
+    while let Some(letter) = letters.next() {
+        match (letter, quote) {
+            (end, Some(open)) if end == open => quote = None,
+            ('"' | '\'', None) => {
+                quote = Some(letter);
+                word.get_or_insert_default();
+            }
+            ('\\', None | Some('"')) => {
+                let Some(next) = letters.next() else { bail!(unfinished(text, "backslash")) };
+                word.get_or_insert_default().push(next);
+            }
+            (blank, None) if blank.is_whitespace() => words.extend(word.take()),
+            // The rest of the line is a comment.
+            ('#', None) if word.is_none() => drop(letters.find(|letter| *letter == '\n')),
+            (other, _) => word.get_or_insert_default().push(other),
+        }
+    }
+    if quote.is_some() {
+        bail!(unfinished(text, "quote"));
+    }
+    words.extend(word);
+    Ok(words)
+}
+
+fn unfinished(text: &str, what: &str) -> Usage {
+    Usage(format!("invalid command `{text}`: a {what} without its other half"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_gos() {
+        assert_eq!(duration("5s"), Ok(5_000_000_000));
+        assert_eq!(duration("1m30s"), Ok(90_000_000_000));
+        assert_eq!(duration("1.5s"), Ok(1_500_000_000));
+        assert_eq!(duration("250ms"), Ok(250_000_000));
+        assert_eq!(duration("0"), Ok(0));
+        for bad in ["", "5", "s", "5x", "-1s", "5s3", "1e3s", "999999999999h", "1..2s"] {
+            assert!(duration(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn texts_split_as_in_a_shell() {
+        let cases: [(&str, &[&str]); 6] = [
+            ("a#b #c 'd\ne", &["a#b", "e"]),
+            ("", &[]),
+            ("  a  b ", &["a", "b"]),
+            ("a '' \"b c\"d", &["a", "", "b cd"]),
+            (r#"a\ b "\"" '\'"#, &["a b", "\"", "\\"]),
+            ("x=\"y z\"", &["x=y z"]),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(words(text).unwrap(), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Which image a name means, as its registry says.
+
+use mesh_api::Platform;
+use serde_json::Value;
+
+use crate::{client::Client, login};
+
+/// The image with its digest, so that all nodes run the same one, now and later, and what machines
+/// it is for. Without an answer of the registry it stays as it is, with a warning.
+pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platform>) {
+    let path = format!("/distribution/{image}/json");
+    // A damaged file is no reason: the image may be public.
+    let client = login::header(image).map_or(client.clone(), |login| client.logged_in(login));
+    match client.get::<Value>(&path).await {
+        Ok(found) => {
+            let digest = found["Descriptor"]["digest"].as_str().unwrap_or_default();
+            (with_digest(image, digest), platforms(&found["Platforms"]))
+        }
+        Err(error) => {
+            if !image.contains('@') {
+                eprintln!(
+                    "warning: cannot tell which image {image} is now ({}): each node asks the \
+                     registry itself, and they may come to run different ones",
+                    mesh_types::whole(&error)
+                );
+            }
+            (image.to_owned(), Vec::new())
+        }
+    }
+}
+
+/// What services say of them, as the stock CLI does.
+fn platforms(found: &Value) -> Vec<Platform> {
+    let mut platforms = Vec::new();
+    for platform in found.as_array().into_iter().flatten() {
+        let text = |key: &str| platform[key].as_str().unwrap_or_default().to_owned();
+        let mut platform = Platform { architecture: text("architecture"), os: text("os") };
+        // Such a variant is no image, but a statement about the others.
+        if platform.architecture == "unknown" || platform.os == "unknown" {
+            continue;
+        }
+        // Kernels have a name for each kind of it, like armv7l.
+        if platform.architecture == "arm" {
+            platform.architecture.clear();
+        }
+        if !platforms.contains(&platform) {
+            platforms.push(platform);
+        }
+    }
+    platforms
+}
+
+fn with_digest(image: &str, digest: &str) -> String {
+    if image.contains('@') || digest.is_empty() {
+        return image.to_owned();
+    }
+    // A colon in front of a slash belongs to the registry's port.
+    let tagged = image.rsplit('/').next().is_some_and(|name| name.contains(':'));
+    let tag = if tagged { "" } else { ":latest" };
+    format!("{image}{tag}@{digest}")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_digest_follows_the_tag() {
+        assert_eq!(with_digest("nginx", "sha256:1"), "nginx:latest@sha256:1");
+        assert_eq!(with_digest("a.test:5000/b", "sha256:1"), "a.test:5000/b:latest@sha256:1");
+        assert_eq!(with_digest("a/b:1.2", "sha256:1"), "a/b:1.2@sha256:1");
+        assert_eq!(with_digest("a/b@sha256:2", "sha256:1"), "a/b@sha256:2");
+    }
+
+    #[test]
+    fn each_platform_is_named_once() {
+        let found = json!([
+            {"architecture": "amd64", "os": "linux"},
+            {"architecture": "arm", "os": "linux", "variant": "v6"},
+            {"architecture": "arm", "os": "linux", "variant": "v7"},
+            {"architecture": "unknown", "os": "unknown"},
+        ]);
+        let told = json!([{"Architecture": "amd64", "OS": "linux"}, {"OS": "linux"}]);
+        assert_eq!(json!(platforms(&found)), told);
+        assert_eq!(platforms(&Value::Null), []);
+    }
+}

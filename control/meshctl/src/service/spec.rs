@@ -1,0 +1,70 @@
+//! A service's spec as clients hold it: as JSON, so that fields unknown here survive.
+
+use anyhow::{Context, Result, bail};
+use mesh_api::{Service, ServiceSpec, strip_nulls};
+use serde_json::{Map, Value, json};
+
+/// The container label that chooses the executor.
+pub(super) const RUNTIME_LABEL: &str = "mesh.runtime";
+
+/// The typed part of a service's spec.
+pub(crate) fn spec_of(service: &Service) -> Result<ServiceSpec> {
+    // A spec is echoed as it was sent.
+    let mut spec = service.spec.clone();
+    strip_nulls(&mut spec);
+    serde_json::from_value(spec)
+        .with_context(|| format!("the spec of service {} is not understood", service.id))
+}
+
+/// A service's mode, as Docker lists it.
+pub(crate) fn mode_name(service: &Service) -> &'static str {
+    let names =
+        [("Global", "global"), ("ReplicatedJob", "replicated job"), ("GlobalJob", "global job")];
+    let set = names.into_iter().find(|(key, _)| !service.spec["Mode"][key].is_null());
+    set.map_or("replicated", |(_, name)| name)
+}
+
+/// Without the digest, as Docker prints it.
+pub(super) fn image_name(image: &str) -> String {
+    image.split_once('@').map_or(image, |(name, _)| name).to_owned()
+}
+
+/// Puts the number of tasks into a spec.
+pub(super) fn set_replicas(spec: &mut Value, name: &str, replicas: u64) -> Result<()> {
+    if let Some(Value::Object(job)) = spec.pointer_mut("/Mode/ReplicatedJob") {
+        job.insert("TotalCompletions".into(), json!(replicas));
+        return Ok(());
+    }
+    match spec.pointer_mut("/Mode/Replicated").and_then(Value::as_object_mut) {
+        Some(mode) => {
+            mode.insert("Replicas".into(), json!(replicas));
+            Ok(())
+        }
+        None => bail!("service {name} is not replicated: only such a service has replicas"),
+    }
+}
+
+/// The object at a path, made where there is none.
+pub(super) fn object<'a>(spec: &'a mut Value, path: &[&str]) -> Result<&'a mut Map<String, Value>> {
+    let mut at = spec;
+    for key in path {
+        let Value::Object(fields) = at else { bail!("the service's spec has no object at {key}") };
+        at = fields.entry(*key).or_insert(Value::Null);
+        if at.is_null() {
+            *at = json!({});
+        }
+    }
+    at.as_object_mut().with_context(|| format!("the service's spec has no object at {path:?}"))
+}
+
+/// The list at a key, made if there is none.
+pub(super) fn list<'a>(
+    fields: &'a mut Map<String, Value>,
+    key: &str,
+) -> Result<&'a mut Vec<Value>> {
+    let at = fields.entry(key).or_insert(Value::Null);
+    if at.is_null() {
+        *at = json!([]);
+    }
+    at.as_array_mut().with_context(|| format!("the service's spec has no list at {key}"))
+}

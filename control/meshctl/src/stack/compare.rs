@@ -1,0 +1,159 @@
+//! What differs between a service as it is and as the files want it.
+
+use anyhow::{Context, Result};
+use mesh_api::{Network, ServiceSpec, UpdateConfig};
+use serde_json::Value;
+
+/// A field that would change: its path, and both values; null for none.
+#[derive(Debug, PartialEq)]
+pub(super) struct Difference {
+    pub(super) path: String,
+    pub(super) old: Value,
+    pub(super) new: Value,
+}
+
+/// All that differs in what two specs mean, however they say it.
+pub(super) fn differences(
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+    networks: &[Network],
+) -> Result<Vec<Difference>> {
+    let mut found = Vec::new();
+    collect("", settled(old, networks)?, settled(new, networks)?, &mut found);
+    Ok(found)
+}
+
+fn collect(path: &str, old: Value, new: Value, found: &mut Vec<Difference>) {
+    match (old, new) {
+        (old, new) if old == new => {}
+        (Value::Object(mut old), Value::Object(new)) => {
+            let below = |key: &str| match path {
+                "" => key.to_owned(),
+                path => format!("{path}.{key}"),
+            };
+            for (key, new) in new {
+                let old = old.remove(&key).unwrap_or_default();
+                collect(&below(&key), old, new, found);
+            }
+            for (key, old) in old {
+                collect(&below(&key), old, Value::Null, found);
+            }
+        }
+        (old, new) => found.push(Difference { path: path.to_owned(), old, new }),
+    }
+}
+
+/// With what is usual written out or left out, and networks by name: the daemon has their ids.
+fn settled(spec: &ServiceSpec, networks: &[Network]) -> Result<Value> {
+    let mut spec = spec.clone();
+    if let Some(mode) = &mut spec.mode.replicated {
+        mode.replicas.get_or_insert(1);
+    }
+    let fill_in = |text: &mut String, usual: &str| {
+        if text.is_empty() {
+            usual.clone_into(text);
+        }
+    };
+    let endpoint = spec.endpoint_spec.get_or_insert_default();
+    fill_in(&mut endpoint.mode, "vip");
+    for port in &mut endpoint.ports {
+        fill_in(&mut port.protocol, "tcp");
+        fill_in(&mut port.publish_mode, "ingress");
+    }
+    endpoint
+        .ports
+        .sort_by_key(|port| (port.published_port, port.target_port, port.protocol.clone()));
+    for policy in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
+        let UpdateConfig { parallelism, delay, monitor, max_failure_ratio, .. } = policy;
+        parallelism.get_or_insert(0);
+        max_failure_ratio.get_or_insert(0.0);
+        for time in [delay, monitor] {
+            *time = time.filter(|time| *time != 0);
+        }
+        fill_in(&mut policy.failure_action, "pause");
+        fill_in(&mut policy.order, "stop-first");
+    }
+    let task = &mut spec.task_template;
+    task.runtime = String::new();
+    for joined in &mut task.networks {
+        if let Some(network) = networks.iter().find(|network| network.id == joined.target) {
+            joined.target.clone_from(&network.name);
+        }
+    }
+    task.networks.sort_by(|a, b| a.target.cmp(&b.target));
+    if let Some(resources) = &mut task.resources {
+        said(&mut resources.limits);
+        said(&mut resources.reservations);
+    }
+    said(&mut task.resources);
+    said(&mut task.placement);
+    said(&mut task.restart_policy);
+    said(&mut task.log_driver);
+    if let Some(container) = &mut task.container_spec {
+        said(&mut container.privileges);
+        said(&mut container.healthcheck);
+        said(&mut container.dns_config);
+        for mount in &mut container.mounts {
+            said(&mut mount.bind_options);
+            said(&mut mount.volume_options);
+            said(&mut mount.tmpfs_options);
+        }
+    }
+    serde_json::to_value(spec).context("cannot write a service's spec")
+}
+
+/// An object that says nothing is none.
+fn said<T: Default + PartialEq>(object: &mut Option<T>) {
+    if object.as_ref().is_some_and(|object| *object == T::default()) {
+        *object = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn between(old: Value, new: Value) -> Vec<(String, Value, Value)> {
+        let spec = |value| serde_json::from_value::<ServiceSpec>(value).unwrap();
+        let front = Network { id: "n1".into(), name: "front".into(), ..Network::default() };
+        let found = differences(&spec(old), &spec(new), &[front]).unwrap();
+        found.into_iter().map(|one| (one.path, one.old, one.new)).collect()
+    }
+
+    #[test]
+    fn other_words_for_the_same_are_no_difference() {
+        let short = json!({
+            "TaskTemplate": {"Networks": [{"Target": "front"}], "ContainerSpec": {"Image": "a"}},
+            "Mode": {"Replicated": {}}, "UpdateConfig": {"Parallelism": 1},
+            "EndpointSpec": {"Ports": [{"TargetPort": 80}]},
+        });
+        let long = json!({
+            "TaskTemplate": {"Networks": [{"Target": "n1"}], "Resources": {"Limits": {}},
+                "Placement": {}, "Runtime": "container",
+                "ContainerSpec": {"Image": "a", "Privileges": {}}},
+            "Mode": {"Replicated": {"Replicas": 1}},
+            "UpdateConfig": {"Parallelism": 1, "FailureAction": "pause", "Delay": 0,
+                "MaxFailureRatio": 0, "Order": "stop-first"},
+            "EndpointSpec": {"Mode": "vip",
+                "Ports": [{"TargetPort": 80, "Protocol": "tcp", "PublishMode": "ingress"}]},
+        });
+        assert_eq!(between(short.clone(), long.clone()), []);
+        assert_eq!(between(long, short), []);
+    }
+
+    #[test]
+    fn each_field_is_told_with_both_values() {
+        let old = json!({"Labels": {"a": "1", "b": "2"}, "TaskTemplate": {"ContainerSpec":
+            {"Env": ["A=1"]}}});
+        let new = json!({"Labels": {"a": "1", "c": "3"}, "TaskTemplate": {"ContainerSpec":
+            {"Env": ["A=2"]}}});
+        let expected = [
+            ("Labels.c".to_owned(), Value::Null, json!("3")),
+            ("Labels.b".to_owned(), json!("2"), Value::Null),
+            ("TaskTemplate.ContainerSpec.Env".to_owned(), json!(["A=1"]), json!(["A=2"])),
+        ];
+        assert_eq!(between(old, new), expected);
+    }
+}

@@ -1,0 +1,394 @@
+//! `meshctl stack deploy`: makes of a cluster what the files say. What is as it should be is left
+//! alone, so that a deployment which failed goes on when it is asked for again.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context, Result, bail};
+use clap::{Args, ValueEnum};
+use mesh_api::{
+    ConfigReference, Network, NetworkCreated, Payload, PayloadCreated, PayloadSpec,
+    SecretReference, Service, ServiceCreated, ServiceSpec,
+};
+use mesh_types::whole;
+use serde_json::Value;
+
+use super::{
+    FileArgs, IMAGE,
+    compare::differences,
+    name, of_stack,
+    order::{Dependency, Step, order},
+    services_of,
+    spec::{Stack, stack},
+};
+use crate::{
+    client::{Client, escape, is_missing},
+    login,
+    output::say,
+    payload::Kind,
+    service::{
+        duration,
+        progress::{self, Goal, look, warn},
+        resolved, spec_of,
+    },
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct DeployArgs {
+    #[command(flatten)]
+    files: FileArgs,
+    /// Remove the services of the stack that the files do not have
+    #[arg(long)]
+    prune: bool,
+    #[command(flatten)]
+    images: ImageArgs,
+    /// Have the nodes pull with the login that `meshctl login` left here
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// Do not wait until the tasks are as they should be
+    #[arg(short, long)]
+    detach: bool,
+    /// How long a service waits for each entry of its `depends_on`
+    #[arg(long, default_value = "10m", value_parser = duration, value_name = "DURATION")]
+    dependency_timeout: u64,
+    /// No progress
+    #[arg(short, long)]
+    quiet: bool,
+    /// Its name, the first part of its objects' names
+    #[arg(value_parser = name)]
+    stack: String,
+}
+
+/// When registries are asked which image a name means now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Resolve {
+    /// At each deployment
+    Always,
+    /// When the file has another name than at the last deployment
+    Changed,
+    /// Each node asks for itself
+    Never,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct ImageArgs {
+    /// When registries are asked which image a name means now
+    #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
+    resolve_image: Resolve,
+}
+
+pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
+    let file = args.files.load()?;
+    let (wanted, steps) = (stack(&args.stack, &file)?, order(&file)?);
+    for network in &wanted.external {
+        external(client, network).await?;
+    }
+    let mut made = Vec::new();
+    let names = match all(client, &args, wanted, &steps, &mut made).await {
+        Ok(names) => names,
+        Err(err) if made.is_empty() => return Err(err),
+        // Its own words come first, as where nothing was done.
+        Err(err) => bail!(
+            "{}\ndone until then: {}; deploy again, and it goes on from there",
+            whole(&err),
+            made.join(", ")
+        ),
+    };
+    if args.detach {
+        return Ok(());
+    }
+    progress::wait_for_all(client, names, args.quiet).await
+}
+
+/// A network that others made has to be there.
+async fn external(client: &Client, name: &str) -> Result<()> {
+    match client.get::<Network>(&format!("/networks/{}", escape(name))).await {
+        Ok(network) if network.scope == "swarm" => Ok(()),
+        Ok(_) => bail!("the external network {name} is of one node alone: make an overlay"),
+        Err(err) if is_missing(&err) => bail!(
+            "the external network {name} is not there: make it with `meshctl network create {name}`"
+        ),
+        Err(err) => Err(err),
+    }
+}
+
+/// The ids of the secrets and configs that others made. A missing one must be found before anything
+/// changes.
+async fn external_payloads(client: &Client, wanted: &Stack) -> Result<Ids> {
+    let mut ids = Ids::new();
+    for container in wanted.services.iter().flat_map(|spec| &spec.task_template.container_spec) {
+        let secrets = container.secrets.iter().map(|used| (Kind::Secret, &used.secret_name));
+        let configs = container.configs.iter().map(|used| (Kind::Config, &used.config_name));
+        for (kind, name) in secrets.chain(configs) {
+            let own = match kind {
+                Kind::Secret => &wanted.secrets,
+                Kind::Config => &wanted.configs,
+            };
+            if !own.iter().any(|own| own.name == *name) {
+                id_of(client, kind, name, &mut ids).await?;
+            }
+        }
+    }
+    Ok(ids)
+}
+
+/// Does all that is to be done, and gives the names of the services to wait for.
+async fn all(
+    client: &Client,
+    args: &DeployArgs,
+    wanted: Stack,
+    steps: &[Step],
+    made: &mut Vec<String>,
+) -> Result<Vec<(String, Goal)>> {
+    let mut ids = external_payloads(client, &wanted).await?;
+    let mut there = services_of(client, &args.stack).await?;
+    if args.prune {
+        let mut kept = Vec::new();
+        for service in there {
+            let name = service.spec["Name"].as_str().unwrap_or_default().to_owned();
+            if wanted.services.iter().any(|wanted| wanted.name == name) {
+                kept.push(service);
+                continue;
+            }
+            say(format!("Removing service {name}"))?;
+            client.delete(&format!("/services/{}", service.id)).await?;
+            made.push(format!("service {name} removed"));
+        }
+        there = kept;
+    }
+    let networks: Vec<Network> = client.get(&of_stack("/networks", &args.stack)?).await?;
+    for network in &wanted.networks {
+        if networks.iter().any(|there| there.name == network.name) {
+            continue;
+        }
+        say(format!("Creating network {}", network.name))?;
+        let created = client.post::<NetworkCreated>("/networks/create", Some(network)).await;
+        named("network", &network.name, created)?;
+        made.push(format!("network {}", network.name));
+    }
+    for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {
+        for payload in payloads {
+            let id = keep(client, kind, payload, made).await?;
+            ids.insert((kind.word(), payload.name.clone()), id);
+        }
+    }
+    let networks: Vec<Network> = client.get("/networks").await?;
+    let (mut waited, mut goals) = (Vec::new(), BTreeMap::new());
+    let mut specs: BTreeMap<_, _> =
+        wanted.services.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
+    for (service, dependencies) in steps {
+        let name = format!("{}_{service}", args.stack);
+        let mut spec = specs.remove(&name).with_context(|| format!("{name} has no spec"))?;
+        for dependency in dependencies {
+            let goal = goals.get(&dependency.service).copied().unwrap_or(Goal::Update);
+            wait_for(client, args, &name, dependency, goal).await?;
+        }
+        refer(client, &mut spec, &mut ids).await?;
+        let before = there.iter().find(|service| service.spec["Name"] == *spec.name);
+        let (id, changed) = match before {
+            Some(before) => update(client, args, spec, before, &networks, made).await?,
+            None => (create(client, args, spec, made).await?, true),
+        };
+        // An earlier rollback that led to what the file says is no failure of this deployment.
+        let status = before.and_then(|before| before.update_status.as_ref());
+        let rolled_back = status.is_some_and(|status| status.state.starts_with("rollback"));
+        let goal = if rolled_back && !changed { Goal::Rollback } else { Goal::Update };
+        goals.insert(service, goal);
+        if changed || !args.detach && !runs(client, &id).await? {
+            waited.push((name, goal));
+        }
+    }
+    Ok(waited)
+}
+
+/// Holds a service back until one of its dependencies meets its condition.
+async fn wait_for(
+    client: &Client,
+    args: &DeployArgs,
+    dependent: &str,
+    Dependency { service, condition, required }: &Dependency,
+    goal: Goal,
+) -> Result<()> {
+    let service = format!("{}_{service}", args.stack);
+    say(format!("Service {dependent} waits until {service} is {condition}"))?;
+    let timeout = Duration::from_nanos(args.dependency_timeout);
+    let met =
+        progress::wait_for_state(client, &service, goal, condition.state(), timeout, args.quiet);
+    let Err(err) = met.await else { return Ok(()) };
+    let why = format!("{service} is not {condition}: {}", whole(&err));
+    if *required {
+        bail!("service {dependent} was not deployed: {why}; see `meshctl service ps {service}`");
+    }
+    eprintln!("warning: {why}");
+    Ok(())
+}
+
+/// Whether all tasks run that should.
+async fn runs(client: &Client, id: &str) -> Result<bool> {
+    let service: Service = client.get(&format!("/services/{id}")).await?;
+    Ok(look(client, &service).await?.converged())
+}
+
+/// An error that says which object it is about.
+fn named<T>(what: &str, name: &str, result: Result<T>) -> Result<T> {
+    match result {
+        Ok(value) => Ok(value),
+        Err(err) => bail!("{what} {name}: {}", whole(&err)),
+    }
+}
+
+/// Sees to a secret or a config; its id.
+async fn keep(
+    client: &Client,
+    kind: Kind,
+    wanted: &PayloadSpec,
+    made: &mut Vec<String>,
+) -> Result<String> {
+    let (what, name) = (kind.word(), &wanted.name);
+    let path = format!("{}/{}", kind.path(), escape(name));
+    match client.get::<Payload>(&path).await {
+        Ok(there) => {
+            // What is in a secret is never shown: the daemon compares.
+            if there.spec.data.is_some() && there.spec == *wanted {
+                return Ok(there.id);
+            }
+            let update =
+                format!("{}/{}/update?version={}", kind.path(), there.id, there.version.index);
+            match client.tell(&update, Some(wanted)).await {
+                Err(err) if whole(&err).contains("only updates to Labels") => bail!(
+                    "{what} {name}: its file has changed, and what is kept cannot ({}): give it \
+                     another name with `name:`",
+                    whole(&err)
+                ),
+                result => named(what, name, result)?,
+            }
+            Ok(there.id)
+        }
+        Err(err) if is_missing(&err) => {
+            say(format!("Creating {what} {name}"))?;
+            let path = format!("{}/create", kind.path());
+            let created = client.post::<PayloadCreated>(&path, Some(wanted)).await;
+            let created = named(what, name, created)?;
+            made.push(format!("{what} {name}"));
+            Ok(created.id)
+        }
+        Err(err) => Err(err),
+    }
+}
+
+type Ids = BTreeMap<(&'static str, String), String>;
+
+/// Puts the ids of secrets and configs where a service names them.
+pub(super) async fn refer(client: &Client, spec: &mut ServiceSpec, ids: &mut Ids) -> Result<()> {
+    let Some(container) = &mut spec.task_template.container_spec else { return Ok(()) };
+    for SecretReference { secret_name, secret_id, .. } in &mut container.secrets {
+        *secret_id = id_of(client, Kind::Secret, secret_name, ids).await?;
+    }
+    for ConfigReference { config_name, config_id, .. } in &mut container.configs {
+        *config_id = id_of(client, Kind::Config, config_name, ids).await?;
+    }
+    Ok(())
+}
+
+async fn id_of(client: &Client, kind: Kind, name: &str, ids: &mut Ids) -> Result<String> {
+    let key = (kind.word(), name.to_owned());
+    if let Some(id) = ids.get(&key) {
+        return Ok(id.clone());
+    }
+    let found = client.get::<Payload>(&format!("{}/{}", kind.path(), escape(name))).await?;
+    ids.insert(key, found.id.clone());
+    Ok(found.id)
+}
+
+/// Asks the registry which image is meant, if that is wanted. What is there stays where the name is
+/// the same and nobody is asked, or nobody answers.
+pub(super) async fn pin(
+    client: &Client,
+    images: ImageArgs,
+    spec: &mut ServiceSpec,
+    before: Option<&ServiceSpec>,
+) {
+    let same = before.filter(|before| before.labels.get(IMAGE) == spec.labels.get(IMAGE));
+    let asks = match images.resolve_image {
+        Resolve::Always => true,
+        Resolve::Changed => same.is_none(),
+        Resolve::Never => false,
+    };
+    let Some(container) = &mut spec.task_template.container_spec else { return };
+    let mut platforms = Vec::new();
+    if asks {
+        (container.image, platforms) = resolved(client, &container.image).await;
+    }
+    if let Some(before) = same.filter(|_| !container.image.contains('@'))
+        && let Some(known) = &before.task_template.container_spec
+    {
+        container.image.clone_from(&known.image);
+        platforms = before.task_template.placement.clone().unwrap_or_default().platforms;
+    }
+    spec.task_template.placement.get_or_insert_default().platforms = platforms;
+}
+
+/// The client that shows registries the login for an image, if that is wanted.
+fn sender(client: &Client, args: &DeployArgs, spec: &ServiceSpec) -> Result<Client> {
+    let image = spec.task_template.container_spec.as_ref().map(|container| &container.image[..]);
+    Ok(match image.filter(|_| args.with_registry_auth) {
+        Some(image) => client.logged_in(login::header(image)?),
+        None => client.clone(),
+    })
+}
+
+async fn create(
+    client: &Client,
+    args: &DeployArgs,
+    mut spec: ServiceSpec,
+    made: &mut Vec<String>,
+) -> Result<String> {
+    say(format!("Creating service {}", spec.name))?;
+    pin(client, args.images, &mut spec, None).await;
+    let sender = sender(client, args, &spec)?;
+    let created = sender.post::<ServiceCreated>("/services/create", Some(&spec)).await;
+    let created = named("service", &spec.name, created)?;
+    for warning in created.warnings.iter().flatten() {
+        eprintln!("warning: {warning}");
+    }
+    made.push(format!("service {}", spec.name));
+    Ok(created.id)
+}
+
+/// Its id, and whether anything changed.
+async fn update(
+    client: &Client,
+    args: &DeployArgs,
+    mut spec: ServiceSpec,
+    service: &Service,
+    networks: &[Network],
+    made: &mut Vec<String>,
+) -> Result<(String, bool)> {
+    let before = spec_of(service)?;
+    pin(client, args.images, &mut spec, Some(&before)).await;
+    spec.task_template.force_update = before.task_template.force_update;
+    let state = service.update_status.as_ref().map_or("", |status| &status.state);
+    // An update that was given up is tried again.
+    let over = !["paused", "rollback_paused"].contains(&state);
+    // Any update runs an unscheduled job again, which only one that failed needs.
+    let unscheduled = service.job_status.as_ref().filter(|run| run.next_execution.is_empty());
+    let again = unscheduled.map_or(args.with_registry_auth, |run| {
+        run.failed_tasks > 0 && run.failed_tasks + run.completed_tasks == run.total_tasks
+    });
+    if over && !again && differences(&before, &spec, networks)?.is_empty() {
+        say(format!("Service {} is up to date", spec.name))?;
+        return Ok((service.id.clone(), false));
+    }
+    say(format!("Updating service {} (id: {})", spec.name, service.id))?;
+    let sender = sender(client, args, &spec)?;
+    let path = format!("/services/{}", service.id);
+    let wanted = serde_json::to_value(&spec)?;
+    let replace = |spec: &mut Value| {
+        spec.clone_from(&wanted);
+        Ok(())
+    };
+    let updated = sender.modify("/services", &path, "", replace).await;
+    let (id, answer) = named("service", &spec.name, updated)?;
+    warn(&answer["Warnings"]);
+    made.push(format!("service {}", spec.name));
+    Ok((id, true))
+}

@@ -1,0 +1,105 @@
+//! `meshctl stack diff`: what a deployment would change. Nothing is changed for it.
+
+use anyhow::Result;
+use clap::Args;
+use mesh_api::{Network, Payload, ServiceSpec};
+use serde_json::Value;
+
+use super::{
+    FileArgs,
+    compare::differences,
+    deploy::{ImageArgs, pin, refer},
+    name, of_stack, services_of,
+    spec::stack,
+};
+use crate::{
+    client::{Client, escape, is_missing},
+    output::say,
+    payload::Kind,
+    service::spec_of,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct DiffArgs {
+    #[command(flatten)]
+    files: FileArgs,
+    #[command(flatten)]
+    images: ImageArgs,
+    /// Its name
+    #[arg(value_parser = name)]
+    stack: String,
+}
+
+pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
+    let wanted = stack(&args.stack, &args.files.load()?)?;
+    let mut lines = Vec::new();
+    let there: Vec<Network> = client.get(&of_stack("/networks", &args.stack)?).await?;
+    for network in &wanted.networks {
+        match there.iter().find(|there| there.name == network.name) {
+            None => lines.push(format!("+ network {}", network.name)),
+            Some(there) if there.internal != network.internal => lines.push(format!(
+                "! network {}: `internal` is another one, and stays: remove the stack first",
+                network.name
+            )),
+            Some(_) => {}
+        }
+    }
+    for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {
+        for payload in payloads {
+            let (what, name) = (kind.word(), &payload.name);
+            match client.get::<Payload>(&format!("{}/{}", kind.path(), escape(name))).await {
+                Err(err) if is_missing(&err) => lines.push(format!("+ {what} {name}")),
+                Err(err) => return Err(err),
+                Ok(there) if there.spec.data.is_some() && there.spec.data != payload.data => {
+                    lines.push(format!(
+                        "! {what} {name}: its file has changed: give it another name"
+                    ));
+                }
+                Ok(there) if there.spec.labels != payload.labels => {
+                    lines.push(format!("~ {what} {name}: labels"));
+                }
+                Ok(_) => {}
+            }
+        }
+    }
+    let networks: Vec<Network> = client.get("/networks").await?;
+    let services = services_of(client, &args.stack).await?;
+    for mut spec in wanted.services {
+        let Some(service) = services.iter().find(|there| there.spec["Name"] == *spec.name) else {
+            lines.push(format!("+ service {}", spec.name));
+            continue;
+        };
+        let before = spec_of(service)?;
+        // One that is not there yet has no id.
+        let _ = refer(client, &mut spec, &mut Default::default()).await;
+        pin(client, args.images, &mut spec, Some(&before)).await;
+        spec.task_template.force_update = before.task_template.force_update;
+        lines.extend(changes(&before, &spec, &networks)?);
+    }
+    for line in &lines {
+        say(line)?;
+    }
+    if lines.is_empty() {
+        eprintln!("Nothing would change.");
+    }
+    Ok(())
+}
+
+/// A service and its fields that would change, a line each.
+fn changes(old: &ServiceSpec, new: &ServiceSpec, networks: &[Network]) -> Result<Vec<String>> {
+    let found = differences(old, new, networks)?;
+    let mut lines = Vec::new();
+    if !found.is_empty() {
+        lines.push(format!("~ service {}", new.name));
+    }
+    let shown = |value: &Value| match value {
+        Value::Null => "nothing".to_owned(),
+        value => value.to_string(),
+    };
+    lines.extend(
+        found.iter().map(|one| {
+            format!("    {}: {} becomes {}", one.path, shown(&one.old), shown(&one.new))
+        }),
+    );
+    Ok(lines)
+}

@@ -1,0 +1,292 @@
+//! From the files of a command line to one tree in which every name is known.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::{Component, Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail};
+
+use super::{
+    interpolate::{Lookup, fill_in},
+    order::order,
+    reuse::Reuse,
+    schema::{FILE, Kind},
+    shape::shape,
+    text::decode,
+    yaml::{Node, Place, Value, parse},
+};
+use crate::{service::env_lines, unknown::did_you_mean};
+
+/// No stack's file is larger, nor one of variables.
+const BYTES_MAX: u64 = 4 << 20;
+
+/// The network of services that name none.
+pub(super) const DEFAULT_NETWORK: &str = "default";
+
+/// How files are read.
+pub(super) struct Reading<'a> {
+    /// Where relative paths begin.
+    pub(super) dir: PathBuf,
+    pub(super) environment: Lookup<'a>,
+    /// Variables stay as they are written.
+    pub(super) keep_variables: bool,
+    /// What people should know of the files.
+    pub(super) notes: Vec<String>,
+}
+
+/// What is in a file, or comes by standard input for `-`.
+pub(super) fn read(file: &str) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = match file {
+        "-" => io::stdin().take(BYTES_MAX + 1).read_to_end(&mut bytes),
+        file => File::open(file).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes)),
+    };
+    read.with_context(|| format!("cannot read {file}"))?;
+    if bytes.len() as u64 > BYTES_MAX {
+        bail!("cannot read {file}: it is larger than {} MiB", BYTES_MAX >> 20);
+    }
+    Ok(bytes)
+}
+
+/// Relative paths begin where the first file is; for standard input, here.
+pub(super) fn directory(files: &[String]) -> Result<PathBuf> {
+    let first = files.first().map_or(Path::new("-"), Path::new);
+    let absolute = std::path::absolute(first).context("cannot tell which directory this is")?;
+    Ok(cleaned(absolute.parent().unwrap_or(Path::new("/"))))
+}
+
+impl Reading<'_> {
+    /// All files as one, the later ones over the earlier ones. Each has a name for people.
+    pub(super) fn load(&mut self, files: &[(String, Vec<u8>)]) -> Result<Node> {
+        let dir = self.dir.clone();
+        let whole = Reuse::new(self).project(dir, files)?;
+        check(&whole)?;
+        order(&whole)?;
+        Ok(whole)
+    }
+
+    /// One file in its one form, as far as that needs no other file.
+    pub(super) fn shaped(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
+        let text = decode(bytes).with_context(|| format!("cannot read {name}"))?;
+        let mut file = parse(name, &text)?;
+        if !matches!(file.value, Value::Map(_)) {
+            bail!("{}: this is no stack's file: it begins with `services:` or such", file.at);
+        }
+        if !self.keep_variables {
+            let mut unset = Vec::new();
+            fill_in(&mut file, self.environment, &mut unset)?;
+            for variable in unset {
+                let note = format!("{name}: the variable {variable} is not set, and empty here");
+                let dot_env = self.dir.join(".env").exists();
+                let hint = "; stacks do not read .env: `set -a; . ./.env; set +a` does";
+                self.notes.push(note + if dot_env { hint } else { "" });
+            }
+        }
+        shape(file, Kind::Fields(FILE), "", &mut self.notes)
+    }
+
+    /// The same with absolute paths, and with the variables of `env_file`.
+    pub(super) fn one(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
+        let mut file = self.shaped(name, bytes)?;
+        self.locate_reused(&mut file);
+        for (service, node) in below(&mut file, "services") {
+            self.variables(service, node)?;
+            self.paths(service, node)?;
+        }
+        for kind in ["networks", "volumes", "secrets", "configs"] {
+            for (name, node) in below(&mut file, kind) {
+                settle_external(kind, name, node, &mut self.notes)?;
+                if let Some(file) = node.text("file") {
+                    let file = self.path(&file);
+                    node.set("file", Value::Text(file));
+                }
+            }
+        }
+        Ok(file)
+    }
+
+    /// The variables of a service: those of its files, then its own. What has no value has that of
+    /// this environment.
+    fn variables(&self, name: &str, service: &mut Node) -> Result<()> {
+        let mut all: Vec<(String, Node)> = Vec::new();
+        let mut add = |name: String, at: Place, value: Value| {
+            let given =
+                if value == Value::Text(String::new()) { Value::Null } else { value.clone() };
+            let value = match (given, (self.environment)(&name)) {
+                (Value::Null, Some(here)) => Value::Text(here),
+                _ => value,
+            };
+            all.retain(|(other, _)| *other != name);
+            all.push((name, Node { at, value }));
+        };
+        for file in service.take("env_file").iter().flat_map(|files| match &files.value {
+            Value::List(files) => files.as_slice(),
+            _ => &[],
+        }) {
+            let at = &file.at;
+            let path = self.path(file.as_text().unwrap_or_default());
+            let said = || format!("{at}: services.{name}.env_file");
+            let text = read(&path).and_then(|bytes| decode(&bytes)).with_context(said)?;
+            for line in env_lines(&text) {
+                let (name, value) = match line.split_once('=') {
+                    Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
+                    None => (line.clone(), (self.environment)(&line)),
+                };
+                if name.is_empty() || name.contains([' ', '\t']) {
+                    bail!("{path}: `{line}` is no variable: use NAME=VALUE");
+                }
+                if let Some(value) = value {
+                    add(name, at.clone(), Value::Text(value));
+                }
+            }
+        }
+        if let Some(Node { value: Value::Map(own), .. }) = service.take("environment") {
+            own.into_iter().for_each(|(name, node)| add(name, node.at, node.value));
+        }
+        if !all.is_empty() {
+            service.set("environment", Value::Map(all));
+        }
+        Ok(())
+    }
+
+    /// Directories of nodes are named from the root.
+    fn paths(&self, name: &str, service: &mut Node) -> Result<()> {
+        let Some(mut volumes) = service.take("volumes") else { return Ok(()) };
+        if let Value::List(mounts) = &mut volumes.value {
+            for mount in mounts.iter_mut().filter(|mount| is(mount, "type", "bind")) {
+                let Some(source) = mount.text("source") else {
+                    bail!("{}: services.{name}.volumes: a bind needs a source", mount.at);
+                };
+                let source = self.path(&source);
+                mount.set("source", Value::Text(source));
+            }
+        }
+        if let Value::Map(fields) = &mut service.value {
+            fields.push(("volumes".to_owned(), volumes));
+        }
+        Ok(())
+    }
+
+    /// A path from the root; `~` is this user's directory.
+    pub(super) fn path(&self, text: &str) -> String {
+        let home = text.strip_prefix('~').zip((self.environment)("HOME"));
+        let text = home.map_or_else(|| text.to_owned(), |(rest, home)| home + rest);
+        if text.starts_with('/') {
+            return text;
+        }
+        cleaned(&self.dir.join(text)).to_string_lossy().into_owned()
+    }
+}
+
+/// Without `.` and `..`, as the stock CLI writes paths.
+fn cleaned(path: &Path) -> PathBuf {
+    let mut made = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::ParentDir => drop(made.pop()),
+            Component::CurDir => {}
+            part => made.push(part),
+        }
+    }
+    made
+}
+
+fn is(node: &Node, key: &str, text: &str) -> bool {
+    node.get(key).and_then(Node::as_text) == Some(text)
+}
+
+/// The named objects under a key of the file.
+pub(super) fn below<'a>(
+    file: &'a mut Node,
+    key: &str,
+) -> impl Iterator<Item = (&'a str, &'a mut Node)> + use<'a> {
+    let fields =
+        if let Value::Map(fields) = &mut file.value { fields.as_mut_slice() } else { &mut [] };
+    let of_key = fields.iter_mut().find(|(name, _)| name == key);
+    let all = of_key.and_then(|(_, node)| match &mut node.value {
+        Value::Map(fields) => Some(fields.as_mut_slice()),
+        _ => None,
+    });
+    all.unwrap_or_default().iter_mut().map(|(name, node)| (name.as_str(), node))
+}
+
+/// `external` becomes a truth value, and a name is there.
+fn settle_external(kind: &str, name: &str, node: &mut Node, notes: &mut Vec<String>) -> Result<()> {
+    let at = node.at.clone();
+    let old_name = match node.take("external").map(|node| node.value) {
+        None | Some(Value::Flag(false)) => {
+            if ["secrets", "configs"].contains(&kind)
+                && node.get("file").or(node.get("driver")).is_none()
+            {
+                bail!("{at}: {kind}.{name} needs `file: PATH`, or `external: true`");
+            }
+            return Ok(());
+        }
+        Some(Value::Map(fields)) => {
+            fields.first().and_then(|(_, name)| name.as_text()).map(str::to_owned)
+        }
+        Some(_) => None,
+    };
+    const MADE_WITH: [&str; 8] = [
+        "attachable",
+        "driver",
+        "driver_opts",
+        "file",
+        "internal",
+        "ipam",
+        "labels",
+        "template_driver",
+    ];
+    for other in MADE_WITH {
+        if let Some(other_node) = node.take(other) {
+            let at = &other_node.at;
+            notes.push(format!("{at}: {kind}.{name}.{other} is ignored: {name} is external"));
+        }
+    }
+    if old_name.is_some() && node.get("name").is_some() {
+        bail!("{at}: {kind}.{name} has two names: leave out the one under `external`");
+    }
+    let said = old_name.or_else(|| node.text("name"));
+    node.set("name", Value::Text(said.unwrap_or_else(|| name.to_owned())));
+    node.set("external", Value::Flag(true));
+    Ok(())
+}
+
+/// Whether all that services name is there.
+fn check(file: &Node) -> Result<()> {
+    let services = file.get("services").map(Node::fields).unwrap_or_default();
+    if services.is_empty() {
+        bail!("{}: there are no services in it", file.at);
+    }
+    for (name, service) in services {
+        let at = &service.at;
+        if service.text("image").is_none_or(|image| image.is_empty()) {
+            bail!("{at}: services.{name} has no image; stacks run those of registries");
+        }
+        let joined = service.get("networks").map(Node::fields).unwrap_or_default();
+        let joined = joined.iter().map(|(name, node)| ("networks", name.clone(), &node.at));
+        let joined = joined.filter(|(_, name, _)| name != DEFAULT_NETWORK);
+        let used = |kind: &'static str| {
+            let source = move |item: &Node| item.text("source").unwrap_or_default();
+            service.items(kind).iter().map(move |item| (kind, source(item), &item.at))
+        };
+        let mounted = service.items("volumes").iter().filter_map(|mount| {
+            let volume = mount.get("type").is_none() || is(mount, "type", "volume");
+            Some(("volumes", mount.text("source").filter(|_| volume)?, &mount.at))
+        });
+        for (kind, used, at) in joined.chain(used("secrets")).chain(used("configs")).chain(mounted)
+        {
+            let known = file.get(kind).map(Node::fields).unwrap_or_default();
+            if !known.iter().any(|(name, _)| *name == used) {
+                let hint = did_you_mean(&used, known.iter().map(|(name, _)| &**name), "");
+                bail!(
+                    "{at}: services.{name} uses `{used}`, which is not under the file's own \
+                     `{kind}`{hint}"
+                );
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! One file over another: what both say is merged as the kind of each key has it.
+
+use super::{
+    schema::Kind,
+    yaml::{Node, Value},
+};
+
+/// Puts a later file's value over an earlier one's.
+pub(super) fn merge(base: &mut Node, over: Node, kind: Kind) {
+    match kind {
+        Kind::Fields(known) => {
+            let other_driver = |node: &Node| node.text("driver").filter(|name| !name.is_empty());
+            // The options of one log driver are nothing to another.
+            if let (Some(old), Some(new)) = (other_driver(base), other_driver(&over))
+                && old != new
+            {
+                *base = over;
+                return;
+            }
+            let kind_of = |key: &str| known.iter().find(|(name, _)| *name == key);
+            each(base, over, |key| kind_of(key).map_or(Kind::Text, |(_, kind)| *kind));
+        }
+        Kind::Services(known) => {
+            for (name, service) in fields(over) {
+                match base.get_mut(&name) {
+                    Some(have) => {
+                        merge(have, service, Kind::Fields(known));
+                        sort(have);
+                    }
+                    None => base.set(&name, service.value),
+                }
+            }
+        }
+        Kind::Definitions(_) | Kind::Variables | Kind::Labels | Kind::Ulimits => {
+            each(base, over, |_| Kind::Text);
+        }
+        // The aliases of the later file are all that there are.
+        Kind::Joined | Kind::Dependencies => each(base, over, |_| Kind::Labels),
+        Kind::Texts | Kind::Hosts | Kind::List(_) => items(base).extend(list(over)),
+        Kind::Ports => keyed(base, over, |port| {
+            let port_of = |key| port.int(key).filter(|port| *port != 0);
+            // Those that a node chooses are told apart by what is behind them.
+            let target = if port_of("published").is_none() { port_of("target") } else { None };
+            format!("{:?} {target:?} {}", port_of("published"), protocol(port))
+        }),
+        Kind::Mounts => keyed(base, over, |mount| mount.text("target").unwrap_or_default()),
+        Kind::Files => keyed(base, over, |used| used.text("source").unwrap_or_default()),
+        Kind::Words | Kind::Test if matches!(&over.value, Value::List(all) if all.is_empty()) => {}
+        _ => *base = over,
+    }
+}
+
+fn protocol(port: &Node) -> String {
+    port.text("protocol").unwrap_or_else(|| "tcp".to_owned())
+}
+
+/// As the stock CLI orders what is in two files, so that tasks do not change with the client.
+fn sort(service: &mut Node) {
+    for (list, key) in [("volumes", "target"), ("secrets", "source"), ("configs", "source")] {
+        if let Some(list) = service.get_mut(list) {
+            items(list).sort_by_key(|item| item.text(key));
+        }
+    }
+}
+
+fn fields(node: Node) -> Vec<(String, Node)> {
+    if let Value::Map(fields) = node.value { fields } else { Vec::new() }
+}
+
+fn list(node: Node) -> Vec<Node> {
+    if let Value::List(items) = node.value { items } else { Vec::new() }
+}
+
+/// The items of a list, which becomes one if it is not.
+fn items(node: &mut Node) -> &mut Vec<Node> {
+    if !matches!(node.value, Value::List(_)) {
+        node.value = Value::List(Vec::new());
+    }
+    match &mut node.value {
+        Value::List(items) => items,
+        _ => unreachable!("made above"),
+    }
+}
+
+/// Merges two mappings key by key.
+fn each(base: &mut Node, over: Node, kind: impl Fn(&str) -> Kind) {
+    for (key, node) in fields(over) {
+        match base.get_mut(&key) {
+            Some(have) => merge(have, node, kind(&key)),
+            None => {
+                if let Value::Map(fields) = &mut base.value {
+                    fields.push((key, node));
+                }
+            }
+        }
+    }
+}
+
+/// Appends a list; what has the same key takes the place of what was there.
+fn keyed(base: &mut Node, over: Node, key: impl Fn(&Node) -> String) {
+    let have = items(base);
+    for item in list(over) {
+        have.retain(|other| key(other) != key(&item));
+        have.push(item);
+    }
+}

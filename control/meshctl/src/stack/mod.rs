@@ -1,0 +1,299 @@
+//! `meshctl stack`: the services of a Compose file, under one name. Objects are named and labelled
+//! as the stock CLI does it, so either of the two can go on where the other was.
+
+mod compare;
+mod deploy;
+mod diff;
+mod interpolate;
+mod load;
+mod merge;
+mod order;
+mod print;
+mod reuse;
+mod scalar;
+mod schema;
+mod shape;
+mod short;
+mod spec;
+#[cfg(test)]
+mod tests;
+mod text;
+mod yaml;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context, Result, bail};
+use clap::{Args, Subcommand};
+use mesh_api::{Network, Payload, Service, Task};
+
+use load::Reading;
+use yaml::Node;
+
+use crate::{
+    client::{Client, escape, filter_query, is_missing},
+    output::{Format, ListArgs, Table, error_text, fields, for_each, natural, say},
+    payload::Kind,
+    service::{self, ps},
+};
+
+/// The label of all that belongs to a stack, with the stack's name.
+const NAMESPACE: &str = "com.docker.stack.namespace";
+/// The label of a service with its image as the file has it: without what a registry said.
+const IMAGE: &str = "com.docker.stack.image";
+/// Between looks at tasks that are to end.
+const POLL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Make of the cluster what Compose files say
+    #[command(alias = "up")]
+    Deploy(deploy::DeployArgs),
+    /// Show what a deployment would change
+    Diff(diff::DiffArgs),
+    /// Print Compose files as one, with all variables filled in
+    Config {
+        #[command(flatten)]
+        files: FileArgs,
+        /// Leave variables as they are written
+        #[arg(long)]
+        skip_interpolation: bool,
+    },
+    /// List stacks
+    #[command(alias = "list", after_help = fields(&[], &[COLUMNS]))]
+    Ls(StackListArgs),
+    /// List the tasks of a stack
+    #[command(after_help = fields(ps::FILTERS, &[ps::COLUMNS]))]
+    Ps {
+        #[command(flatten)]
+        list: ps::TaskListArgs,
+        /// Its name
+        #[arg(value_parser = name)]
+        stack: String,
+    },
+    /// List the services of a stack
+    #[command(after_help = fields(service::FILTERS, &[service::COLUMNS]))]
+    Services {
+        #[command(flatten)]
+        list: ListArgs,
+        /// Its name
+        #[arg(value_parser = name)]
+        stack: String,
+    },
+    /// Remove stacks: their services, secrets, configs and networks; volumes stay
+    #[command(aliases = ["remove", "down"])]
+    Rm {
+        /// Do not wait until the tasks have ended
+        #[arg(short, long)]
+        detach: bool,
+        /// Names
+        #[arg(required = true, value_parser = name)]
+        stacks: Vec<String>,
+    },
+}
+
+/// The files of a stack.
+#[derive(Debug, Args)]
+pub(crate) struct FileArgs {
+    /// A Compose file; `-`: standard input (may be repeated; later ones are merged into the first)
+    #[arg(short, long, required = true, value_delimiter = ',', value_name = "FILE")]
+    compose_file: Vec<String>,
+}
+
+impl FileArgs {
+    /// What they say together; what people should know of them is said.
+    fn load(&self) -> Result<Node> {
+        self.read(false)
+    }
+
+    fn read(&self, keep_variables: bool) -> Result<Node> {
+        let file = |name: &String| Ok((name.clone(), load::read(name)?));
+        let files = self.compose_file.iter().map(file).collect::<Result<Vec<_>>>()?;
+        let mut reading = Reading {
+            dir: load::directory(&self.compose_file)?,
+            environment: &|name| std::env::var(name).ok(),
+            keep_variables,
+            notes: Vec::new(),
+        };
+        let loaded = reading.load(&files);
+        for note in reading.notes {
+            eprintln!("warning: {note}");
+        }
+        loaded
+    }
+}
+
+/// How stacks are listed.
+#[derive(Debug, Args)]
+pub(crate) struct StackListArgs {
+    /// `table`, `json`, a Go template per line like '{{.Name}}', or 'table {{.Name}}'
+    #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
+    format: Format,
+    /// Print names alone
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+const COLUMNS: &[(&str, &str)] = &[("NAME", "Name"), ("SERVICES", "Services")];
+
+pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
+    match command {
+        Command::Deploy(args) => deploy::run(client, args).await,
+        Command::Diff(args) => diff::run(client, args).await,
+        Command::Config { files, skip_interpolation } => {
+            say(print::yaml(&files.read(skip_interpolation)?, skip_interpolation))
+        }
+        Command::Ls(args) => list(client, &args).await,
+        Command::Ps { list, stack } => {
+            let services = services_of(client, &stack).await?;
+            if services.is_empty() {
+                bail!("nothing found in stack: {stack}");
+            }
+            ps::of_services(client, &list, &services, label(&stack)).await
+        }
+        Command::Services { list, stack } => {
+            if services_of(client, &stack).await?.is_empty() {
+                eprintln!("Nothing found in stack: {stack}");
+                return Ok(());
+            }
+            service::list(client, list, std::iter::once(label(&stack))).await
+        }
+        Command::Rm { detach, stacks } => {
+            for_each(&stacks, async |stack| remove(client, &stack, detach).await).await
+        }
+    }
+}
+
+/// A stack's name is the first part of its objects' names.
+fn name(text: &str) -> Result<String, String> {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(plain) {
+        Ok(text.to_owned())
+    } else {
+        Err("use letters, digits, `-`, `_` and `.`, a letter or digit first".to_owned())
+    }
+}
+
+/// The filter for what belongs to a stack.
+fn label(stack: &str) -> String {
+    format!("label={NAMESPACE}={stack}")
+}
+
+/// The path of a list, with what belongs to a stack alone.
+fn of_stack(path: &str, stack: &str) -> Result<String> {
+    Ok(format!("{path}?{}", filter_query(&[label(stack)])?))
+}
+
+async fn services_of(client: &Client, stack: &str) -> Result<Vec<Service>> {
+    client.get(&of_stack("/services", stack)?).await
+}
+
+/// All stacks, with the number of their services.
+async fn stacks(client: &Client) -> Result<Vec<(String, usize)>> {
+    let filter = filter_query(&[format!("label={NAMESPACE}")])?;
+    let services: Vec<Service> = client.get(&format!("/services?{filter}")).await?;
+    let mut numbers = BTreeMap::<String, usize>::new();
+    for service in &services {
+        if let Some(stack) = service.spec["Labels"][NAMESPACE].as_str() {
+            *numbers.entry(stack.to_owned()).or_default() += 1;
+        }
+    }
+    let mut stacks: Vec<_> = numbers.into_iter().collect();
+    stacks.sort_by_key(|(name, _)| natural(name));
+    Ok(stacks)
+}
+
+/// The names of all stacks.
+pub(crate) async fn names(client: &Client) -> Result<Vec<String>> {
+    Ok(stacks(client).await?.into_iter().map(|(name, _)| name).collect())
+}
+
+async fn list(client: &Client, args: &StackListArgs) -> Result<()> {
+    let stacks = stacks(client).await?;
+    if args.quiet && args.format == Format::Table {
+        return stacks.iter().try_for_each(|(name, _)| say(name));
+    }
+    let mut table = Table::new(COLUMNS);
+    for (name, services) in stacks {
+        table.row(vec![name, services.to_string()]);
+    }
+    table.print(&args.format)
+}
+
+/// Removes all of a stack, in the order that lets go of the rest. What cannot go is told, and does
+/// not keep the others.
+async fn remove(client: &Client, stack: &str, detach: bool) -> Result<()> {
+    let tasks: Vec<Task> = client.get(&of_stack("/tasks", stack)?).await?;
+    let mut found = Vec::new();
+    for service in services_of(client, stack).await? {
+        let name = service.spec["Name"].as_str().unwrap_or(&service.id).to_owned();
+        found.push(("service", "/services", service.id, name));
+    }
+    for (what, kind) in [("secret", Kind::Secret), ("config", Kind::Config)] {
+        let payloads: Vec<Payload> = client.get(&of_stack(kind.path(), stack)?).await?;
+        found.extend(payloads.into_iter().map(|one| (what, kind.path(), one.id, one.spec.name)));
+    }
+    let networks: Vec<Network> = client.get(&of_stack("/networks", stack)?).await?;
+    found.extend(networks.into_iter().map(|one| ("network", "/networks", one.id, one.name)));
+    if found.is_empty() {
+        eprintln!("Nothing found in stack: {stack}");
+        return Ok(());
+    }
+    let mut left = Vec::new();
+    for (what, path, id, name) in found {
+        say(format!("Removing {what} {name}"))?;
+        if let Err(err) = client.delete(&format!("{path}/{}", escape(&id))).await
+            && !is_missing(&err)
+        {
+            eprintln!("{}", error_text(&err));
+            left.push(format!("{what} {name}"));
+        }
+    }
+    if !left.is_empty() {
+        bail!("stack {stack} is not gone: {} could not be removed", left.join(", "));
+    }
+    if detach { Ok(()) } else { ended(client, &tasks).await }
+}
+
+/// Waits until tasks have ended, or are forgotten. Ctrl-C ends the wait alone.
+async fn ended(client: &Client, tasks: &[Task]) -> Result<()> {
+    let all = async {
+        for task in tasks {
+            while !has_ended(client, &task.id).await? {
+                tokio::time::sleep(POLL).await;
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        result = all => result,
+        _ = tokio::signal::ctrl_c() => Ok(()),
+    }
+}
+
+async fn has_ended(client: &Client, id: &str) -> Result<bool> {
+    const ENDED: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "orphaned", "remove"];
+    match client.get::<Task>(&format!("/tasks/{id}")).await {
+        Ok(task) => Ok(ENDED.contains(&task.status.state.as_str())),
+        Err(err) if is_missing(&err) => Ok(true),
+        Err(err) => Err(err).context("cannot tell whether the tasks have ended"),
+    }
+}
+
+/// Reads any bytes as a file: it is refused, or reads back from what is printed of it, and can be
+/// merged with itself. No other file is opened.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn reads_back(bytes: &[u8]) {
+    let read = |bytes: &[u8]| {
+        let environment = |name: &str| (name == "A").then(|| "a".to_owned());
+        let (dir, notes) = ("/".into(), Vec::new());
+        Reading { dir, environment: &environment, keep_variables: false, notes }.shaped("f", bytes)
+    };
+    let Ok(mut file) = read(bytes) else { return };
+    let printed = print::yaml(&file, false);
+    match read(printed.as_bytes()) {
+        Ok(again) => assert_eq!(print::yaml(&again, false), printed),
+        Err(err) => panic!("{err:#}:\n{printed}"),
+    }
+    let over = file.clone();
+    merge::merge(&mut file, over, schema::Kind::Fields(schema::FILE));
+}

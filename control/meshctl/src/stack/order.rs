@@ -1,0 +1,152 @@
+//! `depends_on`: the order in which a stack's services are deployed, and what each waits for.
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use anyhow::{Result, anyhow, bail};
+
+use super::yaml::Node;
+use crate::unknown::did_you_mean;
+
+/// What all tasks of a service must have reached before its dependents are deployed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Condition {
+    Started,
+    Healthy,
+    Completed,
+}
+
+impl Condition {
+    /// The first task state that meets it. A task is `starting` until its health check passes.
+    pub(super) fn state(self) -> &'static str {
+        match self {
+            Self::Started => "starting",
+            Self::Healthy => "running",
+            Self::Completed => "complete",
+        }
+    }
+}
+
+impl FromStr for Condition {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "service_started" => Ok(Self::Started),
+            "service_healthy" => Ok(Self::Healthy),
+            "service_completed_successfully" => Ok(Self::Completed),
+            _ => Err(format!(
+                "`{text}` is not a condition: use service_started, service_healthy or \
+                 service_completed_successfully"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Started => "started",
+            Self::Healthy => "healthy",
+            Self::Completed => "completed",
+        })
+    }
+}
+
+/// One entry of `depends_on`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Dependency {
+    /// Its name in the file.
+    pub(super) service: String,
+    pub(super) condition: Condition,
+    /// If false, a failure is only a warning.
+    pub(super) required: bool,
+}
+
+/// A service, by its name in the file, and what it waits for.
+pub(super) type Step = (String, Vec<Dependency>);
+
+/// All services, each after its dependencies. Those that wait for nothing come first.
+pub(super) fn order(file: &Node) -> Result<Vec<Step>> {
+    let Some(services) = file.get("services") else { return Ok(Vec::new()) };
+    let mut waiting = Vec::new();
+    for (name, service) in services.fields() {
+        waiting.push((name.clone(), dependencies(name, service, services)?));
+    }
+    let mut steps = Vec::new();
+    while !waiting.is_empty() {
+        let blockers = blockers(&waiting);
+        if blockers.len() == waiting.len() {
+            let cycle = cycle(&blockers);
+            let first = cycle.first().and_then(|name| services.get(name)?.get("depends_on"));
+            let at = &first.unwrap_or(services).at;
+            bail!("{at}: depends_on has a cycle, {}: remove one entry", cycle.join(" -> "));
+        }
+        steps.extend(waiting.extract_if(.., |(name, _)| !blockers.contains_key(name)));
+    }
+    Ok(steps)
+}
+
+/// For each service that waits for another of these, the first such one.
+fn blockers(waiting: &[Step]) -> BTreeMap<String, String> {
+    let all: BTreeMap<_, _> = waiting.iter().map(|(name, needs)| (name, needs)).collect();
+    let blocker = |(name, needs): &Step| {
+        let need = needs.iter().find(|need| all.contains_key(&need.service))?;
+        Some((name.clone(), need.service.clone()))
+    };
+    waiting.iter().filter_map(blocker).collect()
+}
+
+/// Follows blockers until a name repeats.
+fn cycle(blockers: &BTreeMap<String, String>) -> Vec<&str> {
+    let mut path = Vec::new();
+    for name in std::iter::successors(blockers.keys().next(), |name| blockers.get(*name)) {
+        let seen = path.iter().position(|other| other == name);
+        path.push(name.as_str());
+        if let Some(begin) = seen {
+            return path.split_off(begin);
+        }
+    }
+    path
+}
+
+fn dependencies(name: &str, service: &Node, services: &Node) -> Result<Vec<Dependency>> {
+    let mut all = Vec::new();
+    for (other, entry) in service.get("depends_on").map(Node::fields).unwrap_or_default() {
+        let at = format!("{}: services.{name}.depends_on.{other}", entry.at);
+        let required = entry.flag("required").unwrap_or(true);
+        let condition = entry.text("condition").map_or(Ok(Condition::Started), |text| text.parse());
+        let condition = condition.map_err(|why| anyhow!("{at}: {why}"))?;
+        match services.get(other) {
+            None if required => {
+                let names = services.fields().iter().map(|(name, _)| name.as_str());
+                bail!("{at}: the stack has no such service{}", did_you_mean(other, names, ""));
+            }
+            None => {}
+            Some(found) if schedule(found).is_some() => {
+                bail!("{at}: {other} runs by its schedule, not at a deployment: remove this entry")
+            }
+            Some(found) if condition == Condition::Completed && !completes(found) => bail!(
+                "{at}: {other} is restarted when it exits, so it never completes: set its \
+                 deploy.mode to replicated-job"
+            ),
+            Some(_) => all.push(Dependency { service: other.clone(), condition, required }),
+        }
+    }
+    Ok(all)
+}
+
+fn schedule(service: &Node) -> Option<&Node> {
+    service.get("deploy")?.get("labels")?.get("mesh.schedule")
+}
+
+/// Whether a task of this service stays ended when it exits with 0.
+fn completes(service: &Node) -> bool {
+    let deploy = service.get("deploy");
+    let mode = deploy.and_then(|deploy| deploy.text("mode")).unwrap_or_default();
+    let restart = match deploy.and_then(|deploy| deploy.get("restart_policy")) {
+        Some(policy) => policy.text("condition"),
+        None => service.text("restart"),
+    };
+    mode.ends_with("-job")
+        || restart.is_some_and(|when| when == "none" || when.starts_with("on-failure"))
+}

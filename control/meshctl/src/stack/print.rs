@@ -1,0 +1,88 @@
+//! A tree as YAML that reads back as the same tree, also for others.
+
+use super::{
+    scalar,
+    yaml::{Node, Value},
+};
+
+/// The lines of a tree. `$` is written so that nothing is filled in when it is read again, unless
+/// `keep_variables`.
+pub(super) fn yaml(node: &Node, keep_variables: bool) -> String {
+    let mut text = String::new();
+    write(node, 0, keep_variables, &mut text);
+    text.truncate(text.trim_end().len());
+    text
+}
+
+/// Writes a value behind its key or dash.
+fn write(node: &Node, depth: usize, keep: bool, out: &mut String) {
+    let indent = "  ".repeat(depth);
+    let scalar = match &node.value {
+        Value::Map(fields) if !fields.is_empty() => {
+            for (at, (key, value)) in fields.iter().enumerate() {
+                // The first field stands behind the dash of its item.
+                if at > 0 || out.ends_with('\n') || out.is_empty() {
+                    out.push_str(&indent);
+                }
+                out.push_str(&quoted(key));
+                out.push(':');
+                let nested = matches!(&value.value, Value::Map(fields) if !fields.is_empty())
+                    || matches!(&value.value, Value::List(items) if !items.is_empty());
+                out.push(if nested { '\n' } else { ' ' });
+                write(value, depth + 1, keep, out);
+            }
+            return;
+        }
+        Value::List(items) if !items.is_empty() => {
+            for item in items {
+                out.push_str(&indent);
+                out.push_str("- ");
+                write(item, depth + 1, keep, out);
+            }
+            return;
+        }
+        Value::Map(_) => "{}".to_owned(),
+        Value::List(_) => "[]".to_owned(),
+        Value::Null => "null".to_owned(),
+        Value::Int(number) => number.to_string(),
+        Value::Float(number) => number.to_string(),
+        Value::Flag(flag) => flag.to_string(),
+        Value::Plain(text) | Value::Text(text) if keep => quoted(text),
+        Value::Plain(text) | Value::Text(text) => quoted(&text.replace('$', "$$")),
+    };
+    out.push_str(&scalar);
+    out.push('\n');
+}
+
+/// Quotes where a reader of any version might take a text for something else.
+fn quoted(text: &str) -> String {
+    let known = |c: char| c.is_ascii_alphanumeric() || "_./:@+=,- ".contains(c);
+    let first = |c: char| c.is_ascii_alphanumeric() || "_/".contains(c);
+    let word = text.contains(|c: char| c.is_ascii_alphabetic() || c == '/');
+    let other = scalar::flag(text).is_some()
+        || ["null", "~"].contains(&&*text.to_ascii_lowercase())
+        || scalar::int(text).is_some()
+        || scalar::float(text).is_some()
+        || scalar::is_date(text);
+    let broken = text.contains(": ") || text.ends_with([':', ' ']);
+    if text.starts_with(first) && text.chars().all(known) && word && !other && !broken {
+        text.to_owned()
+    } else {
+        // JSON's strings are YAML's.
+        serde_json::Value::from(text).to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::yaml::parse, *};
+
+    #[test]
+    fn what_is_printed_reads_back() {
+        let text = "a: x\nb:\n  - c: \"1\"\n    d:\n      - \"yes\"\n      - \"22:22\"\n  - {}\n  - \
+                    \"a: b\"\ne: \"ü\\n$\"\nf: []\n\"no\": v1.2\ng: \"\"\nh: null";
+        let tree = parse("f", text).unwrap();
+        assert_eq!(yaml(&tree, true), text);
+        assert!(yaml(&tree, false).contains(r#"e: "ü\n$$""#));
+    }
+}

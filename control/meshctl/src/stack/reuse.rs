@@ -1,0 +1,164 @@
+//! `extends` and `include`: what a file takes from other services and files.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    path::PathBuf,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::{
+    load::{Reading, below, directory, read},
+    merge::merge,
+    schema::{FILE, Kind, SERVICE},
+    yaml::{Node, Value},
+};
+use crate::unknown::did_you_mean;
+
+/// No chain of `extends` and `include` is longer.
+const DEPTH_MAX: usize = 32;
+
+/// Resolves both keys.
+pub(super) struct Reuse<'a, 'r> {
+    reading: &'a mut Reading<'r>,
+    /// Files that services extend. Each is read once, so that it warns once.
+    bases: BTreeMap<String, Node>,
+    /// Two files may include the same third one.
+    included: BTreeSet<(PathBuf, Vec<String>)>,
+    /// What is being resolved, the outermost first.
+    chain: Vec<String>,
+}
+
+impl<'a, 'r> Reuse<'a, 'r> {
+    pub(super) fn new(reading: &'a mut Reading<'r>) -> Self {
+        Self { reading, bases: BTreeMap::new(), included: BTreeSet::new(), chain: Vec::new() }
+    }
+
+    /// Files as one, the later ones over the earlier ones. Their relative paths begin at `dir`.
+    pub(super) fn project(&mut self, dir: PathBuf, files: &[(String, Vec<u8>)]) -> Result<Node> {
+        let mut whole: Option<Node> = None;
+        for (name, bytes) in files {
+            let mut file = self.file(dir.clone(), name, bytes)?;
+            let written = file.clone();
+            for (name, service) in below(&mut file, "services") {
+                *service = self.extended(&written, name, service)?;
+            }
+            file.take("include");
+            for entry in written.items("include") {
+                self.include(&mut file, entry)?;
+            }
+            match &mut whole {
+                Some(whole) => merge(whole, file, Kind::Fields(FILE)),
+                None => whole = Some(file),
+            }
+        }
+        whole.context("no file is given")
+    }
+
+    fn file(&mut self, dir: PathBuf, name: &str, bytes: &[u8]) -> Result<Node> {
+        let outer = mem::replace(&mut self.reading.dir, dir);
+        let file = self.reading.one(name, bytes);
+        self.reading.dir = outer;
+        file
+    }
+
+    /// A service of a file, merged into the one that it extends.
+    fn extended(&mut self, file: &Node, name: &str, service: &Node) -> Result<Node> {
+        let mut service = service.clone();
+        let Some(extends) = service.take("extends") else { return Ok(service) };
+        let at = format!("{}: services.{name}.extends", extends.at);
+        let wanted = extends.text("service").with_context(|| format!("{at} needs a `service`"))?;
+        let other = extends.text("file").map(|path| self.base(path)).transpose();
+        let other = other.with_context(|| at.clone())?;
+        let from = other.as_ref().unwrap_or(file);
+        let services = from.get("services").map(Node::fields).unwrap_or_default();
+        let Some((_, base)) = services.iter().find(|(name, _)| *name == wanted) else {
+            let hint = did_you_mean(&wanted, services.iter().map(|(name, _)| &**name), "");
+            bail!("{at}: {} has no service `{wanted}`{hint}", from.at.file);
+        };
+        self.enter(&at, format!("{name} of {}", file.at.file))?;
+        let mut base = self.extended(from, &wanted, base)?;
+        self.chain.pop();
+        base.at = service.at.clone();
+        merge(&mut base, service, Kind::Fields(SERVICE));
+        Ok(base)
+    }
+
+    fn base(&mut self, path: String) -> Result<Node> {
+        if let Some(known) = self.bases.get(&path) {
+            return Ok(known.clone());
+        }
+        let file = self.file(directory(std::slice::from_ref(&path))?, &path, &read(&path)?)?;
+        Ok(self.bases.entry(path).or_insert(file).clone())
+    }
+
+    /// Adds all that an entry of `include` defines.
+    fn include(&mut self, file: &mut Node, entry: &Node) -> Result<()> {
+        let (at, paths) = (format!("{}: include", entry.at), entry.texts("path"));
+        ensure!(!paths.is_empty(), "{at} needs a `path`");
+        let dir = entry.text("project_directory").map_or(directory(&paths)?, PathBuf::from);
+        let project = (dir.clone(), paths.clone());
+        if self.included.contains(&project) {
+            return Ok(());
+        }
+        let files = paths.iter().map(|path| Ok((path.clone(), read(path)?)));
+        let files = files.collect::<Result<Vec<_>>>().with_context(|| at.clone())?;
+        self.enter(&at, paths.join(" + "))?;
+        let other = self.project(dir, &files)?;
+        self.chain.pop();
+        self.included.insert(project);
+        for (kind, objects) in other.fields() {
+            for (name, theirs) in objects.fields() {
+                if let Some(own) = file.get(kind).and_then(|all| all.get(name))
+                    && !same(own, theirs)
+                {
+                    bail!("{}: {kind}.{name} is also defined at {}: rename one", own.at, theirs.at);
+                }
+            }
+        }
+        // What both define alike must not be merged, which would double its lists.
+        for (name, _) in other.get("services").map(Node::fields).unwrap_or_default() {
+            file.get_mut("services").and_then(|all| all.take(name));
+        }
+        merge(file, other, Kind::Fields(FILE));
+        Ok(())
+    }
+
+    fn enter(&mut self, at: &str, link: String) -> Result<()> {
+        if let Some(begin) = self.chain.iter().position(|other| *other == link) {
+            bail!("{at} has a cycle, {} -> {link}", self.chain[begin..].join(" -> "));
+        }
+        ensure!(self.chain.len() < DEPTH_MAX, "{at} is nested more than {DEPTH_MAX} deep");
+        self.chain.push(link);
+        Ok(())
+    }
+}
+
+/// Whether two values are equal, wherever they are written.
+fn same(a: &Node, b: &Node) -> bool {
+    super::print::yaml(a, true) == super::print::yaml(b, true)
+}
+
+impl Reading<'_> {
+    /// Makes the paths of `extends` and `include` absolute.
+    pub(super) fn locate_reused(&self, file: &mut Node) {
+        for (_, service) in below(file, "services") {
+            if let Some(path) = service.get_mut("extends").and_then(|node| node.get_mut("file")) {
+                self.locate(path);
+            }
+        }
+        if let Some(include) = file.get_mut("include") {
+            self.locate(include);
+        }
+    }
+
+    fn locate(&self, paths: &mut Node) {
+        match &mut paths.value {
+            Value::Text(path) => *path = self.path(path),
+            Value::List(items) => items.iter_mut().for_each(|item| self.locate(item)),
+            Value::Map(fields) => fields.iter_mut().for_each(|(_, node)| self.locate(node)),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! Every key that a stack's file may have, and what it holds.
+
+use crate::service::{bytes, cpus, duration};
+
+/// What a key holds, in all forms that it may be written in.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Kind {
+    Text,
+    /// A text in a certain form.
+    Checked(fn(&str) -> Result<(), String>),
+    Int,
+    /// From 0 to 1.
+    Ratio,
+    Flag,
+    /// A command: a list, or one text with a shell's quotes.
+    Words,
+    /// The same for a test of health, whose one text is for a shell.
+    Test,
+    /// A text, or a list of texts.
+    Texts,
+    /// A mapping, or a list of `NAME=VALUE`. A name alone takes its value from the environment.
+    Variables,
+    /// A mapping, or a list of `NAME=VALUE`.
+    Labels,
+    /// A mapping, or a list of `NAME:IP`.
+    Hosts,
+    Ports,
+    Mounts,
+    /// Uses of secrets or configs.
+    Files,
+    /// Networks that a service joins.
+    Joined,
+    /// Services that a service waits for.
+    Dependencies,
+    Ulimits,
+    /// A truth value, or a mapping with the name.
+    External,
+    List(&'static Self),
+    /// Whatever names, each with the same kind of value; of two files the later one's counts.
+    Definitions(Fields),
+    /// The same, whose values are merged.
+    Services(Fields),
+    Fields(Fields),
+    /// The same, or a text that stands for this one of its keys.
+    FieldsOr(&'static str, Fields),
+    /// Means nothing to a cluster: said, and passed over.
+    Ignored(&'static str),
+    /// Refused, with what to do instead.
+    Refused(&'static str),
+}
+
+pub(super) type Fields = &'static [(&'static str, Kind)];
+
+use Kind::{
+    Checked, Definitions, External, Files, Flag, Hosts, Ignored, Int, Joined, Labels, List, Mounts,
+    Ports, Ratio, Refused, Services, Test, Text, Texts, Ulimits, Variables, Words,
+};
+
+const DURATION: Kind = Checked(|text| duration(text).map(drop));
+const SIZE: Kind = Checked(|text| bytes(text).map(drop));
+const CPUS: Kind = Checked(|text| cpus(text).map(drop));
+
+/// A whole file.
+pub(super) const FILE: Fields = &[
+    ("version", Checked(version)),
+    ("name", Ignored("the stack's name is that of the command line")),
+    ("services", Services(SERVICE)),
+    ("networks", Definitions(NETWORK)),
+    ("volumes", Definitions(VOLUME)),
+    ("secrets", Definitions(FILE_OBJECT)),
+    ("configs", Definitions(FILE_OBJECT)),
+    ("include", List(&Kind::FieldsOr("path", INCLUDE))),
+];
+
+const INCLUDE: Fields = &[
+    ("env_file", Refused("variables come from the environment of the command")),
+    ("path", Texts),
+    ("project_directory", Text),
+];
+
+const RESOURCES_INSTEAD: &str = "use deploy.resources";
+
+pub(super) const SERVICE: Fields = &[
+    ("cap_add", List(&Text)),
+    ("cap_drop", List(&Text)),
+    ("command", Words),
+    ("configs", Files),
+    ("depends_on", Kind::Dependencies),
+    ("deploy", Kind::Fields(DEPLOY)),
+    ("dns", Texts),
+    ("dns_search", Texts),
+    ("entrypoint", Words),
+    ("env_file", Texts),
+    ("environment", Variables),
+    ("extends", Kind::FieldsOr("service", &[("file", Text), ("service", Text)])),
+    ("extra_hosts", Hosts),
+    ("healthcheck", Kind::Fields(HEALTH)),
+    ("hostname", Text),
+    ("image", Text),
+    ("init", Flag),
+    ("labels", Labels),
+    ("logging", Kind::Fields(LOGGING)),
+    ("networks", Joined),
+    ("oom_score_adj", Int),
+    ("ports", Ports),
+    ("read_only", Flag),
+    ("restart", Checked(restart)),
+    ("secrets", Files),
+    ("stdin_open", Flag),
+    ("stop_grace_period", DURATION),
+    ("stop_signal", Text),
+    ("sysctls", Labels),
+    ("tty", Flag),
+    ("ulimits", Ulimits),
+    ("user", Text),
+    ("volumes", Mounts),
+    ("working_dir", Text),
+    // What Compose does on one machine.
+    ("build", Ignored("the image has to be in a registry")),
+    ("cgroup_parent", Ignored("")),
+    ("cgroupns_mode", Ignored("")),
+    ("container_name", Ignored("containers are named after their service")),
+    ("devices", Ignored("reserve them with deploy.resources.reservations.generic_resources")),
+    ("domainname", Ignored("")),
+    ("expose", Ignored("services on one network reach each other's ports anyway")),
+    ("external_links", Ignored("")),
+    ("ipc", Ignored("")),
+    ("isolation", Ignored("it is for Windows")),
+    ("links", Ignored("services on one network find each other by name")),
+    ("mac_address", Ignored("")),
+    ("network_mode", Ignored("use networks")),
+    ("pid", Ignored("")),
+    ("privileged", Ignored("use cap_add")),
+    ("profiles", Ignored("all services are deployed")),
+    ("pull_policy", Ignored("use --resolve-image")),
+    ("security_opt", Ignored("use `meshctl service update --security-opt`")),
+    ("shm_size", Ignored("mount a tmpfs of that size at /dev/shm")),
+    ("tmpfs", Ignored("use volumes, with `type: tmpfs`")),
+    ("userns_mode", Ignored("")),
+    // What a service would run otherwise without.
+    ("cpu_quota", Refused(RESOURCES_INSTEAD)),
+    ("cpu_shares", Refused(RESOURCES_INSTEAD)),
+    ("cpus", Refused(RESOURCES_INSTEAD)),
+    ("cpuset", Refused(RESOURCES_INSTEAD)),
+    ("credential_spec", Refused("it is for Windows")),
+    ("group_add", Refused("use `meshctl service update --group-add`")),
+    ("mem_limit", Refused(RESOURCES_INSTEAD)),
+    ("mem_reservation", Refused(RESOURCES_INSTEAD)),
+    ("memswap_limit", Refused(RESOURCES_INSTEAD)),
+    ("pids_limit", Refused(RESOURCES_INSTEAD)),
+    ("platform", Refused("use deploy.placement.constraints, with node.platform.arch")),
+    ("scale", Refused("use deploy.replicas")),
+    ("volume_driver", Refused("define the volume under the file's own `volumes`")),
+    ("volumes_from", Refused("define a volume under the file's own `volumes`")),
+];
+
+const DEPLOY: Fields = &[
+    ("endpoint_mode", Text),
+    ("labels", Labels),
+    ("mode", Text),
+    ("placement", Kind::Fields(PLACEMENT)),
+    ("replicas", Int),
+    ("resources", Kind::Fields(RESOURCES)),
+    ("restart_policy", Kind::Fields(RESTART)),
+    ("rollback_config", Kind::Fields(POLICY)),
+    ("update_config", Kind::Fields(POLICY)),
+];
+
+const PLACEMENT: Fields = &[
+    ("constraints", List(&Text)),
+    ("max_replicas_per_node", Int),
+    ("preferences", List(&Kind::Fields(&[("spread", Text)]))),
+];
+
+const RESOURCES: Fields = &[
+    ("limits", Kind::Fields(&[("cpus", CPUS), ("memory", SIZE), ("pids", Int)])),
+    (
+        "reservations",
+        Kind::Fields(&[
+            ("cpus", CPUS),
+            ("generic_resources", List(&Kind::Fields(&[("discrete_resource_spec", THINGS)]))),
+            ("memory", SIZE),
+            ("devices", Refused("use generic_resources")),
+        ]),
+    ),
+];
+
+const THINGS: Kind = Kind::Fields(&[("kind", Text), ("value", Int)]);
+
+const RESTART: Fields =
+    &[("condition", Text), ("delay", DURATION), ("max_attempts", Int), ("window", DURATION)];
+
+const POLICY: Fields = &[
+    ("delay", DURATION),
+    ("failure_action", Text),
+    ("max_failure_ratio", Ratio),
+    ("monitor", DURATION),
+    ("order", Text),
+    ("parallelism", Int),
+];
+
+const HEALTH: Fields = &[
+    ("disable", Flag),
+    ("interval", DURATION),
+    ("retries", Int),
+    ("start_interval", DURATION),
+    ("start_period", DURATION),
+    ("test", Test),
+    ("timeout", DURATION),
+];
+
+const LOGGING: Fields = &[("driver", Text), ("options", Labels)];
+
+/// A port in its long form.
+pub(super) const PORT: Fields =
+    &[("mode", Text), ("protocol", Text), ("published", Int), ("target", Int)];
+
+/// A mount in its long form.
+pub(super) const MOUNT: Fields = &[
+    (
+        "bind",
+        Kind::Fields(&[
+            ("create_host_path", Ignored("the directory has to be on the nodes")),
+            ("propagation", Text),
+            ("selinux", Ignored("")),
+        ]),
+    ),
+    ("consistency", Text),
+    ("read_only", Flag),
+    ("source", Text),
+    ("target", Text),
+    ("tmpfs", Kind::Fields(&[("size", SIZE)])),
+    ("type", Text),
+    ("volume", Kind::Fields(&[("nocopy", Flag), ("subpath", Text)])),
+];
+
+/// The use of a secret or a config in its long form.
+pub(super) const FILE_USE: Fields =
+    &[("gid", Text), ("mode", Int), ("source", Text), ("target", Text), ("uid", Text)];
+
+/// An entry of `depends_on`.
+pub(super) const DEPENDENCY: Fields = &[
+    ("condition", Text),
+    ("required", Flag),
+    ("restart", Ignored("a service is updated only when its own definition changes")),
+];
+
+/// How a service joins a network.
+pub(super) const JOINED: Fields = &[
+    ("aliases", Texts),
+    ("driver_opts", Refused("it is not implemented yet by mesh")),
+    ("ipv4_address", Ignored("addresses are leased")),
+    ("ipv6_address", Ignored("addresses are leased")),
+    ("priority", Ignored("")),
+];
+
+const NETWORK: Fields = &[
+    ("attachable", Flag),
+    ("driver", Text),
+    ("driver_opts", Labels),
+    ("external", External),
+    ("internal", Flag),
+    (
+        "ipam",
+        Kind::Fields(&[("config", List(&Kind::Fields(&[("subnet", Text)]))), ("driver", Text)]),
+    ),
+    ("labels", Labels),
+    ("name", Text),
+];
+
+const VOLUME: Fields = &[
+    ("driver", Text),
+    ("driver_opts", Labels),
+    ("external", External),
+    ("labels", Labels),
+    ("name", Text),
+    ("x-cluster-spec", Refused("cluster volumes are not implemented yet by mesh")),
+];
+
+const FILE_OBJECT: Fields = &[
+    ("content", Refused("put it into a file, and use `file`")),
+    ("driver", Text),
+    ("driver_opts", Refused("they never reach a driver: use `labels`")),
+    ("environment", Refused("put it into a file, and use `file`")),
+    ("external", External),
+    ("file", Text),
+    ("labels", Labels),
+    ("name", Text),
+    ("template_driver", Text),
+];
+
+/// Stacks are written in version 3, or in none, which is the newest.
+fn version(text: &str) -> Result<(), String> {
+    let minor = text.strip_prefix("3.").and_then(|minor| minor.parse::<u8>().ok());
+    if text == "3" || minor.is_some_and(|minor| minor <= 13) {
+        return Ok(());
+    }
+    Err(format!("`{text}` is no version of a stack's file: use 3 to 3.13, or leave it out"))
+}
+
+/// What `deploy.restart_policy` says better.
+fn restart(text: &str) -> Result<(), String> {
+    let (word, attempts) = text.split_once(':').unwrap_or((text, "1"));
+    let known = match word {
+        "no" | "always" | "unless-stopped" => word == text,
+        "on-failure" => attempts.parse::<u32>().is_ok(),
+        _ => false,
+    };
+    let words = "no, always, unless-stopped, on-failure or on-failure:N";
+    if known { Ok(()) } else { Err(format!("`{text}` is not known: use {words}")) }
+}

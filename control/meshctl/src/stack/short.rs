@@ -1,0 +1,132 @@
+//! The short forms of ports, mounts and uses of files, written out.
+
+use anyhow::{Result, bail};
+
+use super::{
+    scalar,
+    yaml::{Node, Value},
+};
+use crate::service::published;
+
+/// How mounts pass on what is mounted below them.
+const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
+/// What other machines than nodes need of a mount.
+const NOTHING_HERE: [&str; 7] =
+    ["z", "Z", "cached", "delegated", "consistent", "default", "volume-nocopy=false"];
+/// Decimal numbers that nobody means as the mode of a file, while the octal ones are common.
+const MODES: [i128; 16] =
+    [400, 440, 444, 600, 640, 644, 660, 664, 666, 700, 744, 750, 755, 770, 775, 777];
+
+/// The fields of a long form; those without a value are left out.
+fn long(like: &Node, fields: impl IntoIterator<Item = (&'static str, Value)>) -> Node {
+    let given = fields.into_iter().filter(|(_, value)| *value != Value::Null);
+    let field = |(key, value): (&str, Value)| (key.to_owned(), Node { at: like.at.clone(), value });
+    Node { at: like.at.clone(), value: Value::Map(given.map(field).collect()) }
+}
+
+/// `8080:80`, `8000-8001:80-81/udp` or `80`: one long form for each port.
+pub(super) fn ports(item: Node, path: &str) -> Result<Vec<Node>> {
+    let text = match &item.value {
+        Value::Plain(text) => scalar::int(text).map_or(text.clone(), |port| port.to_string()),
+        Value::Text(text) => text.clone(),
+        _ => return Ok(vec![item]),
+    };
+    let ports = match published(&text) {
+        Ok(ports) => ports,
+        Err(why) => bail!("{}: {path}: `{text}`: {why}", item.at),
+    };
+    let port = |port: mesh_api::Port| {
+        let published = i64::from(port.published_port);
+        let fields = [
+            ("mode", Value::Text(port.publish_mode)),
+            ("target", Value::Int(port.target_port.into())),
+            ("published", if published == 0 { Value::Null } else { Value::Int(published) }),
+            ("protocol", Value::Text(port.protocol)),
+        ];
+        long(&item, fields)
+    };
+    Ok(ports.into_iter().map(port).collect())
+}
+
+/// Refuses a long form that says what cannot be.
+pub(super) fn check_port(port: &Node, path: &str) -> Result<()> {
+    let published_port = port.int("published").filter(|port| *port != 0);
+    let given = [
+        ("target", port.int("target").map(|port| port.to_string())),
+        ("published", published_port.map(|port| port.to_string())),
+        ("protocol", port.text("protocol")),
+        ("mode", port.text("mode")),
+    ];
+    let given = given.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", value?)));
+    match published(&given.collect::<Vec<_>>().join(",")) {
+        Ok(_) => Ok(()),
+        Err(why) => bail!("{}: {path}: {why}", port.at),
+    }
+}
+
+/// `SOURCE:TARGET:OPTIONS`, or the target alone.
+pub(super) fn mount(item: Node, path: &str) -> Result<Node> {
+    let (Value::Plain(text) | Value::Text(text)) = &item.value else { return Ok(item) };
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, options) = match parts[..] {
+        [target] => ("", target, ""),
+        [source, target] => (source, target, ""),
+        [source, target, options] => (source, target, options),
+        _ => bail!("{}: {path}: `{text}` has too many colons: use SOURCE:TARGET:ro", item.at),
+    };
+    if !target.starts_with('/') || parts.contains(&"") {
+        bail!(
+            "{}: {path}: `{text}` is no mount: use SOURCE:/PATH, where the path in the containers \
+             begins with `/`",
+            item.at
+        );
+    }
+    let (mut read_only, mut bind, mut volume) = (Value::Null, Value::Null, Value::Null);
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" => read_only = Value::Flag(true),
+            "rw" => read_only = Value::Null,
+            "nocopy" => volume = long(&item, [("nocopy", Value::Flag(true))]).value,
+            option if PROPAGATIONS.contains(&option) => {
+                bind = long(&item, [("propagation", Value::Text(option.to_owned()))]).value;
+            }
+            option if NOTHING_HERE.contains(&option) => {}
+            _ => bail!("{}: {path}: `{text}`: there is no option `{option}`", item.at),
+        }
+    }
+    let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
+    let source = if source.is_empty() { Value::Null } else { Value::Text(source.to_owned()) };
+    let fields = [
+        ("type", Value::Text(kind.to_owned())),
+        ("source", source),
+        ("target", Value::Text(target.to_owned())),
+        ("read_only", read_only),
+        ("bind", bind),
+        ("volume", volume),
+    ];
+    Ok(long(&item, fields))
+}
+
+/// The name of a secret or a config alone.
+pub(super) fn file_use(item: Node, path: &str, notes: &mut Vec<String>) -> Node {
+    match &item.value {
+        Value::Plain(text) | Value::Text(text) => {
+            long(&item, [("source", Value::Text(text.clone()))])
+        }
+        Value::Map(fields) => {
+            let mode = fields.iter().find(|(key, _)| key == "mode").map(|(_, mode)| &mode.value);
+            if let Some(Value::Plain(text)) = mode
+                && let Some(mode) = scalar::int(text).filter(|mode| MODES.contains(mode))
+                && !text.starts_with('0')
+            {
+                notes.push(format!(
+                    "{}: {path}: the mode {text} is a decimal number, thus 0{mode:o}: write \
+                     0{text} for the octal one",
+                    item.at
+                ));
+            }
+            item
+        }
+        _ => item,
+    }
+}

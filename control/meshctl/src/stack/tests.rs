@@ -1,0 +1,489 @@
+//! Compose files in, the API's objects out.
+
+use std::{fs, path::PathBuf};
+
+use anyhow::Result;
+use serde_json::{Value, json};
+
+use super::{
+    load::Reading,
+    print::yaml,
+    spec::{Stack, stack},
+    yaml::Node,
+};
+
+/// A directory with files; gone when dropped.
+struct Dir(PathBuf);
+
+impl Dir {
+    fn new(name: &str, files: &[(&str, &str)]) -> Self {
+        let dir = std::env::temp_dir().join(format!("meshctl-{name}-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        for (name, text) in files {
+            fs::write(dir.join(name), text).unwrap();
+        }
+        Self(dir)
+    }
+}
+
+impl Drop for Dir {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn environment(name: &str) -> Option<String> {
+    let known = [("HOME", "/home/u"), ("TAG", "1.10"), ("FROM_HERE", "here"), ("N", "3")];
+    known.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
+}
+
+fn load_in(dir: &str, files: &[&[u8]]) -> (Result<Node>, Vec<String>) {
+    let mut reading = Reading {
+        dir: dir.into(),
+        environment: &environment,
+        keep_variables: false,
+        notes: Vec::new(),
+    };
+    let named = |(at, bytes): (usize, &&[u8])| (format!("f{}", at + 1), bytes.to_vec());
+    let files: Vec<_> = files.iter().enumerate().map(named).collect();
+    (reading.load(&files), reading.notes)
+}
+
+/// What a directory's files become in the stack `app`.
+fn made_in(dir: &str, files: &[&str]) -> Result<Stack> {
+    let files: Vec<&[u8]> = files.iter().map(|text| text.as_bytes()).collect();
+    stack("app", &load_in(dir, &files).0?)
+}
+
+fn service(files: &[&str]) -> Value {
+    let mut made = made_in("/srv", files).unwrap();
+    serde_json::to_value(made.services.remove(0)).unwrap()
+}
+
+/// What is said of a file, be it refused or not.
+fn said(text: &str) -> String {
+    let (loaded, notes) = load_in("/srv", &[text.as_bytes()]);
+    match loaded.and_then(|file| stack("app", &file)) {
+        Ok(_) => notes.join("\n"),
+        Err(err) => mesh_types::whole(&err),
+    }
+}
+
+/// Every key of a service, in its short forms.
+const ALL: &str = "
+version: '3.8'
+x-log: &log {driver: json-file, options: {max-size: 10m, max-file: 3}}
+services:
+  web:
+    image: nginx:${TAG}
+    command: sh -c 'sleep 1d'
+    entrypoint: [env, A=1]
+    environment: {B: 2, A: $TAG, FROM_HERE: , NOWHERE: }
+    labels: [tier=front]
+    cap_add: [NET_ADMIN, SYS_TIME]
+    cap_drop: [ALL]
+    dns: 10.0.0.9
+    dns_search: [a.test]
+    extra_hosts: ['db:10.0.0.1', 'six=[fd00::1]']
+    healthcheck: {test: curl -f localhost, interval: 1m30s, retries: 2}
+    hostname: h
+    init: yes
+    logging: *log
+    networks: {front: {aliases: [www]}, back: }
+    oom_score_adj: 5
+    ports: [8080:80, 53:53/udp, {target: 443, published: 443, protocol: tcp}]
+    read_only: true
+    stdin_open: true
+    stop_grace_period: 3s
+    stop_signal: SIGINT
+    sysctls: {net.core.somaxconn: 1024}
+    tty: true
+    ulimits: {nproc: 5, nofile: {soft: 1, hard: 2}}
+    user: app
+    working_dir: /tmp
+    volumes:
+      - ./site:/site:ro
+      - data:/data:nocopy
+      - /anonymous
+      - {type: tmpfs, target: /run, tmpfs: {size: 1048576}}
+      - {type: volume, source: theirs, target: /theirs, volume: {subpath: x}}
+    deploy:
+      endpoint_mode: vip
+      labels: {public: 'yes'}
+      replicas: $N
+      placement:
+        constraints: [node.role==worker]
+        preferences: [{spread: node.labels.zone}]
+        max_replicas_per_node: 2
+      resources:
+        limits: {cpus: '0.5', memory: 64M, pids: 9}
+        reservations:
+          memory: 32M
+          generic_resources: [{discrete_resource_spec: {kind: gpu, value: 1}}]
+      restart_policy: {condition: on-failure, delay: 5s, max_attempts: 3, window: 1m}
+      update_config: {delay: 2s, order: start-first, max_failure_ratio: 0.1}
+      rollback_config: {parallelism: 0}
+networks:
+  front: {driver_opts: {encrypted: 'true'}, internal: true}
+  back: {external: true, name: shared}
+volumes:
+  data: {driver: local, labels: {a: b}}
+  theirs: {external: true}
+";
+
+#[test]
+fn a_service_is_what_the_stock_cli_makes_of_it() {
+    let made = service(&[ALL]);
+    let expected = json!({
+        "Name": "app_web",
+        "Labels": {"com.docker.stack.image": "nginx:1.10", "com.docker.stack.namespace": "app",
+            "public": "yes"},
+        "TaskTemplate": {
+            "ContainerSpec": {
+                "Image": "nginx:1.10",
+                "Labels": {"com.docker.stack.namespace": "app", "tier": "front"},
+                "Command": ["env", "A=1"], "Args": ["sh", "-c", "sleep 1d"], "Hostname": "h",
+                "Env": ["A=1.10", "B=2", "FROM_HERE=here", "NOWHERE"], "Dir": "/tmp",
+                "StopSignal": "SIGINT", "StopGracePeriod": 3_000_000_000_u64,
+                "DNSConfig": {"Nameservers": ["10.0.0.9"], "Search": ["a.test"]},
+                "User": "app", "TTY": true, "OpenStdin": true, "ReadOnly": true, "Init": true,
+                "Hosts": ["10.0.0.1 db", "fd00::1 six"], "Sysctls": {"net.core.somaxconn": "1024"},
+                "CapabilityAdd": ["CAP_NET_ADMIN", "CAP_SYS_TIME"], "CapabilityDrop": ["ALL"],
+                "Ulimits": [{"Name": "nofile", "Soft": 1, "Hard": 2},
+                    {"Name": "nproc", "Soft": 5, "Hard": 5}],
+                "OomScoreAdj": 5,
+                "Mounts": [
+                    {"Type": "bind", "Source": "/srv/site", "Target": "/site", "ReadOnly": true},
+                    {"Type": "volume", "Source": "app_data", "Target": "/data", "VolumeOptions": {
+                        "NoCopy": true, "Labels": {"a": "b", "com.docker.stack.namespace": "app"},
+                        "DriverConfig": {"Name": "local"}}},
+                    {"Type": "volume", "Target": "/anonymous"},
+                    {"Type": "tmpfs", "Target": "/run", "TmpfsOptions": {"SizeBytes": 1 << 20}},
+                    {"Type": "volume", "Source": "theirs", "Target": "/theirs",
+                        "VolumeOptions": {"Subpath": "x"}},
+                ],
+                "Healthcheck": {"Test": ["CMD-SHELL", "curl -f localhost"],
+                    "Interval": 90_000_000_000_i64, "Retries": 2},
+            },
+            "Resources": {
+                "Limits": {"NanoCPUs": 500_000_000, "MemoryBytes": 64 << 20, "Pids": 9},
+                "Reservations": {"MemoryBytes": 32 << 20, "GenericResources":
+                    [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}]},
+            },
+            "RestartPolicy": {"Condition": "on-failure", "Delay": 5_000_000_000_u64,
+                "MaxAttempts": 3, "Window": 60_000_000_000_u64},
+            "Placement": {"Constraints": ["node.role==worker"], "MaxReplicas": 2,
+                "Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]},
+            "Networks": [{"Target": "app_front", "Aliases": ["www", "web"]},
+                {"Target": "shared", "Aliases": ["web"]}],
+            "ForceUpdate": 0,
+            "LogDriver": {"Name": "json-file", "Options": {"max-file": "3", "max-size": "10m"}},
+        },
+        "Mode": {"Replicated": {"Replicas": 3}},
+        "UpdateConfig": {"Parallelism": 1, "Delay": 2_000_000_000, "MaxFailureRatio": 0.1,
+            "Order": "start-first"},
+        "RollbackConfig": {"Parallelism": 0},
+        "EndpointSpec": {"Mode": "vip", "Ports": [
+            {"Protocol": "udp", "TargetPort": 53, "PublishedPort": 53, "PublishMode": "ingress"},
+            {"Protocol": "tcp", "TargetPort": 443, "PublishedPort": 443},
+            {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"},
+        ]},
+    });
+    assert_eq!(made, expected, "{made:#}");
+}
+
+#[test]
+fn what_services_use_is_made_with_them() {
+    let files =
+        [("password", "hunter2"), ("site.conf", "x=1"), ("web.env", "\u{feff}# c\nA=1\nB\n")];
+    let dir = Dir::new("uses", &files);
+    let text = "
+services:
+  web:
+    image: a
+    env_file: web.env
+    environment: [C=3]
+    secrets: [password, {source: theirs, target: key, uid: '5', mode: 0400}]
+    configs: [{source: site, target: /etc/site.conf}]
+  worker: {image: b, networks: [default, back], restart: 'on-failure:3'}
+networks:
+  back: {ipam: {config: [{subnet: 10.9.0.0/24}]}, attachable: true}
+  unused:
+secrets:
+  password: {file: ./password, labels: {a: b}}
+  theirs: {external: {name: shared}}
+configs:
+  site: {file: site.conf, name: site-2, template_driver: golang}
+";
+    let made = made_in(dir.0.to_str().unwrap(), &[text]).unwrap();
+    let names: Vec<_> = made.networks.iter().map(|network| &*network.name).collect();
+    assert_eq!(names, ["app_back", "app_default"]);
+    let back = &made.networks[0];
+    assert_eq!((&*back.driver, back.attachable), ("overlay", true));
+    assert_eq!(back.ipam.config[0].subnet, "10.9.0.0/24");
+    assert_eq!(back.labels["com.docker.stack.namespace"], "app");
+    let secret = &made.secrets[0];
+    assert_eq!((made.secrets.len(), &*secret.name, &*secret.labels["a"]), (1, "app_password", "b"));
+    assert_eq!(secret.data.as_ref().unwrap().0.bytes(), b"hunter2");
+    let config = serde_json::to_value(&made.configs[0]).unwrap();
+    assert_eq!(
+        (&config["Name"], &config["Templating"]["Name"]),
+        (&json!("site-2"), &json!("golang"))
+    );
+    let container = made.services[0].task_template.container_spec.as_ref().unwrap();
+    assert_eq!(container.env, ["A=1", "C=3"]);
+    let secrets = json!([
+        {"File": {"Name": "password", "UID": "0", "GID": "0", "Mode": 0o444}, "SecretID": "",
+            "SecretName": "app_password"},
+        {"File": {"Name": "key", "UID": "5", "GID": "0", "Mode": 0o400}, "SecretID": "",
+            "SecretName": "shared"},
+    ]);
+    assert_eq!(json!(container.secrets), secrets);
+    assert_eq!(container.configs[0].file.as_ref().unwrap().name, "/etc/site.conf");
+    let restart = made.services[1].task_template.restart_policy.as_ref().unwrap();
+    assert_eq!((&*restart.condition, restart.max_attempts), ("on-failure", Some(3)));
+}
+
+#[test]
+fn later_files_are_merged_into_earlier_ones() {
+    let base = "
+services:
+  web:
+    image: a
+    command: [x]
+    environment: {A: 1, B: 2}
+    dns: 1.1.1.1
+    networks: {front: {aliases: [x]}, back: }
+    ports: [22:22, 80:80, 9000]
+    volumes: [b:/b, a:/a]
+    logging: {driver: local, options: {max-size: 1m}}
+    deploy: {replicas: 2, labels: {a: b}, resources: {limits: {memory: 1G}}}
+networks: {front: {internal: true, labels: {a: b}}, back: }
+volumes: {a: , b: }
+";
+    let over = "
+services:
+  web:
+    image: b
+    environment: [B=3]
+    dns: [2.2.2.2]
+    networks: {front: {aliases: [y]}}
+    ports: [22:23, 9001]
+    volumes: [./c:/a]
+    logging: {options: {max-file: 2}}
+    deploy: {replicas: 0, resources: {limits: {cpus: '1'}}}
+  more: {image: c}
+networks: {front: {attachable: true}}
+";
+    let made = service(&[base, over]);
+    let task = &made["TaskTemplate"];
+    let container = &task["ContainerSpec"];
+    for (value, expected) in [
+        (&container["Image"], json!("b")),
+        (&container["Args"], json!(["x"])),
+        (&container["Env"], json!(["A=1", "B=3"])),
+        (&container["DNSConfig"]["Nameservers"], json!(["1.1.1.1", "2.2.2.2"])),
+        (&container["Mounts"][0], json!({"Type": "bind", "Source": "/srv/c", "Target": "/a"})),
+        (&container["Mounts"][1]["Target"], json!("/b")),
+        (&task["Networks"][1], json!({"Target": "app_front", "Aliases": ["y", "web"]})),
+        (&task["LogDriver"]["Options"], json!({"max-file": "2", "max-size": "1m"})),
+        (&made["Mode"]["Replicated"]["Replicas"], json!(0)),
+        (&task["Resources"]["Limits"], json!({"NanoCPUs": 1_000_000_000, "MemoryBytes": 1 << 30})),
+    ] {
+        assert_eq!(*value, expected);
+    }
+    let ports = made["EndpointSpec"]["Ports"].as_array().unwrap();
+    let ports: Vec<_> = ports
+        .iter()
+        .map(|port| (port["PublishedPort"].as_u64().unwrap_or(0), port["TargetPort"].as_u64()))
+        .collect();
+    assert_eq!(ports, [(0, Some(9000)), (0, Some(9001)), (22, Some(23)), (80, Some(80))]);
+    let all = made_in("/srv", &[base, over]).unwrap();
+    assert_eq!(all.services[1].name, "app_more");
+    let front = all.networks.iter().find(|network| network.name == "app_front").unwrap();
+    assert!(front.attachable && !front.internal, "a definition is replaced as a whole");
+}
+
+#[test]
+fn a_file_means_the_same_however_it_is_saved() {
+    let wide = |text: &str, number: fn(u16) -> [u8; 2]| {
+        text.encode_utf16().flat_map(number).collect::<Vec<u8>>()
+    };
+    let files = [
+        ALL.replace('\n', "\r\n").into_bytes(),
+        [b"\xef\xbb\xbf", ALL.as_bytes()].concat(),
+        wide(&format!("\u{feff}{ALL}"), u16::to_le_bytes),
+        wide(&format!("\u{feff}{ALL}"), u16::to_be_bytes),
+        ALL.replace(" 8080:80,", " 0x1F90:80,").replace("0x1F90:80", "'8080:80'").into_bytes(),
+        format!("---\n{ALL}\n...\n").into_bytes(),
+        ALL.replace("\n  ", "\n      ").replace("\n      x", "\n  x").into_bytes(),
+    ];
+    let clean = service(&[ALL]);
+    for file in files {
+        let made = stack("app", &load_in("/srv", &[&file]).0.unwrap()).unwrap();
+        assert_eq!(serde_json::to_value(&made.services[0]).unwrap(), clean);
+    }
+}
+
+#[test]
+fn what_is_printed_means_the_same() {
+    let whole = load_in("/srv", &[ALL.as_bytes()]).0.unwrap();
+    let printed = yaml(&whole, false);
+    let again = load_in("/elsewhere", &[printed.as_bytes()]).0.unwrap();
+    assert_eq!(yaml(&again, false), printed);
+    let specs = |file: &Node| serde_json::to_value(&stack("app", file).unwrap().services).unwrap();
+    assert_eq!(specs(&again), specs(&whole), "{printed}");
+}
+
+/// A service with more lines.
+fn with(lines: &str) -> String {
+    format!("services:\n  web:\n    image: a\n    {lines}\n")
+}
+
+#[test]
+fn mistakes_are_told_with_their_line_and_a_remedy() {
+    for (lines, words) in [
+        (
+            "enviroment: {}",
+            "f1:4: there is no key services.web.enviroment; did you mean `environment`?",
+        ),
+        ("deploy: {replica: 2}", "did you mean `replicas`?"),
+        (
+            "deploy: {replicas: two}",
+            "f1:4: services.web.deploy.replicas wants a whole number, not `two`",
+        ),
+        ("deploy: {replicas: -1}", "replicas cannot be -1"),
+        ("deploy: {mode: global, replicas: 2}", "goes with the mode `replicated`"),
+        ("deploy: {mode: replicated-job, update_config: {delay: 1s}}", "jobs have no rolling"),
+        ("deploy: {resources: {limits: {memory: much}}}", "`much` is not a size"),
+        ("deploy: {update_config: {max_failure_ratio: 2}}", "from 0 to 1"),
+        ("stop_grace_period: 10", "`10` is not a duration"),
+        ("tty: maybe", "wants true or false"),
+        ("environment: {A: true}", "put it in quotes"),
+        ("environment: [{A: 1}]", "leave out the `-`"),
+        ("environment: 5", "wants a mapping or a list, not `5`"),
+        ("env_file: nosuch.env", "cannot read /srv/nosuch.env"),
+        ("ports: ['127.0.0.1:80:80']", "one address"),
+        ("ports: [{target: 80, mode: node}]", "mode=node"),
+        ("ports: [99999]", "is not a port"),
+        ("ports: 80", "wants a list, not `80`"),
+        ("volumes: ['data:/data']", "uses `data`, which is not under the file's own `volumes`"),
+        ("volumes: ['./a:b']", "begins with `/`"),
+        ("volumes: ['./a:/b:shiny']", "no option `shiny`"),
+        ("volumes: [{type: bind, target: /a}]", "needs a source"),
+        ("volumes: [{type: tmpfs, source: a, target: /a}]", "has no source"),
+        ("volumes: [{type: cluster, target: /a}]", "type cluster"),
+        ("networks: [fornt]\nnetworks: {front: }", "did you mean `front`?"),
+        ("secrets: [nosuch]", "uses `nosuch`"),
+        ("healthcheck: {disable: true, test: x}", "leave one of them out"),
+        ("extra_hosts: [a]", "`NAME:IP`"),
+        ("extra_hosts: {a: b}", "is not a host"),
+        ("command: \"sh 'x\"", "quote without its other half"),
+        ("mem_limit: 1G", "services.web.mem_limit is refused: use deploy.resources"),
+        ("extends: x", "f1 has no service `x`"),
+        ("extends: web", "has a cycle, web of f1 -> web of f1"),
+        ("extends: {file: no.yml, service: a}", "cannot read /srv/no.yml"),
+        ("image: b", "`image` is there twice: first in line 3"),
+        ("restart: sometimes", "on-failure"),
+        ("x: &x [*x]", "cycle"),
+        ("depends_on: {webb: }", "did you mean `web`?"),
+        ("depends_on: {web: }\n    deploy: {labels: [mesh.schedule=x]}", "by its schedule"),
+        ("depends_on: {web: {condition: up}}", "`up` is not a condition"),
+        ("depends_on: {web: {condition: service_completed_successfully}}", "never completes"),
+    ] {
+        let said = said(&with(lines));
+        assert!(said.starts_with("f1:") && said.contains(words), "{lines}: {said}");
+    }
+    for (text, words) in [
+        ("services: {web: {build: .}}", "services.web has no image"),
+        ("services: ", "there are no services"),
+        ("[1]", "this is no stack's file"),
+        ("version: '2.4'\nservices: {web: {image: a}}", "`2.4` is no version"),
+        ("services: {web: {image: a}}\nsecrets: {x: {}}", "needs `file: PATH`"),
+        ("services: {web: {image: a}}\nsecrets: {x: {file: nosuch}}", "cannot read /srv/nosuch"),
+        ("services: {'a b': {image: a}}", "`a b` is no name"),
+        ("services: {web: {image: '${NO:?set NO}'}}", "NO has to be set: set NO"),
+    ] {
+        let said = said(text);
+        assert!(said.contains(words), "{text}: {said}");
+    }
+}
+
+#[test]
+fn what_means_nothing_here_or_something_else_is_told() {
+    for (lines, words) in [
+        ("container_name: x", "f1:4: services.web.container_name is ignored: containers are"),
+        ("build: {context: .}", "services.web.build is ignored"),
+        ("depends_on: [db]", "depends_on is ignored as a list"),
+        ("environment: {A: 1.10}", "`1.10` is a number and becomes `1.1`"),
+        ("environment: {A: 022}", "becomes `18`"),
+        ("environment: {A: 2001-01-31}", "the date `2001-01-31`"),
+        ("hostname: $NOWHERE", "f1: the variable NOWHERE is not set"),
+    ] {
+        let said = said(&with(lines));
+        assert!(said.contains(words), "{lines}: {said}");
+    }
+    let mode = "secrets: [{source: s, mode: 440}]\nsecrets: {s: {external: true}}";
+    assert!(said(&with(mode)).contains("thus 0670: write 0440"), "{}", said(&with(mode)));
+    assert_eq!(said(&with("x-mine: {a: b}\n    environment: {A: '1.10', B: yes, C: 22:22}")), "");
+    assert_eq!(said(ALL), "");
+}
+
+#[test]
+fn services_are_deployed_after_their_dependencies() {
+    let text = "services:
+      app: {image: a, depends_on: {init: {condition: service_completed_successfully}}}
+      init: {image: a, restart: on-failure, depends_on: {db: {condition: service_healthy}}}
+      db: {image: a}
+      other: {image: a, depends_on: {absent: {required: false}}}";
+    let steps = super::order::order(&load_in("/srv", &[text.as_bytes()]).0.unwrap()).unwrap();
+    let steps: Vec<_> = (steps.iter())
+        .map(|(name, needs)| (&name[..], needs.first().map(|need| need.condition.state())))
+        .collect();
+    let wanted =
+        [("db", None), ("other", None), ("init", Some("running")), ("app", Some("complete"))];
+    assert_eq!(steps, wanted);
+    let cyclic = said(&text.replace("db: {image: a}", "db: {image: a, depends_on: {init: }}"));
+    assert_eq!(cyclic, "f1:3: depends_on has a cycle, init -> db -> init: remove one entry");
+}
+
+#[test]
+fn other_files_are_extended_and_included_with_their_own_paths() {
+    let base = "services: {a: {image: a, env_file: env, volumes: ['./d:/d']}, b: {extends: a}}";
+    let files = [
+        ("base.yml", base),
+        ("env", "A=1\nB=1\n"),
+        ("via.yml", "include: [base.yml]"),
+        ("loop.yml", "include: [loop.yml]"),
+    ];
+    let dir = Dir::new("reuse", &files);
+    let at = |text: &str| text.replace("DIR", dir.0.to_str().unwrap());
+    let web = "services: {web: {extends: {file: DIR/base.yml, service: b}, environment: [B=2]}}";
+    let container = &service(&[&at(web)])["TaskTemplate"]["ContainerSpec"];
+    assert_eq!(container["Env"], json!(["A=1", "B=2"]));
+    assert_eq!(container["Mounts"][0]["Source"], at("DIR/d"));
+
+    let twice = at("include: [DIR/via.yml, {path: DIR/base.yml}]\nservices: {c: {image: c}}");
+    let made = made_in("/srv", &[&twice]).unwrap();
+    let names: Vec<_> = made.services.iter().map(|spec| &spec.name).collect();
+    assert_eq!(names, ["app_c", "app_a", "app_b"]);
+    assert!(said(&twice.replace("{c:", "{a:")).contains("services.a is also defined at"));
+    let elsewhere = twice.replace("{path:", "{project_directory: /none, path:");
+    assert!(said(&elsewhere).contains("cannot read /none/env"));
+    assert!(said(&at("include: [DIR/loop.yml]")).contains("include has a cycle"));
+}
+
+#[test]
+fn half_a_file_does_no_harm() {
+    for end in (0..ALL.len()).step_by(11) {
+        super::reads_back(&ALL.as_bytes()[..end]);
+    }
+}
+
+#[test]
+fn a_stacks_name_begins_names() {
+    assert_eq!(super::name("shop-2.b_c"), Ok("shop-2.b_c".to_owned()));
+    for bad in ["", " ", "-x", "a b", "a/b", "ä", "'a'"] {
+        assert!(super::name(bad).unwrap_err().contains("letters"), "{bad}");
+    }
+}

@@ -1,0 +1,372 @@
+//! YAML as a tree whose values know their lines. Anchors and merges are resolved here.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use anyhow::{Result, bail};
+use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
+
+/// More values than any stack has: aliases of aliases may mean billions.
+const NODES_MAX: usize = 100_000;
+const DEPTH_MAX: usize = 50;
+
+/// Where something is written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Place {
+    pub(super) file: Arc<str>,
+    pub(super) line: usize,
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.file, self.line)
+    }
+}
+
+/// A value; of one that has a key, `at` is the key's place.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Node {
+    pub(super) at: Place,
+    pub(super) value: Value,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Value {
+    Null,
+    /// Without quotes: what it means depends on who reads it.
+    Plain(String),
+    Text(String),
+    Int(i64),
+    Float(f64),
+    Flag(bool),
+    List(Vec<Node>),
+    Map(Vec<(String, Node)>),
+}
+
+impl Node {
+    /// The value of a key.
+    pub(super) fn get(&self, key: &str) -> Option<&Self> {
+        self.fields().iter().find(|(name, _)| name == key).map(|(_, node)| node)
+    }
+
+    pub(super) fn get_mut(&mut self, key: &str) -> Option<&mut Self> {
+        let Value::Map(fields) = &mut self.value else { return None };
+        fields.iter_mut().find(|(name, _)| name == key).map(|(_, node)| node)
+    }
+
+    /// The fields of a mapping; none of anything else.
+    pub(super) fn fields(&self) -> &[(String, Self)] {
+        if let Value::Map(fields) = &self.value { fields } else { &[] }
+    }
+
+    /// The items of a list at a key; none if it is not there.
+    pub(super) fn items(&self, key: &str) -> &[Self] {
+        match self.get(key).map(|node| &node.value) {
+            Some(Value::List(items)) => items,
+            _ => &[],
+        }
+    }
+
+    pub(super) fn as_text(&self) -> Option<&str> {
+        if let Value::Text(text) = &self.value { Some(text) } else { None }
+    }
+
+    pub(super) fn text(&self, key: &str) -> Option<String> {
+        Some(self.get(key)?.as_text()?.to_owned())
+    }
+
+    pub(super) fn texts(&self, key: &str) -> Vec<String> {
+        self.items(key).iter().filter_map(Self::as_text).map(str::to_owned).collect()
+    }
+
+    pub(super) fn int(&self, key: &str) -> Option<i64> {
+        if let Value::Int(number) = self.get(key)?.value { Some(number) } else { None }
+    }
+
+    pub(super) fn flag(&self, key: &str) -> Option<bool> {
+        if let Value::Flag(flag) = self.get(key)?.value { Some(flag) } else { None }
+    }
+
+    /// Sets the value of a key.
+    pub(super) fn set(&mut self, key: &str, value: Value) {
+        let node = Self { at: self.at.clone(), value };
+        if let Value::Map(fields) = &mut self.value {
+            match fields.iter_mut().find(|(name, _)| name == key) {
+                Some((_, old)) => *old = node,
+                None => fields.push((key.to_owned(), node)),
+            }
+        }
+    }
+
+    /// Takes a key out.
+    pub(super) fn take(&mut self, key: &str) -> Option<Self> {
+        let Value::Map(fields) = &mut self.value else { return None };
+        let at = fields.iter().position(|(name, _)| name == key)?;
+        Some(fields.remove(at).1)
+    }
+}
+
+/// The one document of a file.
+pub(super) fn parse(file: &str, text: &str) -> Result<Node> {
+    let mut composer = Composer {
+        events: Parser::new_from_str(text),
+        file: file.into(),
+        anchors: BTreeMap::new(),
+        nodes: 0,
+        text,
+    };
+    let mut document = None;
+    loop {
+        let (event, _) = composer.next()?;
+        match event {
+            Event::StreamEnd => break,
+            Event::DocumentStart(_) => {
+                let (event, span) = composer.next()?;
+                let at = composer.place(&span);
+                let node = composer.node(event, &span, 0)?;
+                if node.value == Value::Null {
+                    continue;
+                }
+                if document.replace(node).is_some() {
+                    bail!("{at}: a second document begins here: a stack's file has one");
+                }
+            }
+            _ => {}
+        }
+    }
+    match document {
+        Some(node) => Ok(node),
+        None => bail!("{file}: there is nothing in it"),
+    }
+}
+
+struct Composer<'a> {
+    events: Parser<'a, StrInput<'a>>,
+    file: Arc<str>,
+    /// By the parser's numbers, with how many values each has.
+    anchors: BTreeMap<usize, (Node, usize)>,
+    nodes: usize,
+    text: &'a str,
+}
+
+impl<'a> Composer<'a> {
+    fn next(&mut self) -> Result<(Event<'a>, Span)> {
+        match self.events.next() {
+            Some(Ok(next)) => Ok(next),
+            None => Ok((Event::StreamEnd, Span::default())),
+            Some(Err(err)) => {
+                let line = err.marker().line().max(1);
+                let hint = self.hint(line);
+                bail!("{}:{line}: this is no YAML: {}{hint}", self.file, err.info())
+            }
+        }
+    }
+
+    /// What is often wrong, and looks right.
+    fn hint(&self, line: usize) -> &'static str {
+        let indent = |line: &'a str| &line[..line.len() - line.trim_start().len()];
+        let before = self.text.lines().take(line).skip(line.saturating_sub(2));
+        let indents: String = before.map(indent).collect();
+        if indents.contains('\t') {
+            "; lines are indented with spaces, not tabs"
+        } else if indents.contains('\u{a0}') {
+            "; there are no-break spaces in front: use plain ones"
+        } else {
+            ""
+        }
+    }
+
+    fn place(&self, span: &Span) -> Place {
+        Place { file: self.file.clone(), line: span.start.line().max(1) }
+    }
+
+    /// The value that an event begins.
+    fn node(&mut self, event: Event<'a>, span: &Span, depth: usize) -> Result<Node> {
+        let at = self.place(span);
+        self.nodes += 1;
+        if depth > DEPTH_MAX || self.nodes > NODES_MAX {
+            bail!("{at}: this is more than a stack's file may have");
+        }
+        let before = self.nodes;
+        let (value, anchor) = match event {
+            Event::Alias(anchor) => {
+                let Some((node, nodes)) = self.anchors.get(&anchor) else {
+                    bail!("{at}: this is a cycle: the alias stands in what it stands for");
+                };
+                self.nodes += nodes;
+                if self.nodes > NODES_MAX {
+                    bail!("{at}: this is more than a stack's file may have");
+                }
+                return Ok(Node { at, value: node.value.clone() });
+            }
+            Event::Scalar(text, style, anchor, tag) => {
+                let said = tag_of(tag.as_deref(), &at)?;
+                let plain = style == ScalarStyle::Plain && said != Some("str");
+                let value = match &*text {
+                    "" | "~" | "null" | "Null" | "NULL" if plain => Value::Null,
+                    text if plain => Value::Plain(text.to_owned()),
+                    text => Value::Text(text.to_owned()),
+                };
+                (value, anchor)
+            }
+            Event::SequenceStart(anchor, tag) => {
+                tag_of(tag.as_deref(), &at)?;
+                let mut items = Vec::new();
+                loop {
+                    match self.next()? {
+                        (Event::SequenceEnd, _) => break,
+                        (event, span) => items.push(self.node(event, &span, depth + 1)?),
+                    }
+                }
+                (Value::List(items), anchor)
+            }
+            Event::MappingStart(anchor, tag) => {
+                tag_of(tag.as_deref(), &at)?;
+                (Value::Map(self.fields(depth)?), anchor)
+            }
+            _ => bail!("{at}: this is no YAML: a value is missing"),
+        };
+        let node = Node { at, value };
+        if anchor > 0 {
+            self.anchors.insert(anchor, (node.clone(), self.nodes - before + 1));
+        }
+        Ok(node)
+    }
+
+    /// The fields of a mapping; what is merged in gives way to its own.
+    fn fields(&mut self, depth: usize) -> Result<Vec<(String, Node)>> {
+        let mut fields: Vec<(String, Node)> = Vec::new();
+        let mut merged = None;
+        loop {
+            let (event, span) = self.next()?;
+            if event == Event::MappingEnd {
+                break;
+            }
+            let at = self.place(&span);
+            let merges =
+                matches!(&event, Event::Scalar(text, ScalarStyle::Plain, ..) if text == "<<");
+            let key = match self.node(event, &span, depth + 1)?.value {
+                Value::Plain(key) | Value::Text(key) => key,
+                Value::Null => "null".to_owned(),
+                _ => bail!("{at}: a key is a text, not a list or a mapping"),
+            };
+            let (event, span) = self.next()?;
+            let mut value = self.node(event, &span, depth + 1)?;
+            value.at = at;
+            let twice = fields.iter().find(|(other, _)| *other == key).map(|(_, other)| other);
+            if let Some(first) = twice.or(merged.as_ref().filter(|_| merges)) {
+                bail!("{}: `{key}` is there twice: first in line {}", value.at, first.at.line);
+            }
+            if merges {
+                merged = Some(value);
+            } else {
+                fields.push((key, value));
+            }
+        }
+        let Some(merged) = merged else { return Ok(fields) };
+        let sources = match merged.value {
+            Value::List(sources) => sources,
+            _ => vec![merged],
+        };
+        for source in sources {
+            let Value::Map(more) = source.value else {
+                bail!("{}: `<<` merges mappings alone", source.at);
+            };
+            for (key, value) in more {
+                if !fields.iter().any(|(own, _)| *own == key) {
+                    fields.push((key, value));
+                }
+            }
+        }
+        Ok(fields)
+    }
+}
+
+/// The name of one of YAML's own tags. Others would change what the value means.
+fn tag_of<'a>(tag: Option<&'a Tag>, at: &Place) -> Result<Option<&'a str>> {
+    const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "map", "seq"];
+    match tag {
+        None => Ok(None),
+        Some(tag) if tag.is_yaml_core_schema() && KNOWN.contains(&tag.suffix.as_str()) => {
+            Ok(Some(&tag.suffix))
+        }
+        Some(tag) => bail!("{at}: the tag `{tag}` is not implemented yet by mesh"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The tree as one line, without places.
+    fn shown(node: &Node) -> String {
+        let all = |nodes: &mut dyn Iterator<Item = String>| nodes.collect::<Vec<_>>().join(" ");
+        match &node.value {
+            Value::List(items) => format!("[{}]", all(&mut items.iter().map(shown))),
+            Value::Map(fields) => {
+                let field = |(key, value): &(String, Node)| format!("{key}={}", shown(value));
+                format!("{{{}}}", all(&mut fields.iter().map(field)))
+            }
+            Value::Plain(text) => text.clone(),
+            Value::Text(text) => format!("{text:?}"),
+            other => format!("{other:?}"),
+        }
+    }
+
+    fn read(text: &str) -> String {
+        shown(&parse("f", text).unwrap())
+    }
+
+    #[test]
+    fn a_tree_has_all_values_and_their_lines() {
+        let text = "a: 1\nb:\n  - 'x'\n  - !!str 2\n  -\nc:\n  d: yes\n  e: |\n    u\n";
+        let tree = parse("f", text).unwrap();
+        assert_eq!(shown(&tree), r#"{a=1 b=["x" "2" Null] c={d=yes e="u\n"}}"#);
+        let Value::Map(fields) = &tree.value else { panic!("{tree:?}") };
+        let lines: Vec<usize> = fields.iter().map(|(_, value)| value.at.line).collect();
+        assert_eq!(lines, [1, 2, 6]);
+        let Value::List(items) = &fields[1].1.value else { panic!("{fields:?}") };
+        assert_eq!((items[1].at.line, items[1].at.to_string()), (4, "f:4".to_owned()));
+    }
+
+    #[test]
+    fn merges_give_way_to_own_fields() {
+        let text =
+            "x: &x {a: 1, b: 2}\ny: &y {b: 3, c: 4}\nz:\n  <<: [*x, *y]\n  a: 0\nw: {<<: *y}\n";
+        let expected = "{x={a=1 b=2} y={b=3 c=4} z={a=0 b=2 c=4} w={b=3 c=4}}";
+        assert_eq!(read(text), expected);
+    }
+
+    #[test]
+    fn line_ends_and_empty_documents_say_nothing() {
+        assert_eq!(read("---\r\na: |\r\n  x\r\n  y\r\n...\r\n---\r\n"), r#"{a="x\ny\n"}"#);
+        assert_eq!(read("a: 22:22\nb: on"), "{a=22:22 b=on}");
+    }
+
+    #[test]
+    fn what_is_wrong_has_its_line_and_a_reason() {
+        let bomb = "a: &a [x,x,x,x,x,x,x,x,x,x]\n".to_owned()
+            + &('b'..'h')
+                .zip('a'..)
+                .map(|(next, last)| {
+                    format!("{next}: &{next} [{}]\n", vec![format!("*{last}"); 10].join(","))
+                })
+                .collect::<String>();
+        let deep = "[".repeat(200) + &"]".repeat(200);
+        for (text, said) in [
+            ("a: 1\nb: 2\na: 3\n", "f:3: `a` is there twice: first in line 1"),
+            ("a: &a\n  b: *a\n", "f:2: this is a cycle"),
+            ("a:\n\tb: 1\n", "not tabs"),
+            ("a: [1\n", "f:"),
+            ("a: 1\n---\nb: 2\n", "f:3: a second document"),
+            ("a: !reset 1\n", "f:1: the tag `!reset`"),
+            ("{[a]: b}\n", "a key is a text"),
+            ("a: {<<: 1}\n", "merges mappings alone"),
+            ("# nothing\n", "there is nothing in it"),
+            (&bomb, "more than a stack"),
+            (&deep, "more than a stack"),
+        ] {
+            let err = parse("f", text).unwrap_err().to_string();
+            assert!(err.contains(said), "{text}: {err}");
+        }
+    }
+}

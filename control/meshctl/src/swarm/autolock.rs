@@ -1,0 +1,69 @@
+//! `meshctl swarm unlock` and `swarm unlock-key`.
+
+use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use mesh_api::{Info, Swarm, SwarmUnlock};
+
+use crate::{client::Client, login, output::say};
+
+/// A key has 52 characters.
+const LINE_BYTES_MAX: u64 = 512;
+
+#[derive(Debug, Args)]
+pub(crate) struct KeyArgs {
+    /// Print the key alone
+    #[arg(short, long)]
+    quiet: bool,
+    /// Replace it; managers that are down or locked now still need the old one
+    #[arg(long)]
+    rotate: bool,
+}
+
+/// The key, from the terminal or the first line of standard input.
+pub(super) fn ask() -> Result<String> {
+    let mut key = String::new();
+    if io::stdin().is_terminal() {
+        key = login::asked("Enter unlock key: ", false)?;
+    } else {
+        let read = io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut key);
+        read.context("cannot read the unlock key")?;
+    }
+    ensure!(!key.trim().is_empty(), "the unlock key is needed: give it on standard input");
+    Ok(key)
+}
+
+pub(super) async fn unlock(client: &Client) -> Result<()> {
+    let info: Info = client.get("/info").await?;
+    match info.swarm.local_node_state.as_str() {
+        "locked" => client.tell("/swarm/unlock", Some(&SwarmUnlock { unlock_key: ask()? })).await,
+        "inactive" => bail!("this node is not part of a swarm"),
+        _ => bail!("swarm is not locked"),
+    }
+}
+
+pub(super) async fn key(client: &Client, args: &KeyArgs) -> Result<()> {
+    if args.rotate {
+        let swarm: Swarm = client.get("/swarm").await?;
+        let version = swarm.version.index;
+        let path = format!("/swarm/update?version={version}&rotateManagerUnlockKey=true");
+        client.tell(&path, Some(&swarm.spec)).await?;
+        if !args.quiet {
+            say("Successfully rotated manager unlock key.\n")?;
+        }
+    }
+    show(client, args.quiet).await
+}
+
+pub(crate) async fn show(client: &Client, quiet: bool) -> Result<()> {
+    let SwarmUnlock { unlock_key } = client.get("/swarm/unlockkey").await?;
+    ensure!(!unlock_key.is_empty(), "no unlock key is set: `swarm update --autolock` makes one");
+    if quiet {
+        return say(unlock_key);
+    }
+    say(format!(
+        "To unlock a restarted manager, run 'meshctl swarm unlock' and give this key:\n\n    \
+         {unlock_key}\n\nKeep it in a password manager: managers and backups need it."
+    ))
+}

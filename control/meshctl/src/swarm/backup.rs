@@ -1,0 +1,105 @@
+//! `meshctl swarm backup` and `swarm restore`.
+
+use std::{
+    fs::{self, File},
+    io::{self, IsTerminal as _, Read as _, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use clap::Args;
+use http::{Method, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use mesh_api::{BACKUP_BYTES_MAX, Info, SwarmRestore};
+
+use super::{AddressArgs, autolock, warn};
+use crate::{
+    client::{Client, Refused},
+    output::say,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct BackupArgs {
+    /// The file to write, or `-` for standard output
+    file: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    address: AddressArgs,
+    /// A file that `swarm backup` wrote
+    file: PathBuf,
+}
+
+pub(super) async fn save(client: &Client, BackupArgs { file }: &BackupArgs) -> Result<()> {
+    let piped = file == Path::new("-");
+    ensure!(!(piped && io::stdout().is_terminal()), "a backup is binary: give a file or a pipe");
+    let answer = client.stream("/mesh/swarm/backup").await?.collect().await;
+    let backup = answer.context("the connection to the daemon broke")?.to_bytes();
+    let info: Info = client.get("/info").await?;
+    match info.swarm.cluster {
+        None => eprintln!("warning: this manager has no quorum, and may lack the latest changes"),
+        Some(cluster) if cluster.spec.encryption_config.auto_lock_managers => {}
+        Some(_) => {
+            eprintln!("warning: without autolock, secrets and keys in a backup are readable")
+        }
+    }
+    if piped {
+        let written = io::stdout().write_all(&backup).and_then(|()| io::stdout().flush());
+        return written.context("cannot write the backup");
+    }
+    replace(file, &backup).with_context(|| format!("cannot write {}", file.display()))?;
+    say(format!("Saved the cluster's state to {} ({} bytes).", file.display(), backup.len()))
+}
+
+/// Writes beside the file and renames, so that a failure leaves the previous backup.
+fn replace(file: &Path, bytes: &[u8]) -> Result<()> {
+    let file = fs::canonicalize(file).or_else(|_| std::path::absolute(file))?;
+    let special = fs::symlink_metadata(&file).is_ok_and(|found| !found.is_file());
+    ensure!(!special, "it is not a regular file (`-` writes to standard output)");
+    let dir = file.parent().context("it is in no directory")?;
+    let draft = dir.join(format!(".mesh-backup-{:x}", rand::random::<u64>()));
+    let mut out = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
+    let written = out.write_all(bytes).and_then(|()| out.sync_all());
+    if let Err(error) = written.and_then(|()| fs::rename(&draft, &file)) {
+        let _ = fs::remove_file(&draft);
+        return Err(error.into());
+    }
+    Ok(File::open(dir)?.sync_all()?)
+}
+
+pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
+    let RestoreArgs { address, file } = args;
+    let mut backup = Vec::new();
+    File::open(&file)
+        .and_then(|file| file.take(BACKUP_BYTES_MAX as u64 + 1).read_to_end(&mut backup))
+        .with_context(|| format!("cannot read {}", file.display()))?;
+    ensure!(backup.len() <= BACKUP_BYTES_MAX, "{} is too large for a backup", file.display());
+    let mut request = SwarmRestore {
+        listen_addr: address.listen_addr,
+        advertise_addr: address.advertise_addr,
+        data_path_addr: address.data_path_addr,
+        availability: address.availability.word().into(),
+        unlock_key: String::new(),
+    };
+    if let Err(error) = send(client, &request, &backup).await {
+        let refused = error.downcast_ref::<Refused>();
+        if refused.is_none_or(|refused| refused.status != StatusCode::UNAUTHORIZED) {
+            return Err(error);
+        }
+        request.unlock_key = autolock::ask()?;
+        send(client, &request, &backup).await?;
+    }
+    let info: Info = client.get("/info").await?;
+    warn(&info);
+    say(format!("Swarm restored: current node ({}) is now its only manager.", info.swarm.node_id))
+}
+
+async fn send(client: &Client, request: &SwarmRestore, backup: &[u8]) -> Result<()> {
+    let body = [serde_json::to_vec(request)?.as_slice(), b"\n", backup].concat();
+    let body = Full::new(Bytes::from(body)).map_err(|never| match never {}).boxed_unsync();
+    client.transfer(Method::POST, "/mesh/swarm/restore", body).await.map(drop)
+}

@@ -1,0 +1,152 @@
+//! The file that `swarm backup` writes: the whole store, and which manager it is from.
+//!
+//! | bytes | |
+//! |---|---|
+//! | 12 | `mesh-backup\n` |
+//! | 1 | the version of this layout |
+//! | 1 | the store's [`Level`] |
+//! | 1 | 1 if the body is sealed with the unlock key, else 0 |
+//! | 8 | the length of the body, big-endian |
+//! | | the body, msgpack |
+//! | 32 | SHA-256 of all before, which tells damage from a wrong key |
+
+use std::borrow::Cow;
+
+use mesh_api::BACKUP_BYTES_MAX;
+use mesh_control::{level::Level, model::UnlockKey, store::Store};
+use mesh_raft::Sealer;
+use mesh_types::NodeId;
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+const MAGIC: &[u8] = b"mesh-backup\n";
+const LAYOUT: u8 = 1;
+const PLACE: &str = "backup";
+
+/// What a backup holds.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(crate) struct Backup {
+    /// The manager that made it. Nodes trust a restored manager by this id.
+    pub(crate) node: NodeId,
+    /// Whether that manager's published ports answered on all links. A restore opens no more.
+    pub(crate) publishes_everywhere: bool,
+    pub(crate) store: Store,
+}
+
+/// Why a file cannot be restored.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub(crate) enum BadBackup {
+    #[error("this is not a backup of mesh: give a file that `meshctl swarm backup` wrote")]
+    Foreign,
+    #[error("the backup is truncated: copy it again, or use another one")]
+    Truncated,
+    #[error("the backup is damaged: copy it again, or use another one")]
+    Damaged,
+    #[error(
+        "the backup is of another version of meshd (layout {0}, level {1}): restore it with the \
+         version that made it, or a later one"
+    )]
+    Version(u8, u8),
+    #[error("the backup is sealed: give the unlock key that the cluster had when it was made")]
+    Key,
+}
+
+impl Backup {
+    /// The file. It is sealed if the cluster has an unlock key.
+    pub(crate) fn encode(&self) -> anyhow::Result<Vec<u8>> {
+        let key = self.store.cluster.as_ref().and_then(|cluster| cluster.unlock_key);
+        let mut body = rmp_serde::to_vec_named(self)?;
+        if let Some(UnlockKey(key)) = key {
+            body = Sealer::new(&key)?.seal(PLACE, body)?;
+        }
+        let flags = [LAYOUT, self.store.level.get(), key.is_some().into()];
+        let mut file = [MAGIC, &flags, &(body.len() as u64).to_be_bytes(), &body].concat();
+        file.extend_from_slice(digest(&SHA256, &file).as_ref());
+        anyhow::ensure!(
+            file.len() <= BACKUP_BYTES_MAX,
+            "the backup would have more than {BACKUP_BYTES_MAX} bytes: remove unused configs and \
+             secrets, or copy the state directory"
+        );
+        Ok(file)
+    }
+
+    /// Checks and reads a file.
+    pub(crate) fn decode(file: &[u8], key: Option<UnlockKey>) -> Result<Self, BadBackup> {
+        use BadBackup::{Damaged, Foreign, Key, Truncated, Version};
+        let rest = file.strip_prefix(MAGIC);
+        let rest = rest.ok_or(if MAGIC.starts_with(file) { Truncated } else { Foreign })?;
+        let (&[layout, level, sealed], rest) = rest.split_first_chunk().ok_or(Truncated)?;
+        if layout != LAYOUT || Level::from(level) > Level::OWN {
+            return Err(Version(layout, level));
+        }
+        let (length, rest) = rest.split_first_chunk().ok_or(Truncated)?;
+        let (body, sum) = rest.split_last_chunk::<SHA256_OUTPUT_LEN>().ok_or(Truncated)?;
+        if (body.len() as u64) < u64::from_be_bytes(*length) {
+            return Err(Truncated);
+        }
+        if digest(&SHA256, &file[..file.len() - sum.len()]).as_ref() != sum {
+            return Err(Damaged);
+        }
+        let body = if sealed == 0 {
+            Cow::Borrowed(body)
+        } else {
+            let sealer = Sealer::new(&key.ok_or(Key)?.0);
+            Cow::Owned(sealer.and_then(|sealer| sealer.open(PLACE, body)).map_err(|_| Key)?)
+        };
+        // It is intact, so what does not decode was written by another version.
+        rmp_serde::from_slice(&body).map_err(|_| Version(layout, level))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_control::{
+        command::{Command, InitCluster, NewNode, Proposal},
+        model::Role,
+    };
+
+    use super::*;
+
+    fn backup(key: Option<UnlockKey>) -> Backup {
+        let node = NodeId::from_bits(1);
+        let first = NewNode::example(node, Role::Manager, ([192, 0, 2, 1], 2377).into());
+        let init = InitCluster { ca_key_pem: "root key".into(), ..InitCluster::example(first) };
+        let mut store = Store::default();
+        for command in [Command::Init(Box::new(init)), Command::SetUnlockKey(key)] {
+            store.apply(store.revision.next().unwrap(), &Proposal { now_ms: 1, command }).unwrap();
+        }
+        Backup { node, publishes_everywhere: true, store }
+    }
+
+    #[test]
+    fn every_cut_and_every_changed_byte_is_refused() {
+        let file = backup(None).encode().unwrap();
+        assert!(Backup::decode(&file, None) == Ok(backup(None)));
+        for at in 0..file.len() {
+            assert_eq!(Backup::decode(&file[..at], None).err(), Some(BadBackup::Truncated));
+            let mut changed = file.clone();
+            changed[at] ^= 0x40;
+            let error = Backup::decode(&changed, None).err().unwrap();
+            match at {
+                0..12 => assert_eq!(error, BadBackup::Foreign),
+                12 | 13 => assert!(matches!(error, BadBackup::Version(..))),
+                // The length.
+                15..23 => {}
+                _ => assert_eq!(error, BadBackup::Damaged),
+            }
+        }
+    }
+
+    #[test]
+    fn autolock_seals_it() {
+        let key = Some(UnlockKey([1; 32]));
+        let shows = |file: &[u8]| file.windows(8).any(|part| part == b"root key");
+        let file = backup(key).encode().unwrap();
+        assert!(!shows(&file) && shows(&backup(None).encode().unwrap()));
+        assert!(Backup::decode(&file, key) == Ok(backup(key)));
+        for wrong in [None, Some(UnlockKey([2; 32]))] {
+            assert_eq!(Backup::decode(&file, wrong).err(), Some(BadBackup::Key));
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Seals a manager's data key and TLS key with the cluster's unlock key.
+
+use std::io;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use mesh_control::model::UnlockKey;
+use mesh_raft::Sealer;
+use zeroize::Zeroizing;
+
+use super::Identity;
+
+const PLACE: &str = "identity";
+
+/// How the keys of an [`Identity`] are kept.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Lock {
+    /// In clear text.
+    #[default]
+    Off,
+    /// Sealed with this key on disk, and open in memory.
+    Unlocked(UnlockKey),
+    /// Known only in this sealed form (base64). The identity's two keys are blank.
+    Locked(String),
+}
+
+impl From<Option<UnlockKey>> for Lock {
+    fn from(key: Option<UnlockKey>) -> Self {
+        key.map_or(Self::Off, Self::Unlocked)
+    }
+}
+
+impl Identity {
+    /// Whether its keys wait for the unlock key.
+    #[must_use]
+    pub fn is_locked(&self) -> bool {
+        matches!(self.lock, Lock::Locked(_))
+    }
+
+    /// With its keys opened. `None`: it is not locked with this key.
+    #[must_use]
+    pub fn unlock(&self, key: UnlockKey) -> Option<Self> {
+        let Lock::Locked(sealed) = &self.lock else { return None };
+        let sealed = STANDARD.decode(sealed.trim()).ok()?;
+        let plain = Zeroizing::new(Sealer::new(&key.0).ok()?.open(PLACE, &sealed).ok()?);
+        let (data_key, key_pem) = plain.split_first_chunk()?;
+        let key_pem = Zeroizing::new(str::from_utf8(key_pem).ok()?.to_owned());
+        Some(Self { key_pem, data_key: *data_key, lock: Lock::Unlocked(key), ..self.clone() })
+    }
+
+    /// Both keys as the disk has them with autolock.
+    pub(super) fn sealed_keys(&self) -> io::Result<Option<String>> {
+        match &self.lock {
+            Lock::Off => Ok(None),
+            Lock::Locked(sealed) => Ok(Some(sealed.clone())),
+            Lock::Unlocked(key) => {
+                let plain = [&self.data_key, self.key_pem.as_bytes()].concat();
+                let sealed = Sealer::new(&key.0).and_then(|sealer| sealer.seal(PLACE, plain));
+                Ok(Some(STANDARD.encode(sealed.map_err(io::Error::other)?)))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use mesh_control::model::Role;
+
+    use super::*;
+    use crate::fixtures::Cluster;
+
+    #[test]
+    fn no_key_is_left_in_clear_text_even_after_a_crash() {
+        let dir = std::env::temp_dir().join(format!("meshd-lock-{}", std::process::id()));
+        let (clear, key) = (Cluster::new(1).node(1, Role::Manager), UnlockKey([7; 32]));
+        clear.save(&dir).unwrap();
+        fs::rename(dir.join("identity"), dir.join("aside")).unwrap();
+        Identity { lock: Lock::Unlocked(key), ..clear.clone() }.save(&dir).unwrap();
+        // As if the daemon had died before it removed the old set.
+        fs::rename(dir.join("aside"), dir.join("identity.old")).unwrap();
+
+        let locked = Identity::load(&dir).unwrap().unwrap();
+        assert!(locked.is_locked() && !dir.join("identity.old").exists());
+        for file in fs::read_dir(dir.join("identity")).unwrap() {
+            let text = fs::read_to_string(file.unwrap().path()).unwrap();
+            assert!(!text.contains("PRIVATE") && !text.contains(&STANDARD.encode(clear.data_key)));
+        }
+        assert!(locked.unlock(UnlockKey([8; 32])).is_none());
+        let open = locked.unlock(key).unwrap();
+        assert_eq!((open.key_pem, open.data_key), (clear.key_pem, clear.data_key));
+        fs::remove_dir_all(&dir).unwrap();
+    }
+}

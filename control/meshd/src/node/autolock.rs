@@ -1,0 +1,168 @@
+//! Autolock: a manager keeps its keys sealed with the cluster's unlock key, and waits for that key
+//! after a restart.
+//!
+//! A locked manager is a [`Member`] without a store and without TLS. Its data plane, resolver and
+//! agent go on with what they last heard, as on any node that reaches no manager.
+
+use std::{
+    sync::{Arc, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use mesh_control::model::UnlockKey;
+use mesh_server::ApiError;
+use mesh_types::whole;
+use tokio::{task::block_in_place, time::timeout};
+
+use super::{
+    Machine, Node, State,
+    bootstrap::internal,
+    manager::Manager,
+    member::{self, Member},
+    resume, role,
+};
+use crate::{
+    identity::{Identity, Lock},
+    rpc::RpcServer,
+    tls::ServerTls,
+};
+
+/// Between attempts to seal the keys, and looks for a store that was started again.
+const RETRY: Duration = Duration::from_secs(5);
+/// An unlock waits this long for a quorum, so that the next command finds one.
+const QUORUM: Duration = Duration::from_secs(3);
+
+impl Machine {
+    fn lock(&self) -> MutexGuard<'_, Lock> {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The identity on disk, unlocked if the operator has given the key.
+    pub(super) fn load_identity(&self) -> Result<Identity> {
+        let kept = Identity::load(&self.options.state_dir)?.context("its identity is gone")?;
+        let mut lock = self.lock();
+        let identity = match *lock {
+            Lock::Unlocked(key) => kept.unlock(key).unwrap_or(kept),
+            Lock::Off | Lock::Locked(_) => kept,
+        };
+        if identity.is_locked() && *lock != identity.lock {
+            tracing::warn!("this manager is locked until `swarm unlock`; tasks and traffic go on");
+        }
+        lock.clone_from(&identity.lock);
+        Ok(identity)
+    }
+
+    /// The identity on disk has this lock from now on.
+    pub(super) fn set_lock(&self, lock: Lock) {
+        *self.lock() = lock;
+    }
+}
+
+impl Node {
+    /// Whether it waits for the unlock key. That comes before any other trouble: a copied state
+    /// directory is unlocked first and recovered then.
+    pub(super) fn is_locked(&self) -> bool {
+        match self.state() {
+            State::Active(member) => member.identity().is_locked(),
+            State::Error(_) => matches!(*self.machine.lock(), Lock::Locked(_)),
+            State::Inactive | State::Pending => false,
+        }
+    }
+
+    pub(super) async fn unlock_now(&self, key: UnlockKey) -> Result<(), ApiError> {
+        let _changing = self.changing.lock().await;
+        if !self.is_locked() {
+            return Err(ApiError::not_locked());
+        }
+        let open = |identity: &Identity| {
+            identity.unlock(key).ok_or_else(|| {
+                tracing::warn!("this manager was given a wrong unlock key");
+                ApiError::invalid_unlock_key()
+            })
+        };
+        if let State::Active(member) = self.state() {
+            let started = member.start_unlocked(open(&member.identity())?).await;
+            started.context("the key is right, but this manager stays locked").map_err(internal)?;
+        } else {
+            self.machine.set_lock(open(&self.machine.load_identity().map_err(internal)?)?.lock);
+            self.set_state(resume::attempt(&self.machine, Duration::ZERO).await);
+        }
+        tracing::info!("this manager is unlocked");
+        if let State::Active(member) = self.state() {
+            member.await_quorum(QUORUM).await;
+        }
+        Ok(())
+    }
+}
+
+impl Member {
+    /// Starts the parts that need the keys.
+    async fn start_unlocked(&self, identity: Identity) -> Result<()> {
+        let _role = self.leaving.lock().await;
+        let settings = Arc::clone(&self.settings.borrow());
+        let (address, handler) = (settings.address, Arc::clone(&self.handler));
+        let listening = settings.listening(address.port());
+        let server = RpcServer::bind(listening, ServerTls::new(&identity)?, handler).await?;
+        let raft =
+            member::start_raft(&self.options, &identity, address, &self.client, true).await?;
+        *self.parts() = Some(role::lead(&self.handler, &self.client, Manager::new(raft), server));
+        self.use_identity(identity)
+    }
+
+    /// Waits until this manager has a quorum, but no longer than `patience`.
+    pub(super) async fn await_quorum(&self, patience: Duration) {
+        if let Some(mut leadership) = self.manager().map(|manager| manager.raft.leadership()) {
+            let _ = timeout(patience, leadership.wait_for(|now| now.has_quorum)).await;
+        }
+    }
+
+    /// Seals the keys on disk as the cluster wants it.
+    pub(super) async fn follow_unlock_key(&self) -> Result<()> {
+        let Some(manager) = self.manager() else { return Ok(()) };
+        let change = || {
+            let key = manager.raft.read(|store| Some(store.cluster.as_ref()?.unlock_key));
+            key.map(Lock::from).filter(|lock| *lock != self.identity().lock)
+        };
+        if change().is_none() {
+            return Ok(());
+        }
+        // A store that replays its log shows earlier keys, or none.
+        manager.raft.read_barrier().await?;
+        let leaving = self.leaving.lock().await;
+        let Some(lock) = change().filter(|_| !*leaving && !manager.is_closed()) else {
+            return Ok(());
+        };
+        let state = if lock == Lock::Off { "off" } else { "on" };
+        let new = Identity { lock, ..Identity::clone(&self.identity()) };
+        block_in_place(|| new.save(&self.options.state_dir))?;
+        self.identity.send_replace(Arc::new(new));
+        tracing::info!(state, "this manager's keys follow a change of autolock");
+        Ok(())
+    }
+}
+
+/// Follows the cluster's unlock key until the member is gone.
+pub(super) async fn keep(member: Weak<Member>) {
+    loop {
+        let Some(member) = member.upgrade() else { return };
+        let (mut identity, revisions) = {
+            // Identity and store change together under this lock.
+            let _role = member.leaving.lock().await;
+            (member.identity.subscribe(), member.manager().map(|manager| manager.raft.watch()))
+        };
+        let followed = member.follow_unlock_key().await;
+        drop(member);
+        match (followed, revisions) {
+            (Err(error), _) => {
+                tracing::warn!(error = whole(&error), "a change of autolock is not on disk yet");
+                tokio::time::sleep(RETRY).await;
+            }
+            (Ok(()), None) => drop(identity.changed().await),
+            (Ok(()), Some(mut revisions)) => tokio::select! {
+                _ = identity.changed() => {}
+                _ = timeout(RETRY, revisions.changed()) => {}
+            },
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Nodes that fall silent, in one way or another, and come back.
+
+use mesh_control::{
+    command::{Command, InitCluster, NewNode, Proposal, TaskChange},
+    level::Level,
+    model::{NodeDescription, Role},
+};
+use mesh_types::{
+    NetworkId, ServiceId, TaskId,
+    spec::{NetworkAttachment, NetworkSpec, ServiceSpec},
+    task::TaskState,
+};
+
+use super::*;
+use crate::node::handler::tests::program;
+
+const NODE: NodeId = NodeId::from_bits(7);
+const OTHERS: [NodeId; 2] = [NodeId::from_bits(8), NodeId::from_bits(9)];
+
+fn at(secs: u64) -> Duration {
+    Duration::from_secs(3600 + secs)
+}
+
+fn new_node(id: NodeId, role: Role) -> NewNode {
+    let address = [192, 0, 2, u8::try_from(id.bits()).unwrap()];
+    NewNode::example(id, role, (address, 2377).into())
+}
+
+fn store() -> Store {
+    let init = InitCluster::example(new_node(NODE, Role::Manager));
+    let mut store = Store::default();
+    apply(&mut store, Command::RaiseLevel(Level::OWN));
+    apply(&mut store, Command::Init(Box::new(init)));
+    store
+}
+
+fn apply(store: &mut Store, command: Command) {
+    let revision = store.revision.next().unwrap();
+    store.apply(revision, &Proposal { now_ms: 0, command }).unwrap();
+}
+
+type State = (NodeId, NodeState, Silent);
+
+/// Looks twice a second, as the daemon does, while these nodes are heard; what it says of nodes.
+fn watch(
+    liveness: &mut Liveness,
+    store: &mut Store,
+    heard: &[NodeId],
+    secs: std::ops::Range<u64>,
+) -> Vec<State> {
+    let mut seen = Vec::new();
+    for half in secs.start * 2..secs.end * 2 {
+        let now = at(0) + Duration::from_millis(500 * half);
+        heard.iter().for_each(|node| liveness.heard(*node, now));
+        let reports = liveness.verdicts(store, now, 500 * half);
+        let said = reports.iter().filter_map(|r| Some((r.id, r.status.as_ref()?)));
+        seen.extend(said.map(|(node, status)| (node, status.state, status.silent)));
+        apply(store, Command::ReportNodes(reports));
+    }
+    seen
+}
+
+const READY: State = (NODE, NodeState::Ready, Silent::Nothing);
+
+#[test]
+fn a_silent_node_is_disconnected_then_down() {
+    let (mut liveness, mut store) = (Liveness::default(), store());
+    liveness.reached(NODE, at(1));
+    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 0..2), [READY]);
+    let both = |state| (NODE, state, Silent::Both);
+    assert_eq!(
+        watch(&mut liveness, &mut store, &[], 2..16),
+        [both(NodeState::Disconnected)],
+        "it was last heard at 1.5 s"
+    );
+    let status = store.nodes[&NODE].status.clone();
+    assert!((1_000..=2_000).contains(&status.since_ms.unwrap()), "{status:?}");
+    assert_eq!(watch(&mut liveness, &mut store, &[], 16..30), [both(NodeState::Down)]);
+    assert!(store.nodes[&NODE].status.lost);
+    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 30..32), [READY]);
+    let ready = NodeStatus { state: NodeState::Ready, ..NodeStatus::default() };
+    assert_eq!(store.nodes[&NODE].status, ready);
+}
+
+#[test]
+fn a_node_whose_daemon_alone_is_silent_is_not_lost() {
+    let (mut liveness, mut store) = (Liveness::default(), store());
+    watch(&mut liveness, &mut store, &[NODE], 0..2);
+    let mut said = Vec::new();
+    for second in 2..40 {
+        liveness.reached(NODE, at(second));
+        said.extend(watch(&mut liveness, &mut store, &[], second..second + 1));
+    }
+    assert_eq!(said, [(NODE, NodeState::Disconnected, Silent::Daemon)]);
+    let both = |state| (NODE, state, Silent::Both);
+    let said = watch(&mut liveness, &mut store, &[], 40..56);
+    assert_eq!(said, [both(NodeState::Disconnected), both(NodeState::Down)]);
+}
+
+#[test]
+fn a_manager_that_slept_blames_nobody() {
+    let (mut liveness, mut store) = (Liveness::default(), store());
+    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 0..2), [READY]);
+    // The process was stopped for half a minute; it looks before it hears anybody.
+    assert_eq!(watch(&mut liveness, &mut store, &[], 32..35), []);
+    // Silent all the same once it is awake: that counts.
+    let said = watch(&mut liveness, &mut store, &[], 35..37);
+    assert_eq!(said, [(NODE, NodeState::Disconnected, Silent::Both)]);
+}
+
+#[test]
+fn a_new_leader_listens_before_it_goes_on_without_anybody() {
+    let (mut liveness, store) = (Liveness::default(), store());
+    assert!(!liveness.listening(at(9)));
+    liveness.lead(&store, at(10));
+    // No place for new tasks, but its acknowledgement is waited for.
+    assert!(liveness.silent(&store, at(11)).contains(&NODE) && liveness.listening(at(11)));
+    assert!(!liveness.listening(at(12)));
+}
+
+#[test]
+fn a_node_that_left_is_not_ready_again() {
+    let (mut liveness, mut store) = (Liveness::default(), store());
+    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 0..1), [READY]);
+    let left = NodeReport { id: NODE, status: Some(NodeStatus::left()), description: None };
+    apply(&mut store, Command::ReportNodes(vec![left]));
+    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 1..20), []);
+}
+
+fn three() -> (Store, [NodeId; 3]) {
+    let mut store = store();
+    for node in OTHERS {
+        apply(&mut store, Command::AddNode(Box::new(new_node(node, Role::Worker))));
+    }
+    (store, [NODE, OTHERS[0], OTHERS[1]])
+}
+
+/// As when a firewall drops its tunnels, or its address is another one by now.
+#[test]
+fn a_node_that_most_others_miss_is_cut_off_though_it_is_heard() {
+    let mut liveness = Liveness::default();
+    let (mut store, all) = three();
+    assert_eq!(watch(&mut liveness, &mut store, &all, 0..2).len(), 3);
+    let say = |liveness: &mut Liveness| {
+        OTHERS.map(|by| liveness.misses(by, [NODE].into(), BTreeSet::new())) == [true, true]
+    };
+    assert!(say(&mut liveness) && !say(&mut liveness), "it is news once");
+    let said = |state| (NODE, state, Silent::DataPath);
+    let disconnected = [said(NodeState::Disconnected)];
+    assert_eq!(watch(&mut liveness, &mut store, &all, 2..8), disconnected);
+    let message = &store.nodes[&NODE].status.message;
+    assert!(message.contains("UDP ports 4789 and 4500 of 192.0.2.7"), "{message}");
+    let unsealed = Some("UDP port 4500 is in use".to_owned());
+    let description = NodeDescription { unsealed, ..store.nodes[&NODE].description.clone() };
+    let report = NodeReport { id: NODE, status: None, description: Some(description) };
+    apply(&mut store, Command::ReportNodes(vec![report]));
+    assert_eq!(watch(&mut liveness, &mut store, &all, 8..9), disconnected);
+    let message = &store.nodes[&NODE].status.message;
+    assert!(message.ends_with("it cannot seal packets: UDP port 4500 is in use"), "{message}");
+
+    // Another leader has yet to hear of it from those who miss it.
+    let mut liveness = Liveness::default();
+    liveness.lead(&store, at(8));
+    assert_eq!(watch(&mut liveness, &mut store, &all, 8..10), []);
+    say(&mut liveness);
+    assert_eq!(watch(&mut liveness, &mut store, &all, 10..24), []);
+    assert_eq!(watch(&mut liveness, &mut store, &all, 24..27), [said(NodeState::Down)]);
+    assert!(store.nodes[&NODE].status.lost && store.nodes[&NODE].is_cut_off());
+    for by in OTHERS {
+        liveness.misses(by, BTreeSet::new(), BTreeSet::new());
+    }
+    assert_eq!(watch(&mut liveness, &mut store, &all, 27..28), [READY]);
+}
+
+fn others(all: &[NodeId], node: NodeId) -> BTreeSet<NodeId> {
+    all.iter().copied().filter(|other| *other != node).collect()
+}
+
+/// A clear network, and a task on it.
+fn use_a_clear_network(store: &mut Store) {
+    let network = NetworkId::from_bits(5);
+    let spec = NetworkSpec {
+        name: "clear".into(),
+        labels: BTreeMap::new(),
+        subnet: None,
+        gateway: None,
+        ip_range: None,
+        aux_addresses: Default::default(),
+        mtu: None,
+        attachable: false,
+        internal: false,
+        ingress: false,
+        encrypted: false,
+        options: BTreeMap::new(),
+    };
+    apply(store, Command::CreateNetwork { id: network, spec });
+    let networks = vec![NetworkAttachment { network, aliases: Vec::new() }];
+    let (service, task) = (ServiceId::from_bits(1), TaskId::from_bits(1));
+    let spec = Box::new(ServiceSpec { networks, ..program() });
+    apply(store, Command::CreateService { id: service, spec });
+    assert!(!clear_networks_are_used(store), "no task is on it yet");
+    let made = TaskChange::Create {
+        id: task,
+        service,
+        slot: Some(1),
+        node: None,
+        desired: TaskState::Running,
+        start_at_ms: None,
+        replaces: None,
+    };
+    apply(store, Command::ChangeTasks(vec![made, TaskChange::Allocate { id: task }]));
+}
+
+/// As when a firewall drops UDP port 4789 alone.
+#[test]
+fn a_node_that_answers_sealed_alone_is_cut_off_where_clear_networks_are_used() {
+    let mut liveness = Liveness::default();
+    let (mut store, all) = three();
+    watch(&mut liveness, &mut store, &all, 0..2);
+    for by in OTHERS {
+        liveness.misses(by, BTreeSet::new(), [NODE].into());
+    }
+    assert_eq!(watch(&mut liveness, &mut store, &all, 2..8), []);
+    use_a_clear_network(&mut store);
+    let said = |state| (NODE, state, Silent::DataPath);
+    let lost = [said(NodeState::Disconnected), said(NodeState::Down)];
+    assert_eq!(watch(&mut liveness, &mut store, &all, 8..30), lost);
+    let message = &store.nodes[&NODE].status.message;
+    assert!(message.contains("UDP port 4789 of 192.0.2.7, which clear networks"), "{message}");
+
+    // Where it is so of most, that says nothing of any: but for the one that nobody reaches at all.
+    // What was moved stays so.
+    for by in all {
+        let none = if by == OTHERS[1] { others(&all, by) } else { [OTHERS[1]].into() };
+        liveness.misses(by, none, others(&all, by));
+    }
+    let said = watch(&mut liveness, &mut store, &all, 30..34);
+    let cut = (OTHERS[1], NodeState::Disconnected, Silent::DataPath);
+    assert!(!said.contains(&READY) && said.contains(&cut), "{said:?}");
+    let message = &store.nodes[&OTHERS[0]].status.message;
+    assert!(message.contains("UDP port 4789") && message.contains("nothing is moved"), "{message}");
+}
+
+/// As when most hosts drop clear packets that they send: the one that does not is well.
+#[test]
+fn who_gets_no_clear_answers_accuses_nobody() {
+    let mut liveness = Liveness::default();
+    let (mut store, all) = three();
+    use_a_clear_network(&mut store);
+    watch(&mut liveness, &mut store, &all, 0..2);
+    for by in OTHERS {
+        liveness.misses(by, BTreeSet::new(), others(&all, by));
+    }
+    assert_eq!(watch(&mut liveness, &mut store, &all, 2..30), []);
+}
+
+#[test]
+fn where_most_paths_are_dead_nothing_moves_and_it_is_said() {
+    let mut liveness = Liveness::default();
+    let (mut store, all) = three();
+    watch(&mut liveness, &mut store, &all, 0..2);
+    for by in all {
+        liveness.misses(by, others(&all, by), BTreeSet::new());
+    }
+    let said = watch(&mut liveness, &mut store, &all, 2..30);
+    let ready = all.map(|node| (node, NodeState::Ready, Silent::Nothing));
+    assert_eq!(said, ready);
+    assert!(store.nodes.values().all(|node| node.status.message.contains("nothing is moved")));
+}
+
+/// The others know of it, and probe it, before it is up.
+#[test]
+fn a_node_that_joins_is_ready_once_it_answers() {
+    let mut liveness = Liveness::default();
+    let (mut store, all) = three();
+    let new = NodeId::from_bits(5);
+    watch(&mut liveness, &mut store, &all, 0..2);
+    apply(&mut store, Command::AddNode(Box::new(new_node(new, Role::Worker))));
+    for by in all {
+        liveness.misses(by, [new].into(), BTreeSet::new());
+    }
+    assert_eq!(watch(&mut liveness, &mut store, &all, 2..7), []);
+    let four = [&all[..], &[new]].concat();
+    assert_eq!(watch(&mut liveness, &mut store, &four, 7..8), []);
+    for by in all {
+        liveness.misses(by, BTreeSet::new(), BTreeSet::new());
+    }
+    let said = watch(&mut liveness, &mut store, &four, 8..9);
+    assert_eq!(said, [(new, NodeState::Ready, Silent::Nothing)]);
+}

@@ -1,0 +1,196 @@
+//! The stages in which a member's parts come up. A new part goes into the stage that it belongs to.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use mesh_agent::AgentHandle;
+use mesh_control::model::Role;
+use mesh_dns::snapshot::Policy;
+use mesh_raft::Raft;
+use mesh_types::{NodeNumber, Revision, record::RecordSet};
+use tokio::sync::watch;
+
+use super::{
+    Tasks, answers, delayed, limits, merged, names, remove_store, sealed_facts, start_agent,
+    start_gossip, start_raft, upstreams,
+};
+use crate::{
+    dns_process::Resolver,
+    gossip::{GOSSIP_PORT, Shell},
+    identity::Identity,
+    node::{
+        Machine, containers, dataplane,
+        handler::Handler,
+        manager::Manager,
+        payloads::FromManagers,
+        persist::Settings,
+        plumbing::Plumbing,
+        probe,
+        role::{self, ManagerParts},
+        sealed::Sealed,
+        secret_driver::Drivers,
+        session::DataPaths,
+    },
+    options::Options,
+    rpc::{RpcClient, RpcServer},
+    tls::{ClientTls, ServerTls},
+};
+
+/// The first stage of a start: what talks to other daemons.
+pub(super) struct Control {
+    pub(super) client: RpcClient,
+    pub(super) handler: Arc<Handler>,
+    pub(super) server: RpcServer,
+    pub(super) gossip: Shell,
+    pub(super) parts: Option<ManagerParts>,
+}
+
+impl Control {
+    pub(super) async fn start(
+        options: &Options,
+        identity: &Identity,
+        settings: &Settings,
+        raft: Option<(Raft, RpcClient)>,
+    ) -> Result<Self> {
+        let (raft, client) = match raft {
+            Some((raft, client)) => (Some(raft), client),
+            None => (None, RpcClient::new(ClientTls::member(identity)?)),
+        };
+        let handler = Arc::new(Handler::default());
+        handler.drivers.get_or_init(|| Drivers::new(options.secret_drivers_dir.clone()));
+        let tls = ServerTls::new(identity)?;
+        let advertised = settings.address;
+        let listen = |port| {
+            RpcServer::bind(settings.listening(port), tls.clone(), Arc::clone(&handler) as _)
+        };
+        let server = listen(GOSSIP_PORT).await?;
+        let managers_server = match identity.role {
+            Role::Manager if identity.is_locked() => None,
+            Role::Manager => Some(listen(advertised.port()).await?),
+            Role::Worker => {
+                // Of a demotion that a crash cut short.
+                remove_store(options)?;
+                None
+            }
+        };
+        // Here, for a port that another program has must be found out before the kernel is touched.
+        let gossip = start_gossip(identity, settings, client.clone())?;
+        let _ = handler.gossip.set(gossip.answers());
+        let parts = match managers_server {
+            None => None,
+            Some(server) => {
+                let raft = match raft {
+                    Some(raft) => raft,
+                    None => start_raft(options, identity, advertised, &client, true).await?,
+                };
+                Some(role::lead(&handler, &client, Manager::new(raft), server))
+            }
+        };
+        Ok(Self { client, handler, server, gossip, parts })
+    }
+}
+
+/// The second stage: what carries packets.
+pub(super) struct Network {
+    pub(super) probes: probe::Handle,
+    pub(super) sealed: Arc<Sealed>,
+    pub(super) dataplane: dataplane::Handle,
+}
+
+impl Network {
+    pub(super) async fn start(
+        options: &Options,
+        node: NodeNumber,
+        Control { client, handler, gossip, .. }: &Control,
+        records: &watch::Receiver<Arc<RecordSet>>,
+        changing: &watch::Receiver<Arc<Settings>>,
+        tasks: &mut Tasks,
+    ) -> Result<Self> {
+        let settings = Arc::clone(&changing.borrow());
+        let facts = dataplane::Facts {
+            node,
+            vtep: settings.vtep,
+            vxlan_port: settings.data_path_port,
+            publishes_everywhere: settings.publishes_everywhere,
+        };
+        let probes = probe::start(
+            facts.node,
+            limits(options),
+            (facts.vtep, facts.vxlan_port),
+            records.clone(),
+            gossip.accusations(),
+        )?;
+        probes.judged().await;
+        let sealed = Sealed::start(
+            options,
+            sealed_facts(options, facts),
+            records.clone(),
+            changing.clone(),
+            client.clone(),
+            (limits(options), gossip.accusations()),
+            probes.reached.clone(),
+        )
+        .await;
+        let sealed = Arc::new(sealed);
+        let _ = handler.sealed.set((Arc::clone(&sealed), probes.reached.clone()));
+        sealed.judged().await;
+        let withdrawn = probes.withdrawn.clone();
+        let applied_from = match options.fault_apply_late {
+            0 => records.clone(),
+            late => delayed(records.clone(), Duration::from_millis(late), tasks),
+        };
+        let for_engine = sealed.for_engine();
+        let dataplane =
+            dataplane::start(options, facts, applied_from, withdrawn, for_engine).await?;
+        let _ = handler.dataplane.set(dataplane.clone());
+        Ok(Self { probes, sealed, dataplane })
+    }
+
+    /// The third stage: names, and the agent with the tasks that outlived the last daemon.
+    pub(super) async fn run_tasks(
+        &self,
+        machine: &Machine,
+        handler: &Handler,
+        records: &watch::Receiver<Arc<RecordSet>>,
+        payloads: FromManagers,
+        tasks: &mut Tasks,
+    ) -> Result<(Arc<Resolver>, AgentHandle)> {
+        let (Self { sealed, dataplane, .. }, options) = (self, &machine.options);
+        let resolver = Arc::new(Resolver::start(
+            &std::env::current_exe().context("finding meshd's own executable")?,
+            &options.state_dir.join("dns"),
+        )?);
+        let _ = handler.resolver.set(Arc::clone(&resolver));
+        let plumbing = Arc::new(Plumbing::new(
+            records.clone(),
+            dataplane.clone(),
+            Arc::clone(sealed),
+            Arc::clone(&resolver),
+            upstreams(),
+            Policy { ttl: options.dns_ttl, rate_limit: options.dns_rate_limit },
+        ));
+        let agent = start_agent(machine, Arc::clone(&plumbing), payloads).await?;
+        let found = agent.snapshot();
+        plumbing
+            .resume(found.tasks.values().filter_map(|t| Some((&t.assignment, t.netns.clone()?))));
+        let _ = handler.agent.set(agent.clone());
+        tasks.spawn(containers::watch(agent.watch(), Arc::clone(&machine.events)));
+        tasks.spawn(names(records.clone(), plumbing));
+        Ok((resolver, agent))
+    }
+
+    /// What the node tells managers: the revision that it has applied, and whom it reaches.
+    pub(super) fn reports(
+        &self,
+        tasks: &mut Tasks,
+    ) -> (watch::Receiver<Revision>, watch::Receiver<DataPaths>) {
+        let Self { probes, sealed, dataplane } = self;
+        // A node has applied what both its kernel and what seals know; a peer is reached by either
+        // way.
+        let applied = merged(dataplane.applied(), sealed.installed(), tasks, |a, b| *a.min(b));
+        let clear = merged(probes.withdrawn.clone(), probes.reached.clone(), tasks, answers);
+        let inside = merged(sealed.silent(), sealed.reached(), tasks, answers);
+        let paths = merged(clear, inside, tasks, DataPaths::of);
+        (applied, paths)
+    }
+}

@@ -1,0 +1,143 @@
+//! Secrets and configs between managers and nodes: apart from the tasks' assignments, which are
+//! kept on disk, and only to a node that is to run a task with them.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use mesh_agent::{PayloadError, PayloadSource};
+use mesh_control::store::Store;
+use mesh_types::{
+    NodeId, PayloadId, TaskId,
+    payload::{PayloadContent, PayloadKind, Sensitive},
+    task::TaskState,
+};
+use tokio::sync::{Mutex, watch};
+
+use super::{
+    handler::unavailable, persist::Settings, secret_driver::Question, session::candidates,
+};
+use crate::{
+    rpc::{
+        CallError, Route, RpcClient, RpcError, RpcErrorKind,
+        messages::{PayloadPart, PayloadsRequest, PayloadsResponse},
+    },
+    tls::Expect,
+};
+
+/// A manager that takes longer for one part is passed over.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The most that one part has, in bytes. A link of 200 kbit/s carries it within [`PATIENCE`].
+const PART_MAX: usize = 100 << 10;
+
+/// Where a payload is.
+pub(super) enum Found {
+    /// The store has the answer.
+    Stored(PayloadsResponse),
+    /// A driver has it.
+    External(Question),
+}
+
+/// What a manager gives to a node for one of its tasks.
+pub(super) fn part(
+    store: &Store,
+    node: NodeId,
+    request: PayloadsRequest,
+) -> Result<Found, RpcError> {
+    let PayloadsRequest { task, payload, from } = request;
+    let its = store.tasks.get(&task).filter(|task| task.node == Some(node));
+    // This manager may be behind the one that told the node.
+    let its = its.filter(|task| task.desired <= TaskState::Running);
+    let its = its.ok_or_else(|| {
+        unavailable(format!("task {task} is to run on another node, or none, by what it knows"))
+    })?;
+    let invalid = |why: String| RpcError::new(RpcErrorKind::Invalid, why);
+    let wanted = its.spec.container.payloads.iter().find(|wanted| wanted.id == payload);
+    let wanted =
+        wanted.ok_or_else(|| invalid(format!("task {task} does not refer to {payload}")))?;
+    // It was there before the task was.
+    let Some(found) = store.payloads.get(&payload) else {
+        return Ok(Found::Stored(PayloadsResponse::Removed));
+    };
+    if let Some(driver) = &found.spec.driver {
+        let service = store.services.get(&its.service).filter(|_| !its.status.state.is_final());
+        let service = service.ok_or_else(|| invalid(format!("task {task} has ended")))?;
+        return Ok(Found::External(Question::new(driver, found, service, its, node)));
+    }
+    let rest = found.spec.data.bytes().get(from..);
+    let rest = rest.ok_or_else(|| invalid(format!("{payload} has no byte {from}")))?;
+    let data = &rest[..rest.len().min(PART_MAX)];
+    if wanted.kind == PayloadKind::Secret && from == 0 {
+        let (service, payload) = (its.service, &wanted.name);
+        tracing::info!(%task, %node, %service, payload, "gave a task a secret");
+    }
+    let (left, template) = (rest.len() - data.len(), found.spec.template);
+    let part = PayloadPart { data: data.to_vec().into(), left, template };
+    Ok(Found::Stored(PayloadsResponse::Part(part)))
+}
+
+/// Asks the managers.
+#[derive(Debug)]
+pub(super) struct FromManagers {
+    /// This node.
+    pub(super) node: NodeId,
+    /// Calls them.
+    pub(super) client: RpcClient,
+    /// Has their addresses.
+    pub(super) settings: watch::Receiver<Arc<Settings>>,
+    /// One after the other: side by side, all could be too slow on a slow link. Holds the manager
+    /// that answered last: others may be dead, which takes a while to find out.
+    pub(super) turn: Mutex<Option<SocketAddr>>,
+}
+
+impl FromManagers {
+    /// Adds the parts that are missing; `None` if it was removed. Else whether it is a template.
+    /// The inner error is the leader's word on a driver: no other manager has a better one.
+    async fn complete(
+        &self,
+        manager: SocketAddr,
+        (task, payload): (TaskId, PayloadId),
+        parts: &mut Vec<Sensitive>,
+    ) -> Result<Result<Option<bool>, PayloadError>, CallError> {
+        loop {
+            let from = parts.iter().map(|part| part.bytes().len()).sum();
+            let (route, request) = (Route::Payloads, PayloadsRequest { task, payload, from });
+            let asked = self.client.call(manager, Expect::Manager, route, &request, PATIENCE);
+            let PayloadPart { data, left, template } = match asked.await? {
+                PayloadsResponse::Part(part) => part,
+                PayloadsResponse::Removed => return Ok(Ok(None)),
+                PayloadsResponse::Pending(why) => return Ok(Err(PayloadError::NotYet(why))),
+                PayloadsResponse::Failed(why) => return Ok(Err(PayloadError::Failed(why))),
+            };
+            parts.push(data);
+            if left == 0 {
+                return Ok(Ok(Some(template)));
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl PayloadSource for FromManagers {
+    async fn payload(
+        &self,
+        task: TaskId,
+        id: PayloadId,
+    ) -> Result<Option<PayloadContent>, PayloadError> {
+        let mut answers = self.turn.lock().await;
+        let (mut why, mut parts) = ("this node knows no manager".to_owned(), Vec::new());
+        let mut managers = candidates(&self.settings.borrow().managers, self.node);
+        managers.sort_by_key(|manager| Some(*manager) != *answers);
+        for manager in managers {
+            match self.complete(manager, (task, id), &mut parts).await {
+                Ok(template) => {
+                    *answers = Some(manager);
+                    let whole = || parts.iter().map(Sensitive::bytes).collect::<Vec<_>>().concat();
+                    let content = |template| PayloadContent { id, data: whole().into(), template };
+                    return Ok(template?.map(content));
+                }
+                Err(error) => why = error.to_string(),
+            }
+        }
+        Err(PayloadError::NotYet(why))
+    }
+}

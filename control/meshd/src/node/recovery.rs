@@ -1,0 +1,406 @@
+//! Makes this node the only manager of an existing cluster: `swarm init --force-new-cluster` from
+//! its own log, `swarm restore` from a backup.
+//!
+//! The new store and settings are staged beside the old ones, under a new voter number. Saving the
+//! identity with that number commits them. After a crash before that the node is what it was; after
+//! a later one the next start finishes the work.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::Context;
+use http::StatusCode;
+use mesh_control::{
+    command::{Command, Proposal},
+    level::Level,
+    model::{Availability, Cluster, NodeSpec, Role},
+    store::{Marks, Store, Survivor},
+};
+use mesh_server::{
+    ApiError,
+    node_api::{Addresses, InitRequest, RestoreRequest},
+};
+use mesh_types::{NodeId, NodeNumber, Vni};
+use tokio::{task::block_in_place, time::timeout};
+use zeroize::Zeroizing;
+
+use super::{
+    Machine, Node, State,
+    bootstrap::{self, Reached, internal},
+    clock,
+    member::{self, MANAGER_PORT, Member},
+    persist::{self, Settings},
+    redirect, resume, signer,
+};
+use crate::{
+    backup::{Backup, BadBackup},
+    identity::{self, Identity},
+    options::Options,
+    pki,
+    rpc::{
+        CallError, RpcClient, RpcErrorKind,
+        messages::{ManagerAddress, RecoveryRequest},
+    },
+    tls::ClientTls,
+};
+
+/// How long the only voter may take to elect itself, and its session to turn to it.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Between looks at a cluster whose manager may have died a moment ago.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// What the node is to be after the recovery.
+#[derive(Clone, Copy)]
+struct Plan<'a> {
+    /// What it was, unless it comes from a backup.
+    old: Option<&'a Identity>,
+    survivor: Survivor,
+    listen: Option<IpAddr>,
+    publishes_everywhere: bool,
+    /// Clients send `Active` when the user says nothing, so that changes nothing.
+    availability: Availability,
+    autolock: bool,
+}
+
+impl<'a> Plan<'a> {
+    /// With the addresses that the node has on disk.
+    fn kept(old: &'a Identity, settings: &Settings, request: &InitRequest) -> Self {
+        Self {
+            old: Some(old),
+            survivor: Survivor { id: old.node, address: settings.address, vtep: settings.vtep },
+            listen: settings.listen,
+            publishes_everywhere: settings.publishes_everywhere,
+            availability: request.availability,
+            autolock: request.autolock,
+        }
+    }
+
+    /// With the addresses that the operator gave, else the former ones if this machine has them.
+    fn placed(self, options: &Options, given: &Addresses) -> Result<Self, ApiError> {
+        let Reached { listen, advertise, vtep } = Reached::new(options, given)?;
+        let (own, old) = (bootstrap::host_addresses()?, self.survivor);
+        let here = |ip: IpAddr| own.iter().any(|(_, own)| *own == ip).then_some(ip);
+        let ip = advertise.or(here(old.address.ip())).map_or_else(bootstrap::only_address, Ok)?;
+        let apart = here(old.vtep).filter(|vtep| *vtep != old.address.ip());
+        let vtep = vtep.or(apart).unwrap_or(ip);
+        bootstrap::one_family("data path", vtep, ip)?;
+        // Clients send the usual port when the user says nothing.
+        let port = if given.port == MANAGER_PORT { old.address.port() } else { given.port };
+        let follows = |listen| here(listen).filter(|_| ip == old.address.ip()).unwrap_or(ip);
+        let survivor = Survivor { address: SocketAddr::new(ip, port), vtep, ..old };
+        Ok(Self { survivor, listen: listen.or(self.listen.map(follows)), ..self })
+    }
+
+    /// A certificate and its key. A backup has none, and that of a copy may have expired. An
+    /// external CA may be gone, and cannot be changed without a quorum: so it is not relied on.
+    async fn certificate(
+        self,
+        mut cluster: Cluster,
+    ) -> anyhow::Result<(String, Zeroizing<String>)> {
+        if !signer::signing_root(&cluster).key_pem.is_empty() {
+            cluster.spec.external_cas.clear();
+        } else if let Some(old) = self.old.filter(|old| !old.expired(SystemTime::now())) {
+            return Ok((old.cert_pem.clone(), old.key_pem.clone()));
+        }
+        let key_pem = pki::generate_key()?;
+        let (public, csr) = (pki::public_key(&key_pem)?, pki::request(&key_pem)?);
+        let node = (self.survivor.id, Role::Manager);
+        Ok((signer::sign(&cluster, node, (&public, Some(&csr)), None).await?, key_pem))
+    }
+
+    /// All that the node keeps afterwards. Nothing is written yet.
+    async fn prepare(self, mut store: Store, seen: Marks) -> Result<Prepared, ApiError> {
+        let (Survivor { id, address, vtep }, now_ms) = (self.survivor, clock::wall_ms());
+        let seen = scattered(&store, seen);
+        store.recover(self.survivor, seen, now_ms)?;
+        let (Some(cluster), Some(node)) = (store.cluster.clone(), store.nodes.get(&id).cloned())
+        else {
+            return Err(ApiError::internal("the recovered store lacks its manager"));
+        };
+        let mut apply = |command| store.apply(store.revision, &Proposal { now_ms, command });
+        if self.availability != Availability::Active {
+            let spec = NodeSpec { availability: self.availability, ..node.spec.clone() };
+            apply(Command::UpdateNode { id, version: node.meta.version, spec })?;
+        }
+        // A new key would seal the last copy of the state before anybody has seen that key.
+        if self.autolock && cluster.unlock_key.is_none() {
+            return Err(ApiError::bad_request(
+                "--force-new-cluster does not turn autolock on: use `swarm update --autolock` \
+                 afterwards",
+            ));
+        }
+        let (cert_pem, key_pem) = self.certificate(cluster.clone()).await.map_err(internal)?;
+        let identity = Identity {
+            node: id,
+            number: node.number,
+            voter: node.voter(),
+            cluster: cluster.id,
+            role: Role::Manager,
+            ca_pem: cluster.roots().concat(),
+            cert_pem,
+            key_pem,
+            data_key: identity::fresh_data_key().map_err(internal)?,
+            lock: cluster.unlock_key.into(),
+        };
+        let settings = Settings {
+            level: Level::OWN,
+            address,
+            listen: self.listen,
+            vtep,
+            data_path_port: cluster.spec.data_path_port,
+            encryption: cluster.spec.encryption,
+            publishes_everywhere: self.publishes_everywhere,
+            gossip: cluster.gossip_keys(),
+            roots: cluster.roots().into_iter().map(str::to_owned).collect(),
+            managers: vec![ManagerAddress { node: id, number: node.voter(), address }],
+        };
+        Ok(Prepared { store, identity, settings })
+    }
+
+    /// Checks the plan, and asks the nodes of a store how far they are.
+    async fn survey(self, store: &Store) -> Result<Survey, ApiError> {
+        let trial = self.prepare(store.clone(), Marks::default()).await?;
+        let client = RpcClient::new(ClientTls::member(&trial.identity).map_err(internal)?);
+        let nodes = store.nodes.values().filter(|node| !node.status.has_left());
+        let nodes = nodes.map(redirect::target).collect();
+        let mut survey = Survey::default();
+        let (mut accepted, mut denied) = (false, None);
+        // Older versions deny the call because they do not know it.
+        let knows_call =
+            |id| store.nodes.get(&id).is_some_and(|node| node.description.level > Level::FIRST);
+        for (node, answer) in redirect::call_all(&client, nodes, &RecoveryRequest::default()).await
+        {
+            match answer {
+                Ok(answer) => {
+                    // Former managers may be as far behind as this one.
+                    accepted |= !store.may_be_manager(node);
+                    survey.seen = survey.seen.merge(answer.seen);
+                    survey.managed = survey.managed.or(answer.managed_by.map(|by| (node, by)));
+                }
+                Err(CallError::Refused(error))
+                    if error.kind == RpcErrorKind::Denied && knows_call(node) =>
+                {
+                    denied = Some(node)
+                }
+                Err(CallError::Refused(error)) => tracing::warn!(
+                    %node,
+                    %error,
+                    "this node follows the recovery only at the address of a manager that it knows"
+                ),
+                Err(error) => tracing::info!(%node, %error, "a node is away during the recovery"),
+            }
+        }
+        if let Some(node) = denied.filter(|_| !accepted) {
+            return Err(ApiError::conflict(format!(
+                "node {} no longer knows {} as a manager, so the cluster has moved on. Use the \
+                 state of one of its last managers, or stop meshd on all other nodes first",
+                store.node_name(node),
+                store.node_name(self.survivor.id)
+            )));
+        }
+        Ok(survey)
+    }
+
+    /// Prepares from a copy, which must not take the nodes away from managers that work.
+    async fn prepare_copy(self, store: Store, own: Marks) -> Result<Prepared, ApiError> {
+        let began = Instant::now();
+        loop {
+            let last = began.elapsed() > redirect::MANAGED;
+            match self.survey(&store).await? {
+                Survey { seen, managed: None } => {
+                    return self.prepare(store, seen.merge(own)).await;
+                }
+                Survey { managed: Some((node, manager)), .. } if last => {
+                    return Err(ApiError::conflict(format!(
+                        "the cluster is running, or was restored already: node {} follows the \
+                         manager at {manager}. Join this node to it, or stop its managers first",
+                        store.node_name(node)
+                    )));
+                }
+                Survey { .. } => tokio::time::sleep(AGAIN).await,
+            }
+        }
+    }
+}
+
+/// Node numbers and VNIs are too few to follow the clock. A random gap makes it unlikely that two
+/// restores of one backup lease the same ones while the nodes are away.
+fn scattered(store: &Store, seen: Marks) -> Marks {
+    let Some(cluster) = &store.cluster else { return seen };
+    let gap = rand::random_range(0..1_u64 << 14);
+    let node = NodeNumber::new(cluster.next_node.get() + gap).ok();
+    let vni = Vni::new(u64::from(cluster.next_vni.get()) + gap).ok();
+    seen.merge(Marks { node, vni, ..Marks::default() })
+}
+
+/// What the nodes answered.
+#[derive(Default)]
+struct Survey {
+    seen: Marks,
+    /// A node whose manager has a quorum, and that manager.
+    managed: Option<(NodeId, SocketAddr)>,
+}
+
+struct Prepared {
+    store: Store,
+    identity: Identity,
+    settings: Settings,
+}
+
+impl Prepared {
+    /// Writes it. After an error the node is what it was.
+    fn commit(self, options: &Options) -> Result<(Identity, Settings), ApiError> {
+        let (Self { store, identity, settings }, dir) = (self, &options.state_dir);
+        let write = || {
+            mesh_raft::stage(&member::raft_config(options, &identity, settings.address), store)?;
+            persist::stage_settings(dir, &settings)?;
+            // A save may also fail after its rename. The disk says which identity holds.
+            identity.save(dir).or_else(|error| match Identity::load(dir) {
+                Ok(Some(kept)) if kept.voter == identity.voter => Ok(()),
+                _ => Err(anyhow::Error::from(error)),
+            })
+        };
+        block_in_place(write).context("the cluster was not recovered").map_err(internal)?;
+        let (cluster, address) = (identity.cluster, settings.address);
+        tracing::warn!(%cluster, %address, "recovered the cluster as its only manager");
+        Ok((identity, settings))
+    }
+}
+
+async fn salvage(
+    options: &Options,
+    identity: &Identity,
+    plan: Plan<'_>,
+) -> Result<Store, ApiError> {
+    let config = member::raft_config(options, identity, plan.survivor.address);
+    mesh_raft::salvage(&config).await.context("reading this manager's log").map_err(internal)
+}
+
+/// `swarm restore`, on a node that is in no cluster.
+pub(super) async fn restore(
+    machine: &Machine,
+    request: RestoreRequest,
+) -> Result<Arc<Member>, ApiError> {
+    let options = &machine.options;
+    let backup = block_in_place(|| Backup::decode(request.backup.bytes(), request.unlock_key));
+    let Backup { node: id, publishes_everywhere, store } = backup.map_err(|bad| match bad {
+        BadBackup::Key => ApiError::new(StatusCode::UNAUTHORIZED, bad.to_string()),
+        _ => ApiError::bad_request(bad.to_string()),
+    })?;
+    let damaged = || ApiError::bad_request(BadBackup::Damaged.to_string());
+    let node = store.nodes.get(&id).ok_or_else(damaged)?;
+    let plan = Plan {
+        old: None,
+        survivor: Survivor { id, address: node.address, vtep: node.vtep },
+        listen: None,
+        publishes_everywhere,
+        availability: request.availability,
+        autolock: false,
+    };
+    bootstrap::preflight(options)?;
+    let prepared =
+        plan.placed(options, &request.addresses)?.prepare_copy(store, Marks::default()).await?;
+    member::forget(options).map_err(internal)?;
+    // Without an identity there are no settings to keep.
+    persist::save_settings(&options.state_dir, &prepared.settings).map_err(internal)?;
+    let (identity, settings) = prepared.commit(options)?;
+    settle(options, &identity);
+    let member = bootstrap::begin(machine, identity, settings, None).await?;
+    member.await_quorum(PATIENCE).await;
+    Ok(member)
+}
+
+/// Puts the staged settings in place. The next start does it if this fails.
+fn settle(options: &Options, identity: &Identity) {
+    if let Err(error) = persist::settle(&options.state_dir, identity.voter) {
+        tracing::warn!(error = mesh_types::whole(&error), "the new settings stay staged");
+    }
+}
+
+impl Node {
+    /// `swarm init --force-new-cluster`, on a node that is in a cluster.
+    pub(super) async fn force_new(&self, request: InitRequest) -> Result<NodeId, ApiError> {
+        let _changing = self.changing.lock().await;
+        if self.is_locked() {
+            return Err(ApiError::locked());
+        }
+        match self.state() {
+            State::Active(member) => member.force_new(&request).await?,
+            State::Error(_) => self.force_new_from_disk(&request).await?,
+            State::Inactive | State::Pending => return Err(ApiError::not_part_of_swarm()),
+        }
+        let member = self.member()?;
+        member.await_quorum(PATIENCE).await;
+        Ok(member.identity().node)
+    }
+
+    /// For a manager that could not start: mostly a state directory from another machine.
+    async fn force_new_from_disk(&self, request: &InitRequest) -> Result<(), ApiError> {
+        let (machine, options) = (&self.machine, &self.machine.options);
+        let old = machine.load_identity().map_err(internal)?;
+        if old.role != Role::Manager {
+            return Err(ApiError::worker());
+        }
+        let settings = persist::settings(&options.state_dir).map_err(internal)?;
+        let plan = Plan::kept(&old, &settings, request).placed(options, &request.addresses)?;
+        bootstrap::preflight(options)?;
+        let store = salvage(options, &old, plan).await?;
+        let (identity, _) = plan.prepare_copy(store, Marks::default()).await?.commit(options)?;
+        machine.set_lock(identity.lock);
+        self.set_state(resume::attempt(machine, Duration::ZERO).await);
+        Ok(())
+    }
+}
+
+impl Member {
+    /// Replaces the store of a running manager. Its tasks and data plane do not notice.
+    async fn force_new(&self, request: &InitRequest) -> Result<(), ApiError> {
+        let _role = self.leaving.lock().await;
+        let (Some(manager), Some(uplink)) = (self.manager(), self.handler.uplink.get()) else {
+            return Err(ApiError::worker());
+        };
+        let (options, old) = (&self.options, self.identity());
+        let plan = Plan::kept(&old, &self.settings.borrow(), request);
+        if plan.placed(options, &request.addresses)?.survivor != plan.survivor {
+            let Survivor { address, vtep, .. } = plan.survivor;
+            return Err(ApiError::bad_request(format!(
+                "a running manager keeps its addresses: give --advertise-addr {} and \
+                 --data-path-addr {vtep}, and no other port than {}",
+                address.ip(),
+                address.port()
+            )));
+        }
+        // Only a quorum with others proves that this state is the cluster's latest.
+        let leadership = manager.raft.leadership().borrow().clone();
+        let current = leadership.has_quorum && leadership.voters.len() > 1;
+        manager.close();
+        manager.raft.shutdown().await;
+        let replace = async {
+            let store = salvage(options, &old, plan).await?;
+            let prepared = if current {
+                let seen = plan.survey(&store).await?.seen.merge(uplink.seen());
+                plan.prepare(store, seen).await?
+            } else {
+                plan.prepare_copy(store, uplink.seen()).await?
+            };
+            let revision = prepared.store.revision;
+            let (identity, Settings { managers, .. }) = prepared.commit(options)?;
+            // Before the role is looked at again: a former manager would demote this one.
+            uplink.redirect.send_replace(RecoveryRequest { revision, managers: managers.clone() });
+            let mut settings = self.settings.clone();
+            let _ = timeout(PATIENCE, settings.wait_for(|now| now.managers == managers)).await;
+            settle(options, &identity);
+            self.use_identity(identity).map_err(internal)
+        };
+        let replaced = replace.await;
+        // The old store after a failure, else the new one.
+        let started = self.reopen_store().await;
+        replaced?;
+        started
+            .context("the cluster is recovered, but its store does not start yet")
+            .map_err(internal)
+    }
+}

@@ -1,0 +1,132 @@
+//! Leads nodes to the managers of a recovered cluster.
+//!
+//! Nodes call managers, not the other way round. That fails after a recovery in two cases: the
+//! manager has another address now, or former managers come back and form a quorum among
+//! themselves. So the managers of a recovered cluster keep calling the nodes that they do not hear.
+//! A node believes only a caller that its own records name as a manager.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt as _, stream};
+use mesh_control::{model::Node, pace::HEARTBEAT, store::Marks};
+use mesh_types::{NodeId, Revision, record::RecordSet};
+use tokio::sync::watch;
+
+use super::{clock, handler, manager::Manager, persist::Settings};
+use crate::{
+    gossip::GOSSIP_PORT,
+    rpc::{
+        CallError, Route, RpcClient,
+        messages::{RecoveryRequest, RecoveryResponse},
+    },
+    tls::Expect,
+};
+
+/// How long a node may take to answer, and the pause between rounds.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Calls at a time.
+const CALLS: usize = 128;
+/// So long after a recovery, the store may still call nodes ready that were not heard since.
+const FRESH_MS: u64 = 5000;
+/// A manager that was silent for this long does not count as working.
+pub(super) const MANAGED: Duration = HEARTBEAT.saturating_mul(2);
+
+/// What a node's session shares with those who ask about it.
+pub(super) struct Uplink {
+    pub(super) heard: watch::Receiver<Revision>,
+    pub(super) records: watch::Receiver<Arc<RecordSet>>,
+    pub(super) settings: watch::Receiver<Arc<Settings>>,
+    /// The last update from a manager with a quorum.
+    pub(super) decided: Mutex<Option<(SocketAddr, Instant)>>,
+    /// The latest recovery. The session turns to its managers.
+    pub(super) redirect: watch::Sender<RecoveryRequest>,
+}
+
+impl Uplink {
+    /// A manager with a quorum has just spoken; `None`: the node has no such manager.
+    pub(super) fn managed_by(&self, manager: Option<SocketAddr>) {
+        let now = manager.map(|manager| (manager, Instant::now()));
+        *self.decided.lock().unwrap_or_else(PoisonError::into_inner) = now;
+    }
+
+    /// The highest revision and ids that this node has seen.
+    pub(super) fn seen(&self) -> Marks {
+        let revision = *self.heard.borrow();
+        let node = self.settings.borrow().managers.iter().map(|manager| manager.number).max();
+        Marks::of(&self.records.borrow()).merge(Marks { revision, node, ..Marks::default() })
+    }
+
+    pub(super) fn answer(&self, request: RecoveryRequest) -> RecoveryResponse {
+        let seen = self.seen();
+        let news = request.revision > seen.revision
+            && request.revision >= self.redirect.borrow().revision
+            && !request.managers.is_empty()
+            && request.managers != self.settings.borrow().managers;
+        if news {
+            self.redirect.send_replace(request);
+        }
+        let decided = *self.decided.lock().unwrap_or_else(PoisonError::into_inner);
+        let managed_by = decided.filter(|(_, at)| at.elapsed() < MANAGED).map(|(by, _)| by);
+        RecoveryResponse { seen, managed_by }
+    }
+}
+
+/// A node, and where it answers calls.
+pub(super) fn target(node: &Node) -> (NodeId, SocketAddr) {
+    (node.id, SocketAddr::new(node.address.ip(), GOSSIP_PORT))
+}
+
+/// Makes one call to each of these nodes.
+pub(super) async fn call_all(
+    client: &RpcClient,
+    nodes: Vec<(NodeId, SocketAddr)>,
+    request: &RecoveryRequest,
+) -> Vec<(NodeId, Result<RecoveryResponse, CallError>)> {
+    let call = |(node, address)| async move {
+        let answer =
+            client.call(address, Expect::Node(node), Route::Recovery, request, PATIENCE).await;
+        // Else a connection to every node would stay.
+        client.forget(address);
+        (node, answer)
+    };
+    stream::iter(nodes).map(call).buffer_unordered(CALLS).collect().await
+}
+
+/// Tells the nodes that may have missed the last recovery. Every manager does, since such a node
+/// knows only some of them. Returns if the cluster was never recovered: a recovery starts a new
+/// [`Manager`].
+pub(super) async fn announce(manager: &Manager, client: &RpcClient) {
+    let mut refused = BTreeSet::new();
+    loop {
+        match manager.raft.read(|store| Some(store.cluster.as_ref()?.recovered)) {
+            // The store has not arrived yet.
+            None => {}
+            Some(None) => return,
+            Some(Some(recovered)) => {
+                let fresh = clock::wall_ms().abs_diff(recovered.at_ms) < FRESH_MS;
+                let missed = |node: &&Node| {
+                    let waits = fresh || node.is_down();
+                    waits && !node.status.has_left()
+                };
+                let nodes = manager
+                    .raft
+                    .read(|store| store.nodes.values().filter(missed).map(target).collect());
+                let managers = handler::addresses(manager);
+                let request = RecoveryRequest { revision: recovered.revision, managers };
+                for (node, answer) in call_all(client, nodes, &request).await {
+                    if let Err(CallError::Refused(error)) = answer
+                        && refused.insert(node)
+                    {
+                        tracing::warn!(%node, %error, "a node refuses the recovery");
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(PATIENCE).await;
+    }
+}

@@ -1,0 +1,121 @@
+//! Secrets of external stores. The leader runs a program for them, and no value enters the store.
+//!
+//! A program may take longer than a call between nodes does. So it runs apart from the call, and
+//! the node asks again until the answer is there.
+
+mod program;
+mod protocol;
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use mesh_types::{TaskId, payload::Sensitive};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::{Instant, sleep, timeout},
+};
+
+pub(super) use self::protocol::Question;
+use self::protocol::{Answer, Scope};
+use crate::rpc::messages::{PayloadPart, PayloadsResponse};
+
+/// A program that takes longer is killed.
+const RUN_MAX: Duration = Duration::from_secs(30);
+/// The same with the wait for its turn: tasks behind a driver that hangs fail together.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+/// Programs that run at a time.
+const RUNS_MAX: usize = 16;
+/// The first call for a task waits this long. The node's other tasks wait behind it.
+const WAIT: Duration = Duration::from_millis(500);
+/// How long an answer is kept for its task, and may be given to others of its scope.
+const KEEP: Duration = Duration::from_secs(60);
+/// Answers that are awaited or kept.
+const ANSWERS_MAX: usize = 4096;
+
+type Outcome = watch::Receiver<Option<Result<Sensitive, String>>>;
+/// The value that tasks of a scope may share, and when it came. It is locked while their program
+/// runs: only the answer tells whether the next task needs a run of its own.
+type Shared = Arc<tokio::sync::Mutex<Option<(Sensitive, Instant)>>>;
+type Answers = BTreeMap<(Scope, TaskId), (Outcome, Shared)>;
+
+/// See the module.
+pub(super) struct Drivers {
+    dir: PathBuf,
+    runs: Semaphore,
+    answers: Mutex<Answers>,
+}
+
+impl Drivers {
+    /// For the programs of a directory.
+    pub(super) fn new(dir: PathBuf) -> Arc<Self> {
+        Arc::new(Self { dir, runs: Semaphore::new(RUNS_MAX), answers: Mutex::default() })
+    }
+
+    fn answers(&self) -> MutexGuard<'_, Answers> {
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A value goes in one part, since another leader would get another value.
+    pub(super) async fn ask(self: &Arc<Self>, question: Question) -> PayloadsResponse {
+        let Some((mut outcome, wait)) = self.begin(&question) else {
+            return PayloadsResponse::Pending("too many tasks ask secret drivers".to_owned());
+        };
+        let _ = timeout(wait, outcome.changed()).await;
+        let outcome = outcome.borrow().clone();
+        let Question { driver, name: payload, task, template, scope, .. } = question;
+        let Scope { node, service, .. } = scope;
+        match outcome {
+            None => PayloadsResponse::Pending(format!("driver {driver} has not answered yet")),
+            Some(Err(why)) => PayloadsResponse::Failed(format!("driver {driver}: {why}")),
+            Some(Ok(data)) => {
+                tracing::info!(%task, %node, %service, payload, "gave a task a secret");
+                PayloadsResponse::Part(PayloadPart { data, left: 0, template })
+            }
+        }
+    }
+
+    /// Where a task's answer is or will be, and how long to wait for it. `None`: there is no room.
+    fn begin(self: &Arc<Self>, question: &Question) -> Option<(Outcome, Duration)> {
+        let (mut answers, key) = (self.answers(), (question.scope, question.task));
+        if let Some((outcome, _)) = answers.get(&key) {
+            return Some((outcome.clone(), Duration::ZERO));
+        }
+        if answers.len() >= ANSWERS_MAX {
+            return None;
+        }
+        let sibling = answers.range((question.scope, TaskId::from_bits(0))..).next();
+        let sibling = sibling.filter(|((scope, _), _)| *scope == question.scope);
+        let shared = sibling.map(|(_, (_, shared))| Arc::clone(shared)).unwrap_or_default();
+        let (sender, outcome) = watch::channel(None);
+        answers.insert(key, (outcome.clone(), Arc::clone(&shared)));
+        let (drivers, question) = (Arc::clone(self), question.clone());
+        tokio::spawn(async move {
+            let value = timeout(ANSWER_MAX, drivers.value(&question, &shared)).await;
+            let late = |_| Err("earlier runs of drivers took too long".to_owned());
+            sender.send_replace(Some(value.unwrap_or_else(late)));
+            sleep(KEEP).await;
+            drivers.answers().remove(&key);
+        });
+        Some((outcome, WAIT))
+    }
+
+    async fn value(&self, question: &Question, shared: &Shared) -> Result<Sensitive, String> {
+        let mut shared = shared.lock().await;
+        if let Some((value, _)) = shared.as_ref().filter(|(_, at)| at.elapsed() < KEEP) {
+            return Ok(value.clone());
+        }
+        let _run = self.runs.acquire().await;
+        let path = self.dir.join(&question.driver);
+        let (status, output) = program::run(&path, question.json.as_bytes(), RUN_MAX).await?;
+        let Answer { value, reuse } = Answer::read(status, &output)?;
+        *shared = reuse.then(|| (value.clone(), Instant::now()));
+        Ok(value)
+    }
+}
+
+#[cfg(test)]
+mod tests;

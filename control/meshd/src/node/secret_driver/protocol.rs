@@ -1,0 +1,125 @@
+//! The JSON of Docker's secret plugins (`SecretProvider.GetSecret`).
+
+use std::process::ExitStatus;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use mesh_control::model::{Payload, Service, Task};
+use mesh_types::{
+    NodeId, PayloadId, Protocol, Revision, ServiceId, TaskId,
+    payload::{PayloadKind, Sensitive},
+    spec::{EndpointMode, PortSpec},
+};
+use serde::Deserialize;
+use serde_json::json;
+use zeroize::Zeroizing;
+
+/// The most characters of a driver's error that become the task's.
+const ERROR_MAX: usize = 512;
+
+/// Tasks that may share a value. A driver may decide by the service and the node, and an update
+/// that replaces tasks asks it anew.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Scope {
+    pub(super) secret: PayloadId,
+    pub(super) service: ServiceId,
+    pub(super) spec_version: Revision,
+    pub(super) node: NodeId,
+}
+
+/// What a driver is asked for one task.
+#[derive(Debug, Clone)]
+pub(in crate::node) struct Question {
+    pub(super) driver: String,
+    /// The secret's.
+    pub(super) name: String,
+    pub(super) template: bool,
+    pub(super) scope: Scope,
+    pub(super) task: TaskId,
+    pub(super) json: String,
+}
+
+impl Question {
+    pub(in crate::node) fn new(
+        driver: &str,
+        secret: &Payload,
+        service: &Service,
+        task: &Task,
+        node: NodeId,
+    ) -> Self {
+        // Swarm's numbers: tcp, vip and ingress are 0; udp, dnsrr and host 1.
+        let port = |port: &PortSpec, mode: u8| {
+            json!({
+                "Protocol": u8::from(port.protocol == Protocol::Udp),
+                "TargetPort": port.target,
+                "PublishedPort": port.published,
+                "PublishMode": mode,
+            })
+        };
+        let on_mesh = service.spec.ports.iter().map(|spec| port(spec, 0));
+        let ports = on_mesh.chain(task.spec.host_ports.iter().map(|spec| port(spec, 1)));
+        let json = json!({
+            "SecretName": secret.spec.name,
+            "SecretLabels": secret.spec.labels,
+            "ServiceID": service.id.to_string(),
+            "ServiceName": service.spec.name,
+            "ServiceLabels": service.spec.labels,
+            "ServiceHostname": task.spec.hostname.as_deref().unwrap_or_default(),
+            "ServiceEndpointSpec": {
+                "Mode": u8::from(service.spec.endpoint_mode == EndpointMode::Dnsrr),
+                "Ports": ports.collect::<Vec<_>>(),
+            },
+            "TaskID": task.id.to_string(),
+            "TaskName": task.name(),
+            "TaskImage": task.spec.image,
+            "NodeID": node.to_string(),
+        });
+        Self {
+            driver: driver.to_owned(),
+            name: secret.spec.name.clone(),
+            template: secret.spec.template,
+            scope: Scope {
+                secret: secret.id,
+                service: service.id,
+                spec_version: task.spec_version,
+                node,
+            },
+            task: task.id,
+            json: format!("{json}\n"),
+        }
+    }
+}
+
+/// What a driver gave.
+pub(super) struct Answer {
+    pub(super) value: Sensitive,
+    pub(super) reuse: bool,
+}
+
+impl Answer {
+    /// No error quotes the output but for `Err`: all who see the task can read it.
+    pub(super) fn read(status: ExitStatus, output: &[u8]) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Sent {
+            value: Option<String>,
+            err: Option<String>,
+            do_not_reuse: Option<bool>,
+        }
+        let sent = match serde_json::from_slice(output) {
+            Ok(Sent { err: Some(err), .. }) if !err.is_empty() => {
+                let plain = err.chars().map(|c| if c.is_control() { ' ' } else { c });
+                return Err(plain.take(ERROR_MAX).collect());
+            }
+            _ if !status.success() => return Err(format!("it failed ({status})")),
+            Err(_) => return Err("its answer is no JSON object with Value or Err".to_owned()),
+            Ok(sent) => sent,
+        };
+        let encoded = Zeroizing::new(sent.value.unwrap_or_default());
+        let value = BASE64_STANDARD.decode(&*encoded).map_err(|_| "its Value is not in base64")?;
+        let (value, limit) = (Sensitive::from(value), PayloadKind::Secret.limit());
+        if !(1..limit).contains(&value.bytes().len()) {
+            return Err(format!("its Value must be larger than 0 and less than {limit} bytes"));
+        }
+        Ok(Self { value, reuse: sent.do_not_reuse != Some(true) })
+    }
+}

@@ -1,0 +1,77 @@
+//! Reads a root certificate and key that the operator made.
+
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, anyhow, ensure};
+use rcgen::{DistinguishedName, DnType, DnValue, KeyPair};
+use rustls_pki_types::{PrivateKeyDer, pem::PemObject as _};
+use x509_parser::{der_parser::asn1_rs::Tag, prelude::X509Certificate};
+
+use super::{PkiError, Root, parse_der, parse_pems, to_pem, validity};
+
+/// Every handshake carries up to two roots.
+const CERT_BYTES_MAX: usize = 8 << 10;
+/// A root must be valid for this long yet, as in Swarm.
+const LIFE_MIN: Duration = Duration::from_secs(364 * 24 * 3600);
+
+impl Root {
+    /// Checks what `--ca-cert` and `--ca-key` gave. Only the certificate itself is kept of its
+    /// file: that goes to every node, and the file may hold the key too.
+    pub(crate) fn import(cert: &str, key: &[u8], now: SystemTime) -> anyhow::Result<Self> {
+        let certs = parse_pems(cert).context("--ca-cert")?;
+        let [der] = certs.as_slice() else {
+            anyhow::bail!("--ca-cert holds {} certificates: give the root alone", certs.len());
+        };
+        ensure!(der.len() <= CERT_BYTES_MAX, "--ca-cert has more than {CERT_BYTES_MAX} bytes");
+        let parsed = parse_der(der).context("--ca-cert")?;
+        let signs = parsed
+            .key_usage()
+            .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+        ensure!(parsed.is_ca() && signs, "--ca-cert is not a CA: it needs CA:TRUE and keyCertSign");
+        name(&parsed).context("--ca-cert")?;
+        let (from, to) = validity(der)?;
+        ensure!(
+            from <= now && now + LIFE_MIN <= to,
+            "--ca-cert is valid from {} to {}: it must be valid now and for another year",
+            parsed.validity().not_before,
+            parsed.validity().not_after
+        );
+        let cert_pem = to_pem(der);
+        if key.is_empty() {
+            return Ok(Self { cert_pem, key_pem: String::new().into() });
+        }
+        let key = PrivateKeyDer::from_pem_slice(key).ok();
+        let key = key.and_then(|key| KeyPair::try_from(&key).ok()).ok_or_else(|| {
+            anyhow!(
+                "--ca-key must be an unencrypted PKCS #8 key (ECDSA P-256 or P-384, RSA of 2048 to \
+                 4096 bits, or Ed25519): `openssl pkey -in FILE` converts other formats"
+            )
+        })?;
+        ensure!(
+            key.public_key_raw() == &*parsed.public_key().subject_public_key.data,
+            "--ca-key is not the key of --ca-cert"
+        );
+        Ok(Self { cert_pem, key_pem: key.serialize_pem().into() })
+    }
+}
+
+/// The subject of a root, such that it encodes to the same bytes again.
+pub(super) fn name(root: &X509Certificate<'_>) -> Result<DistinguishedName, PkiError> {
+    let copy = || {
+        let mut name = DistinguishedName::new();
+        for part in root.subject().iter() {
+            let [attribute] = part.iter().collect::<Vec<_>>()[..] else { return None };
+            let kind = DnType::from_oid(&attribute.attr_type().iter()?.collect::<Vec<_>>());
+            let text = attribute.as_str().ok().filter(|_| name.get(&kind).is_none())?;
+            let value = match attribute.attr_value().header.tag() {
+                Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
+                Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
+                Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
+                _ => return None,
+            };
+            name.push(kind, value);
+        }
+        Some(name)
+    };
+    copy().ok_or(PkiError::RootName)
+}

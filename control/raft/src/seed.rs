@@ -1,0 +1,128 @@
+//! Starts a new raft group of one voter from an existing store, after the quorum was lost.
+//!
+//! [`stage`] writes the group's first snapshot, the *seed*, beside the old log and names it after
+//! the new voter. The old log stays usable until raft is started under that number. That start
+//! replaces the log by the seed and removes the seed last, so after a crash it is simply repeated.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, DirBuilder, File},
+    io::{self, Write as _},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use mesh_control::store::Store;
+use mesh_types::NodeNumber;
+use openraft::RaftLogReader as _;
+
+use crate::{
+    RaftConfig,
+    disk::{self, Disk, DiskError, StoredSnapshot, cannot_open},
+    log::LogStore,
+    machine::{self, Machine},
+    seal::Sealer,
+    types::{LogId, Member, Membership, SnapshotMeta, Vote, decode, encode},
+};
+
+const SEED: &str = "seed";
+/// Terms start again: no voter of the old group has a number of the new one.
+const TERM: u64 = 1;
+/// A raft node that was just stopped releases its files within this time.
+const RELEASE: Duration = Duration::from_secs(10);
+
+fn path(dir: &Path, voter: NodeNumber) -> PathBuf {
+    dir.join(format!("{SEED}.{voter}"))
+}
+
+/// Reads the store of a stopped raft node. Every entry of its log is applied, also those not known
+/// to be committed: a lost leader may have acknowledged them.
+///
+/// # Errors
+/// The files are missing, damaged or in use.
+pub async fn salvage(config: &RaftConfig) -> io::Result<Store> {
+    let config = config.clone();
+    let open = move || {
+        plant(&config.dir, config.number, &config.data_key)?;
+        let disk = Arc::new(open_released(&config)?);
+        io::Result::Ok((Machine::load(Arc::clone(&disk), config.observe)?, disk))
+    };
+    let (machine, disk) = tokio::task::spawn_blocking(open).await??;
+    let entries = LogStore { disk }.try_get_log_entries(..).await?;
+    tokio::task::spawn_blocking(move || machine.replay(entries)).await?
+}
+
+fn open_released(config: &RaftConfig) -> Result<Disk, DiskError> {
+    let began = Instant::now();
+    loop {
+        let opened = Disk::resume(&config.dir, &config.data_key);
+        let Err(DiskError::Open { source, .. }) = &opened else { return opened };
+        let held = matches!(source.downcast_ref(), Some(redb::DatabaseError::DatabaseAlreadyOpen));
+        if !held || began.elapsed() > RELEASE {
+            return opened;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Durably prepares a group whose only voter is `config.number`, a number that was never used. Its
+/// log goes on after the store's revision. This blocks.
+///
+/// # Errors
+/// The seed cannot be written. The old log is untouched.
+pub fn stage(config: &RaftConfig, store: Store) -> Result<(), DiskError> {
+    let path = path(&config.dir, config.number);
+    let write = || -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let (me, member) = (config.number.get(), Member { address: config.address });
+        let last = Some(LogId::new_term_index(TERM, store.revision.get()));
+        let alone =
+            openraft::Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, member)]))?;
+        let meta =
+            SnapshotMeta { last_log_id: last, last_membership: Membership::new(last, alone) };
+        let snapshot = StoredSnapshot { meta, data: machine::snapshot_of(store)? };
+        let sealed = Sealer::new(&config.data_key)?.seal(SEED, encode(&snapshot)?)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&config.dir)?;
+        // One name for all drafts, so that failed attempts do not pile up.
+        let draft = config.dir.join(SEED);
+        let mut file = disk::private(&draft)?;
+        file.set_len(0)?;
+        file.write_all(&sealed)?;
+        file.sync_all()?;
+        fs::rename(&draft, &path)?;
+        Ok(File::open(&config.dir)?.sync_all()?)
+    };
+    write().map_err(|error| cannot_open(&path, error))
+}
+
+/// Replaces the log by this voter's seed, if there is one.
+pub(crate) fn plant(dir: &Path, voter: NodeNumber, key: &[u8; 32]) -> Result<(), DiskError> {
+    let path = path(dir, voter);
+    let failed = |error: io::Error| cannot_open(&path, error);
+    let sealed = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read.map_err(failed)?,
+    };
+    let plain = Sealer::new(key).and_then(|sealer| sealer.open(SEED, &sealed));
+    let plain = plain.map_err(|error| cannot_open(&path, error))?;
+    let snapshot: StoredSnapshot = decode(&plain).map_err(|error| cannot_open(&path, error))?;
+    for removed in [
+        fs::remove_file(dir.join(disk::FILE)),
+        fs::remove_file(dir.join(disk::COMMITTED)),
+        fs::remove_dir_all(dir.join(disk::LOG_DIR)),
+    ] {
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            _ => {}
+        }
+    }
+    let disk = Disk::open(dir, key)?;
+    disk.save_snapshot(&snapshot)?;
+    disk.meta().save_vote(&Vote::new(TERM, voter.get()))?;
+    if let Some(last) = &snapshot.meta.last_log_id {
+        disk.meta().save_purged(last)?;
+    }
+    // A seed that came back after a power cut would erase all later writes.
+    fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)
+}

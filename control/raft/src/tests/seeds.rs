@@ -1,0 +1,44 @@
+//! Aim: a survivor becomes a group of its own, wherever a crash interrupts that.
+
+use std::fs;
+
+use mesh_types::Revision;
+
+use super::net::{Net, address, number, reached, write};
+use crate::{RaftConfig, salvage, stage};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_keeps_its_whole_log_and_grows_a_new_group() {
+    let net = Net::group("seed", 3, 1000).await;
+    write(&net.node(1), 1).await.unwrap();
+    let acknowledged = net.node(1).read(|store| store.revision);
+    for id in 1..=3 {
+        net.stop(id).await;
+    }
+    let (old, new) = (net.config(1), net.config(7));
+    // A power cut loses how far the log was committed.
+    fs::remove_file(old.dir.join("committed")).unwrap();
+    let mut store = salvage(&old).await.unwrap();
+    let salvaged = store.revision;
+    assert!(salvaged >= acknowledged);
+
+    let ahead = Revision::new(1 << 40).unwrap();
+    store.revision = ahead;
+    stage(&RaftConfig { dir: old.dir.clone(), ..new.clone() }, store).unwrap();
+    // A crash before the new number is in use leaves the old log.
+    assert_eq!(salvage(&old).await.unwrap().revision, salvaged);
+
+    // A crash while the seed is planted leaves half a database.
+    fs::rename(&old.dir, &new.dir).unwrap();
+    fs::write(new.dir.join("raft.redb"), "torn").unwrap();
+    write(&net.start(7).await, 2).await.unwrap();
+    net.stop(7).await;
+    let leader = net.start(7).await;
+    write(&leader, 3).await.unwrap();
+    assert_eq!(leader.writes().len(), 2, "the seed is planted once");
+
+    let second = net.start(8).await;
+    leader.add_voter(number(8), address(8)).await.unwrap();
+    reached(&second, ahead).await;
+    assert_eq!(net.settled(&[7, 8]).await.len(), 2);
+}

@@ -1,0 +1,55 @@
+//! `/mesh/swarm/backup` and `/mesh/swarm/restore`.
+
+use std::time::Duration;
+
+use axum::{
+    Json,
+    body::{Body, to_bytes},
+    extract::State,
+};
+use mesh_api::{BACKUP_BYTES_MAX, SwarmRestore};
+use tokio::time::timeout;
+
+use super::{ApiError, Shared, autolock, convert::cluster, node_api::RestoreRequest};
+
+/// The line before the backup is no longer.
+const LINE_BYTES_MAX: usize = 4096;
+/// A backup must have arrived within this time.
+const UPLOAD: Duration = Duration::from_secs(300);
+
+/// `GET /mesh/swarm/backup`.
+pub(super) async fn make(State(node_api): State<Shared>) -> Result<Vec<u8>, ApiError> {
+    if node_api.leadership().is_some() {
+        node_api.catch_up().await?;
+    }
+    node_api.backup().await
+}
+
+/// `POST /mesh/swarm/restore`: answers the node's id as a JSON string.
+pub(super) async fn restore(
+    State(node_api): State<Shared>,
+    body: Body,
+) -> Result<Json<String>, ApiError> {
+    let Ok(Ok(body)) = timeout(UPLOAD, to_bytes(body, LINE_BYTES_MAX + BACKUP_BYTES_MAX)).await
+    else {
+        return Err(ApiError::bad_request(format!(
+            "a backup must have at most {BACKUP_BYTES_MAX} bytes and arrive within {UPLOAD:?}"
+        )));
+    };
+    let end = body.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n');
+    let end = end.ok_or_else(|| ApiError::bad_request("expected a line of JSON, then a backup"))?;
+    let sent: SwarmRestore = serde_json::from_slice(&body[..end])
+        .map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))?;
+    let key = Some(sent.unlock_key.as_str()).filter(|key| !key.is_empty());
+    let request = RestoreRequest {
+        addresses: cluster::addresses(
+            &sent.listen_addr,
+            &sent.advertise_addr,
+            &sent.data_path_addr,
+        )?,
+        availability: cluster::availability(&sent.availability)?,
+        unlock_key: key.map(autolock::parse).transpose()?,
+        backup: body.slice(end + 1..).to_vec().into(),
+    };
+    Ok(Json(node_api.restore(request).await?.to_string()))
+}

@@ -1,0 +1,72 @@
+//! The operator's root certificate, and external CAs.
+
+use http::Uri;
+use mesh_api as api;
+use mesh_control::model::ExternalCa;
+
+use crate::{ApiError, node_api::OwnRoot};
+
+const PROTOCOL: &str = "cfssl";
+const SERVERS_MAX: usize = 8;
+const URL_BYTES_MAX: usize = 2048;
+
+/// `--ca-cert` and `--ca-key`.
+pub(crate) fn own_root(sent: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
+    match (sent.signing_ca_cert.as_str(), sent.signing_ca_key.as_str()) {
+        ("", "") => Ok(None),
+        ("", _) => Err(ApiError::bad_request("--ca-key needs --ca-cert")),
+        (_, "") if sent.external_cas.is_empty() => {
+            Err(ApiError::bad_request("--ca-cert needs --ca-key or --external-ca"))
+        }
+        (cert, key) => Ok(Some(OwnRoot { cert: cert.into(), key: key.as_bytes().to_vec().into() })),
+    }
+}
+
+/// `--external-ca`. The node checks their roots, and fills in those that are left out.
+pub(super) fn external(sent: &api::CaConfig) -> Result<Vec<ExternalCa>, ApiError> {
+    let invalid = |why: String| ApiError::bad_request(format!("invalid --external-ca: {why}"));
+    if sent.external_cas.len() > SERVERS_MAX {
+        return Err(invalid(format!("give at most {SERVERS_MAX}")));
+    }
+    let one = |api::ExternalCa { protocol, url, options, ca_cert }: &api::ExternalCa| {
+        if !protocol.eq_ignore_ascii_case(PROTOCOL) {
+            return Err(invalid(format!("protocol `{protocol}`: use {PROTOCOL}")));
+        }
+        if let Some(option) = options.keys().next() {
+            return Err(invalid(format!("option `{option}`: use protocol, url and cacert")));
+        }
+        let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
+        // A login would show in `info`, and a bad port would pass for none.
+        let plain = uri.as_ref().and_then(Uri::authority).is_some_and(|at| {
+            !at.as_str().contains('@') && (at.as_str() == at.host() || at.port().is_some())
+        });
+        if !plain || url.len() > URL_BYTES_MAX {
+            return Err(invalid("the url must be https://HOST[:PORT]/PATH".into()));
+        }
+        Ok(ExternalCa { url: url.clone(), root: ca_cert.clone() })
+    };
+    sent.external_cas.iter().map(one).collect()
+}
+
+pub(super) fn show(ca: &ExternalCa) -> api::ExternalCa {
+    let ExternalCa { url, root: ca_cert } = ca.clone();
+    api::ExternalCa { protocol: PROTOCOL.into(), url, ca_cert, options: api::Map::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_https_urls_are_taken() {
+        let taken = |url: &str| {
+            let external_cas = vec![show(&ExternalCa { url: url.into(), root: String::new() })];
+            external(&api::CaConfig { external_cas, ..api::CaConfig::default() }).is_ok()
+        };
+        assert!(taken("https://ca.test/sign") && taken("https://[2001:db8::1]:8888/sign"));
+        for bad in ["", "ca.test", "http://ca.test", "https://a:b@ca.test", "https://ca.test:99999"]
+        {
+            assert!(!taken(bad), "{bad}");
+        }
+    }
+}

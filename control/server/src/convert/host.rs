@@ -1,0 +1,60 @@
+//! `--network host` and `--publish mode=host`. Clients list them among a service's networks and
+//! ports. The store has them in the task's spec, since a change of either needs new tasks.
+
+use mesh_api::{self as api, HOST_NETWORK};
+use mesh_types::spec::{PortSpec, TaskSpec};
+
+use super::{service, spec, time};
+use crate::ApiError;
+
+const MODE: &str = "host";
+
+/// Moves both from what a client sent to the task's spec.
+pub(super) fn take(
+    task: &mut TaskSpec,
+    networks: &mut Vec<api::NetworkTarget>,
+    ports: &mut Vec<api::Port>,
+) -> Result<(), ApiError> {
+    for network in networks.extract_if(.., |network| network.target == HOST_NETWORK) {
+        if let Some(alias) = network.aliases.first() {
+            return Err(ApiError::bad_request(format!(
+                "the network host has no names: leave the alias `{alias}` out"
+            )));
+        }
+        task.host_network = true;
+    }
+    for sent in ports.extract_if(.., |port| port.publish_mode == MODE) {
+        let mut port = spec::port(&sent)?;
+        if task.host_network && port.published == 0 {
+            port.published = port.target;
+        }
+        task.host_ports.push(port);
+    }
+    // The stock CLI reorders ports in an update, which must not replace tasks.
+    task.host_ports.sort_unstable();
+    Ok(())
+}
+
+/// Host ports as clients see them.
+pub(super) fn ports(ports: &[PortSpec]) -> impl Iterator<Item = api::Port> {
+    ports.iter().map(|port| api::Port { publish_mode: MODE.into(), ..service::port(port) })
+}
+
+/// The entry among a task's networks.
+pub(super) fn target(task: &TaskSpec) -> Option<api::NetworkTarget> {
+    let target = || api::NetworkTarget { target: HOST_NETWORK.into(), aliases: Vec::new() };
+    task.host_network.then(target)
+}
+
+/// What clients find who look the network up before a service joins it.
+pub(crate) fn network() -> api::Network {
+    api::Network {
+        name: HOST_NETWORK.into(),
+        id: HOST_NETWORK.into(),
+        created: time(0),
+        scope: "swarm".into(),
+        driver: "host".into(),
+        enable_ipv4: true,
+        ..api::Network::default()
+    }
+}

@@ -1,0 +1,79 @@
+//! Modes of services, from specs and back, and how far a job is.
+
+use mesh_api as api;
+use mesh_control::{leader::JobProgress, model::Service, schedule, store::Store};
+use mesh_types::spec::ServiceMode;
+
+use super::time;
+use crate::ApiError;
+
+/// The mode that a spec asks for, with Docker's defaults.
+pub(super) fn mode(spec: &api::ServiceSpec) -> Result<ServiceMode, ApiError> {
+    let api::ServiceMode { replicated, global, replicated_job, global_job } = spec.mode;
+    let mode = match (replicated, global, replicated_job, global_job) {
+        (replicated, None, None, None) => ServiceMode::Replicated {
+            replicas: replicated.and_then(|mode| mode.replicas).unwrap_or(1),
+        },
+        (None, Some(_), None, None) => ServiceMode::Global,
+        (None, None, Some(job), None) => {
+            let max_concurrent = job.max_concurrent.unwrap_or(1);
+            let completions = job.total_completions.unwrap_or(max_concurrent.max(1));
+            ServiceMode::ReplicatedJob { max_concurrent, completions }
+        }
+        (None, None, None, Some(_)) => ServiceMode::GlobalJob,
+        _ => {
+            return Err(ApiError::bad_request(
+                "Mode: several of Replicated, Global, ReplicatedJob and GlobalJob are set: choose \
+                 one",
+            ));
+        }
+    };
+    if mode.is_job() && (spec.update_config.is_some() || spec.rollback_config.is_some()) {
+        return Err(ApiError::bad_request(
+            "jobs may not have an update or rollback config, since each update runs the whole job \
+             again: leave out --update-* and --rollback-*",
+        ));
+    }
+    if let Some(cron) = spec.labels.get(schedule::LABEL) {
+        let refuse = |why: &str| ApiError::bad_request(format!("label {}: {why}", schedule::LABEL));
+        if !mode.is_job() {
+            return Err(refuse("only jobs have a schedule: use --mode replicated-job"));
+        }
+        let now_ms = jiff::Timestamp::now().as_millisecond().unsigned_abs();
+        schedule::next(cron, now_ms)
+            .map_err(|why| refuse(&format!("{why}; use a cron expression like `30 2 * * *`")))?;
+    }
+    Ok(mode)
+}
+
+/// A mode with all its numbers: the stock CLI reads them unchecked.
+pub(super) fn shown(mode: ServiceMode) -> api::ServiceMode {
+    let mut shown = api::ServiceMode::default();
+    match mode {
+        ServiceMode::Replicated { replicas } => {
+            shown.replicated = Some(api::ReplicatedMode { replicas: Some(replicas) });
+        }
+        ServiceMode::Global => shown.global = Some(api::GlobalMode {}),
+        ServiceMode::ReplicatedJob { max_concurrent, completions } => {
+            shown.replicated_job = Some(api::ReplicatedJob {
+                max_concurrent: Some(max_concurrent),
+                total_completions: Some(completions),
+            });
+        }
+        ServiceMode::GlobalJob => shown.global_job = Some(api::GlobalMode {}),
+    }
+    shown
+}
+
+/// The current run of a job.
+pub(super) fn job_status(store: &Store, service: &Service) -> Option<api::JobStatus> {
+    let (run, progress) = (service.job?, JobProgress::of(store, service)?);
+    Some(api::JobStatus {
+        job_iteration: api::Version { index: run.iteration },
+        last_execution: if run.waits { String::new() } else { time(run.started_ms) },
+        next_execution: service.next_run_ms(store).map(time).unwrap_or_default(),
+        total_tasks: progress.total,
+        completed_tasks: progress.completed,
+        failed_tasks: progress.failed,
+    })
+}

@@ -1,0 +1,168 @@
+//! Secrets and configs: between the API's objects and the store's. What can never work is refused
+//! later, by [`mesh_control::command::Command::check`]; here, what has no place in the store.
+
+use mesh_api as api;
+use mesh_control::{
+    command::Rejection,
+    model::{Payload, PayloadSpec},
+};
+use mesh_types::{
+    PayloadId,
+    payload::{PayloadKind, PayloadRef},
+};
+
+use super::{time, version};
+use crate::ApiError;
+
+/// Docker's word for its templates.
+const GOLANG: &str = "golang";
+
+/// A secret, without what is in it, or a config.
+pub(crate) fn payload(payload: &Payload) -> api::Payload {
+    let PayloadSpec { name, labels, data, template, driver } = payload.spec.clone();
+    let templating = api::DriverConfig { name: GOLANG.into(), ..api::DriverConfig::default() };
+    api::Payload {
+        id: payload.id.to_string(),
+        version: version(&payload.meta),
+        created_at: time(payload.meta.created_ms),
+        updated_at: time(payload.meta.updated_ms),
+        spec: api::PayloadSpec {
+            name,
+            labels,
+            data: (payload.kind == PayloadKind::Config).then_some(api::Data(data)),
+            driver: driver.map(|name| api::DriverConfig { name, ..Default::default() }),
+            templating: template.then_some(templating),
+        },
+    }
+}
+
+/// What is to be kept.
+pub(crate) fn spec(sent: api::PayloadSpec) -> Result<PayloadSpec, ApiError> {
+    let driver = sent.driver.unwrap_or_default();
+    if !driver.options.is_empty() {
+        return Err(ApiError::bad_request(
+            "Driver.Options (driver_opts) never reach a secret's driver: use labels",
+        ));
+    }
+    let templating = sent.templating.map(|templating| templating.name).unwrap_or_default();
+    if !["", GOLANG].contains(&templating.as_str()) {
+        return Err(ApiError::bad_request(format!(
+            "invalid --template-driver {templating} (Templating.Name): use {GOLANG}"
+        )));
+    }
+    Ok(PayloadSpec {
+        name: sent.name,
+        labels: sent.labels,
+        data: sent.data.map_or_else(|| Vec::new().into(), |data| data.0),
+        template: !templating.is_empty(),
+        driver: Some(driver.name).filter(|name| !name.is_empty()),
+    })
+}
+
+/// What a container's spec refers to.
+pub(super) fn references(sent: &api::ContainerSpec) -> Result<Vec<PayloadRef>, ApiError> {
+    let secrets = sent.secrets.iter().map(|one| {
+        reference(PayloadKind::Secret, &one.secret_id, &one.secret_name, one.file.as_ref())
+    });
+    let configs = sent.configs.iter().map(|one| {
+        reference(PayloadKind::Config, &one.config_id, &one.config_name, one.file.as_ref())
+    });
+    secrets.chain(configs).collect()
+}
+
+fn reference(
+    kind: PayloadKind,
+    id: &str,
+    name: &str,
+    file: Option<&api::FileTarget>,
+) -> Result<PayloadRef, ApiError> {
+    let of = kind.name();
+    let refuse = |why: String| ApiError::from(Rejection::Invalid(why));
+    if id.is_empty() || name.is_empty() {
+        return Err(refuse(format!("malformed {of} reference")));
+    }
+    let file =
+        file.ok_or_else(|| refuse(format!("malformed {of} reference, no target provided")))?;
+    if file.name.is_empty() {
+        let why = format!("malformed file {of} reference, invalid target file name provided");
+        return Err(refuse(why));
+    }
+    let owner = |what: &str, text: &str| match text {
+        "" => Ok(0),
+        text => text.parse::<u32>().map_err(|_| {
+            refuse(format!("{of} {name}: invalid {what} `{text}`: give a number, like 1000"))
+        }),
+    };
+    Ok(PayloadRef {
+        kind,
+        id: id.parse::<PayloadId>().map_err(|_| refuse(format!("{of} not found: {name}")))?,
+        name: name.to_owned(),
+        target: file.name.clone(),
+        uid: owner("uid", &file.uid)?,
+        gid: owner("gid", &file.gid)?,
+        mode: file.mode,
+    })
+}
+
+/// The other way round.
+pub(super) fn lists(
+    payloads: &[PayloadRef],
+) -> (Vec<api::SecretReference>, Vec<api::ConfigReference>) {
+    let (mut secrets, mut configs) = (Vec::new(), Vec::new());
+    for payload in payloads {
+        let file = Some(api::FileTarget {
+            name: payload.target.clone(),
+            uid: payload.uid.to_string(),
+            gid: payload.gid.to_string(),
+            mode: payload.mode,
+        });
+        let (id, name) = (payload.id.to_string(), payload.name.clone());
+        match payload.kind {
+            PayloadKind::Secret => {
+                secrets.push(api::SecretReference { file, secret_id: id, secret_name: name });
+            }
+            PayloadKind::Config => {
+                configs.push(api::ConfigReference { file, config_id: id, config_name: name });
+            }
+        }
+    }
+    (secrets, configs)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(container: Value) -> Result<Vec<PayloadRef>, ApiError> {
+        references(&serde_json::from_value(container).unwrap())
+    }
+
+    #[test]
+    fn references_come_back_as_they_were_sent() {
+        let id = PayloadId::from_bits(7).to_string();
+        let file = json!({"Name": "/etc/x", "UID": "33", "GID": "0", "Mode": 0o440});
+        let secret = json!([{"File": file, "SecretID": id, "SecretName": "key"}]);
+        let config = json!([{"File": file, "ConfigID": id, "ConfigName": "site"}]);
+        let there = read(json!({"Secrets": secret, "Configs": config})).unwrap();
+        assert_eq!((there[0].uid, there[0].mode, &there[1].name[..]), (33, 0o440, "site"));
+        assert_eq!(serde_json::to_value(lists(&there)).unwrap(), json!([secret, config]));
+    }
+
+    #[test]
+    fn half_a_reference_is_refused_in_dockers_words() {
+        let id = PayloadId::from_bits(7).to_string();
+        let file = |uid: &str| json!({"Name": "x", "UID": uid});
+        for (secret, words) in [
+            (json!({"SecretName": "key"}), "malformed secret reference"),
+            (json!({"SecretID": id, "SecretName": "key"}), "no target provided"),
+            (json!({"SecretID": id, "SecretName": "key", "File": {}}), "invalid target file name"),
+            (json!({"SecretID": "x", "SecretName": "key", "File": file("")}), "not found: key"),
+            (json!({"SecretID": id, "SecretName": "key", "File": file("www")}), "uid `www`"),
+        ] {
+            let refused = read(json!({"Secrets": [secret]})).unwrap_err();
+            assert!(refused.status == 400 && refused.message.contains(words), "{refused}");
+        }
+    }
+}

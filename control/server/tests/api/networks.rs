@@ -1,0 +1,66 @@
+//! Networks that tasks still hold when they are to go.
+
+use std::time::Duration;
+
+use mesh_control::{
+    command::{Command, NodeReport},
+    model::{NodeState, NodeStatus},
+};
+use mesh_server::NodeApi;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::{Server, message, web};
+
+/// Far shorter than tasks that end are waited for.
+const AT_ONCE: Duration = Duration::from_secs(10);
+
+/// Has a service on the network `app`. Its task runs, and does nothing more before the next tick.
+async fn held(name: &str) -> Server {
+    let server = Server::manager(name).await;
+    server.tasks[1].abort();
+    let network = json!({"Name": "app", "Driver": "overlay"});
+    assert_eq!(server.post("/networks/create", network).await.0, 201);
+    let mut spec = web("web");
+    spec["TaskTemplate"]["Networks"] = json!([{"Target": "app"}]);
+    assert_eq!(server.post("/services/create", spec).await.0, 201);
+    (0..5).for_each(|_| server.fake.tick());
+    server
+}
+
+async fn refused_at_once(server: &Server) {
+    let removed = timeout(AT_ONCE, server.json("DELETE", "/networks/app", None)).await;
+    let (status, answer) = removed.expect("an answer at once");
+    assert!(status == 400 && message(&answer).contains("in use by task web.1"), "{answer}");
+}
+
+#[tokio::test]
+async fn those_of_removed_services_are_waited_for() {
+    let server = held("ending").await;
+    let (_, service) = server.get("/services/web").await;
+    let mut spec = service["Spec"].clone();
+    spec["TaskTemplate"]["Networks"] = json!([]);
+    let update = format!("/services/web/update?version={}", service["Version"]["Index"]);
+    assert_eq!(server.post(&update, spec).await.0, 200);
+    refused_at_once(&server).await;
+
+    assert_eq!(server.json("DELETE", "/services/web", None).await.0, 200);
+    let removed = server.json("DELETE", "/networks/app", None);
+    tokio::pin!(removed);
+    let early = timeout(Duration::from_millis(100), &mut removed).await;
+    assert!(early.is_err(), "its task has not ended: {early:?}");
+    server.fake.tick();
+    assert_eq!(timeout(AT_ONCE, removed).await.expect("it is free").0, 204);
+}
+
+#[tokio::test]
+async fn nobody_waits_for_a_node_that_is_down() {
+    let server = held("down").await;
+    let (_, nodes) = server.get("/nodes").await;
+    let id = nodes[0]["ID"].as_str().unwrap().parse().unwrap();
+    let status = Some(NodeStatus { state: NodeState::Down, ..NodeStatus::default() });
+    let report = NodeReport { id, status, description: None };
+    server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
+    assert_eq!(server.json("DELETE", "/services/web", None).await.0, 200);
+    refused_at_once(&server).await;
+}

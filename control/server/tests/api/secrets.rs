@@ -1,0 +1,156 @@
+//! Secrets and configs through the API.
+
+use std::time::Duration;
+
+use mesh_control::{
+    command::{Command, TaskChange},
+    model::UpdateState,
+    store::Store,
+};
+use mesh_server::NodeApi;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{Server, message, web};
+
+async fn filtered(server: &Server, kind: &str, filter: &str) -> usize {
+    let path = format!("/{kind}?filters=%7B{}%7D", filter.replace('"', "%22"));
+    let (status, found) = server.get(&path).await;
+    assert_eq!(status, 200, "{found}");
+    found.as_array().unwrap().len()
+}
+
+#[tokio::test]
+async fn both_are_kept_shown_changed_and_removed() {
+    let server = Server::manager("secrets").await;
+    for kind in ["secrets", "configs"] {
+        let one = kind.trim_end_matches('s');
+        let make = |name: &str, data: &str| json!({"Name": name, "Labels": {"tier": "db"}, "Data": data, "Templating": null});
+        let create = format!("/{kind}/create");
+        let (status, created) = server.post(&create, make("key", "aHVudGVyMg==")).await;
+        assert_eq!((status, created["ID"].as_str().map(str::len)), (201, Some(25)), "{created}");
+        let (status, answer) = server.post(&create, make("key", "eA==")).await;
+        assert_eq!(status, 409);
+        assert!(message(&answer).ends_with(&format!("{one} key already exists")), "{answer}");
+        for (body, words) in [
+            (make("-x", "eA=="), "invalid name, only 64"),
+            (make("x", ""), "data must be larger than 0 and less than"),
+            (make("x", &"A".repeat(1_400_000)), "data must be larger than 0 and less than"),
+            (json!({"Name": "x", "Driver": {"Name": "a/b"}}), "invalid --driver a/b"),
+            (json!({"Name": "x", "Data": "eA==", "Driver": {"Name": "a"}}), "invalid --driver a"),
+            (json!({"Name": "x", "Driver": {"Name": "a", "Options": {"b": "c"}}}), "use labels"),
+            (make("x", "?"), "Data must be in base64"),
+            (json!({"Name": "x", "Data": "eA==", "Templating": {"Name": "jinja"}}), "use golang"),
+        ] {
+            let (status, answer) = server.post(&create, body).await;
+            assert!(status == 400 && message(&answer).contains(words), "{status} {answer}");
+        }
+
+        let path = format!("/{kind}/key");
+        let (status, shown) = server.get(&path).await;
+        assert_eq!((status, &shown["ID"]), (200, &created["ID"]));
+        let data = if one == "config" { json!("aHVudGVyMg==") } else { Value::Null };
+        assert_eq!(shown["Spec"]["Data"], data);
+        for (filter, count) in [
+            (r#""name":["ke"]"#, 1),
+            (r#""name":["ey"]"#, 0),
+            (r#""label":["tier=db"]"#, 1),
+            (r#""label":["tier=web"]"#, 0),
+        ] {
+            assert_eq!(filtered(&server, kind, filter).await, count, "{filter}");
+        }
+
+        let index = &shown["Version"]["Index"];
+        let update = format!("{path}/update?version={index}");
+        let (status, answer) = server.post(&update, make("key", "eA==")).await;
+        let words = "only updates to Labels are allowed";
+        assert!(status == 400 && message(&answer).ends_with(words), "{answer}");
+        let mut same = make("key", "aHVudGVyMg==");
+        same["Labels"] = json!({"tier": "web"});
+        assert_eq!(server.post(&update, same.clone()).await.0, 200);
+        assert_eq!(server.post(&update, same).await.0, 500, "out of sequence");
+        assert_eq!(filtered(&server, kind, r#""label":["tier=web"]"#).await, 1);
+
+        assert_eq!(server.json("DELETE", &path, None).await.0, 204);
+        let (status, answer) = server.get(&path).await;
+        assert_eq!((status, message(&answer)), (404, &*format!("{one} key not found")));
+    }
+}
+
+#[tokio::test]
+async fn services_refer_to_them() {
+    let server = Server::manager("references").await;
+    let data = json!({"Name": "key", "Data": "aHVudGVyMg=="});
+    let (_, created) = server.post("/secrets/create", data).await;
+    let mut spec = web("web");
+    let file = json!({"Name": "key", "UID": "0", "GID": "0", "Mode": 292});
+    let refers = json!([{"File": file, "SecretID": created["ID"], "SecretName": "key"}]);
+    let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+    (container["Labels"], container["Image"]) = (json!({}), json!("nginx"));
+    container["Secrets"] = refers.clone();
+    let mut twice = spec.clone();
+    twice["TaskTemplate"]["ContainerSpec"]["Secrets"] = json!([refers[0], refers[0]]);
+    let (status, answer) = server.post("/services/create", twice).await;
+    assert!(status == 400 && message(&answer).contains("conflicting target"), "{answer}");
+    let (status, made) = server.post("/services/create", spec).await;
+    assert_eq!(status, 201, "{made}");
+    let (_, service) = server.get("/services/web").await;
+    assert_eq!(service["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"], refers);
+    let (status, answer) = server.json("DELETE", "/secrets/key", None).await;
+    let words = "secret 'key' is in use by the following service: web";
+    assert!(status == 400 && message(&answer).ends_with(words), "{status} {answer}");
+    assert_eq!(server.json("DELETE", "/services/web", None).await.0, 200);
+    assert_eq!(server.json("DELETE", "/secrets/key", None).await.0, 204);
+}
+
+/// `service update --secret-rm … && secret rm …`: the client goes on a moment before the update is
+/// over.
+#[tokio::test]
+async fn one_that_was_replaced_goes_when_the_update_is_over() {
+    let server = Server::manager("rotation").await;
+    let data = json!({"Name": "key", "Data": "aHVudGVyMg=="});
+    let (_, created) = server.post("/secrets/create", data).await;
+    let mut spec = web("web");
+    let file = json!({"Name": "key", "UID": "0", "GID": "0", "Mode": 292});
+    let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+    (container["Labels"], container["Image"]) = (json!({}), json!("nginx"));
+    container["Secrets"] = json!([{"File": file, "SecretID": created["ID"], "SecretName": "key"}]);
+    assert_eq!(server.post("/services/create", spec.clone()).await.0, 201);
+    let update = async |spec: &Value| {
+        let (_, service) = server.get("/services/web").await;
+        let path = format!("/services/web/update?version={}", service["Version"]["Index"]);
+        assert_eq!(server.post(&path, spec.clone()).await.0, 200);
+        service["ID"].as_str().unwrap().parse().unwrap()
+    };
+    let end = async |service, state| {
+        let mut spec_version = None;
+        let mut look = |store: &Store| spec_version = Some(store.services[&service].spec_version);
+        server.fake.read(&mut look).unwrap();
+        let (spec_version, message) = (spec_version.unwrap(), String::new());
+        let change = TaskChange::Update { service, spec_version, state, message };
+        server.fake.propose(Command::ChangeTasks(vec![change])).await.unwrap();
+    };
+
+    let mut without = spec.clone();
+    without["TaskTemplate"]["ContainerSpec"]["Secrets"] = json!([]);
+    let service = update(&without).await;
+    let removed = server.json("DELETE", "/secrets/key", None);
+    tokio::pin!(removed);
+    let early = timeout(Duration::from_millis(100), &mut removed).await;
+    assert!(early.is_err(), "the update goes on: {early:?}");
+    // Nobody knows when one that is paused goes on.
+    end(service, UpdateState::Paused).await;
+    let (status, answer) = removed.await;
+    let words = "in use by the previous version of service web";
+    assert!(status == 400 && message(&answer).contains(words), "{status} {answer}");
+
+    without["TaskTemplate"]["ForceUpdate"] = json!(1);
+    update(&spec).await;
+    update(&without).await;
+    let removed = server.json("DELETE", "/secrets/key", None);
+    tokio::pin!(removed);
+    let early = timeout(Duration::from_millis(100), &mut removed).await;
+    assert!(early.is_err(), "the update goes on: {early:?}");
+    end(service, UpdateState::Completed).await;
+    assert_eq!(removed.await.0, 204);
+}

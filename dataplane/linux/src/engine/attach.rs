@@ -1,0 +1,262 @@
+//! Namespaces that are plugged in: what holds, what is asked for, and what failed of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::{Path, PathBuf},
+};
+
+use mesh_dataplane::{Hook, Key, NetnsId, Ns, Op};
+use mesh_types::{ids::EndpointId, task::InterfaceSpec};
+use serde::{Deserialize, Serialize};
+
+use super::{Engine, Report, blocking};
+use crate::{
+    error::Failure,
+    netns::{Netns, NetnsPath},
+};
+
+/// What was plugged in where. Keep it: an engine that starts must be given the leases that still
+/// hold ([`Engine::restore`]) before its first round, which removes what nobody holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// The namespace's path.
+    pub path: PathBuf,
+    /// Which namespace that was: a path may come to mean another.
+    pub netns: NetnsId,
+    /// Its interfaces.
+    pub interfaces: Vec<InterfaceSpec>,
+    /// It gets no new flows any more.
+    #[serde(default)]
+    pub closed: bool,
+}
+
+/// Why interfaces could not be plugged in. Nothing of them is left.
+#[derive(Debug, thiserror::Error)]
+pub enum AttachError {
+    /// The namespace cannot be opened.
+    #[error("cannot open the network namespace {}: {source}", path.display())]
+    Netns {
+        /// Its path.
+        path: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
+    /// The request contradicts itself or another lease.
+    #[error("{0}")]
+    Invalid(String),
+    /// The kernel refused.
+    #[error("cannot plug into {}: {}", path.display(), reasons.join("; "))]
+    Failed {
+        /// The namespace's path.
+        path: PathBuf,
+        /// One sentence per failure.
+        reasons: Vec<String>,
+    },
+}
+
+impl Report {
+    /// The lease, unless something of it failed.
+    fn of(&self, lease: Lease) -> Result<Lease, AttachError> {
+        let endpoints = lease.interfaces.iter().map(|i| i.endpoint).collect();
+        let of_it = |failure: &&Failure| match &failure.key {
+            None => self.applied.is_empty(),
+            Some(key) => concerns(key, lease.netns, &endpoints),
+        };
+        let reasons: Vec<String> =
+            self.failures.iter().filter(of_it).map(|failure| failure.message.clone()).collect();
+        if reasons.is_empty() {
+            Ok(lease)
+        } else {
+            Err(AttachError::Failed { path: lease.path, reasons })
+        }
+    }
+}
+
+impl Engine {
+    /// Plugs interfaces into a namespace. When it returns they exist, are up, and are programmed.
+    /// The same call again changes nothing.
+    ///
+    /// # Errors
+    /// Nothing of it is left then.
+    pub async fn attach(
+        &mut self,
+        netns: &NetnsPath,
+        interfaces: &[InterfaceSpec],
+    ) -> Result<Lease, AttachError> {
+        let mut plugged = self.attach_all(&[(netns.to_owned(), interfaces.to_vec())]).await;
+        plugged.pop().unwrap_or_else(|| Err(AttachError::Invalid("nothing was asked for".into())))
+    }
+
+    /// The same for several namespaces at once, which costs little more than for one. Each has its
+    /// own result, in the same order.
+    pub async fn attach_all(
+        &mut self,
+        wanted: &[(PathBuf, Vec<InterfaceSpec>)],
+    ) -> Vec<Result<Lease, AttachError>> {
+        blocking(|| self.attach_now(wanted)).unwrap_or_else(|error| {
+            let reasons = vec![error.to_string()];
+            let failed = |path: &PathBuf| AttachError::Failed {
+                path: path.clone(),
+                reasons: reasons.clone(),
+            };
+            wanted.iter().map(|(path, _)| Err(failed(path))).collect()
+        })
+    }
+
+    fn attach_now(
+        &mut self,
+        wanted: &[(PathBuf, Vec<InterfaceSpec>)],
+    ) -> Vec<Result<Lease, AttachError>> {
+        let before = self.leases.clone();
+        let held: Vec<_> =
+            wanted.iter().map(|(path, interfaces)| self.hold(path, interfaces)).collect();
+        let report = self.round_now();
+        let plugged: Vec<_> =
+            held.into_iter().map(|lease| lease.and_then(|lease| report.of(lease))).collect();
+        let failed: BTreeSet<&Path> = wanted
+            .iter()
+            .zip(&plugged)
+            .filter(|(_, plugged)| matches!(plugged, Err(AttachError::Failed { .. })))
+            .map(|((path, _), _)| path.as_path())
+            .collect();
+        if !failed.is_empty() {
+            let is_failed = |lease: &Lease| failed.contains(lease.path.as_path());
+            let all = std::mem::take(&mut self.leases);
+            (self.leaving, self.leases) = all.into_iter().partition(is_failed);
+            // What was plugged there before is so again.
+            self.leases.extend(before.into_iter().filter(is_failed));
+            self.round_now();
+            self.leaving.clear();
+        }
+        let of_all = report.applied.is_empty() && report.failures.iter().any(|f| f.key.is_none());
+        if wanted.len() == 1 || of_all {
+            return plugged;
+        }
+        // What failed may have been another's, or nobody's.
+        let again = |(plugged, one): (Result<Lease, AttachError>, &(PathBuf, Vec<_>))| match plugged
+        {
+            Err(AttachError::Failed { .. }) => {
+                self.attach_now(std::slice::from_ref(one)).pop().unwrap_or(plugged)
+            }
+            plugged => plugged,
+        };
+        plugged.into_iter().zip(wanted).map(again).collect()
+    }
+
+    /// Takes a lease, which the next round plugs in.
+    fn hold(&mut self, path: &Path, interfaces: &[InterfaceSpec]) -> Result<Lease, AttachError> {
+        let open = Netns::open(path);
+        let failed = |source| AttachError::Netns { path: path.to_owned(), source };
+        let netns = open.map_err(failed)?.id();
+        let endpoints: BTreeSet<EndpointId> = interfaces.iter().map(|i| i.endpoint).collect();
+        // A daemon that was restarted plugs all tasks again; what was closed stays so.
+        let closed = self.leases.iter().any(|held| {
+            let same = |interface: &InterfaceSpec| endpoints.contains(&interface.endpoint);
+            held.closed && held.netns == netns && held.interfaces.iter().all(same)
+        });
+        let lease = Lease { path: path.to_owned(), netns, interfaces: interfaces.to_vec(), closed };
+        self.check(&lease)?;
+        // One that is gone may have had its number.
+        self.seen.forget(netns);
+        self.leases.retain(|held| held.netns != netns);
+        self.leases.push(lease.clone());
+        Ok(lease)
+    }
+
+    fn check(&self, lease: &Lease) -> Result<(), AttachError> {
+        let invalid = |text: String| Err(AttachError::Invalid(text));
+        let mut names = BTreeSet::new();
+        for interface in &lease.interfaces {
+            let name = &interface.ifname;
+            let good = !name.is_empty()
+                && name.len() < 16
+                && name != "lo"
+                && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':');
+            if !good {
+                return invalid(format!("`{name}` is not a name for a network interface"));
+            }
+            if !names.insert(name) {
+                return invalid(format!("two interfaces are named `{name}`"));
+            }
+            let elsewhere = self.leases.iter().find(|held| {
+                held.netns != lease.netns
+                    && held.interfaces.iter().any(|i| i.endpoint == interface.endpoint)
+                    && alive(held).is_some()
+            });
+            if let Some(held) = elsewhere {
+                let (id, path) = (interface.endpoint, held.path.display());
+                return invalid(format!("endpoint {id} is plugged into {path}: detach that first"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives new flows of a lease's endpoints to others, whoever sends them; those that it has go
+    /// on. For a task that is about to end. One that is not held changes nothing.
+    pub async fn close(&mut self, lease: &Lease) -> Report {
+        for held in self.leases.iter_mut().filter(|held| same(held, lease)) {
+            held.closed = true;
+        }
+        self.round().await
+    }
+
+    /// Unplugs what a lease holds. One that is not held changes nothing.
+    pub async fn detach(&mut self, lease: &Lease) -> Report {
+        let (left, kept) =
+            std::mem::take(&mut self.leases).into_iter().partition(|held| same(held, lease));
+        (self.leaving, self.leases) = (left, kept);
+        let report = self.round().await;
+        self.leaving.clear();
+        report
+    }
+
+    /// The tasks in whose namespaces these change something.
+    pub(super) fn changed(&self, ops: &[Op]) -> BTreeSet<NetnsId> {
+        let all = || self.leases.iter().chain(&self.leaving);
+        let of_endpoint: BTreeMap<EndpointId, NetnsId> = match ops {
+            [] => BTreeMap::new(),
+            _ => all()
+                .flat_map(|lease| lease.interfaces.iter().map(|i| (i.endpoint, lease.netns)))
+                .collect(),
+        };
+        let task = |key: &Key| match (task_of(key), key.veth()) {
+            (None, Some(endpoint)) => of_endpoint.get(&endpoint).copied(),
+            (task, _) => task,
+        };
+        ops.iter().filter_map(|op| task(op.key())).collect()
+    }
+}
+
+/// Whether these are the same lease. A namespace's number alone may have gone to another.
+fn same(held: &Lease, lease: &Lease) -> bool {
+    held.netns == lease.netns && held.path == lease.path
+}
+
+/// Its namespace, if that is still there.
+pub(super) fn alive(lease: &Lease) -> Option<Netns> {
+    Netns::open(&lease.path).ok().filter(|netns| netns.id() == lease.netns)
+}
+
+/// Whether an object is part of what a lease asked for.
+fn concerns(key: &Key, netns: NetnsId, endpoints: &BTreeSet<EndpointId>) -> bool {
+    match key {
+        Key::Endpoint(endpoint) => endpoints.contains(endpoint),
+        Key::HostRoute(_) => true,
+        key => {
+            task_of(key) == Some(netns)
+                || key.veth().is_some_and(|endpoint| endpoints.contains(&endpoint))
+        }
+    }
+}
+
+/// The task in whose namespace an object is, where its key says so.
+fn task_of(key: &Key) -> Option<NetnsId> {
+    match key {
+        Key::Sysctl { ns: Ns::Task(of), .. }
+        | Key::Loopback(of)
+        | Key::DefaultRoute(of)
+        | Key::Hook(Hook::TaskLo(of)) => Some(*of),
+        _ => None,
+    }
+}

@@ -1,0 +1,173 @@
+//! Whose a published port is: that of a program of the host that had it first, else the mesh's.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket},
+};
+
+use mesh_dataplane::{Answers, PublishedPort};
+use mesh_types::net::Protocol;
+
+use crate::{
+    cluster::{Cluster, Mode, VIP, vtep},
+    host::inside,
+    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, udp},
+};
+
+/// A program keeps its port, with its sessions, on its node alone; also while it is away.
+#[test]
+fn a_program_keeps_its_port() {
+    const PORT: u16 = 9000;
+    let mut cluster = Cluster::new("held", &[Mode::default(); 2]);
+    cluster.add_task("a", 1, 1, true);
+    cluster.settle();
+    let _web = Server::start("a", &cluster.netns("a"), 80);
+    let (node, client) = (cluster.netns("n1"), cluster.netns("client"));
+    let program = Server::start("program", &node, PORT);
+    let session = Connection::open(&client, vtep(1), PORT).unwrap();
+    cluster.publish(PORT);
+    cluster.settle();
+    session.exchange(100_000).unwrap();
+    let both = |who: [&str; 2]| {
+        for (node, who) in [1, 2].into_iter().zip(who) {
+            assert_eq!(ask_tcp(&client, vtep(node), PORT).server, who);
+            assert_eq!(ask_udp(&client, vtep(node), PORT).server, who);
+        }
+    };
+    // Through the other node it reaches the backend, which is beside the program.
+    both(["program", "a"]);
+    assert_eq!(held(&cluster), [PORT, PORT]);
+    program.end();
+    cluster.settle();
+    let refused = Connection::open(&client, vtep(1), PORT).map(|_| ()).expect_err("it is away");
+    assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    let program = Server::start("program", &node, PORT);
+    both(["program", "a"]);
+    program.end();
+    // Published anew.
+    cluster.unpublish(PORT);
+    cluster.settle();
+    cluster.publish(PORT);
+    cluster.settle();
+    assert_eq!(held(&cluster), [0; 0]);
+    both(["a", "a"]);
+}
+
+/// The ports that programs of the first node have.
+fn held(cluster: &Cluster) -> Vec<u16> {
+    let held = |port: &&PublishedPort| port.answers == Answers::Nowhere;
+    cluster.on(1, |engine| engine.ports().filter(held).map(|port| port.port).collect())
+}
+
+/// Who comes after the mesh looked, and before it could tell anybody, has its port.
+#[test]
+fn nobody_comes_in_between() {
+    const PORT: u16 = 9002;
+    let mut cluster = Cluster::new("between", &[Mode::default()]);
+    cluster.settle();
+    cluster.publish(PORT);
+    // Rounds that are cut off have looked, and written nothing.
+    for _ in 0..2 {
+        cluster.drive(1, |engine| engine.desired().map(drop)).unwrap();
+    }
+    assert_eq!(held(&cluster), [0; 0]);
+    let _program = Server::start("program", &cluster.netns("n1"), PORT);
+    cluster.settle();
+    assert_eq!(held(&cluster), [PORT, PORT]);
+}
+
+/// A program that waited at the loopback has that, also while it is away; the mesh has the rest.
+#[test]
+fn a_local_program_keeps_the_loopback() {
+    const PORT: u16 = 9001;
+    let mut cluster = Cluster::new("local", &[Mode::default()]);
+    cluster.add_task("a", 1, 1, true);
+    cluster.settle();
+    let _web = Server::start("a", &cluster.netns("a"), 80);
+    let node = cluster.netns("n1");
+    let local = || Server::start_at("local", &node, Ipv4Addr::LOCALHOST, PORT);
+    let program = local();
+    cluster.publish(PORT);
+    cluster.settle();
+    let both = || {
+        for (at, who) in [(Ipv4Addr::LOCALHOST, "local"), (vtep(1), "a")] {
+            assert_eq!(ask_tcp(&node, at, PORT).server, who);
+            assert_eq!(ask_udp(&node, at, PORT).server, who);
+        }
+    };
+    both();
+    program.end();
+    let tcp = Connection::open(&node, Ipv4Addr::LOCALHOST, PORT).map(|met| met.answer);
+    let udp = exchange_udp(&udp(&node, Ipv4Addr::LOCALHOST, PORT), 5);
+    for met in [tcp, udp] {
+        assert_eq!(met.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
+    }
+    let _program = local();
+    both();
+}
+
+/// Who comes later is told that the port is in use, wherever published ports answer.
+#[test]
+fn a_published_port_is_in_use() {
+    const PORT: u16 = 8080;
+    let mut cluster = Cluster::new("in-use", &[Mode::default()]);
+    cluster.add_task("a", 1, 1, true);
+    cluster.settle();
+    let (node, task) = (cluster.netns("n1"), cluster.netns("a"));
+    let binds = |netns: &str, address: IpAddr, port: u16, protocol| {
+        inside(netns, || match protocol {
+            Protocol::Tcp => TcpListener::bind((address, port)).map(drop),
+            Protocol::Udp => UdpSocket::bind((address, port)).map(drop),
+        })
+        .map_err(|error| error.kind())
+    };
+    let own: IpAddr = vtep(1).into();
+    let (any, any6) = (Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
+    let (local, local6) = (Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into());
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        for address in [own, any, any6] {
+            let told = binds(&node, address, PORT, protocol);
+            assert_eq!(told, Err(io::ErrorKind::AddrInUse), "{protocol} {address}");
+            assert_eq!(binds(&node, address, PORT + 9, protocol), Ok(()), "{protocol} {address}");
+        }
+        for address in [local, local6] {
+            assert_eq!(binds(&node, address, PORT, protocol), Ok(()), "{protocol} {address}");
+        }
+        // A task has its own.
+        assert_eq!(binds(&task, any, PORT, protocol), Ok(()));
+    }
+}
+
+/// Who calls a service without tasks is refused at once, wherever he is. The port stays in use.
+#[test]
+fn a_service_without_tasks_refuses() {
+    const PORT: u16 = 8080;
+    let mut cluster = Cluster::new("idle", &[Mode::default(); 2]);
+    cluster.add_task("caller", 1, 1, false);
+    cluster.settle();
+    let [task, node, client] = ["caller", "n1", "client"].map(|name| cluster.netns(name));
+    let ways = [
+        (&task, VIP, 80),
+        (&task, vtep(1), PORT),
+        (&node, vtep(1), PORT),
+        (&node, Ipv4Addr::LOCALHOST, PORT),
+        (&client, vtep(1), PORT),
+    ];
+    for (from, to, port) in ways {
+        let tcp = Connection::open(from, to, port).map(|met| met.answer);
+        let udp = exchange_udp(&udp(from, to, port), 5);
+        for met in [tcp, udp] {
+            let met = met.map_err(|error| error.kind());
+            assert_eq!(met, Err(io::ErrorKind::ConnectionRefused), "{from} {to}");
+        }
+    }
+    let bound = inside(&node, || TcpListener::bind((vtep(1), PORT)).map(drop));
+    assert_eq!(bound.map_err(|error| error.kind()), Err(io::ErrorKind::AddrInUse));
+    cluster.add_task("a", 2, 2, true);
+    cluster.settle();
+    let _web = Server::start("a", &cluster.netns("a"), 80);
+    for (from, to, port) in ways {
+        assert_eq!(ask_tcp(from, to, port).server, "a", "{from} {to}");
+        assert_eq!(ask_udp(from, to, port).server, "a", "{from} {to}");
+    }
+}

@@ -1,0 +1,30 @@
+//! Objects like any other, for the tests of all crates.
+
+use core::time::Duration;
+
+use crate::{
+    generic::Generic,
+    ids::{NodeId, ServiceId, TaskId},
+    spec::{Labels, TaskSpec},
+    task::{TaskAssignment, TaskState},
+};
+
+/// The one task of the service `web`, which should run.
+#[must_use]
+pub fn assignment(number: u128, spec: TaskSpec) -> TaskAssignment {
+    TaskAssignment {
+        id: TaskId::from_bits(number),
+        name: "web.1.x".into(),
+        service: ServiceId::from_bits(1),
+        service_name: "web".into(),
+        service_labels: Labels::new(),
+        slot: Some(1),
+        node: NodeId::from_bits(1),
+        spec,
+        leases: Vec::new(),
+        desired: TaskState::Running,
+        drain: Duration::ZERO,
+        ports: Vec::new(),
+        generic: Generic::default(),
+    }
+}

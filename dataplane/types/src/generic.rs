@@ -1,0 +1,197 @@
+//! Generic resources: things of a node that no kernel counts, like GPUs. Its operator declares
+//! them, by number or by name, and each task gets what it reserves of them.
+
+use core::fmt;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::template::quoted;
+
+/// Things of one kind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Things {
+    /// So many, one like the other.
+    Count(u64),
+    /// These, each of which one task has at a time.
+    Names(BTreeSet<String>),
+}
+
+impl Things {
+    /// How many.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        match self {
+            Self::Count(count) => *count,
+            Self::Names(names) => names.len() as u64,
+        }
+    }
+
+    /// Their names, if they have any.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        let names = match self {
+            Self::Count(_) => None,
+            Self::Names(names) => Some(names),
+        };
+        names.into_iter().flatten()
+    }
+
+    /// So many of them that nobody has yet; nothing if there are fewer.
+    #[must_use]
+    pub fn take(&self, count: u64, taken: &BTreeSet<&String>) -> Option<Self> {
+        let got = match self {
+            Self::Count(all) => Self::Count(count.min(*all)),
+            Self::Names(names) => {
+                let free = names.iter().filter(|name| !taken.contains(name)).cloned();
+                Self::Names(free.take(usize::try_from(count).unwrap_or(usize::MAX)).collect())
+            }
+        };
+        (got.count() == count).then_some(got)
+    }
+}
+
+/// The number, or the names between commas.
+impl fmt::Display for Things {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Count(count) => count.fmt(f),
+            Self::Names(names) => {
+                let names: Vec<&str> = names.iter().map(String::as_str).collect();
+                f.write_str(&names.join(","))
+            }
+        }
+    }
+}
+
+/// What a node has, or what a task got there, by kind.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Generic(pub BTreeMap<String, Things>);
+
+impl Generic {
+    /// So many kinds and names a node may have: every manager keeps them.
+    const NAMES_MAX: usize = 256;
+    /// None is longer, in bytes.
+    const NAME_MAX: usize = 128;
+
+    /// Reads Docker's form: `gpu=A,gpu=B,ssd=4`.
+    ///
+    /// # Errors
+    /// The term that cannot be meant, and what to write.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut all = Self::default();
+        for term in text.split(',').map(str::trim).filter(|term| !term.is_empty()) {
+            let (kind, new) = one(term)
+                .ok_or_else(|| format!("{} is not KIND=NUMBER or KIND=NAME", quoted(term)))?;
+            match (all.0.get_mut(kind), new) {
+                (None, new) => drop(all.0.insert(kind.to_owned(), new)),
+                (Some(Things::Names(have)), Things::Names(more)) if more.is_disjoint(have) => {
+                    have.extend(more);
+                }
+                _ => {
+                    return Err(format!(
+                        "{} does not go with what is in front of it: of each kind give one \
+                         number, or names, each once",
+                        quoted(term)
+                    ));
+                }
+            }
+        }
+        all.check().map(|()| all)
+    }
+
+    /// Whether it is within what a node may have.
+    ///
+    /// # Errors
+    /// How much that is.
+    pub fn check(&self) -> Result<(), String> {
+        let names = self.0.values().flat_map(Things::names);
+        let names: Vec<&String> = self.0.keys().chain(names).collect();
+        if names.len() <= Self::NAMES_MAX && names.iter().all(|name| name.len() <= Self::NAME_MAX) {
+            return Ok(());
+        }
+        Err(format!(
+            "a node has at most {} kinds and names of generic resources, of {} bytes each",
+            Self::NAMES_MAX,
+            Self::NAME_MAX
+        ))
+    }
+
+    /// How many of each kind that there is any of.
+    #[must_use]
+    pub fn counts(&self) -> BTreeMap<String, u64> {
+        let counts = self.0.iter().map(|(kind, things)| (kind.clone(), things.count()));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
+    /// How a task is told what it got, in Docker's words: `DOCKER_RESOURCE_GPU=A,B`.
+    #[must_use]
+    pub fn environment(&self) -> Vec<String> {
+        let variable = |(kind, things): (&String, &Things)| {
+            format!("DOCKER_RESOURCE_{}={things}", kind.to_uppercase())
+        };
+        self.0.iter().map(variable).collect()
+    }
+}
+
+/// Whether it can be a kind or a name: they stand in lists and variables.
+#[must_use]
+pub fn is_name(text: &str) -> bool {
+    let strange = |c: char| c.is_whitespace() || c.is_control() || c == '=' || c == ',';
+    !text.is_empty() && !text.contains(strange)
+}
+
+/// `KIND=NUMBER` or `KIND=NAME`.
+fn one(term: &str) -> Option<(&str, Things)> {
+    let (kind, value) = term.split_once('=')?;
+    let (kind, value) = (kind.trim(), value.trim());
+    let things = match value.parse::<i64>() {
+        // Less than nothing is no number of things, and no name either.
+        Ok(count) => Things::Count(u64::try_from(count).ok()?),
+        Err(_) => Things::Names([value.to_owned()].into()),
+    };
+    (is_name(kind) && is_name(value)).then_some((kind, things))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn they_are_read_and_told_as_docker_does() {
+        let all = Generic::parse("gpu=UUID2, gpu=UUID1,ssd=4,NVIDIA-GPU=1,none=0").unwrap();
+        let variables = [
+            "DOCKER_RESOURCE_NVIDIA-GPU=1",
+            "DOCKER_RESOURCE_GPU=UUID1,UUID2",
+            "DOCKER_RESOURCE_NONE=0",
+            "DOCKER_RESOURCE_SSD=4",
+        ];
+        assert_eq!(all.environment(), variables);
+        let counts = [("NVIDIA-GPU", 1), ("gpu", 2), ("ssd", 4)];
+        assert_eq!(all.counts(), counts.map(|(kind, count)| (kind.to_owned(), count)).into());
+        assert_eq!(Generic::parse(""), Ok(Generic::default()));
+    }
+
+    #[test]
+    fn what_cannot_be_meant_is_named() {
+        let long = format!("gpu={}", "x".repeat(129));
+        let many: String = (0..257).map(|number| format!("gpu=g{number},")).collect();
+        for (text, said) in [
+            ("gpu", "`gpu` is not KIND=NUMBER"),
+            ("gpu=", "`gpu=` is not"),
+            ("=1", "`=1` is not"),
+            ("gpu=-1", "`gpu=-1` is not"),
+            ("gpu=a=b", "`gpu=a=b` is not"),
+            ("gpu=a b", "`gpu=a b` is not"),
+            ("gpu=a,gpu=2", "`gpu=2` does not go with"),
+            ("gpu=2,gpu=a", "`gpu=a` does not go with"),
+            ("gpu=a,gpu=a", "each once"),
+            (&long, "128 bytes"),
+            (&many, "at most 256"),
+        ] {
+            let refused = Generic::parse(text).unwrap_err();
+            assert!(refused.contains(said), "{text}: {refused}");
+        }
+    }
+}

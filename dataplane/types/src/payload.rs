@@ -1,0 +1,167 @@
+//! Secrets and configs: small files that the cluster keeps, and gives to the containers of services
+//! that refer to them. What is true of both is said of *payloads*.
+
+use core::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use zeroize::Zeroizing;
+
+use crate::ids::PayloadId;
+
+/// Bytes that may be secret. They are in no print and in no text: only formats for machines take
+/// them, which are sealed wherever they are kept. Who holds them last overwrites them.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Sensitive(Arc<Zeroizing<Vec<u8>>>);
+
+impl Sensitive {
+    /// The bytes.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl From<Vec<u8>> for Sensitive {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(Arc::new(Zeroizing::new(bytes)))
+    }
+}
+
+impl fmt::Debug for Sensitive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Sensitive({} bytes)", self.0.len())
+    }
+}
+
+impl Serialize for Sensitive {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            return Err(ser::Error::custom("what may be secret is in no text"));
+        }
+        serializer.serialize_bytes(self.bytes())
+    }
+}
+
+impl<'de> Deserialize<'de> for Sensitive {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Visitor;
+        impl de::Visitor<'_> for Visitor {
+            type Value = Sensitive;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("bytes")
+            }
+            fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Sensitive, E> {
+                Ok(bytes.to_vec().into())
+            }
+            fn visit_byte_buf<E: de::Error>(self, bytes: Vec<u8>) -> Result<Sensitive, E> {
+                Ok(bytes.into())
+            }
+        }
+        deserializer.deserialize_byte_buf(Visitor)
+    }
+}
+
+/// What a payload is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PayloadKind {
+    /// Nobody but containers gets to see it.
+    Secret,
+    /// Clients do, too.
+    Config,
+}
+
+impl PayloadKind {
+    /// As users write it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        }
+    }
+
+    /// One has fewer bytes than this. Both are Swarm's.
+    #[must_use]
+    pub fn limit(self) -> usize {
+        match self {
+            Self::Secret => 500 << 10,
+            Self::Config => 1000 << 10,
+        }
+    }
+}
+
+/// The most that the payloads of one service have together, in bytes: they are kept in the memory
+/// of each node that runs its tasks.
+pub const PAYLOADS_BYTES_MAX: usize = 32 << 20;
+
+/// A payload that a service wants in its containers, as a file that cannot be written to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PayloadRef {
+    /// What it is.
+    pub kind: PayloadKind,
+    /// Which.
+    pub id: PayloadId,
+    /// Its name.
+    pub name: String,
+    /// Where the file is, as the user says it: see [`PayloadRef::path`].
+    pub target: String,
+    /// The file's owner.
+    pub uid: u32,
+    /// The file's group.
+    pub gid: u32,
+    /// The file's mode.
+    pub mode: u32,
+}
+
+impl PayloadRef {
+    /// Where the file is in the container. What is not absolute is where Docker has it.
+    #[must_use]
+    pub fn path(&self) -> String {
+        let dir = match self.kind {
+            _ if self.target.starts_with('/') => return self.target.clone(),
+            PayloadKind::Secret => "/run/secrets",
+            PayloadKind::Config => "",
+        };
+        format!("{dir}/{}", self.target)
+    }
+}
+
+/// A payload on its way to a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PayloadContent {
+    /// Which.
+    pub id: PayloadId,
+    /// What is in it.
+    pub data: Sensitive,
+    /// That is a template, which the node fills in.
+    pub template: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_may_be_secret_is_in_no_text() {
+        let data = Sensitive::from(b"hunter2".to_vec());
+        let content = PayloadContent { id: PayloadId::from_bits(1), data, template: false };
+        assert!(format!("{content:?}").contains("Sensitive(7 bytes)"), "{content:?}");
+        assert!(serde_json::to_string(&content).is_err());
+        let packed = rmp_serde::to_vec_named(&content).unwrap();
+        assert_eq!(rmp_serde::from_slice::<PayloadContent>(&packed).unwrap(), content);
+    }
+
+    #[test]
+    fn files_are_where_docker_has_them() {
+        let path = |kind, target: &str| {
+            let (id, name) = (PayloadId::from_bits(1), String::new());
+            let target = target.to_owned();
+            PayloadRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }.path()
+        };
+        assert_eq!(path(PayloadKind::Secret, "key"), "/run/secrets/key");
+        assert_eq!(path(PayloadKind::Secret, "/etc/key"), "/etc/key");
+        assert_eq!(path(PayloadKind::Config, "site.conf"), "/site.conf");
+    }
+}

@@ -1,0 +1,149 @@
+//! Docker's own engine beside mesh on one host: containers, services and published ports of both
+//! work, and Docker's go on when mesh ends.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Child,
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::{DaemonSignal, host::cgroup_root};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+use super::{containers::IMAGES, group, join};
+use crate::cluster::{Cluster, Ran, SOON, eventually, field, host_of, run};
+
+group!("engine": dockers_containers_and_the_mesh_live_together);
+
+/// Where `cargo xtask` unpacks it.
+const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/docker/package");
+/// The host of both.
+const NODE: &str = "m1";
+
+/// Docker's engine on [`NODE`]; it ends with its containers.
+struct Engine {
+    daemon: Child,
+    directory: PathBuf,
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        let _ = self.tell("rm --force web");
+        // `lab exec` is the daemon itself by now.
+        let pid = self.daemon.id().try_into().map(Pid::from_raw);
+        let _ = pid.map(|pid| kill(pid, Signal::SIGTERM));
+        let _ = self.daemon.wait();
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+impl Engine {
+    fn start(c: &Cluster) -> Result<Self> {
+        ensure!(
+            Path::new(PACKAGE).exists(),
+            "Docker's engine is not here: run `cargo xtask setup`"
+        );
+        let places = c.lab.places();
+        let directory = places.state.join("docker");
+        fs::create_dir_all(&directory)?;
+        let cgroup = places.cgroup_of(NODE).join("docker");
+        let script = format!(
+            "PATH={PACKAGE}/usr/sbin:{PACKAGE}/usr/bin:$PATH exec dockerd --host unix://{0}/socket \
+             --data-root {0}/data --exec-root {0}/exec --pidfile {0}/pid --cgroup-parent /{1} \
+             >{0}/log 2>&1",
+            directory.display(),
+            cgroup.strip_prefix(cgroup_root()?)?.display()
+        );
+        let daemon = c.lab.exec(NODE, &["sh", "-c", &script]).spawn().context("start dockerd")?;
+        let engine = Self { daemon, directory };
+        eventually("Docker's engine to answer", SOON, || engine.tell("version")?.ok())
+            .with_context(|| {
+                fs::read_to_string(engine.directory.join("log")).unwrap_or_default()
+            })?;
+        Ok(engine)
+    }
+
+    fn tell(&self, line: &str) -> Result<Ran> {
+        let mut docker = std::process::Command::new("docker");
+        docker.env("DOCKER_HOST", format!("unix://{}/socket", self.directory.display()));
+        docker.args(line.split_whitespace());
+        run(docker, b"")
+    }
+
+    /// A container on a bridge of its own, with a published port.
+    fn serve(&self) -> Result<()> {
+        let archive = self.directory.join("busybox.tar");
+        let from = format!("oci:{IMAGES}/busybox:latest");
+        let to = format!("docker-archive:{}:busybox:latest", archive.display());
+        let mut copy = std::process::Command::new("skopeo");
+        copy.args(["--insecure-policy", "copy", "--quiet", &from, &to]);
+        run(copy, b"")?.ok()?;
+        self.tell(&format!("load --quiet --input {}", archive.display()))?.ok()?;
+        self.tell("network create own")?.ok()?;
+        let web = "run --detach --name web --hostname dockers --network own --publish 8081:80 \
+                   busybox busybox httpd -f -p 80 -h /etc";
+        self.tell(web)?.ok().map(drop)
+    }
+
+    /// The container serves the client, and reaches the world.
+    fn works(&self, c: &Cluster) -> Result<()> {
+        eventually("Docker's container to work", SOON, || {
+            let url = format!("http://{}:8081/hostname", c.lab.node(NODE)?.address);
+            let served = c.on("client", &["curl", "-sS", "--max-time", "2", &url])?.ok()?;
+            ensure!(served == "dockers", "{url} answers {served:?}");
+            let pid = self.tell("inspect --format {{.State.Pid}} web")?.ok()?;
+            let mut world = std::process::Command::new("nsenter");
+            world.arg(format!("--net=/proc/{pid}/ns/net"));
+            world.args(["curl", "-sS", "--max-time", "2", "http://198.51.100.7/"]);
+            let answer = serde_json::from_str(&run(world, b"")?.ok()?)?;
+            is_seen_as_the_node(c, &answer)
+        })
+    }
+}
+
+fn is_seen_as_the_node(c: &Cluster, answer: &serde_json::Value) -> Result<()> {
+    let seen = field(answer, "client")?;
+    ensure!(host_of(&seen)? == c.lab.node(NODE)?.address.to_string(), "it is seen as {seen}");
+    Ok(())
+}
+
+/// Docker's firewall drops what tasks send to the world. Who makes a node of the host is told, and
+/// by `status` and `doctor` too; what they say mends it.
+fn dockers_containers_and_the_mesh_live_together(c: &Cluster) -> Result<()> {
+    join::leave_all(c)?;
+    let engine = Engine::start(c)?;
+    engine.serve()?;
+    engine.works(c)?;
+
+    let address = c.lab.node(NODE)?.address;
+    let init = c.meshctl(NODE, &format!("swarm init --advertise-addr {address}"))?;
+    ensure!(init.status == 0, "{init:?}");
+    let status = c.meshctl(NODE, "status")?.ok()?;
+    let doctor = c.meshctl(NODE, "doctor network")?.ok()?;
+    let mut remedy = "";
+    for said in [&status, &doctor, &init.stderr] {
+        let line = said.lines().find(|line| line.contains("tasks do not reach the world"));
+        let found =
+            line.and_then(|line| line.find("iptables -I DOCKER-USER").map(|at| &line[at..]));
+        remedy = found.with_context(|| format!("no remedy in {said}"))?;
+    }
+    c.on(NODE, &["sh", "-c", remedy])?.ok()?;
+
+    c.web("--replicas 1 --publish 8080:80")?;
+    let url = format!("http://{address}:8080/");
+    eventually("the service to answer", SOON, || {
+        ensure!(field(&c.fetch("client", &url)?, "service")? == "web");
+        is_seen_as_the_node(c, &c.fetch_in_task("web.1", "http://www.example.test/")?)
+    })?;
+    engine.works(c)?;
+
+    c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    engine.works(c)?;
+    c.lab.start(NODE)?;
+    join::leave_all(c)?;
+    engine.works(c)
+}

@@ -1,0 +1,65 @@
+//! A real CFSSL server on the client's machine signs the nodes' certificates.
+
+use std::{
+    fs,
+    process::{Child, Stdio},
+};
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::group;
+use crate::cluster::{Cluster, SOON, eventually};
+
+group!("external-ca": cfssl_signs_until_the_managers_take_over_again);
+
+const SERVER: &str = "https://198.51.100.7:8888";
+const CERTIFICATES: &str = "new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256'
+    $new -nodes -days 800 -subj /CN=Outside -out ca.crt -keyout ca.key
+    $new -nodes -subj /CN=server -CA ca.crt -CAkey ca.key -out tls.crt -keyout tls.key \
+        -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:198.51.100.7";
+const SERVE: &str = "exec cfssl serve -address 198.51.100.7 -ca ca.crt -ca-key ca.key \
+    -config config.json -tls-cert tls.crt -tls-key tls.key";
+
+/// Ends a process when dropped.
+struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+fn cfssl_signs_until_the_managers_take_over_again(c: &Cluster) -> Result<()> {
+    let dir = c.lab.places().state_dir("w1").join("cfssl");
+    fs::create_dir_all(&dir)?;
+    let config = json!({"signing": {
+        "default": {"expiry": "24h", "usages": ["digital signature", "server auth", "client auth"]},
+        "profiles": {
+            "CA": {"expiry": "24h", "usages": ["cert sign"], "ca_constraint": {"is_ca": true}},
+        },
+    }});
+    fs::write(dir.join("config.json"), config.to_string())?;
+    let there = |script| format!("cd {}; {script}", dir.display());
+    c.on("client", &["sh", "-ec", &there(CERTIFICATES)])?.ok()?;
+    let rotate = format!(
+        "swarm ca --rotate --ca-cert {}/ca.crt --external-ca protocol=cfssl,url={SERVER}",
+        dir.display()
+    );
+    c.meshctl("m1", &rotate)?.refused(&[SERVER, "refused"])?;
+    let mut serve = c.lab.exec("client", &["sh", "-ec", &there(SERVE)]);
+    let _server = Server(serve.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+    eventually("the server", SOON, || c.meshctl("m1", &rotate)?.refused(&["the usual path"]))?;
+
+    let issuer = || {
+        let cert = c.lab.places().state_dir("w2").join("identity/cert.pem").display().to_string();
+        c.on("w2", &["openssl", "x509", "-noout", "-issuer", "-in", &cert])?.ok()
+    };
+    c.docker("m1", &format!("{rotate}/api/v1/cfssl/sign"))?.ok()?;
+    ensure!(issuer()?.contains("Outside"), "{}", issuer()?);
+    c.meshctl("m2", "swarm ca --rotate")?.ok()?;
+    ensure!(issuer()?.contains("swarm-ca"), "{}", issuer()?);
+    let swarm = c.api("GET", "/swarm")?;
+    ensure!(swarm["Spec"]["CAConfig"]["ExternalCAs"].is_null(), "{swarm}");
+    Ok(())
+}

@@ -1,0 +1,122 @@
+//! What a task has of its own node: host ports, the host's network, the API and the logs.
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    containers::{push, sh},
+    group,
+};
+use crate::{
+    cluster::{Cluster, SOON, eventually, field},
+    load::Load,
+};
+
+group!("host": a_host_port_answers_on_its_node, the_network_is_the_nodes,
+    dockers_paths_are_the_nodes);
+
+const ON_W1: &str = "--constraint node.hostname==w1";
+
+fn a_host_port_answers_on_its_node(c: &Cluster) -> Result<()> {
+    let ports = "-p mode=host,published=8180,target=80 -p mode=host,target=7,protocol=udp";
+    let options = format!("--name edge {ON_W1} --endpoint-mode dnsrr --update-order start-first");
+    c.service(&format!("{options} {ports}"), "meshctl whoami --http 80 --udp 7")?;
+    let old = c.wait_running("edge", 1)?;
+    let answer = c.fetch("client", "http://192.0.2.21:8180/")?;
+    ensure!(field(&answer, "client")?.starts_with("198.51.100.7:"), "{answer}");
+    c.fetch("w1", "http://127.0.0.1:8180/")?;
+    ensure!(c.fetch("client", "http://192.0.2.22:8180/").is_err(), "w2 answers too");
+
+    let ps = "service ps edge --format {{.Ports}}";
+    let shown = c.docker("m1", ps)?.ok()?;
+    ensure!(shown == c.meshctl("m1", ps)?.ok()?, "meshctl does not show {shown}");
+    let chosen = shown.trim().strip_prefix("*:8180->80/tcp,*:");
+    let chosen = chosen.and_then(|rest| rest.strip_suffix("->7/udp")).context(shown.clone())?;
+    let ask = format!("exec 3<>/dev/udp/192.0.2.21/{chosen}; echo >&3; timeout 3 dd count=1 <&3");
+    let said = c.on("client", &["bash", "-c", &ask])?.ok()?;
+    ensure!(said.contains(&old[0].id), "{said}");
+    let listed = c.docker("w1", "ps --filter publish=8180 --format {{.Ports}}")?.ok()?;
+    ensure!(listed.contains("0.0.0.0:8180->80/tcp"), "{listed}");
+
+    let load = Load::through(c, &[[192, 0, 2, 21].into()], 8180, 100)?;
+    let more = "--publish-add mode=host,published=8183,target=80";
+    c.docker("m1", &format!("service update --detach {more} edge"))?.ok()?;
+    eventually("the end of the old task", SOON, || {
+        let tasks = c.tasks("edge")?;
+        ensure!(tasks.iter().any(|task| task.state == "shutdown"), "{tasks:?}");
+        Ok(())
+    })?;
+    load.stop()?.none_failed()?;
+    let answer = c.fetch("client", "http://192.0.2.21:8183/")?;
+    ensure!(!field(&answer, "task")?.contains(&old[0].id), "{answer}");
+    c.docker("m1", "service scale --detach edge=2")?.ok()?;
+    wait_error(c, "edge", "host-mode port already in use on 1 node")?;
+    c.meshctl(
+        "m1",
+        "service update --detach --replicas 1 --endpoint-mode vip --publish-add 8180:80 edge",
+    )?
+    .ok()?;
+    eventually("the port on all nodes", SOON, || c.fetch("client", "http://192.0.2.22:8180/"))
+        .map(drop)
+}
+
+fn the_network_is_the_nodes(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let settings = "cat /etc/resolv.conf /proc/sys/net/ipv4/ip_unprivileged_port_start; hostname";
+    let of_node = c.on("w1", &["sh", "-c", settings])?.ok()?;
+    let create = format!("service create --detach --init {ON_W1}");
+    let server = "busybox busybox httpd -f -p 8181 -h /etc";
+    c.docker("m1", &format!("{create} --name bare --network host {server}"))?.ok()?;
+    c.wait_running("bare", 1)?;
+    let of_task = sh(c, "bare.1", settings)?;
+    ensure!(of_task == of_node, "the task has {of_task}, its node had {of_node}");
+    let get = || c.on("client", &["curl", "-sfm3", "http://192.0.2.21:8181/hostname"])?.ok();
+    ensure!(eventually("an answer", SOON, get)? == "w1");
+    c.create(&["--name", "program", "--network", "host"], &["sleep", "1d"])?;
+    c.wait_running("program", 1)?;
+    c.task_sh("program.1", "test -e /sys/class/net/eth1")?;
+
+    // To a host port, that task is a program of the node like any other.
+    let port = "-p mode=host,published=8181,target=8181";
+    c.docker("m1", &format!("{create} --name late --restart-delay 1s {port} {server}"))?.ok()?;
+    wait_error(c, "late", "port 8181/tcp is already in use by busybox")?;
+    c.docker("m1", "service update --detach --network-rm host bare")?.ok()?;
+    c.wait_running("late", 1)?;
+    ensure!(eventually("an answer", SOON, get)? != "w1");
+    Ok(())
+}
+
+fn dockers_paths_are_the_nodes(c: &Cluster) -> Result<()> {
+    push(c, "nginx")?;
+    let options = "--name agent -p mode=host,published=8182,target=80 \
+                   --mount type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock,ro \
+                   --mount type=bind,src=/var/lib/docker/containers,dst=/logs,ro";
+    c.docker("m1", &format!("service create --detach {ON_W1} {options} nginx"))?.ok()?;
+    c.wait_running("agent", 1)?;
+    let id = c.docker("w1", "ps -q --no-trunc --filter name=agent")?.ok()?;
+    let (id, state) = (id.trim(), c.lab.places().state_dir("w1"));
+    // Before anything is asked: this machine may have an engine of its own.
+    let source = c.docker("w1", &format!("inspect -f {{{{.Mounts}}}} {id}"))?.ok()?;
+    ensure!(source.matches(&*state.to_string_lossy()).count() == 2, "{source}");
+    let info = || sh(c, "agent.1", "curl -sfm5 --unix-socket /var/run/docker.sock localhost/info");
+    ensure!(info()?.contains(r#""Name":"w1""#), "another node answers");
+
+    let load = Load::through(c, &[[192, 0, 2, 21].into()], 8182, 50)?;
+    c.lab.restart_daemon_with("w1", &[])?;
+    eventually("an answer of the new daemon", SOON, info)?;
+    load.stop()?.none_failed()?;
+    let log = sh(c, "agent.1", &format!("cat /logs/{id}/{id}-json.log"))?;
+    ensure!(log.contains(r#"{"log":"198.51.100.7 "#), "{log}");
+    c.docker("m1", "service rm agent")?.ok()?;
+    eventually("the end of its log", SOON, || {
+        ensure!(!state.join("containers").join(id).exists(), "it is still there");
+        Ok(())
+    })
+}
+
+fn wait_error(c: &Cluster, service: &str, words: &str) -> Result<()> {
+    eventually(words, SOON, || {
+        let tasks = c.tasks(service)?;
+        ensure!(tasks.iter().any(|task| task.error.contains(words)), "{tasks:?}");
+        Ok(())
+    })
+}

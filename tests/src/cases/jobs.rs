@@ -1,0 +1,109 @@
+//! Jobs, by both command lines.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use mesh_lab::DaemonSignal;
+
+use super::group;
+use crate::cluster::{Cluster, Ran, SOON, eventually};
+
+group!("jobs": both_clients_see_a_job_through, a_failed_job_is_told,
+    spent_attempts_end_the_wait, a_job_runs_by_its_schedule,
+    a_node_alone_restarts_failures_only);
+
+fn create(c: &Cluster, program: &str, flags: &str, script: &str) -> Result<Ran> {
+    let line = format!(
+        "service create --no-resolve-image --container-label mesh.runtime=process \
+         --restart-delay 0s {flags} host sh -c"
+    );
+    c.client(program, "m1", &line.split_whitespace().chain([script]).collect::<Vec<_>>())
+}
+
+fn both_clients_see_a_job_through(c: &Cluster) -> Result<()> {
+    let parts = "--name parts --mode replicated-job --replicas 3 --max-concurrent 2";
+    for ran in [
+        create(c, "docker", parts, "true")?,
+        create(c, "meshctl", "--name each --mode global-job", "true")?,
+        c.meshctl("m1", "service update --replicas 2 --max-concurrent 1 parts")?,
+        c.docker("m1", "service update --force each")?,
+    ] {
+        let said = ran.ok()?;
+        ensure!(said.contains("job complete"), "{said}");
+    }
+    for program in ["docker", "meshctl"] {
+        let words = ["service", "ls", "--format", "{{.Mode}} {{.Replicas}}"];
+        let listed = c.client(program, "m1", &words)?.ok()?;
+        let expected = "global job 0/0 (2/2 completed)\nreplicated job 0/1 (2/2 completed)";
+        ensure!(listed.trim() == expected, "{program}: {listed}");
+    }
+    let tasks = c.tasks("each")?;
+    let done = tasks.iter().filter(|task| task.state == "complete" && task.desired == "complete");
+    ensure!(done.count() == 4, "two runs on two nodes: {tasks:?}");
+    let status = c.meshctl("m1", "status")?.ok()?;
+    ensure!(status.contains("2 of 2 as they should be"), "{status}");
+    c.meshctl("m1", "service update --update-delay 1s parts")?.refused(&["jobs may not have"])
+}
+
+fn spent_attempts_end_the_wait(c: &Cluster) -> Result<()> {
+    let why = ["non-zero exit (3)", "not started again"];
+    create(c, "meshctl", "--name spent --restart-max-attempts 1", "exit 3")?.refused(&why)?;
+    ensure!(c.tasks("spent")?.len() == 2, "it gave up before the last attempt");
+    c.meshctl("m1", "wait service spent")?.refused(&why)
+}
+
+fn a_job_runs_by_its_schedule(c: &Cluster) -> Result<()> {
+    let flags = "--name cron --mode replicated-job --label mesh.schedule=";
+    create(c, "docker", &format!("{flags}often"), "true")?.refused(&["cron expression"])?;
+    let said = create(c, "meshctl", &format!("{flags}@yearly"), "true")?.ok()?;
+    ensure!(said.contains("scheduled for") && c.tasks("cron")?.is_empty(), "{said}");
+    let often = ["service", "update", "-d", "--label-add", "mesh.schedule=* * * * * *", "cron"];
+    c.client("docker", "m1", &often)?.ok()?;
+    eventually("two runs", SOON, || {
+        let tasks = c.tasks("cron")?;
+        ensure!(tasks.iter().filter(|task| task.state == "complete").count() >= 2, "{tasks:?}");
+        Ok(())
+    })
+}
+
+fn a_failed_job_is_told(c: &Cluster) -> Result<()> {
+    let flags = "--name half --mode replicated-job --replicas 2 --restart-max-attempts 1 \
+                 --env SLOT={{.Task.Slot}}";
+    let why = ["1 of 2 tasks failed", "non-zero exit (1)"];
+    create(c, "meshctl", flags, "exit $SLOT")?.refused(&why)?;
+    c.meshctl("m1", "wait service half")?.refused(&why)?;
+    let status = c.meshctl("m1", "status")?.ok()?;
+    ensure!(status.contains("job half: 1/2 completed, 1 failed"), "{status}");
+    Ok(())
+}
+
+/// Slot 0 succeeds at once and slot 1 at its third start, while the manager is away.
+fn a_node_alone_restarts_failures_only(c: &Cluster) -> Result<()> {
+    let dir = c.lab.places().state_dir("w1").with_file_name("job-marks");
+    fs::create_dir_all(&dir)?;
+    let flags = format!(
+        "--detach --name alone --mode replicated-job --replicas 2 --constraint node.hostname==w1 \
+         --env SLOT={{{{.Task.Slot}}}} --workdir {}",
+        dir.display()
+    );
+    let script = "until [ -e go ]; do sleep 0.1; done; echo >> $SLOT; \
+                  [ $(wc -l < $SLOT) -gt $((SLOT * 2)) ]";
+    create(c, "meshctl", &flags, script)?.ok()?;
+    eventually("both tasks", SOON, || {
+        let tasks = c.tasks("alone")?;
+        ensure!(tasks.iter().filter(|task| task.state == "running").count() == 2, "{tasks:?}");
+        Ok(())
+    })?;
+    let counted = || {
+        let starts = [fs::read(dir.join("0"))?.len(), fs::read(dir.join("1"))?.len()];
+        ensure!(starts == [1, 3], "started {starts:?} times");
+        Ok(())
+    };
+    c.lab.end_daemon("m1", DaemonSignal::Stop)?;
+    fs::write(dir.join("go"), "")?;
+    let alone = eventually("restarts by the node", SOON, counted);
+    c.lab.start("m1")?;
+    alone?;
+    eventually("the job's end", SOON, || c.meshctl("m1", "wait service alone --timeout 5s")?.ok())?;
+    counted()
+}

@@ -1,0 +1,268 @@
+//! What happens to nodes in their life: a disk that fills up, tunnels that a firewall drops,
+//! another address, leaving and coming back.
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
+use serde_json::{Value, json};
+
+use super::group;
+use crate::cluster::{Cluster, SOON, WHOAMI, eventually, field, list};
+
+group!("life":
+    a_manager_goes_on_once_its_disk_has_room, a_node_that_most_miss_gives_its_tasks_away,
+    a_node_without_clear_packets_gives_its_tasks_away, a_worker_goes_on_with_another_address,
+    a_worker_waits_for_its_port, a_worker_leaves_without_its_address, a_removed_worker_says_so);
+
+/// A node as `m1` shows it. The newest of those that had the name.
+fn node(c: &Cluster, name: &str) -> Result<Value> {
+    c.lab.call("m1", "GET", &format!("/nodes/{name}"), None)
+}
+
+fn is(c: &Cluster, name: &str, state: &str, words: &[&str]) -> Result<()> {
+    eventually(&format!("{name} to be {state}"), SOON * 2, || {
+        let status = &node(c, name)?["Status"];
+        let message = status["Message"].as_str().unwrap_or_default();
+        ensure!(status["State"] == state, "{status}");
+        ensure!(words.iter().all(|word| message.contains(word)), "{status}");
+        Ok(())
+    })
+}
+
+/// Adds an address to a node's link or deletes it; the way out goes and comes with it.
+fn address(c: &Cluster, name: &str, what: &str, address: &str) -> Result<()> {
+    let route = if what == "add" { "ip route replace default via 192.0.2.1" } else { "true" };
+    let script = format!("ip addr {what} {address}/24 dev eth0; {route}");
+    c.on(name, &["sh", "-ec", &script])?.ok().map(drop)
+}
+
+/// Its store is on a small disk for a while, which something else fills.
+fn a_manager_goes_on_once_its_disk_has_room(c: &Cluster) -> Result<()> {
+    const NODE: &str = "m3";
+    let raft = c.lab.places().state_dir(NODE).join("raft").display().to_string();
+    let on = |script: &str| c.on(NODE, &["sh", "-ec", script])?.ok();
+    c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    on(&format!(
+        "cp -a {raft} {raft}.kept; mount -t tmpfs -o size=16m,mode=700 small {raft}; \
+         cp -a {raft}.kept/. {raft}"
+    ))?;
+    c.lab.start(NODE)?;
+    let tried = fill_and_free(c, NODE, &raft, &on);
+    c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    on(&format!(
+        "rm -rf {raft}.kept {raft}/filler; cp -a {raft} {raft}.kept; umount {raft}; rm -rf {raft}; \
+         mv {raft}.kept {raft}"
+    ))?;
+    c.lab.start(NODE)?;
+    tried?;
+    votes(c, NODE)
+}
+
+/// It may have come to lead.
+fn votes(c: &Cluster, node: &str) -> Result<()> {
+    eventually(&format!("{node} to vote"), SOON, || {
+        let nodes = c.meshctl("m1", "node ls")?.ok()?;
+        let row = nodes.lines().find(|row| row.contains(&format!(" {node} "))).unwrap_or_default();
+        ensure!(row.contains("Reachable") || row.contains("Leader"), "{nodes}");
+        Ok(())
+    })
+}
+
+fn fill_and_free(
+    c: &Cluster,
+    node: &str,
+    raft: &str,
+    on: &dyn Fn(&str) -> Result<String>,
+) -> Result<()> {
+    votes(c, node)?;
+    on(&format!("cat /dev/zero > {raft}/filler 2> /dev/null || true"))?;
+    // Its log goes on in another file soon.
+    let words = "x".repeat(200_000);
+    for number in 0..10 {
+        let (name, labels) = (format!("large{number}"), json!({ "words": words }));
+        let network = json!({ "Name": name, "Driver": "overlay", "Labels": labels });
+        // It may lead: then it refuses, until another one does.
+        let _ = c.lab.call("m1", "POST", "/networks/create", Some(&network));
+    }
+    eventually("it to name its disk", SOON, || {
+        c.meshctl(node, "network ls")?.refused(&[raft, "No space left"])
+    })?;
+    on(&format!("rm {raft}/filler"))?;
+    eventually("it to go on by itself", SOON * 2, || c.meshctl(node, "network ls")?.ok())?;
+    votes(c, node)
+}
+
+/// Its own firewall drops the tunnels. Its daemon is heard all the time.
+fn a_node_that_most_miss_gives_its_tasks_away(c: &Cluster) -> Result<()> {
+    let chains = "chain in { type filter hook input priority 0; udp dport { 4500, 4789 } drop; }";
+    gives_its_tasks_away(c, ["w1", "inet", chains], "", "UDP ports 4789 and 4500")
+}
+
+/// Sealed packets pass all the time, and no task needs those.
+fn a_node_without_clear_packets_gives_its_tasks_away(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "network create --driver overlay --opt encrypted=false clear")?.ok()?;
+    let chains = "chain both { type filter hook forward priority 1; \
+                  iifname w1 udp dport 4789 drop; oifname w1 udp dport 4789 drop; }";
+    gives_its_tasks_away(c, ["router", "bridge", chains], "--network clear", "UDP port 4789")
+}
+
+/// A machine drops packets of `w1` by the chains of a table of this family.
+fn gives_its_tasks_away(
+    c: &Cluster,
+    [machine, family, chains]: [&str; 3],
+    options: &str,
+    said: &str,
+) -> Result<()> {
+    c.meshctl("m1", "node update --availability drain w2")?.ok()?;
+    let options = format!("--name web --constraint node.role==worker {options}");
+    let placed = c.service(&options, "sleep infinity");
+    c.meshctl("m1", "node update --availability active w2")?.ok()?;
+    placed?;
+    ensure!(c.wait_running("web", 1)?[0].node == "w1");
+    c.meshctl("m1", "swarm update --reschedule-after 8s")?.ok()?;
+    c.on(machine, &["nft", &format!("table {family} cut {{ {chains}; }}")])?.ok()?;
+    let tried = (|| {
+        is(c, "w1", "disconnected", &["most nodes get no answer", said, "since"])?;
+        is(c, "w1", "down", &["its tasks are replaced"])?;
+        eventually("its task to be elsewhere", SOON, || {
+            let running = c.running("web")?;
+            ensure!(running.len() == 1 && running[0].node == "w2", "{running:?}");
+            Ok(())
+        })
+    })();
+    c.on(machine, &["nft", &format!("delete table {family} cut")])?.ok()?;
+    c.meshctl("m1", "swarm update --reschedule-after 15s")?.ok()?;
+    tried?;
+    c.wait_node("m1", "w1", "Ready")
+}
+
+/// As DHCP may give it one. The daemon ends by itself, to be started again.
+fn a_worker_goes_on_with_another_address(c: &Cluster) -> Result<()> {
+    const NODE: &str = "w2";
+    const OTHER: &str = "192.0.2.99";
+    let old = c.lab.node(NODE)?.address.to_string();
+    // A lab's daemons are told their addresses; this one is not.
+    let meshd = c.lab.places().state.join("meshd-without-addresses");
+    let real = c.lab.meshctl().with_file_name("meshd");
+    let script = format!(
+        "#!/bin/bash\nargs=()\nwhile [ $# -gt 0 ]; do case $1 in\n--advertise-addr|--data-path-addr) \
+         shift 2;;\n*) args+=(\"$1\"); shift;;\nesac; done\nexec {} \"${{args[@]}}\"\n",
+        real.display()
+    );
+    std::fs::write(&meshd, script)?;
+    c.on(NODE, &["chmod", "+x", &meshd.display().to_string()])?.ok()?;
+    c.lab.replace_daemon(NODE, &meshd, &[])?;
+    c.wait_node("m1", NODE, "Ready")?;
+    let has = |from: &str, to: &str| -> Result<()> {
+        address(c, NODE, "del", from)?;
+        address(c, NODE, "add", to)?;
+        let gone = eventually("its daemon to end", SOON * 2, || {
+            ensure!(c.lab.ps().iter().any(|row| row.name == NODE && row.pid.is_none()));
+            Ok(())
+        });
+        c.lab.start(NODE)?;
+        gone?;
+        eventually(&format!("{NODE} to be at {to}"), SOON * 2, || {
+            let status = &node(c, NODE)?["Status"];
+            ensure!(status["State"] == "ready" && status["Addr"] == to, "{status}");
+            Ok(())
+        })
+    };
+    let moved = has(&old, OTHER).and_then(|()| {
+        c.service(&format!("--name there --constraint node.hostname=={NODE}"), "sleep infinity")
+    });
+    let back = has(OTHER, &old);
+    c.lab.replace_daemon(NODE, &real, &[])?;
+    moved?;
+    back?;
+    c.wait_node("m1", NODE, "Ready")
+}
+
+/// Another program has the port of gossip when the daemon starts, which then is half up.
+fn a_worker_waits_for_its_port(c: &Cluster) -> Result<()> {
+    const NODE: &str = "w2";
+    c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    let busy = c.lab.inside(NODE, || Ok(std::net::UdpSocket::bind("0.0.0.0:7946")?));
+    c.lab.start(NODE)?;
+    let busy = busy?;
+    let swarm = &c.lab.call(NODE, "GET", "/info", None)?["Swarm"];
+    ensure!(field(swarm, "Error")?.contains("7946"), "{swarm}");
+    drop(busy);
+    c.service(&format!("--name there --constraint node.hostname=={NODE}"), "sleep infinity")
+}
+
+/// Its address is gone when it starts, as that of a VPN may be. It can leave all the same, and
+/// nothing of it stays.
+fn a_worker_leaves_without_its_address(c: &Cluster) -> Result<()> {
+    const NODE: &str = "w1";
+    let placed = format!("--name there --constraint node.hostname=={NODE} --publish 8080:80");
+    c.service(&placed, WHOAMI)?;
+    let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
+    let (old, own) = (field(&node(c, NODE)?, "ID")?, c.lab.node(NODE)?.address.to_string());
+    c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    address(c, NODE, "del", &own)?;
+    let left = c.lab.start(NODE).and_then(|()| {
+        c.meshctl(NODE, "swarm leave --force")?.ok()?;
+        let swarm = &c.lab.call(NODE, "GET", "/info", None)?["Swarm"];
+        ensure!(swarm["LocalNodeState"] == "inactive", "{swarm}");
+        let places = c.lab.places();
+        for kept in [places.state_dir(NODE).join("tasks"), places.pins_of(NODE)] {
+            ensure!(!kept.exists(), "{} is left", kept.display());
+        }
+        let links = c.on(NODE, &["ip", "-o", "link"])?.ok()?;
+        ensure!(!links.contains(" mv") && !links.contains("mesh-"), "{links}");
+        Ok(())
+    });
+    address(c, NODE, "add", &own)?;
+    left?;
+    c.meshctl("m1", &format!("node rm --force {old}"))?.ok()?;
+    c.meshctl(NODE, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;
+    c.wait_node("m1", NODE, "Ready")
+}
+
+/// Its address is gone for a while when it starts.
+fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
+    const NODE: &str = "w1";
+    let state = || -> Result<Value> { Ok(c.lab.call(NODE, "GET", "/info", None)?["Swarm"].take()) };
+    let old = c.lab.node(NODE)?.address.to_string();
+    c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    address(c, NODE, "del", &old)?;
+    let waits = c.lab.start(NODE).and_then(|()| {
+        let swarm = state()?;
+        ensure!(swarm["LocalNodeState"] == "error", "{swarm}");
+        ensure!(field(&swarm, "Error")?.contains(&old), "{swarm}");
+        Ok(())
+    });
+    address(c, NODE, "add", &old)?;
+    waits?;
+    eventually("it to take up its membership", SOON, || {
+        let swarm = state()?;
+        ensure!(swarm["LocalNodeState"] == "active", "{swarm}");
+        Ok(())
+    })?;
+    c.wait_node("m1", NODE, "Ready")?;
+
+    let before = field(&node(c, NODE)?, "ID")?;
+    c.meshctl("m1", &format!("node rm --force {NODE}"))?.ok()?;
+    eventually("it to know that it was removed", SOON, || {
+        let swarm = state()?;
+        ensure!(field(&swarm, "Error")?.contains("was removed from the cluster"), "{swarm}");
+        Ok(())
+    })?;
+    let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
+    let join = format!("swarm join --token {token} 192.0.2.11:2377");
+    c.meshctl(NODE, "swarm leave")?.ok()?;
+    c.meshctl(NODE, &join)?.ok()?;
+    c.wait_node("m1", NODE, "Ready")?;
+    // One that left stays in the list, and in nobody's way.
+    c.meshctl(NODE, "swarm leave")?.ok()?;
+    c.wait_node("m1", NODE, "Down")?;
+    c.meshctl(NODE, &join)?.ok()?;
+    is(c, NODE, "ready", &[])?;
+    let nodes = c.lab.call("m1", "GET", "/nodes", None)?;
+    let old = list(&nodes)
+        .iter()
+        .find(|node| node["Description"]["Hostname"] == NODE && node["Status"]["State"] == "down");
+    let old = field(old.context("the old one is not listed")?, "ID")?;
+    ensure!(old != before);
+    c.meshctl("m1", &format!("node rm {old}"))?.ok().map(drop)
+}

@@ -1,0 +1,169 @@
+//! Managers are locked, lose their quorum and come back from backups, while tasks run on.
+
+use std::{fs, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
+
+use super::{
+    group,
+    roles::{running, untouched, wait_role},
+};
+use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, list, run};
+
+group!("managers": a_locked_manager_keeps_its_tasks, one_manager_goes_on_and_the_others_follow,
+    a_backup_and_a_copied_directory_restore_elsewhere);
+
+/// A service with a task on each node that `options` allow.
+fn tasks(c: &Cluster, options: &str, count: usize) -> Result<Vec<(String, String)>> {
+    c.network("app")?;
+    c.service(&format!("--name all --mode global --network app -p 8080:80 {options}"), WHOAMI)?;
+    c.wait_running("all", count)?;
+    running(c, "m1")
+}
+
+fn serves(c: &Cluster, node: &str) -> Result<()> {
+    let url = format!("http://{}:8080/", c.lab.node(node)?.address);
+    eventually(&format!("an answer through {node}"), SOON, || c.fetch("client", &url).map(drop))
+}
+
+/// Runs a command line of `docker` or `meshctl` with a key on standard input.
+fn with_key(c: &Cluster, node: &str, line: &str, key: &str) -> Result<Ran> {
+    let (program, words) = line.split_once(' ').context("no command")?;
+    let program = if program == "meshctl" { c.lab.meshctl().into() } else { program.into() };
+    let mut command = c.host_command(program, node);
+    command.args(words.split(' '));
+    run(command, format!("{key}\n").as_bytes())
+}
+
+fn wait_sealed(c: &Cluster, sealed: bool) -> Result<()> {
+    eventually("the managers' keys to follow autolock", SOON, || {
+        for node in ["m1", "m2", "m3"] {
+            let has = |file| c.lab.places().state_dir(node).join("identity").join(file).exists();
+            ensure!(has("keys.sealed") == sealed && has("key.pem") != sealed, "not on {node}");
+        }
+        Ok(())
+    })
+}
+
+fn a_locked_manager_keeps_its_tasks(c: &Cluster) -> Result<()> {
+    let before = tasks(c, "", 5)?;
+    c.meshctl("m1", "swarm unlock-key --rotate")?.refused(&["autolock is not turned on"])?;
+    let said = c.docker("m1", "swarm update --autolock=true")?.ok()?;
+    let old = c.meshctl("m3", "swarm unlock-key -q")?.ok()?;
+    ensure!(old.starts_with("SWMKEY-1-") && said.contains(&old), "{said}");
+    wait_sealed(c, true)?;
+    let key = c.docker("m2", "swarm unlock-key --rotate -q")?.ok()?;
+    c.lab.end_daemon("m2", DaemonSignal::Kill)?;
+    c.lab.start("m2")?;
+
+    c.docker("m2", "node ls")?.refused(&["needs to be unlocked"])?;
+    c.docker("m2", "swarm leave")?.refused(&["locked"])?;
+    serves(c, "m2")?;
+    let own = c.docker("m2", "ps -q --filter name=all")?.ok()?;
+    c.docker("m2", &format!("exec {own} curl -sSf -m 5 http://all/"))?.ok()?;
+    for wrong in [old.as_str(), "nonsense"] {
+        with_key(c, "m2", "meshctl swarm unlock", wrong)?.refused(&["invalid key"])?;
+    }
+    with_key(c, "m2", "docker swarm unlock", &key)?.ok()?;
+    wait_role(c, "m1", "m2", true)?;
+    c.meshctl("m2", "swarm update --autolock=false")?.ok()?;
+    wait_sealed(c, false)?;
+    untouched(c, "m1", &before)
+}
+
+fn one_manager_goes_on_and_the_others_follow(c: &Cluster) -> Result<()> {
+    const FORCE: &str = "swarm init --force-new-cluster";
+    let before = tasks(c, "", 5)?;
+    c.meshctl("w1", FORCE)?.refused(&["not a swarm manager"])?;
+    c.meshctl("m1", &format!("{FORCE} --data-path-port 5000"))?
+        .refused(&["keeps the cluster's"])?;
+    c.docker("m1", &format!("{FORCE} --advertise-addr eth1"))?.refused(&["keeps its addresses"])?;
+    let others = ["m2", "m3"];
+    others.iter().try_for_each(|node| c.lab.end_daemon(node, DaemonSignal::Kill))?;
+    c.docker("m1", &format!("{FORCE} --autolock"))?.refused(&["does not turn autolock on"])?;
+    c.docker("m1", FORCE)?.ok()?;
+    c.network("after")?;
+    // The others come back while nobody can tell them, and are a quorum of the old cluster.
+    c.lab.end_daemon("m1", DaemonSignal::Kill)?;
+    others.iter().try_for_each(|node| c.lab.start(node))?;
+    eventually("the old quorum", SOON, || c.meshctl("m2", "node ls")?.ok())?;
+    c.meshctl("m2", "network create --driver overlay astray")?.ok()?;
+    c.meshctl("m2", FORCE)?.refused(&["no longer knows m2 as a manager"])?;
+    c.lab.start("m1")?;
+    others.iter().try_for_each(|node| wait_role(c, "m1", node, false))?;
+    for node in others {
+        eventually("a promotion", SOON, || c.meshctl("m1", &format!("node promote {node}"))?.ok())?;
+        wait_role(c, "m1", node, true)?;
+    }
+    let networks = c.meshctl("m2", "network ls")?.ok()?;
+    ensure!(networks.contains("after") && !networks.contains("astray"), "{networks}");
+    serves(c, "m3")?;
+    untouched(c, "m3", &before)
+}
+
+/// Waits until so many tasks run on w1, by its own word.
+fn wait_on_worker(c: &Cluster, count: usize) -> Result<()> {
+    eventually(&format!("{count} tasks on w1"), SOON, || {
+        let all = c.lab.call("w1", "GET", "/containers/json", None)?;
+        ensure!(list(&all).len() == count, "{all}");
+        Ok(())
+    })
+}
+
+/// The manager moves to the machine w2 by a backup, and back by a copy of its directory.
+fn a_backup_and_a_copied_directory_restore_elsewhere(c: &Cluster) -> Result<()> {
+    const ON_WORKER: &str = "--constraint node.hostname==w1";
+    let dir = |node| c.lab.places().state_dir(node);
+    let late = format!("service create -d --name late {ON_WORKER} --runtime process -- sleep 999");
+    let before = tasks(c, ON_WORKER, 1)?;
+    c.meshctl("m1", "swarm update --autolock")?.ok()?;
+    let key = c.docker("m1", "swarm unlock-key -q")?.ok()?;
+    let file = dir("w1").join("backup").display().to_string();
+    c.meshctl("m1", &format!("swarm backup {file}"))?.ok()?;
+    // The worker gets ahead of the backup.
+    c.meshctl("m1", &late)?.ok()?;
+    wait_on_worker(c, 2)?;
+    c.meshctl("w2", "swarm leave")?.ok()?;
+
+    let restore = |suffix: &str, key: &str| {
+        with_key(
+            c,
+            "w2",
+            &format!("meshctl swarm restore --advertise-addr eth0 {file}{suffix}"),
+            key,
+        )
+    };
+    fs::write(format!("{file}.cut"), fs::read(&file)?.split_last().context("it is empty")?.1)?;
+    restore(".cut", &key)?.refused(&["truncated"])?;
+    restore("", &format!("SWMKEY-1-{}", "A".repeat(43)))?.refused(&["sealed"])?;
+    restore("", &key)?.refused(&["the cluster is running"])?;
+    for node in ["m1", "m2", "m3"] {
+        c.lab.end_daemon(node, DaemonSignal::Kill)?;
+    }
+    restore("", &key)?.ok()?;
+    restore("", &key)?.refused(&["already part of a swarm"])?;
+    wait_on_worker(c, 1)?;
+    serves(c, "w2")?;
+    untouched(c, "w2", &before)?;
+
+    for node in ["m1", "w2"] {
+        c.lab.crash(node)?;
+    }
+    fs::remove_dir_all(dir("m1"))?;
+    let mut copy = Command::new("cp");
+    copy.arg("-a").args([dir("w2"), dir("m1")]);
+    run(copy, b"")?.ok()?;
+    fs::remove_dir_all(dir("w2").join("identity"))?;
+    for node in ["m1", "w2"] {
+        c.lab.start(node)?;
+    }
+    let force = "swarm init --force-new-cluster --advertise-addr eth0";
+    c.docker("m1", force)?.refused(&["needs to be unlocked"])?;
+    with_key(c, "m1", "docker swarm unlock", &key)?.ok()?;
+    c.docker("m1", force)?.ok()?;
+    c.meshctl("m1", &late)?.ok()?;
+    wait_on_worker(c, 2)?;
+    serves(c, "m1")?;
+    untouched(c, "m1", &before)
+}

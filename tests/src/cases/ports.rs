@@ -1,0 +1,183 @@
+//! Published ports on the nodes themselves: programs that had one first or come later, and nodes
+//! that call their own.
+
+use std::{
+    fs,
+    net::{Ipv4Addr, SocketAddrV4, UdpSocket},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::group;
+use crate::cluster::{Cluster, SOON, eventually, field, host_of};
+
+group!("ports":
+    a_program_keeps_its_port, a_host_that_starts_anew_gives_no_port_away, nodes_reach_their_own,
+);
+
+/// The node with the program.
+const NODE: &str = "w1";
+const PORT: &str = "2222";
+
+/// Runs a server on the node itself, until the case ends. It tries until it has its port: the
+/// kernel lets go of programs a moment after their pins are gone.
+fn serve(c: &Cluster) -> Result<()> {
+    let tries = format!("until meshctl whoami --http {PORT}; do sleep 0.1; done");
+    let script = format!("setsid sh -c '{tries}' </dev/null >/dev/null 2>&1 &");
+    c.on(NODE, &["sh", "-c", &script])?.ok()?;
+    eventually("the program to answer", SOON, || {
+        let service = field(&c.fetch(NODE, &url("127.0.0.1"))?, "service")?;
+        ensure!(service.is_empty(), "{service:?} answers");
+        Ok(())
+    })
+}
+
+fn end(c: &Cluster) -> Result<()> {
+    let script = format!("kill $(ss -4Hltnp sport = :{PORT} | grep -o 'pid=[0-9]*' | cut -d= -f2)");
+    c.on(NODE, &["sh", "-c", &script])?.ok()?;
+    eventually("the program to end", SOON, || {
+        let left = c.on(NODE, &["ss", "-Hltn", "sport", "=", &format!(":{PORT}")])?.ok()?;
+        ensure!(left.is_empty(), "{left}");
+        Ok(())
+    })
+}
+
+/// Waits until the node's next daemon will know who has the port, or that it is not published.
+fn is_kept(c: &Cluster, published: bool) -> Result<()> {
+    let path = c.lab.places().state_dir(NODE).join("ports.json");
+    eventually("who has the port to be kept", SOON, || {
+        let kept = fs::read_to_string(&path)?;
+        ensure!(kept.contains(&format!("\"port\":{PORT},")) == published, "{kept}");
+        Ok(())
+    })
+}
+
+fn url(host: &str) -> String {
+    format!("http://{host}:{PORT}/")
+}
+
+/// Which service answers at a node; an empty name: the program.
+fn answers(c: &Cluster, node: &str) -> Result<String> {
+    field(&c.fetch("client", &url(&c.lab.node(node)?.address.to_string()))?, "service")
+}
+
+/// The mesh answers on the other nodes, and everybody who looks is told; until the port is
+/// published anew. A program that comes then is told too.
+fn a_program_keeps_its_port(c: &Cluster) -> Result<()> {
+    serve(c)?;
+    let tried = keeps(c);
+    let _ = end(c);
+    tried
+}
+
+fn keeps(c: &Cluster) -> Result<()> {
+    let create = format!(
+        "service create --detach --name web --replicas 2 --publish {PORT}:80 --runtime process -- \
+         meshctl whoami --http 80"
+    );
+    let created = c.meshctl("m2", &create)?;
+    let port = format!("{PORT}/tcp");
+    let names = |said: &str| ["meshctl", &port, NODE].iter().all(|word| said.contains(word));
+    ensure!(created.status == 0 && names(&created.stderr), "{created:?}");
+    let holds = || {
+        eventually("others to answer", SOON, || {
+            for node in c.lab.nodes() {
+                let expected = if node.name == NODE { "" } else { "web" };
+                let service = answers(c, &node.name)?;
+                ensure!(service == expected, "{} answers as {service:?}", node.name);
+            }
+            Ok(())
+        })
+    };
+    holds()?;
+    eventually("it to be told", SOON, || {
+        for command in ["status", "service ps web"] {
+            let ran = c.meshctl("m1", command)?;
+            ensure!(names(&(ran.stdout.clone() + &ran.stderr)), "{ran:?}");
+        }
+        Ok(())
+    })?;
+    is_kept(c, true)?;
+    // The program is away while the daemon starts.
+    end(c)?;
+    c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
+    c.lab.start(NODE)?;
+    c.wait_node("m1", NODE, "Ready")?;
+    ensure!(answers(c, NODE).is_err(), "{NODE} answers for the program");
+    serve(c)?;
+    holds()?;
+    end(c)?;
+    let said = c.meshctl("m1", "service update --detach --publish-rm 1:80 web")?.stderr;
+    ensure!(said.contains("does not publish 1:80/tcp"), "{said}");
+    c.meshctl("m1", &format!("service update --detach --publish-rm {PORT}:80 web"))?.ok()?;
+    eventually("the port to be free", SOON, || {
+        ensure!(answers(c, "m1").is_err(), "m1 still answers");
+        Ok(())
+    })?;
+    is_kept(c, false)?;
+    let anew = format!("service update --detach --publish-add {PORT}:80 web");
+    let updated = c.meshctl("m1", &anew)?;
+    ensure!(updated.status == 0 && !names(&updated.stderr), "{updated:?}");
+    eventually("the node to answer", SOON, || {
+        let service = answers(c, NODE)?;
+        ensure!(service == "web", "{service:?}");
+        Ok(())
+    })?;
+    c.on(NODE, &["meshctl", "whoami", "--http", PORT])?.refused(&["in use"])
+}
+
+/// A program takes a service's port while the host starts, before the daemon: that stays the
+/// service's, and who looks at the node is told.
+fn a_host_that_starts_anew_gives_no_port_away(c: &Cluster) -> Result<()> {
+    c.web(&format!("--replicas 1 --publish {PORT}:80"))?;
+    let is_the_service = || {
+        let service = answers(c, NODE)?;
+        ensure!(service == "web", "{service:?}");
+        Ok(())
+    };
+    eventually("the service to answer", SOON, is_the_service)?;
+    is_kept(c, true)?;
+    c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
+    // All that a host forgets of it.
+    fs::remove_dir_all(c.lab.places().pins_of(NODE)).context("remove the pins")?;
+    serve(c)?;
+    let tried = (|| {
+        c.lab.start(NODE)?;
+        eventually("the service to answer again", SOON, is_the_service)?;
+        eventually("it to be told", SOON, || {
+            let status = c.meshctl(NODE, "status")?;
+            let told = format!("meshctl waits at port {PORT}/tcp");
+            ensure!(status.stdout.contains(&told), "{status:?}");
+            Ok(())
+        })
+    })();
+    let _ = end(c);
+    tried
+}
+
+/// Where a task is and where none is, at the node's address and by the name `localhost`.
+fn nodes_reach_their_own(c: &Cluster) -> Result<()> {
+    c.web("--replicas 1 --publish 8080:80 --publish 8007:7/udp")?;
+    for node in c.lab.nodes() {
+        for host in ["localhost".to_owned(), node.address.to_string()] {
+            let url = format!("http://{host}:8080/");
+            let what = format!("{url} on {}", node.name);
+            let answer = eventually(&what, SOON, || c.fetch(&node.name, &url))?;
+            let seen = field(&answer, "client")?;
+            ensure!(host_of(&seen)? == node.address.to_string(), "{what}: it is seen as {seen}");
+        }
+        let answer: Value = c.lab.inside(&node.name, || {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+            socket.connect(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 8007))?;
+            socket.send(b"hello")?;
+            let mut buffer = [0; 4096];
+            let length = socket.recv(&mut buffer).context("no answer by UDP")?;
+            serde_json::from_slice(&buffer[..length]).context("no JSON by UDP")
+        })?;
+        ensure!(host_of(&field(&answer, "client")?)? == node.address.to_string(), "{answer}");
+    }
+    Ok(())
+}

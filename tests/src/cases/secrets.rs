@@ -1,0 +1,483 @@
+//! Secrets and configs, and the stacks that use them, by both command lines.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::{DaemonSignal, Impairment};
+
+use super::{
+    containers::{push, sh},
+    group,
+};
+use crate::cluster::{Cluster, Ran, SOON, eventually, run};
+
+group!("secrets": a_secret_is_where_it_should_be_and_nowhere_else, a_stack_comes_and_goes,
+    a_stack_is_the_same_to_both_clients, services_wait_for_their_dependencies,
+    a_task_starts_again_with_them,
+    large_ones_come_over_a_slow_link, meshctl_has_the_same_verbs,
+    tasks_wait_for_their_secrets_alone, a_driver_gives_the_value);
+
+const SECRET: &str = "hunter2-on-no-disk";
+
+/// Runs a command line against `m1`, with a standard input.
+fn given(c: &Cluster, program: &str, line: &str, input: &str) -> Result<Ran> {
+    let meshctl = (program == "meshctl").then(|| c.lab.meshctl().to_owned());
+    let mut command = c.host_command(meshctl.unwrap_or_else(|| program.into()), "m1");
+    command.args(line.split_whitespace());
+    run(command, input.as_bytes())
+}
+
+/// A file that the stock CLI reads; gone when dropped.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn new(name: &str, text: &str) -> Result<Self> {
+        let dir = std::env::temp_dir().join(format!("mesh-stack-{}", std::process::id()));
+        fs::create_dir_all(&dir)?;
+        fs::write(dir.join(name), text)?;
+        Ok(Self(dir))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// The files of a node, its log too, that have a text.
+fn files_with(c: &Cluster, node: &str, text: &str) -> Result<String> {
+    let places = c.lab.places();
+    eventually("a look at all files", SOON, || {
+        let mut grep = std::process::Command::new("grep");
+        grep.args(["-rlaF", text]).arg(places.state_dir(node)).arg(places.log(node));
+        let found = run(grep, b"")?;
+        // Files come and go while it looks; then it has not seen all.
+        ensure!(found.status <= 1, "{}", found.stderr);
+        Ok(found.stdout)
+    })
+}
+
+/// Whoever has a node's disk or its log has no secret of it: neither a worker's nor, in the clear,
+/// a manager's.
+fn nowhere_in_files(c: &Cluster) -> Result<()> {
+    for node in c.lab.nodes() {
+        let found = files_with(c, &node.name, SECRET)?;
+        ensure!(found.is_empty(), "{} has it in {found}", node.name);
+        let places = c.lab.places();
+        let log = places.log(&node.name).display().to_string();
+        let known = files_with(c, &node.name, "serving")?;
+        ensure!(known.contains(&log), "not even the log's own words are found: {known}");
+    }
+    Ok(())
+}
+
+/// Some manager's log has a line with all of these.
+fn logged(c: &Cluster, words: &[&str]) -> Result<()> {
+    let text = |node: &mesh_lab::Member| fs::read_to_string(c.lab.places().log(&node.name));
+    let logs = c.lab.nodes().iter().map(text).collect::<Result<String, _>>()?;
+    let found = logs.lines().any(|line| words.iter().all(|word| line.contains(word)));
+    ensure!(found, "no log has a line with {words:?}");
+    Ok(())
+}
+
+fn a_secret_is_where_it_should_be_and_nowhere_else(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    given(c, "docker", "secret create key.1 -", SECRET)?.ok()?;
+    given(c, "docker", "secret create key.2 -", "another")?.ok()?;
+    let template = "{{.Service.Name}} on {{.Node.Hostname}} has {{secret \"key\"}}\n";
+    given(c, "docker", "config create --template-driver golang site -", template)?.ok()?;
+    c.docker(
+        "m1",
+        "service create --detach --name vault --constraint node.hostname==w1 \
+         --secret source=key.1,target=key,uid=7,mode=0400 --config source=site,target=/etc/passwd \
+         busybox sleep 1d",
+    )?
+    .ok()?;
+    let before = c.wait_running("vault", 1)?;
+    let look = "stat -c %a-%u /run/secrets/key; cat /run/secrets/key /etc/passwd";
+    let seen = || sh(c, "vault.1", look);
+    let expected = format!("400-7\n{SECRET}vault on w1 has {SECRET}");
+    ensure!(seen()? == expected, "{:?}", seen()?);
+    nowhere_in_files(c)?;
+    c.lab.restart_daemon_with("w1", &[])?;
+    let again = eventually("exec in it again", SOON, seen)?;
+    ensure!(again == expected, "{again:?}");
+    ensure!(c.wait_running("vault", 1)?[0].id == before[0].id, "the task was replaced");
+
+    c.docker("m1", "secret rm key.1")?.refused(&["in use by the following service: vault"])?;
+    let rotate = "service update --detach --secret-rm key.1 --secret-add source=key.2,target=key \
+                  vault";
+    c.docker("m1", rotate)?.ok()?;
+    eventually("the other secret", SOON, || {
+        let seen = sh(c, "vault.1", "cat /run/secrets/key")?;
+        ensure!(seen == "another", "{seen}");
+        Ok(())
+    })?;
+    c.docker("m1", "secret rm key.1")?.ok()?;
+    c.docker("m1", "service rm vault")?.ok()?;
+    c.docker("m1", "secret rm key.2")?.ok()?;
+    c.docker("m1", "config rm site")?.ok()?;
+    logged(c, &["gave a task a secret", "key.1", "task=", "node=", "service="])?;
+    for done in ["created", "removed"] {
+        logged(c, &[done, "key.1", "uid=0", "node="])?;
+    }
+    Ok(())
+}
+
+/// The driver answers with the secret and the request that it got.
+fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let answer = format!(r#"printf '{{"Value":"%s"}}' $( (echo {SECRET}; cat) | base64 -w0)"#);
+    let drivers = Scratch::new("mirror", &format!("#!/bin/sh\n{answer}\n"))?;
+    fs::set_permissions(drivers.0.join("mirror"), fs::Permissions::from_mode(0o755))?;
+    c.lab.restart_daemon_with("m1", &["--secret-drivers-dir", &drivers.0.display().to_string()])?;
+    eventually("a leader", SOON, || c.leader("m1"))?;
+    c.docker("m1", "secret create --driver mirror --label a=b outer")?.ok()?;
+    c.meshctl("m1", "secret create --driver absent lost")?.ok()?;
+    let create = "service create --constraint node.hostname==w1 --restart-condition none";
+    c.docker("m1", &format!("{create} -d --name user --secret outer busybox sleep 1d"))?.ok()?;
+    let task = c.wait_running("user", 1)?.remove(0);
+    let seen = sh(c, "user.1", "cat /run/secrets/outer")?;
+    for part in [SECRET, r#""SecretLabels":{"a":"b"}"#, &format!(r#""TaskID":"{}""#, task.id)] {
+        ensure!(seen.contains(part), "{part} is not in {seen}");
+    }
+    nowhere_in_files(c)?;
+    logged(c, &["gave a task a secret", "outer", &task.id])?;
+    c.meshctl("m1", &format!("{create} --name without --secret lost busybox sleep 1d"))?
+        .refused(&["secret lost: driver absent", "install it on all managers"])?;
+    c.docker("m1", "service rm user without")?.ok()?;
+    c.docker("m1", "secret rm outer lost")?.ok().map(drop)
+}
+
+/// Its containers end while no manager is there, and after the daemon has died.
+fn a_task_starts_again_with_them(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    given(c, "docker", "secret create key -", SECRET)?.ok()?;
+    c.docker(
+        "m1",
+        "service create --detach --name lone --restart-delay 1s --secret key \
+         --constraint node.hostname==w2 busybox sleep 1d",
+    )?
+    .ok()?;
+    c.wait_running("lone", 1)?;
+    dies_without_a_core(c, "w2")?;
+    c.lab.start("w2")?;
+    c.lab.end_daemon("m1", DaemonSignal::Stop)?;
+    let started = (|| {
+        let running = || -> Result<String> {
+            let listed = c.docker("w2", "ps -q --no-trunc --filter name=lone")?.ok()?;
+            let id = listed.lines().next().context("no container runs")?;
+            c.docker("w2", &format!("inspect --format {{{{.State.Pid}}}} {id}"))?.ok()
+        };
+        let before = eventually("the container after the daemon's start", SOON, running)?;
+        c.on("w2", &["kill", "-KILL", &before])?.ok()?;
+        eventually("another container", SOON * 2, || {
+            let pid = running()?;
+            ensure!(pid != before, "it is the same");
+            let path = format!("/proc/{pid}/root/run/secrets/key");
+            let seen = c.on("w2", &["cat", &path])?.ok()?;
+            ensure!(seen == SECRET, "{seen}");
+            Ok(())
+        })
+    })();
+    c.lab.start("m1")?;
+    started?;
+    c.docker("m1", "service rm lone")?.ok()?;
+    c.docker("m1", "secret rm key")?.ok().map(drop)
+}
+
+/// Ends a node's daemon as a fault would, where the kernel would write down its memory.
+fn dies_without_a_core(c: &Cluster, node: &str) -> Result<()> {
+    let daemon = || c.lab.ps().into_iter().find(|row| row.name == node).and_then(|row| row.pid);
+    let pid = daemon().context("it has no daemon")?.to_string();
+    let dir = fs::read_link(format!("/proc/{pid}/cwd"))?;
+    let cores = || -> Result<BTreeSet<(PathBuf, SystemTime)>> {
+        let file = |file: std::io::Result<fs::DirEntry>| {
+            let path = file?.path();
+            let changed = fs::symlink_metadata(&path)?.modified()?;
+            Ok((path, changed))
+        };
+        let files = fs::read_dir(&dir)?.map(file).collect::<Result<Vec<_>>>()?;
+        let is_core = |path: &Path| {
+            path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("core"))
+        };
+        Ok(files.into_iter().filter(|(path, _)| is_core(path)).collect())
+    };
+    let before = cores()?;
+    c.on(node, &["prlimit", "--core=unlimited", "--pid", &pid])?.ok()?;
+    c.on(node, &["kill", "-ABRT", &pid])?.ok()?;
+    eventually("its end", SOON, || {
+        ensure!(daemon().is_none(), "it lives");
+        Ok(())
+    })?;
+    let after = cores()?;
+    let written: Vec<&PathBuf> = after.difference(&before).map(|(path, _)| path).collect();
+    written.iter().try_for_each(fs::remove_file)?;
+    ensure!(written.is_empty(), "its memory was in {written:?}");
+    Ok(())
+}
+
+const STACK: &str = "
+services:
+  web:
+    image: busybox
+    entrypoint: /entrypoint.sh
+    command: sleep 1d
+    deploy: {replicas: 2}
+    secrets: [password]
+    configs:
+      - {source: entrypoint, target: /entrypoint.sh, mode: 0755}
+      - {source: site, target: /etc/site/site.conf, mode: 0440}
+secrets:
+  password: {file: ./password}
+configs:
+  entrypoint: {file: ./entrypoint.sh}
+  site: {file: ./site.conf}
+";
+
+/// All verbs of `docker stack`, with a file as people write it.
+fn a_stack_comes_and_goes(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let dir = Scratch::new("stack.yml", STACK)?;
+    for (name, text) in [
+        ("password", SECRET),
+        ("site.conf", "x=1\n"),
+        ("entrypoint.sh", "#!/bin/sh\nexec \"$@\"\n"),
+    ] {
+        fs::write(dir.0.join(name), text)?;
+    }
+    let deploy = format!("stack deploy --detach -c {}/stack.yml app", dir.0.display());
+    c.docker("m1", &deploy)?.ok()?;
+    c.wait_running("app_web", 2)?;
+    let seen = sh(c, "app_web.1", "cat /run/secrets/password /etc/site/site.conf")?;
+    ensure!(seen == format!("{SECRET}x=1"), "{seen:?}");
+    // Nothing is new, so nothing happens.
+    let before = c.wait_running("app_web", 2)?;
+    c.docker("m1", &deploy)?.ok()?;
+    ensure!(c.wait_running("app_web", 2)?[0].id == before[0].id, "its tasks were replaced");
+    for (line, words) in [
+        ("stack ls", "app"),
+        ("stack services app", "2/2"),
+        ("stack ps app", "app_web.2"),
+        ("secret ls", "app_password"),
+        ("config ls --filter label=com.docker.stack.namespace=app", "app_site"),
+    ] {
+        let said = c.docker("m1", line)?.ok()?;
+        ensure!(said.contains(words), "{line}: {said}");
+    }
+    fs::write(dir.0.join("password"), "changed")?;
+    c.docker("m1", &deploy)?.refused(&["only updates to Labels are allowed"])?;
+    c.docker("m1", "stack rm app")?.ok()?;
+    for line in ["secret ls -q", "config ls -q", "network ls -q --filter name=app_default"] {
+        let left = c.docker("m1", line)?.ok()?;
+        ensure!(left.is_empty(), "{line}: {left}");
+    }
+    Ok(())
+}
+
+/// With what the two might write in other words.
+const SHARED: &str = "
+services:
+  web:
+    image: busybox
+    command: sh -c 'sleep 1d'
+    environment: {A: 1, B: 'x y'}
+    cap_add: [NET_ADMIN]
+    healthcheck: {test: 'true', interval: 1s}
+    ports: [8181:80]
+    volumes: ['data:/data', {type: tmpfs, target: /run}]
+    networks: {front: {aliases: [www]}}
+    secrets: [password]
+    ulimits: {nofile: 1024}
+    deploy:
+      replicas: 2
+      labels: {a: b}
+      placement: {constraints: [node.platform.os==linux]}
+      resources: {limits: {memory: 64M, cpus: '0.5'}}
+      restart_policy: {delay: 1s}
+      update_config: {parallelism: 2, order: start-first}
+  worker:
+    image: busybox
+    command: [sleep, 1d]
+    configs: [{source: site, target: /site, mode: 0400}]
+networks:
+  front: {attachable: true}
+volumes:
+  data: {labels: {c: d}}
+secrets:
+  password: {file: ./password}
+configs:
+  site: {file: ./site.conf}
+";
+
+/// Whichever of them deploys first, the other finds nothing to change.
+fn a_stack_is_the_same_to_both_clients(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let dir = Scratch::new("shared.yml", SHARED)?;
+    let _others = [Scratch::new("password", SECRET)?, Scratch::new("site.conf", "x=1\n")?];
+    let file = format!("{}/shared.yml", dir.0.display());
+    for (first, second) in [("docker", "meshctl"), ("meshctl", "docker")] {
+        let by = |client: &str| {
+            let line = format!("stack deploy --detach -c {file} shop");
+            if client == "docker" { c.docker("m1", &line) } else { c.meshctl("m1", &line) }
+        };
+        by(first)?.ok()?;
+        let tasks = || -> Result<Vec<String>> {
+            let all = [c.wait_running("shop_web", 2)?, c.wait_running("shop_worker", 1)?];
+            Ok(all.into_iter().flatten().map(|task| task.id).collect())
+        };
+        let before = tasks()?;
+        let diff = c.meshctl("m1", &format!("stack diff -c {file} shop"))?.ok()?;
+        ensure!(diff.is_empty(), "after {first}: {diff}");
+        let said = by(second)?.ok()?;
+        ensure!(second == "docker" || said.matches("is up to date").count() == 2, "{said}");
+        ensure!(tasks()? == before, "{second} replaced the tasks of {first}");
+        c.meshctl("m1", "stack ps shop --format {{.Name}}")?.ok().and_then(|said| {
+            ensure!(said.contains("shop_web.2"), "{said}");
+            Ok(())
+        })?;
+        c.meshctl("m1", "stack rm shop")?.ok()?;
+        let left = c.meshctl("m1", "stack ls -q")?.ok()?;
+        ensure!(!left.contains("shop"), "{left}");
+    }
+    goes_on_after_a_failure(c, &dir.0)
+}
+
+/// The port of its second service is taken: what was made is told, stays, and counts later.
+fn goes_on_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
+    let busy = "service create --detach --name busy -p 8182:80 busybox sleep 1d";
+    c.meshctl("m1", busy)?.ok()?;
+    let text = "services: {a: {image: busybox, command: sleep 1d}, b: {image: busybox, \
+                command: sleep 1d, ports: [8182:80]}}";
+    fs::write(dir.join("half.yml"), text)?;
+    let deploy = format!("stack deploy --detach -c {}/half.yml half", dir.display());
+    let told = ["service half_b", "done until then: network half_default, service half_a"];
+    c.meshctl("m1", &deploy)?.refused(&told)?;
+    c.meshctl("m1", "service rm busy")?.ok()?;
+    let said = c.meshctl("m1", &deploy)?.ok()?;
+    let goes_on = "Service half_a is up to date\nCreating service half_b";
+    ensure!(said.starts_with(goes_on), "{said}");
+    let typo =
+        "{services: {c: {image: busybox, secrets: [tpyo]}}, secrets: {tpyo: {external: true}}}";
+    given(c, "meshctl", "stack deploy --prune -c - half", typo)?.refused(&["tpyo"])?;
+    c.meshctl("m1", "service inspect half_a")?.ok()?;
+    c.meshctl("m1", "stack rm half")?.ok().map(drop)
+}
+
+const DEPENDENT: &str = "
+services:
+  app:
+    image: busybox
+    command: sleep 1d
+    stop_signal: SIGKILL
+    depends_on: {init: {condition: service_completed_successfully}}
+  init:
+    image: busybox
+    command: wget -O - http://db/${FILE}
+    depends_on: {db: {condition: service_healthy}}
+    deploy: {mode: replicated-job, restart_policy: {condition: none}}
+  db:
+    image: busybox
+    command: busybox httpd -f -h /tmp
+    stop_signal: SIGKILL
+    healthcheck: {test: test -e /tmp/ready, interval: 200ms, retries: 1000}
+";
+
+fn services_wait_for_their_dependencies(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let deploy = |file: &str, timeout: &str| {
+        let line = format!("stack deploy --detach --dependency-timeout {timeout} -c - chain");
+        given(c, "meshctl", &line, &DEPENDENT.replace("${FILE}", file))
+    };
+    deploy("ready", "1s")?.refused(&["chain_init was not deployed", "chain_db is not healthy"])?;
+    c.meshctl("m1", "service inspect chain_init")?.refused(&["chain_init"])?;
+    eventually("the database", SOON, || sh(c, "chain_db.1", "touch /tmp/ready"))?;
+    deploy("absent", "1h")?.refused(&["chain_app was not deployed", "non-zero exit"])?;
+    deploy("ready", "1h")?.ok()?;
+    c.wait_running("chain_app", 1).map(drop)
+}
+
+fn meshctl_has_the_same_verbs(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    given(c, "meshctl", "secret create --label tier=db key -", SECRET)?.ok()?;
+    given(c, "meshctl", "config create site -", "x=1\n")?.ok()?;
+    given(c, "meshctl", "secret create empty -", "")?.refused(&["larger than 0"])?;
+    let listed = c.meshctl("m1", "secret ls --filter label=tier=db --format {{.Name}}")?.ok()?;
+    ensure!(listed == "key", "{listed}");
+    let shown = c.meshctl("m1", "secret inspect key")?.ok()?;
+    ensure!(!shown.contains("Data"), "{shown}");
+    let shown = c.meshctl("m1", "config inspect --pretty site")?.ok()?;
+    ensure!(shown.ends_with("Data:\nx=1"), "{shown}");
+    let create = "service create --detach --name safe --secret nosuch busybox sleep 1d";
+    c.meshctl("m1", create)?.refused(&["secret nosuch not found"])?;
+    c.meshctl("m1", &create.replace("nosuch", "key --config source=site,target=/x"))?.ok()?;
+    c.wait_running("safe", 1)?;
+    let seen = sh(c, "safe.1", "cat /run/secrets/key /x")?;
+    ensure!(seen == format!("{SECRET}x=1"), "{seen:?}");
+    c.meshctl("m1", "config rm site")?.refused(&["in use by the following service: safe"])?;
+    c.meshctl("m1", "service update --detach --config-rm site --secret-rm key safe")?.ok()?;
+    eventually("a task without them", SOON, || sh(c, "safe.1", "! cat /run/secrets/key /x"))?;
+    c.meshctl("m1", "secret rm key")?.ok()?;
+    c.meshctl("m1", "config rm site")?.ok().map(drop)
+}
+
+/// 900 kB take 7 s there, and the node stays in touch meanwhile.
+fn large_ones_come_over_a_slow_link(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    given(c, "docker", "config create large -", &"x".repeat(900_000))?.ok()?;
+    let create = "service create --detach --name slow --constraint node.hostname==w2 busybox \
+                  sleep 1d";
+    c.docker("m1", create)?.ok()?;
+    let before = c.wait_running("slow", 1)?;
+    c.lab.impair("w2", Impairment { rate: Some(1_000_000), ..Impairment::default() })?;
+    c.docker("m1", "service update --detach --config-add large slow")?.ok()?;
+    let seen = eventually("the large one", SOON * 2, || sh(c, "slow.1", "wc -c </large"));
+    c.lab.clear("w2")?;
+    ensure!(seen? == "900000");
+    ensure!(c.wait_running("slow", 1)?[0].id != before[0].id, "it is the old task");
+    let rejected = c.docker("m1", "service ps slow --filter desired-state=shutdown")?.ok()?;
+    ensure!(rejected.lines().count() == 2, "more than one task was replaced: {rejected}");
+    Ok(())
+}
+
+/// A machine starts again while no manager answers.
+fn tasks_wait_for_their_secrets_alone(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    given(c, "docker", "secret create key -", SECRET)?.ok()?;
+    let on_w2 = "service create --detach --restart-delay 1s --constraint node.hostname==w2";
+    c.docker("m1", &format!("{on_w2} --name open busybox sleep 1d"))?.ok()?;
+    c.docker("m1", &format!("{on_w2} --name shut --secret key busybox sleep 1d"))?.ok()?;
+    c.wait_running("open", 1)?;
+    c.wait_running("shut", 1)?;
+    c.lab.crash("w2")?;
+    c.lab.end_daemon("m1", DaemonSignal::Stop)?;
+    c.lab.start("w2")?;
+    let state = |service: &str| -> Result<String> {
+        let listed = c.docker("w2", &format!("ps -aq --no-trunc --filter name={service}"))?.ok()?;
+        let container = listed.lines().next().context("it has no container")?;
+        let shown =
+            format!("inspect {container} --format {{{{.State.Status}}}}:{{{{.State.Error}}}}");
+        c.docker("w2", &shown)?.ok()
+    };
+    let both = eventually("what needs no manager", SOON * 2, || {
+        let (open, shut) = (state("open")?, state("shut")?);
+        ensure!(open.starts_with("running:"), "open is {open}, shut is {shut}");
+        ensure!(shut.contains("secrets and configs are with the managers"), "shut is {shut}");
+        Ok(())
+    });
+    c.lab.start("m1")?;
+    both?;
+    c.wait_running("shut", 1)?;
+    eventually("its secret", SOON, || {
+        let seen = sh(c, "shut.1", "cat /run/secrets/key")?;
+        ensure!(seen == SECRET, "{seen}");
+        Ok(())
+    })
+}

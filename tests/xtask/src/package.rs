@@ -1,0 +1,121 @@
+//! The Debian package and the tarball. Both have the same files and run the same scripts.
+
+use std::{
+    env::consts::ARCH,
+    fs,
+    path::{self, Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    setup,
+    shell::{build_release, output, require_root, visible},
+};
+
+const DIR: &str = "target/dist";
+const CONFIGURATION: &str = "etc/mesh/meshd.toml";
+/// What is copied, and where it is installed.
+const FILES: &[(&str, &str)] = &[
+    ("target/release/meshd", "usr/bin/meshd"),
+    ("target/release/meshctl", "usr/bin/meshctl"),
+    ("dist/meshd.toml", CONFIGURATION),
+    ("dist/meshd.service", "usr/lib/systemd/system/meshd.service"),
+    ("dist/mesh-docker-socket.service", "usr/lib/systemd/system/mesh-docker-socket.service"),
+    ("dist/mesh.sysusers.conf", "usr/lib/sysusers.d/mesh.conf"),
+    ("dist/grafana", "usr/share/doc/mesh/dist/grafana"),
+    ("dist/metrics.md", "usr/share/doc/mesh/dist/metrics.md"),
+    ("dist/secret-drivers", "usr/share/doc/mesh/dist/secret-drivers"),
+    ("docs", "usr/share/doc/mesh/docs"),
+    ("README.md", "usr/share/doc/mesh/README.md"),
+    ("LICENSE", "usr/share/doc/mesh/copyright"),
+];
+const COMPLETIONS: [(&str, &str); 3] = [
+    ("bash", "usr/share/bash-completion/completions/meshctl"),
+    ("fish", "usr/share/fish/vendor_completions.d/meshctl.fish"),
+    ("zsh", "usr/share/zsh/vendor-completions/_meshctl"),
+];
+
+/// Makes both, and tries them if asked to.
+pub(crate) fn run(test: bool) -> Result<()> {
+    if test {
+        require_root("testing the packages")?;
+        setup::install(&[setup::DEMO, setup::PACKAGES].concat())?;
+    }
+    build_release()?;
+    let dir = path::absolute(DIR)?;
+    visible(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&dir))?;
+    let version = version();
+    let made = [debian(&dir, &version)?, tarball(&dir, &version)?];
+    made.iter().for_each(|file| println!("{}", file.display()));
+    if test {
+        let script = "tests/xtask/src/package.sh";
+        visible(Command::new("bash").arg(script).args(made).arg(dir.join("root")))?;
+    }
+    Ok(())
+}
+
+/// With the time of the commit, so that apt takes a later one for an upgrade.
+fn version() -> String {
+    let time = output("git", &["log", "-1", "--format=+%ct"]).unwrap_or_default();
+    format!("{}{time}", env!("CARGO_PKG_VERSION"))
+}
+
+fn debian(dir: &Path, version: &str) -> Result<PathBuf> {
+    let architecture = output("dpkg", &["--print-architecture"])?;
+    let libc = output("getconf", &["GNU_LIBC_VERSION"])?;
+    let control = fs::read_to_string("dist/package/control")?
+        .replace("@VERSION@", version)
+        .replace("@ARCHITECTURE@", &architecture)
+        .replace("@LIBC@", libc.trim_start_matches("glibc "));
+    let root = dir.join("deb");
+    fs::write(place(&root, "DEBIAN/control")?, control)?;
+    fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;
+    lay_out(&root, "DEBIAN")?;
+    let file = dir.join(format!("mesh_{version}_{architecture}.deb"));
+    let options = ["--root-owner-group", "-Zgzip", "-z6", "--build"];
+    visible(Command::new("dpkg-deb").args(options).arg(&root).arg(&file))?;
+    fs::remove_dir_all(root)?;
+    Ok(file)
+}
+
+fn tarball(dir: &Path, version: &str) -> Result<PathBuf> {
+    let name = format!("mesh-{version}-{ARCH}");
+    let (root, file) = (dir.join(&name), dir.join(format!("{name}.tar.gz")));
+    copy("dist/package/install.sh", &root, "install.sh")?;
+    lay_out(&root, "scripts")?;
+    let options = ["--owner=0", "--group=0", "--sort=name", "-czf"];
+    visible(Command::new("tar").args(options).arg(&file).arg("-C").arg(dir).arg(name))?;
+    fs::remove_dir_all(root)?;
+    Ok(file)
+}
+
+/// Puts all that is installed below `root`, and the maintainer scripts into `scripts` there.
+fn lay_out(root: &Path, scripts: &str) -> Result<()> {
+    FILES.iter().try_for_each(|(from, to)| copy(from, root, to))?;
+    for script in ["postinst", "prerm", "postrm"] {
+        copy(&format!("dist/package/{script}"), root, &format!("{scripts}/{script}"))?;
+    }
+    let meshctl = root.join("usr/bin/meshctl");
+    for (shell, to) in COMPLETIONS {
+        fs::write(place(root, to)?, output(&meshctl, &["completion", shell])? + "\n")?;
+    }
+    let pages = root.join("usr/share/man/man1");
+    visible(Command::new(meshctl).args(["man", "--dir"]).arg(&pages))?;
+    visible(Command::new("gzip").arg("-9nr").arg(pages))?;
+    // Whatever the builder's umask is.
+    visible(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(root))
+}
+
+fn copy(from: &str, root: &Path, to: &str) -> Result<()> {
+    visible(Command::new("cp").args(["-R", from]).arg(place(root, to)?))
+}
+
+/// A path below `root`, whose directory exists.
+fn place(root: &Path, path: &str) -> Result<PathBuf> {
+    let path = root.join(path);
+    let dir = path.parent().unwrap_or(root);
+    fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    Ok(path)
+}
