@@ -4,7 +4,8 @@
 //!
 //! What is bound to the loopback alone is in nobody's way, nor is an address where published ports
 //! do not answer. A port of the kernel's choice comes without a call of `bind` for that port: who
-//! asks from there is answered (`host`).
+//! asks from there is answered (`host`). So is a UDP socket that offers to share its port, as
+//! clients with a fixed one do: those of DHCP and NTP, and `dig -b`.
 
 use aya_ebpf::{Global, helpers::generated as bpf, programs::SockAddrContext};
 use mesh_ebpf_core::addr;
@@ -17,6 +18,10 @@ static NETNS: Global<u64> = Global::new(0);
 
 /// `EADDRINUSE`.
 const IN_USE: i32 = 98;
+const UDP: u8 = 17;
+const SOL_SOCKET: i32 = 1;
+const SO_REUSEADDR: i32 = 2;
+const SO_REUSEPORT: i32 = 15;
 const REFUSED: i32 = 0;
 const ALLOWED: i32 = 1;
 
@@ -56,7 +61,21 @@ fn judge(ctx: &SockAddrContext, address: u32) -> i32 {
     if !here || (address != 0 && !mesh::is_answering(address)) {
         return ALLOWED;
     }
+    if protocol == UDP && (is_set(ctx, SO_REUSEADDR) || is_set(ctx, SO_REUSEPORT)) {
+        return ALLOWED;
+    }
     // SAFETY: takes a plain number.
     unsafe { bpf::bpf_set_retval(-IN_USE) };
     REFUSED
+}
+
+/// Whether the socket has an option turned on.
+#[inline(always)]
+fn is_set(ctx: &SockAddrContext, option: i32) -> bool {
+    let mut value = 0i32;
+    // SAFETY: the helper takes the context, and writes the four bytes of `value`.
+    unsafe {
+        bpf::bpf_getsockopt(ctx.sock_addr.cast(), SOL_SOCKET, option, (&raw mut value).cast(), 4);
+    }
+    value != 0
 }

@@ -216,15 +216,14 @@ fn ask_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
     c.wait_away("m1", node)?;
     c.lab.start(node)?;
     c.wait_node("m1", node, "Ready")?;
+    let dig = "dig +short +time=2 +tries=1 -b 0.0.0.0#40001 www.example.test @198.51.100.7";
+    let address = c.on(node, &dig.split(' ').collect::<Vec<_>>())?.ok()?;
+    ensure!(address == CLIENT.to_string(), "www.example.test is at {address:?}");
     // The kernel happens to choose a published port.
     let choose = |port: &str| {
         let range = format!("net.ipv4.ip_local_port_range={port} {port}");
         c.on(node, &["sysctl", "-qw", &range])?.ok()
     };
-    choose("40001")?;
-    let dig = "dig +short +time=2 +tries=1 www.example.test @198.51.100.7";
-    let address = c.on(node, &dig.split(' ').collect::<Vec<_>>())?.ok()?;
-    ensure!(address == CLIENT.to_string(), "www.example.test is at {address:?}");
     let url = format!("http://{CLIENT}/");
     let ask = ["curl", "-s", "--max-time", "5", &url];
     // One that is not reserved: some are left to the host.

@@ -3,10 +3,14 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket},
+    os::fd::AsRawFd,
 };
 
 use mesh_dataplane::{Answers, PublishedPort};
 use mesh_types::net::Protocol;
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt,
+};
 
 use crate::{
     cluster::{Cluster, Mode, VIP, vtep},
@@ -136,6 +140,16 @@ fn a_published_port_is_in_use() {
         // A task has its own.
         assert_eq!(binds(&task, any, PORT, protocol), Ok(()));
     }
+    // A client with a fixed port offers to share it.
+    inside(&node, || {
+        let socket = || socket(AddressFamily::Inet, SockType::Datagram, SockFlag::empty(), None);
+        let (by_address, by_port) = (socket().unwrap(), socket().unwrap());
+        setsockopt(&by_address, sockopt::ReuseAddr, &true).unwrap();
+        setsockopt(&by_port, sockopt::ReusePort, &true).unwrap();
+        for client in [by_address, by_port] {
+            bind(client.as_raw_fd(), &SockaddrIn::new(0, 0, 0, 0, PORT)).unwrap();
+        }
+    });
 }
 
 /// Who calls a service without tasks is refused at once, wherever he is. The port stays in use.
