@@ -475,7 +475,7 @@ fn connections_end_before_the_task_does() {
     single.step("look", saw(&[TCP], 1));
     single.step("look", saw(&[TCP], 0));
     let again = single.core.poll_action().unwrap();
-    assert_eq!((again.step, again.after), (look(true), LOOK_DRAINING));
+    assert_eq!((again.step, again.after), (look(true), LOOK_QUIET));
     single.core.handle_outcome(3, single.id, saw(&[TCP], 0));
     assert_eq!(steps(&mut single.core), ["stop"]);
     single.core.handle_outcome(3, single.id, Outcome::Done);
@@ -704,4 +704,21 @@ fn an_image_is_fetched_before_anything_is_made_of_it() {
     assigned(&mut single.core, TaskState::Shutdown);
     single.core.handle_outcome(2, web.id, Outcome::Failed("not wanted".into()));
     single.assert_status(TaskState::Shutdown, "shutdown", "");
+}
+
+#[test]
+fn only_the_start_of_what_must_not_run_twice_waits_for_the_disk() {
+    for (condition, once) in [(RestartCondition::None, true), (RestartCondition::Any, false)] {
+        let (mut core, mut task) = (Core::default(), task(1, TaskState::Running));
+        task.spec.restart.condition = condition;
+        core.handle_whole(1, vec![task], &BTreeSet::new());
+        let outcomes = [Outcome::Prepared(netns(), None), Outcome::Done, Outcome::Started(42)];
+        let waited = outcomes.map(|outcome| {
+            let action = core.poll_action().unwrap();
+            let waits = core.waits_for_disk(&action);
+            core.handle_outcome(2, action.task, outcome);
+            waits
+        });
+        assert_eq!(waited, [false, false, once]);
+    }
 }

@@ -348,13 +348,19 @@ impl Driver {
     async fn run(mut self, mut receiver: mpsc::UnboundedReceiver<Input>) {
         loop {
             self.settle().await;
+            let mut waiting = Vec::new();
             while let Some(action) = self.core.poll_action() {
-                self.spawn(action);
+                if self.core.waits_for_disk(&action) {
+                    waiting.push(action);
+                } else {
+                    self.spawn(action);
+                }
             }
-            // While the tasks go on: a power cut would end them anyway.
+            // While the other tasks go on: a power cut would end them anyway.
             if std::mem::take(&mut self.unsynced) {
                 self.with_shelf(Shelf::sync).await;
             }
+            waiting.into_iter().for_each(|action| self.spawn(action));
             let Some(input) = receiver.recv().await else { return };
             self.handle(input);
             // What came meanwhile goes into the same save.

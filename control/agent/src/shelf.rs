@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context;
 use mesh_executor::journal::Journal;
-use mesh_types::TaskId;
+use mesh_types::{TaskId, task::TaskState};
 use serde::{Deserialize, Serialize};
 
 use super::core::Kept;
@@ -60,13 +60,16 @@ impl Shelf {
             return Ok(false);
         }
         let mut lines = Vec::new();
-        // A power cut ends all that runs here, however far it was. Which tasks there are must last.
+        // A power cut ends all that runs here, however far it was. Which tasks there are must last,
+        // and which have begun: the others are started after it.
+        let begun = |kept: &Kept| kept.status.state >= TaskState::Starting;
         let mut lasts = false;
         for change in changes {
             serde_json::to_writer(&mut lines, &change)?;
             lines.push(b'\n');
-            let before = self.tasks.get(&change.task).map(|kept| &kept.assignment);
-            lasts |= before != change.kept.as_ref().map(|kept| &kept.assignment);
+            let [before, now] = [self.tasks.get(&change.task), change.kept.as_ref()]
+                .map(|kept| kept.map(|kept| (&kept.assignment, begun(kept))));
+            lasts |= before != now;
             match change.kept {
                 Some(kept) => self.tasks.insert(change.task, kept),
                 None => self.tasks.remove(&change.task),
@@ -118,7 +121,7 @@ fn read(path: &Path, bytes: &[u8]) -> anyhow::Result<BTreeMap<TaskId, Kept>> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::task::{TaskState, TaskStatus};
+    use mesh_types::task::TaskStatus;
 
     use super::*;
     use crate::core::tests::task;
@@ -166,7 +169,7 @@ mod tests {
         let mut shelf = Shelf::open(dir.path()).unwrap();
         let mut grown = Vec::new();
         for count in [10, 1000] {
-            shelf.keep((0..count).map(|id| kept(id, TaskState::Accepted)).collect()).unwrap();
+            shelf.keep((0..count).map(|id| kept(id, TaskState::Starting)).collect()).unwrap();
             let before = size(&dir);
             assert!(!shelf.keep(vec![kept(5, TaskState::Running)]).unwrap(), "a power cut ends it");
             grown.push(size(&dir) - before);
@@ -207,5 +210,15 @@ mod tests {
         shelf.keep(Vec::new()).unwrap();
         assert_eq!(dir.read(), shelf.tasks);
         assert_eq!(dir.read().len(), 1);
+    }
+
+    #[test]
+    fn that_a_task_has_begun_lasts_over_a_power_cut() {
+        use TaskState::{Accepted, Preparing, Ready, Running, Starting};
+        let dir = Dir::new("begun");
+        let mut shelf = Shelf::open(dir.path()).unwrap();
+        let states = [Accepted, Preparing, Ready, Starting, Running];
+        let synced = states.map(|state| shelf.keep(vec![kept(1, state)]).unwrap());
+        assert_eq!(synced, [true, false, false, true, false]);
     }
 }

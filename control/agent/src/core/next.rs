@@ -2,6 +2,16 @@
 
 use super::*;
 
+impl Core {
+    /// Whether a step has to wait until what was kept is on the disk: the start of a task that must
+    /// not run twice. Any other would be run again after a power cut in any case.
+    pub(crate) fn waits_for_disk(&self, action: &Action) -> bool {
+        let assignment = self.tasks.get(&action.task).and_then(|task| task.assignment.as_ref());
+        let once = |task: &TaskAssignment| !task.spec.restart.wants_again(TaskState::Failed);
+        action.step == Step::Start && assignment.is_some_and(once)
+    }
+}
+
 impl Task {
     /// The one step that brings it closer to what is wanted; `None` if it is there.
     pub(super) fn next_step(&mut self, now_ms: u64, managers: Managers) -> Option<(Busy, Step)> {
