@@ -6,6 +6,7 @@ use std::{
     fs::{self, File},
     io::{self, Write as _},
     process::{Command, Stdio},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use mesh_types::container::Privileges;
@@ -52,6 +53,9 @@ profile mesh-default flags=(attach_disconnected, mediate_deleted) {
 }
 ";
 
+/// [`load`] has succeeded in this process, so the node says that its containers are confined.
+static WAS_LOADED: AtomicBool = AtomicBool::new(false);
+
 /// Whether this machine's kernel has it, and has it on.
 #[must_use]
 pub fn is_enabled() -> bool {
@@ -64,6 +68,10 @@ pub fn is_enabled() -> bool {
 /// # Errors
 /// Why it does not know it, and what to do.
 pub fn load() -> Result<(), String> {
+    load_if_missing().inspect(|()| WAS_LOADED.store(true, Ordering::Relaxed))
+}
+
+fn load_if_missing() -> Result<(), String> {
     if profiles().is_ok_and(|profiles| lists(&profiles, DEFAULT)) {
         return Ok(());
     }
@@ -111,7 +119,7 @@ fn missing(name: &str) -> String {
 /// The profile that a container is to be under, if any.
 ///
 /// # Errors
-/// The sentence that the user should read: he asked for one that this node cannot have.
+/// The sentence that the user should read: this node cannot have the one that is due.
 pub(crate) fn profile(asked: &Privileges) -> Result<Option<String>, String> {
     match &asked.apparmor_profile {
         _ if asked.apparmor_unconfined => Ok(None),
@@ -126,8 +134,20 @@ pub(crate) fn profile(asked: &Privileges) -> Result<Option<String>, String> {
             Err(missing(name))
         }
         Some(name) => Ok(Some(name.clone())),
-        // Why it cannot be loaded was said when the daemon started.
-        None => Ok((is_enabled() && load().is_ok()).then(|| DEFAULT.to_owned())),
+        None if is_enabled() => by_default(load(), WAS_LOADED.load(Ordering::Relaxed)),
+        None => Ok(None),
+    }
+}
+
+/// The profile of a container that asks for none, by how loading ours went.
+fn by_default(loaded: Result<(), String>, was_loaded: bool) -> Result<Option<String>, String> {
+    match loaded {
+        Ok(()) => Ok(Some(DEFAULT.to_owned())),
+        Err(reason) if was_loaded => {
+            Err(format!("the AppArmor profile {DEFAULT} is gone from this node: {reason}"))
+        }
+        // That containers run without it, and why, was said when the daemon started.
+        Err(_) => Ok(None),
     }
 }
 
@@ -187,5 +207,13 @@ mod tests {
         for name in ["min", "hat", "with", "other"] {
             assert!(is_missing(profiles, name), "{name}");
         }
+    }
+
+    #[test]
+    fn a_node_that_had_the_profile_runs_nothing_without_it() {
+        let failed = || Err("no parser".to_owned());
+        assert_eq!(by_default(Ok(()), true), Ok(Some(DEFAULT.to_owned())));
+        assert!(by_default(failed(), true).unwrap_err().ends_with("this node: no parser"));
+        assert_eq!(by_default(failed(), false), Ok(None));
     }
 }
