@@ -81,11 +81,17 @@ pub(crate) fn input(files: &[TaskFile]) -> io::Result<Stdio> {
 /// # Errors
 /// If it does not have so many, or not any more.
 pub(crate) fn from_shim(dir: &TaskDir, count: usize) -> io::Result<Vec<Sensitive>> {
+    let place = place_in_shim(dir)?;
+    (0..count).map(|number| whole(&File::open(place.join(number.to_string()))?)).collect()
+}
+
+/// Where the files are among the shim's mounts.
+fn place_in_shim(dir: &TaskDir) -> io::Result<PathBuf> {
     let pid = fs::read_to_string(dir.shim_pid())?;
     let mut place = OsString::from(format!("/proc/{}/root", pid.trim()));
-    place.push(dir.given());
-    let place = PathBuf::from(place);
-    (0..count).map(|number| whole(&File::open(place.join(number.to_string()))?)).collect()
+    // An absolute symlink on the way would lead back to this process's root, and its mounts.
+    place.push(fs::canonicalize(dir.given())?);
+    Ok(place.into())
 }
 
 /// What is in a file, unless the shim may have begun to overwrite it: it removes the name first.
@@ -243,5 +249,19 @@ mod tests {
         (&opened).rewind().unwrap();
         (&opened).read_to_string(&mut left).unwrap();
         assert_eq!(left, "\0".repeat(7));
+    }
+
+    #[test]
+    fn no_symlink_leads_out_of_the_shims_mounts() {
+        let temporary = tempfile::tempdir().unwrap();
+        let [real, link] =
+            ["real", "link"].map(|name| temporary.path().canonicalize().unwrap().join(name));
+        let given = TaskDir::new(&real).given();
+        fs::create_dir_all(&given).unwrap();
+        std::os::unix::fs::symlink(&real, &link).unwrap();
+        let dir = TaskDir::new(link);
+        fs::write(dir.shim_pid(), "7\n").unwrap();
+        let expected = PathBuf::from(format!("/proc/7/root{}", given.display()));
+        assert_eq!(place_in_shim(&dir).unwrap(), expected);
     }
 }
