@@ -1,6 +1,7 @@
 //! Where this node is reached: the addresses that it has since it joined. A worker that gets others
-//! (from DHCP, say) goes on with those, as managers find it by what it says. Managers keep theirs:
-//! it is how all others find them.
+//! on the same links (from DHCP, say) goes on with those, as managers find it by what it says. It
+//! waits for a link that has none: the operator may have chosen it for being private. Managers keep
+//! theirs: it is how all others find them.
 
 use std::{
     collections::BTreeSet,
@@ -29,10 +30,34 @@ const LOOK: Duration = Duration::from_secs(3);
 /// How long a manager may take to answer.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// This machine's addresses; none if the kernel does not tell.
-fn own() -> BTreeSet<IpAddr> {
-    let all = bootstrap::host_addresses().unwrap_or_default();
-    all.into_iter().map(|(_, ip)| ip).collect()
+/// Addresses, each with its link.
+type Own = BTreeSet<(String, IpAddr)>;
+
+/// This machine's; none if the kernel does not tell.
+fn own() -> Own {
+    bootstrap::host_addresses().unwrap_or_default()
+}
+
+fn link_of(own: &Own, ip: IpAddr) -> Option<&String> {
+    own.iter().find(|(_, there)| *there == ip).map(|(link, _)| link)
+}
+
+/// The settings, with the links that their addresses are on.
+pub(super) fn with_links(settings: Settings) -> Settings {
+    on_links(settings, &own())
+}
+
+fn on_links(mut settings: Settings, own: &Own) -> Settings {
+    let all = [settings.address.ip(), settings.vtep].into_iter().chain(settings.listen);
+    let link = |ip| Some((ip, link_of(own, ip).or(settings.links.get(&ip))?.clone()));
+    settings.links = all.filter_map(link).collect();
+    settings
+}
+
+/// What the configuration names in vain for a node that joins with these addresses.
+pub(super) fn overruled(options: &Options, address: IpAddr, vtep: IpAddr) -> BTreeSet<IpAddr> {
+    let both = [(options.advertise_addr, address), (options.data_path_addr, vtep)];
+    both.into_iter().filter_map(|(named, taken)| named.filter(|named| *named != taken)).collect()
 }
 
 /// Whether an address surely is this machine's: without the list of all, which is long where many
@@ -45,8 +70,9 @@ fn is_here(ip: IpAddr) -> bool {
 }
 
 /// Those of the node's that this machine does not have now.
-fn gone(settings: &Settings, own: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-    [settings.address.ip(), settings.vtep].into_iter().filter(|ip| !own.contains(ip)).collect()
+fn gone(settings: &Settings, own: &Own) -> BTreeSet<IpAddr> {
+    let both = [settings.address.ip(), settings.vtep];
+    both.into_iter().filter(|ip| link_of(own, *ip).is_none()).collect()
 }
 
 /// The settings with addresses that this machine has. Where they are not what the node joined with,
@@ -62,7 +88,7 @@ pub(super) async fn current(
 ) -> Result<Settings> {
     let own = own();
     let gone = gone(&settings, &own);
-    let Some(missing) = gone.first() else { return Ok(settings) };
+    let Some(missing) = gone.first() else { return Ok(on_links(settings, &own)) };
     if role == Role::Manager {
         bail!(
             "no link of this machine has the address {missing}. A manager keeps the address that it \
@@ -76,9 +102,11 @@ pub(super) async fn current(
     }
     let from = reached_from(&settings.managers).await;
     let new = replaced(options, &settings, &own, from).ok_or_else(|| {
+        let link = settings.links.get(missing).map_or("its link", String::as_str);
         anyhow!(
-            "no link of this machine has the address {missing}, and no manager is reached from \
-             another one that could take its place"
+            "no link of this machine has the address {missing}, and no other on {link} can take \
+             its place. To move this node to another link, set `advertise_addr` and \
+             `data_path_addr` in its configuration"
         )
     })?;
     tracing::warn!(
@@ -90,31 +118,46 @@ pub(super) async fn current(
 }
 
 /// With other addresses in the place of those that are gone: the ones that the configuration names,
-/// else the one that managers are reached `from`.
+/// else ones of the same links. The advertised one is that which managers are reached `from`.
 fn replaced(
     options: &Options,
     settings: &Settings,
-    own: &BTreeSet<IpAddr>,
+    own: &Own,
     from: Option<IpAddr>,
 ) -> Option<Settings> {
     let (old, vtep) = (settings.address.ip(), settings.vtep);
-    let there = |ip: IpAddr| own.contains(&ip).then_some(ip);
-    let new = match there(old) {
-        Some(same) => same,
-        None => there(options.advertise_addr.or(from)?)?,
+    let there = |ip: IpAddr| link_of(own, ip).map(|_| ip);
+    let named = |ip: Option<IpAddr>| ip.filter(|ip| !settings.overruled.contains(ip));
+    let beside = |gone: IpAddr| -> Vec<IpAddr> {
+        let on_link = own.iter().filter(|(link, _)| settings.links.get(&gone) == Some(link));
+        on_link.map(|(_, ip)| *ip).filter(|ip| ip.is_ipv4() == gone.is_ipv4()).collect()
     };
-    let new_vtep = match there(vtep) {
-        Some(same) => same,
-        None if vtep == old && options.data_path_addr.is_none() => new,
-        None => there(options.data_path_addr?)?,
+    let only_beside = |gone: IpAddr| match beside(gone)[..] {
+        [only] => Some(only),
+        _ => None,
+    };
+    let new = match (there(old), named(options.advertise_addr)) {
+        (Some(same), _) => same,
+        (None, Some(named)) => there(named)?,
+        (None, None) => from.filter(|from| beside(old).contains(from))?,
+    };
+    let follows = |ip: IpAddr| if ip == old { Some(new) } else { only_beside(ip) };
+    let new_vtep = match (there(vtep), named(options.data_path_addr)) {
+        (Some(same), _) => same,
+        (None, Some(named)) => there(named)?,
+        (None, None) => follows(vtep)?,
+    };
+    let listen = match settings.listen {
+        Some(listen) => Some(there(listen).or_else(|| follows(listen))?),
+        None => None,
     };
     // The cluster's tunnels are of one family.
     let alike = new_vtep.is_ipv4() == vtep.is_ipv4() && new.is_ipv4() == old.is_ipv4();
     let mut settings = settings.clone();
     settings.address.set_ip(new);
     settings.vtep = new_vtep;
-    settings.listen = settings.listen.map(|listen| there(listen).unwrap_or(new));
-    alike.then_some(settings)
+    settings.listen = listen;
+    alike.then(|| on_links(settings, own))
 }
 
 /// The address that this machine speaks to managers from, if one answers.
@@ -185,7 +228,22 @@ mod tests {
             "address": format!("{address}:2377"), "vtep": vtep, "data_path_port": 4789,
             "gossip_key": vec![0; 32], "managers": [],
         });
-        serde_json::from_value(settings).unwrap()
+        let before = [
+            ("eth0", "192.0.2.21"),
+            ("eth0", "192.0.2.99"),
+            ("eth1", "203.0.113.5"),
+            ("eth1", "203.0.113.6"),
+            ("vpn", "10.8.0.2"),
+        ];
+        on_links(serde_json::from_value(settings).unwrap(), &machine(&before))
+    }
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    fn machine(addresses: &[(&str, &str)]) -> Own {
+        addresses.iter().map(|(link, address)| ((*link).to_owned(), ip(address))).collect()
     }
 
     /// The node's addresses, what the machine has, from where managers are reached, and what comes
@@ -195,16 +253,20 @@ mod tests {
 
     #[test]
     fn another_address_takes_the_place_of_one_that_is_gone() {
-        let ip = |text: &str| -> IpAddr { text.parse().unwrap() };
-        let all = ["192.0.2.99", "203.0.113.5", "2001:db8::9"];
+        let all = [("eth0", "192.0.2.99"), ("eth1", "203.0.113.5"), ("eth0", "2001:db8::9")];
         let cases: &[Case] = &[
             (&[], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", Some(["192.0.2.99", "192.0.2.99"])),
             (&[], ["192.0.2.21", "203.0.113.5"], "192.0.2.99", Some(["192.0.2.99", "203.0.113.5"])),
-            // Nobody said which other one its tunnels could end at.
-            (&[], ["192.0.2.99", "203.0.113.6"], "192.0.2.99", None),
+            (&[], ["192.0.2.99", "203.0.113.6"], "192.0.2.99", Some(["192.0.2.99", "203.0.113.5"])),
+            // A link that is late is waited for, though managers are reached by another.
+            (&[], ["10.8.0.2", "10.8.0.2"], "192.0.2.99", None),
+            (&[], ["192.0.2.99", "10.8.0.2"], "192.0.2.99", None),
+            (&[], ["192.0.2.21", "192.0.2.21"], "203.0.113.5", None),
+            // Nor does one move whose link is not known.
+            (&[], ["192.0.2.22", "192.0.2.22"], "192.0.2.99", None),
             (
                 &["--data-path-addr", "203.0.113.5"],
-                ["192.0.2.99", "203.0.113.6"],
+                ["192.0.2.99", "10.8.0.2"],
                 "192.0.2.99",
                 Some(["192.0.2.99", "203.0.113.5"]),
             ),
@@ -214,10 +276,26 @@ mod tests {
         ];
         for (given, [address, vtep], from, expected) in cases {
             let old = settings(address, vtep);
-            let own = all.map(ip).into();
-            let new = replaced(&options(given), &old, &own, Some(ip(from)));
+            let new = replaced(&options(given), &old, &machine(&all), Some(ip(from)));
             let new = new.map(|new| [new.address.ip(), new.vtep]);
             assert_eq!(new, expected.map(|new| new.map(ip)), "{given:?} {address} {vtep}");
         }
+    }
+
+    #[test]
+    fn what_the_command_to_join_named_stays_on_its_link() {
+        let (public, private) = (ip("192.0.2.99"), ip("10.8.0.2"));
+        let own = machine(&[("eth0", "192.0.2.99")]);
+        let configured = options(&["--advertise-addr", "192.0.2.99"]);
+        let overruled = overruled(&configured, private, private);
+        let joined = Settings { overruled, ..settings("10.8.0.2", "10.8.0.2") };
+        let joined: Settings = serde_json::from_str(&json!(joined).to_string()).unwrap();
+        assert_eq!(replaced(&configured, &joined, &own, Some(public)), None);
+        let renewed = machine(&[("eth0", "192.0.2.99"), ("vpn", "10.8.0.3")]);
+        let new = replaced(&configured, &joined, &renewed, Some(ip("10.8.0.3"))).unwrap();
+        assert_eq!(new.links, [(ip("10.8.0.3"), "vpn".to_owned())].into());
+
+        let listens = Settings { listen: Some(private), ..settings("192.0.2.21", "192.0.2.21") };
+        assert_eq!(replaced(&options(&[]), &listens, &own, Some(public)), None);
     }
 }

@@ -2,7 +2,7 @@
 //! refused before anything is kept; what keeps a membership is the identity, written last.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -22,7 +22,9 @@ use mesh_server::{
 use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber, whole};
 
 use super::{
-    Machine, clock, facts,
+    Machine,
+    address::{overruled, with_links},
+    clock, facts,
     member::{self, MANAGER_PORT, Member},
     persist::{self, Settings},
     roots,
@@ -74,18 +76,20 @@ pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<
         data_key: identity::fresh_data_key().map_err(internal)?,
         lock: unlock_key.into(),
     };
-    let settings = Settings {
+    let settings = with_links(Settings {
         level: Level::OWN,
         address,
         listen,
         vtep,
+        links: BTreeMap::new(),
+        overruled: overruled(options, ip, vtep),
         data_path_port: request.spec.data_path_port,
         encryption: request.spec.encryption,
         publishes_everywhere: true,
         gossip: GossipKeys { key: rand::random(), epoch: GossipKeys::first(), next: None },
         roots: vec![root.cert_pem.clone()],
         managers: vec![messages::ManagerAddress { node, number: NodeNumber::MIN, address }],
-    };
+    });
     let first = NewNode {
         id: node,
         spec: NodeSpec {
@@ -171,18 +175,21 @@ pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<
         data_key: identity::fresh_data_key().map_err(internal)?,
         lock: answer.unlock_key.into(),
     };
-    let settings = Settings {
+    let vtep = vtep.unwrap_or(answer.address.ip());
+    let settings = with_links(Settings {
         level: Level::OWN,
         address: answer.address,
         listen,
-        vtep: vtep.unwrap_or(answer.address.ip()),
+        vtep,
+        links: BTreeMap::new(),
+        overruled: overruled(options, answer.address.ip(), vtep),
         data_path_port: answer.data_path_port,
         encryption: answer.encryption,
         publishes_everywhere: true,
         gossip: answer.keys.gossip,
         roots: answer.keys.roots,
         managers: answer.managers,
-    };
+    });
     // Before the identity is kept: a manager that has one and no store has lost it.
     let raft = match identity.role {
         Role::Worker => None,

@@ -2,6 +2,7 @@
 //! is reached, whom it knows, and the records that it holds.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
@@ -31,6 +32,13 @@ pub(crate) struct Settings {
     pub(crate) listen: Option<IpAddr>,
     /// Where its tunnels end.
     pub(crate) vtep: IpAddr,
+    /// The links that these addresses were last seen on. None of them moves to another link.
+    #[serde(default)]
+    pub(crate) links: BTreeMap<IpAddr, String>,
+    /// Addresses of the configuration that the command to join went before: they take no other's
+    /// place later.
+    #[serde(default)]
+    pub(crate) overruled: BTreeSet<IpAddr>,
     /// VXLAN's UDP port in this cluster.
     pub(crate) data_path_port: u16,
     /// How encrypted networks are in this cluster.

@@ -6,6 +6,7 @@
 //! a later one the next start finishes the work.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -145,18 +146,20 @@ impl<'a> Plan<'a> {
             data_key: identity::fresh_data_key().map_err(internal)?,
             lock: cluster.unlock_key.into(),
         };
-        let settings = Settings {
+        let settings = super::address::with_links(Settings {
             level: Level::OWN,
             address,
             listen: self.listen,
             vtep,
+            links: BTreeMap::new(),
+            overruled: BTreeSet::new(),
             data_path_port: cluster.spec.data_path_port,
             encryption: cluster.spec.encryption,
             publishes_everywhere: self.publishes_everywhere,
             gossip: cluster.gossip_keys(),
             roots: cluster.roots().into_iter().map(str::to_owned).collect(),
             managers: vec![ManagerAddress { node: id, number: node.voter(), address }],
-        };
+        });
         Ok(Prepared { store, identity, settings })
     }
 
