@@ -1,5 +1,7 @@
 //! From what a manager knows to what an operator should. No IO.
 
+use std::collections::BTreeMap;
+
 use mesh_api::{JobStatus, Node, Service, Task};
 use serde::Serialize;
 
@@ -308,6 +310,8 @@ fn of_services(seen: &Seen, lines: &[ServiceLine]) -> Vec<String> {
                 line.name, line.running, line.desired
             ));
         }
+        let stuck = not_replaced(&seen.nodes, &seen.tasks.iter().filter(of).collect::<Vec<_>>());
+        said.extend(stuck.into_iter().map(|what| format!("service {}: {what}", line.name)));
         let is_rejected = |task: &&Task| task.status.state == "rejected";
         let rejected: Vec<_> = seen.tasks.iter().filter(of).filter(is_rejected).collect();
         if !rejected.is_empty() {
@@ -327,6 +331,27 @@ fn of_services(seen: &Seen, lines: &[ServiceLine]) -> Vec<String> {
         }
     }
     said
+}
+
+/// For each lost node with tasks of a service whose successors no node takes: why.
+fn not_replaced(nodes: &[Node], tasks: &[&Task]) -> Vec<String> {
+    let waits = |task: &&Task| {
+        task.status.state == "pending"
+            && matches!(&task.desired_state[..], "ready" | "running")
+            && !task.status.err.is_empty()
+    };
+    let waiting: BTreeMap<u64, &Task> =
+        tasks.iter().copied().filter(waits).filter_map(|task| Some((task.slot?, task))).collect();
+    let of_node = |node: &Node| {
+        let on = |task: &&&Task| task.node_id == node.id && task.status.state == "running";
+        let successors = tasks.iter().filter(on).filter_map(|task| waiting.get(&task.slot?));
+        let successors: Vec<&Task> = successors.copied().collect();
+        let (count, name) = (successors.len(), &node.description.hostname);
+        let (tasks, are) = if count == 1 { ("task", "is") } else { ("tasks", "are") };
+        let why = newest_error(successors.into_iter());
+        (count > 0).then(|| format!("{count} {tasks} of node {name} {are} not replaced{why}"))
+    };
+    nodes.iter().filter(|node| node.status.state == "down").filter_map(of_node).collect()
 }
 
 /// What the newest task that has an error says; if none has, the newest that is being prepared.

@@ -183,6 +183,23 @@ fn what_needs_a_look_is_a_warning() {
     assert_eq!(json["Warnings"].as_array().unwrap().len(), expected.len());
 }
 
+/// Also during an update, in which tasks that do not run are no warning.
+#[test]
+fn tasks_of_a_lost_node_that_no_other_takes_are_a_warning() {
+    let mut seen = seen();
+    seen.services = vec![service("web", 0, 1, "updating")];
+    seen.tasks.push(task("id-web", "", "pending", "no suitable node", "2"));
+    for task in &mut seen.tasks {
+        (task.slot, task.desired_state) = (Some(1), "running".into());
+    }
+    assert_eq!(report(&seen).warnings, [""; 0]);
+    seen.nodes[3].status.state = "down".into();
+    let said = "service web: 1 task of node w1 is not replaced: no suitable node";
+    assert_eq!(report(&seen).warnings, ["node w1 is down", said]);
+    seen.tasks[1].desired_state = "shutdown".into();
+    assert_eq!(report(&seen).warnings, ["node w1 is down"]);
+}
+
 #[test]
 fn a_pull_is_no_secret() {
     let mut seen = seen();

@@ -43,7 +43,9 @@ fn message(status: &NodeStatus) -> String {
     let since = since.and_then(|seconds| Timestamp::from_second(seconds).ok());
     let since = since.map(|since| format!(", since {since}")).unwrap_or_default();
     let tasks = match (status.state, status.lost) {
-        (NodeState::Down | NodeState::Disconnected, true) => " (lost: its tasks are replaced)",
+        (NodeState::Down | NodeState::Disconnected, true) => {
+            " (lost: its tasks are replaced where another node can take them)"
+        }
         (NodeState::Down | NodeState::Disconnected, false) => {
             " (not lost: its tasks stay where they are)"
         }
@@ -143,7 +145,10 @@ mod tests {
         let since_ms = Some(1_795_218_673_250);
         let status = NodeStatus { message: "silent".into(), ..NodeStatus::default() };
         let told = |state, lost| message(&NodeStatus { state, lost, ..status.clone() });
-        assert_eq!(told(NodeState::Down, true), "silent (lost: its tasks are replaced)");
+        assert_eq!(
+            told(NodeState::Down, true),
+            "silent (lost: its tasks are replaced where another node can take them)"
+        );
         assert_eq!(
             told(NodeState::Down, false),
             "silent (not lost: its tasks stay where they are)"
