@@ -11,7 +11,8 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually, field, list};
 group!("life":
     a_manager_goes_on_once_its_disk_has_room, a_node_that_most_miss_gives_its_tasks_away,
     a_node_without_clear_packets_gives_its_tasks_away, a_worker_goes_on_with_another_address,
-    a_worker_waits_for_its_port, a_worker_leaves_without_its_address, a_removed_worker_says_so);
+    a_worker_waits_for_its_port, a_worker_leaves_without_its_address,
+    a_worker_leaves_with_damaged_settings, a_removed_worker_says_so);
 
 /// A node as `m1` shows it. The newest of those that had the name.
 fn node(c: &Cluster, name: &str) -> Result<Value> {
@@ -114,21 +115,28 @@ fn gives_its_tasks_away(
 ) -> Result<()> {
     c.meshctl("m1", "node update --availability drain w2")?.ok()?;
     let options = format!("--name web --constraint node.role==worker {options}");
-    let placed = c.service(&options, "sleep infinity");
-    c.meshctl("m1", "node update --availability active w2")?.ok()?;
-    placed?;
-    ensure!(c.wait_running("web", 1)?[0].node == "w1");
+    let activate = || c.meshctl("m1", "node update --availability active w2")?.ok();
+    if let Err(error) = c.service(&options, "sleep infinity") {
+        return activate().and(Err(error));
+    }
     c.meshctl("m1", "swarm update --reschedule-after 8s")?.ok()?;
     c.on(machine, &["nft", &format!("table {family} cut {{ {chains}; }}")])?.ok()?;
     let tried = (|| {
         is(c, "w1", "disconnected", &["most nodes get no answer", said, "since"])?;
         is(c, "w1", "down", &["its tasks are replaced"])?;
+        eventually("status to say that no node takes its task", SOON, || {
+            let said = c.meshctl("m1", "status")?.stdout;
+            ensure!(said.contains("task of node w1 is not replaced: no suitable node"), "{said}");
+            Ok(())
+        })?;
+        activate()?;
         eventually("its task to be elsewhere", SOON, || {
             let running = c.running("web")?;
             ensure!(running.len() == 1 && running[0].node == "w2", "{running:?}");
             Ok(())
         })
     })();
+    activate()?;
     c.on(machine, &["nft", &format!("delete table {family} cut")])?.ok()?;
     c.meshctl("m1", "swarm update --reschedule-after 15s")?.ok()?;
     tried?;
@@ -190,16 +198,30 @@ fn a_worker_waits_for_its_port(c: &Cluster) -> Result<()> {
     c.service(&format!("--name there --constraint node.hostname=={NODE}"), "sleep infinity")
 }
 
-/// Its address is gone when it starts, as that of a VPN may be. It can leave all the same, and
-/// nothing of it stays.
+/// Its address is gone when it starts, as that of a VPN may be.
 fn a_worker_leaves_without_its_address(c: &Cluster) -> Result<()> {
+    let own = c.lab.node("w1")?.address.to_string();
+    leaves_all_the_same(c, &|| address(c, "w1", "del", &own), &|| address(c, "w1", "add", &own))
+}
+
+fn a_worker_leaves_with_damaged_settings(c: &Cluster) -> Result<()> {
+    let settings = c.lab.places().state_dir("w1").join("member.json");
+    leaves_all_the_same(c, &|| Ok(std::fs::write(&settings, "{")?), &|| Ok(()))
+}
+
+/// Something keeps `w1` from its membership when it starts. It can leave, and nothing of it stays.
+fn leaves_all_the_same(
+    c: &Cluster,
+    harm: &dyn Fn() -> Result<()>,
+    mend: &dyn Fn() -> Result<()>,
+) -> Result<()> {
     const NODE: &str = "w1";
     let placed = format!("--name there --constraint node.hostname=={NODE} --publish 8080:80");
     c.service(&placed, WHOAMI)?;
     let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
-    let (old, own) = (field(&node(c, NODE)?, "ID")?, c.lab.node(NODE)?.address.to_string());
+    let old = field(&node(c, NODE)?, "ID")?;
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
-    address(c, NODE, "del", &own)?;
+    harm()?;
     let left = c.lab.start(NODE).and_then(|()| {
         c.meshctl(NODE, "swarm leave --force")?.ok()?;
         let swarm = &c.lab.call(NODE, "GET", "/info", None)?["Swarm"];
@@ -210,9 +232,11 @@ fn a_worker_leaves_without_its_address(c: &Cluster) -> Result<()> {
         }
         let links = c.on(NODE, &["ip", "-o", "link"])?.ok()?;
         ensure!(!links.contains(" mv") && !links.contains("mesh-"), "{links}");
+        let tables = c.on(NODE, &["nft", "list", "tables"])?.ok()?;
+        ensure!(!tables.contains("mesh"), "{tables}");
         Ok(())
     });
-    address(c, NODE, "add", &own)?;
+    mend()?;
     left?;
     c.meshctl("m1", &format!("node rm --force {old}"))?.ok()?;
     c.meshctl(NODE, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;

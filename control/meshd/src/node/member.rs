@@ -385,16 +385,16 @@ pub(super) async fn sweep(machine: &Machine) -> Result<()> {
         let exe = std::env::current_exe().context("finding meshd's own executable")?;
         Resolver::start(&exe, &dns)?.shutdown().await;
     }
-    let identity = Identity::load(&options.state_dir);
-    if let (Ok(Some(identity)), Ok(settings)) = (identity, persist::settings(&options.state_dir)) {
-        let facts = dataplane::Facts {
-            node: identity.number,
-            vtep: settings.vtep,
-            vxlan_port: settings.data_path_port,
-            publishes_everywhere: settings.publishes_everywhere,
-        };
-        dataplane::sweep(options, facts).await?;
-    }
+    // Either may be damaged. What is ours in the kernel is found by its pins and names anyway.
+    let identity = Identity::load(&options.state_dir).ok().flatten();
+    let settings = persist::settings(&options.state_dir).ok();
+    let facts = dataplane::Facts {
+        node: identity.map_or(NodeNumber::MIN, |identity| identity.number),
+        vtep: settings.as_ref().map_or(IpAddr::from([0, 0, 0, 0]), |settings| settings.vtep),
+        vxlan_port: settings.as_ref().map_or(0, |settings| settings.data_path_port),
+        publishes_everywhere: settings.is_none_or(|settings| settings.publishes_everywhere),
+    };
+    dataplane::sweep(options, facts).await?;
     sealed::sweep(options).await?;
     forget(options)
 }
