@@ -9,7 +9,8 @@ use super::{
 use crate::cluster::{Cluster, SOON, eventually, field, row_of};
 
 group!("join": nothing_works_before_init, wrong_tokens, another_clusters_token, join_and_leave,
-    a_manager_joins_and_leaves, the_stock_client_joins, by_addresses_of_ipv6,
+    a_manager_joins_and_leaves, the_stock_client_joins,
+    a_new_cluster_has_the_configured_pools, by_addresses_of_ipv6,
     by_other_ports_and_another_cipher);
 
 /// Makes a cluster of `node`, whatever an earlier case left.
@@ -136,6 +137,31 @@ fn the_stock_client_joins(c: &Cluster) -> Result<()> {
     docker("m1", "swarm leave")?.refused(&["--force"])?;
     docker("m1", "swarm leave --force")?.ok()?;
     ensure!(state(c, "m1")? == "inactive" && state(c, "w1")? == "inactive");
+    Ok(())
+}
+
+/// The command names none, and the stock client sends a length of its own.
+fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
+    leave_all(c)?;
+    let file = c.lab.places().state.join("pools.toml");
+    let pools = "default_addr_pool = '10.77.0.0/16'\ndefault_addr_pool_mask_length = 26\n";
+    std::fs::write(&file, pools)?;
+    let meshd = c.lab.meshctl().with_file_name("meshd");
+    // A lab's daemons begin with `--config /dev/null`.
+    let configured = c.lab.places().state.join("meshd-with-pools");
+    let (real, file) = (meshd.display(), file.display());
+    let script = format!("#!/bin/sh\nshift 2\nexec {real} --config {file} \"$@\"\n");
+    std::fs::write(&configured, script)?;
+    c.on("m1", &["chmod", "+x", &configured.display().to_string()])?.ok()?;
+    c.lab.replace_daemon("m1", &configured, &[])?;
+    let made = c.docker("m1", "swarm init").and_then(|init| {
+        init.ok()?;
+        c.lab.call("m1", "GET", "/networks/ingress", None)
+    });
+    leave_all(c)?;
+    c.lab.replace_daemon("m1", &meshd, &[])?;
+    let ingress = made?;
+    ensure!(ingress["IPAM"]["Config"][0]["Subnet"] == "10.77.0.0/26", "{ingress}");
     Ok(())
 }
 
