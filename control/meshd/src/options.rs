@@ -151,7 +151,7 @@ pub struct Options {
         value_name = "BACKEND"
     )]
     pub encryption_backend: EncryptionBackend,
-    /// Entries of each connection tracking map (1M entries cost about 180 MiB).
+    /// Entries for established flows, up to two for each (1M entries cost about 180 MiB).
     #[arg(
         long,
         env = "MESH_CONNTRACK_ENTRIES",

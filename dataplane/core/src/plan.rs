@@ -76,8 +76,8 @@ impl fmt::Display for Op {
 pub enum Refusal {
     /// No room for a table.
     #[error(
-        "service {service}: MAGLEV has no free slice of {needed} of its {capacity} entries: raise \
-         the size of the balancing map"
+        "service {service}: MAGLEV has no free slice of {needed} of its {capacity} entries, \
+         which is a fixed limit: run fewer services, or give large ones fewer replicas"
     )]
     MaglevFull {
         /// The service's name.

@@ -366,6 +366,7 @@ fn a_full_maglev_map_is_refused_by_name() {
     let plan = plan(&want, &Observed::default());
     assert_eq!(plan.refusals.len(), 1);
     assert!(plan.refusals[0].to_string().starts_with("service s1: MAGLEV has no free slice"));
+    assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
 }
 
 /// Where nobody seems reachable, everybody is tried.
