@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
     NodeId, Revision, ServiceId, TaskId,
-    spec::{Spread, TaskSpec},
+    spec::{Constraint, Spread, TaskSpec},
     task::TaskState,
 };
 
@@ -219,6 +219,7 @@ fn refusal(
     let asked = nodes.filter(|node| task.node.is_none_or(|chosen| chosen == node.id));
     // In the order in which they are said.
     let mut unfit: BTreeMap<(u8, String), usize> = BTreeMap::new();
+    let mut failing: BTreeMap<String, usize> = BTreeMap::new();
     let mut unavailable = [
         (0, "down"),
         (0, "disconnected"),
@@ -237,6 +238,10 @@ fn refusal(
             (NodeState::Ready, Availability::Drain) => Err(3),
             (NodeState::Ready, Availability::Pause) => Err(4),
             _ if !node.satisfies(&spec.constraints) => {
+                let fails = |one: &&Constraint| !node.satisfies(std::slice::from_ref(one));
+                let fails: BTreeSet<_> =
+                    spec.constraints.iter().filter(fails).map(ToString::to_string).collect();
+                fails.into_iter().for_each(|one| *failing.entry(one).or_default() += 1);
                 Ok((0, "scheduling constraints not satisfied".to_owned()))
             }
             _ if !node.is_one_of(&spec.platforms) => Ok((1, "unsupported platform".to_owned())),
@@ -267,7 +272,11 @@ fn refusal(
     if reasons.is_empty() {
         return "no suitable node".to_owned();
     }
-    format!("no suitable node ({})", reasons.join("; "))
+    // Behind all that clients match.
+    let failing = failing.iter().map(|(one, count)| format!("{one} fails on {}", nodes(*count)));
+    let failing = failing.collect::<Vec<_>>().join(", ");
+    let colon = if failing.is_empty() { "" } else { ": " };
+    format!("no suitable node ({}){colon}{failing}", reasons.join("; "))
 }
 
 #[cfg(test)]

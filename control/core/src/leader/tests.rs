@@ -707,12 +707,14 @@ fn batches_rest_between_each_other() {
 fn constraints_choose_nodes_and_are_enforced() {
     let mut bench = Bench::with_nodes(3);
     let mut spec = service("web", 1, &[]);
-    spec.task.constraints = vec!["node.labels.zone==a".parse().unwrap()];
+    let constraints = ["node.labels.zone==a", "node.labels.disk!=slow", "node.role==worker"];
+    spec.task.constraints = constraints.map(|text| text.parse().unwrap()).into();
     let web = bench.create_service(1, spec);
     bench.settle();
     assert_eq!(
         bench.live(web)[0].status.err,
-        "no suitable node (scheduling constraints not satisfied on 3 nodes)"
+        "no suitable node (scheduling constraints not satisfied on 3 nodes): \
+         node.labels.zone==a fails on 3 nodes, node.role==worker fails on 1 node"
     );
     label(&mut bench, 2, "a");
     bench.run();
