@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use mesh_types::{TaskId, spec::TaskSpec, task::TaskAssignment};
+use mesh_types::{TaskId, task::TaskAssignment};
 use oci_spec::image::ImageConfiguration;
 use tokio::sync::watch;
 
@@ -39,8 +39,8 @@ pub trait Images: Send + Sync {
     /// The reason for the user.
     async fn find(&self, task: &TaskAssignment) -> Result<Image, String>;
 
-    /// How a task's image wants its health to be tested.
-    fn health(&self, _task: &TaskSpec) -> ImageHealth {
+    /// How the image that [`Self::find`] gives wants its health to be tested.
+    fn health(&self, _task: &TaskAssignment) -> ImageHealth {
         ImageHealth::default()
     }
 

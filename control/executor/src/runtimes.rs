@@ -528,7 +528,7 @@ impl Executor for Runtimes {
         };
         let of_image = match task.spec.runtime {
             Runtime::Process => ImageHealth::default(),
-            Runtime::Oci => self.images.health(&task.spec),
+            Runtime::Oci => self.images.health(task),
         };
         let health = HealthCheck::of(task.spec.container.health.as_ref(), &of_image);
         let Program { argv, env, dir: program_dir, mut container } =

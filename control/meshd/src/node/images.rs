@@ -214,8 +214,8 @@ impl Images for NodeImages {
         self.held().remove(&task);
     }
 
-    fn health(&self, task: &TaskSpec) -> ImageHealth {
-        self.named(task).map(|image| health(&image.config)).unwrap_or_default()
+    fn health(&self, task: &TaskAssignment) -> ImageHealth {
+        self.made_of(task).map(|image| health(&image.config)).unwrap_or_default()
     }
 }
 
@@ -265,6 +265,7 @@ fn summary(progress: &Progress) -> String {
 #[cfg(test)]
 mod tests {
     use mesh_image::{Digest, LayerProgress};
+    use serde_json::json;
 
     use super::*;
 
@@ -291,6 +292,40 @@ mod tests {
         // The name has gone to another image since, or is gone.
         assert_eq!([of(Some(&other)), of(None)], [a.id; 2]);
         assert!(meant(Vec::new(), Some(&a)).is_none());
+    }
+
+    /// The archive of `web:1`, an image with a health check and one empty layer.
+    fn archive() -> Vec<u8> {
+        let layer = [0; 1024];
+        let config = json!({
+            "architecture": "amd64", "os": "linux",
+            "config": { "Healthcheck": { "Test": ["CMD", "true"] } },
+            "rootfs": { "type": "layers", "diff_ids": [Digest::of(&layer).to_string()] },
+        });
+        let manifest = json!([{ "Config": "config", "RepoTags": ["web:1"], "Layers": ["layer"] }]);
+        let [config, manifest] = [config, manifest].map(|json| json.to_string().into_bytes());
+        let mut archive = tar::Builder::new(Vec::new());
+        let files = [("layer", &layer[..]), ("config", &config), ("manifest.json", &manifest)];
+        for (name, bytes) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(bytes.len() as u64);
+            archive.append_data(&mut header, name, bytes).unwrap();
+        }
+        archive.into_inner().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_task_keeps_the_health_check_of_an_image_that_lost_its_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let id = store.load(std::io::Cursor::new(archive())).await.unwrap()[0].0.id;
+        let spec = TaskSpec { image: "web:1".into(), ..TaskSpec::default() };
+        let task = mesh_types::fixtures::assignment(1, spec);
+        let held = Mutex::new([(task.id, vec![store.hold(id, "a task").unwrap()])].into());
+        store.remove("web:1", true).await.unwrap();
+        let registry = Registry::new(&RegistryConfig::default()).unwrap();
+        let images = NodeImages { store, registry, held };
+        assert_eq!(images.health(&task).check.test, ["CMD", "true"]);
     }
 
     #[test]
