@@ -160,7 +160,7 @@ fn filled_in(
         }
         let text = std::str::from_utf8(content.data.bytes());
         let text = text.map_err(|_| about("a template must be a text"))?;
-        let asked = asked(task, &contents, wanted.kind);
+        let asked = asked(task, &contents, (wanted.kind == PayloadKind::Config).then_some(text));
         let made = template::expand_payload(text, task, node, &asked);
         Ok(made.map_err(|why| about(&why))?.into_bytes().into())
     };
@@ -168,10 +168,12 @@ fn filled_in(
 }
 
 /// What templates ask for: variables by name, secrets and configs by the target that the service
-/// gives them, as in Swarm. All may read the errors, so they have no word of a secret's template:
+/// gives them, as in Swarm. All may read the errors, so they quote only a target that is written in
+/// a `public` template. One that is computed may be a secret's value, and in a secret's template
 /// somebody may take the target for the value.
-fn asked(task: &TaskAssignment, held: &Arc<Contents>, by: PayloadKind) -> Asked {
+fn asked(task: &TaskAssignment, held: &Arc<Contents>, public: Option<&str>) -> Asked {
     let (spec, held) = (task.spec.clone(), Arc::clone(held));
+    let public = public.unwrap_or_default().to_owned();
     Arc::new(move |function, what| {
         if function == "env" {
             let mut variables = spec.env.iter().filter_map(|entry| entry.split_once('='));
@@ -181,14 +183,14 @@ fn asked(task: &TaskAssignment, held: &Arc<Contents>, by: PayloadKind) -> Asked 
         let mut wanted = spec.container.payloads.iter();
         let found = wanted.find(|one| one.kind.name() == function && one.target == what);
         let content = found.and_then(|found| held.get(&found.id));
-        let target = match by {
-            PayloadKind::Secret => "the target that it names".to_owned(),
-            PayloadKind::Config => format!("target {what}"),
+        let target = || {
+            let written = public.contains(&format!("{function} \"{what}\""));
+            if written { format!("target {what}") } else { "the target that it names".to_owned() }
         };
         let content =
-            content.ok_or_else(|| format!("the service has no {function} with {target}"))?;
+            content.ok_or_else(|| format!("the service has no {function} with {}", target()))?;
         let text = std::str::from_utf8(content.data.bytes());
-        text.map(str::to_owned).map_err(|_| format!("the {function} with {target} is no text"))
+        text.map(str::to_owned).map_err(|_| format!("the {function} with {} is no text", target()))
     })
 }
 
@@ -285,6 +287,22 @@ mod tests {
             let about = format!("{} p1", kind.name());
             assert!(refused.starts_with(&about) && refused.contains(words), "{refused}");
             assert!(kind == PayloadKind::Config || !refused.contains("hunter2"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn no_error_quotes_a_secrets_value() {
+        let task = task(1, &[(PayloadKind::Secret, "key"), (PayloadKind::Config, "site")]);
+        for text in [
+            "{{secret (secret \"key\")}}",
+            "{{secret \"key\" | config}}",
+            "{{slice \"abc\" (secret \"key\")}}",
+            "{{lt 1 (secret \"key\")}}",
+            "{{(secret \"key\").Field}}",
+        ] {
+            let contents = [content(1, "hunter2", false), content(2, text, true)];
+            let why = filled_in(&task, NODE, contents.map(|one| (one.id, one)).into()).unwrap_err();
+            assert!(why.starts_with("config p2") && !why.contains("hunter2"), "{text}: {why}");
         }
     }
 

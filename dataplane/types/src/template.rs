@@ -48,9 +48,13 @@ const FUNCTIONS: &[&str] = &[
 /// Those of them that make longer texts of others.
 const MAKERS: &[&str] = &["html", "join", "js", "print", "printf", "println", "urlquery"];
 
-/// What secrets and configs that are templates have besides, with one text each. They make texts
-/// too.
+/// What secrets and configs that are templates have besides: each looks up one text.
 const OF_PAYLOADS: &[&str] = &["config", "env", "secret"];
+/// Look-ups in one action, whose answers are in memory together.
+const LOOKUPS_MAX: usize = 16;
+/// The most bytes that `join` and `printf` may come to. They can repeat a text, which a look-up
+/// makes long.
+const REPEATED_MAX: usize = 32 << 20;
 
 /// The node of a task, as templates see it.
 #[derive(Debug, Clone, Copy)]
@@ -255,6 +259,7 @@ fn render(text: &str, data: &Value, mut functions: FuncMap, most: usize) -> Resu
     let tree = parsed(text, &more)?;
     functions.insert("join".to_owned(), Arc::new(join));
     functions.insert("index".to_owned(), Arc::new(index));
+    functions.insert("printf".to_owned(), Arc::new(printf));
     let template = gotmpl::Template::new(NAME).funcs(functions).missing_key(MissingKey::Error);
     let template = template.max_range_iters(1).add_parse_tree(NAME, tree);
     let mut made = Bounded(String::new(), most);
@@ -283,8 +288,35 @@ fn join(args: &[Value]) -> gotmpl::Result<Value> {
     let Some((separator, texts)) = args.split_first() else {
         return Err(TemplateError::Exec("join needs a separator".to_owned()));
     };
+    let separator = separator.to_string();
+    may_repeat("join", separator.len(), texts.len())?;
     let texts: Vec<String> = texts.iter().map(ToString::to_string).collect();
-    Ok(Value::String(texts.join(&separator.to_string()).into()))
+    Ok(Value::String(texts.join(&separator).into()))
+}
+
+/// Go's, if its result cannot be too long: each verb may print the longest value, or be padded.
+fn printf(args: &[Value]) -> gotmpl::Result<Value> {
+    if let [Value::String(format), values @ ..] = args {
+        let lengths = values.iter().map(|value| value.to_string().len());
+        may_repeat(
+            "printf",
+            lengths.fold(u16::MAX.into(), usize::max),
+            format.matches('%').count(),
+        )?;
+    }
+    // The engine's own is only to be had through a template.
+    let names: Vec<Arc<str>> = (0..args.len()).map(|at| format!("a{at}").into()).collect();
+    let call = format!("{{{{printf .{}}}}}", names.join(" ."));
+    let data: BTreeMap<_, _> = names.into_iter().zip(args.iter().cloned()).collect();
+    gotmpl::execute(&call, &Value::Map(data.into())).map(|made| Value::String(made.into()))
+}
+
+fn may_repeat(function: &str, bytes: usize, times: usize) -> gotmpl::Result<()> {
+    if bytes.saturating_mul(times) > REPEATED_MAX {
+        let why = format!("{function} could make more than {REPEATED_MAX} bytes: split it up");
+        return Err(TemplateError::Exec(why));
+    }
+    Ok(())
 }
 
 /// Of labels alone, since there are no lists. As in Go, what is not there is an empty text.
@@ -352,27 +384,28 @@ fn pipe(pipe: &PipeNode, more: &[&str]) -> Result<(), Fault> {
     if !pipe.decl.is_empty() {
         return Err((pipe.pos, "there are no variables in these templates".to_owned()));
     }
-    if makers(pipe) > 1 {
-        let makers = [MAKERS, more].concat().join(", ");
-        return Err((pipe.pos, format!("use one of {makers} at a time")));
+    if calls(pipe, MAKERS) > 1 {
+        return Err((pipe.pos, format!("use one of {} at a time", MAKERS.join(", "))));
+    }
+    if calls(pipe, more) > LOOKUPS_MAX {
+        let why = format!("use at most {LOOKUPS_MAX} of {} at a time", more.join(", "));
+        return Err((pipe.pos, why));
     }
     let mut args = pipe.commands.iter().flat_map(|command| &command.args);
     args.try_for_each(|expr| expression(expr, more))
 }
 
-/// How many functions of a pipeline make texts.
-fn makers(pipe: &PipeNode) -> usize {
-    fn of(expr: &Expr) -> usize {
+/// How often a pipeline calls any of these functions.
+fn calls(pipe: &PipeNode, functions: &[&str]) -> usize {
+    fn of(expr: &Expr, functions: &[&str]) -> usize {
         match expr {
-            Expr::Identifier(_, name) => {
-                usize::from([MAKERS, OF_PAYLOADS].concat().contains(&name.as_str()))
-            }
-            Expr::Pipe(_, inner) => makers(inner),
-            Expr::Chain(_, inner, _) => of(inner),
+            Expr::Identifier(_, name) => usize::from(functions.contains(&name.as_str())),
+            Expr::Pipe(_, inner) => calls(inner, functions),
+            Expr::Chain(_, inner, _) => of(inner, functions),
             _ => 0,
         }
     }
-    pipe.commands.iter().flat_map(|command| &command.args).map(of).sum()
+    pipe.commands.iter().flat_map(|command| &command.args).map(|expr| of(expr, functions)).sum()
 }
 
 fn expression(expr: &Expr, more: &[&str]) -> Result<(), Fault> {
@@ -521,11 +554,24 @@ mod tests {
             "{{env \"A\"}} {{secret \"key\"}} {{.Task.Slot}} {{if eq (env \"A\") \"b\"}}c{{end}}";
         assert_eq!(made(text).as_deref(), Ok("<env A> <secret key> 2 "));
         assert_eq!(payload_fault(text), None);
+        for (text, expected) in [
+            ("{{secret \"pw\" | urlquery}}", "%3Csecret+pw%3E"),
+            ("{{or (env \"A\") (env \"B\")}}", "<env A>"),
+            ("{{printf \"%s:%s\" (env \"A\") (secret \"pw\")}}", "<env A>:<secret pw>"),
+        ] {
+            assert_eq!(made(text).map(|made| made.replace("%20", "+")).as_deref(), Ok(expected));
+        }
+        let many = format!("{{{{or {}}}}}", "(env \"A\") ".repeat(LOOKUPS_MAX + 1));
+        let joined = format!("{{{{join (env \"big\") {}}}}}", "1 ".repeat(100));
+        let printed = format!("{{{{printf \"{}\" (env \"big\")}}}}", "%[1]s".repeat(100));
         for (text, words) in [
             ("{{secret \"none\"}}", "no secret none"),
             ("{{secret}}", "use secret"),
             ("{{config \"big\"}}{{config \"big\"}}{{config \"big\"}}", "more than 1024000 bytes"),
-            ("{{join (env \"big\") (env \"big\")}}", "at a time"),
+            ("{{env \"A\" | js | js}}", "use one of html"),
+            (&many, "at most 16 of config, env, secret"),
+            (&joined, "join could make more than"),
+            (&printed, "printf could make more than"),
             ("{{nosuch \"a\"}}", "no function `nosuch`"),
         ] {
             assert!(made(text).unwrap_err().contains(words), "{text}: {:?}", made(text));
