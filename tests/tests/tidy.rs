@@ -335,7 +335,9 @@ fn log_fields(text: &str) -> Vec<String> {
                 if name.starts_with('"') || name.is_empty() {
                     break;
                 }
-                fields.push(name.split(['=', ' ']).next().unwrap_or_default().to_owned());
+                if !name.starts_with("target:") {
+                    fields.push(name.split(['=', ' ']).next().unwrap_or_default().to_owned());
+                }
                 if depth < 0 {
                     break;
                 }

@@ -13,6 +13,7 @@ use std::{
 
 use clap::ValueEnum;
 use mesh_control::limit::{Allowance, Rate};
+use mesh_server::AUDIT;
 use tracing::{Event, Level, Metadata, Subscriber, callsite};
 use tracing_subscriber::{
     EnvFilter,
@@ -39,13 +40,18 @@ const PARTS: [(&str, &str); 2] = [("meshd::agent", "mesh_agent"), ("meshd::api",
 
 /// Begins to log to standard error. `filter` was checked with the other options.
 pub fn start(filter: &str, format: LogFormat) {
-    let filter = EnvFilter::try_new(with_parts(filter)).unwrap_or_else(|_| EnvFilter::new("info"));
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let lines = match format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_current_span(false).boxed(),
     };
-    tracing_subscriber::registry().with(filter).with(lines).with(Limit).init();
+    tracing_subscriber::registry().with(wanted(filter)).with(lines).with(Limit).init();
+}
+
+/// What the operator asks for, and the audit log in any case.
+fn wanted(filter: &str) -> EnvFilter {
+    let all = format!("{},{AUDIT}=info", with_parts(filter));
+    EnvFilter::try_new(all).unwrap_or_else(|_| EnvFilter::new("info"))
 }
 
 /// What a filter says of `meshd` goes for its [`PARTS`] too, unless it names them.
@@ -80,13 +86,13 @@ pub async fn tell_left_out() {
 }
 
 /// Keeps a place that something drives in circles from filling the disk. Who asks for `debug` gets
-/// all of it.
+/// all of it, and the audit log has no gaps.
 struct Limit;
 
 impl<S: Subscriber> Layer<S> for Limit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        if *metadata.level() > Level::INFO {
+        if *metadata.level() > Level::INFO || metadata.target() == AUDIT {
             return true;
         }
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -162,9 +168,8 @@ mod tests {
         assert!(place.admit(began + LINES.every));
     }
 
-    /// Through the whole subscriber: what a loop writes is cut, `debug` is not.
-    #[test]
-    fn lines_are_json_and_loops_are_cut() {
+    /// What comes through the whole subscriber.
+    fn logged(filter: &str, write: impl FnOnce()) -> Vec<serde_json::Value> {
         use std::sync::Arc;
         #[derive(Clone, Default)]
         struct Sink(Arc<Mutex<Vec<u8>>>);
@@ -181,18 +186,33 @@ mod tests {
         let writer = sink.clone();
         let lines = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
         let lines = lines.json().flatten_event(true);
-        tracing::subscriber::with_default(
-            tracing_subscriber::registry().with(lines).with(Limit),
-            || {
-                for number in 0..3 * LINES.burst {
-                    tracing::info!(number, "round and round");
-                    tracing::debug!(number, "in detail");
-                }
-            },
-        );
+        let all = tracing_subscriber::registry().with(wanted(filter)).with(lines).with(Limit);
+        tracing::subscriber::with_default(all, write);
         let text = String::from_utf8(sink.0.lock().unwrap().clone()).unwrap();
-        let lines: Vec<serde_json::Value> =
-            text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    #[test]
+    fn the_audit_log_is_neither_filtered_nor_cut() {
+        for filter in ["warn", "off", "meshd=error", "warn,audit=off", "warn,"] {
+            let lines = logged(filter, || {
+                tracing::info!("something else");
+                for number in 0..3 * LINES.burst {
+                    tracing::info!(target: AUDIT, number, "gave a task a secret");
+                }
+            });
+            assert_eq!(lines.len(), 150, "{filter}");
+        }
+    }
+
+    #[test]
+    fn lines_are_json_and_loops_are_cut() {
+        let lines = logged("debug", || {
+            for number in 0..3 * LINES.burst {
+                tracing::info!(number, "round and round");
+                tracing::debug!(number, "in detail");
+            }
+        });
         let of = |level| lines.iter().filter(|line| line["level"] == level).count();
         // A slow machine may have let some more of them through.
         assert!((50..100).contains(&of("INFO")), "{}", of("INFO"));

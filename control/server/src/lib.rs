@@ -63,6 +63,9 @@ pub use error::ApiError;
 pub use listen::Limits;
 pub use node_api::NodeApi;
 
+/// The log's target for who did what with secrets. No filter and no limit holds such lines back.
+pub const AUDIT: &str = "audit";
+
 /// The handlers' state.
 type Shared = Arc<dyn NodeApi>;
 

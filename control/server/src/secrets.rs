@@ -16,7 +16,7 @@ use mesh_control::{
 use mesh_types::{PayloadId, Revision, payload::PayloadKind};
 
 use super::{
-    ApiError, Shared, convert, find,
+    AUDIT, ApiError, Shared, convert, find,
     listen::Caller,
     networks, read,
     request::{Body, Params},
@@ -46,7 +46,7 @@ impl Who {
     fn did(&self, node_api: &Shared, what: &str, kind: PayloadKind, name: &str) {
         let (kind, uid) = (kind.name(), self.0);
         let node = networks::manager(node_api).map(tracing::field::display);
-        tracing::info!(kind, payload = name, node, uid, "{what}");
+        tracing::info!(target: AUDIT, kind, payload = name, node, uid, "{what}");
     }
 }
 
@@ -128,7 +128,13 @@ pub(super) async fn update(
         let same = data.is_none_or(|data| data == known.spec.data.bytes());
         let driver = sent.driver.as_ref().map(|it| &it.name).filter(|name| !name.is_empty());
         let same_driver = driver.is_none() || driver == known.spec.driver.as_ref();
-        if sent.name != known.spec.name || !same || !same_driver {
+        let templating = sent.templating.as_ref().map(|it| &it.name).filter(|it| !it.is_empty());
+        let same_templating = match templating {
+            Some(name) => known.spec.template && name == convert::payloads::GOLANG,
+            // Who sends labels alone says nothing about it.
+            None => !known.spec.template || (data.is_none() && driver.is_none()),
+        };
+        if sent.name != known.spec.name || !same || !same_driver || !same_templating {
             let why = "only updates to Labels are allowed";
             return Err(ApiError::from(Rejection::Invalid(why.to_owned())));
         }

@@ -18,7 +18,7 @@ use mesh_control::{
 use mesh_image::{Registry, Store as Images};
 use mesh_raft::{ProposeError, ReadError};
 use mesh_server::{
-    ApiError,
+    AUDIT, ApiError,
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
@@ -377,7 +377,7 @@ impl NodeApi for Node {
         let publishes_everywhere = member.settings.borrow().publishes_everywhere;
         let backup = Backup { node, publishes_everywhere, store };
         let file = tokio::task::block_in_place(|| backup.encode()).map_err(bootstrap::internal)?;
-        tracing::info!("a backup with all secrets and keys was handed out");
+        tracing::info!(target: AUDIT, "a backup with all secrets and keys was handed out");
         Ok(file)
     }
 

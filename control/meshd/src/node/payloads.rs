@@ -6,6 +6,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use mesh_agent::{PayloadError, PayloadSource};
 use mesh_control::store::Store;
+use mesh_server::AUDIT;
 use mesh_types::{
     NodeId, PayloadId, TaskId,
     payload::{PayloadContent, PayloadKind, Sensitive},
@@ -68,7 +69,7 @@ pub(super) fn part(
     let data = &rest[..rest.len().min(PART_MAX)];
     if wanted.kind == PayloadKind::Secret && from == 0 {
         let (service, payload) = (its.service, &wanted.name);
-        tracing::info!(%task, %node, %service, payload, "gave a task a secret");
+        tracing::info!(target: AUDIT, %task, %node, %service, payload, "gave a task a secret");
     }
     let (left, template) = (rest.len() - data.len(), found.spec.template);
     let part = PayloadPart { data: data.to_vec().into(), left, template };

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use mesh_server::AUDIT;
 use mesh_types::{TaskId, payload::Sensitive};
 use tokio::{
     sync::{Semaphore, watch},
@@ -37,10 +38,21 @@ const KEEP: Duration = Duration::from_secs(60);
 const ANSWERS_MAX: usize = 4096;
 
 type Outcome = watch::Receiver<Option<Result<Sensitive, String>>>;
-/// The value that tasks of a scope may share, and when it came. It is locked while their program
-/// runs: only the answer tells whether the next task needs a run of its own.
-type Shared = Arc<tokio::sync::Mutex<Option<(Sensitive, Instant)>>>;
+/// Locked while a program runs whose value the others may get: only its answer tells whether they
+/// need runs of their own.
+type Shared = Arc<tokio::sync::Mutex<Reuse>>;
 type Answers = BTreeMap<(Scope, TaskId), (Outcome, Shared)>;
+
+/// What a driver said last about the tasks of a scope.
+#[derive(Default)]
+enum Reuse {
+    #[default]
+    Unknown,
+    /// They share this value, which came then.
+    Of(Sensitive, Instant),
+    /// Each gets its own, so none waits for another.
+    Never,
+}
 
 /// See the module.
 pub(super) struct Drivers {
@@ -72,7 +84,9 @@ impl Drivers {
             None => PayloadsResponse::Pending(format!("driver {driver} has not answered yet")),
             Some(Err(why)) => PayloadsResponse::Failed(format!("driver {driver}: {why}")),
             Some(Ok(data)) => {
-                tracing::info!(%task, %node, %service, payload, "gave a task a secret");
+                tracing::info!(
+                    target: AUDIT, %task, %node, %service, payload, "gave a task a secret"
+                );
                 PayloadsResponse::Part(PayloadPart { data, left: 0, template })
             }
         }
@@ -104,15 +118,22 @@ impl Drivers {
     }
 
     async fn value(&self, question: &Question, shared: &Shared) -> Result<Sensitive, String> {
-        let mut shared = shared.lock().await;
-        if let Some((value, _)) = shared.as_ref().filter(|(_, at)| at.elapsed() < KEEP) {
-            return Ok(value.clone());
-        }
+        let shared = shared.lock().await;
+        let shared = match &*shared {
+            Reuse::Of(value, at) if at.elapsed() < KEEP => return Ok(value.clone()),
+            Reuse::Of(..) | Reuse::Unknown => Some(shared),
+            Reuse::Never => {
+                drop(shared);
+                None
+            }
+        };
         let _run = self.runs.acquire().await;
         let path = self.dir.join(&question.driver);
         let (status, output) = program::run(&path, question.json.as_bytes(), RUN_MAX).await?;
         let Answer { value, reuse } = Answer::read(status, &output)?;
-        *shared = reuse.then(|| (value.clone(), Instant::now()));
+        if let Some(mut shared) = shared {
+            *shared = if reuse { Reuse::Of(value.clone(), Instant::now()) } else { Reuse::Never };
+        }
         Ok(value)
     }
 }

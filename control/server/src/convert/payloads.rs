@@ -15,7 +15,7 @@ use super::{time, version};
 use crate::ApiError;
 
 /// Docker's word for its templates.
-const GOLANG: &str = "golang";
+pub(crate) const GOLANG: &str = "golang";
 
 /// A secret, without what is in it, or a config.
 pub(crate) fn payload(payload: &Payload) -> api::Payload {

@@ -78,6 +78,21 @@ async fn both_are_kept_shown_changed_and_removed() {
 }
 
 #[tokio::test]
+async fn a_template_stays_one_and_nothing_else_becomes_one() {
+    let server = Server::manager("templating").await;
+    let golang = json!({"Name": "golang"});
+    for (name, own, other) in [("plain", &Value::Null, &golang), ("made", &golang, &Value::Null)] {
+        let spec = |templating| json!({"Name": name, "Data": "eA==", "Templating": templating});
+        assert_eq!(server.post("/secrets/create", spec(own)).await.0, 201);
+        for (body, status) in [(spec(other), 400), (spec(own), 200), (json!({"Name": name}), 200)] {
+            let (_, shown) = server.get(&format!("/secrets/{name}")).await;
+            let update = format!("/secrets/{name}/update?version={}", shown["Version"]["Index"]);
+            assert_eq!(server.post(&update, body.clone()).await.0, status, "{body}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn services_refer_to_them() {
     let server = Server::manager("references").await;
     let data = json!({"Name": "key", "Data": "aHVudGVyMg=="});

@@ -67,6 +67,17 @@ async fn tasks_of_a_node_share_a_value_unless_the_driver_forbids_it() {
 }
 
 #[tokio::test]
+async fn tasks_with_values_of_their_own_do_not_wait_for_each_other() {
+    // The first run ends at once, the others only when all three have begun.
+    let script = r#"echo >>$0.runs
+        until [ $(wc -l <$0.runs) = 1 ] || [ $(wc -l <$0.runs) = 4 ]; do sleep 0.05; done
+        echo '{"Value":"eA==","DoNotReuse":true}'"#;
+    let bench = Bench::new("together", script);
+    let get = async |task| bench.get(question(task, 1)).await.unwrap();
+    tokio::join!(get(1), get(2), get(3), get(4));
+}
+
+#[tokio::test]
 async fn a_slow_driver_is_waited_for_within_a_limit() {
     let script = r#"until [ -e $0.go ]; do sleep 0.05; done; echo '{"Value":"eA=="}'"#;
     let bench = Bench::new("slow", script);
