@@ -367,8 +367,26 @@ fn goes_on_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     let typo =
         "{services: {c: {image: busybox, secrets: [tpyo]}}, secrets: {tpyo: {external: true}}}";
     given(c, "meshctl", "stack deploy --prune -c - half", typo)?.refused(&["tpyo"])?;
+    changed_files_prune_nothing(c, dir)?;
     c.meshctl("m1", "service inspect half_a")?.ok()?;
     c.meshctl("m1", "stack rm half")?.ok().map(drop)
+}
+
+/// `diff` tells what would go and what it cannot know, and a refused secret ends a deployment
+/// before anything goes.
+fn changed_files_prune_nothing(c: &Cluster, dir: &Path) -> Result<()> {
+    given(c, "meshctl", "secret create half_key -", "earlier")?.ok()?;
+    let file = dir.join("password").display().to_string();
+    let text = format!("services: {{c: {{image: busybox}}}}\nsecrets: {{key: {{file: {file}}}}}");
+    let diff = given(c, "meshctl", "stack diff -c - half", &text)?;
+    ensure!(diff.stderr.contains("secret half_key cannot be compared"), "{}", diff.stderr);
+    let diff = diff.ok()?;
+    ensure!(diff.contains("- service half_a"), "{diff}");
+    let templated = text.replace("{file:", "{template_driver: golang, file:");
+    let diff = given(c, "meshctl", "stack diff -c - half", &templated)?.ok()?;
+    ensure!(diff.contains("! secret half_key: its template_driver"), "{diff}");
+    given(c, "meshctl", "stack deploy --prune -c - half", &text)?.refused(&["has changed"])?;
+    c.meshctl("m1", "secret rm half_key")?.ok().map(drop)
 }
 
 const DEPENDENT: &str = "

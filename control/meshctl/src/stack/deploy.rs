@@ -140,6 +140,13 @@ async fn all(
     made: &mut Vec<String>,
 ) -> Result<Vec<(String, Goal)>> {
     let mut ids = external_payloads(client, &wanted).await?;
+    // Before anything is removed: one whose file has changed ends the deployment.
+    for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {
+        for payload in payloads {
+            let id = keep(client, kind, payload, made).await?;
+            ids.insert((kind.word(), payload.name.clone()), id);
+        }
+    }
     let mut there = services_of(client, &args.stack).await?;
     if args.prune {
         let mut kept = Vec::new();
@@ -164,12 +171,6 @@ async fn all(
         let created = client.post::<NetworkCreated>("/networks/create", Some(network)).await;
         named("network", &network.name, created)?;
         made.push(format!("network {}", network.name));
-    }
-    for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {
-        for payload in payloads {
-            let id = keep(client, kind, payload, made).await?;
-            ids.insert((kind.word(), payload.name.clone()), id);
-        }
     }
     let networks: Vec<Network> = client.get("/networks").await?;
     let (mut waited, mut goals) = (Vec::new(), BTreeMap::new());
@@ -255,8 +256,8 @@ async fn keep(
                 format!("{}/{}/update?version={}", kind.path(), there.id, there.version.index);
             match client.tell(&update, Some(wanted)).await {
                 Err(err) if whole(&err).contains("only updates to Labels") => bail!(
-                    "{what} {name}: its file has changed, and what is kept cannot ({}): give it \
-                     another name with `name:`",
+                    "{what} {name}: its file has changed, or its driver or template_driver, and \
+                     what is kept cannot ({}): give it another name with `name:`",
                     whole(&err)
                 ),
                 result => named(what, name, result)?,

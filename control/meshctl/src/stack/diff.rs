@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::Args;
-use mesh_api::{Network, Payload, ServiceSpec};
+use mesh_api::{Network, Payload, PayloadSpec, ServiceSpec};
 use serde_json::Value;
 
 use super::{
@@ -32,7 +32,7 @@ pub(crate) struct DiffArgs {
 
 pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     let wanted = stack(&args.stack, &args.files.load()?)?;
-    let mut lines = Vec::new();
+    let (mut lines, mut hidden) = (Vec::new(), Vec::new());
     let there: Vec<Network> = client.get(&of_stack("/networks", &args.stack)?).await?;
     for network in &wanted.networks {
         match there.iter().find(|there| there.name == network.name) {
@@ -50,20 +50,23 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
             match client.get::<Payload>(&format!("{}/{}", kind.path(), escape(name))).await {
                 Err(err) if is_missing(&err) => lines.push(format!("+ {what} {name}")),
                 Err(err) => return Err(err),
-                Ok(there) if there.spec.data.is_some() && there.spec.data != payload.data => {
-                    lines.push(format!(
-                        "! {what} {name}: its file has changed: give it another name"
-                    ));
+                Ok(there) => {
+                    lines.extend(payload_change(what, &there.spec, payload));
+                    if there.spec.data.is_none() && payload.data.is_some() {
+                        hidden.push(name);
+                    }
                 }
-                Ok(there) if there.spec.labels != payload.labels => {
-                    lines.push(format!("~ {what} {name}: labels"));
-                }
-                Ok(_) => {}
             }
         }
     }
     let networks: Vec<Network> = client.get("/networks").await?;
     let services = services_of(client, &args.stack).await?;
+    for service in &services {
+        let name = service.spec["Name"].as_str().unwrap_or_default();
+        if !wanted.services.iter().any(|wanted| wanted.name == name) {
+            lines.push(format!("- service {name}: the files do not have it; --prune removes it"));
+        }
+    }
     for mut spec in wanted.services {
         let Some(service) = services.iter().find(|there| there.spec["Name"] == *spec.name) else {
             lines.push(format!("+ service {}", spec.name));
@@ -79,10 +82,30 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     for line in &lines {
         say(line)?;
     }
+    for name in &hidden {
+        eprintln!(
+            "warning: the content of secret {name} cannot be compared; if its file has changed, \
+             a deployment is refused"
+        );
+    }
     if lines.is_empty() {
-        eprintln!("Nothing would change.");
+        eprintln!("Nothing {}would change.", if hidden.is_empty() { "" } else { "else " });
     }
     Ok(())
+}
+
+/// How a secret or config differs, as far as the cluster shows it.
+fn payload_change(what: &str, old: &PayloadSpec, new: &PayloadSpec) -> Option<String> {
+    let name = &new.name;
+    let fixed = [
+        ("file", old.data.is_some() && old.data != new.data),
+        ("driver", old.driver != new.driver),
+        ("template_driver", old.templating != new.templating),
+    ];
+    if let Some((key, _)) = fixed.iter().find(|(_, changed)| *changed) {
+        return Some(format!("! {what} {name}: its {key} has changed: give it another name"));
+    }
+    (old.labels != new.labels).then(|| format!("~ {what} {name}: labels"))
 }
 
 /// A service and its fields that would change, a line each.

@@ -43,6 +43,8 @@ pub(super) enum Kind {
     Fields(Fields),
     /// The same, or a text that stands for this one of its keys.
     FieldsOr(&'static str, Fields),
+    /// A text in a certain form that counts, but seldom as it is meant: said, with what to write.
+    Dubious(fn(&str) -> Result<(), String>, &'static str),
     /// Means nothing to a cluster: said, and passed over.
     Ignored(&'static str),
     /// Refused, with what to do instead.
@@ -79,6 +81,8 @@ const INCLUDE: Fields = &[
 ];
 
 const RESOURCES_INSTEAD: &str = "use deploy.resources";
+const RESTART_INSTEAD: &str = "is for single containers: use deploy.restart_policy, without which \
+                               tasks restart even with `no`";
 
 pub(super) const SERVICE: Fields = &[
     ("cap_add", List(&Text)),
@@ -104,7 +108,7 @@ pub(super) const SERVICE: Fields = &[
     ("oom_score_adj", Int),
     ("ports", Ports),
     ("read_only", Flag),
-    ("restart", Checked(restart)),
+    ("restart", Kind::Dubious(restart, RESTART_INSTEAD)),
     ("secrets", Files),
     ("stdin_open", Flag),
     ("stop_grace_period", DURATION),

@@ -33,6 +33,10 @@ pub(super) fn shape(node: Node, kind: Kind, path: &str, notes: &mut Vec<String>)
             },
             Err(value) => wrong("a text", &value)?,
         },
+        (Kind::Dubious(check, why), value) => {
+            notes.push(format!("{at}: {path} {why}"));
+            return shape(Node { at, value }, Kind::Checked(check), path, notes);
+        }
         (Kind::Int, value) => match whole(&value) {
             Some(number) => Value::Int(number),
             None => wrong("a whole number", &value)?,

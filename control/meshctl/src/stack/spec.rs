@@ -125,6 +125,10 @@ impl Convert<'_> {
         }
         let data = node.text("file").map(|file| read(&file)).transpose();
         let data = data.map_err(|err| anyhow!("{at}: {kind}.{name}: {err:#}"))?;
+        // The API would take it for "as it is".
+        if data.as_ref().is_some_and(Vec::is_empty) {
+            bail!("{at}: {kind}.{name}: its file is empty");
+        }
         let driver = |name| DriverConfig { name, ..DriverConfig::default() };
         Ok(PayloadSpec {
             name: self.name_of(kind, name),

@@ -314,7 +314,7 @@ fn a_file_means_the_same_however_it_is_saved() {
         [b"\xef\xbb\xbf", ALL.as_bytes()].concat(),
         wide(&format!("\u{feff}{ALL}"), u16::to_le_bytes),
         wide(&format!("\u{feff}{ALL}"), u16::to_be_bytes),
-        ALL.replace(" 8080:80,", " 0x1F90:80,").replace("0x1F90:80", "'8080:80'").into_bytes(),
+        ALL.replace("443, published: 443", "0x1BB, published: 0o673").into_bytes(),
         format!("---\n{ALL}\n...\n").into_bytes(),
         ALL.replace("\n  ", "\n      ").replace("\n      x", "\n  x").into_bytes(),
     ];
@@ -322,6 +322,30 @@ fn a_file_means_the_same_however_it_is_saved() {
     for file in files {
         let made = stack("app", &load_in("/srv", &[&file]).0.unwrap()).unwrap();
         assert_eq!(serde_json::to_value(&made.services[0]).unwrap(), clean);
+    }
+}
+
+#[test]
+fn ports_in_other_bases_are_numbers_or_named_as_faults() {
+    let ports = |port: &str| service(&[&with(&format!("ports: [{port}]"))])["EndpointSpec"].take();
+    for number in ["0x1F90", "0o17620", "017620", "0b1111110010000", "8_080"] {
+        assert_eq!(ports(number), ports("8080"), "{number}");
+        let long = |number| ports(&format!("{{target: {number}, published: {number}}}"));
+        assert_eq!(long(number), long("8080"), "{number}");
+    }
+    // To YAML 1.1 this is 1342, in base 60.
+    assert_eq!(ports("22:22"), ports("'22:22'"));
+    let said = said(&with("ports: [0x1F90:80]"));
+    assert!(said.starts_with("f1:4") && said.contains("`0x1F90` is not a port"), "{said}");
+}
+
+#[test]
+fn an_empty_file_is_no_secret_or_config() {
+    let dir = Dir::new("empty", &[("nothing", "")]);
+    for kind in ["secrets", "configs"] {
+        let text = with(&format!("\n{kind}: {{x: {{file: nothing}}}}"));
+        let why = made_in(dir.0.to_str().unwrap(), &[&text]).unwrap_err().to_string();
+        assert!(why.ends_with(&format!("{kind}.x: its file is empty")), "{why}");
     }
 }
 
@@ -414,6 +438,7 @@ fn what_means_nothing_here_or_something_else_is_told() {
     for (lines, words) in [
         ("container_name: x", "f1:4: services.web.container_name is ignored: containers are"),
         ("build: {context: .}", "services.web.build is ignored"),
+        ("restart: always", "web.restart is for single containers: use deploy.restart_policy"),
         ("depends_on: [db]", "depends_on is ignored as a list"),
         ("environment: {A: 1.10}", "`1.10` is a number and becomes `1.1`"),
         ("environment: {A: 022}", "becomes `18`"),
