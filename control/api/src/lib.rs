@@ -43,7 +43,9 @@ pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,
 };
 pub use job::{JobStatus, ReplicatedJob};
-pub use limits::{API_VERSION, BACKUP_BYTES_MAX, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION};
+pub use limits::{
+    API_VERSION, BACKUP_BYTES_MAX, BACKUP_STALE, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION,
+};
 pub use network::{
     AttachedContainer, ConfigFrom, HOST_NETWORK, Ipam, IpamConfig, Network, NetworkCreate,
     NetworkCreated, NetworkPeer, NetworkService, NetworkTask, NetworksPruned,

@@ -10,3 +10,5 @@ pub const BODY_BYTES_MAX: usize = 4 << 20;
 pub const DEFAULT_SOCKET: &str = "/run/mesh/mesh.sock";
 /// The largest backup that is made or restored: managers send each other no larger snapshot.
 pub const BACKUP_BYTES_MAX: usize = 256 << 20;
+/// The header of a backup for which no quorum confirmed that it has the latest changes.
+pub const BACKUP_STALE: &str = "mesh-stale";

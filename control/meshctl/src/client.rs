@@ -204,8 +204,16 @@ impl Client {
 
     /// `GET` whose answer comes bit by bit, for as long as it is read.
     pub(crate) async fn stream(&self, path: &str) -> Result<Incoming> {
+        Ok(self.stream_with_headers(path).await?.1)
+    }
+
+    /// The same with the answer's headers.
+    pub(crate) async fn stream_with_headers(
+        &self,
+        path: &str,
+    ) -> Result<(http::HeaderMap, Incoming)> {
         let answer = self.request(Method::GET, path, NOTHING, false).await?;
-        self.whole(answer).await
+        Ok((answer.headers().clone(), self.whole(answer).await?))
     }
 
     /// The body of an answer that is no refusal.

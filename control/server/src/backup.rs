@@ -6,8 +6,9 @@ use axum::{
     Json,
     body::{Body, to_bytes},
     extract::State,
+    response::IntoResponse,
 };
-use mesh_api::{BACKUP_BYTES_MAX, SwarmRestore};
+use mesh_api::{BACKUP_BYTES_MAX, BACKUP_STALE, SwarmRestore};
 use tokio::time::timeout;
 
 use super::{ApiError, Shared, autolock, convert::cluster, node_api::RestoreRequest};
@@ -17,12 +18,11 @@ const LINE_BYTES_MAX: usize = 4096;
 /// A backup must have arrived within this time.
 const UPLOAD: Duration = Duration::from_secs(300);
 
-/// `GET /mesh/swarm/backup`.
-pub(super) async fn make(State(node_api): State<Shared>) -> Result<Vec<u8>, ApiError> {
-    if node_api.leadership().is_some() {
-        node_api.catch_up().await?;
-    }
-    node_api.backup().await
+/// `GET /mesh/swarm/backup`. A manager that cannot catch up gives what it has, and says so: that
+/// may be all that is left of the cluster.
+pub(super) async fn make(State(node_api): State<Shared>) -> Result<impl IntoResponse, ApiError> {
+    let stale = node_api.catch_up().await.is_err().then_some([(BACKUP_STALE, "true")]);
+    Ok((stale, node_api.backup().await?))
 }
 
 /// `POST /mesh/swarm/restore`: answers the node's id as a JSON string.

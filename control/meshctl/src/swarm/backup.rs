@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use http::{Method, StatusCode};
 use http_body_util::{BodyExt as _, Full};
-use mesh_api::{BACKUP_BYTES_MAX, Info, SwarmRestore};
+use mesh_api::{BACKUP_BYTES_MAX, BACKUP_STALE, Info, SwarmRestore};
 
 use super::{AddressArgs, autolock, warn};
 use crate::{
@@ -37,15 +37,14 @@ pub(crate) struct RestoreArgs {
 pub(super) async fn save(client: &Client, BackupArgs { file }: &BackupArgs) -> Result<()> {
     let piped = file == Path::new("-");
     ensure!(!(piped && io::stdout().is_terminal()), "a backup is binary: give a file or a pipe");
-    let answer = client.stream("/mesh/swarm/backup").await?.collect().await;
-    let backup = answer.context("the connection to the daemon broke")?.to_bytes();
+    let (headers, answer) = client.stream_with_headers("/mesh/swarm/backup").await?;
+    let backup = answer.collect().await.context("the connection to the daemon broke")?.to_bytes();
+    if headers.contains_key(BACKUP_STALE) {
+        eprintln!("warning: this manager has no quorum, and may lack the latest changes");
+    }
     let info: Info = client.get("/info").await?;
-    match info.swarm.cluster {
-        None => eprintln!("warning: this manager has no quorum, and may lack the latest changes"),
-        Some(cluster) if cluster.spec.encryption_config.auto_lock_managers => {}
-        Some(_) => {
-            eprintln!("warning: without autolock, secrets and keys in a backup are readable")
-        }
+    if info.swarm.cluster.is_some_and(|it| !it.spec.encryption_config.auto_lock_managers) {
+        eprintln!("warning: without autolock, secrets and keys in a backup are readable");
     }
     if piped {
         let written = io::stdout().write_all(&backup).and_then(|()| io::stdout().flush());

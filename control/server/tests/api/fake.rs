@@ -55,6 +55,8 @@ struct State {
     /// Its leader goes once it has done something.
     last_command: bool,
     silent: bool,
+    /// It still knows of a leader, which no longer answers.
+    behind: bool,
 }
 
 #[derive(Debug)]
@@ -235,6 +237,10 @@ impl Fake {
         self.lock().silent = true;
     }
 
+    pub(crate) fn fall_behind(&self) {
+        self.lock().behind = true;
+    }
+
     fn check(state: &State) -> Result<(), ApiError> {
         match (&state.me, state.role, state.no_leader) {
             (None, ..) => Err(ApiError::not_in_swarm()),
@@ -347,7 +353,7 @@ impl NodeApi for Fake {
     }
 
     async fn catch_up(&self) -> Result<(), ApiError> {
-        Ok(())
+        if self.lock().behind { Err(ApiError::no_leader()) } else { Ok(()) }
     }
 
     fn read(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError> {
@@ -382,7 +388,7 @@ impl NodeApi for Fake {
     }
 
     async fn backup(&self) -> Result<Vec<u8>, ApiError> {
-        Err(ApiError::internal("this node has no disk"))
+        self.recall(&mut |_| ()).map(|()| b"a backup".to_vec())
     }
 
     async fn restore(&self, _: RestoreRequest) -> Result<NodeId, ApiError> {

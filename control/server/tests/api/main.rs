@@ -244,6 +244,17 @@ async fn a_cluster_without_leader_says_so() {
 }
 
 #[tokio::test]
+async fn a_backup_that_no_quorum_confirms_is_made_and_marked() {
+    let server = Server::manager("backup").await;
+    for stale in [false, true] {
+        let answer = http::send(&server.dir, "GET", "/mesh/swarm/backup", "", Vec::new()).await;
+        assert_eq!((answer.status, &answer.body[..]), (200, &b"a backup"[..]));
+        assert_eq!(answer.headers.contains_key(mesh_api::BACKUP_STALE), stale);
+        server.fake.fall_behind();
+    }
+}
+
+#[tokio::test]
 async fn bad_bodies_are_refused_before_they_matter() {
     let server = Server::manager("bodies").await;
     let path = "/services/create";
