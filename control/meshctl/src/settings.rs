@@ -154,7 +154,7 @@ pub(crate) async fn root(client: &Client, args: &CaArgs) -> Result<()> {
 }
 
 /// The daemon checks the values.
-fn external_ca(text: &str) -> Result<ExternalCa> {
+pub(crate) fn external_ca(text: &str) -> Result<ExternalCa> {
     let mut ca = ExternalCa::default();
     for field in text.split(',') {
         match field.split_once('=') {

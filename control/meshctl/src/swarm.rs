@@ -5,7 +5,9 @@ mod backup;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use mesh_api::{CaConfig, ClusterSpec, Info, Node, Orchestration, Swarm, SwarmInit, SwarmJoin};
+use mesh_api::{
+    CaConfig, ClusterSpec, ExternalCa, Info, Node, Orchestration, Swarm, SwarmInit, SwarmJoin,
+};
 
 use crate::{
     client::{Client, NOTHING, escape},
@@ -143,6 +145,10 @@ pub(crate) struct InitArgs {
     /// Life of a node certificate
     #[arg(long, value_parser = duration, default_value = "2160h", value_name = "DURATION")]
     cert_expiry: u64,
+    /// A server that signs the nodes' certificates, and its root:
+    /// protocol=cfssl,url=URL,cacert=FILE (may be repeated)
+    #[arg(long, value_parser = settings::external_ca, value_name = "SPEC")]
+    external_ca: Vec<ExternalCa>,
     #[command(flatten)]
     encryption: settings::EncryptionArgs,
 }
@@ -197,7 +203,11 @@ async fn init(client: &Client, args: InitArgs) -> Result<()> {
                 reschedule_after: args.reschedule_after,
             },
             encryption_config: args.encryption.config(),
-            ca_config: CaConfig { node_cert_expiry: args.cert_expiry, ..CaConfig::default() },
+            ca_config: CaConfig {
+                node_cert_expiry: args.cert_expiry,
+                external_cas: args.external_ca,
+                ..CaConfig::default()
+            },
             ..ClusterSpec::default()
         },
         force_new_cluster: args.force_new_cluster,

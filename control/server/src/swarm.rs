@@ -1,15 +1,26 @@
 //! `/swarm`.
 
+use std::time::Duration;
+
 use axum::{Json, extract::State};
 use mesh_api as api;
-use mesh_control::{command::Command, model::Role};
+use mesh_control::{
+    command::Command,
+    model::{ExternalCa, Role},
+    store::Store,
+};
+use mesh_types::NodeId;
 
 use super::{
     ApiError, Shared, autolock, convert,
-    node_api::NextRoot,
+    node_api::{InitRequest, NextRoot},
     read,
     request::{Body, Params},
+    wait_while,
 };
+
+/// How long the first node of a cluster may take to get its certificate from an external CA.
+const FIRST_CERTIFICATE: Duration = Duration::from_secs(60);
 
 /// `GET /swarm`.
 pub(super) async fn inspect(State(node_api): State<Shared>) -> Result<Json<api::Swarm>, ApiError> {
@@ -26,8 +37,54 @@ pub(super) async fn init(
     body: Body,
 ) -> Result<Json<String>, ApiError> {
     let request = convert::cluster::init(body.parse()?, node_api.local().engine.cluster)?;
-    let node = node_api.init(request).await?;
+    let node = if request.spec.external_cas.is_empty() {
+        node_api.init(request).await?
+    } else {
+        // A client that goes away must not leave a cluster with another root than it asked for.
+        let made = tokio::spawn(init_with_external_ca(node_api, request)).await;
+        made.map_err(|error| ApiError::internal(error.to_string()))??
+    };
     Ok(Json(node.to_string()))
+}
+
+/// The cluster begins with a root of its own and rotates at once, so that the servers are tried as
+/// in any rotation. Nobody has a join token until then.
+async fn init_with_external_ca(
+    node_api: Shared,
+    mut request: InitRequest,
+) -> Result<NodeId, ApiError> {
+    let external = std::mem::take(&mut request.spec.external_cas);
+    let root = request.root.take().map_or(NextRoot::Same, NextRoot::Own);
+    let node = node_api.init(request).await?;
+    if let Err(error) = hand_over(&node_api, root, external).await {
+        node_api.leave(true).await?;
+        return Err(error);
+    }
+    Ok(node)
+}
+
+/// Rotates a new cluster to the root of external CAs, and waits for the end of that.
+async fn hand_over(
+    node_api: &Shared,
+    root: NextRoot,
+    mut external: Vec<ExternalCa>,
+) -> Result<(), ApiError> {
+    let cluster = || read(node_api, |store| store.cluster.clone())?.ok_or_else(ApiError::no_leader);
+    let rotation = node_api.next_root(&cluster()?, root, &mut external).await?;
+    // Read again: the servers may have taken a while.
+    let now = cluster()?;
+    let (version, mut spec) = (now.meta.version, Box::new(now.spec));
+    spec.external_cas = external;
+    node_api.propose(Command::UpdateCluster { version, spec }).await?;
+    if let Some(rotation) = rotation.map(Box::new) {
+        node_api.propose(Command::RotateCa { forced: 1, rotation }).await?;
+    }
+    let rotates = |store: &Store| store.cluster.as_ref().is_some_and(|it| it.ca_rotation.is_some());
+    wait_while(node_api, FIRST_CERTIFICATE, rotates).await?;
+    if read(node_api, rotates)? {
+        return Err(ApiError::unavailable("--external-ca gave this node no certificate in time"));
+    }
+    Ok(())
 }
 
 /// `POST /swarm/join`.

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    path::Path,
     process::{Child, Stdio},
 };
 
@@ -51,10 +52,8 @@ fn cfssl_signs_until_the_managers_take_over_again(c: &Cluster) -> Result<()> {
     let _server = Server(serve.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
     eventually("the server", SOON, || c.meshctl("m1", &rotate)?.refused(&["the usual path"]))?;
 
-    let issuer = || {
-        let cert = c.lab.places().state_dir("w2").join("identity/cert.pem").display().to_string();
-        c.on("w2", &["openssl", "x509", "-noout", "-issuer", "-in", &cert])?.ok()
-    };
+    a_cluster_begins_with_it(c, &dir)?;
+    let issuer = || issuer(c, "w2");
     c.docker("m1", &format!("{rotate}/api/v1/cfssl/sign"))?.ok()?;
     ensure!(issuer()?.contains("Outside"), "{}", issuer()?);
     c.meshctl("m2", "swarm ca --rotate")?.ok()?;
@@ -62,4 +61,29 @@ fn cfssl_signs_until_the_managers_take_over_again(c: &Cluster) -> Result<()> {
     let swarm = c.api("GET", "/swarm")?;
     ensure!(swarm["Spec"]["CAConfig"]["ExternalCAs"].is_null(), "{swarm}");
     Ok(())
+}
+
+fn issuer(c: &Cluster, node: &str) -> Result<String> {
+    let cert = c.lab.places().state_dir(node).join("identity/cert.pem").display().to_string();
+    c.on(node, &["openssl", "x509", "-noout", "-issuer", "-in", &cert])?.ok()
+}
+
+/// w2 makes a cluster of its own, and comes back.
+fn a_cluster_begins_with_it(c: &Cluster, dir: &Path) -> Result<()> {
+    c.meshctl("w2", "swarm leave")?.ok()?;
+    c.meshctl("m1", "node rm --force w2")?.ok()?;
+    let init =
+        format!("swarm init --advertise-addr eth0 --external-ca protocol=cfssl,url={SERVER}");
+    let root = format!("cacert={}/ca.crt", dir.display());
+    c.docker("w2", &init)?.refused(&["cacert=FILE"])?;
+    // It leaves no cluster behind, or the next one would be refused.
+    c.meshctl("w2", &format!("{init},{root}"))?.refused(&["the usual path"])?;
+    c.docker("w2", &format!("{init}/api/v1/cfssl/sign,{root}"))?.ok()?;
+    ensure!(issuer(c, "w2")?.contains("Outside"), "{}", issuer(c, "w2")?);
+    let trusted = c.meshctl("w2", "swarm ca")?.ok()?;
+    ensure!(trusted.trim() == fs::read_to_string(dir.join("ca.crt"))?.trim(), "{trusted}");
+    c.meshctl("w2", "swarm leave --force")?.ok()?;
+    let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
+    c.meshctl("w2", &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;
+    c.wait_node("m1", "w2", "Ready")
 }

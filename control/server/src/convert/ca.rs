@@ -22,6 +22,18 @@ pub(crate) fn own_root(sent: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError
     }
 }
 
+/// The root of a new cluster. `swarm init` has no `--ca-cert`, so `cacert` names it.
+pub(super) fn first_root(sent: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
+    let own = own_root(sent)?;
+    if own.is_some() || sent.external_cas.is_empty() {
+        return Ok(own);
+    }
+    let named = sent.external_cas.iter().find(|ca| !ca.ca_cert.is_empty()).ok_or_else(|| {
+        ApiError::bad_request("--external-ca needs the root that it signs with: add cacert=FILE")
+    })?;
+    Ok(Some(OwnRoot { cert: named.ca_cert.clone(), key: Vec::new().into() }))
+}
+
 /// `--external-ca`. The node checks their roots, and fills in those that are left out.
 pub(super) fn external(sent: &api::CaConfig) -> Result<Vec<ExternalCa>, ApiError> {
     let invalid = |why: String| ApiError::bad_request(format!("invalid --external-ca: {why}"));

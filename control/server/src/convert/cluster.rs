@@ -142,13 +142,8 @@ pub(crate) fn init(
             })?;
     }
     set(&mut spec, &request.spec)?;
-    if !request.spec.ca_config.external_cas.is_empty() {
-        return Err(ApiError::bad_request(
-            "--external-ca cannot sign for a root that is only being made: leave it out, then use \
-             `swarm ca --rotate --ca-cert FILE --external-ca …`",
-        ));
-    }
-    let root = ca::own_root(&request.spec.ca_config)?;
+    spec.external_cas = ca::external(&request.spec.ca_config)?;
+    let root = ca::first_root(&request.spec.ca_config)?;
     if request.force_new_cluster && (spec != defaults || root.is_some()) {
         return Err(ApiError::bad_request(
             "--force-new-cluster keeps the cluster's settings: give only addresses and \
