@@ -2,12 +2,13 @@
 services:
   console:
     image: redis
-    command: sleep 1d
+    command: sh -c "echo console >/tmp/index.html && exec busybox httpd -f -h /tmp"
     init: true
+    ports: ["8193:80"]
     networks: [queue]
     environment: ["RELEASE=${RELEASE:-1}"]
     deploy:
       replicas: ${REPLICAS:-1}
-      update_config: {monitor: 1s}
+      update_config: {order: start-first, monitor: 1s}
 networks:
   queue: {external: true, name: queue_default}

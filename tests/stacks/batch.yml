@@ -1,4 +1,4 @@
-# Jobs: one for each node, one in parts, and one every night.
+# Jobs: one for each node, one in parts, and one every night. A server shows their results.
 services:
   prepare:
     image: busybox
@@ -17,3 +17,11 @@ services:
     deploy:
       mode: replicated-job
       labels: {mesh.schedule: "30 2 * * *"}
+  results:
+    image: busybox
+    command: sh -c "echo release ${RELEASE:-1} >/tmp/index.html && exec busybox httpd -f -h /tmp"
+    init: true
+    ports: ["8198:80"]
+    deploy:
+      replicas: ${REPLICAS:-1}
+      update_config: {order: start-first, monitor: 1s}

@@ -1,14 +1,15 @@
-# Filebeat's mounts, with busybox in its place.
+# Filebeat's mounts, with busybox in its place. It serves a page of its state.
 version: "3.8"
 services:
   filebeat:
     image: busybox
-    command: sleep 1d
+    command: sh -c "echo filebeat >/tmp/index.html && exec busybox httpd -f -h /tmp"
     init: true
+    ports: ["8194:80"]
     volumes:
       - /var/lib/docker/containers:/var/lib/docker/containers:ro
       - /var/run/docker.sock:/var/run/docker.sock:ro
     environment: ["RELEASE=${RELEASE:-1}"]
     deploy:
       mode: global
-      update_config: {parallelism: 0, monitor: 1s}
+      update_config: {order: start-first, parallelism: 0, monitor: 1s}

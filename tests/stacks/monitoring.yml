@@ -12,5 +12,15 @@ services:
     deploy:
       mode: global
       update_config: {parallelism: 0, monitor: 1s}
+  # Stands for Prometheus. The exporter itself is away during an update: it holds the node's port.
+  server:
+    image: busybox
+    command: sh -c "echo graphs >/tmp/index.html && exec busybox httpd -f -h /tmp"
+    init: true
+    ports: ["8195:80"]
+    environment: ["RELEASE=${RELEASE:-1}"]
+    deploy:
+      replicas: ${REPLICAS:-1}
+      update_config: {order: start-first, monitor: 1s}
 networks:
   node: {external: true, name: host}

@@ -3,6 +3,7 @@ version: "3.8"
 services:
   agent:
     image: nginx
+    ports: ["8196:80"]
     networks: [agents]
     volumes:
       - /var/run/docker.sock:/var/run/docker.sock
@@ -10,7 +11,7 @@ services:
     environment: ["RELEASE=${RELEASE:-1}"]
     deploy:
       mode: global
-      update_config: {parallelism: 0, monitor: 1s}
+      update_config: {order: start-first, parallelism: 0, monitor: 1s}
       placement: {constraints: [node.platform.os == linux]}
 networks:
   agents: {driver: overlay, attachable: true}

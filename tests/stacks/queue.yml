@@ -8,8 +8,11 @@ services:
       resources: {limits: {memory: 128M}, reservations: {memory: 16M}}
   worker:
     image: redis
-    command: sh -c "until redis-cli -h redis set release ${RELEASE:-1}; do sleep 1; done; exec sleep 1d"
+    command: >-
+      sh -c "until redis-cli -h redis set release ${RELEASE:-1}; do sleep 1; done;
+      echo working >/tmp/index.html && exec busybox httpd -f -h /tmp"
     init: true
+    ports: ["8197:80"]
     deploy:
       replicas: ${REPLICAS:-1}
-      update_config: {parallelism: 0, monitor: 1s}
+      update_config: {order: start-first, parallelism: 0, monitor: 1s}

@@ -1,6 +1,6 @@
 //! The stacks in `tests/stacks`: deployed, then updated, scaled and removed under load.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
@@ -16,20 +16,25 @@ use crate::{
 group!("common_stacks": no_request_fails);
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/stacks");
-const STACKS: [&str; 10] = [
-    "shop",
-    "proxy",
-    "logging",
-    "monitoring",
-    "portainer",
-    "queue",
-    "batch",
-    "peers",
-    "hardened",
-    "admin",
+/// Each with the port that gets its load, and the requests per second.
+const STACKS: [(&str, u16, u32); 10] = [
+    ("shop", 8190, 30),
+    ("proxy", HOST_PORT, 30),
+    ("logging", 8194, 10),
+    ("monitoring", 8195, 10),
+    ("portainer", 8196, 10),
+    ("queue", 8197, 10),
+    ("batch", 8198, 10),
+    ("peers", 8199, 10),
+    ("hardened", 8192, 10),
+    ("admin", 8193, 10),
 ];
+/// Only the manager has it; the other ports are on all nodes.
+const HOST_PORT: u16 = 8191;
+/// These go while the others are still under load.
+const REMOVED_FIRST: [&str; 6] = ["logging", "monitoring", "portainer", "admin", "batch", "peers"];
 /// The services whose tasks a new release replaces.
-const UPDATED: [&str; 10] = [
+const UPDATED: [&str; 12] = [
     "shop_web",
     "shop_api",
     "proxy_traefik",
@@ -40,6 +45,20 @@ const UPDATED: [&str; 10] = [
     "peers_member",
     "hardened_site",
     "admin_console",
+    "monitoring_server",
+    "batch_results",
+];
+/// The services that have as many replicas as the release's number.
+const SCALED: [&str; 9] = [
+    "shop_web",
+    "shop_api",
+    "proxy_app",
+    "monitoring_server",
+    "queue_worker",
+    "batch_results",
+    "peers_member",
+    "hardened_site",
+    "admin_console",
 ];
 
 /// The stock CLI deploys them and `meshctl` updates them, so both read every file.
@@ -47,9 +66,9 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
     ["busybox", "nginx", "postgres", "redis"].into_iter().try_for_each(|image| push(c, image))?;
     deploy(c, Path::new("docker"), 1)?;
     they_work(c, 1)?;
-    let shop = Load::start(c, 8190, 30)?;
-    let site = Load::start(c, 8192, 10)?;
-    let proxy = Load::through(c, &[[192, 0, 2, 11].into()], 8191, 30)?;
+    let loads = STACKS.into_iter().map(|(stack, port, rate)| Ok((stack, load(c, port, rate)?)));
+    let (first, last): (Vec<_>, Vec<_>) = (loads.collect::<Result<Vec<_>>>()?.into_iter())
+        .partition(|(stack, _)| REMOVED_FIRST.contains(stack));
     deploy(c, c.lab.meshctl(), 2)?;
     for service in UPDATED {
         eventually("the end of the update", SOON * 2, || {
@@ -59,12 +78,14 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
         })?;
     }
     they_work(c, 2)?;
-    c.scale("shop_web", 1)?;
-    c.scale("proxy_app", 1)?;
-    c.docker("m1", "stack rm logging monitoring portainer admin batch peers")?.ok()?;
-    shop.stop()?.none_failed()?;
-    site.stop()?.none_failed()?;
-    proxy.stop()?.none_failed()?;
+    c.meshctl("m1", &format!("service scale --detach {}=1", SCALED.join("=1 ")))?.ok()?;
+    for service in SCALED {
+        // The load has to outlast the tasks that go.
+        c.wait_replaced(service, 1, &BTreeSet::new(), SOON)?;
+    }
+    none_failed(first)?;
+    c.docker("m1", &format!("stack rm {}", REMOVED_FIRST.join(" ")))?.ok()?;
+    none_failed(last)?;
     c.meshctl("m1", "stack rm shop proxy queue hardened")?.ok()?;
     for kind in ["services", "networks", "secrets", "configs"] {
         let all = c.api("GET", &format!("/{kind}"))?;
@@ -74,9 +95,27 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
     eventually("a free volume", SOON, || c.docker("m1", "volume rm shop_rows")?.ok().map(drop))
 }
 
+/// Begins a load, once the port answers wherever it should.
+fn load(c: &Cluster, port: u16, rate: u32) -> Result<Load> {
+    let nodes = c.lab.nodes();
+    let nodes = nodes.iter().filter(|node| port != HOST_PORT || node.name == "m1");
+    let addresses: Vec<_> = nodes.map(|node| node.address).collect();
+    let urls: Vec<_> = addresses.iter().map(|at| format!("http://{at}:{port}/")).collect();
+    let mut curl = vec!["curl", "-sSfm3", "--fail-early"];
+    curl.extend(urls.iter().map(String::as_str));
+    eventually(&format!("port {port}"), SOON, || c.on("client", &curl)?.ok())?;
+    Load::through(c, &addresses, port, rate)
+}
+
+fn none_failed(loads: Vec<(&str, Load)>) -> Result<()> {
+    loads.into_iter().try_for_each(|(stack, load)| {
+        load.stop()?.none_failed().with_context(|| format!("the load on {stack}"))
+    })
+}
+
 /// Release `n` has `n` replicas.
 fn deploy(c: &Cluster, client: &Path, release: usize) -> Result<()> {
-    for stack in STACKS {
+    for (stack, ..) in STACKS {
         let mut command = c.host_command(client.to_owned(), "m1");
         command.args(["stack", "deploy", "--detach", "-c", &format!("{DIR}/{stack}.yml"), stack]);
         command.envs(["RELEASE", "REPLICAS"].map(|name| (name, release.to_string())));
@@ -97,7 +136,7 @@ fn they_work(c: &Cluster, replicas: usize) -> Result<()> {
         })
     };
     let api = |path| format!("curl -sfm5 --unix-socket /var/run/docker.sock localhost/{path}");
-    for service in ["shop_web", "shop_api", "proxy_app"] {
+    for service in SCALED {
         c.wait_running(service, replicas)?;
     }
     get("http://192.0.2.21:8190/")?;
@@ -107,7 +146,7 @@ fn they_work(c: &Cluster, replicas: usize) -> Result<()> {
 
     let release = format!("release {replicas}");
     says("admin_console.1", "echo release $(redis-cli -h queue_redis get release)", &release)?;
-    says("peers_member.1", "wget -qO- member/hostname", "member-")?;
+    says("peers_member.1", "wget -qO- member", "member-")?;
     let page = get("http://192.0.2.22:8192/")?;
     ensure!(page == release, "{page}");
     c.meshctl("m1", "wait service --timeout 20s batch_prepare batch_convert batch_report")?.ok()?;
