@@ -2,6 +2,8 @@
 //! compared field by field. What the engine said is recorded in `tests/oracle/engine.json` by
 //! `mesh-bench record`, so that tests need no engine.
 
+mod updates;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
@@ -143,18 +145,13 @@ const ANY: &[&str] = &[
 const MACHINE: &[&str] = &["SecurityOptions", "Warnings"];
 
 /// Makes service `web` on network `front` with the stock command line, sends the calls, and removes
-/// the service. What is another one each time is left out of the answers. The node must have no
-/// other containers.
+/// the service; then tries updates. What is another one each time is left out of the answers. The
+/// node must have no other containers.
 ///
 /// # Errors
 /// When there is no such service in the end, or no answer at all.
 pub fn ask(socket: &Path) -> Result<Value> {
-    let docker = |line: &str| {
-        let mut command = Command::new("docker");
-        command.env("DOCKER_HOST", format!("unix://{}", socket.display()));
-        command.args(line.split_whitespace());
-        run(command, b"")?.ok()
-    };
+    let docker = |line: &str| docker(socket, line.split_whitespace());
     let info = send(socket, "GET", "/info", "")?.json()?;
     let node = info["Swarm"]["NodeID"].as_str().context("the node is in no cluster")?;
     let host = info["Name"].as_str().context("the node has no name")?;
@@ -203,7 +200,16 @@ pub fn ask(socket: &Path) -> Result<Value> {
         let lines = lines.collect::<Result<Vec<Value>, _>>().context("events")?;
         say(name, answer.status, &Value::Array(lines))?;
     }
+    for (name, ended) in updates::ask(socket, node)? {
+        answers.insert(name, settled(&ended));
+    }
     Ok(Value::Object(answers))
+}
+
+fn docker<'a>(socket: &Path, words: impl IntoIterator<Item = &'a str>) -> Result<String> {
+    let mut command = Command::new("docker");
+    command.env("DOCKER_HOST", format!("unix://{}", socket.display())).args(words);
+    run(command, b"")?.ok()
 }
 
 /// In seconds since the Unix epoch.

@@ -3,8 +3,8 @@
 //! A place takes a seat of the policy's parallelism from the moment it is touched until its new
 //! task serves and the policy's delay is over. Whatever else is on its way up or down in the
 //! service takes seats too, so that an update never adds to a trouble that is there already. A
-//! place whose new task failed has no seat: whether the update goes on at all is then the failure
-//! action's to say. A task that misses the progress deadline has failed too.
+//! place whose new task failed keeps its seat for the delay alone: whether the update goes on at
+//! all is the failure action's to say. A task that misses the progress deadline has failed too.
 
 use std::collections::BTreeSet;
 
@@ -85,14 +85,22 @@ pub(super) fn plan(
     let delay_ms = u64::try_from(policy.delay.as_millis()).unwrap_or(u64::MAX);
     let monitor_ms = u64::try_from(policy.monitor.as_millis()).unwrap_or(u64::MAX);
     let mut seats = standings.moving.clone();
-    let mut stable_ms = 0;
+    let (mut stable_ms, mut steps) = (0, Vec::new());
     for (place, tasks) in places {
         let fresh = occupant(tasks).filter(|task| task.spec_version == service.spec_version);
         let Some((_, since_ms)) = fresh.and_then(|task| task.running) else { continue };
         stable_ms = since_ms.saturating_add(monitor_ms).max(stable_ms);
+        steps.push((*place, since_ms));
+    }
+    // Without the delay an update that goes on after failures would stop all tasks at once.
+    steps.extend(service.update_failures.iter().filter_map(|failure| {
+        let task = round.store.tasks.get(&failure.task)?;
+        Some((failed_at(failure)?, task.running.map_or(task.status.since_ms, |(_, ms)| ms)))
+    }));
+    for (place, since_ms) in steps {
         let rested_ms = since_ms.saturating_add(delay_ms);
-        if round.now_ms < rested_ms && !standings.outdated.is_empty() {
-            seats.insert(*place);
+        if delay_ms > 0 && round.now_ms < rested_ms && !standings.outdated.is_empty() {
+            seats.insert(place);
             round.wake(rested_ms);
         }
     }

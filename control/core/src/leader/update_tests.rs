@@ -49,6 +49,32 @@ fn a_missed_deadline_pauses_and_starts_anew_on_resuming() {
 }
 
 #[test]
+fn the_delay_follows_a_failed_task_too() {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 3, &[]));
+    bench.run();
+    let updated = bench.update_service(web, |spec| {
+        spec.task.constraints.push("node.labels.zone!=none".parse().unwrap());
+        spec.update.on_failure = FailureAction::Continue;
+        spec.update.delay = Duration::from_secs(3);
+    });
+    updated.unwrap();
+    let version = bench.store.services[&web].spec_version;
+    let untouched = |bench: &Bench| {
+        let old = |task: &&Task| task.spec_version != version && task.desired == TaskState::Running;
+        bench.store.tasks.values().filter(old).count()
+    };
+    bench.settle();
+    let new = bench.store.tasks.values().find(|task| task.spec_version == version).unwrap().id;
+    bench.report(new, TaskState::Rejected);
+    for (ms, left) in [(0, 2), (2999, 2), (1, 1)] {
+        bench.now_ms += ms;
+        bench.settle();
+        assert_eq!(untouched(&bench), left, "{ms} ms later");
+    }
+}
+
+#[test]
 fn a_missed_deadline_rolls_back_in_either_order() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         let (mut bench, web) = stuck(FailureAction::Rollback, order);

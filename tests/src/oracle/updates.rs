@@ -1,0 +1,148 @@
+//! What becomes of updates and rollbacks under each knob of their policies.
+
+use std::{collections::BTreeSet, path::Path, thread, time::Duration};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::{Map, Value, json};
+
+use super::{docker, send};
+use crate::cluster::{eventually, list};
+
+const REPLICAS: usize = 3;
+/// The engine takes its time for all these services at once.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// Programs: two that run, one that never does, and one that ends after the default `monitor` here.
+const FIRST: &str = "sleep 1d";
+const SECOND: &str = "sleep 2d";
+const MISSING: &str = "nosuch";
+const BRIEF: &str = "sleep 6";
+
+/// Each case: its name, its policy, and the program that it is updated to. In the engine the next
+/// step races with the news of a failure, so the cases that fail have a delay.
+const UPDATES: &[(&str, &str, &str)] = &[
+    ("two-at-once", "--update-parallelism 2 --update-delay 4s", SECOND),
+    ("all-at-once", "--update-parallelism 0 --update-delay 4s --update-order start-first", SECOND),
+    ("pause", "--update-delay 4s", MISSING),
+    ("start-first", "--update-delay 4s --update-order start-first", MISSING),
+    ("continue", "--update-failure-action continue", MISSING),
+    ("ratio", "--update-delay 4s --update-max-failure-ratio 0.4", MISSING),
+    ("roll-back", "--update-delay 4s --update-failure-action rollback", MISSING),
+    ("in-monitor", "--update-parallelism 0 --update-monitor 1m", BRIEF),
+    ("after-monitor", "--update-parallelism 0", BRIEF),
+];
+
+/// The same for rollbacks by hand, with the program that they go back to.
+const ROLLBACKS: &[(&str, &str, &str)] = &[
+    ("back", "--rollback-parallelism 2 --rollback-delay 4s --rollback-order start-first", SECOND),
+    ("back-pause", "--rollback-delay 4s", MISSING),
+    ("back-continue", "--rollback-failure-action continue", MISSING),
+    ("back-ratio", "--rollback-delay 4s --rollback-max-failure-ratio 0.4", MISSING),
+];
+
+/// Runs all cases at once on a node that has busybox; how each ended.
+pub(super) fn ask(socket: &Path, node: &str) -> Result<Map<String, Value>> {
+    let updates = UPDATES.iter().map(|case| (case, false));
+    let cases = updates.chain(ROLLBACKS.iter().map(|case| (case, true)));
+    thread::scope(|scope| {
+        let start = |(&(name, policy, program), back)| {
+            let ended = move || Service { socket, name }.run(node, policy, program, back);
+            (name, scope.spawn(ended))
+        };
+        let running: Vec<_> = cases.map(start).collect();
+        let ended = running.into_iter().map(|(name, thread)| {
+            let ended = thread.join().map_err(|_| anyhow!("it panicked"))?;
+            Ok((format!("update {name}"), ended.context(name)?))
+        });
+        ended.collect()
+    })
+}
+
+struct Service<'a> {
+    socket: &'a Path,
+    name: &'a str,
+}
+
+impl Service<'_> {
+    fn run(&self, node: &str, policy: &str, program: &str, back: bool) -> Result<Value> {
+        let Self { socket, name } = self;
+        // A task that failed stays so: what runs in the end is the update's work alone.
+        let create = format!(
+            "service create --detach --no-resolve-image --name {name} --replicas {REPLICAS} \
+             --constraint node.id=={node} --stop-signal SIGKILL --restart-condition none \
+             --update-monitor 1s --rollback-monitor 1s {policy} busybox {}",
+            if back { program } else { FIRST }
+        );
+        docker(socket, create.split_whitespace())?;
+        let update =
+            |program| docker(socket, ["service", "update", "--detach", "--args", program, name]);
+        if back {
+            self.until("its first tasks", || Ok(self.tasks()?.len() >= REPLICAS))?;
+            update(FIRST)?;
+            self.ended("")?;
+        }
+        self.until("its tasks to run", || Ok(self.running()?.len() == REPLICAS))?;
+        let (before, running) = (self.tasks()?, self.running()?);
+        match back {
+            true => docker(socket, ["service", "rollback", "--detach", name])?,
+            false => update(program)?,
+        };
+        let service = self.ended(if back { "rollback" } else { "" })?;
+        let message = service["UpdateStatus"]["Message"].as_str().unwrap_or_default();
+        let ended = json!({
+            "state": service["UpdateStatus"]["State"],
+            // mesh goes on with the task's own error.
+            "message": message.split(':').next(),
+            "program": service["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"],
+            "can roll back": !service["PreviousSpec"].is_null(),
+            "untouched tasks": self.running()?.intersection(&running).count(),
+            "steps": policy.contains("-delay").then_some(self.steps(&before)?),
+        });
+        docker(socket, ["service", "rm", name])?;
+        Ok(ended)
+    }
+
+    /// Waits until what is under way has ended, in a state that begins so; the service then.
+    fn ended(&self, state: &str) -> Result<Value> {
+        eventually("the update's end", PATIENCE, || {
+            let service = self.get(&format!("/services/{}", self.name))?;
+            let now = service["UpdateStatus"]["State"].as_str().unwrap_or_default();
+            let over = now.ends_with("completed") || now.ends_with("paused");
+            ensure!(over && now.starts_with(state), "{}", service["UpdateStatus"]);
+            Ok(service)
+        })
+    }
+
+    /// In how many groups, seconds apart, tasks of the first change were made.
+    fn steps(&self, before: &[Value]) -> Result<usize> {
+        let mut made = Vec::new();
+        for task in self.tasks()? {
+            let first = task["Spec"]["ContainerSpec"]["Args"][1] == "1d";
+            if !first && before.iter().all(|old| old["ID"] != task["ID"]) {
+                made.push(
+                    task["CreatedAt"].as_str().unwrap_or_default().parse::<jiff::Timestamp>()?,
+                );
+            }
+        }
+        made.sort();
+        Ok(made.chunk_by(|a, b| b.duration_since(*a).as_secs() < 2).count())
+    }
+
+    fn until(&self, what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
+        eventually(what, PATIENCE, || is_so()?.then_some(()).context("not yet"))
+    }
+
+    fn running(&self) -> Result<BTreeSet<String>> {
+        let tasks = self.tasks()?.into_iter().filter(|task| task["Status"]["State"] == "running");
+        Ok(tasks.map(|task| task["ID"].to_string()).collect())
+    }
+
+    fn tasks(&self) -> Result<Vec<Value>> {
+        let tasks = self.get(&format!("/tasks?filters={{\"service\":[\"{}\"]}}", self.name))?;
+        Ok(list(&tasks).to_vec())
+    }
+
+    fn get(&self, path: &str) -> Result<Value> {
+        send(self.socket, "GET", path, "")?.json()
+    }
+}
