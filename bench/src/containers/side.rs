@@ -88,7 +88,8 @@ impl Side {
         let begin = Instant::now();
         while !done().unwrap_or(false) {
             ensure!(begin.elapsed() < PATIENCE, "{}: waited in vain for {what}", self.name);
-            std::thread::sleep(Duration::from_millis(50));
+            // Fine enough for what takes a few hundred milliseconds, and no load on what is slow.
+            std::thread::sleep((begin.elapsed() / 20).max(Duration::from_millis(10)));
         }
         Ok(())
     }

@@ -36,10 +36,15 @@ const RETRY_MAX: Duration = Duration::from_secs(2);
 const OPEN_LIMIT: Duration = Duration::from_secs(5);
 /// The same for one that publishes none: then nobody says whether it is a server at all.
 const OPEN_LIMIT_UNKNOWN: Duration = Duration::from_millis(500);
-/// Between two looks at the sockets of a task that starts.
+/// Between two looks at the sockets of a task that starts: a quarter of the time so far, within
+/// these bounds. Most servers listen after a few milliseconds.
+const LOOK_OPENING_MIN: Duration = Duration::from_millis(3);
 const LOOK_OPENING: Duration = Duration::from_millis(25);
-/// Between two looks at the sockets of a task that is to end.
+/// Between two looks at the sockets of a task that is to end, while it has connections.
 const LOOK_DRAINING: Duration = Duration::from_millis(100);
+/// The same once it has none. All nodes have stopped sending it new ones, a round trip through a
+/// manager ago: this is for packets in queues. Each step of a rolling update waits for it.
+const LOOK_QUIET: Duration = Duration::from_millis(25);
 /// So many looks in a row must find no connection: packets may be on their way at the first.
 const LOOKS_QUIET: u32 = 2;
 /// An unhealthy task is not stopped before: only when it fell ill did anybody hear of it.
@@ -627,9 +632,12 @@ impl Task {
     fn look_after(&self) -> Duration {
         match (&self.draining, &self.opening) {
             (Some(looks), _) if looks.any => {
-                LOOK_DRAINING.min(self.drain_limit().saturating_sub(looks.waited))
+                let pause = if looks.quiet > 0 { LOOK_QUIET } else { LOOK_DRAINING };
+                pause.min(self.drain_limit().saturating_sub(looks.waited))
             }
-            (None, Some(looks)) if looks.any => LOOK_OPENING,
+            (None, Some(looks)) if looks.any => {
+                (looks.waited / 4).clamp(LOOK_OPENING_MIN, LOOK_OPENING)
+            }
             _ => Duration::ZERO,
         }
     }
