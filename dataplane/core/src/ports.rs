@@ -63,6 +63,8 @@ pub struct Ports {
     unsure: BTreeMap<PortKey, ServiceId>,
     /// Where the mesh answers by what the kernel holds, for what else is not known.
     answered: BTreeSet<PortKey>,
+    /// Those of the mesh are to be looked at once more.
+    doubted: bool,
 }
 
 impl Ports {
@@ -75,6 +77,12 @@ impl Ports {
     /// As an earlier daemon kept them.
     pub fn restore(&mut self, kept: impl IntoIterator<Item = PublishedPort>) {
         self.known = kept.into_iter().map(|port| ((port.protocol, port.port), port)).collect();
+    }
+
+    /// Has all ports of the mesh looked at once more, since they are to answer in other places. A
+    /// program may be reached there today: sshd on a link for administrators, say.
+    pub fn look_again(&mut self) {
+        self.doubted = true;
     }
 
     /// Forgets what is no longer published, or by another service, and notes what is new.
@@ -100,7 +108,9 @@ impl Ports {
                 self.known.entry(port).or_insert_with(ours);
             }
         }
-        published.retain(|port, _| !self.known.contains_key(port));
+        let doubted = std::mem::take(&mut self.doubted);
+        let is_sure = |known: &PublishedPort| !doubted || known.answers == Answers::Nowhere;
+        published.retain(|port, _| !self.known.get(port).is_some_and(is_sure));
         self.unsure.extend(published);
     }
 
@@ -284,6 +294,20 @@ mod tests {
             look(&mut ports, &program(SSH, Answers::Nowhere));
             assert_eq!(ports.answers(SSH), Answers::Nowhere);
         }
+    }
+
+    #[test]
+    fn a_program_keeps_a_port_that_is_to_answer_in_more_places() {
+        let mut ports = Ports::new([SSH, WEB].into());
+        ports.look_again();
+        ports.follow(NodeNumber::MIN, &RecordSet::default());
+        ports.follow(NodeNumber::MIN, &records(&[(1, &[SSH, WEB])]));
+        assert_eq!(ports.answers(WEB), Answers::Everywhere, "it answers meanwhile");
+        look(&mut ports, &program(SSH, Answers::Nowhere));
+        assert_eq!(
+            [SSH, WEB].map(|port| ports.answers(port)),
+            [Answers::Nowhere, Answers::Everywhere]
+        );
     }
 
     #[test]

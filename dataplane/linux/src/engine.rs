@@ -158,6 +158,10 @@ struct Grounds {
 
 /// All that is asked about the node's namespace within this time has one answer.
 const JUST_NOW: Duration = Duration::from_millis(500);
+/// See [`Engine::is_round_due`].
+const TASKS_A_SECOND: usize = 50;
+/// However many tasks there are, a round is due after this.
+const PAUSE_MAX: Duration = Duration::from_secs(8);
 
 impl Engine {
     /// Checks the machine, then loads the programs over the maps that are pinned, if any. Nothing
@@ -296,9 +300,12 @@ impl Engine {
         self.ports.iter()
     }
 
-    /// What [`Engine::ports`] said in an earlier daemon.
-    pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>) {
+    /// What [`Engine::ports`] said in an earlier daemon, and where they answered then.
+    pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>, on: &PublishOn) {
         self.ports.restore(kept);
+        if *on != self.config.publish_on {
+            self.ports.look_again();
+        }
     }
 
     /// Why programs that come later are not told that a published port is in use, if so.
@@ -469,6 +476,15 @@ impl Engine {
         }));
         self.wanted = Some((grounds, Arc::clone(&desired)));
         Ok(desired)
+    }
+
+    /// Whether a round that a timer asks for is worth its cost. It is if the kernel has told of a
+    /// change. For what the kernel does not tell of (maps, pins, nft) a node pauses a second for
+    /// each 50 tasks, so that an idle one costs about the same with any number of them.
+    #[must_use]
+    pub fn is_round_due(&self) -> bool {
+        let pause = Duration::from_secs((self.leases.len() / TASKS_A_SECOND) as u64);
+        self.seen.age() >= pause.min(PAUSE_MAX) || self.seen.has_news()
     }
 
     /// One round: computes what should be, observes, and applies the difference.

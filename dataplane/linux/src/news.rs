@@ -10,6 +10,7 @@ use std::{
 use nix::{
     cmsg_space,
     errno::Errno,
+    poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::socket::{ControlMessageOwned, MsgFlags, NetlinkAddr, bind, recvmsg},
 };
 
@@ -48,6 +49,12 @@ impl News {
             socket.set(libc::SOL_NETLINK, libc::NETLINK_ADD_MEMBERSHIP, &group.to_ne_bytes())?;
         }
         Ok(Self { socket })
+    }
+
+    /// Whether something happened, here or in another namespace, since [`News::take`].
+    pub(crate) fn is_waiting(&self) -> bool {
+        let mut socket = [PollFd::new(self.socket.fd(), PollFlags::POLLIN)];
+        poll(&mut socket, PollTimeout::ZERO) != Ok(0)
     }
 
     /// Where something happened since the last call. `None`: there was more than could be kept.

@@ -6,6 +6,7 @@ use std::{
     mem,
     ops::Bound,
     os::fd::AsFd,
+    time::{Duration, Instant},
 };
 
 use ipnetwork::IpNetwork;
@@ -21,8 +22,9 @@ use crate::{
 };
 
 /// Of some changes the kernel does not tell (`accept_ra`, `gso_max_size`). So in each round some
-/// namespaces are read whatever the news: this many, or a thirtieth if that is more.
+/// namespaces are read whatever the news: this many, or as many as it takes to read all in [`LAP`].
 const IN_TURN: usize = 4;
+const LAP: Duration = Duration::from_secs(30);
 
 /// What one namespace holds.
 #[derive(Debug, Default)]
@@ -62,12 +64,29 @@ pub(crate) struct Seen {
     tasks: BTreeMap<NetnsId, TaskTables>,
     /// The last one that was read in its turn.
     turn: Option<NetnsId>,
+    /// When that was.
+    updated: Instant,
 }
 
 impl Seen {
     /// Knows of none yet. The calling thread must be in the node's namespace.
     pub(crate) fn new() -> Self {
-        Self { news: News::open().ok(), tasks: BTreeMap::new(), turn: None }
+        Self {
+            news: News::open().ok(),
+            tasks: BTreeMap::new(),
+            turn: None,
+            updated: Instant::now(),
+        }
+    }
+
+    /// How long ago they were looked at.
+    pub(crate) fn age(&self) -> Duration {
+        self.updated.elapsed()
+    }
+
+    /// Whether something may have happened since then, also in the node's own namespace.
+    pub(crate) fn has_news(&self) -> bool {
+        self.news.as_ref().is_none_or(News::is_waiting)
     }
 
     /// Reads a namespace anew in the next round: another one may have its number by now, or we
@@ -120,7 +139,8 @@ impl Seen {
 
     /// Whose turn it is to be read.
     fn turns(&mut self) -> BTreeSet<NetnsId> {
-        let count = IN_TURN.max(self.tasks.len().div_ceil(30));
+        let share = mem::replace(&mut self.updated, Instant::now()).elapsed().div_duration_f64(LAP);
+        let count = IN_TURN.max((self.tasks.len() as f64 * share).ceil() as usize);
         let after = self.turn.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.tasks.range((after, Bound::Unbounded));
         let turns: Vec<NetnsId> =

@@ -12,6 +12,7 @@ use mesh_dataplane::{
     desired::{FORWARDING, LOOPBACK_ON, LOOPBACK_SETTINGS},
 };
 use mesh_types::{mac::Mac, net::Mtu};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     netlink::Socket,
@@ -21,7 +22,8 @@ use crate::{
 };
 
 /// Where published ports answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum PublishOn {
     /// At every address of the node, on all links that are not ours.
     All,

@@ -1,5 +1,5 @@
 //! Drives the kernel: one thread of its own around the engine. A round after every change of the
-//! records, with every attachment, and once a second in any case. The revision is acknowledged
+//! records, with every attachment, and on a timer in any case. The revision is acknowledged
 //! when a round over its records left nothing undone.
 
 use std::{
@@ -23,7 +23,7 @@ use mesh_metrics::list;
 use mesh_types::{
     NodeNumber, Revision, TaskId, net::Mtu, record::RecordSet, task::InterfaceSpec, whole,
 };
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, MissedTickBehavior, timeout},
@@ -32,7 +32,7 @@ use tokio::{
 use super::sealed::ForEngine;
 use crate::{gossip::update, options::Options, rpc::messages::CounterValue};
 
-/// A round in any case: what was corrupted heals within this time, twice over.
+/// A round if one is due: what was corrupted heals within this time, twice over.
 const TICK: Duration = Duration::from_secs(1);
 /// After a round that left something undone the next ones come sooner: what stood in the way (a
 /// program that the kernel is still letting go of, say) is often gone in a moment.
@@ -59,8 +59,20 @@ const UNSEEN: &str = "new published ports may not answer on this node, since it 
 const LEASES: &str = "leases.json";
 /// Who has published ports here, also after the next start of the machine.
 const PORTS: &str = "ports.json";
-/// What builds between two releases had in its place.
-const HELD_PORTS: &str = "held-ports.json";
+
+/// What [`PORTS`] holds.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct KeptPorts {
+    publish_on: PublishOn,
+    ports: Vec<PublishedPort>,
+}
+
+/// That of the releases that kept none.
+impl Default for KeptPorts {
+    fn default() -> Self {
+        Self { publish_on: PublishOn::Uplink, ports: Vec::new() }
+    }
+}
 
 /// What the engine needs to know of its node.
 #[derive(Debug, Clone, Copy)]
@@ -196,14 +208,13 @@ pub(crate) async fn start(
     let config = engine_config(options, facts);
     let leases_file = options.state_dir.join(LEASES);
     let ports_file = options.state_dir.join(PORTS);
-    let _ = std::fs::remove_file(options.state_dir.join(HELD_PORTS));
     let (requests, received) = mpsc::channel(64);
     let (applied, applied_watched) = watch::channel(Revision::MIN);
     let (host_routes, host_routes_watched) = watch::channel(BTreeSet::new());
     let (mtu, mtu_watched) = watch::channel(Mtu::ETHERNET);
     let (flows, flows_watched) = watch::channel((0, 0));
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
-    let one_link = config.publish_on == PublishOn::Uplink;
+    let publish_on = config.publish_on.clone();
     let (advice, advice_watched) = watch::channel(Vec::new());
     let (opened, open) = oneshot::channel();
     std::thread::Builder::new()
@@ -241,12 +252,14 @@ pub(crate) async fn start(
                 complaints: BTreeMap::new(),
                 firewalls: None,
                 next_look: Instant::now(),
-                one_link,
+                publish_on,
                 advice,
                 undone: 0,
             };
             driver.engine.restore(driver.leases.values().cloned().collect());
-            driver.engine.restore_ports(driver.ports.iter().cloned());
+            driver
+                .engine
+                .restore_ports(driver.ports.ports.iter().cloned(), &driver.ports.publish_on);
             driver.held_ports.send_replace(driver.held());
             runtime.block_on(async move {
                 driver.look();
@@ -288,7 +301,7 @@ fn engine_config(options: &Options, facts: Facts) -> EngineConfig {
 /// gone.
 pub(crate) async fn sweep(options: &Options, facts: Facts) -> Result<()> {
     let config = engine_config(options, facts);
-    let files = [LEASES, PORTS, HELD_PORTS].map(|name| options.state_dir.join(name));
+    let files = [LEASES, PORTS].map(|name| options.state_dir.join(name));
     let swept = tokio::task::spawn_blocking(move || {
         bpffs(&config)?;
         let mut engine = Engine::open_anywhere(config).context("opening the data plane")?;
@@ -358,7 +371,7 @@ struct Driver {
     leases: BTreeMap<TaskId, Lease>,
     leases_file: PathBuf,
     /// Who has published ports, as it is kept.
-    ports: Vec<PublishedPort>,
+    ports: KeptPorts,
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
     records: watch::Receiver<Arc<RecordSet>>,
@@ -375,8 +388,7 @@ struct Driver {
     /// A look at the host's firewalls that goes on, and when the next one is due.
     firewalls: Option<oneshot::Receiver<Vec<Missing>>>,
     next_look: Instant,
-    /// [`ONE_LINK`], where there are more.
-    one_link: bool,
+    publish_on: PublishOn,
     /// What the operator should look at.
     advice: watch::Sender<Vec<String>>,
     /// Rounds in a row that left something undone.
@@ -421,8 +433,10 @@ impl Driver {
                 () = self.sealed.changed() => self.round().await,
                 found = seen(&mut self.firewalls) => self.advise(found),
                 _ = tick.tick() => {
-                    self.round().await;
-                    self.look();
+                    if self.undone > 0 || self.engine.is_round_due() {
+                        self.round().await;
+                        self.look();
+                    }
                     self.collect();
                 }
             }
@@ -532,10 +546,11 @@ impl Driver {
 
     /// Keeps who has published ports, if that changed.
     fn keep_ports(&mut self) {
-        if self.engine.ports().eq(&self.ports) {
+        if self.engine.ports().eq(&self.ports.ports) && self.publish_on == self.ports.publish_on {
             return;
         }
         let ports = self.engine.ports().cloned().collect();
+        let ports = KeptPorts { publish_on: self.publish_on.clone(), ports };
         if keep(&self.ports_file, &ports, write_atomic) {
             self.ports = ports;
         }
@@ -591,10 +606,10 @@ impl Driver {
             self.applied
                 .send_if_modified(|applied| std::mem::replace(applied, revision) != revision);
         }
-        // Nobody waits for the disk.
-        self.keep_ports();
-        // The addresses that tasks go out by are among the records.
+        // Published ports, and the addresses that tasks go out by, are among the records.
         if revision != Revision::MIN {
+            // Nobody waits for the disk.
+            self.keep_ports();
             self.look_for_advice();
         }
     }
@@ -654,7 +669,7 @@ impl Driver {
     /// Says each thing once.
     fn advise(&mut self, found: Vec<Missing>) {
         let found = found.iter().map(|Missing { what, remedy }| format!("{what}: {remedy}"));
-        let one_link = self.one_link && self.engine.could_publish_on_more();
+        let one_link = self.publish_on == PublishOn::Uplink && self.engine.could_publish_on_more();
         let unguarded = self.engine.unguarded().map(|why| format!("{UNGUARDED}: {why}"));
         let unseen = self.engine.unseen().map(|why| format!("{UNSEEN}: {why}"));
         let own = one_link.then(|| ONE_LINK.to_owned()).into_iter();

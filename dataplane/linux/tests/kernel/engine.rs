@@ -10,7 +10,7 @@ use mesh_types::{
 };
 
 use crate::{
-    host::{count, ip, patience, ping, sh},
+    host::{count, eventually, ip, patience, ping, sh},
     net::{Asking, Server, udp},
     node::{Damage, INGRESS, Node, OVERLAY, WEB},
 };
@@ -487,7 +487,8 @@ fn the_way_out_is_masqueraded() {
 /// A round does not read hundreds of namespaces, and misses nothing that happened in any of them.
 #[test]
 fn many_namespaces_heal_at_once() {
-    const TASKS: u64 = 40;
+    // Enough for a pause between rounds.
+    const TASKS: u64 = 50;
     run("many", async |net| {
         let mut engine = net.engine();
         engine.set_records(net.records());
@@ -501,6 +502,16 @@ fn many_namespaces_heal_at_once() {
             good(&report);
             assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
         }
+        // The kernel may still be busy with addresses of IPv6.
+        let deadline = Instant::now() + patience();
+        while engine.is_round_due() {
+            assert!(Instant::now() < deadline, "rounds are due though nothing happens");
+            good(&engine.round().await);
+        }
+        ip("link set wire0 alias changed");
+        assert!(engine.is_round_due(), "the node's own links count");
+        good(&engine.round().await);
+        eventually("a round without news", || engine.is_round_due());
         for (damage, object) in [
             ("link set eth0 mtu 900", "change link mv"),
             ("addr flush dev gw0", "create address"),
