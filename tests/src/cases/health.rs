@@ -24,6 +24,8 @@ fn web(c: &Cluster, options: &str, test: &str) -> Result<()> {
     push(c, "busybox")?;
     let mut words = vec!["service", "create", "--detach", "--name", "web", "--publish", "80:80"];
     words.extend(["--health-cmd", test, "--health-interval", "1s"]);
+    // As process 1 the server ignores SIGTERM.
+    words.extend(["--stop-grace-period", "1s"]);
     words.extend(options.split_whitespace());
     let serve = "echo well > /tmp/index.html; exec httpd -f -p 80 -h /tmp";
     words.extend(["busybox", "sh", "-c", serve]);

@@ -45,8 +45,6 @@ pub(crate) struct Plan {
     pub(crate) each: Duration,
     /// At a time.
     pub(crate) jobs: usize,
-    /// Only with what others leave of the processors.
-    pub(crate) idle: bool,
 }
 
 /// The fuzzers, built.
@@ -153,7 +151,7 @@ impl Fuzzers {
         for path in [&found, &seeds] {
             fs::create_dir_all(path)?;
         }
-        let mut command = prioritised(&self.binary, plan);
+        let mut command = Command::new(&self.binary);
         command
             .env("MESH_FUZZ_TARGET", name)
             .env("MESH_FUZZ_SEEDS", &seeds)
@@ -177,15 +175,6 @@ fn programs(plan: Plan) -> Command {
     command
         .args(["--", "storm", "--nocapture"])
         .env(PROGRAMS_SECONDS, plan.each.as_secs().to_string());
-    command
-}
-
-fn prioritised(program: &Path, plan: Plan) -> Command {
-    if !plan.idle {
-        return Command::new(program);
-    }
-    let mut command = Command::new("chrt");
-    command.args(["--idle", "0"]).arg(program);
     command
 }
 

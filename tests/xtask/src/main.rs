@@ -133,7 +133,7 @@ fn main() -> Result<()> {
         }
         Command::Fuzz { target, seconds, jobs } => {
             let each = Duration::from_secs(seconds);
-            let plan = fuzz::Plan { each, jobs: jobs.into(), idle: false };
+            let plan = fuzz::Plan { each, jobs: jobs.into() };
             fuzz::build()?.run(target.as_deref(), plan)
         }
         Command::Ebpf { check } => ebpf::run(check),

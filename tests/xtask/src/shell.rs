@@ -2,7 +2,7 @@
 
 use std::{
     env,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -44,6 +44,28 @@ pub(crate) fn shown(command: &Command) -> String {
 pub(crate) fn build_release() -> Result<()> {
     println!("building (release)");
     visible(&mut cargo(&["build", "--release"]))
+}
+
+/// Builds the integration tests of a name and lists them.
+pub(crate) fn executables(test: &str) -> Result<Vec<PathBuf>> {
+    let output = cargo(&["test", "--workspace", "--no-run", "--test", test])
+        .output()
+        .context("running cargo")?;
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "the tests do not build:\n{text}");
+    // `  Executable tests/engine.rs (target/debug/deps/engine-0123456789abcdef)`
+    Ok(text
+        .lines()
+        .filter(|line| line.trim_start().starts_with("Executable"))
+        .filter_map(|line| Some(line.rsplit_once('(')?.1.trim_end_matches(')').into()))
+        .collect())
+}
+
+/// From now on this thread, and all that it starts, gets only what others leave of the processors.
+pub(crate) fn give_way() -> Result<()> {
+    let thread = std::fs::read_link("/proc/thread-self").context("read /proc/thread-self")?;
+    let id = thread.file_name().unwrap_or_default().to_string_lossy();
+    output("chrt", &["--idle", "--pid", "0", &id]).map(drop)
 }
 
 /// Tries until it works; the last failure is the error.

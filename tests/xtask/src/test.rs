@@ -1,14 +1,16 @@
-//! Every test there is, in the order in which failures are cheapest to hear of.
+//! Every test there is. A whole run takes as long as its work takes the processors, so what waits
+//! has something beside it that does not: set-up has the build, and the labs have lints, the builds
+//! of the other tests, and the fuzzers.
 
 use std::{
-    cell::{Cell, OnceCell},
-    env, fs,
+    env, fs, panic,
     process::{Command, Stdio},
+    sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use xtask::{
     cargo,
     notes::{NOTES, Notes},
@@ -16,15 +18,17 @@ use xtask::{
 
 use crate::{
     again, fuzz, images, setup,
-    shell::{build_release, require_root, visible},
+    shell::{build_release, executables, give_way, require_root, visible},
     vm,
 };
 
 /// The integration test that runs in other kernels too: that of mesh-linux.
 const VM_TEST: &str = "kernel";
+/// The one that runs labs.
+const LAB_TEST: &str = "lab";
 
 /// How parsers are fuzzed in a test run.
-const FUZZED: fuzz::Plan = fuzz::Plan { each: Duration::from_secs(30), jobs: 1, idle: true };
+const FUZZED: fuzz::Plan = fuzz::Plan { each: Duration::from_secs(30), jobs: 2 };
 
 /// Who changes something waits for a whole run: it says so where it takes longer.
 const LONG: Duration = Duration::from_secs(50 * 60);
@@ -33,44 +37,48 @@ const LONG: Duration = Duration::from_secs(50 * 60);
 struct Part {
     name: &'static str,
     took: Duration,
-    result: Result<()>,
+    passed: bool,
 }
 
-/// Sets up, runs everything (or what `filter` names) and sums up. A part that fails does not keep
-/// the next from running. Every part takes the whole workspace: the features of dependencies follow
-/// from the packages that are chosen, and each other choice builds some of them once more.
-pub(crate) fn run(filter: Option<&str>, with_vms: bool) -> Result<()> {
-    require_root("`cargo xtask test`")?;
-    setup::install_all()?;
-    images::make()?;
-    if let Some(filter) = filter {
-        some_test(filter)?;
-    }
-    let (mut parts, mut notes) = (Vec::new(), Notes::default());
-    let mut part = |name, work: &dyn Fn(&mut Notes) -> Result<()>| {
+/// The parts of a run that have ended.
+#[derive(Default)]
+struct Parts(Mutex<Vec<Part>>);
+
+impl Parts {
+    /// Runs one. If it fails the next ones run all the same.
+    fn run(&self, name: &'static str, work: impl FnOnce() -> Result<()>) {
         println!("\n== {name}");
         let begin = Instant::now();
-        let result = work(&mut notes);
-        if let Err(e) = &result {
-            println!("{name}: {e:#}");
-        }
-        parts.push(Part { name, took: begin.elapsed(), result });
-    };
-    if filter.is_none() {
-        part("format", &|_| visible(&mut cargo(&["fmt", "--all", "--check"])));
-        part("lints", &|_| {
-            visible(&mut cargo(&[
-                "clippy",
-                "--workspace",
-                "--all-targets",
-                "--quiet",
-                "--",
-                "-D",
-                "warnings",
-            ]))
-        });
+        let passed = work().inspect_err(|e| println!("{name}: {e:#}")).is_ok();
+        let part = Part { name, took: begin.elapsed(), passed };
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(part);
     }
-    part("unit, property and namespace tests", &|notes| {
+}
+
+/// Sets up, runs everything (or what `filter` names) and sums up. Every part takes the whole
+/// workspace: the features of dependencies follow from the packages that are chosen, and each other
+/// choice builds some of them once more.
+pub(crate) fn run(filter: Option<&str>, with_vms: bool) -> Result<()> {
+    require_root("`cargo xtask test`")?;
+    let begin = Instant::now();
+    let (set_up, lab) = side_by_side(set_up, build_labs);
+    let ((), mut lab) = (set_up?, lab?);
+    let (parts, mut notes) = (Parts::default(), Notes::default());
+    let mut labs = || {
+        parts.run("labs", || {
+            let left = env::current_dir()?.join("target/lab-notes");
+            let _ = fs::remove_file(&left);
+            let result = visible(lab.args(filter).env(NOTES, &left));
+            result.and(notes.take(&left))
+        });
+    };
+    if let Some(filter) = filter {
+        some_test(filter)?;
+        labs();
+    } else {
+        side_by_side(|| beside_the_labs(&parts), labs).0?;
+    }
+    parts.run("unit, property and namespace tests", || {
         let tests = || {
             let mut tests = cargo(&["test", "--workspace", "--quiet", "--no-fail-fast"]);
             tests.env("MESH_TESTS_NO_LABS", "1");
@@ -79,42 +87,57 @@ pub(crate) fn run(filter: Option<&str>, with_vms: bool) -> Result<()> {
             }
             tests
         };
-        again::twice(&tests, filter, notes)
+        again::twice(&tests, filter, &mut notes)
     });
-    let labs = |notes: &mut Notes| {
-        let left = env::current_dir()?.join("target/lab-notes");
-        let _ = fs::remove_file(&left);
-        let mut tests = cargo(&["test", "--workspace", "--test", "lab"]);
-        tests.args(filter.map(|filter| ["--", filter]).into_iter().flatten());
-        let result = visible(tests.env(NOTES, &left));
-        result.and(notes.take(&left))
-    };
-    if filter.is_some() {
-        part("labs", &labs);
-    } else {
-        let fuzzers = OnceCell::new();
-        part("fuzzers (built)", &|_| {
-            let _ = fuzzers.set(fuzz::build()?);
-            Ok(())
-        });
-        // Labs wait much: what they leave of the processors goes to the fuzzers.
-        thread::scope(|scope| {
-            let fuzzers = fuzzers.into_inner();
-            let fuzzed = scope.spawn(|| fuzzers.map_or(Ok(()), |all| all.run_parsers(FUZZED)));
-            part("labs", &labs);
-            let fuzzed = Cell::new(Some(fuzzed));
-            part("fuzzers (beside the labs)", &|_| {
-                let result = fuzzed.take().map(thread::ScopedJoinHandle::join);
-                result
-                    .context("joined once")?
-                    .map_err(|_| anyhow!("the fuzzers' thread panicked"))?
-            });
-        });
-    }
     if with_vms {
-        part("other kernels", &|notes| vm::run(VM_TEST, filter, notes).map(drop));
+        parts.run("other kernels", || vm::run(VM_TEST, filter, &mut notes).map(drop));
     }
-    sum_up(&parts, &notes)
+    sum_up(&parts.0.into_inner().unwrap_or_else(PoisonError::into_inner), begin.elapsed(), &notes)
+}
+
+/// Runs the first on a thread of its own, and waits for both.
+fn side_by_side<A: Send, B>(
+    first: impl FnOnce() -> A + Send,
+    second: impl FnOnce() -> B,
+) -> (A, B) {
+    thread::scope(|scope| {
+        let (first, second) = (scope.spawn(first), second());
+        (first.join().unwrap_or_else(|why| panic::resume_unwind(why)), second)
+    })
+}
+
+fn set_up() -> Result<()> {
+    setup::install_all()?;
+    images::make()
+}
+
+/// Builds what labs run, and gives the command for them. That is not cargo, which would wait for
+/// the builds beside it.
+fn build_labs() -> Result<Command> {
+    let binaries = ["--bin", "meshd", "--bin", "meshctl"];
+    visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
+    let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
+    // This is target/debug/deps/lab-….
+    let lab = fs::canonicalize(lab)?;
+    let built = lab.ancestors().nth(2).context("the labs' test is in no target directory")?;
+    let mut command = Command::new(&lab);
+    command.env("MESH_BIN_DIR", built).current_dir("tests");
+    Ok(command)
+}
+
+/// What measures no time, with what the labs leave of the processors.
+fn beside_the_labs(parts: &Parts) -> Result<()> {
+    give_way()?;
+    parts.run("format (beside the labs)", || visible(&mut cargo(&["fmt", "--all", "--check"])));
+    parts.run("lints (beside the labs)", || {
+        let mut clippy = cargo(&["clippy", "--workspace", "--all-targets", "--quiet"]);
+        visible(clippy.args(["--", "-D", "warnings"]))
+    });
+    parts.run("build of tests (beside the labs)", || {
+        visible(&mut cargo(&["test", "--workspace", "--quiet", "--no-run"]))
+    });
+    parts.run("fuzzers (beside the labs)", || fuzz::build()?.run_parsers(FUZZED));
+    Ok(())
 }
 
 /// Fails unless there is a test, in any part, whose name contains `filter`. Those for other kernels
@@ -148,15 +171,14 @@ pub(crate) fn in_vms(filter: Option<&str>) -> Result<()> {
     closed
 }
 
-fn sum_up(parts: &[Part], notes: &Notes) -> Result<()> {
+fn sum_up(parts: &[Part], total: Duration, notes: &Notes) -> Result<()> {
     println!("\n== summary");
-    for Part { name, took, result } in parts {
-        let mark = if result.is_ok() { "✓" } else { "✗" };
+    for Part { name, took, passed } in parts {
+        let mark = if *passed { "✓" } else { "✗" };
         println!("{mark} {name:<40} {:>7.1} s", took.as_secs_f64());
     }
-    let total: Duration = parts.iter().map(|part| part.took).sum();
-    let failed = parts.iter().filter(|part| part.result.is_err()).count();
-    println!("  {:<40} {:>7.1} s", "all", total.as_secs_f64());
+    let failed = parts.iter().filter(|part| !part.passed).count();
+    println!("  {:<40} {:>7.1} s", "all, with set-up and build", total.as_secs_f64());
     if total > LONG {
         println!("! longer than the {} minutes that a run may take", LONG.as_secs() / 60);
     }

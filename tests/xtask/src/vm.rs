@@ -15,10 +15,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use xtask::{
-    cargo,
-    notes::{Notes, UNSTABLE_MAX},
-};
+use xtask::notes::{Notes, UNSTABLE_MAX};
+
+use crate::shell::executables;
 
 mod systemd;
 
@@ -82,6 +81,10 @@ const TESTS: &[&str] = &[
     "the_way_out_is_masqueraded",
     "xfrm::",
 ];
+/// Without KVM on a busy machine the guest's timer may be late, and its kernel would panic. The
+/// last two spare the emulator work that changes no result.
+const COMMAND_LINE: &str =
+    "console=ttyS0 panic=-1 quiet no_timer_check mitigations=off init_on_alloc=0";
 /// A machine without KVM boots in 10 s and runs these tests in ten minutes at most.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
@@ -153,21 +156,6 @@ fn run_in(
     // The names above may have got stale.
     ensure!(filter.is_some() || cases >= TESTS.len(), "only {cases} tests ran in {series}");
     Ok(unstable)
-}
-
-/// Builds the integration tests of a name and lists them.
-fn executables(test: &str) -> Result<Vec<PathBuf>> {
-    let output = cargo(&["test", "--workspace", "--no-run", "--test", test])
-        .output()
-        .context("running cargo")?;
-    let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "the tests do not build:\n{text}");
-    // `  Executable tests/engine.rs (target/debug/deps/engine-0123456789abcdef)`
-    Ok(text
-        .lines()
-        .filter(|line| line.trim_start().starts_with("Executable"))
-        .filter_map(|line| Some(line.rsplit_once('(')?.1.trim_end_matches(')').into()))
-        .collect())
 }
 
 /// Whether one of these executables has a test whose name contains it.
@@ -441,9 +429,7 @@ impl Guest<'_> {
             .arg(self.kernel.root.join(format!("boot/vmlinuz-{}", self.kernel.release)))
             .arg("-initrd")
             .arg(initrd)
-            // Without KVM on a busy machine the guest's timer may be late, and its kernel would
-            // panic.
-            .args(["-append", "console=ttyS0 panic=-1 quiet no_timer_check"])
+            .args(["-append", COMMAND_LINE])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
