@@ -73,8 +73,12 @@ fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     c.docker("w1", "system df --verbose")?.ok()?;
     c.docker("w1", "rmi busybox")?.ok()?;
     for (node, action) in [("w1", "pull busybox:latest"), ("w2", &*format!("push {own}"))] {
-        let told = c.docker(node, "events --since 1h --until 0s --filter type=image")?.ok()?;
-        ensure!(told.contains(&format!("image {action} (")), "{node}: {told}");
+        // The stock CLI rounds `--until` down to whole seconds.
+        eventually("the event", SOON, || {
+            let told = c.docker(node, "events --since 1h --until 0s --filter type=image")?.ok()?;
+            ensure!(told.contains(&format!("image {action} (")), "{node}: {told}");
+            Ok(())
+        })?;
     }
     Ok(())
 }
