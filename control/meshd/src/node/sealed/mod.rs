@@ -1,9 +1,9 @@
-//! Encrypted networks on this node: what seals their packets ([`backend`]), what it is told
+//! Encrypted networks on this node: what seals their packets ([`sealer`]), what it is told
 //! ([`view`], and the peers that there are keys with), and whether that works ([`probe`]).
 
-mod backend;
 mod paths;
 mod probe;
+mod sealer;
 mod view;
 
 use std::{
@@ -27,8 +27,8 @@ use tokio::{
 
 pub(crate) use self::view::View;
 use self::{
-    backend::Backend,
     paths::{Keyed, Known, Said, Usage, keyed},
+    sealer::PacketSealer,
 };
 use super::{keys, persist};
 use crate::{
@@ -112,7 +112,7 @@ impl Drop for Ends {
 }
 
 /// What seals here, or why nothing does, with the remedy.
-pub(crate) type Opened = Result<Arc<Backend>, String>;
+pub(crate) type Opened = Result<Arc<PacketSealer>, String>;
 
 /// The encrypted networks of a running node.
 #[derive(Debug)]
@@ -162,16 +162,16 @@ impl Sealed {
         let (installs, asked) = mpsc::channel(1);
         let mut installer = Installer {
             node: facts.node,
-            backend: None,
+            sealer: None,
             view: viewed.clone(),
             last: None,
             peers: Vec::new(),
             keyed: with_keys,
             installed,
         };
-        if let Ok(backend) = &opened {
-            links.tell(backend);
-            installer.adopt(Arc::clone(backend));
+        if let Ok(sealer) = &opened {
+            links.tell(sealer);
+            installer.adopt(Arc::clone(sealer));
         }
         let opens = watch::Sender::new(opened.clone());
         ends.spawn(installer.run(asked, opens.subscribe()));
@@ -186,25 +186,25 @@ impl Sealed {
         let probes = Arc::new(probe::start(inputs));
         let (has_keys, keys) = watch::channel(None);
         let (view, silent) = (viewed.clone(), probes.silent.clone());
-        let agree = move |backend: &Arc<Backend>| {
-            let (how, queues) = backend.ability();
+        let agree = move |sealer: &Arc<PacketSealer>| {
+            let (how, queues) = sealer.ability();
             let facts = esp::Facts { node: facts.node, queues, backend: how, aes: keys::has_aes() };
-            let restored = backend.tables();
+            let restored = sealer.tables();
             let inputs = keys::Inputs { view, silent, reached, settings, restored };
-            let installs = Installs { backend: Arc::clone(backend), asks: installs };
+            let installs = Installs { sealer: Arc::clone(sealer), asks: installs };
             has_keys.send_replace(Some(keys::start(facts, inputs, client, Arc::new(installs))));
         };
         let (told, looked) = (links.clone(), Arc::clone(&probes));
-        if let Ok(backend) = opened {
-            agree(&backend);
-            ends.spawn(keep(backend, told, looked));
+        if let Ok(sealer) = opened {
+            agree(&sealer);
+            ends.spawn(keep(sealer, told, looked));
         } else {
             let (options, opens) = (options.clone(), opens.clone());
             ends.spawn(async move {
-                let backend = retry(&options, facts, &opens).await;
-                told.tell(&backend);
-                agree(&backend);
-                keep(backend, told, looked).await;
+                let sealer = retry(&options, facts, &opens).await;
+                told.tell(&sealer);
+                agree(&sealer);
+                keep(sealer, told, looked).await;
             });
         }
         Self {
@@ -220,7 +220,7 @@ impl Sealed {
         }
     }
 
-    fn backend(&self) -> Opened {
+    fn sealer(&self) -> Opened {
         self.opens.borrow().clone()
     }
 
@@ -267,9 +267,9 @@ impl Sealed {
         reached: &BTreeSet<NodeNumber>,
     ) -> PathsResponse {
         let found = self.probes.found(search).await;
-        let backend = self.backend();
-        let (name, usage) = match &backend {
-            Ok(backend) => (backend.ability().0.name(), backend.usage().await),
+        let sealer = self.sealer();
+        let (name, usage) = match &sealer {
+            Ok(sealer) => (sealer.ability().0.name(), sealer.usage().await),
             Err(_) => ("none", BTreeMap::new()),
         };
         let mtu = self.links.link.borrow().as_ref().map(|link| link.mtu);
@@ -287,12 +287,12 @@ impl Sealed {
             withdrawn: &self.probes.withdrawn.borrow().clone(),
             reached,
             mtu,
-            missing: backend.as_ref().err().map(String::as_str),
+            missing: sealer.as_ref().err().map(String::as_str),
             now: since_boot(),
         };
         PathsResponse {
             backend: name.to_owned(),
-            address: backend.is_ok().then_some(self.facts.esp),
+            address: sealer.is_ok().then_some(self.facts.esp),
             mtu,
             paths: known.reports(),
             advice: Vec::new(),
@@ -301,15 +301,15 @@ impl Sealed {
 
     /// What was dropped by what seals here, by reason.
     pub(crate) async fn drops(&self) -> Vec<(&'static str, u64)> {
-        match self.backend() {
-            Ok(backend) => backend.drops().await,
+        match self.sealer() {
+            Ok(sealer) => sealer.drops().await,
             Err(_) => Vec::new(),
         }
     }
 
     /// Why nothing seals here, with the remedy; `None` if something does.
     pub(crate) fn missing(&self) -> Option<String> {
-        self.backend().err()
+        self.sealer().err()
     }
 
     /// What agrees with other nodes on keys, if something seals here.
@@ -319,22 +319,22 @@ impl Sealed {
 
     /// The underlay's MTU is this now.
     pub(crate) async fn set_underlay_mtu(&self, underlay: Mtu) {
-        let Ok(backend) = self.backend() else { return };
+        let Ok(sealer) = self.sealer() else { return };
         let mtu = underlay.inside_esp(self.facts.esp.is_ipv6());
-        if backend.link().mtu == mtu {
+        if sealer.link().mtu == mtu {
             return;
         }
-        if let Err(error) = backend.set_mtu(mtu).await {
+        if let Err(error) = sealer.set_mtu(mtu).await {
             tracing::warn!(error = %whole(&error), "the sealed link keeps its MTU");
             return;
         }
-        self.links.tell(&backend);
+        self.links.tell(&sealer);
     }
 
     /// Ends what seals and takes it away, as when the node leaves its cluster.
     pub(crate) async fn shutdown(&self) -> Result<()> {
-        match self.backend() {
-            Ok(backend) => backend.shutdown().await,
+        match self.sealer() {
+            Ok(sealer) => sealer.shutdown().await,
             Err(_) => Ok(()),
         }
     }
@@ -343,7 +343,7 @@ impl Sealed {
 /// What has peers installed.
 #[derive(Debug)]
 struct Installs {
-    backend: Arc<Backend>,
+    sealer: Arc<PacketSealer>,
     asks: mpsc::Sender<Peers>,
 }
 
@@ -357,13 +357,13 @@ impl Install for Installs {
     }
 
     async fn sent(&self) -> BTreeMap<SaId, u64> {
-        self.backend.sent().await
+        self.sealer.sent().await
     }
 }
 
 /// Takes away what seals of a membership that cannot be taken up.
 pub(crate) async fn sweep(options: &Options) -> Result<()> {
-    Backend::sweep(options).await
+    PacketSealer::sweep(options).await
 }
 
 impl Ends {
@@ -382,46 +382,50 @@ struct Links {
 
 impl Links {
     /// Whether it is another link.
-    fn tell(&self, backend: &Backend) -> bool {
-        update(&self.named, Some(backend.named()));
-        update(&self.link, Some(backend.link()))
+    fn tell(&self, sealer: &PacketSealer) -> bool {
+        update(&self.named, Some(sealer.named()));
+        update(&self.link, Some(sealer.link()))
     }
 }
 
 async fn open(options: &Options, facts: Facts) -> Opened {
-    Backend::open(options, facts).await.map(Arc::new).map_err(|error| whole(&error))
+    PacketSealer::open(options, facts).await.map(Arc::new).map_err(|error| whole(&error))
 }
 
 /// Tries until something seals.
-async fn retry(options: &Options, facts: Facts, opens: &watch::Sender<Opened>) -> Arc<Backend> {
+async fn retry(
+    options: &Options,
+    facts: Facts,
+    opens: &watch::Sender<Opened>,
+) -> Arc<PacketSealer> {
     loop {
         sleep(RETRY).await;
         let opened = open(options, facts).await;
         let _ = opens.send_replace(opened.clone());
-        if let Ok(backend) = opened {
+        if let Ok(sealer) = opened {
             tracing::info!("this node can seal now");
-            return backend;
+            return sealer;
         }
     }
 }
 
 /// Looks after what seals.
-async fn keep(backend: Arc<Backend>, links: Links, probes: Arc<probe::Handle>) {
-    tokio::join!(keep_link(Arc::clone(&backend), links), look_at_usage(backend, probes));
+async fn keep(sealer: Arc<PacketSealer>, links: Links, probes: Arc<probe::Handle>) {
+    tokio::join!(keep_link(Arc::clone(&sealer), links), look_at_usage(sealer, probes));
 }
 
 /// Keeps what seals as it should be.
-async fn keep_link(backend: Arc<Backend>, links: Links) {
+async fn keep_link(sealer: Arc<PacketSealer>, links: Links) {
     let mut said = String::new();
     loop {
         sleep(KEEP).await;
-        match backend.heal().await {
+        match sealer.heal().await {
             Ok(false) => {}
             Ok(true) => {
                 tracing::warn!("healed what seals, which someone else had changed");
-                if links.tell(&backend) {
+                if links.tell(&sealer) {
                     // The name is the same, the link behind it is not.
-                    links.named.send_replace(Some(backend.named()));
+                    links.named.send_replace(Some(sealer.named()));
                 }
             }
             Err(error) => {
@@ -438,11 +442,11 @@ async fn keep_link(backend: Arc<Backend>, links: Links) {
 }
 
 /// Says to which peers much is sent: what fits the way there matters then.
-async fn look_at_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
+async fn look_at_usage(sealer: Arc<PacketSealer>, probes: Arc<probe::Handle>) {
     let mut before: BTreeMap<NodeNumber, Usage> = BTreeMap::new();
     loop {
         sleep(LOOK).await;
-        let now = backend.usage().await;
+        let now = sealer.usage().await;
         let sent = |peer: &NodeNumber, usage: &Usage| {
             let before = before.get(peer).map_or(0, |before| before.tx_bytes);
             usage.tx_bytes.saturating_sub(before)
@@ -478,7 +482,7 @@ fn since_boot() -> Duration {
 /// Puts endpoints and peers together, and has them installed one after the other.
 struct Installer {
     node: NodeNumber,
-    backend: Option<Arc<Backend>>,
+    sealer: Option<Arc<PacketSealer>>,
     view: watch::Receiver<Arc<View>>,
     /// What was installed last.
     last: Option<Arc<View>>,
@@ -489,8 +493,8 @@ struct Installer {
 
 impl Installer {
     /// Goes on by what was installed before.
-    fn adopt(&mut self, backend: Arc<Backend>) {
-        let restored = backend.tables();
+    fn adopt(&mut self, sealer: Arc<PacketSealer>) {
+        let restored = sealer.tables();
         self.last = restored.as_ref().map(|tables| {
             Arc::new(View {
                 ingress: tables.ingress,
@@ -500,7 +504,7 @@ impl Installer {
         });
         self.peers = restored.map(|tables| tables.peers).unwrap_or_default();
         self.keyed.send_replace(keyed(&self.peers));
-        self.backend = Some(backend);
+        self.sealer = Some(sealer);
     }
 
     async fn run(mut self, mut asked: mpsc::Receiver<Peers>, mut opened: watch::Receiver<Opened>) {
@@ -521,8 +525,8 @@ impl Installer {
                 }
                 Ok(()) = opened.changed() => {
                     let opened = opened.borrow_and_update().clone();
-                    let Ok(backend) = opened else { continue };
-                    self.adopt(backend);
+                    let Ok(sealer) = opened else { continue };
+                    self.adopt(sealer);
                 }
                 Ok(()) = self.view.changed() => {
                     if !self.is_known(&self.view.borrow()) {
@@ -554,12 +558,12 @@ impl Installer {
         let view = Arc::clone(&self.view.borrow_and_update());
         // The kept records could not be read: what is installed is better than nothing.
         let blind = view.revision == Revision::MIN && self.last.is_some();
-        if let Some(backend) = &self.backend
+        if let Some(sealer) = &self.sealer
             && (peers.is_some() || !(self.is_known(&view) || blind))
         {
             let peers = peers.unwrap_or_else(|| self.peers.clone());
             let known = if blind { self.last.as_ref().unwrap_or(&view) } else { &view };
-            backend.install(known.tables(self.node, peers.clone())).await?;
+            sealer.install(known.tables(self.node, peers.clone())).await?;
             update(&self.keyed, keyed(&peers));
             self.peers = peers;
         }

@@ -69,7 +69,7 @@ impl View {
         Self { revision: records.revision, ingress, endpoints, wanted }
     }
 
-    /// What the backend has to know, with the peers that there are keys with.
+    /// What the sealer has to know, with the peers that there are keys with.
     pub(crate) fn tables(&self, node: NodeNumber, peers: Vec<Peer>) -> Tables {
         Tables { node, ingress: self.ingress, peers, endpoints: self.endpoints.clone() }
     }

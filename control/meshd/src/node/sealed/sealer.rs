@@ -27,7 +27,7 @@ const QUEUES_MAX: usize = 4;
 
 /// What seals on this node. Dropping it leaves that alone: packets need no daemon.
 #[derive(Debug)]
-pub(crate) struct Backend {
+pub(crate) struct PacketSealer {
     kind: Kind,
     mtu: Mutex<Mtu>,
     said: Mutex<Said>,
@@ -66,7 +66,7 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.context("what seals is told no more")?
 }
 
-impl Backend {
+impl PacketSealer {
     /// Starts what the options say, or finds it again.
     ///
     /// # Errors
