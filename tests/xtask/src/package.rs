@@ -28,6 +28,8 @@ const FILES: &[(&str, &str)] = &[
     ("dist/metrics.md", "usr/share/doc/mesh/dist/metrics.md"),
     ("dist/secret-drivers", "usr/share/doc/mesh/dist/secret-drivers"),
     ("docs", "usr/share/doc/mesh/docs"),
+    ("bench/results", "usr/share/doc/mesh/bench/results"),
+    ("ARCHITECTURE.md", "usr/share/doc/mesh/ARCHITECTURE.md"),
     ("README.md", "usr/share/doc/mesh/README.md"),
     ("LICENSE", "usr/share/doc/mesh/copyright"),
 ];
