@@ -92,15 +92,13 @@ fn pinned_maps() -> impl Iterator<Item = &'static str> {
     MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS)
 }
 
-const PROGRAMS: [&str; 10] = [
+/// What every node needs. The others are loaded for their first link: the verifier takes a third of
+/// its time for them.
+const PROGRAMS: [&str; 6] = [
     prog::FROM_TASK,
     prog::FROM_UPLINK,
     prog::TO_UPLINK,
     prog::FROM_VXLAN,
-    prog::FROM_SEALED,
-    prog::TO_SEALED,
-    prog::FROM_BARE,
-    prog::TO_BARE,
     prog::TASK_LO,
     prog::HOST_LO,
 ];
@@ -171,6 +169,15 @@ impl Bpf {
             unguarded,
             tcx,
         })
+    }
+
+    /// Loads the hook's program, unless it is loaded.
+    pub(crate) fn load_for(&mut self, hook: Hook) -> Result<(), OpenError> {
+        let name = program_of(hook);
+        if !self.ids.contains_key(name) {
+            self.ids.insert(name, load_program(&mut self.ebpf, name)?);
+        }
+        Ok(())
     }
 
     pub(crate) fn map(&self, id: MapId) -> &RawMap {

@@ -561,6 +561,13 @@ impl Engine {
                 report.failures.push(Failure { key: None, message });
             }
         }
+        for key in desired.objects.keys() {
+            if let Key::Hook(hook) = key
+                && let Err(error) = self.bpf.load_for(*hook)
+            {
+                report.failures.push(Failure { key: None, message: error.to_string() });
+            }
+        }
         // Where published ports answer on one link, programs have always been at the others.
         if !desired.objects.is_empty() && self.config.publish_on != PublishOn::Uplink {
             let guarded = self.bpf.guard_ports();

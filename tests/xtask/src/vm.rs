@@ -77,6 +77,7 @@ const TESTS: &[&str] = &[
     "every_link_has_the_published_ports",
     "filters_behind_ours_are_asked",
     "foreign_objects_are_untouched",
+    "links_without_ethernet",
     "no_host_becomes_a_router",
     "the_way_out_is_masqueraded",
     "xfrm::",

@@ -11,7 +11,7 @@ use mesh_ebpf_abi::Counter;
 
 use crate::{
     cluster::{CLIENT, Cluster, Mode, ROUTER, Seal, vtep},
-    host::{inside, ip, patience, sh},
+    host::{in_vm, inside, ip, patience, sh},
     net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, hears, udp_from},
     tube::Tube,
 };
@@ -19,19 +19,20 @@ use crate::{
 /// The host on the nodes' second link.
 const SIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 99);
 
-/// Programs attached by tcx, where there is one, and by clsact.
-const WAYS: [Mode; 2] = [
-    Mode { via_device: false, clsact: false, seal: Seal::None },
-    Mode { via_device: false, clsact: true, seal: Seal::None },
-];
+/// Programs attached by tcx, where there is one, and by clsact; each with a name for its cluster.
+/// A virtual machine is slow, and tries the way of its kernel alone: 6.1 has no tcx.
+fn ways(test: &str) -> impl Iterator<Item = (String, Mode)> {
+    let clsact = (format!("{test}-cls"), Mode { clsact: true, ..Mode::default() });
+    [(test.to_owned(), Mode::default())].into_iter().chain((!in_vm()).then_some(clsact))
+}
 
 /// A filter of an operator drops what it is to drop, on both sides of the underlay link: our
 /// programs do not end the walk for what is not ours.
 #[test]
 fn filters_behind_ours_are_asked() {
-    for (name, mode) in [("filter", WAYS[0]), ("filter-cls", WAYS[1])] {
+    for (name, mode) in ways("filter") {
         // With a program on the way out, too.
-        let mut cluster = Cluster::new(name, &[Mode { seal: Seal::Broken, ..mode }]);
+        let mut cluster = Cluster::new(&name, &[Mode { seal: Seal::Broken, ..mode }]);
         cluster.round(1);
         let (node, router) = (cluster.netns("n1"), cluster.netns("router"));
         sh(&format!("tc -n {node} qdisc add dev up0 clsact 2>/dev/null || true"));
@@ -59,8 +60,8 @@ fn filters_behind_ours_are_asked() {
 /// port serves its clients all the while.
 #[test]
 fn answers_to_published_ports_arrive() {
-    for (name, mode) in [("answer", WAYS[0]), ("answer-cls", WAYS[1])] {
-        let mut cluster = Cluster::new(name, &[mode; 2]);
+    for (name, mode) in ways("answer") {
+        let mut cluster = Cluster::new(&name, &[mode; 2]);
         cluster.add_task("a", 2, 2, true);
         cluster.add_task("c", 1, 3, false);
         cluster.settle();
@@ -101,7 +102,7 @@ fn answers_to_published_ports_arrive() {
 /// A connection outlives that its port is published, and that the peer speaks first then.
 #[test]
 fn publishing_a_port_cuts_no_connection_from_it() {
-    let mut cluster = Cluster::new("publish", &[WAYS[0]]);
+    let mut cluster = Cluster::new("publish", &[Mode::default()]);
     cluster.settle();
     let (node, outside) = (cluster.netns("n1"), cluster.netns("client"));
     let listener = inside(&outside, || TcpListener::bind((CLIENT, 7000)).unwrap());
@@ -124,7 +125,7 @@ fn publishing_a_port_cuts_no_connection_from_it() {
 /// question was to everybody, as DHCP's are.
 #[test]
 fn long_answers_and_those_of_strangers_arrive() {
-    let mut cluster = Cluster::new("stranger", &[WAYS[0]]);
+    let mut cluster = Cluster::new("stranger", &[Mode::default()]);
     cluster.settle();
     let (node, router) = (cluster.netns("n1"), cluster.netns("router"));
     cluster.choose(1, 8080);
@@ -147,8 +148,8 @@ fn long_answers_and_those_of_strangers_arrive() {
 /// answered by it; and so are the node's own questions from such a port.
 #[test]
 fn every_link_has_the_published_ports() {
-    for (name, mode) in [("links", WAYS[0]), ("links-cls", WAYS[1])] {
-        let mut cluster = Cluster::new(name, &[mode; 2]);
+    for (name, mode) in ways("links") {
+        let mut cluster = Cluster::new(&name, &[mode; 2]);
         cluster.add_task("a", 2, 2, true);
         let side = cluster.second_link();
         cluster.settle();
@@ -169,8 +170,8 @@ fn every_link_has_the_published_ports() {
 #[test]
 fn links_without_ethernet_have_the_published_ports() {
     let (own, client) = (Ipv4Addr::new(10, 9, 0, 1), Ipv4Addr::new(10, 9, 0, 2));
-    for (name, mode) in [("tube", WAYS[0]), ("tube-cls", WAYS[1])] {
-        let mut cluster = Cluster::new(name, &[mode; 2]);
+    for (name, mode) in ways("tube") {
+        let mut cluster = Cluster::new(&name, &[mode; 2]);
         cluster.add_task("a", 1, 1, true);
         cluster.add_task("b", 2, 2, true);
         let (node, side) = (cluster.netns("n1"), cluster.second_link());
@@ -198,7 +199,7 @@ fn links_without_ethernet_have_the_published_ports() {
 /// Answers to tasks come in by whatever link the host's routes name, with an address or without.
 #[test]
 fn tasks_are_answered_by_links_without_an_address() {
-    let mut cluster = Cluster::new("nameless", &[WAYS[0]]);
+    let mut cluster = Cluster::new("nameless", &[Mode::default()]);
     cluster.add_task("c", 1, 3, false);
     let (node, side) = (cluster.netns("n1"), cluster.second_link());
     // Its only way to the host beside it is such a link; it asks in the name of its uplink.
