@@ -36,6 +36,7 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
                 .filter(|task| task.status.state.is_final() && !needed.contains(&Some(task.id)))
                 // `service ps` shows it as the reason of the pause.
                 .filter(|task| keep == 0 || service.is_none_or(|it| it.paused_by(task).is_none()))
+                .filter(|task| !service.is_some_and(|service| service.paced_by(task)))
                 .copied()
                 .collect();
             let excess = ended.len().saturating_sub(keep);

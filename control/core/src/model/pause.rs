@@ -18,6 +18,13 @@ impl Service {
         awaited.then(|| since_ms.saturating_add(limit_ms))
     }
 
+    /// Whether an update that is under way counts a delay from this task's failure.
+    pub(crate) fn paced_by(&self, task: &Task) -> bool {
+        self.rolls().is_some_and(|(_, policy)| !policy.delay.is_zero())
+            && task.desired != TaskState::Remove
+            && self.update_failures.iter().any(|failure| failure.task == task.id)
+    }
+
     /// The failure that paused its update or rollback, if that was this task's.
     #[must_use]
     pub fn paused_by(&self, task: &Task) -> Option<&UpdateFailure> {
