@@ -401,7 +401,10 @@ impl Driver {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // What came behind a batch of tasks.
         let mut next = None;
+        // Since the last tick. Rounds in between take the kernel's news, and do not look.
+        let mut busy = false;
         loop {
+            let was_busy = std::mem::replace(&mut busy, true);
             let request = async {
                 match next.take() {
                     Some(request) => Some(request),
@@ -433,7 +436,8 @@ impl Driver {
                 () = self.sealed.changed() => self.round().await,
                 found = seen(&mut self.firewalls) => self.advise(found),
                 _ = tick.tick() => {
-                    if self.undone > 0 || self.engine.is_round_due() {
+                    busy = false;
+                    if was_busy || self.undone > 0 || self.engine.is_round_due() {
                         self.round().await;
                         self.look();
                     }

@@ -487,8 +487,8 @@ fn the_way_out_is_masqueraded() {
 /// A round does not read hundreds of namespaces, and misses nothing that happened in any of them.
 #[test]
 fn many_namespaces_heal_at_once() {
-    // Enough for a pause between rounds.
-    const TASKS: u64 = 50;
+    // Enough for a pause between rounds that is longer than one on a busy machine.
+    const TASKS: u64 = 100;
     run("many", async |net| {
         let mut engine = net.engine();
         engine.set_records(net.records());
