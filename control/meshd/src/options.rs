@@ -217,6 +217,24 @@ pub struct Options {
         value_name = "DIR"
     )]
     pub secret_drivers_dir: PathBuf,
+    /// Where the programs are that this node calls before and after each attach and detach.
+    #[arg(
+        long,
+        env = "MESH_HOOKS_DIR",
+        default_value = "/etc/mesh/hooks",
+        value_parser = absolute,
+        value_name = "DIR"
+    )]
+    pub hooks_dir: PathBuf,
+    /// Seconds that one call of a hook may take; then it is killed, and has failed.
+    #[arg(
+        long,
+        env = "MESH_HOOK_TIMEOUT",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u32).range(1..=600),
+        value_name = "SECONDS"
+    )]
+    pub hook_timeout: u32,
     /// Where the output of tasks goes whose services do not say it: json-file, local, none,
     /// journald, syslog, gelf or fluentd.
     #[arg(long, env = "MESH_LOG_DRIVER", default_value = "json-file", value_name = "DRIVER")]

@@ -105,6 +105,8 @@ pub(crate) fn command(
         .args(&record.meshd_args)
         .args(record.node_args.get(&node.name).into_iter().flatten())
         .args(extra)
+        // Nor are its hooks. No flag: the daemon of an earlier release would refuse that.
+        .env("MESH_HOOKS_DIR", places.hooks_dir(&node.name))
         .env_remove("MESH_HOST")
         .env_remove("DOCKER_HOST");
     meshd

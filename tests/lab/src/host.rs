@@ -83,6 +83,12 @@ impl Places {
         self.state.join(node)
     }
 
+    /// Where a node's daemon looks for hooks; whoever has some makes it.
+    #[must_use]
+    pub fn hooks_dir(&self, node: &str) -> PathBuf {
+        self.state_dir(node).join("hooks")
+    }
+
     /// What a node's daemon says.
     #[must_use]
     pub fn log(&self, node: &str) -> PathBuf {

@@ -17,6 +17,7 @@ pub mod gossip;
 pub mod guides;
 pub mod heal;
 pub mod health;
+pub mod hooks;
 pub mod host;
 pub mod images;
 pub mod jobs;

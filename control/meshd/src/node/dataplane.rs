@@ -97,6 +97,7 @@ struct Attach {
 
 enum Request {
     Attach(Attach),
+    Held { task: TaskId, netns: PathBuf, done: oneshot::Sender<Vec<InterfaceSpec>> },
     Close { task: TaskId, done: oneshot::Sender<Result<()>> },
     Detach { task: TaskId, done: oneshot::Sender<Result<()>> },
     Counters { done: oneshot::Sender<Vec<CounterValue>> },
@@ -171,6 +172,11 @@ impl Handle {
         interfaces: Vec<InterfaceSpec>,
     ) -> Result<()> {
         self.ask(|done| Request::Attach(Attach { task, netns, interfaces, done })).await?
+    }
+
+    /// The interfaces that a task has in this namespace, from this daemon or an earlier one.
+    pub(crate) async fn held(&self, task: TaskId, netns: &Path) -> Result<Vec<InterfaceSpec>> {
+        self.ask(|done| Request::Held { task, netns: netns.to_owned(), done }).await
     }
 
     /// Gives new flows of a task to others from now on. One that is not plugged in is fine.
@@ -452,6 +458,10 @@ impl Driver {
 
     async fn serve(&mut self, request: Request) {
         match request {
+            Request::Held { task, netns, done } => {
+                let held = self.leases.get(&task).filter(|held| held.path == netns);
+                let _ = done.send(held.map(|held| held.interfaces.clone()).unwrap_or_default());
+            }
             Request::Close { task, done } => {
                 let _ = done.send(self.close(task).await);
             }

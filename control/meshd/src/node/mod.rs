@@ -3,7 +3,7 @@
 //! - [`bootstrap`] makes members, [`member`] brings their parts up and down; [`admit`] lets in
 //!   those that ask. [`resume`] goes on after a restart, [`address`] also with another address.
 //! - [`session`] keeps records and assignments coming, [`plumbing`] plugs tasks in, [`dataplane`]
-//!   drives the kernel.
+//!   drives the kernel. [`hooks`] calls the operator's programs around that.
 //! - [`sealed`] has packets of encrypted networks sealed, by keys that [`keys`] agrees on.
 //! - [`images`] has what containers are made of, [`containers`] what becomes of them here.
 //! - [`role`] makes a member a manager, and a worker again.
@@ -22,6 +22,7 @@ mod dataplane;
 mod exec;
 mod facts;
 mod handler;
+mod hooks;
 mod images;
 mod keys;
 mod liveness;
@@ -32,6 +33,7 @@ mod payloads;
 mod persist;
 mod plumbing;
 mod probe;
+mod program;
 mod reach;
 mod recovery;
 mod redirect;

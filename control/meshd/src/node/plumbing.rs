@@ -1,5 +1,5 @@
 //! Plugs tasks in: makes interface specs of leases, hands them to the data plane, tells the
-//! resolver, and waits until both serve the task.
+//! resolver, and waits until both serve the task. The hooks are called around that.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,11 @@ use mesh_types::{
 };
 use tokio::sync::watch;
 
-use super::{dataplane, sealed::Sealed};
+use super::{
+    dataplane,
+    hooks::{Attachment, Hooks},
+    sealed::Sealed,
+};
 use crate::dns_process::Resolver;
 
 /// How long the resolver may take to open a new task's sockets.
@@ -38,6 +42,7 @@ pub(crate) struct Plumbing {
     resolver: Arc<Resolver>,
     upstreams: Vec<SocketAddr>,
     policy: Policy,
+    hooks: Hooks,
     plugged: Mutex<BTreeMap<TaskId, TaskView>>,
     resumed: watch::Sender<bool>,
 }
@@ -50,9 +55,10 @@ impl Plumbing {
         resolver: Arc<Resolver>,
         upstreams: Vec<SocketAddr>,
         policy: Policy,
+        hooks: Hooks,
     ) -> Self {
         let (plugged, resumed) = (Mutex::default(), watch::Sender::new(false));
-        Self { records, dataplane, sealed, resolver, upstreams, policy, plugged, resumed }
+        Self { records, dataplane, sealed, resolver, upstreams, policy, hooks, plugged, resumed }
     }
 
     /// Goes on with the tasks that an earlier daemon plugged in. Nothing is plugged, unplugged or
@@ -148,6 +154,7 @@ impl Plumber for Plumbing {
             );
         }
         let interfaces = interfaces(task, &records, self.dataplane.underlay_mtu())?;
+        let attachment = Attachment::new(task, netns, &records, &interfaces);
         let plugged = async {
             self.dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
             if encrypted.is_some() {
@@ -166,8 +173,11 @@ impl Plumber for Plumbing {
             let ready = self.resolver.wait_ready(task.id, RESOLVER_PATIENCE).await;
             ready.context("the task has no resolver")
         };
-        tokio::try_join!(plugged, resolves)?;
-        self.check_host_ports(task).await
+        let plug = async {
+            tokio::try_join!(plugged, resolves)?;
+            self.check_host_ports(task).await
+        };
+        self.hooks.attach(attachment, self.dataplane.held(task.id, netns), plug).await
     }
 
     async fn close(&self, task: TaskId) -> Result<()> {
@@ -182,10 +192,13 @@ impl Plumber for Plumbing {
 
     async fn detach(&self, task: TaskId) -> Result<()> {
         self.wait_resumed().await;
-        if self.lock().remove(&task).is_some() {
-            self.push_names();
-        }
-        self.dataplane.detach(task).await
+        let unplug = async {
+            if self.lock().remove(&task).is_some() {
+                self.push_names();
+            }
+            self.dataplane.detach(task).await
+        };
+        self.hooks.detach(task, unplug).await
     }
 }
 

@@ -3,12 +3,11 @@
 //! A program may take longer than a call between nodes does. So it runs apart from the call, and
 //! the node asks again until the answer is there.
 
-mod program;
 mod protocol;
 
 use std::{
     collections::BTreeMap,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -19,9 +18,11 @@ use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, sleep, timeout},
 };
+use zeroize::Zeroizing;
 
 pub(super) use self::protocol::Question;
 use self::protocol::{Answer, Scope};
+use super::program::{self, Fault, Listen, OUTPUT_MAX};
 use crate::rpc::messages::{PayloadPart, PayloadsResponse};
 
 /// A program that takes longer is killed.
@@ -129,13 +130,28 @@ impl Drivers {
         };
         let _run = self.runs.acquire().await;
         let path = self.dir.join(&question.driver);
-        let (status, output) = program::run(&path, question.json.as_bytes(), RUN_MAX).await?;
-        let Answer { value, reuse } = Answer::read(status, &output)?;
+        let Answer { value, reuse } = run(&path, question.json.as_bytes(), RUN_MAX).await?;
         if let Some(mut shared) = shared {
             *shared = if reuse { Reuse::Of(value.clone(), Instant::now()) } else { Reuse::Never };
         }
         Ok(value)
     }
+}
+
+async fn run(path: &Path, input: &[u8], limit: Duration) -> Result<Answer, String> {
+    // A buffer that grew would leave copies behind.
+    let mut output = Zeroizing::new(Vec::with_capacity(OUTPUT_MAX + 1));
+    // Its diagnostics may quote the secret, so they go to no log.
+    let ended = program::run(program::command(path), input, limit, Listen::Answer, &mut output);
+    let status = ended.await.map_err(|fault| match fault {
+        Fault::Start(error) => {
+            format!("the leader cannot run {}: {error}; install it on all managers", path.display())
+        }
+        Fault::Late => format!("it did not answer within {} s", limit.as_secs()),
+        Fault::Flood => format!("cannot read its answer: it has {OUTPUT_MAX} bytes or more"),
+        Fault::Read(error) => format!("cannot read its answer: {error}"),
+    })?;
+    Answer::read(status, &output)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use crate::{
     node::{
         Machine, containers, dataplane,
         handler::Handler,
+        hooks::Hooks,
         manager::Manager,
         payloads::FromManagers,
         persist::Settings,
@@ -168,6 +169,11 @@ impl Network {
             Arc::clone(&resolver),
             upstreams(),
             Policy { ttl: options.dns_ttl, rate_limit: options.dns_rate_limit },
+            Hooks::new(
+                options.hooks_dir.clone(),
+                Duration::from_secs(options.hook_timeout.into()),
+                &options.state_dir,
+            ),
         ));
         let agent = start_agent(machine, Arc::clone(&plumbing), payloads).await?;
         let found = agent.snapshot();

@@ -81,8 +81,8 @@ async fn tasks_with_values_of_their_own_do_not_wait_for_each_other() {
 async fn a_slow_driver_is_waited_for_within_a_limit() {
     let script = r#"until [ -e $0.go ]; do sleep 0.05; done; echo '{"Value":"eA=="}'"#;
     let bench = Bench::new("slow", script);
-    let late = program::run(&bench.0.dir.join("d"), b"", Duration::from_millis(50)).await;
-    assert!(late.unwrap_err().contains("did not answer"));
+    let late = run(&bench.0.dir.join("d"), b"", Duration::from_millis(50)).await;
+    assert!(late.is_err_and(|why| why.contains("did not answer")));
     assert!(matches!(bench.0.ask(question(1, 1)).await, PayloadsResponse::Pending(_)));
     fs::write(bench.0.dir.join("d.go"), "").unwrap();
     assert_eq!(bench.get(question(1, 1)).await.unwrap(), "x");

@@ -1,0 +1,95 @@
+//! Finds the hooks, runs one, and puts its failure into words.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use serde::Deserialize;
+
+use super::protocol::Request;
+use crate::node::program::{self, Fault, Listen, OUTPUT_MAX};
+
+/// The most characters of a hook's output that become the task's error.
+const QUOTE_MAX: usize = 512;
+/// What editors and package managers leave beside a file, and the way to switch a hook off.
+const IGNORED: [&str; 8] =
+    ["~", ".disabled", ".dpkg-dist", ".dpkg-new", ".dpkg-old", ".dpkg-tmp", ".rpmnew", ".rpmsave"];
+
+/// A call that did not succeed.
+pub(super) struct Failed {
+    pub(super) why: String,
+    /// It used up its time.
+    pub(super) hung: bool,
+}
+
+/// In the order of their names. What cannot be run is among them: a hook that guards something must
+/// not be passed over for a forgotten `chmod`.
+pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
+    let paths = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()),
+    };
+    let mut paths: Vec<PathBuf> = paths.with_context(|| {
+        format!("cannot list the hooks in {}, which hooks_dir names", dir.display())
+    })?;
+    paths.retain(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        !name.starts_with('.') && !IGNORED.iter().any(|end| name.ends_with(end)) && !path.is_dir()
+    });
+    paths.sort();
+    Ok(paths)
+}
+
+pub(super) async fn run(hook: &Path, request: &Request, limit: Duration) -> Result<(), Failed> {
+    let mut command = program::command(hook);
+    command.arg(request.stage.name()).envs(request.variables.clone());
+    let (input, mut output) = (request.json.as_bytes(), Vec::new());
+    let ended = program::run(command, input, limit, Listen::Everything, &mut output).await;
+    let what = match &ended {
+        Ok(status) if status.success() => return Ok(()),
+        Ok(status) => format!("failed ({status})"),
+        Err(Fault::Start(error)) => not_started(error),
+        Err(Fault::Late) => {
+            format!("was killed after {} s (hook_timeout)", limit.as_secs_f32())
+        }
+        Err(Fault::Flood) => format!("was killed for printing {} MiB", OUTPUT_MAX >> 20),
+        Err(Fault::Read(error)) => format!("could not be listened to: {error}"),
+    };
+    let Request { stage, ifname, .. } = request;
+    let mut why = format!("hook {} at {} of {ifname} {what}", hook.display(), stage.name());
+    let said = quote(&output);
+    if !said.is_empty() {
+        why = format!("{why}: {said}");
+    }
+    Err(Failed { why, hung: matches!(ended, Err(Fault::Late)) })
+}
+
+fn not_started(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        "is not executable: run `chmod +x` on it, or take it out of the directory".to_owned()
+    } else {
+        format!("cannot be run: {error}; it must be a program, or name its interpreter after `#!`")
+    }
+}
+
+/// One line: the message of an error in CNI's form, else the end of the output, where reasons are.
+fn quote(output: &[u8]) -> String {
+    #[derive(Deserialize)]
+    struct CniError {
+        msg: String,
+        #[serde(default)]
+        details: String,
+    }
+    let text = match serde_json::from_slice(output) {
+        Ok(CniError { msg, details }) if details.is_empty() => msg.into(),
+        Ok(CniError { msg, details }) => format!("{msg}: {details}").into(),
+        Err(_) => String::from_utf8_lossy(output),
+    };
+    let text = text.trim();
+    let from = text.char_indices().nth_back(QUOTE_MAX - 1).map_or(0, |(at, _)| at);
+    let end = text[from..].replace(char::is_control, " ");
+    if from == 0 { end } else { format!("…{end}") }
+}
