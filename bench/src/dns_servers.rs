@@ -241,6 +241,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             service: ServiceId::from_bits(number as u128),
             state: EndpointState::Ready,
             host_ports: Vec::new(),
+            aliases: Vec::new(),
         })
     };
     Ok(Snapshot {

@@ -63,6 +63,7 @@ pub(crate) fn endpoint(
         service: ServiceId::from_bits(service),
         state: EndpointState::Ready,
         host_ports: Vec::new(),
+        aliases: Vec::new(),
     }
 }
 
@@ -172,6 +173,32 @@ fn names_of_services_and_tasks() {
     check(&format!("web.1.{id}.front."), &["10.0.0.11"]);
     check(&format!("web.3.{}.", TaskId::from_bits(3)), &["10.0.0.13"]);
     check(&format!("{}.", id), &["10.0.0.11"]);
+}
+
+#[test]
+fn attachments_share_names_and_take_none_of_services_or_tasks() {
+    let task = format!("web.1.{}", TaskId::from_bits(1));
+    let mut snapshot = snapshot();
+    for (id, name, address) in [(7, "box", "10.0.0.31"), (8, "crate", "10.0.0.32")] {
+        let aliases = [name, "Both", "web", "www", &task].map(str::to_owned).into();
+        let attached = endpoint(1, id, 0, name, address);
+        snapshot
+            .endpoints
+            .insert(0, EndpointRecord { task_name: name.into(), aliases, ..attached });
+    }
+    let index = Index::new(&snapshot);
+    let ask = |name: &str, kind| {
+        let query = query(name, kind).to_vec().unwrap();
+        let answers = reply(answer(&index, asker(), &query, Transport::Udp, 0)).answers;
+        let mut found: Vec<String> = answers.iter().map(|it| it.data.to_string()).collect();
+        found.sort();
+        found
+    };
+    assert_eq!(ask("box.front.", RecordType::A), ["10.0.0.31"]);
+    assert_eq!(ask("both.", RecordType::A), ["10.0.0.31", "10.0.0.32"]);
+    assert_eq!([ask("web.", RecordType::A), ask("www.", RecordType::A)], [["10.0.0.2"]; 2]);
+    assert_eq!(ask(&format!("{task}."), RecordType::A), ["10.0.0.11"]);
+    assert_eq!(ask("32.0.0.10.in-addr.arpa.", RecordType::PTR), ["crate.front."]);
 }
 
 #[test]

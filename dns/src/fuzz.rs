@@ -56,6 +56,7 @@ pub fn snapshot() -> Snapshot {
         service: ServiceId::from_bits(service),
         state: EndpointState::Ready,
         host_ports: Vec::new(),
+        aliases: Vec::new(),
     };
     let task = |id: u128, networks: &[u128], forward: bool| TaskView {
         task: TaskId::from_bits(id),

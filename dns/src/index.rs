@@ -7,6 +7,7 @@
 //! | `service`, `alias` | the VIP, or the ready tasks' addresses with dnsrr | does not exist |
 //! | `tasks.service`, `tasks.alias` | the ready tasks' addresses | does not exist |
 //! | `service.slot.task`, the task's id, its first 12 characters | that task's address, ready or not | does not exist |
+//! | an attachment's name or alias | the addresses of all that have it | does not exist |
 //! | any of these + `.network` | the same, on that network | does not exist |
 //! | another name + `.network` | does not exist | asked outside |
 //! | `_…` labels before an internal name | does not exist | does not exist |
@@ -400,8 +401,12 @@ impl Builder<'_> {
             self.add_alias(network, &alias, &services, &backends);
         }
         let mut tasks: HashMap<(NetworkId, ServiceId), Vec<NameIndex>> = HashMap::new();
-        for endpoint in &snapshot.endpoints {
-            let name = self.add_task(endpoint);
+        // Attachments choose their names, and must not take those of tasks.
+        let (of_tasks, attached): (Vec<_>, Vec<_>) =
+            snapshot.endpoints.iter().partition(|endpoint| endpoint.aliases.is_empty());
+        let mut named: Vec<_> = of_tasks.into_iter().map(|it| (it, self.add_task(it))).collect();
+        named.extend(self.add_attached(&attached));
+        for (endpoint, name) in named {
             if endpoint.state == EndpointState::Ready {
                 tasks.entry((endpoint.network, endpoint.service)).or_default().extend(name);
             }
@@ -498,6 +503,33 @@ impl Builder<'_> {
             self.name(zone, &other, set);
         }
         name
+    }
+
+    /// A name that several attachments have stands for all of them. Each with its first name.
+    fn add_attached<'a>(
+        &mut self,
+        attached: &[&'a EndpointRecord],
+    ) -> Vec<(&'a EndpointRecord, Option<NameIndex>)> {
+        let mut addresses: BTreeMap<(ZoneIndex, String), Vec<IpAddr>> = BTreeMap::new();
+        for endpoint in attached {
+            let Some(&zone) = self.numbers.get(&endpoint.network) else { continue };
+            for alias in &endpoint.aliases {
+                let alias = (zone, alias.to_ascii_lowercase());
+                addresses.entry(alias).or_default().push(endpoint.address);
+            }
+        }
+        let mut given = BTreeMap::new();
+        for (alias, addresses) in addresses {
+            let set = self.names.add_set(merged(addresses.into_iter()));
+            given.extend(set.and_then(|set| self.name(alias.0, &alias.1, set)).map(|n| (alias, n)));
+        }
+        let mut first = |endpoint: &EndpointRecord| {
+            let &zone = self.numbers.get(&endpoint.network)?;
+            let &name = given.get(&(zone, endpoint.task_name.to_ascii_lowercase()))?;
+            self.address(zone, endpoint.address, name);
+            Some(name)
+        };
+        attached.iter().map(|endpoint| (*endpoint, first(endpoint))).collect()
     }
 
     fn name(&mut self, zone: ZoneIndex, name: &str, set: u32) -> Option<NameIndex> {

@@ -164,6 +164,7 @@ fn snapshot(names: &[String]) -> Snapshot {
         service: ServiceId::from_bits(2),
         state: EndpointState::Ready,
         host_ports: Vec::new(),
+        aliases: Vec::new(),
     };
     Snapshot {
         revision: Revision::MIN,

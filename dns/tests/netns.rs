@@ -191,6 +191,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
                 service,
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
+                aliases: Vec::new(),
             })
             .collect(),
         tasks,

@@ -447,6 +447,7 @@ fn one_on_a_network_is_waited_for_a_moment() {
         endpoint: mesh_types::EndpointId::MIN,
         kind: InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 },
         address: "10.0.1.5/24".parse().unwrap(),
+        name: None,
     }];
     let mut core = Core::default();
     core.handle_whole(1, vec![assignment], &BTreeSet::new());

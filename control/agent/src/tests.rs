@@ -203,6 +203,7 @@ impl Fixture {
             endpoint: mesh_types::EndpointId::new(5).unwrap(),
             kind: InterfaceKind::LocalGateway,
             address: "10.0.0.5/24".parse().unwrap(),
+            name: None,
         };
         let args = vec!["sleep".into()];
         let spec = TaskSpec { runtime: Runtime::Process, args, ..TaskSpec::default() };
@@ -268,7 +269,7 @@ fn the_way_out_is_no_address_of_the_task() {
     let kind = InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 };
     let address = "10.0.1.7/24".parse().unwrap();
     let endpoint = mesh_types::EndpointId::new(6).unwrap();
-    fixture.task.leases.push(EndpointLease { endpoint, kind, address });
+    fixture.task.leases.push(EndpointLease { endpoint, kind, address, name: None });
     let name = fixture.task.id.hostname();
     let hosts = context(&fixture.config, &fixture.task).hosts;
     assert_eq!(hosts, [("10.0.1.7".parse().unwrap(), name.clone())]);

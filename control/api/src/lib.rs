@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+mod attachment;
 mod container;
 mod container_spec;
 mod events;
@@ -28,6 +29,7 @@ mod system;
 mod task;
 mod volume;
 
+pub use attachment::{Attach, Attached, AttachmentKey, kept_detaches};
 pub use container::{
     Container, ContainerConfig, ContainerEnd, ContainerHealth, ContainerPort, ContainerState,
     ContainerSummary, ContainerTop, ContainersPruned, EndpointSettings, Exec, ExecCreate,

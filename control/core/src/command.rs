@@ -17,8 +17,8 @@ use thiserror::Error;
 use crate::{
     level::Level,
     model::{
-        CaRotation, ClusterSpec, NodeDescription, NodeSpec, NodeStatus, PayloadSpec, Role, RootId,
-        UnlockKey, UpdateState,
+        AttachmentSpec, CaRotation, ClusterSpec, NodeDescription, NodeSpec, NodeStatus,
+        PayloadSpec, Role, RootId, UnlockKey, UpdateState,
     },
 };
 
@@ -184,6 +184,22 @@ pub enum Command {
     RemovePayload {
         /// Which.
         id: PayloadId,
+    },
+    /// Makes an attachment, or changes it. Interfaces that it has already keep their leases.
+    Attach {
+        /// Who asks, and has the namespace.
+        node: NodeId,
+        /// A fresh id, or that of one of the node's attachments.
+        id: TaskId,
+        /// All that it is to have.
+        spec: Box<AttachmentSpec>,
+    },
+    /// Ends an attachment and gives its leases back.
+    Detach {
+        /// Who asks; another node's attachment stays.
+        node: NodeId,
+        /// Which.
+        id: TaskId,
     },
 }
 

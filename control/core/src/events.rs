@@ -156,6 +156,7 @@ impl EventLog {
             ObjectId::Service(id) => store.services.get(&id).map(|s| s as _),
             ObjectId::Task(id) => store.tasks.get(&id).map(|t| t as _),
             ObjectId::Payload(id) => store.payloads.get(&id).map(|p| p as _),
+            ObjectId::Attachment(_) => None,
         };
         let Some(object) = object else {
             let Seen { kind, about: attributes, .. } = self.seen.remove(&id)?;

@@ -137,6 +137,7 @@ impl Command {
             Self::SetUnlockKey(_) => Some(Need(Level(2), "--autolock")),
             Self::MoveNode { .. } => Some(Need(Level(2), "another address of a node")),
             Self::CreatePayload { kind, .. } => Some(Need(Level(2), kind.name())),
+            Self::Attach { .. } | Self::Detach { .. } => Some(Need(Level(2), "an attachment")),
             // The leader proposes it once all managers know it.
             Self::RaiseLevel(_) => None,
             Self::Init(_)

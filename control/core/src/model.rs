@@ -21,11 +21,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
 
+mod attachment;
 mod job;
 mod managers;
 mod pause;
 mod payload;
 
+pub use attachment::{Attachment, AttachmentSpec, Interface};
 pub use job::JobRun;
 pub use managers::{ExternalCa, Recovered, UnlockKey};
 pub use payload::{Payload, PayloadSpec};
@@ -695,7 +697,7 @@ pub enum Holder {
     Gateway,
     /// A service's VIP.
     Vip(ServiceId),
-    /// An interface of a task.
+    /// An interface of a task, or of an attachment.
     Endpoint(TaskId, EndpointId),
     /// The user keeps it free (`--aux-address`).
     Auxiliary,

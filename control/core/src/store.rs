@@ -5,6 +5,7 @@
 //! trace. Each object that a command changes gets the log index as its version: [`crate::stream`]
 //! relies on that.
 
+mod attachments;
 mod aux_addresses;
 mod changes;
 mod cluster;
@@ -32,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{Command, Outcome, Proposal, Rejection},
     level::Level,
-    model::{Cluster, Meta, Network, Node, Payload, Service, Task},
+    model::{Attachment, Cluster, Meta, Network, Node, Payload, Service, Task},
 };
 
 pub(crate) use self::{
@@ -69,6 +70,9 @@ pub struct Store {
     /// Secrets and configs.
     #[serde(default)]
     pub payloads: Table<Payload>,
+    /// Namespaces on the networks that are no tasks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub attachments: Table<Attachment>,
     /// Node-local `gw0` addresses in use, by node.
     pub local_gateways: BTreeMap<NodeId, BTreeMap<IpAddr, TaskId>>,
     /// The tasks that hold host ports, by node.
@@ -166,6 +170,11 @@ impl Store {
                 self.update_payload(at, *id, *version, labels)
             }
             Command::RemovePayload { id } => self.remove_payload(*id),
+            Command::Attach { node, id, spec } => self.attach(*node, *id, spec),
+            Command::Detach { node, id } => {
+                self.detach(*node, *id);
+                Ok(Outcome::Done)
+            }
         }
     }
 

@@ -8,15 +8,15 @@ use std::{
 use mesh_types::{
     NetworkId, NodeId, NodeNumber, Protocol, Revision, TaskId,
     record::{
-        Delta, EndpointRecord, EndpointState, NetworkRecord, NodeRecord, Record, RecordKey, Scope,
-        ServiceRecord,
+        Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
+        RecordKey, Scope, ServiceRecord,
     },
     spec::{Labels, PortSpec, ServiceMode, TaskSpec},
-    task::{InterfaceKind, TaskAssignment, TaskSet, TaskState},
+    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState},
 };
 
 use crate::{
-    model::{Network, Node, Role, Service, Stop, Task},
+    model::{Attachment, Network, Node, Role, Service, Stop, Task},
     store::{ObjectId, Store},
 };
 
@@ -96,6 +96,9 @@ impl RecordLog {
                     store.services.get(&id).map(|service| service_records(store, service))
                 }
                 ObjectId::Task(id) => store.tasks.get(&id).map(|t| endpoint_records(store, t)),
+                ObjectId::Attachment(id) => {
+                    store.attachments.get(&id).map(|it| attachment_records(store, it))
+                }
             };
             self.derive(id, records.unwrap_or_default());
         }
@@ -314,9 +317,37 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
                     InterfaceKind::IngressGateway { .. } => task.host_ports.clone(),
                     InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => Vec::new(),
                 },
+                aliases: Vec::new(),
             }))
         })
         .collect()
+}
+
+/// An attachment's endpoints look like a task's, so nodes of every release can read them.
+fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
+    let Attachment { id, node, spec, leases, services } = attachment;
+    let Some(node) = store.nodes.get(node) else { return Vec::new() };
+    let record = |(index, lease): (usize, &EndpointLease)| {
+        // `gw0` comes after them.
+        let interface = spec.interfaces.get(index);
+        let names = interface.map(|it| std::iter::once(&spec.name).chain(&it.aliases).cloned());
+        Some(Record::Endpoint(EndpointRecord {
+            id: lease.endpoint,
+            network: lease.kind.network()?,
+            node: node.number,
+            address: lease.address.ip(),
+            task: *id,
+            task_name: spec.name.clone(),
+            service: interface.and_then(|it| services.get(&it.ifname)).map_or(NO_SERVICE, |id| *id),
+            state: match interface.is_some_and(|it| it.starting) {
+                true => EndpointState::Starting,
+                false => EndpointState::Ready,
+            },
+            host_ports: if interface.is_none() { spec.ports() } else { Vec::new() },
+            aliases: names.into_iter().flatten().collect(),
+        }))
+    };
+    leases.iter().enumerate().filter_map(record).collect()
 }
 
 /// The node that a task is on: from its assignment until it ended.
@@ -414,12 +445,15 @@ impl NodeTasks {
         self.networks.retain(|_, count| *count > 0);
     }
 
-    /// The scopes that it subscribes to: the cluster, the ingress network, its tasks' networks.
+    /// The scopes that it subscribes to: the cluster, the ingress network, and the networks of its
+    /// tasks and attachments.
     #[must_use]
     pub fn scopes(&self, store: &Store) -> BTreeSet<Scope> {
         let ingress = store.ingress().map(|network| network.id);
-        let networks = self.networks.keys().copied().chain(ingress).map(Scope::Network);
-        networks.chain([Scope::Cluster]).collect()
+        let attached = store.attachments.on(self.node).flat_map(|attachment| &attachment.leases);
+        let attached = attached.filter_map(|lease| lease.kind.network());
+        let networks = self.networks.keys().copied().chain(ingress).chain(attached);
+        networks.map(Scope::Network).chain([Scope::Cluster]).collect()
     }
 }
 
@@ -429,7 +463,10 @@ fn touched(store: &Store, id: ObjectId) -> Vec<TaskId> {
         ObjectId::Task(id) => vec![id],
         // Its labels and ports, and whether it is there.
         ObjectId::Service(id) => store.tasks.of(id).map(|task| task.id).collect(),
-        ObjectId::Node(_) | ObjectId::Network(_) | ObjectId::Payload(_) => Vec::new(),
+        ObjectId::Node(_)
+        | ObjectId::Network(_)
+        | ObjectId::Payload(_)
+        | ObjectId::Attachment(_) => Vec::new(),
     }
 }
 

@@ -61,6 +61,8 @@ impl fmt::Display for Write {
             Command::CreatePayload { .. } => "create-payload",
             Command::UpdatePayload { .. } => "update-payload",
             Command::RemovePayload { .. } => "remove-payload",
+            Command::Attach { .. } => "attach",
+            Command::Detach { .. } => "detach",
             #[allow(unreachable_patterns, reason = "commands are added by others at any time")]
             _ => "command",
         };

@@ -5,6 +5,7 @@
 //! (`swarm`, `nodes`, `networks`, `services`, `tasks`, `own`); what a JSON object and an object of
 //! the store have to do with each other is in `convert`.
 
+pub mod attachments;
 mod autolock;
 mod backup;
 pub mod containers;

@@ -69,11 +69,12 @@ pub(super) async fn list(
     Ok(Json(networks))
 }
 
-/// Whether a service joins a network, or a task is on it.
+/// Whether a service joins a network, or a task or an attachment is on it.
 fn used(store: &Store, id: NetworkId) -> bool {
     let joins = |to: &[NetworkAttachment]| to.iter().any(|attachment| attachment.network == id);
     store.services.values().any(|service| joins(&service.spec.networks))
         || store.tasks.values().any(|task| !task.leases.is_empty() && joins(&task.networks))
+        || store.attached_to(id).next().is_some()
 }
 
 fn matches(filters: &Filters, network: &api::Network) -> bool {
@@ -110,7 +111,8 @@ pub(super) async fn inspect(
         let network = find::network(store, &id)?;
         let tasks = store.tasks.values();
         let on_it = tasks.filter(|t| t.leases.iter().any(|l| l.kind.network() == Some(network.id)));
-        let nodes: BTreeSet<NodeId> = on_it.filter_map(|task| task.node).collect();
+        let attached = store.attached_to(network.id).map(|(attachment, ..)| attachment.node);
+        let nodes: BTreeSet<NodeId> = on_it.filter_map(|task| task.node).chain(attached).collect();
         let shown = convert::network::inspected(store, network, Some(here), verbose);
         let spec = &network.spec;
         Ok::<_, ApiError>((shown, spec.encrypted, spec.ingress, spec.mtu, nodes))

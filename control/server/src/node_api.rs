@@ -27,6 +27,7 @@ use mesh_volume::Volumes;
 use tokio::sync::mpsc;
 
 use super::{
+    attachments::Attachments,
     containers::Containers,
     error::ApiError,
     events::{Feed, LocalEvents},
@@ -43,6 +44,12 @@ pub trait NodeApi: Send + Sync + 'static {
 
     /// The containers of this node; `None` outside of a cluster.
     fn containers(&self) -> Option<Arc<dyn Containers>>;
+
+    /// The namespaces that others have attached on this node.
+    ///
+    /// # Errors
+    /// [`ApiError::not_in_swarm`].
+    fn attachments(&self) -> Result<Arc<dyn Attachments>, ApiError>;
 
     /// The volumes of this node.
     fn volumes(&self) -> &Volumes;

@@ -12,9 +12,9 @@ use axum::{
 use mesh_api::BODY_BYTES_MAX;
 
 use super::{
-    ApiError, Shared, autolock, backup, containers, distribution, events, images, logs, metrics,
-    networks, nodes, own, paths, read, refused, request::BodyLimit, secrets, services, swarm,
-    system, task_stats, tasks, usage, volumes,
+    ApiError, Shared, attachments, autolock, backup, containers, distribution, events, images,
+    logs, metrics, networks, nodes, own, paths, read, refused, request::BodyLimit, secrets,
+    services, swarm, system, task_stats, tasks, usage, volumes,
 };
 
 /// What a route asks of the node that it comes to.
@@ -178,6 +178,11 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/task/stats", (Manager, 0), task_stats::all),
         row(POST, "/mesh/task/{id}/exec", (Manager, JSON), own::exec),
         row(POST, "/mesh/gossip-key/rotate", (Manager, 0), own::rotate_gossip_key),
+        row(GET, "/mesh/attachments", (Nothing, 0), attachments::list),
+        row(POST, "/mesh/attachments", (Nothing, JSON), attachments::attach),
+        row(POST, "/mesh/attachments/detach", (Nothing, JSON), attachments::detach),
+        row(POST, "/mesh/attachments/check", (Nothing, JSON), attachments::check),
+        row(GET, "/mesh/attachments/ready", (Nothing, 0), attachments::ready),
         // It helps to find out why there is no majority.
         row(GET, "/mesh/network-paths", (Nothing, 0), paths::all),
         row(POST, "/mesh/network-keys/rotate", (Manager, 0), own::rotate_keys),

@@ -126,6 +126,7 @@ impl World {
                     _ => EndpointState::Ready,
                 },
                 host_ports: Vec::new(),
+                aliases: Vec::new(),
             }));
         }
         set

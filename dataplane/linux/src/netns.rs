@@ -11,8 +11,13 @@ use std::{
     thread,
 };
 
-use mesh_dataplane::NetnsId;
+use mesh_dataplane::{NetnsId, desired::LOOPBACK_IFINDEX};
 use nix::sched::{CloneFlags, setns, unshare};
+
+use crate::{
+    netlink::Socket,
+    rtnl::{self, LinkChange},
+};
 
 /// The path of a namespace file: `/proc/<pid>/ns/net`, `/run/netns/<name>`.
 pub type NetnsPath = Path;
@@ -57,6 +62,18 @@ impl Netns {
         on_thread(|| {
             setns(self.file.as_fd(), CloneFlags::CLONE_NEWNET)?;
             work()
+        })
+    }
+
+    /// Sets its `lo` up. Before that a socket can be bound to an address of `lo`, but takes it for
+    /// one of broadcast, and answers from another for as long as it lives.
+    ///
+    /// # Errors
+    /// It cannot be entered, or the kernel refuses.
+    pub fn set_loopback_up(&self) -> io::Result<()> {
+        self.run(|| {
+            let up = LinkChange { up: Some(true), ..LinkChange::default() };
+            rtnl::set_link(&mut Socket::route()?, LOOPBACK_IFINDEX, &up).map_err(io::Error::other)
         })
     }
 

@@ -159,7 +159,7 @@ pub struct ServiceRecord {
     pub idle: bool,
 }
 
-/// An endpoint: one interface of one task.
+/// An endpoint: one interface of one task, or of one attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRecord {
     /// Its id, and so its MAC.
@@ -181,7 +181,14 @@ pub struct EndpointRecord {
     /// Ports of its own node that lead to it (`mode=host`); on the ingress network alone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
+    /// All names of an attachment, which others may have too; none for a task.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
 }
+
+/// [`EndpointRecord::service`] of an attachment that serves for none. Nodes of the first release
+/// cannot read a record without an id there.
+pub const NO_SERVICE: ServiceId = ServiceId::from_bits(0);
 
 /// Whether new flows go to an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -129,9 +129,18 @@ pub struct EndpointLease {
     pub kind: InterfaceKind,
     /// The address with its prefix length.
     pub address: Address,
+    /// The interface's name, where its kind does not say it: a runtime chose it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
 }
 
 impl EndpointLease {
+    /// The interface's name inside the namespace.
+    #[must_use]
+    pub fn ifname(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.kind.ifname())
+    }
+
     /// The interface's MAC.
     #[must_use]
     pub fn mac(&self) -> Mac {

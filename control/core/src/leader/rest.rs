@@ -85,7 +85,10 @@ impl Rest {
                     self.burdens.update(id, task);
                     due.extend(task.map(|task| task.service));
                 }
-                ObjectId::Node(_) | ObjectId::Network(_) | ObjectId::Payload(_) => {}
+                ObjectId::Node(_)
+                | ObjectId::Network(_)
+                | ObjectId::Payload(_)
+                | ObjectId::Attachment(_) => {}
             }
         }
         due

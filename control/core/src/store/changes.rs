@@ -25,6 +25,8 @@ pub enum ObjectId {
     Task(TaskId),
     /// A secret or a config.
     Payload(PayloadId),
+    /// An attachment.
+    Attachment(TaskId),
 }
 
 impl fmt::Display for ObjectId {
@@ -33,7 +35,7 @@ impl fmt::Display for ObjectId {
             Self::Node(id) => id.fmt(f),
             Self::Network(id) => id.fmt(f),
             Self::Service(id) => id.fmt(f),
-            Self::Task(id) => id.fmt(f),
+            Self::Task(id) | Self::Attachment(id) => id.fmt(f),
             Self::Payload(id) => id.fmt(f),
         }
     }
@@ -60,13 +62,16 @@ impl Eq for Changes {}
 impl Store {
     /// Remembers what the entry at the store's revision wrote to; `before`: the revision before it.
     pub(super) fn remember_changes(&mut self, before: Revision) {
-        let Self { nodes, networks, services, tasks, payloads, changes, revision, .. } = self;
+        let Self {
+            nodes, networks, services, tasks, payloads, attachments, changes, revision, ..
+        } = self;
         changes.after.get_or_insert(before);
         let touched = (nodes.take_touched().into_iter().map(ObjectId::Node))
             .chain(networks.take_touched().into_iter().map(ObjectId::Network))
             .chain(services.take_touched().into_iter().map(ObjectId::Service))
             .chain(tasks.take_touched().into_iter().map(ObjectId::Task))
-            .chain(payloads.take_touched().into_iter().map(ObjectId::Payload));
+            .chain(payloads.take_touched().into_iter().map(ObjectId::Payload))
+            .chain(attachments.take_touched().into_iter().map(ObjectId::Attachment));
         changes.all.extend(touched.map(|id| (*revision, id)));
         let excess = changes.all.len().saturating_sub(REMEMBERED);
         changes.after = changes.all.drain(..excess).next_back().map(|(at, _)| at).or(changes.after);
@@ -91,6 +96,7 @@ impl Store {
             .chain(self.services.keys().copied().map(ObjectId::Service))
             .chain(self.tasks.keys().copied().map(ObjectId::Task))
             .chain(self.payloads.keys().copied().map(ObjectId::Payload))
+            .chain(self.attachments.keys().copied().map(ObjectId::Attachment))
     }
 }
 

@@ -76,7 +76,9 @@ impl Store {
             holders.filter_map(|id| self.tasks.get(id)).partition(|task| claim.may_take_over(task));
         let mut taken: BTreeSet<PortKey> =
             others.iter().flat_map(|task| &task.host_ports).map(PortSpec::key).collect();
-        let mut take = |key: PortKey| !claimed.contains(&(node, key)) && taken.insert(key);
+        let attached = |key| self.attachments.with_port(key).any(|owner| owner.node == node);
+        let mut take =
+            |key: PortKey| !claimed.contains(&(node, key)) && !attached(key) && taken.insert(key);
         if !named(&ports).all(&mut take) {
             return None;
         }

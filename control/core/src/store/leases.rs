@@ -72,7 +72,7 @@ impl Network {
     }
 
     /// An address of this network with its prefix length.
-    fn with_prefix(&self, address: IpAddr) -> Result<IpNetwork, String> {
+    pub(super) fn with_prefix(&self, address: IpAddr) -> Result<IpNetwork, String> {
         IpNetwork::new(address, self.subnet.prefix()).map_err(|error| error.to_string())
     }
 }
@@ -105,7 +105,7 @@ impl Store {
             let id = endpoint.ok_or(NO_ENDPOINT)?;
             endpoint = id.next().filter(|next| *next < EndpointId::MAX);
             let address = network.with_prefix(address)?;
-            leases.push(EndpointLease { endpoint: id, kind, address });
+            leases.push(EndpointLease { endpoint: id, kind, address, name: None });
         }
         Ok(leases)
     }
@@ -123,7 +123,15 @@ impl Store {
         if task.is_on_ingress() || task.spec.host_network || !self.has_way_out(task) {
             return Ok(None);
         }
-        let endpoint = self.next_endpoint().ok_or(NO_ENDPOINT)?;
+        self.local_gateway(node, self.next_endpoint().ok_or(NO_ENDPOINT)?).map(Some)
+    }
+
+    /// A free address of a node's own range, for this endpoint.
+    pub(super) fn local_gateway(
+        &self,
+        node: NodeId,
+        endpoint: EndpointId,
+    ) -> Result<EndpointLease, String> {
         let (first, last) =
             subnets::hosts(NODE_LOCAL_RANGE).ok_or("the node-local range is empty")?;
         // The gateway has the first; endpoint ids only grow, so beginning at theirs reuses late.
@@ -138,11 +146,11 @@ impl Store {
             })?;
         let address = IpNetwork::new(address, NODE_LOCAL_RANGE.prefix())
             .map_err(|error| error.to_string())?;
-        Ok(Some(EndpointLease { endpoint, kind: InterfaceKind::LocalGateway, address }))
+        Ok(EndpointLease { endpoint, kind: InterfaceKind::LocalGateway, address, name: None })
     }
 
     /// The next endpoint id. The last of the 2^40 is never leased: it marks the end.
-    fn next_endpoint(&self) -> Option<EndpointId> {
+    pub(super) fn next_endpoint(&self) -> Option<EndpointId> {
         let next = self.cluster.as_ref()?.next_endpoint;
         (next < EndpointId::MAX).then_some(next)
     }
@@ -189,8 +197,17 @@ impl Store {
     pub(super) fn release_leases(&mut self, id: TaskId) {
         self.release_host_ports(id);
         let Some(task) = self.tasks.get_mut(&id) else { return };
-        let node = task.node;
-        for lease in std::mem::take(&mut task.leases) {
+        let (node, leases) = (task.node, std::mem::take(&mut task.leases));
+        self.give_back(node, leases);
+    }
+
+    /// Frees the addresses of leases that were held on a node.
+    pub(super) fn give_back(
+        &mut self,
+        node: Option<NodeId>,
+        leases: impl IntoIterator<Item = EndpointLease>,
+    ) {
+        for lease in leases {
             match (lease.kind.network(), node) {
                 (Some(network), _) => {
                     if let Some(network) = self.networks.get_mut(&network) {
@@ -211,4 +228,4 @@ impl Store {
     }
 }
 
-const NO_ENDPOINT: &str = "no endpoint id is left";
+pub(super) const NO_ENDPOINT: &str = "no endpoint id is left";

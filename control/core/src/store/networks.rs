@@ -87,7 +87,14 @@ impl Store {
             .filter(|service| service.spec.networks.iter().any(|a| a.network == id))
             .map(|service| format!("service {}", service.spec.name));
         let tasks = self.tasks_left_on(id).map(|task| format!("task {}", task.name()));
-        let users: Vec<String> = services.chain(tasks).collect();
+        let attached = self.attached_to(id).map(|(attachment, ..)| {
+            format!(
+                "container {} on node {}",
+                attachment.spec.name,
+                self.node_name(attachment.node)
+            )
+        });
+        let users: Vec<String> = services.chain(tasks).chain(attached).collect();
         if !users.is_empty() {
             return Err(Rejection::Precondition(format!(
                 "network {name} is in use by {}",

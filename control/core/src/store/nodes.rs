@@ -215,6 +215,8 @@ impl Store {
         for task in orphans {
             self.conclude(at, task, TaskState::Orphaned, &why);
         }
+        let attached: Vec<TaskId> = self.attachments.on(id).map(|it| it.id).collect();
+        attached.into_iter().for_each(|attachment| self.detach(id, attachment));
         self.local_gateways.remove(&id);
         self.host_ports.remove(&id);
         if self.nodes.remove(&id).is_some_and(|node| node.spec.role == Role::Manager) {

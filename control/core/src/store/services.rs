@@ -287,6 +287,7 @@ impl Store {
                 )));
             }
             self.check_not_on_mesh(id, key)?;
+            self.check_not_attached(key)?;
             if let Some(owner) = other_owner(key).filter(|_| !kept) {
                 return Err(Rejection::Invalid(format!(
                     "port '{}' is already in use by service '{}' ({}) as a host-published port",
@@ -302,7 +303,10 @@ impl Store {
         }
         own.extend(spec.task.host_ports.iter().map(PortSpec::key));
         for port in ports.iter_mut().filter(|port| port.published == 0) {
-            let is_free = |key| !own.contains(&key) && other_owner(key).is_none();
+            let is_free = |key| {
+                let attached = self.attachments.with_port(key).next().is_some();
+                !own.contains(&key) && other_owner(key).is_none() && !attached
+            };
             let kept = old.iter().find(|before| {
                 (before.protocol, before.target) == (port.protocol, port.target)
                     && LEASED_PORTS.contains(&before.published)

@@ -12,7 +12,7 @@ use mesh_types::{
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::model::{Network, Node, Payload, Place, Service, Task};
+use crate::model::{Attachment, Network, Node, Payload, Place, Service, Task};
 
 /// A published port.
 pub(super) type PortKey = (Protocol, u16);
@@ -194,6 +194,28 @@ impl Table<Payload> {
         let name = name.to_ascii_lowercase();
         let ((of, other, _), payload) = self.ranked((kind, name.clone(), 0)).next()?;
         (*of == kind && *other == name).then_some(payload)
+    }
+}
+
+/// By node.
+impl Row for Attachment {
+    type Id = TaskId;
+    type Rank = (NodeId, TaskId);
+
+    fn rank(&self) -> Self::Rank {
+        (self.node, self.id)
+    }
+
+    fn ports(&self) -> impl Iterator<Item = PortKey> {
+        self.spec.interfaces.iter().flat_map(|interface| &interface.ports).map(PortSpec::key)
+    }
+}
+
+impl Table<Attachment> {
+    /// Those of a node.
+    pub fn on(&self, node: NodeId) -> impl Iterator<Item = &Attachment> {
+        let all = self.ranked((node, TaskId::from_bits(0)));
+        all.take_while(move |((of, _), _)| *of == node).map(|(_, attachment)| attachment)
     }
 }
 

@@ -19,6 +19,7 @@ use mesh_image::{Registry, Store as Images};
 use mesh_raft::{ProposeError, ReadError};
 use mesh_server::{
     AUDIT, ApiError,
+    attachments::Attachments,
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
@@ -235,6 +236,10 @@ impl NodeApi for Node {
         let State::Active(member) = self.state() else { return None };
         let images = Arc::clone(&self.machine.images);
         Some(Arc::new(NodeContainers { member, images }))
+    }
+
+    fn attachments(&self) -> Result<Arc<dyn Attachments>, ApiError> {
+        Ok(Arc::clone(&self.member()?.attached) as _)
     }
 
     fn registry(&self) -> &Registry {

@@ -30,7 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     admit::Door,
-    containers, dataplane, exec, logs,
+    attachments, containers, dataplane, exec, logs,
     manager::Manager,
     payloads::{self, Found},
     redirect::Uplink,
@@ -47,11 +47,12 @@ use crate::{
         Joiner, Refusals, RpcError, RpcErrorKind, RpcHandler, Standing,
         frames::{FrameReader, FrameWriter},
         messages::{
-            ClusterKeys, CounterValue, ExecInput, ExecOutput, ExecRequest, JoinRequest,
-            JoinResponse, LogsOutput, LogsRequest, ManagerAddress, NodeUpdate, PathsRequest,
-            PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse,
-            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest,
-            StatsResponse, UsageRequest, UsageResponse,
+            AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, ExecInput,
+            ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogsOutput, LogsRequest,
+            ManagerAddress, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
+            PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+            ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
+            UsageResponse,
         },
     },
 };
@@ -268,7 +269,7 @@ fn own(
 }
 
 /// Waits until this manager knows all that was done before.
-async fn current(manager: &Manager) -> Result<(), RpcError> {
+pub(super) async fn current(manager: &Manager) -> Result<(), RpcError> {
     let barrier = timeout(CATCH_UP, manager.raft.read_barrier()).await;
     let late = |_| unavailable("this manager reaches no majority of the managers");
     barrier.map_err(late)?.map(drop).map_err(unavailable)
@@ -508,6 +509,14 @@ impl RpcHandler for Handler {
                 Ok(drivers.ask(question).await)
             }
         }
+    }
+
+    async fn attachments(
+        &self,
+        from: Subject,
+        request: AttachmentsRequest,
+    ) -> Result<AttachmentsResponse, RpcError> {
+        attachments::managers::answer(&*self.manager()?, from.node, request).await
     }
 
     async fn leave(&self, from: Subject) -> Result<(), RpcError> {

@@ -215,15 +215,19 @@ async fn everybody_gets_as_far_as_certificate_and_store_say() {
             Route::AntiEntropy,
             Route::Keys,
             Route::Payloads,
+            Route::Attachments,
         ];
         if open.contains(&route) { Answer::Heard } else { Answer::Denied }
     };
     let of_manager = |route| if route == Route::Join { Answer::Denied } else { Answer::Heard };
     let of_joiner = |route| if route == Route::Join { Answer::Heard } else { Answer::Denied };
     let of_removed = |route| match route {
-        Route::Session | Route::Report | Route::Renew | Route::Leave | Route::Payloads => {
-            Answer::Gone
-        }
+        Route::Session
+        | Route::Report
+        | Route::Renew
+        | Route::Leave
+        | Route::Payloads
+        | Route::Attachments => Answer::Gone,
         _ => Answer::Denied,
     };
     let nobody = |_| Answer::Cut;

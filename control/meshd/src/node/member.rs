@@ -27,7 +27,9 @@ use mesh_types::{NodeNumber, net::Mtu, record::RecordSet, whole};
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{
-    Machine, autolock, dataplane, facts,
+    Machine,
+    attachments::{self, Attached, managers::Managers},
+    autolock, dataplane, facts,
     handler::Handler,
     manager::{AsyncForward, Hearsay, Manager},
     payloads::FromManagers,
@@ -76,6 +78,8 @@ pub(crate) struct Member {
     pub(crate) client: RpcClient,
     /// Runs its tasks.
     pub(crate) agent: AgentHandle,
+    /// The namespaces that others have attached here.
+    pub(super) attached: Arc<Attached>,
     /// Its kernel.
     pub(crate) dataplane: dataplane::Handle,
     /// What it answers other nodes.
@@ -182,8 +186,11 @@ impl Member {
             settings: settings_watched.clone(),
             turn: tokio::sync::Mutex::default(),
         };
-        let (resolver, agent) =
-            network.run_tasks(machine, &control.handler, &watched, payloads, &mut tasks).await?;
+        let managers =
+            Managers::new(identity.node, control.client.clone(), settings_watched.clone());
+        let (resolver, agent, attached) = network
+            .run_tasks(machine, &control.handler, &watched, (payloads, managers), &mut tasks)
+            .await?;
         let (applied, paths) = network.reports(&mut tasks);
         let Control { client, handler, server, gossip, parts } = control;
         let Network { probes, sealed, dataplane } = network;
@@ -228,6 +235,7 @@ impl Member {
             settings: settings_watched,
             client,
             agent,
+            attached,
             dataplane,
             handler,
             resolver,
@@ -311,6 +319,7 @@ impl Member {
                 first.get_or_insert(error.context(what.to_owned()));
             }
         };
+        self.attached.leave().await;
         if self.tell_others().await {
             // They take the tasks away, and hear of each end while the session lasts: else the
             // tasks' addresses would be held until the node is removed.
@@ -410,7 +419,11 @@ pub(crate) fn forget(options: &Options) -> Result<()> {
     Identity::remove(&options.state_dir)?;
     persist::remove(&options.state_dir)?;
     remove_store(options)?;
-    for path in [options.state_dir.join("dns"), options.tasks_dir(), options.logs_dir()] {
+    let hooked = options.state_dir.join(super::hooks::KEPT);
+    let attached = options.state_dir.join(attachments::kept::DIR);
+    for path in
+        [options.state_dir.join("dns"), attached, hooked, options.tasks_dir(), options.logs_dir()]
+    {
         remove_tree(&path).with_context(|| format!("removing {}", path.display()))?;
     }
     let _ = std::fs::remove_file(options.state_dir.join("agent.json"));

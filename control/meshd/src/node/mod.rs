@@ -4,6 +4,7 @@
 //!   those that ask. [`resume`] goes on after a restart, [`address`] also with another address.
 //! - [`session`] keeps records and assignments coming, [`plumbing`] plugs tasks in, [`dataplane`]
 //!   drives the kernel. [`hooks`] calls the operator's programs around that.
+//! - [`attachments`] are namespaces that others made, and have plugged in through CNI.
 //! - [`sealed`] has packets of encrypted networks sealed, by keys that [`keys`] agrees on.
 //! - [`images`] has what containers are made of, [`containers`] what becomes of them here.
 //! - [`role`] makes a member a manager, and a worker again.
@@ -14,6 +15,7 @@
 mod address;
 mod admit;
 mod api;
+mod attachments;
 mod autolock;
 mod bootstrap;
 mod clock;

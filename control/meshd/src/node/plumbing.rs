@@ -243,7 +243,7 @@ fn interfaces(
             let is_gateway = lease.kind.ifname() == "gw0";
             Ok(InterfaceSpec {
                 endpoint: lease.endpoint,
-                ifname: lease.kind.ifname(),
+                ifname: lease.ifname(),
                 address: lease.address,
                 vni: network.map(|n| n.vni),
                 gateway: network.map_or(mesh_control::store::NODE_LOCAL_GATEWAY, |n| n.gateway),

@@ -8,8 +8,12 @@ use std::{
 
 use bytes::Bytes;
 use mesh_control::{
+    command::Rejection,
     level::Level,
-    model::{Availability, Cluster, GossipKeys, NodeDescription, Role, UnlockKey},
+    model::{
+        Attachment, AttachmentSpec, Availability, Cluster, GossipKeys, NodeDescription, Role,
+        UnlockKey,
+    },
     store::Marks,
 };
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
@@ -349,6 +353,33 @@ pub struct RecoveryResponse {
     /// The manager that it follows, if that one has a quorum.
     pub managed_by: Option<SocketAddr>,
 }
+
+/// [`Route::Attachments`](super::Route::Attachments). Whose they are is in the certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AttachmentsRequest {
+    /// Makes or changes one; the answer has it.
+    Set {
+        /// Which.
+        id: TaskId,
+        /// All that it is to have.
+        spec: Box<AttachmentSpec>,
+    },
+    /// Ends one.
+    End {
+        /// Which.
+        id: TaskId,
+    },
+    /// The answer has all of the node's.
+    List,
+    /// Whether one more could be made.
+    Ready {
+        /// On the network of this name.
+        network: String,
+    },
+}
+
+/// The answer to an [`AttachmentsRequest`], or the store's reason against it.
+pub type AttachmentsResponse = Result<Vec<Attachment>, Rejection>;
 
 /// [`Route::Payloads`](super::Route::Payloads). Who asks is in the certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

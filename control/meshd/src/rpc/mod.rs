@@ -57,6 +57,8 @@ pub enum Route {
     Keys,
     /// A node asks for the secrets and configs of one of its tasks.
     Payloads,
+    /// A node makes, ends and lists its attachments.
+    Attachments,
     /// A manager recovers the cluster, or has done so.
     Recovery,
 }
@@ -82,6 +84,7 @@ impl Route {
             Self::AntiEntropy => "/antientropy".into(),
             Self::Keys => "/keys".into(),
             Self::Payloads => "/payloads".into(),
+            Self::Attachments => "/attachments".into(),
             Self::Recovery => "/recovery".into(),
         }
     }
@@ -103,6 +106,7 @@ impl Route {
             "/antientropy" => Self::AntiEntropy,
             "/keys" => Self::Keys,
             "/payloads" => Self::Payloads,
+            "/attachments" => Self::Attachments,
             "/recovery" => Self::Recovery,
             _ => Self::Raft(path.strip_prefix("/raft/")?.parse().ok()?),
         })
@@ -116,6 +120,7 @@ impl Route {
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
             Self::Keys | Self::Payloads => 4 << 10,
+            Self::Attachments => MIB,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,
             Self::Stats | Self::Paths | Self::Usage | Self::Leave | Self::Recovery => MIB,

@@ -61,9 +61,12 @@ impl Route {
         let (caller, standing) = match self {
             Self::Join => (Caller::Joiner, Standing::None),
             Self::Raft(_) => (Caller::Manager, Standing::Voice),
-            Self::Session | Self::Report | Self::Renew | Self::Leave | Self::Payloads => {
-                (Caller::Node, Standing::Stored)
-            }
+            Self::Session
+            | Self::Report
+            | Self::Renew
+            | Self::Leave
+            | Self::Payloads
+            | Self::Attachments => (Caller::Node, Standing::Stored),
             Self::AntiEntropy | Self::Keys => (Caller::Node, Standing::RecordedNode),
             Self::Exec | Self::Logs | Self::Stats | Self::Paths | Self::Usage | Self::Recovery => {
                 (Caller::Manager, Standing::RecordedManager)

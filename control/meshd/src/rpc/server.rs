@@ -41,10 +41,11 @@ use super::{
     Route, RpcError, RpcErrorKind, Standing,
     frames::{self, FRAME_LIMIT, FrameReader, FrameWriter},
     messages::{
-        ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
-        LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
-        PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        AttachmentsRequest, AttachmentsResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
+        JoinResponse, KeysAnswer, KeysRequest, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
+        PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse,
+        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
+        UsageRequest, UsageResponse,
     },
 };
 use crate::{
@@ -203,6 +204,15 @@ pub trait RpcHandler: Send + Sync + 'static {
         from: Subject,
         request: PayloadsRequest,
     ) -> Result<PayloadsResponse, RpcError>;
+
+    /// A node makes, ends or lists its own attachments.
+    async fn attachments(
+        &self,
+        _: Subject,
+        _: AttachmentsRequest,
+    ) -> Result<AttachmentsResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no store"))
+    }
 
     /// A manager recovers the cluster, or has done so.
     fn recovery(&self, _: RecoveryRequest) -> Result<RecoveryResponse, RpcError> {
@@ -574,6 +584,10 @@ async fn member_call(
         Route::Payloads => {
             let request = message(&read(body, route).await?)?;
             done(&handler.payloads(from, request).await?)
+        }
+        Route::Attachments => {
+            let request = message(&read(body, route).await?)?;
+            done(&handler.attachments(from, request).await?)
         }
         Route::Recovery => done(&handler.recovery(message(&read(body, route).await?)?)?),
         Route::Stats => done(&handler.stats(from).await?),

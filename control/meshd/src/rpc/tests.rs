@@ -223,7 +223,8 @@ pub(crate) fn all_routes() -> Vec<Route> {
         Route::Leave => Some(Route::AntiEntropy),
         Route::AntiEntropy => Some(Route::Keys),
         Route::Keys => Some(Route::Payloads),
-        Route::Payloads => Some(Route::Recovery),
+        Route::Payloads => Some(Route::Attachments),
+        Route::Attachments => Some(Route::Recovery),
         Route::Recovery => Some(Route::Raft(RpcKind::ALL[0])),
         Route::Raft(kind) => {
             let at = RpcKind::ALL.iter().position(|other| *other == kind).unwrap();
@@ -279,6 +280,7 @@ async fn a_worker_gets_to_no_managers_call() {
                 | Route::AntiEntropy
                 | Route::Keys
                 | Route::Payloads
+                | Route::Attachments
         );
         assert_eq!(denied(&answer), !open, "{route}: {answer:?}");
     }

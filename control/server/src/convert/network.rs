@@ -105,16 +105,18 @@ pub(crate) fn inspected(
     for (task, lease) in
         attached.iter().filter(|(task, _)| task.node.is_some() && task.node == here)
     {
-        let container = api::AttachedContainer {
-            name: task.name(),
-            endpoint_id: lease.endpoint.to_string(),
-            mac_address: lease.mac().to_string(),
-            ipv4_address: lease.address.to_string(),
-            ipv6_address: String::new(),
-        };
-        shown.containers.insert(task.id.container_id(), container);
+        shown.containers.insert(task.id.container_id(), container(task.name(), lease));
     }
     let mut nodes: Vec<NodeId> = attached.iter().filter_map(|(task, _)| task.node).collect();
+    // Those of all nodes: workers show no networks, and no other list has attachments.
+    for (attachment, _, lease) in store.attached_to(found.id) {
+        let mut id = attachment.spec.container.clone();
+        if shown.containers.contains_key(&id) {
+            id = format!("{id}@{}", attachment.node);
+        }
+        shown.containers.insert(id, container(attachment.spec.name.clone(), lease));
+        nodes.push(attachment.node);
+    }
     nodes.sort_unstable();
     nodes.dedup();
     shown.peers = nodes
@@ -128,17 +130,33 @@ pub(crate) fn inspected(
     shown
 }
 
+fn container(name: String, lease: &EndpointLease) -> api::AttachedContainer {
+    api::AttachedContainer {
+        name,
+        endpoint_id: lease.endpoint.to_string(),
+        mac_address: lease.mac().to_string(),
+        ipv4_address: lease.address.to_string(),
+        ipv6_address: String::new(),
+    }
+}
+
 fn services(
     store: &Store,
     network: &Network,
     attached: &[(&Task, &EndpointLease)],
 ) -> std::collections::BTreeMap<String, api::NetworkService> {
     let mut services = std::collections::BTreeMap::new();
+    let others: Vec<_> = store.attached_to(network.id).collect();
     for service in store.services.values() {
+        let others = others
+            .iter()
+            .filter(|(of, interface, _)| of.services.get(&interface.ifname) == Some(&service.id))
+            .map(|(of, _, lease)| network_task(store, of.spec.name.clone(), Some(of.node), lease));
         let tasks: Vec<_> = attached
             .iter()
             .filter(|(task, _)| task.service == service.id)
-            .map(|(task, lease)| network_task(store, task, lease))
+            .map(|(task, lease)| network_task(store, task.name(), task.node, lease))
+            .chain(others)
             .collect();
         let vip = network.leases.iter().find_map(|(address, holder)| {
             (*holder == Holder::Vip(service.id)).then(|| address.to_string())
@@ -162,10 +180,15 @@ fn services(
     services
 }
 
-fn network_task(store: &Store, task: &Task, lease: &EndpointLease) -> api::NetworkTask {
-    let host = task.node.and_then(|id| store.nodes.get(&id)).map(|node| node.vtep.to_string());
+fn network_task(
+    store: &Store,
+    name: String,
+    node: Option<NodeId>,
+    lease: &EndpointLease,
+) -> api::NetworkTask {
+    let host = node.and_then(|id| store.nodes.get(&id)).map(|node| node.vtep.to_string());
     api::NetworkTask {
-        name: task.name(),
+        name,
         endpoint_id: lease.endpoint.to_string(),
         endpoint_ip: lease.address.ip().to_string(),
         info: api::Map::from([("Host IP".to_owned(), host.unwrap_or_default())]),

@@ -281,6 +281,10 @@ impl NodeApi for Fake {
         Some(Arc::new(crate::containers::OfStore(state.store.clone())))
     }
 
+    fn attachments(&self) -> Result<Arc<dyn mesh_server::attachments::Attachments>, ApiError> {
+        Err(ApiError::not_in_swarm())
+    }
+
     fn images(&self) -> &Images {
         &self.4
     }

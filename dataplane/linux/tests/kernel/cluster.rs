@@ -361,6 +361,7 @@ impl Cluster {
                 service,
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
+                aliases: Vec::new(),
             }));
         };
         publish(OVERLAY, id, address.into());

@@ -203,6 +203,7 @@ impl Node {
                 service: WEB,
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
+                aliases: Vec::new(),
             }));
         }
         Arc::new(set)

@@ -19,7 +19,9 @@ use crate::{
     gossip::{GOSSIP_PORT, Shell},
     identity::Identity,
     node::{
-        Machine, containers, dataplane,
+        Machine,
+        attachments::{Attached, managers::Managers},
+        containers, dataplane,
         handler::Handler,
         hooks::Hooks,
         manager::Manager,
@@ -153,9 +155,9 @@ impl Network {
         machine: &Machine,
         handler: &Handler,
         records: &watch::Receiver<Arc<RecordSet>>,
-        payloads: FromManagers,
+        (payloads, managers): (FromManagers, Managers),
         tasks: &mut Tasks,
-    ) -> Result<(Arc<Resolver>, AgentHandle)> {
+    ) -> Result<(Arc<Resolver>, AgentHandle, Arc<Attached>)> {
         let (Self { sealed, dataplane, .. }, options) = (self, &machine.options);
         let resolver = Arc::new(Resolver::start(
             &std::env::current_exe().context("finding meshd's own executable")?,
@@ -177,12 +179,17 @@ impl Network {
         ));
         let agent = start_agent(machine, Arc::clone(&plumbing), payloads).await?;
         let found = agent.snapshot();
-        plumbing
-            .resume(found.tasks.values().filter_map(|t| Some((&t.assignment, t.netns.clone()?))));
+        let found = found.tasks.values().filter_map(|t| Some((&t.assignment, t.netns.clone()?)));
+        let plumber = Arc::clone(&plumbing);
+        let attached =
+            Arc::new(Attached::new(options, managers, records.clone(), plumber, agent.clone()));
+        let plugged = attached.plugged();
+        plumbing.resume(found.chain(plugged.iter().map(|(task, netns)| (task, netns.clone()))));
+        tasks.spawn(Arc::clone(&attached).keep());
         let _ = handler.agent.set(agent.clone());
         tasks.spawn(containers::watch(agent.watch(), Arc::clone(&machine.events)));
         tasks.spawn(names(records.clone(), plumbing));
-        Ok((resolver, agent))
+        Ok((resolver, agent, attached))
     }
 
     /// What the node tells managers: the revision that it has applied, and whom it reaches.

@@ -133,6 +133,7 @@ mod tests {
             service: ServiceId::from_bits(1),
             state: EndpointState::Ready,
             host_ports: Vec::new(),
+            aliases: Vec::new(),
         }
     }
 

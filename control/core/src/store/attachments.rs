@@ -1,0 +1,337 @@
+//! Attachments. A node says all that it wants for a namespace, as often as it likes: what holds
+//! already stays as it is.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use mesh_types::{
+    EndpointId, NetworkId, NodeId, ServiceId, TaskId,
+    task::{EndpointLease, InterfaceKind},
+};
+
+use super::{
+    Store,
+    leases::NO_ENDPOINT,
+    names,
+    services::reserved,
+    subnets::{self, bits},
+    table::PortKey,
+};
+use crate::{
+    command::{Outcome, Rejection},
+    model::{Attachment, AttachmentSpec, Holder, Interface, Network},
+};
+
+/// Of a container's id: runtimes have 64 digits, some with a prefix.
+const CONTAINER_MAX: usize = 128;
+/// RFC 1035 section 2.3.4.
+const NAME_MAX: usize = 253;
+
+impl Store {
+    pub(super) fn attach(
+        &mut self,
+        node: NodeId,
+        id: TaskId,
+        spec: &AttachmentSpec,
+    ) -> Result<Outcome, Rejection> {
+        check(spec)?;
+        if !self.nodes.contains_key(&node) {
+            return Err(Rejection::NotFound(format!("node {node} not found")));
+        }
+        let old = self.attachments.get(&id);
+        if self.tasks.contains_key(&id) || old.is_some_and(|old| old.node != node) {
+            return Err(Rejection::Forbidden(format!("{id} is no attachment of node {node}")));
+        }
+        if old.is_none() && self.attachments.on(node).count() >= Attachment::PER_NODE_MAX {
+            return Err(Rejection::Exhausted(format!(
+                "node {} has {} attachments, the most that it can have: end some",
+                self.node_name(node),
+                Attachment::PER_NODE_MAX
+            )));
+        }
+        let new = self.choose_attachment(node, id, spec)?;
+        let before = old.map(|old| old.leases.clone()).unwrap_or_default();
+        let lacks = |leases: &[EndpointLease], lease: &EndpointLease| {
+            leases.iter().all(|other| other.endpoint != lease.endpoint)
+        };
+        let fresh = new.leases.iter().filter(|lease| lacks(&before, lease)).cloned().collect();
+        self.give_back(Some(node), before.into_iter().filter(|lease| lacks(&new.leases, lease)));
+        self.take_leases(id, Some(node), fresh);
+        self.attachments.remove(&id);
+        self.attachments.insert(id, new);
+        Ok(Outcome::Done)
+    }
+
+    /// One that is gone, or another node's, is passed over.
+    pub(super) fn detach(&mut self, node: NodeId, id: TaskId) {
+        if self.attachments.get(&id).is_some_and(|attachment| attachment.node == node)
+            && let Some(attachment) = self.attachments.remove(&id)
+        {
+            self.give_back(Some(node), attachment.leases);
+        }
+    }
+
+    /// The network of this name, if namespaces may attach to it.
+    ///
+    /// # Errors
+    /// Why not, and what to do.
+    pub fn attachable(&self, name: &str) -> Result<&Network, Rejection> {
+        let create = format!("`meshctl network create --attachable {name}`");
+        let network = self.networks.named(name).ok_or_else(|| {
+            Rejection::NotFound(format!("network {name} not found: make it with {create}"))
+        })?;
+        if network.spec.ingress {
+            return Err(Rejection::Forbidden(format!(
+                "network {name} carries the published ports, and nothing attaches to it: use \
+                 another network"
+            )));
+        }
+        if !network.spec.attachable {
+            return Err(Rejection::Forbidden(format!(
+                "network {name} is not manually attachable: remove it, and make it anew with \
+                 {create}"
+            )));
+        }
+        Ok(network)
+    }
+
+    /// Whether one more namespace can attach to a network now.
+    ///
+    /// # Errors
+    /// Why not, and what to do.
+    pub fn takes_attachments(&self, name: &str) -> Result<(), Rejection> {
+        choose_address(self.attachable(name)?, None).map(drop)
+    }
+
+    /// The attachments on a network, each with its interface there.
+    pub fn attached_to(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = (&Attachment, &Interface, &EndpointLease)> {
+        self.attachments.values().filter_map(move |attachment| {
+            let mut all = attachment.interfaces();
+            let (interface, lease) = all.find(|(_, on)| on.kind.network() == Some(network))?;
+            Some((attachment, interface, lease))
+        })
+    }
+
+    /// The attachment as it is to be. Nothing is taken yet.
+    fn choose_attachment(
+        &self,
+        node: NodeId,
+        id: TaskId,
+        spec: &AttachmentSpec,
+    ) -> Result<Attachment, Rejection> {
+        let old = self.attachments.get(&id);
+        let mut next = self.next_endpoint();
+        let mut endpoint = || {
+            let id = next.ok_or_else(|| Rejection::Exhausted(NO_ENDPOINT.into()))?;
+            next = id.next().filter(|next| *next < EndpointId::MAX);
+            Ok::<_, Rejection>(id)
+        };
+        let (mut spec, mut leases, mut services) = (spec.clone(), Vec::new(), BTreeMap::new());
+        let mut leads_out = false;
+        for (index, interface) in (0..).zip(&mut spec.interfaces) {
+            let network = self.attachable(&interface.network)?;
+            leads_out |= !network.spec.internal;
+            let held = old.into_iter().flat_map(Attachment::interfaces).find(|(had, lease)| {
+                had.ifname == interface.ifname
+                    && lease.kind.network() == Some(network.id)
+                    && interface.address.is_none_or(|address| address == lease.address.ip())
+            });
+            if let Some(name) = &interface.service {
+                // Its service may be gone by now, which must not keep it from other networks.
+                let served = held.filter(|(had, _)| had.service == interface.service);
+                let service = match served.and(old).and_then(|o| o.services.get(&interface.ifname))
+                {
+                    Some(service) => *service,
+                    None => self.service_on(network, name)?,
+                };
+                services.insert(interface.ifname.clone(), service);
+            }
+            let (endpoint, address) = match held {
+                Some((_, lease)) => (lease.endpoint, lease.address),
+                None => (endpoint()?, choose_address(network, interface.address)?),
+            };
+            interface.address = Some(address.ip());
+            let kind = InterfaceKind::Overlay { network: network.id, index };
+            leases.push(EndpointLease {
+                endpoint,
+                kind,
+                address,
+                name: Some(interface.ifname.clone()),
+            });
+        }
+        let has_ports = self.check_ports(node, id, &spec, leads_out)?;
+        let ingress = self.ingress().filter(|_| has_ports);
+        let kind = ingress.map_or(InterfaceKind::LocalGateway, |ingress| {
+            InterfaceKind::IngressGateway { network: ingress.id }
+        });
+        let held = old.and_then(|old| old.leases.iter().find(|lease| lease.kind == kind));
+        if spec.way_out && leads_out {
+            leases.push(match (held, ingress) {
+                (Some(held), _) => held.clone(),
+                (None, Some(ingress)) => {
+                    let address = choose_address(ingress, None)?;
+                    EndpointLease { endpoint: endpoint()?, kind, address, name: None }
+                }
+                (None, None) => {
+                    self.local_gateway(node, endpoint()?).map_err(Rejection::Exhausted)?
+                }
+            });
+        }
+        Ok(Attachment { id, node, spec, leases, services })
+    }
+
+    fn service_on(&self, network: &Network, name: &str) -> Result<ServiceId, Rejection> {
+        let on = &network.spec.name;
+        let service = self.services.named(name).ok_or_else(|| {
+            Rejection::NotFound(format!(
+                "service {name} not found: make it with `meshctl service create --name {name} \
+                 --network {on} --replicas 0 IMAGE`"
+            ))
+        })?;
+        if service.spec.networks.iter().all(|joined| joined.network != network.id) {
+            return Err(Rejection::Precondition(format!(
+                "service {name} is not on network {on}: use `meshctl service update --network-add \
+                 {on} {name}`"
+            )));
+        }
+        Ok(service.id)
+    }
+
+    /// Whether it has ports. Refuses those that somebody has on its node.
+    fn check_ports(
+        &self,
+        node: NodeId,
+        id: TaskId,
+        spec: &AttachmentSpec,
+        leads_out: bool,
+    ) -> Result<bool, Rejection> {
+        let ports = spec.ports();
+        if ports.is_empty() {
+            return Ok(false);
+        }
+        if !(spec.way_out && leads_out) {
+            return Err(Rejection::Invalid(format!(
+                "{} cannot have ports: they arrive by gw0, and a namespace has none if it had a \
+                 default route before, or is on internal networks alone",
+                spec.name
+            )));
+        }
+        let held = self.attachments.get(&id).map(|old| old.spec.ports()).unwrap_or_default();
+        let tasks = self.host_ports.get(&node).into_iter().flatten();
+        let tasks: Vec<_> = tasks.filter_map(|task| self.tasks.get(task)).collect();
+        let mut own = BTreeSet::new();
+        for port in &ports {
+            let key @ (protocol, number) = port.key();
+            let task = || tasks.iter().find(|task| task.host_ports.iter().any(|p| p.key() == key));
+            let other = self.attachments.with_port(key).find(|o| o.node == node && o.id != id);
+            let user = (!own.insert(key)).then(|| "another of its own mappings".to_owned());
+            let user = user.or_else(|| {
+                let user = reserved(self, key).map(|what| format!("mesh itself for {what}"));
+                user.or_else(|| Some(format!("service {}", self.mesh_owner(key, None)?.spec.name)))
+                    .or_else(|| Some(format!("task {}", task()?.name())))
+                    .or_else(|| Some(format!("container {}", other?.spec.name)))
+                    .filter(|_| !held.contains(port))
+            });
+            if let Some(user) = user {
+                return Err(Rejection::Exists(format!(
+                    "port {number}/{protocol} of node {} is already in use by {user}: choose \
+                     another",
+                    self.node_name(node)
+                )));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Refuses a port for all nodes that an attachment has on one of them.
+    pub(super) fn check_not_attached(&self, key: PortKey) -> Result<(), Rejection> {
+        let Some(owner) = self.attachments.with_port(key).next() else { return Ok(()) };
+        Err(Rejection::Invalid(format!(
+            "port '{}' is already in use by container {} on node {}: publish another",
+            key.1,
+            owner.spec.name,
+            self.node_name(owner.node)
+        )))
+    }
+}
+
+/// The address that was asked for, or any.
+fn choose_address(
+    network: &Network,
+    asked: Option<IpAddr>,
+) -> Result<ipnetwork::IpNetwork, Rejection> {
+    let (name, subnet) = (&network.spec.name, network.subnet);
+    let Some(address) = asked else {
+        let free = network.free_address().ok_or_else(|| {
+            Rejection::Exhausted(format!("{}; free some, or use a larger subnet", network.full()))
+        })?;
+        return network.with_prefix(free).map_err(Rejection::Invalid);
+    };
+    let is_host = |(first, last)| (first..=last).contains(&bits(address));
+    if address.is_ipv4() != subnet.is_ipv4() || !subnets::hosts(subnet).is_some_and(is_host) {
+        return Err(Rejection::Invalid(format!(
+            "{address} is no host address of network {name}: choose one in {subnet}"
+        )));
+    }
+    let holder = match network.leases.get(&address) {
+        None => return network.with_prefix(address).map_err(Rejection::Invalid),
+        Some(Holder::Gateway) => "the gateway",
+        Some(Holder::Vip(_)) => "a service's VIP",
+        Some(Holder::Endpoint(..)) => "a task or a container",
+        Some(Holder::Auxiliary) => "an --aux-address",
+    };
+    Err(Rejection::Exists(format!(
+        "address {address} on network {name} is taken by {holder}: choose another"
+    )))
+}
+
+/// What can be said without the store.
+fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
+    let within = |count: usize, most: usize, what: &str| match count <= most {
+        true => Ok(()),
+        false => Err(Rejection::Invalid(format!("{count} {what} are too many: at most {most}"))),
+    };
+    within(spec.container.len(), CONTAINER_MAX, "characters of a container's id")?;
+    within(spec.interfaces.len(), Attachment::INTERFACES_MAX, "networks of a namespace")?;
+    if spec.interfaces.is_empty() {
+        return Err(Rejection::Invalid("an attachment needs a network".into()));
+    }
+    let (mut ifnames, mut networks) = (BTreeSet::from(["lo", "gw0"]), BTreeSet::new());
+    for Interface { ifname, network, aliases, ports, .. } in &spec.interfaces {
+        within(aliases.len(), Attachment::ALIASES_MAX, "aliases")?;
+        within(ports.len(), Attachment::PORTS_MAX, "ports")?;
+        within(ifname.len(), 15, "characters of an interface's name")?;
+        for name in aliases.iter().chain([&spec.name]) {
+            within(name.len(), NAME_MAX, "characters of a name")?;
+            if name.split('.').any(|label| names::check(label).is_err()) {
+                return Err(Rejection::Invalid(format!(
+                    "`{name}` is no name for DNS: use labels of up to 63 letters, digits, `-` and \
+                     `_` that begin and end with a letter or digit"
+                )));
+            }
+        }
+        if !ifnames.insert(ifname) {
+            let why = format!("the interface name {ifname} is taken: choose another");
+            return Err(Rejection::Exists(why));
+        }
+        if !networks.insert(network.to_ascii_lowercase()) {
+            return Err(Rejection::Exists(format!(
+                "{} is on network {network} already, and has one interface on each network",
+                spec.name
+            )));
+        }
+        if ports.iter().any(|port| port.published == 0 || port.target == 0) {
+            return Err(Rejection::Invalid("port 0 cannot be mapped: give 1 to 65535".into()));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "attachments_tests.rs"]
+mod tests;

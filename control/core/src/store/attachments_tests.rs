@@ -1,0 +1,163 @@
+//! Attachments in the store, and the records that come of them.
+
+use mesh_types::{
+    Revision,
+    record::{EndpointState, NO_SERVICE, RecordSet},
+    spec::NetworkSpec,
+};
+
+use super::*;
+use crate::{
+    command::Command,
+    fixtures::{Bench, network, node_id, port, service, service_id},
+    level::Level,
+    stream::{NodeTasks, RecordLog},
+};
+
+/// Two nodes, and the attachable networks `app` (five free addresses) and `db`.
+fn bench() -> (Bench, NetworkId) {
+    let mut bench = Bench::with_nodes(2);
+    let open = |name, subnet| NetworkSpec { attachable: true, ..network(name, Some(subnet)) };
+    let app = bench.create_network(1, open("app", "10.9.0.0/29"));
+    bench.create_network(2, NetworkSpec { internal: true, ..open("db", "10.9.1.0/24") });
+    (bench, app)
+}
+
+fn on(network: &str) -> Interface {
+    Interface { ifname: format!("to-{network}"), network: network.into(), ..Interface::default() }
+}
+
+fn id(number: u128) -> TaskId {
+    TaskId::from_bits(0xa77a << 64 | number)
+}
+
+fn command(node: u128, number: u128, interfaces: Vec<Interface>) -> Command {
+    let (container, name) = (format!("c{number}"), format!("box{number}"));
+    let spec = Box::new(AttachmentSpec { container, name, way_out: true, interfaces });
+    Command::Attach { node: node_id(node), id: id(number), spec }
+}
+
+fn attach(bench: &mut Bench, number: u128, interfaces: Vec<Interface>) -> Vec<EndpointLease> {
+    bench.apply(command(2, number, interfaces)).unwrap();
+    bench.store.attachments[&id(number)].leases.clone()
+}
+
+#[track_caller]
+fn refused(bench: &mut Bench, command: Command, words: &str) {
+    let before = bench.store.clone();
+    let said = bench.apply(command).unwrap_err().to_string();
+    assert!(said.contains(words), "{said}");
+    assert_eq!(Store { revision: before.revision, ..bench.store.clone() }, before);
+}
+
+/// What a node knows of the cluster.
+fn records(store: &Store, node: u128) -> RecordSet {
+    let (mut log, mut set) = (RecordLog::default(), RecordSet::default());
+    log.update(store);
+    let scopes = NodeTasks::new(node_id(node)).scopes(store);
+    set.apply(log.delta(Revision::MIN, &BTreeSet::new(), &scopes));
+    set
+}
+
+#[test]
+fn interfaces_keep_their_leases_while_others_come_and_go() {
+    let (mut bench, app) = bench();
+    let inside = attach(&mut bench, 1, vec![on("db")]);
+    assert_eq!(inside.len(), 1, "an internal network has no way out");
+    let both = attach(&mut bench, 1, vec![on("db"), on("app")]);
+    let names: Vec<String> = both.iter().map(EndpointLease::ifname).collect();
+    assert_eq!(
+        (&both[0], names),
+        (&inside[0], ["to-db", "to-app", "gw0"].map(String::from).into())
+    );
+    assert_eq!(attach(&mut bench, 1, vec![on("db"), on("app")]), both);
+    let rest = attach(&mut bench, 1, vec![on("app")]);
+    assert_eq!((rest[0].endpoint, &rest[1]), (both[1].endpoint, &both[2]));
+    refused(&mut bench, Command::RemoveNetwork { id: app }, "in use by container box1 on node");
+    for _ in 0..2 {
+        bench.apply(Command::Detach { node: node_id(2), id: id(1) }).unwrap();
+    }
+    assert!(bench.store.networks.values().all(|network| network.usage().1 == 0));
+    assert!(bench.store.local_gateways.is_empty() && bench.store.attachments.is_empty());
+}
+
+#[test]
+fn a_node_has_its_own_alone_and_takes_them_along() {
+    let (mut bench, app) = bench();
+    attach(&mut bench, 1, vec![on("app")]);
+    refused(&mut bench, command(1, 1, vec![on("db")]), "is no attachment of node");
+    bench.apply(Command::Detach { node: node_id(1), id: id(1) }).unwrap();
+    assert_eq!(bench.store.attached_to(app).count(), 1);
+    bench.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap();
+    assert_eq!((bench.store.attachments.len(), bench.store.networks[&app].usage().1), (0, 0));
+}
+
+#[test]
+fn what_cannot_be_is_refused_with_the_remedy() {
+    let (mut bench, _) = bench();
+    bench.create_network(3, network("closed", None));
+    bench.create_service(1, service("elsewhere", 0, &[]));
+    let at = |address: &str| Interface { address: address.parse().ok(), ..on("app") };
+    let of = |service: &str| Interface { service: Some(service.into()), ..on("app") };
+    assert_eq!(attach(&mut bench, 1, vec![at("10.9.0.4")])[0].address.to_string(), "10.9.0.4/29");
+    for (interfaces, words) in [
+        (vec![on("nosuch")], "network create --attachable nosuch"),
+        (vec![on("closed")], "not manually attachable"),
+        (vec![on("ingress")], "carries the published ports"),
+        (vec![on("db"), at("10.9.0.4")], "taken by a task or a container"),
+        (vec![at("10.9.0.1")], "taken by the gateway"),
+        (vec![at("10.9.0.7")], "no host address"),
+        (vec![at("::a09:3")], "no host address"),
+        (vec![of("nosuch")], "service nosuch not found"),
+        (vec![of("elsewhere")], "--network-add app elsewhere"),
+        (vec![Interface { aliases: vec!["a b".into()], ..on("app") }], "`a b` is no name"),
+        (vec![Interface { aliases: vec!["a".into(); 33], ..on("app") }], "at most 32"),
+        (vec![Interface { ifname: "gw0".into(), ..on("app") }], "gw0 is taken"),
+        (vec![on("app"), on("APP")], "one interface on each network"),
+        (vec![Interface { ports: vec![port(80)], ..on("db") }], "cannot have ports"),
+        (Vec::new(), "needs a network"),
+    ] {
+        refused(&mut bench, command(2, 2, interfaces), words);
+    }
+    (2..6).for_each(|number| drop(attach(&mut bench, number, vec![on("app")])));
+    refused(&mut bench, command(2, 6, vec![on("app")]), "no free address on network app");
+    assert!(matches!(bench.store.takes_attachments("app"), Err(Rejection::Exhausted(_))));
+    assert!(command(2, 6, vec![on("db")]).fit(Level::FIRST).is_err());
+}
+
+#[test]
+fn a_port_of_a_node_has_one_owner() {
+    let (mut bench, _) = bench();
+    let with = |number| vec![Interface { ports: vec![port(number)], ..on("app") }];
+    let leases = attach(&mut bench, 1, with(8080));
+    assert!(matches!(leases[1].kind, InterfaceKind::IngressGateway { .. }));
+    assert_eq!(attach(&mut bench, 1, with(8080)), leases);
+    refused(&mut bench, command(2, 2, with(8080)), "in use by container box1");
+    refused(&mut bench, command(2, 2, with(2377)), "in use by mesh itself");
+    bench.apply(command(1, 2, with(8080))).unwrap();
+    let mut web = service("web", 0, &[]);
+    web.ports = vec![port(8080)];
+    let create = Command::CreateService { id: service_id(1), spec: Box::new(web.clone()) };
+    refused(&mut bench, create, "in use by container box");
+    web.ports = vec![port(81)];
+    bench.create_service(1, web);
+    refused(&mut bench, command(2, 3, with(81)), "in use by service web");
+}
+
+#[test]
+fn records_name_it_and_put_it_behind_its_service() {
+    let (mut bench, app) = bench();
+    let web = bench.create_service(1, service("web", 0, &[app]));
+    let serving = Interface { service: Some("web".into()), aliases: vec!["a".into()], ..on("app") };
+    for (starting, state) in [(true, EndpointState::Starting), (false, EndpointState::Ready)] {
+        attach(&mut bench, 1, vec![Interface { starting, ..serving.clone() }]);
+        let known = records(&bench.store, 2);
+        let backends: Vec<_> = known.backends(app, web).map(|it| (it.state, &it.aliases)).collect();
+        assert_eq!(backends, [(state, &vec!["box1".to_owned(), "a".to_owned()])]);
+    }
+    assert!(records(&bench.store, 1).endpoints.is_empty(), "it has nothing on that network");
+    attach(&mut bench, 2, vec![on("app")]);
+    assert_eq!(records(&bench.store, 2).backends(app, NO_SERVICE).count(), 1);
+    bench.apply(Command::RemoveService { id: web }).unwrap();
+    attach(&mut bench, 1, vec![serving, on("db")]);
+}

@@ -1,0 +1,530 @@
+//! Namespaces that others made, on the cluster's networks: what `mesh-cni` asks for.
+//!
+//! The node knows which namespaces there are, the store who has which address. An interface is
+//! leased first and plugged in then, by the plumber of tasks; it is unplugged first and given back
+//! then. Whatever comes in between, [`Attached::keep`] makes the store follow the node.
+
+pub(super) mod kept;
+pub(super) mod managers;
+mod namespace;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher, RandomState},
+    net::IpAddr,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use mesh_agent::{AgentHandle, Plumber};
+use mesh_api::{self as api, Attach, AttachmentKey};
+use mesh_control::model::{Attachment, AttachmentSpec, Interface};
+use mesh_server::{ApiError, attachments::Attachments};
+use mesh_types::{
+    TaskId,
+    record::RecordSet,
+    task::{EndpointLease, TaskAssignment},
+    whole,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use self::{
+    kept::{Files, Kept},
+    managers::{Managers, NotDone},
+    namespace::Inside,
+};
+use crate::{options::Options, rpc::messages::AttachmentsRequest};
+
+/// Namespaces that ended are found so soon.
+const TICK: Duration = Duration::from_secs(1);
+/// The store is compared so often, even if nothing is known to differ: a write that was given up
+/// may have come late, or a backup may have been restored.
+const COMPARE_EVERY: Duration = Duration::from_secs(30);
+/// How long the records of new leases may stay out.
+const RECORDS_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a detach waits for the managers. They are told later otherwise.
+const DETACH_PATIENCE: Duration = Duration::from_secs(2);
+/// Containers that are worked on at the same time, at most.
+const TURNS: usize = 256;
+/// As for services: what a `resolv.conf` holds.
+const DNS_SERVERS_MAX: usize = 3;
+
+/// See the module.
+pub(crate) struct Attached {
+    /// By container.
+    all: Mutex<BTreeMap<String, Kept>>,
+    /// Whoever changes an attachment holds the one that its container's id is hashed to.
+    turns: Vec<tokio::sync::Mutex<()>>,
+    hasher: RandomState,
+    /// The store may differ from `all`.
+    unsure: AtomicBool,
+    leaves: AtomicBool,
+    boot: String,
+    files: Files,
+    /// See [`api::kept_detaches`].
+    detaches: PathBuf,
+    managers: Managers,
+    records: watch::Receiver<Arc<RecordSet>>,
+    plumber: Arc<dyn Plumber>,
+    agent: AgentHandle,
+}
+
+impl Attached {
+    /// With those that an earlier daemon kept.
+    pub(super) fn new(
+        options: &Options,
+        managers: Managers,
+        records: watch::Receiver<Arc<RecordSet>>,
+        plumber: Arc<dyn Plumber>,
+        agent: AgentHandle,
+    ) -> Self {
+        let files = Files(options.state_dir.join(kept::DIR));
+        let all = kept::read_all::<Kept>(&files.0).into_iter();
+        Self {
+            all: Mutex::new(all.map(|(_, kept)| (kept.container().to_owned(), kept)).collect()),
+            turns: (0..TURNS).map(|_| tokio::sync::Mutex::default()).collect(),
+            hasher: RandomState::new(),
+            unsure: AtomicBool::new(true),
+            leaves: AtomicBool::new(false),
+            boot: namespace::boot(),
+            files,
+            detaches: api::kept_detaches(&options.socket),
+            managers,
+            records,
+            plumber,
+            agent,
+        }
+    }
+
+    /// What is plugged in, for the plumber to go on with.
+    pub(super) fn plugged(&self) -> Vec<(TaskAssignment, PathBuf)> {
+        let all = self.all();
+        let of_this_boot = all.values().filter(|kept| kept.boot == self.boot);
+        of_this_boot.map(|kept| (kept.task(), kept.path.clone())).collect()
+    }
+
+    /// Ends what is over, and makes the store follow. Runs until aborted.
+    pub(super) async fn keep(self: Arc<Self>) {
+        self.resume().await;
+        let mut compared = Instant::now();
+        loop {
+            self.do_kept_detaches().await;
+            let ended = |kept: &Kept| !kept.lives(&self.boot);
+            self.end_where("its namespace has ended", ended).await;
+            let due = compared.elapsed() >= COMPARE_EVERY;
+            if (self.unsure.swap(false, Ordering::SeqCst) || due) && self.files.is_used() {
+                compared = Instant::now();
+                if let Err(error) = self.compare().await {
+                    tracing::debug!(%error, "attachments are not compared with the store yet");
+                    self.unsure.store(true, Ordering::SeqCst);
+                }
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Ends all, for `swarm leave`, and takes no others.
+    pub(super) async fn leave(&self) {
+        self.leaves.store(true, Ordering::SeqCst);
+        self.end_where("the node leaves", |_| true).await;
+        // `node rm` gives back what is left then.
+        if self.files.is_used() {
+            let _ = timeout(DETACH_PATIENCE, self.compare()).await;
+        }
+    }
+
+    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn get(&self, container: &str) -> Option<Kept> {
+        self.all().get(container).cloned()
+    }
+
+    async fn turn(&self, container: &str) -> tokio::sync::MutexGuard<'_, ()> {
+        self.turns[self.hasher.hash_one(container) as usize % TURNS].lock().await
+    }
+
+    /// Undoes what the last daemon left half done, and plugs the rest in again, as the agent does.
+    async fn resume(&self) {
+        let containers: Vec<String> = self.all().keys().cloned().collect();
+        let resume = async |container: &String| {
+            let _turn = self.turn(container).await;
+            let Some(kept) = self.get(container).filter(|kept| kept.lives(&self.boot)) else {
+                return;
+            };
+            let done = match kept.unfinished.clone() {
+                Some(key) => self.unplug(kept, &key.interface).await,
+                None => self.plug(&kept).await,
+            };
+            if let Err(error) = done {
+                tracing::warn!(%error, "an attachment is not taken over");
+            }
+        };
+        futures::future::join_all(containers.iter().map(resume)).await;
+    }
+
+    /// Does what clients left while no daemon answered.
+    async fn do_kept_detaches(&self) {
+        for (path, key) in kept::read_all::<AttachmentKey>(&self.detaches) {
+            let _turn = self.turn(&key.container).await;
+            // Else another did it meanwhile, and the interface may be a new one.
+            if !path.exists() {
+                continue;
+            }
+            let done = match self.find(&key) {
+                Some((kept, _)) => self.unplug(kept, &key.interface).await,
+                None => Ok(()),
+            };
+            match done {
+                Ok(()) => drop(std::fs::remove_file(path)),
+                Err(error) => tracing::warn!(%error, "a detach that was kept is not done yet"),
+            }
+        }
+    }
+
+    async fn end_where(&self, reason: &str, is_over: impl Fn(&Kept) -> bool) {
+        let over: Vec<String> =
+            self.all().iter().filter(|(_, kept)| is_over(kept)).map(|(id, _)| id.clone()).collect();
+        for container in over {
+            let _turn = self.turn(&container).await;
+            if let Some(kept) = self.get(&container).filter(&is_over)
+                && let Err(error) = self.end(&kept, reason).await
+            {
+                tracing::warn!(task = %kept.attachment.id, %error, "an attachment does not end");
+            }
+        }
+    }
+
+    /// Tells the managers of each attachment that the store has otherwise.
+    async fn compare(&self) -> Result<(), NotDone> {
+        let stored = match self.managers.ask(&AttachmentsRequest::List).await {
+            // Others get its addresses.
+            Err(NotDone::Unknown(why)) => {
+                self.end_where(&why, |_| true).await;
+                return Ok(());
+            }
+            stored => stored?,
+        };
+        let stored: BTreeMap<TaskId, Attachment> = stored.into_iter().map(|a| (a.id, a)).collect();
+        let differ: BTreeSet<(String, TaskId)> = {
+            let all = self.all();
+            let own = all.values().map(|kept| &kept.attachment);
+            let same = |one: &Attachment| {
+                stored.get(&one.id) == all.get(&one.spec.container).map(|kept| &kept.attachment)
+                    && stored.get(&one.id) == Some(one)
+            };
+            let differ = own.chain(stored.values()).filter(|one| !same(one));
+            differ.map(|one| (one.spec.container.clone(), one.id)).collect()
+        };
+        for (container, id) in differ {
+            // The list may be old by now, but what is told is of this moment.
+            let _turn = self.turn(&container).await;
+            self.tell(&container, id).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the store have an attachment as this node has it, or not at all.
+    async fn tell(&self, container: &str, id: TaskId) -> Result<(), NotDone> {
+        let Some(kept) = self.get(container).filter(|kept| kept.attachment.id == id) else {
+            return self.managers.ask(&AttachmentsRequest::End { id }).await.map(drop);
+        };
+        let followed = match self.lease(&kept).await {
+            Ok(new) if new.attachment.leases == kept.attachment.leases => self.save(&new),
+            // `gw0` went with a network, or a restored store leased everything anew.
+            Ok(new) => match self.save(&new) {
+                Ok(()) => self.plug(&new).await,
+                failed => failed,
+            },
+            Err(NotDone::Rejected(why)) => self.end(&kept, &why.to_string()).await,
+            Err(why) => return Err(why),
+        };
+        if let Err(error) = followed {
+            tracing::warn!(task = %id, %error, "an attachment is not as the store has it");
+        }
+        Ok(())
+    }
+
+    /// The same with the leases that the store has for it.
+    async fn lease(&self, kept: &Kept) -> Result<Kept, NotDone> {
+        let (id, spec) = (kept.attachment.id, Box::new(kept.attachment.spec.clone()));
+        let stored = self.managers.ask(&AttachmentsRequest::Set { id, spec }).await?.pop();
+        let attachment = stored.ok_or_else(|| NotDone::Away("its leases are gone".into()))?;
+        Ok(Kept { attachment, ..kept.clone() })
+    }
+
+    fn save(&self, kept: &Kept) -> Result<(), ApiError> {
+        self.all().insert(kept.container().to_owned(), kept.clone());
+        self.files.save(kept).map_err(|error| self.not_kept(&error))
+    }
+
+    fn not_kept(&self, error: &std::io::Error) -> ApiError {
+        ApiError::internal(format!("cannot write in {}: {error}", self.files.0.display()))
+    }
+
+    async fn plug(&self, kept: &Kept) -> Result<(), ApiError> {
+        let plugged = self.plumber.attach(&kept.task(), &kept.path).await;
+        plugged.map_err(|error| ApiError::internal(whole(&error)))
+    }
+
+    /// Takes one interface away here. The store follows.
+    async fn unplug(&self, kept: Kept, ifname: &str) -> Result<(), ApiError> {
+        let rest = kept.without(ifname);
+        if rest.attachment.spec.interfaces.is_empty() || !rest.lives(&self.boot) {
+            return self.end(&rest, "it was detached").await;
+        }
+        self.plug(&rest).await?;
+        self.unsure.store(true, Ordering::SeqCst);
+        self.save(&rest)
+    }
+
+    /// Takes all interfaces away here. The store follows.
+    async fn end(&self, kept: &Kept, reason: &str) -> Result<(), ApiError> {
+        let task = kept.attachment.id;
+        self.plumber.detach(task).await.map_err(|error| ApiError::internal(whole(&error)))?;
+        self.files.remove(task);
+        self.all().remove(kept.container());
+        self.unsure.store(true, Ordering::SeqCst);
+        tracing::info!(%task, path = %kept.path.display(), reason, "an attachment ended");
+        Ok(())
+    }
+
+    fn find(&self, key: &AttachmentKey) -> Option<(Kept, api::Attached)> {
+        let kept = self.get(&key.container)?;
+        let shown = kept.shown().find(|shown| shown.key == *key)?;
+        Some((kept, shown))
+    }
+
+    async fn add(&self, request: Attach) -> Result<api::Attached, ApiError> {
+        let key = request.key.clone();
+        let address = self.address(&request)?;
+        if request.dns_servers.len() > DNS_SERVERS_MAX {
+            return Err(ApiError::bad_request(format!(
+                "{} DNS servers are too many: at most {DNS_SERVERS_MAX}",
+                request.dns_servers.len()
+            )));
+        }
+        self.do_kept_detaches().await;
+        let _turn = self.turn(&key.container).await;
+        let inside = namespace::look(&request.netns, &key.interface).await?;
+        // The container was started anew, and nobody said that it had ended.
+        if let Some(old) = self.get(&key.container).filter(|old| !old.lives(&self.boot)) {
+            self.end(&old, "its namespace has ended").await?;
+            self.tell(&key.container, old.attachment.id).await?;
+        }
+        let before = self.claim(&request, &inside)?;
+        if let Some(asked) = before.asked.iter().find(|it| it.key.interface == key.interface) {
+            if *asked != (Attach { netns: asked.netns.clone(), ..request }) {
+                return Err(ApiError::conflict(format!(
+                    "container {} has {} on network {} already, with other settings: detach it \
+                     first",
+                    key.container, key.interface, asked.key.network
+                )));
+            }
+            self.plug(&before).await?;
+            return self.seen(&key).await;
+        }
+        let mut wanted = Kept { unfinished: Some(key.clone()), ..before.clone() };
+        wanted.attachment.spec.interfaces.push(Interface {
+            ifname: key.interface.clone(),
+            network: key.network.clone(),
+            address,
+            aliases: request.aliases.clone(),
+            service: request.service.clone(),
+            ports: request.ports.clone(),
+            starting: request.service.is_some(),
+        });
+        wanted.asked.push(request);
+        let leased = match self.files.begin() {
+            Ok(()) => self.lease(&wanted).await.map_err(ApiError::from),
+            Err(error) => Err(self.not_kept(&error)),
+        };
+        let (was_leased, first) = (leased.is_ok(), before.asked.is_empty());
+        let Err(error) = async { self.finish(leased?, &key).await }.await else {
+            return self.seen(&key).await;
+        };
+        self.unsure.store(true, Ordering::SeqCst);
+        if first && !was_leased {
+            self.all().remove(&key.container);
+        } else if was_leased {
+            let undone = match first {
+                true => self.end(&before, "it could not be plugged in").await,
+                false => self.save(&before).and(self.plug(&before).await),
+            };
+            if let Err(error) = undone {
+                tracing::warn!(%error, "an attachment that failed is not undone");
+            }
+            // So that a second try finds its address free.
+            let _ = timeout(DETACH_PATIENCE, self.tell(&key.container, before.attachment.id)).await;
+        }
+        Err(error)
+    }
+
+    /// Plugs in what was leased, and lets its service know.
+    async fn finish(&self, mut kept: Kept, key: &AttachmentKey) -> Result<(), ApiError> {
+        self.save(&kept)?;
+        namespace::prepare(&kept.path).await?;
+        // With its own records come those of its networks' services and other endpoints.
+        let has = |set: &RecordSet, lease: &EndpointLease| {
+            lease.kind.network().is_none_or(|on| set.endpoints.contains_key(&(on, lease.endpoint)))
+        };
+        let (mut records, leases) = (self.records.clone(), &kept.attachment.leases);
+        let heard = records.wait_for(|set| leases.iter().all(|lease| has(set, lease)));
+        if !matches!(timeout(RECORDS_PATIENCE, heard).await, Ok(Ok(_))) {
+            return Err(NotDone::Away("none sends the records".into()).into());
+        }
+        self.plug(&kept).await?;
+        let interfaces = &mut kept.attachment.spec.interfaces;
+        if interfaces.last_mut().is_some_and(|new| std::mem::take(&mut new.starting)) {
+            kept = self.lease(&kept).await?;
+        }
+        let (task, path) = (kept.attachment.id, kept.path.display());
+        tracing::info!(%task, network = key.network, %path, "a namespace is attached");
+        self.save(&Kept { unfinished: None, ..kept })
+    }
+
+    /// The address that is asked for. A prefix length can only be the subnet's.
+    fn address(&self, request: &Attach) -> Result<Option<IpAddr>, ApiError> {
+        let Some(text) = &request.address else { return Ok(None) };
+        let asked: ipnetwork::IpNetwork = text.parse().map_err(|_| {
+            ApiError::bad_request(format!("`{text}` is no address: write it like 10.0.1.5"))
+        })?;
+        let (records, name) = (self.records.borrow(), &request.key.network);
+        let network = records.networks.values().find(|it| it.name.eq_ignore_ascii_case(name));
+        match network.filter(|it| text.contains('/') && it.subnet.prefix() != asked.prefix()) {
+            None => Ok(Some(asked.ip())),
+            Some(network) => Err(ApiError::bad_request(format!(
+                "{text} has another prefix length than network {name} ({}): leave it out",
+                network.subnet
+            ))),
+        }
+    }
+
+    /// The attachment of a request's container; a new one has no interface yet. A namespace has one
+    /// owner: the data plane would take the first one's interfaces away.
+    fn claim(&self, request: &Attach, inside: &Inside) -> Result<Kept, ApiError> {
+        let AttachmentKey { container, interface, .. } = &request.key;
+        let taken = |why: String| {
+            Err(ApiError::conflict(format!("cannot attach {}: {why}", request.netns.display())))
+        };
+        let tasks = self.agent.snapshot();
+        let is_it = |path: &PathBuf| namespace::identify(path).is_ok_and(|id| id == inside.id);
+        let mut tasks = tasks.tasks.values().chain(tasks.left.values());
+        if let Some(task) = tasks.find(|task| task.netns.as_ref().is_some_and(is_it)) {
+            let name = &task.assignment.name;
+            return taken(format!("it is task {name}'s; use `service update --network-add`"));
+        }
+        let mut all = self.all();
+        if self.leaves.load(Ordering::SeqCst) {
+            return Err(ApiError::not_in_swarm());
+        }
+        let owns = |kept: &&Kept| kept.netns == inside.id && kept.boot == self.boot;
+        if let Some(other) = all.values().find(owns).filter(|it| it.container() != container) {
+            return taken(format!("it is container {}'s; detach that first", other.container()));
+        }
+        let known = all.get(container);
+        if let Some(known) = known.filter(|known| known.netns != inside.id) {
+            let path = known.path.display();
+            return taken(format!("container {container} is attached in {path}; detach it first"));
+        }
+        let ours = known.is_some_and(|it| it.asked.iter().any(|a| a.key.interface == *interface));
+        if inside.links.contains(interface) && !ours {
+            return taken(format!("it has an interface {interface} already; choose another name"));
+        }
+        let fresh = || Kept {
+            attachment: Attachment {
+                id: TaskId::from_bits(rand::random()),
+                node: self.managers.node,
+                spec: AttachmentSpec {
+                    container: container.clone(),
+                    name: request.name.clone(),
+                    // Another plugin was there first, and keeps it.
+                    way_out: !inside.has_default_route,
+                    interfaces: Vec::new(),
+                },
+                leases: Vec::new(),
+                services: BTreeMap::new(),
+            },
+            path: request.netns.clone(),
+            netns: inside.id,
+            boot: self.boot.clone(),
+            asked: Vec::new(),
+            unfinished: None,
+        };
+        Ok(all.entry(container.clone()).or_insert_with(fresh).clone())
+    }
+
+    /// An interface as its namespace has it.
+    async fn seen(&self, key: &AttachmentKey) -> Result<api::Attached, ApiError> {
+        let AttachmentKey { network, container, interface } = key;
+        let found = self.find(key).filter(|(kept, _)| kept.lives(&self.boot));
+        let (kept, shown) = found.ok_or_else(|| {
+            ApiError::not_found(format!(
+                "container {container} has no {interface} on network {network}: attach it"
+            ))
+        })?;
+        let inside = namespace::look(&kept.path, interface).await?;
+        let mut leases = kept.attachment.leases.iter();
+        let lacks =
+            |it: &&EndpointLease| !inside.addresses.contains(&(it.ifname(), it.address.ip()));
+        match leases.find(lacks) {
+            None => Ok(api::Attached { mtu: inside.mtu, ..shown }),
+            Some(lease) => Err(ApiError::conflict(format!(
+                "{} of container {container} is not up with {}: somebody changed it, and meshd \
+                 puts it back within seconds",
+                lease.ifname(),
+                lease.address
+            ))),
+        }
+    }
+
+    async fn remove(&self, key: AttachmentKey) -> Result<(), ApiError> {
+        let _turn = self.turn(&key.container).await;
+        let Some((kept, _)) = self.find(&key) else { return Ok(()) };
+        let id = kept.attachment.id;
+        self.unplug(kept, &key.interface).await?;
+        // Whoever attaches next may want the same address or port.
+        let _ = timeout(DETACH_PATIENCE, self.tell(&key.container, id)).await;
+        Ok(())
+    }
+}
+
+/// Does it to the end, even if the client that asked for it goes away half-way.
+async fn to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
+}
+
+#[async_trait]
+impl Attachments for Attached {
+    async fn attach(self: Arc<Self>, request: Attach) -> Result<api::Attached, ApiError> {
+        to_the_end(async move { self.add(request).await }).await
+    }
+
+    async fn detach(self: Arc<Self>, key: AttachmentKey) -> Result<(), ApiError> {
+        to_the_end(async move { self.remove(key).await }).await
+    }
+
+    async fn check(&self, key: AttachmentKey) -> Result<api::Attached, ApiError> {
+        let _turn = self.turn(&key.container).await;
+        self.seen(&key).await
+    }
+
+    async fn ready(&self, network: String) -> Result<(), ApiError> {
+        Ok(self.managers.ask(&AttachmentsRequest::Ready { network }).await.map(drop)?)
+    }
+
+    fn list(&self) -> Vec<api::Attached> {
+        self.all().values().flat_map(Kept::shown).collect()
+    }
+}

@@ -1,0 +1,152 @@
+//! What a node knows of its attachments, and keeps for the next daemon: a file for each.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use mesh_api::{Attach, Attached, AttachmentKey};
+use mesh_control::model::Attachment;
+use mesh_dataplane::NetnsId;
+use mesh_executor::contract::write_unsynced;
+use mesh_types::{
+    TaskId,
+    record::NO_SERVICE,
+    spec::TaskSpec,
+    task::{TaskAssignment, TaskState},
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::namespace;
+
+/// The directory in the state directory.
+pub(in crate::node) const DIR: &str = "attachments";
+
+/// One namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Kept {
+    /// What the store has, or is to have.
+    pub(super) attachment: Attachment,
+    pub(super) path: PathBuf,
+    /// Which namespace that was, and in which life of the machine.
+    pub(super) netns: NetnsId,
+    pub(super) boot: String,
+    /// How each interface was asked for.
+    pub(super) asked: Vec<Attach>,
+    /// One that is being plugged in. If a daemon finds it so, its runtime has seen it fail.
+    pub(super) unfinished: Option<AttachmentKey>,
+}
+
+impl Kept {
+    pub(super) fn container(&self) -> &str {
+        &self.attachment.spec.container
+    }
+
+    /// Whether its path still leads to its namespace.
+    pub(super) fn lives(&self, boot: &str) -> bool {
+        self.boot == boot
+            && match namespace::identify(&self.path) {
+                Ok(id) => id == self.netns,
+                Err(error) => error.kind() == io::ErrorKind::OutOfMemory,
+            }
+    }
+
+    /// Its interfaces, as clients see them.
+    pub(super) fn shown(&self) -> impl Iterator<Item = Attached> {
+        self.attachment.interfaces().map(|(interface, lease)| Attached {
+            key: AttachmentKey {
+                network: interface.network.clone(),
+                container: self.container().to_owned(),
+                interface: interface.ifname.clone(),
+            },
+            netns: self.path.clone(),
+            address: lease.address.to_string(),
+            mac: lease.mac().to_string(),
+            mtu: 0,
+        })
+    }
+
+    /// The same without one interface.
+    pub(super) fn without(mut self, ifname: &str) -> Self {
+        let Attachment { spec, leases, services, .. } = &mut self.attachment;
+        spec.interfaces.retain(|interface| interface.ifname != ifname);
+        leases.retain(|lease| lease.name.as_deref() != Some(ifname));
+        services.remove(ifname);
+        self.asked.retain(|asked| asked.key.interface != ifname);
+        self.unfinished.take_if(|key| key.interface == ifname);
+        self
+    }
+
+    /// As the plumber takes it.
+    pub(super) fn task(&self) -> TaskAssignment {
+        let Attachment { id, node, spec: of, leases, services } = &self.attachment;
+        let mut spec = TaskSpec { host_ports: of.ports(), ..TaskSpec::default() };
+        let servers = self.asked.iter().map(|asked| &asked.dns_servers).find(|all| !all.is_empty());
+        spec.dns.servers = servers.cloned().unwrap_or_default();
+        let serves = of.interfaces.iter().find_map(|interface| {
+            Some((*services.get(&interface.ifname)?, interface.service.clone()?))
+        });
+        let (service, service_name) = serves.unwrap_or((NO_SERVICE, String::new()));
+        TaskAssignment {
+            id: *id,
+            name: of.name.clone(),
+            service,
+            service_name,
+            service_labels: Default::default(),
+            slot: None,
+            node: *node,
+            spec,
+            leases: leases.clone(),
+            desired: TaskState::Running,
+            drain: Default::default(),
+            ports: Vec::new(),
+            generic: Default::default(),
+        }
+    }
+}
+
+/// Where they are kept. A power cut may take the files along, as it does the namespaces.
+pub(super) struct Files(pub(super) PathBuf);
+
+impl Files {
+    /// Whether the store may have attachments of this node.
+    pub(super) fn is_used(&self) -> bool {
+        self.0.exists()
+    }
+
+    /// Comes before the first lease is asked for, and lasts over a power cut.
+    pub(super) fn begin(&self) -> io::Result<()> {
+        if self.is_used() {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.0)?;
+        self.0.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+    }
+
+    pub(super) fn save(&self, kept: &Kept) -> io::Result<()> {
+        write_unsynced(&self.of(kept.attachment.id), &serde_json::to_vec(kept)?)
+    }
+
+    pub(super) fn remove(&self, id: TaskId) {
+        // One that stays is found dead, or ended in the store, by the next daemon.
+        let _ = fs::remove_file(self.of(id));
+    }
+
+    fn of(&self, id: TaskId) -> PathBuf {
+        self.0.join(format!("{id}.json"))
+    }
+}
+
+/// The files `*.json` of a directory, with what they say. Those that say nothing are removed.
+pub(super) fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(PathBuf, T)> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let read = |path: PathBuf| match serde_json::from_slice(&fs::read(&path).ok()?) {
+        Ok(value) => Some((path, value)),
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "what was kept cannot be read");
+            let _ = fs::remove_file(path);
+            None
+        }
+    };
+    paths.filter(|path| path.extension().is_some_and(|it| it == "json")).filter_map(read).collect()
+}

@@ -1,0 +1,140 @@
+//! Attachments between a node and its managers: both ends of [`Route::Attachments`].
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use http::StatusCode;
+use mesh_control::{
+    command::{Command, Rejection},
+    model::Attachment,
+};
+use mesh_raft::ProposeError;
+use mesh_server::ApiError;
+use mesh_types::{NodeId, TaskId};
+use tokio::sync::watch;
+
+use crate::{
+    node::{
+        handler::{current, not_proposed},
+        manager::Manager,
+        persist::Settings,
+        session::candidates,
+    },
+    rpc::{
+        CallError, Route, RpcClient, RpcError, RpcErrorKind,
+        messages::{AttachmentsRequest, AttachmentsResponse},
+    },
+    tls::Expect,
+};
+
+/// A manager that takes longer is passed over.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// What a manager answers. `node` is the certificate's word, so nobody speaks for another.
+pub(in crate::node) async fn answer(
+    manager: &Manager,
+    node: NodeId,
+    request: AttachmentsRequest,
+) -> Result<AttachmentsResponse, RpcError> {
+    let (id, command) = match request {
+        AttachmentsRequest::Set { id, spec } => (id, Command::Attach { node, id, spec }),
+        AttachmentsRequest::End { id } => (id, Command::Detach { node, id }),
+        AttachmentsRequest::List => {
+            current(manager).await?;
+            return Ok(Ok(manager
+                .raft
+                .read(|store| store.attachments.on(node).cloned().collect())));
+        }
+        AttachmentsRequest::Ready { network } => {
+            current(manager).await?;
+            return Ok(manager.raft.read(|store| {
+                let any = Command::Detach { node, id: TaskId::from_bits(0) };
+                any.fit(store.level)?;
+                store.takes_attachments(&network).map(|()| Vec::new())
+            }));
+        }
+    };
+    match manager.propose(command).await {
+        Ok(_) => Ok(Ok(manager.raft.read(|store| {
+            let own = store.attachments.get(&id).filter(|attachment| attachment.node == node);
+            own.cloned().into_iter().collect()
+        }))),
+        Err(ProposeError::Rejected(rejection)) => Ok(Err(rejection)),
+        Err(error) => Err(not_proposed(&error)),
+    }
+}
+
+/// Why the managers did not do it.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotDone {
+    /// Nothing changed.
+    #[error(transparent)]
+    Rejected(Rejection),
+    /// They know this node no more, or this call not yet.
+    #[error("{0}: this node was removed from the cluster, or its managers need an upgrade")]
+    Unknown(String),
+    /// It may be done all the same.
+    #[error("no manager decides now ({0}): try again, or see `meshctl status`")]
+    Away(String),
+}
+
+impl From<NotDone> for ApiError {
+    fn from(why: NotDone) -> Self {
+        let status = match &why {
+            NotDone::Rejected(Rejection::Exhausted(_)) => StatusCode::INSUFFICIENT_STORAGE,
+            NotDone::Rejected(rejection) => Self::from(rejection.clone()).status,
+            NotDone::Unknown(_) | NotDone::Away(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, why.to_string())
+    }
+}
+
+/// Asks the managers.
+pub(in crate::node) struct Managers {
+    pub(super) node: NodeId,
+    client: RpcClient,
+    settings: watch::Receiver<Arc<Settings>>,
+    /// Who answered last: others may be dead, which takes a while to find out.
+    last: Mutex<Option<SocketAddr>>,
+}
+
+impl Managers {
+    pub(in crate::node) fn new(
+        node: NodeId,
+        client: RpcClient,
+        settings: watch::Receiver<Arc<Settings>>,
+    ) -> Self {
+        Self { node, client, settings, last: Mutex::default() }
+    }
+
+    /// One after the other, until one decides. Every request may be repeated.
+    pub(super) async fn ask(
+        &self,
+        request: &AttachmentsRequest,
+    ) -> Result<Vec<Attachment>, NotDone> {
+        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut managers, first) =
+            (candidates(&self.settings.borrow().managers, self.node), *last());
+        managers.sort_by_key(|manager| Some(*manager) != first);
+        let mut why = "this node knows none".to_owned();
+        for manager in managers {
+            let asked: Result<AttachmentsResponse, _> = (self.client)
+                .call(manager, Expect::Manager, Route::Attachments, request, PATIENCE)
+                .await;
+            match asked {
+                Ok(answer) => {
+                    *last() = Some(manager);
+                    return answer.map_err(NotDone::Rejected);
+                }
+                Err(CallError::Refused(refusal)) if refusal.kind == RpcErrorKind::NotFound => {
+                    return Err(NotDone::Unknown(refusal.message));
+                }
+                Err(error) => why = error.to_string(),
+            }
+        }
+        Err(NotDone::Away(why))
+    }
+}

@@ -1,0 +1,106 @@
+//! `/mesh/attachments`: namespaces of this node on the cluster's networks. On workers too.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::{Json, extract::State, http::StatusCode};
+use mesh_api::{Attach, Attached, AttachmentKey};
+
+use super::{
+    ApiError, Shared,
+    node_api::SwarmState,
+    request::{Body, Params},
+};
+
+/// The attachments of a node that is in a cluster.
+#[async_trait]
+pub trait Attachments: Send + Sync {
+    /// Plugs an interface in, and returns when it carries traffic and names resolve.
+    ///
+    /// # Errors
+    /// 503 if no manager decides, 507 if no address is left. Nothing of it is left.
+    async fn attach(self: Arc<Self>, request: Attach) -> Result<Attached, ApiError>;
+
+    /// Unplugs an interface, also without a manager. One that is not there is fine.
+    ///
+    /// # Errors
+    /// It is still there then.
+    async fn detach(self: Arc<Self>, key: AttachmentKey) -> Result<(), ApiError>;
+
+    /// An interface, if its namespace has it as it was made.
+    ///
+    /// # Errors
+    /// 404 if it is not attached, 409 if it was changed.
+    async fn check(&self, key: AttachmentKey) -> Result<Attached, ApiError>;
+
+    /// Whether an interface on this network could be made now.
+    ///
+    /// # Errors
+    /// Those of [`Attachments::attach`].
+    async fn ready(&self, network: String) -> Result<(), ApiError>;
+
+    /// All interfaces.
+    fn list(&self) -> Vec<Attached>;
+}
+
+/// `None`: the node is in no cluster, so nothing is attached.
+fn if_any(node_api: &Shared) -> Result<Option<Arc<dyn Attachments>>, ApiError> {
+    match node_api.local().swarm {
+        SwarmState::Inactive => Ok(None),
+        _ => node_api.attachments().map(Some),
+    }
+}
+
+/// `POST /mesh/attachments`.
+pub(super) async fn attach(
+    State(node_api): State<Shared>,
+    body: Body,
+) -> Result<Json<Attached>, ApiError> {
+    let request: Attach = body.parse()?;
+    let AttachmentKey { network, container, interface } = &request.key;
+    for (what, text, good) in [
+        ("name of a network", network, AttachmentKey::is_name(network)),
+        ("id of a container", container, AttachmentKey::is_name(container)),
+        ("name of an interface", interface, AttachmentKey::is_interface(interface)),
+    ] {
+        if !good {
+            return Err(ApiError::bad_request(format!("`{text}` is no {what}")));
+        }
+    }
+    node_api.attachments()?.attach(request).await.map(Json)
+}
+
+/// `POST /mesh/attachments/detach`.
+pub(super) async fn detach(
+    State(node_api): State<Shared>,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let key = body.parse()?;
+    if let Some(attachments) = if_any(&node_api)? {
+        attachments.detach(key).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /mesh/attachments/check`.
+pub(super) async fn check(
+    State(node_api): State<Shared>,
+    body: Body,
+) -> Result<Json<Attached>, ApiError> {
+    let key = body.parse()?;
+    node_api.attachments()?.check(key).await.map(Json)
+}
+
+/// `GET /mesh/attachments/ready?network=NAME`.
+pub(super) async fn ready(
+    State(node_api): State<Shared>,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    node_api.attachments()?.ready(params.text("network").to_owned()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `GET /mesh/attachments`.
+pub(super) async fn list(State(node_api): State<Shared>) -> Result<Json<Vec<Attached>>, ApiError> {
+    Ok(Json(if_any(&node_api)?.map(|attachments| attachments.list()).unwrap_or_default()))
+}
