@@ -142,7 +142,7 @@ pub fn binaries() -> Result<PathBuf> {
     // This is target/PROFILE/deps/lab-….
     let exe = env::current_exe().context("find this test")?;
     let dir = exe.ancestors().nth(2).context("this test is not in a target directory")?;
-    let binaries = ["--bin", "meshd", "--bin", "meshctl"];
+    let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
     let mut build = cargo(&["build", "--quiet", "--workspace"]);
     build.args(binaries);
     if dir.ends_with("release") {

@@ -135,6 +135,7 @@ fn main() -> ExitCode {
                 cases::full_load::GROUP,
                 cases::jobs::GROUP,
                 cases::updates::GROUP,
+                cases::cni::GROUP,
                 cases::hooks::GROUP,
             ],
         },

@@ -95,6 +95,11 @@ impl Client {
         }
     }
 
+    /// Where it listens.
+    pub(crate) fn socket(&self) -> &std::path::Path {
+        &self.socket
+    }
+
     /// The same daemon, told with each request who asks registries.
     pub(crate) fn logged_in(&self, login: String) -> Self {
         Self { login: Some(login), ..self.clone() }

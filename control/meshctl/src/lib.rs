@@ -5,6 +5,7 @@
 //! 125 for a bad command line; `task exec` and `lab exec` pass on that of the command.
 
 mod client;
+mod cni;
 mod complete;
 mod disk;
 mod doctor;
@@ -83,6 +84,9 @@ enum Command {
     /// Make and remove overlay networks
     #[command(subcommand)]
     Network(network::Command),
+    /// Let other container runtimes on this machine use the networks
+    #[command(subcommand)]
+    Cni(cni::Command),
     /// Handle the images of this node
     #[command(subcommand)]
     Image(image::Command),
@@ -229,6 +233,7 @@ fn run(cli: Cli, raw: &[String]) -> Result<ExitCode> {
             Command::Swarm(command) => swarm::run(&client, command).await,
             Command::Node(command) => node::run(&client, command).await,
             Command::Network(command) => network::run(&client, command).await,
+            Command::Cni(command) => cni::run(&client, command).await,
             Command::Image(command) => image::run(&client, command).await,
             Command::Login(args) => login::login(&client, args).await,
             Command::Logout(args) => login::logout(&args),

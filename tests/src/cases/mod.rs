@@ -3,6 +3,7 @@
 pub mod churn;
 pub mod cli;
 pub mod cluster;
+pub mod cni;
 pub mod common_stacks;
 pub mod container_spec;
 pub mod containers;

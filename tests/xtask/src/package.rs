@@ -20,6 +20,7 @@ const CONFIGURATION: &str = "etc/mesh/meshd.toml";
 const FILES: &[(&str, &str)] = &[
     ("target/release/meshd", "usr/bin/meshd"),
     ("target/release/meshctl", "usr/bin/meshctl"),
+    ("target/release/mesh-cni", "usr/bin/mesh-cni"),
     ("dist/meshd.toml", CONFIGURATION),
     ("dist/meshd.service", "usr/lib/systemd/system/meshd.service"),
     ("dist/mesh-docker-socket.service", "usr/lib/systemd/system/mesh-docker-socket.service"),

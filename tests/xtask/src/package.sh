@@ -26,6 +26,7 @@ for way in 'dpkg --install /opt/mesh.deb|dpkg --purge mesh' '/opt/install.sh|/op
     inside meshd config check > /dev/null
     inside getent group mesh
     inside systemctl is-enabled meshd
+    test -x "$root/usr/bin/mesh-cni"
     test -s "$root/usr/share/man/man1/meshctl-service-create.1.gz"
 
     $meshctl lab up --managers 1 --workers 1

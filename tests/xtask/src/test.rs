@@ -114,7 +114,7 @@ fn set_up() -> Result<()> {
 /// Builds what labs run, and gives the command for them. That is not cargo, which would wait for
 /// the builds beside it.
 fn build_labs() -> Result<Command> {
-    let binaries = ["--bin", "meshd", "--bin", "meshctl"];
+    let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
     visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
     let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
     // This is target/debug/deps/lab-….

@@ -1,0 +1,308 @@
+//! A runtime's call, read from the environment and the configuration. Nothing is passed over in
+//! silence, but by DEL: runtimes call that after an ADD that was refused, too.
+
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
+
+use mesh_api::{Attach, AttachmentKey, DEFAULT_SOCKET};
+use mesh_types::{Protocol, spec::PortSpec};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Map, Value};
+
+use crate::failure::{Code, Failure};
+
+/// The versions of the specification that are spoken, the oldest first.
+pub(crate) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+
+/// The keys of the configuration that are the operator's.
+const OWN_KEYS: [&str; 4] = ["socket", "service", "dns", "capabilities"];
+/// Those that runtimes fill in. libcni sends the list of GC under both names.
+const GIVEN_KEYS: [&str; 9] = [
+    "cniVersion",
+    "cniVersions",
+    "name",
+    "type",
+    "args",
+    "runtimeConfig",
+    "prevResult",
+    VALID,
+    "cni.dev/attachments",
+];
+const VALID: &str = "cni.dev/valid-attachments";
+const CAPABILITIES: [&str; 4] = ["portMappings", "ips", "aliases", "dns"];
+const ARGS: [&str; 4] = ["IgnoreUnknown", "IP", "MESH_NAME", "MESH_SERVICE"];
+const NO_MAC: &str =
+    "a MAC names its endpoint on the wire, so the cluster chooses it; leave it out";
+
+/// A variable of the environment, unless it is empty.
+pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) version: String,
+    pub(crate) socket: PathBuf,
+    pub(crate) verb: Verb,
+}
+
+/// `earlier` is the result of the plugins before this one, or for CHECK of all.
+#[derive(Debug)]
+pub(crate) enum Verb {
+    Add {
+        request: Box<Attach>,
+        dns: Dns,
+        earlier: Map<String, Value>,
+    },
+    /// `None`: no ADD can have made it.
+    Del(Option<AttachmentKey>),
+    Check {
+        key: AttachmentKey,
+        earlier: Map<String, Value>,
+    },
+    Status {
+        network: String,
+    },
+    Gc {
+        network: String,
+        valid: Vec<AttachmentKey>,
+    },
+}
+
+/// The key `dns`, or the capability, which has other words for the same.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Dns {
+    #[serde(alias = "servers", alias = "Servers")]
+    nameservers: Option<Vec<IpAddr>>,
+    pub(crate) domain: Option<String>,
+    #[serde(alias = "searches", alias = "Searches")]
+    pub(crate) search: Option<Vec<String>>,
+    #[serde(alias = "Options")]
+    pub(crate) options: Option<Vec<String>>,
+}
+
+/// Go reads JSON without regard to case, so runtimes differ in it: containerd writes capitals.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Mapping {
+    #[serde(alias = "HostPort")]
+    host_port: u16,
+    #[serde(alias = "ContainerPort")]
+    container_port: u16,
+    #[serde(default, alias = "Protocol")]
+    protocol: String,
+    #[serde(default, rename = "hostIP", alias = "HostIP")]
+    host_ip: String,
+}
+
+#[derive(Deserialize)]
+struct Valid {
+    #[serde(rename = "containerID")]
+    container: String,
+    ifname: String,
+}
+
+impl Call {
+    pub(crate) fn read(env: Env<'_>, config: &Value) -> Result<Self, Failure> {
+        let command = needed(env, "CNI_COMMAND")?;
+        let since = match command.as_str() {
+            "ADD" | "DEL" => VERSIONS[0],
+            "CHECK" => "0.4.0",
+            "STATUS" | "GC" => "1.1.0",
+            _ => {
+                return Err(Code::Environment.with(format!(
+                    "CNI_COMMAND={command} is unknown: use ADD, DEL, CHECK, STATUS, GC or VERSION"
+                )));
+            }
+        };
+        let version: String = field(config, "cniVersion")?.unwrap_or_default();
+        let spoken: Vec<&str> = VERSIONS.into_iter().filter(|known| *known >= since).collect();
+        if !spoken.contains(&version.as_str()) {
+            return Err(Code::Version.with(format!(
+                "cniVersion \"{version}\" is not supported for {command}: use {}",
+                spoken.join(", ")
+            )));
+        }
+        let socket = field(config, "socket")?.unwrap_or_else(|| DEFAULT_SOCKET.into());
+        if command != "DEL" {
+            check_keys(config)?;
+        }
+        let earlier = || field::<Map<_, _>>(config, "prevResult");
+        let verb = match command.as_str() {
+            "ADD" => {
+                let (request, dns) = add(env, config)?;
+                Verb::Add {
+                    request: Box::new(request),
+                    dns,
+                    earlier: earlier()?.unwrap_or_default(),
+                }
+            }
+            "DEL" => {
+                needed(env, "CNI_CONTAINERID").and(needed(env, "CNI_IFNAME"))?;
+                Verb::Del(key(env, config).ok())
+            }
+            "CHECK" => {
+                let lacks = || Code::Config.with("CHECK needs prevResult: pass the result of ADD");
+                Verb::Check { key: key(env, config)?, earlier: earlier()?.ok_or_else(lacks)? }
+            }
+            "STATUS" => Verb::Status { network: network(config)? },
+            _ => gc(config)?,
+        };
+        Ok(Self { version, socket, verb })
+    }
+}
+
+fn needed(env: Env<'_>, name: &str) -> Result<String, Failure> {
+    env(name).ok_or_else(|| Code::Environment.with(format!("{name} is not set, and is needed")))
+}
+
+/// `None` if it is missing or null.
+fn field<T: DeserializeOwned>(object: &Value, key: &str) -> Result<Option<T>, Failure> {
+    let invalid = |error| Code::Config.with(format!("the key \"{key}\" is invalid: {error}"));
+    Option::deserialize(&object[key]).map_err(invalid)
+}
+
+/// Runtimes write out keys that say nothing.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(all) => all.is_empty(),
+        Value::Object(all) => all.values().all(is_empty),
+        Value::Bool(_) | Value::Number(_) => false,
+    }
+}
+
+fn check_keys(config: &Value) -> Result<(), Failure> {
+    let check = |object: &Value, at: &str, known: &[&str], given: &[&str]| {
+        let mut keys = object.as_object().into_iter().flatten();
+        let is_known = |key: &str| known.contains(&key) || given.contains(&key);
+        let unknown = keys.find(|(key, value)| !is_known(key) && !is_empty(value));
+        let Some((key, value)) = unknown else { return Ok(()) };
+        let why = match key.as_str() {
+            "mac" => NO_MAC.to_owned(),
+            "ipam" => "the cluster leases the addresses; leave it out".to_owned(),
+            _ => format!("mesh-cni takes {}", known.join(", ")),
+        };
+        Err(Code::Unsupported.with(format!("\"{at}{key}\": {value} is not supported: {why}")))
+    };
+    check(config, "", &OWN_KEYS, &GIVEN_KEYS)?;
+    check(&config["runtimeConfig"], "runtimeConfig.", &CAPABILITIES, &[])?;
+    // The rest of `args` is for whoever understands it, and so are labels.
+    check(&config["args"]["cni"], "args.cni.", &["ips"], &["labels"])
+}
+
+fn network(config: &Value) -> Result<String, Failure> {
+    let name: String = field(config, "name")?.unwrap_or_default();
+    if AttachmentKey::is_name(&name) {
+        return Ok(name);
+    }
+    Err(Code::Config.with(format!("\"name\": \"{name}\" is invalid: give the name of a network")))
+}
+
+fn key(env: Env<'_>, config: &Value) -> Result<AttachmentKey, Failure> {
+    let checked = |name: &str, is_good: fn(&str) -> bool, rule: &str| {
+        let value = needed(env, name)?;
+        match is_good(&value) {
+            true => Ok(value),
+            false => Err(Code::Environment.with(format!("{name}={value} is invalid: {rule}"))),
+        }
+    };
+    let id = "use up to 128 letters, digits, `_`, `.` and `-`, beginning with a letter or digit";
+    let ifname = "use up to 15 characters, without `/`, `:`, `%` or blanks";
+    Ok(AttachmentKey {
+        network: network(config)?,
+        container: checked("CNI_CONTAINERID", AttachmentKey::is_name, id)?,
+        interface: checked("CNI_IFNAME", AttachmentKey::is_interface, ifname)?,
+    })
+}
+
+/// `CNI_ARGS`, without those that are empty.
+fn args(env: Env<'_>) -> Result<BTreeMap<String, String>, Failure> {
+    let mut args = BTreeMap::new();
+    for pair in env("CNI_ARGS").unwrap_or_default().split(';').filter(|pair| !pair.is_empty()) {
+        let invalid = || Code::Environment.with(format!("CNI_ARGS has `{pair}`: write KEY=VALUE"));
+        let (key, value) = pair.split_once('=').ok_or_else(invalid)?;
+        args.extend((!value.is_empty()).then(|| (key.to_owned(), value.to_owned())));
+    }
+    if let Some(mac) = args.get("MAC") {
+        return Err(Code::Unsupported.with(format!("CNI_ARGS has MAC={mac}: {NO_MAC}")));
+    }
+    let is_true = |value: &String| value == "1" || value.eq_ignore_ascii_case("true");
+    let unknown = args.keys().find(|key| !ARGS.contains(&key.as_str()) && !key.starts_with("K8S_"));
+    match unknown.filter(|_| !args.get("IgnoreUnknown").is_some_and(is_true)) {
+        None => Ok(args),
+        Some(key) => Err(Code::Environment.with(format!(
+            "CNI_ARGS has the unknown key {key}: add IgnoreUnknown=1, or use {}",
+            ARGS[1..].join(", ")
+        ))),
+    }
+}
+
+fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
+    let (key, netns) = (key(env, config)?, needed(env, "CNI_NETNS")?.into());
+    let (mut args, runtime) = (args(env)?, &config["runtimeConfig"]);
+    let ips = field(runtime, "ips")?.filter(|ips: &Vec<String>| !ips.is_empty());
+    let of_args = args.get("IP").map(|all| all.split(',').map(str::to_owned).collect());
+    let mut ips = ips.or(field(&config["args"]["cni"], "ips")?).or(of_args).unwrap_or_default();
+    if ips.len() > 1 {
+        return Err(Code::Unsupported
+            .with(format!("\"ips\": {ips:?} is not supported: an interface has one address")));
+    }
+    let mut aliases: BTreeMap<String, Option<Vec<String>>> =
+        field(runtime, "aliases")?.unwrap_or_default();
+    let mappings: Vec<Mapping> = field(runtime, "portMappings")?.unwrap_or_default();
+    let dns = field(if is_empty(&runtime["dns"]) { config } else { runtime }, "dns")?;
+    let mut dns: Dns = dns.unwrap_or_default();
+    // podman gives the container's name as that of a pod.
+    let name = args.remove("MESH_NAME").or_else(|| args.remove("K8S_POD_NAME"));
+    let service = field(config, "service")?.filter(|name: &String| !name.is_empty());
+    let request = Attach {
+        netns,
+        name: name.unwrap_or_else(|| short(&key.container)),
+        aliases: aliases.remove(&key.network).flatten().unwrap_or_default(),
+        address: ips.pop(),
+        service: args.remove("MESH_SERVICE").or(service),
+        ports: mappings.iter().map(port).collect::<Result<_, _>>()?,
+        dns_servers: dns.nameservers.take().unwrap_or_default(),
+        key,
+    };
+    Ok((request, dns))
+}
+
+/// A container's id as one label of DNS; of a long one 12 characters, as runtimes show it.
+fn short(container: &str) -> String {
+    let length = if container.len() > 63 { 12 } else { 63 };
+    let label: String = container.replace('.', "-").chars().take(length).collect();
+    label.trim_end_matches(['-', '_']).to_owned()
+}
+
+fn port(mapping: &Mapping) -> Result<PortSpec, Failure> {
+    let refused = |key: &str, value: &str, instead: &str| {
+        Err(Code::Unsupported
+            .with(format!("\"{key}\": \"{value}\" in portMappings is not supported: {instead}")))
+    };
+    let protocol = match mapping.protocol.to_ascii_lowercase().as_str() {
+        "" | "tcp" => Protocol::Tcp,
+        "udp" => Protocol::Udp,
+        other => return refused("protocol", other, "use tcp or udp"),
+    };
+    if !["", "0.0.0.0"].contains(&mapping.host_ip.as_str()) {
+        let instead = "leave it out; the node's `publish_on` says where ports answer";
+        return refused("hostIP", &mapping.host_ip, instead);
+    }
+    Ok(PortSpec { protocol, target: mapping.container_port, published: mapping.host_port })
+}
+
+fn gc(config: &Value) -> Result<Verb, Failure> {
+    let network = network(config)?;
+    // Without any list it would end all; libcni writes an empty one as null.
+    let key = [VALID, "cni.dev/attachments"].into_iter().find(|key| config.get(key).is_some());
+    let key = key.ok_or_else(|| Code::Config.with(format!("GC needs the list \"{VALID}\"")))?;
+    let valid: Vec<Valid> = field(config, key)?.unwrap_or_default();
+    let key = |Valid { container, ifname }| AttachmentKey {
+        network: network.clone(),
+        container,
+        interface: ifname,
+    };
+    let valid = valid.into_iter().map(key).collect();
+    Ok(Verb::Gc { network, valid })
+}

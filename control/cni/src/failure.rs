@@ -1,0 +1,44 @@
+//! Errors as CNI has them: a code, and a sentence.
+
+use serde_json::{Value, json};
+
+/// Those below 100 are the specification's (section 5, "Error").
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Code {
+    Version = 1,
+    Unsupported = 2,
+    UnknownContainer = 3,
+    Environment = 4,
+    Io = 5,
+    Decode = 6,
+    Config = 7,
+    TryAgain = 11,
+    /// Of STATUS: no ADD would work.
+    Unavailable = 50,
+    /// The kernel or a hook refused.
+    Failed = 100,
+    /// An address, a port or a name is taken; or CHECK finds something else.
+    Conflict = 101,
+    /// No address is left.
+    Full = 102,
+}
+
+impl Code {
+    pub(crate) fn with(self, message: impl Into<String>) -> Failure {
+        Failure { code: self, message: message.into() }
+    }
+}
+
+/// Why a call was not done.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Failure {
+    pub(crate) code: Code,
+    pub(crate) message: String,
+}
+
+impl Failure {
+    /// All is in `msg`: some runtimes do not show `details`.
+    pub(crate) fn shown(&self, version: &str) -> Value {
+        json!({"cniVersion": version, "code": self.code as u8, "msg": self.message})
+    }
+}

@@ -1,0 +1,101 @@
+//! `mesh-cni`: the plugin by which container runtimes attach to the cluster's networks (CNI 1.1).
+//!
+//! It changes nothing itself and keeps no leases: it turns one call of a runtime into requests to
+//! the node's `meshd`. [`call`] reads the call, [`result`] writes the answer.
+
+#![forbid(unsafe_code)]
+
+mod call;
+mod daemon;
+mod failure;
+mod result;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    env,
+    io::{self, Read, Write},
+    process::ExitCode,
+};
+
+use mesh_api::{Attached, AttachmentKey};
+use serde_json::{Value, json};
+
+use self::{
+    call::{Call, Env, VERSIONS, Verb},
+    daemon::Daemon,
+    failure::{Code, Failure},
+};
+
+/// The longest configuration that is read.
+const INPUT_MAX: u64 = 4 << 20;
+
+fn main() -> ExitCode {
+    let env = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+    if env::var_os("CNI_COMMAND").is_none() {
+        eprintln!(
+            "mesh-cni {}: a plugin for CNI {}. Container runtimes call it, with CNI_COMMAND set; \
+             `meshctl cni install NETWORK` sets that up",
+            env!("CARGO_PKG_VERSION"),
+            VERSIONS.join(", ")
+        );
+        return ExitCode::FAILURE;
+    }
+    let (said, status) = match answer(&env, io::stdin()) {
+        Ok(said) => (said, ExitCode::SUCCESS),
+        Err(error) => (Some(error), ExitCode::FAILURE),
+    };
+    match said.map(|said| writeln!(io::stdout(), "{said}")) {
+        Some(Err(_)) => ExitCode::FAILURE,
+        _ => status,
+    }
+}
+
+/// What is printed: a result, nothing, or an error.
+fn answer(env: Env<'_>, input: impl Read) -> Result<Option<Value>, Value> {
+    let newest = VERSIONS[VERSIONS.len() - 1];
+    let config = read(input);
+    let version = config.as_ref().ok().and_then(|config| config["cniVersion"].as_str());
+    let version = version.unwrap_or(newest).to_owned();
+    if env("CNI_COMMAND").as_deref() == Some("VERSION") {
+        return Ok(Some(json!({"cniVersion": version, "supportedVersions": VERSIONS})));
+    }
+    config.and_then(|config| carry_out(Call::read(env, &config)?)).map_err(|f| f.shown(&version))
+}
+
+fn read(input: impl Read) -> Result<Value, Failure> {
+    let mut bytes = Vec::new();
+    let read = input.take(INPUT_MAX + 1).read_to_end(&mut bytes);
+    read.map_err(|error| Code::Io.with(format!("cannot read the configuration: {error}")))?;
+    if bytes.len() as u64 > INPUT_MAX {
+        return Err(Code::Config.with(format!("the configuration has over {INPUT_MAX} bytes")));
+    }
+    let config = serde_json::from_slice(&bytes).map(Value::Object);
+    config
+        .map_err(|error| Code::Decode.with(format!("the configuration is no JSON object: {error}")))
+}
+
+fn carry_out(call: Call) -> Result<Option<Value>, Failure> {
+    let daemon = Daemon(call.socket);
+    match call.verb {
+        Verb::Add { request, dns, earlier } => {
+            let attached = daemon.attach(&request)?;
+            return Ok(Some(result::added(&call.version, earlier, &attached, &dns)));
+        }
+        Verb::Del(Some(key)) => daemon.detach(&key)?,
+        Verb::Del(None) => {}
+        Verb::Check { key, earlier } => result::check(&earlier, &daemon.check(&key)?)?,
+        Verb::Status { network } => {
+            let ready = daemon.ready(&network);
+            ready.map_err(|failure| Failure { code: Code::Unavailable, ..failure })?;
+        }
+        Verb::Gc { network, valid } => {
+            let is_stale = |key: &AttachmentKey| key.network == network && !valid.contains(key);
+            let stale = daemon.list()?.into_iter().map(|Attached { key, .. }| key).filter(is_stale);
+            // All are tried, whatever becomes of one.
+            let tried: Vec<_> = stale.map(|key| daemon.detach(&key)).collect();
+            tried.into_iter().collect::<Result<(), _>>()?;
+        }
+    }
+    Ok(None)
+}

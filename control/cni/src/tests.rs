@@ -1,0 +1,130 @@
+//! Calls as runtimes make them, and as they should not. No daemon is there.
+
+use mesh_types::{Protocol, spec::PortSpec};
+use tempfile::TempDir;
+
+use super::*;
+
+/// The environment of an ADD, but for `changed`.
+fn env(changed: &[(&'static str, &'static str)]) -> impl Fn(&str) -> Option<String> + use<> {
+    let mut all = changed.to_vec();
+    all.extend([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "c1"), ("CNI_IFNAME", "eth0")]);
+    all.push(("CNI_NETNS", "/run/netns/c1"));
+    move |name| {
+        let (_, value) = all.iter().find(|(key, _)| *key == name)?;
+        (!value.is_empty()).then(|| (*value).to_owned())
+    }
+}
+
+/// A configuration with `more`, whose socket is in `dir`.
+fn config(dir: &TempDir, more: Value) -> Value {
+    let socket = dir.path().join("mesh.sock");
+    let mut config =
+        json!({"cniVersion": "1.1.0", "name": "app", "type": "mesh-cni", "socket": socket});
+    config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    config
+}
+
+#[test]
+fn what_is_refused_is_named_with_its_code() {
+    let dir = TempDir::new().unwrap();
+    let mapping = |key: &str, value: &str| json!({"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, key: value}]}});
+    let add = ("CNI_COMMAND", "ADD");
+    for (variable, more, code, words) in [
+        (add, json!({"cniVersion": "0.2.0"}), 1, "\"0.2.0\""),
+        (add, json!({"cniVersion": null}), 1, "use 0.3.1, 0.4.0, 1.0.0, 1.1.0"),
+        (("CNI_COMMAND", "GC"), json!({"cniVersion": "1.0.0"}), 1, "use 1.1.0"),
+        (("CNI_COMMAND", "CHECK"), json!({"cniVersion": "0.3.1"}), 1, "use 0.4.0"),
+        (add, json!({"bridge": "br0"}), 2, "\"bridge\": \"br0\""),
+        (add, json!({"ipam": {"type": "dhcp"}}), 2, "the cluster leases"),
+        (add, json!({"runtimeConfig": {"mac": "02:00:00:00:00:01"}}), 2, "on the wire"),
+        (add, json!({"runtimeConfig": {"bandwidth": {"egressRate": 1}}}), 2, "bandwidth"),
+        (add, json!({"runtimeConfig": {"ips": ["10.0.0.2", "10.0.0.3"]}}), 2, "one address"),
+        (add, mapping("protocol", "sctp"), 2, "sctp"),
+        (add, mapping("hostIP", "127.0.0.1"), 2, "publish_on"),
+        (("CNI_ARGS", "IgnoreUnknown=1;MAC=02:00:00:00:00:01"), json!({}), 2, "on the wire"),
+        (("CNI_ARGS", "COLOUR=red"), json!({}), 4, "COLOUR"),
+        (("CNI_ARGS", "word"), json!({}), 4, "KEY=VALUE"),
+        (("CNI_COMMAND", "PUT"), json!({}), 4, "CNI_COMMAND=PUT"),
+        (("CNI_NETNS", ""), json!({}), 4, "CNI_NETNS"),
+        (("CNI_CONTAINERID", "../c"), json!({}), 4, "CNI_CONTAINERID"),
+        (("CNI_IFNAME", "sixteen-letters!"), json!({}), 4, "CNI_IFNAME"),
+        (add, json!({"name": "a b"}), 7, "\"name\""),
+        (add, json!({"service": 5}), 7, "\"service\""),
+        (add, json!({"dns": {"nameservers": ["nowhere"]}}), 7, "\"dns\""),
+        (("CNI_COMMAND", "CHECK"), json!({}), 7, "prevResult"),
+        (("CNI_COMMAND", "GC"), json!({}), 7, "valid-attachments"),
+        (add, json!({"ipam": {}}), 11, "meshd does not answer"),
+        (("CNI_COMMAND", "STATUS"), json!({}), 50, "meshd does not answer"),
+    ] {
+        let input = config(&dir, more).to_string();
+        let error = answer(&env(&[variable]), input.as_bytes()).unwrap_err();
+        assert!(error["code"] == code && error["msg"].as_str().unwrap().contains(words), "{error}");
+    }
+    for input in ["", "[]", "{"] {
+        assert_eq!(answer(&env(&[]), input.as_bytes()).unwrap_err()["code"], 6);
+    }
+    assert_eq!(answer(&env(&[]), io::repeat(b' ')).unwrap_err()["code"], 7);
+    let versions = answer(&env(&[("CNI_COMMAND", "VERSION")]), &b"{\"cniVersion\":\"9\"}"[..]);
+    assert_eq!(versions, Ok(Some(json!({"cniVersion": "9", "supportedVersions": VERSIONS}))));
+}
+
+#[test]
+fn capabilities_and_arguments_make_the_request() {
+    let dir = TempDir::new().unwrap();
+    let more = json!({"service": "other", "dns": {"nameservers": ["192.0.2.1"]}, "runtimeConfig": {
+        "ips": ["10.0.1.9/24"],
+        "aliases": {"app": ["a"], "db": ["b"]},
+        "dns": {"Servers": ["192.0.2.53"], "Searches": null, "Options": null},
+        "portMappings": [{"HostPort": 53, "ContainerPort": 5353, "Protocol": "UDP", "HostIP": ""}],
+    }});
+    let args = ("CNI_ARGS", "IgnoreUnknown=1;X=y;K8S_POD_NAME=pod;MESH_SERVICE=web;IP=10.0.1.8");
+    let call = Call::read(&env(&[args]), &config(&dir, more)).unwrap();
+    let Verb::Add { request, .. } = call.verb else { panic!("{call:?}") };
+    let expected = mesh_api::Attach {
+        key: request.key.clone(),
+        netns: "/run/netns/c1".into(),
+        name: "pod".into(),
+        aliases: vec!["a".into()],
+        address: Some("10.0.1.9/24".into()),
+        service: Some("web".into()),
+        ports: vec![PortSpec { protocol: Protocol::Udp, target: 5353, published: 53 }],
+        dns_servers: vec!["192.0.2.53".parse().unwrap()],
+    };
+    assert_eq!(*request, expected);
+}
+
+#[test]
+fn a_result_has_the_form_of_its_version_and_keeps_what_came_before() {
+    let key = AttachmentKey { interface: "eth0".into(), ..AttachmentKey::default() };
+    let address = "10.0.1.9/24".to_owned();
+    let attached = Attached { key, address, mtu: 1450, ..Attached::default() };
+    let earlier = json!({"interfaces": [{"name": "lo"}], "ips": [{"address": "127.0.0.1/8"}],
+        "routes": [{"dst": "192.0.2.0/24"}], "dns": {"search": ["example"]}});
+    let earlier = earlier.as_object().unwrap();
+    assert_eq!(result::check(earlier, &attached).unwrap_err().code, Code::Conflict);
+    for version in VERSIONS {
+        let said = result::added(version, earlier.clone(), &attached, &call::Dns::default());
+        assert_eq!((&said["cniVersion"], &said["routes"]), (&json!(version), &earlier["routes"]));
+        assert_eq!(said["ips"][1]["interface"], 1);
+        assert_eq!(said["ips"][1]["version"] == "4", version.starts_with('0'));
+        assert_eq!(said["interfaces"][1]["mtu"] == 1450, version == "1.1.0");
+        let dns =
+            json!({"nameservers": ["127.0.0.11"], "search": ["example"], "options": ["ndots:0"]});
+        assert_eq!(said["dns"], dns);
+        assert_eq!(result::check(said.as_object().unwrap(), &attached), Ok(()));
+    }
+}
+
+#[test]
+fn a_del_is_kept_for_a_daemon_that_is_away() {
+    let dir = TempDir::new().unwrap();
+    let input = config(&dir, json!({"bridge": "br0"})).to_string();
+    for container in ["c1", "c1", "../c2"] {
+        let del = env(&[("CNI_COMMAND", "DEL"), ("CNI_NETNS", ""), ("CNI_CONTAINERID", container)]);
+        assert_eq!(answer(&del, input.as_bytes()), Ok(None));
+    }
+    let kept = std::fs::read_dir(mesh_api::kept_detaches(&dir.path().join("mesh.sock"))).unwrap();
+    let kept: Vec<_> = kept.map(|file| file.unwrap().file_name()).collect();
+    assert_eq!(kept, ["app+c1+eth0.json"]);
+}

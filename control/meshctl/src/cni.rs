@@ -1,0 +1,182 @@
+//! `meshctl cni`: puts the plugin and a configuration where container runtimes look for them.
+
+use std::{
+    env, fs,
+    os::unix::fs::PermissionsExt,
+    path::{self, Path, PathBuf},
+    process::Stdio,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use mesh_api::{AttachmentKey, DEFAULT_SOCKET};
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::{Usage, client::Client, output::say};
+
+/// The program's name, and so the `type` in configurations.
+const PLUGIN: &str = "mesh-cni";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Install the plugin on this machine, and a configuration for each network
+    ///
+    /// Without a network, the plugin alone is installed: do that after an upgrade.
+    Install(InstallArgs),
+    /// Say what keeps runtimes on this machine from attaching; the exit status is 1 then
+    Check(Places),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Places {
+    /// Where runtimes look for plugins
+    #[arg(long, value_name = "DIR", default_value = "/opt/cni/bin")]
+    bin_dir: PathBuf,
+    /// Where runtimes look for configurations
+    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
+    conf_dir: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InstallArgs {
+    #[command(flatten)]
+    places: Places,
+    /// All that attaches serves behind the VIP of this service
+    #[arg(long, value_name = "NAME", requires = "networks")]
+    service: Option<String>,
+    /// Replace a configuration that differs
+    #[arg(short, long)]
+    force: bool,
+    /// Networks that were created with --attachable
+    #[arg(value_name = "NETWORK")]
+    networks: Vec<String>,
+}
+
+pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
+    match command {
+        Command::Install(args) => install(client, &args),
+        Command::Check(places) => check(&places).await,
+    }
+}
+
+fn install(client: &Client, args: &InstallArgs) -> Result<()> {
+    let Places { bin_dir, conf_dir } = &args.places;
+    let socket = path::absolute(client.socket()).context("cannot find the daemon's socket")?;
+    let mut files = vec![(bin_dir.join(PLUGIN), own_plugin()?, 0o755)];
+    for network in &args.networks {
+        if !AttachmentKey::is_name(network) {
+            bail!(Usage(format!("`{network}` is no name of a network")));
+        }
+        let capabilities = json!({"portMappings": true, "ips": true, "aliases": true, "dns": true});
+        let mut plugin = json!({"type": PLUGIN, "capabilities": capabilities});
+        // So that the plugin refuses a MAC: a runtime drops what no plugin has asked for.
+        plugin["capabilities"]["mac"] = true.into();
+        if socket != Path::new(DEFAULT_SOCKET) {
+            plugin["socket"] = socket.to_string_lossy().into();
+        }
+        if let Some(service) = &args.service {
+            plugin["service"] = service.as_str().into();
+        }
+        // podman 4 refuses 1.1.0 here; runtimes that know it read the list.
+        let list = json!({"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"],
+            "name": network, "plugins": [plugin]});
+        let (file, text) =
+            (conf_dir.join(format!("mesh-{network}.conflist")), format!("{list:#}\n"));
+        ensure!(
+            args.force || fs::read(&file).ok().is_none_or(|old| old == text.as_bytes()),
+            "{} is there, and differs: use --force to replace it",
+            file.display()
+        );
+        files.push((file, text.into_bytes(), 0o644));
+    }
+    for (file, bytes, mode) in files {
+        replace(&file, &bytes, mode).with_context(|| format!("cannot write {}", file.display()))?;
+        say(file.to_string_lossy())?;
+    }
+    Ok(())
+}
+
+/// The plugin of this release.
+fn own_plugin() -> Result<Vec<u8>> {
+    let path = env::current_exe().context("cannot find meshctl itself")?.with_file_name(PLUGIN);
+    fs::read(&path)
+        .with_context(|| format!("cannot read {}, which is installed with meshctl", path.display()))
+}
+
+/// At once: a runtime may run or read it at any moment.
+fn replace(file: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+    file.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let aside = file.with_added_extension("new");
+    fs::write(&aside, bytes)?;
+    fs::set_permissions(&aside, fs::Permissions::from_mode(mode))?;
+    fs::rename(aside, file)
+}
+
+async fn check(places: &Places) -> Result<()> {
+    let plugin = places.bin_dir.join(PLUGIN);
+    let mut found = vec![(plugin.clone(), check_plugin(&plugin))];
+    let files = fs::read_dir(&places.conf_dir).into_iter().flatten().flatten();
+    let is_read = |file: &PathBuf| {
+        file.extension().is_some_and(|it| it == "conflist" || it == "conf" || it == "json")
+    };
+    let mut files: Vec<PathBuf> = files.map(|file| file.path()).filter(is_read).collect();
+    files.sort();
+    for file in files {
+        let text = fs::read_to_string(&file).unwrap_or_default();
+        if text.contains(&format!("\"{PLUGIN}\"")) {
+            found.push((file, check_configuration(&text).await));
+        }
+    }
+    if found.len() == 1 {
+        let why =
+            anyhow::anyhow!("no configuration has {PLUGIN}: run `meshctl cni install NETWORK`");
+        found.push((places.conf_dir.clone(), Err(why)));
+    }
+    for (path, result) in &found {
+        match result {
+            Ok(()) => say(format!("{}: ok", path.display()))?,
+            Err(why) => say(format!("{}: {why:#}", path.display()))?,
+        }
+    }
+    let wrong = found.iter().filter(|(_, result)| result.is_err()).count();
+    ensure!(wrong == 0, "{wrong} of {} checks failed", found.len());
+    Ok(())
+}
+
+fn check_plugin(plugin: &Path) -> Result<()> {
+    const REMEDY: &str = "run `meshctl cni install`";
+    let (Ok(meta), Ok(bytes)) = (fs::metadata(plugin), fs::read(plugin)) else {
+        bail!("it is missing: {REMEDY}")
+    };
+    ensure!(meta.permissions().mode() & 0o100 != 0, "it is not executable: {REMEDY}");
+    ensure!(bytes == own_plugin()?, "it is of another release than meshctl: {REMEDY}");
+    Ok(())
+}
+
+/// Asks the plugin for its STATUS, as a runtime would.
+async fn check_configuration(text: &str) -> Result<()> {
+    let list: Value = serde_json::from_str(text).context("it is no JSON")?;
+    let plugins = list["plugins"].as_array().map_or(std::slice::from_ref(&list), Vec::as_slice);
+    let plugin = env::current_exe()?.with_file_name(PLUGIN);
+    let ask = async |verb: &str, input: &Value| -> Result<Value> {
+        let mut command = tokio::process::Command::new(&plugin);
+        command.env("CNI_COMMAND", verb).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().with_context(|| format!("run {}", plugin.display()))?;
+        child.stdin.take().context("no input")?.write_all(input.to_string().as_bytes()).await?;
+        let output = child.wait_with_output().await?;
+        let said: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        ensure!(output.status.success(), "{}", said["msg"].as_str().unwrap_or("the plugin fails"));
+        Ok(said)
+    };
+    let spoken = ask("VERSION", &list).await?["supportedVersions"].take();
+    let version = &list["cniVersion"];
+    let is_spoken = spoken.as_array().is_some_and(|all| all.contains(version));
+    ensure!(is_spoken, "cniVersion {version} is not supported: use one of {spoken}");
+    for mut own in plugins.iter().filter(|it| it["type"] == PLUGIN).cloned() {
+        own["name"] = list["name"].clone();
+        own["cniVersion"] = "1.1.0".into();
+        ask("STATUS", &own).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,332 @@
+//! The CNI plugin, called as runtimes call it, for namespaces that are no tasks.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+    thread,
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
+use serde_json::{Value, json};
+
+use super::group;
+use crate::cluster::{Cluster, Ran, SOON, eventually, field, run};
+
+group!("cni": namespaces_on_two_nodes_meet_by_name, one_serves_behind_a_vip_and_a_port,
+    bad_requests_leave_nothing, attachments_outlive_the_daemon, it_is_installed_and_checked);
+
+/// A network namespace on a node, which lasts as long as its process.
+struct Container<'a> {
+    c: &'a Cluster,
+    node: &'a str,
+    id: String,
+    process: Child,
+}
+
+impl Drop for Container<'_> {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+impl<'a> Container<'a> {
+    /// One that answers HTTP on port 80.
+    fn new(c: &'a Cluster, node: &'a str, id: &str) -> Result<Self> {
+        let meshctl = c.lab.meshctl().to_string_lossy();
+        let mut command = c.lab.exec(node, &["unshare", "-n", &meshctl, "whoami", "--http", "80"]);
+        let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let container = Self { c, node, id: id.to_owned(), process };
+        eventually("its namespace", SOON, || {
+            let line = fs::read(format!("/proc/{}/cmdline", container.process.id()))?;
+            ensure!(line.split(|byte| *byte == 0).nth(1) == Some(b"whoami"), "it is starting");
+            Ok(())
+        })?;
+        Ok(container)
+    }
+
+    fn netns(&self) -> String {
+        format!("/proc/{}/ns/net", self.process.id())
+    }
+
+    /// Calls the plugin for `eth0` on `app`, unless `more` or `env` say otherwise.
+    fn call(&self, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
+        let netns = self.netns();
+        let own = [("CNI_CONTAINERID", &*self.id), ("CNI_IFNAME", "eth0"), ("CNI_NETNS", &netns)];
+        call(self.c, self.node, verb, more, &[&own, env].concat())
+    }
+
+    /// The result of an ADD that works.
+    fn add(&self, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
+        let result = self.call("ADD", more, env)?;
+        ensure!(result["code"].is_null(), "ADD of {}: {result}", self.id);
+        Ok(result)
+    }
+
+    fn run(&self, line: &str) -> Result<Ran> {
+        let enter = format!("--net={}", self.netns());
+        self.c.on(self.node, &["nsenter", &enter, "sh", "-c", line])
+    }
+
+    fn resolve(&self, name: &str) -> Result<String> {
+        let said = self.run(&format!("dig +short +time=1 +tries=1 @127.0.0.11 {name}"))?.ok()?;
+        Ok(said.trim().to_owned())
+    }
+
+    /// Waits until a name has this address, and that answers.
+    fn reaches(&self, name: &str, address: &str) -> Result<()> {
+        eventually(&format!("{} to reach {name}", self.id), SOON, || {
+            let found = self.resolve(name)?;
+            ensure!(found == address, "it is {found:?}, not {address}");
+            self.run(&format!("curl -sS --max-time 1 http://{address}/"))?.ok().map(drop)
+        })
+    }
+
+    fn has(&self, interface: &str) -> Result<bool> {
+        Ok(self.run(&format!("ip link show {interface}"))?.ok().is_ok())
+    }
+}
+
+/// Beside the other binaries; where only those were copied elsewhere, the one of this tree.
+fn plugin(c: &Cluster) -> PathBuf {
+    let beside = c.lab.meshctl().with_file_name("mesh-cni");
+    let built = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/debug/mesh-cni");
+    if beside.exists() { beside } else { built.into() }
+}
+
+/// What the plugin says: a result, an error, or null.
+fn call(c: &Cluster, node: &str, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
+    let socket = c.lab.places().socket(node);
+    let mut config =
+        json!({"cniVersion": "1.1.0", "name": "app", "type": "mesh-cni", "socket": socket});
+    for (key, value) in more.as_object().into_iter().flatten() {
+        config[key] = value.clone();
+    }
+    let mut command = Command::new(plugin(c));
+    command.env("CNI_COMMAND", verb).envs(env.iter().copied());
+    let ran = run(command, config.to_string().as_bytes())?;
+    let said: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
+    ensure!(ran.clone().ok().is_ok() == said["code"].is_null(), "{verb}: {ran:?}");
+    Ok(said)
+}
+
+fn done(said: Value) -> Result<()> {
+    ensure!(said.is_null(), "{said}");
+    Ok(())
+}
+
+fn refused(said: Value, code: u64, words: &str) -> Result<()> {
+    let named = said["msg"].as_str().is_some_and(|message| message.contains(words));
+    ensure!(said["code"] == code && named, "not code {code} with {words:?}: {said}");
+    Ok(())
+}
+
+/// The last address of a result, without its prefix length.
+fn address(result: &Value) -> Result<String> {
+    let ip = result["ips"].as_array().and_then(|ips| ips.last()).context("no address")?;
+    Ok(field(ip, "address")?.split('/').next().unwrap_or_default().to_owned())
+}
+
+/// The containers that `network inspect` shows.
+fn attached(c: &Cluster, network: &str) -> Result<Vec<String>> {
+    let shown = c.api("GET", &format!("/networks/{network}"))?;
+    Ok(shown["Containers"].as_object().into_iter().flatten().map(|(id, _)| id.clone()).collect())
+}
+
+fn wait_attached(c: &Cluster, expected: &[&str]) -> Result<()> {
+    eventually("the store to follow", SOON, || {
+        let found = attached(c, "app")?;
+        ensure!(found == expected, "{found:?} are attached, not {expected:?}");
+        Ok(())
+    })
+}
+
+/// Ends all that is on `app`.
+fn collect(c: &Cluster) -> Result<()> {
+    for node in ["m1", "w1"] {
+        done(call(c, node, "GC", &json!({"cni.dev/valid-attachments": []}), &[])?)?;
+    }
+    Ok(())
+}
+
+const PLAIN: &Value = &Value::Null;
+
+fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
+    c.network("--attachable app")?;
+    c.network("--attachable --internal db")?;
+    let (one, two) = (Container::new(c, "m1", "one")?, Container::new(c, "w1", "two")?);
+    done(call(c, "w1", "STATUS", PLAIN, &[])?)?;
+    let first = one.add(PLAIN, &[])?;
+    let chained = json!({"prevResult": {"interfaces": [{"name": "lo"}]},
+        "runtimeConfig": {"aliases": {"app": ["deux"]}}});
+    let second = two.add(&chained, &[])?;
+    ensure!(two.add(&chained, &[])? == second, "the second ADD says something else");
+    ensure!(second["interfaces"][1]["mtu"] == c.mtu(), "{second}");
+    two.reaches("one", &address(&first)?)?;
+    one.reaches("two.app", &address(&second)?)?;
+    one.reaches("deux", &address(&second)?)?;
+    two.run(&format!("ping -c1 -W2 {}", address(&first)?))?.ok()?;
+    ensure!(attached(c, "app")? == ["one", "two"]);
+    c.meshctl("m1", "network rm app")?.refused(&["in use by container"])?;
+
+    // Another network comes and goes, and the first one stays as it is.
+    let (db, net1) = (json!({"name": "db"}), [("CNI_IFNAME", "net1")]);
+    let inside = address(&one.add(&db, &net1)?)?;
+    ensure!(two.resolve("one.db")?.is_empty(), "it knows names of a network that it is not on");
+    two.add(&db, &net1)?;
+    two.reaches("one.db", &inside)?;
+    done(two.call("DEL", &db, &net1)?)?;
+    done(one.call("DEL", &db, &net1)?)?;
+    ensure!(!two.has("net1")? && attached(c, "db")?.is_empty());
+    let earlier = json!({"prevResult": second});
+    done(two.call("CHECK", &earlier, &[])?)?;
+
+    // The guard drops what comes from an address that was not leased.
+    let own = address(&second)?;
+    let (subnet, _) = own.rsplit_once('.').context("it is not of IPv4")?;
+    two.run(&format!("ip addr add {subnet}.200/32 dev eth0"))?.ok()?;
+    let forged = format!("ping -c1 -W0.3 -I {subnet}.200 {}", address(&first)?);
+    let before = c.counter("w1", "source_address")?;
+    ensure!(two.run(&forged)?.ok().is_err() && c.counter("w1", "source_address")? > before);
+    eventually("CHECK to come before the repair", SOON, || {
+        two.run("ip link set eth0 down")?.ok()?;
+        refused(two.call("CHECK", &earlier, &[])?, 101, "eth0")
+    })?;
+
+    for _ in 0..2 {
+        done(two.call("DEL", PLAIN, &[("CNI_NETNS", "")])?)?;
+    }
+    ensure!(!two.has("eth0")? && !two.has("gw0")? && attached(c, "app")? == ["one"]);
+    refused(two.call("CHECK", &earlier, &[])?, 3, "has no eth0")?;
+    drop(one);
+    wait_attached(c, &[])
+}
+
+fn one_serves_behind_a_vip_and_a_port(c: &Cluster) -> Result<()> {
+    c.network("--attachable app")?;
+    c.create(&["--name", "web", "--network", "app", "--replicas", "0"], &["true"])?;
+    let (server, client) = (Container::new(c, "w1", "server")?, Container::new(c, "m1", "client")?);
+    let ports = json!({"runtimeConfig": {"portMappings":
+        [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]}});
+    let own = address(&server.add(&ports, &[("CNI_ARGS", "MESH_SERVICE=web")])?)?;
+    client.add(PLAIN, &[])?;
+    client.reaches("tasks.web", &own)?;
+    let vip = client.resolve("web")?;
+    ensure!(vip != own);
+    client.reaches("web", &vip)?;
+    let shown = c.api("GET", "/networks/app?verbose=true")?;
+    ensure!(shown["Services"]["web"]["Tasks"][0]["Name"] == "server", "{shown}");
+    let url = format!("http://{}:8080/", c.lab.node("w1")?.address);
+    eventually("the port to answer", SOON, || c.fetch("client", &url))?;
+    let late = Container::new(c, "w1", "late")?;
+    refused(late.call("ADD", &ports, &[])?, 101, "in use by container server")?;
+    late.add(&json!({"service": "web"}), &[])?;
+    let valid = json!({"cni.dev/valid-attachments": [{"containerID": "late", "ifname": "eth0"}]});
+    done(call(c, "w1", "GC", &valid, &[])?)?;
+    ensure!(attached(c, "app")? == ["client", "late"]);
+    client.reaches("web", &vip)?;
+    collect(c)
+}
+
+fn bad_requests_leave_nothing(c: &Cluster) -> Result<()> {
+    c.network("--attachable --subnet 10.77.0.0/28 app")?;
+    c.network("closed")?;
+    let (one, two) = (Container::new(c, "w1", "one")?, Container::new(c, "w1", "two")?);
+    done(one.call("DEL", PLAIN, &[])?)?;
+    let at = |address: &str| json!({"runtimeConfig": {"ips": [address]}});
+    ensure!(address(&one.add(&at("10.77.0.9/28"), &[])?)? == "10.77.0.9");
+    refused(one.call("ADD", &at("10.77.0.8"), &[])?, 101, "other settings")?;
+    refused(two.call("ADD", &at("10.77.0.9"), &[])?, 101, "is taken")?;
+    refused(two.call("ADD", &at("10.77.0.8/24"), &[])?, 7, "prefix length")?;
+    refused(two.call("ADD", &json!({"name": "nosuch"}), &[])?, 7, "nosuch not found")?;
+    refused(two.call("ADD", &json!({"name": "closed"}), &[])?, 7, "--attachable")?;
+    refused(two.call("ADD", &json!({"service": "web"}), &[])?, 7, "service web not found")?;
+    refused(two.call("ADD", PLAIN, &[("CNI_IFNAME", "lo")])?, 101, "interface lo already")?;
+    refused(two.call("ADD", PLAIN, &[("CNI_NETNS", &one.netns())])?, 101, "container one's")?;
+    for netns in ["/run/netns/nosuch", "/proc/self/ns/net", "/proc/self/ns/uts", "/proc"] {
+        refused(two.call("ADD", PLAIN, &[("CNI_NETNS", netns)])?, 4, "CNI_NETNS")?;
+    }
+    ensure!(attached(c, "app")? == ["one"] && !two.has("gw0")?);
+
+    // Twelve addresses are left, and all are asked for at once.
+    let add = |number: usize| {
+        let container = Container::new(c, ["m1", "w1"][number % 2], &format!("c{number}"))?;
+        Ok::<_, anyhow::Error>((address(&container.add(PLAIN, &[])?)?, container))
+    };
+    let many: Result<BTreeMap<_, _>> = thread::scope(|scope| {
+        let threads: Vec<_> = (0..12).map(|number| scope.spawn(move || add(number))).collect();
+        threads.into_iter().map(|thread| thread.join().ok().context("it panicked")?).collect()
+    });
+    let many = many?;
+    ensure!(many.len() == 12, "an address has two owners");
+    refused(two.call("ADD", PLAIN, &[])?, 102, "no free address on network app")?;
+    refused(call(c, "w1", "STATUS", PLAIN, &[])?, 50, "no free address")?;
+    collect(c)?;
+    ensure!(attached(c, "app")?.is_empty());
+    Ok(())
+}
+
+fn attachments_outlive_the_daemon(c: &Cluster) -> Result<()> {
+    c.network("--attachable app")?;
+    let peer = Container::new(c, "m1", "peer")?;
+    let [stays, goes, ends, half] =
+        ["stays", "goes", "ends", "half"].map(|id| Container::new(c, "w1", id));
+    let (stays, goes, ends, half) = (stays?, goes?, ends?, half?);
+    let there = address(&peer.add(PLAIN, &[])?)?;
+    let earlier = json!({"prevResult": stays.add(PLAIN, &[])?});
+    goes.add(PLAIN, &[])?;
+    ends.add(PLAIN, &[])?;
+    stays.reaches("peer", &there)?;
+
+    // A hook holds an ADD up when its interface is there, and the daemon is killed then.
+    let hook = c.lab.places().hooks_dir("w1").join("hold");
+    fs::create_dir_all(hook.parent().context("no directory")?)?;
+    fs::write(&hook, "#!/bin/sh\ngrep -q after-attach && sleep 3\nexit 0\n")?;
+    fs::set_permissions(&hook, fs::Permissions::from_mode(0o755))?;
+    let cut = thread::scope(|scope| {
+        let add = scope.spawn(|| half.call("ADD", PLAIN, &[]));
+        eventually("its interface", SOON, || half.has("eth0")?.then_some(()).context("none"))?;
+        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        add.join().ok().context("it panicked")?
+    });
+    fs::remove_file(hook)?;
+    let away = || {
+        refused(cut?, 11, "meshd does not answer")?;
+        refused(call(c, "w1", "STATUS", PLAIN, &[])?, 50, "meshd does not answer")?;
+        done(goes.call("DEL", PLAIN, &[])?)?;
+        drop(ends);
+        stays.reaches("peer", &there)
+    };
+    away().and(c.lab.start("w1"))?;
+    wait_attached(c, &["peer", "stays"])?;
+    ensure!(!goes.has("eth0")? && !half.has("eth0")?);
+    done(stays.call("CHECK", &earlier, &[])?)?;
+    stays.reaches("half", &address(&half.add(PLAIN, &[])?)?)?;
+    collect(c)
+}
+
+fn it_is_installed_and_checked(c: &Cluster) -> Result<()> {
+    let dir = c.lab.places().state_dir("w1").join("cni");
+    let ran = |line: &str| {
+        let mut command = c.host_command(plugin(c).with_file_name("meshctl"), "w1");
+        command.args(line.split(' ')).arg("--bin-dir").arg(dir.join("bin"));
+        command.arg("--conf-dir").arg(dir.join("net.d"));
+        run(command, b"")
+    };
+    let lacks = |words: &str| {
+        let ran = ran("cni check")?;
+        ensure!(ran.stdout.contains(words), "{ran:?}");
+        ran.refused(&["checks failed"])
+    };
+    lacks("it is missing")?;
+    ran("cni install app")?.ok()?;
+    lacks("network app not found")?;
+    c.network("--attachable app")?;
+    ran("cni check")?.ok()?;
+    ran("cni install --service web app")?.refused(&["--force"])?;
+    Ok(fs::remove_dir_all(dir)?)
+}
