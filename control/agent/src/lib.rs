@@ -60,7 +60,7 @@ const WATCH_RETRY: Duration = Duration::from_secs(1);
 /// Without a session for this long, the node restarts its tasks itself.
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 
-/// Plugs tasks into their networks.
+/// Plugs tasks into their networks. It bounds the time of `attach` and `detach` itself.
 #[async_trait]
 pub trait Plumber: Send + Sync {
     /// Plugs the interfaces of `task.leases` into `netns` and returns when they carry traffic and
@@ -496,6 +496,9 @@ impl Hands {
         tracing::debug!(%task, step = name, "task step");
         let outcome = if let Step::Fetch(assignment) = step {
             self.fetch(&assignment).await
+        } else if matches!(step, Step::Attach(..) | Step::Detach) {
+            // The plumber has deadlines of its own, since it knows how long hooks may take.
+            self.attempt(task, step).await
         } else {
             let outcome = timeout(STEP_TIMEOUT, self.attempt(task, step)).await;
             outcome.unwrap_or_else(|_| {

@@ -33,6 +33,8 @@ use crate::dns_process::Resolver;
 const RESOLVER_PATIENCE: Duration = Duration::from_secs(10);
 /// How long the records of a task's networks may stay out. They come with the assignment.
 const RECORDS_PATIENCE: Duration = Duration::from_secs(10);
+/// How long plugging in and unplugging may take, without the hooks.
+const PLUG_PATIENCE: Duration = Duration::from_secs(30);
 
 /// See the module.
 pub(crate) struct Plumbing {
@@ -177,7 +179,8 @@ impl Plumber for Plumbing {
             tokio::try_join!(plugged, resolves)?;
             self.check_host_ports(task).await
         };
-        self.hooks.attach(attachment, self.dataplane.held(task.id, netns), plug).await
+        let held = in_time(self.dataplane.held(task.id, netns));
+        self.hooks.attach(attachment, held, in_time(plug)).await
     }
 
     async fn close(&self, task: TaskId) -> Result<()> {
@@ -198,8 +201,13 @@ impl Plumber for Plumbing {
             }
             self.dataplane.detach(task).await
         };
-        self.hooks.detach(task, unplug).await
+        self.hooks.detach(task, in_time(unplug)).await
     }
+}
+
+async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = || format!("the data plane did not finish within {} s", PLUG_PATIENCE.as_secs());
+    tokio::time::timeout(PLUG_PATIENCE, work).await.with_context(late)?
 }
 
 fn task_view(task: &TaskAssignment, netns: PathBuf) -> TaskView {

@@ -180,7 +180,7 @@ async fn hooks_hear_of_each_interface_that_comes_or_goes() {
 #[tokio::test]
 async fn no_failure_stops_a_detach() {
     let mut bench = Bench::new(&[]);
-    (bench.ifnames, bench.limit) = (&["eth0", "gw0"], Duration::from_secs(1));
+    (bench.ifnames, bench.limit) = (&["eth0", "gw0"], Duration::from_secs(4));
     let hooks = bench.daemon();
     bench.attach(&hooks, false).await.unwrap();
     bench.install("a", "644", NOTE);
