@@ -511,7 +511,7 @@ impl Builder<'_> {
         attached: &[&'a EndpointRecord],
     ) -> Vec<(&'a EndpointRecord, Option<NameIndex>)> {
         let mut addresses: BTreeMap<(ZoneIndex, String), Vec<IpAddr>> = BTreeMap::new();
-        for endpoint in attached {
+        for endpoint in attached.iter().filter(|it| it.state != EndpointState::Draining) {
             let Some(&zone) = self.numbers.get(&endpoint.network) else { continue };
             for alias in &endpoint.aliases {
                 let alias = (zone, alias.to_ascii_lowercase());

@@ -257,7 +257,8 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
     let service = field(config, "service")?.filter(|name: &String| !name.is_empty());
     let request = Attach {
         netns,
-        name: name.unwrap_or_else(|| short(&key.container)),
+        // Runtimes allow dots in names, and the cluster takes one label.
+        name: name.unwrap_or_else(|| short(&key.container)).replace('.', "-"),
         aliases: aliases.remove(&key.network).flatten().unwrap_or_default(),
         address: ips.pop(),
         service: args.remove("MESH_SERVICE").or(service),

@@ -90,7 +90,13 @@ impl RecordLog {
         }
         for id in changes {
             let records = match id {
-                ObjectId::Node(_) | ObjectId::Payload(_) => continue,
+                ObjectId::Node(node) => {
+                    for it in store.attachments.on(node) {
+                        self.derive(ObjectId::Attachment(it.id), attachment_records(store, it));
+                    }
+                    continue;
+                }
+                ObjectId::Payload(_) => continue,
                 ObjectId::Network(id) => store.networks.get(&id).map(|n| vec![network_record(n)]),
                 ObjectId::Service(id) => {
                     store.services.get(&id).map(|service| service_records(store, service))
@@ -340,6 +346,8 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
             task_name: spec.name.clone(),
             service: interface.and_then(|it| services.get(&it.ifname)).map_or(NO_SERVICE, |id| *id),
             state: match interface.is_some_and(|it| it.starting) {
+                // Nothing replaces it, but names and VIPs leave it out as they do a task.
+                _ if node.is_down() => EndpointState::Draining,
                 true => EndpointState::Starting,
                 false => EndpointState::Ready,
             },

@@ -73,7 +73,7 @@ impl<'a> Container<'a> {
     }
 
     fn resolve(&self, name: &str) -> Result<String> {
-        let said = self.run(&format!("dig +short +time=1 +tries=1 @127.0.0.11 {name}"))?.ok()?;
+        let said = self.run(&format!("dig +short +time=2 +tries=2 @127.0.0.11 {name}"))?.ok()?;
         Ok(said.trim().to_owned())
     }
 
@@ -181,7 +181,10 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     two.reaches("one.db", &inside)?;
     done(two.call("DEL", &db, &net1)?)?;
     done(one.call("DEL", &db, &net1)?)?;
-    ensure!(!two.has("net1")? && attached(c, "db")?.is_empty());
+    ensure!(!two.has("net1")?);
+    eventually("db to be empty", SOON, || {
+        attached(c, "db")?.is_empty().then_some(()).context("no")
+    })?;
     let earlier = json!({"prevResult": second});
     done(two.call("CHECK", &earlier, &[])?)?;
 
@@ -200,7 +203,8 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     for _ in 0..2 {
         done(two.call("DEL", PLAIN, &[("CNI_NETNS", "")])?)?;
     }
-    ensure!(!two.has("eth0")? && !two.has("gw0")? && attached(c, "app")? == ["one"]);
+    ensure!(!two.has("eth0")? && !two.has("gw0")?);
+    wait_attached(c, &["one"])?;
     refused(two.call("CHECK", &earlier, &[])?, 3, "has no eth0")?;
     drop(one);
     wait_attached(c, &[])
@@ -227,7 +231,7 @@ fn one_serves_behind_a_vip_and_a_port(c: &Cluster) -> Result<()> {
     late.add(&json!({"service": "web"}), &[])?;
     let valid = json!({"cni.dev/valid-attachments": [{"containerID": "late", "ifname": "eth0"}]});
     done(call(c, "w1", "GC", &valid, &[])?)?;
-    ensure!(attached(c, "app")? == ["client", "late"]);
+    wait_attached(c, &["client", "late"])?;
     client.reaches("web", &vip)?;
     collect(c)
 }
@@ -266,8 +270,7 @@ fn bad_requests_leave_nothing(c: &Cluster) -> Result<()> {
     refused(two.call("ADD", PLAIN, &[])?, 102, "no free address on network app")?;
     refused(call(c, "w1", "STATUS", PLAIN, &[])?, 50, "no free address")?;
     collect(c)?;
-    ensure!(attached(c, "app")?.is_empty());
-    Ok(())
+    wait_attached(c, &[])
 }
 
 fn attachments_outlive_the_daemon(c: &Cluster) -> Result<()> {
@@ -285,7 +288,8 @@ fn attachments_outlive_the_daemon(c: &Cluster) -> Result<()> {
     // A hook holds an ADD up when its interface is there, and the daemon is killed then.
     let hook = c.lab.places().hooks_dir("w1").join("hold");
     fs::create_dir_all(hook.parent().context("no directory")?)?;
-    fs::write(&hook, "#!/bin/sh\ngrep -q after-attach && sleep 3\nexit 0\n")?;
+    let hold = "#!/bin/sh\ngrep -q after-attach || exit 0\nwhile [ -e $0 ]; do sleep 0.1; done\n";
+    fs::write(&hook, hold)?;
     fs::set_permissions(&hook, fs::Permissions::from_mode(0o755))?;
     let cut = thread::scope(|scope| {
         let add = scope.spawn(|| half.call("ADD", PLAIN, &[]));

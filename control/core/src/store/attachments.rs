@@ -26,8 +26,8 @@ use crate::{
 
 /// Of a container's id: runtimes have 64 digits, some with a prefix.
 const CONTAINER_MAX: usize = 128;
-/// RFC 1035 section 2.3.4.
-const NAME_MAX: usize = 253;
+/// A label, RFC 1035 section 2.3.4.
+const NAME_MAX: usize = 63;
 
 impl Store {
     pub(super) fn attach(
@@ -164,7 +164,8 @@ impl Store {
                 name: Some(interface.ifname.clone()),
             });
         }
-        let has_ports = self.check_ports(node, id, &spec, leads_out)?;
+        // On internal networks alone its ports rest: the order of ADDs and DELs does not matter.
+        let has_ports = self.check_ports(node, id, &spec)?;
         let ingress = self.ingress().filter(|_| has_ports);
         let kind = ingress.map_or(InterfaceKind::LocalGateway, |ingress| {
             InterfaceKind::IngressGateway { network: ingress.id }
@@ -174,6 +175,7 @@ impl Store {
             leases.push(match (held, ingress) {
                 (Some(held), _) => held.clone(),
                 (None, Some(ingress)) => {
+                    self.check_share(ingress)?;
                     let address = choose_address(ingress, None)?;
                     EndpointLease { endpoint: endpoint()?, kind, address, name: None }
                 }
@@ -183,6 +185,24 @@ impl Store {
             });
         }
         Ok(Attachment { id, node, spec, leases, services })
+    }
+
+    /// Attachments leave half of the ingress network to tasks, which could not be replaced else.
+    fn check_share(&self, ingress: &Network) -> Result<(), Rejection> {
+        let is_attached = |holder: &&Holder| match holder {
+            Holder::Endpoint(id, _) => self.attachments.contains_key(id),
+            Holder::Gateway | Holder::Vip(_) | Holder::Auxiliary => false,
+        };
+        let attached = ingress.leases.values().filter(is_attached).count() as u128;
+        let hosts = subnets::hosts(ingress.subnet).map_or(0, |(first, last)| last - first + 1);
+        if attached < hosts / 2 {
+            return Ok(());
+        }
+        Err(Rejection::Exhausted(format!(
+            "{attached} containers with ports have half the addresses of network {}, and the rest \
+             is for services: end some, or publish their ports by a service",
+            ingress.spec.name
+        )))
     }
 
     fn service_on(&self, network: &Network, name: &str) -> Result<ServiceId, Rejection> {
@@ -208,16 +228,15 @@ impl Store {
         node: NodeId,
         id: TaskId,
         spec: &AttachmentSpec,
-        leads_out: bool,
     ) -> Result<bool, Rejection> {
         let ports = spec.ports();
         if ports.is_empty() {
             return Ok(false);
         }
-        if !(spec.way_out && leads_out) {
+        if !spec.way_out {
             return Err(Rejection::Invalid(format!(
                 "{} cannot have ports: they arrive by gw0, and a namespace has none if it had a \
-                 default route before, or is on internal networks alone",
+                 default route before",
                 spec.name
             )));
         }
@@ -308,10 +327,11 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
         within(ifname.len(), 15, "characters of an interface's name")?;
         for name in aliases.iter().chain([&spec.name]) {
             within(name.len(), NAME_MAX, "characters of a name")?;
-            if name.split('.').any(|label| names::check(label).is_err()) {
+            // With a dot it could be `web.app`, or a name outside the cluster: any node attaches.
+            if name.contains('.') || names::check(name).is_err() {
                 return Err(Rejection::Invalid(format!(
-                    "`{name}` is no name for DNS: use labels of up to 63 letters, digits, `-` and \
-                     `_` that begin and end with a letter or digit"
+                    "`{name}` is no name for DNS: use letters, digits, `-` and `_` without dots, \
+                     and begin and end with a letter or digit"
                 )));
             }
         }

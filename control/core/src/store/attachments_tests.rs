@@ -11,6 +11,7 @@ use crate::{
     command::Command,
     fixtures::{Bench, network, node_id, port, service, service_id},
     level::Level,
+    model::NodeState,
     stream::{NodeTasks, RecordLog},
 };
 
@@ -114,7 +115,7 @@ fn what_cannot_be_is_refused_with_the_remedy() {
         (vec![Interface { aliases: vec!["a".into(); 33], ..on("app") }], "at most 32"),
         (vec![Interface { ifname: "gw0".into(), ..on("app") }], "gw0 is taken"),
         (vec![on("app"), on("APP")], "one interface on each network"),
-        (vec![Interface { ports: vec![port(80)], ..on("db") }], "cannot have ports"),
+        (vec![Interface { aliases: vec!["web.app".into()], ..on("app") }], "without dots"),
         (Vec::new(), "needs a network"),
     ] {
         refused(&mut bench, command(2, 2, interfaces), words);
@@ -160,4 +161,44 @@ fn records_name_it_and_put_it_behind_its_service() {
     assert_eq!(records(&bench.store, 2).backends(app, NO_SERVICE).count(), 1);
     bench.apply(Command::RemoveService { id: web }).unwrap();
     attach(&mut bench, 1, vec![serving, on("db")]);
+}
+
+#[test]
+fn ports_rest_on_internal_networks_alone() {
+    let (mut bench, _) = bench();
+    let mapped = |network| Interface { ports: vec![port(80)], ..on(network) };
+    let inside = attach(&mut bench, 1, vec![mapped("db")]);
+    assert_eq!(attach(&mut bench, 1, vec![mapped("db"), mapped("app")]).len(), 3);
+    assert_eq!((inside.len(), attach(&mut bench, 1, vec![mapped("db")])), (1, inside));
+}
+
+#[test]
+fn half_of_the_ingress_network_stays_for_services() {
+    let (mut bench, _) = bench();
+    let wide = NetworkSpec { attachable: true, ..network("wide", Some("10.8.0.0/16")) };
+    bench.create_network(3, wide);
+    let mapped = |number: u16| vec![Interface { ports: vec![port(1000 + number)], ..on("wide") }];
+    (0..127).for_each(|number| drop(attach(&mut bench, number.into(), mapped(number))));
+    refused(&mut bench, command(2, 127, mapped(127)), "the rest is for services");
+    attach(&mut bench, 0, mapped(0));
+    attach(&mut bench, 127, vec![on("wide")]);
+}
+
+#[test]
+fn those_of_a_node_that_is_down_drain() {
+    let (mut bench, _) = bench();
+    attach(&mut bench, 1, vec![on("db")]);
+    let (mut log, mut set) = (RecordLog::default(), RecordSet::default());
+    let (scopes, mut held) = (NodeTasks::new(node_id(2)).scopes(&bench.store), BTreeSet::new());
+    for (down, state) in [
+        (false, EndpointState::Ready),
+        (true, EndpointState::Draining),
+        (false, EndpointState::Ready),
+    ] {
+        bench.node_status(2, if down { NodeState::Down } else { NodeState::Ready }, down);
+        log.update(&bench.store);
+        set.apply(log.delta(set.revision, &held, &scopes));
+        held.clone_from(&scopes);
+        assert_eq!(set.endpoints.values().map(|it| it.state).collect::<Vec<_>>(), [state]);
+    }
 }

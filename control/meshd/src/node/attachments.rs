@@ -114,11 +114,22 @@ impl Attached {
     /// Ends what is over, and makes the store follow. Runs until aborted.
     pub(super) async fn keep(self: Arc<Self>) {
         self.resume().await;
-        let mut compared = Instant::now();
+        // Side by side: managers that are silent take seconds each.
+        tokio::join!(self.end_what_is_over(), self.keep_comparing());
+    }
+
+    async fn end_what_is_over(&self) {
         loop {
             self.do_kept_detaches().await;
             let ended = |kept: &Kept| !kept.lives(&self.boot);
             self.end_where("its namespace has ended", ended).await;
+            sleep(TICK).await;
+        }
+    }
+
+    async fn keep_comparing(&self) {
+        let mut compared = Instant::now();
+        loop {
             let due = compared.elapsed() >= COMPARE_EVERY;
             if (self.unsure.swap(false, Ordering::SeqCst) || due) && self.files.is_used() {
                 compared = Instant::now();
