@@ -217,8 +217,7 @@ async fn serve(options: Options) -> Result<()> {
     tracing::info!("stopping; tasks and traffic go on");
     let _ = fs::remove_file(&socket);
     if again {
-        // Also where a failure alone has it started again.
-        std::process::exit(1);
+        service::restart();
     }
     Ok(())
 }

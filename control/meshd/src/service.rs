@@ -10,9 +10,11 @@ use std::{
             ffi::OsStrExt as _,
             fs::{PermissionsExt as _, chown},
             net::{SocketAddr, UnixDatagram, UnixStream},
+            process::CommandExt as _,
         },
     },
     path::Path,
+    process::{self, Command},
     time::{Duration, Instant},
 };
 
@@ -98,6 +100,17 @@ pub fn notify(state: &str) {
     }
 }
 
+/// Starts the daemon again. systemd does that after a failure; without it the process takes its own
+/// place.
+pub fn restart() -> ! {
+    if env::var_os("NOTIFY_SOCKET").is_none() {
+        let again = |program| Command::new(program).args(env::args_os().skip(1)).exec();
+        let error = env::current_exe().map_or_else(|error| error, again);
+        tracing::error!(%error, "the daemon cannot start itself again");
+    }
+    process::exit(1)
+}
+
 fn tell(socket: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -119,7 +132,7 @@ mod tests {
 
     #[test]
     fn systemd_is_told() {
-        let name = format!("meshd-notify-{}", std::process::id());
+        let name = format!("meshd-notify-{}", process::id());
         let path = env::temp_dir().join(&name);
         let (by_path, by_name) = (
             UnixDatagram::bind(&path).unwrap(),
@@ -143,7 +156,7 @@ mod tests {
         if !nix::unistd::geteuid().is_root() {
             return;
         }
-        let dir = env::temp_dir().join(format!("meshd-socket-{}", std::process::id()));
+        let dir = env::temp_dir().join(format!("meshd-socket-{}", process::id()));
         let path = dir.join("sock");
         let _listener = listen(&path, Some(Gid::from_raw(42))).unwrap();
         let metadata = fs::metadata(&path).unwrap();

@@ -143,32 +143,15 @@ fn gives_its_tasks_away(
     c.wait_node("m1", "w1", "Ready")
 }
 
-/// As DHCP may give it one. The daemon ends by itself, to be started again.
+/// As DHCP may give it one. The daemon starts again by itself.
 fn a_worker_goes_on_with_another_address(c: &Cluster) -> Result<()> {
     const NODE: &str = "w2";
     const OTHER: &str = "192.0.2.99";
     let old = c.lab.node(NODE)?.address.to_string();
-    // A lab's daemons are told their addresses; this one is not.
-    let meshd = c.lab.places().state.join("meshd-without-addresses");
-    let real = c.lab.meshctl().with_file_name("meshd");
-    let script = format!(
-        "#!/bin/bash\nargs=()\nwhile [ $# -gt 0 ]; do case $1 in\n--advertise-addr|--data-path-addr) \
-         shift 2;;\n*) args+=(\"$1\"); shift;;\nesac; done\nexec {} \"${{args[@]}}\"\n",
-        real.display()
-    );
-    std::fs::write(&meshd, script)?;
-    c.on(NODE, &["chmod", "+x", &meshd.display().to_string()])?.ok()?;
-    c.lab.replace_daemon(NODE, &meshd, &[])?;
-    c.wait_node("m1", NODE, "Ready")?;
+    c.service(&format!("--name before --constraint node.hostname=={NODE}"), "sleep infinity")?;
     let has = |from: &str, to: &str| -> Result<()> {
         address(c, NODE, "del", from)?;
         address(c, NODE, "add", to)?;
-        let gone = eventually("its daemon to end", SOON * 2, || {
-            ensure!(c.lab.ps().iter().any(|row| row.name == NODE && row.pid.is_none()));
-            Ok(())
-        });
-        c.lab.start(NODE)?;
-        gone?;
         eventually(&format!("{NODE} to be at {to}"), SOON * 2, || {
             let status = &node(c, NODE)?["Status"];
             ensure!(status["State"] == "ready" && status["Addr"] == to, "{status}");
@@ -179,10 +162,12 @@ fn a_worker_goes_on_with_another_address(c: &Cluster) -> Result<()> {
         c.service(&format!("--name there --constraint node.hostname=={NODE}"), "sleep infinity")
     });
     let back = has(OTHER, &old);
-    c.lab.replace_daemon(NODE, &real, &[])?;
     moved?;
     back?;
-    c.wait_node("m1", NODE, "Ready")
+    // What the first program started, the third one can still end and replace.
+    let before = c.wait_running("before", 1)?.into_iter().map(|task| task.id).collect();
+    c.meshctl("m1", "service update --detach --force before")?.ok()?;
+    c.wait_replaced("before", 1, &before, SOON)
 }
 
 /// Another program has the port of gossip when the daemon starts, which then is half up.

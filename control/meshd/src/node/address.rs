@@ -127,7 +127,10 @@ fn replaced(
 ) -> Option<Settings> {
     let (old, vtep) = (settings.address.ip(), settings.vtep);
     let there = |ip: IpAddr| link_of(own, ip).map(|_| ip);
-    let named = |ip: Option<IpAddr>| ip.filter(|ip| !settings.overruled.contains(ip));
+    // To name the very address that is gone is to choose its link.
+    let named = |ip: Option<IpAddr>| {
+        ip.filter(|ip| !settings.overruled.contains(ip) && !gone(settings, own).contains(ip))
+    };
     let beside = |gone: IpAddr| -> Vec<IpAddr> {
         let on_link = own.iter().filter(|(link, _)| settings.links.get(&gone) == Some(link));
         on_link.map(|(_, ip)| *ip).filter(|ip| ip.is_ipv4() == gone.is_ipv4()).collect()
@@ -270,8 +273,15 @@ mod tests {
                 "192.0.2.99",
                 Some(["192.0.2.99", "203.0.113.5"]),
             ),
-            // What the operator named is waited for.
-            (&["--advertise-addr", "192.0.2.21"], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", None),
+            // What the operator named is waited for, unless its link has given it up for another.
+            (&["--advertise-addr", "192.0.2.30"], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", None),
+            (&["--advertise-addr", "10.8.0.2"], ["10.8.0.2", "10.8.0.2"], "192.0.2.99", None),
+            (
+                &["--advertise-addr", "192.0.2.21"],
+                ["192.0.2.21", "192.0.2.21"],
+                "192.0.2.99",
+                Some(["192.0.2.99", "192.0.2.99"]),
+            ),
             (&[], ["192.0.2.21", "192.0.2.21"], "2001:db8::9", None),
         ];
         for (given, [address, vtep], from, expected) in cases {
