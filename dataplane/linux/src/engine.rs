@@ -398,6 +398,11 @@ impl Engine {
         [Some(self.config.gateway_range), ingress].into_iter().flatten().collect()
     }
 
+    /// A number that changes with the host's nftables, those of `iptables-nft` too.
+    pub fn rules_generation(&mut self) -> Option<u32> {
+        self.nft.generation()
+    }
+
     /// Whether published ports would answer on more links if the operator chose them all.
     pub fn could_publish_on_more(&mut self) -> bool {
         let Ok(host) = self.host() else { return false };

@@ -36,7 +36,8 @@ impl Nft {
         Ok(Self { table, socket, set: None, good_at: None })
     }
 
-    fn generation(&mut self) -> Option<u32> {
+    /// A number that changes with any table of the namespace.
+    pub(crate) fn generation(&mut self) -> Option<u32> {
         let reply = self.socket.get(Request::new(GETGEN, 0, &[0; 4])).ok()??;
         let (_, id) = attrs(reply.body.get(4..)?).find(|(kind, _)| *kind == NFTA_GEN_ID)?;
         Some(u32::from_be_bytes(id.try_into().ok()?))

@@ -39,8 +39,9 @@ const TICK: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(100);
 /// Rounds in a row that come so soon.
 const RETRIES_MAX: u32 = 5;
-/// The rules of the host's firewalls are looked at so often.
+/// The rules of the host's firewalls are looked at so often, and sooner if nftables has changed.
 const FIREWALLS_EVERY: Duration = Duration::from_secs(60);
+const FIREWALLS_CHANGED: Duration = Duration::from_secs(5);
 /// Who makes a node of this machine waits so long to hear of them.
 const LOOK_MAX: Duration = Duration::from_secs(3);
 /// What is said of nodes that an earlier release made.
@@ -257,7 +258,7 @@ pub(crate) async fn start(
                 flows,
                 complaints: BTreeMap::new(),
                 firewalls: None,
-                next_look: Instant::now(),
+                last_look: None,
                 publish_on,
                 advice,
                 undone: 0,
@@ -391,9 +392,10 @@ struct Driver {
     flows: watch::Sender<(u64, u64)>,
     /// What failed and since when, so that the log says a thing once.
     complaints: BTreeMap<String, Instant>,
-    /// A look at the host's firewalls that goes on, and when the next one is due.
+    /// A look at the host's firewalls that goes on; when the last one began, and at which
+    /// generation of the rules.
     firewalls: Option<oneshot::Receiver<Vec<Missing>>>,
-    next_look: Instant,
+    last_look: Option<(Instant, Option<u32>)>,
     publish_on: PublishOn,
     /// What the operator should look at.
     advice: watch::Sender<Vec<String>>,
@@ -666,10 +668,14 @@ impl Driver {
 
     /// Has a look now and then at what the operator should know.
     fn look_for_advice(&mut self) {
-        if self.firewalls.is_some() || self.next_look > Instant::now() {
+        let rules = self.engine.rules_generation();
+        let is_fresh = |(at, seen): (Instant, _)| {
+            at.elapsed() < if seen == rules { FIREWALLS_EVERY } else { FIREWALLS_CHANGED }
+        };
+        if self.firewalls.is_some() || self.last_look.is_some_and(is_fresh) {
             return;
         }
-        self.next_look = Instant::now() + FIREWALLS_EVERY;
+        self.last_look = Some((Instant::now(), rules));
         let ranges = self.engine.gateway_ranges();
         let unheard = self.engine.look_for_unheard();
         let (done, found) = oneshot::channel();
