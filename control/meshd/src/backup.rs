@@ -48,7 +48,10 @@ pub(crate) enum BadBackup {
          version that made it, or a later one"
     )]
     Version(u8, u8),
-    #[error("the backup is sealed: give the unlock key that the cluster had when it was made")]
+    #[error(
+        "the backup is sealed, and the key is missing or wrong: give the unlock key that the \
+         cluster had when it was made"
+    )]
     Key,
 }
 

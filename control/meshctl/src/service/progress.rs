@@ -188,6 +188,8 @@ async fn until_ctrl_c(id: &str, wait: impl Future<Output = Result<()>>) -> Resul
 
 async fn converge(client: &Client, id: &str, goal: Goal, mut show: Show) -> Result<()> {
     let mut stable_since: Option<Instant> = None;
+    // Why it is rolled back: the message of the rollback's end does not say.
+    let mut cause = String::new();
     loop {
         let service: Service = client.get(&format!("/services/{id}?insertDefaults=false")).await?;
         if let Some(run) = &service.job_status {
@@ -198,8 +200,12 @@ async fn converge(client: &Client, id: &str, goal: Goal, mut show: Show) -> Resu
             return job::wait(client, id, &["complete"], |line| show.line(line)).await;
         }
         let view = look(client, &service).await?;
-        let update = Update::of(service.update_status.as_ref(), goal)?;
-        show.update(service.update_status.as_ref())?;
+        let status = service.update_status.as_ref();
+        if let Some(status) = status.filter(|status| status.state == "rollback_started") {
+            cause = format!(" ({})", status.message);
+        }
+        let update = Update::of(status, goal).map_err(|error| anyhow!("{error}{cause}"))?;
+        show.update(status)?;
         show.view(&view)?;
         if let Some(failed) = &view.failed {
             bail!(

@@ -123,6 +123,11 @@ pub(super) fn report(seen: &Seen) -> Report {
     if !swarm.control_available {
         report.warnings.push(match report.node.role {
             "manager" => "this manager is locked: `meshctl swarm unlock`".to_owned(),
+            "none" if swarm.local_node_state == "error" => {
+                "this node keeps trying to take up its membership: mend the cause, or give it up \
+                 with `meshctl swarm leave --force`"
+                    .to_owned()
+            }
             "none" => "this node is in no cluster: `meshctl swarm init` or `join`".to_owned(),
             _ => "this node is a worker: ask a manager for the rest".to_owned(),
         });

@@ -265,4 +265,6 @@ fn a_worker_knows_of_itself_alone() {
     assert_eq!(text, expected);
     seen.info.swarm.node_id.clear();
     assert!(report(&seen).text(false, false).contains("in no cluster"));
+    seen.info.swarm.local_node_state = "error".into();
+    assert!(report(&seen).text(false, false).contains("keeps trying"));
 }

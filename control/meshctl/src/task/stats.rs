@@ -17,6 +17,9 @@ pub(crate) struct StatsArgs {
     /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
+    /// Print one sample, as it does anyway; for the habit of `docker stats`
+    #[arg(long = "no-stream")]
+    _no_stream: bool,
     /// Ids, names, or `SERVICE.SLOT`; all that run if none is given
     tasks: Vec<String>,
 }
