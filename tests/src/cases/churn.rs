@@ -50,7 +50,10 @@ echo neighbours; ip neigh show nud permanent | grep mv
 echo nft; nft -s list ruleset
 for m in ADDRESSES ENDPOINTS PORTS NODES VTEPS SERVICES PUBLISHED LOCAL_ADDRS; do
     echo $m
-    bpftool -j map dump pinned $PINS/v2/maps/$m | sed 's/},{"key"/}\n{"key"/g' | tr -d '[]' | sort
+    # Of a node all but its path's MTU, which a new lab has yet to find.
+    [ $m = NODES ] && last=40 || last=
+    bpftool -j map dump pinned $PINS/v2/maps/$m | sed 's/},{"key"/}\n{"key"/g' | tr -d '[]' |
+        cut -d, -f1-$last | sort
 done
 echo pins; ls $PINS/v2/maps $PINS/v2/links
 echo cgroups; find /sys/fs/cgroup -type d -path "*/mesh/${G#*/mesh/}/*" | sort
@@ -60,7 +63,7 @@ echo processes; for p in $(find $G -name cgroup.procs | xargs cat); do
     tr '\0' ' ' 2> /dev/null < /proc/$p/cmdline | cut -d' ' -f1-2; echo
 done 2> /dev/null | grep -E 'meshd|whoami|sleep|sh -c .sleep' | sort
 echo files; (cd $D && find . -not -path './raft*' -not -path './*.new' -not -path ./tasks \
-    -not -name leases.json -not -name agent.json | sort)
+    -not -path ./containers -not -name leases.json -not -name agent.json | sort)
 grep -oE '"ino":[0-9]+' $D/leases.json 2> /dev/null; true
 "#;
 

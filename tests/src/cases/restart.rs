@@ -53,9 +53,16 @@ fn lookups(netns: PathBuf) -> Going<Tally> {
                 );
                 socket.send(&query).with_context(|| format!("lookup {}", tally.done))?;
                 let mut answer = [0; 512];
-                let length = socket.recv(&mut answer).with_context(|| {
-                    format!("lookup {} after {:?}", tally.done, begin.elapsed())
-                })?;
+                // A resolver that is killed just after an answer leaves it to be sent once more.
+                let earlier = u16::try_from((tally.done + 59_999) % 60_000)?.to_be_bytes();
+                let length = loop {
+                    let length = socket.recv(&mut answer).with_context(|| {
+                        format!("lookup {} after {:?}", tally.done, begin.elapsed())
+                    })?;
+                    if answer[..2] != earlier {
+                        break length;
+                    }
+                };
                 let good = length > 12 && answer[..2] == id && answer[3] & 15 == 0 && answer[7] > 0;
                 ensure!(good, "lookup {} was answered with {:?}", tally.done, &answer[..length]);
                 tally.done += 1;
