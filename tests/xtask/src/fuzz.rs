@@ -34,8 +34,8 @@ const PROGRAMS: &str = "programs";
 pub(crate) const PROGRAMS_SECONDS: &str = "MESH_FUZZ_SECONDS";
 /// What a target may take, in MiB.
 const MEMORY: u32 = 1024;
-/// Seconds that one input may take.
-const SLOW: u32 = 5;
+/// What one input may take where the fuzzer has a processor.
+pub(crate) const SLOW: Duration = Duration::from_secs(5);
 /// Bytes of an input.
 const LENGTH: u32 = 4096;
 
@@ -45,6 +45,8 @@ pub(crate) struct Plan {
     pub(crate) each: Duration,
     /// At a time.
     pub(crate) jobs: usize,
+    /// An input that takes longer by the clock hangs.
+    pub(crate) slow: Duration,
 }
 
 /// The fuzzers, built.
@@ -156,7 +158,7 @@ impl Fuzzers {
             .env("MESH_FUZZ_TARGET", name)
             .env("MESH_FUZZ_SEEDS", &seeds)
             .arg(format!("-max_total_time={}", plan.each.as_secs()))
-            .arg(format!("-timeout={SLOW}"))
+            .arg(format!("-timeout={}", plan.slow.as_secs()))
             .arg(format!("-rss_limit_mb={MEMORY}"))
             .arg(format!("-max_len={LENGTH}"))
             .arg(format!("-artifact_prefix={}/", directory("found")?.display()))

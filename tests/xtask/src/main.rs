@@ -133,7 +133,7 @@ fn main() -> Result<()> {
         }
         Command::Fuzz { target, seconds, jobs } => {
             let each = Duration::from_secs(seconds);
-            let plan = fuzz::Plan { each, jobs: jobs.into() };
+            let plan = fuzz::Plan { each, jobs: jobs.into(), slow: fuzz::SLOW };
             fuzz::build()?.run(target.as_deref(), plan)
         }
         Command::Ebpf { check } => ebpf::run(check),

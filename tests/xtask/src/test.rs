@@ -1,6 +1,6 @@
 //! Every test there is. A whole run takes as long as its work takes the processors, so what waits
-//! has something beside it that does not: set-up has the build, and the labs have lints, the builds
-//! of the other tests, and the fuzzers.
+//! has something beside it that does not: set-up has the build, the labs have lints and the other
+//! builds, and the unit tests have the fuzzers.
 
 use std::{
     env, fs, panic,
@@ -27,8 +27,9 @@ const VM_TEST: &str = "kernel";
 /// The one that runs labs.
 const LAB_TEST: &str = "lab";
 
-/// How parsers are fuzzed in a test run.
-const FUZZED: fuzz::Plan = fuzz::Plan { each: Duration::from_secs(30), jobs: 2 };
+/// How parsers are fuzzed in a test run. At idle priority one may wait long for a processor.
+const FUZZED: fuzz::Plan =
+    fuzz::Plan { each: Duration::from_secs(30), jobs: 2, slow: Duration::from_secs(180) };
 
 /// Who changes something waits for a whole run: it says so where it takes longer.
 const LONG: Duration = Duration::from_secs(50 * 60);
@@ -72,27 +73,39 @@ pub(crate) fn run(filter: Option<&str>, with_vms: bool) -> Result<()> {
             result.and(notes.take(&left))
         });
     };
+    let mut fuzzers = None;
     if let Some(filter) = filter {
         some_test(filter)?;
         labs();
     } else {
-        side_by_side(|| beside_the_labs(&parts), labs).0?;
+        fuzzers = side_by_side(|| beside_the_labs(&parts), labs).0?;
     }
-    parts.run("unit, property and namespace tests", || {
-        let tests = || {
-            let mut tests = cargo(&["test", "--workspace", "--quiet", "--no-fail-fast"]);
-            tests.env("MESH_TESTS_NO_LABS", "1");
-            if filter.is_none() {
-                tests.env(fuzz::PROGRAMS_SECONDS, FUZZED.each.as_secs().to_string());
-            }
-            tests
-        };
-        again::twice(&tests, filter, &mut notes)
+    let fuzz = || {
+        let Some(fuzzers) = fuzzers else { return };
+        parts.run("fuzzers (beside the unit tests)", || {
+            give_way()?;
+            fuzzers.run_parsers(FUZZED)
+        });
+    };
+    side_by_side(fuzz, || {
+        parts.run("unit, property and namespace tests", || units(filter, &mut notes));
+        if with_vms {
+            parts.run("other kernels", || vm::run(VM_TEST, filter, &mut notes).map(drop));
+        }
     });
-    if with_vms {
-        parts.run("other kernels", || vm::run(VM_TEST, filter, &mut notes).map(drop));
-    }
     sum_up(&parts.0.into_inner().unwrap_or_else(PoisonError::into_inner), begin.elapsed(), &notes)
+}
+
+fn units(filter: Option<&str>, notes: &mut Notes) -> Result<()> {
+    let tests = || {
+        let mut tests = cargo(&["test", "--workspace", "--quiet", "--no-fail-fast"]);
+        tests.env("MESH_TESTS_NO_LABS", "1");
+        if filter.is_none() {
+            tests.env(fuzz::PROGRAMS_SECONDS, FUZZED.each.as_secs().to_string());
+        }
+        tests
+    };
+    again::twice(&tests, filter, notes)
 }
 
 /// Runs the first on a thread of its own, and waits for both.
@@ -125,8 +138,9 @@ fn build_labs() -> Result<Command> {
     Ok(command)
 }
 
-/// What measures no time, with what the labs leave of the processors.
-fn beside_the_labs(parts: &Parts) -> Result<()> {
+/// What measures no time, with what the labs leave of the processors. Gives the fuzzers, unless
+/// their build fails.
+fn beside_the_labs(parts: &Parts) -> Result<Option<fuzz::Fuzzers>> {
     give_way()?;
     parts.run("format (beside the labs)", || visible(&mut cargo(&["fmt", "--all", "--check"])));
     parts.run("lints (beside the labs)", || {
@@ -136,8 +150,12 @@ fn beside_the_labs(parts: &Parts) -> Result<()> {
     parts.run("build of tests (beside the labs)", || {
         visible(&mut cargo(&["test", "--workspace", "--quiet", "--no-run"]))
     });
-    parts.run("fuzzers (beside the labs)", || fuzz::build()?.run_parsers(FUZZED));
-    Ok(())
+    let mut fuzzers = None;
+    parts.run("build of fuzzers (beside the labs)", || {
+        fuzzers = Some(fuzz::build()?);
+        Ok(())
+    });
+    Ok(fuzzers)
 }
 
 /// Fails unless there is a test, in any part, whose name contains `filter`. Those for other kernels
