@@ -38,6 +38,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("ethtool", &["ethtool"]),
     tool("jq", &["jq"]),
     tool("bpftool", &["bpftool"]),
+    tool("ipvsadm", &["ipvsadm"]),
     tool("cfssl", &["golang-cfssl"]),
     tool("tshark", &["tshark"]),
     tool("docker", &["docker-cli", "docker.io"]),

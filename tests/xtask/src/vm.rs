@@ -58,9 +58,16 @@ const MODULES: &[&str] = &[
     "chacha_generic",
     "chacha20poly1305",
     "poly1305_generic",
+    // IPVS asks for its schedulers by name too.
+    "ip_vs",
+    "ip_vs_rr",
+    "ip_vs_wrr",
+    "ip_vs_wlc",
+    "ip_vs_sh",
+    "ip_vs_mh",
 ];
 /// Tools that the tests call, beside busybox.
-const TOOLS: &[&str] = &["ip", "tc", "nft", "bridge", "ping"];
+const TOOLS: &[&str] = &["ip", "tc", "nft", "bridge", "ping", "ipvsadm"];
 /// What runs if nothing is asked for: what depends on the kernel most. Without KVM it takes seconds
 /// to verify the BPF programs, which every test does once for each of its nodes.
 const TESTS: &[&str] = &[
