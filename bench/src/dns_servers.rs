@@ -226,6 +226,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             vip: Some(vip.into()),
             ports: Vec::new(),
             idle: false,
+            balancing: Default::default(),
         }
     };
     let endpoint = |number: usize| {

@@ -42,6 +42,7 @@ pub(crate) fn service(
         vip: vip.map(|vip| vip.parse().unwrap()),
         ports: Vec::new(),
         idle: false,
+        balancing: Default::default(),
     }
 }
 

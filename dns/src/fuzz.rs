@@ -45,6 +45,7 @@ pub fn snapshot() -> Snapshot {
         vip: vip.then(|| [10, 0, net as u8, id as u8].into()),
         ports: vec![PortSpec { protocol: Protocol::Tcp, target: 80, published: 8080 }],
         idle: false,
+        balancing: Default::default(),
     };
     let endpoint = |net: u128, id: u64, service: u128, name: &str| EndpointRecord {
         id: EndpointId::new(id).expect("an id"),

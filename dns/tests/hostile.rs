@@ -153,6 +153,7 @@ fn snapshot(names: &[String]) -> Snapshot {
         vip: vip.map(|vip| vip.parse().unwrap()),
         ports: Vec::new(),
         idle: false,
+        balancing: Default::default(),
     };
     let endpoint = |n: u8| EndpointRecord {
         id: EndpointId::new(n.into()).unwrap(),

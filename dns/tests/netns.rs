@@ -179,6 +179,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             vip: Some("10.0.0.2".parse().unwrap()),
             ports: Vec::new(),
             idle: false,
+            balancing: Default::default(),
         }],
         endpoints: (1..=replicas)
             .map(|n| EndpointRecord {

@@ -7,6 +7,7 @@ use std::{
 
 use mesh_types::{
     NetworkId, NodeId, NodeNumber, Protocol, Revision, TaskId,
+    balance::Balancing,
     record::{
         Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
         RecordKey, Scope, ServiceRecord,
@@ -281,6 +282,7 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
             vip,
             ports: ports.to_vec(),
             idle: service.spec.mode == ServiceMode::Replicated { replicas: 0 },
+            balancing: Balancing::in_effect(&service.spec.labels),
         })
     };
     let mut records: Vec<Record> = service

@@ -3,25 +3,25 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
-    sync::Arc,
 };
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
     ids::{EndpointId, NodeNumber},
     mac::Mac,
-    net::{Mtu, Protocol},
-    record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet, ServiceRecord},
+    net::Mtu,
+    record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet},
     task::InterfaceSpec,
 };
 
 use crate::{
-    host_ports, maglev, nft,
+    nft,
     object::{
         AddressUse, Config, EndpointEntry, GSO_MAX, Hook, Key, LinkRef, NetnsId, NodeEntry, Ns,
         PortEntry, Program, SEALED_PORT, Tunnel, Value, Veth, Vxlan, host_name,
     },
-    ports::{Answers, Ports},
+    ports::Ports,
+    service::{self, Service},
 };
 
 /// A network namespace and the interfaces that are plugged into it.
@@ -112,8 +112,6 @@ pub struct Options {
     pub change_type: bool,
     /// The range that node-local `gw0` addresses come from.
     pub gateway_range: IpNetwork,
-    /// Entries of `MAGLEV`.
-    pub maglev_capacity: u32,
 }
 
 /// All that the desired state is a function of.
@@ -141,9 +139,15 @@ pub struct Input<'a> {
     pub ports: &'a Ports,
     /// The node's settings.
     pub options: &'a Options,
-    /// The result of an earlier round, whose tables are reused where the backends are the same. It
-    /// changes the cost, never the result.
-    pub previous: Option<&'a Desired>,
+    /// The link to IPVS by its kernel index, where that balances published ports and is ready.
+    pub ipvs: Option<u32>,
+}
+
+impl Input<'_> {
+    /// Who cannot be reached on a network.
+    pub(crate) fn withdrawn_on(&self, network: &NetworkRecord) -> &BTreeSet<NodeNumber> {
+        if network.encrypted { self.withdrawn_sealed } else { self.withdrawn }
+    }
 }
 
 /// The kernel state that this node should have.
@@ -151,48 +155,8 @@ pub struct Input<'a> {
 pub struct Desired {
     /// Everything but what depends on where the kernel holds which service.
     pub objects: BTreeMap<Key, Value>,
-    /// Services, in a fixed order. The plan gives each its index and its slice of `MAGLEV`.
+    /// Services, in a fixed order. Each balancer turns them into objects of its own.
     pub services: Vec<Service>,
-    /// Entries of `MAGLEV`.
-    pub maglev_capacity: u32,
-}
-
-/// By what a service is recognised in the maps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SlotKey {
-    /// A virtual address on a VNI.
-    Vip(u32, IpAddr),
-    /// A published port.
-    Published(Protocol, u16),
-}
-
-/// Where a published port leads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Target {
-    /// The task's port; 0: as it was called.
-    pub port: u16,
-    /// Where the mesh answers the published port.
-    pub answers: Answers,
-}
-
-/// A service to balance.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
-    /// Its name, for messages.
-    pub name: String,
-    /// Its virtual address or its published ports, with each port's target.
-    pub keys: BTreeMap<SlotKey, Target>,
-    /// The VNI of its backends.
-    pub vni: u32,
-    /// What tells its table from another service's with the same backends.
-    pub seed: u64,
-    /// Who gets new flows, sorted.
-    pub backends: Vec<EndpointId>,
-    /// It has no tasks, and nobody wants any: who calls it is refused at once. Else the call's next
-    /// packet may be served.
-    pub idle: bool,
-    /// The Maglev table over them.
-    pub table: Arc<[EndpointId]>,
 }
 
 /// The desired state. Pure and total: records that contradict each other lose entries, no more.
@@ -203,7 +167,6 @@ pub fn desired(input: &Input) -> Desired {
         ingress_vni: input.records.ingress().map_or(0, |network| network.vni.get()),
         objects: BTreeMap::new(),
         local: BTreeSet::new(),
-        closed: BTreeSet::new(),
     };
     out.node();
     for attachment in input.attachments {
@@ -213,8 +176,8 @@ pub fn desired(input: &Input) -> Desired {
     for endpoint in input.records.endpoints.values() {
         out.endpoint(endpoint);
     }
-    let services = out.services();
-    Desired { objects: out.objects, services, maglev_capacity: input.options.maglev_capacity }
+    let services = service::services(input, &out.objects);
+    Desired { objects: out.objects, services }
 }
 
 struct Builder<'a> {
@@ -223,8 +186,6 @@ struct Builder<'a> {
     objects: BTreeMap<Key, Value>,
     /// Endpoints that are plugged in here.
     local: BTreeSet<EndpointId>,
-    /// Those of them that get no new flows.
-    closed: BTreeSet<EndpointId>,
 }
 
 impl Builder<'_> {
@@ -297,6 +258,10 @@ impl Builder<'_> {
             self.hook(Hook::ToUplink, LinkRef::Index(underlay.ifindex));
         }
         self.hook(Hook::FromVxlan, LinkRef::Vxlan(Tunnel::Clear));
+        if let Some(index) = self.input.ipvs {
+            self.hook(Hook::FromIpvs, LinkRef::Index(index));
+            self.put(Key::IpvsLink, Value::IpvsLink(index));
+        }
     }
 
     fn hook(&mut self, hook: Hook, link: LinkRef) {
@@ -347,9 +312,6 @@ impl Builder<'_> {
         let id = spec.endpoint;
         if !self.local.insert(id) {
             return;
-        }
-        if closed {
-            self.closed.insert(id);
         }
         let network = self.network(spec);
         let encrypted = network.is_some_and(|network| network.encrypted);
@@ -504,112 +466,13 @@ impl Builder<'_> {
                 link: None,
                 ingress: network.ingress,
                 draining,
-                withdrawn: self.withdrawn(network).contains(&record.node),
+                withdrawn: self.input.withdrawn_on(network).contains(&record.node),
                 closed: false,
                 mtu: if network.encrypted { self.path_mtu(record.node) } else { 0 },
             }),
         );
         let key = Key::MapAddress(network.vni.get(), record.address);
         self.put(key, Value::MapAddress(AddressUse::Endpoint(record.id)));
-    }
-
-    /// Who cannot be reached on a network.
-    fn withdrawn(&self, network: &NetworkRecord) -> &BTreeSet<NodeNumber> {
-        if network.encrypted { self.input.withdrawn_sealed } else { self.input.withdrawn }
-    }
-
-    fn services(&self) -> Vec<Service> {
-        let mut taken = BTreeSet::new();
-        let mut services = Vec::new();
-        for record in self.input.records.services.values() {
-            let Some(network) = self.input.records.networks.get(&record.network) else { continue };
-            let vni = network.vni.get();
-            let keys: BTreeMap<SlotKey, Target> = if network.ingress {
-                let port = |p: &mesh_types::spec::PortSpec| {
-                    let answers = self.input.ports.answers((p.protocol, p.published));
-                    let target = Target { port: p.target, answers };
-                    (SlotKey::Published(p.protocol, p.published), target)
-                };
-                record.ports.iter().map(port).filter(|(key, _)| taken.insert(*key)).collect()
-            } else {
-                let key = record.vip.map(|vip| (SlotKey::Vip(vni, vip), Target::default()));
-                key.into_iter().filter(|(key, _)| taken.insert(*key)).collect()
-            };
-            if !keys.is_empty() {
-                services.push(self.service(record, network, keys));
-            }
-        }
-        services.extend(self.host_ports(&taken));
-        services
-    }
-
-    /// One service for each local endpoint that has host ports. The mesh keeps those that it has
-    /// `taken`: other nodes send their clients here.
-    fn host_ports(&self, taken: &BTreeSet<SlotKey>) -> Vec<Service> {
-        let Input { records, node, ports, .. } = *self.input;
-        let mut by_endpoint = BTreeMap::new();
-        for (port, (endpoint, target)) in host_ports::of_node(records, node, |e| self.serves(e)) {
-            let key = SlotKey::Published(port.0, port.1);
-            if !taken.contains(&key) {
-                let (_, keys) =
-                    by_endpoint.entry(endpoint.id).or_insert((endpoint, BTreeMap::new()));
-                keys.insert(key, Target { port: target, answers: ports.answers(port) });
-            }
-        }
-        let service = |(endpoint, keys): (&EndpointRecord, _)| {
-            let backends = Vec::from_iter(self.serves(endpoint).then_some(endpoint.id));
-            let table = self.table(&keys, &backends, 0);
-            let (name, vni) = (endpoint.task_name.clone(), self.ingress_vni);
-            Service { name, keys, vni, seed: 0, backends, idle: false, table }
-        };
-        by_endpoint.into_values().map(service).collect()
-    }
-
-    /// Whether an endpoint takes new flows.
-    fn serves(&self, endpoint: &EndpointRecord) -> bool {
-        endpoint.state == EndpointState::Ready
-            && self.objects.contains_key(&Key::Endpoint(endpoint.id))
-            && !self.closed.contains(&endpoint.id)
-    }
-
-    fn service(
-        &self,
-        record: &ServiceRecord,
-        network: &NetworkRecord,
-        keys: BTreeMap<SlotKey, Target>,
-    ) -> Service {
-        let all: Vec<_> = self.input.records.backends(record.network, record.id).collect();
-        let ready: Vec<&EndpointRecord> =
-            all.iter().copied().filter(|backend| self.serves(backend)).collect();
-        let withdrawn = self.withdrawn(network);
-        let reachable = |backend: &&&EndpointRecord| !withdrawn.contains(&backend.node);
-        let mut backends: Vec<EndpointId> =
-            ready.iter().filter(reachable).map(|backend| backend.id).collect();
-        if backends.is_empty() {
-            // Nobody looks reachable: the finding may be wrong, a refusal surely is no help.
-            backends = ready.iter().map(|backend| backend.id).collect();
-        }
-        let seed = (record.id.bits() >> 64) as u64 ^ record.id.bits() as u64;
-        let table = self.table(&keys, &backends, seed);
-        let (name, vni) = (record.name.clone(), network.vni.get());
-        let idle = record.idle && all.is_empty();
-        Service { name, keys, vni, seed, backends, idle, table }
-    }
-
-    fn table(
-        &self,
-        keys: &BTreeMap<SlotKey, Target>,
-        backends: &[EndpointId],
-        seed: u64,
-    ) -> Arc<[EndpointId]> {
-        let same = |old: &&Service| old.seed == seed && old.backends == backends;
-        let previous = self.input.previous.map_or(&[][..], |previous| &previous.services);
-        // Services keep their order, so the search is over almost at once in the usual case.
-        let first = keys.keys().next();
-        match previous.iter().filter(|old| old.keys.keys().next() == first).find(same) {
-            Some(old) => Arc::clone(&old.table),
-            None => maglev::table(backends, seed).into(),
-        }
     }
 }
 

@@ -3,7 +3,7 @@
 //! - [`desired`](fn@desired::desired): records, attachments and underlay facts -> [`Desired`].
 //! - [`plan`](fn@plan::plan): [`Desired`] against [`Observed`] -> the [`Op`]s that lead from one to
 //!   the other, in an order that is safe while packets flow.
-//! - [`maglev`]: the balancing tables, equal on every node.
+//! - [`service`]: what is balanced; [`tables`] and [`maglev`]: the eBPF balancer's form of it.
 //! - [`ports`]: published ports that programs of the host had first.
 //! - [`probe`]: questions that a peer's programs answer, daemon or not.
 //!
@@ -18,15 +18,16 @@ pub mod object;
 pub mod plan;
 pub mod ports;
 pub mod probe;
+pub mod service;
 mod slots;
+pub mod tables;
 
-pub use desired::{
-    Attachment, Desired, Input, Options, SealedKind, SealedLink, Service, SlotKey, Target,
-    Underlay, desired,
-};
+pub use desired::{Attachment, Desired, Input, Options, SealedKind, SealedLink, Underlay, desired};
 pub use object::{
-    AddressUse, Config, EndpointEntry, Hook, Key, LinkRef, MapId, NetnsId, NodeEntry, Ns,
+    AddressUse, Choice, Config, EndpointEntry, Hook, Key, LinkRef, MapId, NetnsId, NodeEntry, Ns,
     PortEntry, Program, ServiceEntry, Stray, Tunnel, Value, Veth, host_name,
 };
 pub use plan::{Observed, Op, Plan, Refusal, plan};
 pub use ports::{Answers, PortKey, Ports, Programs, PublishedPort};
+pub use service::{Backend, BackendState, Service, SlotKey, Target};
+pub use tables::{Slot, Tables};

@@ -4,9 +4,9 @@
 //! ingress node (ECMP, a node's death) finds the same backend there. A backend that leaves moves
 //! hardly any flow but its own.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use mesh_types::ids::EndpointId;
+use mesh_types::{balance::Weight, ids::EndpointId};
 
 /// Table sizes, each with the number of backends up to which it is used. Primes, as the permutation
 /// demands, and about 100 times the backends, which bounds imbalance to a few per cent (same paper,
@@ -27,17 +27,26 @@ pub fn table_len(backends: usize) -> u32 {
 ///
 /// More backends than slots (131,071) leave some without a slot.
 #[must_use]
-pub fn table(backends: &[EndpointId], seed: u64) -> Vec<EndpointId> {
-    let backends: BTreeSet<EndpointId> = backends.iter().copied().collect();
+pub fn table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
+    let backends: BTreeMap<EndpointId, Weight> = backends.iter().copied().collect();
+    let heaviest = backends.values().max().map_or(1, |weight| weight.get());
     let size = u64::from(table_len(backends.len()));
     let mut slots: Vec<Option<EndpointId>> = vec![None; size as usize];
-    let mut walks: Vec<Walk> = backends.iter().map(|id| Walk::new(*id, seed, size)).collect();
+    // Each has the credit for a slot in the first round, however light it is.
+    let walk = |(id, weight): (&EndpointId, &Weight)| {
+        (Walk::new(*id, seed, size), weight.get(), heaviest - weight.get())
+    };
+    let mut walks: Vec<_> = backends.iter().map(walk).collect();
     let mut left = slots.len();
     'fill: loop {
-        for walk in &mut walks {
+        for (walk, weight, credit) in &mut walks {
             if left == 0 {
                 break 'fill;
             }
+            // The heaviest takes a slot in every round, the others as their weights add up.
+            *credit += *weight;
+            let Some(rest) = credit.checked_sub(heaviest) else { continue };
+            *credit = rest;
             // A walk visits every slot once in `size` steps and `left > 0`, so it finds a free one.
             let slot = loop {
                 let slot = &mut slots[walk.step(size)];
@@ -87,14 +96,17 @@ const fn mix(value: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::*;
 
     fn ids(raw: impl IntoIterator<Item = u64>) -> Vec<EndpointId> {
         raw.into_iter().map(|id| EndpointId::new(id).unwrap()).collect()
+    }
+
+    /// With equal weights.
+    fn table(backends: &[EndpointId], seed: u64) -> Vec<EndpointId> {
+        super::table(&backends.iter().map(|id| (*id, Weight::ONE)).collect::<Vec<_>>(), seed)
     }
 
     #[test]
@@ -143,6 +155,34 @@ mod tests {
             let (min, max) = (shares.values().min().unwrap(), shares.values().max().unwrap());
             // Backends take turns, so shares differ by one slot at most.
             prop_assert!(shares.len() == count && max - min <= 1, "{shares:?}");
+        }
+
+        #[test]
+        fn shares_follow_the_weights(
+            weights in prop::collection::vec(1u16..=1000, 2..20), seed: u64,
+        ) {
+            let weighed = weights.iter().map(|weight| Weight::try_from(*weight).unwrap());
+            let backends: Vec<_> = ids(1..20).into_iter().zip(weighed).collect();
+            let table = super::table(&backends, seed);
+            let total: f64 = weights.iter().copied().map(f64::from).sum();
+            for (id, weight) in backends {
+                let share = f64::from(weight.get()) / total;
+                let slots = table.iter().filter(|slot| **slot == id).count() as f64;
+                let off = (slots - share * table.len() as f64).abs();
+                prop_assert!(slots > 0.0 && off <= 2.0 + share * weights.len() as f64, "{off}");
+            }
+        }
+
+        /// Its own flows are 1/N of all.
+        #[test]
+        fn one_of_20_that_leaves_moves_one_and_a_half_shares_at_most(
+            raw in prop::collection::btree_set(1u64..1 << 40, 20), gone in 0usize..20, seed: u64,
+        ) {
+            let mut backends = ids(raw);
+            let before = table(&backends, seed);
+            backends.remove(gone);
+            let moved = before.iter().zip(table(&backends, seed)).filter(|(b, a)| *b != a).count();
+            prop_assert!(moved as f64 <= before.len() as f64 * 1.5 / 20.0, "{moved} moved");
         }
 
         /// Of the flows of the backends that stay, few move: their slots' share that changes hands.

@@ -17,7 +17,7 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::ports::Answers;
+use crate::{ports::Answers, tables::Slot};
 
 /// The identity of a network namespace: device and inode of its `nsfs` file. Unique while the
 /// namespace lives.
@@ -125,6 +125,8 @@ pub enum Hook {
     FromSealed,
     /// Egress of the sealed link, where it is a device of ours.
     ToSealed,
+    /// Ingress of the link to IPVS.
+    FromIpvs,
     /// Egress of a task's `lo`.
     TaskLo(NetnsId),
     /// Egress of the host's own `lo`.
@@ -153,11 +155,12 @@ pub enum MapId {
     Published,
     LocalAddrs,
     Config,
+    Ipvs,
 }
 
 impl MapId {
     /// All of them.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Addresses,
         Self::Endpoints,
         Self::Ports,
@@ -167,6 +170,7 @@ impl MapId {
         Self::Published,
         Self::LocalAddrs,
         Self::Config,
+        Self::Ipvs,
     ];
 
     /// The map's name in the object.
@@ -182,6 +186,7 @@ impl MapId {
             Self::Published => "PUBLISHED",
             Self::LocalAddrs => "LOCAL_ADDRS",
             Self::Config => "CONFIG",
+            Self::Ipvs => "IPVS",
         }
     }
 }
@@ -287,6 +292,8 @@ pub enum Key {
     MapAddress(u32, IpAddr),
     /// `PUBLISHED`.
     Published(Protocol, u16),
+    /// `IPVS`.
+    IpvsLink,
     /// An entry of a map whose key is none that we would write.
     Unknown(MapId, Vec<u8>),
     /// Marked as ours, but none that we would make.
@@ -336,7 +343,7 @@ pub enum Value {
     /// [`Key::Port`].
     Port(PortEntry),
     /// [`Key::Table`].
-    Table(Arc<[EndpointId]>),
+    Table(Arc<[Slot]>),
     /// [`Key::Service`].
     Service(ServiceEntry),
     /// [`Key::MapAddress`].
@@ -349,9 +356,13 @@ pub enum Value {
         target: u16,
         /// Where the mesh answers.
         answers: Answers,
-        /// See [`Service::idle`](crate::desired::Service::idle).
+        /// See [`Service::idle`](crate::Service::idle).
         idle: bool,
+        /// IPVS chooses the backend for clients outside.
+        ipvs: bool,
     },
+    /// [`Key::IpvsLink`]: the link's kernel index.
+    IpvsLink(u32),
     /// Of a map entry: bytes that we would not write.
     Unknown(Vec<u8>),
     /// [`Key::Hook`].
@@ -472,8 +483,23 @@ pub struct ServiceEntry {
     pub vip: Option<IpAddr>,
     /// The VNI of its backends.
     pub vni: u32,
-    /// See [`Service::idle`](crate::desired::Service::idle).
+    /// See [`Service::idle`](crate::Service::idle).
     pub idle: bool,
+    /// Which slot a new flow gets.
+    pub choice: Choice,
+}
+
+/// How the programs choose a slot of a service's table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Choice {
+    /// By the flow's hash.
+    ByFlow,
+    /// By the hash of the client's address.
+    BySource,
+    /// One after the other.
+    InTurn,
+    /// The one whose backend has the fewest flows for its weight.
+    LeastLoaded,
 }
 
 /// A value of `ADDRESSES`.
@@ -574,6 +600,8 @@ impl Key {
             // those of an earlier release do not.
             Self::Hook(Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_)) => 21,
             Self::Hook(_) => 20,
+            // Packets go there once a program takes them back.
+            Self::IpvsLink => 21,
             Self::Stray(..) => 22,
         }
     }
@@ -618,6 +646,8 @@ impl fmt::Display for Key {
             Self::Service(index) => write!(f, "SERVICES[{index}]"),
             Self::MapAddress(vni, address) => write!(f, "ADDRESSES[{vni}, {address}]"),
             Self::Published(protocol, port) => write!(f, "PUBLISHED[{port}/{protocol}]"),
+            Self::IpvsLink => write!(f, "IPVS"),
+            Self::Hook(Hook::FromIpvs) => write!(f, "program from_ipvs"),
             Self::Unknown(map, key) => write!(f, "{}[{key:02x?}]", map.name()),
             Self::Hook(Hook::FromTask(endpoint)) => {
                 write!(f, "program from_task on {}", host_name(*endpoint))

@@ -11,6 +11,7 @@ use crate::{
     desired::Desired,
     object::{Hook, Key, LinkRef, NetnsId, Program, Tunnel, Value, Veth},
     slots,
+    tables::Tables,
 };
 
 /// What the kernel holds of ours, plus what it holds at keys that we want to own.
@@ -107,8 +108,8 @@ pub struct Plan {
 ///    services before addresses; programs last).
 /// 3. What is no longer wanted, in reverse.
 #[must_use]
-pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
-    let (placed, refusals) = slots::place(desired, observed);
+pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan {
+    let (placed, refusals) = slots::place(desired, tables, observed);
     let want: BTreeMap<&Key, &Value> = desired.objects.iter().chain(&placed).collect();
     let mut seen: BTreeMap<&Key, &Value> = observed.objects.iter().collect();
 
@@ -157,7 +158,7 @@ fn put(key: &Key, value: &Value, seen: &BTreeMap<&Key, &Value>, maglev: &[u64]) 
     if let (Key::Table(offset), Value::Table(table)) = (key, value) {
         let start = *offset as usize;
         let now = maglev.get(start..start + table.len());
-        let same = now.is_some_and(|now| now.iter().copied().eq(table.iter().map(|id| id.get())));
+        let same = now.is_some_and(|now| now.iter().copied().eq(table.iter().map(|it| it.bits())));
         return (!same).then(|| Op::Put { key: key.clone(), value: value.clone(), old: None });
     }
     let old = seen.get(key).copied();

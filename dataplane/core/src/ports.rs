@@ -231,6 +231,7 @@ mod tests {
                 vip: None,
                 ports: ports.iter().map(port).collect(),
                 idle: false,
+                balancing: Default::default(),
             }));
         }
         set

@@ -4,27 +4,37 @@
 //! neither a round nor a restart of the daemon moves a table under flows. A slice that the maps
 //! name is never given to another service in the same plan: its table is still being read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mesh_types::balance::Algorithm;
 
 use crate::{
-    desired::{Desired, Service, SlotKey, Target},
-    object::{AddressUse, Key, ServiceEntry, Value},
+    desired::Desired,
+    object::{AddressUse, Choice, Key, ServiceEntry, Value},
     plan::{Observed, Refusal},
+    service::{Service, SlotKey, Target},
+    tables::{Slot, Tables},
 };
 
 /// The map entries of all services, with their tables.
 pub(crate) fn place(
     desired: &Desired,
+    tables: &mut Tables,
     observed: &Observed,
 ) -> (BTreeMap<Key, Value>, Vec<Refusal>) {
-    let mut slots = Slots::read(observed, desired.maglev_capacity);
+    let mut slots = Slots::read(observed, tables.capacity);
+    let ipvs = desired.objects.contains_key(&Key::IpvsLink);
+    let services: Vec<_> = desired.services.iter().zip(tables.of(&desired.services)).collect();
     let mut objects = BTreeMap::new();
     let mut refusals = Vec::new();
     // Services that stay where they are go first: what they hold must not be handed out.
     let kept: Vec<Option<(u32, Option<u32>)>> =
-        desired.services.iter().map(|service| slots.keep(service)).collect();
-    for (service, kept) in desired.services.iter().zip(kept) {
-        let len = service.table.len() as u32;
+        services.iter().map(|(service, table)| slots.keep(service, table.len() as u32)).collect();
+    for ((service, table), kept) in services.into_iter().zip(kept) {
+        let len = table.len() as u32;
         let (index, offset) = match kept {
             Some((index, offset)) => (index, offset),
             None => (slots.free_index(), None),
@@ -33,17 +43,23 @@ pub(crate) fn place(
             refusals.push(Refusal::MaglevFull {
                 service: service.name.clone(),
                 needed: len,
-                capacity: desired.maglev_capacity,
+                capacity: tables.capacity,
             });
             continue;
         };
-        write(&mut objects, service, index, offset);
+        write(&mut objects, service, index, (offset, table), ipvs && !service.host_mode);
     }
     (objects, refusals)
 }
 
-fn write(objects: &mut BTreeMap<Key, Value>, service: &Service, index: u32, offset: u32) {
-    let len = service.table.len() as u32;
+fn write(
+    objects: &mut BTreeMap<Key, Value>,
+    service: &Service,
+    index: u32,
+    (offset, table): (u32, Arc<[Slot]>),
+    ipvs: bool,
+) {
+    let len = table.len() as u32;
     let mut vip = None;
     for (key, target) in &service.keys {
         match *key {
@@ -55,15 +71,21 @@ fn write(objects: &mut BTreeMap<Key, Value>, service: &Service, index: u32, offs
             SlotKey::Published(protocol, port) => {
                 let Target { port: target, answers } = *target;
                 let idle = service.idle;
-                let value = Value::Published { service: index, target, answers, idle };
+                let value = Value::Published { service: index, target, answers, idle, ipvs };
                 objects.insert(Key::Published(protocol, port), value);
             }
         }
     }
-    let entry = ServiceEntry { offset, len, vip, vni: service.vni, idle: service.idle };
+    let choice = match service.algorithm {
+        Algorithm::Maglev => Choice::ByFlow,
+        Algorithm::SourceHash => Choice::BySource,
+        Algorithm::RoundRobin | Algorithm::Weighted => Choice::InTurn,
+        Algorithm::LeastConnections => Choice::LeastLoaded,
+    };
+    let entry = ServiceEntry { offset, len, vip, vni: service.vni, idle: service.idle, choice };
     objects.insert(Key::Service(index), Value::Service(entry));
     if len > 0 {
-        objects.insert(Key::Table(offset), Value::Table(service.table.clone()));
+        objects.insert(Key::Table(offset), Value::Table(table));
     }
 }
 
@@ -77,6 +99,10 @@ struct Slots {
     slices: BTreeMap<u32, u32>,
     /// Indexes that a service of this plan has.
     claimed: BTreeSet<u32>,
+    /// No index below this one is free.
+    next_index: u32,
+    /// For each length that was asked for: no such slice is free before this offset.
+    next_slice: BTreeMap<u32, u32>,
 }
 
 impl Slots {
@@ -88,6 +114,8 @@ impl Slots {
             indexes: BTreeSet::new(),
             slices: BTreeMap::new(),
             claimed: BTreeSet::new(),
+            next_index: 0,
+            next_slice: BTreeMap::new(),
         };
         for (key, value) in &observed.objects {
             match (key, value) {
@@ -123,19 +151,19 @@ impl Slots {
     }
 
     /// The index that the service has, and its slice if it fits the table's size.
-    fn keep(&mut self, service: &Service) -> Option<(u32, Option<u32>)> {
+    fn keep(&mut self, service: &Service, len: u32) -> Option<(u32, Option<u32>)> {
         let indexes = service.keys.keys().filter_map(|key| self.index_of.get(key).copied());
         let index = { indexes }.find(|index| !self.claimed.contains(index))?;
         self.claimed.insert(index);
         self.indexes.insert(index);
-        let len = service.table.len() as u32;
         let slice = self.slice_of.get(&index).filter(|(_, had)| *had == len);
         Some((index, slice.map(|(offset, _)| *offset)))
     }
 
     fn free_index(&mut self) -> u32 {
         // At most as many are taken as there are services, so the search ends.
-        let index = (0..).find(|index| !self.indexes.contains(index)).unwrap_or(u32::MAX);
+        let index = (self.next_index..).find(|it| !self.indexes.contains(it)).unwrap_or(u32::MAX);
+        self.next_index = index;
         self.indexes.insert(index);
         self.claimed.insert(index);
         index
@@ -146,13 +174,16 @@ impl Slots {
         if len == 0 {
             return Some(0);
         }
-        let mut start = 0u32;
-        for (used_from, used_to) in &self.slices {
+        let mut start = self.next_slice.get(&len).copied().unwrap_or(0);
+        // From the slice on that it may have fallen into since.
+        let first = self.slices.range(..=start).next_back().map_or(0, |(from, _)| *from);
+        for (used_from, used_to) in self.slices.range(first..) {
             if used_from.checked_sub(start).is_some_and(|gap| gap >= len) {
                 break;
             }
             start = start.max(*used_to);
         }
+        self.next_slice.insert(len, start);
         let end = start.checked_add(len).filter(|end| *end <= self.capacity)?;
         self.slices.insert(start, end);
         Some(start)

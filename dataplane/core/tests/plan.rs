@@ -13,10 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_dataplane::{
     AddressUse, Attachment, Desired, Hook, Input, Key, LinkRef, MapId, NetnsId, Ns, Observed, Op,
-    Options, Ports, Program, Programs, SealedKind, SealedLink, SlotKey, Stray, Underlay, Value,
-    desired, plan,
+    Options, Plan, Ports, Program, Programs, SealedKind, SealedLink, Service, Slot, SlotKey, Stray,
+    Tables, Underlay, Value, desired,
 };
 use mesh_types::{
+    balance::{Algorithm, Balancing},
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, ServiceId, TaskId, Vni},
     mac::Mac,
     net::{Mtu, Protocol},
@@ -65,6 +66,8 @@ struct World {
     /// By node.
     path_mtu: BTreeMap<u64, u32>,
     programs: Programs,
+    balancing: Balancing,
+    ipvs: Option<u32>,
 }
 
 impl World {
@@ -107,6 +110,7 @@ impl World {
                     vip: (!ingress).then(|| format!("10.0.200.{service}").parse().unwrap()),
                     ports: if ingress { vec![port] } else { Vec::new() },
                     idle: self.idle.contains(service),
+                    balancing: self.balancing.clone(),
                 }));
             }
         }
@@ -161,19 +165,10 @@ impl World {
     }
 
     fn desired(&self) -> Desired {
-        self.desired_after(None)
+        self.desired_of(&self.records(), &self.attachments())
     }
 
-    fn desired_after(&self, previous: Option<&Desired>) -> Desired {
-        self.desired_of(&self.records(), &self.attachments(), previous)
-    }
-
-    fn desired_of(
-        &self,
-        records: &RecordSet,
-        attachments: &[Attachment],
-        previous: Option<&Desired>,
-    ) -> Desired {
+    fn desired_of(&self, records: &RecordSet, attachments: &[Attachment]) -> Desired {
         let tunnel = Mtu::new(self.mtu).unwrap().inside_esp(false);
         let path_mtu =
             self.path_mtu.iter().map(|(node, mtu)| (number(*node), Mtu::new(*mtu).unwrap()));
@@ -208,11 +203,23 @@ impl World {
                 via_device: false,
                 change_type: true,
                 gateway_range: "172.30.0.1/20".parse().unwrap(),
-                maglev_capacity: 65_536,
             },
-            previous,
+            ipvs: self.ipvs,
         })
     }
+}
+
+fn plan(want: &Desired, observed: &Observed) -> Plan {
+    mesh_dataplane::plan(want, &mut Tables::new(65_536), observed)
+}
+
+fn table(service: &Service) -> Vec<u64> {
+    let tables = Tables::new(65_536).of(std::slice::from_ref(service));
+    tables[0].iter().map(|slot| slot.bits()).collect()
+}
+
+fn active(service: &Service) -> Vec<EndpointId> {
+    service.active().map(|backend| backend.endpoint).collect()
 }
 
 /// The kernel, as far as plans can tell.
@@ -228,7 +235,7 @@ impl Model {
                     self.0.maglev.resize(end, 0);
                 }
                 for (slot, id) in self.0.maglev[start..end].iter_mut().zip(table.iter()) {
-                    *slot = id.get();
+                    *slot = id.bits();
                 }
             }
             Op::Put { key, value, .. } => {
@@ -288,7 +295,7 @@ impl Model {
                     let table = self.table_of(*index);
                     let table = table.unwrap_or_else(|| panic!("after {after}: {key} is loose"));
                     for id in table {
-                        let backend = Key::Endpoint(endpoint(*id));
+                        let backend = Key::Endpoint(endpoint(id % (1 << Slot::WEIGHT_SHIFT)));
                         assert!(self.0.objects.contains_key(&backend), "after {after}: {key}");
                     }
                 }
@@ -310,7 +317,7 @@ impl Model {
             let indexes: BTreeSet<u32> = service.keys.keys().map(|key| self.index(*key)).collect();
             assert_eq!(indexes.len(), 1, "one index for {}", service.name);
             let index = *indexes.first().unwrap();
-            let table: Vec<u64> = service.table.iter().map(|id| id.get()).collect();
+            let table: Vec<u64> = table(service);
             assert_eq!(self.table_of(index), Some(&table[..]), "{}", service.name);
             if let Value::Service(entry) = &self.0.objects[&Key::Service(index)]
                 && entry.len > 0
@@ -362,9 +369,8 @@ fn tap() -> Option<SealedKind> {
 
 #[test]
 fn a_full_maglev_map_is_refused_by_name() {
-    let mut want = small().desired();
-    want.maglev_capacity = 300;
-    let plan = plan(&want, &Observed::default());
+    let plan =
+        mesh_dataplane::plan(&small().desired(), &mut Tables::new(300), &Observed::default());
     assert_eq!(plan.refusals.len(), 1);
     assert!(plan.refusals[0].to_string().starts_with("service s1: MAGLEV has no free slice"));
     assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
@@ -376,9 +382,9 @@ fn withdrawn_nodes_get_nothing_while_others_are_there() {
     let mut world = small();
     world.withdrawn = BTreeSet::from([2]);
     let one = world.desired();
-    assert_eq!(one.services[0].backends, [endpoint(1)]);
+    assert_eq!(active(&one.services[0]), [endpoint(1)]);
     world.withdrawn = BTreeSet::from([1, 2]);
-    assert_eq!(world.desired().services[0].backends, [endpoint(1), endpoint(3)]);
+    assert_eq!(active(&world.desired().services[0]), [endpoint(1), endpoint(3)]);
 }
 
 /// Who has no tasks may soon have some, unless nobody wants any.
@@ -408,7 +414,7 @@ fn withdrawal_is_by_plane() {
         let only = |on: bool| if on { BTreeSet::from([2]) } else { BTreeSet::new() };
         (world.withdrawn, world.withdrawn_sealed) = (only(clear), only(sealed));
         let want = world.desired();
-        let ids: Vec<u64> = want.services[0].backends.iter().map(|id| id.get()).collect();
+        let ids: Vec<u64> = active(&want.services[0]).iter().map(|id| id.get()).collect();
         assert_eq!(ids, left);
         let Value::Endpoint(entry) = &want.objects[&Key::Endpoint(endpoint(3))] else { panic!() };
         assert_eq!(entry.withdrawn, left.len() == 1);
@@ -442,7 +448,7 @@ fn sizes_follow_what_carries_a_network() {
 fn a_network_that_is_not_known_is_not_clear() {
     let world = small();
     let attachments = world.attachments();
-    let want = world.desired_of(&RecordSet::default(), &attachments, None);
+    let want = world.desired_of(&RecordSet::default(), &attachments);
     for id in [1, 2] {
         let Value::Endpoint(entry) = &want.objects[&Key::Endpoint(endpoint(id))] else { panic!() };
         assert_eq!(entry.clear, None);
@@ -457,7 +463,7 @@ fn closed_endpoints_get_nothing_here_and_stay_plugged() {
     let before = world.desired();
     world.closed = BTreeSet::from([100]);
     let after = world.desired();
-    assert_eq!(after.services[0].backends, [endpoint(3)]);
+    assert_eq!(active(&after.services[0]), [endpoint(3)]);
     let changed: Vec<&Key> = after
         .objects
         .iter()
@@ -467,7 +473,7 @@ fn closed_endpoints_get_nothing_here_and_stay_plugged() {
     assert_eq!(changed, [&Key::Endpoint(endpoint(1)), &Key::Endpoint(endpoint(2))]);
     assert!(before.objects.keys().eq(after.objects.keys()));
     world.endpoints.retain(|_, (node, ..)| *node == 1);
-    assert!(world.desired().services[0].backends.is_empty());
+    assert!(active(&world.desired().services[0]).is_empty());
 }
 
 fn worlds() -> impl Strategy<Value = World> {
@@ -481,8 +487,20 @@ fn worlds() -> impl Strategy<Value = World> {
     let withdrawn_sealed = prop::collection::btree_set(1u64..4, 0..2);
     let path_mtu = prop::collection::btree_map(1u64..4, 1300u32..1302, 0..2);
     let seal = (any::<(bool, bool)>(), links, withdrawn_sealed, path_mtu);
-    (nodes, endpoints, services, attached, 1400u32..1402, withdrawn, closed, seal).prop_map(
-        |(nodes, endpoints, services, attached, mtu, withdrawn, closed, seal)| {
+    let weights = prop::sample::select(&["1", "t1=3,t2=5"][..]);
+    let lb = (prop::sample::select(&Algorithm::ALL[..]), weights, prop::option::of(20u32..22));
+    (nodes, endpoints, services, attached, 1400u32..1402, withdrawn, closed, seal, lb).prop_map(
+        |(
+            nodes,
+            endpoints,
+            services,
+            attached,
+            mtu,
+            withdrawn,
+            closed,
+            seal,
+            (algorithm, weights, ipvs),
+        )| {
             let mut by_netns: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
             for (id, ino) in attached {
                 by_netns.entry(ino).or_default().insert(id);
@@ -502,6 +520,8 @@ fn worlds() -> impl Strategy<Value = World> {
                 withdrawn_sealed,
                 path_mtu,
                 programs: Programs::new(),
+                balancing: Balancing { algorithm, weights: weights.parse().unwrap() },
+                ipvs,
             }
         },
     )
@@ -655,7 +675,7 @@ proptest! {
             let new = same.expect("the service is still there");
             let key = *old.keys.keys().next().unwrap();
             prop_assert_eq!(before.index(key), model.index(key));
-            if new.table.len() == old.table.len() {
+            if table(new).len() == table(old).len() {
                 let slice = Key::Service(model.index(key));
                 let of = |model: &Model| match &model.0.objects[&slice] {
                     Value::Service(entry) => (entry.offset, entry.len, entry.vip, entry.vni),
@@ -669,8 +689,9 @@ proptest! {
     /// Reusing tables of an earlier result changes nothing.
     #[test]
     fn memory_is_only_a_shortcut(first in worlds(), second in worlds()) {
-        let old = first.desired();
-        prop_assert_eq!(second.desired_after(Some(&old)), second.desired());
+        let (mut tables, services) = (Tables::new(65_536), second.desired().services);
+        tables.of(&first.desired().services);
+        prop_assert_eq!(tables.of(&services), Tables::new(65_536).of(&services));
     }
 }
 
@@ -689,9 +710,9 @@ fn a_host_port_leads_to_the_newest_local_task_that_serves() {
         for record in records.endpoints.values_mut() {
             record.host_ports.push(PortSpec { protocol: Protocol::Tcp, target: 80, published: 81 });
         }
-        let services = world.desired_of(&records, &world.attachments(), None).services;
+        let services = world.desired_of(&records, &world.attachments()).services;
         assert_eq!(services.len(), 1);
         assert_eq!(services[0].keys[&SlotKey::Published(Protocol::Tcp, 81)].port, 80);
-        assert_eq!(services[0].backends, Vec::from_iter(backend.map(endpoint)));
+        assert_eq!(active(&services[0]), Vec::from_iter(backend.map(endpoint)));
     }
 }

@@ -99,7 +99,8 @@ impl Apply<'_> {
             }
             (Key::Nft, Value::Nft(body)) => self.nft.set(Some(body)),
             (Key::Table(offset), Value::Table(table)) => {
-                let fits = self.bpf.maglev.write(*offset as usize, table.iter().map(|id| id.get()));
+                let fits =
+                    self.bpf.maglev.write(*offset as usize, table.iter().map(|it| it.bits()));
                 if fits { Ok(()) } else { Err(OpError::MapFull) }
             }
             (Key::Hook(hook), Value::Hook(Program::Current(link))) => self.attach(*hook, *link),

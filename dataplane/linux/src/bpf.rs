@@ -19,7 +19,7 @@ use aya::{
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{Counter, FlowKey, FlowValue, NETNS, SCHEMA, map, prog};
+use mesh_ebpf_abi::{Counter, FlowKey, FlowValue, Load, NETNS, SCHEMA, map, prog};
 
 use crate::{
     bpf_sys::{self, RawMap, SharedArray, TCX_EGRESS, TCX_INGRESS, TcxInfo},
@@ -39,7 +39,7 @@ pub struct MapSizes {
     pub endpoints: u32,
     /// Virtual addresses and services with published ports.
     pub services: u32,
-    /// All Maglev tables together: 1021 for a service of 3 to 10 backends.
+    /// Slots of all tables together: Maglev takes 1021 for a service of 3 to 10 backends.
     pub maglev: u32,
     /// Established flows, two entries each (1M entries: about 180 MiB).
     pub flows: u32,
@@ -68,6 +68,8 @@ pub(crate) struct Bpf {
     pub(crate) counters: RawMap,
     pub(crate) flows: RawMap,
     pub(crate) flow_capacity: u32,
+    pub(crate) loads: RawMap,
+    pub(crate) expired: RawMap,
     directory: PathBuf,
     links: PathBuf,
     /// All pinned maps, to pin them again.
@@ -84,8 +86,16 @@ impl std::fmt::Debug for Bpf {
 }
 
 /// Maps that are pinned beside those of [`MapId`].
-const OWN_MAPS: [&str; 5] =
-    [map::MAGLEV, map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::VIP_CLIENTS];
+const OWN_MAPS: [&str; 8] = [
+    map::MAGLEV,
+    map::COUNTERS,
+    map::FLOWS,
+    map::FLOWS_NEW,
+    map::VIP_CLIENTS,
+    map::TURNS,
+    map::LOADS,
+    map::EXPIRED,
+];
 
 /// All that are pinned.
 fn pinned_maps() -> impl Iterator<Item = &'static str> {
@@ -133,6 +143,8 @@ impl Bpf {
         let (flows, flow_capacity) =
             open(map::FLOWS, (size_of::<FlowKey>(), size_of::<FlowValue>()))?;
         let (counters, _) = open(map::COUNTERS, (4, 8))?;
+        let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
+        let (expired, _) = open(map::EXPIRED, (8, 8))?;
         let maglev = shared(&map_dir.join(map::MAGLEV))?;
         let mut pins = BTreeMap::new();
         for name in pinned_maps() {
@@ -163,6 +175,8 @@ impl Bpf {
             counters,
             flows,
             flow_capacity,
+            loads,
+            expired,
             directory,
             links,
             pins,
@@ -396,6 +410,8 @@ fn load_object(map_dir: &Path, sizes: &MapSizes) -> Result<Ebpf, OpenError> {
     for (name, size) in [
         (map::ADDRESSES, sizes.endpoints.saturating_add(sizes.services)),
         (map::ENDPOINTS, sizes.endpoints),
+        (map::LOADS, sizes.endpoints),
+        (map::EXPIRED, sizes.endpoints),
         (map::SERVICES, sizes.services),
         (map::PUBLISHED, sizes.services),
         (map::MAGLEV, sizes.maglev),
@@ -471,6 +487,7 @@ fn program_of(hook: Hook) -> &'static str {
         Hook::ToBare(_) => prog::TO_BARE,
         Hook::FromVxlan => prog::FROM_VXLAN,
         Hook::FromSealed => prog::FROM_SEALED,
+        Hook::FromIpvs => prog::FROM_IPVS,
         Hook::ToSealed => prog::TO_SEALED,
         Hook::TaskLo(_) => prog::TASK_LO,
         Hook::HostLo => prog::HOST_LO,
@@ -487,6 +504,7 @@ pub(crate) fn parent_of(hook: Hook) -> u32 {
         | Hook::FromLink(_)
         | Hook::FromBare(_)
         | Hook::FromVxlan
+        | Hook::FromIpvs
         | Hook::FromSealed => rtnl::INGRESS,
     }
 }
@@ -506,6 +524,7 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
         (LinkRef::Vxlan(Tunnel::Sealed), true) => Hook::ToSealed,
         (LinkRef::Index(LOOPBACK_IFINDEX), true) => Hook::HostLo,
         (LinkRef::Index(_), false) if name == prog::FROM_SEALED => Hook::FromSealed,
+        (LinkRef::Index(_), false) if name == prog::FROM_IPVS => Hook::FromIpvs,
         (LinkRef::Index(index), false) if name == prog::FROM_BARE => Hook::FromBare(index),
         (LinkRef::Index(index), true) if name == prog::TO_BARE => Hook::ToBare(index),
         (LinkRef::Index(index), false) if index == uplink => Hook::FromUplink,
@@ -528,6 +547,7 @@ fn name_of(hook: Hook) -> String {
         Hook::ToBare(index) => format!("{TO_BARE}{index}"),
         Hook::FromVxlan => "vxlan".to_owned(),
         Hook::FromSealed => "sealed".to_owned(),
+        Hook::FromIpvs => "ipvs".to_owned(),
         Hook::ToSealed => "to-sealed".to_owned(),
         Hook::TaskLo(netns) => format!("lo-{}", netns.ino),
         Hook::HostLo => "lo".to_owned(),
@@ -560,6 +580,7 @@ fn hook_named(name: &str) -> Option<Hook> {
         "vxlan" => Some(Hook::FromVxlan),
         "sealed" => Some(Hook::FromSealed),
         "to-sealed" => Some(Hook::ToSealed),
+        "ipvs" => Some(Hook::FromIpvs),
         "lo" => Some(Hook::HostLo),
         name => endpoint_of(name).map(Hook::FromTask),
     }

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    AddressUse, Answers, Config, EndpointEntry, Key, LinkRef, MapId, NodeEntry, PortEntry,
-    ServiceEntry, Tunnel, Value, object::SEALED_PORT,
+    AddressUse, Answers, Choice, Config, EndpointEntry, Key, LinkRef, MapId, NodeEntry, PortEntry,
+    ServiceEntry, Slot, Tunnel, Value, object::SEALED_PORT,
 };
 use mesh_ebpf_abi as abi;
 use mesh_types::{
@@ -21,6 +21,7 @@ use mesh_types::{
 };
 
 const _: () = assert!(SEALED_PORT == abi::SEALED_PORT);
+const _: () = assert!(Slot::WEIGHT_SHIFT == abi::SLOT_WEIGHT_SHIFT);
 
 /// Kernel indexes of links, both ways.
 #[derive(Debug, Default, Clone)]
@@ -77,6 +78,7 @@ plain!(
     abi::Port,
     abi::Node,
     abi::Service,
+    abi::Load,
     abi::PublishedKey,
     abi::Published,
     abi::Config,
@@ -112,6 +114,7 @@ pub(crate) fn sizes(map: MapId) -> (usize, usize) {
         MapId::Published => (size_of::<abi::PublishedKey>(), size_of::<abi::Published>()),
         MapId::LocalAddrs => (16, 4),
         MapId::Config => (4, size_of::<abi::Config>()),
+        MapId::Ipvs => (4, 4),
     }
 }
 
@@ -134,6 +137,7 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
         }
         Key::LocalAddr(address) => (MapId::LocalAddrs, bytes(&wide(*address))),
         Key::Config => (MapId::Config, bytes(&0u32)),
+        Key::IpvsLink => (MapId::Ipvs, bytes(&0u32)),
         Key::Unknown(map, key) => (*map, key.clone()),
         _ => return None,
     })
@@ -189,17 +193,25 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             maglev_len: entry.len,
             vip: entry.vip.map_or([0; 16], wide),
             vni: entry.vni,
-            flags: if entry.idle { abi::SERVICE_IDLE } else { 0 },
+            flags: flag(entry.idle, abi::SERVICE_IDLE)
+                | match entry.choice {
+                    Choice::ByFlow => 0,
+                    Choice::BySource => abi::SERVICE_BY_SOURCE,
+                    Choice::InTurn => abi::SERVICE_IN_TURN,
+                    Choice::LeastLoaded => abi::SERVICE_LEAST_LOADED,
+                },
         }),
-        Value::Published { service, target, answers, idle } => bytes(&abi::Published {
+        Value::Published { service, target, answers, idle, ipvs } => bytes(&abi::Published {
             service: *service,
             target_be: target.to_be(),
             flags: match answers {
                 Answers::Nowhere => abi::PUBLISHED_HELD,
                 Answers::Outside => abi::PUBLISHED_OUTSIDE,
                 Answers::Everywhere => 0,
-            } | if *idle { abi::PUBLISHED_IDLE } else { 0 },
+            } | if *idle { abi::PUBLISHED_IDLE } else { 0 }
+                | if *ipvs { abi::PUBLISHED_IPVS } else { 0 },
         }),
+        Value::IpvsLink(index) => bytes(index),
         Value::LocalAddr { answers } => {
             bytes(if *answers { &abi::ADDR_ANSWERS } else { &abi::ADDR_SILENT })
         }
@@ -289,6 +301,7 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
         }
         MapId::LocalAddrs => Key::LocalAddr(narrow(parse(key)?)),
         MapId::Config => Key::Config,
+        MapId::Ipvs => Key::IpvsLink,
     })
 }
 
@@ -347,6 +360,12 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 vip: (value.vip != [0; 16]).then(|| narrow(value.vip)),
                 vni: value.vni,
                 idle: value.flags & abi::SERVICE_IDLE != 0,
+                choice: match value.flags & abi::SERVICE_ALGORITHM {
+                    abi::SERVICE_BY_SOURCE => Choice::BySource,
+                    abi::SERVICE_IN_TURN => Choice::InTurn,
+                    abi::SERVICE_LEAST_LOADED => Choice::LeastLoaded,
+                    _ => Choice::ByFlow,
+                },
             })
         }
         MapId::Published => {
@@ -355,7 +374,8 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 service: value.service,
                 target: u16::from_be(value.target_be),
                 idle: value.flags & abi::PUBLISHED_IDLE != 0,
-                answers: match value.flags & !abi::PUBLISHED_IDLE {
+                ipvs: value.flags & abi::PUBLISHED_IPVS != 0,
+                answers: match value.flags & !(abi::PUBLISHED_IDLE | abi::PUBLISHED_IPVS) {
                     abi::PUBLISHED_HELD => Answers::Nowhere,
                     abi::PUBLISHED_OUTSIDE => Answers::Outside,
                     0 => Answers::Everywhere,
@@ -363,6 +383,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 },
             }
         }
+        MapId::Ipvs => Value::IpvsLink(parse(value)?),
         MapId::LocalAddrs => match parse::<u32>(value)? {
             abi::ADDR_ANSWERS => Value::LocalAddr { answers: true },
             abi::ADDR_SILENT => Value::LocalAddr { answers: false },
@@ -402,6 +423,11 @@ pub(crate) fn flow_key(key: &[u8]) -> Option<abi::FlowKey> {
 
 /// A flow's value, for the collector.
 pub(crate) fn flow_value(value: &[u8]) -> Option<abi::FlowValue> {
+    parse(value)
+}
+
+/// A backend's load.
+pub(crate) fn load(value: &[u8]) -> Option<abi::Load> {
     parse(value)
 }
 

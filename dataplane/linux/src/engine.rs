@@ -2,6 +2,7 @@
 
 mod attach;
 mod flows;
+mod loads;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +44,10 @@ use crate::{
 };
 
 use self::attach::alive;
-pub use self::attach::{AttachError, Lease};
+pub use self::{
+    attach::{AttachError, Lease},
+    loads::BackendLoad,
+};
 
 /// A node's data plane settings.
 #[derive(Debug, Clone)]
@@ -113,6 +117,10 @@ pub struct Engine {
     withdrawn_sealed: BTreeSet<NodeNumber>,
     sealed: Option<SealedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
+    /// The link to IPVS, once that is ready to balance.
+    ipvs_link: Option<u32>,
+    /// The eBPF balancer's tables.
+    tables: mesh_dataplane::Tables,
     leases: Vec<Lease>,
     /// Given up, but their namespaces are still to be cleaned.
     leaving: Vec<Lease>,
@@ -154,6 +162,7 @@ struct Grounds {
     sealed: Option<SealedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     ports: Ports,
+    ipvs_link: Option<u32>,
 }
 
 /// All that is asked about the node's namespace within this time has one answer.
@@ -199,6 +208,7 @@ impl Engine {
         let ports = Ports::new(answered(&bpf).map_err(io("cannot read the published ports"))?);
         let reserved = Reserved::open(&config.pin_dir);
         let reserved = reserved.map_err(io("cannot read which ports are reserved"))?;
+        let tables = mesh_dataplane::Tables::new(bpf.maglev.len().try_into().unwrap_or(u32::MAX));
         Ok(Self {
             home,
             config,
@@ -211,6 +221,8 @@ impl Engine {
             withdrawn_sealed: BTreeSet::new(),
             sealed: None,
             path_mtu: BTreeMap::new(),
+            ipvs_link: None,
+            tables,
             leases: Vec::new(),
             leaving: Vec::new(),
             last: None,
@@ -452,19 +464,18 @@ impl Engine {
             sealed: self.sealed.clone(),
             path_mtu: self.path_mtu.clone(),
             ports: self.ports.clone(),
+            ipvs_link: self.ipvs_link,
         };
         // Of hundreds of tasks that is a lot, and mostly nothing has changed.
         if let Some((_, desired)) = self.wanted.as_ref().filter(|(before, _)| *before == grounds) {
             return Ok(Arc::clone(desired));
         }
-        let capacity = u32::try_from(self.bpf.maglev.len()).unwrap_or(u32::MAX);
         let options = Options {
             vxlan_port: self.config.vxlan_port,
             esp_port: self.config.esp_port,
             via_device: self.config.via_device,
             change_type: self.features.change_type,
             gateway_range: self.config.gateway_range,
-            maglev_capacity: capacity,
         };
         let desired = Arc::new(desired(&Input {
             node: self.config.node,
@@ -477,7 +488,7 @@ impl Engine {
             path_mtu: &grounds.path_mtu,
             ports: &grounds.ports,
             options: &options,
-            previous: self.last.as_deref(),
+            ipvs: grounds.ipvs_link,
         }));
         self.wanted = Some((grounds, Arc::clone(&desired)));
         Ok(desired)
@@ -602,7 +613,7 @@ impl Engine {
             }
         };
         report.applied = made;
-        let plan = plan(&desired, &round.observed);
+        let plan = plan(&desired, &mut self.tables, &round.observed);
         for refusal in &plan.refusals {
             report.failures.push(Failure { key: None, message: refusal.to_string() });
         }
@@ -614,6 +625,7 @@ impl Engine {
             round: &mut round,
         };
         let done = apply.all(&plan.ops, &mut report.failures);
+        self.bpf.forget_loads(&plan.ops);
         self.changed(&plan.ops).into_iter().for_each(|task| self.seen.forget(task));
         if report.is_converged() {
             match self.bpf.forget_other_layouts() {

@@ -33,7 +33,7 @@ mod xfrm;
 
 pub use bpf::MapSizes;
 pub use bpf_sys::RawMap;
-pub use engine::{AttachError, Engine, EngineConfig, Lease, Report, monotonic_ns};
+pub use engine::{AttachError, BackendLoad, Engine, EngineConfig, Lease, Report, monotonic_ns};
 pub use error::{Failure, Missing, OpError, OpenError};
 pub use firewall::obstacles;
 pub use netlink::NetlinkError;

@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod balance;
 pub mod cause;
 pub mod container;
 pub mod encryption;

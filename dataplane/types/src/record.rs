@@ -14,6 +14,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    balance::Balancing,
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId, Vni},
     net::Mtu,
     spec::{EndpointMode, PortSpec},
@@ -157,6 +158,9 @@ pub struct ServiceRecord {
     /// Nobody wants tasks of it: once there are none, who calls it is refused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub idle: bool,
+    /// How its new flows are spread. Nodes of the first release go on with Maglev.
+    #[serde(default, skip_serializing_if = "Balancing::is_default")]
+    pub balancing: Balancing,
 }
 
 /// An endpoint: one interface of one task, or of one attachment.

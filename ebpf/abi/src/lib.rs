@@ -152,6 +152,30 @@ pub struct Service {
 }
 /// It has no tasks, and nobody wants any: who calls it is refused.
 pub const SERVICE_IDLE: u32 = 1;
+/// The bits that say which slot a new flow gets. With none set, its hash names the slot.
+pub const SERVICE_ALGORITHM: u32 = 3 << 8;
+/// The hash of the client's address names the slot.
+pub const SERVICE_BY_SOURCE: u32 = 1 << 8;
+/// The slots take turns.
+pub const SERVICE_IN_TURN: u32 = 2 << 8;
+/// The slot whose backend has the fewest flows for its weight.
+pub const SERVICE_LEAST_LOADED: u32 = 3 << 8;
+
+/// A slot of [`map::MAGLEV`] has an endpoint id. For [`SERVICE_LEAST_LOADED`] it has the weight
+/// too, from this bit on.
+pub const SLOT_WEIGHT_SHIFT: u32 = 48;
+/// Entries of [`map::TURNS`].
+pub const TURNS_CAPACITY: u32 = 1 << 15;
+
+/// Value of [`map::LOADS`], keyed by endpoint id (u64): the flows that this node gave to it.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Load {
+    /// Those that became established and did not close. Some may be [`map::EXPIRED`].
+    pub open: u64,
+    /// All so far.
+    pub total: u64,
+}
 
 /// Value of [`map::LOCAL_ADDRS`]: published ports answer at this address.
 pub const ADDR_ANSWERS: u32 = 1;
@@ -188,6 +212,11 @@ pub const PUBLISHED_HELD: u16 = 1;
 pub const PUBLISHED_OUTSIDE: u16 = 2;
 /// Its service is [`SERVICE_IDLE`]: this host refuses who calls, as at any port where nobody waits.
 pub const PUBLISHED_IDLE: u16 = 4;
+/// IPVS chooses the backend for clients outside, while [`map::IPVS`] names a link.
+pub const PUBLISHED_IPVS: u16 = 8;
+
+/// The MAC of IPVS's end of its link.
+pub const IPVS_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 0];
 
 /// The node's own settings: the one entry of [`map::CONFIG`].
 #[repr(C)]
@@ -328,6 +357,8 @@ pub const FLOW_STATE_ALONE: u16 = 16;
 pub const FLOW_STATE_HAIRPIN_REPLY: u16 = 32;
 /// Somebody reset it, and nobody has gone on since.
 pub const FLOW_STATE_RESET: u16 = 64;
+/// This node gave the flow its backend, and counts it in [`map::LOADS`].
+pub const FLOW_STATE_COUNTED: u16 = 128;
 
 /// Entries of [`map::VIP_CLIENTS`].
 pub const VIP_CLIENTS_CAPACITY: u32 = 8192;
@@ -348,7 +379,7 @@ pub mod map {
     pub const SERVICES: &str = "SERVICES";
     /// hash: `PublishedKey` -> `Published`.
     pub const PUBLISHED: &str = "PUBLISHED";
-    /// array, mmapable: endpoint ids (`u64`), in slices that `SERVICES` names.
+    /// array, mmapable: the tables of all algorithms, in slices of `u64` that `SERVICES` names.
     pub const MAGLEV: &str = "MAGLEV";
     /// hash: the node's own addresses `Addr` -> `u32` ([`super::ADDR_ANSWERS`] or not).
     pub const LOCAL_ADDRS: &str = "LOCAL_ADDRS";
@@ -364,6 +395,16 @@ pub mod map {
     /// array: ifindex of a task's veth, modulo its capacity -> `u64`; not zero once that task
     /// talked to a VIP. The programs' own.
     pub const VIP_CLIENTS: &str = "VIP_CLIENTS";
+    /// array: index of a service, modulo its capacity -> `u64`; flows that took turns. The
+    /// programs' own.
+    pub const TURNS: &str = "TURNS";
+    /// hash: endpoint id `u64` -> `Load`. The programs' own; user space removes an entry with its
+    /// endpoint.
+    pub const LOADS: &str = "LOADS";
+    /// hash: endpoint id `u64` -> `u64`; how many of its open flows user space collected.
+    pub const EXPIRED: &str = "EXPIRED";
+    /// hash of one entry at most: 0 `u32` -> the ifindex `u32` of the link to IPVS.
+    pub const IPVS: &str = "IPVS";
 }
 
 /// Names of the programs in the object.
@@ -385,6 +426,8 @@ pub mod prog {
     pub const FROM_BARE: &str = "from_bare";
     /// Egress of such a link: which flows of the host leave from published ports.
     pub const TO_BARE: &str = "to_bare";
+    /// Ingress of the link to IPVS: packets whose backend it has chosen.
+    pub const FROM_IPVS: &str = "from_ipvs";
     /// Egress of a task's `lo`: port 53 to the resolver and back.
     pub const TASK_LO: &str = "task_lo";
     /// Egress of the host's own `lo`: its calls to published ports of its own.
@@ -530,6 +573,7 @@ const _: () = {
     assert!(size_of::<Port>() == 40);
     assert!(size_of::<Node>() == 40);
     assert!(size_of::<Service>() == 32);
+    assert!(size_of::<Load>() == 16);
     assert!(size_of::<PublishedKey>() == 4);
     assert!(size_of::<Published>() == 8);
     assert!(size_of::<Config>() == 136);

@@ -25,6 +25,7 @@ extern crate std;
 
 pub mod addr;
 pub mod arp;
+pub mod balance;
 pub mod checksum;
 pub mod flow;
 pub mod guard;

@@ -52,7 +52,7 @@ pub fn from_bare(ctx: &TcContext, way: &mut Way) -> Verdict {
     }
     let ethertype_be = ETHERTYPE_IPV4.to_be();
     write(ctx, 0, EthHeader { dst: [0; 3], src: [0; 3], ethertype_be })?;
-    mesh::ingress::<false>(ctx, config()?, &mut ip, way, published)
+    mesh::ingress::<{ mesh::FROM_BARE }>(ctx, config()?, &mut ip, way, published, 0)
 }
 
 #[inline(always)]

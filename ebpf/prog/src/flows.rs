@@ -2,18 +2,24 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use mesh_ebpf_abi::{
-    Counter, FLOW_STATE_ALONE, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED,
-    FLOW_STATE_RESET, FlowKey, FlowValue,
+    Counter, FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY,
+    FLOW_STATE_REPLIED, FLOW_STATE_RESET, FlowKey, FlowValue, Load,
 };
 use mesh_ebpf_core::{
     addr,
+    balance::is_counted,
     flow::{self, Step},
     wire::TCP_SYN,
 };
 
-use crate::maps::{FLOWS, FLOWS_NEW, SCRATCH, count};
+use crate::{
+    balance,
+    maps::{FLOWS, FLOWS_NEW, NO_EXIST, SCRATCH, count},
+};
 
 const ANY: u64 = 0;
+/// `-EEXIST`.
+const EXISTS: i32 = -17;
 
 /// An entry that was found.
 #[derive(Clone, Copy)]
@@ -137,7 +143,7 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
         }
         Step::Promote => {
             copy(value, &mut scratch.value);
-            if FLOWS.insert(key, &scratch.value, ANY).is_ok() {
+            if establish(key, &scratch.value) {
                 let _ = FLOWS_NEW.remove(key);
             } else {
                 count(Counter::FlowTableFull);
@@ -145,19 +151,29 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
         }
         Step::Close(state) => {
             entry.set(state);
-            copy(value, &mut scratch.value);
-            let _ = FLOWS_NEW.insert(key, &scratch.value, ANY);
+            copy(value, &mut scratch.own);
+            let _ = FLOWS_NEW.insert(key, &scratch.own, ANY);
             if paired {
                 flow::write_partner_value(key, value, &mut scratch.value);
                 let _ = FLOWS_NEW.insert(&scratch.partner, &scratch.value, ANY);
-                let _ = FLOWS.remove(&scratch.partner);
+                retire(&scratch.partner, &scratch.value);
             }
-            let _ = FLOWS.remove(key);
+            retire(key, &scratch.own);
+        }
+        Step::Restart if entry.established => {
+            copy(value, &mut scratch.own);
+            retire(key, &scratch.own);
+            if paired {
+                flow::write_partner_value(key, &scratch.own, &mut scratch.value);
+                retire(&scratch.partner, &scratch.value);
+            }
+            return 0;
         }
         Step::Restart => {
-            remove(entry.established, key);
+            // That it is gone already is as good.
+            let _ = FLOWS_NEW.remove(key);
             if paired {
-                remove(entry.established, &scratch.partner);
+                let _ = FLOWS_NEW.remove(&scratch.partner);
             }
             return 0;
         }
@@ -175,10 +191,23 @@ fn mark(established: bool, key: &FlowKey, state: u16) {
     }
 }
 
+/// Enters the client's entry among the established ones; `false`: there is no room. Of two CPUs
+/// that do so at once, one counts the flow.
 #[inline(always)]
-fn remove(established: bool, key: &FlowKey) {
-    // That it is gone already is as good.
-    let _ = if established { FLOWS.remove(key) } else { FLOWS_NEW.remove(key) };
+fn establish(key: &FlowKey, value: &FlowValue) -> bool {
+    let entered = FLOWS.insert(key, value, NO_EXIST);
+    if entered.is_ok() && is_counted(key.kind, value.state) {
+        balance::opened(&value.endpoint);
+    }
+    matches!(entered, Ok(()) | Err(EXISTS))
+}
+
+/// Removes an established entry, of which `value` is a copy.
+#[inline(always)]
+fn retire(key: &FlowKey, value: &FlowValue) {
+    if FLOWS.remove(key).is_ok() && is_counted(key.kind, value.state) {
+        balance::closed(&value.endpoint);
+    }
 }
 
 /// Puts the partner back if it is gone; makes both established once a reply was seen.
@@ -210,7 +239,7 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
         return;
     }
     copy(value, &mut scratch.value);
-    if FLOWS.insert(key, &scratch.value, ANY).is_err() {
+    if !establish(key, &scratch.value) {
         let _ = FLOWS.remove(&scratch.partner);
         entry.set(value.state | FLOW_STATE_REPLIED);
         count(Counter::FlowTableFull);
@@ -230,7 +259,7 @@ pub fn create<const KIND: u8>(
     hash: u32,
     fill: impl FnOnce(&mut FlowValue),
 ) -> Result<&'static FlowValue, Counter> {
-    let Some(Scratch { own, partner, value, .. }) = scratch() else {
+    let Some(Scratch { own, partner, value, no_load, .. }) = scratch() else {
         return Err(Counter::DropFlowTable);
     };
     fill(own);
@@ -253,6 +282,9 @@ pub fn create<const KIND: u8>(
     }
     FLOWS_NEW.insert(key, &*own, ANY).map_err(|_| Counter::DropFlowTable)?;
     count(Counter::FlowNew);
+    if own.state & FLOW_STATE_COUNTED != 0 {
+        balance::began(&own.endpoint, no_load);
+    }
     Ok(own)
 }
 
@@ -303,6 +335,8 @@ pub struct Scratch {
     pad: u32,
     value: FlowValue,
     own: FlowValue,
+    /// Never written.
+    no_load: Load,
 }
 
 #[inline(always)]

@@ -5,13 +5,17 @@
 
 #![no_std]
 #![no_main]
+#![feature(core_intrinsics)]
+#![allow(internal_features, reason = "atomic addition; the compiler is pinned")]
 
+mod balance;
 mod bare;
 mod bind;
 mod flows;
 mod from_task;
 mod host;
 mod host_lo;
+mod ipvs;
 mod maps;
 mod mesh;
 mod packet;
@@ -129,6 +133,12 @@ pub fn from_bare(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn to_bare(ctx: TcContext) -> i32 {
     act(encode(bare::to_bare(&ctx)))
+}
+
+/// Ingress of the link to IPVS.
+#[classifier]
+pub fn from_ipvs(ctx: TcContext) -> i32 {
+    finish!(ctx, ipvs::from_ipvs)
 }
 
 /// Egress of a task's `lo`.

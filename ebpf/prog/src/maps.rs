@@ -7,8 +7,8 @@ use aya_ebpf::{
     maps::{Array, HashMap, LruHashMap, PerCpuArray},
 };
 use mesh_ebpf_abi::{
-    Addr, AddrKey, AddrValue, Config, Counter, Endpoint, FlowKey, FlowValue, Node, Port, Published,
-    PublishedKey, Service, VIP_CLIENTS_CAPACITY,
+    Addr, AddrKey, AddrValue, Config, Counter, Endpoint, FlowKey, FlowValue, Load, Node, Port,
+    Published, PublishedKey, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
 };
 
 use crate::flows::Scratch;
@@ -20,7 +20,7 @@ const RECORDS: u32 = 1 << 16;
 const FLOW_ENTRIES: u32 = 1 << 20;
 /// New and closing flows.
 const NEW_FLOW_ENTRIES: u32 = 1 << 18;
-/// Slots of all Maglev tables together.
+/// Slots of all tables together.
 const MAGLEV_SLOTS: u32 = 1 << 20;
 
 #[map]
@@ -56,7 +56,18 @@ pub static FLOWS_NEW: LruHashMap<FlowKey, FlowValue> =
 #[map]
 pub static VIP_CLIENTS: Array<u64> = Array::with_max_entries(VIP_CLIENTS_CAPACITY, 0);
 #[map]
+pub static TURNS: Array<u64> = Array::with_max_entries(TURNS_CAPACITY, 0);
+#[map]
+pub static LOADS: HashMap<u64, Load> = HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+#[map]
+pub static EXPIRED: HashMap<u64, u64> = HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+#[map]
+pub static IPVS: HashMap<u32, u32> = HashMap::with_max_entries(1, BPF_F_NO_PREALLOC);
+#[map]
 pub static SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
+
+/// `BPF_NOEXIST`: an insertion fails if the key is there.
+pub const NO_EXIST: u64 = 1;
 
 /// A look-up whose result is only read.
 macro_rules! get {

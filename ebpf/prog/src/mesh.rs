@@ -7,9 +7,9 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     ADDR_ANSWERS, Config, Counter, EP_CLOSED, EP_INGRESS, EP_SEALED, EP_WITHDRAWN, Endpoint,
-    FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FlowKey, FlowValue,
-    NODE_PORTS, PORT_INGRESS, PUBLISHED_HELD, PUBLISHED_IDLE, Port, Published, PublishedKey,
-    SEALED_PORT,
+    FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FLOW_STATE_COUNTED,
+    FlowKey, FlowValue, NODE_PORTS, PORT_INGRESS, PUBLISHED_HELD, PUBLISHED_IDLE, Port, Published,
+    PublishedKey, SEALED_PORT,
 };
 use mesh_ebpf_core::{
     addr, flow, guard, hash,
@@ -20,13 +20,13 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    flows, host, host_lo,
+    balance::pick,
+    flows, host, host_lo, ipvs,
     maps::{ENDPOINTS, LOCAL_ADDRS, NODES, PUBLISHED, VTEPS, count, get},
     packet::{self, ENCAP, ENCAP_V6, Ip, PASS, TUNNEL, Verdict, Way, oversize, to_peer, to_route},
     quote,
     translate::{self, End},
     tunnel::{DIRECT, Frame, SEALED, sender},
-    vip::pick,
 };
 
 /// Where a flow goes.
@@ -48,8 +48,10 @@ struct Arrival {
     now: u64,
     /// The ingress node.
     node: u64,
-    /// The backend that the ingress node chose; 0: we are the ingress node, and choose.
+    /// The backend that the ingress node or IPVS chose; 0: we choose.
     endpoint: u64,
+    /// What the flow's state begins with.
+    state: u16,
 }
 
 /// Whether this port of this node is published.
@@ -82,20 +84,42 @@ pub fn is_answering(node: u32) -> bool {
     get!(LOCAL_ADDRS, &addr::wide(node)).is_some_and(|at| *at == ADDR_ANSWERS)
 }
 
-/// From a client to a published port of this node; with `OUTSIDE` by a link, where answers to this
-/// host come in too.
+/// Where a client's packet comes from: a link, where answers to this host come in too.
+pub const FROM_LINK: u8 = 0;
+/// A link without Ethernet headers, whose program has looked for such answers.
+pub const FROM_BARE: u8 = 1;
+/// This host, or one of its tasks. IPVS takes no packets from the node's own addresses.
+const FROM_HERE: u8 = 2;
+/// IPVS, which has `chosen` a backend.
+pub const FROM_IPVS: u8 = 3;
+
+/// From a client to a published port of this node.
 #[inline(always)]
-pub fn ingress<const OUTSIDE: bool>(
+pub fn ingress<const FROM: u8>(
     ctx: &TcContext,
     config: &Config,
     ip: &mut Ip,
     way: &mut Way,
     published: &Published,
+    chosen: u64,
 ) -> Verdict {
+    if matches!(FROM, FROM_LINK | FROM_BARE)
+        && let Some(link) = ipvs::link(published)
+    {
+        if FROM == FROM_LINK
+            && flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none()
+            && let Some(verdict) = host::answered(ctx, ip)
+        {
+            return verdict;
+        }
+        return ipvs::divert(ctx, config, link);
+    }
+    // A flow that is known keeps its backend, whatever IPVS says: so it outlives IPVS's table, and
+    // a change of the balancer.
     let (asked, key) = Asked::of(ip);
     let mut target = follow::<false>(&asked, key, 0);
     let known = target.endpoint != 0;
-    if OUTSIDE
+    if FROM == FROM_LINK
         && !known
         && let Some(verdict) = host::answered(ctx, ip)
     {
@@ -103,8 +127,12 @@ pub fn ingress<const OUTSIDE: bool>(
     }
     count(Counter::MeshIn);
     if !known {
-        let key = ip.key(FLOW_MESH, 0);
-        admit(key, &asked.arrival(published, config.node, 0), &mut target);
+        // IPVS's table is written a moment after ours.
+        let serves = |it: &Endpoint| it.flags & (EP_WITHDRAWN | EP_CLOSED) == 0;
+        let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
+        let mut arrival = asked.arrival(published, config.node, if holds { chosen } else { 0 });
+        arrival.state = FLOW_STATE_COUNTED;
+        admit(ip.key(FLOW_MESH, 0), &arrival, &mut target);
         if target.endpoint == 0 {
             return Err(target.error);
         }
@@ -123,6 +151,10 @@ pub fn ingress<const OUTSIDE: bool>(
         config.uplink_mtu.saturating_sub(headers as u32)
     };
     if let Some(verdict) = oversize(ctx, ip, mtu) {
+        if FROM == FROM_IPVS && verdict.is_ok() {
+            // The error is for the client, who is not behind this link.
+            return to_route(ctx, config, &icmp::reversed(&ip.tuple));
+        }
         return verdict;
     }
     let dst = Mac::new(mac::MESH_FORWARD, target.endpoint);
@@ -150,7 +182,7 @@ impl Asked {
 
     #[inline(always)]
     fn arrival(&self, published: &Published, node: u64, endpoint: u64) -> Arrival {
-        Arrival { published: *published, hash: self.hash, now: self.now, node, endpoint }
+        Arrival { published: *published, hash: self.hash, now: self.now, node, endpoint, state: 0 }
     }
 }
 
@@ -204,7 +236,7 @@ fn admit(key: &FlowKey, arrival: &Arrival, target: &mut Target) {
     let id = if arrival.endpoint != 0 {
         arrival.endpoint
     } else {
-        match pick(arrival.published.service, arrival.hash) {
+        match pick(arrival.published.service, arrival.hash, addr::low(&key.src)) {
             Some(id) => id,
             None => return,
         }
@@ -218,7 +250,7 @@ fn admit(key: &FlowKey, arrival: &Arrival, target: &mut Target) {
             last_ns: arrival.now,
             port_be: arrival.published.target_be,
             client_port_be: key.sport_be,
-            state: if endpoint.ifindex == 0 { FLOW_STATE_ALONE } else { 0 },
+            state: arrival.state | if endpoint.ifindex == 0 { FLOW_STATE_ALONE } else { 0 },
             pad: 0,
         };
     });
@@ -548,7 +580,7 @@ pub fn from_here(
         translate::end(ctx, ip, End::Destination, node, port_be)?;
     }
     translate::end(ctx, ip, End::Source, node, client_port_be)?;
-    ingress::<false>(ctx, config, ip, way, published)
+    ingress::<FROM_HERE>(ctx, config, ip, way, published, 0)
 }
 
 /// Somebody calls a published port of its own node: the node's address and a free port stand for

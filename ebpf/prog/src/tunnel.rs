@@ -153,7 +153,7 @@ fn mesh_ingress(ctx: &TcContext, config: &Config, outer: &Outer, way: &mut Way) 
     pull(ctx, parse_len(L3));
     let mut ip = parse_part::<false>(ctx, L3)?;
     if whole {
-        return mesh::ingress::<true>(ctx, config, &mut ip, way, published);
+        return mesh::ingress::<{ mesh::FROM_LINK }>(ctx, config, &mut ip, way, published, 0);
     }
     // The first of a long answer has its ports; the host joins the others to it.
     host::answered(ctx, &mut ip).unwrap_or(Err(Counter::DropFragment))

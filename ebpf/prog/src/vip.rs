@@ -3,8 +3,9 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_WITHDRAWN, Endpoint, FLOW_STATE_HAIRPIN,
-    FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port, SERVICE_IDLE, VIP_CLIENTS_CAPACITY,
+    ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_WITHDRAWN, Endpoint, FLOW_STATE_COUNTED,
+    FLOW_STATE_HAIRPIN, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port, SERVICE_IDLE,
+    VIP_CLIENTS_CAPACITY,
 };
 use mesh_ebpf_core::{
     addr, flow, guard, hash, icmp,
@@ -13,8 +14,9 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
+    balance::pick,
     flows,
-    maps::{ADDRESSES, ENDPOINTS, MAGLEV, SERVICES, VIP_CLIENTS, count, get},
+    maps::{ADDRESSES, ENDPOINTS, SERVICES, VIP_CLIENTS, count, get},
     packet::{Ip, L3, L4, Verdict, Way, header, ifindex, oversize, read, refuse, to_link, to_peer},
     quote,
     translate::{self, End},
@@ -96,7 +98,7 @@ fn balance(key: &FlowKey, client: &Client, choice: &mut Choice) {
         choice.error = Counter::DropNoEndpoint;
         return;
     }
-    let Some(id) = pick(found.service, client.hash) else {
+    let Some(id) = pick(found.service, client.hash, addr::low(&key.src)) else {
         choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
         return;
     };
@@ -110,7 +112,7 @@ fn balance(key: &FlowKey, client: &Client, choice: &mut Choice) {
             last_ns: client.now,
             port_be: key.dport_be,
             client_port_be: key.sport_be,
-            state: if hairpin { FLOW_STATE_HAIRPIN } else { 0 },
+            state: FLOW_STATE_COUNTED | if hairpin { FLOW_STATE_HAIRPIN } else { 0 },
             pad: 0,
         };
     });
@@ -124,17 +126,6 @@ fn balance(key: &FlowKey, client: &Client, choice: &mut Choice) {
     }
     choice.endpoint = id;
     choice.hairpin = hairpin;
-}
-
-/// The backend in a service's table for a flow.
-#[inline(always)]
-pub fn pick(service: u32, hash: u32) -> Option<u64> {
-    let service = get!(SERVICES, &service)?;
-    if service.maglev_len == 0 {
-        return None;
-    }
-    let slot = service.maglev_offset.wrapping_add(hash::slot(hash, service.maglev_len));
-    MAGLEV.get(slot).copied().filter(|id| *id != 0)
 }
 
 /// Translates and sends a packet to its backend.

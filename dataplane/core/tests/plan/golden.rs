@@ -37,13 +37,14 @@ fn golden_changes() {
         diff(&|world| {
             world.endpoints.insert(3, (2, 1, 1));
         }),
-        "change ENDPOINTS[3]\ncreate MAGLEV[0..]\n"
+        "change ENDPOINTS[3]\ncreate MAGLEV[502..]\nchange SERVICES[0]\n"
     );
     assert_eq!(
         diff(&|world| {
             world.endpoints.remove(&3);
         }),
-        "create MAGLEV[0..]\ndelete ADDRESSES[5000, 10.0.0.3]\ndelete ENDPOINTS[3]\n"
+        "create MAGLEV[502..]\nchange SERVICES[0]\ndelete ADDRESSES[5000, 10.0.0.3]\n\
+         delete ENDPOINTS[3]\n"
     );
     assert_eq!(
         diff(&|world| {
@@ -160,8 +161,10 @@ create program from_sealed
 create program to_sealed
 ";
 const DETACHED: &str = "\
-create MAGLEV[0..]
-create MAGLEV[251..]
+create MAGLEV[502..]
+create MAGLEV[503..]
+change SERVICES[0]
+change SERVICES[1]
 delete ADDRESSES[4096, 10.255.0.2]
 delete ADDRESSES[5000, 10.0.0.1]
 delete PORTS[mv0000000001]

@@ -1,6 +1,6 @@
 //! The flow table: entries of flows that ended go in slices.
 
-use mesh_ebpf_core::flow;
+use mesh_ebpf_core::{balance, flow};
 
 use super::Engine;
 use crate::codec;
@@ -50,9 +50,13 @@ impl Engine {
                 self.flows_seen += 1;
             } else {
                 // The cursor may be the partner: then the walk begins anew, which is harmless.
-                for key in std::iter::once(key).chain(partner.filter(|_| other.is_some())) {
+                for (key, value) in std::iter::once((key, value)).chain(partner.zip(other)) {
                     let bytes = codec::flow_bytes(&key);
-                    removed += usize::from(table.delete(&bytes).is_ok());
+                    let deleted = table.delete(&bytes).is_ok();
+                    removed += usize::from(deleted);
+                    if deleted && balance::is_counted(key.kind, value.state) {
+                        self.bpf.count_expired(value.endpoint);
+                    }
                     if self.flow_cursor.as_deref() == Some(bytes.as_slice()) {
                         self.flows_seen = 0;
                     }

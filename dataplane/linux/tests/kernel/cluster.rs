@@ -589,6 +589,7 @@ fn records(modes: &[Mode]) -> RecordSet {
             vip,
             ports,
             idle: true,
+            balancing: Default::default(),
         }));
     }
     set

@@ -191,6 +191,7 @@ impl Node {
             vip: Some("10.0.0.200".parse().unwrap()),
             ports: Vec::new(),
             idle: false,
+            balancing: Default::default(),
         }));
         for (id, on) in [(1, 1), (3, 1), (9, 2)] {
             set.insert(Record::Endpoint(EndpointRecord {

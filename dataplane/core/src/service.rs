@@ -1,0 +1,212 @@
+//! The services that a node balances: backends, weights, states and algorithm.
+//!
+//! This form knows no balancer. [`crate::tables`] turns it into the tables of the BPF programs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use mesh_types::{
+    balance::{Algorithm, Weight},
+    ids::{EndpointId, NetworkId, NodeNumber, ServiceId},
+    net::Protocol,
+    record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
+    spec::PortSpec,
+};
+
+use crate::{
+    desired::Input,
+    host_ports,
+    object::{Key, Value},
+    ports::Answers,
+};
+
+/// Where a service is called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SlotKey {
+    /// A virtual address on a VNI.
+    Vip(u32, IpAddr),
+    /// A published port.
+    Published(Protocol, u16),
+}
+
+/// Where a published port leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Target {
+    /// The task's port; 0: as it was called.
+    pub port: u16,
+    /// Where the mesh answers the published port.
+    pub answers: Answers,
+}
+
+/// A service to balance, on one network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Service {
+    /// Its id.
+    pub id: ServiceId,
+    /// Its name, for messages.
+    pub name: String,
+    /// Its virtual address or its published ports, with each port's target.
+    pub keys: BTreeMap<SlotKey, Target>,
+    /// The network of its backends.
+    pub network: NetworkId,
+    /// That network's VNI.
+    pub vni: u32,
+    /// How the backend of a new flow is chosen.
+    pub algorithm: Algorithm,
+    /// Sorted by endpoint. Tasks that are still starting are none yet.
+    pub backends: Vec<Backend>,
+    /// It has no tasks, and nobody wants any: who calls it is refused at once. Else the call's next
+    /// packet may be served.
+    pub idle: bool,
+    /// Its ports are this node's alone (`mode=host`), and lead to one task here.
+    pub host_mode: bool,
+}
+
+impl Service {
+    /// The backends that get new flows.
+    pub fn active(&self) -> impl Iterator<Item = &Backend> {
+        self.backends.iter().filter(|backend| backend.state == BackendState::Active)
+    }
+}
+
+/// An endpoint that serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backend {
+    /// The endpoint.
+    pub endpoint: EndpointId,
+    /// Its address.
+    pub address: IpAddr,
+    /// Its share of new flows.
+    pub weight: Weight,
+    /// Whether it gets any.
+    pub state: BackendState,
+}
+
+/// Whether a backend gets new flows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackendState {
+    /// It does.
+    Active,
+    /// It keeps the flows that it has: its task is ending or unhealthy, or its node is withdrawn.
+    Draining,
+}
+
+/// The services of a node. `objects` has all endpoints that packets can reach.
+pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> Vec<Service> {
+    let mut endpoints: BTreeMap<_, Vec<&EndpointRecord>> = BTreeMap::new();
+    for endpoint in input.records.endpoints.values() {
+        endpoints.entry((endpoint.network, endpoint.service)).or_default().push(endpoint);
+    }
+    let known = Known { input, objects };
+    let mut taken = BTreeSet::new();
+    let mut services = Vec::new();
+    for (key, record) in &input.records.services {
+        let Some(network) = input.records.networks.get(&record.network) else { continue };
+        let mut keys = known.keys(record, network);
+        keys.retain(|key, _| taken.insert(*key));
+        if !keys.is_empty() {
+            let endpoints = endpoints.get(key).map_or(&[][..], Vec::as_slice);
+            services.push(known.service(record, network, keys, endpoints));
+        }
+    }
+    services.extend(known.host_ports(&taken));
+    services
+}
+
+struct Known<'a> {
+    input: &'a Input<'a>,
+    objects: &'a BTreeMap<Key, Value>,
+}
+
+impl Known<'_> {
+    fn keys(&self, record: &ServiceRecord, network: &NetworkRecord) -> BTreeMap<SlotKey, Target> {
+        if !network.ingress {
+            let vip = |vip| (SlotKey::Vip(network.vni.get(), vip), Target::default());
+            return record.vip.map(vip).into_iter().collect();
+        }
+        let port = |port: &PortSpec| {
+            let answers = self.input.ports.answers(port.key());
+            let target = Target { port: port.target, answers };
+            (SlotKey::Published(port.protocol, port.published), target)
+        };
+        record.ports.iter().map(port).collect()
+    }
+
+    fn service(
+        &self,
+        record: &ServiceRecord,
+        network: &NetworkRecord,
+        keys: BTreeMap<SlotKey, Target>,
+        endpoints: &[&EndpointRecord],
+    ) -> Service {
+        let withdrawn = self.input.withdrawn_on(network);
+        let reachable = |it: &EndpointRecord| self.serves(it) && !withdrawn.contains(&it.node);
+        // Where nobody looks reachable the finding may be wrong, and a refusal surely is no help.
+        let nobody = !endpoints.iter().any(|endpoint| reachable(endpoint));
+        let backend = |it: &&EndpointRecord| {
+            let weight = record.balancing.weights.of(&it.task_name, self.node_name(it.node));
+            self.backend(it, weight, if nobody { self.serves(it) } else { reachable(it) })
+        };
+        Service {
+            id: record.id,
+            name: record.name.clone(),
+            keys,
+            network: network.id,
+            vni: network.vni.get(),
+            algorithm: record.balancing.algorithm,
+            backends: endpoints.iter().filter_map(backend).collect(),
+            idle: record.idle && endpoints.is_empty(),
+            host_mode: false,
+        }
+    }
+
+    /// One service for each local endpoint that has host ports. The mesh keeps those that it has
+    /// `taken`: other nodes send their clients here.
+    fn host_ports(&self, taken: &BTreeSet<SlotKey>) -> Vec<Service> {
+        let Input { records, node, ports, .. } = *self.input;
+        let mut by_endpoint = BTreeMap::new();
+        for (port, (endpoint, target)) in host_ports::of_node(records, node, |e| self.serves(e)) {
+            let key = SlotKey::Published(port.0, port.1);
+            if !taken.contains(&key) {
+                let (_, keys) =
+                    by_endpoint.entry(endpoint.id).or_insert((endpoint, BTreeMap::new()));
+                keys.insert(key, Target { port: target, answers: ports.answers(port) });
+            }
+        }
+        let service = |(endpoint, keys): (&EndpointRecord, _)| Service {
+            id: endpoint.service,
+            name: endpoint.task_name.clone(),
+            keys,
+            network: endpoint.network,
+            vni: records.ingress().map_or(0, |network| network.vni.get()),
+            algorithm: Algorithm::default(),
+            backends: Vec::from_iter(self.backend(endpoint, Weight::ONE, self.serves(endpoint))),
+            idle: false,
+            host_mode: true,
+        };
+        by_endpoint.into_values().map(service).collect()
+    }
+
+    fn backend(&self, endpoint: &EndpointRecord, weight: Weight, active: bool) -> Option<Backend> {
+        let started = endpoint.state != EndpointState::Starting;
+        (started && self.objects.contains_key(&Key::Endpoint(endpoint.id))).then_some(Backend {
+            endpoint: endpoint.id,
+            address: endpoint.address,
+            weight,
+            state: if active { BackendState::Active } else { BackendState::Draining },
+        })
+    }
+
+    /// Whether an endpoint takes new flows.
+    fn serves(&self, endpoint: &EndpointRecord) -> bool {
+        let entry = self.objects.get(&Key::Endpoint(endpoint.id));
+        endpoint.state == EndpointState::Ready
+            && matches!(entry, Some(Value::Endpoint(entry)) if !entry.closed)
+    }
+
+    fn node_name(&self, node: NodeNumber) -> &str {
+        self.input.records.nodes.get(&node).map_or("", |node| &node.name)
+    }
+}

@@ -1,0 +1,95 @@
+//! How many flows this node gave to each backend.
+//!
+//! The programs count in `LOADS`. User space cannot subtract there without losing what they add
+//! meanwhile, so it counts the flows that its collector removes in `EXPIRED`.
+
+use std::collections::BTreeMap;
+
+use mesh_dataplane::{BackendState, Key, Op};
+use mesh_types::{
+    balance::Weight,
+    ids::{EndpointId, NetworkId, ServiceId},
+};
+
+use super::Engine;
+use crate::{bpf::Bpf, codec};
+
+/// A backend, with the flows that this node gave to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackendLoad {
+    /// Its network.
+    pub network: NetworkId,
+    /// Its service.
+    pub service: ServiceId,
+    /// Its endpoint.
+    pub endpoint: EndpointId,
+    /// Whether it gets new flows from this node.
+    pub state: BackendState,
+    /// Its weight.
+    pub weight: Weight,
+    /// Flows that are established now.
+    pub flows: u64,
+    /// All flows so far.
+    pub total: u64,
+}
+
+impl Engine {
+    /// The backends of a service, as of the last round, each with its load now. That is the same
+    /// with either balancer.
+    #[must_use]
+    pub fn loads(&self, service: ServiceId) -> Vec<BackendLoad> {
+        let services = self.last.iter().flat_map(|desired| &desired.services);
+        let mut loads = BTreeMap::new();
+        for of in services.filter(|of| of.id == service) {
+            for backend in &of.backends {
+                let (flows, total) = self.bpf.load_of(backend.endpoint.get());
+                // Host ports come last, and may lead to a backend of the mesh.
+                loads.entry(backend.endpoint).or_insert(BackendLoad {
+                    network: of.network,
+                    service,
+                    endpoint: backend.endpoint,
+                    state: backend.state,
+                    weight: backend.weight,
+                    flows,
+                    total,
+                });
+            }
+        }
+        loads.into_values().collect()
+    }
+}
+
+impl Bpf {
+    /// An endpoint's established flows, and all that it was ever given.
+    fn load_of(&self, endpoint: u64) -> (u64, u64) {
+        let load = self.loads.get(&endpoint.to_ne_bytes()).ok().flatten();
+        let load = load.as_deref().and_then(codec::load).unwrap_or_default();
+        (load.open.saturating_sub(self.expired_of(endpoint)), load.total)
+    }
+
+    fn expired_of(&self, endpoint: u64) -> u64 {
+        let count = self.expired.get(&endpoint.to_ne_bytes()).ok().flatten();
+        count.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_ne_bytes)
+    }
+
+    /// The collector removed an established flow of this endpoint.
+    pub(super) fn count_expired(&self, endpoint: u64) {
+        if self.load_of(endpoint).0 > 0 {
+            let count = self.expired_of(endpoint) + 1;
+            // Without room the flow stays counted, until its backend goes.
+            let _ = self.expired.put(&endpoint.to_ne_bytes(), &count.to_ne_bytes());
+        }
+    }
+
+    /// Removes the counts of the endpoints that a plan removes.
+    pub(super) fn forget_loads(&self, ops: &[Op]) {
+        for op in ops {
+            if let Op::Delete { key: Key::Endpoint(endpoint), .. } = op {
+                for map in [&self.loads, &self.expired] {
+                    // Most endpoints have none.
+                    let _ = map.delete(&endpoint.get().to_ne_bytes());
+                }
+            }
+        }
+    }
+}

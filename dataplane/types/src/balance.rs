@@ -1,0 +1,293 @@
+//! How a service's new flows are spread over its backends.
+//!
+//! Two labels of the service say it, and nothing else stores it. So every client that can set a
+//! label can choose, and managers of every release can keep the choice.
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::spec::Labels;
+
+/// The service label that names the [`Algorithm`].
+pub const ALGORITHM_LABEL: &str = "mesh.lb";
+/// The service label that holds the [`Weights`].
+pub const WEIGHT_LABEL: &str = "mesh.lb-weight";
+
+/// A value of one of the labels that cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BalanceError {
+    /// No such algorithm.
+    #[error(
+        "{0:?} is no balancing algorithm: use round-robin, weighted, least-connections, \
+         source-hash or maglev"
+    )]
+    Algorithm(String),
+    /// No number, or out of range.
+    #[error("{0:?} is no weight: use N, TASK=N or NODE=N, with N from 1 to {max}", max = Weight::MAX)]
+    Weight(String),
+    /// Two weights for one name.
+    #[error("{0} has two weights: give one")]
+    Twice(String),
+    /// Too many names.
+    #[error("more than {max} weights are named: give weights by node", max = Weights::NAMED_MAX)]
+    TooMany,
+}
+
+/// How the backend of a new flow is chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Algorithm {
+    /// Each in turn, whatever its weight.
+    RoundRobin,
+    /// Each in turn, as often as its weight says.
+    Weighted,
+    /// The one with the fewest established flows for its weight.
+    LeastConnections,
+    /// By a hash of the client's address.
+    SourceHash,
+    /// By a hash of the flow, the same on every node. It also stands for the algorithms of later
+    /// releases, so that their records stay readable.
+    #[default]
+    #[serde(other)]
+    Maglev,
+}
+
+impl Algorithm {
+    /// All of them.
+    pub const ALL: [Self; 5] =
+        [Self::RoundRobin, Self::Weighted, Self::LeastConnections, Self::SourceHash, Self::Maglev];
+
+    /// As users write it.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::RoundRobin => "round-robin",
+            Self::Weighted => "weighted",
+            Self::LeastConnections => "least-connections",
+            Self::SourceHash => "source-hash",
+            Self::Maglev => "maglev",
+        }
+    }
+
+    /// The scheduler of IPVS that does it.
+    #[must_use]
+    pub const fn scheduler(self) -> &'static str {
+        match self {
+            Self::RoundRobin => "rr",
+            Self::Weighted => "wrr",
+            Self::LeastConnections => "wlc",
+            Self::SourceHash => "sh",
+            Self::Maglev => "mh",
+        }
+    }
+}
+
+impl FromStr for Algorithm {
+    type Err = BalanceError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // `lc` is `wlc` with equal weights.
+        let name = if text == "lc" { "wlc" } else { text };
+        let found = Self::ALL.into_iter().find(|it| it.name() == name || it.scheduler() == name);
+        found.ok_or_else(|| BalanceError::Algorithm(text.to_owned()))
+    }
+}
+
+impl fmt::Display for Algorithm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// A backend's share of new flows, relative to the others of its service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "u16", into = "u16")]
+pub struct Weight(u16);
+
+impl Weight {
+    /// The default, and the least.
+    pub const ONE: Self = Self(1);
+    /// The most.
+    pub const MAX: Self = Self(1000);
+
+    /// As a number.
+    #[must_use]
+    pub const fn get(self) -> u16 {
+        self.0
+    }
+}
+
+impl Default for Weight {
+    fn default() -> Self {
+        Self::ONE
+    }
+}
+
+impl TryFrom<u16> for Weight {
+    type Error = BalanceError;
+
+    fn try_from(weight: u16) -> Result<Self, Self::Error> {
+        let fits = (Self::ONE.0..=Self::MAX.0).contains(&weight);
+        fits.then_some(Self(weight)).ok_or_else(|| BalanceError::Weight(weight.to_string()))
+    }
+}
+
+impl From<Weight> for u16 {
+    fn from(weight: Weight) -> Self {
+        weight.0
+    }
+}
+
+impl fmt::Display for Weight {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+/// The weights of a service's backends, written as a list: `2,big=8,web.3=1`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Weights {
+    /// Of backends that are not named; `None`: 1.
+    pub others: Option<Weight>,
+    /// By the name of a task (`web.3`), of an attachment or of a node.
+    pub named: BTreeMap<String, Weight>,
+}
+
+impl Weights {
+    /// The most names.
+    pub const NAMED_MAX: usize = 1024;
+
+    /// The weight of a backend. Its own name counts before its node's.
+    #[must_use]
+    pub fn of(&self, task_name: &str, node_name: &str) -> Weight {
+        // Without the task's id, so that the next task of the slot has the same weight.
+        let slot = task_name.rsplit_once('.').map_or(task_name, |(slot, _)| slot);
+        let named = [task_name, slot, node_name].into_iter().find_map(|name| self.named.get(name));
+        named.copied().or(self.others).unwrap_or_default()
+    }
+}
+
+impl FromStr for Weights {
+    type Err = BalanceError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut weights = Self::default();
+        for entry in text.split(',').map(str::trim) {
+            let bad = || BalanceError::Weight(entry.to_owned());
+            let (name, number) = match entry.split_once('=') {
+                Some((name, number)) => (Some(name.trim()), number.trim()),
+                None => (None, entry),
+            };
+            let weight = number.parse::<u16>().ok().and_then(|it| Weight::try_from(it).ok());
+            let weight = weight.ok_or_else(bad)?;
+            let before = match name {
+                Some("") => return Err(bad()),
+                Some(name) => weights.named.insert(name.to_owned(), weight),
+                None => weights.others.replace(weight),
+            };
+            if before.is_some() {
+                return Err(BalanceError::Twice(name.unwrap_or("the service").to_owned()));
+            }
+            if weights.named.len() > Self::NAMED_MAX {
+                return Err(BalanceError::TooMany);
+            }
+        }
+        Ok(weights)
+    }
+}
+
+impl fmt::Display for Weights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named = self.named.iter().map(|(name, weight)| format!("{name}={weight}"));
+        let entries: Vec<_> = self.others.iter().map(Weight::to_string).chain(named).collect();
+        f.write_str(&entries.join(","))
+    }
+}
+
+/// All that a service says of its balancing.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Balancing {
+    /// How a backend is chosen.
+    pub algorithm: Algorithm,
+    /// The backends' weights.
+    pub weights: Weights,
+}
+
+impl Balancing {
+    /// What a service's labels say.
+    ///
+    /// # Errors
+    /// One of the two labels has a value that cannot be used.
+    pub fn from_labels(labels: &Labels) -> Result<Self, BalanceError> {
+        Ok(Self {
+            algorithm: label(labels, ALGORITHM_LABEL)?,
+            weights: label(labels, WEIGHT_LABEL)?,
+        })
+    }
+
+    /// What holds for a stored service. The first release stored any value: such a one counts as
+    /// not given.
+    #[must_use]
+    pub fn in_effect(labels: &Labels) -> Self {
+        Self {
+            algorithm: label(labels, ALGORITHM_LABEL).unwrap_or_default(),
+            weights: label(labels, WEIGHT_LABEL).unwrap_or_default(),
+        }
+    }
+
+    /// Whether it is as if nothing was said.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+fn label<T: FromStr + Default>(labels: &Labels, name: &str) -> Result<T, T::Err> {
+    labels.get(name).map_or_else(|| Ok(T::default()), |value| value.parse())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn algorithms_have_long_and_short_names() {
+        let short = ["rr", "wrr", "wlc", "sh", "mh"].map(|name| name.parse::<Algorithm>().unwrap());
+        assert_eq!(short, Algorithm::ALL);
+        assert_eq!(Algorithm::ALL.map(|it| it.name().parse::<Algorithm>().unwrap()), short);
+        assert!("random".parse::<Algorithm>().unwrap_err().to_string().contains("use round-robin"));
+    }
+
+    #[test]
+    fn an_algorithm_of_a_later_release_reads_as_maglev() {
+        let later = rmp_serde::to_vec_named("fastest").unwrap();
+        assert_eq!(rmp_serde::from_slice::<Algorithm>(&later).unwrap(), Algorithm::Maglev);
+    }
+
+    #[test]
+    fn a_task_s_weight_counts_before_its_node_s() {
+        let weights: Weights = "2, big=8, web.3=1".parse().unwrap();
+        let of = |task, node| weights.of(task, node).get();
+        assert_eq!([of("web.3.x", "big"), of("web.2.x", "big"), of("web.30.x", "w1")], [1, 8, 2]);
+        assert_eq!(Weights::default().of("web.1.x", "w1"), Weight::ONE);
+    }
+
+    #[test]
+    fn bad_weights_are_refused() {
+        for text in ["", "0", "1001", "-1", "1.5", "=3", "w1=", "w1", "1,2", "a=1,a=2", "1,"] {
+            assert!(text.parse::<Weights>().is_err(), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn weights_read_what_they_write(text in "([a-c. ]{0,3}=?[0-9]{1,4},?){1,4}") {
+            if let Ok(weights) = text.parse::<Weights>() {
+                prop_assert_eq!(weights.to_string().parse(), Ok(weights));
+            }
+        }
+    }
+}

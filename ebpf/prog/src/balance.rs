@@ -1,0 +1,101 @@
+//! Choosing the backend of a new flow, and counting each backend's flows.
+
+use core::intrinsics::{AtomicOrdering::Relaxed, atomic_xadd};
+
+use mesh_ebpf_abi::{
+    Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_IN_TURN, SERVICE_LEAST_LOADED, Service,
+    TURNS_CAPACITY,
+};
+use mesh_ebpf_core::{balance, hash};
+
+use crate::maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, get};
+
+/// The backend of a service for a flow with this hash, from the client `src`.
+#[inline(always)]
+pub fn pick(index: u32, hash: u32, src: u32) -> Option<u64> {
+    let service = get!(SERVICES, &index)?;
+    let len = service.maglev_len;
+    if len == 0 {
+        return None;
+    }
+    let slot = match service.flags & SERVICE_ALGORITHM {
+        SERVICE_BY_SOURCE => hash::slot(balance::source_hash(src), len),
+        SERVICE_IN_TURN => turn(index, len),
+        SERVICE_LEAST_LOADED => least_loaded(service, turn(index, len)),
+        _ => hash::slot(hash, len),
+    };
+    let slot = MAGLEV.get(service.maglev_offset.wrapping_add(slot))?;
+    Some(balance::endpoint(*slot)).filter(|id| *id != 0)
+}
+
+/// The next of a service's `len` slots.
+#[inline(always)]
+fn turn(index: u32, len: u32) -> u32 {
+    let turns = TURNS.get_ptr_mut(index % TURNS_CAPACITY).map_or(0, |turns| add(turns, 1));
+    turns.checked_rem(len.into()).unwrap_or(0) as u32
+}
+
+/// The slot with the fewest flows for its weight. Of equals the first from `start` on wins, so
+/// that flows which are not established yet are spread too.
+#[inline(never)]
+fn least_loaded(service: &Service, start: u32) -> u32 {
+    let (mut best, mut least) = (start, u64::MAX);
+    for step in 0..balance::COMPARED_MAX {
+        if step >= service.maglev_len {
+            break;
+        }
+        let at = start.wrapping_add(step).checked_rem(service.maglev_len).unwrap_or(0);
+        let Some(&slot) = MAGLEV.get(service.maglev_offset.wrapping_add(at)) else { break };
+        let id = balance::endpoint(slot);
+        let open = get!(LOADS, &id).map_or(0, |load| load.open);
+        let expired = get!(EXPIRED, &id).copied().unwrap_or(0);
+        let pressure = balance::pressure(open.saturating_sub(expired), slot);
+        if pressure < least {
+            (best, least) = (at, pressure);
+        }
+    }
+    best
+}
+
+/// A backend was given a new flow. `none` is a load of zeros.
+#[inline(always)]
+pub fn began(endpoint: &u64, none: &Load) {
+    let load = LOADS.get_ptr_mut(endpoint).or_else(|| {
+        // Another CPU may have been first. If there is no room, the backend's flows go uncounted.
+        let _ = LOADS.insert(endpoint, none, NO_EXIST);
+        LOADS.get_ptr_mut(endpoint)
+    });
+    if let Some(load) = load {
+        // SAFETY: RCU keeps the entry alive for the program's run.
+        add(unsafe { &raw mut (*load).total }, 1);
+    }
+}
+
+/// One of its flows became established.
+#[inline(always)]
+pub fn opened(endpoint: &u64) {
+    if let Some(load) = LOADS.get_ptr_mut(endpoint) {
+        // SAFETY: as above.
+        add(unsafe { &raw mut (*load).open }, 1);
+    }
+}
+
+/// One of its established flows ended.
+#[inline(always)]
+pub fn closed(endpoint: &u64) {
+    let Some(load) = LOADS.get_ptr_mut(endpoint) else { return };
+    // SAFETY: as above. The flow may be older than the entry, so the count may be 0 already.
+    unsafe {
+        if (*load).open != 0 {
+            add(&raw mut (*load).open, 1u64.wrapping_neg());
+        }
+    }
+}
+
+/// Adds to a number in a map that all CPUs share, and gives what it was.
+#[inline(always)]
+fn add(at: *mut u64, amount: u64) -> u64 {
+    // SAFETY: callers give a field of a map's entry, which is aligned and alive. `core` offers no
+    // atomic addition for this target, though the instruction set has one.
+    unsafe { atomic_xadd::<u64, u64, { Relaxed }>(at, amount) }
+}
