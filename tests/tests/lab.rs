@@ -67,6 +67,7 @@ fn main() -> ExitCode {
                 cases::vip::GROUP,
                 cases::mesh::GROUP,
                 cases::ports::GROUP,
+                cases::no_ipvs::GROUP,
                 cases::sealed::GROUP,
                 cases::narrow::GROUP,
                 cases::dns::GROUP,

@@ -53,8 +53,8 @@ pub use network::{
     NetworkCreated, NetworkPeer, NetworkService, NetworkTask, NetworksPruned,
 };
 pub use node::{
-    EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeStatus, Platform,
-    Resources, TlsInfo,
+    BalancerInfo, EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeStatus,
+    Platform, Resources, TlsInfo,
 };
 pub use own::{
     Counter, EncryptionInfo, ExecRequest, Frame, FrameError, FrameKind, GossipKey, NetworkPath,

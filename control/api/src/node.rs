@@ -23,6 +23,27 @@ pub struct Node {
     /// Our own: what its operator should look at on the machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
+    /// Our own: what balances published ports, where that is not eBPF.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub balancer: Option<BalancerInfo>,
+}
+
+/// Our own: what balances a node's published ports.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BalancerInfo {
+    /// As `meshd --balancer` has it.
+    pub name: String,
+    /// What shows its table on that node.
+    pub command: String,
+}
+
+impl BalancerInfo {
+    /// IPVS, in the network namespace of this name.
+    #[must_use]
+    pub fn ipvs(netns: &str) -> Self {
+        Self { name: "ipvs".to_owned(), command: format!("ip netns exec {netns} ipvsadm -Ln") }
+    }
 }
 
 /// What the operator set.

@@ -63,6 +63,9 @@ pub struct Info {
     /// Our own: what the operator should look at on this machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
+    /// Our own: what balances published ports, where that is not eBPF.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub balancer: Option<crate::BalancerInfo>,
     pub swarm: SwarmInfo,
 }
 

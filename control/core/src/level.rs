@@ -288,10 +288,12 @@ impl NodeDescription {
             generic,
             unsealed,
             advice,
+            ipvs_netns,
         } = self;
         if to < Level(2) {
             (*level, *runtimes, *engine_labels) = Default::default();
             (*held_ports, *generic, *unsealed, *advice) = Default::default();
+            *ipvs_netns = None;
         }
     }
 

@@ -31,6 +31,7 @@ fn described() -> NodeDescription {
         generic: Generic::parse("gpu=a").unwrap(),
         unsealed: Some("a program has its port".to_owned()),
         advice: vec!["a firewall drops it: let it pass".to_owned()],
+        ipvs_netns: Some("mesh-lb".to_owned()),
         ..new_node(2, Role::Worker).description
     }
 }

@@ -84,6 +84,25 @@ pub struct Options {
     /// underlay link.
     #[arg(long, env = "MESH_PUBLISH_ON", value_parser = publish_on, value_name = "all|LINK|IP,...")]
     pub publish_on: Option<PublishOn>,
+    /// What chooses the backends of published ports for clients outside: the BPF programs (ebpf),
+    /// or the kernel's IPVS (ipvs). Nodes of one cluster may differ.
+    #[arg(
+        long,
+        env = "MESH_BALANCER",
+        default_value = "ebpf",
+        value_enum,
+        value_name = "BALANCER"
+    )]
+    pub balancer: Balancer,
+    /// The network namespace that IPVS runs in, by its name for `ip netns exec`.
+    #[arg(
+        long,
+        env = "MESH_IPVS_NETNS",
+        default_value = "mesh-lb",
+        value_parser = netns_name,
+        value_name = "NAME"
+    )]
+    pub ipvs_netns: String,
     /// For the whole cluster, if it is made on this node: where the subnets of its networks are
     /// leased from, unless `swarm init --default-addr-pool` says it.
     #[arg(
@@ -364,6 +383,15 @@ pub enum EncryptionBackend {
     Kernel,
 }
 
+/// What chooses the backends of a node's published ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Balancer {
+    /// The BPF programs.
+    Ebpf,
+    /// The kernel's IPVS; the programs while that cannot.
+    Ipvs,
+}
+
 /// The longest path of a unix socket (`sun_path` of unix(7), with its NUL).
 const SOCKET_PATH_MAX: usize = 107;
 /// The longest name of a link (`IFNAMSIZ` of netdevice(7), with its NUL).
@@ -409,6 +437,14 @@ fn node_name(text: &str) -> Result<String, String> {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
     let rule = || format!("1 to {NODE_NAME_MAX} letters, digits, `.`, `-` and `_` make a name");
     if named { Ok(text.to_owned()) } else { Err(rule()) }
+}
+
+/// It is a file's name, and a word in a command that operators are shown.
+fn netns_name(text: &str) -> Result<String, String> {
+    if text.starts_with(['.', '-']) {
+        return Err("a name begins with a letter or a digit".to_owned());
+    }
+    node_name(text)
 }
 
 fn labels(text: &str) -> Result<Labels, String> {

@@ -238,6 +238,8 @@ pub struct EngineFacts {
     pub state_dir: String,
     /// What the operator should look at on this machine.
     pub advice: Vec<String>,
+    /// The name of IPVS's namespace, while that balances published ports.
+    pub ipvs_netns: Option<String>,
     /// What the kernel holds containers by, as `docker info` says it: `name=apparmor`.
     pub security: Vec<String>,
     /// Whether tasks can be limited in CPU time, memory and processes.

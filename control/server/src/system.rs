@@ -135,6 +135,7 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
         system_time: format!("{:.9}", Timestamp::now()),
         encryption,
         advice: engine.advice,
+        balancer: engine.ipvs_netns.as_deref().map(mesh_api::BalancerInfo::ipvs),
         swarm,
     };
     // What clients expect of any engine, and what does not vary here.

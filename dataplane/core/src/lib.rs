@@ -4,6 +4,7 @@
 //! - [`plan`](fn@plan::plan): [`Desired`] against [`Observed`] -> the [`Op`]s that lead from one to
 //!   the other, in an order that is safe while packets flow.
 //! - [`service`]: what is balanced; [`tables`] and [`maglev`]: the eBPF balancer's form of it.
+//! - [`ipvs`]: IPVS's form of it, and the steps that lead there.
 //! - [`ports`]: published ports that programs of the host had first.
 //! - [`probe`]: questions that a peer's programs answer, daemon or not.
 //!
@@ -12,6 +13,7 @@
 
 pub mod desired;
 mod host_ports;
+pub mod ipvs;
 pub mod maglev;
 pub mod nft;
 pub mod object;

@@ -1,6 +1,7 @@
 //! The engine: the node's kernel state, brought to what it should be, round after round.
 
 mod attach;
+mod balancer;
 mod flows;
 mod loads;
 
@@ -31,6 +32,7 @@ use crate::{
     bpf::{Bpf, MapSizes, versioned},
     codec,
     error::{Failure, Missing, OpError, OpenError},
+    ipvs::Ipvs,
     netlink::Socket,
     netns::{Netns, on_thread},
     nft::Nft,
@@ -46,6 +48,7 @@ use crate::{
 use self::attach::alive;
 pub use self::{
     attach::{AttachError, Lease},
+    balancer::Balancer,
     loads::BackendLoad,
 };
 
@@ -62,6 +65,8 @@ pub struct EngineConfig {
     pub publish_on: PublishOn,
     /// Where maps and links are pinned: a directory on a bpffs, this node's alone.
     pub pin_dir: PathBuf,
+    /// The name of IPVS's network namespace, where that balances: this node's alone.
+    pub ipvs_netns: String,
     /// VXLAN's UDP port (4789).
     pub vxlan_port: u16,
     /// ESP's UDP port (4500), which tasks may not send to on nodes.
@@ -112,6 +117,9 @@ pub struct Engine {
     socket: Socket,
     nft: Nft,
     bpf: Bpf,
+    /// Who is to choose the backends of published ports.
+    balancer: Balancer,
+    ipvs: Ipvs,
     records: Arc<RecordSet>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_sealed: BTreeSet<NodeNumber>,
@@ -211,6 +219,8 @@ impl Engine {
         let tables = mesh_dataplane::Tables::new(bpf.maglev.len().try_into().unwrap_or(u32::MAX));
         Ok(Self {
             home,
+            balancer: Balancer::default(),
+            ipvs: Ipvs::new(config.ipvs_netns.clone()),
             config,
             features,
             socket,
@@ -517,12 +527,19 @@ impl Engine {
             && let Ok(underlay) = self.underlay()
             && self.look_at_ports(&underlay)
         {
-            let again = self.round_once();
-            report.applied.extend(again.applied);
-            report.healed += again.healed;
-            (report.failures, report.gone) = (again.failures, again.gone);
+            self.round_again(&mut report);
+        }
+        if self.balance(&mut report) {
+            self.round_again(&mut report);
         }
         report
+    }
+
+    fn round_again(&mut self, report: &mut Report) {
+        let again = self.round_once();
+        report.applied.extend(again.applied);
+        report.healed += again.healed;
+        (report.failures, report.gone) = (again.failures, again.gone);
     }
 
     fn round_once(&mut self) -> Report {
@@ -726,6 +743,7 @@ impl Engine {
                 let _ = self.bpf.detach(&mut self.socket, hook, uplink);
             }
         }
+        self.remove_ipvs(&mut report);
         let reserved = match self.unreserved.take() {
             Some(why) => Err(io::Error::other(why)),
             None => self.reserved.remove(),

@@ -8,7 +8,8 @@
 //! program, and bpf(2) by way of `aya` (`bpf`, `bpf_sys`). Everything that is not ours is left as
 //! it is: ours are links named `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>` that carry our
 //! alias, routes of protocol 109, the table `ip mesh`, what is pinned in our directory, and the
-//! reserved ports that a map there names.
+//! reserved ports that a map there names. Where IPVS balances, its namespace and the link `mesh-lb`
+//! are ours too.
 
 mod apply;
 mod bpf;
@@ -17,6 +18,7 @@ mod codec;
 mod engine;
 mod error;
 mod firewall;
+mod ipvs;
 mod netlink;
 pub mod netns;
 mod news;
@@ -33,7 +35,9 @@ mod xfrm;
 
 pub use bpf::MapSizes;
 pub use bpf_sys::RawMap;
-pub use engine::{AttachError, BackendLoad, Engine, EngineConfig, Lease, Report, monotonic_ns};
+pub use engine::{
+    AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, monotonic_ns,
+};
 pub use error::{Failure, Missing, OpError, OpenError};
 pub use firewall::obstacles;
 pub use netlink::NetlinkError;

@@ -171,7 +171,7 @@ fn has_loopback(addresses: &[(u32, IpNetwork)], routes: &[Route]) -> bool {
 
 /// Whether a link is one of ours.
 pub(crate) fn is_ours(link: &Link) -> bool {
-    our_veth(link).is_some() || tunnel(link).is_some()
+    our_veth(link).is_some() || tunnel(link).is_some() || crate::ipvs::is_outer(link)
 }
 
 impl Round {

@@ -41,6 +41,7 @@ const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_IFALIAS: u16 = 20;
 const IFLA_NET_NS_FD: u16 = 28;
+const IFLA_LINK_NETNSID: u16 = 37;
 const IFLA_AF_SPEC: u16 = 26;
 const IFLA_INET_CONF: u16 = 1;
 const IFLA_INET6_CONF: u16 = 2;
@@ -70,6 +71,8 @@ pub(crate) struct Link {
     pub(crate) flags: u32,
     /// A veth's peer, by index in the peer's namespace.
     pub(crate) peer: Option<u32>,
+    /// That namespace, if it is another one.
+    pub(crate) peer_netns: Option<PeerId>,
     /// The bridge or the like that it is a port of.
     pub(crate) master: Option<u32>,
     pub(crate) vxlan_port: Option<u16>,
@@ -150,6 +153,7 @@ fn parse_link(body: &[u8]) -> Option<Link> {
             IFLA_MTU => link.mtu = u32_at(value, 0)?,
             IFLA_GSO_MAX_SIZE => link.gso_max = u32_at(value, 0)?,
             IFLA_LINK => link.peer = u32_at(value, 0),
+            IFLA_LINK_NETNSID => link.peer_netns = u32_at(value, 0).map(|id| PeerId(id as i32)),
             IFLA_MASTER => link.master = u32_at(value, 0).filter(|master| *master != 0),
             IFLA_IFALIAS => link.alias = text_of(value),
             IFLA_LINKINFO => parse_info(value, &mut link),

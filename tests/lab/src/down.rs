@@ -76,6 +76,8 @@ pub(crate) fn remove_machine(name: &LabName, places: &Places, member: &str) -> R
         }
         machine::forget_netns(&name.netns(member))?;
     }
+    // It was mounted within the machine, and went with that; the file is the host's.
+    machine::forget_netns(&name.ipvs_netns(member))?;
     remove_tree(&places.pins_of(member))?;
     machine::remove_cgroup(&cgroup)
 }

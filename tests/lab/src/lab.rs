@@ -384,7 +384,10 @@ impl Lab {
     /// # Errors
     /// When there is no such node.
     pub fn daemon_command(&self, node: &str, extra: &[String]) -> Result<Command> {
-        Ok(daemon::command(&self.record, &self.places, &self.node(node)?, extra))
+        let mut meshd = daemon::command(&self.record, &self.places, &self.node(node)?, extra);
+        // All nodes have one `/run/netns`.
+        meshd.env("MESH_IPVS_NETNS", self.name.ipvs_netns(node));
+        Ok(meshd)
     }
 
     /// Ends a node's daemon if it runs, and starts it with arguments added to its own, this once.

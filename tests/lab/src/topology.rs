@@ -59,6 +59,11 @@ impl LabName {
         format!("{}-{member}", self.0)
     }
 
+    /// The namespace that a node's IPVS runs in. It can be entered from that node alone.
+    pub(crate) fn ipvs_netns(&self, node: &str) -> String {
+        format!("{}-lb", self.netns(node))
+    }
+
     /// The machine of this lab that a network namespace belongs to; the inverse of [`Self::netns`].
     #[must_use]
     pub fn member_of_netns<'a>(&self, netns: &'a str) -> Option<&'a str> {

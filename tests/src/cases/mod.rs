@@ -37,6 +37,7 @@ pub mod mounts;
 pub mod narrow;
 pub mod nat;
 pub mod network;
+pub mod no_ipvs;
 pub mod node;
 pub mod node_containers;
 pub mod one_way;

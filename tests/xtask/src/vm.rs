@@ -88,6 +88,7 @@ const TESTS: &[&str] = &[
     "no_host_becomes_a_router",
     "the_way_out_is_masqueraded",
     "xfrm::",
+    "ipvs::",
 ];
 /// Without KVM on a busy machine the guest's timer may be late, and its kernel would panic. The
 /// last two spare the emulator work that changes no result.

@@ -249,6 +249,9 @@ pub struct NodeDescription {
     /// [`NodeDescription::ADVICE_MAX`], of [`NodeDescription::ADVICE_LENGTH_MAX`] characters.
     #[serde(default)]
     pub advice: Vec<String>,
+    /// The name of IPVS's network namespace, while that balances its published ports.
+    #[serde(default)]
+    pub ipvs_netns: Option<String>,
 }
 
 impl NodeDescription {
@@ -302,6 +305,11 @@ impl NodeDescription {
         if self.unsealed.iter().any(|why| why.chars().count() > Self::REASON_MAX) {
             let max = Self::REASON_MAX;
             return Err(format!("the node says why it cannot seal in more than {max} characters"));
+        }
+        // Operators are shown it within a command.
+        let plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+        if self.ipvs_netns.iter().any(|name| name.len() > TEXT_MAX || !name.chars().all(plain)) {
+            return Err("the node's name for IPVS's namespace is too long, or no name".to_owned());
         }
         let long = |what: &String| what.chars().count() > Self::ADVICE_LENGTH_MAX;
         if self.advice.len() > Self::ADVICE_MAX || self.advice.iter().any(long) {

@@ -28,6 +28,7 @@ fn as_first_release(mut command: Command) -> Option<Command> {
         said.held_ports.clear();
         said.unsealed = None;
         said.advice.clear();
+        said.ipvs_netns = None;
     };
     let knows = |spec: &ServiceSpec| {
         let mut keys = spec.task.constraints.iter().map(|constraint| &constraint.key);
@@ -233,6 +234,7 @@ fn described(number: u8, version: Level) -> Option<NodeDescription> {
             held_ports: [("22/tcp".to_owned(), "sshd".to_owned())].into(),
             unsealed: Some("a program has its port".to_owned()),
             advice: vec!["a firewall drops it: let it pass".to_owned()],
+            ipvs_netns: Some("mesh-lb".to_owned()),
             ..old
         },
     })

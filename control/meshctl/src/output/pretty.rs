@@ -35,6 +35,9 @@ Resources:
  CPUs:                  {{.Description.Resources.CPUs}}
  Memory:                {{.Description.Resources.Memory}}
 Engine Version:         {{.Description.Engine.EngineVersion}}
+{{- with .Balancer}}
+Balancer:               {{.Name}} ({{.Command}})
+{{- end}}
 ";
 
 const SERVICE: &str = "\

@@ -35,6 +35,8 @@ struct Own {
     name: String,
     role: &'static str,
     state: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    balancer: Option<mesh_api::BalancerInfo>,
 }
 
 /// Who decides.
@@ -59,6 +61,9 @@ struct NodeLine {
     availability: String,
     tasks: usize,
     address: String,
+    /// Empty for eBPF.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    balancer: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -114,6 +119,7 @@ pub(super) fn report(seen: &Seen) -> Report {
             (false, false) => "worker",
         },
         state: swarm.local_node_state.clone(),
+        balancer: seen.info.balancer.clone(),
     };
     let mut report = Report { node, ..Report::default() };
     if !swarm.error.is_empty() {
@@ -232,6 +238,7 @@ fn nodes(seen: &Seen) -> Vec<NodeLine> {
             availability: title(&node.spec.availability),
             tasks: running(node),
             address: node.status.addr.clone(),
+            balancer: node.balancer.as_ref().map(|it| it.name.clone()).unwrap_or_default(),
         })
         .collect();
     lines.sort_by_key(|line| natural(&line.name));
@@ -392,6 +399,12 @@ impl Report {
         };
         let mut out =
             vec![format!("Node      {}: {}, {}", self.node.name, self.node.role, self.node.state)];
+        if let Some(balancer) = &self.node.balancer {
+            out.push(format!(
+                "Balancer  {}: `{}` shows its table",
+                balancer.name, balancer.command
+            ));
+        }
         if let Some(quorum) = &self.quorum {
             let leader = match &quorum.leader[..] {
                 "" => paint(Tint::Bad, "no leader"),
@@ -441,9 +454,10 @@ impl Report {
                 node.availability.clone(),
                 format!("{} {}", node.tasks, if node.tasks == 1 { "task" } else { "tasks" }),
                 node.address.clone(),
+                node.balancer.clone(),
             ]
         });
-        indented(rows.collect(), &["", "", "Status", "Availability", "", ""], colours)
+        indented(rows.collect(), &["", "", "Status", "Availability", "", "", ""], colours)
     }
 
     fn service_lines(&self, all: bool, colours: bool) -> Vec<String> {

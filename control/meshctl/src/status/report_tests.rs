@@ -254,6 +254,17 @@ fn what_the_node_advises_is_a_warning() {
 }
 
 #[test]
+fn nodes_with_ipvs_are_shown() {
+    let mut seen = seen();
+    seen.info.balancer = Some(mesh_api::BalancerInfo::ipvs("mesh-lb"));
+    seen.nodes[1].balancer = seen.info.balancer.clone();
+    let text = report(&seen).text(false, false);
+    let own = "\nBalancer  ipvs: `ip netns exec mesh-lb ipvsadm -Ln` shows its table\n";
+    let marked: Vec<_> = text.lines().filter(|line| line.ends_with("  ipvs")).collect();
+    assert!(text.contains(own) && marked.len() == 1 && marked[0].contains("m2"), "{text}");
+}
+
+#[test]
 fn a_worker_knows_of_itself_alone() {
     let mut seen = Seen::default();
     seen.info.name = "w1".into();

@@ -214,6 +214,7 @@ impl NodeApi for Node {
             State::Error(why) => SwarmState::Error(why),
             State::Active(member) => {
                 engine.advice.clone_from(&member.dataplane.advice().borrow());
+                engine.ipvs_netns.clone_from(&member.dataplane.ipvs().borrow());
                 if *member.removed.borrow() {
                     return LocalState { engine, swarm: SwarmState::Error(REMOVED.to_owned()) };
                 }

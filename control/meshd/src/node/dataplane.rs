@@ -17,7 +17,8 @@ use mesh_control::store::NODE_LOCAL_RANGE;
 use mesh_dataplane::{Answers, PublishedPort};
 use mesh_executor::contract::{write_atomic, write_unsynced};
 use mesh_linux::{
-    Engine, EngineConfig, Lease, MapSizes, Missing, PublishOn, Report, monotonic_ns, obstacles,
+    Balancer, Engine, EngineConfig, Lease, MapSizes, Missing, PublishOn, Report, monotonic_ns,
+    obstacles,
 };
 use mesh_metrics::list;
 use mesh_types::{
@@ -30,7 +31,11 @@ use tokio::{
 };
 
 use super::sealed::ForEngine;
-use crate::{gossip::update, options::Options, rpc::messages::CounterValue};
+use crate::{
+    gossip::update,
+    options::{self, Options},
+    rpc::messages::CounterValue,
+};
 
 /// A round if one is due: what was corrupted heals within this time, twice over.
 const TICK: Duration = Duration::from_secs(1);
@@ -56,6 +61,8 @@ const UNRESERVED: &str = "programs that ask for any port may be given a publishe
 /// What is said where it cannot be seen who has a port.
 const UNSEEN: &str = "new published ports may not answer on this node, since it cannot be seen \
     whether programs have them";
+/// What is said where IPVS was asked for, and does not serve.
+const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS can do it";
 /// Which leases hold, for the next daemon.
 const LEASES: &str = "leases.json";
 /// Who has published ports here, also after the next start of the machine.
@@ -115,12 +122,18 @@ pub(crate) struct Handle {
     flows: watch::Receiver<(u64, u64)>,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
+    ipvs: watch::Receiver<Option<String>>,
 }
 
 impl Handle {
     /// What the operator should look at on this machine.
     pub(crate) fn advice(&self) -> watch::Receiver<Vec<String>> {
         self.advice.clone()
+    }
+
+    /// The name of IPVS's namespace, while that balances published ports.
+    pub(crate) fn ipvs(&self) -> watch::Receiver<Option<String>> {
+        self.ipvs.clone()
     }
 
     /// Waits until the machine was looked at, but not for long.
@@ -223,6 +236,12 @@ pub(crate) async fn start(
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
     let publish_on = config.publish_on.clone();
     let (advice, advice_watched) = watch::channel(Vec::new());
+    let (ipvs, ipvs_watched) = watch::channel(None);
+    let ipvs_netns = options.ipvs_netns.clone();
+    let balancer = match options.balancer {
+        options::Balancer::Ebpf => Balancer::Ebpf,
+        options::Balancer::Ipvs => Balancer::Ipvs,
+    };
     let (opened, open) = oneshot::channel();
     std::thread::Builder::new()
         .name("dataplane".into())
@@ -261,8 +280,12 @@ pub(crate) async fn start(
                 last_look: None,
                 publish_on,
                 advice,
+                ipvs,
+                ipvs_netns,
+                without_ipvs: None,
                 undone: 0,
             };
+            driver.engine.set_balancer(balancer);
             driver.engine.restore(driver.leases.values().cloned().collect());
             driver
                 .engine
@@ -284,6 +307,7 @@ pub(crate) async fn start(
         flows: flows_watched,
         held_ports: held_watched,
         advice: advice_watched,
+        ipvs: ipvs_watched,
     })
 }
 
@@ -295,6 +319,7 @@ fn engine_config(options: &Options, facts: Facts) -> EngineConfig {
         uplink: options.uplink.clone(),
         publish_on: options.publish_on.clone().unwrap_or(unchosen),
         pin_dir: options.pin_dir.clone(),
+        ipvs_netns: options.ipvs_netns.clone(),
         vxlan_port: facts.vxlan_port,
         esp_port: options.esp_port,
         via_device: options.vxlan_via_device,
@@ -399,6 +424,11 @@ struct Driver {
     publish_on: PublishOn,
     /// What the operator should look at.
     advice: watch::Sender<Vec<String>>,
+    /// See [`Handle::ipvs`]; and the name, whether or not it balances.
+    ipvs: watch::Sender<Option<String>>,
+    ipvs_netns: String,
+    /// Why it does not, as of the last round.
+    without_ipvs: Option<String>,
     /// Rounds in a row that left something undone.
     undone: u32,
 }
@@ -560,6 +590,20 @@ impl Driver {
         update(&self.held_ports, held);
     }
 
+    /// Tells who balances, and why not IPVS, if that changed.
+    fn tell_balancer(&mut self) {
+        let serves = self.engine.balancer() == Balancer::Ipvs;
+        if serves && self.ipvs.borrow().is_none() {
+            tracing::info!("IPVS balances published ports");
+        }
+        update(&self.ipvs, serves.then(|| self.ipvs_netns.clone()));
+        let why = self.engine.without_ipvs();
+        if why != self.without_ipvs {
+            // The advice is out of date.
+            (self.without_ipvs, self.last_look) = (why, None);
+        }
+    }
+
     /// Keeps who has published ports, if that changed.
     fn keep_ports(&mut self) {
         if self.engine.ports().eq(&self.ports.ports) && self.publish_on == self.ports.publish_on {
@@ -615,6 +659,7 @@ impl Driver {
         let report = self.engine.round().await;
         let converged = self.judge(report);
         self.tell_held();
+        self.tell_balancer();
         list::RECONCILER_SECONDS.observe_since(&["dataplane"], began);
         list::RECONCILER_ROUNDS.count(&["dataplane", if converged { "done" } else { "undone" }]);
         self.undone = if converged { 0 } else { self.undone.saturating_add(1) };
@@ -694,7 +739,8 @@ impl Driver {
         let unseen = self.engine.unseen().map(|why| format!("{UNSEEN}: {why}"));
         let own = one_link.then(|| ONE_LINK.to_owned()).into_iter();
         let unreserved = self.engine.unreserved().map(|why| format!("{UNRESERVED}: {why}"));
-        let own = own.chain(unguarded).chain(unreserved).chain(unseen);
+        let no_ipvs = self.without_ipvs.iter().map(|why| format!("{NO_IPVS}: {why}"));
+        let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
         let advice: Vec<_> = own.chain(found).collect();
         for reason in advice.iter().filter(|what| !self.advice.borrow().contains(what)) {
             tracing::warn!(reason, "this machine needs a look");

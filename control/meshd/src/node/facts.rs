@@ -27,6 +27,7 @@ pub(crate) fn read(options: &Options) -> EngineFacts {
         memory_bytes: memory_bytes().unwrap_or_default(),
         state_dir: options.state_dir.display().to_string(),
         advice: Vec::new(),
+        ipvs_netns: None,
         security: security(),
         can_limit: cgroups.can_limit(),
         cgroup_version: cgroups.version(),

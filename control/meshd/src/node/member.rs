@@ -661,6 +661,7 @@ async fn describe(
 ) {
     let (mut routes, mut ports) = (dataplane.host_routes(), dataplane.held_ports());
     let (mut seals, mut advice) = (sealed.opened(), dataplane.advice());
+    let mut ipvs = dataplane.ipvs();
     loop {
         keys.identity.borrow_and_update();
         keys.gossip.borrow_and_update();
@@ -673,8 +674,10 @@ async fn describe(
         let said = advice.borrow_and_update().clone().into_iter();
         let said = said.map(|what| what.chars().take(NodeDescription::ADVICE_LENGTH_MAX).collect());
         let advised = said.take(NodeDescription::ADVICE_MAX).collect();
+        let ipvs_netns = ipvs.borrow_and_update().clone();
         description.send_if_modified(|current| {
             let new = NodeDescription {
+                ipvs_netns,
                 host_routes,
                 keys: held,
                 held_ports,
@@ -691,6 +694,7 @@ async fn describe(
             changed = ports.changed() => changed,
             changed = seals.changed() => changed,
             changed = advice.changed() => changed,
+            changed = ipvs.changed() => changed,
             changed = keys.identity.changed() => changed,
             changed = keys.gossip.changed() => changed,
         };

@@ -34,6 +34,7 @@ pub(crate) fn node(
         manager_status: (node.spec.role == Role::Manager).then(|| manager(node, leadership)),
         // Of one that is away it is old.
         advice: if node.is_down() { Vec::new() } else { node.description.advice.clone() },
+        balancer: node.description.ipvs_netns.as_deref().map(api::BalancerInfo::ipvs),
     }
 }
 

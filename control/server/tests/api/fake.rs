@@ -301,6 +301,7 @@ impl NodeApi for Fake {
             memory_bytes: 1 << 30,
             state_dir: "/var/lib/mesh".into(),
             advice: Vec::new(),
+            ipvs_netns: None,
             security: vec!["name=apparmor".into()],
             can_limit: [true, true, false],
             cgroup_version: 1,

@@ -99,6 +99,7 @@ struct Member {
     number: u64,
     netns: String,
     pins: PathBuf,
+    config: EngineConfig,
     engine: Engine,
 }
 
@@ -292,6 +293,7 @@ impl Cluster {
                 _ => PublishOn::All,
             },
             pin_dir: pins.clone(),
+            ipvs_netns: format!("{name}-lb"),
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: mode.via_device,
@@ -305,9 +307,34 @@ impl Cluster {
                 flows_new: 4096,
             },
         };
-        let open = || Engine::open(config).unwrap_or_else(|error| panic!("{error}"));
+        let open = || Engine::open(config.clone()).unwrap_or_else(|error| panic!("{error}"));
         let engine = inside(&name, open);
-        self.members.push(Member { number, netns: name, pins, engine });
+        self.members.push(Member { number, netns: name, pins, config, engine });
+    }
+
+    /// Gives a node a new engine with the old one's leases, as a daemon that starts has. It has
+    /// made no round yet.
+    pub(crate) fn restart(&mut self, number: u64) {
+        let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
+        let mut engine = inside(&member.netns, || Engine::open(member.config.clone()).unwrap());
+        engine.restore(member.engine.leases().to_vec());
+        member.engine = engine;
+    }
+
+    /// Has the last node remove all that is its own.
+    pub(crate) fn tear_down_last(&mut self, check: impl FnOnce(Report) + Send) {
+        let Member { netns, engine, .. } = self.members.pop().unwrap();
+        inside(&netns, || check(block_on(engine.teardown())));
+        netns::remove(&netns).unwrap();
+    }
+
+    /// Gives `web` these labels of balancing, from the next round on.
+    pub(crate) fn label(&mut self, labels: &[(&str, &str)]) {
+        let labels = labels.iter().map(|(key, value)| (key.to_string(), value.to_string()));
+        let balancing = mesh_types::balance::Balancing::from_labels(&labels.collect()).unwrap();
+        for service in self.records.services.values_mut() {
+            service.balancing = balancing.clone();
+        }
     }
 
     /// The namespace of a node, a task, the client or the router.
@@ -530,6 +557,7 @@ impl Drop for Cluster {
         for member in self.members.drain(..) {
             drop(member.engine);
             let _ = netns::remove(&member.netns);
+            let _ = netns::remove(&member.config.ipvs_netns);
             let _ = fs::remove_dir_all(&member.pins);
             let _ = fs::remove_dir_all(std::env::temp_dir().join(&member.netns));
         }

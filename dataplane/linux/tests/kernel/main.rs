@@ -11,6 +11,7 @@ mod beside;
 mod cluster;
 mod engine;
 mod host;
+mod ipvs;
 mod net;
 mod node;
 mod ports;

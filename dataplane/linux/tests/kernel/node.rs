@@ -98,6 +98,7 @@ impl Node {
             uplink: None,
             publish_on: PublishOn::All,
             pin_dir: self.pins.clone(),
+            ipvs_netns: self.name("lb"),
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: false,

@@ -87,11 +87,14 @@ fn sealed_device_v6() {
     story("seal-v6", [device, device, Mode { seal: Seal::DeviceV6, ..CLSACT }]);
 }
 
+fn story(name: &str, modes: [Mode; 3]) {
+    tell(&mut Cluster::new(name, &modes), modes[0].seal.seals());
+}
+
 /// `a` and `b` are backends of `web` on nodes 1 and 2; `c` and `d` are on nodes 1 and 3, which has
 /// no backend.
-fn story(name: &str, modes: [Mode; 3]) {
+pub(crate) fn tell(cluster: &mut Cluster, sealed: bool) {
     let started = Instant::now();
-    let mut cluster = Cluster::new(name, &modes);
     for (task, on, id, backend) in
         [("a", 1, 1, true), ("b", 2, 2, true), ("c", 1, 3, false), ("d", 3, 4, false)]
     {
@@ -101,11 +104,11 @@ fn story(name: &str, modes: [Mode; 3]) {
     let servers = ["a", "b"].map(|task| Server::start(task, &cluster.netns(task), 80));
     println!("set up: {:?}", started.elapsed());
     for (name, scene) in SCENES {
-        if modes[0].seal.seals() && SEALED_NOT.contains(name) {
+        if sealed && SEALED_NOT.contains(name) {
             continue;
         }
         let started = Instant::now();
-        scene(&mut cluster);
+        scene(cluster);
         println!("{name}: {:?}", started.elapsed());
     }
     drop(servers);

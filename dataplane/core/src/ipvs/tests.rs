@@ -1,0 +1,220 @@
+//! The steps against a model of the kernel, which refuses what that refuses.
+
+use mesh_types::{
+    balance::Weight,
+    ids::{EndpointId, NetworkId, ServiceId},
+};
+use proptest::prelude::*;
+
+use super::*;
+use crate::Target;
+
+/// IPVS's namespace, with what cannot be read of it: the last weight of each server that was not 0.
+#[derive(Debug, Default)]
+struct Model {
+    held: Held,
+    last: BTreeMap<(Virtual, SocketAddr), u32>,
+}
+
+impl Model {
+    fn servers(&mut self, of: &Virtual) -> &mut Vec<HeldServer> {
+        &mut self.held.services.get_mut(of).expect("the service is there").servers
+    }
+
+    fn apply(&mut self, step: &Step) {
+        let held = &mut self.held;
+        match step {
+            Step::AddAddress(at) => assert!(held.addresses.insert(*at)),
+            Step::DeleteAddress(at) => assert!(held.addresses.remove(at)),
+            Step::AddRoute(to) => assert!(held.routes.insert(*to)),
+            Step::DeleteRoute(to) => assert!(held.routes.remove(to)),
+            Step::SetNeighbour(to, mac) => drop(held.neighbours.insert(*to, *mac)),
+            Step::DeleteNeighbour(to) => assert!(held.neighbours.remove(to).is_some()),
+            Step::AddService(of, by) => {
+                let new = HeldService { scheduler: by.clone(), servers: Vec::new() };
+                assert!(held.services.insert(*of, new).is_none());
+            }
+            Step::SetService(of, by) => held.services.get_mut(of).unwrap().scheduler = by.clone(),
+            Step::DeleteService(of) => assert!(held.services.remove(of).is_some()),
+            &Step::AddServer(of, at, weight) => {
+                assert!(self.servers(&of).iter().all(|is| is.at != at));
+                self.servers(&of).push(HeldServer { at, weight, plain: true });
+                self.last.insert((of, at), weight);
+            }
+            &Step::SetServer(of, at, weight) => {
+                let is = self.servers(&of).iter_mut().find(|is| is.at == at).unwrap();
+                *is = HeldServer { at, weight, plain: true };
+                self.last.extend((weight != 0).then_some(((of, at), weight)));
+            }
+            Step::DeleteServer(of, at) => {
+                let place = self.servers(of).iter().position(|is| is.at == *at).unwrap();
+                self.servers(of).remove(place);
+            }
+        }
+    }
+
+    fn can_choose(&self, of: &Virtual) -> bool {
+        self.held.services.get(of).is_some_and(|is| is.servers.iter().any(|is| is.weight != 0))
+    }
+
+    /// Goes to a table, and holds each step to what `steps` promises.
+    fn reach(&mut self, wanted: &Table) {
+        let chooses = |service: &Service| service.servers.iter().any(|server| !server.draining);
+        let go_on = wanted.services.iter().filter(|(of, it)| self.can_choose(of) && chooses(it));
+        let go_on: Vec<Virtual> = go_on.map(|(of, _)| *of).collect();
+        for step in steps(wanted, &self.held) {
+            self.apply(&step);
+            assert!(go_on.iter().all(|of| self.can_choose(of)), "nobody is left by: {step}");
+            let Held { routes, neighbours, services, .. } = &self.held;
+            for is in services.values().flat_map(|service| &service.servers) {
+                assert!(routes.contains(&is.at.ip()) && neighbours.contains_key(&is.at.ip()));
+            }
+        }
+        assert_eq!(steps(wanted, &self.held), []);
+    }
+
+    /// All that the choice of a scheduler depends on.
+    fn choices(&self, of: &Virtual) -> (Scheduler, Vec<(SocketAddr, u32, u32)>) {
+        let HeldService { scheduler, servers } = &self.held.services[of];
+        let all = servers.iter().map(|is| (is.at, is.weight, self.last[&(*of, is.at)]));
+        let mut all: Vec<_> = all.collect();
+        if !scheduler.hashes() || all.iter().filter(|(_, weight, _)| *weight != 0).count() < 2 {
+            all.sort_unstable();
+        }
+        (scheduler.clone(), all)
+    }
+}
+
+fn backend(id: u8, weight: u16, draining: bool) -> Backend {
+    Backend {
+        endpoint: EndpointId::new(id.into()).unwrap(),
+        // Not in the order of the ids, and some come again.
+        address: [10, 255, 0, id * 3 % 7].into(),
+        weight: Weight::try_from(weight).unwrap(),
+        state: if draining { BackendState::Draining } else { BackendState::Active },
+    }
+}
+
+/// A service that publishes these ports to its port 80, on a node with these addresses.
+fn form(algorithm: Algorithm, backends: Vec<Backend>, ports: &[u16], node: &[&str]) -> Desired {
+    let target = Target { port: 80, answers: Answers::Everywhere };
+    let service = crate::Service {
+        id: ServiceId::from_bits(1),
+        name: "web".to_owned(),
+        keys: ports.iter().map(|port| (SlotKey::Published(Protocol::Tcp, *port), target)).collect(),
+        network: NetworkId::from_bits(1),
+        vni: 4096,
+        algorithm,
+        backends,
+        idle: false,
+        host_mode: false,
+    };
+    let own = |at: &&str| (Key::LocalAddr(at.parse().unwrap()), Value::LocalAddr { answers: true });
+    Desired { objects: node.iter().map(own).collect(), services: vec![service] }
+}
+
+fn any_table(weight: impl Strategy<Value = u16>) -> impl Strategy<Value = Table> {
+    let backends = prop::collection::btree_map(1..12u8, (weight, prop::bool::weighted(0.3)), 0..7);
+    let algorithm = prop::sample::select(&Algorithm::ALL[..]);
+    let ports = prop::sample::subsequence(&[8080, 8081][..], 1..=2);
+    let node = prop::sample::subsequence(&["192.0.2.1", "203.0.113.1"][..], 1..=2);
+    (algorithm, backends, ports, node).prop_map(|(algorithm, backends, ports, node)| {
+        let backends =
+            backends.into_iter().map(|(id, (weight, drains))| backend(id, weight, drains));
+        table(&form(algorithm, backends.collect(), &ports, &node)).unwrap()
+    })
+}
+
+proptest! {
+    #[test]
+    fn any_table_is_reached_safely(history in prop::collection::vec(any_table(1..=1000u16), 1..6)) {
+        let mut model = Model::default();
+        for wanted in &history {
+            model.reach(wanted);
+            prop_assert_eq!(&model.held.neighbours, &wanted.backends);
+            prop_assert!(model.held.services.keys().eq(wanted.services.keys()));
+            for (of, service) in &wanted.services {
+                let is = model.held.services[of].servers.iter().map(|is| (is.at, is.weight));
+                let weight = |it: &Server| (it.at, if it.draining { 0 } else { it.weight });
+                let should: BTreeMap<_, _> = service.servers.iter().map(weight).collect();
+                prop_assert_eq!(is.collect::<BTreeMap<_, _>>(), should);
+            }
+        }
+        model.reach(&Table::default());
+        prop_assert_eq!(model.held, Held::default());
+    }
+
+    /// One node has seen it all, and one starts now.
+    #[test]
+    fn histories_do_not_matter(history in prop::collection::vec(any_table(Just(3)), 2..6)) {
+        let (mut old, mut new) = (Model::default(), Model::default());
+        history.iter().for_each(|wanted| old.reach(wanted));
+        let wanted = history.last().unwrap();
+        new.reach(wanted);
+        for of in wanted.services.keys() {
+            prop_assert_eq!(old.choices(of), new.choices(of));
+            prop_assert!(new.choices(of).1.iter().all(|(.., last)| *last != 0));
+        }
+    }
+}
+
+fn web(algorithm: Algorithm, backends: &[Backend]) -> Table {
+    table(&form(algorithm, backends.to_vec(), &[8080], &["192.0.2.1"])).unwrap()
+}
+
+#[test]
+fn a_roll_out_touches_the_new_and_the_old_alone() {
+    let mut model = Model::default();
+    let before = web(Algorithm::Maglev, &[backend(1, 1, false), backend(2, 1, false)]);
+    model.reach(&before);
+    let now = [backend(1, 1, true), backend(2, 1, false), backend(3, 1, false)];
+    let now = web(Algorithm::Maglev, &now);
+    let steps = steps(&now, &model.held);
+    let expected = [
+        "set IPVS's neighbour 10.255.0.2",
+        "create IPVS's route to 10.255.0.2",
+        "create real server 10.255.0.2:80 of 192.0.2.1:8080/tcp",
+        "change real server 10.255.0.3:80 of 192.0.2.1:8080/tcp to weight 0",
+    ];
+    assert_eq!(steps.iter().map(Step::to_string).collect::<Vec<_>>(), expected);
+    assert!(steps.iter().all(|step| !step.repairs(&before, &now) && step.repairs(&now, &now)));
+}
+
+#[test]
+fn the_weights_of_source_hash_fit_its_buckets() {
+    let weights = |weights: [u16; 3]| {
+        let backends: Vec<_> = (1..).zip(weights).map(|(id, it)| backend(id, it, false)).collect();
+        let (_, service) = web(Algorithm::SourceHash, &backends).services.pop_first().unwrap();
+        assert_eq!(service.scheduler, Scheduler { name: "sh".to_owned(), flags: FALLBACK });
+        service.servers.iter().map(|server| server.weight).collect::<Vec<_>>()
+    };
+    assert_eq!(weights([300, 300, 300]), [1, 1, 1]);
+    assert_eq!(weights([2, 4, 10]), [1, 2, 5]);
+    assert_eq!(weights([1, 333, 1000]), [1, 15, 47]);
+}
+
+#[test]
+fn it_takes_what_the_mesh_balances_at_addresses_that_answer() {
+    let count = |change: fn(&mut Desired)| {
+        let node = ["192.0.2.1", "203.0.113.1", "fd00::1"];
+        let mut desired = form(Algorithm::Maglev, vec![backend(1, 1, false)], &[8080], &node);
+        change(&mut desired);
+        table(&desired).map(|table| table.services.len())
+    };
+    assert_eq!(count(|_| {}), Ok(2));
+    assert_eq!(count(|it| it.services[0].idle = true), Ok(0));
+    assert_eq!(count(|it| it.services[0].host_mode = true), Ok(0));
+    let held = |it: &mut Desired| {
+        it.services[0].keys.values_mut().for_each(|target| target.answers = Answers::Nowhere);
+    };
+    assert_eq!(count(held), Ok(0));
+    let silent = |it: &mut Desired| {
+        *it.objects.values_mut().next().unwrap() = Value::LocalAddr { answers: false };
+    };
+    assert_eq!(count(silent), Ok(1));
+    let many = |it: &mut Desired| {
+        let port = |port| (SlotKey::Published(Protocol::Udp, port), Target::default());
+        it.services[0].keys.extend((1..=2048).map(port));
+    };
+    assert_eq!(count(many), Err(TooLarge::Services { ports: 2049, addresses: 2 }));
+}

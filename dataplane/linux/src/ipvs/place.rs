@@ -1,0 +1,277 @@
+//! Where IPVS runs: a named network namespace with its settings, and the veth pair to it.
+//!
+//! The name is a mount, so the namespace outlives the daemon and `ip netns exec` finds it. The
+//! alias of its `lo` says whose it is: one of that name without this mark is never changed.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::fd::{AsFd, AsRawFd},
+    path::{Path, PathBuf},
+};
+
+use mesh_dataplane::{desired::LOOPBACK_IFINDEX, object::LINK_ALIAS};
+use mesh_ebpf_abi::IPVS_MAC;
+use mesh_types::mac::Mac;
+use nix::{
+    errno::Errno,
+    mount::{MsFlags, mount},
+    sys::statfs::{NSFS_MAGIC, fstatfs},
+};
+
+use super::{Done, Trouble, cannot};
+use crate::{
+    apply::gone_is_fine,
+    error::OpError,
+    netlink::Socket,
+    netns::{self, Netns},
+    observe::{sysctl_path, write_sysctl},
+    rtnl::{self, Link, LinkChange, VethEnd},
+};
+
+const DIRECTORY: &str = "/run/netns";
+/// The pair's end in the node's namespace.
+const OUTER: &str = "mesh-lb";
+/// No frame is for it. It marks the link as ours until it has its alias.
+const OUTER_MAC: Mac = Mac([0x0a, 0xff, 0xff, 0xff, 0xff, 0xff]);
+const INNER: &str = "mesh0";
+/// The largest that a veth takes: the programs know what fits a backend's way, and say so.
+const MTU: u32 = 65_535;
+
+/// Below `/proc/sys/net/ipv4`, with the values that will do; the first is written.
+const SETTINGS: [(&str, &[&str]); 9] = [
+    // There is no route back to clients.
+    ("conf/all/rp_filter", &["0"]),
+    ("conf/mesh0/rp_filter", &["0"]),
+    // A client may have an address of this node: behind a router that turns packets around.
+    ("conf/all/accept_local", &["1"]),
+    ("vs/conntrack", &["0"]),
+    // A connection that IPVS does not know is taken up: one from another node, or from before.
+    ("vs/sloppy_tcp", &["1"]),
+    // A client's port that is used again does not go back to a draining backend.
+    ("vs/conn_reuse_mode", &["3"]),
+    // Flows of a server that is gone are scheduled anew, not dropped.
+    ("vs/expire_nodest_conn", &["1"]),
+    // The table has no size. With fewer free pages than this, flows of few packets are forgotten;
+    // the kernel makes the 1 a 2 meanwhile.
+    ("vs/amemthresh", &["65536"]),
+    ("vs/drop_entry", &["1", "2"]),
+];
+
+/// Whether a link of the node is the pair's end.
+pub(crate) fn is_outer(link: &Link) -> bool {
+    (link.name == OUTER && link.kind == "veth")
+        && (link.alias == LINK_ALIAS || link.mac == Some(OUTER_MAC))
+}
+
+/// That end, if it is there.
+pub(super) fn outer(node: &mut Socket) -> Result<Option<Link>, OpError> {
+    Ok(rtnl::link_named(node, OUTER)?.filter(is_outer))
+}
+
+/// The kernel indexes of the pair's ends.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pair {
+    pub(super) outer: u32,
+    pub(super) inner: u32,
+}
+
+/// The namespace, held open: if somebody deletes its name, nothing is lost but that.
+#[derive(Debug)]
+pub(super) struct Place {
+    netns: Netns,
+    /// rtnetlink, inside it.
+    pub(super) route: Socket,
+    /// Generic netlink, inside it.
+    pub(super) generic: Socket,
+}
+
+/// What is at a name.
+enum Named {
+    Nothing,
+    Ours(Place),
+    Foreign,
+}
+
+impl Place {
+    /// The namespace of that name, or a new one that has no name yet.
+    pub(super) fn open(name: &str, home: &Netns) -> Result<Self, Trouble> {
+        match Self::named(name, home).map_err(cannot("open its network namespace"))? {
+            Named::Ours(place) => Ok(place),
+            Named::Foreign => Err(Trouble::Foreign(name.to_owned())),
+            Named::Nothing => netns::scratch(Netns::current)
+                .and_then(|netns| Self::enter(netns, home))
+                .map_err(cannot("make its network namespace")),
+        }
+    }
+
+    fn named(name: &str, home: &Netns) -> Result<Named, OpError> {
+        let Some(netns) = namespace_at(&path(name))? else { return Ok(Named::Nothing) };
+        let mut place = match Self::enter(netns, home) {
+            // A namespace of another kind.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return Ok(Named::Foreign),
+            entered => entered?,
+        };
+        let lo = rtnl::link_named(&mut place.route, "lo")?;
+        let ours = lo.is_some_and(|lo| lo.alias == mark(home));
+        Ok(if ours { Named::Ours(place) } else { Named::Foreign })
+    }
+
+    fn enter(netns: Netns, home: &Netns) -> io::Result<Self> {
+        let open = || Ok((Socket::route()?, Socket::open(libc::NETLINK_GENERIC)?));
+        let (route, generic) = netns.visit(home, open)?;
+        Ok(Self { netns, route, generic })
+    }
+
+    /// Brings name, pair and settings to what they should be. `node` is a socket in `home`.
+    pub(super) fn keep(
+        &mut self,
+        name: &str,
+        (home, node): (&Netns, &mut Socket),
+        done: &mut Done,
+    ) -> Result<Pair, Trouble> {
+        // Marked before it is named: whenever the daemon dies, the next one knows it.
+        self.keep_loopback(home, done).map_err(cannot("set up its `lo`"))?;
+        match namespace_at(&path(name)).map_err(cannot("open its network namespace"))? {
+            Some(named) if named.id() == self.netns.id() => {}
+            Some(_) => return Err(Trouble::Foreign(name.to_owned())),
+            None => {
+                self.name(name).map_err(cannot(format!("mount {DIRECTORY}/{name}")))?;
+                done.own(format!("create network namespace {name}"));
+            }
+        }
+        let pair = self.keep_pair(home, node, done);
+        let pair = pair.map_err(cannot(format!("set up the link {OUTER}")))?;
+        self.netns.visit(home, || keep_settings(done)).map_err(cannot("write its settings"))?;
+        Ok(pair)
+    }
+
+    fn keep_loopback(&mut self, home: &Netns, done: &mut Done) -> Result<(), OpError> {
+        let mark = mark(home);
+        let lo = rtnl::link_named(&mut self.route, "lo")?;
+        if !lo.is_some_and(|lo| lo.works() && lo.alias == mark) {
+            let change = LinkChange { up: Some(true), alias: Some(&mark), ..LinkChange::default() };
+            rtnl::set_link(&mut self.route, LOOPBACK_IFINDEX, &change)?;
+            done.own("change IPVS's link lo".to_owned());
+        }
+        Ok(())
+    }
+
+    fn name(&self, name: &str) -> io::Result<()> {
+        let none = None::<&str>;
+        fs::create_dir_all(DIRECTORY)?;
+        // As `ip netns add` does. If that came later, it would bury this mount under its own.
+        let share = || mount(none, DIRECTORY, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
+        if share() == Err(Errno::EINVAL) {
+            mount(Some(DIRECTORY), DIRECTORY, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+            share()?;
+        }
+        // The file may be left of a mount that is gone.
+        File::options().append(true).create(true).open(path(name))?;
+        let own = format!("/proc/self/fd/{}", self.netns.file().as_raw_fd());
+        Ok(mount(Some(own.as_str()), &path(name), none, MsFlags::MS_BIND, none)?)
+    }
+
+    fn keep_pair(
+        &mut self,
+        home: &Netns,
+        node: &mut Socket,
+        done: &mut Done,
+    ) -> Result<Pair, OpError> {
+        let (outer, inner) = match (outer(node)?, rtnl::link_named(&mut self.route, INNER)?) {
+            (Some(outer), Some(inner)) if self.are_paired(node, &outer, &inner)? => (outer, inner),
+            (outer, inner) => {
+                // One end was renamed or moved, or it leads to a namespace that has lost its name.
+                for (socket, end) in [(&mut *node, outer), (&mut self.route, inner)] {
+                    if let Some(end) = end {
+                        gone_is_fine(rtnl::delete_link(socket, end.index))?;
+                    }
+                }
+                done.own(format!("create link {OUTER}"));
+                self.add_pair(home, node)?
+            }
+        };
+        let ends = [(node, &outer, OUTER_MAC), (&mut self.route, &inner, Mac(IPVS_MAC))];
+        for (socket, end, mac) in ends {
+            if !end.works() || (end.mtu, end.mac, &*end.alias) != (MTU, Some(mac), LINK_ALIAS) {
+                // Another MAC makes the link forget its neighbours; the same one does too.
+                let mac = Some(mac).filter(|mac| end.mac != Some(*mac));
+                let (up, mtu, alias) = (Some(true), Some(MTU), Some(LINK_ALIAS));
+                let change = LinkChange { up, mtu, mac, alias, gso_max: None };
+                rtnl::set_link(socket, end.index, &change)?;
+                done.own(format!("change link {}", end.name));
+            }
+        }
+        Ok(Pair { outer: outer.index, inner: inner.index })
+    }
+
+    fn are_paired(&self, node: &mut Socket, outer: &Link, inner: &Link) -> Result<bool, OpError> {
+        let here = rtnl::peer_id(node, self.netns.file().as_fd())?;
+        Ok((outer.peer, outer.peer_netns) == (Some(inner.index), Some(here)))
+    }
+
+    fn add_pair(&mut self, home: &Netns, node: &mut Socket) -> Result<(Link, Link), OpError> {
+        let end = |name, mac| VethEnd { name, mac, mtu: MTU, gso_max: None };
+        let (outer, inner) = (end(OUTER, OUTER_MAC), end(INNER, Mac(IPVS_MAC)));
+        rtnl::add_veth(node, &outer, &inner, self.netns.file().as_fd())?;
+        // Else the kernel would speak on it by itself.
+        let silence = |link: &str| write_sysctl(&format!("net/ipv6/conf/{link}/disable_ipv6"), "1");
+        silence(OUTER)?;
+        self.netns.visit(home, || silence(INNER))?;
+        let ends = rtnl::link_named(node, OUTER)?.zip(rtnl::link_named(&mut self.route, INNER)?);
+        ends.ok_or(OpError::NoLink)
+    }
+}
+
+/// Removes the pair and the name, as far as they are there and ours. The kernel removes the rest
+/// with the namespace.
+pub(super) fn remove(
+    name: &str,
+    (home, node): (&Netns, &mut Socket),
+    done: &mut Done,
+) -> Result<(), OpError> {
+    if let Some(outer) = outer(node)? {
+        gone_is_fine(rtnl::delete_link(node, outer.index))?;
+        done.own(format!("delete link {OUTER}"));
+    }
+    if matches!(Place::named(name, home)?, Named::Ours(_)) {
+        netns::remove(name)?;
+        done.own(format!("delete network namespace {name}"));
+    }
+    Ok(())
+}
+
+fn keep_settings(done: &mut Done) -> io::Result<()> {
+    for (setting, good) in SETTINGS {
+        let path = sysctl_path(&format!("net/ipv4/{setting}"));
+        let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
+        let is = match fs::read_to_string(&path) {
+            // A kernel whose IPVS cannot use conntrack does not.
+            Err(_) if setting == "vs/conntrack" => continue,
+            read => read.map_err(named)?,
+        };
+        if !good.contains(&is.trim_end()) {
+            fs::write(&path, good[0]).map_err(named)?;
+            done.own(format!("change IPVS's sysctl net/ipv4/{setting}"));
+        }
+    }
+    Ok(())
+}
+
+fn path(name: &str) -> PathBuf {
+    Path::new(DIRECTORY).join(name)
+}
+
+/// Two nodes on one machine must not take each other's.
+fn mark(home: &Netns) -> String {
+    format!("{LINK_ALIAS}: IPVS of {}", home.id())
+}
+
+/// `None` also for a file on which nothing is mounted.
+fn namespace_at(path: &Path) -> io::Result<Option<Netns>> {
+    match Netns::open(path) {
+        Ok(netns) => Ok((fstatfs(netns.file())?.filesystem_type() == NSFS_MAGIC).then_some(netns)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}

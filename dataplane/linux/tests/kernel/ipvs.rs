@@ -1,0 +1,233 @@
+//! Nodes on which IPVS balances published ports. The virtual machines have it; where the kernel has
+//! not, it is seen that the programs serve in its stead.
+
+use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
+
+use mesh_linux::{Balancer, netns};
+use mesh_types::record::EndpointState;
+
+use crate::{
+    cluster::{CLIENT, Cluster, Mode, vtep},
+    host::{eventually, in_vm, ip, sh},
+    net::{Asking, Connection, Server, ask_tcp, ask_udp, own_port, udp},
+    wire,
+};
+
+const PORT: u16 = 8080;
+const BACKENDS: [&str; 3] = ["a", "b", "c"];
+
+/// Asks for IPVS on these nodes; whether the kernel has it.
+fn choose(cluster: &mut Cluster, nodes: &[u64]) -> bool {
+    nodes.iter().for_each(|node| cluster.engine(*node).set_balancer(Balancer::Ipvs));
+    cluster.settle();
+    let has = Path::new("/proc/net/ip_vs").exists();
+    assert!(has || !in_vm(), "the virtual machine has no IPVS");
+    for node in nodes {
+        let (by, why) = cluster.on(*node, |engine| (engine.balancer(), engine.without_ipvs()));
+        assert_eq!(by == Balancer::Ipvs, has, "{why:?}");
+        assert_eq!(why.is_some_and(|why| why.contains("modprobe ip_vs")), !has);
+        assert_eq!(is_there(cluster, *node), (has, has));
+    }
+    has
+}
+
+/// Whether a node has IPVS's namespace, and the link to it.
+fn is_there(cluster: &Cluster, node: u64) -> (bool, bool) {
+    let links = ip(&format!("-n {} -o link", cluster.netns(&format!("n{node}"))));
+    (Path::new("/run/netns").join(lb(cluster, node)).exists(), links.contains(" mesh-lb@"))
+}
+
+fn lb(cluster: &Cluster, node: u64) -> String {
+    cluster.netns(&format!("n{node}-lb"))
+}
+
+fn ipvsadm(netns: &str, args: &str) -> String {
+    ip(&format!("netns exec {netns} ipvsadm {args}"))
+}
+
+/// The words of the lines that `ipvsadm -Ln` has for the published port: the service's first.
+fn listed(cluster: &Cluster, node: u64, options: &str) -> Vec<Vec<String>> {
+    let text = ipvsadm(&lb(cluster, node), &format!("-Ln -t {}:{PORT} {options}", vtep(node)));
+    let lines = text.lines().skip(2);
+    lines.map(|line| line.split_whitespace().map(str::to_owned).collect()).collect()
+}
+
+/// The same without counts of connections.
+fn table(cluster: &Cluster, node: u64) -> Vec<String> {
+    listed(cluster, node, "").iter().map(|words| words[..words.len().min(4)].join(" ")).collect()
+}
+
+/// How many connections IPVS has given a backend.
+fn scheduled(cluster: &Cluster, node: u64) -> usize {
+    listed(cluster, node, "--stats --exact")[0][2].parse().unwrap()
+}
+
+/// All that is told of other nodes holds for these, and for one with eBPF among them.
+#[test]
+fn the_wire_is_the_same() {
+    let modes = [Mode::default(), Mode::default(), Mode { clsact: true, ..Mode::default() }];
+    let mut cluster = Cluster::new("ipvs-wire", &modes);
+    if choose(&mut cluster, &[1, 3]) {
+        wire::tell(&mut cluster, false);
+        assert!(scheduled(&cluster, 1) > 0 && scheduled(&cluster, 3) > 0);
+    }
+}
+
+/// `a` is on node 1, `b` and `c` are on node 2.
+#[test]
+fn it_balances_heals_and_goes() {
+    let mut cluster = Cluster::new("ipvs", &[Mode::default(); 2]);
+    let has = choose(&mut cluster, &[1, 2]);
+    // Not in the order of their endpoints, and node 1 hears of each by itself.
+    for (task, on, id) in [("c", 2, 3), ("b", 2, 2), ("a", 1, 1)] {
+        cluster.add_task(task, on, id, true);
+        cluster.round(1);
+    }
+    cluster.settle();
+    let _servers = BACKENDS.map(|task| Server::start(task, &cluster.netns(task), 80));
+    let (client, host) = (cluster.netns("client"), cluster.netns("n1"));
+    // These two go on through all that follows.
+    let open = [1, 2].map(|node| Connection::open(&client, vtep(node), PORT).unwrap());
+    if has {
+        ipvsadm(&host, "-A -t 192.0.2.11:8080 -s wlc");
+        let foreign = || ipvsadm(&host, "-Sn") + &ipvsadm(&host, "-L --timeout");
+        let before = foreign();
+        for scene in [listing, agreement, schedulers, healing, restart, change_over] {
+            scene(&mut cluster);
+        }
+        assert_eq!(foreign(), before);
+    }
+    for connection in open {
+        connection.exchange(100_000).unwrap();
+    }
+    let name = lb(&cluster, 2);
+    cluster.tear_down_last(|report| {
+        assert!(report.is_converged(), "{:#?}", report.failures);
+        assert!(!ip("-o link").contains("mesh-lb"));
+    });
+    assert!(!Path::new("/run/netns").join(name).exists());
+}
+
+fn listing(cluster: &mut Cluster) {
+    let expected = [
+        "TCP 192.0.2.11:8080 mh (mh-fallback,mh-port)",
+        "-> 10.255.0.1:80 Route 1",
+        "-> 10.255.0.2:80 Route 1",
+        "-> 10.255.0.3:80 Route 1",
+    ];
+    assert_eq!(table(cluster, 1), expected);
+    assert!(ipvsadm(&lb(cluster, 1), "-L --timeout").contains(": 86400 120 300"));
+    assert_eq!(cluster.round(1).applied, [""; 0]);
+}
+
+/// Both nodes choose alike, also if one began anew while a backend drains.
+fn agreement(cluster: &mut Cluster) {
+    let client = cluster.netns("client");
+    cluster.set_state("b", EndpointState::Draining);
+    cluster.settle();
+    assert_eq!(table(cluster, 1)[2], "-> 10.255.0.2:80 Route 0");
+    ipvsadm(&lb(cluster, 2), "-C");
+    cluster.round(2);
+    for _ in 0..24 {
+        let own = own_port();
+        let at =
+            |node| Connection::open_from(&client, own, vtep(node), PORT).unwrap().answer.server;
+        let (one, other) = (at(1), at(2));
+        assert!(one == other && one != "b", "{one} and {other} for port {own}");
+    }
+    // As the kernel has them, which decides each slot.
+    let order =
+        |node| listed(cluster, node, "--nosort").into_iter().skip(1).map(|it| it[1].clone());
+    assert!(order(1).eq(order(2)));
+    cluster.set_state("b", EndpointState::Ready);
+    cluster.settle();
+}
+
+fn schedulers(cluster: &mut Cluster) {
+    let client = cluster.netns("client");
+    // How many of so many connections, which stay open, each backend gets.
+    let mut shares = |name: &str, weights: &str, count: usize| {
+        cluster.label(&[("mesh.lb", name), ("mesh.lb-weight", weights)]);
+        let report = cluster.round(1);
+        assert_eq!(report.healed, 0, "{:?}", report.applied);
+        assert_eq!(listed(cluster, 1, "")[0][2], name);
+        let before = scheduled(cluster, 1);
+        let open = (0..count).map(|_| Connection::open(&client, vtep(1), PORT).unwrap());
+        let open: Vec<Connection> = open.collect();
+        let mut shares = BTreeMap::from(BACKENDS.map(|task| (task, 0)));
+        for Connection { answer, .. } in &open {
+            assert_eq!((answer.client, answer.client.ip()), (answer.own, CLIENT.into()));
+            *shares.get_mut(answer.server.as_str()).unwrap() += 1;
+        }
+        eventually("IPVS has counted them", || scheduled(cluster, 1) == before + count);
+        (shares.into_values().collect::<Vec<usize>>(), open)
+    };
+    assert_eq!(shares("rr", "1", 6).0, [2, 2, 2]);
+    assert_eq!(shares("wrr", "1,a=4", 12).0, [8, 2, 2]);
+    let (by_source, _open) = shares("sh", "1", 8);
+    let busy = by_source.iter().position(|share| *share == 8).expect("one backend has them all");
+    assert_eq!(shares("wlc", "1", 4).0[busy], 0);
+    assert!(shares("mh", "1", 40).0.iter().all(|share| *share > 0));
+    cluster.settle();
+}
+
+fn healing(cluster: &mut Cluster) {
+    let (client, node, lb) = (cluster.netns("client"), cluster.netns("n1"), lb(cluster, 1));
+    let (adm, web) = (format!("ip netns exec {lb} ipvsadm"), "-t 192.0.2.11:8080");
+    let before = table(cluster, 1);
+    for damage in [
+        format!("{adm} -C"),
+        format!("{adm} -e {web} -r 10.255.0.2:80 -m -w 7"),
+        format!("{adm} -E {web} -s rr -p 60; {adm} -A -t 192.0.2.11:99; {adm} --set 9 9 9"),
+        format!("ip netns exec {lb} sysctl -qw net.ipv4.vs.sloppy_tcp=0"),
+        format!("ip -n {lb} link set mesh0 down; ip -n {lb} addr flush dev lo"),
+        format!("ip -n {node} link set mesh-lb down"),
+        format!("ip -n {node} link delete mesh-lb"),
+        format!("ip netns delete {lb}"),
+    ] {
+        sh(&format!("set -e; {damage}"));
+        assert!(cluster.round(1).healed > 0, "{damage}");
+        assert_eq!(cluster.round(1).applied, [""; 0], "{damage}");
+        assert_eq!(table(cluster, 1), before, "{damage}");
+        goes_through_ipvs(cluster, &client, 1);
+    }
+}
+
+fn goes_through_ipvs(cluster: &Cluster, client: &str, node: u64) {
+    let (before, to): (_, Ipv4Addr) = (scheduled(cluster, node), vtep(node));
+    assert_eq!(ask_tcp(client, to, PORT).client.ip(), CLIENT);
+    assert_eq!(ask_udp(client, to, PORT).client.ip(), CLIENT);
+    eventually("IPVS has counted it", || scheduled(cluster, node) > before);
+}
+
+/// A daemon that starts finds IPVS as it should be, and loses no packet.
+fn restart(cluster: &mut Cluster) {
+    let asking = Asking::start(udp(&cluster.netns("client"), vtep(1), PORT));
+    cluster.restart(1);
+    cluster.engine(1).set_balancer(Balancer::Ipvs);
+    let mut applied = cluster.round(1).applied;
+    applied.retain(|what| !what.contains("program"));
+    assert_eq!(applied, [""; 0]);
+    assert!(asking.stop() > 0);
+}
+
+/// To eBPF, and back; but not into a namespace that is somebody else's.
+fn change_over(cluster: &mut Cluster) {
+    let (client, lb) = (cluster.netns("client"), lb(cluster, 1));
+    cluster.engine(1).set_balancer(Balancer::Ebpf);
+    cluster.round(1);
+    assert_eq!(is_there(cluster, 1), (false, false));
+    netns::create(&lb).unwrap();
+    cluster.engine(1).set_balancer(Balancer::Ipvs);
+    cluster.round(1);
+    let why = cluster.on(1, |engine| engine.without_ipvs());
+    assert!(why.is_some_and(|why| why.contains("is somebody else's")));
+    assert_eq!((is_there(cluster, 1), ipvsadm(&lb, "-Sn")), ((true, false), String::new()));
+    ask_tcp(&client, vtep(1), PORT);
+    netns::remove(&lb).unwrap();
+    eventually("IPVS takes over", || {
+        cluster.round(1);
+        cluster.on(1, |engine| engine.balancer()) == Balancer::Ipvs
+    });
+    goes_through_ipvs(cluster, &client, 1);
+}

@@ -1,0 +1,40 @@
+//! A node that asks for IPVS, of a kernel that has none.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+use super::group;
+use crate::cluster::{Cluster, SOON, eventually};
+
+group!("no_ipvs": the_node_warns_and_serves);
+
+const WARNING: &str = "node w1: published ports are balanced by eBPF until IPVS can do it: the \
+    kernel has no IPVS: install its module and run `modprobe ip_vs`";
+
+/// Where the kernel has IPVS, the node is seen to use that.
+fn the_node_warns_and_serves(c: &Cluster) -> Result<()> {
+    c.service("--name web -p 8080:80", "meshctl whoami --http 80")?;
+    c.wait_running("web", 1)?;
+    let told = |warns: bool, balances: bool| {
+        eventually("status to tell of w1's balancer", SOON, || {
+            let status = c.meshctl("m1", "status")?.ok()?;
+            let node = c.meshctl("m1", "node inspect --pretty w1")?.ok()?;
+            ensure!(status.contains(WARNING) == warns, "{status}");
+            ensure!(node.contains("ipvsadm -Ln") == balances, "{node}");
+            c.fetch("client", "http://192.0.2.21:8080/").map(drop)
+        })
+    };
+    c.lab.restart_daemon_with("w1", &["--balancer=ipvs"])?;
+    // The node's question loads the module, if there is one.
+    let asked = eventually("w1 to have asked the kernel", SOON, || {
+        let status = c.meshctl("w1", "status")?.ok()?;
+        ensure!(status.contains("ip_vs") || status.contains("ipvsadm"), "{status}");
+        Ok(Path::new("/proc/net/ip_vs").exists())
+    });
+    let seen = asked.and_then(|has| told(!has, has));
+    // Other cases have this lab too.
+    c.lab.restart_daemon_with("w1", &[])?;
+    seen?;
+    told(false, false)
+}
