@@ -24,7 +24,11 @@ const DATA_PLANE: &[Group] = &[
 
 const FIVE: Topology = Topology::FIVE;
 
+/// What needs a kernel with IPVS: `cargo xtask test vm` runs it.
+const IN_VMS: &[Plan] = &[];
+
 fn main() -> ExitCode {
+    let run = |plans| run(IN_VMS, plans);
     run(&[
         Plan {
             name: "images",

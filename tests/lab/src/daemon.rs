@@ -84,6 +84,7 @@ pub(crate) fn command(
     let mut meshd = Command::new(record.other_meshds.get(&node.name).unwrap_or(&record.meshd));
     let path_dir = record.meshctl.parent().map(OsString::from).unwrap_or_default();
     let address = record.topology.underlay.of(node).to_string();
+    let own: Vec<_> = record.node_args.get(&node.name).into_iter().flatten().chain(extra).collect();
     meshd
         // A configuration of this host's own daemon is no business of a lab's.
         .args(["--config", "/dev/null"])
@@ -102,14 +103,19 @@ pub(crate) fn command(
         .arg("--path-dir")
         .arg(path_dir)
         .args(["--conntrack-entries", CONNTRACK_ENTRIES])
-        .args(&record.meshd_args)
-        .args(record.node_args.get(&node.name).into_iter().flatten())
-        .args(extra)
+        .args(record.meshd_args.iter().filter(|arg| !own.iter().any(|own| replaces(own, arg))))
+        .args(own)
         // Nor are its hooks. No flag: the daemon of an earlier release would refuse that.
         .env("MESH_HOOKS_DIR", places.hooks_dir(&node.name))
         .env_remove("MESH_HOST")
         .env_remove("DOCKER_HOST");
     meshd
+}
+
+/// A node's own `--flag=value` takes the place of the lab's: `meshd` refuses a flag twice.
+fn replaces(own: &str, of_all: &str) -> bool {
+    let both = own.split_once('=').zip(of_all.split_once('='));
+    both.is_some_and(|((own, _), (of_all, _))| own.starts_with("--") && own == of_all)
 }
 
 /// Waits until a node's daemon answers on its socket.

@@ -82,10 +82,18 @@ impl Plan {
     }
 }
 
-/// Runs the plans as the command line says; failure unless all is well.
+/// Whether this runs in one of the virtual machines of `cargo xtask test vm`.
 #[must_use]
-pub fn run(plans: &[Plan]) -> ExitCode {
-    match try_plans(plans) {
+pub fn in_vm() -> bool {
+    env::var_os(xtask::IN_VM).is_some()
+}
+
+/// Runs the plans as the command line says; failure unless all is well. A virtual machine runs
+/// those `in_vms` and no others, and nobody else runs them: they need its kernel.
+#[must_use]
+pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
+    let (plans, elsewhere) = if in_vm() { (in_vms, &[][..]) } else { (plans, in_vms) };
+    match try_plans(plans, elsewhere) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -96,13 +104,15 @@ pub fn run(plans: &[Plan]) -> ExitCode {
 }
 
 /// Whether all is well.
-fn try_plans(plans: &[Plan]) -> Result<bool> {
+fn try_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
     let arguments = Arguments::parse(env::args().skip(1))?;
     let mut jobs: Vec<_> =
         plans.iter().map(|plan| Job::new(plan, |name| arguments.wants(name))).collect();
     jobs.retain(|job| !job.cases.is_empty());
+    let elsewhere = elsewhere.iter().flat_map(Plan::names);
+    let elsewhere: Vec<_> = elsewhere.filter(|(name, _)| arguments.wants(name)).collect();
     if arguments.list {
-        for (name, _) in jobs.iter().flat_map(|job| &job.cases) {
+        for (name, _) in jobs.iter().flat_map(|job| &job.cases).chain(&elsewhere) {
             println!("{name}: test");
         }
         return Ok(true);
@@ -114,6 +124,9 @@ fn try_plans(plans: &[Plan]) -> Result<bool> {
     if !mesh_lab::host::is_root() {
         println!("lab tests skipped: they need root, for network namespaces and BPF");
         return Ok(true);
+    }
+    if !elsewhere.is_empty() {
+        println!("{} cases are left to `cargo xtask test vm`", elsewhere.len());
     }
     let begin = Instant::now();
     let verdict = match jobs.is_empty() {

@@ -5,6 +5,9 @@ use std::{env, process::Command};
 
 pub mod notes;
 
+/// Set for tests that run in a virtual machine.
+pub const IN_VM: &str = "MESH_TEST_VM";
+
 /// What cargo tells a program about the program's own package: how the names of these variables
 /// begin. Nobody else sets them.
 const ABOUT_A_PACKAGE: &[&str] = &[

@@ -16,7 +16,7 @@ mod shell;
 mod test;
 mod vm;
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -56,6 +56,16 @@ enum Command {
         /// Arguments of the benchmark
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
+    },
+    /// Run a bash script as root in a virtual machine that has IPVS, meshd, meshctl and ipvsadm
+    ///
+    /// The machine has no network and no disk. What the script prints is shown, and its exit status
+    /// is this command's. It is ended after an hour.
+    Vm {
+        /// Debian's kernel of this series: 6.1 or 6.12
+        kernel: String,
+        /// The script
+        script: PathBuf,
     },
     /// Run the simulations with many more seeds than `test` has time for, and the tests of upgrades
     ///
@@ -109,20 +119,24 @@ enum Command {
 enum Part {
     /// Only the tests that boot other kernels in virtual machines
     Vm {
-        /// Of the data plane's tests those whose name contains it, also such that do not run there
-        /// by themselves
+        /// Of the labs of IPVS and the data plane's tests those whose name contains it, also such
+        /// that do not run there by themselves
         filter: Option<String>,
     },
 }
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
+    let called_in = std::env::current_dir()?;
     // It may be called from anywhere in the tree; every path here is relative to the root.
     std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))?;
     match cli.command {
         Command::Demo { keep } => demo::run(keep),
         Command::Test { part: Some(Part::Vm { filter }), .. } => test::in_vms(filter.as_deref()),
         Command::Test { filter, no_vm, .. } => test::run(filter.as_deref(), !no_vm),
+        Command::Vm { kernel, script } => {
+            std::process::exit(vm::lab::script(&kernel, &called_in.join(script))?)
+        }
         Command::Bench { name, arguments } => test::bench(&name, &arguments),
         Command::Nightly { seeds, first, name } => {
             let name = name.as_deref();

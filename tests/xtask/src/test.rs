@@ -4,6 +4,7 @@
 
 use std::{
     env, fs, panic,
+    path::PathBuf,
     process::{Command, Stdio},
     sync::{Mutex, PoisonError},
     thread,
@@ -127,15 +128,21 @@ fn set_up() -> Result<()> {
 /// Builds what labs run, and gives the command for them. That is not cargo, which would wait for
 /// the builds beside it.
 fn build_labs() -> Result<Command> {
+    let (lab, built) = lab_programs()?;
+    let mut command = Command::new(&lab);
+    command.env("MESH_BIN_DIR", built).current_dir("tests");
+    Ok(command)
+}
+
+/// Builds the labs' test and what it runs: its path, and the directory of these.
+pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
     let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
     visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
     let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
     // This is target/debug/deps/lab-….
     let lab = fs::canonicalize(lab)?;
     let built = lab.ancestors().nth(2).context("the labs' test is in no target directory")?;
-    let mut command = Command::new(&lab);
-    command.env("MESH_BIN_DIR", built).current_dir("tests");
-    Ok(command)
+    Ok((lab.clone(), built.to_owned()))
 }
 
 /// What measures no time, with what the labs leave of the processors. Gives the fuzzers, unless

@@ -1,7 +1,7 @@
 //! Stock Debian kernels in QEMU: the data plane's own tests, run where tcx is missing (6.1) and
 //! where it is there (6.12). No image is needed: an initramfs holds busybox, the modules, a few
 //! tools, and the test executables with their libraries. One more machine is as operators have it:
-//! [`systemd`].
+//! [`systemd`]. Others run whole clusters, for what needs IPVS: [`lab`].
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -19,6 +19,7 @@ use xtask::notes::{Notes, UNSTABLE_MAX};
 
 use crate::shell::executables;
 
+pub(crate) mod lab;
 mod systemd;
 
 /// A kernel series: its name for people, and the meta-package whose newest image is taken.
@@ -97,11 +98,10 @@ const COMMAND_LINE: &str =
 /// A machine without KVM boots in 10 s and runs these tests in ten minutes at most.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
-/// Runs an integration test in every kernel, all at once: the cases that `filter` names, else
-/// [`TESTS`]. Gives whether there are any.
+/// Runs an integration test and the labs of IPVS in every kernel, all at once: the cases that
+/// `filter` names, else [`TESTS`] and all of these labs. Gives whether there are any.
 pub(crate) fn run(test: &str, filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
-    let dir = fs::canonicalize(".")?.join("target/vm");
-    fs::create_dir_all(&dir)?;
+    let dir = directory()?;
     let newest = |(series, prefix): &(&'static str, &str)| Kernel::fetch(&dir, series, prefix);
     if filter == Some(systemd::NAME) {
         let kernel = KERNELS.last().context("no kernel")?;
@@ -109,17 +109,22 @@ pub(crate) fn run(test: &str, filter: Option<&str>, notes: &mut Notes) -> Result
     }
     let tests = executables(test)?;
     ensure!(!tests.is_empty(), "no integration test {test:?} found");
-    if let Some(filter) = filter
-        && !has(&tests, filter)?
-    {
+    let some_tests = filter.map_or(Ok(true), |filter| has(&tests, filter))?;
+    let labs = lab::Cases::chosen(filter)?;
+    if let (Some(filter), false, None) = (filter, some_tests, &labs) {
         println!("no test whose name contains {filter:?} runs in other kernels");
         return Ok(false);
     }
     let kernels = KERNELS.iter().map(newest).collect::<Result<Vec<_>>>()?;
     let results: Vec<_> = thread::scope(|scope| {
         let (dir, tests) = (&dir, &tests);
-        let run = |kernel| scope.spawn(move || run_in(dir, kernel, tests, filter));
-        let mut threads: Vec<_> = kernels.iter().map(run).collect();
+        let mut threads = Vec::new();
+        for kernel in &kernels {
+            if some_tests {
+                threads.push(scope.spawn(move || run_in(dir, kernel, tests, filter)));
+            }
+            threads.extend(labs.as_ref().map(|labs| scope.spawn(move || labs.run(dir, kernel))));
+        }
         let newest = kernels.last().filter(|_| filter.is_none());
         threads.extend(newest.map(|kernel| scope.spawn(|| systemd::run(dir, kernel))));
         let panicked = |_| Err(anyhow!("a thread that runs a kernel panicked"));
@@ -127,6 +132,13 @@ pub(crate) fn run(test: &str, filter: Option<&str>, notes: &mut Notes) -> Result
     });
     sum_up(results, notes)?;
     Ok(true)
+}
+
+/// Where kernels, images and logs are kept.
+fn directory() -> Result<PathBuf> {
+    let dir = fs::canonicalize(".")?.join("target/vm");
+    fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
+    Ok(dir)
 }
 
 /// Notes what passed at the second try alone, in all guests.
@@ -184,6 +196,15 @@ struct Kernel {
 }
 
 impl Kernel {
+    /// The newest one of a series that a person names.
+    fn of(dir: &Path, series: &str) -> Result<Self> {
+        let Some((series, prefix)) = KERNELS.iter().find(|(name, _)| *name == series) else {
+            let known: Vec<_> = KERNELS.iter().map(|(name, _)| *name).collect();
+            bail!("there is no machine with kernel {series:?}: take {}", known.join(" or "));
+        };
+        Self::fetch(dir, series, prefix)
+    }
+
     /// Downloads and unpacks the newest image of a series, once.
     fn fetch(dir: &Path, series: &'static str, prefix: &str) -> Result<Self> {
         let mut package = newest(prefix)?;
@@ -294,17 +315,22 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn initramfs(dir: &Path, kernel: &Kernel, tests: &[PathBuf], arguments: &str) -> Result<PathBuf> {
-    let root = dir.join(format!("initramfs-{}", kernel.release));
-    let _ = fs::remove_dir_all(&root);
-    for sub in ["bin", "dev", "proc", "sys", "run", "tmp", "tests", "modules", "var/lib", "etc"] {
+/// Makes `root` anew, with busybox and [`TOOLS`].
+fn lay_out(root: &Path) -> Result<()> {
+    let _ = fs::remove_dir_all(root);
+    for sub in ["bin", "dev", "proc", "sys", "run", "tmp", "modules", "var/lib", "etc"] {
         fs::create_dir_all(root.join(sub))?;
     }
     copy(&which("busybox")?, &root.join("bin/busybox"))?;
     for tool in TOOLS {
-        let path = which(tool)?;
-        copy_with_libraries(&path, Path::new("usr/sbin").join(tool).as_path(), &root)?;
+        copy_with_libraries(&which(tool)?, &Path::new("usr/sbin").join(tool), root)?;
     }
+    Ok(())
+}
+
+fn initramfs(dir: &Path, kernel: &Kernel, tests: &[PathBuf], arguments: &str) -> Result<PathBuf> {
+    let root = dir.join(format!("initramfs-{}", kernel.release));
+    lay_out(&root)?;
     // Busybox's own shell would run its applets instead of these tools.
     copy_with_libraries(&which("dash")?, Path::new("usr/sbin/sh"), &root)?;
     let order = load_modules(kernel, &[], &root)?;
@@ -316,7 +342,9 @@ fn initramfs(dir: &Path, kernel: &Kernel, tests: &[PathBuf], arguments: &str) ->
         // Debug information is most of the size, and a guest without KVM unpacks it slowly.
         quiet(Command::new("strip").arg("--strip-debug").arg(root.join(&inside)))?;
     }
-    fs::write(root.join("init"), init_script(&order, arguments))?;
+    let each = format!("$test {arguments} 2>&1; echo \"VM-RESULT $test $?\"");
+    let work = format!("for test in /tests/*; do {each}; done");
+    fs::write(root.join("init"), init_script(&order, &work))?;
     quiet(Command::new("chmod").arg("-R").arg("a+rx").arg(&root))?;
     pack(&root, &dir.join(format!("initramfs-{}.cpio.gz", kernel.release)))
 }
@@ -343,10 +371,11 @@ fn load_modules(kernel: &Kernel, more: &[&str], root: &Path) -> Result<Vec<Strin
     Ok(order)
 }
 
-/// Makes an initramfs of what is below `root`.
+/// Makes an initramfs of what is below `root`, compressed if its name says so.
 fn pack(root: &Path, image: &Path) -> Result<PathBuf> {
+    let gzip = if image.extension().is_some_and(|e| e == "gz") { "| gzip -1" } else { "" };
     let pack = format!(
-        "cd {} && find . | cpio --quiet -o -H newc | gzip -1 > {}",
+        "cd {} && find . | cpio --quiet -o -H newc {gzip} > {}",
         root.display(),
         image.display()
     );
@@ -364,7 +393,8 @@ fn which(program: &str) -> Result<PathBuf> {
     bail!("{program} is not installed: `cargo xtask setup` installs it")
 }
 
-fn init_script(modules: &[String], arguments: &str) -> String {
+/// What sets a guest up, does `work`, and turns it off.
+fn init_script(modules: &[String], work: &str) -> String {
     let load: String = modules
         .iter()
         .map(|m| format!("insmod /modules/{m} || echo \"no module {m}\"\n"))
@@ -384,10 +414,7 @@ echo 1 > /proc/sys/net/core/bpf_jit_enable
 dmesg -n 1
 {load}ip link set lo up
 echo "VM-KERNEL $(uname -r)"
-for test in /tests/*; do
-  $test {arguments} 2>&1
-  echo "VM-RESULT $test $?"
-done
+{work}
 poweroff -f
 "#
     )
@@ -397,6 +424,74 @@ poweroff -f
 fn cpus() -> String {
     let all = thread::available_parallelism().map_or(1, usize::from);
     (all / KERNELS.len()).clamp(1, 2).to_string()
+}
+
+/// What tells a guest the time.
+#[derive(Clone, Copy)]
+enum Clock {
+    /// The host's: the guest finds its processors slow, the more so the busier the host is.
+    Host,
+    /// Its own instructions, a nanosecond each; while it is idle, time jumps to its next timer. So
+    /// it finds one processor of 1 GHz whatever the host does, and time-outs hold as they are.
+    Instructions,
+}
+
+/// What QEMU boots.
+struct Machine<'a> {
+    kernel: &'a Kernel,
+    initrd: &'a Path,
+    clock: Clock,
+}
+
+impl Machine<'_> {
+    /// Runs it to its end; each line that it prints goes to `log` and to `hear`. Gives whether it
+    /// was ended, since it took longer than `within`.
+    fn run(&self, log: &Path, within: Duration, mut hear: impl FnMut(&str)) -> Result<bool> {
+        let mut log = fs::File::create(log).with_context(|| format!("make {}", log.display()))?;
+        let processors = match self.clock {
+            Clock::Host => ["-accel", "tcg,thread=multi", "-smp", &cpus()].map(str::to_owned),
+            Clock::Instructions => {
+                ["-accel", "tcg", "-icount", "shift=0,sleep=off"].map(str::to_owned)
+            }
+        };
+        let mut child = Command::new("qemu-system-x86_64")
+            .args(["-M", "q35", "-cpu", "qemu64"])
+            .args(processors)
+            .args(["-m", "3072", "-nographic", "-no-reboot", "-nic", "none"])
+            .arg("-kernel")
+            .arg(self.kernel.root.join(format!("boot/vmlinuz-{}", self.kernel.release)))
+            .arg("-initrd")
+            .arg(self.initrd)
+            .args(["-append", COMMAND_LINE])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::inherit())
+            .spawn()
+            .context("starting qemu-system-x86_64: `cargo xtask setup` installs it")?;
+        let stdout = child.stdout.take().context("qemu has no standard output")?;
+        let (lines, received) = mpsc::channel();
+        thread::spawn(move || {
+            for line in BufReader::new(stdout).split(b'\n').map_while(Result::ok) {
+                let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+                if lines.send(line).is_err() {
+                    return;
+                }
+            }
+        });
+        let start = Instant::now();
+        let late = loop {
+            match received.recv_timeout(within.saturating_sub(start.elapsed())) {
+                Ok(line) => {
+                    writeln!(log, "[{:6.1}] {line}", start.elapsed().as_secs_f32())?;
+                    hear(&line);
+                }
+                Err(error) => break error == RecvTimeoutError::Timeout,
+            }
+        };
+        let _ = child.kill();
+        let _ = child.wait();
+        Ok(late)
+    }
 }
 
 /// A machine that is booted to run tests.
@@ -430,47 +525,13 @@ impl Guest<'_> {
 
     /// Boots, and shows what the guest prints. The log's name is `name`.
     fn boot(&self, name: &str, initrd: &Path) -> Result<Heard> {
-        let mut log = fs::File::create(self.log(name))?;
-        let mut child = Command::new("qemu-system-x86_64")
-            .args(["-M", "q35", "-cpu", "qemu64", "-accel", "tcg,thread=multi", "-smp", &cpus()])
-            .args(["-m", "3072", "-nographic", "-no-reboot", "-nic", "none"])
-            .arg("-kernel")
-            .arg(self.kernel.root.join(format!("boot/vmlinuz-{}", self.kernel.release)))
-            .arg("-initrd")
-            .arg(initrd)
-            .args(["-append", COMMAND_LINE])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::inherit())
-            .spawn()
-            .context("starting qemu-system-x86_64: `cargo xtask setup` installs it")?;
-        let stdout = child.stdout.take().context("qemu has no standard output")?;
-        let (lines, received) = mpsc::channel();
-        thread::spawn(move || {
-            for line in BufReader::new(stdout).split(b'\n').map_while(Result::ok) {
-                let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-                if lines.send(line).is_err() {
-                    return;
-                }
-            }
-        });
-        let start = Instant::now();
-        let deadline = start + DEADLINE;
         let mut heard = Heard::default();
-        heard.late = loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match received.recv_timeout(left) {
-                Ok(line) => {
-                    writeln!(log, "[{:6.1}] {line}", start.elapsed().as_secs_f32())?;
-                    if heard.line(&line) {
-                        println!("  {name}: {line}");
-                    }
-                }
-                Err(error) => break error == RecvTimeoutError::Timeout,
+        let machine = Machine { kernel: self.kernel, initrd, clock: Clock::Host };
+        heard.late = machine.run(&self.log(name), DEADLINE, |line| {
+            if heard.line(line) {
+                println!("  {name}: {line}");
             }
-        };
-        let _ = child.kill();
-        let _ = child.wait();
+        })?;
         println!("  {name}: {} tests passed", heard.cases);
         if !heard.holds(self.programs) {
             heard.why().iter().for_each(|line| println!("  {name}: {line}"));

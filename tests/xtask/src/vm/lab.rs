@@ -1,0 +1,211 @@
+//! Whole clusters in a virtual machine, whose kernel has IPVS: the labs' cases, or a person's
+//! script. Nodes give each other up after 300 ms, which no emulator on a busy host can keep to. So
+//! these machines count time by their instructions.
+
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use xtask::{IN_VM, cargo, notes::NOTES};
+
+use super::{
+    Clock, DEADLINE, Kernel, Machine, copy_with_libraries, directory, init_script, lay_out,
+    load_modules, pack, quiet, which,
+};
+use crate::{
+    setup,
+    shell::{require_root, visible},
+    test::lab_programs,
+};
+
+/// What people look at a lab with, beside the tools of all guests.
+const TOOLS: &[&str] = &["bash", "curl", "jq", "nsenter", "ss", "tcpdump"];
+/// What these need.
+const MODULES: &[&str] = &["inet_diag", "tcp_diag", "udp_diag"];
+/// What the C library wants to find, and what a lab puts a machine's own files over.
+const FILES: &[(&str, &str)] = &[
+    ("etc/passwd", "root:x:0:0::/:/bin/sh\ntcpdump:x:1:1::/:/bin/false\n"),
+    ("etc/group", "root:x:0:\ntcpdump:x:1:\n"),
+    ("etc/hostname", "vm\n"),
+    ("etc/hosts", "127.0.0.1 localhost\n"),
+    ("etc/resolv.conf", ""),
+];
+/// Runs the script. Its output is no terminal: nobody is there to answer, and logs want no colour.
+const WORK: &str = "ln -s /proc/self/fd /dev/fd\n\
+                    { /usr/sbin/bash /script; echo \"VM-RESULT $?\"; } < /dev/null 2>&1 | \
+                    sed '/VM-RESULT [0-9]*$/q'";
+/// A script that takes longer hangs.
+const SCRIPT_MAX: Duration = Duration::from_secs(3600);
+
+/// A script, and the machine that it runs in.
+pub(super) struct Script<'a> {
+    /// Of its files in `target/vm`.
+    pub(super) name: &'a str,
+    pub(super) kernel: &'a Kernel,
+    /// What it finds on its `PATH`, beside the tools.
+    pub(super) programs: &'a [PathBuf],
+    pub(super) text: &'a str,
+    pub(super) within: Duration,
+}
+
+impl Script<'_> {
+    /// Boots the machine; `hear` gets what the script prints. Gives its exit status.
+    pub(super) fn run(&self, dir: &Path, mut hear: impl FnMut(&str)) -> Result<i32> {
+        let Self { kernel, within, .. } = *self;
+        let name = format!("{}-{}", self.name, kernel.series);
+        let log = dir.join(format!("{name}.log"));
+        let initrd = self.image(dir, &name).with_context(|| format!("lay out machine {name}"))?;
+        let mut said = Said::default();
+        let machine = Machine { kernel, initrd: &initrd, clock: Clock::Instructions };
+        let late =
+            machine.run(&log, within, |line| said.line(line).into_iter().for_each(&mut hear));
+        let _ = fs::remove_file(initrd);
+        let log = log.display();
+        match (late?, said.status) {
+            (_, Some(status)) => Ok(status),
+            (true, _) => bail!("{name} was ended after {} s; see {log}", within.as_secs()),
+            (false, _) => bail!("{name} went down before its work was done; see {log}"),
+        }
+    }
+
+    fn image(&self, dir: &Path, name: &str) -> Result<PathBuf> {
+        let root = dir.join(name);
+        lay_out(&root)?;
+        let bin = Path::new("usr/sbin");
+        for tool in TOOLS {
+            copy_with_libraries(&which(tool)?, &bin.join(tool), &root)?;
+        }
+        symlink("bash", root.join(bin).join("sh"))?;
+        for program in self.programs {
+            let inside = bin.join(program.file_name().unwrap_or_default());
+            copy_with_libraries(program, &inside, &root)?;
+            quiet(Command::new("strip").arg(root.join(inside)))?;
+        }
+        for (file, text) in FILES {
+            fs::write(root.join(file), text)?;
+        }
+        fs::write(root.join("script"), self.text)?;
+        fs::write(
+            root.join("init"),
+            init_script(&load_modules(self.kernel, MODULES, &root)?, WORK),
+        )?;
+        quiet(Command::new("chmod").args(["-R", "a+rx"]).arg(&root))?;
+        // Not compressed: the guest would take longer to unpack it than to boot.
+        let image = pack(&root, &dir.join(format!("{name}.cpio")))?;
+        fs::remove_dir_all(root)?;
+        Ok(image)
+    }
+}
+
+/// Tells a script's lines from those of firmware and kernel.
+#[derive(Default)]
+struct Said {
+    begun: bool,
+    status: Option<i32>,
+}
+
+impl Said {
+    /// What of a line is the script's.
+    fn line<'a>(&mut self, line: &'a str) -> Option<&'a str> {
+        if !self.begun || self.status.is_some() {
+            self.begun |= line.contains("VM-KERNEL");
+            return None;
+        }
+        let Some((rest, status)) = line.rsplit_once("VM-RESULT ") else { return Some(line) };
+        self.status = status.parse().ok();
+        // Its last line may have no end.
+        (!rest.is_empty()).then_some(rest)
+    }
+}
+
+/// The daemon and the CLI in a directory.
+pub(super) fn products(dir: &Path) -> Vec<PathBuf> {
+    ["meshd", "meshctl"].map(|program| dir.join(program)).into()
+}
+
+/// Runs a person's script, and gives its exit status.
+pub(crate) fn script(series: &str, path: &Path) -> Result<i32> {
+    let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    require_root("`cargo xtask vm`")?;
+    setup::install(setup::ALL)?;
+    let dir = directory()?;
+    let kernel = &Kernel::of(&dir, series)?;
+    visible(&mut cargo(&["build", "--workspace", "--bin", "meshd", "--bin", "meshctl"]))?;
+    println!("vm {series}: booting {}", kernel.release);
+    let programs = &products(Path::new("target/debug"));
+    let script = Script { name: "script", kernel, programs, text: &text, within: SCRIPT_MAX };
+    script.run(&dir, |line| println!("{line}"))
+}
+
+/// Lab cases that are to run in virtual machines.
+pub(super) struct Cases {
+    programs: Vec<PathBuf>,
+    script: String,
+}
+
+impl Cases {
+    /// Builds the labs, and takes those cases whose name contains `filter`, if there are any.
+    pub(super) fn chosen(filter: Option<&str>) -> Result<Option<Self>> {
+        let (test, built) = lab_programs()?;
+        let listed = Command::new(&test).arg("--list").args(filter).env(IN_VM, "1").output();
+        let listed = listed.context("list the labs' cases")?;
+        ensure!(listed.status.success(), "the labs' cases cannot be listed: {}", listed.status);
+        let listed = String::from_utf8_lossy(&listed.stdout);
+        let names: Vec<_> = listed.lines().filter_map(|line| line.strip_suffix(": test")).collect();
+        if names.is_empty() {
+            return Ok(None);
+        }
+        let script = format!(
+            "MESH_BIN_DIR=/usr/sbin {NOTES}=/notes {} --test-threads=1 --exact {} || exit\n\
+             jq -r '.[0][] | \"{UNSTABLE}\" + split(\"\\n\")[0]' /notes\n",
+            test.file_name().unwrap_or_default().display(),
+            names.join(" ")
+        );
+        Ok(Some(Self { programs: [products(&built), vec![test]].concat(), script }))
+    }
+
+    /// Runs them in a kernel. Gives those that passed at the second try alone.
+    pub(super) fn run(&self, dir: &Path, kernel: &Kernel) -> Result<Vec<String>> {
+        let Kernel { series, release, .. } = kernel;
+        println!("vm {series} labs: booting {release}");
+        let (start, mut unstable) = (Instant::now(), Vec::new());
+        let Self { programs, script: text } = self;
+        // They share the host with the other machines, and may try a lab twice.
+        let script = Script { name: "labs", kernel, programs, text, within: DEADLINE * 2 };
+        let status = script.run(dir, |line| match line.strip_prefix(UNSTABLE) {
+            Some(case) => unstable.push(format!("{series}: {case}")),
+            None => println!("  {series} labs: {line}"),
+        });
+        println!("vm {series} labs: {} s", start.elapsed().as_secs());
+        ensure!(status? == 0, "labs failed in {release}; see target/vm/labs-{series}.log");
+        Ok(unstable)
+    }
+}
+
+/// Begins the line of a case that passed at the second try alone.
+const UNSTABLE: &str = "VM-UNSTABLE ";
+
+#[cfg(test)]
+mod tests {
+    use super::Said;
+
+    #[test]
+    fn a_script_is_heard_from_its_beginning_to_its_end() {
+        let mut said = Said::default();
+        let all = "SeaBIOS\nVM-KERNEL 6.1\none\n\ntwoVM-RESULT 3\nreboot: Power down";
+        let heard: Vec<_> = all.lines().filter_map(|line| said.line(line)).collect();
+        assert_eq!((heard, said.status), (vec!["one", "", "two"], Some(3)));
+    }
+
+    #[test]
+    fn a_machine_that_dies_gives_no_status() {
+        let mut said = Said::default();
+        assert_eq!(["VM-KERNEL 6.1", "panic"].map(|line| said.line(line)), [None, Some("panic")]);
+        assert_eq!(said.status, None);
+    }
+}
