@@ -65,6 +65,7 @@ fn main() -> ExitCode {
                 cases::service::GROUP,
                 cases::logs::GROUP,
                 cases::cli::GROUP,
+                cases::lb::GROUP,
                 cases::node::GROUP,
                 cases::metrics::GROUP,
                 cases::network::GROUP,

@@ -27,9 +27,10 @@ use meshd::{
         frames::{FrameReader, FrameWriter},
         messages::{
             ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
-            LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
-            PayloadsResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-            SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+            LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
+            PathsResponse, PayloadsRequest, PayloadsResponse, RenewRequest, RenewResponse,
+            ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
+            UsageResponse,
         },
     },
     tls::{ClientTls, ServerTls},
@@ -231,6 +232,10 @@ impl RpcHandler for Handler {
     }
 
     async fn paths(&self, _: Subject, _: PathsRequest) -> Result<PathsResponse, RpcError> {
+        nothing()
+    }
+
+    async fn loads(&self, _: Subject, _: LoadsRequest) -> Result<LoadsResponse, RpcError> {
         nothing()
     }
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 mod attachment;
+mod balancing;
 mod container;
 mod container_spec;
 mod events;
@@ -30,6 +31,7 @@ mod task;
 mod volume;
 
 pub use attachment::{Attach, Attached, AttachmentKey, kept_detaches};
+pub use balancing::{Backend, ServiceBalancing, UncountedNode};
 pub use container::{
     Container, ContainerConfig, ContainerEnd, ContainerHealth, ContainerPort, ContainerState,
     ContainerSummary, ContainerTop, ContainersPruned, EndpointSettings, Exec, ExecCreate,

@@ -10,9 +10,10 @@ mod mounts;
 mod payloads;
 
 use mesh_types::{
+    balance::{ALGORITHM_LABEL, Balancing, WEIGHT_LABEL},
     resources::Limits,
     signal::parse_signal,
-    spec::{Runtime, ServiceSpec, TaskSpec},
+    spec::{Labels, Runtime, ServiceSpec, TaskSpec},
     template::{self, quoted},
 };
 
@@ -122,10 +123,19 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
     faults.extend(hostname.as_ref().and_then(|name| hostname_fault(name, container)));
     faults.extend(stop_signal.as_ref().and_then(|signal| parse_signal(signal).err()));
     faults.extend(host::faults(spec));
+    faults.extend(balancing_faults(&spec.labels));
     faults.extend(limits_fault(&resources.limits));
     faults.extend(container::faults(of_container, *runtime, &resources.limits));
     faults.extend(template::faults(&spec.task, &spec.name, &spec.labels));
     faults
+}
+
+/// Each label alone, so that a bad one that a service has already does not hide a new one.
+fn balancing_faults(labels: &Labels) -> impl Iterator<Item = String> {
+    [ALGORITHM_LABEL, WEIGHT_LABEL].into_iter().filter_map(|name| {
+        let alone = Labels::from([(name.to_owned(), labels.get(name)?.clone())]);
+        Balancing::from_labels(&alone).err().map(|error| format!("invalid label {name}: {error}"))
+    })
 }
 
 fn hostname_fault(name: &str, container: bool) -> Option<String> {
@@ -257,6 +267,25 @@ mod tests {
         assert!(update(&|task| task.stop_signal = Some("SIGBAR".into())).is_err());
         assert_eq!(update(&|task| task.stop_signal = None), Ok(()));
         assert!(update(&|task| task.stop_signal = Some("SIGFOO".into())).is_err());
+    }
+
+    #[test]
+    fn a_bad_balancing_label_may_stay_but_hides_no_other() {
+        let mut bench = Bench::with_nodes(1);
+        let with = |algorithm: &str, weights: &str, replicas| {
+            let labels = [(ALGORITHM_LABEL, algorithm), (WEIGHT_LABEL, weights)];
+            let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+            ServiceSpec { labels, ..service("old", replicas, &[]) }
+        };
+        let id = bench.create_service(1, with("nginx", "1", 1));
+        let check = |spec| {
+            let (version, spec) = (bench.version(id), Box::new(spec));
+            Command::UpdateService { id, version, spec }.check(&bench.store)
+        };
+        assert_eq!(check(with("nginx", "1", 3)), Ok(()));
+        assert_eq!(check(with("wrr", "old.1=3", 1)), Ok(()));
+        assert!(check(with("traefik", "1", 1)).is_err());
+        assert!(check(with("nginx", "0", 1)).is_err());
     }
 
     #[test]

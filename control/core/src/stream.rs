@@ -6,7 +6,7 @@ use std::{
 };
 
 use mesh_types::{
-    NetworkId, NodeId, NodeNumber, Protocol, Revision, TaskId,
+    NetworkId, NodeId, NodeNumber, Protocol, Revision, ServiceId, TaskId,
     balance::Balancing,
     record::{
         Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
@@ -17,6 +17,7 @@ use mesh_types::{
 };
 
 use crate::{
+    level::Level,
     model::{Attachment, Network, Node, Role, Service, Stop, Task},
     store::{ObjectId, Store},
 };
@@ -40,6 +41,8 @@ pub struct RecordLog {
     revision: Revision,
     /// Removals at or before this revision are forgotten.
     floor: Revision,
+    /// The cluster's level at the last update.
+    level: Level,
     /// Whether any store was seen.
     begun: bool,
     records: BTreeMap<RecordKey, (Revision, Record)>,
@@ -58,6 +61,7 @@ impl Default for RecordLog {
         Self {
             revision: Revision::MIN,
             floor: Revision::MIN,
+            level: Level::FIRST,
             begun: false,
             records: BTreeMap::new(),
             changed: BTreeSet::new(),
@@ -82,6 +86,10 @@ impl RecordLog {
             self.floor = store.revision;
         } else if self.revision.next() != Some(store.revision) {
             self.gaps.insert(self.revision, store.revision);
+        }
+        // Nodes may hold records of an older manager, which lack what that one did not derive.
+        if std::mem::replace(&mut self.level, store.level) < store.level {
+            self.floor = store.revision;
         }
         self.revision = store.revision;
         let changes = changes
@@ -170,7 +178,7 @@ impl RecordLog {
     }
 
     fn of_scope(&self, scope: Scope) -> impl Iterator<Item = &Record> {
-        use mesh_types::{EndpointId, ServiceId};
+        use mesh_types::EndpointId;
         let all = u128::MAX;
         let ranges = match scope {
             Scope::Cluster => [
@@ -360,6 +368,20 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
     leases.iter().enumerate().filter_map(record).collect()
 }
 
+/// The endpoints of a service on all networks, as nodes are told them.
+#[must_use]
+pub fn backends(store: &Store, service: ServiceId) -> Vec<EndpointRecord> {
+    let of_tasks = store.tasks.of(service).flat_map(|task| endpoint_records(store, task));
+    let attached = store.attachments.values();
+    let attached = attached.filter(|it| it.services.values().any(|id| *id == service));
+    let all = of_tasks.chain(attached.flat_map(|it| attachment_records(store, it)));
+    let own = |record| match record {
+        Record::Endpoint(endpoint) if endpoint.service == service => Some(endpoint),
+        _ => None,
+    };
+    all.filter_map(own).collect()
+}
+
 /// The node that a task is on: from its assignment until it ended.
 fn placed(task: &Task) -> Option<NodeId> {
     let there = task.status.state >= TaskState::Assigned && !task.status.state.is_final();
@@ -537,6 +559,20 @@ mod tests {
         pub(crate) fn with_tombstones(limit: usize) -> Self {
             Self { limit, ..Self::default() }
         }
+    }
+
+    #[test]
+    fn records_from_before_the_last_manager_was_upgraded_are_sent_anew() {
+        let (mut log, mut store) = (RecordLog::default(), Store::default());
+        let scopes = BTreeSet::from([Scope::Cluster]);
+        let mut step = |level| {
+            let from = store.revision;
+            (store.revision, store.level) = (from.next().unwrap(), level);
+            log.update(&store);
+            !log.delta(from, &scopes, &scopes).reset.is_empty()
+        };
+        let levels = [Level::FIRST, Level::FIRST, Level::OWN, Level::OWN];
+        assert_eq!(levels.map(&mut step), [true, false, true, false]);
     }
 
     #[test]

@@ -95,7 +95,7 @@ fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String> {
 }
 
 /// The first ones, and how many there are more.
-fn listed<T: AsRef<str>>(names: &[T]) -> String {
+pub(crate) fn listed<T: AsRef<str>>(names: &[T]) -> String {
     const SHOWN: usize = 8;
     let shown: Vec<&str> = names.iter().take(SHOWN).map(AsRef::as_ref).collect();
     match names.len().saturating_sub(SHOWN) {

@@ -8,6 +8,7 @@
 pub mod attachments;
 mod autolock;
 mod backup;
+mod balancing;
 pub mod containers;
 mod convert;
 mod distribution;

@@ -16,7 +16,8 @@ use mesh_control::{
 };
 use mesh_image::{Registry, Store as Images};
 use mesh_types::{
-    ClusterId, NodeId, NodeNumber, Revision, TaskId,
+    ClusterId, NodeId, NodeNumber, Revision, ServiceId, TaskId,
+    load::LoadsResponse,
     output::{LogsOutput, LogsRequest},
     path::PathsResponse,
     payload::Sensitive,
@@ -181,6 +182,17 @@ pub trait NodeApi: Send + Sync + 'static {
         node: NodeId,
         request: UsageRequest,
     ) -> Result<UsageResponse, ApiError>;
+
+    /// The flows that a node has given to the backends of a service; `None` if its release does
+    /// not count them.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn loads(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+    ) -> Result<Option<LoadsResponse>, ApiError>;
 
     /// What happens in the cluster.
     ///

@@ -175,6 +175,7 @@ fn table() -> Vec<Row> {
         row(GET, "/metrics", (Nothing, 0), metrics::answer),
         row(GET, "/mesh/status", (Nothing, 0), own::status),
         row(GET, "/mesh/node/stats", (Nothing, 0), own::stats),
+        row(GET, "/mesh/service/{id}/lb", (Manager, 0), super::balancing::show),
         row(GET, "/mesh/task/stats", (Manager, 0), task_stats::all),
         row(POST, "/mesh/task/{id}/exec", (Manager, JSON), own::exec),
         row(POST, "/mesh/gossip-key/rotate", (Manager, 0), own::rotate_gossip_key),

@@ -19,6 +19,7 @@ use mesh_types::{
 
 use super::{
     ApiError, Shared,
+    balancing::advice,
     convert::{self, spec::service_spec},
     distribution::credentials,
     find, held_ports, keys, names, read,
@@ -155,7 +156,8 @@ pub(super) async fn create(
     })??;
     let id = ServiceId::from_bits(node_api.fresh_id());
     let outcome = node_api.propose(Command::CreateService { id, spec: Box::new(spec) }).await?;
-    let held = held_ports::ask(&node_api, id).await;
+    let mut held = held_ports::ask(&node_api, id).await;
+    held.extend(advice::now(&node_api, id));
     let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, held) };
     Ok((StatusCode::CREATED, Json(created)))
 }
@@ -203,13 +205,15 @@ pub(super) async fn update(
         };
         Ok::<_, ApiError>((id, service.ports.clone(), command))
     })??;
+    let known = advice::now(&node_api, id);
     let outcome = node_api.propose(command).await?;
     // It is done: who cannot look now has no warnings, and no error.
     let ports = read(&node_api, |store| store.services.get(&id).map(|now| now.ports.clone()));
-    let held = match ports {
+    let mut held = match ports {
         Ok(Some(ports)) if ports != before => held_ports::ask(&node_api, id).await,
         _ => Vec::new(),
     };
+    held.extend(advice::now(&node_api, id).into_iter().filter(|said| !known.contains(said)));
     Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, held) })))
 }
 

@@ -16,6 +16,7 @@ pub mod encryption;
 pub mod fixtures;
 pub mod generic;
 pub mod ids;
+pub mod load;
 pub mod logging;
 pub mod mac;
 pub mod net;

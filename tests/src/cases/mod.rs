@@ -27,6 +27,7 @@ pub mod jumbo;
 pub mod keys;
 pub mod killed;
 pub mod lab;
+pub mod lb;
 pub mod life;
 pub mod logging;
 pub mod logs;

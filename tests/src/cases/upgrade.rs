@@ -106,6 +106,14 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     }
     let early = format!("service create --detach --runtime process {NEW} -- sleep infinity");
     c.meshctl("m2", &early)?.refused(&["`engine.labels`", "upgrade meshd on all managers"])?;
+    eventually("the old node alone to go uncounted", SOON, || {
+        let said = c.meshctl("m2", "service lb web")?.stderr;
+        ensure!(
+            said.trim() == "warning: the flows of m1 are not counted: meshd is too old there",
+            "{said}"
+        );
+        Ok(())
+    })?;
     upgrade(c, "m1")?;
     new_works(c)?;
     let report = load.stop()?;

@@ -45,6 +45,9 @@ impl Tint {
                 "New" | "Allocated" | "Pending" | "Assigned" | "Accepted" | "Preparing" | "Ready"
                 | "Starting",
             ) => Some(Self::Between),
+            ("State", "active") => Some(Self::Good),
+            ("State", "starting" | "draining") => Some(Self::Between),
+            ("State", "unreachable") => Some(Self::Bad),
             ("Replicas", counts) => {
                 // A job is judged by what it has completed.
                 let of_job =

@@ -207,6 +207,11 @@ Resources:
 Networks:{{range .}} {{.Target}}{{end}}
 {{- end}}
 Endpoint Mode:  {{with .Endpoint.Spec.Mode}}{{.}}{{else}}vip{{end}}
+{{- with .Balancing}}
+Load Balancing: {{.Algorithm}}
+{{- with .Weights}}
+ Weights:       {{.}}
+{{- end}}{{end}}
 {{- if .Endpoint.Ports}}
 Ports:
 {{- range .Endpoint.Ports}}
@@ -343,11 +348,13 @@ mod tests {
                     "Reservations": {"MemoryBytes": 4_194_304}},
                 "Placement": {"Constraints": ["node.role==worker"], "MaxReplicas": 2,
                     "Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}}},
+            "Balancing": {"Algorithm": "weighted", "Weights": "w1=3"},
             "Endpoint": {"Spec": {}, "Ports": [{"PublishedPort": 8080, "TargetPort": 80,
                 "Protocol": "tcp", "PublishMode": "ingress"}]}});
         let text = shown(&service, SERVICE);
         for line in [
             "ID:             s1\n",
+            "vip\nLoad Balancing: weighted\n Weights:       w1=3\nPorts:\n",
             "Labels:\n a=b\n c\nService Mode:   Replicated\n Replicas:      2\nPlacement:\n",
             " Constraints:   node.role==worker\n Preferences:   spread=node.labels.zone\n",
             " Max Replicas Per Node: 2\nUpdateConfig:\n Parallelism:   1\n",

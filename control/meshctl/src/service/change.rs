@@ -9,6 +9,7 @@ use mesh_api::{NetworkTarget, Platform, Port};
 use serde_json::{Map, Value, json};
 
 use super::{
+    balance::BalanceChangeArgs,
     flags::{key_values, words},
     health::HealthArgs,
     image::resolved,
@@ -69,6 +70,8 @@ pub(super) struct ChangeArgs {
     #[arg(long, value_enum)]
     endpoint_mode: Option<EndpointMode>,
     #[command(flatten)]
+    balance: BalanceChangeArgs,
+    #[command(flatten)]
     restart: RestartArgs,
 }
 
@@ -94,6 +97,7 @@ impl ChangeArgs {
         self.health.apply(spec)?;
         self.log.apply(spec)?;
         labels(spec, &[], &self.label_add, &self.label_rm)?;
+        self.balance.apply(spec)?;
         let container = &["TaskTemplate", "ContainerSpec"];
         labels(spec, container, &self.container_label_add, &self.container_label_rm)?;
         if !self.network_add.is_empty() || !self.network_rm.is_empty() {
@@ -283,6 +287,13 @@ mod tests {
         let made = changed("--restart-condition none", json!({"TaskTemplate": null}));
         assert_eq!(made, json!({"TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}));
         assert_eq!(changed("", json!({"Labels": null})), json!({"Labels": null}));
+    }
+
+    #[test]
+    fn weights_come_after_labels() {
+        let spec = json!({"Labels": {"mesh.lb-weight": "heavy"}});
+        let made = changed("--lb-weight 2 --label-rm mesh.lb-weight", spec);
+        assert_eq!(made, json!({"Labels": {"mesh.lb-weight": "2"}}));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use mesh_api::{
 };
 
 use super::{
+    balance::BalanceArgs,
     container::{self, ContainerArgs, ContainerListArgs},
     flags::{env, labels, words},
     generic,
@@ -100,6 +101,8 @@ pub(crate) struct CreateArgs {
     /// How its name resolves
     #[arg(long, value_enum, default_value = "vip")]
     endpoint_mode: EndpointMode,
+    #[command(flatten)]
+    balance: BalanceArgs,
     /// A server for names outside the cluster, instead of the node's (may be repeated)
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
@@ -227,9 +230,11 @@ fn spec(
         max_replicas,
         platforms: Vec::new(),
     };
+    let mut service_labels = labels(&args.label);
+    args.balance.label(&mut service_labels, &[])?;
     Ok(ServiceSpec {
         name: if args.name.is_empty() { random_name() } else { args.name },
-        labels: labels(&args.label),
+        labels: service_labels,
         mode: mode(args.mode, args.replicas, args.max_concurrent)?,
         task_template: TaskTemplate {
             container_spec: Some(ContainerSpec {
@@ -420,6 +425,13 @@ mod tests {
         assert_eq!((spec.update_config, spec.rollback_config), (Some(update), None));
         assert!(spec.mode.global.is_some() && spec.mode.replicated.is_none());
         assert_eq!(spec.endpoint_spec.unwrap().mode, "dnsrr");
+    }
+
+    #[test]
+    fn balancing_flags_become_labels() {
+        let line = "meshctl service create -l mesh.lb-weight=2 --lb wrr --lb-weight w1=3 nginx";
+        let labels = serde_json::json!({"mesh.lb": "weighted", "mesh.lb-weight": "2,w1=3"});
+        assert_eq!(serde_json::json!(parsed(line).unwrap().labels), labels);
     }
 
     #[test]

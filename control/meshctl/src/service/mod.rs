@@ -1,5 +1,6 @@
 //! `meshctl service`.
 
+mod balance;
 mod change;
 mod container;
 mod create;
@@ -8,6 +9,7 @@ mod generic;
 mod health;
 mod image;
 pub(crate) mod job;
+mod lb;
 mod log_driver;
 pub(crate) mod logs;
 mod mount;
@@ -61,6 +63,10 @@ pub(crate) enum Command {
     Ps(ps::PsArgs),
     /// Show what the tasks of a service, or one task, wrote to their output
     Logs(logs::LogsArgs),
+    /// Show how a service is balanced: its backends with state, weight, flows and rate
+    ///
+    /// The flows are summed over all nodes. It takes a second, over which the rate is measured.
+    Lb(lb::LbArgs),
     /// Show all that is known of services
     Inspect {
         /// Names or ids
@@ -99,11 +105,13 @@ pub(crate) async fn run(client: &Client, command: Command, raw: &[String]) -> Re
         Command::Ls(args) => list(client, args, std::iter::empty()).await,
         Command::Ps(args) => ps::run(client, args).await,
         Command::Logs(args) => logs::run(client, args).await,
+        Command::Lb(args) => lb::run(client, args).await,
         Command::Inspect { services, pretty, format } => {
             let path = |name: &str| format!("/services/{name}?insertDefaults=true");
             let (mut found, failed) = inspect_all(client, &services, path).await;
             if pretty {
                 name_networks(&mut found, &client.get::<Vec<Network>>("/networks").await?);
+                found.iter_mut().for_each(balance::describe);
                 output::pretty(&found, Screen::Service)?;
             } else {
                 objects(&found, &format)?;

@@ -523,6 +523,15 @@ impl NodeApi for Node {
         answer.map_err(|error| not_called(found.name(), &error))
     }
 
+    async fn loads(
+        &self,
+        node: NodeId,
+        service: mesh_types::ServiceId,
+    ) -> Result<Option<messages::LoadsResponse>, ApiError> {
+        let (member, manager) = self.manager()?;
+        super::loads::ask(&member, &manager, node, service).await
+    }
+
     async fn metrics(&self) -> String {
         self.scrape().await
     }

@@ -22,7 +22,8 @@ use mesh_linux::{
 };
 use mesh_metrics::list;
 use mesh_types::{
-    NodeNumber, Revision, TaskId, net::Mtu, record::RecordSet, task::InterfaceSpec, whole,
+    NodeNumber, Revision, ServiceId, TaskId, load::LoadsResponse, net::Mtu, record::RecordSet,
+    task::InterfaceSpec, whole,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
@@ -109,6 +110,7 @@ enum Request {
     Close { task: TaskId, done: oneshot::Sender<Result<()>> },
     Detach { task: TaskId, done: oneshot::Sender<Result<()>> },
     Counters { done: oneshot::Sender<Vec<CounterValue>> },
+    Loads { service: ServiceId, done: oneshot::Sender<LoadsResponse> },
     Teardown { done: oneshot::Sender<Result<()>> },
 }
 
@@ -206,6 +208,11 @@ impl Handle {
     /// The counters of the programs.
     pub(crate) async fn counters(&self) -> Result<Vec<CounterValue>> {
         self.ask(|done| Request::Counters { done }).await
+    }
+
+    /// The flows that this node has given to the backends of a service.
+    pub(crate) async fn loads(&self, service: ServiceId) -> Result<LoadsResponse> {
+        self.ask(|done| Request::Loads { service, done }).await
     }
 
     /// Removes everything of ours from the kernel; the driver ends.
@@ -519,6 +526,12 @@ impl Driver {
                     is_drop: false,
                 };
                 let _ = done.send(counters.chain([healed]).collect());
+            }
+            Request::Loads { service, done } => {
+                let records = Arc::clone(&self.records.borrow());
+                let clear = self.withdrawn.borrow().clone();
+                let missed = [&clear, &self.sealed.withdrawn.borrow().clone()];
+                let _ = done.send(super::loads::count(&self.engine, &records, missed, service));
             }
             Request::Attach(_) | Request::Teardown { .. } => {}
         }

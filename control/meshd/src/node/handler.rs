@@ -48,11 +48,11 @@ use crate::{
         frames::{FrameReader, FrameWriter},
         messages::{
             AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, ExecInput,
-            ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogsOutput, LogsRequest,
-            ManagerAddress, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
-            PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-            ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
-            UsageResponse,
+            ExecOutput, ExecRequest, JoinRequest, JoinResponse, LoadsRequest, LoadsResponse,
+            LogsOutput, LogsRequest, ManagerAddress, NodeUpdate, PathsRequest, PathsResponse,
+            PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
+            RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
+            UsageRequest, UsageResponse,
         },
     },
 };
@@ -487,6 +487,11 @@ impl RpcHandler for Handler {
 
     async fn paths(&self, _: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError> {
         self.sealed_paths(request).await
+    }
+
+    async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
+        let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
+        dataplane.loads(request.service).await.map_err(unavailable)
     }
 
     async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {

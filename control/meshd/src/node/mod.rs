@@ -28,6 +28,7 @@ mod hooks;
 mod images;
 mod keys;
 mod liveness;
+mod loads;
 mod logs;
 mod manager;
 mod member;

@@ -10,9 +10,9 @@ use super::{
     frames::Splitter,
     messages::{
         ClusterKeys, CounterValue, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
-        LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
-        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-        SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        LoadsRequest, LoadsResponse, LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
+        PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 
@@ -40,6 +40,8 @@ const KINDS: &[fn(&[u8])] = &[
     again::<PathsResponse>,
     again::<UsageRequest>,
     again::<UsageResponse>,
+    again::<LoadsRequest>,
+    again::<LoadsResponse>,
     again::<keys::Request>,
     again::<keys::Answer>,
     again::<JoinRequest>,

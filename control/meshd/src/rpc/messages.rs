@@ -24,6 +24,7 @@ use mesh_types::{
     task::{TaskAssignment, TaskStatus},
 };
 pub use mesh_types::{
+    load::{LoadsRequest, LoadsResponse},
     output::{LOGS_TASKS_MAX, LogLine, LogsOutput, LogsRequest},
     path::{PathReport, PathState, PathsRequest, PathsResponse},
     usage::{UsageRequest, UsageResponse},

@@ -49,6 +49,8 @@ pub enum Route {
     Paths,
     /// What tasks take of their node.
     Usage,
+    /// The flows that a node has given to the backends of a service.
+    Loads,
     /// A node says that it leaves the cluster.
     Leave,
     /// Full state for gossip.
@@ -80,6 +82,7 @@ impl Route {
             Self::Stats => "/stats".into(),
             Self::Paths => "/paths".into(),
             Self::Usage => "/usage".into(),
+            Self::Loads => "/loads".into(),
             Self::Leave => "/leave".into(),
             Self::AntiEntropy => "/antientropy".into(),
             Self::Keys => "/keys".into(),
@@ -102,6 +105,7 @@ impl Route {
             "/stats" => Self::Stats,
             "/paths" => Self::Paths,
             "/usage" => Self::Usage,
+            "/loads" => Self::Loads,
             "/leave" => Self::Leave,
             "/antientropy" => Self::AntiEntropy,
             "/keys" => Self::Keys,
@@ -119,7 +123,7 @@ impl Route {
             Self::Raft(RpcKind::Snapshot) => 256 * MIB,
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
-            Self::Keys | Self::Payloads => 4 << 10,
+            Self::Keys | Self::Payloads | Self::Loads => 4 << 10,
             Self::Attachments => MIB,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,

@@ -68,9 +68,13 @@ impl Route {
             | Self::Payloads
             | Self::Attachments => (Caller::Node, Standing::Stored),
             Self::AntiEntropy | Self::Keys => (Caller::Node, Standing::RecordedNode),
-            Self::Exec | Self::Logs | Self::Stats | Self::Paths | Self::Usage | Self::Recovery => {
-                (Caller::Manager, Standing::RecordedManager)
-            }
+            Self::Exec
+            | Self::Logs
+            | Self::Stats
+            | Self::Paths
+            | Self::Usage
+            | Self::Loads
+            | Self::Recovery => (Caller::Manager, Standing::RecordedManager),
         };
         Policy { caller, standing }
     }

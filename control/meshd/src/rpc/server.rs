@@ -42,10 +42,10 @@ use super::{
     frames::{self, FRAME_LIMIT, FrameReader, FrameWriter},
     messages::{
         AttachmentsRequest, AttachmentsResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
-        JoinResponse, KeysAnswer, KeysRequest, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
-        PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse,
-        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
-        UsageRequest, UsageResponse,
+        JoinResponse, KeysAnswer, KeysRequest, LoadsRequest, LoadsResponse, LogsOutput,
+        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
+        RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse, ReportRequest,
+        ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 use crate::{
@@ -188,6 +188,9 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// How encrypted packets come from this node to others.
     async fn paths(&self, from: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError>;
+
+    /// The flows that this node has given to the backends of a service.
+    async fn loads(&self, from: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError>;
 
     /// What tasks of this node take of it.
     async fn usage(&self, from: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError>;
@@ -594,6 +597,10 @@ async fn member_call(
         Route::Paths => {
             let request = message(&read(body, route).await?)?;
             done(&handler.paths(from, request).await?)
+        }
+        Route::Loads => {
+            let request = message(&read(body, route).await?)?;
+            done(&handler.loads(from, request).await?)
         }
         Route::Usage => {
             let request = message(&read(body, route).await?)?;

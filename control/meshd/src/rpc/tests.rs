@@ -29,10 +29,10 @@ use super::{
     RpcHandler, RpcServer, Standing, client,
     frames::{FrameReader, FrameWriter},
     messages::{
-        ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogLine, LogsOutput,
-        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
-        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
-        UsageRequest, UsageResponse,
+        ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LoadsRequest, LoadsResponse,
+        LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
+        PayloadsResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+        SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 use crate::{
@@ -167,6 +167,11 @@ impl RpcHandler for Echo {
         Ok(PathsResponse::default())
     }
 
+    async fn loads(&self, _: Subject, _: LoadsRequest) -> Result<LoadsResponse, RpcError> {
+        self.count();
+        Ok(LoadsResponse::default())
+    }
+
     async fn usage(&self, _: Subject, _: UsageRequest) -> Result<UsageResponse, RpcError> {
         self.count();
         Ok(UsageResponse::default())
@@ -219,7 +224,8 @@ pub(crate) fn all_routes() -> Vec<Route> {
         Route::Logs => Some(Route::Stats),
         Route::Stats => Some(Route::Paths),
         Route::Paths => Some(Route::Usage),
-        Route::Usage => Some(Route::Leave),
+        Route::Usage => Some(Route::Loads),
+        Route::Loads => Some(Route::Leave),
         Route::Leave => Some(Route::AntiEntropy),
         Route::AntiEntropy => Some(Route::Keys),
         Route::Keys => Some(Route::Payloads),

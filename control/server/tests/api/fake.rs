@@ -31,7 +31,8 @@ use mesh_server::{
     },
 };
 use mesh_types::{
-    ClusterId, Epoch, Mtu, NetworkId, NodeId, NodeNumber, Revision, Suite, TaskId,
+    ClusterId, Epoch, Mtu, NetworkId, NodeId, NodeNumber, Revision, ServiceId, Suite, TaskId,
+    load::LoadsResponse,
     output::{LogLine, LogsOutput, LogsRequest},
     path::{PathReport, PathState, PathsResponse},
     spec::ServiceMode,
@@ -57,6 +58,8 @@ struct State {
     silent: bool,
     /// It still knows of a leader, which no longer answers.
     behind: bool,
+    /// What nodes will say of their flows, last first; `None`: too old. Then they fall silent.
+    loads: BTreeMap<NodeId, Vec<Option<LoadsResponse>>>,
 }
 
 #[derive(Debug)]
@@ -235,6 +238,11 @@ impl Fake {
     /// Its node answers no question about its data plane any more.
     pub(crate) fn fall_silent(&self) {
         self.lock().silent = true;
+    }
+
+    /// What a node answers to the next questions about its flows.
+    pub(crate) fn will_tell(&self, node: NodeId, answers: &[Option<LoadsResponse>]) {
+        self.lock().loads.insert(node, answers.iter().rev().cloned().collect());
     }
 
     pub(crate) fn fall_behind(&self) {
@@ -545,6 +553,14 @@ impl NodeApi for Fake {
     async fn task_usage(&self, _: NodeId, asked: UsageRequest) -> Result<UsageResponse, ApiError> {
         let usage = Usage { tasks: 3, cpus: 2, memory: 1 << 20, ..Usage::default() };
         Ok(UsageResponse { tasks: asked.tasks.into_iter().map(|id| (id, usage.clone())).collect() })
+    }
+
+    async fn loads(&self, node: NodeId, _: ServiceId) -> Result<Option<LoadsResponse>, ApiError> {
+        let next = self.lock().loads.get_mut(&node).and_then(Vec::pop);
+        match next {
+            Some(answer) => Ok(answer),
+            None => std::future::pending().await,
+        }
     }
 
     fn local_events(&self) -> Arc<LocalEvents> {

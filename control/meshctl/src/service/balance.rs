@@ -1,0 +1,172 @@
+//! `--lb` and `--lb-weight`: flags for the two labels that say how a service is balanced.
+
+use anyhow::Result;
+use clap::Args;
+use mesh_api::Map;
+use mesh_types::balance::{ALGORITHM_LABEL, Algorithm, Balancing, WEIGHT_LABEL, Weights};
+use serde_json::{Value, json};
+
+use super::spec::object;
+use crate::Usage;
+
+#[derive(Debug, Default, Args)]
+pub(super) struct BalanceArgs {
+    /// How new connections are spread over its tasks: maglev (the default), round-robin, weighted,
+    /// least-connections or source-hash; or IPVS's mh, rr, wrr, wlc, sh. Sets the label mesh.lb
+    #[arg(long, value_name = "ALGORITHM")]
+    lb: Option<Algorithm>,
+    /// The weight, 1 to 1000, of a task (web.2=5), an attachment, the tasks of a node (w1=3) or all
+    /// others (2). Sets the label mesh.lb-weight (may be repeated)
+    #[arg(long, value_parser = weight, allow_negative_numbers = true, value_name = "[WHO=]N")]
+    lb_weight: Vec<String>,
+}
+
+#[derive(Debug, Default, Args)]
+pub(super) struct BalanceChangeArgs {
+    #[command(flatten)]
+    set: BalanceArgs,
+    /// Remove the weight of a task, attachment or node (may be repeated)
+    #[arg(long, value_name = "WHO")]
+    lb_weight_rm: Vec<String>,
+}
+
+fn weight(text: &str) -> Result<String, String> {
+    text.parse::<Weights>().map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
+fn entries(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|entry| !entry.is_empty())
+}
+
+/// Whose weight an entry is; `None`: that of all others.
+fn who(entry: &str) -> Option<&str> {
+    entry.split_once('=').map(|(who, _)| who.trim())
+}
+
+impl BalanceArgs {
+    /// Makes of a service's labels what the flags say. Weights that they do not name stay.
+    pub(super) fn label(&self, labels: &mut Map, remove: &[String]) -> Result<()> {
+        if let Some(algorithm) = self.lb {
+            labels.insert(ALGORITHM_LABEL.into(), algorithm.to_string());
+        }
+        if self.lb_weight.is_empty() && remove.is_empty() {
+            return Ok(());
+        }
+        let before = labels.remove(WEIGHT_LABEL).unwrap_or_default();
+        let mut kept: Vec<&str> = entries(&before).collect();
+        for name in remove {
+            if !kept.iter().any(|entry| who(entry) == Some(name)) {
+                // No error: who says it twice has what they want.
+                eprintln!("warning: the service has no weight for {name}");
+            }
+            kept.retain(|entry| who(entry) != Some(name));
+        }
+        for new in self.lb_weight.iter().flat_map(|flag| entries(flag)) {
+            match kept.iter_mut().find(|entry| who(entry) == who(new)) {
+                Some(entry) => *entry = new,
+                None => kept.push(new),
+            }
+        }
+        if kept.is_empty() {
+            return Ok(());
+        }
+        let list = kept.join(",");
+        list.parse::<Weights>().map_err(|error| {
+            Usage(format!("{error}; `--label-rm {WEIGHT_LABEL}` removes all weights so far"))
+        })?;
+        labels.insert(WEIGHT_LABEL.into(), list);
+        Ok(())
+    }
+}
+
+impl BalanceChangeArgs {
+    /// Makes of a spec what the flags say.
+    pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
+        let before = labels_of(spec);
+        let mut labels = before.clone();
+        self.set.label(&mut labels, &self.lb_weight_rm)?;
+        if labels != before {
+            object(spec, &[])?.insert("Labels".into(), json!(labels));
+        }
+        Ok(())
+    }
+}
+
+fn labels_of(spec: &Value) -> Map {
+    let labels = spec["Labels"].as_object().into_iter().flatten();
+    labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().into())).collect()
+}
+
+/// Gives a service that has one of the labels what `inspect --pretty` shows of them.
+pub(super) fn describe(service: &mut Value) {
+    let labels = labels_of(&service["Spec"]);
+    if !labels.contains_key(ALGORITHM_LABEL) && !labels.contains_key(WEIGHT_LABEL) {
+        return;
+    }
+    let Balancing { algorithm, weights } = Balancing::in_effect(&labels);
+    let weights = (weights != Weights::default()).then(|| weights.to_string());
+    service["Balancing"] = json!({"Algorithm": algorithm.to_string(), "Weights": weights});
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Flags {
+        #[command(flatten)]
+        change: BalanceChangeArgs,
+    }
+
+    fn changed(flags: &str, labels: Value) -> Result<Value> {
+        let flags = Flags::try_parse_from(["update"].into_iter().chain(flags.split_whitespace()))?;
+        let mut spec = json!({"Labels": labels});
+        flags.change.apply(&mut spec)?;
+        Ok(spec["Labels"].take())
+    }
+
+    #[test]
+    fn flags_change_the_weights_that_they_name() {
+        let before = json!({"a": "b", "mesh.lb": "wrr", "mesh.lb-weight": "web.1=3,w1=4,2"});
+        for (flags, weights) in [
+            ("--lb-weight web.1=9", "web.1=9,w1=4,2"),
+            ("--lb-weight 7 --lb-weight web.2=5,w2=6", "web.1=3,w1=4,7,web.2=5,w2=6"),
+            ("--lb-weight w2=1 --lb-weight w2=8", "web.1=3,w1=4,2,w2=8"),
+            ("--lb-weight-rm w1 --lb-weight-rm nobody", "web.1=3,2"),
+        ] {
+            let expected = json!({"a": "b", "mesh.lb": "wrr", "mesh.lb-weight": weights});
+            assert_eq!(changed(flags, before.clone()).unwrap(), expected, "{flags}");
+        }
+        let last = changed("--lb wlc --lb-weight-rm w1", json!({"mesh.lb-weight": "w1=4"}));
+        assert_eq!(last.unwrap(), json!({"mesh.lb": "least-connections"}));
+        assert_eq!(changed("", Value::Null).unwrap(), Value::Null);
+    }
+
+    #[test]
+    fn nonsense_is_refused() {
+        for flags in ["--lb fastest", "--lb-weight 0", "--lb-weight -1", "--lb-weight w1=1001"] {
+            assert!(changed(flags, Value::Null).is_err(), "{flags}");
+        }
+        assert!(changed("--lb-weight=", Value::Null).is_err());
+        let bad = json!({"mesh.lb-weight": "w1=heavy"});
+        let refused = changed("--lb-weight w2=2", bad.clone()).unwrap_err().to_string();
+        assert!(refused.contains("--label-rm mesh.lb-weight"), "{refused}");
+        assert_eq!(changed("--lb-weight w1=2", bad).unwrap(), json!({"mesh.lb-weight": "w1=2"}));
+    }
+
+    #[test]
+    fn only_services_that_have_a_label_are_described() {
+        let described = |labels: Value| {
+            let mut service = json!({"Spec": {"Labels": labels}});
+            describe(&mut service);
+            service["Balancing"].take()
+        };
+        assert_eq!(described(json!({"a": "b"})), Value::Null);
+        let weights = json!({"Algorithm": "maglev", "Weights": "w1=3"});
+        assert_eq!(described(json!({"mesh.lb-weight": "w1=3"})), weights);
+        let short = json!({"Algorithm": "round-robin", "Weights": null});
+        assert_eq!(described(json!({"mesh.lb": "rr"})), short);
+    }
+}

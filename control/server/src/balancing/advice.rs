@@ -1,0 +1,99 @@
+//! Where the balancing labels of a service do not do what they seem to. These are warnings and no
+//! refusals: a network, a node or an upgrade that comes later may give them their effect.
+
+use std::collections::BTreeSet;
+
+use mesh_control::{
+    level::Level,
+    model::{Node, Service},
+    store::Store,
+};
+use mesh_types::{
+    NodeId, ServiceId,
+    balance::{ALGORITHM_LABEL, Algorithm, Balancing, WEIGHT_LABEL, Weights},
+    spec::{EndpointMode, ServiceMode},
+};
+
+use crate::{Shared, held_ports::listed, read};
+
+/// What there is to say of a service now; nothing where the store cannot be read.
+pub(crate) fn now(node_api: &Shared, id: ServiceId) -> Vec<String> {
+    let said = read(node_api, |store| store.services.get(&id).map(|service| of(store, service)));
+    said.ok().flatten().unwrap_or_default()
+}
+
+/// A sentence for each thing.
+pub(crate) fn of(store: &Store, service: &Service) -> Vec<String> {
+    let (spec, name) = (&service.spec, &service.spec.name);
+    let balancing = match Balancing::from_labels(&spec.labels) {
+        Ok(balancing) if balancing.is_default() => return Vec::new(),
+        Ok(balancing) => balancing,
+        Err(error) => return vec![format!("a label of {name} is ignored: {error}")],
+    };
+    let unused = |why: &str| {
+        vec![format!("{ALGORITHM_LABEL} and {WEIGHT_LABEL} have no effect on {name}: {why}")]
+    };
+    if spec.endpoint_mode == EndpointMode::Dnsrr {
+        return unused("with dnsrr its clients choose a task themselves. Use --endpoint-mode vip");
+    }
+    if spec.networks.is_empty() && service.ports.is_empty() {
+        return unused("nothing is balanced to it. Give it a network, or a port with mode=ingress");
+    }
+    let mut said = Vec::new();
+    let weights = &balancing.weights;
+    if balancing.algorithm == Algorithm::RoundRobin && !weights.named.is_empty() {
+        said.push(format!("round-robin ignores the weights of {name}: use --lb weighted"));
+    }
+    let unknown = unknown(store, service, weights);
+    if !unknown.is_empty() {
+        said.push(format!(
+            "{WEIGHT_LABEL} names {}, but there is no such node, nor such a backend of {name}: \
+             `meshctl service lb {name}` shows the names",
+            listed(&unknown)
+        ));
+    }
+    said.extend(older(store, name));
+    said
+}
+
+/// The names among the weights that stand for nothing.
+fn unknown<'a>(store: &Store, service: &Service, weights: &'a Weights) -> Vec<&'a str> {
+    let attached = store.attachments.values();
+    let attached = attached.filter(|it| it.services.values().any(|id| *id == service.id));
+    let names: BTreeSet<&str> =
+        store.nodes.values().map(Node::name).chain(attached.map(|it| &*it.spec.name)).collect();
+    // Any slot will do: the service may be scaled up.
+    let is_place = |place: &str| match service.spec.mode {
+        ServiceMode::Global | ServiceMode::GlobalJob => {
+            place.parse::<NodeId>().is_ok_and(|node| store.nodes.contains_key(&node))
+        }
+        _ => place.parse::<u64>().is_ok(),
+    };
+    let is_task = |who: &str| {
+        let place = who.strip_prefix(&service.spec.name).and_then(|rest| rest.strip_prefix('.'));
+        place.is_some_and(is_place)
+    };
+    let named = weights.named.keys().map(String::as_str);
+    named.filter(|who| !names.contains(who) && !is_task(who)).collect()
+}
+
+/// Who goes on with Maglev.
+fn older(store: &Store, name: &str) -> Option<String> {
+    // The store then says of every node that it is old.
+    if store.level <= Level::FIRST {
+        return Some(format!(
+            "a manager runs an older version of meshd: until all managers are upgraded, nodes may \
+             go on to balance {name} by maglev without weights"
+        ));
+    }
+    let older = store.nodes.values().filter(|node| node.description.level <= Level::FIRST);
+    let mut older: Vec<&str> = older.filter(|node| !node.is_down()).map(Node::name).collect();
+    older.sort_unstable();
+    (!older.is_empty()).then(|| {
+        format!(
+            "an older version of meshd runs on {}, and goes on to balance {name} by maglev without \
+             weights: upgrade it",
+            listed(&older)
+        )
+    })
+}

@@ -1,0 +1,204 @@
+//! `GET /mesh/service/{id}/lb`: the backends of a service, and the flows that all nodes gave them.
+//!
+//! Each node counts only what it has balanced itself, so all are asked: twice, for the rate.
+
+pub(crate) mod advice;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use futures::future::join_all;
+use mesh_api as api;
+use mesh_control::{
+    model::{Node, Service},
+    store::Store,
+    stream::backends,
+};
+use mesh_types::{
+    NodeId, NodeNumber, ServiceId, TaskId,
+    balance::{Algorithm, Balancing},
+    load::LoadsResponse,
+    record::{EndpointRecord, EndpointState},
+};
+use tokio::time::{sleep, timeout};
+
+use super::{ApiError, Shared, find, read};
+
+/// Between a node's first answer and the second question.
+const BETWEEN: Duration = Duration::from_secs(1);
+/// For each answer.
+const PATIENCE: Duration = Duration::from_secs(4);
+
+/// A node to ask.
+struct Asked {
+    id: NodeId,
+    number: NodeNumber,
+    name: String,
+    /// Why it is not worth a call.
+    away: Option<String>,
+}
+
+/// What a node said, and what it had said a moment before.
+struct Counted {
+    node: Asked,
+    earlier: LoadsResponse,
+    now: LoadsResponse,
+}
+
+/// A task or an attachment, as the store has it.
+struct Behind {
+    shown: api::Backend,
+    /// One for each network.
+    endpoints: Vec<EndpointRecord>,
+}
+
+/// `GET /mesh/service/{id}/lb`.
+pub(super) async fn show(
+    State(node_api): State<Shared>,
+    Path(name): Path<String>,
+) -> Result<Json<api::ServiceBalancing>, ApiError> {
+    let (id, nodes) = read(&node_api, |store| {
+        let mut nodes: Vec<Asked> =
+            store.nodes.values().filter(|node| !node.status.has_left()).map(asked).collect();
+        nodes.sort_by_key(|node| node.number);
+        find::service(store, &name).map(|service| (service.id, nodes))
+    })??;
+    let (mut counted, mut uncounted) = (Vec::new(), Vec::new());
+    for answer in join_all(nodes.into_iter().map(|node| count(&node_api, node, id))).await {
+        match answer {
+            Ok(answer) => counted.push(answer),
+            Err(why) => uncounted.push(why),
+        }
+    }
+    // Read again, so that the states are as recent as the counts.
+    let (shown, behind) = read(&node_api, |store| {
+        let service = store.services.get(&id)?;
+        let balancing = Balancing::in_effect(&service.spec.labels);
+        let shown = api::ServiceBalancing {
+            service_id: id.to_string(),
+            name: service.spec.name.clone(),
+            algorithm: balancing.algorithm.to_string(),
+            warnings: advice::of(store, service),
+            ..api::ServiceBalancing::default()
+        };
+        Some((shown, behind(store, service, &balancing)))
+    })?
+    .ok_or_else(|| ApiError::not_found(format!("service {name} was removed meanwhile")))?;
+    let backends = behind.into_iter().map(|one| summed(one, &counted)).collect();
+    Ok(Json(api::ServiceBalancing { backends, uncounted, ..shown }))
+}
+
+fn asked(node: &Node) -> Asked {
+    let name = node.name().to_owned();
+    let away = is_away(node).then(|| format!("node {name} is {}", node.status.state.name()));
+    Asked { id: node.id, number: node.number, name, away }
+}
+
+/// One that is only cut off from the managers still serves.
+fn is_away(node: &Node) -> bool {
+    node.is_down() && !node.is_cut_off()
+}
+
+async fn count(
+    node_api: &Shared,
+    node: Asked,
+    service: ServiceId,
+) -> Result<Counted, api::UncountedNode> {
+    let name = &node.name;
+    let not = |too_old, reason| api::UncountedNode { node: name.clone(), too_old, reason };
+    if let Some(why) = &node.away {
+        return Err(not(false, why.clone()));
+    }
+    let ask = || async {
+        match timeout(PATIENCE, node_api.loads(node.id, service)).await {
+            Ok(Ok(Some(answer))) => Ok(answer),
+            Ok(Ok(None)) => Err(not(true, format!("node {name} runs an older version of meshd"))),
+            Ok(Err(error)) => Err(not(false, error.message)),
+            Err(_) => Err(not(false, format!("node {name} did not answer within {PATIENCE:?}"))),
+        }
+    };
+    let earlier = ask().await?;
+    sleep(BETWEEN).await;
+    let now = ask().await?;
+    Ok(Counted { node, earlier, now })
+}
+
+/// Tasks by slot, then attachments by name.
+fn behind(store: &Store, service: &Service, balancing: &Balancing) -> Vec<Behind> {
+    let nodes: BTreeMap<NodeNumber, &Node> =
+        store.nodes.values().map(|node| (node.number, node)).collect();
+    let ingress = store.ingress().map(|network| network.id);
+    let mut by_task: BTreeMap<TaskId, Vec<EndpointRecord>> = BTreeMap::new();
+    for endpoint in backends(store, service.id) {
+        by_task.entry(endpoint.task).or_default().push(endpoint);
+    }
+    let one = |(id, endpoints): (TaskId, Vec<EndpointRecord>)| {
+        let first = endpoints.first()?;
+        let node = nodes.get(&first.node)?;
+        let is_task = store.tasks.contains_key(&id);
+        let name = first.task_name.strip_suffix(&format!(".{id}")).unwrap_or(&first.task_name);
+        let listed =
+            endpoints.iter().filter(|it| endpoints.len() == 1 || Some(it.network) != ingress);
+        let any = |state| endpoints.iter().any(|it| it.state == state);
+        let state = match () {
+            () if is_away(node) => "unreachable",
+            () if any(EndpointState::Ready) => "active",
+            () if any(EndpointState::Draining) => "draining",
+            () => "starting",
+        };
+        let weight = match balancing.algorithm {
+            Algorithm::RoundRobin => 1,
+            _ => balancing.weights.of(&first.task_name, node.name()).get().into(),
+        };
+        let shown = api::Backend {
+            id: id.to_string(),
+            name: name.to_owned(),
+            kind: if is_task { "task" } else { "attachment" }.into(),
+            node: node.name().to_owned(),
+            addresses: listed.map(|it| it.address.to_string()).collect(),
+            state: state.into(),
+            weight,
+            ..api::Backend::default()
+        };
+        Some(Behind { shown, endpoints })
+    };
+    let mut all: Vec<Behind> = by_task.into_iter().filter_map(one).collect();
+    all.sort_by_cached_key(|Behind { shown, endpoints }| {
+        let task = endpoints.first().and_then(|first| store.tasks.get(&first.task));
+        (task.is_none(), task.and_then(|task| task.slot), shown.node.clone(), shown.name.clone())
+    });
+    all
+}
+
+/// Adds what the nodes say. A node that reaches nobody would have every backend look bad, so one
+/// is unreachable only if no other node that balances to it gets there.
+fn summed(Behind { mut shown, endpoints }: Behind, counted: &[Counted]) -> api::Backend {
+    let mut reached = false;
+    for Counted { node, earlier, now } in counted {
+        let secs = Duration::from_nanos(now.at_ns.saturating_sub(earlier.at_ns)).max(BETWEEN);
+        let mut missed = false;
+        for endpoint in &endpoints {
+            let of = |said: &LoadsResponse| said.flows.get(&endpoint.id).copied();
+            let (before, flows) = (of(earlier).unwrap_or_default(), of(now).unwrap_or_default());
+            shown.flows = shown.flows.saturating_add(flows.open);
+            shown.total = shown.total.saturating_add(flows.total);
+            shown.rate += flows.total.saturating_sub(before.total) as f64 / secs.as_secs_f64();
+            match now.unreached.get(&endpoint.network) {
+                Some(unreached) if unreached.contains(&endpoint.node) => missed = true,
+                Some(_) => reached |= node.number != endpoint.node,
+                None => {}
+            }
+        }
+        if missed {
+            shown.unreachable_from.push(node.name.clone());
+        }
+    }
+    if !reached && !shown.unreachable_from.is_empty() && shown.state == "active" {
+        shown.state = "unreachable".into();
+    }
+    shown.rate = (shown.rate * 10.0).round() / 10.0;
+    shown
+}

@@ -1,0 +1,184 @@
+//! The labels that say how a service is balanced, and what is shown of its backends.
+
+use std::collections::BTreeSet;
+
+use mesh_control::{
+    command::{Command, NewNode, NodeReport, TaskChange},
+    level::Level,
+    model::{NodeDescription, NodeState, NodeStatus, Role},
+    stream::backends,
+};
+use mesh_server::NodeApi;
+use mesh_types::{
+    NodeId, NodeNumber,
+    load::{Flows, LoadsResponse},
+    record::EndpointRecord,
+    task::TaskState,
+};
+use serde_json::{Value, json};
+
+use super::{Server, message, web};
+
+/// A manager of this release with the network `app`. Tasks move only by `tick`.
+async fn manager(name: &str) -> (Server, NodeId) {
+    let server = Server::manager(name).await;
+    server.tasks[1].abort();
+    server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
+    let id = server.get("/nodes").await.1[0]["ID"].as_str().unwrap().parse().unwrap();
+    report(&server, id, "m1", NodeState::Ready, Level::OWN).await;
+    let app = json!({"Name": "app", "Driver": "overlay"});
+    assert_eq!(server.post("/networks/create", app).await.0, 201);
+    (server, id)
+}
+
+async fn report(server: &Server, id: NodeId, name: &str, state: NodeState, level: Level) {
+    let description = NodeDescription { hostname: name.into(), level, ..Default::default() };
+    let status = Some(NodeStatus { state, ..NodeStatus::default() });
+    let report = NodeReport { id, status, description: Some(description) };
+    server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
+}
+
+async fn worker(server: &Server, number: u8, state: NodeState, level: Level) -> NodeId {
+    let id = NodeId::from_bits(number.into());
+    let new = NewNode::example(id, Role::Worker, ([192, 0, 2, 20 + number], 2377).into());
+    server.fake.propose(Command::AddNode(Box::new(new))).await.unwrap();
+    report(server, id, &format!("w{number}"), state, level).await;
+    id
+}
+
+/// Two tasks behind a VIP and a published port.
+fn balanced(name: &str, algorithm: &str, weights: &str) -> Value {
+    let mut spec = web(name);
+    spec["Labels"] = json!({"mesh.lb": algorithm, "mesh.lb-weight": weights});
+    spec["Mode"]["Replicated"]["Replicas"] = json!(2);
+    spec["TaskTemplate"]["Networks"] = json!([{"Target": "app"}]);
+    spec["EndpointSpec"]["Ports"] = json!([{"TargetPort": 80}]);
+    spec
+}
+
+async fn update(server: &Server, query: &str, spec: Value) -> (u16, Value) {
+    let version = server.get("/services/web").await.1["Version"]["Index"].take();
+    let answer = server.post(&format!("/services/web/update?version={version}{query}"), spec).await;
+    (0..5).for_each(|_| server.fake.tick());
+    answer
+}
+
+#[tokio::test]
+async fn bad_labels_are_refused_and_good_ones_change_no_task() {
+    let (server, _) = manager("lb-labels").await;
+    for (algorithm, weights, words) in [
+        ("fastest", "1", ["mesh.lb", "fastest", "least-connections"]),
+        ("wrr", "web.1=0", ["mesh.lb-weight", "0", "1000"]),
+    ] {
+        let (status, said) =
+            server.post("/services/create", balanced("web", algorithm, weights)).await;
+        assert!(status == 400 && words.iter().all(|word| message(&said).contains(word)), "{said}");
+    }
+    let (status, said) = server.post("/services/create", balanced("web", "wrr", "m1=3")).await;
+    assert_eq!((status, &said["Warnings"]), (201, &Value::Null));
+    (0..5).for_each(|_| server.fake.tick());
+    let (_, tasks) = server.get("/tasks").await;
+    let ids = |tasks: &Value| -> Vec<_> {
+        let of = |task: &Value| (task["ID"].clone(), task["DesiredState"].clone());
+        tasks.as_array().unwrap().iter().map(of).collect()
+    };
+    assert_eq!(update(&server, "", balanced("web", "wrr", "1001")).await.0, 400);
+    assert_eq!(update(&server, "", balanced("web", "sh", "web.2=9")).await.0, 200);
+    assert_eq!(update(&server, "&rollback=previous", json!({})).await.0, 200);
+    let (_, service) = server.get("/services/web").await;
+    assert_eq!(service["Spec"]["Labels"], json!({"mesh.lb": "wrr", "mesh.lb-weight": "m1=3"}));
+    assert_eq!(ids(&server.get("/tasks").await.1), ids(&tasks));
+}
+
+#[tokio::test]
+async fn labels_without_effect_are_warned_of_once() {
+    let (server, _) = manager("lb-warnings").await;
+    let warned = async |spec: Value, words: &str| {
+        let (status, said) = server.post("/services/create", spec).await;
+        let warnings = said["Warnings"].as_array().cloned().unwrap_or_default();
+        let says = |text: &Value| text.as_str().unwrap().contains(words);
+        assert!(status == 201 && warnings.len() == 1 && says(&warnings[0]), "{said}");
+    };
+    warned(balanced("web", "rr", "web.1=3"), "round-robin ignores the weights").await;
+    warned(balanced("s_a", "wrr", "a.1=3,s_a.7=2,m1=4,w9=5"), "names a.1, w9, but").await;
+    let mut spec = balanced("b", "wlc", "1");
+    spec["EndpointSpec"] = json!({"Mode": "dnsrr"});
+    warned(spec, "with dnsrr").await;
+    let mut spec = web("c");
+    spec["Labels"] = json!({"mesh.lb": "sh"});
+    warned(spec, "nothing is balanced to it").await;
+    let (_, again) = update(&server, "", balanced("web", "rr", "web.1=4")).await;
+    assert_eq!(again["Warnings"], Value::Null);
+    let (_, new) = update(&server, "", balanced("web", "wrr", "w1=4")).await;
+    assert!(new["Warnings"][0].as_str().unwrap().contains("names w1"), "{new}");
+    worker(&server, 1, NodeState::Ready, Level::FIRST).await;
+    warned(balanced("d", "wrr", "1"), "older version of meshd runs on w1").await;
+}
+
+#[tokio::test]
+async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
+    let (server, m1) = manager("lb-flows").await;
+    let (_, made) = server.post("/services/create", balanced("web", "wrr", "web.2=5,2")).await;
+    (0..5).for_each(|_| server.fake.tick());
+    let mut endpoints: Vec<EndpointRecord> = Vec::new();
+    let service = made["ID"].as_str().unwrap().parse().unwrap();
+    server.fake.read(&mut |store| endpoints = backends(store, service)).unwrap();
+    let (first, second): (Vec<_>, Vec<_>) =
+        endpoints.iter().partition(|endpoint| endpoint.task_name.starts_with("web.1."));
+    assert_eq!(first.len(), 2, "behind the VIP, and behind the port");
+    // Two looks, so many seconds apart, between which web.1 got 10 flows on each network.
+    let looks = |secs: u64, unreached: &[NodeNumber]| {
+        [(0, 100), (secs, 110)].map(|(secs, total)| {
+            let unreached = BTreeSet::from_iter(unreached.iter().copied());
+            Some(LoadsResponse {
+                at_ns: secs * 1_000_000_000,
+                unreached: first.iter().map(|it| (it.network, unreached.clone())).collect(),
+                flows: first.iter().map(|it| (it.id, Flows { open: 3, total })).collect(),
+            })
+        })
+    };
+    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let w2 = worker(&server, 2, NodeState::Ready, Level::OWN).await;
+    let shown = async || {
+        let (status, told) = server.get("/mesh/service/web/lb").await;
+        assert_eq!((status, &told["Algorithm"]), (200, &json!("weighted")), "{told}");
+        let keys = ["Name", "State", "Weight", "Flows", "Rate", "Total", "UnreachableFrom"];
+        let row = |backend: &Value| json!(keys.map(|key| backend[key].clone()));
+        (Value::from_iter(told["Backends"].as_array().unwrap().iter().map(row)), told)
+    };
+
+    let on_m1 = [first[0].node];
+    server.fake.will_tell(m1, &looks(1, &[]));
+    server.fake.will_tell(w1, &looks(2, &on_m1));
+    server.fake.will_tell(w2, &looks(4, &[]));
+    let (rows, told) = shown().await;
+    let expected = json!([
+        ["web.1", "active", 2, 18, 35.0, 660, ["w1"]],
+        ["web.2", "active", 5, 0, 0.0, 0, ["w1"]],
+    ]);
+    assert_eq!((rows, &told["Uncounted"]), (expected, &json!([])));
+    let (_, app) = server.get("/networks/app").await;
+    let on_app = first.iter().find(|it| app["Id"] == it.network.to_string()).unwrap();
+    assert_eq!(told["Backends"][0]["Addresses"], json!([on_app.address]));
+
+    // w2, the only other node that reached them, falls silent.
+    let old = worker(&server, 3, NodeState::Ready, Level::FIRST).await;
+    worker(&server, 4, NodeState::Down, Level::OWN).await;
+    let stop = TaskChange::Desire { id: second[0].task, state: TaskState::Shutdown };
+    server.fake.propose(Command::ChangeTasks(vec![stop])).await.unwrap();
+    server.fake.will_tell(m1, &looks(1, &[]));
+    server.fake.will_tell(w1, &looks(2, &on_m1));
+    server.fake.will_tell(old, &[None]);
+    let (rows, told) = shown().await;
+    let expected = json!([
+        ["web.1", "unreachable", 2, 12, 30.0, 440, ["w1"]],
+        ["web.2", "draining", 5, 0, 0.0, 0, ["w1"]],
+    ]);
+    let uncounted = json!([
+        {"Node": "w2", "TooOld": false, "Reason": "node w2 did not answer within 4s"},
+        {"Node": "w3", "TooOld": true, "Reason": "node w3 runs an older version of meshd"},
+        {"Node": "w4", "TooOld": false, "Reason": "node w4 is down"},
+    ]);
+    assert_eq!((rows, &told["Uncounted"]), (expected, &uncounted));
+    assert_eq!(server.get("/mesh/service/nobody/lb").await.0, 404);
+}

@@ -1,0 +1,53 @@
+//! The flags, labels and listing of balancing, from the command lines to the nodes' counts.
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::group;
+use crate::cluster::{Cluster, SOON, eventually, row_of};
+
+group!("lb": flags_change_the_balancing_and_no_task);
+
+fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
+    let ctl = |line: &str| c.meshctl("m1", line);
+    c.web("--replicas 2 --publish 8080:80 --lb rr")?;
+    let ids = || -> Result<Vec<String>> {
+        let mut ids: Vec<_> = c.wait_running("web", 2)?.into_iter().map(|task| task.id).collect();
+        ids.sort();
+        Ok(ids)
+    };
+    let before = ids()?;
+    c.docker("m1", "service update --detach --label-add mesh.lb=fastest web")?
+        .refused(&["mesh.lb", "least-connections"])?;
+    let idle = ctl("service update --detach --lb-weight web.2=3 web")?;
+    ensure!(idle.stderr.contains("round-robin ignores the weights"), "{}", idle.stderr);
+    ctl("service update --detach --lb wrr web")?.ok()?;
+    let pretty = ctl("service inspect --pretty web")?.ok()?;
+    ensure!(pretty.contains("Load Balancing: weighted\n Weights:       web.2=3"), "{pretty}");
+
+    let totals = || -> Result<Vec<u64>> {
+        let shown = ctl("service lb --format {{.Total}} web")?.ok()?;
+        Ok(shown.lines().map(str::parse).collect::<Result<_, _>>()?)
+    };
+    eventually("two rounds of turns at two nodes to be counted", SOON, || {
+        let earlier = totals()?;
+        for node in ["192.0.2.11", "192.0.2.21"] {
+            (0..4)
+                .try_for_each(|_| c.fetch("client", &format!("http://{node}:8080/")).map(drop))?;
+        }
+        let new: Vec<u64> = totals()?.iter().zip(earlier).map(|(now, then)| now - then).collect();
+        ensure!(new == [2, 6], "{new:?}");
+        Ok(())
+    })?;
+    let table = ctl("service lb web")?;
+    ensure!(table.stderr.is_empty(), "{}", table.stderr);
+    let table = table.ok()?;
+    let row: Vec<_> = row_of(&table, "web.2").split_whitespace().skip(3).take(2).collect();
+    ensure!(table.starts_with("Algorithm: weighted") && row == ["active", "3"], "{table}");
+
+    ctl("service rollback --detach web")?.ok()?;
+    let shown: Value = serde_json::from_str(&ctl("service lb --format json web")?.ok()?)?;
+    ensure!(shown["Algorithm"] == "round-robin" && shown["Backends"][1]["Weight"] == 1, "{shown}");
+    ensure!(ids()? == before, "tasks were replaced");
+    Ok(())
+}
