@@ -41,9 +41,7 @@ impl Setup {
 
     /// Removes the lab, if there is one.
     pub(crate) fn remove(self) {
-        if let Ok(meshctl) = meshctl() {
-            let _ = sh(&format!("{} lab down --name {}", meshctl.display(), self.lab()));
-        }
+        Cluster::remove(self.lab());
     }
 }
 
@@ -54,14 +52,14 @@ fn meshctl() -> Result<PathBuf> {
 /// A running lab, gone when dropped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    setup: Setup,
+    lab: &'static str,
     meshctl: PathBuf,
     sockets: BTreeMap<String, PathBuf>,
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.setup.remove();
+        Self::remove(self.lab);
     }
 }
 
@@ -69,8 +67,23 @@ impl Cluster {
     /// One manager, one worker, a network, idle tasks on both nodes, one server behind a VIP and a
     /// published port.
     pub(crate) fn up(mtu: u32, via_device: bool, setup: Setup) -> Result<Self> {
-        let lab = setup.lab();
-        setup.remove();
+        Self::named(setup.lab(), (mtu, via_device, setup), "")
+    }
+
+    /// Removes the lab of this name, if there is one.
+    pub(crate) fn remove(lab: &str) {
+        if let Ok(meshctl) = meshctl() {
+            let _ = sh(&format!("{} lab down --name {lab}", meshctl.display()));
+        }
+    }
+
+    /// As [`Self::up`], in a lab of this name, and with more flags for its network.
+    pub(crate) fn named(
+        lab: &'static str,
+        (mtu, via_device, setup): (u32, bool, Setup),
+        network: &str,
+    ) -> Result<Self> {
+        Self::remove(lab);
         let meshctl = meshctl()?;
         let ctl = meshctl.display();
         let mut option = String::new();
@@ -81,7 +94,7 @@ impl Cluster {
             option.push_str(" --meshd-arg=--clear-ingress");
         }
         sh(&format!("{ctl} lab up --name {lab} --managers 1 --workers 1 --mtu {mtu}{option}"))?;
-        let mut cluster = Self { setup, meshctl, sockets: BTreeMap::new() };
+        let mut cluster = Self { lab, meshctl, sockets: BTreeMap::new() };
         let rows: Vec<Value> =
             serde_json::from_str(&cluster.ctl(&format!("lab ps --name {lab} --format json"))?)?;
         for row in rows {
@@ -94,7 +107,9 @@ impl Cluster {
         if setup == Setup::ChaCha {
             cluster.on_m1("swarm update --data-path-cipher chacha20-poly1305")?;
         }
-        cluster.on_m1(&format!("network create -d overlay --opt encrypted={encrypted} app"))?;
+        cluster.on_m1(&format!(
+            "network create -d overlay --opt encrypted={encrypted} {network} app"
+        ))?;
         cluster.on_m1(&format!(
             "service create --name idle --mode global --network app {create} -- sleep infinity"
         ))?;
@@ -107,7 +122,7 @@ impl Cluster {
 
     /// The processes that seal and open, of all its nodes.
     pub(crate) fn packet_processes(&self) -> Result<Vec<u32>> {
-        let lab = format!("/{}/", self.setup.lab());
+        let lab = format!("/{}/", self.lab);
         let mut found = Vec::new();
         for process in std::fs::read_dir("/proc").context("reading /proc")? {
             let process = process?;
@@ -135,7 +150,19 @@ impl Cluster {
         self.sockets.get(node).with_context(|| format!("the lab has no node {node}"))
     }
 
-    fn get(&self, path: &str) -> Result<Value> {
+    /// Makes something through the manager's API.
+    pub(crate) fn post(&self, path: &str, body: &Value) -> Result<()> {
+        let (mut stream, body) = (UnixStream::connect(self.socket("m1")?)?, body.to_string());
+        let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
+        stream.write_all(format!("POST {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer)?;
+        ensure!(answer.split(' ').nth(1) == Some("201"), "POST {path}: {answer}");
+        Ok(())
+    }
+
+    /// Asks the manager's API.
+    pub(crate) fn get(&self, path: &str) -> Result<Value> {
         let mut stream = UnixStream::connect(self.socket("m1")?)?;
         write!(stream, "GET {path} HTTP/1.0\r\nHost: mesh\r\n\r\n")?;
         let mut answer = String::new();
@@ -237,11 +264,7 @@ impl Cluster {
         Ok([
             path("mesh", &client.netns, &server.address),
             path("mesh, VIP", &client.netns, &vip),
-            path(
-                "mesh, published port",
-                &Netns::named(&format!("{}-client", self.setup.lab())),
-                ingress,
-            ),
+            path("mesh, published port", &Netns::named(&format!("{}-client", self.lab)), ingress),
         ])
     }
 }

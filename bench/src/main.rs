@@ -7,6 +7,7 @@ mod control;
 mod dns;
 mod dns_servers;
 mod encrypted;
+mod lb;
 mod overlay;
 mod parent;
 mod peers;
@@ -33,6 +34,8 @@ enum Command {
     Overlay(overlay::Overlay),
     /// The encrypted overlay beside wireguard-go, boringtun and nebula.
     Encrypted(encrypted::Encrypted),
+    /// Balancing beside nftables, iptables and haproxy.
+    Lb(lb::Lb),
     /// The resolver beside unbound, nsd and dnsmasq.
     Dns(dns::Dns),
     /// Containers beside Docker's engine.
@@ -70,6 +73,7 @@ fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Overlay(options) => overlay::run(&options),
         Command::Encrypted(options) => parent::watch(encrypted::clean, || encrypted::run(&options)),
+        Command::Lb(options) => parent::watch(lb::clean, || lb::run(&options)),
         Command::Dns(options) => dns::run(&options),
         Command::Containers(options) => containers::run(&options),
         Command::Stacks(options) => containers::stacks::run(&options),

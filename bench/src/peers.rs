@@ -8,6 +8,8 @@ use crate::shell::{Netns, sh};
 
 /// Prefix of the namespaces.
 const PREFIX: &str = "mbench";
+const NAMESPACES: [&str; 12] =
+    ["sw", "r1", "r2", "rt1", "rt2", "d1", "d2", "dt1", "dt2", "dx1", "dx2", "c"];
 
 /// One path from a client task to a server task on two hosts.
 #[derive(Debug, Clone)]
@@ -52,13 +54,7 @@ impl Peers {
     /// Builds everything.
     pub(crate) fn build(mtu: u32) -> Result<Self> {
         let mut peers = Self { names: Vec::new() };
-        for name in ["sw", "r1", "r2", "rt1", "rt2", "d1", "d2", "dt1", "dt2", "dx1", "dx2", "c"] {
-            let name = ns(name);
-            let _ = sh(&format!("ip netns del {name}"));
-            sh(&format!("ip netns add {name}"))?;
-            sh(&format!("ip -n {name} link set lo up"))?;
-            peers.names.push(name);
-        }
+        NAMESPACES.into_iter().try_for_each(|name| peers.add_namespace(name))?;
         ip("sw", "link add br0 type bridge")?;
         ip("sw", &format!("link set br0 up mtu {mtu}"))?;
         ip("sw", "addr add 192.0.2.1/24 dev br0")?;
@@ -66,15 +62,7 @@ impl Peers {
         for (host, address) in
             [("r1", "192.0.2.11"), ("r2", "192.0.2.12"), ("d1", "192.0.2.21"), ("d2", "192.0.2.22")]
         {
-            ip(
-                "sw",
-                &format!("link add {host} mtu {mtu} type veth peer name eth0 netns {}", ns(host)),
-            )?;
-            ip("sw", &format!("link set {host} master br0 up"))?;
-            ip(host, &format!("link set eth0 up mtu {mtu}"))?;
-            ip(host, &format!("addr add {address}/24 dev eth0"))?;
-            ip(host, "route add default via 192.0.2.1")?;
-            sysctl(host, "net.ipv4.ip_forward=1")?;
+            plug(host, address, mtu)?;
         }
         raw(mtu)?;
         outside(mtu)?;
@@ -83,6 +71,27 @@ impl Peers {
             docker(node, own, peer, mtu - 50)?;
         }
         Ok(peers)
+    }
+
+    fn add_namespace(&mut self, name: &str) -> Result<()> {
+        let name = ns(name);
+        let _ = sh(&format!("ip netns del {name}"));
+        sh(&format!("ip netns add {name}"))?;
+        sh(&format!("ip -n {name} link set lo up"))?;
+        self.names.push(name);
+        Ok(())
+    }
+
+    /// One more host on the switch, with a route to the server of [`Self::raw`].
+    pub(crate) fn add_host(&mut self, name: &str, address: &str) -> Result<Netns> {
+        self.add_namespace(name)?;
+        plug(name, address, 1500)?;
+        ip(name, "route add 10.90.2.0/24 via 192.0.2.12")?;
+        // It forwards to the link that a packet came from, and the router is not to skip it.
+        for link in ["all", "eth0"] {
+            sysctl(name, &format!("net.ipv4.conf.{link}.send_redirects=0"))?;
+        }
+        Ok(Netns::named(&ns(name)))
     }
 
     /// Plain routing between two hosts.
@@ -109,6 +118,21 @@ impl Peers {
     pub(crate) fn routed_from_outside(&self) -> Path {
         Path { name: "routed, no balancer", client: Netns::named(&ns("c")), ..self.raw() }
     }
+}
+
+/// Removes what a run that was killed has left, also the hosts that it had added.
+pub(crate) fn remove(added: &[&str]) {
+    drop(Peers { names: NAMESPACES.iter().chain(added).map(|name| ns(name)).collect() });
+}
+
+/// Puts a host on the switch.
+fn plug(host: &str, address: &str, mtu: u32) -> Result<()> {
+    ip("sw", &format!("link add {host} mtu {mtu} type veth peer name eth0 netns {}", ns(host)))?;
+    ip("sw", &format!("link set {host} master br0 up"))?;
+    ip(host, &format!("link set eth0 up mtu {mtu}"))?;
+    ip(host, &format!("addr add {address}/24 dev eth0"))?;
+    ip(host, "route add default via 192.0.2.1")?;
+    sysctl(host, "net.ipv4.ip_forward=1")
 }
 
 fn raw(mtu: u32) -> Result<()> {

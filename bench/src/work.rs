@@ -427,7 +427,7 @@ mod conn {
         let (mut done, mut errors, mut stalled) = (0u64, 0u64, 0u64);
         let mut times = Vec::with_capacity(1 << 18);
         let mut events = [EpollEvent::empty(); 128];
-        let start = Instant::now();
+        let (busy, start) = (busy_secs()?, Instant::now());
         while start.elapsed() < time {
             let n = epoll.wait(&mut events, EpollTimeout::from(100u16))?;
             for event in &events[..n] {
@@ -460,13 +460,14 @@ mod conn {
                 }
             }
         }
-        let elapsed = start.elapsed().as_secs_f64();
+        let (elapsed, busy) = (start.elapsed().as_secs_f64(), busy_secs()? - busy);
         times.sort_unstable();
         let at = |q: f64| {
             times.get(((times.len().max(1) - 1) as f64 * q) as usize).map(|t| *t as f64 / 1e6)
         };
         Ok(json!({
             "per_s": done as f64 / elapsed,
+            "cpu_us": busy * 1e6 / done as f64,
             "errors": errors,
             "stalled": stalled,
             "p50_ms": at(0.5),

@@ -73,6 +73,8 @@ const DNS_PEERS: &[Tool] = &[
 ];
 /// The peer of `bench control`, likewise.
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
+/// The peers of `bench lb`, likewise.
+const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
 /// The peers of `bench encrypted` that this release of Debian has in a version that will do; see
 /// [`install_tunnels`].
 const ENCRYPTED_PEERS: &[Tool] = &[tool("wg", &["wireguard-tools"]), tool("nebula", &["nebula"])];
@@ -101,6 +103,7 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
     let (peers, daemons): (_, &[&str]) = match benchmark {
         "dns" => (DNS_PEERS, &["unbound", "nsd"]),
         "control" => (CONTROL_PEERS, &["etcd"]),
+        "lb" => (LB_PEERS, &["haproxy"]),
         "encrypted" => (ENCRYPTED_PEERS, &["nebula"]),
         "containers" => (CONTAINER_PEERS, &[]),
         _ => return Ok(()),

@@ -1,0 +1,149 @@
+//! The balancers that the routing mesh is compared with. Each has a host of its own, so that none
+//! pays for another's connection tracking. All are called by the same client, and send to the same
+//! task on another host: by plain routing, with no tunnel and no netfilter there.
+
+use std::{
+    fs,
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    cluster::PUBLISHED,
+    peers::{Path, Peers},
+};
+
+/// Their names in the table.
+pub(super) const NFTABLES: &str = "nftables";
+pub(super) const IPTABLES: &str = "iptables";
+pub(super) const HAPROXY: &str = "haproxy";
+/// Their hosts, and the last bytes of their addresses.
+pub(super) const HOSTS: [(&str, u8); 3] = [(NFTABLES, 31), (IPTABLES, 32), (HAPROXY, 33)];
+
+/// Where the task of [`Peers::raw`] takes connections.
+const BACKEND: &str = "10.90.2.2";
+const PORT: u16 = 7002;
+
+/// The three of them, gone when dropped.
+#[derive(Debug)]
+pub(super) struct Balancers {
+    /// The way with no balancer, then through each.
+    pub(super) paths: Vec<Path>,
+    haproxy: Child,
+    _peers: Peers,
+}
+
+impl Drop for Balancers {
+    fn drop(&mut self) {
+        let _ = self.haproxy.kill();
+        let _ = self.haproxy.wait();
+    }
+}
+
+/// Where their configurations are.
+pub(super) fn directory() -> PathBuf {
+    PathBuf::from("/run/mesh-bench-lb")
+}
+
+impl Balancers {
+    pub(super) fn build() -> Result<Self> {
+        let mut peers = Peers::build(1500)?;
+        let mut paths = vec![peers.routed_from_outside()];
+        fs::create_dir_all(directory())?;
+        let mut host = |(name, last): (&'static str, u8), text: String| -> Result<_> {
+            let to = format!("192.0.2.{last}");
+            let host = peers.add_host(name, &to)?;
+            paths.push(Path { name, to, ..peers.routed_from_outside() });
+            let file = directory().join(name);
+            fs::write(&file, text).with_context(|| format!("writing {}", file.display()))?;
+            Ok((host, file))
+        };
+        let (netns, file) = host(HOSTS[0], nftables())?;
+        netns.sh(&format!("nft -f {}", file.display()))?;
+        let (netns, file) = host(HOSTS[1], iptables())?;
+        netns.sh(&format!("iptables-restore {}", file.display()))?;
+        let (netns, file) = host(HOSTS[2], haproxy())?;
+        let haproxy = Command::new("nsenter")
+            .arg(format!("--net={}", netns.0.display()))
+            .args(["haproxy", "-db", "-f"])
+            .arg(file)
+            .stdin(Stdio::null())
+            .spawn()
+            .context("starting haproxy")?;
+        Ok(Self { paths, haproxy, _peers: peers })
+    }
+}
+
+/// A verdict map of ports, and a map of backends by hash. Without the masquerade the answers of a
+/// remote backend would not come back through this host.
+fn nftables() -> String {
+    format!(
+        "table ip lb {{
+            chain web {{
+                meta l4proto tcp dnat ip to jhash ip saddr . tcp sport mod 1 \
+                    map {{ 0 : {BACKEND} . {PORT} }}
+            }}
+            map ports {{ type inet_service : verdict; elements = {{ {PUBLISHED} : goto web }} }}
+            chain pre {{ type nat hook prerouting priority dstnat; tcp dport vmap @ports; }}
+            chain post {{ type nat hook postrouting priority srcnat; ct status dnat masquerade; }}
+        }}\n"
+    )
+}
+
+/// The chains that kube-proxy writes for a node port with one endpoint.
+fn iptables() -> String {
+    format!(
+        "*nat
+:KUBE-SERVICES -
+:KUBE-NODEPORTS -
+:KUBE-EXT-WEB -
+:KUBE-SVC-WEB -
+:KUBE-SEP-WEB -
+:KUBE-MARK-MASQ -
+:KUBE-POSTROUTING -
+-A PREROUTING -j KUBE-SERVICES
+-A POSTROUTING -j KUBE-POSTROUTING
+-A KUBE-SERVICES -d 10.96.0.10/32 -p tcp -m tcp --dport 80 -j KUBE-SVC-WEB
+-A KUBE-SERVICES -m addrtype --dst-type LOCAL -j KUBE-NODEPORTS
+-A KUBE-NODEPORTS -p tcp -m tcp --dport {PUBLISHED} -j KUBE-EXT-WEB
+-A KUBE-EXT-WEB -j KUBE-MARK-MASQ
+-A KUBE-EXT-WEB -j KUBE-SVC-WEB
+-A KUBE-SVC-WEB -j KUBE-SEP-WEB
+-A KUBE-SEP-WEB -s {BACKEND}/32 -j KUBE-MARK-MASQ
+-A KUBE-SEP-WEB -p tcp -m tcp -j DNAT --to-destination {BACKEND}:{PORT}
+-A KUBE-MARK-MASQ -j MARK --or-mark 0x4000
+-A KUBE-POSTROUTING -m mark ! --mark 0x4000/0x4000 -j RETURN
+-A KUBE-POSTROUTING -j MARK --xor-mark 0x4000
+-A KUBE-POSTROUTING -j MASQUERADE --random-fully
+COMMIT
+*filter
+:KUBE-FORWARD -
+-A FORWARD -j KUBE-FORWARD
+-A KUBE-FORWARD -m conntrack --ctstate INVALID -j DROP
+-A KUBE-FORWARD -m mark --mark 0x4000/0x4000 -j ACCEPT
+-A KUBE-FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+COMMIT
+"
+    )
+}
+
+/// A thread on each core, as the kernel's balancers work on each. It closes by reset, as the client
+/// does: else its ports would run out in `TIME_WAIT`.
+fn haproxy() -> String {
+    format!(
+        "global
+            maxconn 400
+        defaults
+            mode tcp
+            option nolinger
+            timeout connect 5s
+            timeout client 30s
+            timeout server 30s
+        listen web
+            bind :{PUBLISHED}
+            backlog 4096
+            server task {BACKEND}:{PORT}\n"
+    )
+}
