@@ -2,6 +2,7 @@
 //! something fails; writes the tables.
 
 mod cluster;
+mod cni;
 mod containers;
 mod control;
 mod dns;
@@ -38,6 +39,8 @@ enum Command {
     Lb(lb::Lb),
     /// The resolver beside unbound, nsd and dnsmasq.
     Dns(dns::Dns),
+    /// The CNI plugin beside Debian's `bridge`.
+    Cni(cni::Cni),
     /// Containers beside Docker's engine.
     Containers(containers::Containers),
     /// Deployments and rolling updates beside Docker Swarm.
@@ -75,6 +78,7 @@ fn main() -> Result<()> {
         Command::Encrypted(options) => parent::watch(encrypted::clean, || encrypted::run(&options)),
         Command::Lb(options) => parent::watch(lb::clean, || lb::run(&options)),
         Command::Dns(options) => dns::run(&options),
+        Command::Cni(options) => parent::watch(cni::clean, || cni::run(&options)),
         Command::Containers(options) => containers::run(&options),
         Command::Stacks(options) => containers::stacks::run(&options),
         Command::Scale(options) => containers::scale::run(&options),

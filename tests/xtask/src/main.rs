@@ -48,8 +48,8 @@ enum Command {
         #[command(subcommand)]
         part: Option<Part>,
     },
-    /// Run a benchmark: `overlay`, `encrypted`, `lb`, `dns`, `control`, `containers`, `stacks`
-    /// beside their peers, `trust` while things fail, `scale` with many tasks and services
+    /// Run a benchmark: `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers`,
+    /// `stacks` beside their peers, `trust` while things fail, `scale` with many tasks and services
     Bench {
         /// The benchmark
         name: String,

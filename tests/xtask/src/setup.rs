@@ -58,6 +58,16 @@ pub(crate) const IMAGES: &[Tool] = &[
     tool("busybox", &["busybox-static"]),
 ];
 
+/// Who calls the CNI plugin in its tests, and those that it is chained and compared with.
+const CNI: &[Tool] = &[
+    tool("podman", &["podman"]),
+    tool("runc", &["runc"]),
+    tool("/usr/lib/cni/bridge", &["containernetworking-plugins"]),
+];
+/// What podman's package would start.
+const CNI_DAEMONS: &[&str] =
+    &["podman.socket", "podman.service", "podman-restart.service", "podman-auto-update.timer"];
+
 /// What makes the empty system that packages are tested in.
 pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
 
@@ -94,6 +104,7 @@ const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// Installs all that tests and benchmarks use, and Docker's engine, which a lab has beside mesh.
 pub(crate) fn install_all() -> Result<()> {
     install(ALL)?;
+    install_peers("cni")?;
     install_peers("containers")
 }
 
@@ -102,6 +113,7 @@ pub(crate) fn install_all() -> Result<()> {
 pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
     let (peers, daemons): (_, &[&str]) = match benchmark {
         "dns" => (DNS_PEERS, &["unbound", "nsd"]),
+        "cni" => (CNI, CNI_DAEMONS),
         "control" => (CONTROL_PEERS, &["etcd"]),
         "lb" => (LB_PEERS, &["haproxy"]),
         "encrypted" => (ENCRYPTED_PEERS, &["nebula"]),

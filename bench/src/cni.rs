@@ -1,0 +1,166 @@
+//! `mesh-bench cni`: what a runtime waits for the plugin, beside Debian's `bridge` plugin.
+//!
+//! Each round attaches one new namespace with each path, and detaches it. A time goes from the
+//! start of the plugin's process to its end.
+
+use std::{
+    io::Write as _,
+    path::PathBuf,
+    process::{Command, Stdio},
+    sync::mpsc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use mesh_lab::{Lab, LabName};
+use nix::{
+    ifaddrs::getifaddrs,
+    sched::{CloneFlags, unshare},
+    unistd::gettid,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    shell::sh,
+    table::{self, Figure, Row, Verdict},
+};
+
+const LAB: &str = "benchn";
+/// Where Debian has its plugins.
+const PLUGINS: &str = "/usr/lib/cni";
+const BRIDGE: &str = "bridge";
+/// ADD and DEL together, against those of [`BRIDGE`], at most.
+const TARGET: f64 = 0.5;
+/// Before each call, so that none pays for what the kernel or a daemon still does of the last.
+const PAUSE: Duration = Duration::from_millis(150);
+
+/// Options of the benchmark.
+#[derive(Debug, Args)]
+pub(crate) struct Cni {
+    /// Rounds; every other one runs the paths in reverse order.
+    #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Where the table and the JSON go.
+    #[arg(long, default_value = "bench/results")]
+    out: PathBuf,
+}
+
+/// A plugin on a machine of the lab.
+struct Path {
+    name: String,
+    machine: &'static str,
+    program: PathBuf,
+    config: Value,
+}
+
+fn beside(program: &str) -> Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name(program))
+}
+
+/// Removes the lab, if there is one.
+pub(crate) fn clean() {
+    if let Ok(meshctl) = beside("meshctl") {
+        let _ = sh(&format!("{} lab down --name {LAB}", meshctl.display()));
+    }
+}
+
+pub(crate) fn run(options: &Cni) -> Result<()> {
+    let (lab, paths) = set_up()?;
+    let mut times = vec![Vec::new(); paths.len()];
+    // The first is not counted: it makes the bridge, and reads the programs from the disk.
+    for round in 0..=options.rounds {
+        eprintln!("ADD and DEL · round {round}");
+        let mut order: Vec<_> = paths.iter().zip(&mut times).collect();
+        if round % 2 == 1 {
+            order.reverse();
+        }
+        for (path, times) in order {
+            let took = lab.inside(path.machine, || add_and_del(path));
+            let took = took.with_context(|| path.name.clone())?;
+            times.extend((round > 0).then_some(took));
+        }
+    }
+    let row = |measure: &str, of: fn(&[f64; 2]) -> f64| {
+        let figure = |(path, times): (&Path, &Vec<[f64; 2]>)| {
+            Figure::new(&path.name, times.iter().map(of).collect(), 0, 0)
+        };
+        let figures = paths.iter().zip(&times).map(figure).collect();
+        Row { measure: measure.into(), unit: "ms".into(), figures, verdicts: Vec::new() }
+    };
+    let mut both = row("ADD + DEL", |[add, del]| add + del);
+    let ours = paths.iter().filter(|path| path.name != BRIDGE);
+    both.verdicts =
+        ours.filter_map(|path| Verdict::of(&both.figures, &path.name, BRIDGE, -TARGET)).collect();
+    let heading = format!(
+        "# CNI plugins, side by side\n\nMedians (least–greatest) of {} interleaved rounds in one \
+         run, order reversed every other round. One manager and one worker. `bridge` has \
+         `host-local`, is the gateway, and does not masquerade.\n",
+        options.rounds
+    );
+    let rows = [both, row("ADD", |[add, _]| *add), row("DEL", |[_, del]| *del)];
+    table::write(&options.out, "cni", &heading, "stalled / errors", &rows)
+}
+
+fn set_up() -> Result<(Lab, Vec<Path>)> {
+    let program = std::path::Path::new(PLUGINS).join(BRIDGE);
+    ensure!(program.exists(), "{} is missing: run `cargo xtask setup`", program.display());
+    let meshctl = beside("meshctl")?;
+    let meshctl = meshctl.display();
+    sh(&format!("{meshctl} lab up --name {LAB} --managers 1 --workers 1"))?;
+    let lab = Lab::open(&LAB.parse::<LabName>()?)?;
+    let config = json!({"cniVersion": "1.0.0", "name": BRIDGE, "type": BRIDGE, "isGateway": true,
+        "ipam": {"type": "host-local", "subnet": "10.88.0.0/16", "routes": [{"dst": "0.0.0.0/0"}],
+            "dataDir": lab.places().state_dir("m1").join("host-local")}});
+    // Where no daemon would look at its links.
+    let mut paths = vec![Path { name: BRIDGE.into(), machine: "client", program, config }];
+    for (network, encrypted) in [("clear", false), ("encrypted", true)] {
+        sh(&format!(
+            "{meshctl} --host unix://{} network create --attachable --opt encrypted={encrypted} \
+             {network}",
+            lab.places().socket("m1").display()
+        ))?;
+        for (machine, role) in [("m1", "manager"), ("w1", "worker")] {
+            let config = json!({"cniVersion": "1.0.0", "name": network, "type": "mesh-cni",
+                "socket": lab.places().socket(machine)});
+            let name = format!("mesh, {network}, {role}");
+            paths.push(Path { name, machine, program: beside("mesh-cni")?, config });
+        }
+    }
+    Ok((lab, paths))
+}
+
+/// The milliseconds of both, for a new namespace. Each must have had its effect when it ends.
+fn add_and_del(path: &Path) -> Result<[f64; 2]> {
+    thread::scope(|scope| {
+        let (made, namespace) = mpsc::channel();
+        let (_holds, held) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            let _ = made.send(unshare(CloneFlags::CLONE_NEWNET).map(|()| gettid()));
+            let _ = held.recv();
+        });
+        let id = namespace.recv()?.context("making a namespace")?.to_string();
+        let netns = PathBuf::from(format!("/proc/{}/task/{id}/ns/net", std::process::id()));
+        let call = |verb: &str| {
+            thread::sleep(PAUSE);
+            let mut command = Command::new(&path.program);
+            command.env("CNI_COMMAND", verb).env("CNI_PATH", PLUGINS).env("CNI_IFNAME", "eth0");
+            command.env("CNI_CONTAINERID", &id).env("CNI_NETNS", &netns);
+            let (config, began) = (path.config.to_string(), Instant::now());
+            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+            child.stdin.take().context("no input")?.write_all(config.as_bytes())?;
+            let output = child.wait_with_output()?;
+            let took = began.elapsed().as_secs_f64() * 1e3;
+            ensure!(output.status.success(), "{verb}: {}", String::from_utf8_lossy(&output.stdout));
+            let has_link =
+                || Ok(getifaddrs()?.any(|it| ["eth0", "gw0"].contains(&&*it.interface_name)));
+            ensure!(
+                Lab::inside_netns(&netns, has_link)? == (verb == "ADD"),
+                "{verb} had no effect"
+            );
+            Ok(took)
+        };
+        Ok([call("ADD")?, call("DEL")?])
+    })
+}
