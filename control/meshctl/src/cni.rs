@@ -1,5 +1,7 @@
 //! `meshctl cni`: puts the plugin and a configuration where container runtimes look for them.
 
+mod podman;
+
 use std::{
     env, fs,
     os::unix::fs::PermissionsExt,
@@ -13,7 +15,11 @@ use mesh_api::{AttachmentKey, DEFAULT_SOCKET};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::{Usage, client::Client, output::say};
+use crate::{
+    Usage,
+    client::Client,
+    output::{Format, Table, say},
+};
 
 /// The program's name, and so the `type` in configurations.
 const PLUGIN: &str = "mesh-cni";
@@ -25,7 +31,7 @@ pub(crate) enum Command {
     /// Without a network, the plugin alone is installed: do that after an upgrade.
     Install(InstallArgs),
     /// Say what keeps runtimes on this machine from attaching; the exit status is 1 then
-    Check(Places),
+    Check(CheckArgs),
 }
 
 #[derive(Debug, Args)]
@@ -36,6 +42,15 @@ pub(crate) struct Places {
     /// Where runtimes look for configurations
     #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
     conf_dir: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckArgs {
+    #[command(flatten)]
+    places: Places,
+    /// table, json, or a Go template
+    #[arg(long, default_value = "table")]
+    format: Format,
 }
 
 #[derive(Debug, Args)]
@@ -56,7 +71,7 @@ pub(crate) struct InstallArgs {
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Install(args) => install(client, &args),
-        Command::Check(places) => check(&places).await,
+        Command::Check(args) => check(&args).await,
     }
 }
 
@@ -68,10 +83,9 @@ fn install(client: &Client, args: &InstallArgs) -> Result<()> {
         if !AttachmentKey::is_name(network) {
             bail!(Usage(format!("`{network}` is no name of a network")));
         }
-        let capabilities = json!({"portMappings": true, "ips": true, "aliases": true, "dns": true});
+        let capabilities = json!({"portMappings": true, "ips": true, "mac": true, "aliases": true,
+            "dns": true});
         let mut plugin = json!({"type": PLUGIN, "capabilities": capabilities});
-        // So that the plugin refuses a MAC: a runtime drops what no plugin has asked for.
-        plugin["capabilities"]["mac"] = true.into();
         if socket != Path::new(DEFAULT_SOCKET) {
             plugin["socket"] = socket.to_string_lossy().into();
         }
@@ -113,7 +127,7 @@ fn replace(file: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     fs::rename(aside, file)
 }
 
-async fn check(places: &Places) -> Result<()> {
+async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
     let plugin = places.bin_dir.join(PLUGIN);
     let mut found = vec![(plugin.clone(), check_plugin(&plugin))];
     let files = fs::read_dir(&places.conf_dir).into_iter().flatten().flatten();
@@ -133,12 +147,19 @@ async fn check(places: &Places) -> Result<()> {
             anyhow::anyhow!("no configuration has {PLUGIN}: run `meshctl cni install NETWORK`");
         found.push((places.conf_dir.clone(), Err(why)));
     }
+    let mut table = Table::new(&[("FILE", "File"), ("STATE", "State"), ("MESSAGE", "Message")]);
     for (path, result) in &found {
-        match result {
-            Ok(()) => say(format!("{}: ok", path.display()))?,
-            Err(why) => say(format!("{}: {why:#}", path.display()))?,
-        }
+        let (state, message) = match result {
+            Ok(()) => ("ok", String::new()),
+            Err(why) => ("failed", format!("{why:#}")),
+        };
+        table.row(vec![path.display().to_string(), state.into(), message]);
     }
+    // No failure: the runtime may be another, and most containers have no ports.
+    for advice in podman::advice() {
+        table.row(vec![podman::SETTINGS.into(), "warning".into(), advice.into()]);
+    }
+    table.print(format)?;
     let wrong = found.iter().filter(|(_, result)| result.is_err()).count();
     ensure!(wrong == 0, "{wrong} of {} checks failed", found.len());
     Ok(())

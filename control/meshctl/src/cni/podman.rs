@@ -1,0 +1,68 @@
+//! What podman must be told before it uses the plugin (containers.conf(5)).
+
+use std::{env, fs, path::PathBuf};
+
+use toml::de::{DeTable, DeValue};
+
+/// The operator's file.
+pub(super) const SETTINGS: &str = "/etc/containers/containers.conf";
+
+/// What podman's settings lack, if it is installed.
+pub(super) fn advice() -> Vec<&'static str> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    if !env::split_paths(&path).any(|dir| dir.join("podman").exists()) {
+        return Vec::new();
+    }
+    lacks(&files().iter().filter_map(|file| fs::read_to_string(file).ok()).collect::<Vec<_>>())
+}
+
+/// Those that root's podman reads; later ones win.
+fn files() -> Vec<PathBuf> {
+    if let Some(only) = env::var_os("CONTAINERS_CONF").filter(|path| !path.is_empty()) {
+        return vec![only.into()];
+    }
+    let more = fs::read_dir(format!("{SETTINGS}.d")).into_iter().flatten().flatten();
+    let more = more.map(|file| file.path());
+    let mut more: Vec<_> =
+        more.filter(|it| it.extension().is_some_and(|it| it == "conf")).collect();
+    more.sort();
+    ["/usr/share/containers/containers.conf", SETTINGS]
+        .map(PathBuf::from)
+        .into_iter()
+        .chain(more)
+        .collect()
+}
+
+fn lacks(texts: &[String]) -> Vec<&'static str> {
+    let files: Vec<_> = texts.iter().filter_map(|text| DeTable::parse(text).ok()).collect();
+    let value = |table: &str, key: &str| -> Option<&DeValue<'_>> {
+        let mut last_first = files.iter().rev();
+        last_first.find_map(|file| Some(file.get_ref().get(table)?.get_ref().get(key)?.get_ref()))
+    };
+    let backend = value("network", "network_backend").and_then(DeValue::as_str);
+    let reserves = value("engine", "enable_port_reservation").and_then(DeValue::as_bool);
+    let all = [
+        (backend != Some("cni"))
+            .then_some("podman may use no CNI plugin: set network_backend = \"cni\" in [network]"),
+        (reserves != Some(false)).then_some(
+            "podman's -p fails, as it binds a port that is published by then: set \
+             enable_port_reservation = false in [engine]",
+        ),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_file_that_has_a_setting_counts() {
+        let good = "[network]\nnetwork_backend = 'cni'\n[engine]\nenable_port_reservation = false";
+        let count =
+            |texts: &[&str]| lacks(&Vec::from_iter(texts.iter().map(|&it| it.into()))).len();
+        assert_eq!(count(&[]), 2);
+        assert_eq!(count(&[good, "[engine]\n#enable_port_reservation = true", "["]), 0);
+        assert_eq!(count(&[good, "network.network_backend = 'netavark'"]), 1);
+    }
+}
