@@ -448,6 +448,7 @@ fn one_on_a_network_is_waited_for_a_moment() {
         kind: InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 },
         address: "10.0.1.5/24".parse().unwrap(),
         name: None,
+        fixed_mac: None,
     }];
     let mut core = Core::default();
     core.handle_whole(1, vec![assignment], &BTreeSet::new());

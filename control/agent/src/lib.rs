@@ -50,8 +50,6 @@ pub use self::{
     sockets::Sockets,
 };
 
-/// Every step has a deadline, so that no task hangs in a state without a reason.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// While an image is fetched, managers hear this often how far it is: each word of it goes into the
 /// log of all of them.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -106,9 +104,13 @@ pub struct AgentConfig {
     pub resolv_conf: String,
     /// Who has the tasks' secrets and configs.
     pub payloads: Arc<dyn PayloadSource>,
+    /// Every step has a deadline, so that no task hangs in a state without a reason.
+    pub step_timeout: Duration,
 }
 
 impl AgentConfig {
+    /// The usual [`AgentConfig::step_timeout`].
+    pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
     /// The usual `resolv.conf`: the node's resolver, and names without a dot asked as they are.
     pub const RESOLV_CONF: &str = "nameserver 127.0.0.11\noptions ndots:0\n";
 
@@ -500,9 +502,10 @@ impl Hands {
             // The plumber has deadlines of its own, since it knows how long hooks may take.
             self.attempt(task, step).await
         } else {
-            let outcome = timeout(STEP_TIMEOUT, self.attempt(task, step)).await;
+            let limit = self.config.step_timeout;
+            let outcome = timeout(limit, self.attempt(task, step)).await;
             outcome.unwrap_or_else(|_| {
-                Err(anyhow::anyhow!("{name} did not finish within {} s", STEP_TIMEOUT.as_secs()))
+                Err(anyhow::anyhow!("{name} did not finish within {} s", limit.as_secs()))
             })
         };
         let result = if outcome.is_ok() { "done" } else { "failed" };

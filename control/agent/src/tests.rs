@@ -27,6 +27,8 @@ struct Fake {
     env: Mutex<Vec<String>>,
     changed: Notify,
     refuse_to_attach: AtomicBool,
+    /// What an attach and a detach take.
+    hooks_take: Duration,
     /// A fetch ends once this is set.
     fetched: watch::Sender<bool>,
     sockets: Mutex<Sockets>,
@@ -54,6 +56,12 @@ impl ExecControl for Hangs {
 impl Fake {
     fn note(&self, text: impl Into<String>) {
         self.notes.lock().unwrap().push(text.into());
+    }
+
+    async fn call_hooks(&self) {
+        if !self.hooks_take.is_zero() {
+            sleep(self.hooks_take).await;
+        }
     }
 
     fn notes(&self) -> Vec<String> {
@@ -151,6 +159,7 @@ impl Executor for Fake {
 #[async_trait]
 impl Plumber for Fake {
     async fn attach(&self, _: &TaskAssignment, netns: &Path) -> anyhow::Result<()> {
+        self.call_hooks().await;
         self.note(format!("attach {}", netns.display()));
         anyhow::ensure!(!self.refuse_to_attach.load(Ordering::Relaxed), "no device");
         Ok(())
@@ -160,6 +169,7 @@ impl Plumber for Fake {
         Ok(())
     }
     async fn detach(&self, _: TaskId) -> anyhow::Result<()> {
+        self.call_hooks().await;
         self.note("detach");
         Ok(())
     }
@@ -204,6 +214,7 @@ impl Fixture {
             kind: InterfaceKind::LocalGateway,
             address: "10.0.0.5/24".parse().unwrap(),
             name: None,
+            fixed_mac: None,
         };
         let args = vec!["sleep".into()];
         let spec = TaskSpec { runtime: Runtime::Process, args, ..TaskSpec::default() };
@@ -213,6 +224,7 @@ impl Fixture {
             node_name: "w1".into(),
             path_dir: None,
             resolv_conf: AgentConfig::RESOLV_CONF.into(),
+            step_timeout: AgentConfig::STEP_TIMEOUT,
             payloads: Arc::new(Nobody),
         };
         Self { fake: Arc::default(), config, task }
@@ -269,7 +281,13 @@ fn the_way_out_is_no_address_of_the_task() {
     let kind = InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 };
     let address = "10.0.1.7/24".parse().unwrap();
     let endpoint = mesh_types::EndpointId::new(6).unwrap();
-    fixture.task.leases.push(EndpointLease { endpoint, kind, address, name: None });
+    fixture.task.leases.push(EndpointLease {
+        endpoint,
+        kind,
+        address,
+        name: None,
+        fixed_mac: None,
+    });
     let name = fixture.task.id.hostname();
     let hosts = context(&fixture.config, &fixture.task).hosts;
     assert_eq!(hosts, [("10.0.1.7".parse().unwrap(), name.clone())]);
@@ -365,6 +383,19 @@ async fn what_cannot_be_plugged_is_rejected_with_the_reason() {
     let status = fixture.until(&handle, TaskState::Rejected).await;
     assert_eq!(status.err, "network: no device");
     assert!(!fixture.fake.notes().contains(&"start".to_owned()));
+}
+
+#[tokio::test]
+async fn slow_hooks_outlast_the_limit_of_a_step() {
+    let mut fixture = Fixture::new("slow");
+    fixture.config.step_timeout = Duration::from_secs(1);
+    fixture.fake = Arc::new(Fake { hooks_take: Duration::from_millis(1200), ..Fake::default() });
+    let handle = fixture.start().await;
+    handle.set_managed(true);
+    handle.assign(whole(fixture.task.clone()));
+    fixture.until(&handle, TaskState::Running).await;
+    handle.stop_all(DEADLINE).await.unwrap();
+    assert!(fixture.fake.notes().contains(&"detach".to_owned()), "it was cut short");
 }
 
 #[tokio::test]

@@ -54,6 +54,8 @@ pub struct Attach {
     pub aliases: Vec<String>,
     /// Its address, with or without the subnet's prefix length; `None`: any.
     pub address: Option<String>,
+    /// Its MAC, like `02:42:0a:00:01:05`; `None`: the cluster chooses.
+    pub mac: Option<String>,
     /// The service behind whose VIP it serves.
     pub service: Option<String>,
     /// Ports of this node that lead to it.

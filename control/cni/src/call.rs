@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use mesh_api::{Attach, AttachmentKey, DEFAULT_SOCKET};
-use mesh_types::{Protocol, spec::PortSpec};
+use mesh_types::{Protocol, mac::Mac, spec::PortSpec};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
@@ -28,10 +28,8 @@ const GIVEN_KEYS: [&str; 9] = [
     "cni.dev/attachments",
 ];
 const VALID: &str = "cni.dev/valid-attachments";
-const CAPABILITIES: [&str; 4] = ["portMappings", "ips", "aliases", "dns"];
-const ARGS: [&str; 4] = ["IgnoreUnknown", "IP", "MESH_NAME", "MESH_SERVICE"];
-const NO_MAC: &str =
-    "a MAC names its endpoint on the wire, so the cluster chooses it; leave it out";
+const CAPABILITIES: [&str; 5] = ["portMappings", "ips", "mac", "aliases", "dns"];
+const ARGS: [&str; 5] = ["IgnoreUnknown", "IP", "MAC", "MESH_NAME", "MESH_SERVICE"];
 
 /// A variable of the environment, unless it is empty.
 pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -178,7 +176,6 @@ fn check_keys(config: &Value) -> Result<(), Failure> {
         let unknown = keys.find(|(key, value)| !is_known(key) && !is_empty(value));
         let Some((key, value)) = unknown else { return Ok(()) };
         let why = match key.as_str() {
-            "mac" => NO_MAC.to_owned(),
             "ipam" => "the cluster leases the addresses; leave it out".to_owned(),
             _ => format!("mesh-cni takes {}", known.join(", ")),
         };
@@ -187,7 +184,7 @@ fn check_keys(config: &Value) -> Result<(), Failure> {
     check(config, "", &OWN_KEYS, &GIVEN_KEYS)?;
     check(&config["runtimeConfig"], "runtimeConfig.", &CAPABILITIES, &[])?;
     // The rest of `args` is for whoever understands it, and so are labels.
-    check(&config["args"]["cni"], "args.cni.", &["ips"], &["labels"])
+    check(&config["args"]["cni"], "args.cni.", &["ips", "mac"], &["labels"])
 }
 
 fn network(config: &Value) -> Result<String, Failure> {
@@ -222,9 +219,6 @@ fn args(env: Env<'_>) -> Result<BTreeMap<String, String>, Failure> {
         let invalid = || Code::Environment.with(format!("CNI_ARGS has `{pair}`: write KEY=VALUE"));
         let (key, value) = pair.split_once('=').ok_or_else(invalid)?;
         args.extend((!value.is_empty()).then(|| (key.to_owned(), value.to_owned())));
-    }
-    if let Some(mac) = args.get("MAC") {
-        return Err(Code::Unsupported.with(format!("CNI_ARGS has MAC={mac}: {NO_MAC}")));
     }
     let is_true = |value: &String| value == "1" || value.eq_ignore_ascii_case("true");
     let unknown = args.keys().find(|key| !ARGS.contains(&key.as_str()) && !key.starts_with("K8S_"));
@@ -261,12 +255,26 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
         name: name.unwrap_or_else(|| short(&key.container)).replace('.', "-"),
         aliases: aliases.remove(&key.network).flatten().unwrap_or_default(),
         address: ips.pop(),
+        mac: mac(config, args.remove("MAC"))?,
         service: args.remove("MESH_SERVICE").or(service),
         ports: mappings.iter().map(port).collect::<Result<_, _>>()?,
         dns_servers: dns.nameservers.take().unwrap_or_default(),
         key,
     };
     Ok((request, dns))
+}
+
+/// The capability goes first, as with addresses.
+fn mac(config: &Value, of_args: Option<String>) -> Result<Option<String>, Failure> {
+    let at = |object| Ok(field(object, "mac")?.filter(|text: &String| !text.is_empty()));
+    let given = at(&config["runtimeConfig"])?.or(at(&config["args"]["cni"])?);
+    let (text, code, name) = match (given, of_args) {
+        (Some(text), _) => (text, Code::Config, "\"mac\""),
+        (None, Some(text)) => (text, Code::Environment, "MAC in CNI_ARGS"),
+        (None, None) => return Ok(None),
+    };
+    let mac = text.parse().and_then(Mac::for_interface);
+    Ok(Some(mac.map_err(|why| code.with(format!("{name} is invalid: {why}")))?.to_string()))
 }
 
 /// A container's id as one label of DNS; of a long one 12 characters, as runtimes show it.

@@ -98,6 +98,10 @@ impl Daemon {
         let message = serde_json::from_str(&body).map_or(body, |said: ErrorBody| said.message);
         Err(match status {
             400 | 403 | 413 => Code::Config.with(message),
+            // Docker's words for a path that a daemon does not have.
+            404 if message == "page not found" && path != "/detach" => Code::TryAgain.with(
+                format!("the meshd at {} is too old for attachments: upgrade it", self.0.display()),
+            ),
             404 => missing.with(message),
             409 => Code::Conflict.with(message),
             410 => Code::Environment.with(format!("CNI_NETNS: {message}")),

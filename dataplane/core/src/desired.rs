@@ -325,7 +325,7 @@ impl Builder<'_> {
             Value::Veth(Veth {
                 netns: Some(netns),
                 ifname: spec.ifname.clone(),
-                mac: id.into(),
+                mac: spec.mac(),
                 host_mac: Mac::GATEWAY,
                 mtu,
                 host_mtu: mtu,
@@ -390,6 +390,10 @@ impl Builder<'_> {
             self.put(Key::MapAddress(vni, spec.address.ip()), used);
         }
         self.hook(Hook::FromTask(id), LinkRef::Veth(id));
+        if let Some(mac) = spec.fixed_mac {
+            self.put(Key::FixedMac(id), Value::FixedMac(mac));
+            self.hook(Hook::ToFixedMac(id), LinkRef::Veth(id));
+        }
     }
 
     /// The least of what the task was given, what fits the tunnel and what the network's user set.

@@ -129,6 +129,8 @@ pub enum Hook {
     FromIpvs,
     /// Egress of a task's `lo`.
     TaskLo(NetnsId),
+    /// Ingress of a veth's task side, if that has a fixed MAC.
+    ToFixedMac(EndpointId),
     /// Egress of the host's own `lo`.
     HostLo,
 }
@@ -154,13 +156,14 @@ pub enum MapId {
     Services,
     Published,
     LocalAddrs,
+    FixedMacs,
     Config,
     Ipvs,
 }
 
 impl MapId {
     /// All of them.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Addresses,
         Self::Endpoints,
         Self::Ports,
@@ -169,6 +172,7 @@ impl MapId {
         Self::Services,
         Self::Published,
         Self::LocalAddrs,
+        Self::FixedMacs,
         Self::Config,
         Self::Ipvs,
     ];
@@ -185,6 +189,7 @@ impl MapId {
             Self::Services => "SERVICES",
             Self::Published => "PUBLISHED",
             Self::LocalAddrs => "LOCAL_ADDRS",
+            Self::FixedMacs => "FIXED_MACS",
             Self::Config => "CONFIG",
             Self::Ipvs => "IPVS",
         }
@@ -278,6 +283,8 @@ pub enum Key {
     Vtep(IpAddr),
     /// `LOCAL_ADDRS`.
     LocalAddr(IpAddr),
+    /// `FIXED_MACS`.
+    FixedMac(EndpointId),
     /// `CONFIG`.
     Config,
     /// `ENDPOINTS`.
@@ -330,6 +337,8 @@ pub enum Value {
     HostRoute(LinkRef),
     /// [`Key::Neighbour`].
     Neighbour(Mac),
+    /// [`Key::FixedMac`].
+    FixedMac(Mac),
     /// [`Key::Nft`]: the table's body. One that was changed behind our back is observed as empty.
     Nft(String),
     /// [`Key::Node`].
@@ -557,6 +566,7 @@ impl Key {
             Self::Address(endpoint, _) | Self::Neighbour(endpoint, _) => Some(*endpoint),
             Self::Hook(Hook::FromTask(endpoint)) | Self::Veth(endpoint) => Some(*endpoint),
             Self::Port(LinkRef::Veth(endpoint)) => Some(*endpoint),
+            Self::Hook(Hook::ToFixedMac(endpoint)) => Some(*endpoint),
             _ => None,
         }
     }
@@ -587,7 +597,7 @@ impl Key {
             Self::Neighbour(..) => 8,
             Self::Node(_) => 9,
             Self::Vtep(_) => 10,
-            Self::LocalAddr(_) => 11,
+            Self::LocalAddr(_) | Self::FixedMac(_) => 11,
             Self::Config => 12,
             Self::Endpoint(_) => 13,
             Self::Port(_) => 14,
@@ -637,6 +647,7 @@ impl fmt::Display for Key {
             Self::Node(node) => write!(f, "NODES[{node}]"),
             Self::Vtep(vtep) => write!(f, "VTEPS[{vtep}]"),
             Self::LocalAddr(address) => write!(f, "LOCAL_ADDRS[{address}]"),
+            Self::FixedMac(endpoint) => write!(f, "FIXED_MACS[{endpoint}]"),
             Self::Config => write!(f, "CONFIG"),
             Self::Endpoint(endpoint) => write!(f, "ENDPOINTS[{endpoint}]"),
             Self::Port(LinkRef::Veth(endpoint)) => write!(f, "PORTS[{}]", host_name(*endpoint)),
@@ -662,6 +673,9 @@ impl fmt::Display for Key {
             Self::Hook(Hook::FromSealed) => write!(f, "program from_sealed"),
             Self::Hook(Hook::ToSealed) => write!(f, "program to_sealed"),
             Self::Hook(Hook::TaskLo(ns)) => write!(f, "program task_lo in {ns}"),
+            Self::Hook(Hook::ToFixedMac(endpoint)) => {
+                write!(f, "program to_fixed_mac of endpoint {endpoint}")
+            }
             Self::Hook(Hook::HostLo) => write!(f, "program host_lo"),
             Self::Stray(Ns::Node, stray) => write!(f, "stray {stray}"),
             Self::Stray(Ns::Task(ns), stray) => write!(f, "stray {stray} in {ns}"),

@@ -151,6 +151,7 @@ impl World {
                 gateway: if ingress { "10.255.255.254" } else { "10.0.255.254" }.parse().unwrap(),
                 default_route: ingress,
                 mtu: Mtu::ETHERNET,
+                fixed_mac: None,
             }
         };
         self.attached

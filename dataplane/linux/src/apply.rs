@@ -21,6 +21,7 @@ use crate::{
     nft::Nft,
     observe::{Round, TaskNs, sysctl_path, write_sysctl},
     rtnl::{self, LinkChange, VethEnd},
+    unlink::unlink,
 };
 
 /// What operations work with.
@@ -130,7 +131,8 @@ impl Apply<'_> {
             Key::Veth(endpoint) => {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 self.round.links.remove(LinkRef::Veth(*endpoint));
-                gone_is_fine(rtnl::delete_link(self.socket, index))
+                let Self { home, socket, .. } = self;
+                gone_is_fine(home.visit(home, || Ok(unlink(socket, index)))?)
             }
             Key::Address(endpoint, address) => {
                 let (socket, index) = self.task_link(*endpoint)?;
@@ -313,6 +315,10 @@ impl Apply<'_> {
         let (bpf, index) = (self.bpf, self.index(link)?);
         match hook {
             Hook::TaskLo(netns) => bpf.attach(self.task_socket(netns)?, hook, index),
+            Hook::ToFixedMac(endpoint) => {
+                let (socket, index) = self.task_link(endpoint)?;
+                bpf.attach(socket, hook, index)
+            }
             _ => bpf.attach(self.socket, hook, index),
         }
     }
@@ -331,6 +337,8 @@ impl Apply<'_> {
         };
         let index = self.round.links.index(link).filter(|index| *index != 0);
         match hook {
+            // It goes with its link.
+            Hook::ToFixedMac(_) => Ok(()),
             // Gone with its namespace.
             Hook::TaskLo(netns) if !self.round.tasks.contains_key(&netns) => Ok(()),
             Hook::TaskLo(netns) => bpf.detach(self.task_socket(netns)?, hook, index),

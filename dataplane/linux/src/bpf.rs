@@ -295,7 +295,7 @@ impl Bpf {
     /// making a tcx link waits for an RCU grace period under the RTNL lock (`tcx_entry_sync`,
     /// measured 15 ms), which every task start on the machine would pay for.
     pub(crate) fn is_pinned(&self, hook: Hook) -> bool {
-        self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_))
+        self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_) | Hook::ToFixedMac(_))
     }
 
     fn unpin(&self, hook: Hook) -> io::Result<()> {
@@ -491,6 +491,7 @@ fn program_of(hook: Hook) -> &'static str {
         Hook::ToSealed => prog::TO_SEALED,
         Hook::TaskLo(_) => prog::TASK_LO,
         Hook::HostLo => prog::HOST_LO,
+        Hook::ToFixedMac(_) => prog::TO_FIXED_MAC,
     }
 }
 
@@ -500,6 +501,7 @@ pub(crate) fn parent_of(hook: Hook) -> u32 {
         Hook::TaskLo(_) | Hook::HostLo => rtnl::EGRESS,
         Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToSealed => rtnl::EGRESS,
         Hook::FromTask(_)
+        | Hook::ToFixedMac(_)
         | Hook::FromUplink
         | Hook::FromLink(_)
         | Hook::FromBare(_)
@@ -550,6 +552,7 @@ fn name_of(hook: Hook) -> String {
         Hook::FromIpvs => "ipvs".to_owned(),
         Hook::ToSealed => "to-sealed".to_owned(),
         Hook::TaskLo(netns) => format!("lo-{}", netns.ino),
+        Hook::ToFixedMac(endpoint) => format!("mac-{endpoint}"),
         Hook::HostLo => "lo".to_owned(),
     }
 }

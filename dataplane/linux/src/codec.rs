@@ -113,6 +113,7 @@ pub(crate) fn sizes(map: MapId) -> (usize, usize) {
         MapId::Services => (4, size_of::<abi::Service>()),
         MapId::Published => (size_of::<abi::PublishedKey>(), size_of::<abi::Published>()),
         MapId::LocalAddrs => (16, 4),
+        MapId::FixedMacs => (8, 6),
         MapId::Config => (4, size_of::<abi::Config>()),
         MapId::Ipvs => (4, 4),
     }
@@ -136,6 +137,7 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
             (MapId::Published, bytes(&key))
         }
         Key::LocalAddr(address) => (MapId::LocalAddrs, bytes(&wide(*address))),
+        Key::FixedMac(endpoint) => (MapId::FixedMacs, bytes(&endpoint.get())),
         Key::Config => (MapId::Config, bytes(&0u32)),
         Key::IpvsLink => (MapId::Ipvs, bytes(&0u32)),
         Key::Unknown(map, key) => (*map, key.clone()),
@@ -215,6 +217,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
         Value::LocalAddr { answers } => {
             bytes(if *answers { &abi::ADDR_ANSWERS } else { &abi::ADDR_SILENT })
         }
+        Value::FixedMac(mac) => mac.0.to_vec(),
         Value::Config(config) => bytes(&encode_config(config, links)?),
         Value::Unknown(value) => value.clone(),
         _ => return None,
@@ -300,6 +303,7 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
             Key::Published(protocol_of(key.protocol)?, u16::from_be(key.port_be))
         }
         MapId::LocalAddrs => Key::LocalAddr(narrow(parse(key)?)),
+        MapId::FixedMacs => Key::FixedMac(EndpointId::new(parse(key)?).ok()?),
         MapId::Config => Key::Config,
         MapId::Ipvs => Key::IpvsLink,
     })
@@ -384,6 +388,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
             }
         }
         MapId::Ipvs => Value::IpvsLink(parse(value)?),
+        MapId::FixedMacs => Value::FixedMac(Mac(value.try_into().ok()?)),
         MapId::LocalAddrs => match parse::<u32>(value)? {
             abi::ADDR_ANSWERS => Value::LocalAddr { answers: true },
             abi::ADDR_SILENT => Value::LocalAddr { answers: false },

@@ -31,6 +31,7 @@ mod rtnl;
 mod seen;
 mod sockets;
 mod underlay;
+mod unlink;
 mod xfrm;
 
 pub use bpf::MapSizes;

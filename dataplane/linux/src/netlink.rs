@@ -12,6 +12,7 @@ use std::{
     os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
 };
 
+use nix::sys::socket::{NetlinkAddr, bind};
 use zeroize::Zeroize as _;
 
 pub(crate) const NLM_F_REQUEST: u16 = 0x1;
@@ -184,6 +185,20 @@ impl Socket {
         self.fd.as_fd()
     }
 
+    /// Another handle of the same socket.
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self { fd: self.fd.try_clone()?, sequence: self.sequence, buffer: vec![0; RECEIVE] })
+    }
+
+    /// Hears from now on what the kernel tells these groups.
+    pub(crate) fn join(&self, groups: &[i32]) -> io::Result<()> {
+        // The kernel's messages are from 0, and nobody hears himself: so it needs another number.
+        bind(self.fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
+        groups.iter().try_for_each(|group| {
+            self.set(libc::SOL_NETLINK, libc::NETLINK_ADD_MEMBERSHIP, &group.to_ne_bytes())
+        })
+    }
+
     pub(crate) fn set(&self, level: i32, option: i32, value: &[u8]) -> io::Result<()> {
         // SAFETY: pointer and length describe `value`.
         let result = unsafe {
@@ -238,6 +253,28 @@ impl Socket {
         // It may carry keys.
         request.buffer.zeroize();
         self.collect(sent?, false).map(|_| ())
+    }
+
+    /// A request whose acknowledgement is left to [`Socket::hear`].
+    pub(crate) fn post(&mut self, mut request: Request) -> io::Result<()> {
+        self.send(&mut request, NLM_F_ACK).map(drop)
+    }
+
+    /// Waits for an acknowledgement, or for a message whose kind and body are `enough`.
+    pub(crate) fn hear(&mut self, enough: impl Fn(u16, &[u8]) -> bool) -> Result<(), NetlinkError> {
+        loop {
+            let got = self.receive()?;
+            let mut rest = &self.buffer[..got];
+            while let Some((kind, _, _, body, next)) = split_message(rest) {
+                if kind == NLMSG_ERROR {
+                    return error_of(body).map_or(Ok(()), Err);
+                }
+                if enough(kind, body) {
+                    return Ok(());
+                }
+                rest = next;
+            }
+        }
     }
 
     /// Forgets what it received.

@@ -11,7 +11,7 @@ use nix::{
     cmsg_space,
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
-    sys::socket::{ControlMessageOwned, MsgFlags, NetlinkAddr, bind, recvmsg},
+    sys::socket::{ControlMessageOwned, MsgFlags, recvmsg},
 };
 
 use crate::netlink::Socket;
@@ -40,14 +40,10 @@ impl News {
     /// The daemon lacks `CAP_NET_BROADCAST`, say.
     pub(crate) fn open() -> io::Result<Self> {
         let socket = Socket::route()?;
-        // The kernel's messages are from 0, and nobody hears himself: so it needs another number.
-        bind(socket.fd().as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         // More is better, and not needed.
         let _ = socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &ROOM.to_ne_bytes());
         socket.set(libc::SOL_NETLINK, LISTEN_ALL, &1i32.to_ne_bytes())?;
-        for group in GROUPS {
-            socket.set(libc::SOL_NETLINK, libc::NETLINK_ADD_MEMBERSHIP, &group.to_ne_bytes())?;
-        }
+        socket.join(&GROUPS)?;
         Ok(Self { socket })
     }
 

@@ -85,7 +85,8 @@ pub(crate) fn observe(
     let mut round = Round::default();
     let veths = round.node_links(&host.links, desired);
     round.tasks = tasks.into_iter().map(|(id, netns)| (id, TaskNs::new(netns))).collect();
-    seen.update(home, socket, &mut round.tasks)?;
+    let fixed = with_fixed_macs(desired);
+    seen.update(home, socket, &mut round.tasks, &fixed.values().copied().collect())?;
     for (endpoint, link) in &veths {
         round.put(Key::Veth(*endpoint), Value::Veth(unplugged(link)));
     }
@@ -97,10 +98,29 @@ pub(crate) fn observe(
         let place = (LinkRef::Index(LOOPBACK_IFINDEX), LOOPBACK_IFINDEX, rtnl::EGRESS);
         round.filters(&held.filters, bpf, Ns::Task(id), place, |_| Some(Hook::TaskLo(id)));
     }
+    for (endpoint, id) in fixed {
+        let index = round.tasks.get(&id).and_then(|task| task.index_of.get(&endpoint)).copied();
+        let filters = index.and_then(|index| Some((index, seen.get(id)?.inward.get(&index)?)));
+        let Some((index, filters)) = filters else { continue };
+        let place = (LinkRef::Veth(endpoint), index, rtnl::INGRESS);
+        round.filters(filters, bpf, Ns::Task(id), place, |_| Some(Hook::ToFixedMac(endpoint)));
+    }
     round.node_objects(socket, nft, host, desired)?;
     round.hooks(socket, bpf, &host.links, desired)?;
     round.maps(bpf)?;
     Ok(round)
+}
+
+/// The endpoints that are to have a fixed MAC, and where they are.
+fn with_fixed_macs(desired: &Desired) -> BTreeMap<EndpointId, NetnsId> {
+    let all =
+        desired.objects.range(Key::FixedMac(EndpointId::MIN)..=Key::FixedMac(EndpointId::MAX));
+    let place = |key: &Key| {
+        let Key::FixedMac(endpoint) = *key else { return None };
+        let Value::Veth(veth) = desired.objects.get(&Key::Veth(endpoint))? else { return None };
+        Some((endpoint, veth.netns?))
+    };
+    all.filter_map(|(key, _)| place(key)).collect()
 }
 
 /// A pair whose task side is in no attached namespace.

@@ -319,7 +319,12 @@ pub(crate) fn set_link(
 }
 
 pub(crate) fn delete_link(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
-    socket.change(Request::new(libc::RTM_DELLINK, 0, &ifinfo(index, 0, 0)))
+    socket.change(deletion(index))
+}
+
+/// The request that removes a link.
+pub(crate) fn deletion(index: u32) -> Request {
+    Request::new(libc::RTM_DELLINK, 0, &ifinfo(index, 0, 0))
 }
 
 pub(crate) fn octets(address: IpAddr) -> Vec<u8> {

@@ -54,6 +54,8 @@ pub(crate) struct TaskTables {
     pub(crate) all: Link,
     /// On the way out of its `lo`.
     pub(crate) filters: Vec<Filter>,
+    /// On the way in of each link, by its index; only where one has a fixed MAC.
+    pub(crate) inward: BTreeMap<u32, Vec<Filter>>,
 }
 
 /// What the namespaces of tasks held when they were read.
@@ -107,6 +109,7 @@ impl Seen {
         home: &Netns,
         node: &mut Socket,
         tasks: &mut BTreeMap<NetnsId, TaskNs>,
+        with_fixed_macs: &BTreeSet<NetnsId>,
     ) -> Result<(), OpError> {
         let turns = self.turns();
         // The news come once. If a namespace fails, nothing is known: all are read again.
@@ -125,9 +128,15 @@ impl Seen {
                 (_, known) => known,
             };
             let socket = task.socket(home)?;
+            let tables = Tables::read(socket)?;
+            let mut inward = BTreeMap::new();
+            for link in tables.links.iter().filter(|_| with_fixed_macs.contains(id)) {
+                inward.insert(link.index, rtnl::filters(socket, link.index, rtnl::INGRESS)?);
+            }
             let seen = TaskTables {
                 id: peer,
-                tables: Tables::read(socket)?,
+                tables,
+                inward,
                 all: rtnl::all_links(socket)?,
                 filters: rtnl::filters(socket, LOOPBACK_IFINDEX, rtnl::EGRESS)?,
             };

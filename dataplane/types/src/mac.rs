@@ -42,6 +42,20 @@ impl Mac {
     /// The gateway's address, on every node and network.
     pub const GATEWAY: Self = Self([KIND_ENDPOINT, 0, 0, 0, 0, 0]);
 
+    /// Whether an interface can have it.
+    ///
+    /// # Errors
+    /// Why not, and what to do.
+    pub fn for_interface(self) -> Result<Self, String> {
+        if self.0[0] & 1 == 0 && self.0 != [0; 6] {
+            return Ok(self);
+        }
+        Err(format!(
+            "{self} is no MAC of one interface: choose one whose first byte is even, and not all \
+             zeros"
+        ))
+    }
+
     /// Decodes the kind; `None` for an address that is not of our format.
     #[must_use]
     pub fn kind(self) -> Option<MacKind> {
@@ -96,8 +110,9 @@ impl FromStr for Mac {
         let error = || format!("`{text}` is not a MAC address: expected aa:bb:cc:dd:ee:ff");
         let mut out = [0u8; 6];
         let mut parts = text.split(':');
+        let is_byte = |part: &&str| part.len() == 2 && !part.starts_with('+');
         for slot in &mut out {
-            let part = parts.next().filter(|p| p.len() == 2).ok_or_else(error)?;
+            let part = parts.next().filter(is_byte).ok_or_else(error)?;
             *slot = u8::from_str_radix(part, 16).map_err(|_| error())?;
         }
         if parts.next().is_some() { Err(error()) } else { Ok(Self(out)) }

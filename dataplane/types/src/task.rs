@@ -132,6 +132,9 @@ pub struct EndpointLease {
     /// The interface's name, where its kind does not say it: a runtime chose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The MAC that a runtime chose: see [`InterfaceSpec::fixed_mac`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fixed_mac: Option<Mac>,
 }
 
 impl EndpointLease {
@@ -144,7 +147,7 @@ impl EndpointLease {
     /// The interface's MAC.
     #[must_use]
     pub fn mac(&self) -> Mac {
-        self.endpoint.into()
+        self.fixed_mac.unwrap_or_else(|| self.endpoint.into())
     }
 }
 
@@ -254,4 +257,15 @@ pub struct InterfaceSpec {
     pub default_route: bool,
     /// Packet size.
     pub mtu: Mtu,
+    /// Its MAC inside the namespace, in place of the endpoint's. No frame outside has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fixed_mac: Option<Mac>,
+}
+
+impl InterfaceSpec {
+    /// Its MAC inside the namespace.
+    #[must_use]
+    pub fn mac(&self) -> Mac {
+        self.fixed_mac.unwrap_or_else(|| self.endpoint.into())
+    }
 }

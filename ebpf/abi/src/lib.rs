@@ -383,6 +383,8 @@ pub mod map {
     pub const MAGLEV: &str = "MAGLEV";
     /// hash: the node's own addresses `Addr` -> `u32` ([`super::ADDR_ANSWERS`] or not).
     pub const LOCAL_ADDRS: &str = "LOCAL_ADDRS";
+    /// hash: endpoint id `u64` -> the MAC that its interface has in place of its own, 6 bytes.
+    pub const FIXED_MACS: &str = "FIXED_MACS";
     /// array of one `Config`.
     pub const CONFIG: &str = "CONFIG";
     /// per-CPU array: `Counter` -> `u64`.
@@ -430,6 +432,8 @@ pub mod prog {
     pub const FROM_IPVS: &str = "from_ipvs";
     /// Egress of a task's `lo`: port 53 to the resolver and back.
     pub const TASK_LO: &str = "task_lo";
+    /// Ingress of a task's interface that has a fixed MAC.
+    pub const TO_FIXED_MAC: &str = "to_fixed_mac";
     /// Egress of the host's own `lo`: its calls to published ports of its own.
     pub const HOST_LO: &str = "host_lo";
     /// `bind(2)` of IPv4 sockets: published ports are in use.

@@ -9,6 +9,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
+    fixed_mac,
     maps::{ADDRESSES, ENDPOINTS, PORTS, config, count, get},
     mesh,
     packet::{
@@ -30,7 +31,11 @@ pub fn run(ctx: &TcContext, way: &mut Way) -> Verdict {
         pull(ctx, parse_len(L3));
     }
     let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
-    guard::source_mac(port, Mac::from_words(eth.src))?;
+    if let Err(reason) = guard::source_mac(port, Mac::from_words(eth.src))
+        && fixed_mac::outward(ctx, port) == 0
+    {
+        return Err(reason);
+    }
     if eth.ethertype_be == ETHERTYPE_ARP.to_be() {
         return answer_arp(ctx, port);
     }

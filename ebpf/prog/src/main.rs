@@ -11,6 +11,7 @@
 mod balance;
 mod bare;
 mod bind;
+mod fixed_mac;
 mod flows;
 mod from_task;
 mod host;
@@ -145,6 +146,12 @@ pub fn from_ipvs(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn task_lo(ctx: TcContext) -> i32 {
     act(encode(task_lo::run(&ctx)))
+}
+
+/// Ingress of a task's own end of a veth, if it has a fixed MAC.
+#[classifier]
+pub fn to_fixed_mac(ctx: TcContext) -> i32 {
+    fixed_mac::inward(&ctx)
 }
 
 /// Egress of the host's own `lo`.

@@ -15,6 +15,8 @@ use crate::flows::Scratch;
 
 /// Entries of the maps that user space fills. They are allocated as they are needed.
 const RECORDS: u32 = 1 << 16;
+/// Interfaces that runtimes can have on a node.
+const ATTACHED: u32 = 1 << 14;
 /// Established flows: two entries each, allocated at once (about 150 bytes an entry), so that a
 /// flow never fails for want of memory in softirq.
 const FLOW_ENTRIES: u32 = 1 << 20;
@@ -44,6 +46,9 @@ pub static PUBLISHED: HashMap<PublishedKey, Published> =
 pub static MAGLEV: Array<u64> = Array::with_max_entries(MAGLEV_SLOTS, BPF_F_MMAPABLE);
 #[map]
 pub static LOCAL_ADDRS: HashMap<Addr, u32> = HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+#[map]
+pub static FIXED_MACS: HashMap<u64, [u16; 3]> =
+    HashMap::with_max_entries(ATTACHED, BPF_F_NO_PREALLOC);
 #[map]
 pub static CONFIG: Array<Config> = Array::with_max_entries(1, 0);
 #[map]

@@ -53,7 +53,7 @@ pub const ENCAP: usize = ENCAP_LEN_V4 as usize;
 /// The same over IPv6.
 pub const ENCAP_V6: usize = ENCAP_LEN_V6 as usize;
 
-const PACKET_HOST: u32 = 0;
+pub const PACKET_HOST: u32 = 0;
 const AF_INET: u32 = 2;
 const BPF_F_DONT_FRAGMENT: u64 = 4;
 /// `BPF_F_TUNINFO_IPV6`.

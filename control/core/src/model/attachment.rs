@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use mesh_types::{NodeId, ServiceId, TaskId, spec::PortSpec, task::EndpointLease};
+use mesh_types::{NodeId, ServiceId, TaskId, mac::Mac, spec::PortSpec, task::EndpointLease};
 use serde::{Deserialize, Serialize};
 
 /// A namespace that its node has asked leases for. The node alone makes, changes and ends it: no
@@ -43,6 +43,9 @@ pub struct Interface {
     pub network: String,
     /// `None`: any that is free.
     pub address: Option<IpAddr>,
+    /// `None`: its endpoint's.
+    #[serde(default)]
+    pub mac: Option<Mac>,
     /// More names on this network.
     pub aliases: Vec<String>,
     /// The name of the service behind whose VIP it serves.

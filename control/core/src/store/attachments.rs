@@ -8,6 +8,7 @@ use std::{
 
 use mesh_types::{
     EndpointId, NetworkId, NodeId, ServiceId, TaskId,
+    mac::Mac,
     task::{EndpointLease, InterfaceKind},
 };
 
@@ -162,6 +163,7 @@ impl Store {
                 kind,
                 address,
                 name: Some(interface.ifname.clone()),
+                fixed_mac: interface.mac,
             });
         }
         // On internal networks alone its ports rest: the order of ADDs and DELs does not matter.
@@ -177,7 +179,13 @@ impl Store {
                 (None, Some(ingress)) => {
                     self.check_share(ingress)?;
                     let address = choose_address(ingress, None)?;
-                    EndpointLease { endpoint: endpoint()?, kind, address, name: None }
+                    EndpointLease {
+                        endpoint: endpoint()?,
+                        kind,
+                        address,
+                        name: None,
+                        fixed_mac: None,
+                    }
                 }
                 (None, None) => {
                     self.local_gateway(node, endpoint()?).map_err(Rejection::Exhausted)?
@@ -321,7 +329,8 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
         return Err(Rejection::Invalid("an attachment needs a network".into()));
     }
     let (mut ifnames, mut networks) = (BTreeSet::from(["lo", "gw0"]), BTreeSet::new());
-    for Interface { ifname, network, aliases, ports, .. } in &spec.interfaces {
+    for Interface { ifname, network, aliases, ports, mac, .. } in &spec.interfaces {
+        mac.map(Mac::for_interface).transpose().map_err(Rejection::Invalid)?;
         within(aliases.len(), Attachment::ALIASES_MAX, "aliases")?;
         within(ports.len(), Attachment::PORTS_MAX, "ports")?;
         within(ifname.len(), 15, "characters of an interface's name")?;

@@ -113,6 +113,7 @@ fn what_cannot_be_is_refused_with_the_remedy() {
         (vec![of("elsewhere")], "--network-add app elsewhere"),
         (vec![Interface { aliases: vec!["a b".into()], ..on("app") }], "`a b` is no name"),
         (vec![Interface { aliases: vec!["a".into(); 33], ..on("app") }], "at most 32"),
+        (vec![Interface { mac: "01:00:5e:00:00:01".parse().ok(), ..on("app") }], "no MAC of one"),
         (vec![Interface { ifname: "gw0".into(), ..on("app") }], "gw0 is taken"),
         (vec![on("app"), on("APP")], "one interface on each network"),
         (vec![Interface { aliases: vec!["web.app".into()], ..on("app") }], "without dots"),

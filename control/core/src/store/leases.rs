@@ -105,7 +105,7 @@ impl Store {
             let id = endpoint.ok_or(NO_ENDPOINT)?;
             endpoint = id.next().filter(|next| *next < EndpointId::MAX);
             let address = network.with_prefix(address)?;
-            leases.push(EndpointLease { endpoint: id, kind, address, name: None });
+            leases.push(EndpointLease { endpoint: id, kind, address, name: None, fixed_mac: None });
         }
         Ok(leases)
     }
@@ -146,7 +146,13 @@ impl Store {
             })?;
         let address = IpNetwork::new(address, NODE_LOCAL_RANGE.prefix())
             .map_err(|error| error.to_string())?;
-        Ok(EndpointLease { endpoint, kind: InterfaceKind::LocalGateway, address, name: None })
+        Ok(EndpointLease {
+            endpoint,
+            kind: InterfaceKind::LocalGateway,
+            address,
+            name: None,
+            fixed_mac: None,
+        })
     }
 
     /// The next endpoint id. The last of the 2^40 is never leased: it marks the end.

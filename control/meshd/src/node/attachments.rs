@@ -21,6 +21,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures::{StreamExt as _, stream};
 use mesh_agent::{AgentHandle, Plumber};
 use mesh_api::{self as api, Attach, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec, Interface};
@@ -41,6 +42,7 @@ use self::{
     managers::{Managers, NotDone},
     namespace::Inside,
 };
+use super::persist::read_all;
 use crate::{options::Options, rpc::messages::AttachmentsRequest};
 
 /// Namespaces that ended are found so soon.
@@ -54,6 +56,8 @@ const RECORDS_PATIENCE: Duration = Duration::from_secs(10);
 const DETACH_PATIENCE: Duration = Duration::from_secs(2);
 /// Containers that are worked on at the same time, at most.
 const TURNS: usize = 256;
+/// Differences that managers are told at the same time, at most: they write those together.
+const TELLS_MAX: usize = 32;
 /// As for services: what a `resolv.conf` holds.
 const DNS_SERVERS_MAX: usize = 3;
 
@@ -87,7 +91,7 @@ impl Attached {
         agent: AgentHandle,
     ) -> Self {
         let files = Files(options.state_dir.join(kept::DIR));
-        let all = kept::read_all::<Kept>(&files.0).into_iter();
+        let all = read_all::<Kept>(&files.0).into_iter();
         Self {
             all: Mutex::new(all.map(|(_, kept)| (kept.container().to_owned(), kept)).collect()),
             turns: (0..TURNS).map(|_| tokio::sync::Mutex::default()).collect(),
@@ -185,7 +189,7 @@ impl Attached {
 
     /// Does what clients left while no daemon answered.
     async fn do_kept_detaches(&self) {
-        for (path, key) in kept::read_all::<AttachmentKey>(&self.detaches) {
+        for (path, key) in read_all::<AttachmentKey>(&self.detaches) {
             let _turn = self.turn(&key.container).await;
             // Else another did it meanwhile, and the interface may be a new one.
             if !path.exists() {
@@ -205,14 +209,16 @@ impl Attached {
     async fn end_where(&self, reason: &str, is_over: impl Fn(&Kept) -> bool) {
         let over: Vec<String> =
             self.all().iter().filter(|(_, kept)| is_over(kept)).map(|(id, _)| id.clone()).collect();
-        for container in over {
-            let _turn = self.turn(&container).await;
-            if let Some(kept) = self.get(&container).filter(&is_over)
+        let end = async |container: &String| {
+            let _turn = self.turn(container).await;
+            if let Some(kept) = self.get(container).filter(&is_over)
                 && let Err(error) = self.end(&kept, reason).await
             {
                 tracing::warn!(task = %kept.attachment.id, %error, "an attachment does not end");
             }
-        }
+        };
+        // Side by side, so that the data plane takes many in one round.
+        futures::future::join_all(over.iter().map(end)).await;
     }
 
     /// Tells the managers of each attachment that the store has otherwise.
@@ -236,12 +242,17 @@ impl Attached {
             let differ = own.chain(stored.values()).filter(|one| !same(one));
             differ.map(|one| (one.spec.container.clone(), one.id)).collect()
         };
-        for (container, id) in differ {
+        let away = &AtomicBool::new(false);
+        let tell = |(container, id): (String, TaskId)| async move {
             // The list may be old by now, but what is told is of this moment.
             let _turn = self.turn(&container).await;
-            self.tell(&container, id).await?;
-        }
-        Ok(())
+            self.tell(&container, id).await.inspect_err(|_| away.store(true, Ordering::SeqCst))
+        };
+        // After a failure no more are begun, and none is cut short.
+        let differ = differ.into_iter().take_while(move |_| !away.load(Ordering::SeqCst));
+        let told = stream::iter(differ).map(tell).buffer_unordered(TELLS_MAX).boxed();
+        let told: Vec<_> = told.collect().await;
+        told.into_iter().collect()
     }
 
     /// Makes the store have an attachment as this node has it, or not at all.
@@ -318,6 +329,8 @@ impl Attached {
     async fn add(&self, request: Attach) -> Result<api::Attached, ApiError> {
         let key = request.key.clone();
         let address = self.address(&request)?;
+        let mac = request.mac.as_deref().map(str::parse).transpose();
+        let mac = mac.map_err(ApiError::bad_request)?;
         if request.dns_servers.len() > DNS_SERVERS_MAX {
             return Err(ApiError::bad_request(format!(
                 "{} DNS servers are too many: at most {DNS_SERVERS_MAX}",
@@ -349,6 +362,7 @@ impl Attached {
             ifname: key.interface.clone(),
             network: key.network.clone(),
             address,
+            mac,
             aliases: request.aliases.clone(),
             service: request.service.clone(),
             ports: request.ports.clone(),
@@ -448,7 +462,7 @@ impl Attached {
             return taken(format!("container {container} is attached in {path}; detach it first"));
         }
         let ours = known.is_some_and(|it| it.asked.iter().any(|a| a.key.interface == *interface));
-        if inside.links.contains(interface) && !ours {
+        if inside.links.contains_key(interface) && !ours {
             return taken(format!("it has an interface {interface} already; choose another name"));
         }
         let fresh = || Kept {
@@ -485,15 +499,18 @@ impl Attached {
         })?;
         let inside = namespace::look(&kept.path, interface).await?;
         let mut leases = kept.attachment.leases.iter();
-        let lacks =
-            |it: &&EndpointLease| !inside.addresses.contains(&(it.ifname(), it.address.ip()));
+        let lacks = |it: &&EndpointLease| {
+            !inside.addresses.contains(&(it.ifname(), it.address.ip()))
+                || inside.links.get(&it.ifname()) != Some(&Some(it.mac()))
+        };
         match leases.find(lacks) {
             None => Ok(api::Attached { mtu: inside.mtu, ..shown }),
             Some(lease) => Err(ApiError::conflict(format!(
-                "{} of container {container} is not up with {}: somebody changed it, and meshd \
-                 puts it back within seconds",
+                "{} of container {container} is not up with {} and {}: somebody changed it, and \
+                 meshd puts it back within seconds",
                 lease.ifname(),
-                lease.address
+                lease.address,
+                lease.mac()
             ))),
         }
     }

@@ -473,6 +473,16 @@ impl Driver {
                         };
                         self.attach(batch).await;
                     }
+                    Some(Request::Detach { task, done }) => {
+                        let mut batch = vec![(task, done)];
+                        next = loop {
+                            match requests.try_recv() {
+                                Ok(Request::Detach { task, done }) => batch.push((task, done)),
+                                other => break other.ok(),
+                            }
+                        };
+                        self.detach(batch).await;
+                    }
                     Some(request) => self.serve(request).await,
                 },
                 // Who writes the records ends before the driver does: a teardown still comes then.
@@ -504,14 +514,6 @@ impl Driver {
             Request::Close { task, done } => {
                 let _ = done.send(self.close(task).await);
             }
-            Request::Detach { task, done } => {
-                if let Some(lease) = self.leases.remove(&task) {
-                    let report = self.engine.detach(&lease).await;
-                    self.judge(report);
-                    self.keep_leases();
-                }
-                let _ = done.send(Ok(()));
-            }
             Request::Counters { done } => {
                 let counters =
                     self.engine.counters().into_iter().map(|(counter, value)| CounterValue {
@@ -533,7 +535,7 @@ impl Driver {
                 let missed = [&clear, &self.sealed.withdrawn.borrow().clone()];
                 let _ = done.send(super::loads::count(&self.engine, &records, missed, service));
             }
-            Request::Attach(_) | Request::Teardown { .. } => {}
+            Request::Attach(_) | Request::Detach { .. } | Request::Teardown { .. } => {}
         }
     }
 
@@ -563,6 +565,21 @@ impl Driver {
         }
         // Nobody waits for this: an attachment that a crash takes from here is made again.
         self.keep_leases();
+    }
+
+    /// Unplugs all who wait for it, by one round.
+    async fn detach(&mut self, batch: Vec<(TaskId, oneshot::Sender<Result<()>>)>) {
+        let leases: Vec<_> =
+            batch.iter().filter_map(|(task, _)| self.leases.remove(task)).collect();
+        if !leases.is_empty() {
+            let report = self.engine.detach_all(&leases).await;
+            self.judge(report);
+            // Before the answer: the next daemon would plug them in again, for nobody.
+            self.keep_leases();
+        }
+        for (_, done) in batch {
+            let _ = done.send(Ok(()));
+        }
     }
 
     async fn close(&mut self, task: TaskId) -> Result<()> {

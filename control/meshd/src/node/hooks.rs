@@ -15,12 +15,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
+use futures::future::join_all;
 use mesh_executor::contract::write_atomic;
 use mesh_types::{TaskId, task::InterfaceSpec, whole};
 use tokio::sync::Semaphore;
 
 pub(super) use self::protocol::Attachment;
 use self::protocol::{Interface, Stage};
+use super::persist::read_all;
+use crate::options::Options;
 
 /// Below the state directory: a file for each attachment that hooks have heard of.
 pub(super) const KEPT: &str = "hooked";
@@ -38,11 +41,18 @@ pub(crate) struct Hooks {
 }
 
 impl Hooks {
+    /// Those of a node.
+    pub(super) fn of(options: &Options) -> Self {
+        let limit = Duration::from_secs(options.hook_timeout.into());
+        Self::new(options.hooks_dir.clone(), limit, &options.state_dir)
+    }
+
     /// For the programs of `dir`, each call of which may take as long as `limit`.
-    pub(super) fn new(dir: PathBuf, limit: Duration, state_dir: &Path) -> Self {
+    fn new(dir: PathBuf, limit: Duration, state_dir: &Path) -> Self {
         let kept = state_dir.join(KEPT);
-        let files = fs::read_dir(&kept).into_iter().flatten().flatten();
-        let known = Mutex::new(files.filter_map(|file| read_kept(&file.path())).collect());
+        let known = read_all::<Attachment>(&kept).into_iter();
+        let known =
+            Mutex::new(known.map(|(_, attachment)| (attachment.task, attachment)).collect());
         Self { dir, limit, kept, runs: Semaphore::new(RUNS_MAX), known }
     }
 
@@ -119,8 +129,24 @@ impl Hooks {
         self.tell(&hooks, Stage::AfterDetach, &attachment).await;
         self.known().remove(&task);
         if attachment.on_disk {
-            let _ = fs::remove_file(self.kept.join(task.to_string()));
+            let _ = fs::remove_file(self.file(task));
         }
+        Ok(())
+    }
+
+    /// As [`Hooks::detach`], where `unplug` takes away all that hooks have heard of. The caller
+    /// removes what is kept.
+    ///
+    /// # Errors
+    /// Those of `unplug`.
+    pub(super) async fn detach_all(self, unplug: impl Future<Output = Result<()>>) -> Result<()> {
+        let all = std::mem::take(&mut *self.known());
+        let Some(any) = all.keys().next() else { return unplug.await };
+        let hooks = or_none(call::list(&self.dir), *any);
+        let tell = |stage| join_all(all.values().map(|one| self.tell(&hooks, stage, one)));
+        tell(Stage::BeforeDetach).await;
+        unplug.await?;
+        tell(Stage::AfterDetach).await;
         Ok(())
     }
 
@@ -158,15 +184,20 @@ impl Hooks {
     async fn keep(&self, mut attachment: Attachment) -> Result<()> {
         attachment.on_disk = true;
         let task = attachment.task;
-        let (dir, bytes) = (self.kept.clone(), serde_json::to_vec(&attachment)?);
+        let (dir, file) = (self.kept.clone(), self.file(task));
+        let bytes = serde_json::to_vec(&attachment)?;
         let write = move || {
             fs::create_dir_all(&dir)?;
-            write_atomic(&dir.join(task.to_string()), &bytes)
+            write_atomic(&file, &bytes)
         };
         let written = tokio::task::spawn_blocking(write).await?;
         written.with_context(|| format!("noting the hooks' calls in {}", self.kept.display()))?;
         self.known().insert(task, attachment);
         Ok(())
+    }
+
+    fn file(&self, task: TaskId) -> PathBuf {
+        self.kept.join(format!("{task}.json"))
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<TaskId, Attachment>> {
@@ -180,19 +211,6 @@ fn or_none(hooks: Result<Vec<PathBuf>>, task: TaskId) -> Vec<PathBuf> {
         tracing::warn!(%task, error = %whole(&error), "no hook hears of a detach");
         Vec::new()
     })
-}
-
-/// Removes a file that is of no use, such as one that was being written.
-fn read_kept(path: &Path) -> Option<(TaskId, Attachment)> {
-    let read = || -> Result<_> {
-        let task = path.file_name().unwrap_or_default().to_string_lossy().parse()?;
-        Ok((task, serde_json::from_slice(&fs::read(path)?)?))
-    };
-    let discard = |error: &anyhow::Error| {
-        tracing::warn!(path = %path.display(), %error, "what was kept cannot be read");
-        let _ = fs::remove_file(path);
-    };
-    read().inspect_err(discard).ok()
 }
 
 #[cfg(test)]

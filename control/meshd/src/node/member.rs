@@ -403,7 +403,7 @@ pub(super) async fn sweep(machine: &Machine) -> Result<()> {
         vxlan_port: settings.as_ref().map_or(0, |settings| settings.data_path_port),
         publishes_everywhere: settings.is_none_or(|settings| settings.publishes_everywhere),
     };
-    dataplane::sweep(options, facts).await?;
+    super::hooks::Hooks::of(options).detach_all(dataplane::sweep(options, facts)).await?;
     sealed::sweep(options).await?;
     forget(options)
 }
@@ -486,6 +486,7 @@ async fn start_agent(
         node_name: engine.hostname.clone(),
         path_dir: options.path_prefix(),
         resolv_conf: AgentConfig::RESOLV_CONF.to_owned(),
+        step_timeout: AgentConfig::STEP_TIMEOUT,
         payloads: Arc::new(payloads),
     };
     Agent::start(config, Arc::new(executor), plumbing).await

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result};
@@ -15,7 +15,7 @@ use mesh_types::{
     Encryption, NodeNumber, Revision,
     record::{Delta, RecordSet},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::rpc::messages::ManagerAddress;
 
@@ -165,6 +165,20 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// The files `*.json` of a directory, with what they say. Those that say nothing are removed.
+pub(super) fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(PathBuf, T)> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let read = |path: PathBuf| match serde_json::from_slice(&fs::read(&path).ok()?) {
+        Ok(value) => Some((path, value)),
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "what was kept cannot be read");
+            let _ = fs::remove_file(path);
+            None
+        }
+    };
+    paths.filter(|path| path.extension().is_some_and(|it| it == "json")).filter_map(read).collect()
 }
 
 fn save(dir: &Path, file: &str, bytes: &[u8]) -> Result<()> {

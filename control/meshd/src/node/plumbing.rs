@@ -257,6 +257,7 @@ fn interfaces(
                 gateway: network.map_or(mesh_control::store::NODE_LOCAL_GATEWAY, |n| n.gateway),
                 default_route: is_gateway,
                 mtu: network.and_then(|n| n.mtu).map_or(inside, |mtu| mtu.min(inside)),
+                fixed_mac: lease.fixed_mac,
             })
         })
         .collect()

@@ -203,9 +203,14 @@ impl Engine {
 
     /// Unplugs what a lease holds. One that is not held changes nothing.
     pub async fn detach(&mut self, lease: &Lease) -> Report {
-        let (left, kept) =
-            std::mem::take(&mut self.leases).into_iter().partition(|held| same(held, lease));
-        (self.leaving, self.leases) = (left, kept);
+        self.detach_all(std::slice::from_ref(lease)).await
+    }
+
+    /// The same for several, by one round.
+    pub async fn detach_all(&mut self, leases: &[Lease]) -> Report {
+        let leaves = |held: &Lease| leases.iter().any(|lease| same(held, lease));
+        (self.leaving, self.leases) =
+            std::mem::take(&mut self.leases).into_iter().partition(leaves);
         let report = self.round().await;
         self.leaving.clear();
         report
@@ -241,7 +246,7 @@ pub(super) fn alive(lease: &Lease) -> Option<Netns> {
 /// Whether an object is part of what a lease asked for.
 fn concerns(key: &Key, netns: NetnsId, endpoints: &BTreeSet<EndpointId>) -> bool {
     match key {
-        Key::Endpoint(endpoint) => endpoints.contains(endpoint),
+        Key::Endpoint(endpoint) | Key::FixedMac(endpoint) => endpoints.contains(endpoint),
         Key::HostRoute(_) => true,
         key => {
             task_of(key) == Some(netns)

@@ -357,6 +357,7 @@ impl Cluster {
             gateway: "10.0.0.254".parse().unwrap(),
             default_route: false,
             mtu: Mtu::ETHERNET,
+            fixed_mac: None,
         }];
         let (gateway, gateway_vni, next) = if backend {
             (format!("10.255.0.{id}/24"), Some(vni(INGRESS_VNI.into())), "10.255.0.254")
@@ -371,6 +372,7 @@ impl Cluster {
             gateway: next.parse().unwrap(),
             default_route: true,
             mtu: Mtu::ETHERNET,
+            fixed_mac: None,
         });
         if let Some(wire) = &self.wire {
             wire.learn(id, on);

@@ -135,6 +135,7 @@ impl Node {
             gateway: "10.0.0.254".parse().unwrap(),
             default_route: false,
             mtu: Mtu::ETHERNET,
+            fixed_mac: None,
         }
     }
 
@@ -148,6 +149,7 @@ impl Node {
             gateway: "172.30.15.254".parse().unwrap(),
             default_route: true,
             mtu: Mtu::ETHERNET,
+            fixed_mac: None,
         }
     }
 

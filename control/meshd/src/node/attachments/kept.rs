@@ -1,9 +1,6 @@
 //! What a node knows of its attachments, and keeps for the next daemon: a file for each.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, path::PathBuf};
 
 use mesh_api::{Attach, Attached, AttachmentKey};
 use mesh_control::model::Attachment;
@@ -15,7 +12,7 @@ use mesh_types::{
     spec::TaskSpec,
     task::{TaskAssignment, TaskState},
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 use super::namespace;
 
@@ -135,18 +132,4 @@ impl Files {
     fn of(&self, id: TaskId) -> PathBuf {
         self.0.join(format!("{id}.json"))
     }
-}
-
-/// The files `*.json` of a directory, with what they say. Those that say nothing are removed.
-pub(super) fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(PathBuf, T)> {
-    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let read = |path: PathBuf| match serde_json::from_slice(&fs::read(&path).ok()?) {
-        Ok(value) => Some((path, value)),
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "what was kept cannot be read");
-            let _ = fs::remove_file(path);
-            None
-        }
-    };
-    paths.filter(|path| path.extension().is_some_and(|it| it == "json")).filter_map(read).collect()
 }

@@ -1,7 +1,7 @@
 //! The network namespaces of others, before and beside what the data plane does in them.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     net::IpAddr,
     os::unix::fs::MetadataExt,
@@ -11,6 +11,7 @@ use std::{
 use mesh_dataplane::NetnsId;
 use mesh_linux::netns::Netns;
 use mesh_server::ApiError;
+use mesh_types::mac::Mac;
 use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
 
 /// What a path leads to now. It is not opened: that would keep it alive, or hang on a pipe.
@@ -26,8 +27,8 @@ pub(super) fn boot() -> String {
 /// What is in a namespace.
 pub(super) struct Inside {
     pub(super) id: NetnsId,
-    /// The names of its interfaces.
-    pub(super) links: BTreeSet<String>,
+    /// Its interfaces by name, with their MACs.
+    pub(super) links: BTreeMap<String, Option<Mac>>,
     /// The addresses of those that are up.
     pub(super) addresses: BTreeSet<(String, IpAddr)>,
     /// The MTU of the interface that was asked for; 0 if there is none.
@@ -69,13 +70,14 @@ fn look_now(path: &Path, interface: &str) -> io::Result<Inside> {
         return Err(io::Error::other("it is the node's own"));
     }
     Netns::open(path)?.run(|| {
-        let (mut links, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        let (mut links, mut addresses) = (BTreeMap::new(), BTreeSet::new());
         for entry in getifaddrs()? {
             let address = entry.address.filter(|_| entry.flags.contains(InterfaceFlags::IFF_UP));
             let v4 = address.and_then(|at| Some(IpAddr::V4(at.as_sockaddr_in()?.ip())));
             let v6 = address.and_then(|at| Some(IpAddr::V6(at.as_sockaddr_in6()?.ip())));
             addresses.extend(v4.or(v6).map(|ip| (entry.interface_name.clone(), ip)));
-            links.insert(entry.interface_name);
+            let mac: &mut Option<Mac> = links.entry(entry.interface_name).or_default();
+            *mac = entry.address.and_then(|at| at.as_link_addr()?.addr()).map(Mac).or(*mac);
         }
         // The main table: interface, destination, and as the eighth the mask.
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;

@@ -10,7 +10,6 @@ use std::{
 
 use mesh_types::{
     TaskId,
-    mac::Mac,
     record::RecordSet,
     spec::Labels,
     task::{InterfaceKind, InterfaceSpec, TaskAssignment},
@@ -164,7 +163,7 @@ impl Attachment {
                 "cniVersion": CNI_VERSION,
                 "interfaces": [{
                     "name": spec.ifname,
-                    "mac": Mac::from(spec.endpoint).to_string(),
+                    "mac": spec.mac().to_string(),
                     "mtu": spec.mtu.get(),
                     "sandbox": netns.to_string_lossy(),
                 }],

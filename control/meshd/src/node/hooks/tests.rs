@@ -59,6 +59,7 @@ impl Bench {
                 gateway: "10.0.1.1".parse().unwrap(),
                 default_route: true,
                 mtu: Mtu::ETHERNET,
+                fixed_mac: None,
             },
         };
         Attachment {
@@ -246,7 +247,7 @@ async fn a_restart_calls_none_for_what_is_attached() {
     bench.detach(&bench.daemon()).await;
     assert_eq!(bench.notes(), "a before-detach, unplug, a after-detach");
     // Attached before there were hooks.
-    fs::write(bench.path(KEPT).join(TASK.to_string()), "{").unwrap();
+    fs::write(bench.daemon().file(TASK), "{").unwrap();
     bench.attach(&bench.daemon(), true).await.unwrap();
     assert_eq!(bench.notes(), "plug");
 }

@@ -171,11 +171,7 @@ impl Network {
             Arc::clone(&resolver),
             upstreams(),
             Policy { ttl: options.dns_ttl, rate_limit: options.dns_rate_limit },
-            Hooks::new(
-                options.hooks_dir.clone(),
-                Duration::from_secs(options.hook_timeout.into()),
-                &options.state_dir,
-            ),
+            Hooks::of(options),
         ));
         let agent = start_agent(machine, Arc::clone(&plumbing), payloads).await?;
         let found = agent.snapshot();
