@@ -142,6 +142,7 @@ fn main() -> ExitCode {
                 cases::jobs::GROUP,
                 cases::updates::GROUP,
                 cases::cni::GROUP,
+                cases::cni_runtimes::GROUP,
                 cases::hooks::GROUP,
             ],
         },

@@ -3,27 +3,28 @@
 use std::{
     collections::BTreeMap,
     fs,
-    os::unix::fs::PermissionsExt,
     path::PathBuf,
     process::{Child, Command, Stdio},
     thread,
+    time::Instant,
 };
 
 use anyhow::{Context, Result, ensure};
-use mesh_lab::DaemonSignal;
+use mesh_lab::{DaemonSignal, Role};
 use serde_json::{Value, json};
 
-use super::group;
-use crate::cluster::{Cluster, Ran, SOON, eventually, field, run};
+use super::{group, hooks::install_hook};
+use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, field, run};
 
 group!("cni": namespaces_on_two_nodes_meet_by_name, one_serves_behind_a_vip_and_a_port,
-    bad_requests_leave_nothing, attachments_outlive_the_daemon, it_is_installed_and_checked);
+    bad_requests_leave_nothing, attachments_outlive_the_daemon, it_is_installed_and_checked,
+    a_fixed_mac_stays_in_its_namespace, a_hundred_come_at_once_and_go_with_their_node);
 
 /// A network namespace on a node, which lasts as long as its process.
-struct Container<'a> {
+pub(super) struct Container<'a> {
     c: &'a Cluster,
-    node: &'a str,
-    id: String,
+    pub(super) node: &'a str,
+    pub(super) id: String,
     process: Child,
 }
 
@@ -36,38 +37,43 @@ impl Drop for Container<'_> {
 
 impl<'a> Container<'a> {
     /// One that answers HTTP on port 80.
-    fn new(c: &'a Cluster, node: &'a str, id: &str) -> Result<Self> {
+    pub(super) fn new(c: &'a Cluster, node: &'a str, id: &str) -> Result<Self> {
         let meshctl = c.lab.meshctl().to_string_lossy();
-        let mut command = c.lab.exec(node, &["unshare", "-n", &meshctl, "whoami", "--http", "80"]);
+        Self::running(c, node, id, &[&meshctl, "whoami", "--http", "80"])
+    }
+
+    fn running(c: &'a Cluster, node: &'a str, id: &str, words: &[&str]) -> Result<Self> {
+        let mut command = c.lab.exec(node, &[&["unshare", "-n"], words].concat());
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let container = Self { c, node, id: id.to_owned(), process };
         eventually("its namespace", SOON, || {
             let line = fs::read(format!("/proc/{}/cmdline", container.process.id()))?;
-            ensure!(line.split(|byte| *byte == 0).nth(1) == Some(b"whoami"), "it is starting");
+            let second = line.split(|byte| *byte == 0).nth(1);
+            ensure!(second == words.get(1).map(|word| word.as_bytes()), "it is starting");
             Ok(())
         })?;
         Ok(container)
     }
 
-    fn netns(&self) -> String {
+    pub(super) fn netns(&self) -> String {
         format!("/proc/{}/ns/net", self.process.id())
     }
 
     /// Calls the plugin for `eth0` on `app`, unless `more` or `env` say otherwise.
-    fn call(&self, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
+    pub(super) fn call(&self, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
         let netns = self.netns();
         let own = [("CNI_CONTAINERID", &*self.id), ("CNI_IFNAME", "eth0"), ("CNI_NETNS", &netns)];
         call(self.c, self.node, verb, more, &[&own, env].concat())
     }
 
     /// The result of an ADD that works.
-    fn add(&self, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
+    pub(super) fn add(&self, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
         let result = self.call("ADD", more, env)?;
         ensure!(result["code"].is_null(), "ADD of {}: {result}", self.id);
         Ok(result)
     }
 
-    fn run(&self, line: &str) -> Result<Ran> {
+    pub(super) fn run(&self, line: &str) -> Result<Ran> {
         let enter = format!("--net={}", self.netns());
         self.c.on(self.node, &["nsenter", &enter, "sh", "-c", line])
     }
@@ -78,7 +84,7 @@ impl<'a> Container<'a> {
     }
 
     /// Waits until a name has this address, and that answers.
-    fn reaches(&self, name: &str, address: &str) -> Result<()> {
+    pub(super) fn reaches(&self, name: &str, address: &str) -> Result<()> {
         eventually(&format!("{} to reach {name}", self.id), SOON, || {
             let found = self.resolve(name)?;
             ensure!(found == address, "it is {found:?}, not {address}");
@@ -86,13 +92,22 @@ impl<'a> Container<'a> {
         })
     }
 
-    fn has(&self, interface: &str) -> Result<bool> {
+    /// CHECK finds what `harm` did to `eth0`, until that is repaired.
+    fn is_checked_and_healed(&self, harm: &str, earlier: &Value) -> Result<()> {
+        eventually("CHECK to come before the repair", SOON, || {
+            self.run(harm)?.ok()?;
+            refused(self.call("CHECK", earlier, &[])?, 101, "eth0")
+        })?;
+        eventually("the repair", SOON, || done(self.call("CHECK", earlier, &[])?))
+    }
+
+    pub(super) fn has(&self, interface: &str) -> Result<bool> {
         Ok(self.run(&format!("ip link show {interface}"))?.ok().is_ok())
     }
 }
 
 /// Beside the other binaries; where only those were copied elsewhere, the one of this tree.
-fn plugin(c: &Cluster) -> PathBuf {
+pub(super) fn plugin(c: &Cluster) -> PathBuf {
     let beside = c.lab.meshctl().with_file_name("mesh-cni");
     let built = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/debug/mesh-cni");
     if beside.exists() { beside } else { built.into() }
@@ -114,30 +129,30 @@ fn call(c: &Cluster, node: &str, verb: &str, more: &Value, env: &[(&str, &str)])
     Ok(said)
 }
 
-fn done(said: Value) -> Result<()> {
+pub(super) fn done(said: Value) -> Result<()> {
     ensure!(said.is_null(), "{said}");
     Ok(())
 }
 
-fn refused(said: Value, code: u64, words: &str) -> Result<()> {
+pub(super) fn refused(said: Value, code: u64, words: &str) -> Result<()> {
     let named = said["msg"].as_str().is_some_and(|message| message.contains(words));
     ensure!(said["code"] == code && named, "not code {code} with {words:?}: {said}");
     Ok(())
 }
 
 /// The last address of a result, without its prefix length.
-fn address(result: &Value) -> Result<String> {
+pub(super) fn address(result: &Value) -> Result<String> {
     let ip = result["ips"].as_array().and_then(|ips| ips.last()).context("no address")?;
     Ok(field(ip, "address")?.split('/').next().unwrap_or_default().to_owned())
 }
 
 /// The containers that `network inspect` shows.
-fn attached(c: &Cluster, network: &str) -> Result<Vec<String>> {
+pub(super) fn attached(c: &Cluster, network: &str) -> Result<Vec<String>> {
     let shown = c.api("GET", &format!("/networks/{network}"))?;
     Ok(shown["Containers"].as_object().into_iter().flatten().map(|(id, _)| id.clone()).collect())
 }
 
-fn wait_attached(c: &Cluster, expected: &[&str]) -> Result<()> {
+pub(super) fn wait_attached(c: &Cluster, expected: &[&str]) -> Result<()> {
     eventually("the store to follow", SOON, || {
         let found = attached(c, "app")?;
         ensure!(found == expected, "{found:?} are attached, not {expected:?}");
@@ -195,10 +210,8 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     let forged = format!("ping -c1 -W0.3 -I {subnet}.200 {}", address(&first)?);
     let before = c.counter("w1", "source_address")?;
     ensure!(two.run(&forged)?.ok().is_err() && c.counter("w1", "source_address")? > before);
-    eventually("CHECK to come before the repair", SOON, || {
-        two.run("ip link set eth0 down")?.ok()?;
-        refused(two.call("CHECK", &earlier, &[])?, 101, "eth0")
-    })?;
+    two.is_checked_and_healed("ip link set eth0 down", &earlier)?;
+    two.is_checked_and_healed("ip addr flush dev eth0", &earlier)?;
 
     for _ in 0..2 {
         done(two.call("DEL", PLAIN, &[("CNI_NETNS", "")])?)?;
@@ -254,6 +267,11 @@ fn bad_requests_leave_nothing(c: &Cluster) -> Result<()> {
     for netns in ["/run/netns/nosuch", "/proc/self/ns/net", "/proc/self/ns/uts", "/proc"] {
         refused(two.call("ADD", PLAIN, &[("CNI_NETNS", netns)])?, 4, "CNI_NETNS")?;
     }
+    let hook = c.lab.places().hooks_dir("w1").join("refuse");
+    install_hook(&hook, "echo not here; exit 1")?;
+    let hooked = two.call("ADD", PLAIN, &[]);
+    fs::remove_file(hook)?;
+    refused(hooked?, 100, "not here")?;
     ensure!(attached(c, "app")? == ["one"] && !two.has("gw0")?);
 
     // Twelve addresses are left, and all are asked for at once.
@@ -287,10 +305,7 @@ fn attachments_outlive_the_daemon(c: &Cluster) -> Result<()> {
 
     // A hook holds an ADD up when its interface is there, and the daemon is killed then.
     let hook = c.lab.places().hooks_dir("w1").join("hold");
-    fs::create_dir_all(hook.parent().context("no directory")?)?;
-    let hold = "#!/bin/sh\ngrep -q after-attach || exit 0\nwhile [ -e $0 ]; do sleep 0.1; done\n";
-    fs::write(&hook, hold)?;
-    fs::set_permissions(&hook, fs::Permissions::from_mode(0o755))?;
+    install_hook(&hook, "grep -q after-attach || exit 0; while [ -e $0 ]; do sleep 0.1; done")?;
     let cut = thread::scope(|scope| {
         let add = scope.spawn(|| half.call("ADD", PLAIN, &[]));
         eventually("its interface", SOON, || half.has("eth0")?.then_some(()).context("none"))?;
@@ -333,4 +348,121 @@ fn it_is_installed_and_checked(c: &Cluster) -> Result<()> {
     ran("cni check")?.ok()?;
     ran("cni install --service web app")?.refused(&["--force"])?;
     Ok(fs::remove_dir_all(dir)?)
+}
+
+fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
+    // As Docker makes them: it looks like an endpoint's.
+    const MAC: &str = "02:42:0a:00:01:05";
+    c.network("--attachable app")?;
+    c.create(&["--name", "web", "--network", "app", "--replicas", "0"], &["true"])?;
+    let (fixed, near) = (Container::new(c, "w1", "fixed")?, Container::new(c, "w1", "near")?);
+    let far = Container::new(c, "m1", "far")?;
+    let result = fixed.add(&json!({"service": "web", "runtimeConfig": {"mac": MAC}}), &[])?;
+    ensure!(result["interfaces"][0]["mac"] == MAC, "{result}");
+    ensure!(fixed.run("ip link show eth0")?.ok()?.contains(MAC));
+    let own = address(&result)?;
+    let beside = address(&near.add(PLAIN, &[])?)?;
+    // No other namespace sees it, so it may be there too.
+    let there = address(&far.add(PLAIN, &[("CNI_ARGS", &format!("MAC={MAC}"))])?)?;
+    let vip = fixed.resolve("web")?;
+    let works = || {
+        fixed.reaches("near", &beside)?;
+        fixed.reaches("far", &there)?;
+        far.reaches("web", &vip)?;
+        fixed.reaches("web", &vip)?;
+        // This answer comes through the pair, where the kernel looks at the MAC.
+        let ping = format!("ping -c1 -W1 {vip}");
+        eventually("the VIP's echo", SOON, || fixed.run(&ping)?.ok()).map(drop)
+    };
+    works()?;
+    let known = near.run(&format!("ip neigh show {own}"))?.ok()?;
+    ensure!(known.contains("lladdr 02:00:") && !known.contains(MAC), "{known}");
+
+    let earlier = json!({"prevResult": result});
+    let other = "ip link set eth0 address 02:42:0a:00:01:06";
+    fixed.is_checked_and_healed(other, &earlier)?;
+    // The guard lets that one MAC pass, and for its own interface alone.
+    for (forger, mac, to) in [(&fixed, "02:42:0a:00:01:06", &beside), (&near, MAC, &own)] {
+        let before = c.counter("w1", "source_mac")?;
+        eventually("a frame to come before the repair", SOON, || {
+            forger.run(&format!("ip link set eth0 address {mac}; ping -c1 -W0.2 {to}"))?;
+            ensure!(c.counter("w1", "source_mac")? > before, "none was dropped");
+            Ok(())
+        })?;
+    }
+    fixed.run("tc qdisc del dev eth0 clsact")?.ok()?;
+    works()?;
+    let map = c.lab.places().pins_of("w1").join("v*/maps/FIXED_MACS");
+    let first =
+        format!("$(bpftool -j map getnext pinned {0} | jq -r '.next_key[]')", map.display());
+    c.on("w1", &["sh", "-c", &format!("bpftool map delete pinned {} key {first}", map.display())])?
+        .ok()?;
+    works()?;
+
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    works().and(c.lab.start("w1"))?;
+    eventually("CHECK", SOON, || done(fixed.call("CHECK", &earlier, &[])?))?;
+    works()?;
+    collect(c)?;
+    let left =
+        c.on("w1", &["sh", "-c", &format!("bpftool -j map dump pinned {}", map.display())])?;
+    ensure!(left.ok()?.trim() == "[]", "a MAC is left");
+    Ok(())
+}
+
+fn a_hundred_come_at_once_and_go_with_their_node(c: &Cluster) -> Result<()> {
+    c.network("--attachable app")?;
+    let node = c.lab.add_node(Role::Worker, Vec::new())?.name;
+    let outcome = a_hundred_on(c, &node);
+    c.lab.remove_node(&node)?;
+    outcome
+}
+
+fn a_hundred_on(c: &Cluster, node: &str) -> Result<()> {
+    let idle = |number| Container::running(c, node, &format!("c{number}"), &["sleep", "1d"]);
+    let all: Vec<_> = (0..100).map(idle).collect::<Result<_>>()?;
+    let addresses: Result<BTreeMap<_, _>> = thread::scope(|scope| {
+        let add = |one| scope.spawn(move || Ok((address(&Container::add(one, PLAIN, &[])?)?, one)));
+        let threads: Vec<_> = all.iter().map(add).collect();
+        threads.into_iter().map(|thread| thread.join().ok().context("it panicked")?).collect()
+    });
+    let addresses = addresses?;
+    ensure!(addresses.len() == 100, "an address has two owners");
+    let peer = Container::new(c, "m1", "peer")?;
+    peer.add(PLAIN, &[])?;
+    let each = addresses.keys().map(|address| format!("ping -c1 -w10 {address}"));
+    peer.run(&each.collect::<Vec<_>>().join(" && "))?.ok()?;
+
+    let began = Instant::now();
+    c.meshctl(node, "swarm leave")?.ok()?;
+    println!("    the node left in {:.1?}", began.elapsed());
+    // It has said so itself: nobody has removed it yet.
+    wait_attached(c, &["peer"])?;
+    ensure!(!all[0].has("eth0")? && !all[99].has("gw0")?);
+    drop(peer);
+    wait_attached(c, &[])
+}
+
+/// In a cluster whose managers are upgraded, and whose `w1` is of the release before attachments.
+pub(super) fn beside_an_old_node(c: &Cluster) -> Result<()> {
+    c.network("--attachable both")?;
+    c.service("--name old --network both --constraint node.hostname==w1", WHOAMI)?;
+    c.create(&["--name", "new", "--network", "both", "--replicas", "0"], &["true"])?;
+    let task = c.wait_running("old", 1)?.remove(0);
+    let config = json!({"name": "both", "service": "new",
+        "runtimeConfig": {"mac": "92:d0:c6:0a:29:33", "aliases": {"both": ["alias"]}}});
+    let guest = Container::new(c, "m1", "guest")?;
+    eventually("the cluster to know attachments", SOON, || guest.add(&config, &[]))?;
+    guest.reaches("tasks.old", task.addresses.get("both").context("no address")?)?;
+    guest.reaches("old", &guest.resolve("old")?)?;
+    for url in ["http://guest/", "http://new/"] {
+        eventually(&format!("the old node to reach {url}"), SOON, || {
+            c.fetch_in_task(&task.id, url)
+        })?;
+    }
+    let there = Container::new(c, "w1", "there")?;
+    let both = json!({"name": "both"});
+    refused(there.call("ADD", &both, &[])?, 11, "upgrade")?;
+    done(there.call("DEL", &both, &[])?)?;
+    done(guest.call("DEL", &config, &[])?)
 }

@@ -3,14 +3,15 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Result, ensure};
+use mesh_lab::{DaemonSignal, Role};
 
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, run};
 
-group!("hooks": hooks_hear_of_tasks_and_may_refuse_them);
+group!("hooks": hooks_hear_of_tasks_and_may_refuse_them, hooks_hear_of_a_forced_leave);
 
 /// Notes whether the interface is there, refuses one service, and fails at every detach.
-const HOOK: &str = r#"#!/bin/sh
+const HOOK: &str = r#"
 [ $CNI_IFNAME = eth0 ] || exit 0
 about=$(grep -o '"name":"app"\|"service":"[a-z]*"' | cut -d'"' -f4 | sort | xargs)
 [ $CNI_COMMAND = ADD ] && links=$(nsenter --net=$CNI_NETNS grep -c eth0 /proc/net/dev)
@@ -20,6 +21,13 @@ case "$1 $about" in
     *detach*) echo cannot clean up; exit 1;;
 esac
 "#;
+
+pub(super) fn install_hook(path: &Path, script: &str) -> Result<()> {
+    // A file that this process wrote may be busy while other plans fork.
+    let mut install = Command::new("install");
+    install.args(["-D", "/dev/stdin"]).arg(path);
+    run(install, format!("#!/bin/sh\n{script}\n").as_bytes())?.ok().map(drop)
+}
 
 fn hooks_hear_of_tasks_and_may_refuse_them(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().hooks_dir("w1");
@@ -41,10 +49,7 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     let all = ["before-attach 0", "after-attach 1", "before-detach", "after-detach"];
     c.network("app")?;
     c.service(&format!("--name early {on}"), "sleep 1d")?;
-    // A file that this process wrote may be busy while other plans fork.
-    let mut install = Command::new("install");
-    install.args(["-D", "/dev/stdin"]).arg(dir.join("10-guard"));
-    run(install, HOOK.as_bytes())?.ok()?;
+    install_hook(&dir.join("10-guard"), HOOK)?;
     c.service(&format!("--name later {on}"), "sleep 1d")?;
 
     c.lab.restart_daemon_with("w1", &[])?;
@@ -64,4 +69,29 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     let log = fs::read_to_string(c.lab.places().log("w1"))?;
     ensure!(log.contains("cannot clean up"), "the failure at a detach is not in the log");
     Ok(())
+}
+
+/// Of a node that cannot take up its membership, and so knows no task.
+fn hooks_hear_of_a_forced_leave(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    let node = c.lab.add_node(Role::Worker, Vec::new())?.name;
+    let leave = || {
+        let dir = c.lab.places().hooks_dir(&node);
+        install_hook(&dir.join("10-guard"), HOOK)?;
+        c.service(
+            &format!("--name web --network app --constraint node.hostname=={node}"),
+            "sleep 1d",
+        )?;
+        c.lab.end_daemon(&node, DaemonSignal::Stop)?;
+        fs::write(c.lab.places().state_dir(&node).join("member.json"), "{")?;
+        c.lab.start(&node)?;
+        c.meshctl(&node, "swarm leave")?.refused(&["cannot take up its membership"])?;
+        c.meshctl(&node, "swarm leave --force")?.ok()?;
+        let calls = fs::read_to_string(dir.join(".calls"))?;
+        ensure!(calls.ends_with("1\nbefore-detach app web\nafter-detach app web\n"), "{calls}");
+        Ok(())
+    };
+    let outcome = leave();
+    c.lab.remove_node(&node)?;
+    outcome
 }

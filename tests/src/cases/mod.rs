@@ -4,6 +4,7 @@ pub mod churn;
 pub mod cli;
 pub mod cluster;
 pub mod cni;
+pub mod cni_runtimes;
 pub mod common_stacks;
 pub mod container_spec;
 pub mod containers;

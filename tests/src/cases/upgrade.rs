@@ -16,7 +16,7 @@ use crate::{
     runner::Skipped,
 };
 
-group!("upgrade": node_by_node_under_load, all_at_once);
+group!("upgrade": node_by_node_under_load, attachments_work_beside_an_old_node, all_at_once);
 
 /// The release to come from. Every one whose state can be opened has had this test.
 const RELEASE: &str = "b079404";
@@ -120,6 +120,14 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     println!("    {report}");
     report.none_failed()?;
     same(&before, &known(c)?)
+}
+
+fn attachments_work_beside_an_old_node(c: &Cluster) -> Result<()> {
+    begin(c)?;
+    for node in ["m2", "m3", "m1"] {
+        upgrade(c, node)?;
+    }
+    super::cni::beside_an_old_node(c)
 }
 
 fn all_at_once(c: &Cluster) -> Result<()> {
