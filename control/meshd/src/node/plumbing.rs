@@ -79,7 +79,9 @@ impl Plumbing {
 
     /// Tells the resolver what stands now. Whole, so that nothing is ever missing for long.
     pub(crate) fn push_names(&self) {
-        let tasks: Vec<TaskView> = self.lock().values().cloned().collect();
+        // Held to the end: an older snapshot behind a newer one would close a new task's sockets.
+        let plugged = self.lock();
+        let tasks: Vec<TaskView> = plugged.values().cloned().collect();
         let records = Arc::clone(&self.records.borrow());
         // The kept records could not be read: what the resolver knows is better than nothing.
         if records.revision == Revision::MIN && !tasks.is_empty() {
