@@ -44,7 +44,7 @@ pub(crate) struct ManArgs {
     /// Write the pages of all verbs there, `meshctl-service-create.1` and so on
     #[arg(long, value_name = "DIR", conflicts_with = "verb")]
     dir: Option<PathBuf>,
-    /// Whose page; that of meshctl if not given
+    /// The command; meshctl itself if not given
     verb: Vec<String>,
 }
 

@@ -18,7 +18,7 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show what the disk is used for
+    /// Show disk usage
     #[command(after_help = fields(&[], &[COLUMNS]))]
     Df(DfArgs),
     /// Remove what nothing uses: images and networks, and ended containers
@@ -41,17 +41,17 @@ pub(crate) struct DfArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PruneArgs {
-    /// Images with a name too
+    /// Also remove unused images that have a tag
     #[arg(short, long)]
     all: bool,
     /// Only what matches: label=KEY, label!=KEY, or until=TIME for when it was made (may be
     /// repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Volumes without a name too
+    /// Also remove anonymous volumes
     #[arg(long)]
     volumes: bool,
 }

@@ -22,11 +22,11 @@ pub(crate) struct EventsArgs {
     /// `json` (a line per event), or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
-    /// Begin with what happened since then, as far as this manager remembers: a time, or how long
-    /// ago, like 10m
+    /// Begin with past events, as far as this manager remembers: since a time, or a duration ago
+    /// like 10m
     #[arg(long, value_parser = since, value_name = "TIME")]
     since: Option<String>,
-    /// Show what happened until then, and end
+    /// Stop at this time
     #[arg(long, value_parser = since, value_name = "TIME")]
     until: Option<String>,
 }

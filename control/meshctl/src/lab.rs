@@ -62,8 +62,8 @@ enum LabCommand {
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Print what makes `meshctl` and `docker` on the host speak to a node, and `meshctl lab` mean
-    /// this lab
+    /// Print the variables that point `meshctl` and `docker` at a node, and `meshctl lab` at this
+    /// lab
     Env {
         /// The node
         node: String,
@@ -84,9 +84,8 @@ enum LabCommand {
     },
     /// Split the underlay into groups
     ///
-    /// Groups are lists such as `m1,w1`. Who is in no group reaches all and is reached by all;
-    /// the client is behind the router, and is cut off with it if that is named. A partition takes
-    /// the place of an earlier one.
+    /// Groups are lists such as `m1,w1`. A machine in no group is not affected. The client is
+    /// behind the router, and is cut off with it. A partition replaces the previous one.
     Partition {
         /// Two groups or more
         #[arg(required = true, value_name = "GROUP")]
@@ -148,7 +147,7 @@ struct UpArgs {
     /// MTU of the underlay links
     #[arg(long, default_value_t = 1500, value_name = "BYTES")]
     mtu: u32,
-    /// By which addresses the nodes know each other: `ipv4` or `ipv6`
+    /// The address family of the underlay: `ipv4` or `ipv6`
     #[arg(long, default_value = "ipv4", value_name = "FAMILY")]
     underlay: Family,
     /// Start the daemons only, for trying `swarm init` and `swarm join` by hand
@@ -221,7 +220,7 @@ enum LinkAction {
     Up,
     /// Make it lossy, slow or narrow, in both directions
     Impair(ImpairArgs),
-    /// End what `impair` began
+    /// Undo `impair`
     Clear,
 }
 

@@ -52,17 +52,18 @@ const TIMED_OUT: u8 = 124;
 
 /// Operate a mesh cluster.
 ///
-/// The daemon that is spoken to: --host, else MESH_HOST, else DOCKER_HOST, else
-/// unix:///run/mesh/mesh.sock. Each is `unix://PATH`.
+/// The daemon's socket, `unix://PATH`, comes from --host, MESH_HOST or DOCKER_HOST, in that order.
+/// The default is unix:///run/mesh/mesh.sock.
 ///
-/// Exit status: 0; 1 when the daemon refused or cannot be reached; 124 when `wait` ran out of time;
-/// 125 for a bad command line; `task exec` and `lab exec` pass on that of the command. Colours are
-/// for terminals, and not where NO_COLOR is set.
+/// Exit status: 0; 1 when the daemon refused or cannot be reached; 124 when `wait` timed out; 125
+/// for a bad command line. `task exec` and `lab exec` exit as their command does. Output is
+/// coloured only on a terminal, and not with NO_COLOR.
 #[derive(Debug, Parser)]
 #[command(name = "meshctl", version, about, max_term_width = 100, disable_help_subcommand = true)]
 #[command(args_override_self = true)]
+#[command(after_help = "The manual: /usr/share/doc/mesh/README.md")]
 struct Cli {
-    /// The daemon's socket; else that in MESH_HOST, in DOCKER_HOST, or unix:///run/mesh/mesh.sock
+    /// The daemon's socket; overrides MESH_HOST and DOCKER_HOST
     #[arg(short = 'H', long, value_name = "URL")]
     host: Option<String>,
     #[command(subcommand)]
@@ -73,49 +74,48 @@ struct Cli {
 enum Command {
     /// Show the versions of meshctl and of the daemon
     Version(system::FormatArgs),
-    /// Show what the daemon knows of itself and its cluster
+    /// Show information about the daemon and its cluster
     Info(system::FormatArgs),
-    /// Make, join and leave clusters
+    /// Create, join, leave and configure a cluster
     #[command(subcommand)]
     Swarm(swarm::Command),
-    /// Look at nodes and change them
+    /// Manage nodes
     #[command(subcommand)]
     Node(node::Command),
-    /// Make and remove overlay networks
+    /// Manage overlay networks
     #[command(subcommand)]
     Network(network::Command),
     /// Let other container runtimes on this machine use the networks
     #[command(subcommand)]
     Cni(cni::Command),
-    /// Handle the images of this node
+    /// Manage the images of this node
     #[command(subcommand)]
     Image(image::Command),
-    /// Tell a registry's name and password to this machine's command lines
+    /// Log in to a registry
     Login(login::LoginArgs),
-    /// Forget a registry's name and password
+    /// Log out of a registry
     Logout(login::LogoutArgs),
-    /// Look at this node's disk, and clear it up
+    /// Show this node's disk usage, and remove unused data
     #[command(subcommand)]
     System(disk::Command),
     /// Run and scale services
     #[command(subcommand)]
     Service(service::Command),
-    /// Run the services of Compose files
+    /// Deploy Compose files
     #[command(subcommand)]
     Stack(stack::Command),
-    /// Keep passwords and keys for the containers of services
+    /// Manage secrets: passwords and keys for containers
     #[command(subcommand)]
     Secret(payload::Command),
-    /// Keep configuration files for the containers of services
+    /// Manage configs: configuration files for containers
     #[command(subcommand)]
     Config(payload::Command),
-    /// Make, look at and remove the volumes of a node
+    /// Manage the volumes of this node
     #[command(subcommand)]
     Volume(volume::Command),
-    /// Show what happens in the cluster, as it happens
+    /// Stream the cluster's events
     ///
-    /// Services, nodes and networks that come, change and go. What becomes of tasks is shown with
-    /// `--filter type=task`.
+    /// Shows changes of services, nodes and networks. `--filter type=task` shows those of tasks.
     Events(events::EventsArgs),
     /// Show the cluster on one screen: quorum, nodes, services, networks, warnings
     Status(status::StatusArgs),
@@ -124,16 +124,16 @@ enum Command {
     Doctor(doctor::Command),
     #[command(subcommand)]
     Wait(wait::Command),
-    /// Reach into tasks
+    /// Run commands in tasks, and show their logs and statistics
     #[command(subcommand)]
     Task(task::Command),
     /// Build whole clusters on this machine
     Lab(lab::LabArgs),
-    /// Answer requests with who was asked: the workload of tests
+    /// Run a test server that answers with its own identity
     Whoami(whoami::WhoamiArgs),
     /// Print the script that completes verbs, flags and names in a shell
     Completion {
-        /// Which; run its output in the shell's start-up file
+        /// The shell; run the output in its start-up file
         shell: complete::Shell,
     },
     /// Print a manual page: `meshctl man service create | man -l -`
@@ -159,6 +159,14 @@ pub fn main() -> ExitCode {
             })
         }
     }
+}
+
+/// Parses a command line and runs nothing: for the test of the manual.
+///
+/// # Errors
+/// What `meshctl` would refuse it with.
+pub fn parse_only(raw: &[String]) -> Result<(), clap::Error> {
+    parse(raw).map(drop)
 }
 
 /// The command line; as in the stock CLI, `--detach=false` is another word for leaving it out.

@@ -16,17 +16,17 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make an overlay network
+    /// Create an overlay network
     Create(CreateArgs),
     /// List networks
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
     Ls(ListArgs),
-    /// Show all that is known of networks
+    /// Show details of networks
     Inspect {
         /// Names or ids
         #[arg(required = true)]
         networks: Vec<String>,
-        /// With every service and task on them
+        /// Also show their services and tasks
         #[arg(short, long)]
         verbose: bool,
         #[command(flatten)]
@@ -38,7 +38,7 @@ pub(crate) enum Command {
         /// be repeated)
         #[arg(long, value_name = "KEY=VALUE")]
         filter: Vec<String>,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         force: bool,
     },
@@ -49,7 +49,7 @@ pub(crate) enum Command {
     ///
     /// Nothing is lost meanwhile. A node that is down gets new keys anyway when it is back.
     RotateKeys {
-        /// Name or id: the nodes on it alone; all encrypted networks if not given
+        /// Only for the nodes on this network; all encrypted networks if not given
         network: Option<String>,
         /// Do not wait until the new keys are in use
         #[arg(short, long)]
@@ -84,7 +84,7 @@ pub(crate) struct CreateArgs {
     /// Never lease this address of the subnet (may be repeated)
     #[arg(long, value_name = "NAME=IP")]
     aux_address: Vec<String>,
-    /// Packets between nodes are encrypted (`--encrypt=false`: they are not)
+    /// Encrypt packets between nodes; they are encrypted unless this is `false`
     #[arg(
         long,
         value_name = "BOOL",
@@ -97,10 +97,10 @@ pub(crate) struct CreateArgs {
     /// (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     opt: Vec<String>,
-    /// Plain containers and pods may attach
+    /// Let containers of other runtimes attach, through CNI
     #[arg(long)]
     attachable: bool,
-    /// No way out of the network
+    /// Give its tasks no route to the outside
     #[arg(long)]
     internal: bool,
     /// A label (may be repeated)

@@ -24,12 +24,12 @@ pub(crate) enum Command {
     /// List nodes
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
     Ls(ListArgs),
-    /// Show all that is known of nodes
+    /// Show details of nodes
     Inspect {
         /// Names or ids; `self` is the node that is asked
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// For people
+        /// Print readable text instead of JSON
         #[arg(long, conflicts_with = "format")]
         pretty: bool,
         #[command(flatten)]
@@ -48,13 +48,13 @@ pub(crate) enum Command {
     },
     /// Change a node's availability, role or labels
     Update(UpdateArgs),
-    /// Make workers managers; their tasks run on
+    /// Promote workers to managers; their tasks keep running
     Promote {
         /// Names or ids
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Make managers workers; their tasks run on
+    /// Demote managers to workers; their tasks keep running
     Demote {
         /// Names or ids
         #[arg(required = true)]
@@ -74,7 +74,7 @@ pub(crate) enum Command {
         /// Names or ids
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Even nodes that are not down
+        /// Also remove nodes that are not down
         #[arg(short, long)]
         force: bool,
     },
@@ -85,7 +85,7 @@ pub(crate) struct UpdateArgs {
     /// Whether it takes tasks
     #[arg(long, value_enum)]
     availability: Option<Availability>,
-    /// Whether it holds the cluster's state too
+    /// Its role in the cluster
     #[arg(long, value_enum)]
     role: Option<Role>,
     /// Add or replace a label (may be repeated)

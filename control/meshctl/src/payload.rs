@@ -24,17 +24,17 @@ const BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Keep a file, or what comes by standard input
+    /// Create one from a file or from standard input
     Create(CreateArgs),
     /// List them
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
     Ls(ListArgs),
-    /// Show all that is known of them; what is in a secret is not
+    /// Show their details; never the content of a secret
     Inspect {
         /// Names or ids
         #[arg(required = true)]
         payloads: Vec<String>,
-        /// For people
+        /// Print readable text instead of JSON
         #[arg(long, conflicts_with = "format")]
         pretty: bool,
         #[command(flatten)]

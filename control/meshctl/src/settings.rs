@@ -35,7 +35,7 @@ pub(crate) struct UpdateArgs {
     /// Life of node certificates, from their next renewal on
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     cert_expiry: Option<u64>,
-    /// Seal the managers' keys on disk: a restarted manager then needs `swarm unlock`
+    /// Encrypt the managers' keys on disk: a restarted manager then needs `swarm unlock`
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     autolock: Option<bool>,
@@ -49,8 +49,7 @@ pub(crate) struct UpdateArgs {
 /// How encrypted networks are.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct EncryptionArgs {
-    /// How long two nodes use the keys between them on encrypted networks, at least 1s; 12h in a
-    /// new cluster
+    /// How often the keys of encrypted networks are replaced: at least 1s; 12h in a new cluster
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     key_rotation: Option<u64>,
     /// The cipher of encrypted networks. `auto`, as in a new cluster: AES-256-GCM between nodes
@@ -117,9 +116,9 @@ fn edit(spec: &mut Value, args: &UpdateArgs) -> bool {
 
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
-    /// Replace it: every node gets a certificate of the new root, then the old root is dropped and
-    /// the join tokens are other ones. A node that is down has an hour to come back and take part;
-    /// later it has to join again (`node rm` it to wait no longer)
+    /// Replace the root: every node gets a new certificate, then the old root is dropped and the
+    /// join tokens change. A node that is down has an hour to take part, or must join again; `node
+    /// rm` ends the wait
     #[arg(long)]
     rotate: bool,
     /// With --rotate: your own root certificate, PEM

@@ -18,9 +18,9 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a cluster of this node
+    /// Create a cluster, with this node as its first manager
     Init(InitArgs),
-    /// Join a cluster as the node that the token says: worker or manager
+    /// Join a cluster; the token decides whether as a worker or a manager
     Join(JoinArgs),
     /// Leave the cluster
     Leave {
@@ -34,11 +34,10 @@ pub(crate) enum Command {
     Update(settings::UpdateArgs),
     /// Show or replace the root certificate that every node trusts
     Ca(settings::CaArgs),
-    /// Replace the key that seals gossip between nodes
+    /// Replace the key that encrypts gossip between nodes
     ///
-    /// Whoever had the old one (a node that was removed, a disk that was lost) reads and says
-    /// nothing more. Every node gets the new key first, then uses it, then the old one is dropped;
-    /// a node that is down gets it when it is back.
+    /// This shuts out whoever has the old key, such as a removed node. Every node gets the new key,
+    /// then uses it, then drops the old one. A node that is down gets it when it is back.
     RotateGossipKey {
         /// Do not wait until the old one is dropped
         #[arg(short, long)]
@@ -50,19 +49,19 @@ pub(crate) enum Command {
     UnlockKey(autolock::KeyArgs),
     /// Save the cluster's state to a file while the cluster runs
     ///
-    /// The file holds all secrets and the root's key. With autolock it is sealed with the unlock
+    /// The file holds all secrets and the root's key. With autolock it is encrypted with the unlock
     /// key. Volumes and images are not in it.
     Backup(backup::BackupArgs),
-    /// Bring a cluster back from a backup, with this node as its only manager
+    /// Restore a cluster from a backup, with this node as its only manager
     ///
     /// This node must be in no cluster, and the cluster's managers must be gone. The unlock key of
-    /// a sealed backup is read from standard input.
+    /// an encrypted backup is read from standard input.
     Restore(backup::RestoreArgs),
     /// Show or rotate a join token
     JoinToken {
-        /// Whose
+        /// The role that the token grants
         role: TokenRole,
-        /// Print the token alone
+        /// Print only the token
         #[arg(short, long)]
         quiet: bool,
         /// Replace it; nodes that joined with the old one stay
@@ -100,10 +99,10 @@ impl Availability {
 
 #[derive(Debug, Args)]
 struct AddressArgs {
-    /// The address that other nodes reach this one at: an IP address or a link's name
+    /// The address at which other nodes reach this one: an IP address or a link's name
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDR")]
     advertise_addr: String,
-    /// Where this node's tunnels end; the advertised address if not given
+    /// The address of this node's tunnels; the advertised address if not given
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDR")]
     data_path_addr: String,
     /// Where the managers' port listens
@@ -121,15 +120,15 @@ pub(crate) struct InitArgs {
     /// After a lost quorum: go on with this manager's state, and make the other managers workers
     #[arg(long)]
     force_new_cluster: bool,
-    /// Seal the managers' keys on disk: a restarted manager then needs `swarm unlock`
+    /// Encrypt the managers' keys on disk: a restarted manager then needs `swarm unlock`
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     autolock: Option<bool>,
     /// VXLAN's UDP port, 1024-49151; 4789 if not given
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "PORT")]
     data_path_port: u32,
-    /// Subnets of networks are leased from here (may be repeated); if not given, from where this
-    /// node's configuration says, which is 10.0.0.0/8 unless somebody changed it
+    /// The pool for the subnets of networks (may be repeated); by default the node's
+    /// `default_addr_pool`, 10.0.0.0/8
     #[arg(long, value_delimiter = ',', value_name = "SUBNET")]
     default_addr_pool: Vec<String>,
     /// The prefix length of leased subnets

@@ -14,14 +14,14 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a volume on this node
+    /// Create a volume on this node
     ///
-    /// Services make those that they name by themselves, on each node that runs their tasks.
+    /// A service creates the volumes that it names, on each node that runs its tasks.
     Create(CreateArgs),
     /// List the volumes of this node
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
     Ls(ListArgs),
-    /// Show all that is known of volumes
+    /// Show details of volumes
     Inspect {
         /// Names
         #[arg(required = true)]
@@ -31,17 +31,17 @@ pub(crate) enum Command {
     },
     /// Remove volumes that nothing uses
     Prune {
-        /// Those with names too, not only those whose names nobody chose
+        /// Also remove named volumes, not only anonymous ones
         #[arg(short, long)]
         all: bool,
         /// Only those that match: label=KEY or label!=KEY (may be repeated)
         #[arg(long, value_name = "KEY=VALUE")]
         filter: Vec<String>,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         force: bool,
     },
-    /// Remove volumes with all that is in them
+    /// Remove volumes and their data
     #[command(alias = "remove")]
     Rm {
         /// Names
@@ -64,7 +64,7 @@ pub(crate) struct CreateArgs {
     /// A label (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// Its name; one is made up if it is not given
+    /// Its name; a random one if not given
     #[arg(default_value = "", hide_default_value = true)]
     name: String,
 }

@@ -21,11 +21,10 @@ use crate::{
 /// Between looks.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Wait until objects are as asked.
+/// Wait until services or nodes meet a condition.
 ///
-/// Exit status: 0 when all are; 124 when not all were within --timeout; 1 when they will not be
-/// without more changes (an update that stopped, an object that does not exist), or when the
-/// daemon cannot be reached; 125 for a bad command line.
+/// Exit status: 0 when all meet it; 124 after --timeout; 1 when waiting is of no use (a paused
+/// update, an unknown object) or the daemon cannot be reached; 125 for a bad command line.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Wait for services
@@ -46,7 +45,7 @@ struct Patience {
 
 #[derive(Debug, Args)]
 pub(crate) struct ServiceArgs {
-    /// How they have to be
+    /// The condition to wait for
     #[arg(long = "for", value_enum, default_value = "converged", value_name = "CONDITION")]
     condition: ServiceCondition,
     #[command(flatten)]
@@ -58,7 +57,7 @@ pub(crate) struct ServiceArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// How they have to be
+    /// The condition to wait for
     #[arg(long = "for", value_enum, default_value = "ready", value_name = "CONDITION")]
     condition: NodeCondition,
     #[command(flatten)]

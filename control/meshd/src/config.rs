@@ -125,11 +125,11 @@ pub fn example() -> String {
     let mut text = String::new();
     let about = [
         &format!(
-            "What meshd is told, at {DEFAULT_PATH} unless --config or MESH_CONFIG says where."
+            "The configuration of meshd: {DEFAULT_PATH}, unless --config or MESH_CONFIG names another."
         ),
         "Written by `meshd config example`; `meshd config check` says what is in effect, and why.",
         "Each key is also a flag and a variable: `dns_ttl` is --dns-ttl and MESH_DNS_TTL. A flag \
-         overrides the variable, and that this file. A value in capitals has no default.",
+         overrides the variable, which overrides this file. A value in capitals has no default.",
     ];
     for line in about.iter().flat_map(|paragraph| wrapped(paragraph)) {
         let _ = writeln!(text, "# {line}");

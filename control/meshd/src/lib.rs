@@ -6,6 +6,7 @@
 
 mod backup;
 mod cfssl;
+pub mod cli;
 pub mod config;
 pub mod dns_process;
 #[cfg(test)]

@@ -1,96 +1,21 @@
 //! `meshd`: the daemon, and the small processes that it starts of itself: the resolver, and a shim
 //! for each task.
 
-use std::{
-    ffi::OsString,
-    fs,
-    path::{Path, PathBuf},
-    process::ExitCode,
-    sync::Arc,
-};
+use std::{ffi::OsString, fs, path::Path, process::ExitCode, sync::Arc};
 
 use anyhow::{Context, Result};
-use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use mesh_server::{Limits, metrics};
 use mesh_types::whole;
 use meshd::{
+    cli::{Cli, ConfigCommand, Format, Other},
     config,
-    dns_process::DnsArgs,
     log::{self, LogFormat},
     node::Node,
     options::Options,
     service,
 };
 use tokio::signal::unix::{SignalKind, signal};
-
-/// The node daemon of mesh.
-#[derive(Debug, Parser)]
-#[command(name = "meshd", version, about, max_term_width = 100)]
-#[command(args_conflicts_with_subcommands = true)]
-struct Cli {
-    #[command(subcommand)]
-    other: Option<Other>,
-    /// A file that sets what flags and the environment do not; /etc/mesh/meshd.toml if not given,
-    /// which may be missing.
-    #[arg(long, env = "MESH_CONFIG", value_name = "FILE")]
-    config: Option<PathBuf>,
-    #[command(flatten)]
-    options: Options,
-}
-
-/// Beside the daemon: what looks at its configuration, and processes that it starts of itself.
-#[derive(Debug, Subcommand)]
-enum Other {
-    /// Prints what metrics there are.
-    Metrics,
-    /// Shows and checks the configuration.
-    #[command(subcommand)]
-    Config(ConfigCommand),
-    /// The resolver of this node's tasks.
-    #[command(hide = true)]
-    Dns(DnsArgs),
-    /// Seals and opens the packets of this node's encrypted networks.
-    #[command(hide = true)]
-    Vtep {
-        /// The process's directory.
-        #[arg(long)]
-        dir: PathBuf,
-    },
-    /// Holds a socket, its standard input, until it is killed.
-    #[command(hide = true)]
-    Hold,
-}
-
-/// What can be done with a configuration.
-#[derive(Debug, Subcommand)]
-enum ConfigCommand {
-    /// Says what would be in effect, and where each value comes from; exit status 1 if something is
-    /// wrong. Takes the daemon's flags.
-    Check {
-        /// The file; /etc/mesh/meshd.toml if not given, which may be missing.
-        #[arg(env = "MESH_CONFIG")]
-        file: Option<PathBuf>,
-        /// How it is shown.
-        #[arg(long, value_enum, default_value_t = Format::Table)]
-        format: Format,
-        #[command(flatten)]
-        options: Box<Options>,
-    },
-    /// Prints a file of all keys: what they are for, and their defaults.
-    Example,
-    /// Prints what Docker's daemon.json comes to here, and says what it has that is left out.
-    Import {
-        /// Docker's file.
-        #[arg(default_value = "/etc/docker/daemon.json")]
-        file: PathBuf,
-    },
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Format {
-    Table,
-    Json,
-}
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();

@@ -43,15 +43,15 @@ pub struct Options {
         value_name = "PATH"
     )]
     pub socket: PathBuf,
-    /// The group that may use the API's socket, beside root: its members are as mighty as root.
-    /// `mesh` if there is such a group, else nobody.
+    /// The group that may use the API's socket besides root; its members have root's power. By
+    /// default `mesh`, if that group exists.
     #[arg(long, env = "MESH_SOCKET_GROUP", value_name = "GROUP")]
     pub socket_group: Option<String>,
     /// The node's name; the host name if not given.
     #[arg(long, env = "MESH_NODE_NAME", value_parser = node_name, value_name = "NAME")]
     pub node_name: Option<String>,
-    /// Labels of this machine, for constraints on `engine.labels`. (Those that `node update` gives
-    /// are `node.labels`.)
+    /// Labels of this machine, for constraints on `engine.labels`. (`node update` sets
+    /// `node.labels`.)
     #[arg(
         long,
         env = "MESH_ENGINE_LABELS",
@@ -59,8 +59,8 @@ pub struct Options {
         value_name = "KEY=VALUE,..."
     )]
     pub engine_labels: Option<Labels>,
-    /// Things of this machine that tasks can reserve by `service create --generic-resource`: a
-    /// number of each kind, or the name of each thing, which one task has at a time.
+    /// Resources that tasks can reserve with `service create --generic-resource`, by count or by
+    /// name: ssd=4,gpu=UUID1,gpu=UUID2.
     #[arg(
         long,
         env = "MESH_GENERIC_RESOURCES",
@@ -70,18 +70,17 @@ pub struct Options {
         value_name = "KIND=N|KIND=NAME,..."
     )]
     pub generic_resources: Generic,
-    /// The address that other nodes reach this one at, unless `swarm init` or `join` gives one.
+    /// The address at which other nodes reach this one, unless `swarm init` or `join` gives one.
     #[arg(long, env = "MESH_ADVERTISE_ADDR", value_parser = own_address, value_name = "IP")]
     pub advertise_addr: Option<IpAddr>,
-    /// The address that this node's tunnels end at; the advertised address if not given.
+    /// The address of this node's tunnels; the advertised address if not given.
     #[arg(long, env = "MESH_DATA_PATH_ADDR", value_parser = own_address, value_name = "IP")]
     pub data_path_addr: Option<IpAddr>,
     /// The underlay link; the one with the data path address if not given.
     #[arg(long, env = "MESH_UPLINK", value_parser = link, value_name = "LINK")]
     pub uplink: Option<String>,
-    /// Where published ports answer: `all` addresses of this node, or these and those of these
-    /// links. If not given, all; but on nodes of a release that did not have the choice, the
-    /// underlay link.
+    /// Where published ports answer: on `all` addresses, or on the listed links and addresses. The
+    /// default is `all`; a node that joined before this option existed keeps the underlay link.
     #[arg(long, env = "MESH_PUBLISH_ON", value_parser = publish_on, value_name = "all|LINK|IP,...")]
     pub publish_on: Option<PublishOn>,
     /// What chooses the backends of published ports for clients outside: the BPF programs (ebpf),
@@ -103,8 +102,8 @@ pub struct Options {
         value_name = "NAME"
     )]
     pub ipvs_netns: String,
-    /// For the whole cluster, if it is made on this node: where the subnets of its networks are
-    /// leased from, unless `swarm init --default-addr-pool` says it.
+    /// The pool for the subnets of networks, if this node creates the cluster. `swarm init
+    /// --default-addr-pool` overrides it.
     #[arg(
         long,
         env = "MESH_DEFAULT_ADDR_POOL",
@@ -134,7 +133,7 @@ pub struct Options {
     /// The cgroup (v2) that tasks live under; `mesh` below the cgroup2 mount if not given.
     #[arg(long, env = "MESH_CGROUP_PARENT", value_parser = absolute, value_name = "DIR")]
     pub cgroup_parent: Option<PathBuf>,
-    /// A directory in front of the PATH of process tasks; that of meshd itself if not given.
+    /// A directory put first in the PATH of host programs; meshd's own directory if not given.
     #[arg(long, env = "MESH_PATH_DIR", value_parser = absolute, value_name = "DIR")]
     pub path_dir: Option<PathBuf>,
     /// Send and receive through the kernel's VXLAN device instead of writing VXLAN headers in BPF.
@@ -150,8 +149,8 @@ pub struct Options {
         value_name = "BOOL"
     )]
     pub vxlan_via_device: bool,
-    /// The UDP port at which this node takes packets of encrypted networks (ESP in UDP, RFC 3948).
-    /// Other nodes learn it with the keys.
+    /// The UDP port for encrypted networks (ESP in UDP, RFC 3948). Other nodes learn it in the key
+    /// exchange.
     #[arg(
         long,
         env = "MESH_ESP_PORT",
@@ -160,8 +159,8 @@ pub struct Options {
         value_name = "PORT"
     )]
     pub esp_port: u16,
-    /// What seals packets of encrypted networks: a process of its own (user), the kernel's XFRM
-    /// (kernel), or what this machine can do, the process first (auto). Both speak to one another.
+    /// What encrypts overlay packets: the packet process (user), the kernel's XFRM (kernel), or the
+    /// process where it can run (auto). The two interoperate.
     #[arg(
         long,
         env = "MESH_ENCRYPTION_BACKEND",
@@ -170,7 +169,8 @@ pub struct Options {
         value_name = "BACKEND"
     )]
     pub encryption_backend: EncryptionBackend,
-    /// Entries for established flows, up to two for each (1M entries cost about 180 MiB).
+    /// Connection tracking entries for established flows, up to two per flow (1M entries cost about
+    /// 180 MiB).
     #[arg(
         long,
         env = "MESH_CONNTRACK_ENTRIES",
@@ -179,8 +179,8 @@ pub struct Options {
         value_name = "N"
     )]
     pub conntrack_entries: u32,
-    /// Seconds for which tasks may remember what a name of the cluster stands for. More spares
-    /// look-ups, and is how long they may go on asking for a task that is gone.
+    /// The TTL of cluster names, in seconds. A longer one saves look-ups, but clients keep the
+    /// address of a removed task for longer.
     #[arg(
         long,
         env = "MESH_DNS_TTL",
@@ -189,7 +189,7 @@ pub struct Options {
         value_name = "SECONDS"
     )]
     pub dns_ttl: u32,
-    /// How many DNS queries a second one task gets answers to over UDP; 0: no limit.
+    /// The most DNS queries over UDP per task and second; 0: no limit.
     #[arg(
         long,
         env = "MESH_DNS_RATE_LIMIT",
@@ -197,7 +197,7 @@ pub struct Options {
         value_name = "N"
     )]
     pub dns_rate_limit: u32,
-    /// Registries that are asked for images of docker.io before it is, in this order.
+    /// Mirrors that are tried before docker.io, in this order.
     #[arg(
         long,
         env = "MESH_REGISTRY_MIRRORS",
@@ -207,8 +207,8 @@ pub struct Options {
         value_name = "URL,..."
     )]
     pub registry_mirrors: List,
-    /// Registries that need no certificate and may speak plain HTTP: by name, or all of a network
-    /// (10.0.0.0/8) that are called by their address. Those of this machine always may.
+    /// Registries that need no certificate and may use plain HTTP: a name, or a network
+    /// (10.0.0.0/8) for registries named by address. Registries on this machine always may.
     #[arg(
         long,
         env = "MESH_INSECURE_REGISTRIES",
@@ -218,8 +218,8 @@ pub struct Options {
         value_name = "HOST[:PORT],..."
     )]
     pub insecure_registries: List,
-    /// Where registries with a private CA have its certificate: HOST:PORT/ca.crt, and what they
-    /// want to be shown in client.cert and client.key, as Docker has it.
+    /// The directory of registry certificates, as in Docker: HOST:PORT/ca.crt for a private CA,
+    /// client.cert and client.key for a client certificate.
     #[arg(
         long,
         env = "MESH_REGISTRY_CERTS_DIR",
@@ -227,7 +227,7 @@ pub struct Options {
         value_name = "DIR"
     )]
     pub registry_certs_dir: PathBuf,
-    /// On managers: where the programs are that `secret create --driver` names.
+    /// On managers: the directory of the programs that `secret create --driver` names.
     #[arg(
         long,
         env = "MESH_SECRET_DRIVERS_DIR",
@@ -254,11 +254,10 @@ pub struct Options {
         value_name = "SECONDS"
     )]
     pub hook_timeout: u32,
-    /// Where the output of tasks goes whose services do not say it: json-file, local, none,
-    /// journald, syslog, gelf or fluentd.
+    /// The default log driver: json-file, local, none, journald, syslog, gelf or fluentd.
     #[arg(long, env = "MESH_LOG_DRIVER", default_value = "json-file", value_name = "DRIVER")]
     pub log_driver: String,
-    /// Options of that driver, as of `service create --log-opt`: max-size=10m,max-file=3.
+    /// Options of that driver, as in `service create --log-opt`: max-size=10m,max-file=3.
     #[arg(
         long,
         env = "MESH_LOG_OPTS",
@@ -268,8 +267,8 @@ pub struct Options {
         value_name = "KEY=VALUE,..."
     )]
     pub log_opts: Labels,
-    /// Limits of each process in this node's containers, where their service has none of that
-    /// name, as of `service create --ulimit`: nofile=1024:4096,core=0.
+    /// Default limits of each process in a container, as in `service create --ulimit`:
+    /// nofile=1024:4096,core=0.
     #[arg(
         long,
         env = "MESH_DEFAULT_ULIMITS",
@@ -279,8 +278,8 @@ pub struct Options {
         value_name = "NAME=SOFT[:HARD],..."
     )]
     pub default_ulimits: BTreeMap<String, Ulimit>,
-    /// Days for which an image stays on this node that nothing uses; 0: for as long as there is
-    /// space. One that somebody pulled, loaded or tagged by hand stays in any case.
+    /// An unused image is removed after this many days; 0: no age limit. Images that you pulled,
+    /// loaded or tagged yourself always stay.
     #[arg(
         long,
         env = "MESH_IMAGE_UNUSED_DAYS",
@@ -289,8 +288,8 @@ pub struct Options {
         value_name = "DAYS"
     )]
     pub image_unused_days: u32,
-    /// How much of the images' disk stays free, in percent. With less, the layers go as they were
-    /// downloaded, then images that nothing uses; 0: they stay until a pull finds the disk full.
+    /// The share of the images' disk to keep free, in percent. Below it, compressed layers are
+    /// removed, then unused images; 0: only when a pull finds the disk full.
     #[arg(
         long,
         env = "MESH_IMAGE_FREE_PERCENT",
@@ -299,8 +298,8 @@ pub struct Options {
         value_name = "PERCENT"
     )]
     pub image_free_percent: u32,
-    /// Serve metrics for Prometheus at this address too (`/metrics`), to whoever reaches it. On the
-    /// API's socket they are in any case.
+    /// Also serve Prometheus metrics at this address (`/metrics`), without authentication. The
+    /// API's socket always has them.
     #[arg(long, env = "MESH_METRICS_ADDR", value_name = "IP:PORT")]
     pub metrics_addr: Option<SocketAddr>,
     /// For tests of slow nodes: the kernel hears of every change this many milliseconds late.
@@ -331,7 +330,7 @@ pub struct Options {
         value_name = "FILTER"
     )]
     pub log: String,
-    /// How the lines of the log look: for people, or one JSON object each.
+    /// The log's format: text, or one JSON object per line.
     #[arg(
         long,
         env = "MESH_LOG_FORMAT",
@@ -372,10 +371,10 @@ fn ulimits(text: &str) -> Result<BTreeMap<String, Ulimit>, String> {
     limits.iter().map(limit).collect()
 }
 
-/// What seals a node's packets of encrypted networks.
+/// What encrypts a node's overlay packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EncryptionBackend {
-    /// What the machine can do: the process if it has TAP links, else the kernel.
+    /// The packet process if the kernel has TAP links, else the kernel.
     Auto,
     /// The packet process, `meshd vtep`.
     User,

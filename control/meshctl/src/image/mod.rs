@@ -21,11 +21,11 @@ pub(crate) enum Command {
     /// List images
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
     Ls(LsArgs),
-    /// Get an image from its registry
+    /// Pull an image from its registry
     Pull(transfer::PullArgs),
-    /// Send an image to the registry that its name says
+    /// Push an image to its registry
     Push(transfer::PushArgs),
-    /// Show all that is known of images
+    /// Show details of images
     Inspect {
         /// Names or ids
         #[arg(required = true)]
@@ -33,7 +33,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         format: InspectFormat,
     },
-    /// Show the steps that an image was built by
+    /// Show the build steps of an image
     #[command(after_help = fields(&[], &[STEPS]))]
     History {
         /// Name or id
@@ -41,10 +41,10 @@ pub(crate) enum Command {
         /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
         #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
         format: crate::output::Format,
-        /// Print ids and commands whole
+        /// Do not truncate ids and commands
         #[arg(long)]
         no_trunc: bool,
-        /// Print ids alone
+        /// Print only ids
         #[arg(short, long)]
         quiet: bool,
     },
@@ -52,11 +52,11 @@ pub(crate) enum Command {
     Tag {
         /// Name or id
         image: String,
-        /// The name that it gets too
+        /// The additional name
         #[arg(value_name = "NEW")]
         target: String,
     },
-    /// Remove images; one with several names loses this name alone
+    /// Remove images; one with several tags only loses this tag
     #[command(alias = "remove")]
     Rm {
         /// Names or ids
@@ -66,22 +66,22 @@ pub(crate) enum Command {
         #[arg(short, long)]
         force: bool,
     },
-    /// Remove images without a name that nothing uses
+    /// Remove unused images that have no tag
     Prune {
-        /// Those with a name too
+        /// Also remove unused images that have a tag
         #[arg(short, long)]
         all: bool,
         /// Only those that match: label=KEY, label!=KEY, or until=TIME for when they were made (may
         /// be repeated)
         #[arg(long, value_name = "KEY=VALUE")]
         filter: Vec<String>,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         force: bool,
     },
     /// Write images to an archive
     Save(transfer::SaveArgs),
-    /// Take in the images of an archive
+    /// Load images from an archive
     Load(transfer::LoadArgs),
 }
 
@@ -90,7 +90,7 @@ pub(crate) struct LsArgs {
     /// Nothing changes: no image is hidden
     #[arg(short, long, hide = true)]
     all: bool,
-    /// Show digests, which never mean another image
+    /// Show digests
     #[arg(long)]
     digests: bool,
     #[command(flatten)]

@@ -69,7 +69,7 @@ pub(crate) struct LoadArgs {
     /// The archive, compressed or not; standard input if not given
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
-    /// Say nothing but what is wrong
+    /// Print only errors
     #[arg(short, long)]
     quiet: bool,
 }

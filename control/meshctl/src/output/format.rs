@@ -46,16 +46,16 @@ impl FromStr for Format {
 /// The flags of every listing.
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// Only what matches KEY=VALUE (may be repeated)
+    /// Filter the output (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     pub(crate) filter: Vec<String>,
     /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     pub(crate) format: Format,
-    /// Print ids and errors whole
+    /// Do not truncate ids and errors
     #[arg(long)]
     pub(crate) no_trunc: bool,
-    /// Print ids alone
+    /// Print only ids
     #[arg(short, long)]
     pub(crate) quiet: bool,
 }

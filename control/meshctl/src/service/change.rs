@@ -22,13 +22,13 @@ use crate::client::{Client, escape};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ChangeArgs {
-    /// The image, a mere label for processes
+    /// The image; only a label for a host program
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// What machines it is for, once that is known.
     #[arg(skip)]
     platforms: Vec<Platform>,
-    /// What the command's words are given to, as one text with a shell's quotes; empty: nothing
+    /// Override the image's entry point; quoted as in a shell, or empty for none
     #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
     #[command(flatten)]
@@ -62,8 +62,8 @@ pub(super) struct ChangeArgs {
     /// Publish a port, as `service create --publish` (may be repeated)
     #[arg(long, value_parser = publish::parse, value_name = "PORT")]
     publish_add: Vec<Vec<Port>>,
-    /// Publish no more what goes to a target port, or of that one port alone:
-    /// [PUBLISHED:]TARGET[/PROTOCOL] (may be repeated)
+    /// Remove a published port, or all with a target port: [PUBLISHED:]TARGET[/PROTOCOL] (may be
+    /// repeated)
     #[arg(long, value_parser = publish::parse, value_name = "PORT")]
     publish_rm: Vec<Vec<Port>>,
     /// How its name resolves

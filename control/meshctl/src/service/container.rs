@@ -17,11 +17,10 @@ use super::{
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct ContainerArgs {
-    /// Who runs in its containers: a name of the image's own files or a number, and maybe a group:
-    /// USER[:GROUP]
+    /// The user in its containers, by name or number: USER[:GROUP]
     #[arg(short, long, value_name = "USER")]
     pub(crate) user: Option<String>,
-    /// Its program has a terminal (`--tty=false`: it has none)
+    /// Give its containers a terminal
     #[arg(
         short,
         long,
@@ -31,7 +30,7 @@ pub(crate) struct ContainerArgs {
         default_missing_value = "true"
     )]
     pub(crate) tty: Option<bool>,
-    /// What the image has cannot be changed (`--read-only=false`: it can)
+    /// Mount the root file system read-only
     #[arg(
         long,
         value_name = "BOOL",
@@ -40,7 +39,7 @@ pub(crate) struct ContainerArgs {
         default_missing_value = "true"
     )]
     pub(crate) read_only: Option<bool>,
-    /// A small init starts its program, passes signals on, and collects what ended
+    /// Run a small init as process 1, which forwards signals and reaps orphans
     #[arg(
         long,
         value_name = "BOOL",
@@ -49,18 +48,17 @@ pub(crate) struct ContainerArgs {
         default_missing_value = "true"
     )]
     pub(crate) init: Option<bool>,
-    /// A capability besides the usual ones, like NET_ADMIN; ALL: every one (may be repeated)
+    /// Add a capability, like NET_ADMIN, or ALL (may be repeated)
     #[arg(long, value_name = "CAPABILITY")]
     pub(crate) cap_add: Vec<String>,
-    /// A capability that its containers do without; ALL: every one (may be repeated)
+    /// Drop a capability, or ALL (may be repeated)
     #[arg(long, value_name = "CAPABILITY")]
     pub(crate) cap_drop: Vec<String>,
-    /// How much sooner it is killed than others when a node is short of memory: -1000 to 1000
+    /// Its OOM score adjustment: -1000 (never killed for memory) to 1000 (first)
     #[arg(long, value_name = "SCORE", allow_negative_numbers = true)]
     pub(crate) oom_score_adj: Option<i64>,
-    /// What keeps its containers in: no-new-privileges[=false], seccomp=unconfined,
-    /// seccomp=default, seccomp=FILE with a profile, apparmor=unconfined, apparmor=default or
-    /// apparmor=PROFILE that the nodes have (may be repeated)
+    /// A security option: no-new-privileges[=false], seccomp=unconfined|default|FILE, or
+    /// apparmor=unconfined|default|PROFILE (may be repeated)
     #[arg(long, value_parser = security_opt, value_name = "OPTION")]
     pub(crate) security_opt: Vec<(&'static str, Value)>,
 }
@@ -169,8 +167,7 @@ pub(crate) struct ContainerListArgs {
     /// A line of its /etc/hosts: NAME:IP (may be repeated)
     #[arg(long, value_parser = host, value_name = "NAME:IP")]
     pub(crate) host: Vec<String>,
-    /// A setting of the kernel for its containers alone, like net.core.somaxconn=1024 (may be
-    /// repeated)
+    /// A sysctl for its containers, like net.core.somaxconn=1024 (may be repeated)
     #[arg(long, value_parser = sysctl, value_name = "KEY=VALUE")]
     pub(crate) sysctl: Vec<String>,
     /// A limit of each process, like nofile=1024:4096; -1: no limit (may be repeated)
@@ -209,10 +206,10 @@ pub(super) struct ContainerListChangeArgs {
     /// Remove a name from its /etc/hosts: NAME, or NAME:IP (may be repeated)
     #[arg(long, value_name = "NAME")]
     host_rm: Vec<String>,
-    /// Add or replace a setting of the kernel, like net.core.somaxconn=1024 (may be repeated)
+    /// Add or replace a sysctl, like net.core.somaxconn=1024 (may be repeated)
     #[arg(long, value_parser = sysctl, value_name = "KEY=VALUE")]
     sysctl_add: Vec<String>,
-    /// Remove a setting of the kernel (may be repeated)
+    /// Remove a sysctl (may be repeated)
     #[arg(long, value_name = "KEY")]
     sysctl_rm: Vec<String>,
     /// Add or replace a limit of each process, like nofile=1024:4096 (may be repeated)

@@ -35,9 +35,9 @@ enum Mode {
     Replicated,
     /// One task on each node
     Global,
-    /// A number of tasks that run to their end
+    /// A number of tasks that run to completion
     ReplicatedJob,
-    /// One task on each node that runs to its end
+    /// One task on each node, run to completion
     GlobalJob,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct CreateArgs {
     /// A label of its containers (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     container_label: Vec<String>,
-    /// What the command's words are given to, as one text with a shell's quotes
+    /// Override the image's entry point; quoted as in a shell
     #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
     #[command(flatten)]
@@ -106,7 +106,7 @@ pub(crate) struct CreateArgs {
     /// A server for names outside the cluster, instead of the node's (may be repeated)
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
-    /// A domain in which names are looked for that are not found as they are (may be repeated)
+    /// A DNS search domain (may be repeated)
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
     /// An option of resolv.conf, like ndots:2 (may be repeated)
@@ -131,8 +131,7 @@ pub(crate) struct CreateArgs {
     payloads: PayloadArgs,
     #[command(flatten)]
     resources: ResourceArgs,
-    /// Reserve so many things of a kind for each task, like gpu=2, of those that nodes declare in
-    /// their configuration (may be repeated)
+    /// Reserve resources that nodes declare, like gpu=2, for each task (may be repeated)
     #[arg(long, value_parser = generic::parse, value_name = "KIND=N")]
     generic_resource: Vec<GenericResource>,
     #[command(flatten)]
@@ -140,12 +139,12 @@ pub(crate) struct CreateArgs {
     /// What runs its tasks: `oci` unless given; sets the container label mesh.runtime
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
-    /// Have the nodes pull with the login that `meshctl login` left here
+    /// Send the login of `meshctl login` to the nodes, for their pulls
     #[arg(long)]
     with_registry_auth: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// The image; for processes a mere label, and none if `--` comes here
+    /// The image; a host program needs none: put `--` here
     #[arg(value_name = "IMAGE")]
     first: Option<String>,
     /// The command and its arguments

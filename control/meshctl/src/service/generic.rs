@@ -21,11 +21,10 @@ pub(super) fn parse(text: &str) -> Result<GenericResource, String> {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct GenericArgs {
-    /// Reserve so many things of a kind for each task, as `service create --generic-resource` (may
-    /// be repeated)
+    /// Reserve resources for each task, as `service create --generic-resource` (may be repeated)
     #[arg(long, value_parser = parse, value_name = "KIND=N")]
     generic_resource_add: Vec<GenericResource>,
-    /// Reserve none of a kind any more (may be repeated)
+    /// Stop reserving a kind of resource (may be repeated)
     #[arg(long, value_name = "KIND")]
     generic_resource_rm: Vec<String>,
 }

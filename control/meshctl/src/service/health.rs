@@ -10,27 +10,26 @@ use crate::Usage;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct HealthArgs {
-    /// A task is well when this line for its shell ends with status 0; without it, what the image
-    /// says. It gets no connections before, and is replaced when it is not well any more
+    /// The health check: a line for the container's shell, healthy if it exits with 0. A task gets
+    /// no connections until it is healthy, and is replaced when it is unhealthy
     #[arg(long, value_name = "COMMAND")]
     health_cmd: Option<String>,
-    /// Pause between two tests; 30s if the image does not say it either
+    /// Time between two health checks; by default the image's, or 30s
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_interval: Option<u64>,
-    /// A test that takes longer has failed; 30s if the image does not say it either
+    /// A health check that takes longer has failed; by default the image's, or 30s
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_timeout: Option<u64>,
-    /// A task is replaced after so many failures in a row; 3 if the image does not say it either
+    /// Failures in a row that make a task unhealthy; by default the image's, or 3
     #[arg(long, value_name = "N")]
     health_retries: Option<u32>,
     /// Failures in this time after the start do not count
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_start_period: Option<u64>,
-    /// The longest pause between two tests until one succeeds; 5s if the image does not say it
-    /// either
+    /// The longest time between two health checks until one succeeds; by default the image's, or 5s
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_start_interval: Option<u64>,
-    /// Do not test its health, whatever the image says
+    /// Disable the image's health check
     #[arg(long)]
     no_healthcheck: bool,
 }

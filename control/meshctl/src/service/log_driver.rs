@@ -10,8 +10,8 @@ use crate::Usage;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct LogArgs {
-    /// Where its output goes: json-file, local, none, journald, syslog, gelf or fluentd; what the
-    /// node is told if not given
+    /// The log driver: json-file, local, none, journald, syslog, gelf or fluentd; by default the
+    /// node's
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
     /// An option of that driver, like max-size=10m (may be repeated)

@@ -20,22 +20,22 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// Go on with what is new, from tasks that come later too
+    /// Follow the output, also of tasks that start later
     #[arg(short, long)]
     follow: bool,
-    /// Of what is there, only so many last lines of each task
+    /// Show only this many last lines of each task
     #[arg(short = 'n', long, default_value = "all", value_name = "N", value_parser = tail)]
     tail: String,
-    /// Only what is newer: a time, or a duration like 10m for how long ago
+    /// Show only lines since a time, or a duration ago like 10m
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<String>,
-    /// Each line with its time
+    /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
-    /// The lines as they are, without saying whose
+    /// Do not prefix lines with their task
     #[arg(long)]
     raw: bool,
-    /// Each line with the ids of its node, service and task
+    /// Show the ids of each line's node, service and task
     #[arg(long)]
     details: bool,
     /// Ids of services and nodes instead of their names
@@ -44,7 +44,7 @@ pub(crate) struct LogsArgs {
     /// Tasks without their ids
     #[arg(long)]
     no_task_ids: bool,
-    /// Whole ids
+    /// Do not truncate ids
     #[arg(long)]
     no_trunc: bool,
     /// A service, or a task: its id, its name, or `SERVICE.SLOT`

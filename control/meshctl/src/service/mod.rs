@@ -50,10 +50,10 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a service
+    /// Create a service
     ///
-    /// A process: `--runtime process -- CMD…`, or as the stock CLI has it:
-    /// `--container-label mesh.runtime=process IMAGE CMD…`, where the image is only a label.
+    /// To run a host program, give `--runtime process -- CMD…`. With the stock CLI give
+    /// `--container-label mesh.runtime=process IMAGE CMD…`; the image is then only a label.
     Create(Box<create::CreateArgs>),
     /// List services
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS]))]
@@ -61,18 +61,18 @@ pub(crate) enum Command {
     /// List the tasks of services
     #[command(after_help = fields(ps::FILTERS, &[ps::COLUMNS]))]
     Ps(ps::PsArgs),
-    /// Show what the tasks of a service, or one task, wrote to their output
+    /// Show the logs of a service or task
     Logs(logs::LogsArgs),
     /// Show how a service is balanced: its backends with state, weight, flows and rate
     ///
     /// The flows are summed over all nodes. It takes a second, over which the rate is measured.
     Lb(lb::LbArgs),
-    /// Show all that is known of services
+    /// Show details of services
     Inspect {
         /// Names or ids
         #[arg(required = true)]
         services: Vec<String>,
-        /// For people
+        /// Print readable text instead of JSON
         #[arg(long, conflicts_with = "format")]
         pretty: bool,
         #[command(flatten)]
@@ -88,7 +88,7 @@ pub(crate) enum Command {
     },
     /// Change a service; its tasks are replaced where that needs it
     Update(Box<update::UpdateArgs>),
-    /// Bring the spec before the last update back
+    /// Return a service to its previous spec
     Rollback(update::RollbackArgs),
     /// Remove services and their tasks
     #[command(alias = "remove")]

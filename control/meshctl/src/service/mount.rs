@@ -14,11 +14,11 @@ use super::{
 /// What a service that is there mounts, and what no more.
 #[derive(Debug, Default, Args)]
 pub(super) struct MountChangeArgs {
-    /// Mount a volume, a directory of the node or memory, as `service create --mount`; it takes the
-    /// place of what is mounted there (may be repeated)
+    /// Add a mount, as `service create --mount`; it replaces one at the same target (may be
+    /// repeated)
     #[arg(long, value_parser = parse, value_name = "MOUNT")]
     mount_add: Vec<Mount>,
-    /// Mount nothing at a path any more (may be repeated)
+    /// Remove the mount at a path (may be repeated)
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
 }

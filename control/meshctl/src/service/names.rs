@@ -16,10 +16,10 @@ pub(super) struct NameArgs {
     /// Remove a server for names outside the cluster (may be repeated)
     #[arg(long, value_name = "IP")]
     dns_rm: Vec<IpAddr>,
-    /// Add a domain in which names are looked for (may be repeated)
+    /// Add a DNS search domain (may be repeated)
     #[arg(long, value_name = "DOMAIN")]
     dns_search_add: Vec<String>,
-    /// Remove a domain in which names are looked for (may be repeated)
+    /// Remove a DNS search domain (may be repeated)
     #[arg(long, value_name = "DOMAIN")]
     dns_search_rm: Vec<String>,
     /// Add an option of resolv.conf, like ndots:2 (may be repeated)

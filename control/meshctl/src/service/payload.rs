@@ -34,14 +34,14 @@ pub(super) struct PayloadArgs {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct PayloadChangeArgs {
-    /// Add a secret, as `service create --secret`; it takes the place of what is there (may be
+    /// Add a secret, as `service create --secret`; it replaces one at the same target (may be
     /// repeated)
     #[arg(long, value_parser = parse, value_name = "SECRET")]
     secret_add: Vec<Asked>,
     /// Remove a secret (may be repeated)
     #[arg(long, value_name = "NAME")]
     secret_rm: Vec<String>,
-    /// Add a config, as `service create --config`; it takes the place of what is there (may be
+    /// Add a config, as `service create --config`; it replaces one at the same target (may be
     /// repeated)
     #[arg(long, value_parser = parse, value_name = "CONFIG")]
     config_add: Vec<Asked>,

@@ -11,7 +11,7 @@ enum FailureAction {
     Pause,
     /// Go on
     Continue,
-    /// Go back to the spec before
+    /// Return to the previous spec
     Rollback,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct PolicyArgs {
     /// How many updated tasks may fail, 0 to 1 of all; 0 if not given
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     update_max_failure_ratio: Option<f64>,
-    /// Which comes first, the old task's end or the new one's start; stop-first if not given
+    /// Whether the old task stops or the new one starts first; stop-first if not given
     #[arg(long, value_enum, value_name = "ORDER")]
     update_order: Option<Order>,
     /// Tasks rolled back at a time, 0 for all; 1 if not given
@@ -57,7 +57,7 @@ pub(super) struct PolicyArgs {
     /// Pause between a batch of rollbacks and the next
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     rollback_delay: Option<u64>,
-    /// What happens when too many tasks fail that were rolled back; pause if not given
+    /// What happens when too many tasks fail in a rollback; pause if not given
     #[arg(long, value_enum, value_name = "ACTION")]
     rollback_failure_action: Option<RollbackFailureAction>,
     /// A task rolled back that ends within this time has failed; 5s if not given
@@ -66,7 +66,7 @@ pub(super) struct PolicyArgs {
     /// How many tasks rolled back may fail, 0 to 1 of all; 0 if not given
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<f64>,
-    /// As --update-order, on the way back
+    /// As --update-order, for a rollback
     #[arg(long, value_enum, value_name = "ORDER")]
     rollback_order: Option<Order>,
 }

@@ -43,13 +43,13 @@ const STATES: [&str; 9] = [
 /// How the verbs that change tasks wait for them.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
-    /// Do not wait until the tasks are as they should be
+    /// Do not wait for the tasks to converge
     #[arg(short, long)]
     detach: bool,
     /// No progress
     #[arg(short, long)]
     quiet: bool,
-    /// Let each node ask the registry which image is meant, instead of asking it now, for all
+    /// Do not pin the image to a digest; each node resolves the tag itself
     #[arg(long)]
     pub(super) no_resolve_image: bool,
 }

@@ -10,25 +10,25 @@ use super::spec::{list, object};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ResourceArgs {
-    /// The most CPU time that a task may take, like 0.5 of one CPU; 0: no limit
+    /// The CPU limit of each task, like 0.5; 0: no limit
     #[arg(long, value_parser = cpus, value_name = "CPUS")]
     limit_cpu: Option<i64>,
-    /// The most memory that a task may take, like 64m; one that needs more is killed; 0: no limit
+    /// The memory limit of each task, like 64m; a task that needs more is killed; 0: no limit
     #[arg(long, value_parser = bytes, value_name = "BYTES")]
     limit_memory: Option<i64>,
     /// The most processes and threads that a task may have; 0: no limit
     #[arg(long, value_name = "N")]
     limit_pids: Option<u32>,
-    /// CPU time that is kept for each task on its node, by the scheduler's count
+    /// CPUs that the scheduler reserves for each task
     #[arg(long, value_parser = cpus, value_name = "CPUS")]
     reserve_cpu: Option<i64>,
-    /// Memory that is kept for each task on its node, by the scheduler's count
+    /// Memory that the scheduler reserves for each task
     #[arg(long, value_parser = bytes, value_name = "BYTES")]
     reserve_memory: Option<i64>,
     /// How much of a task's memory may be swapped out, besides --limit-memory; -1: no limit
     #[arg(long, value_parser = swap, value_name = "BYTES", allow_negative_numbers = true)]
     memory_swap: Option<i64>,
-    /// How willingly a task's memory is swapped out, 0 to 100; -1: as the node has it
+    /// The swappiness of a task's memory, 0 to 100; -1: the node's
     #[arg(
         long,
         value_parser = clap::value_parser!(i64).range(-1..=100),

@@ -14,23 +14,23 @@ enum RestartCondition {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct RestartArgs {
-    /// When an ended task is replaced; of a new service any
+    /// When an ended task is replaced; `any` by default
     #[arg(long, value_enum, value_name = "WHEN")]
     restart_condition: Option<RestartCondition>,
-    /// Pause before the replacement starts; of a new service 5s. After a task that failed before it
-    /// ran it doubles, up to 5m, until one runs or the service is updated
+    /// Time until the replacement starts; 5s by default. It doubles, up to 5m, while tasks fail
+    /// before they run
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     restart_delay: Option<u64>,
-    /// Give up after this many
+    /// Give up after this many restarts
     #[arg(long, value_name = "N")]
     restart_max_attempts: Option<u64>,
-    /// Attempts are counted over this long
+    /// The time over which restarts are counted
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     restart_window: Option<u64>,
-    /// Time between the stop signal and SIGKILL; of a new service 10s
+    /// Time between the stop signal and SIGKILL; 10s by default
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(super) stop_grace_period: Option<u64>,
-    /// The signal that asks a task to end; of a new service SIGTERM
+    /// The signal that stops a task; by default the image's, or SIGTERM
     #[arg(long, value_name = "SIGNAL")]
     pub(super) stop_signal: Option<String>,
 }

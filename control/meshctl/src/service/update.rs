@@ -30,7 +30,7 @@ pub(crate) struct UpdateArgs {
     /// Replace its tasks even if nothing else changes; run a job again
     #[arg(long)]
     force: bool,
-    /// The command's arguments, as one text with a shell's quotes
+    /// The command's arguments; quoted as in a shell
     #[arg(long, allow_hyphen_values = true, value_name = "ARGS")]
     args: Option<String>,
     /// Set a variable; without a value, that of this environment (may be repeated)
@@ -71,10 +71,10 @@ pub(crate) struct UpdateArgs {
     resources: ResourceArgs,
     #[command(flatten)]
     policy: PolicyArgs,
-    /// Go back to the spec before the last update
+    /// Return to the previous spec
     #[arg(long)]
     rollback: bool,
-    /// Have the nodes pull with the login that `meshctl login` left here
+    /// Send the login of `meshctl login` to the nodes, for their pulls
     #[arg(long)]
     with_registry_auth: bool,
     #[command(flatten)]

@@ -41,10 +41,10 @@ pub(crate) struct DeployArgs {
     prune: bool,
     #[command(flatten)]
     images: ImageArgs,
-    /// Have the nodes pull with the login that `meshctl login` left here
+    /// Send the login of `meshctl login` to the nodes, for their pulls
     #[arg(long)]
     with_registry_auth: bool,
-    /// Do not wait until the tasks are as they should be
+    /// Do not wait for the tasks to converge
     #[arg(short, long)]
     detach: bool,
     /// How long a service waits for each entry of its `depends_on`
@@ -63,15 +63,15 @@ pub(crate) struct DeployArgs {
 enum Resolve {
     /// At each deployment
     Always,
-    /// When the file has another name than at the last deployment
+    /// When the image's name has changed since the last deployment
     Changed,
-    /// Each node asks for itself
+    /// Each node resolves the tag itself
     Never,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct ImageArgs {
-    /// When registries are asked which image a name means now
+    /// When to ask the registry for an image's digest
     #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
     resolve_image: Resolve,
 }

@@ -45,7 +45,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make of the cluster what Compose files say
+    /// Create or update a stack from Compose files
     #[command(alias = "up")]
     Deploy(deploy::DeployArgs),
     /// Show what a deployment would change
@@ -128,7 +128,7 @@ pub(crate) struct StackListArgs {
     /// `table`, `json`, a Go template per line like '{{.Name}}', or 'table {{.Name}}'
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
-    /// Print names alone
+    /// Print only names
     #[arg(short, long)]
     quiet: bool,
 }

@@ -13,7 +13,7 @@ const LINE_BYTES_MAX: u64 = 512;
 
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
-    /// Print the key alone
+    /// Print only the key
     #[arg(short, long)]
     quiet: bool,
     /// Replace it; managers that are down or locked now still need the old one

@@ -25,13 +25,13 @@ pub(crate) struct ExecArgs {
     /// Set a variable on top of the task's own (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     env: Vec<String>,
-    /// Standard input is passed on; it is so without this, too
+    /// Accepted as in Docker; standard input is always passed on
     #[arg(short, long)]
     interactive: bool,
     /// Give the command a terminal
     #[arg(short, long)]
     tty: bool,
-    /// Who runs it: a user of the container, by name or number, or either with `:GROUP`
+    /// The user to run it as, by name or number: USER[:GROUP]
     #[arg(short, long, default_value = "", hide_default_value = true, value_name = "USER")]
     user: String,
     /// Working directory

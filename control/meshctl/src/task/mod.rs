@@ -15,9 +15,9 @@ use crate::{client::Client, service::logs};
 pub(crate) enum Command {
     /// Run a command inside a task's namespaces, wherever in the cluster it is
     Exec(exec::ExecArgs),
-    /// Show what a task wrote to its output
+    /// Show the logs of a task
     Logs(logs::LogsArgs),
-    /// Show what running tasks take of their nodes
+    /// Show the resource usage of running tasks
     Stats(stats::StatsArgs),
 }
 
