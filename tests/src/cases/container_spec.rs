@@ -155,5 +155,14 @@ fn what_cannot_work_is_refused(c: &Cluster) -> Result<()> {
     ] {
         c.docker("m1", &format!("service create --detach {flags}"))?.refused(&words)?;
     }
-    Ok(())
+    // Only a node finds this. The init fails on it too, and must leave the program time to say so.
+    let flags = "--init --ulimit nofile=4000000000 --replicas 12 --restart-condition none";
+    c.meshctl("m1", &format!("service create --detach --name greedy {flags} busybox true"))?
+        .ok()?;
+    eventually("all tasks to fail with the reason", SOON, || {
+        let errors: Vec<_> = c.tasks("greedy")?.into_iter().map(|task| task.error).collect();
+        let told = errors.iter().filter(|error| error.contains("(fs.nr_open)")).count();
+        ensure!(told == 12, "{errors:?}");
+        Ok(())
+    })
 }

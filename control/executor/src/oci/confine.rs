@@ -17,7 +17,7 @@ use nix::{
     errno::Errno,
     sys::{
         prctl::set_no_new_privs,
-        resource::{RLIM_INFINITY, Resource, setrlimit},
+        resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit},
         stat::{Mode, fstat, umask},
     },
     unistd::{Gid, Uid, fchown, setgid, setgroups, setuid},
@@ -218,8 +218,16 @@ fn limit_resource(name: &str, limit: Ulimit) -> Result<(), String> {
         // This one has an upper limit, and root is held to it too.
         (Errno::EPERM, Resource::RLIMIT_NOFILE) => {
             let most = fs::read_to_string("/proc/sys/fs/nr_open").unwrap_or_default();
-            let most = most.trim();
-            format!("cannot set ulimit nofile: this node allows {most} at most (fs.nr_open)")
+            match (most.trim().parse::<u64>(), getrlimit(resource)) {
+                (Ok(most), Ok((_, own))) if hard <= most => format!(
+                    "cannot set ulimit nofile: meshd's own limit is {own}, and it lacks \
+                     CAP_SYS_RESOURCE to raise that"
+                ),
+                _ => format!(
+                    "cannot set ulimit nofile: this node allows {} at most (fs.nr_open)",
+                    most.trim()
+                ),
+            }
         }
         _ => format!("cannot set ulimit {name}: {}", error.desc().to_lowercase()),
     })

@@ -10,6 +10,8 @@ use std::{
     io::{self, Write as _},
     os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
 };
 
 use nix::{
@@ -26,6 +28,9 @@ use crate::{
     sys::{self, Fork},
     terminal::Terminal,
 };
+
+/// How long an init that cannot be confined waits for the program's process to report why.
+const LAST_WORDS: Duration = Duration::from_secs(2);
 
 /// The standard streams of a process to run.
 #[derive(Debug)]
@@ -247,6 +252,11 @@ pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Resu
     }
     let _ = sys::close_from(3, false);
     if confine().is_err() {
+        // The program's process fails in the same way and tells why, unless our end kills it first.
+        let deadline = Instant::now() + LAST_WORDS;
+        while sys::reap().is_none() && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(1));
+        }
         sys::exit_now(127);
     }
     sys::die_with_parent();
