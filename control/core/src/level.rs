@@ -123,7 +123,8 @@ impl Command {
             Some(Need(needed, what)) => Err(Rejection::Precondition(format!(
                 "{what}: not every manager understands this yet (the cluster is at level {level}, \
                  and this came with {needed}). Upgrade meshd on all managers, and remove those \
-                 that are gone for good; the leader's log names the older ones"
+                 that are gone for good; the leader's log names the older ones. \
+                 See /usr/share/doc/mesh/docs/install.md#upgrade"
             ))),
         }
     }

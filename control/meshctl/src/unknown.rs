@@ -11,6 +11,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// Every verb and flag of the stock CLI and what becomes of it here.
 const TABLE: &str = include_str!("../../../tests/surface.txt");
 
+const SEE: &str = "See /usr/share/doc/mesh/docs/differences.md#not-available";
+
 /// What becomes of a verb or a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
@@ -39,8 +41,8 @@ impl Fate {
     fn say(self, what: &str, reason: &str) -> Option<String> {
         match self {
             Self::Works => None,
-            Self::Due => Some(format!("{what} is not implemented yet by mesh: {reason}")),
-            Self::Refused => Some(format!("{what} is refused by mesh: {reason}")),
+            Self::Due => Some(format!("{what} is not implemented yet by mesh: {reason}. {SEE}")),
+            Self::Refused => Some(format!("{what} is refused by mesh: {reason}. {SEE}")),
             Self::Docker => Some(format!(
                 "{what} is served by mesh to the stock CLI, for containers of one node: {reason}"
             )),

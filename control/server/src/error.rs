@@ -98,7 +98,9 @@ impl ApiError {
     /// No leader with a majority behind it.
     #[must_use]
     pub fn no_leader() -> Self {
-        Self::unavailable(NO_LEADER)
+        Self::unavailable(format!(
+            "{NO_LEADER} See /usr/share/doc/mesh/docs/managers.md#lost-quorum"
+        ))
     }
 
     /// A write that got no answer in time: it may still happen.

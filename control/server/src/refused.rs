@@ -50,7 +50,10 @@ async fn refusal(request: Request) -> Result<ApiError, ApiError> {
     if takes_json {
         Body::from_request(request, &()).await?.value()?;
     }
-    let message = format!("{command} is not implemented by mesh: {instead}");
+    let message = format!(
+        "{command} is not implemented by mesh: {instead}. \
+         See /usr/share/doc/mesh/docs/differences.md#not-available"
+    );
     Ok(ApiError::new(StatusCode::NOT_IMPLEMENTED, message))
 }
 

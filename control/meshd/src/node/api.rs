@@ -356,7 +356,7 @@ impl NodeApi for Node {
         if let Some(node) = older.filter(|_| !external.is_empty()) {
             return Err(ApiError::bad_request(format!(
                 "--external-ca needs this version of meshd on all managers and on node {node}: \
-                 upgrade them first"
+                 upgrade them first. See /usr/share/doc/mesh/docs/install.md#upgrade"
             )));
         }
         roots::next(cluster, root, external, &member.identity()).await

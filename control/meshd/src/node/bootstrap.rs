@@ -255,7 +255,9 @@ async fn admitted(
         }
     }
     Err(match last {
-        Some(error) => ApiError::internal(format!("could not join: {error}")),
+        Some(error) => ApiError::internal(format!(
+            "could not join: {error}. See /usr/share/doc/mesh/docs/install.md#ports"
+        )),
         None => ApiError::bad_request("no manager to join: give at least one address"),
     })
 }
@@ -283,7 +285,10 @@ pub(super) fn preflight(options: &Options) -> Result<(), ApiError> {
         return Ok(());
     }
     let list: Vec<String> = missing.iter().map(|m| format!("{} ({})", m.what, m.remedy)).collect();
-    Err(ApiError::internal(format!("this machine cannot be a node: {}", list.join("; "))))
+    Err(ApiError::internal(format!(
+        "this machine cannot be a node: {}. See /usr/share/doc/mesh/docs/install.md#requirements",
+        list.join("; ")
+    )))
 }
 
 /// How the node is reached, as far as the user or its configuration says it.

@@ -199,7 +199,8 @@ impl<'a> Plan<'a> {
         if let Some(node) = denied.filter(|_| !accepted) {
             return Err(ApiError::conflict(format!(
                 "node {} no longer knows {} as a manager, so the cluster has moved on. Use the \
-                 state of one of its last managers, or stop meshd on all other nodes first",
+                 state of one of its last managers, or stop meshd on all other nodes first. \
+                 See /usr/share/doc/mesh/docs/managers.md#restore",
                 store.node_name(node),
                 store.node_name(self.survivor.id)
             )));
@@ -219,7 +220,8 @@ impl<'a> Plan<'a> {
                 Survey { managed: Some((node, manager)), .. } if last => {
                     return Err(ApiError::conflict(format!(
                         "the cluster is running, or was restored already: node {} follows the \
-                         manager at {manager}. Join this node to it, or stop its managers first",
+                         manager at {manager}. Join this node to it, or stop its managers first. \
+                         See /usr/share/doc/mesh/docs/managers.md#lost-quorum",
                         store.node_name(node)
                     )));
                 }
