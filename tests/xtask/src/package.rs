@@ -25,15 +25,12 @@ const FILES: &[(&str, &str)] = &[
     ("dist/meshd.service", "usr/lib/systemd/system/meshd.service"),
     ("dist/mesh-docker-socket.service", "usr/lib/systemd/system/mesh-docker-socket.service"),
     ("dist/mesh.sysusers.conf", "usr/lib/sysusers.d/mesh.conf"),
-    ("dist/grafana", "usr/share/doc/mesh/dist/grafana"),
-    ("dist/metrics.md", "usr/share/doc/mesh/dist/metrics.md"),
-    ("dist/secret-drivers", "usr/share/doc/mesh/dist/secret-drivers"),
-    ("docs", "usr/share/doc/mesh/docs"),
-    ("bench/results", "usr/share/doc/mesh/bench/results"),
-    ("ARCHITECTURE.md", "usr/share/doc/mesh/ARCHITECTURE.md"),
-    ("README.md", "usr/share/doc/mesh/README.md"),
     ("LICENSE", "usr/share/doc/mesh/copyright"),
 ];
+/// Lists the pages and all that they link to. They keep their paths, below [`DOCUMENTS`].
+const MANUAL: &str = "dist/package/manual";
+/// Errors name pages by this path.
+const DOCUMENTS: &str = "usr/share/doc/mesh";
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/meshctl"),
     ("fish", "usr/share/fish/vendor_completions.d/meshctl.fish"),
@@ -97,6 +94,9 @@ fn tarball(dir: &Path, version: &str) -> Result<PathBuf> {
 /// Puts all that is installed below `root`, and the maintainer scripts into `scripts` there.
 fn lay_out(root: &Path, scripts: &str) -> Result<()> {
     FILES.iter().try_for_each(|(from, to)| copy(from, root, to))?;
+    for path in fs::read_to_string(MANUAL).with_context(|| format!("read {MANUAL}"))?.lines() {
+        copy(path, root, &format!("{DOCUMENTS}/{path}"))?;
+    }
     for script in ["postinst", "prerm", "postrm"] {
         copy(&format!("dist/package/{script}"), root, &format!("{scripts}/{script}"))?;
     }

@@ -1,10 +1,12 @@
 # package.sh DEB TARBALL ROOT: installs each into an empty Debian, runs a lab with the installed
-# programs, installs over them while it runs, and removes them.
-set -euo pipefail
+# programs, upgrades them while it runs, and removes them. One root is of this machine's release of
+# Debian, which built them, and one of Debian 13.
+set -Eeuo pipefail
 deb=$1 tarball=$2 root=$3
 meshctl=$root/usr/bin/meshctl
 export MESH_LAB=package
-trap 'echo "failed in line $LINENO: $BASH_COMMAND"; $meshctl lab down' ERR
+namespace=mesh-package-pod
+trap 'echo "failed in line $LINENO: $BASH_COMMAND"; $meshctl lab down; ip netns delete $namespace' ERR
 
 inside() { chroot "$root" "$@"; }
 on() { $meshctl lab exec "$1" -- "${@:2}"; }
@@ -14,38 +16,90 @@ traces() {
     cat "$root/etc/group"
 }
 
-. /etc/os-release
-mmdebstrap --quiet --variant=essential --include=systemd,nftables,passwd "$VERSION_CODENAME" "$root"
-cp "$deb" "$root/opt/mesh.deb"
-tar -xf "$tarball" -C "$root/opt" --strip-components=1
-before=$(traces)
+# Both, in /opt/new, and an older version of both in /opt/old: its programs have other bytes.
+stage() {
+    mkdir "$root/opt/new" "$root/opt/old"
+    cp "$deb" "$root/opt/new/mesh.deb"
+    for version in new old; do tar -xf "$tarball" -C "$root/opt/$version" --strip-components=1; done
+    dpkg-deb --raw-extract "$deb" "$root/opt/deb"
+    sed -i 's/^Version:.*/&~old/' "$root/opt/deb/DEBIAN/control"
+    for program in "$root"/opt/{old,deb}/usr/bin/*; do echo old >> "$program"; done
+    dpkg-deb -Znone --build "$root/opt/deb" "$root/opt/old/mesh.deb" > /dev/null
+    rm -r "$root/opt/deb"
+}
 
-for way in 'dpkg --install /opt/mesh.deb|dpkg --purge mesh' '/opt/install.sh|/opt/install.sh --uninstall'; do
-    install=${way%|*} remove=${way#*|}
-    inside $install
+is_complete() {
     inside meshd config check > /dev/null
+    inside meshctl --version
+    echo '{"cniVersion": "1.1.0"}' | CNI_COMMAND=VERSION inside mesh-cni | grep -F 1.1.0
     inside getent group mesh
     inside systemctl is-enabled meshd
-    test -x "$root/usr/bin/mesh-cni"
-    test -s "$root/usr/share/man/man1/meshctl-service-create.1.gz"
+    for file in man/man1/meshctl-service-create.1.gz bash-completion/completions/meshctl \
+        zsh/vendor-completions/_meshctl fish/vendor_completions.d/meshctl.fish; do
+        test -s "$root/usr/share/$file"
+    done
+    while read -r path; do diff -r "$path" "$root/usr/share/doc/mesh/$path"; done < dist/package/manual
+}
 
+# As a runtime on w1 calls the copy that `meshctl cni install` made.
+cni=$root/opt/cni
+install_plugin() { on w1 meshctl cni install --bin-dir "$cni" --conf-dir "$cni" app; }
+call_plugin() {
+    echo "{\"cniVersion\": \"1.1.0\", \"name\": \"app\", \"type\": \"mesh-cni\", \"socket\": \"$socket\"}" |
+        CNI_COMMAND=$1 CNI_CONTAINERID=pod CNI_NETNS=/run/netns/$namespace CNI_IFNAME=eth0 CNI_PATH=$cni "$cni/mesh-cni"
+}
+pod_reaches_web() {
+    address=$(ip netns exec $namespace dig +short @127.0.0.11 web)
+    ip netns exec $namespace curl -fsS --noproxy '*' --retry 3 --max-time 5 "http://$address/" > /dev/null
+}
+
+# try INSTALL REMOVE: VERSION in the first stands for `old` and `new`.
+try() {
+    before=$(traces)
+    inside ${1/VERSION/old}
+    is_complete
+
+    ip netns add $namespace
     $meshctl lab up --managers 1 --workers 1
-    on m1 meshctl service create -q --name web -p 80:80 --runtime process -- meshctl whoami --http 80
+    socket=$(on w1 printenv MESH_HOST | sed 's|^unix://||')
+    on m1 meshctl network create --attachable app
+    on m1 meshctl service create -q --name web --network app -p 80:80 --runtime process -- meshctl whoami --http 80
     task=$(on m1 meshctl service ps -q web)
+    install_plugin
+    call_plugin ADD
+    pod_reaches_web
+
     echo '# mine' >> "$root/etc/mesh/meshd.toml"
-    inside $install
+    inside ${1/VERSION/new}
+    is_complete
+    for program in meshd meshctl mesh-cni; do cmp "$root"/{opt/new/,}usr/bin/$program; done
     grep -q '# mine' "$root/etc/mesh/meshd.toml"
-    for node in m1 w1; do $meshctl lab node $node kill; $meshctl lab node $node start; done
+    # What systemd does on a real machine.
+    for node in m1 w1; do $meshctl lab node $node restart; done
     on m1 meshctl service scale web=2 > /dev/null
     on client curl -fsS http://192.0.2.21/ | grep 198.51.100.7
     on m1 meshctl service ps -q --filter desired-state=running web | grep "$task"
+    pod_reaches_web
+    install_plugin
+    cmp "$cni/mesh-cni" "$root/opt/new/usr/bin/mesh-cni"
+    call_plugin DEL
+    ip netns delete $namespace
+    rm -r "$cni"
 
     cp -a /var/lib/mesh-lab/package/w1 "$root/var/lib/mesh"
     $meshctl lab down
-    if inside $remove; then echo "a member of a cluster was uninstalled"; false; fi
+    if inside $2; then echo "a member of a cluster was uninstalled"; false; fi
     rm -r "$root/var/lib/mesh/identity"
-    inside $remove
+    inside $2
     diff <(echo "$before") <(traces)
-    echo "✓ $install"
+    echo "✓ $release: ${1/VERSION/new}"
+}
+
+. /etc/os-release
+for release in $(printf '%s\n' "$VERSION_CODENAME" trixie | uniq); do
+    mmdebstrap --quiet --variant=essential --include=systemd,nftables,passwd "$release" "$root"
+    stage
+    try 'dpkg --install /opt/VERSION/mesh.deb' 'dpkg --purge mesh'
+    try '/opt/VERSION/install.sh' '/opt/new/install.sh --uninstall'
+    rm -rf --one-file-system "$root"
 done
-rm -rf --one-file-system "$root"
