@@ -11,6 +11,7 @@ pub mod cases;
 pub mod cluster;
 pub mod going;
 pub mod load;
+pub mod manual;
 pub mod oracle;
 pub mod released;
 pub mod runner;

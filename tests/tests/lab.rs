@@ -157,6 +157,16 @@ fn main() -> ExitCode {
             groups: &[cases::guides::GROUP],
         },
         Plan {
+            name: "manual",
+            topology: FIVE,
+            cluster: true,
+            meshd_args: &["--generic-resources", "gpu=UUID1"],
+            clear: false,
+            alone: false,
+            registry: true,
+            groups: &[cases::manual::GROUP],
+        },
+        Plan {
             name: "hand",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,

@@ -33,6 +33,7 @@ pub mod life;
 pub mod logging;
 pub mod logs;
 pub mod managers;
+pub mod manual;
 pub mod mesh;
 pub mod metrics;
 pub mod mounts;

@@ -1,0 +1,228 @@
+//! The commands of the manual's pages, as they are written there. `tests/manual.txt` says what
+//! they need and what they must print. `MESH_TESTS_PAGE=ports` runs only pages with that word in
+//! their path.
+
+use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::group;
+use crate::{
+    cluster::{Cluster, Ran, SOON, eventually, run},
+    manual::{
+        self, Page,
+        script::{Cue, Script},
+        shell::{self, Parsed},
+    },
+};
+
+group!("manual": the_commands_of_the_pages_work);
+
+/// The programs that a page may start. A lab's machines share the host's files and kernel, so a
+/// command with any other (`apt`, `systemctl`, `install`, `sysctl`) is only parsed.
+const HARMLESS: &str =
+    "meshctl docker meshd curl dig ping skopeo jq printf echo cat grep head tail sort wc source";
+
+/// Arguments that reach beyond the lab: they install, or choose another daemon or lab.
+const BEYOND: &[&str] = &["cni install", "cni check", "lab up", "lab down", "lab env", "-H"];
+
+/// Arguments that could leave no cluster for the next page. Only pages with a script may run them.
+const DISRUPTIVE: &[&str] = &[
+    "swarm",
+    "node rm",
+    "node demote",
+    "node update",
+    "lab node",
+    "lab link",
+    "lab partition",
+    "lab rm-node",
+];
+
+/// Seconds after which a command is interrupted: one that follows a stream, one of a page without
+/// a script, and any other.
+const FOLLOWED: u32 = 1;
+const UNSCRIPTED: u32 = 10;
+const HANGS: u32 = 90;
+
+/// The exit status of timeout(1).
+const INTERRUPTED: i32 = 124;
+
+const CONVERGED: &str = "meshctl service ls -q | xargs -r meshctl wait service --timeout 1m";
+
+fn the_commands_of_the_pages_work(c: &Cluster) -> Result<()> {
+    let script = Script::read()?;
+    let dir = c.lab.places().state.join("manual");
+    fs::create_dir_all(&dir)?;
+    let reader = Reader { c, script: &script, dir };
+    script.setup.iter().try_for_each(|command| reader.prepare(command))?;
+
+    let wanted = env::var("MESH_TESTS_PAGE").unwrap_or_default();
+    let place = |page: &Page| script.pages.iter().position(|known| known.path == page.path);
+    let mut pages = manual::pages()?;
+    pages.retain(|page| page.path.contains(&wanted) && !page.commands.is_empty());
+    ensure!(!pages.is_empty(), "no page with commands has {wanted:?} in its path");
+    pages.sort_by_key(place);
+    let mut failures = Vec::new();
+    for page in &pages {
+        let begin = Instant::now();
+        match reader.follow(page, place(page).map(|place| &script.pages[place].cues[..])) {
+            Ok(worked) => {
+                let (all, took) = (page.commands.len(), begin.elapsed().as_secs_f64());
+                println!("    {}: {worked} of {all} commands ran ({took:.1} s)", page.path);
+            }
+            Err(e) => failures.push(format!("{e:#}")),
+        }
+        let cleaned = script.cleanup.iter().try_for_each(|command| reader.prepare(command));
+        if let Err(e) = cleaned.and_then(|()| c.empty()) {
+            failures.push(format!("after {}: {e:#}", page.path));
+            break;
+        }
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+/// Somebody who types what the pages say.
+struct Reader<'a> {
+    c: &'a Cluster,
+    script: &'a Script,
+    dir: PathBuf,
+}
+
+impl Reader<'_> {
+    /// Runs a page from top to bottom, and says how many commands worked. `cues` is its script.
+    fn follow(&self, page: &Page, cues: Option<&[Cue]>) -> Result<usize> {
+        let (mut worked, mut named, plain) = (0, BTreeSet::new(), Cue::default());
+        for line in &page.commands {
+            let at = || format!("{}:{}: {}", page.path, line.number, line.text);
+            let cue = cues.unwrap_or_default().iter().find(|cue| line.text.contains(&cue.at));
+            let fill = |text: String, (word, value): &(String, String)| text.replace(word, value);
+            let text = cue.unwrap_or(&plain).with.iter().fold(line.text.clone(), fill);
+            let parsed = shell::parse(&text).with_context(at)?;
+            if !may_run(&parsed, cues.is_some()) || cue.is_some_and(|cue| cue.skip.is_some()) {
+                let idle = |cue: &Cue| cue.skip.is_none();
+                ensure!(!cue.is_some_and(idle), "{}\n  has a script, but may not run", at());
+                continue;
+            }
+            self.provide(&parsed, &mut named).with_context(at)?;
+            if cues.is_some() {
+                self.perform(&text, cue.unwrap_or(&plain)).with_context(at)?;
+                worked += 1;
+                continue;
+            }
+            // Its examples may need a fault, or objects that nobody told us of. So a refusal is
+            // fine; a usage error or a crash is not.
+            let Ran { status, stdout, .. } = self.shell(Some("m1"), &text, UNSCRIPTED)?;
+            ensure!([0, 1, INTERRUPTED].contains(&status), "{}\n  exit {status}: {stdout}", at());
+            match status {
+                0 => worked += 1,
+                _ => println!("    needs a script: {}\n      {}", at(), stdout.trim()),
+            }
+        }
+        Ok(worked)
+    }
+
+    /// Creates the objects that a command is the first to name, unless it creates them itself.
+    fn provide(&self, parsed: &Parsed, named: &mut BTreeSet<String>) -> Result<()> {
+        for words in &parsed.calls {
+            let line = words.join(" ") + " ";
+            for (name, create) in &self.script.objects {
+                // `web`, `web.1`, `web:80`, `web=5`, `tasks.web`; but not a lab's machine.
+                let names = |word: &String| {
+                    let host = word.trim_start_matches("http://").trim_start_matches("tasks.");
+                    host.split(['.', ':', '=', '/']).next() == Some(name)
+                };
+                let machine = line.contains(&format!(" lab exec {name} "));
+                let names = words.iter().any(names) && !machine;
+                let creates = line.contains(&format!(" --name {name} "))
+                    || line.contains(" network create ")
+                    || line.contains(" secret create ");
+                if names && named.insert(name.clone()) && !creates {
+                    self.prepare(create)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn perform(&self, text: &str, cue: &Cue) -> Result<()> {
+        cue.before.iter().try_for_each(|command| self.prepare(command))?;
+        let (seconds, expected) =
+            if cue.follows { (FOLLOWED, INTERRUPTED) } else { (HANGS, cue.fails.into()) };
+        let attempt = || {
+            let node = cue.on.as_deref().unwrap_or("m1");
+            let Ran { status, stdout, .. } = self.shell(Some(node), text, seconds)?;
+            ensure!(status == expected, "exit {status}: {stdout}");
+            for wanted in &cue.prints {
+                ensure!(stdout.contains(wanted), "{wanted:?} is not in {stdout}");
+            }
+            Ok(())
+        };
+        match cue.follows {
+            // On a busy machine it may be interrupted before its first line.
+            true => eventually("its output", SOON, attempt)?,
+            false => attempt()?,
+        }
+        for command in &cue.after {
+            eventually("its effect", SOON, || self.prepare(command))?;
+        }
+        // What a page creates or changes must come to run.
+        let changes = ["service create", "service update", "service scale", "stack deploy"];
+        match changes.iter().any(|verb| text.contains(verb)) {
+            true => self.prepare(CONVERGED),
+            false => Ok(()),
+        }
+    }
+
+    /// Runs a command of the script.
+    fn prepare(&self, command: &str) -> Result<()> {
+        let Ran { status, stdout, .. } = self.shell(None, command, HANGS)?;
+        ensure!(status == 0, "{command}: exit {status}: {stdout}");
+        Ok(())
+    }
+
+    /// Runs a command on a node, or outside the lab against `m1`.
+    fn shell(&self, node: Option<&str>, text: &str, seconds: u32) -> Result<Ran> {
+        // `-it` needs a terminal. The shell in the container is then told to exit.
+        let (text, typed) = match text.contains(" -it ") {
+            true => ("script -qec \"$COMMAND\" /dev/null <<< exit", text),
+            false => (text, ""),
+        };
+        let dir = self.dir.display();
+        let script =
+            format!("exec 2>&1; cd {dir} && . $REPOSITORY/tests/manual.sh || exit\n{text}");
+        let words = ["timeout", &seconds.to_string(), "bash", "-c", &script];
+        // A lab cannot be handled from inside.
+        let mut command = match node.filter(|_| !text.contains("meshctl lab ")) {
+            Some(node) => self.c.lab.exec(node, &words),
+            None => {
+                let mut command = self.c.host_command(words[0].into(), "m1");
+                command.args(&words[1..]);
+                command
+            }
+        };
+        let programs = self.c.lab.meshctl().parent().context("meshctl is in no directory")?;
+        command
+            .env("PATH", format!("{}:{}", programs.display(), env::var("PATH")?))
+            .env("MESH_LAB", self.c.lab.name().as_str())
+            .env("DOCKER_CONFIG", self.dir.join("docker"))
+            .env("REPOSITORY", manual::root())
+            .env("COMMAND", typed);
+        run(command, b"")
+    }
+}
+
+fn may_run(parsed: &Parsed, scripted: bool) -> bool {
+    let harmless = |words: &Vec<String>| {
+        let line = words.join(" ") + " ";
+        let has = |part: &&str| line.contains(&format!(" {part} "));
+        let daemon = words[0] == "meshd" && !has(&"config") && !has(&"metrics");
+        let unfilled = |word: &String| word.contains('…') && !word.contains("$…");
+        HARMLESS.split(' ').any(|program| program == words[0])
+            && !(daemon || BEYOND.iter().any(has) || words.iter().any(unfilled))
+            && (scripted || !DISRUPTIVE.iter().any(has))
+            && (scripted || !words.iter().any(|word| shell::is_placeholder(word)))
+    };
+    let outside = |file: &String| file.starts_with(['/', '~']) && file != "/dev/null";
+    parsed.calls.iter().all(harmless) && !parsed.files.iter().any(outside)
+}
