@@ -1,0 +1,87 @@
+//! What the core keeps on disk, and how it takes over the tasks after a restart of meshd.
+
+use super::*;
+
+/// A task as it is kept on disk, so that a restarted meshd goes on without a manager.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Kept {
+    pub(crate) assignment: TaskAssignment,
+    pub(crate) status: TaskStatus,
+    #[serde(default)]
+    pub(crate) restarts: Restarts,
+    #[serde(default)]
+    pub(crate) health: Option<Health>,
+}
+
+impl Core {
+    /// Goes on after a restart from what was kept and what was found; no manager was heard yet.
+    pub(crate) fn restore(now_ms: u64, kept: Vec<Kept>, found: Vec<(TaskId, FoundState)>) -> Self {
+        let mut core = Self { managers: Managers::Lost, ..Self::default() };
+        for Kept { assignment, status, restarts, health } in kept {
+            let mut task = Task::new();
+            let id = assignment.id;
+            task.assignment = Some(assignment);
+            task.named = true;
+            task.status = status;
+            (task.restarts, task.health) = (restarts, health);
+            core.tasks.insert(id, task);
+        }
+        let mut found: BTreeMap<TaskId, FoundState> = found.into_iter().collect();
+        for id in found.keys() {
+            core.tasks.entry(*id).or_insert_with(Task::new);
+        }
+        for (id, task) in &mut core.tasks {
+            task.restore(now_ms, found.remove(id));
+        }
+        core.advance_all(now_ms);
+        core
+    }
+
+    /// What must survive a restart of a task.
+    pub(crate) fn kept(&self, id: TaskId) -> Option<Kept> {
+        let task = self.tasks.get(&id)?;
+        Some(Kept {
+            assignment: task.assignment.clone()?,
+            status: task.status.clone(),
+            restarts: task.restarts.clone(),
+            health: task.health.as_ref().map(Health::kept),
+        })
+    }
+}
+
+impl Task {
+    fn restore(&mut self, now_ms: u64, found: Option<FoundState>) {
+        self.files = found.is_some();
+        // Whoever plugs it knows nothing after a restart either.
+        self.plugged = Plugged::Maybe;
+        let started = self.status.state >= TaskState::Starting;
+        if self.status.state.is_final() && self.assignment.is_some() {
+            self.process = match found {
+                Some(FoundState::Created { .. } | FoundState::Running { .. }) => Process::Created,
+                _ => Process::Ended,
+            };
+            return;
+        }
+        match found {
+            Some(FoundState::Created { netns }) => {
+                self.process = Process::Created;
+                self.netns = Some(netns);
+            }
+            Some(FoundState::Running { netns, pid }) => {
+                self.process = Process::Running;
+                self.netns = Some(netns);
+                self.running(now_ms, pid);
+            }
+            Some(FoundState::Exited(exit)) => {
+                self.stopping = self.wanted().is_none();
+                self.ended(now_ms, &exit);
+            }
+            Some(FoundState::Lost) | None if started => {
+                let reason = "task: lost while meshd was away (the machine restarted, or its shim \
+                              was killed)";
+                self.lost(now_ms, reason.to_owned());
+            }
+            Some(FoundState::Lost) | None => {}
+        }
+    }
+}
