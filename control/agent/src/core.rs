@@ -42,7 +42,7 @@ use super::{AgentView, TaskView, restarts::Restarts, sockets::Sockets};
 const GRACE: Duration = Duration::from_secs(10);
 /// A step that must succeed in the end is tried again after at most this long.
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// An unhealthy task is not stopped before: only when it fell ill did anybody hear of it.
+/// The least time that an unhealthy task drains: other nodes only now learn of it.
 const UNHEALTHY_LEAVES: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +86,7 @@ struct Task {
     named: bool,
     /// It ended, and its output is kept.
     kept: bool,
-    /// What it is made of is on this node.
+    /// Its image is on this node.
     fetched: bool,
     process: Process,
     netns: Option<PathBuf>,
@@ -97,9 +97,9 @@ struct Task {
     watched: bool,
     /// It was started, and is waited for until it listens.
     opening: Option<Looks>,
-    /// If anybody wants it tested.
+    /// Its health, if it has a health check.
     health: Option<Health>,
-    /// A test is due or under way.
+    /// A health check is due or running.
     testing: bool,
     /// It gets no new connections any more.
     closed: bool,
@@ -147,7 +147,7 @@ impl Task {
         }
     }
 
-    /// How far the assignment wants it to go, if it is to live at all.
+    /// Its desired state, if that is to live.
     fn wanted(&self) -> Option<TaskState> {
         let desired = self.assignment.as_ref()?.desired;
         (desired <= TaskState::Running).then_some(desired)
@@ -174,7 +174,7 @@ impl Task {
         });
     }
 
-    /// Takes a status over unless it would go back or says nothing new.
+    /// Accepts a status, unless it goes back or has no news.
     fn report(&mut self, status: TaskStatus) {
         let same = TaskStatus { since_ms: self.status.since_ms, ..status.clone() } == self.status;
         if status.state >= self.status.state && !self.status.state.is_final() && !same {
@@ -191,20 +191,20 @@ pub(super) struct Core {
     /// A whole set has come. Before, what has no assignment is left alone: it may be ours, and only
     /// the file with the assignments was lost.
     assigned: bool,
-    /// The tasks that something but looks happened to since this was asked last.
+    /// The tasks that changed since the last [`Core::take_changed`]. A look alone is no change.
     changed: BTreeSet<TaskId>,
     managers: Managers,
 }
 
-/// Whether there are managers that replace what ends.
+/// Whether managers are there to replace ended tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Managers {
     /// They are told, and decide.
     #[default]
     There,
-    /// Not heard, but perhaps only for a moment: who decides about what ends is open.
+    /// Silent, perhaps only briefly: ended tasks wait.
     Lost,
-    /// Not there: what ends is started again here.
+    /// Gone: this node restarts ended tasks itself.
     Away,
 }
 
@@ -247,7 +247,7 @@ impl Core {
         }
     }
 
-    /// Whether there are managers changed.
+    /// Managers became reachable or unreachable.
     pub(super) fn handle_managers(&mut self, now_ms: u64, managers: Managers) {
         self.managers = managers;
         if managers == Managers::There {
@@ -304,7 +304,7 @@ impl Core {
         Some(task.end.as_ref().unwrap_or(&task.status))
     }
 
-    /// Of which tasks there may be something new to keep or to publish since this was asked last.
+    /// The tasks that may have something to save or publish, since the last call.
     pub(super) fn take_changed(&mut self) -> BTreeSet<TaskId> {
         std::mem::take(&mut self.changed)
     }

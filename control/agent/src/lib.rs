@@ -1,9 +1,9 @@
-//! The node's agent: runs the tasks that managers assign to this node, and reports how they fare.
+//! The node's agent: runs the tasks that managers assign to this node, and reports their status.
 //!
-//! `Core` decides (pure), this module does: it carries out steps through an [`Executor`] and a
-//! [`Plumber`], one task never waiting for another, and feeds the outcomes back. It keeps the last
-//! assignments on disk and takes running tasks over when meshd starts, so that a worker goes on
-//! without any manager.
+//! `Core` decides, without IO. This module carries out its steps through an [`Executor`] and a
+//! [`Plumber`], and feeds the outcomes back. No task waits for another. The last assignments are
+//! kept on disk and running tasks are adopted when meshd starts, so a worker needs no manager to
+//! continue.
 
 mod core;
 mod host_network;
@@ -50,15 +50,14 @@ pub use self::{
     sockets::Sockets,
 };
 
-/// While an image is fetched, managers hear this often how far it is: each word of it goes into the
-/// log of all of them.
+/// How often a pull reports progress. Each report is a write to the raft log.
 const PROGRESS: Duration = Duration::from_secs(5);
 /// How long a watch that failed for another reason than the task's end waits before it goes on.
 const WATCH_RETRY: Duration = Duration::from_secs(1);
 /// Without a session for this long, the node restarts its tasks itself.
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 
-/// Plugs tasks into their networks. It bounds the time of `attach` and `detach` itself.
+/// Attaches tasks to their networks. It enforces its own timeouts on `attach` and `detach`.
 #[async_trait]
 pub trait Plumber: Send + Sync {
     /// Plugs the interfaces of `task.leases` into `netns` and returns when they carry traffic and
@@ -69,8 +68,8 @@ pub trait Plumber: Send + Sync {
     /// The reason for the user; a task that does not run yet is rejected with it.
     async fn attach(&self, task: &TaskAssignment, netns: &Path) -> anyhow::Result<()>;
 
-    /// Gives new connections of a task that is about to end to others, whoever sends them to it;
-    /// those that it has go on.
+    /// Sends new connections of a draining task to other tasks, whichever node they come from. Open
+    /// connections continue.
     ///
     /// # Errors
     /// It ends all the same then.
@@ -102,7 +101,7 @@ pub struct AgentConfig {
     pub path_dir: Option<PathBuf>,
     /// The tasks' `/etc/resolv.conf`.
     pub resolv_conf: String,
-    /// Who has the tasks' secrets and configs.
+    /// The source of the tasks' secrets and configs.
     pub payloads: Arc<dyn PayloadSource>,
     /// Every step has a deadline, so that no task hangs in a state without a reason.
     pub step_timeout: Duration,
@@ -122,13 +121,13 @@ impl AgentConfig {
 /// A task of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskView {
-    /// What it should be.
+    /// Its assignment.
     pub assignment: TaskAssignment,
-    /// How it fares.
+    /// Its status.
     pub status: TaskStatus,
     /// Its network namespace, while it has one.
     pub netns: Option<PathBuf>,
-    /// Whether it is well, if that is tested.
+    /// Its health, if it has a health check.
     pub health: Option<Health>,
 }
 
@@ -178,7 +177,7 @@ enum Input {
 }
 
 impl Agent {
-    /// Takes over what runs, goes on with the assignments that were kept, and serves the handle.
+    /// Adopts the running tasks, resumes the saved assignments, and serves the handle.
     ///
     /// # Errors
     /// When the kept assignments cannot be read or running tasks cannot be listed: nothing has been
@@ -226,8 +225,8 @@ impl Agent {
     }
 }
 
-/// Passes on whether there are managers: at once when they are lost or back, late that they are
-/// away. As after a start, they are lost until the first of them is reached.
+/// Tells the core whether managers are reachable: `Lost` and `There` at once, `Away` after a delay.
+/// After a start they are lost until one answers.
 async fn tell_managers(
     mut managed: watch::Receiver<bool>,
     inputs: mpsc::WeakUnboundedSender<Input>,
@@ -265,8 +264,8 @@ impl AgentHandle {
         self.managed.send_if_modified(|old| std::mem::replace(old, managed) != managed);
     }
 
-    /// Gives the agent this node's tasks, or changes of them. What is none of them any more is
-    /// stopped and removed; of those that ended the output is kept.
+    /// Gives the agent this node's tasks, or changes to them. A task that is no longer assigned is
+    /// stopped and removed. The output of ended tasks is kept.
     pub fn assign(&self, set: TaskSet) {
         // The driver lives as long as a handle does.
         let _ = self.inputs.send(Input::Assign(set));
@@ -338,7 +337,7 @@ struct Driver {
     hands: Arc<Hands>,
     core: Core,
     shelf: Arc<Mutex<Shelf>>,
-    /// Something was kept that must also last over a power cut.
+    /// A saved change must also survive a power cut.
     unsynced: bool,
     /// A session that is being aborted may still send assignments: they no longer count.
     leaves: bool,
@@ -378,7 +377,7 @@ impl Driver {
         if changed.is_empty() {
             return;
         }
-        // Kept before it is acted upon: a restart must know every task that has begun.
+        // Saved before it is acted on: after a restart, meshd must know every task that has begun.
         self.keep(&changed).await;
         self.publisher.send_if_modified(|view| {
             let view = Arc::make_mut(view);

@@ -34,7 +34,7 @@ pub struct Proposal {
 /// What to do. [`crate::level`] says how a command or a field is added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes the cluster, its ingress network and its first manager.
+    /// Creates the cluster, its ingress network and its first manager.
     Init(Box<InitCluster>),
     /// Admits a node whose token and key were checked.
     AddNode(Box<NewNode>),
@@ -65,7 +65,7 @@ pub enum Command {
         /// Even if it is not down.
         force: bool,
     },
-    /// Makes a network.
+    /// Creates a network.
     CreateNetwork {
         /// A fresh id.
         id: NetworkId,
@@ -82,7 +82,7 @@ pub enum Command {
         /// Which network; all encrypted ones if `None`.
         network: Option<NetworkId>,
     },
-    /// Makes a service.
+    /// Creates a service.
     CreateService {
         /// A fresh id.
         id: ServiceId,
@@ -98,7 +98,7 @@ pub enum Command {
         /// The whole new spec.
         spec: Box<ServiceSpec>,
     },
-    /// Brings the spec before the last update back, by the rollback policy.
+    /// Returns to the previous spec, by the rollback policy.
     RollBackService {
         /// Which.
         id: ServiceId,
@@ -110,8 +110,8 @@ pub enum Command {
         /// Which.
         id: ServiceId,
     },
-    /// What the leader's loops decided, as one transaction. A change whose task is gone or beyond
-    /// it is skipped, so that a decision over an old view does no harm.
+    /// The leader's decisions, as one transaction. A change is skipped if its task is gone or has
+    /// moved on, so a decision from a stale view does no harm.
     ChangeTasks(Vec<TaskChange>),
     /// What nodes report of their tasks. Lower states than the known ones are stale and dropped.
     ReportTasks {
@@ -134,7 +134,7 @@ pub enum Command {
         /// A fresh secret.
         secret: [u8; 16],
     },
-    /// Begins to replace the root certificate. One that was on its way already is given up for it.
+    /// Starts a rotation of the root certificate. It replaces one that is in progress.
     RotateCa {
         /// How often another root was asked for, this time included.
         forced: u64,
@@ -162,7 +162,7 @@ pub enum Command {
     SetUnlockKey(Option<UnlockKey>),
     /// All managers understand this level: from here on it is used.
     RaiseLevel(Level),
-    /// Keeps a secret or a config.
+    /// Creates a secret or a config.
     CreatePayload {
         /// A fresh id.
         id: PayloadId,
@@ -222,7 +222,7 @@ pub struct InitCluster {
     pub gossip_key: [u8; 32],
     /// A fresh id for the ingress network.
     pub ingress: NetworkId,
-    /// Whether that is encrypted. The log says it, not the version of who reads the log.
+    /// Whether that is encrypted. It is in the log so that every version applies it alike.
     #[serde(default)]
     pub ingress_encrypted: bool,
     /// The first manager; it gets number 1.
@@ -230,7 +230,7 @@ pub struct InitCluster {
 }
 
 impl InitCluster {
-    /// A cluster for tests and benchmarks: its secrets are nobody's.
+    /// A cluster for tests and benchmarks, with dummy secrets.
     #[must_use]
     pub fn example(first: NewNode) -> Self {
         Self {
@@ -328,7 +328,7 @@ pub enum TaskChange {
         /// The reason.
         err: String,
     },
-    /// Sets how far it should go; only ever up.
+    /// Sets its desired state, which only moves forward.
     Desire {
         /// Which.
         id: TaskId,
@@ -380,7 +380,7 @@ pub enum TaskChange {
     },
 }
 
-/// What came of a command.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// Done.
@@ -391,8 +391,8 @@ pub enum Outcome {
     Warnings(Vec<String>),
 }
 
-/// Why a command changed nothing. The texts are for people; where Docker's clients look for words,
-/// they are Docker's.
+/// Why a command changed nothing. The texts are for people; they keep the words that Docker's
+/// clients match on.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Rejection {
     /// There is no such object (HTTP 404).

@@ -1,13 +1,12 @@
 //! The leader's loops as one pure function over a store view.
 //!
-//! One round looks at the services that may have something to do ([`rest`]) and asks for what is to
-//! change, as one transaction (several when it is a lot): orchestrators ([`replicated`],
-//! [`global`], with [`restart`] for what ended) say which tasks there should be and [`update`] how
-//! fast, [`stop`] lets draining tasks end, then waiting tasks are let go, leases are tried again,
-//! the [`scheduler`] places what is pending, and the [`reaper`] forgets what is over. A chain of
-//! steps takes several rounds (a task that follows another one is made in one and placed in the
-//! next), so call it again after its commands were applied; it returns nothing once all is as it
-//! should be. The cost of a round is that of walking the tasks of the services that it looks at.
+//! One round looks at the services that are not at [`rest`], and proposes its changes as one
+//! transaction, or several if there are many. The orchestrators ([`replicated`], [`global`],
+//! [`restart`]) decide which tasks should exist, and [`update`] how fast. [`stop`] ends drained
+//! tasks. Then delayed tasks are released, leases are retried, the [`scheduler`] places pending
+//! tasks, and the [`reaper`] forgets old ones. A chain of steps takes several rounds, so call it
+//! again after its commands are applied. It returns nothing once the store has converged. A round
+//! costs a walk over the tasks of the services that it looks at.
 
 mod global;
 mod job;
@@ -39,28 +38,27 @@ use crate::{
 pub struct Decision {
     /// Proposals to make, in order.
     pub commands: Vec<Command>,
-    /// Look again then at the latest, even if nothing changes (ms since the epoch).
+    /// When to run again even if nothing changes (ms since the epoch).
     pub wake_at_ms: Option<u64>,
 }
 
 /// What the leader knows beside the store; lost with leadership, never needed for correctness.
 #[derive(Debug, Default)]
 pub struct LeaderMemory {
-    /// How far each node's kernel is, by its own word: all records up to there are applied.
+    /// The revision that each node reports to have applied to its kernel.
     pub acked: BTreeMap<NodeId, Revision>,
-    /// Nodes that were not heard for two seconds: nobody waits for their word.
+    /// Nodes that have been silent for two seconds. Their acknowledgements are not waited for.
     pub silent: std::collections::BTreeSet<NodeId>,
-    /// The leader is new: those that are silent to it may have spoken to others, and are waited for
-    /// all the same.
+    /// The leader is new. Silent nodes may have talked to its predecessor, so they are waited for.
     pub listening: bool,
-    /// The voters and learners of raft, and what each of them told this leader that it understands.
+    /// Raft's voters and learners, and the level that each reported to this leader.
     pub members: BTreeMap<NodeNumber, Level>,
     rest: rest::Rest,
 }
 
 #[cfg(any(test, fuzzing))]
 impl LeaderMemory {
-    /// Knows of no round before, and looks at everything.
+    /// Has no memory of earlier rounds, so it looks at everything.
     pub(crate) fn afresh(&self) -> Self {
         let Self { acked, silent, listening, members, rest: _ } = self;
         Self {
@@ -128,7 +126,7 @@ fn allocate(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
             task.status.state <= TaskState::Pending && task.desired <= TaskState::Running
         };
         for task in places.values().flatten().filter(waits) {
-            // Whatever others give back may be what it waits for.
+            // Any released lease may be the one that it waits for.
             round.look_again();
             if task.status.state == TaskState::New
                 && !round.ends(task.id)

@@ -2,18 +2,17 @@
 //!
 //! - [`model`]: the objects. [`command`]: the one way to change them. [`store`]: applies commands,
 //!   deterministically: every manager that applies the same log holds the same store.
-//! - [`check`]: what can never work, refused before it is written.
-//! - [`level`]: what managers of several versions may write, and where to say so of a new field.
+//! - [`check`]: validates specs before they are written.
+//! - [`level`]: which features a cluster of mixed versions may use, and how to add one.
 //! - [`leader`]: orchestrators, allocator retries, scheduler, restart: pure functions from a store
 //!   view (and leader memory) to commands.
 //! - [`stream`]: the revision stream and assignments, derived from the store.
-//! - [`events`]: what happened, for those who watch.
-//! - [`token`]: join tokens. [`limit`]: how often something may be done. [`pace`]: how often nodes
-//!   are heard.
+//! - [`events`]: the history of changes, for `docker events`.
+//! - [`token`]: join tokens. [`limit`]: rate limits. [`pace`]: the heartbeat interval.
 //!
-//! Nothing here reads a clock, draws random numbers on its own, or does IO: time and fresh ids come
-//! in with the command, leases are taken inside [`store::Store::apply`], so that no allocation is
-//! ever rebuilt from memory.
+//! Nothing here reads a clock, draws random numbers or does IO. Time and fresh ids come with the
+//! command. Leases are taken inside [`store::Store::apply`], so no allocation is ever rebuilt from
+//! memory.
 
 #![forbid(unsafe_code)]
 
@@ -31,7 +30,7 @@ pub mod store;
 pub mod stream;
 pub mod token;
 
-/// Whether networks whose maker did not say are encrypted, the ingress network of new clusters too.
+/// Networks are encrypted unless created with `encrypted=false`. So is a new cluster's ingress.
 pub const ENCRYPTED_BY_DEFAULT: bool = true;
 
 #[cfg(any(test, fuzzing))]

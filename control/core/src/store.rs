@@ -1,9 +1,8 @@
 //! The store: objects by id, and the deterministic function that applies a proposal.
 //!
-//! Every command is applied in two steps: look (everything that can be refused is, leases are
-//! chosen but not taken), then write (nothing can fail any more). So a rejected proposal leaves no
-//! trace. Each object that a command changes gets the log index as its version: [`crate::stream`]
-//! relies on that.
+//! Every command is applied in two steps. The first validates it and chooses leases without taking
+//! them. The second writes, and cannot fail. So a rejected proposal leaves no trace. Each changed
+//! object gets the log index as its version: [`crate::stream`] relies on that.
 
 mod attachments;
 mod aux_addresses;
@@ -46,7 +45,7 @@ pub use recovery::{Marks, Survivor};
 pub use subnets::{NODE_LOCAL_GATEWAY, NODE_LOCAL_RANGE};
 pub use table::{Row, Table};
 
-/// The first and last port that are leased to services that leave the published port open.
+/// The range of ports for services that do not choose their published port.
 pub const LEASED_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// All objects. Serialised whole as a raft snapshot.
@@ -70,7 +69,7 @@ pub struct Store {
     /// Secrets and configs.
     #[serde(default)]
     pub payloads: Table<Payload>,
-    /// Namespaces on the networks that are no tasks.
+    /// Namespaces attached through CNI.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attachments: Table<Attachment>,
     /// Node-local `gw0` addresses in use, by node.
@@ -105,8 +104,8 @@ impl Store {
     /// Applies one log entry. All or nothing: a rejected proposal leaves the objects untouched (the
     /// revision moves on all the same).
     ///
-    /// Managers of several versions must come to the same store: what this version does otherwise
-    /// than the last release, it does from a [`Level`] on ([`crate::level`]).
+    /// Managers of several versions must reach the same store. So behaviour that differs from the
+    /// last release begins at a [`Level`] ([`crate::level`]).
     ///
     /// # Errors
     /// [`Rejection`], equal on every manager.

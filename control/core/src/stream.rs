@@ -22,7 +22,7 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// What a task's open connections get to end before the task is told to stop.
+/// How long a task's open connections get to end before the task is stopped.
 const DRAIN: Duration = Duration::from_secs(10);
 
 /// Tombstones (and gaps) kept; a node that is further behind than the oldest gets its scopes anew.
@@ -403,7 +403,7 @@ pub struct NodeTasks {
 }
 
 impl NodeTasks {
-    /// Of a node that was told nothing yet.
+    /// The state of a node that has been told nothing yet.
     #[must_use]
     pub fn new(node: NodeId) -> Self {
         let (assigned, ended, networks) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
@@ -489,7 +489,7 @@ impl NodeTasks {
     }
 }
 
-/// The tasks that a node is told something else of when an object changes.
+/// The tasks whose assignments change when an object changes.
 fn touched(store: &Store, id: ObjectId) -> Vec<TaskId> {
     match id {
         ObjectId::Task(id) => vec![id],
@@ -502,7 +502,7 @@ fn touched(store: &Store, id: ObjectId) -> Vec<TaskId> {
     }
 }
 
-/// What its node is told of a task. What that does not understand it is told to end.
+/// A task's assignment. A node that does not understand the task is told to end it.
 fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
     let node = placed(task)?;
     let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
@@ -519,7 +519,7 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
         node,
         spec: if understood { spec() } else { TaskSpec::default() },
         leases: task.leases.clone(),
-        // It runs on until whoever balances to it knows that it drains.
+        // It keeps running until all nodes that balance to it know that it drains.
         desired: match task.stop {
             _ if !understood => task.desired.max(TaskState::Shutdown),
             Stop::Draining { .. } => task.desired.min(TaskState::Running),

@@ -1,12 +1,11 @@
-//! What runs a task on a node: [`Runtimes`], behind the trait [`Executor`]. `oci` runs a container
-//! of an image, `process` a binary of the host in namespaces of its own; both under a shim that
+//! Runs tasks on a node: [`Runtimes`], behind the trait [`Executor`]. `oci` runs a container from
+//! an image, and `process` a host program in its own namespaces. Both run under a shim that
 //! outlives meshd.
 //!
-//! A task's life here: [`Executor::fetch`] brings what it is made of onto the node;
-//! [`Executor::prepare`] makes its network namespace with nothing in it, so that interfaces can be
-//! plugged before any of its code runs; [`Executor::start`] runs it; [`Executor::wait`] tells how
-//! it ended; [`Executor::remove`] leaves nothing. When to do which is decided elsewhere (the
-//! agent).
+//! [`Executor::fetch`] pulls a task's image. [`Executor::prepare`] creates its empty network
+//! namespace, so that interfaces are attached before any of its code runs. [`Executor::start`] runs
+//! it, [`Executor::wait`] tells how it ended, and [`Executor::remove`] cleans up. The agent decides
+//! when to call which.
 //!
 //! Read [`contract`] next: the directory that meshd and a shim share, versioned, since the two may
 //! be of different releases.
@@ -65,13 +64,11 @@ pub use self::{
     signal::{SIGTERM, parse_signal},
 };
 
-/// What runs tasks of one runtime. Every call may be repeated: it brings about a state rather than
-/// an edge.
+/// Runs the tasks of one runtime. Every call is idempotent.
 #[async_trait]
 pub trait Executor: Send + Sync {
-    /// Brings what the task is made of onto this node: its image. It may take as long as the
-    /// network and the image's size want; `progress` has the last word of how far it is. What is
-    /// there already is not fetched again.
+    /// Pulls the task's image, unless the node has it. There is no time limit; `progress` has the
+    /// latest report.
     ///
     /// # Errors
     /// [`ExecutorError::Fetch`] with the reason for the user; try again later.
@@ -131,7 +128,7 @@ pub trait Executor: Send + Sync {
     /// [`ExecutorError::Io`]; try again then.
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError>;
 
-    /// What is there, after a restart of meshd.
+    /// The tasks that exist, after a restart of meshd.
     ///
     /// # Errors
     /// [`ExecutorError::Io`].
@@ -209,7 +206,7 @@ pub struct TaskContext {
 pub struct Prepared {
     /// Its network namespace.
     pub netns: PathBuf,
-    /// How to tell whether it is well, if anybody says that.
+    /// Its health check, if it has one.
     pub health: Option<HealthCheck>,
 }
 
@@ -243,7 +240,7 @@ pub struct ExecSpec {
     pub env: Vec<String>,
     /// Working directory; that of the task if not given.
     pub dir: Option<PathBuf>,
-    /// Who runs it, in the words of the container's own files; the task's user if not given.
+    /// The user, by the container's own files; the task's user if not given.
     pub user: Option<String>,
     /// On a terminal of so many columns and rows.
     pub tty: Option<(u16, u16)>,
@@ -300,7 +297,7 @@ pub trait ExecControl: fmt::Debug + Send {
     async fn wait(&mut self) -> Result<i32, ExecutorError>;
 }
 
-/// Why an executor did not do it.
+/// Why an executor failed.
 #[derive(Debug, Error)]
 pub enum ExecutorError {
     /// This machine cannot run tasks; nothing was changed.

@@ -1,8 +1,8 @@
-//! The node daemon. It alone owns a runtime, sockets, TLS and clocks; what it decides, it decides
-//! with the sans-IO crates below it.
+//! The node daemon. It owns the runtime, sockets, TLS and clocks. The decisions are made in the
+//! sans-IO crates below it.
 //!
-//! Read `node` first: a node is inactive or a member, and a member is a set of tasks around the
-//! revision stream.
+//! Read `node` first. A node is inactive or a member, and a member is a set of async tasks around
+//! the revision stream.
 
 mod backup;
 mod cfssl;

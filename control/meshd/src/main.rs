@@ -1,5 +1,5 @@
-//! `meshd`: the daemon, and the small processes that it starts of itself: the resolver, and a shim
-//! for each task.
+//! `meshd`: the daemon, and its helper processes: the resolver, the packet process, and a shim for
+//! each task.
 
 use std::{ffi::OsString, fs, path::Path, process::ExitCode, sync::Arc};
 
@@ -20,8 +20,9 @@ use tokio::signal::unix::{SignalKind, signal};
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let result = match arguments.as_slice() {
-        // Keeps one task: its namespaces, its output, its exit status. It begins with each of them,
-        // so it does not wait for a parser of all options. It forks: nothing here has threads yet.
+        // The shim supervises one task: its namespaces, output and exit status. It is on the path
+        // of each task's start, so it skips the option parser. It forks, so no thread may exist
+        // yet.
         [what, dir] if what == "task-shim" => {
             mesh_executor::shim::main(Path::new(dir)).map_err(Into::into)
         }
@@ -38,7 +39,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Does what the command line says.
+/// Parses the command line and runs it.
 fn run() -> Result<()> {
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -94,14 +95,14 @@ fn daemon(options: Options) -> Result<()> {
         nix::unistd::geteuid().is_root(),
         "meshd makes namespaces, links and BPF programs: run it as root"
     );
-    // A core dump would have the secrets of tasks and the cluster's keys.
+    // A core dump would contain the tasks' secrets and the cluster's keys.
     nix::sys::prctl::set_dumpable(false).context("ruling out core dumps")?;
-    // What containers see of their files must not depend on who started the daemon.
+    // The modes of containers' files must not depend on the caller's umask.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     service::take_descriptors();
     tokio::runtime::Builder::new_multi_thread()
-        // One would do for the work, and idle on a fifth less; with two, what holds up one for a
-        // moment holds up neither probes nor raft.
+        // One thread would do, and use a fifth less CPU when idle. With two, a brief stall of one
+        // delays neither probes nor raft.
         .worker_threads(2)
         .enable_all()
         .build()
@@ -138,7 +139,7 @@ async fn serve(options: Options) -> Result<()> {
         _ = int.recv() => {}
     }
     service::notify("STOPPING=1");
-    // Tasks, the resolver, and everything in the kernel go on.
+    // Tasks, the resolver and the kernel's state keep running.
     tracing::info!("stopping; tasks and traffic go on");
     let _ = fs::remove_file(&socket);
     if again {

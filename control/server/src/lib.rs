@@ -1,9 +1,9 @@
 //! The HTTP API: the Docker Engine API's swarm part, and our own additions under `/mesh/`.
 //!
-//! It owns the words and the forms that clients see; every decision is made behind [`NodeApi`].
-//! [`routes`] has all routes there are, with what each asks of the node. Handlers come by object
-//! (`swarm`, `nodes`, `networks`, `services`, `tasks`, `own`); what a JSON object and an object of
-//! the store have to do with each other is in `convert`.
+//! It owns the JSON and the messages that clients see; every decision is made behind [`NodeApi`].
+//! [`routes`] lists every route with what it needs of the node. Handlers are grouped by object
+//! (`swarm`, `nodes`, `networks`, `services`, `tasks`, `own`). `convert` translates between the
+//! API's objects and the store's.
 
 pub mod attachments;
 mod autolock;
@@ -65,7 +65,7 @@ pub use error::ApiError;
 pub use listen::Limits;
 pub use node_api::NodeApi;
 
-/// The log's target for who did what with secrets. No filter and no limit holds such lines back.
+/// The target of the audit log. Neither the log's filter nor its rate limit applies to it.
 pub const AUDIT: &str = "audit";
 
 /// The handlers' state.
@@ -129,7 +129,7 @@ fn split_version(path: &str) -> Option<(&str, &str)> {
     (numeric && !version.is_empty()).then(|| (version, &rest[version.len()..]))
 }
 
-/// Why a version cannot be spoken.
+/// Why an API version is not supported.
 fn refuse_version(version: &str) -> Option<Response> {
     let number = |text: &str| match text {
         "" => 0,
@@ -160,7 +160,7 @@ fn refuse_version(version: &str) -> Option<Response> {
     None
 }
 
-/// Checks the version asked for, and puts on every answer what clients expect there.
+/// Checks the requested version, and adds the headers that clients expect to every answer.
 async fn finish(
     axum::extract::State(_): axum::extract::State<Shared>,
     request: Request,
@@ -170,7 +170,7 @@ async fn finish(
         request.extensions().get::<AskedVersion>().and_then(|version| refuse_version(&version.0));
     let began = Instant::now();
     let method = method_name(request.method());
-    // One of the router's, never what a client wrote.
+    // A route's pattern, never a path from a client.
     let route = request.extensions().get::<MatchedPath>().cloned();
     let (parts, body) = request.into_parts();
     let (body, rest) = rest::lend(body);
@@ -202,7 +202,7 @@ async fn finish(
     response
 }
 
-/// The word for a method in the metrics: clients may make up others.
+/// A method's label in the metrics. Clients may invent methods, so the set is fixed.
 fn method_name(method: &Method) -> &'static str {
     match method.as_str() {
         "GET" => "GET",
@@ -214,7 +214,7 @@ fn method_name(method: &Method) -> &'static str {
     }
 }
 
-/// Looks at the store.
+/// Reads the store.
 fn read<T>(node_api: &Shared, look: impl FnOnce(&Store) -> T) -> Result<T, ApiError> {
     let mut look = Some(look);
     let mut seen = None;
@@ -226,7 +226,7 @@ fn read<T>(node_api: &Shared, look: impl FnOnce(&Store) -> T) -> Result<T, ApiEr
     seen.ok_or_else(ApiError::no_leader)
 }
 
-/// Waits while something holds on the store, at most for so long.
+/// Waits while a condition holds in the store, up to a limit.
 async fn wait_while(
     node_api: &Shared,
     limit: Duration,

@@ -1,5 +1,5 @@
-//! What the API needs of the node: the one seam between HTTP and the rest of the daemon. The tests
-//! put a store without raft behind it.
+//! The interface between the HTTP API and the rest of the daemon. Tests implement it with a store
+//! without raft.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -111,8 +111,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// [`ApiError::not_in_swarm`], [`ApiError::worker`], [`ApiError::no_leader`].
     fn read(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError>;
 
-    /// Shows the store as this node last heard of it, also without a majority: for what helps to
-    /// get one back.
+    /// Shows this node's copy of the store, also without a quorum: for commands that help to regain
+    /// one.
     ///
     /// # Errors
     /// [`ApiError::not_in_swarm`], [`ApiError::worker`].
@@ -121,8 +121,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// The managers that vote, as this node last heard of them. None outside a cluster.
     fn managers(&self) -> Vec<KnownManager>;
 
-    /// Has a command applied: locally or, on a follower, through the leader. Returns once the store
-    /// that [`NodeApi::read`] shows holds the result, so that a client reads its own writes.
+    /// Proposes a command, on a follower through the leader. Returns once [`NodeApi::read`] shows
+    /// the result, so a client reads its own writes.
     ///
     /// # Errors
     /// `ApiError::from(Rejection)`, and those of [`NodeApi::read`].
@@ -173,7 +173,7 @@ pub trait NodeApi: Send + Sync + 'static {
         request: LogsRequest,
     ) -> Result<mpsc::Receiver<LogsOutput>, ApiError>;
 
-    /// What tasks of a node take of it.
+    /// The resource usage of a node's tasks.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
@@ -194,13 +194,13 @@ pub trait NodeApi: Send + Sync + 'static {
         service: ServiceId,
     ) -> Result<Option<LoadsResponse>, ApiError>;
 
-    /// What happens in the cluster.
+    /// The cluster's events.
     ///
     /// # Errors
     /// [`ApiError::not_in_swarm`], [`ApiError::worker`].
     fn events(&self) -> Result<Feed, ApiError>;
 
-    /// What happens on this node.
+    /// This node's events.
     fn local_events(&self) -> Arc<LocalEvents>;
 
     /// The metrics of this daemon, of this moment, in the text of [`mesh_metrics`].
@@ -258,13 +258,13 @@ pub struct EngineFacts {
     pub can_limit: [bool; 3],
     /// The version of the cgroups that limit them.
     pub cgroup_version: u32,
-    /// What a cluster that is made here is like, where its maker says nothing else.
+    /// The defaults for a cluster that this node creates.
     pub cluster: ClusterSpec,
     /// Labels of the machine.
     pub labels: Labels,
-    /// Where the output of tasks goes whose services do not say it.
+    /// The default log driver.
     pub log_driver: String,
-    /// Registries that are asked for images of docker.io before it is.
+    /// Mirrors that are tried before docker.io.
     pub registry_mirrors: Vec<String>,
     /// Registries that need no certificate: names, and networks, which have a slash.
     pub insecure_registries: Vec<String>,
@@ -275,13 +275,13 @@ pub struct EngineFacts {
 pub enum SwarmState {
     /// In none.
     Inactive,
-    /// A join goes on.
+    /// A join is in progress.
     Pending,
     /// A manager that waits for its unlock key.
     Locked,
     /// In one.
     Active(Membership),
-    /// It cannot go on; why.
+    /// The membership cannot be resumed, and why.
     Error(String),
 }
 
@@ -430,7 +430,7 @@ pub struct ExecRequest {
     pub env: Vec<String>,
     /// Working directory; the task's own if not given.
     pub dir: Option<String>,
-    /// Who runs it, in the words of the task's own files; the task's user if not given.
+    /// The user, by the container's own files; the task's user if not given.
     pub user: Option<String>,
     /// On a terminal of this size; all output comes as [`ExecOutput::Stdout`] then.
     pub tty: Option<TerminalSize>,
@@ -502,7 +502,7 @@ pub struct NodeStats {
     pub hostname: String,
     /// Sorted by name.
     pub counters: Vec<Counter>,
-    /// How far its kernel is; `None` of an earlier release.
+    /// The revision that its kernel has applied; `None` from an earlier release.
     pub applied: Option<Revision>,
     /// Published ports that programs there had first, as `22/tcp`, and the program.
     pub held_ports: BTreeMap<String, String>,

@@ -1,5 +1,5 @@
-//! All routes of the API in one table, with what each asks of the node and how large a body it
-//! takes. The router is made of it, so there is no route beside it.
+//! The table of all API routes, with what each needs of the node and its largest body. The router
+//! is built from it.
 
 use axum::{
     Router,
@@ -17,15 +17,14 @@ use super::{
     services, swarm, system, task_stats, tasks, usage, volumes,
 };
 
-/// What a route asks of the node that it comes to.
+/// What a route needs of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
     /// Nothing: answered from this node alone, and waits for no other.
     Nothing,
-    /// Where there is a store, it is current: what any manager acknowledged before is seen. The
-    /// handler has an answer of its own for nodes that are no managers.
+    /// On a manager, a store with every acknowledged write. The handler answers on other nodes too.
     Store,
-    /// A manager with a majority behind it, and its current store.
+    /// A manager with a quorum and a current store.
     Manager,
 }
 
@@ -70,7 +69,7 @@ fn table() -> Vec<Row> {
         row(GET, "/_ping", (Nothing, 0), system::ping),
         row(GET, "/version", (Nothing, 0), system::version),
         row(GET, "/info", (Nothing, 0), system::info),
-        // What this manager saw: it goes on without a majority.
+        // This manager's own history, which needs no quorum.
         row(GET, "/events", (Nothing, 0), events::stream),
         row(GET, "/system/df", (Nothing, 0), usage::disk),
         row(GET, "/distribution/{*image}", (Nothing, 0), distribution::inspect),
@@ -80,7 +79,7 @@ fn table() -> Vec<Row> {
         row(POST, "/images/prune", (Nothing, 0), images::prune),
         row(GET, "/images/get", (Nothing, 0), images::get),
         row(GET, "/images/search", (Nothing, 0), refused::always),
-        // It takes an archive as it comes, of any size.
+        // It streams an archive of any size.
         row(POST, "/images/load", (Nothing, 0), images::load),
         row(GET, "/images/{*image}", (Nothing, 0), images::one),
         row(POST, "/images/{*image}", (Nothing, 0), images::change),
@@ -224,7 +223,7 @@ pub(super) fn with_whole_name(mut request: Request) -> Request {
     request
 }
 
-/// Holds a request against its rule, before its handler looks at it.
+/// Checks a request against its rule, before the handler runs.
 async fn guard(
     State((node_api, rule)): State<(Shared, Rule)>,
     mut request: Request,
@@ -235,7 +234,7 @@ async fn guard(
     Ok(next.run(request).await)
 }
 
-/// Whether the node has what a route asks of it.
+/// Whether the node has what a route needs.
 async fn admit(node_api: &Shared, needs: Needs) -> Result<(), ApiError> {
     if needs != Needs::Nothing {
         node_api.catch_up().await?;

@@ -1,5 +1,4 @@
-//! A node that is in a cluster: all the parts around its records, and the order in which they come
-//! up and go down.
+//! A node that is in a cluster: its parts, and the order in which they start and stop.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,32 +56,32 @@ mod stages;
 
 use stages::{Control, Network};
 
-/// The port of managers, Swarm's.
+/// The managers' port, as in Swarm.
 pub(crate) const MANAGER_PORT: u16 = 2377;
-/// How long the other managers may take to agree that a leaving one votes no more.
+/// How long the other managers may take to remove a leaving manager's vote.
 const VOTE_PATIENCE: Duration = Duration::from_secs(5);
 /// How long tasks may take to end when the node leaves.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
-/// How long the managers may take to end them, before the node does it on its own.
+/// How long the managers may take to end them, before the node does it itself.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(15);
-/// How long another member may take to compare notes: all that a large cluster knows may travel.
+/// How long an anti-entropy exchange may take. It may carry a large cluster's whole membership.
 const COMPARE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A node that is in a cluster.
 pub(crate) struct Member {
-    /// Who it is; see [`Member::identity`].
+    /// Its identity; see [`Member::identity`].
     pub(super) identity: watch::Sender<Arc<Identity>>,
-    /// How it is reached and whom it knows.
+    /// Its addresses, and the managers that it knows.
     pub(crate) settings: watch::Receiver<Arc<Settings>>,
     /// Calls other nodes.
     pub(crate) client: RpcClient,
     /// Runs its tasks.
     pub(crate) agent: AgentHandle,
-    /// The namespaces that others have attached here.
+    /// The namespaces attached through CNI.
     pub(super) attached: Arc<Attached>,
-    /// Its kernel.
+    /// Drives its kernel's state.
     pub(crate) dataplane: dataplane::Handle,
-    /// What it answers other nodes.
+    /// Answers calls of other nodes.
     pub(crate) handler: Arc<Handler>,
     pub(super) resolver: Arc<Resolver>,
     gossip: Arc<Mutex<Option<Shell>>>,
@@ -90,7 +89,7 @@ pub(crate) struct Member {
     tasks: Tasks,
     pub(super) probes: probe::Handle,
     pub(super) sealed: Arc<Sealed>,
-    /// Whether the managers know this node no more.
+    /// Whether the managers have removed this node.
     pub(super) removed: watch::Receiver<bool>,
     /// Listens for the calls that every node answers.
     pub(super) server: RpcServer,
@@ -99,7 +98,7 @@ pub(crate) struct Member {
     pub(super) leaving: tokio::sync::Mutex<bool>,
 }
 
-/// What runs beside; ended when dropped, also by a start that fails half-way.
+/// Its background tasks. They end on drop, also when a start fails half-way.
 #[derive(Default)]
 struct Tasks(Vec<AbortHandle>);
 
@@ -128,8 +127,8 @@ pub(super) fn raft_config(
     RaftConfig::new(options.raft_dir(), identity.voter, address, identity.data_key)
 }
 
-/// Starts a manager's raft on its directory. `resume`: the identity was kept, which comes after the
-/// store's first start.
+/// Starts a manager's raft in its directory. `resume`: the identity is already saved, so the store
+/// must exist.
 pub(crate) async fn start_raft(
     options: &Options,
     identity: &Identity,
@@ -155,7 +154,7 @@ pub(crate) async fn start_raft(
 }
 
 impl Member {
-    /// Brings all parts up. `raft`: already started, by `swarm init` and `swarm join`.
+    /// Starts all parts. `raft`: already started, by `swarm init` or `swarm join`.
     pub(crate) async fn start(
         machine: &Machine,
         identity: Identity,
@@ -263,7 +262,7 @@ impl Member {
         Ok(member)
     }
 
-    /// Who it is now: its role and certificate change.
+    /// Its current identity: the role and the certificate change.
     pub(crate) fn identity(&self) -> Arc<Identity> {
         Arc::clone(&self.identity.borrow())
     }
@@ -308,8 +307,8 @@ impl Member {
         alive
     }
 
-    /// Leaves: ends the tasks, takes all kernel state away, forgets the cluster. Goes on past
-    /// failures and returns the first: the node is out either way.
+    /// Leaves: ends the tasks, removes all kernel state, forgets the cluster. It continues after a
+    /// failure and returns the first one: the node is out either way.
     pub(crate) async fn leave(self: Arc<Self>) -> Result<()> {
         *self.leaving.lock().await = true;
         let mut first = None;
@@ -321,8 +320,8 @@ impl Member {
         };
         self.attached.leave().await;
         if self.tell_others().await {
-            // They take the tasks away, and hear of each end while the session lasts: else the
-            // tasks' addresses would be held until the node is removed.
+            // The managers unassign the tasks, and must hear of each end while the session lasts.
+            // Otherwise the tasks' addresses stay leased until the node is removed.
             self.agent.released(RELEASE_PATIENCE).await;
             note("giving the vote back", self.give_vote_back().await);
         }
@@ -343,7 +342,7 @@ impl Member {
         first.map_or(Ok(()), Err)
     }
 
-    /// The managers that stay must not need this one's vote: of two, one alone is no majority.
+    /// Gives up this manager's vote. Otherwise the last of two managers would have no quorum.
     async fn give_vote_back(&self) -> Result<()> {
         let Some(manager) = self.manager() else { return Ok(()) };
         let removed = manager.raft.remove_voter(manager.raft.number());
@@ -353,8 +352,8 @@ impl Member {
         Ok(())
     }
 
-    /// So that the others need not wait for silence. Best effort: they find out in any case.
-    /// Whether one was told.
+    /// Announces the leave, so that the others need not wait for a timeout. Best effort; returns
+    /// whether a manager was told.
     async fn tell_others(&self) -> bool {
         let managers = self.settings.borrow().managers.clone();
         let own = self.identity().node;
@@ -380,9 +379,8 @@ impl Member {
     }
 }
 
-/// Takes away what is left of a membership that cannot be taken up: its tasks and their resolver
-/// outlived the daemon, and so did all in the kernel. Forgets it last: what still runs would be
-/// found by nobody once its files are gone.
+/// Cleans up a membership that cannot be resumed: its tasks, resolver and kernel state outlived the
+/// daemon. Its files go last, since they are how running processes are found.
 pub(super) async fn sweep(machine: &Machine) -> Result<()> {
     let options = &machine.options;
     let executor = executor(machine, Arc::new(NoImages))?;
@@ -394,7 +392,7 @@ pub(super) async fn sweep(machine: &Machine) -> Result<()> {
         let exe = std::env::current_exe().context("finding meshd's own executable")?;
         Resolver::start(&exe, &dns)?.shutdown().await;
     }
-    // Either may be damaged. What is ours in the kernel is found by its pins and names anyway.
+    // Either may be damaged. Our kernel objects are found by their pins and names anyway.
     let identity = Identity::load(&options.state_dir).ok().flatten();
     let settings = persist::settings(&options.state_dir).ok();
     let facts = dataplane::Facts {
@@ -492,7 +490,7 @@ async fn start_agent(
     Agent::start(config, Arc::new(executor), plumbing).await
 }
 
-/// Compares notes over mutual TLS.
+/// Runs gossip's anti-entropy exchange over mutual TLS.
 struct Comparer(RpcClient);
 
 #[async_trait]
@@ -501,7 +499,8 @@ impl Compare for Comparer {
         let (address, expect) = (member.address, Expect::Node(member.id));
         let answer =
             self.0.call_bytes(address, expect, Route::AntiEntropy, request, COMPARE_PATIENCE).await;
-        // The next call goes to another one: in a large cluster, connections to all would be kept.
+        // The next call goes to another node. Without this, a large cluster would keep a connection
+        // to each.
         self.0.forget(address);
         answer.map_err(|error| error.to_string())
     }
@@ -519,7 +518,7 @@ fn start_gossip(identity: &Identity, settings: &Settings, client: RpcClient) -> 
     Shell::start(config, Comparer(client)).context("starting gossip on UDP port 7946")
 }
 
-/// All open; the one in use seals.
+/// Every key decrypts; the current one encrypts.
 fn keyring(keys: &GossipKeys) -> Keyring {
     let current = GossipKey { epoch: keys.epoch, secret: keys.key };
     let Some(next) = keys.next else { return Keyring::new(current) };
@@ -553,7 +552,7 @@ fn expected(records: &RecordSet) -> BTreeMap<NodeNumber, Expected> {
         .collect()
 }
 
-/// Which peers answer. One that answers, but is to prove first that it goes on, does.
+/// Which peers answer probes, including those that must still prove that they are stable.
 fn answers(silent: &BTreeSet<NodeNumber>, reached: &BTreeSet<NodeNumber>) -> Answers {
     Answers { reached: reached.clone(), missed: silent - reached }
 }
@@ -583,7 +582,7 @@ fn delayed<T: Clone + Send + Sync + 'static>(
     receiver
 }
 
-/// What follows from two values, kept true.
+/// A value derived from two others, and kept up to date.
 fn merged<A, B, C>(
     mut a: watch::Receiver<A>,
     mut b: watch::Receiver<B>,
@@ -611,7 +610,7 @@ where
     receiver
 }
 
-/// What seals takes as large packets as the underlay does.
+/// Keeps the sealer's MTU equal to the underlay's.
 async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, sealed: Arc<Sealed>) {
     loop {
         let mtu = *underlay.borrow_and_update();
@@ -653,7 +652,7 @@ impl Keys {
     }
 }
 
-/// Keeps the description true: the host's own addresses and routes come and go, keys are replaced.
+/// Keeps the node's description up to date with the host's addresses, routes and keys.
 async fn describe(
     mut keys: Keys,
     dataplane: dataplane::Handle,
@@ -705,7 +704,7 @@ async fn describe(
     }
 }
 
-/// The node's own resolvers (resolv.conf(5)), which get what is not the cluster's.
+/// The node's DNS servers (resolv.conf(5)), for names outside the cluster.
 fn upstreams() -> Vec<SocketAddr> {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     text.lines()

@@ -1,14 +1,14 @@
 //! The node: in no cluster, or a member of one.
 //!
-//! - [`bootstrap`] makes members, [`member`] brings their parts up and down; [`admit`] lets in
-//!   those that ask. [`resume`] goes on after a restart, [`address`] also with another address.
-//! - [`session`] keeps records and assignments coming, [`plumbing`] plugs tasks in, [`dataplane`]
+//! - [`bootstrap`] creates or joins a cluster, and [`admit`] answers a join. [`member`] starts and
+//!   stops a member's parts. [`resume`] handles a restart, [`address`] a changed address.
+//! - [`session`] receives records and assignments, [`plumbing`] attaches tasks, [`dataplane`]
 //!   drives the kernel. [`hooks`] calls the operator's programs around that.
-//! - [`attachments`] are namespaces that others made, and have plugged in through CNI.
-//! - [`sealed`] has packets of encrypted networks sealed, by keys that [`keys`] agrees on.
-//! - [`images`] has what containers are made of, [`containers`] what becomes of them here.
-//! - [`role`] makes a member a manager, and a worker again.
-//! - [`autolock`] seals a manager's keys. [`recovery`] goes on after a lost quorum or from a
+//! - [`attachments`] are other runtimes' namespaces, attached through CNI.
+//! - [`sealed`] encrypts overlay packets, with the keys that [`keys`] exchanges.
+//! - [`images`] and [`containers`] are this node's images and containers.
+//! - [`role`] promotes and demotes this node.
+//! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
 //!   backup, and [`redirect`] tells the other nodes.
 //! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API.
 
@@ -72,7 +72,7 @@ struct Machine {
     images: Arc<NodeImages>,
     events: Arc<LocalEvents>,
     volumes: Volumes,
-    /// The identity's lock, until the membership is taken up.
+    /// The identity's lock, until the membership is resumed.
     lock: Mutex<Lock>,
 }
 
@@ -82,7 +82,7 @@ pub struct Node {
     state: RwLock<State>,
     /// Held while the node joins or leaves.
     changing: tokio::sync::Mutex<()>,
-    /// Held while the metrics are looked up.
+    /// Held while the metrics are collected.
     scraping: tokio::sync::Mutex<()>,
     /// For work that outlives the call that asked for it.
     me: Weak<Self>,
@@ -103,9 +103,8 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Takes up the membership that is kept in the state directory, if there is one. What keeps it
-    /// from that is the node's state (`docker info` shows it), not the daemon's end, and it is
-    /// tried again.
+    /// Resumes the membership in the state directory, if there is one. A failure to resume does not
+    /// end the daemon: `docker info` shows it, and it is retried.
     ///
     /// # Errors
     /// If the state directory cannot be used.
@@ -136,7 +135,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Returns when the daemon has to start anew, with the reason.
+    /// Returns when the daemon must restart, with the reason.
     pub async fn must_restart(&self) -> String {
         loop {
             let member = match self.state() {
@@ -158,7 +157,7 @@ impl Node {
     }
 }
 
-/// Keys, tokens and the tasks' environments are kept in it: for root alone.
+/// It holds keys, tokens and the tasks' environments, so only root may read it.
 fn private_dir(path: &std::path::Path) -> std::io::Result<()> {
     std::fs::create_dir_all(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
