@@ -287,7 +287,12 @@ impl Bpf {
     }
 
     /// What the hook's program does with a frame: see [`bpf_sys::test_run`].
-    pub(crate) fn test_run(&self, hook: Hook, ifindex: u32, frame: &[u8]) -> io::Result<i32> {
+    pub(crate) fn test_run(
+        &self,
+        hook: Hook,
+        ifindex: u32,
+        frame: &[u8],
+    ) -> io::Result<(i32, Vec<u8>)> {
         bpf_sys::test_run(self.program(hook)?, ifindex, frame)
     }
 

@@ -328,22 +328,30 @@ pub(crate) fn load_trivial() -> io::Result<OwnedFd> {
 }
 
 /// Runs a tc program on a copy of a frame, as if it came in by a link of the calling thread's
-/// namespace, and returns its action. What it wrote into the frame is lost.
-pub(crate) fn test_run(program: BorrowedFd, ifindex: u32, frame: &[u8]) -> io::Result<i32> {
+/// namespace, and returns its action and the frame as it left it.
+pub(crate) fn test_run(
+    program: BorrowedFd,
+    ifindex: u32,
+    frame: &[u8],
+) -> io::Result<(i32, Vec<u8>)> {
     // `struct __sk_buff` up to its ifindex.
     let mut context = [0u32; 11];
     context[10] = ifindex;
+    // With room for the headers of a tunnel.
+    let mut out = vec![0u8; frame.len() + 256];
     let mut attr = Attr::new()
         .fd(0, program)
         .u32(8, frame.len() as u32)
+        .u32(12, out.len() as u32)
         .u64(16, frame.as_ptr() as u64)
+        .u64(24, out.as_mut_ptr() as u64)
         .u32(32, 1)
         .u32(40, size_of_val(&context) as u32)
         .u64(48, context.as_ptr() as u64);
-    // SAFETY: frame and context are as long as said and live through the call.
+    // SAFETY: both frames and the context are as long as said and live through the call.
     unsafe { attr.call_back(BPF_PROG_TEST_RUN)? };
-    let [a, b, c, d] = [4, 5, 6, 7].map(|at| attr.0[at]);
-    Ok(i32::from_ne_bytes([a, b, c, d]))
+    out.truncate(attr.read_u32(12) as usize);
+    Ok((attr.read_u32(4).cast_signed(), out))
 }
 
 /// A hash or array map as bytes.

@@ -723,6 +723,19 @@ impl Engine {
     /// # Errors
     /// The kernel refuses: fewer than 14 bytes or more than a page, no such link, no right.
     pub fn test_run(&self, hook: Hook, ifindex: u32, frame: &[u8]) -> io::Result<i32> {
+        Ok(self.test_rewrite(hook, ifindex, frame)?.0)
+    }
+
+    /// The same, with the frame as the program left it.
+    ///
+    /// # Errors
+    /// As [`Engine::test_run`].
+    pub fn test_rewrite(
+        &self,
+        hook: Hook,
+        ifindex: u32,
+        frame: &[u8],
+    ) -> io::Result<(i32, Vec<u8>)> {
         self.bpf.test_run(hook, ifindex, frame)
     }
 

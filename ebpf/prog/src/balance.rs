@@ -1,6 +1,6 @@
 //! Choosing the backend of a new flow, and counting each backend's flows.
 
-use core::intrinsics::{AtomicOrdering::Relaxed, atomic_xadd};
+use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
 
 use mesh_ebpf_abi::{
     Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_IN_TURN, SERVICE_LEAST_LOADED, Service,
@@ -92,10 +92,11 @@ pub fn closed(endpoint: &u64) {
     }
 }
 
-/// Adds to a number in a map that all CPUs share, and gives what it was.
+/// Adds to a number in a map that all CPUs share, and gives what it was. With a relaxed order LLVM
+/// would choose the instruction that gives nothing back.
 #[inline(always)]
 fn add(at: *mut u64, amount: u64) -> u64 {
     // SAFETY: callers give a field of a map's entry, which is aligned and alive. `core` offers no
     // atomic addition for this target, though the instruction set has one.
-    unsafe { atomic_xadd::<u64, u64, { Relaxed }>(at, amount) }
+    unsafe { atomic_xadd::<u64, u64, { SeqCst }>(at, amount) }
 }

@@ -1,0 +1,404 @@
+//! The programs' balancing, held against a plain model on random packets (`BPF_PROG_TEST_RUN`).
+//!
+//! Flows begin, go on and end in random order, while algorithm, weights and states change under
+//! them. Every packet must go to the backend that the model names, and every backend's load must be
+//! the model's. `MESH_FUZZ_SEED` repeats a run.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddrV4},
+    sync::Arc,
+    time::SystemTime,
+};
+
+use mesh_dataplane::{Hook, Key, LinkRef, Program, Value, host_name, maglev};
+use mesh_ebpf_core::{
+    balance::source_hash,
+    hash::{self, Tuple},
+    wire::{TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN},
+};
+use mesh_linux::{Engine, monotonic_ns};
+use mesh_types::{
+    balance::{Algorithm, Balancing, Weight, Weights},
+    ids::TaskId,
+    net::Protocol,
+    record::{EndpointRecord, EndpointState, Record, RecordSet, ServiceRecord},
+    spec::PortSpec,
+};
+use nix::net::if_::if_nametoindex;
+
+use crate::{
+    host::{in_vm, ip},
+    net::{ENDPOINT, MESH_FORWARD, MESH_RETURN},
+    node::{INGRESS, Node, OVERLAY, WEB, endpoint, node},
+};
+
+const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+const PEER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
+const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 200), 80);
+const PUBLISHED: SocketAddrV4 = SocketAddrV4::new(NODE, 8080);
+const UPLINK: [u8; 6] = [0x0e, 1, 2, 3, 4, 5];
+/// The task that calls the VIP. It is a backend too, so some of its flows are hairpins.
+const CLIENT: u8 = 1;
+/// The backends' endpoints on the overlay network. On the ingress network they are 100 higher.
+const TASKS: [u8; 6] = [CLIENT, 11, 12, 13, 14, 15];
+const REDIRECT: i32 = 7;
+
+#[test]
+fn the_programs_balance_as_the_model_does() {
+    let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    let given = std::env::var("MESH_FUZZ_SEED").ok().map(|seed| seed.parse().unwrap());
+    let seed = given.unwrap_or(clock.as_nanos() as u64);
+    println!("MESH_FUZZ_SEED={seed}");
+    Node::new("model").inside(async |net| {
+        ip("link set up0 address 0e:01:02:03:04:05");
+        ip("link add lb0 type veth peer name lb1");
+        let mut config = net.config();
+        (config.maps.flows, config.maps.flows_new) = (1 << 14, 1 << 16);
+        let mut engine = Engine::open(config).unwrap();
+        let mut run = Run { random: seed | 1, ..Run::default() };
+        engine.set_records(run.records(&net.records()));
+        let mut gw0 = net.gw0(101);
+        (gw0.address, gw0.vni) = ("10.255.0.101/24".parse().unwrap(), Some(crate::node::vni(4096)));
+        gw0.gateway = "10.255.0.254".parse().unwrap();
+        engine.attach(&net.task("a"), &[net.eth0(1), gw0]).await.unwrap();
+        for phase in 0..if in_vm() { 10 } else { 40 } {
+            run.change(Algorithm::ALL[phase % 5]);
+            engine.set_records(run.records(&net.records()));
+            let mut desired = engine.desired().unwrap();
+            // The test stands in for IPVS, behind a link of its own.
+            let link = Program::Current(LinkRef::Index(if_nametoindex("lb0").unwrap()));
+            desired.objects.insert(Key::Hook(Hook::FromIpvs), Value::Hook(link));
+            assert!(engine.reconcile(&desired).await.is_converged());
+            for _ in 0..400 {
+                run.step(&engine);
+                run.compare_loads(&engine);
+            }
+            if phase % 7 == 6 {
+                // A day later the collector takes what is established.
+                while engine.collect_flows(monotonic_ns() + 86_400_000_000_000) > 0 {}
+                run.flows.retain(|flow| flow.stage != Stage::Established);
+                run.compare_loads(&engine);
+            }
+        }
+        assert!(engine.teardown().await.is_converged());
+    });
+}
+
+/// How a flow comes to the balancer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Entrance {
+    Vip,
+    Published,
+    /// By IPVS, which names this backend.
+    Ipvs(u8),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Asked,
+    Answered,
+    Established,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Flow {
+    entrance: Entrance,
+    tcp: bool,
+    client: SocketAddrV4,
+    /// The backend's endpoint.
+    backend: u8,
+    stage: Stage,
+}
+
+/// The model, and what drives it.
+#[derive(Default)]
+struct Run {
+    random: u64,
+    algorithm: Algorithm,
+    /// The tasks that get new flows, each with its weight.
+    active: BTreeMap<u8, u16>,
+    flows: Vec<Flow>,
+    /// How many flows took turns, at the VIP and at the published port.
+    turns: [usize; 2],
+    totals: BTreeMap<u8, u64>,
+    last_port: u16,
+}
+
+impl Run {
+    /// xorshift64*.
+    fn below(&mut self, end: usize) -> usize {
+        self.random ^= self.random >> 12;
+        self.random ^= self.random << 25;
+        self.random ^= self.random >> 27;
+        (self.random.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32) as usize % end
+    }
+
+    fn change(&mut self, algorithm: Algorithm) {
+        self.algorithm = algorithm;
+        self.active.clear();
+        while self.active.len() < 2 {
+            for task in TASKS {
+                if self.below(4) > 0 {
+                    let weight = 1 + self.below(5) as u16;
+                    self.active.insert(task, weight);
+                }
+            }
+        }
+    }
+
+    fn records(&self, base: &RecordSet) -> Arc<RecordSet> {
+        let mut set = RecordSet { endpoints: BTreeMap::new(), ..base.clone() };
+        let weight = |(task, weight): (&u8, &u16)| (format!("web.{task}"), weight_of(*weight));
+        let weights = Weights { others: None, named: self.active.iter().map(weight).collect() };
+        let mut service = base.services[&(OVERLAY, WEB)].clone();
+        service.balancing = Balancing { algorithm: self.algorithm, weights };
+        let port = |protocol| PortSpec { protocol, target: 80, published: PUBLISHED.port() };
+        let ports = vec![port(Protocol::Tcp), port(Protocol::Udp)];
+        let published = ServiceRecord { network: INGRESS, vip: None, ports, ..service.clone() };
+        set.insert(Record::Service(service));
+        set.insert(Record::Service(published));
+        for task in TASKS {
+            for (network, id) in [(OVERLAY, task), (INGRESS, task + 100)] {
+                let active = self.active.contains_key(&task);
+                set.insert(Record::Endpoint(EndpointRecord {
+                    id: endpoint(id.into()),
+                    network,
+                    node: node(if task == CLIENT { 1 } else { 2 }),
+                    address: address(id).into(),
+                    task: TaskId::from_bits(task.into()),
+                    task_name: format!("web.{task}.id"),
+                    service: WEB,
+                    state: if active { EndpointState::Ready } else { EndpointState::Draining },
+                    host_ports: Vec::new(),
+                    aliases: Vec::new(),
+                }));
+            }
+        }
+        Arc::new(set)
+    }
+
+    /// One random event.
+    fn step(&mut self, engine: &Engine) {
+        if self.flows.is_empty() || self.below(4) == 0 {
+            return self.begin(engine);
+        }
+        let at = self.below(self.flows.len());
+        let mut flow = self.flows[at];
+        if let Entrance::Ipvs(_) = flow.entrance {
+            // IPVS may have lost its memory: the flow keeps its backend all the same.
+            flow.entrance = Entrance::Ipvs(100 + TASKS[self.below(TASKS.len())]);
+        }
+        match (flow.stage, self.below(4)) {
+            (Stage::Asked, 0) => flow.ask(engine, TCP_SYN),
+            (Stage::Asked, _) => {
+                flow.answer(engine, TCP_SYN | TCP_ACK);
+                self.flows[at].stage = Stage::Answered;
+            }
+            (Stage::Established, end @ (0 | 1)) if flow.tcp => {
+                match (end, self.below(2)) {
+                    (0, 0) => flow.ask(engine, TCP_RST),
+                    (0, _) => flow.answer(engine, TCP_RST),
+                    (_, 0) => {
+                        flow.ask(engine, TCP_FIN | TCP_ACK);
+                        flow.answer(engine, TCP_FIN | TCP_ACK);
+                        flow.ask(engine, TCP_ACK);
+                    }
+                    _ => {
+                        flow.answer(engine, TCP_FIN | TCP_ACK);
+                        flow.ask(engine, TCP_FIN | TCP_ACK);
+                    }
+                }
+                self.flows.swap_remove(at);
+            }
+            _ => {
+                flow.ask(engine, TCP_ACK);
+                self.flows[at].stage = Stage::Established;
+            }
+        }
+    }
+
+    fn begin(&mut self, engine: &Engine) {
+        self.last_port += 1;
+        let chosen = 100 + TASKS[self.below(TASKS.len())];
+        let entrance = [Entrance::Vip, Entrance::Published, Entrance::Ipvs(chosen)][self.below(3)];
+        let from = match entrance {
+            Entrance::Vip => address(CLIENT),
+            _ => Ipv4Addr::new(198, 51, 100, self.below(20) as u8),
+        };
+        let client = SocketAddrV4::new(from, 10_000 + self.last_port);
+        let tcp = self.below(5) > 0;
+        let mut flow = Flow { entrance, tcp, client, backend: chosen, stage: Stage::Asked };
+        if !matches!(entrance, Entrance::Ipvs(_)) {
+            flow.backend = self.choose(&flow);
+        }
+        flow.ask(engine, TCP_SYN);
+        *self.totals.entry(flow.backend).or_default() += 1;
+        self.flows.push(flow);
+    }
+
+    /// What each algorithm means.
+    fn choose(&mut self, flow: &Flow) -> u8 {
+        let side = usize::from(flow.entrance != Entrance::Vip);
+        let backends = self.active.iter().map(|(task, weight)| (task + 100 * side as u8, *weight));
+        let backends: Vec<(u8, u16)> = backends.collect();
+        let by_hash = |hash| {
+            let weighed = |(id, weight): &(u8, u16)| (endpoint((*id).into()), weight_of(*weight));
+            let weighed: Vec<_> = backends.iter().map(weighed).collect();
+            let table = maglev::table(&weighed, WEB.bits() as u64);
+            table[hash::slot(hash, table.len() as u32) as usize].get() as u8
+        };
+        let turn = self.turns[side];
+        let chosen = match self.algorithm {
+            Algorithm::Maglev => return by_hash(hash::flow(&flow.tuple())),
+            Algorithm::SourceHash => return by_hash(source_hash(flow.tuple().src)),
+            Algorithm::RoundRobin => backends[turn % backends.len()].0,
+            Algorithm::Weighted => {
+                // The n-th of a backend's turns is due (n + 1/2) / weight into the round.
+                let due = |(id, weight): &(u8, u16)| {
+                    let (id, weight) = (*id, *weight);
+                    (0..weight).map(move |n| ((2 * n + 1) * 60 / weight, id))
+                };
+                let mut round: Vec<(u16, u8)> = backends.iter().flat_map(due).collect();
+                round.sort_unstable();
+                round[turn % round.len()].1
+            }
+            Algorithm::LeastConnections => {
+                let from_turn = backends.iter().cycle().skip(turn % backends.len());
+                let load = |(id, weight): &&(u8, u16)| self.open(*id) * 60 / u64::from(*weight);
+                from_turn.take(backends.len()).min_by_key(load).unwrap().0
+            }
+        };
+        self.turns[side] += 1;
+        chosen
+    }
+
+    fn open(&self, backend: u8) -> u64 {
+        let open = |flow: &&Flow| flow.backend == backend && flow.stage == Stage::Established;
+        self.flows.iter().filter(open).count() as u64
+    }
+
+    fn compare_loads(&self, engine: &Engine) {
+        let loads = engine.loads(WEB);
+        assert_eq!(loads.len(), 2 * TASKS.len());
+        for load in loads {
+            let id = load.endpoint.get() as u8;
+            let total = self.totals.get(&id).copied().unwrap_or(0);
+            assert_eq!((load.flows, load.total), (self.open(id), total), "of endpoint {id}");
+        }
+    }
+}
+
+impl Flow {
+    fn called(&self) -> SocketAddrV4 {
+        if self.entrance == Entrance::Vip { VIP } else { PUBLISHED }
+    }
+
+    fn tuple(&self) -> Tuple {
+        Tuple {
+            src: self.client.ip().to_bits().to_be(),
+            dst: self.called().ip().to_bits().to_be(),
+            sport_be: self.client.port().to_be(),
+            dport_be: self.called().port().to_be(),
+            protocol: if self.tcp { 6 } else { 17 },
+        }
+    }
+
+    fn is_local(&self) -> bool {
+        self.backend % 100 == CLIENT
+    }
+
+    /// Sends a packet of the client, and sees that it goes to the flow's backend.
+    fn ask(&self, engine: &Engine, flags: u8) {
+        let (hook, to, from) = match self.entrance {
+            Entrance::Vip => (from_task(CLIENT), mac(ENDPOINT, 0), mac(ENDPOINT, CLIENT)),
+            Entrance::Published => ((Hook::FromUplink, "up0".into()), UPLINK, mac(ENDPOINT, 99)),
+            Entrance::Ipvs(id) => {
+                ((Hook::FromIpvs, "lb0".into()), mac(MESH_FORWARD, id), mac(MESH_RETURN, 0))
+            }
+        };
+        let frame = frame(to, from, (self.client, self.called()), self.tcp.then_some(flags), &[]);
+        let out = self.send(engine, hook, &frame);
+        let inner = if self.is_local() { &out[..] } else { &out[50..] };
+        assert_eq!(inner[5], self.backend, "the backend of {self:?}");
+        // Late DNAT: the backend's node translates a published port.
+        let late = self.entrance != Entrance::Vip && !self.is_local();
+        assert_eq!(inner[30..34], if late { NODE } else { address(self.backend) }.octets());
+        let seen = if self.backend == CLIENT { VIP } else { self.client };
+        assert_eq!(inner[26..30], seen.ip().octets(), "the client of {self:?}");
+    }
+
+    /// Sends a packet of the backend, and sees that it comes from what the client called.
+    fn answer(&self, engine: &Engine, flags: u8) {
+        let own = SocketAddrV4::new(address(self.backend), 80);
+        let frame = |to, from, ends| frame(to, from, ends, self.tcp.then_some(flags), &[]);
+        let (gateway, backend) = (mac(ENDPOINT, 0), mac(ENDPOINT, self.backend));
+        let (hook, sent) = match (self.entrance, self.is_local()) {
+            (Entrance::Vip, true) => {
+                let to = SocketAddrV4::new(*VIP.ip(), self.client.port());
+                (from_task(CLIENT), frame(gateway, backend, (own, to)))
+            }
+            (_, true) => (from_task(self.backend), frame(gateway, backend, (own, self.client))),
+            (Entrance::Vip, false) => {
+                tunnelled(5000, &frame(mac(ENDPOINT, CLIENT), backend, (own, self.client)))
+            }
+            (_, false) => {
+                let (to, from) = (mac(MESH_RETURN, 1), mac(MESH_FORWARD, self.backend));
+                tunnelled(4096, &frame(to, from, (PUBLISHED, self.client)))
+            }
+        };
+        let out = self.send(engine, hook, &sent);
+        assert_eq!(out[26..30], self.called().ip().octets(), "the answer of {self:?}");
+        assert_eq!(out[34..36], self.called().port().to_be_bytes(), "the answer of {self:?}");
+    }
+
+    fn send(&self, engine: &Engine, (hook, link): (Hook, String), frame: &[u8]) -> Vec<u8> {
+        let link = if_nametoindex(link.as_str()).unwrap();
+        let (action, out) = engine.test_rewrite(hook, link, frame).unwrap();
+        assert_eq!(action, REDIRECT, "{self:?} at {hook:?}: {:?}", engine.counters());
+        out
+    }
+}
+
+fn weight_of(weight: u16) -> Weight {
+    weight.try_into().unwrap()
+}
+
+fn address(id: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, if id > 100 { 255 } else { 0 }, 0, id)
+}
+
+fn mac(kind: u8, id: u8) -> [u8; 6] {
+    [kind, 0, 0, 0, 0, id]
+}
+
+fn from_task(id: u8) -> (Hook, String) {
+    (Hook::FromTask(endpoint(id.into())), host_name(endpoint(id.into())))
+}
+
+/// As node 2 sends it.
+fn tunnelled(vni: u32, inner: &[u8]) -> ((Hook, String), Vec<u8>) {
+    let vxlan = [&[8, 0, 0, 0], &(vni << 8).to_be_bytes()[..], inner].concat();
+    let ends = (SocketAddrV4::new(PEER, 50_000), SocketAddrV4::new(NODE, 4789));
+    ((Hook::FromUplink, "up0".into()), frame(UPLINK, mac(ENDPOINT, 99), ends, None, &vxlan))
+}
+
+/// A segment with these flags, else a datagram. The programs check no sums, so there are none.
+fn frame(
+    to: [u8; 6],
+    from: [u8; 6],
+    (src, dst): (SocketAddrV4, SocketAddrV4),
+    flags: Option<u8>,
+    payload: &[u8],
+) -> Vec<u8> {
+    let mut l4 = [src.port(), dst.port()].map(u16::to_be_bytes).concat();
+    match flags {
+        Some(flags) => l4.extend([0, 0, 0, 1, 0, 0, 0, 1, 0x50, flags, 1, 0, 0, 0, 0, 0]),
+        None => l4.extend([(8 + payload.len() as u16).to_be_bytes(), [0, 0]].concat()),
+    }
+    l4.extend(payload);
+    let [high, low] = (20 + l4.len() as u16).to_be_bytes();
+    let protocol = if flags.is_some() { 6 } else { 17 };
+    let ip = [8, 0, 0x45, 0, high, low, 0, 0, 0x40, 0, 64, protocol, 0, 0];
+    [&to[..], &from, &ip, &src.ip().octets(), &dst.ip().octets(), &l4].concat()
+}
