@@ -163,8 +163,10 @@ fn the_readme_or_the_architecture_links_to_every_page() {
 fn pages_that_programs_name_are_installed_there() {
     let (mut wrong, mut named) = (Vec::new(), 0);
     let sources = ["control/*.rs", "dataplane/*.rs", "dns/*.rs", "dist/*.service", "dist/package"];
-    for path in files(&sources).unwrap() {
-        for (number, line) in (1..).zip(fs::read_to_string(root().join(&path)).unwrap().lines()) {
+    // What tests say of a page reaches no user.
+    for path in files(&sources).unwrap().into_iter().filter(|path| !path.contains("tests")) {
+        let text = fs::read_to_string(root().join(&path)).unwrap();
+        for (number, line) in (1..).zip(text.lines().take_while(|line| *line != "mod tests {")) {
             let words = line.split(|c: char| !c.is_alphanumeric() && !"/#._-".contains(c));
             for word in words.filter(|word| word.contains("docs/") && word.contains(".md")) {
                 let word = word.trim_end_matches('.');
