@@ -230,18 +230,33 @@ impl Cluster {
         Ok(tasks)
     }
 
+    /// The task of a global service on the other node than the server's.
+    fn task_apart(&self, service: &str, server: &Task) -> Result<Task> {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        loop {
+            let found = self.tasks(service)?.into_iter().find(|task| task.node != server.node);
+            if let Some(task) = found {
+                return Ok(task);
+            }
+            ensure!(Instant::now() < deadline, "no task of {service} on the other node after 20 s");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// Starts a second client beside that of [`Self::paths`].
+    pub(crate) fn second_client(&self) -> Result<Netns> {
+        self.on_m1(
+            "service create --name second --mode global --network app --runtime process -q -- \
+             sleep infinity",
+        )?;
+        let server = self.tasks("server")?.pop().context("the server has no task")?;
+        Ok(self.task_apart("second", &server)?.netns)
+    }
+
     /// The paths to measure: direct, by VIP, and through the mesh from outside.
     pub(crate) fn paths(&self) -> Result<[Path; 3]> {
         let server = self.tasks("server")?.pop().context("the server has no task")?;
-        let deadline = Instant::now() + Duration::from_secs(20);
-        let client = loop {
-            let found = self.tasks("idle")?.into_iter().find(|task| task.node != server.node);
-            if let Some(client) = found {
-                break client;
-            }
-            ensure!(Instant::now() < deadline, "no idle task on the other node after 20 s");
-            std::thread::sleep(Duration::from_millis(100));
-        };
+        let client = self.task_apart("idle", &server)?;
         let services = self.get("/services")?;
         let vip = services
             .as_array()

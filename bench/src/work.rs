@@ -461,6 +461,8 @@ mod conn {
             }
         }
         let (elapsed, busy) = (start.elapsed().as_secs_f64(), busy_secs()? - busy);
+        // A short run ends before a connection could stall.
+        stalled += open_slots.iter().filter(|slot| slot.begun.elapsed() > time / 2).count() as u64;
         times.sort_unstable();
         let at = |q: f64| {
             times.get(((times.len().max(1) - 1) as f64 * q) as usize).map(|t| *t as f64 / 1e6)

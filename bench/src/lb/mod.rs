@@ -120,6 +120,8 @@ fn between_tasks(
     let crowded = up(lab, setup)?;
     let ([own, vip, _], [_, among_many, _]) = (cluster.paths()?, crowded.paths()?);
     crowd(&crowded, &among_many, options.services.into())?;
+    // A task that has called a VIP pays a look-up for every packet that it gets.
+    let own = Path { client: cluster.second_client()?, ..own };
     let paths = [(OWN, own), (VIP, vip), (CROWDED, among_many)];
     let paths = paths.map(|(name, path)| (Path { name, ..path }, PORT));
     let figures = interleaved(&CPU, &paths, options)?;
