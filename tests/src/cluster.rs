@@ -207,6 +207,11 @@ impl Cluster {
         mtu - if self.clear { 50 } else { 92 } - v6
     }
 
+    /// Whether its networks are clear.
+    pub(crate) fn is_clear(&self) -> bool {
+        self.clear
+    }
+
     pub(crate) fn host_command(&self, program: PathBuf, node: &str) -> Command {
         let mut command = Command::new(program);
         let host = format!("unix://{}", self.lab.places().socket(node).display());

@@ -124,6 +124,7 @@ fn main() -> ExitCode {
                 cases::network::GROUP,
                 cases::vip::GROUP,
                 cases::mesh::GROUP,
+                cases::narrow::GROUP,
                 cases::security::GROUP,
                 cases::gateway::GROUP,
             ],

@@ -27,10 +27,10 @@ use meshd::{
         frames::{FrameReader, FrameWriter},
         messages::{
             ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
-            LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
-            PathsResponse, PayloadsRequest, PayloadsResponse, RenewRequest, RenewResponse,
-            ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
-            UsageResponse,
+            LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest,
+            NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
+            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest,
+            StatsResponse, UsageRequest, UsageResponse,
         },
     },
     tls::{ClientTls, ServerTls},
@@ -236,6 +236,10 @@ impl RpcHandler for Handler {
     }
 
     async fn loads(&self, _: Subject, _: LoadsRequest) -> Result<LoadsResponse, RpcError> {
+        nothing()
+    }
+
+    async fn link(&self, _: Subject, _: LinkRequest) -> Result<LinkResponse, RpcError> {
         nothing()
     }
 

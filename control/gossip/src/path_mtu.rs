@@ -1,9 +1,25 @@
-//! The largest packet that reaches each peer inside the tunnel, found by probes of that size
-//! (RFC 8899, DPLPMTUD): no router has to say anything, and what says it is authenticated.
+//! The largest packet that reaches each peer, found by probes of that size (RFC 8899, DPLPMTUD): no
+//! router has to say anything.
 //!
-//! The size that the underlay's own MTU leaves is tried first, and mostly passes. If it does not
-//! while small probes are answered, the largest that does is searched for. What was found is tried
-//! again now and then: rarely while nothing is sent there, soon when something is.
+//! A search goes in rounds. Each asks several sizes at once, and ends when the largest is answered
+//! or the others were missed three times. The first asks for the full size, and mostly ends the
+//! search. Later ones ask from the largest that passed to the least that did not, both included:
+//! so loss of any size is not taken for a limit, and a limit is believed when it was seen twice.
+//!
+//! | RFC 8899 section 5.2 | here |
+//! |---|---|
+//! | DISABLED | a peer that answers no small probe: nothing is sent |
+//! | BASE | a round with the least size, after nothing larger passed |
+//! | SEARCHING | the rounds after it |
+//! | SEARCH_COMPLETE | no search; what was found is confirmed now and then |
+//! | ERROR | not even the least size passes: nothing is known |
+//!
+//! Unlike there, the former size stays in use during a search: a sender that was told the base size
+//! would keep it for ten minutes.
+//!
+//! A path that carries traffic is confirmed every two seconds. Of the others one has its turn each
+//! second, however many there are. A path that changes is a reason to look at all: the cause may be
+//! this node's own link.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,66 +28,112 @@ use std::{
 
 use mesh_types::{NodeNumber, net::Mtu};
 
-/// Probes of one tick, at most: what a socket has no room for would be taken for lost on the way.
+/// Between two turns of paths that nothing speaks against.
+pub const TURN: Duration = Duration::from_secs(1);
+/// No more paths are probed in a tick that has so many probes: what a socket has no room for would
+/// be taken for lost on the way.
 const AT_ONCE: usize = 64;
 /// Smaller ones are not searched for: every IPv4 host takes this (RFC 791 section 3.1).
 const LEAST: u32 = 576;
+/// A round cuts what is in doubt into so many parts: three rounds do for Ethernet.
+const PARTS: u32 = 10;
+/// A search that loss keeps from an end is given up after so many rounds.
+const ROUNDS_MAX: u8 = 12;
 /// The last probe of a size is missed after this time; the judgement of small ones allows as much.
 const PATIENCE: Duration = Duration::from_millis(300);
 /// The next one of the same size follows after this time.
 const AGAIN: Duration = Duration::from_millis(90);
-/// A size does not pass when so many probes in a row were missed (RFC 8899 section 5.1.2).
+/// A size does not pass when so many probes in a row were missed (RFC 8899, MAX_PROBES).
 const TRIES: u8 = 3;
-/// How long a finding holds while nothing is sent (RFC 8899, PMTU_RAISE_TIMER), and while something
-/// is.
-const HOLDS: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(15));
-/// A size below the wanted one is not tried to be raised more often than this.
-const RAISE: Duration = Duration::from_secs(60);
+/// How long a finding holds while something is sent (RFC 8899, CONFIRMATION_TIMER).
+const CONFIRM: Duration = Duration::from_secs(2);
+/// A narrow path is tried to be raised so often (RFC 8899, PMTU_RAISE_TIMER): a warning hangs on
+/// it. Of many, each adds the second time.
+const RAISE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(200));
+/// A path that takes no large probe is left alone for so long: the peer may be of a release that
+/// answers none.
+const ERROR: Duration = Duration::from_secs(60);
+/// A change makes all paths suspect, but not more often than this.
+const SUSPECT: Duration = Duration::from_secs(3);
+
+/// One round of a search.
+#[derive(Debug, Default)]
+struct Round {
+    sizes: BTreeSet<u32>,
+    /// The sizes of the probes on their way, by nonce.
+    sent: BTreeMap<u64, u32>,
+    tries: u8,
+    /// When the last try was made.
+    at: Duration,
+    /// The largest that was answered.
+    passes: Option<u32>,
+}
 
 #[derive(Debug)]
-struct Probe {
-    size: u32,
-    nonces: Vec<u64>,
-    sent: Duration,
+struct Search {
+    round: Round,
+    /// How many came before it.
+    rounds: u8,
+    /// The least size that did not pass before this round.
+    fails: Option<u32>,
+    /// Nothing speaks against what was found: its time has come, no more.
+    routine: bool,
 }
 
 #[derive(Debug, Default)]
 struct Path {
-    /// What the last search that ended found.
+    /// What the last search found.
     found: Option<u32>,
-    /// When something was last seen to pass or not to pass for good; `None`: never.
+    /// When that ended; `None`: never.
     at: Option<Duration>,
-    /// A search is under way: what passes and what does not.
-    search: Option<(Option<u32>, u32)>,
-    probe: Option<Probe>,
-    /// Packets went there since the last finding.
+    search: Option<Search>,
+    /// Packets went there since.
     busy: bool,
     reached: bool,
+}
+
+/// What all searches share.
+#[derive(Debug)]
+struct Shared {
+    want: u32,
+    /// The last limit that was found: paths over one link have the same.
+    hint: Option<u32>,
+    /// Some path is not as it was.
+    changed: bool,
 }
 
 /// What is known of the peers' paths. Time is a [`Duration`] since any fixed moment.
 #[derive(Debug)]
 pub struct PathMtus {
-    want: u32,
+    shared: Shared,
     paths: BTreeMap<NodeNumber, Path>,
+    /// Who had the last turn, and when.
+    turn: (NodeNumber, Duration),
+    /// When all were last suspected.
+    suspected: Option<Duration>,
 }
 
 impl PathMtus {
     /// Of a node that knows no peer; `want`: the largest that the underlay's own MTU leaves.
     #[must_use]
     pub fn new(want: Mtu) -> Self {
-        Self { want: want.get(), paths: BTreeMap::new() }
+        Self {
+            shared: Shared { want: want.get(), hint: None, changed: false },
+            paths: BTreeMap::new(),
+            turn: (NodeNumber::MIN, Duration::ZERO),
+            suspected: None,
+        }
     }
 
     /// The underlay's own MTU changed: all is searched for anew.
     pub fn set_want(&mut self, want: Mtu) {
-        if self.want == want.get() {
+        let want = want.get();
+        if std::mem::replace(&mut self.shared.want, want) == want {
             return;
         }
-        self.want = want.get();
         for path in self.paths.values_mut() {
-            path.found = path.found.map(|found| found.min(self.want));
-            path.begin(self.want);
+            path.found = path.found.map(|found| found.min(want));
+            path.begin(want, false);
         }
     }
 
@@ -83,7 +145,7 @@ impl PathMtus {
             let path = self.paths.entry(*number).or_default();
             let reached = reached.contains(number);
             if reached && !path.reached {
-                path.begin(self.want);
+                path.begin(self.shared.want, false);
             }
             path.reached = reached;
         }
@@ -96,19 +158,25 @@ impl PathMtus {
         }
     }
 
-    /// Searches at once.
+    /// Searches at once, unless that is under way.
     pub fn search(&mut self, peer: NodeNumber) {
-        let want = self.want;
         if let Some(path) = self.paths.get_mut(&peer) {
-            path.begin(want);
+            path.suspect(self.shared.want);
         }
     }
 
     /// Whether [`PathMtus::tick`] is due every [`PERIOD`](crate::probe::PERIOD); else every
-    /// [`ROUND`](crate::probe::ROUND) will do.
+    /// [`TURN`] will do.
     #[must_use]
     pub fn searching(&self) -> bool {
-        self.paths.values().any(|path| path.reached && path.search.is_some())
+        self.shared.changed || self.paths.keys().any(|peer| !self.settled(*peer))
+    }
+
+    /// Whether something speaks against what [`PathMtus::found`] says.
+    #[must_use]
+    pub fn in_doubt(&self) -> bool {
+        let doubted = |path: &Path| path.search.as_ref().is_some_and(|search| !search.routine);
+        self.shared.changed || self.paths.values().any(|path| path.reached && doubted(path))
     }
 
     /// Judges what was missed so far; the probes to send now: to whom, of what size, and their
@@ -118,25 +186,71 @@ impl PathMtus {
         now: Duration,
         nonce: &mut dyn FnMut() -> u64,
     ) -> Vec<(NodeNumber, Mtu, u64)> {
-        let want = self.want;
-        let reached = self.paths.iter_mut().filter(|(_, path)| path.reached);
-        let due = reached.filter_map(|(number, path)| {
-            let size = Mtu::new(path.due(now, want)?).ok()?;
-            let nonce = nonce();
-            path.send(now, size.get(), nonce);
-            Some((*number, size, nonce))
-        });
-        due.take(AT_ONCE).collect()
+        self.begin_what_is_due(now);
+        let mut probes = Vec::new();
+        for (number, path) in self.paths.iter_mut().filter(|(_, path)| path.reached) {
+            if path.search.as_ref().is_some_and(|search| search.round.is_over(now)) {
+                path.judge(now, &mut self.shared);
+            }
+            let Some(search) = path.search.as_mut().filter(|_| probes.len() < AT_ONCE) else {
+                continue;
+            };
+            let sent = search.round.send(now, nonce).into_iter();
+            probes.extend(sent.map(|(size, nonce)| (*number, size, nonce)));
+        }
+        probes
+    }
+
+    fn begin_what_is_due(&mut self, now: Duration) {
+        let want = self.shared.want;
+        let since = |at: Option<Duration>| at.map_or(Duration::MAX, |at| now.saturating_sub(at));
+        let all = std::mem::take(&mut self.shared.changed) && since(self.suspected) >= SUSPECT;
+        if all {
+            self.suspected = Some(now);
+        }
+        let turn = self.take_turn(now);
+        let narrow = self.paths.values().filter(|path| path.found.is_some_and(|it| it < want));
+        let raise = RAISE.0.max(RAISE.1 * u32::try_from(narrow.count()).unwrap_or(u32::MAX));
+        for (number, path) in self.paths.iter_mut().filter(|(_, path)| path.reached) {
+            let holds = match path.found {
+                None => ERROR,
+                Some(_) if all => {
+                    path.suspect(want);
+                    continue;
+                }
+                Some(found) if found < want => raise,
+                Some(_) if turn == Some(*number) => Duration::ZERO,
+                Some(_) if path.busy => CONFIRM,
+                Some(_) => continue,
+            };
+            if path.search.is_none() && since(path.at) >= holds {
+                path.begin(want, true);
+            }
+        }
+    }
+
+    /// Whose turn it is, of those that take the full size.
+    fn take_turn(&mut self, now: Duration) -> Option<NodeNumber> {
+        let (last, at) = self.turn;
+        if now.saturating_sub(at) < TURN {
+            return None;
+        }
+        let whole = |path: &Path| path.reached && path.found == Some(self.shared.want);
+        let mut whole = self.paths.iter().filter(|(_, path)| whole(path)).map(|(n, _)| *n);
+        let next = whole.clone().find(|number| *number > last).or_else(|| whole.next());
+        self.turn = (next.unwrap_or(last), now);
+        next
     }
 
     /// A probe was answered. Whether it was one of these.
     pub fn answered(&mut self, now: Duration, peer: NodeNumber, nonce: u64) -> bool {
-        let want = self.want;
         let Some(path) = self.paths.get_mut(&peer) else { return false };
-        let known = |probe: &mut Probe| probe.nonces.contains(&nonce);
-        let Some(probe) = path.probe.take_if(known) else { return false };
-        let (_, fails) = path.search.unwrap_or((None, want + 1));
-        path.judge(now, Some(probe.size), fails);
+        let Some(Search { round, .. }) = &mut path.search else { return false };
+        let Some(size) = round.sent.remove(&nonce) else { return false };
+        round.passes = round.passes.max(Some(size));
+        if round.sizes.last() == Some(&size) {
+            path.judge(now, &mut self.shared);
+        }
         true
     }
 
@@ -154,184 +268,75 @@ impl PathMtus {
     }
 }
 
+impl Round {
+    fn of(sizes: impl IntoIterator<Item = u32>) -> Self {
+        Self { sizes: sizes.into_iter().collect(), ..Self::default() }
+    }
+
+    fn is_over(&self, now: Duration) -> bool {
+        self.tries >= TRIES && now.saturating_sub(self.at) >= PATIENCE
+    }
+
+    /// The probes that are due, and their nonces.
+    fn send(&mut self, now: Duration, nonce: &mut dyn FnMut() -> u64) -> Vec<(Mtu, u64)> {
+        if self.tries >= TRIES || self.tries > 0 && now.saturating_sub(self.at) < AGAIN {
+            return Vec::new();
+        }
+        (self.tries, self.at) = (self.tries + 1, now);
+        let open = self.sizes.iter().filter(|size| Some(**size) > self.passes);
+        let probes: Vec<_> =
+            open.filter_map(|size| Some((Mtu::new(*size).ok()?, nonce()))).collect();
+        self.sent.extend(probes.iter().map(|(size, nonce)| (*nonce, size.get())));
+        probes
+    }
+}
+
 impl Path {
-    fn begin(&mut self, want: u32) {
-        (self.search, self.probe) = (Some((None, want + 1)), None);
-    }
-
-    /// The size to probe now, if one is due.
-    fn due(&mut self, now: Duration, want: u32) -> Option<u32> {
-        if let Some(probe) = &self.probe {
-            let (last, since) =
-                (probe.nonces.len() >= usize::from(TRIES), now.saturating_sub(probe.sent));
-            if since < if last { PATIENCE } else { AGAIN } {
-                return None;
-            }
-            if !last {
-                return Some(probe.size);
-            }
-            let fails = probe.size;
-            self.probe = None;
-            let passes = self.search.and_then(|(passes, _)| passes);
-            self.judge(now, passes, fails);
-        }
-        if self.search.is_none() {
-            let since = self.at.map_or(Duration::MAX, |at| now.saturating_sub(at));
-            let less = self.found != Some(want);
-            let holds = match (self.busy, less) {
-                (true, false) => HOLDS.1,
-                (true, true) => RAISE,
-                (false, _) => HOLDS.0,
-            };
-            if since < holds {
-                return None;
-            }
-            self.begin(want);
-        }
-        let (passes, fails) = self.search?;
-        Some(match passes {
-            None if fails > want => want,
-            None => LEAST,
-            Some(passes) => passes.midpoint(fails),
-        })
-    }
-
-    fn send(&mut self, now: Duration, size: u32, nonce: u64) {
-        let probe = self.probe.get_or_insert_with(|| Probe { size, nonces: Vec::new(), sent: now });
-        probe.nonces.push(nonce);
-        probe.sent = now;
-    }
-
-    /// What is known now to pass, and to fail: perhaps that is the end of the search.
-    fn judge(&mut self, now: Duration, passes: Option<u32>, fails: u32) {
-        let over = match passes {
-            Some(passes) => passes + 1 >= fails,
-            None => fails <= LEAST,
+    fn begin(&mut self, want: u32, routine: bool) {
+        let (round, fails) = match self.found {
+            Some(found) if found < want => (Round::of([found, found + 1, want]), Some(found + 1)),
+            None if self.at.is_some() => (Round::of([LEAST.min(want), want]), None),
+            _ => (Round::of([want]), None),
         };
-        if over {
-            (self.found, self.at, self.busy) = (passes, Some(now), false);
+        self.search = Some(Search { round, rounds: 0, fails, routine });
+    }
+
+    fn suspect(&mut self, want: u32) {
+        match &mut self.search {
+            Some(search) => search.routine = false,
+            None => self.begin(want, false),
         }
-        self.search = (!over).then_some((passes, fails));
+    }
+
+    /// A round is over: so is the search, or the next one begins.
+    fn judge(&mut self, now: Duration, shared: &mut Shared) {
+        let Some(Search { round, rounds, fails: failed, .. }) = self.search.take() else { return };
+        let (want, passes) = (shared.want, round.passes);
+        let above = |size: &u32| Some(*size) > passes;
+        let fails = round.sizes.iter().copied().find(above).or(failed.filter(above));
+        let over = match passes {
+            Some(passes) => passes >= want || fails == Some(passes + 1) && fails == failed,
+            None => fails.is_some_and(|fails| fails <= LEAST),
+        };
+        // Said early, so that the other paths are searched beside this one.
+        shared.changed |= rounds == 0 && self.found.is_some() && passes != self.found;
+        if over {
+            self.found = passes;
+            shared.hint = passes.filter(|passes| *passes < want).or(shared.hint);
+        }
+        if over || rounds >= ROUNDS_MAX {
+            (self.at, self.busy) = (Some(now), false);
+            return;
+        }
+        let (least, most) = (passes.unwrap_or(LEAST), fails.unwrap_or(want));
+        let parts = if passes.is_some() { PARTS } else { 0 };
+        let spread = (0..=parts).map(|part| least + most.saturating_sub(least) * part / PARTS);
+        let hinted = shared.hint.into_iter().flat_map(|hint| [hint, hint + 1]);
+        let round = Round::of(spread.chain(hinted.filter(|size| (least..=most).contains(size))));
+        self.search = Some(Search { round, rounds: rounds + 1, fails, routine: false });
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const PEER: NodeNumber = NodeNumber::MIN;
-    const TICK: Duration = crate::probe::PERIOD;
-
-    fn reached(paths: &mut PathMtus, yes: bool) {
-        let peer = BTreeSet::from([PEER]);
-        paths.set_peers(&peer, if yes { &peer } else { const { &BTreeSet::new() } });
-    }
-
-    /// Ticks until nothing is searched for any more; how many probes that took.
-    fn run(paths: &mut PathMtus, now: &mut Duration, passes: u32, lose: u64) -> u64 {
-        let mut sent = 0;
-        let deadline = *now + Duration::from_secs(60);
-        loop {
-            let mut nonce = sent;
-            for (peer, size, nonce) in paths.tick(*now, &mut || {
-                nonce += 1;
-                nonce
-            }) {
-                sent += 1;
-                let lost = lose != 0 && sent.is_multiple_of(lose);
-                if size.get() <= passes && !lost {
-                    assert!(paths.answered(*now, peer, nonce));
-                    assert!(!paths.answered(*now, peer, nonce), "one answer is one");
-                }
-            }
-            if paths.settled(PEER) {
-                return sent;
-            }
-            *now += TICK;
-            assert!(*now < deadline, "no end");
-        }
-    }
-
-    fn found(paths: &PathMtus) -> Option<u32> {
-        paths.found().get(&PEER).map(|mtu| mtu.get())
-    }
-
-    #[test]
-    fn a_path_as_good_as_the_underlay_takes_one_probe() {
-        let (mut paths, mut now) = (PathMtus::new(Mtu::new(1408).unwrap()), Duration::ZERO);
-        reached(&mut paths, true);
-        assert_eq!(run(&mut paths, &mut now, 9000, 0), 1);
-        assert_eq!(found(&paths), Some(1408));
-        // Idle, it is left alone for ten minutes.
-        let quiet = |paths: &mut PathMtus, until: Duration, now: &mut Duration| {
-            while *now < until {
-                *now += TICK;
-                assert_eq!(paths.tick(*now, &mut || 7), []);
-            }
-        };
-        quiet(&mut paths, Duration::from_secs(599), &mut now);
-        // Used, it is looked at soon.
-        paths.busy(PEER);
-        assert_eq!(paths.tick(now, &mut || 8).len(), 1);
-        assert!(paths.answered(now, PEER, 8));
-        let until = now + Duration::from_secs(599);
-        quiet(&mut paths, until, &mut now);
-    }
-
-    #[test]
-    fn a_path_that_shrinks_is_found_out_while_it_is_used() {
-        let (mut paths, mut now) = (PathMtus::new(Mtu::new(1408).unwrap()), Duration::ZERO);
-        reached(&mut paths, true);
-        run(&mut paths, &mut now, 1408, 0);
-        paths.busy(PEER);
-        now += Duration::from_secs(15);
-        run(&mut paths, &mut now, 1308, 0);
-        assert_eq!(found(&paths), Some(1308));
-        // And grows again.
-        paths.busy(PEER);
-        now += RAISE;
-        run(&mut paths, &mut now, 1408, 0);
-        assert_eq!(found(&paths), Some(1408));
-    }
-
-    #[test]
-    fn who_answers_nothing_is_sent_nothing() {
-        let (mut paths, mut now) = (PathMtus::new(Mtu::new(1408).unwrap()), Duration::ZERO);
-        reached(&mut paths, false);
-        assert_eq!(paths.tick(now, &mut || 1), []);
-        assert!(paths.settled(PEER), "nothing to wait for");
-        reached(&mut paths, true);
-        assert!(!paths.settled(PEER));
-        run(&mut paths, &mut now, 1400, 0);
-        // Another way, after it was away.
-        reached(&mut paths, false);
-        reached(&mut paths, true);
-        run(&mut paths, &mut now, 1350, 0);
-        assert_eq!(found(&paths), Some(1350));
-        // Nothing of use passes.
-        paths.search(PEER);
-        run(&mut paths, &mut now, 500, 0);
-        assert_eq!(found(&paths), None);
-        // The underlay itself got smaller.
-        paths.set_want(Mtu::new(1000).unwrap());
-        run(&mut paths, &mut now, 1500, 0);
-        assert_eq!(found(&paths), Some(1000));
-        paths.set_peers(&BTreeSet::new(), &BTreeSet::new());
-        assert_eq!(found(&paths), None);
-    }
-
-    proptest! {
-        /// Whatever passes is found to the byte, and so it is when some probes are lost.
-        #[test]
-        fn the_largest_that_passes_is_found(want in 600u32..=9000, passes in 576u32..=9000,
-                                            lose in prop_oneof![Just(0u64), 2u64..5]) {
-            let (mut paths, mut now) = (PathMtus::new(Mtu::new(want).unwrap()), Duration::ZERO);
-            reached(&mut paths, true);
-            let sent = run(&mut paths, &mut now, passes, lose);
-            prop_assert_eq!(found(&paths), Some(passes.min(want)));
-            prop_assert!(sent <= 60, "{} probes", sent);
-        }
-    }
-}
+#[path = "path_mtu_tests.rs"]
+mod tests;

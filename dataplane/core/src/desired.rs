@@ -135,6 +135,8 @@ pub struct Input<'a> {
     pub sealed: Option<&'a SealedLink>,
     /// The largest inner IP packet that reaches a node sealed, where less than the link's MTU does.
     pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
+    /// The same in the clear.
+    pub clear_path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
     /// Who has published ports here.
     pub ports: &'a Ports,
     /// The node's settings.
@@ -420,17 +422,19 @@ impl Builder<'_> {
         self.input.records.networks.values().find(|network| Some(network.vni) == spec.vni)
     }
 
-    /// The largest IP packet that reaches a node sealed, where less than the link's MTU does.
-    fn path_mtu(&self, node: NodeNumber) -> u32 {
-        self.input.path_mtu.get(&node).map_or(0, |mtu| mtu.get())
+    /// The largest IP packet that reaches a node, where less than the link's MTU does.
+    fn path_mtu(&self, node: NodeNumber, sealed: bool) -> u32 {
+        let paths = if sealed { self.input.path_mtu } else { self.input.clear_path_mtu };
+        paths.get(&node).map_or(0, |mtu| mtu.get())
     }
 
     /// Nodes and gateways.
     fn cluster(&mut self) {
+        let sealed = self.input.records.ingress().is_some_and(|network| network.encrypted);
         for node in self.input.records.nodes.values() {
             let own = node.number == self.input.node;
             let vtep = if own { self.input.underlay.vtep } else { node.vtep };
-            let mtu = self.path_mtu(node.number);
+            let mtu = self.path_mtu(node.number, sealed);
             let entry = NodeEntry { vtep, next_hop: self.next_hop(vtep), mtu };
             self.put(Key::Node(node.number), Value::Node(entry));
             self.put(Key::Vtep(vtep), Value::Vtep(node.number));
@@ -472,7 +476,7 @@ impl Builder<'_> {
                 draining,
                 withdrawn: self.input.withdrawn_on(network).contains(&record.node),
                 closed: false,
-                mtu: if network.encrypted { self.path_mtu(record.node) } else { 0 },
+                mtu: self.path_mtu(record.node, network.encrypted),
             }),
         );
         let key = Key::MapAddress(network.vni.get(), record.address);

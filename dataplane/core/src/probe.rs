@@ -15,6 +15,8 @@
 //! | 16 | the sender's own, returned as they are |
 //!
 //! A reply has the two MACs exchanged. `ebpf/README.md` says what is answered and what is not.
+//! Zeros may follow, to ask whether a packet of that size passes; the first release answers no such
+//! probe.
 //!
 //! Inside the sealed tunnel the same is asked, from the inner MACs on: an Ethernet frame on the
 //! sealed link, which may be padded with zeros to ask whether a frame of that size passes. A reply
@@ -45,6 +47,15 @@ const FLAG_VNI: u8 = 0x08;
 #[must_use]
 pub fn encode_request(own: NodeNumber, peer: NodeNumber, nonce: u64) -> [u8; LEN] {
     encode(peer, own, REQUEST, nonce)
+}
+
+/// The same, as large as the tunnel's datagram with an IP packet of `packet` bytes. Of its answer
+/// [`decode_reply`] takes the first [`LEN`] bytes.
+#[must_use]
+pub fn padded_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
+    let mut out = encode_request(own, peer, nonce).to_vec();
+    out.resize(LEN.max(packet.saturating_add(VXLAN + 14)), 0);
+    out
 }
 
 /// The question as a frame on the sealed link, as large as one with an IP packet of `packet` bytes,

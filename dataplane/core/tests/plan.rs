@@ -196,7 +196,11 @@ impl World {
             withdrawn: &self.withdrawn.iter().map(|id| number(*id)).collect(),
             withdrawn_sealed: &self.withdrawn_sealed.iter().map(|id| number(*id)).collect(),
             sealed: self.sealed.clone().map(|kind| SealedLink { kind, mtu: tunnel }).as_ref(),
-            path_mtu: &path_mtu.collect(),
+            path_mtu: &path_mtu.clone().collect(),
+            // VXLAN takes less of a link than ESP.
+            clear_path_mtu: &path_mtu
+                .map(|(n, mtu)| (n, Mtu::new(mtu.get() + 42).unwrap()))
+                .collect(),
             ports: &ports,
             options: &Options {
                 vxlan_port: 4789,
@@ -434,8 +438,8 @@ fn sizes_follow_what_carries_a_network() {
         (veth.mtu, veth.gso_max, entry.mtu, node.mtu)
     };
     world.path_mtu = BTreeMap::from([(2, 1300)]);
-    assert_eq!(sizes(&world), (1450, Some(65_536), 0, 1300));
-    world.encrypted.0 = true;
+    assert_eq!(sizes(&world), (1450, Some(65_536), 1342, 1342));
+    world.encrypted = (true, true);
     // Known before there is a link, so that nothing changes when there is one.
     assert_eq!(sizes(&world), (1408, Some(61_212), 1300, 1300));
     for kind in [tap(), Some(SealedKind::Vxlan)] {
@@ -650,7 +654,7 @@ proptest! {
                     _ => false,
                 };
                 prop_assert_eq!(entry.clear.is_none(), encrypted, "{}", key);
-                prop_assert!(encrypted || entry.mtu == 0, "{}", key);
+                prop_assert!(entry.mtu == 0 || encrypted == (entry.mtu < 1342), "{}", key);
             }
             // What the kernel seals by policies, nothing sends past them.
             let device = world.sealed == Some(SealedKind::Vxlan);

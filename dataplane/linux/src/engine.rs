@@ -129,6 +129,7 @@ pub struct Engine {
     ipvs_link: Option<u32>,
     /// The eBPF balancer's tables.
     tables: mesh_dataplane::Tables,
+    clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     leases: Vec<Lease>,
     /// Given up, but their namespaces are still to be cleaned.
     leaving: Vec<Lease>,
@@ -169,6 +170,7 @@ struct Grounds {
     withdrawn_sealed: BTreeSet<NodeNumber>,
     sealed: Option<SealedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
+    clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     ports: Ports,
     ipvs_link: Option<u32>,
 }
@@ -233,6 +235,7 @@ impl Engine {
             path_mtu: BTreeMap::new(),
             ipvs_link: None,
             tables,
+            clear_path_mtu: BTreeMap::new(),
             leases: Vec::new(),
             leaving: Vec::new(),
             last: None,
@@ -306,6 +309,11 @@ impl Engine {
     /// on; a node that is not named takes what the sealed link does.
     pub fn set_path_mtu(&mut self, path_mtu: BTreeMap<NodeNumber, Mtu>) {
         self.path_mtu = path_mtu;
+    }
+
+    /// The same for what goes in the clear.
+    pub fn set_clear_path_mtu(&mut self, path_mtu: BTreeMap<NodeNumber, Mtu>) {
+        self.clear_path_mtu = path_mtu;
     }
 
     /// How many objects were repaired since this engine was opened: the sum of all
@@ -473,6 +481,7 @@ impl Engine {
             withdrawn_sealed: self.withdrawn_sealed.clone(),
             sealed: self.sealed.clone(),
             path_mtu: self.path_mtu.clone(),
+            clear_path_mtu: self.clear_path_mtu.clone(),
             ports: self.ports.clone(),
             ipvs_link: self.ipvs_link,
         };
@@ -496,6 +505,7 @@ impl Engine {
             withdrawn_sealed: &grounds.withdrawn_sealed,
             sealed: grounds.sealed.as_ref(),
             path_mtu: &grounds.path_mtu,
+            clear_path_mtu: &grounds.clear_path_mtu,
             ports: &grounds.ports,
             options: &options,
             ipvs: grounds.ipvs_link,

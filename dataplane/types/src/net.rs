@@ -107,6 +107,18 @@ impl Mtu {
         let overhead = if v6 { 70 } else { 50 };
         Self(self.0.saturating_sub(overhead))
     }
+
+    /// The least that a link must carry for a packet of this size inside VXLAN.
+    #[must_use]
+    pub fn outside_vxlan(self, v6: bool) -> Self {
+        Self(self.0 + if v6 { 70 } else { 50 }).min(Self::MAX)
+    }
+
+    /// The same inside ESP.
+    #[must_use]
+    pub fn outside_esp(self, v6: bool) -> Self {
+        Self(self.0.next_multiple_of(4) + if v6 { 112 } else { 92 }).min(Self::MAX)
+    }
 }
 
 impl TryFrom<u32> for Mtu {
@@ -139,6 +151,10 @@ mod tests {
         assert_eq!(mtu(1500).inside_vxlan(true).get(), 1430);
         assert_eq!(mtu(1500).inside_esp(false).get(), 1408);
         assert_eq!(mtu(1500).inside_esp(true).get(), 1388);
+        for v6 in [false, true] {
+            assert_eq!(mtu(1322).inside_vxlan(v6).outside_vxlan(v6).get(), 1322);
+            assert_eq!(mtu(1322).inside_esp(v6).outside_esp(v6).get(), 1320);
+        }
         // ESP pads to four bytes: three more of the underlay give nothing.
         assert_eq!(mtu(1503).inside_esp(false).get(), 1408);
         assert_eq!(mtu(1504).inside_esp(false).get(), 1412);

@@ -80,3 +80,19 @@ pub enum PathState {
     /// Nothing comes back, and why it may be.
     Silent(String),
 }
+
+/// Asks a node what its own link carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LinkRequest {
+    /// The caller finds the path between the two narrow: it is tried before the answer.
+    pub narrow: bool,
+}
+
+/// The answer to a [`LinkRequest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkResponse {
+    /// What the link is set to.
+    pub mtu: Mtu,
+    /// What it carries, if all of the node's paths say that this is less.
+    pub carries: Option<Mtu>,
+}

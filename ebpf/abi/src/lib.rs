@@ -83,7 +83,7 @@ pub struct Endpoint {
     pub ifindex: u32,
     /// `EP_*`.
     pub flags: u32,
-    /// The largest IP packet that reaches its node sealed, in bytes; 0: what the link does.
+    /// The largest IP packet that reaches its node, in bytes; 0: what the link does.
     pub mtu: u32,
 }
 /// The endpoint is a `gw0` on the ingress network.
@@ -129,7 +129,7 @@ pub struct Node {
     pub vtep: Addr,
     /// The next hop towards it (equal to `vtep` when on-link).
     pub next_hop: Addr,
-    /// The largest IP packet that reaches it sealed, in bytes; 0: what the link does.
+    /// The largest IP packet that reaches it on the ingress network; 0: what the link does.
     pub mtu: u32,
     /// Must be zero.
     pub pad: u32,

@@ -19,7 +19,7 @@ pub const REPLY: u8 = 2;
 const MAGIC: [u16; 2] = [0x6d73_u16.to_be(), 0x6850_u16.to_be()];
 /// The version.
 pub const VERSION: u8 = 1;
-/// UDP header and payload: VXLAN, Ethernet, and 32 bytes.
+/// UDP header and payload: VXLAN, Ethernet, and 32 bytes. Padding may follow.
 const UDP_LEN: u16 = 8 + 8 + 14 + 32;
 /// Of an answer, which is a fresh packet.
 pub const TTL: u8 = 64;
@@ -50,7 +50,7 @@ pub const fn check(
     };
     let to = Mac::from_words(inner.dst).0 == Mac::new(mac::MESH_RETURN, own).0;
     let from = Mac::from_words(inner.src).0 == Mac::new(mac::MESH_RETURN, sender).0;
-    let whole = udp.len_be == UDP_LEN.to_be();
+    let whole = u16::from_be(udp.len_be) >= UDP_LEN;
     if known && network && to && from && whole { Ok(()) } else { Err(Counter::DropProbe) }
 }
 

@@ -148,7 +148,7 @@ pub fn ingress<const FROM: u8>(
         guard::path_mtu(config.sealed_mtu, endpoint.mtu)
     } else {
         let headers = if addr::is_mapped(&config.vtep) { ENCAP } else { ENCAP_V6 };
-        config.uplink_mtu.saturating_sub(headers as u32)
+        guard::path_mtu(config.uplink_mtu.saturating_sub(headers as u32), endpoint.mtu)
     };
     if let Some(verdict) = oversize(ctx, ip, mtu) {
         if FROM == FROM_IPVS && verdict.is_ok() {

@@ -1,9 +1,11 @@
 //! A link on the way takes smaller packets than the nodes' own: it is found, and senders are told.
 
+use std::net::UdpSocket;
+
 use anyhow::{Context, Result, ensure};
 
 use super::group;
-use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
+use crate::cluster::{Cluster, SOON, WHOAMI, eventually, list, row_of, text};
 
 group!("narrow": senders_are_told_what_fits);
 
@@ -14,11 +16,14 @@ const LESS: u32 = 100;
 const TAG: u32 = 4;
 
 fn senders_are_told_what_fits(c: &Cluster) -> Result<()> {
-    c.meshctl("m1", "network create --driver overlay app")?.ok()?;
-    c.service("--name each --mode global --network app", WHOAMI)?;
+    c.network("app")?;
+    c.service("--name each --mode global --network app", "sleep infinity")?;
+    let there = format!("--constraint node.hostname=={NODE}");
+    c.service(&format!("--name far --network app --publish 8007:7/udp {there}"), WHOAMI)?;
+    c.service("--name near --network app --constraint node.hostname==m3", "sleep infinity")?;
     let tasks = c.wait_running("each", c.lab.nodes().len())?;
-    let on = |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task there");
-    let (from, to) = (on("m1")?, on(NODE)?);
+    let from = tasks.iter().find(|task| task.node == "m1").context("no task on m1")?;
+    let to = c.wait_running("far", 1)?.remove(0);
     let address = to.addresses.get("app").context("a task without an address")?;
     let ping = |size: u32| {
         let size = (size - 28).to_string();
@@ -32,40 +37,90 @@ fn senders_are_told_what_fits(c: &Cluster) -> Result<()> {
     let (wide, fits) = (c.lab.topology().mtu, c.mtu() - LESS);
     link(wide - LESS - TAG)?;
     let told = (|| {
-        eventually("the cause to be named", SOON, || {
-            let doctor = c.meshctl("m1", "doctor network")?;
-            let pair = doctor.stdout.lines().find(|line| {
-                let mut words = line.split_whitespace();
-                words.next() == Some("m1") && words.next() == Some(NODE)
-            });
-            let pair = pair.with_context(|| doctor.stdout.clone())?;
-            let words = ["failed", &c.mtu().to_string(), &fits.to_string(), "smaller MTU"];
-            ensure!(words.iter().all(|word| pair.contains(word)), "{pair}");
-            ensure!(doctor.status != 0, "the exit status tells nothing");
+        // Nobody sends anything, and nobody asks the doctor.
+        eventually("one warning that names the link", SOON, || {
+            let said = warnings(c)?;
+            let words = format!("the link of {NODE} carries {} bytes", wide - LESS);
+            ensure!(matches!(&said[..], [one] if one.contains(&words)), "{said:?}");
             Ok(())
         })?;
-        let before = c.counter("m1", "too_big_sent")?;
-        let refused = ping(c.mtu())?;
-        let said = format!("{}{}", refused.stdout, refused.stderr);
-        ensure!(refused.status != 0 && said.contains(&format!("mtu = {fits}")), "{said}");
-        ensure!(c.counter("m1", "too_big_sent")? > before, "no error was counted: {said}");
+        eventually("a sender to be told", SOON, || {
+            let refused = ping(c.mtu())?;
+            let said = format!("{}{}", refused.stdout, refused.stderr);
+            ensure!(refused.status != 0 && said.contains(&format!("mtu = {fits}")), "{said}");
+            Ok(())
+        })?;
         // From then on its own kernel says so.
         let local = ping(fits + 1)?;
         let said = format!("{}{}", local.stdout, local.stderr);
         ensure!(local.status != 0 && said.contains(&format!("mtu={fits}")), "{said}");
         eventually("a packet that fits to pass", SOON, || ping(fits)?.ok())?;
-        // Whole streams follow, both ways.
-        let url = format!("http://{address}/?size=2MB");
-        let fetch = ["curl", "-s", "--max-time", "10", "-o", "/dev/null", "-w", "%{size_download}"];
-        let fetched = c.in_task(&from.id, &[&fetch[..], &[&url]].concat())?.ok()?;
-        ensure!(fetched.parse::<u64>().is_ok_and(|n| n >= 2_000_000), "{fetched} bytes came");
-        Ok(())
+        // Whole streams follow, both ways, and through the VIP from a task that knew nothing.
+        let echo = "exec 3<>/dev/tcp/far/7; read -r -u3 who; (head -c 2000000 /dev/zero >&3) & \
+                    timeout 15 head -c 2000000 <&3 | wc -c";
+        let back = c.task_sh("near.1", echo)?;
+        ensure!(back == "2000000", "{back} bytes came back");
+        a_client_is_told(c, fits)?;
+        the_doctor_names_it(c)
     })();
     link(wide)?;
     told?;
-    eventually("all of it to pass again", SOON, || {
+    eventually("the warning to end", SOON, || {
+        let said = warnings(c)?;
+        ensure!(said.is_empty(), "{said:?}");
+        Ok(())
+    })?;
+    eventually("packets of full size to pass again", SOON, || {
+        c.task_sh(&from.id, "ip route flush cache")?;
+        ping(c.mtu())?.ok()
+    })?;
+    if c.is_clear() {
+        return Ok(());
+    }
+    eventually("the doctor to be content", SOON, || {
         let doctor = c.meshctl("m1", "doctor network")?.ok()?;
         ensure!(!row_of(&doctor, NODE).is_empty() && !doctor.contains("failed"), "{doctor}");
         Ok(())
     })
+}
+
+/// What `status` says of sizes.
+fn warnings(c: &Cluster) -> Result<Vec<String>> {
+    let status = c.meshctl("m1", "status --format json")?.stdout;
+    let status: serde_json::Value = serde_json::from_str(&status)?;
+    let said = list(&status["Warnings"]).iter().filter_map(text);
+    Ok(said.filter(|warning| warning.contains("carries")).collect())
+}
+
+/// By the node that it calls, which is not the narrow one.
+fn a_client_is_told(c: &Cluster, fits: u32) -> Result<()> {
+    let node = c.lab.node("m1")?.address;
+    let told = eventually("the client to know the path's MTU", SOON, || {
+        let datagram = vec![0; fits as usize + 1 - 28];
+        c.lab.inside("client", || {
+            Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(&datagram, (node, 8007))?)
+        })?;
+        let route = c.on("client", &["ip", "route", "get", &node.to_string()])?.ok()?;
+        ensure!(route.contains(&format!("mtu {fits}")), "{route}");
+        Ok(())
+    });
+    c.on("client", &["ip", "route", "flush", "cache"])?.ok()?;
+    told
+}
+
+/// `doctor network` is of encrypted networks alone.
+fn the_doctor_names_it(c: &Cluster) -> Result<()> {
+    if c.is_clear() {
+        return Ok(());
+    }
+    let doctor = c.meshctl("m1", "doctor network")?;
+    let pair = doctor.stdout.lines().find(|line| {
+        let mut words = line.split_whitespace();
+        words.next() == Some("m1") && words.next() == Some(NODE)
+    });
+    let pair = pair.with_context(|| doctor.stdout.clone())?;
+    let words = ["failed", &c.mtu().to_string(), &(c.mtu() - LESS).to_string(), "smaller MTU"];
+    ensure!(words.iter().all(|word| pair.contains(word)), "{pair}");
+    ensure!(doctor.status != 0, "the exit status tells nothing");
+    Ok(())
 }

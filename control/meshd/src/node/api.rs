@@ -215,6 +215,8 @@ impl NodeApi for Node {
             State::Active(member) => {
                 engine.advice.clone_from(&member.dataplane.advice().borrow());
                 engine.ipvs_netns.clone_from(&member.dataplane.ipvs().borrow());
+                let narrow = member.handler.narrow.get();
+                engine.advice.extend(narrow.iter().flat_map(|it| it.said.borrow().clone()));
                 if *member.removed.borrow() {
                     return LocalState { engine, swarm: SwarmState::Error(REMOVED.to_owned()) };
                 }

@@ -125,6 +125,10 @@ pub(crate) struct Handle {
     host_routes: watch::Receiver<BTreeSet<IpNetwork>>,
     underlay_mtu: watch::Receiver<Mtu>,
     flows: watch::Receiver<(u64, u64)>,
+    /// Tells the engine what passes to peers in the clear, where that is less than should.
+    pub(super) clear_path_mtu: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
+    /// A count of packets that may have gone to other nodes, kept while a network is clear.
+    pub(super) traffic: watch::Receiver<u64>,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
@@ -249,6 +253,8 @@ pub(crate) async fn start(
     let (host_routes, host_routes_watched) = watch::channel(BTreeSet::new());
     let (mtu, mtu_watched) = watch::channel(Mtu::ETHERNET);
     let (flows, flows_watched) = watch::channel((0, 0));
+    let (limit, clear_path_mtu) = watch::channel(BTreeMap::new());
+    let (traffic, traffic_watched) = watch::channel(0);
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
     let publish_on = config.publish_on.clone();
     let (advice, advice_watched) = watch::channel(Vec::new());
@@ -294,6 +300,8 @@ pub(crate) async fn start(
                 host_routes,
                 mtu,
                 flows,
+                clear_path_mtu,
+                traffic,
                 complaints: BTreeMap::new(),
                 firewalls: None,
                 last_look: None,
@@ -325,6 +333,8 @@ pub(crate) async fn start(
         host_routes: host_routes_watched,
         underlay_mtu: mtu_watched,
         flows: flows_watched,
+        clear_path_mtu: limit,
+        traffic: traffic_watched,
         held_ports: held_watched,
         advice: advice_watched,
         ipvs: ipvs_watched,
@@ -437,6 +447,8 @@ struct Driver {
     mtu: watch::Sender<Mtu>,
     /// Entries of the flow table and their maximum.
     flows: watch::Sender<(u64, u64)>,
+    clear_path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
+    traffic: watch::Sender<u64>,
     /// What failed and since when, so that the log says a thing once.
     complaints: BTreeMap<String, Instant>,
     /// A look at the host's firewalls that goes on; when the last one began, and at which
@@ -507,6 +519,7 @@ impl Driver {
                 }
                 Ok(()) = self.withdrawn.changed() => self.round().await,
                 () = self.sealed.changed() => self.round().await,
+                Ok(()) = self.clear_path_mtu.changed() => self.round().await,
                 found = seen(&mut self.firewalls) => self.advise(found),
                 _ = tick.tick() => {
                     busy = false;
@@ -749,6 +762,7 @@ impl Driver {
         self.engine.set_sealed(self.sealed.link.borrow().clone());
         self.engine.set_withdrawn_sealed(self.sealed.withdrawn.borrow().clone());
         self.engine.set_path_mtu(self.sealed.path_mtu.borrow().clone());
+        self.engine.set_clear_path_mtu(self.clear_path_mtu.borrow().clone());
         revision
     }
 
@@ -816,6 +830,11 @@ impl Driver {
     fn collect(&mut self) {
         self.engine.collect_flows(monotonic_ns());
         self.flows.send_replace(self.engine.flows());
+        if self.records.borrow().networks.values().any(|network| !network.encrypted) {
+            let counters = self.engine.counters().into_iter();
+            let sent = counters.filter(|(it, _)| matches!(it.name(), "to_tunnel" | "mesh_in"));
+            update(&self.traffic, sent.map(|(_, packets)| packets).sum());
+        }
     }
 
     async fn teardown(self) -> Result<()> {

@@ -32,6 +32,7 @@ use super::{
     admit::Door,
     attachments, containers, dataplane, exec, logs,
     manager::Manager,
+    narrow::Narrow,
     payloads::{self, Found},
     redirect::Uplink,
     sealed::Sealed,
@@ -48,11 +49,11 @@ use crate::{
         frames::{FrameReader, FrameWriter},
         messages::{
             AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, ExecInput,
-            ExecOutput, ExecRequest, JoinRequest, JoinResponse, LoadsRequest, LoadsResponse,
-            LogsOutput, LogsRequest, ManagerAddress, NodeUpdate, PathsRequest, PathsResponse,
-            PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
-            RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
-            UsageRequest, UsageResponse,
+            ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest, LinkResponse,
+            LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, ManagerAddress, NodeUpdate,
+            PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest,
+            RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+            SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         },
     },
 };
@@ -81,6 +82,8 @@ pub(crate) struct Handler {
     pub(crate) dataplane: OnceLock<dataplane::Handle>,
     /// Encrypted networks, and whose clear data path answers.
     pub(crate) sealed: OnceLock<(Arc<Sealed>, watch::Receiver<BTreeSet<NodeNumber>>)>,
+    /// What its paths carry.
+    pub(super) narrow: OnceLock<Narrow>,
     /// For its counters.
     pub(crate) resolver: OnceLock<Arc<Resolver>>,
     /// Compares notes with others.
@@ -492,6 +495,14 @@ impl RpcHandler for Handler {
     async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
         let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
         dataplane.loads(request.service).await.map_err(unavailable)
+    }
+
+    async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError> {
+        let narrow = self.narrow.get().ok_or_else(|| unavailable(STARTING))?;
+        let number = self.records.get().and_then(|records| {
+            records.borrow().nodes.values().find(|node| node.id == from.node).map(|it| it.number)
+        });
+        Ok(narrow.link(number, request).await)
     }
 
     async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {

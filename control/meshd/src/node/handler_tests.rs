@@ -214,6 +214,7 @@ async fn everybody_gets_as_far_as_certificate_and_store_say() {
             Route::Leave,
             Route::AntiEntropy,
             Route::Keys,
+            Route::Link,
             Route::Payloads,
             Route::Attachments,
         ];

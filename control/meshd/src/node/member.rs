@@ -192,7 +192,7 @@ impl Member {
             .await?;
         let (applied, paths) = network.reports(&mut tasks);
         let Control { client, handler, server, gossip, parts } = control;
-        let Network { probes, sealed, dataplane } = network;
+        let Network { probes, sealed, dataplane, narrow } = network;
         gossip.update_members(expected(&watched.borrow()));
         let identity = watch::Sender::new(Arc::new(identity));
         let _ = handler.identity.set(identity.subscribe());
@@ -200,7 +200,13 @@ impl Member {
         let keys = Keys { identity: identity.subscribe(), gossip: held.subscribe() };
         let base = NodeDescription { keys: keys.held(), ..facts::describe(engine, options) };
         let (description, described) = watch::channel(base);
-        tasks.spawn(describe(keys, dataplane.clone(), Arc::clone(&sealed), description));
+        tasks.spawn(describe(
+            keys,
+            dataplane.clone(),
+            Arc::clone(&sealed),
+            narrow.said,
+            description,
+        ));
         tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&sealed)));
         let heard = watch::Sender::new(whole_until);
         let uplink = Arc::new(Uplink {
@@ -657,6 +663,7 @@ async fn describe(
     mut keys: Keys,
     dataplane: dataplane::Handle,
     sealed: Arc<Sealed>,
+    mut narrow: watch::Receiver<Vec<String>>,
     description: watch::Sender<NodeDescription>,
 ) {
     let (mut routes, mut ports) = (dataplane.host_routes(), dataplane.held_ports());
@@ -672,6 +679,7 @@ async fn describe(
         let unsealed = why.map(|why| why.chars().take(NodeDescription::REASON_MAX).collect());
         let held = keys.held();
         let said = advice.borrow_and_update().clone().into_iter();
+        let said = said.chain(narrow.borrow_and_update().clone());
         let said = said.map(|what| what.chars().take(NodeDescription::ADVICE_LENGTH_MAX).collect());
         let advised = said.take(NodeDescription::ADVICE_MAX).collect();
         let ipvs_netns = ipvs.borrow_and_update().clone();
@@ -695,6 +703,7 @@ async fn describe(
             changed = seals.changed() => changed,
             changed = advice.changed() => changed,
             changed = ipvs.changed() => changed,
+            changed = narrow.changed() => changed,
             changed = keys.identity.changed() => changed,
             changed = keys.gossip.changed() => changed,
         };

@@ -6,6 +6,7 @@
 //!   drives the kernel. [`hooks`] calls the operator's programs around that.
 //! - [`attachments`] are other runtimes' namespaces, attached through CNI.
 //! - [`sealed`] encrypts overlay packets, with the keys that [`keys`] exchanges.
+//! - [`narrow`] finds paths that lose large packets, and says whose link it is.
 //! - [`images`] and [`containers`] are this node's images and containers.
 //! - [`role`] promotes and demotes this node.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
@@ -32,6 +33,7 @@ mod loads;
 mod logs;
 mod manager;
 mod member;
+mod narrow;
 mod payloads;
 mod persist;
 mod plumbing;

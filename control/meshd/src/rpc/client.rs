@@ -13,10 +13,11 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited, combinators::BoxBody};
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use nix::sys::socket::{setsockopt, sockopt::TcpMaxSeg};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use tokio::{
-    net::TcpStream,
+    net::TcpSocket,
     time::{Instant, timeout, timeout_at},
 };
 use tokio_rustls::TlsConnector;
@@ -38,6 +39,9 @@ use crate::{
 const ANSWER_LIMIT: usize = 64 << 20;
 /// A connection attempt takes no longer; a peer's packets may be dropped without a word.
 const CONNECT: Duration = Duration::from_secs(3);
+/// The most bytes of a TCP segment, both ways (the base size of RFC 4821). A node behind a link
+/// that loses large packets must still be heard, if only to say so.
+const SEGMENT: u32 = 1024;
 /// After failed attempts, calls fail at once for this long: first, and at most.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
@@ -344,7 +348,10 @@ fn chain(error: &dyn std::error::Error) -> String {
 
 async fn connect(tls: &ClientTls, (address, expect): Key) -> Result<SendRequest<Body>, String> {
     let config = tls.config(expect).map_err(|e| e.to_string())?;
-    let stream = TcpStream::connect(address).await.map_err(|e| e.to_string())?;
+    let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
+    let socket = socket.map_err(|e| e.to_string())?;
+    setsockopt(&socket, TcpMaxSeg, &SEGMENT).map_err(|e| e.to_string())?;
+    let stream = socket.connect(address).await.map_err(|e| e.to_string())?;
     stream.set_nodelay(true).map_err(|e| e.to_string())?;
     let stream = TlsConnector::from(config).connect(any_name(), stream).await;
     let stream = stream.map_err(|e| e.to_string())?;

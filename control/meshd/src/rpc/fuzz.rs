@@ -10,9 +10,10 @@ use super::{
     frames::Splitter,
     messages::{
         ClusterKeys, CounterValue, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
-        LoadsRequest, LoadsResponse, LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
-        PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogLine, LogsOutput, LogsRequest,
+        NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
+        RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
+        UsageResponse,
     },
 };
 
@@ -42,6 +43,8 @@ const KINDS: &[fn(&[u8])] = &[
     again::<UsageResponse>,
     again::<LoadsRequest>,
     again::<LoadsResponse>,
+    again::<LinkRequest>,
+    again::<LinkResponse>,
     again::<keys::Request>,
     again::<keys::Answer>,
     again::<JoinRequest>,

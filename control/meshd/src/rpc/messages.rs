@@ -26,7 +26,7 @@ use mesh_types::{
 pub use mesh_types::{
     load::{LoadsRequest, LoadsResponse},
     output::{LOGS_TASKS_MAX, LogLine, LogsOutput, LogsRequest},
-    path::{PathReport, PathState, PathsRequest, PathsResponse},
+    path::{LinkRequest, LinkResponse, PathReport, PathState, PathsRequest, PathsResponse},
     usage::{UsageRequest, UsageResponse},
 };
 use serde::{Deserialize, Serialize};

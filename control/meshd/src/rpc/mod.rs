@@ -47,6 +47,8 @@ pub enum Route {
     Stats,
     /// How encrypted packets come from a node to others.
     Paths,
+    /// What a node's link carries.
+    Link,
     /// What tasks take of their node.
     Usage,
     /// The flows that a node has given to the backends of a service.
@@ -81,6 +83,7 @@ impl Route {
             Self::Logs => "/logs".into(),
             Self::Stats => "/stats".into(),
             Self::Paths => "/paths".into(),
+            Self::Link => "/link".into(),
             Self::Usage => "/usage".into(),
             Self::Loads => "/loads".into(),
             Self::Leave => "/leave".into(),
@@ -104,6 +107,7 @@ impl Route {
             "/logs" => Self::Logs,
             "/stats" => Self::Stats,
             "/paths" => Self::Paths,
+            "/link" => Self::Link,
             "/usage" => Self::Usage,
             "/loads" => Self::Loads,
             "/leave" => Self::Leave,
@@ -123,7 +127,7 @@ impl Route {
             Self::Raft(RpcKind::Snapshot) => 256 * MIB,
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
-            Self::Keys | Self::Payloads | Self::Loads => 4 << 10,
+            Self::Keys | Self::Link | Self::Payloads | Self::Loads => 4 << 10,
             Self::Attachments => MIB,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,

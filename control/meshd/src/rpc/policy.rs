@@ -67,7 +67,7 @@ impl Route {
             | Self::Leave
             | Self::Payloads
             | Self::Attachments => (Caller::Node, Standing::Stored),
-            Self::AntiEntropy | Self::Keys => (Caller::Node, Standing::RecordedNode),
+            Self::AntiEntropy | Self::Keys | Self::Link => (Caller::Node, Standing::RecordedNode),
             Self::Exec
             | Self::Logs
             | Self::Stats

@@ -42,10 +42,11 @@ use super::{
     frames::{self, FRAME_LIMIT, FrameReader, FrameWriter},
     messages::{
         AttachmentsRequest, AttachmentsResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
-        JoinResponse, KeysAnswer, KeysRequest, LoadsRequest, LoadsResponse, LogsOutput,
-        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
-        RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse, ReportRequest,
-        ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
+        LoadsResponse, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse,
+        PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
+        RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
+        UsageResponse,
     },
 };
 use crate::{
@@ -191,6 +192,9 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// The flows that this node has given to the backends of a service.
     async fn loads(&self, from: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError>;
+
+    /// What this node's link carries.
+    async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError>;
 
     /// What tasks of this node take of it.
     async fn usage(&self, from: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError>;
@@ -601,6 +605,10 @@ async fn member_call(
         Route::Loads => {
             let request = message(&read(body, route).await?)?;
             done(&handler.loads(from, request).await?)
+        }
+        Route::Link => {
+            let request = message(&read(body, route).await?)?;
+            done(&handler.link(from, request).await?)
         }
         Route::Usage => {
             let request = message(&read(body, route).await?)?;

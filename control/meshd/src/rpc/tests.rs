@@ -29,10 +29,10 @@ use super::{
     RpcHandler, RpcServer, Standing, client,
     frames::{FrameReader, FrameWriter},
     messages::{
-        ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LoadsRequest, LoadsResponse,
-        LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
-        PayloadsResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-        SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest, LinkResponse,
+        LoadsRequest, LoadsResponse, LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
+        PathsResponse, PayloadsRequest, PayloadsResponse, RenewRequest, RenewResponse,
+        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 use crate::{
@@ -172,6 +172,11 @@ impl RpcHandler for Echo {
         Ok(LoadsResponse::default())
     }
 
+    async fn link(&self, _: Subject, _: LinkRequest) -> Result<LinkResponse, RpcError> {
+        self.count();
+        Ok(LinkResponse { mtu: mesh_types::Mtu::ETHERNET, carries: None })
+    }
+
     async fn usage(&self, _: Subject, _: UsageRequest) -> Result<UsageResponse, RpcError> {
         self.count();
         Ok(UsageResponse::default())
@@ -223,7 +228,8 @@ pub(crate) fn all_routes() -> Vec<Route> {
         Route::Renew => Some(Route::Logs),
         Route::Logs => Some(Route::Stats),
         Route::Stats => Some(Route::Paths),
-        Route::Paths => Some(Route::Usage),
+        Route::Paths => Some(Route::Link),
+        Route::Link => Some(Route::Usage),
         Route::Usage => Some(Route::Loads),
         Route::Loads => Some(Route::Leave),
         Route::Leave => Some(Route::AntiEntropy),
@@ -285,6 +291,7 @@ async fn a_worker_gets_to_no_managers_call() {
                 | Route::Leave
                 | Route::AntiEntropy
                 | Route::Keys
+                | Route::Link
                 | Route::Payloads
                 | Route::Attachments
         );

@@ -393,7 +393,10 @@ fn probes(cluster: &mut Cluster) {
             let answer = hears(&asks, patience()).expect("an answer");
             assert_eq!(probe::decode_reply(&answer), Some((node(peer), nonce)));
         }
-        assert_eq!(cluster.counted(peer, Counter::ProbeReflected), before + 2);
+        asks.send(&probe::padded_request(node(own), node(peer), 2, 1000)).unwrap();
+        let answer = hears(&asks, patience()).expect("an answer to a padded one");
+        assert_eq!(probe::decode_reply(&answer[..probe::LEN]), Some((node(peer), 2)));
+        assert_eq!(cluster.counted(peer, Counter::ProbeReflected), before + 3);
     }
     let good = probe::encode_request(node(3), node(1), 7);
     let mut reply = good;
@@ -408,7 +411,6 @@ fn probes(cluster: &mut Cluster) {
         ("n3", end3, spoilt(6), Counter::DropProbe),
         ("n3", end3, spoilt(13), Counter::DropProbe),
         ("n3", end3, spoilt(22), Counter::DropProbe),
-        ("n3", end3, [&good[..], b"longer"].concat(), Counter::DropProbe),
         ("n3", end3, good[..24].to_vec(), Counter::DropProbe),
         ("n2", end2, good.to_vec(), Counter::DropProbe),
         ("router", cluster.router_end(), good.to_vec(), Counter::DropTunnelSource),

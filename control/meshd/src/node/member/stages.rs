@@ -1,6 +1,6 @@
 //! The stages in which a member's parts come up. A new part goes into the stage that it belongs to.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use mesh_agent::AgentHandle;
@@ -25,6 +25,7 @@ use crate::{
         handler::Handler,
         hooks::Hooks,
         manager::Manager,
+        narrow::{self, Narrow},
         payloads::FromManagers,
         persist::Settings,
         plumbing::Plumbing,
@@ -98,6 +99,7 @@ pub(super) struct Network {
     pub(super) probes: probe::Handle,
     pub(super) sealed: Arc<Sealed>,
     pub(super) dataplane: dataplane::Handle,
+    pub(super) narrow: Narrow,
 }
 
 impl Network {
@@ -146,7 +148,20 @@ impl Network {
         let dataplane =
             dataplane::start(options, facts, applied_from, withdrawn, for_engine).await?;
         let _ = handler.dataplane.set(dataplane.clone());
-        Ok(Self { probes, sealed, dataplane })
+        let inputs = narrow::Inputs {
+            own: node,
+            tunnel: SocketAddr::new(facts.vtep, facts.vxlan_port),
+            records: records.clone(),
+            reached: probes.reached.clone(),
+            mtu: dataplane.underlay(),
+            traffic: dataplane.traffic.clone(),
+            sealed: Arc::clone(&sealed),
+            limits: dataplane.clear_path_mtu.clone(),
+        };
+        let (narrow, measures) = Narrow::new(inputs, client.clone());
+        tasks.spawn(measures);
+        let _ = handler.narrow.set(narrow.clone());
+        Ok(Self { probes, sealed, dataplane, narrow })
     }
 
     /// The third stage: names, and the agent with the tasks that outlived the last daemon.
@@ -199,7 +214,7 @@ impl Network {
         &self,
         tasks: &mut Tasks,
     ) -> (watch::Receiver<Revision>, watch::Receiver<DataPaths>) {
-        let Self { probes, sealed, dataplane } = self;
+        let Self { probes, sealed, dataplane, .. } = self;
         // A node has applied what both its kernel and what seals know; a peer is reached by either
         // way.
         let applied = merged(dataplane.applied(), sealed.installed(), tasks, |a, b| *a.min(b));

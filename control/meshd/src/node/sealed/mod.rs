@@ -44,11 +44,14 @@ const GATHER: Duration = Duration::from_millis(10);
 /// How often the sealed link is looked at: as often as the engine looks at all others.
 const KEEP: Duration = Duration::from_secs(1);
 /// How often it is looked at to whom packets go.
-const LOOK: Duration = Duration::from_secs(5);
+const LOOK: Duration = Duration::from_secs(2);
 /// How often a node that cannot seal tries again: what it lacked may be there.
 const RETRY: Duration = Duration::from_secs(10);
 /// A peer that is sent more than this between two looks is used: probes are less.
 const BUSY_BYTES: u64 = 256 << 10;
+/// So is one that is sent this much more than it sends: probes come back as large as they went, and
+/// an upload that hangs sends little.
+const UNANSWERED_BYTES: u64 = 512;
 
 /// What the engine is told of the sealed link.
 #[derive(Debug, Clone)]
@@ -299,6 +302,11 @@ impl Sealed {
         }
     }
 
+    /// Has the largest packet to these peers searched for at once.
+    pub(crate) fn suspect(&self, peers: BTreeSet<NodeNumber>) {
+        self.probes.suspect(peers);
+    }
+
     /// What was dropped by what seals here, by reason.
     pub(crate) async fn drops(&self) -> Vec<(&'static str, u64)> {
         match self.sealer() {
@@ -441,17 +449,19 @@ async fn keep_link(sealer: Arc<PacketSealer>, links: Links) {
     }
 }
 
-/// Says to which peers much is sent: what fits the way there matters then.
+/// Says to which peers tasks send: what fits the way there matters then.
 async fn look_at_usage(sealer: Arc<PacketSealer>, probes: Arc<probe::Handle>) {
     let mut before: BTreeMap<NodeNumber, Usage> = BTreeMap::new();
     loop {
         sleep(LOOK).await;
         let now = sealer.usage().await;
-        let sent = |peer: &NodeNumber, usage: &Usage| {
-            let before = before.get(peer).map_or(0, |before| before.tx_bytes);
-            usage.tx_bytes.saturating_sub(before)
+        let is_busy = |peer: &NodeNumber, usage: &Usage| {
+            let before = before.get(peer).copied().unwrap_or_default();
+            let sent = usage.tx_bytes.saturating_sub(before.tx_bytes);
+            let received = usage.rx_bytes.saturating_sub(before.rx_bytes);
+            sent > BUSY_BYTES || sent > received.saturating_add(UNANSWERED_BYTES)
         };
-        let busy = now.iter().filter(|(peer, usage)| sent(peer, usage) > BUSY_BYTES);
+        let busy = now.iter().filter(|(peer, usage)| is_busy(peer, usage));
         let busy: BTreeSet<_> = busy.map(|(peer, _)| *peer).collect();
         if !busy.is_empty() {
             probes.busy(busy);

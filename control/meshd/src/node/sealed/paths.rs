@@ -101,6 +101,8 @@ impl Known<'_> {
             }
             (None, Some(_)) => PathState::Up,
         };
+        // What passed before it failed says nothing of now.
+        let found = if state == PathState::Up { found } else { Found::default() };
         Some(PathReport {
             node: record.id,
             number,
@@ -196,6 +198,8 @@ mod tests {
         let state = one(Known { withdrawn: &peer, said: &said, ..known }).state;
         let PathState::Silent(why) = state else { panic!("{state:?}") };
         assert!(why.contains("UDP port 4501") && why.ends_with("refused"), "{why}");
+        let report = one(Known { withdrawn: &peer, ..known });
+        assert_eq!((report.rtt_us, report.mtu), (None, None), "they are of before it failed");
         let silent = Known { withdrawn: &peer, reached: &nobody, ..known };
         assert!(matches!(one(silent).state, PathState::Silent(why) if why.contains("neither")));
         let state = one(Known { said: &said, ..silent }).state;

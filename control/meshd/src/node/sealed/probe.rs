@@ -67,6 +67,8 @@ enum Ask {
     Search(oneshot::Sender<BTreeMap<NodeNumber, Found>>),
     /// Packets go to these peers.
     Busy(BTreeSet<NodeNumber>),
+    /// The paths to these may have changed.
+    Suspect(BTreeSet<NodeNumber>),
 }
 
 /// The running probes; they end with it.
@@ -106,6 +108,12 @@ impl Handle {
     pub(super) fn busy(&self, peers: BTreeSet<NodeNumber>) {
         // A queue that is full says the same of a moment ago.
         let _ = self.asks.try_send(Ask::Busy(peers));
+    }
+
+    /// Has the paths to these peers tried at once.
+    pub(super) fn suspect(&self, peers: BTreeSet<NodeNumber>) {
+        // With a full queue they are tried in their turn.
+        let _ = self.asks.try_send(Ask::Suspect(peers));
     }
 }
 
@@ -240,6 +248,7 @@ impl Shell {
                 self.searching.push(done);
             }
             Ask::Busy(peers) => peers.into_iter().for_each(|peer| self.paths.busy(peer)),
+            Ask::Suspect(peers) => peers.into_iter().for_each(|peer| self.paths.search(peer)),
         }
     }
 
@@ -293,8 +302,7 @@ impl Shell {
             }
         }
         self.publish();
-        let peers: Vec<_> = self.inputs.view.borrow().wanted.keys().copied().collect();
-        if !self.searching.is_empty() && peers.iter().all(|peer| self.paths.settled(*peer)) {
+        if !self.searching.is_empty() && !self.paths.in_doubt() {
             let found = self.found();
             for done in self.searching.drain(..) {
                 let _ = done.send(found.clone());

@@ -1,0 +1,177 @@
+//! Searches over paths that take what the test says.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::probe::PERIOD;
+
+const WANT: u32 = 1450;
+
+fn number(number: u64) -> NodeNumber {
+    NodeNumber::new(number).unwrap()
+}
+
+struct World {
+    paths: PathMtus,
+    now: Duration,
+    /// What passes to each peer.
+    passes: BTreeMap<NodeNumber, u32>,
+    /// Every so manieth probe is lost; 0: none.
+    lose: u64,
+    sent: u64,
+}
+
+impl World {
+    fn new(peers: u64, want: u32, passes: u32) -> Self {
+        let passes: BTreeMap<_, _> = (1..=peers).map(|peer| (number(peer), passes)).collect();
+        let mut paths = PathMtus::new(Mtu::new(want).unwrap());
+        let all = passes.keys().copied().collect();
+        paths.set_peers(&all, &all);
+        Self { paths, now: Duration::ZERO, passes, lose: 0, sent: 0 }
+    }
+
+    /// One whose paths were all found to be whole, a while ago.
+    fn whole(peers: u64) -> Self {
+        let mut world = Self::new(peers, WANT, WANT);
+        world.wait(10);
+        assert!(world.is_right());
+        world
+    }
+
+    fn tick(&mut self) {
+        let mut nonce = self.sent;
+        let probes = self.paths.tick(self.now, &mut || {
+            nonce += 1;
+            nonce
+        });
+        assert!(probes.len() < AT_ONCE + 16, "{} at once", probes.len());
+        for (peer, size, nonce) in probes {
+            self.sent += 1;
+            let lost = self.lose != 0 && self.sent.is_multiple_of(self.lose);
+            if size.get() <= self.passes[&peer] && !lost {
+                assert!(self.paths.answered(self.now, peer, nonce));
+                assert!(!self.paths.answered(self.now, peer, nonce), "one answer is one");
+            }
+        }
+        self.now += PERIOD;
+    }
+
+    /// How many probes were sent in so many seconds.
+    fn wait(&mut self, seconds: u64) -> u64 {
+        let before = self.sent;
+        (0..seconds * 10).for_each(|_| self.tick());
+        self.sent - before
+    }
+
+    fn found(&self, peer: u64) -> Option<u32> {
+        self.paths.found().get(&number(peer)).map(|mtu| mtu.get())
+    }
+
+    fn is_right(&self) -> bool {
+        let found = self.paths.found();
+        self.passes.iter().all(|(peer, passes)| {
+            found.get(peer).map(|mtu| mtu.get()) == Some(self.paths.shared.want.min(*passes))
+        })
+    }
+
+    /// How many seconds it takes until all is known and nothing in doubt.
+    fn until_right(&mut self) -> f32 {
+        let began = self.now;
+        while !self.is_right() || self.paths.in_doubt() {
+            self.tick();
+            assert!(self.now < began + Duration::from_secs(120), "{:?}", self.paths.found());
+        }
+        (self.now - began).as_secs_f32()
+    }
+}
+
+#[test]
+fn a_whole_path_takes_one_probe() {
+    let mut world = World::new(1, WANT, 9000);
+    world.tick();
+    assert_eq!((world.sent, world.found(1), world.paths.searching()), (1, Some(WANT), false));
+}
+
+#[test]
+fn an_idle_node_sends_one_probe_a_second_however_many_peers_it_has() {
+    for peers in [1, 4, 1000] {
+        assert_eq!(World::whole(peers).wait(20), 20, "with {peers} peers");
+    }
+}
+
+#[test]
+fn a_path_that_shrinks_under_traffic_is_found_soon_and_grows_again() {
+    let mut world = World::whole(200);
+    world.passes.insert(number(150), 1270);
+    world.wait(5);
+    assert_eq!(world.found(150), Some(WANT), "it is not its turn");
+    world.paths.busy(number(150));
+    assert!(world.until_right() < 3.5);
+    world.wait(5);
+    for size in [1300, 900, WANT] {
+        world.passes.insert(number(150), size);
+        assert!(world.until_right() < 9.0, "to {size}");
+    }
+}
+
+#[test]
+fn a_link_of_its_own_is_found_without_traffic() {
+    for (peers, within) in [(4, 5.0), (100, 9.0)] {
+        let mut world = World::whole(peers);
+        world.passes.values_mut().for_each(|passes| *passes = 1270);
+        let took = world.until_right();
+        assert!(took < within, "{took} s with {peers} peers");
+    }
+}
+
+#[test]
+fn a_moment_in_which_all_is_lost_is_no_limit() {
+    for ticks in 1..30 {
+        let mut world = World::whole(1);
+        world.lose = 1;
+        (0..ticks).for_each(|_| world.tick());
+        world.lose = 0;
+        for _ in 0..50 {
+            world.tick();
+            assert!(world.found(1).is_none_or(|found| found == WANT), "after {ticks} ticks");
+        }
+    }
+}
+
+#[test]
+fn who_answers_no_large_probe_is_hardly_asked() {
+    let mut world = World::new(1, WANT, 0);
+    assert_eq!((world.wait(50), world.found(1)), (6, None));
+    assert_eq!(world.wait(60), 6);
+    world.passes.insert(number(1), WANT);
+    assert!(world.until_right() < 60.0);
+}
+
+#[test]
+fn who_answers_nothing_is_sent_nothing() {
+    let mut world = World::whole(1);
+    let peer = BTreeSet::from([number(1)]);
+    world.paths.set_peers(&peer, &BTreeSet::new());
+    assert_eq!(world.wait(100), 0);
+    assert!(world.paths.settled(number(1)), "nothing to wait for");
+    // Another way, after it was away.
+    world.passes.insert(number(1), 1350);
+    world.paths.set_peers(&peer, &peer);
+    assert!(world.paths.in_doubt() && world.until_right() < 3.0);
+    // The underlay itself got smaller.
+    world.paths.set_want(Mtu::new(1000).unwrap());
+    assert_eq!(world.found(1), Some(1000));
+    world.paths.set_peers(&BTreeSet::new(), &BTreeSet::new());
+    assert_eq!(world.found(1), None);
+}
+
+proptest! {
+    /// Whatever passes is found to the byte, and so it is when some probes are lost.
+    #[test]
+    fn the_largest_that_passes_is_found(want in 600u32..=9000, passes in 576u32..=9000,
+                                        lose in prop_oneof![Just(0u64), 17u64..30]) {
+        let mut world = World { lose, ..World::new(1, want, passes) };
+        prop_assert!(world.until_right() < 4.5);
+        prop_assert!(world.sent <= 160, "{} probes", world.sent);
+    }
+}

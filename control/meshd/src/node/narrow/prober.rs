@@ -1,0 +1,200 @@
+//! Large probes through the clear tunnel, by [`PathMtus`]: their socket, and what goes in and out.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use mesh_dataplane::probe::{LEN, decode_reply, padded_request};
+use mesh_gossip::{
+    path_mtu::{PathMtus, TURN},
+    probe::PERIOD,
+};
+use mesh_types::{Mtu, NodeNumber, record::RecordSet};
+use tokio::{
+    net::UdpSocket,
+    sync::{mpsc, oneshot, watch},
+    time::sleep,
+};
+
+use super::{Measured, Search};
+use crate::{
+    gossip::update,
+    node::{clock, sealed::Sealed},
+};
+
+/// What the probes go by.
+pub(crate) struct Inputs {
+    pub(crate) own: NodeNumber,
+    /// This node's tunnel end, and VXLAN's port.
+    pub(crate) tunnel: SocketAddr,
+    pub(crate) records: watch::Receiver<Arc<RecordSet>>,
+    /// Peers that answer small probes in the clear.
+    pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// Of the underlay.
+    pub(crate) mtu: watch::Receiver<Mtu>,
+    /// Changes while packets of clear networks may go to other nodes.
+    pub(crate) traffic: watch::Receiver<u64>,
+    pub(crate) sealed: Arc<Sealed>,
+    /// For the engine: what passes in the clear, where that is less than the underlay leaves.
+    pub(crate) limits: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
+}
+
+struct Shell {
+    inputs: Inputs,
+    paths: PathMtus,
+    socket: Option<UdpSocket>,
+    /// What passes sealed, and what did when it was last looked at.
+    sealed: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
+    sealed_before: BTreeMap<NodeNumber, Mtu>,
+    /// Who waits for the end of a search.
+    waiting: Vec<oneshot::Sender<()>>,
+    measured: watch::Sender<Measured>,
+}
+
+/// Probes until it is dropped.
+pub(super) async fn run(
+    inputs: Inputs,
+    mut asked: mpsc::Receiver<Search>,
+    measured: watch::Sender<Measured>,
+) {
+    let mut shell = Shell {
+        paths: PathMtus::new(Mtu::MIN),
+        socket: None,
+        sealed: inputs.sealed.for_engine().path_mtu,
+        sealed_before: BTreeMap::new(),
+        waiting: Vec::new(),
+        inputs,
+        measured,
+    };
+    let (mut ticked, mut head) = (Duration::ZERO, [0; LEN]);
+    loop {
+        let pause = if shell.paths.searching() { PERIOD } else { TURN };
+        let due = (ticked + pause).saturating_sub(clock::monotonic());
+        tokio::select! {
+            // What was received counts before what is overdue.
+            biased;
+            Ok((length, from)) = receive(shell.socket.as_ref(), &mut head) => {
+                shell.answered(head.get(..length).unwrap_or_default(), from);
+            }
+            Some((peers, done)) = asked.recv() => {
+                peers.iter().for_each(|peer| shell.paths.search(*peer));
+                shell.inputs.sealed.suspect(peers);
+                shell.waiting.retain(|done| !done.is_closed());
+                shell.waiting.push(done);
+                ticked = Duration::ZERO;
+            }
+            () = sleep(due) => {
+                ticked = clock::monotonic();
+                shell.tick(ticked);
+            }
+        }
+    }
+}
+
+/// The start of the next datagram.
+async fn receive(socket: Option<&UdpSocket>, head: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    match socket {
+        Some(socket) => socket.recv_from(head).await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Shell {
+    fn answered(&mut self, head: &[u8], from: SocketAddr) {
+        let Some((peer, nonce)) = decode_reply(head) else { return };
+        let vtep = self.inputs.records.borrow().nodes.get(&peer).map(|node| node.vtep);
+        if vtep == Some(from.ip())
+            && self.paths.answered(clock::monotonic(), peer, nonce)
+            && self.paths.settled(peer)
+        {
+            self.publish();
+        }
+    }
+
+    fn want(&self) -> Mtu {
+        self.inputs.mtu.borrow().inside_vxlan(self.inputs.tunnel.is_ipv6())
+    }
+
+    fn tick(&mut self, now: Duration) {
+        let (own, tunnel) = (self.inputs.own, self.inputs.tunnel);
+        let records = Arc::clone(&self.inputs.records.borrow());
+        let peers = records.nodes.keys().copied().filter(|number| *number != own).collect();
+        self.paths.set_want(self.want());
+        self.paths.set_peers(&peers, &self.inputs.reached.borrow());
+        if self.inputs.traffic.has_changed().unwrap_or(false) {
+            self.inputs.traffic.mark_unchanged();
+            clear_peers(&records).into_iter().for_each(|peer| self.paths.busy(peer));
+        }
+        // Both ways mostly pass the same links: what one finds, the other looks for.
+        if self.sealed.has_changed().unwrap_or(false) {
+            let sealed = self.sealed.borrow_and_update().clone();
+            let before = &self.sealed_before;
+            let others = sealed.iter().filter(|(n, mtu)| before.get(n).is_some_and(|b| b != *mtu));
+            others.for_each(|(peer, _)| self.paths.search(*peer));
+            self.sealed_before = sealed;
+        }
+        if self.socket.is_none() {
+            self.socket = open(tunnel.ip())
+                .inspect_err(|error| tracing::debug!(%error, "no socket for large probes yet"))
+                .ok();
+        }
+        for (peer, size, nonce) in self.paths.tick(now, &mut rand::random) {
+            let (Some(socket), Some(node)) = (&self.socket, records.nodes.get(&peer)) else {
+                continue;
+            };
+            let datagram = padded_request(own, peer, nonce, size.get() as usize);
+            // A full queue, or a size that the link does not take: silence says the same.
+            let _ = socket.try_send_to(&datagram, SocketAddr::new(node.vtep, tunnel.port()));
+        }
+        self.publish();
+    }
+
+    fn publish(&mut self) {
+        let (found, want) = (self.paths.found(), self.want());
+        let limits: BTreeMap<_, _> =
+            found.iter().filter(|(_, mtu)| **mtu < want).map(|(peer, mtu)| (*peer, *mtu)).collect();
+        let before = self.inputs.limits.borrow().clone();
+        if before != limits {
+            let peers = before.keys().chain(limits.keys());
+            let changed = peers.filter(|peer| before.get(peer) != limits.get(peer));
+            self.inputs.sealed.suspect(changed.copied().collect());
+            self.inputs.limits.send_replace(limits);
+        }
+        if self.paths.in_doubt() {
+            return;
+        }
+        let mut reached = self.inputs.reached.borrow().clone();
+        // What was found of a way that is silent now is old.
+        let clear = found.into_iter().filter(|(peer, _)| reached.contains(peer)).collect();
+        let inside = self.inputs.sealed.reached().borrow().clone();
+        let mut sealed = self.sealed.borrow().clone();
+        sealed.retain(|peer, _| inside.contains(peer));
+        reached.extend(inside);
+        let link = (*self.inputs.mtu.borrow(), self.inputs.tunnel.is_ipv6());
+        update(&self.measured, Measured::new(link, &reached, &clear, &sealed));
+        for done in self.waiting.drain(..) {
+            let _ = done.send(());
+        }
+    }
+}
+
+fn open(vtep: IpAddr) -> io::Result<UdpSocket> {
+    let socket = std::net::UdpSocket::bind((vtep, 0))?;
+    mesh_linux::never_fragment(&socket)?;
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket)
+}
+
+/// The nodes that packets of clear networks can go to.
+fn clear_peers(records: &RecordSet) -> BTreeSet<NodeNumber> {
+    if records.ingress().is_some_and(|network| !network.encrypted) {
+        return records.nodes.keys().copied().collect();
+    }
+    let is_clear = |network| records.networks.get(network).is_some_and(|it| !it.encrypted);
+    let endpoints = records.endpoints.values().filter(|endpoint| is_clear(&endpoint.network));
+    endpoints.map(|endpoint| endpoint.node).collect()
+}

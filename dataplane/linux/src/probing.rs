@@ -1,0 +1,26 @@
+//! What sockets need that try paths.
+
+#![allow(unsafe_code, reason = "socket options that nix does not have")]
+
+use std::{io, net::UdpSocket, os::fd::AsRawFd};
+
+/// Makes a socket send whatever its link takes, whole: neither in fragments, nor held to what the
+/// kernel remembers of a path (RFC 8899 section 4.5).
+///
+/// # Errors
+/// As setsockopt(2).
+pub fn never_fragment(socket: &UdpSocket) -> io::Result<()> {
+    if socket.local_addr()?.is_ipv6() {
+        set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &libc::IPV6_PMTUDISC_PROBE)?;
+        set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, &1_i32)
+    } else {
+        set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &libc::IP_PMTUDISC_PROBE)
+    }
+}
+
+fn set<T>(socket: &impl AsRawFd, level: i32, name: i32, value: &T) -> io::Result<()> {
+    let (value, length) = (std::ptr::from_ref(value).cast(), size_of::<T>() as libc::socklen_t);
+    // SAFETY: the value lives through the call, and `length` is its size.
+    let done = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, length) };
+    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
