@@ -12,6 +12,7 @@
 //! Which names are internal, and so never leave the node, is said in [`index`].
 
 pub mod answer;
+pub mod ask;
 mod batch;
 mod cache;
 pub mod control;

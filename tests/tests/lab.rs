@@ -75,6 +75,7 @@ fn main() -> ExitCode {
                 cases::no_ipvs::GROUP,
                 cases::sealed::GROUP,
                 cases::narrow::GROUP,
+                cases::doctor::GROUP,
                 cases::dns::GROUP,
                 cases::gateway::GROUP,
                 cases::heal::GROUP,

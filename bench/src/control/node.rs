@@ -26,11 +26,11 @@ use meshd::{
         Standing,
         frames::{FrameReader, FrameWriter},
         messages::{
-            ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
-            LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest,
-            NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
-            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest,
-            StatsResponse, UsageRequest, UsageResponse,
+            DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
+            JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
+            LoadsResponse, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse,
+            PayloadsRequest, PayloadsResponse, RenewRequest, RenewResponse, ReportRequest,
+            ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         },
     },
     tls::{ClientTls, ServerTls},
@@ -236,6 +236,10 @@ impl RpcHandler for Handler {
     }
 
     async fn loads(&self, _: Subject, _: LoadsRequest) -> Result<LoadsResponse, RpcError> {
+        nothing()
+    }
+
+    async fn doctor(&self, _: Subject, _: DoctorRequest) -> Result<DoctorResponse, RpcError> {
         nothing()
     }
 

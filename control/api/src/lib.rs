@@ -16,6 +16,7 @@ mod attachment;
 mod balancing;
 mod container;
 mod container_spec;
+mod doctor;
 mod events;
 mod image;
 mod job;
@@ -42,6 +43,7 @@ pub use container_spec::{
     AppArmorOptions, BindOptions, DriverConfig, Healthcheck, Mount, Privileges, SeccompOptions,
     TmpfsOptions, Ulimit, VolumeOptions,
 };
+pub use doctor::{Finding, Verdict};
 pub use events::{Actor, Event};
 pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,

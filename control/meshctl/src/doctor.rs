@@ -1,15 +1,33 @@
 //! `meshctl doctor`: what is proven by trying it.
 
+mod checks;
+
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use mesh_api::{NetworkPath, NetworkPaths, NodePaths};
 use serde_json::json;
 
 use crate::{
+    Usage,
     client::Client,
     output::{Format, Table, fields, say},
     paths,
 };
+
+/// Prove that things work by trying them
+///
+/// Without a command every node tries all that it depends on: the path to each other node in both
+/// directions, its MTU, the managers' ports, its clock, name servers and gateway, and each
+/// published port. What fails is named with its cause, and the exit status is 1. A worker tries
+/// only its own.
+#[derive(Debug, Args)]
+#[command(after_help = fields(&[], &[checks::COLUMNS]))]
+pub(crate) struct DoctorArgs {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    show: checks::ShowArgs,
+}
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -21,6 +39,13 @@ pub(crate) enum Command {
     /// the world, is a warning.
     #[command(after_help = fields(&[], &[COLUMNS]))]
     Network(NetworkArgs),
+    /// Follow a service from end to end
+    ///
+    /// Do its tasks run and listen? From tasks on each of its networks: does its name resolve, does
+    /// its virtual address answer, and each task? Do its published ports answer on each node? A
+    /// call is a TCP connection that is closed at once. If one fails, the exit status is 1.
+    #[command(after_help = fields(&[], &[checks::COLUMNS]))]
+    Service(checks::ServiceArgs),
 }
 
 #[derive(Debug, Args)]
@@ -40,8 +65,18 @@ const COLUMNS: &[(&str, &str)] = &[
     ("CAUSE", "Cause"),
 ];
 
-pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
-    let Command::Network(args) = command;
+pub(crate) async fn run(client: &Client, args: DoctorArgs) -> Result<()> {
+    if args.command.is_some() && args.show.is_given() {
+        bail!(Usage("--all and --format go after `network` or `service NAME`".to_owned()));
+    }
+    match &args.command {
+        None => checks::cluster(client, &args.show).await,
+        Some(Command::Network(args)) => network(client, args).await,
+        Some(Command::Service(args)) => checks::service(client, args).await,
+    }
+}
+
+async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
     let told: NetworkPaths = client.get("/mesh/network-paths?probe=true").await?;
     let mut table = Table::new(COLUMNS);
     let (mut tried, mut failed, mut warned) = (0, 0, false);

@@ -119,9 +119,7 @@ enum Command {
     Events(events::EventsArgs),
     /// Show the cluster on one screen: quorum, nodes, services, networks, warnings
     Status(status::StatusArgs),
-    /// Prove that things work by trying them
-    #[command(subcommand)]
-    Doctor(doctor::Command),
+    Doctor(doctor::DoctorArgs),
     #[command(subcommand)]
     Wait(wait::Command),
     /// Run commands in tasks, and show their logs and statistics
@@ -254,7 +252,7 @@ fn run(cli: Cli, raw: &[String]) -> Result<ExitCode> {
             Command::Task(command) => return task::run(&client, command).await,
             Command::Events(args) => events::run(&client, args).await,
             Command::Status(args) => status::run(&client, args).await,
-            Command::Doctor(command) => doctor::run(&client, command).await,
+            Command::Doctor(args) => doctor::run(&client, args).await,
             Command::Wait(command) => wait::run(&client, command).await,
             Command::Lab(_) | Command::Whoami(_) | Command::Completion { .. } | Command::Man(_) => {
                 unreachable!("handled above")

@@ -12,6 +12,7 @@ mod balancing;
 pub mod containers;
 mod convert;
 mod distribution;
+mod doctor;
 mod error;
 pub mod events;
 mod find;

@@ -17,6 +17,7 @@ use mesh_control::{
 use mesh_image::{Registry, Store as Images};
 use mesh_types::{
     ClusterId, NodeId, NodeNumber, Revision, ServiceId, TaskId,
+    doctor::{DoctorRequest, DoctorResponse},
     load::LoadsResponse,
     output::{LogsOutput, LogsRequest},
     path::PathsResponse,
@@ -218,6 +219,14 @@ pub trait NodeApi: Send + Sync + 'static {
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
     async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError>;
+
+    /// Has a node try things; only a manager may ask another than itself. `None`: its release is
+    /// too old for that.
+    async fn doctor(
+        &self,
+        node: NodeId,
+        request: DoctorRequest,
+    ) -> Result<Option<DoctorResponse>, ApiError>;
 }
 
 /// This node.

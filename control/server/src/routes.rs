@@ -12,8 +12,8 @@ use axum::{
 use mesh_api::BODY_BYTES_MAX;
 
 use super::{
-    ApiError, Shared, attachments, autolock, backup, containers, distribution, events, images,
-    logs, metrics, networks, nodes, own, paths, read, refused, request::BodyLimit, secrets,
+    ApiError, Shared, attachments, autolock, backup, containers, distribution, doctor, events,
+    images, logs, metrics, networks, nodes, own, paths, read, refused, request::BodyLimit, secrets,
     services, swarm, system, task_stats, tasks, usage, volumes,
 };
 
@@ -185,6 +185,7 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/attachments/ready", (Nothing, 0), attachments::ready),
         // It helps to find out why there is no majority.
         row(GET, "/mesh/network-paths", (Nothing, 0), paths::all),
+        row(GET, "/mesh/doctor", (Nothing, 0), doctor::all),
         row(POST, "/mesh/network-keys/rotate", (Manager, 0), own::rotate_keys),
         // A manager without a majority is backed up too. A restore reads its body itself.
         row(GET, "/mesh/swarm/backup", (Nothing, 0), backup::make),

@@ -36,7 +36,10 @@ pub const LEN: usize = VXLAN + 14 + 32;
 /// Bytes of the VXLAN header, which a frame on the sealed link does not have.
 const VXLAN: usize = 8;
 
-const MAGIC: [u8; 4] = *b"mshP";
+/// Where in a probe [`MAGIC`] is.
+pub const MAGIC_AT: usize = VXLAN + 14;
+/// What tells a probe from other frames.
+pub const MAGIC: [u8; 4] = *b"mshP";
 const VERSION: u8 = 1;
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
@@ -82,6 +85,26 @@ pub fn decode_sealed_reply(frame: &[u8]) -> Option<(NodeNumber, u64)> {
 #[must_use]
 pub fn decode_reply(datagram: &[u8]) -> Option<(NodeNumber, u64)> {
     decode(datagram, REPLY)
+}
+
+/// A probe that arrived, and the node that sent it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Seen {
+    /// Its question.
+    Request(NodeNumber),
+    /// Its answer.
+    Reply(NodeNumber),
+}
+
+/// What a datagram is, if it begins as a probe for node `own`.
+#[must_use]
+pub fn seen(own: NodeNumber, datagram: &[u8]) -> Option<Seen> {
+    let datagram = datagram.get(..LEN)?;
+    if datagram.get(VXLAN..VXLAN + 6)? != Mac::from(MacKind::MeshReturn(own)).0 {
+        return None;
+    }
+    let request = decode(datagram, REQUEST).map(|(peer, _)| Seen::Request(peer));
+    request.or_else(|| decode(datagram, REPLY).map(|(peer, _)| Seen::Reply(peer)))
 }
 
 fn encode(dst: NodeNumber, src: NodeNumber, kind: u8, nonce: u64) -> [u8; LEN] {
@@ -166,6 +189,9 @@ mod tests {
             let request = encode_request(own, peer, nonce);
             let reply = reflected(request);
             prop_assert_eq!(decode_reply(&reply), Some((peer, nonce)));
+            prop_assert_eq!(seen(own, &reply), Some(Seen::Reply(peer)));
+            let padded = padded_request(own, peer, nonce, 1450);
+            prop_assert_eq!((padded.len(), seen(peer, &padded)), (1472, Some(Seen::Request(own))));
             // A question is no answer.
             prop_assert_eq!(decode_reply(&request), None);
         }

@@ -47,5 +47,6 @@ pub use packet::PacketSocket;
 pub use preflight::{Features, ensure_bpffs, preflight};
 pub use probing::never_fragment;
 pub use reserved::leave_free_ports;
+pub use sockets::listeners;
 pub use underlay::{PublishOn, uplink_mtu};
 pub use xfrm::{Installed, KernelBackend, KernelConfig, KernelError, PeerUsage, Usage};

@@ -41,6 +41,18 @@ impl PacketSocket {
         if bound < 0 { Err(io::Error::last_os_error()) } else { Ok(socket) }
     }
 
+    /// Opens one that gets the start of each frame that has these bytes at this place, as it comes
+    /// in by any link: before programs and firewalls.
+    ///
+    /// # Errors
+    /// No right.
+    pub fn overhear(at: usize, bytes: [u8; 4]) -> io::Result<Self> {
+        let socket = Self::open(0, libc::ETH_P_ALL as u16)?;
+        crate::probing::keep_only(&socket, at, bytes)?;
+        socket.ignore_outgoing()?;
+        Ok(socket)
+    }
+
     /// Leaves out what goes out by a link: of what a bridge passes on, each frame is seen once.
     ///
     /// # Errors

@@ -18,6 +18,21 @@ pub fn never_fragment(socket: &UdpSocket) -> io::Result<()> {
     }
 }
 
+/// Lets a socket take only frames that have these bytes at this place, and only their start.
+pub(crate) fn keep_only(socket: &impl AsRawFd, at: usize, bytes: [u8; 4]) -> io::Result<()> {
+    let at = u32::try_from(at).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    let step = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let mut steps = [
+        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, at),
+        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, u32::from_be_bytes(bytes)),
+        step(libc::BPF_RET | libc::BPF_K, 0, 256),
+        step(libc::BPF_RET | libc::BPF_K, 0, 0),
+    ];
+    // The kernel copies the steps during the call.
+    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
+}
+
 fn set<T>(socket: &impl AsRawFd, level: i32, name: i32, value: &T) -> io::Result<()> {
     let (value, length) = (std::ptr::from_ref(value).cast(), size_of::<T>() as libc::socklen_t);
     // SAFETY: the value lives through the call, and `length` is its size.

@@ -63,6 +63,15 @@ pub(crate) fn programs_at<T>(
     Ok(programs)
 }
 
+/// Where programs of the calling thread's namespace take whoever comes.
+///
+/// # Errors
+/// The kernel does not say.
+pub fn listeners() -> io::Result<Vec<(Protocol, SocketAddr)>> {
+    let all = waiting(Path::new(TABLES))?.into_iter();
+    Ok(all.map(|((protocol, port), at, _)| (protocol, SocketAddr::new(at, port))).collect())
+}
+
 /// Sockets that take whoever comes: port, address, inode.
 fn waiting(tables: &Path) -> io::Result<Vec<(PortKey, IpAddr, u64)>> {
     let mut found = Vec::new();

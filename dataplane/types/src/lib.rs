@@ -12,6 +12,7 @@
 pub mod balance;
 pub mod cause;
 pub mod container;
+pub mod doctor;
 pub mod encryption;
 pub mod fixtures;
 pub mod generic;

@@ -242,6 +242,8 @@ pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
     let (rcode, question_end, records) = match asked {
         _ if opcode != 0 => (code::NOT_IMPLEMENTED, 12, Vec::new()),
         None => (code::FORMAT, 12, Vec::new()),
+        // `meshctl doctor` asks for the root, which any resolver knows.
+        Some(q) if q.name.is_empty() => (code::NO_ERROR, q.end, Vec::new()),
         Some(q) if q.name != ZONE && !q.name.ends_with(&format!(".{ZONE}")) => {
             (code::REFUSED, q.end, Vec::new())
         }

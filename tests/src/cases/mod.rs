@@ -9,6 +9,7 @@ pub mod common_stacks;
 pub mod container_spec;
 pub mod containers;
 pub mod dns;
+pub mod doctor;
 pub mod engine;
 pub mod events;
 pub mod external_ca;

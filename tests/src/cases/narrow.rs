@@ -108,8 +108,12 @@ fn a_client_is_told(c: &Cluster, fits: u32) -> Result<()> {
     told
 }
 
-/// `doctor network` is of encrypted networks alone.
 fn the_doctor_names_it(c: &Cluster) -> Result<()> {
+    let all = c.meshctl("m1", "doctor")?.stdout;
+    let failed: Vec<_> = all.lines().filter(|row| row.contains(" failed ")).collect();
+    let words = format!("the link of {NODE} carries {} bytes", c.lab.topology().mtu - LESS);
+    ensure!(matches!(failed[..], [one] if one.contains(&words)), "{all}");
+    // This one is of encrypted networks alone.
     if c.is_clear() {
         return Ok(());
     }

@@ -48,6 +48,9 @@ impl Tint {
             ("State", "active") => Some(Self::Good),
             ("State", "starting" | "draining") => Some(Self::Between),
             ("State", "unreachable") => Some(Self::Bad),
+            ("Result", "ok") => Some(Self::Good),
+            ("Result", "warning") => Some(Self::Between),
+            ("Result", "failed") => Some(Self::Bad),
             ("Replicas", counts) => {
                 // A job is judged by what it has completed.
                 let of_job =

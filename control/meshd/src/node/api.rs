@@ -33,7 +33,7 @@ use mesh_volume::Volumes;
 use tokio::sync::mpsc;
 
 use super::{
-    Node, State, bootstrap, containers::NodeContainers, exec, logs, manager::Manager,
+    Node, State, bootstrap, containers::NodeContainers, doctor, exec, logs, manager::Manager,
     member::Member, recovery, roots,
 };
 use crate::{
@@ -42,10 +42,10 @@ use crate::{
     identity::Identity,
     pki,
     rpc::{
-        CallError, Route,
+        CallError, Route, RpcErrorKind,
         messages::{
-            self, LogsOutput, LogsRequest, ManagerAddress, PathsRequest, PathsResponse,
-            StatsResponse, UsageRequest, UsageResponse,
+            self, DoctorRequest, DoctorResponse, LogsOutput, LogsRequest, ManagerAddress,
+            PathsRequest, PathsResponse, StatsResponse, UsageRequest, UsageResponse,
         },
     },
     tls::Expect,
@@ -53,6 +53,8 @@ use crate::{
 
 /// A call to another node on behalf of the API.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// A node waits for each thing that it tries, and some come after others.
+const TRYING: Duration = Duration::from_secs(20);
 const BUSY: &str = "this node is joining or leaving already";
 const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `swarm leave` \
     cleans up here, then it can join again";
@@ -568,6 +570,33 @@ impl NodeApi for Node {
             .collect();
         counters.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(NodeStats { node, hostname, counters, applied, held_ports })
+    }
+
+    async fn doctor(
+        &self,
+        node: NodeId,
+        request: DoctorRequest,
+    ) -> Result<Option<DoctorResponse>, ApiError> {
+        let member = self.member()?;
+        if node == member.identity().node {
+            let answer = doctor::answer(&member.handler, request).await;
+            return answer.map(Some).map_err(|error| ApiError::unavailable(error.message));
+        }
+        let (_, manager) = self.manager()?;
+        let found = manager.raft.read(|store| store.nodes.get(&node).cloned());
+        let found = found.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
+        let address = SocketAddr::new(found.address.ip(), GOSSIP_PORT);
+        match member.client.call(address, Expect::Node(node), Route::Doctor, &request, TRYING).await
+        {
+            Ok(answer) => Ok(Some(answer)),
+            Err(CallError::Refused(refusal))
+                if refusal.kind == RpcErrorKind::Denied
+                    && found.description.level <= Level::FIRST =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(not_called(found.name(), &error)),
+        }
     }
 
     async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {

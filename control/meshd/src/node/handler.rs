@@ -30,7 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     admit::Door,
-    attachments, containers, dataplane, exec, logs,
+    attachments, containers, dataplane, doctor, exec, logs,
     manager::Manager,
     narrow::Narrow,
     payloads::{self, Found},
@@ -48,12 +48,13 @@ use crate::{
         Joiner, Refusals, RpcError, RpcErrorKind, RpcHandler, Standing,
         frames::{FrameReader, FrameWriter},
         messages::{
-            AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, ExecInput,
-            ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest, LinkResponse,
-            LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, ManagerAddress, NodeUpdate,
-            PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest,
-            RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-            SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+            AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, DoctorRequest,
+            DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
+            LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest,
+            ManagerAddress, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
+            PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+            ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
+            UsageResponse,
         },
     },
 };
@@ -495,6 +496,10 @@ impl RpcHandler for Handler {
     async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
         let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
         dataplane.loads(request.service).await.map_err(unavailable)
+    }
+
+    async fn doctor(&self, _: Subject, request: DoctorRequest) -> Result<DoctorResponse, RpcError> {
+        doctor::answer(self, request).await
     }
 
     async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError> {

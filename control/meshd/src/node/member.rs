@@ -714,7 +714,7 @@ async fn describe(
 }
 
 /// The node's DNS servers (resolv.conf(5)), for names outside the cluster.
-fn upstreams() -> Vec<SocketAddr> {
+pub(super) fn upstreams() -> Vec<SocketAddr> {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     text.lines()
         .filter_map(|line| line.split_once(char::is_whitespace))

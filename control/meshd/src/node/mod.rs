@@ -7,6 +7,7 @@
 //! - [`attachments`] are other runtimes' namespaces, attached through CNI.
 //! - [`sealed`] encrypts overlay packets, with the keys that [`keys`] exchanges.
 //! - [`narrow`] finds paths that lose large packets, and says whose link it is.
+//! - [`doctor`] tries what the node depends on, when it is asked to.
 //! - [`images`] and [`containers`] are this node's images and containers.
 //! - [`role`] promotes and demotes this node.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
@@ -22,6 +23,7 @@ mod bootstrap;
 mod clock;
 mod containers;
 mod dataplane;
+mod doctor;
 mod exec;
 mod facts;
 mod handler;

@@ -9,11 +9,11 @@ use super::{
     Route, RpcError, RpcErrorKind,
     frames::Splitter,
     messages::{
-        ClusterKeys, CounterValue, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
-        LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogLine, LogsOutput, LogsRequest,
-        NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
-        RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
-        UsageResponse,
+        ClusterKeys, CounterValue, DoctorRequest, DoctorResponse, ExecInput, ExecOutput,
+        ExecRequest, JoinRequest, JoinResponse, LinkRequest, LinkResponse, LoadsRequest,
+        LoadsResponse, LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse,
+        RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse, ReportRequest,
+        ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 
@@ -45,6 +45,8 @@ const KINDS: &[fn(&[u8])] = &[
     again::<LoadsResponse>,
     again::<LinkRequest>,
     again::<LinkResponse>,
+    again::<DoctorRequest>,
+    again::<DoctorResponse>,
     again::<keys::Request>,
     again::<keys::Answer>,
     again::<JoinRequest>,

@@ -24,6 +24,7 @@ use mesh_types::{
     task::{TaskAssignment, TaskStatus},
 };
 pub use mesh_types::{
+    doctor::{DoctorRequest, DoctorResponse},
     load::{LoadsRequest, LoadsResponse},
     output::{LOGS_TASKS_MAX, LogLine, LogsOutput, LogsRequest},
     path::{LinkRequest, LinkResponse, PathReport, PathState, PathsRequest, PathsResponse},

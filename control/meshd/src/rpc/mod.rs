@@ -47,6 +47,8 @@ pub enum Route {
     Stats,
     /// How encrypted packets come from a node to others.
     Paths,
+    /// A node tries what it depends on, and more.
+    Doctor,
     /// What a node's link carries.
     Link,
     /// What tasks take of their node.
@@ -83,6 +85,7 @@ impl Route {
             Self::Logs => "/logs".into(),
             Self::Stats => "/stats".into(),
             Self::Paths => "/paths".into(),
+            Self::Doctor => "/doctor".into(),
             Self::Link => "/link".into(),
             Self::Usage => "/usage".into(),
             Self::Loads => "/loads".into(),
@@ -107,6 +110,7 @@ impl Route {
             "/logs" => Self::Logs,
             "/stats" => Self::Stats,
             "/paths" => Self::Paths,
+            "/doctor" => Self::Doctor,
             "/link" => Self::Link,
             "/usage" => Self::Usage,
             "/loads" => Self::Loads,
@@ -128,7 +132,7 @@ impl Route {
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
             Self::Keys | Self::Link | Self::Payloads | Self::Loads => 4 << 10,
-            Self::Attachments => MIB,
+            Self::Attachments | Self::Doctor => MIB,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,
             Self::Stats | Self::Paths | Self::Usage | Self::Leave | Self::Recovery => MIB,

@@ -68,7 +68,8 @@ impl Route {
             | Self::Payloads
             | Self::Attachments => (Caller::Node, Standing::Stored),
             Self::AntiEntropy | Self::Keys | Self::Link => (Caller::Node, Standing::RecordedNode),
-            Self::Exec
+            Self::Doctor
+            | Self::Exec
             | Self::Logs
             | Self::Stats
             | Self::Paths

@@ -41,12 +41,12 @@ use super::{
     Route, RpcError, RpcErrorKind, Standing,
     frames::{self, FRAME_LIMIT, FrameReader, FrameWriter},
     messages::{
-        AttachmentsRequest, AttachmentsResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
-        JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
-        LoadsResponse, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse,
-        PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
-        RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
-        UsageResponse,
+        AttachmentsRequest, AttachmentsResponse, DoctorRequest, DoctorResponse, ExecInput,
+        ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest, LinkRequest,
+        LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NodeUpdate,
+        PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest,
+        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+        SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
 };
 use crate::{
@@ -192,6 +192,13 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// The flows that this node has given to the backends of a service.
     async fn loads(&self, from: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError>;
+
+    /// What came of the things that this node is asked to try.
+    async fn doctor(
+        &self,
+        from: Subject,
+        request: DoctorRequest,
+    ) -> Result<DoctorResponse, RpcError>;
 
     /// What this node's link carries.
     async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError>;
@@ -605,6 +612,10 @@ async fn member_call(
         Route::Loads => {
             let request = message(&read(body, route).await?)?;
             done(&handler.loads(from, request).await?)
+        }
+        Route::Doctor => {
+            let request = message(&read(body, route).await?)?;
+            done(&handler.doctor(from, request).await?)
         }
         Route::Link => {
             let request = message(&read(body, route).await?)?;

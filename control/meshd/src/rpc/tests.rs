@@ -29,10 +29,11 @@ use super::{
     RpcHandler, RpcServer, Standing, client,
     frames::{FrameReader, FrameWriter},
     messages::{
-        ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest, LinkResponse,
-        LoadsRequest, LoadsResponse, LogLine, LogsOutput, LogsRequest, NodeUpdate, PathsRequest,
-        PathsResponse, PayloadsRequest, PayloadsResponse, RenewRequest, RenewResponse,
-        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
+        JoinResponse, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogLine, LogsOutput,
+        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
+        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
+        UsageRequest, UsageResponse,
     },
 };
 use crate::{
@@ -172,6 +173,11 @@ impl RpcHandler for Echo {
         Ok(LoadsResponse::default())
     }
 
+    async fn doctor(&self, _: Subject, _: DoctorRequest) -> Result<DoctorResponse, RpcError> {
+        self.count();
+        Ok(DoctorResponse::default())
+    }
+
     async fn link(&self, _: Subject, _: LinkRequest) -> Result<LinkResponse, RpcError> {
         self.count();
         Ok(LinkResponse { mtu: mesh_types::Mtu::ETHERNET, carries: None })
@@ -229,7 +235,8 @@ pub(crate) fn all_routes() -> Vec<Route> {
         Route::Logs => Some(Route::Stats),
         Route::Stats => Some(Route::Paths),
         Route::Paths => Some(Route::Link),
-        Route::Link => Some(Route::Usage),
+        Route::Link => Some(Route::Doctor),
+        Route::Doctor => Some(Route::Usage),
         Route::Usage => Some(Route::Loads),
         Route::Loads => Some(Route::Leave),
         Route::Leave => Some(Route::AntiEntropy),

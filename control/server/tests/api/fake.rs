@@ -32,6 +32,7 @@ use mesh_server::{
 };
 use mesh_types::{
     ClusterId, Epoch, Mtu, NetworkId, NodeId, NodeNumber, Revision, ServiceId, Suite, TaskId,
+    doctor::{DoctorRequest, DoctorResponse},
     load::LoadsResponse,
     output::{LogLine, LogsOutput, LogsRequest},
     path::{PathReport, PathState, PathsResponse},
@@ -568,6 +569,14 @@ impl NodeApi for Fake {
     }
 
     /// One path, on which large packets are lost.
+    async fn doctor(
+        &self,
+        _: NodeId,
+        _: DoctorRequest,
+    ) -> Result<Option<DoctorResponse>, ApiError> {
+        Ok(None)
+    }
+
     async fn paths(&self, _: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {
         self.lock().me.ok_or_else(ApiError::not_in_swarm)?;
         let path = PathReport {

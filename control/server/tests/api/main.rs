@@ -548,6 +548,9 @@ async fn encrypted_paths_are_told_with_what_is_wrong() {
     assert_eq!((&path["MTU"], &path["ProbedMTU"]), (&json!(1300), &json!(1408)));
     assert_eq!((&path["Cipher"], &path["ReplayDrops"]), (&json!("aes-256-gcm"), &json!(1)));
     assert_eq!(node["Advice"], json!(["a firewall drops it: let it pass"]));
+    let (_, found) = server.get("/mesh/doctor").await;
+    assert_eq!(found[0]["Result"], "skipped", "a node that is too old is not broken: {found}");
+    assert_eq!(server.get("/mesh/doctor?service=web&port=0").await.0, 400);
     let (_, unprobed) = server.get("/mesh/network-paths").await;
     assert_eq!(unprobed["Nodes"][0]["Paths"][0]["ProbedMTU"], 0);
 

@@ -44,6 +44,8 @@ type Search = (BTreeSet<NodeNumber>, oneshot::Sender<()>);
 /// What is known of the sizes that paths carry.
 #[derive(Debug, Clone)]
 pub(crate) struct Narrow {
+    /// This node's tunnel end, and VXLAN's port.
+    pub(super) tunnel: SocketAddr,
     searches: mpsc::Sender<Search>,
     measured: watch::Receiver<Measured>,
     /// What the operator should know of it, a sentence each.
@@ -57,10 +59,11 @@ impl Narrow {
         let (measure, measured) = watch::channel(Measured::nothing(*inputs.mtu.borrow()));
         let (say, said) = watch::channel(Vec::new());
         let explains = explain(inputs.own, measured.clone(), inputs.records.clone(), client, say);
+        let tunnel = inputs.tunnel;
         let run = async move {
             tokio::join!(prober::run(inputs, asked, measure), explains);
         };
-        (Self { searches, measured, said }, run)
+        (Self { tunnel, searches, measured, said }, run)
     }
 
     /// What is known after the paths to these peers were tried anew.

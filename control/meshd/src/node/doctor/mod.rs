@@ -1,0 +1,180 @@
+//! What a node tries for `meshctl doctor`: its [`paths`], the managers, its name servers and its
+//! gateway, and the [`tries`] that it is asked for. It calls only what it is configured with.
+
+mod paths;
+mod tries;
+
+use std::{
+    fs,
+    net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use futures::{StreamExt as _, future::join_all, stream};
+use mesh_types::{
+    NodeId,
+    doctor::{DoctorRequest, DoctorResponse, Gateway, NodeFacts, Outcome, TRIES_MAX, Try},
+};
+
+use super::{
+    clock,
+    handler::{Handler, unavailable},
+    member::upstreams,
+};
+use crate::{
+    identity::Identity,
+    rpc::{
+        CallError, Route, RpcClient, RpcError,
+        messages::{LinkRequest, LinkResponse},
+    },
+    tls::{ClientTls, Expect},
+};
+
+/// Tries that are made at once.
+const AT_ONCE: usize = 128;
+/// For a manager's answer.
+const PATIENCE: Duration = Duration::from_secs(4);
+/// Tasks among which one with a way out is looked for.
+const TASKS_MAX: usize = 16;
+
+fn starting() -> RpcError {
+    unavailable("the node is still starting")
+}
+
+/// Tries what is asked for.
+pub(super) async fn answer(
+    handler: &Handler,
+    request: DoctorRequest,
+) -> Result<DoctorResponse, RpcError> {
+    let began = clock::wall_ms();
+    let tasks = handler.agent.get().ok_or_else(starting)?.snapshot();
+    let made = request.tries.into_iter().take(TRIES_MAX).map(|Try { from, what }| {
+        let netns = from.map(|task| tasks.tasks.get(&task).and_then(|task| task.netns.clone()));
+        async move {
+            match netns {
+                Some(None) => Outcome::Untried("the task is gone".to_owned()),
+                netns => tries::make(netns.flatten(), what).await,
+            }
+        }
+    });
+    let made: Vec<_> = made.collect();
+    let own = tasks.tasks.values().filter(|task| !task.assignment.spec.host_network);
+    let own: Vec<_> = own.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect();
+    let node = async {
+        match request.node {
+            Some(managers) => facts(handler, managers, own).await.map(Some),
+            None => Ok(None),
+        }
+    };
+    let (outcomes, node) = tokio::join!(stream::iter(made).buffered(AT_ONCE).collect(), node);
+    Ok(DoctorResponse { clock_ms: (began, clock::wall_ms()), node: node?, outcomes })
+}
+
+async fn facts(
+    handler: &Handler,
+    managers: Vec<(NodeId, SocketAddr)>,
+    tasks: Vec<PathBuf>,
+) -> Result<NodeFacts, RpcError> {
+    let identity = handler.identity.get().ok_or_else(starting)?.borrow().clone();
+    let servers = upstreams()
+        .into_iter()
+        .map(|server| async move { (server, tries::ask(None, server, None).await) });
+    let servers = join_all(servers);
+    let (paths, managers, servers, gateway) = tokio::join!(
+        paths::look(handler, identity.number),
+        reach(&identity, managers),
+        servers,
+        gateway(tasks),
+    );
+    Ok(NodeFacts { managers: managers?, servers, gateway, ..paths? })
+}
+
+/// By connections of its own: a firewall may let old ones go on.
+async fn reach(
+    identity: &Identity,
+    managers: Vec<(NodeId, SocketAddr)>,
+) -> Result<Vec<(NodeId, Option<String>)>, RpcError> {
+    let client = &RpcClient::new(ClientTls::member(identity).map_err(unavailable)?);
+    let calls = managers.into_iter().take(AT_ONCE).map(|(manager, address)| async move {
+        let (peer, request) = (Expect::Node(manager), LinkRequest::default());
+        let answer: Result<LinkResponse, _> =
+            client.call(address, peer, Route::Link, &request, PATIENCE).await;
+        let why = match answer {
+            // One of the first release does not know the call: its port and certificate are good.
+            Ok(_) | Err(CallError::Refused(_)) => None,
+            Err(CallError::Unreachable { why, .. }) => Some(why),
+            Err(error) => Some(error.to_string()),
+        };
+        (manager, why)
+    });
+    Ok(join_all(calls).await)
+}
+
+/// The first hop of the way out, from the node and from one of these namespaces of tasks.
+async fn gateway(tasks: Vec<PathBuf>) -> Option<Gateway> {
+    let (link, address) = default_route(&fs::read_to_string("/proc/thread-self/net/route").ok()?)?;
+    if address.is_unspecified() {
+        let from_node = Outcome::Untried("the route has no next hop".to_owned());
+        return Some(Gateway { link, address, from_node, is_neighbour: false, from_task: None });
+    }
+    let from_task = async {
+        for netns in tasks {
+            match tries::ping(Some(netns), address).await {
+                // It is on internal networks alone, or has ended.
+                Outcome::Failed(_) | Outcome::Untried(_) => {}
+                outcome => return Some(outcome),
+            }
+        }
+        None
+    };
+    let (from_node, from_task) = tokio::join!(tries::ping(None, address), from_task);
+    let neighbours = fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
+    let is_neighbour = is_neighbour(&neighbours, address);
+    Some(Gateway { link, address, from_node, is_neighbour, from_task })
+}
+
+/// Link and next hop of the default route with the least metric, of `/proc/net/route`.
+fn default_route(table: &str) -> Option<(String, Ipv4Addr)> {
+    let routes = table.lines().filter_map(|line| {
+        let columns: Vec<_> = line.split_whitespace().collect();
+        let [link, "00000000", hop, _, _, _, metric, "00000000", ..] = columns[..] else {
+            return None;
+        };
+        let hop = Ipv4Addr::from(u32::from_str_radix(hop, 16).ok()?.to_ne_bytes());
+        // A route that refuses packets has no link.
+        (link != "*").then_some((metric.parse::<u32>().ok()?, link, hop))
+    });
+    routes.min().map(|(_, link, hop)| (link.to_owned(), hop))
+}
+
+/// Whether `/proc/net/arp` has a complete entry of an address.
+fn is_neighbour(table: &str, address: Ipv4Addr) -> bool {
+    table.lines().any(|line| {
+        let columns: Vec<_> = line.split_whitespace().collect();
+        matches!(columns[..], [at, _, flags, ..] if at.parse() == Ok(address) && flags != "0x0")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernels_tables_are_read() {
+        let hop = |last| format!("{:08X}", u32::from_ne_bytes([192, 0, 2, last]));
+        let routes = format!(
+            "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
+             eth1 00000000 {} 0003 0 0 200 00000000 0 0 0\n\
+             eth0 00000000 {} 0003 0 0 100 00000000 0 0 0\n\
+             tun0 00000000 00000000 0001 0 0 0 00000080 0 0 0\n",
+            hop(2),
+            hop(1)
+        );
+        let gateway = Ipv4Addr::new(192, 0, 2, 1);
+        assert_eq!(default_route(&routes), Some(("eth0".to_owned(), gateway)));
+        assert_eq!(default_route(routes.lines().last().unwrap()), None);
+        assert!(is_neighbour("192.0.2.1 0x1 0x2 02:00:00:00:00:01 * eth0", gateway));
+        assert!(!is_neighbour("192.0.2.1 0x1 0x0 00:00:00:00:00:00 * eth0", gateway));
+    }
+}

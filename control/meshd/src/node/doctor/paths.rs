@@ -1,0 +1,114 @@
+//! What a node sees of its paths. A probe needs both directions, so its silence does not say which
+//! one fails. That follows from whose packets arrive here, which is watched for a moment.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use mesh_dataplane::probe::{self, Seen};
+use mesh_linux::PacketSocket;
+use mesh_types::{
+    NodeNumber,
+    doctor::{NodeFacts, PathFacts, Way, WayState},
+    path::{PathReport, PathState, PathsRequest},
+    record::NodeRecord,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::starting;
+use crate::{
+    node::handler::{Handler, unavailable},
+    rpc::RpcError,
+};
+
+/// A peer that gets no answer probes at least once a second.
+const WATCH: Duration = Duration::from_millis(1500);
+/// What ESP's port takes and drops without a word (RFC 3948 section 2.3).
+const KEEPALIVE: [u8; 1] = [0xff];
+
+/// The facts of the paths; others are left empty.
+pub(super) async fn look(handler: &Handler, own: NodeNumber) -> Result<NodeFacts, RpcError> {
+    let narrow = handler.narrow.get().ok_or_else(starting)?;
+    let (_, reached) = handler.sealed.get().ok_or_else(starting)?;
+    let records = Arc::clone(&handler.records.get().ok_or_else(starting)?.borrow());
+    let before = handler.sealed_paths(PathsRequest { probe: false }).await?;
+    let peers = records.nodes.keys().copied().filter(|number| *number != own).collect();
+    let tunnel = narrow.tunnel;
+    let (seen, after, _) = tokio::join!(
+        overhear(own, tunnel.is_ipv6()),
+        handler.sealed_paths(PathsRequest { probe: true }),
+        narrow.measure(peers),
+    );
+    let seen = seen.map_err(|error| unavailable(format!("watching for probes: {error}")))?;
+    after?;
+    // All searches have ended, and whatever fails has had the time to show it.
+    let after = handler.sealed_paths(PathsRequest { probe: false }).await?;
+    let measured = narrow.measure(BTreeSet::new()).await;
+    let reached = reached.borrow().clone();
+    let arrived = |path: &PathReport| path.rx_packets + path.auth_drops + path.replay_drops;
+    let before: BTreeMap<_, _> = before.paths.iter().map(|it| (it.number, arrived(it))).collect();
+    let sealed: BTreeMap<_, _> = after.paths.iter().map(|path| (path.number, path)).collect();
+    let path = |node: &NodeRecord| {
+        let (peer, to) = (node.number, |port| SocketAddr::new(node.vtep, port));
+        let state = if reached.contains(&peer) {
+            WayState::Answered
+        } else if seen.contains(&Seen::Reply(peer)) {
+            WayState::AnswersDropped
+        } else {
+            silence(tunnel.ip(), to(tunnel.port()), &probe::encode_request(own, peer, 0))
+        };
+        let clear = Way { port: tunnel.port(), heard: seen.contains(&Seen::Request(peer)), state };
+        let sealed = sealed.get(&peer).map(|path| Way {
+            port: node.esp_port,
+            heard: arrived(path) != before.get(&peer).copied().unwrap_or(0),
+            state: match &path.state {
+                PathState::Up => WayState::Answered,
+                PathState::NoKeys(why) => WayState::NoKeys(why.clone()),
+                PathState::Silent(_) => silence(tunnel.ip(), to(node.esp_port), &KEEPALIVE),
+            },
+        });
+        let carries = measured.paths.get(&peer).copied();
+        PathFacts { peer: node.id, name: node.name.clone(), carries, clear, sealed }
+    };
+    Ok(NodeFacts {
+        mtu: measured.mtu,
+        link: measured.own_link(),
+        paths: records.nodes.values().filter(|node| node.number != own).map(path).collect(),
+        managers: Vec::new(),
+        servers: Vec::new(),
+        gateway: None,
+        advice: after.advice.clone(),
+    })
+}
+
+/// Whether a datagram to a silent peer leaves this node at all.
+fn silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> WayState {
+    let sent = UdpSocket::bind((from, 0)).and_then(|socket| {
+        socket.set_nonblocking(true)?;
+        socket.send_to(datagram, to)
+    });
+    sent.map_or_else(|error| WayState::NotSent(error.to_string()), |_| WayState::Silent)
+}
+
+/// The clear probes for this node that arrive at its links, before any program or firewall.
+async fn overhear(own: NodeNumber, v6: bool) -> io::Result<BTreeSet<Seen>> {
+    let until = Instant::now() + WATCH;
+    // Ethernet, IP and UDP.
+    let payload = 14 + if v6 { 40 } else { 20 } + 8;
+    let socket = PacketSocket::overhear(payload + probe::MAGIC_AT, probe::MAGIC)?.registered()?;
+    let (mut seen, mut head) = (BTreeSet::new(), [0; 128]);
+    while Instant::now() < until {
+        let Ok(ready) = timeout_at(until, socket.readable()).await else { break };
+        let Ok(Ok(length)) = ready?.try_io(|socket| socket.get_ref().receive(&mut head)) else {
+            continue;
+        };
+        seen.extend(head.get(payload..length).and_then(|datagram| probe::seen(own, datagram)));
+    }
+    // Closing it waits for the kernel's readers.
+    tokio::task::spawn_blocking(move || drop(socket));
+    Ok(seen)
+}

@@ -1,0 +1,148 @@
+//! Single tries, from the node's network namespace or from a task's.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use mesh_dns::ask::{self, Said};
+use mesh_linux::netns::Netns;
+use mesh_types::doctor::{Outcome, What};
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use tokio::{
+    net::{TcpSocket, UdpSocket},
+    time::{Instant, timeout},
+};
+
+/// For a connection: TCP sends its second SYN after a second.
+const CONNECT: Duration = Duration::from_millis(2500);
+/// A datagram is sent so often, and its answer waited for so long each time.
+const DATAGRAMS: (u32, Duration) = (3, Duration::from_millis(800));
+/// Where tasks send their queries.
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// The most sockets of one task that are told of.
+const LISTENERS_MAX: usize = 1024;
+
+pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
+    match what {
+        What::Connect(to) => connect(netns, to).await,
+        What::Ping(to) => ping(netns, to).await,
+        What::Resolve(name) => ask(netns, (RESOLVER, 53).into(), Some(name)).await,
+        What::Listeners => match inside(netns, mesh_linux::listeners).await {
+            Ok(mut all) => {
+                all.retain(|(_, at)| at.ip() != RESOLVER);
+                all.truncate(LISTENERS_MAX);
+                Outcome::Listeners(all)
+            }
+            Err(untried) => untried,
+        },
+    }
+}
+
+/// A socket stays in the namespace that it was made in.
+async fn inside<T: Send + 'static>(
+    netns: Option<PathBuf>,
+    make: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Outcome> {
+    let made = tokio::task::spawn_blocking(move || match netns {
+        Some(path) => Netns::open(&path)?.run(make),
+        None => make(),
+    });
+    let made = made.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    made.map_err(|error| Outcome::Untried(error.to_string()))
+}
+
+fn answered(began: Instant) -> Outcome {
+    Outcome::Answered(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX))
+}
+
+fn failed(error: &io::Error) -> Outcome {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => Outcome::Refused,
+        _ => Outcome::Failed(error.to_string()),
+    }
+}
+
+async fn connect(netns: Option<PathBuf>, to: SocketAddr) -> Outcome {
+    let open = move || if to.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
+    let socket = match inside(netns, open).await {
+        Ok(socket) => socket,
+        Err(untried) => return untried,
+    };
+    let began = Instant::now();
+    match timeout(CONNECT, socket.connect(to)).await {
+        Ok(Ok(_)) => answered(began),
+        Ok(Err(error)) => failed(&error),
+        Err(_) => Outcome::Silent,
+    }
+}
+
+pub(super) async fn ping(netns: Option<PathBuf>, to: Ipv4Addr) -> Outcome {
+    let id: u16 = rand::random();
+    // Type 8 and code 0, the checksum, the id, sequence number 0 (RFC 792).
+    let (sum, carry) = 0x0800_u16.overflowing_add(id);
+    let request = [0x0800, !(sum + u16::from(carry)), id, 0].map(u16::to_be_bytes).concat();
+    let open = || {
+        let flags = SockFlag::SOCK_CLOEXEC;
+        Ok(socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp)?.into())
+    };
+    let began = Instant::now();
+    let read = move |packet: &[u8]| {
+        let icmp = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
+        (icmp.first() == Some(&0) && icmp.get(4..6)? == id.to_be_bytes()).then(|| answered(began))
+    };
+    exchange(inside(netns, open).await, (to, 0).into(), &request, read).await
+}
+
+/// Asks a name server for a name, or for the root.
+pub(super) async fn ask(
+    netns: Option<PathBuf>,
+    server: SocketAddr,
+    name: Option<String>,
+) -> Outcome {
+    let id = rand::random();
+    let Some(question) = ask::question(id, name.as_deref()) else {
+        return Outcome::Untried("DNS cannot spell that name".to_owned());
+    };
+    let any: IpAddr =
+        if server.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    let read = move |datagram: &[u8]| match ask::said(id, datagram)? {
+        Said::Addresses(addresses) => Some(Outcome::Resolved(addresses)),
+        Said::Error(code) => Some(Outcome::Denied(code)),
+    };
+    let socket = inside(netns, move || std::net::UdpSocket::bind((any, 0))).await;
+    exchange(socket, server, &question, read).await
+}
+
+/// Sends a datagram until something comes back that `read` takes for its answer.
+async fn exchange(
+    socket: Result<std::net::UdpSocket, Outcome>,
+    to: SocketAddr,
+    request: &[u8],
+    read: impl Fn(&[u8]) -> Option<Outcome>,
+) -> Outcome {
+    let socket = match socket {
+        Ok(socket) => socket,
+        Err(untried) => return untried,
+    };
+    let tried = async {
+        socket.set_nonblocking(true)?;
+        socket.connect(to)?;
+        let (socket, mut buffer) = (UdpSocket::from_std(socket)?, vec![0; 4096]);
+        for _ in 0..DATAGRAMS.0 {
+            socket.send(request).await?;
+            let until = Instant::now() + DATAGRAMS.1;
+            while Instant::now() < until {
+                let received = tokio::time::timeout_at(until, socket.recv(&mut buffer)).await;
+                let Ok(length) = received else { break };
+                if let Some(outcome) = buffer.get(..length?).and_then(&read) {
+                    return Ok(outcome);
+                }
+            }
+        }
+        io::Result::Ok(Outcome::Silent)
+    };
+    tried.await.unwrap_or_else(|error| failed(&error))
+}

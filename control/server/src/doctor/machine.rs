@@ -1,0 +1,141 @@
+//! What each node depends on beside its paths: managers, clock, name servers, the way out.
+
+use mesh_api::{Finding, Verdict};
+use mesh_types::doctor::{Gateway, Outcome};
+
+use super::{Answers, Said, finding};
+use crate::node_api::KnownManager;
+
+/// A clock may be off by so many milliseconds.
+const SKEW_MS: i64 = 1000;
+
+pub(super) fn judge(answers: &Answers, managers: &[KnownManager]) -> Vec<Finding> {
+    let mut found = clocks(answers.values());
+    for Said { name, answer, .. } in answers.values() {
+        let Some(facts) = &answer.node else { continue };
+        for (id, why) in &facts.managers {
+            let Some(manager) = managers.iter().find(|it| it.node == *id) else { continue };
+            let to = format!("{} ({})", manager.name, manager.address);
+            let port = manager.address.port();
+            found.push(match why {
+                None => finding("manager", (name, &to), Verdict::Ok, "it takes new connections"),
+                Some(why) => {
+                    let detail = format!("{why}. Does it run, and is TCP port {port} open?");
+                    finding("manager", (name, &to), Verdict::Failed, detail)
+                }
+            });
+        }
+        if facts.servers.is_empty() {
+            let why = "/etc/resolv.conf names no server: tasks resolve only names of the cluster";
+            found.push(finding("dns", (name, ""), Verdict::Warning, why));
+        }
+        for (server, outcome) in &facts.servers {
+            let (result, detail) = name_server(outcome);
+            found.push(finding("dns", (name, &server.ip().to_string()), result, detail));
+        }
+        let to = facts.gateway.as_ref().map(|it| format!("{} ({})", it.address, it.link));
+        let (result, detail) = way_out(facts.gateway.as_ref());
+        found.push(finding("way out", (name, &to.unwrap_or_default()), result, detail));
+        let advice = facts.advice.iter();
+        found.extend(advice.map(|what| finding("host", (name, ""), Verdict::Warning, what)));
+    }
+    found
+}
+
+/// Each clock against the middle one of all, which no single wrong one moves.
+fn clocks<'a>(answers: impl Iterator<Item = &'a Said>) -> Vec<Finding> {
+    // As RFC 5905 section 8 has it: the offset, and half of the time on the way as its error.
+    let measured = answers.map(|said| {
+        let signed = |(from, to): (u64, u64)| (i128::from(from), i128::from(to));
+        let ((t1, t4), (t2, t3)) = (signed(said.asked_ms), signed(said.answer.clock_ms));
+        ((t2 - t1 + t3 - t4) / 2, (t4 - t1 - (t3 - t2)).max(0) / 2, &said.name)
+    });
+    let measured: Vec<_> = measured.collect();
+    let mut sorted = measured.clone();
+    sorted.sort_unstable();
+    let middle = sorted.get(sorted.len() / 2).filter(|_| sorted.len() > 1);
+    let Some(&(middle, its_error, _)) = middle else { return Vec::new() };
+    let judged = measured.into_iter().map(|(offset, error, name)| {
+        let (off, error) = (offset - middle, error + its_error);
+        if off.abs() <= i128::from(SKEW_MS) + error {
+            let detail = format!("within {} ms of the others", off.abs() + error + 1);
+            return finding("clock", (name, ""), Verdict::Ok, detail);
+        }
+        let detail = format!(
+            "it is {:.1} s {} the others: certificates, schedules and logs go by it. Run NTP there",
+            off.abs() as f64 / 1000.0,
+            if off > 0 { "ahead of" } else { "behind" }
+        );
+        finding("clock", (name, ""), Verdict::Failed, detail)
+    });
+    judged.collect()
+}
+
+fn name_server(outcome: &Outcome) -> (Verdict, String) {
+    const REMEDY: &str = "Mend it, or name another in /etc/resolv.conf and restart meshd";
+    match outcome {
+        Outcome::Resolved(_) | Outcome::Answered(_) | Outcome::Listeners(_) => {
+            (Verdict::Ok, "it answers".to_owned())
+        }
+        // One that serves only a zone of its own says the same.
+        Outcome::Denied(code) => (
+            Verdict::Warning,
+            format!("it answers {code} for the root zone: it may resolve no outside name"),
+        ),
+        Outcome::Refused => (Verdict::Failed, format!("nothing listens on its port 53. {REMEDY}")),
+        Outcome::Silent => (Verdict::Failed, format!("it does not answer. {REMEDY}")),
+        Outcome::Failed(why) => (Verdict::Failed, format!("{why}. {REMEDY}")),
+        Outcome::Untried(why) => (Verdict::Skipped, why.clone()),
+    }
+}
+
+fn way_out(gateway: Option<&Gateway>) -> (Verdict, String) {
+    let Some(Gateway { from_node, from_task, is_neighbour, .. }) = gateway else {
+        let why = "no default route of IPv4: tasks reach only what the node has routes to";
+        return (Verdict::Warning, why.to_owned());
+    };
+    let (result, detail) = match (from_node, from_task) {
+        (_, Some(Outcome::Answered(_))) => (Verdict::Ok, "the gateway answers tasks"),
+        (Outcome::Answered(_), None) => {
+            (Verdict::Ok, "the gateway answers the node; no task here has a way out")
+        }
+        (Outcome::Answered(_), Some(_)) => (
+            Verdict::Failed,
+            "the gateway answers the node, but not its tasks: the host's firewall may drop \
+             forwarded packets",
+        ),
+        (Outcome::Untried(why), _) => (Verdict::Skipped, &why[..]),
+        _ if *is_neighbour => (Verdict::Skipped, "the gateway's MAC is known, but no echo comes"),
+        _ => (Verdict::Failed, "the gateway answers neither echo nor ARP: look at the route"),
+    };
+    (result, detail.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::doctor::DoctorResponse;
+
+    use super::*;
+
+    /// Of nodes whose clocks are off by so many ms, and that were called after so many.
+    fn wrong(nodes: &[(i64, u64)]) -> Vec<String> {
+        let said = nodes.iter().enumerate().map(|(number, (off, late))| {
+            let began = (1_000_000 + late).saturating_add_signed(*off);
+            let answer =
+                DoctorResponse { clock_ms: (began, began + 1500), ..DoctorResponse::default() };
+            Said { name: format!("n{number}"), answer, asked_ms: (1_000_000, 1_001_500 + late) }
+        });
+        let found = clocks(said.collect::<Vec<_>>().iter()).into_iter();
+        let found = found.filter(|it| it.result != Verdict::Ok);
+        found.map(|it| format!("{}: {}", it.from, it.detail.split(':').next().unwrap())).collect()
+    }
+
+    #[test]
+    fn the_clock_that_differs_from_most_is_wrong() {
+        assert_eq!(wrong(&[(0, 0), (900, 0), (0, 9000)]), [""; 0], "a slow call is no skew");
+        assert_eq!(wrong(&[(0, 0), (-4000, 0), (0, 0)]), ["n1: it is 4.0 s behind the others"]);
+        // That of the node that asks.
+        let own = wrong(&[(0, 0), (-60_000, 0), (-60_000, 0)]);
+        assert_eq!(own, ["n0: it is 60.0 s ahead of the others"]);
+    }
+}

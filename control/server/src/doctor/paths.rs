@@ -1,0 +1,156 @@
+//! Each path in each direction, and what it carries: from what both of its ends saw.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_api::{Finding, Verdict};
+use mesh_types::{
+    Mtu, NodeId,
+    doctor::{NodeFacts, PathFacts, Way, WayState},
+};
+
+use super::{Answers, finding, plan::listed};
+
+/// ESP pads to four bytes: a size that only sealed probes found may be less by so many.
+const PADDING: u32 = 3;
+
+/// Nothing is said of paths to nodes that are `away`: that they are says it all.
+pub(super) fn judge(answers: &Answers, away: &BTreeSet<NodeId>) -> Vec<Finding> {
+    let facts = answers.iter().filter_map(|(id, said)| Some((*id, said.answer.node.as_ref()?)));
+    let facts: BTreeMap<NodeId, &NodeFacts> = facts.collect();
+    let paths = facts.iter().flat_map(|(id, of)| of.paths.iter().map(|it| ((*id, it.peer), it)));
+    let paths: BTreeMap<_, &PathFacts> = paths.collect();
+    let mut found = Vec::new();
+    for (id, said) in answers {
+        let (Some(own), name) = (facts.get(id), &said.name) else { continue };
+        let mut well = 0;
+        // One row for all peers with the same cause.
+        let mut causes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for path in own.paths.iter().filter(|path| !away.contains(&path.peer)) {
+            let back = paths.get(&(path.peer, *id));
+            let clear = ("clear", Some(&path.clear), back.map(|back| &back.clear));
+            let sealed = ("encrypted", path.sealed.as_ref(), back.and_then(|b| b.sealed.as_ref()));
+            let mut passes = true;
+            for (kind, way, back) in [clear, sealed] {
+                let Some(way) = way.filter(|way| way.state != WayState::Answered) else { continue };
+                passes = false;
+                if let Some(cause) = cause(name, way, back) {
+                    let detail = format!("{kind} packets (UDP port {}) {cause}", way.port);
+                    causes.entry(detail).or_default().push(&path.name);
+                }
+            }
+            well += usize::from(passes);
+        }
+        if well > 0 {
+            let to = format!("{well} {}", if well == 1 { "node" } else { "nodes" });
+            found.push(finding("path", (name, &to), Verdict::Ok, "probes are answered"));
+        }
+        for (detail, peers) in causes {
+            found.push(finding("path", (name, &listed(peers)), Verdict::Failed, detail));
+        }
+        found.extend(sizes((*id, name), own, &facts));
+    }
+    found
+}
+
+/// Why probes of node `from` get no answer. `back` is what the peer saw. `None`: the other
+/// direction is to blame, and has its own row.
+fn cause(from: &str, way: &Way, back: Option<&Way>) -> Option<String> {
+    Some(match (&way.state, back) {
+        (WayState::Answered, _) => return None,
+        (WayState::NotSent(error), _) => format!(
+            "are refused at the sender: {error}. Look at the firewall and the routes of {from}"
+        ),
+        (WayState::NoKeys(why), _) => format!("have no keys: {why}"),
+        (WayState::AnswersDropped, _) => {
+            format!("are answered, but the firewall of {from} drops the answers as they come in")
+        }
+        (WayState::Silent, None) => {
+            "leave, and get no answer. The peer was not asked, so either direction may fail".into()
+        }
+        (WayState::Silent, Some(Way { heard: false, .. })) => format!(
+            "are lost on the way: they leave {from} and do not arrive. Open the port in the \
+             firewalls on the way and at the receiver"
+        ),
+        (WayState::Silent, Some(back)) if back.state != WayState::Answered && !way.heard => {
+            return None;
+        }
+        (WayState::Silent, Some(_)) => "arrive, but no answer comes back: a firewall drops what \
+            comes from that port, or the peer drops them (see `meshctl node stats` there)"
+            .into(),
+    })
+}
+
+/// What a node's link and paths carry. A narrow link is said of its own node alone.
+fn sizes(
+    (id, name): (NodeId, &str),
+    own: &NodeFacts,
+    all: &BTreeMap<NodeId, &NodeFacts>,
+) -> Vec<Finding> {
+    let mtu = own.mtu;
+    let within = |size: Mtu, carries: Mtu| size.get() <= carries.get() + PADDING;
+    let measured = own.paths.iter().filter_map(|path| Some((path, path.carries?)));
+    let Some(widest) = measured.clone().map(|(_, carries)| carries).max() else {
+        return Vec::new();
+    };
+    let lost = measured.filter(|(path, carries)| {
+        *carries < mtu && all.get(&path.peer).is_none_or(|peer| !within(peer.mtu, *carries))
+    });
+    let lost: Vec<_> = lost.collect();
+    let link = |bytes: Mtu| format!("the link of {name} carries {bytes} bytes");
+    if let Some(carries) = own.link.filter(|_| !lost.is_empty()) {
+        let detail = format!(
+            "{}, though its MTU is {mtu}: mend the link, or set its MTU to {carries}",
+            link(carries)
+        );
+        return vec![finding("mtu", (name, ""), Verdict::Failed, detail)];
+    }
+    let wider = all.values().filter(|peer| peer.mtu > mtu).count();
+    let mut found = vec![if wider * 2 >= all.len() {
+        let detail = format!("{}, as its MTU says: most nodes have more", link(mtu));
+        finding("mtu", (name, ""), Verdict::Warning, detail)
+    } else {
+        finding("mtu", (name, ""), Verdict::Ok, link(widest))
+    }];
+    let mut narrow: BTreeMap<Mtu, Vec<&str>> = BTreeMap::new();
+    for (path, carries) in lost {
+        let left_to_it = all.get(&path.peer).is_some_and(|peer| {
+            path.peer < id || peer.link.is_some_and(|its| within(its, carries))
+        });
+        if !left_to_it {
+            narrow.entry(carries).or_default().push(&path.name);
+        }
+    }
+    found.extend(narrow.into_iter().map(|(carries, peers)| {
+        let detail = format!(
+            "the path carries {carries} bytes, though the MTU is {mtu}: look at the links, tunnels \
+             and routers on the way"
+        );
+        finding("mtu", (name, &listed(peers)), Verdict::Failed, detail)
+    }));
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_direction_that_fails_is_named() {
+        let way = |state, heard| Way { port: 4500, heard, state };
+        let says = |there: &Way, back: Option<&Way>, words: &str| {
+            let cause = cause("m1", there, back).unwrap();
+            assert!(cause.contains(words), "{cause}");
+        };
+        // What m1 sends is lost: it hears the peer, which does not hear it.
+        let (hears, deaf) = (way(WayState::Silent, true), way(WayState::Silent, false));
+        says(&hears, Some(&deaf), "lost on the way");
+        assert_eq!(cause("w1", &deaf, Some(&hears)), None);
+        says(&deaf, Some(&deaf), "lost on the way");
+        // The peer's own probes pass, which go to another port than their answers.
+        says(&hears, Some(&way(WayState::Answered, false)), "lost on the way");
+        says(&hears, Some(&way(WayState::Answered, true)), "no answer comes back");
+        says(&hears, Some(&hears), "no answer comes back");
+        says(&deaf, None, "either direction");
+        says(&way(WayState::NotSent("EPERM".into()), true), Some(&deaf), "at the sender: EPERM");
+    }
+}

@@ -1,0 +1,125 @@
+//! Tries by the node that makes them, each with what its outcome means.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use mesh_api::{Finding, Verdict};
+use mesh_types::{
+    NodeId,
+    doctor::{Outcome, TRIES_MAX, Try},
+};
+
+use super::finding;
+
+/// What is to be tried, and what is known without that.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// With each node's name.
+    pub(super) nodes: BTreeMap<NodeId, (String, Vec<Step>)>,
+    pub(super) found: Vec<Finding>,
+}
+
+pub(super) struct Step {
+    pub(super) tried: Try,
+    pub(super) from: String,
+    pub(super) to: String,
+    pub(super) means: Means,
+}
+
+/// What a try is for.
+pub(super) enum Means {
+    /// A published port of this service.
+    Port(String),
+    /// A service's virtual address.
+    Vip,
+    /// One of its tasks.
+    Backend,
+    /// Its name, which has one of these addresses; any, if there are none.
+    Name(Vec<IpAddr>),
+    /// The caller reads the outcome itself.
+    Nothing,
+}
+
+impl Plan {
+    /// The node is asked, even without a try.
+    pub(super) fn include(&mut self, node: NodeId, name: &str) -> &mut Vec<Step> {
+        &mut self.nodes.entry(node).or_insert_with(|| (name.to_owned(), Vec::new())).1
+    }
+}
+
+/// What came of a node's steps.
+pub(super) fn judge(node: &str, steps: &[Step], outcomes: &[Outcome]) -> Vec<Finding> {
+    let judged = steps.iter().zip(outcomes).filter_map(|(step, outcome)| step.judge(outcome));
+    let left_out = (steps.len() > outcomes.len()).then(|| {
+        let more = steps.len() - outcomes.len();
+        let why = format!("a node makes {TRIES_MAX} tries at most: {more} more were left out");
+        finding("node", ("", node), Verdict::Skipped, why)
+    });
+    judged.chain(left_out).collect()
+}
+
+impl Step {
+    fn judge(&self, outcome: &Outcome) -> Option<Finding> {
+        let (check, refused, silent) = match &self.means {
+            Means::Nothing => return None,
+            Means::Port(service) => {
+                let next = format!("`meshctl doctor service {service}`");
+                let firewall = "a firewall may drop it, or the path to the task fails";
+                let refused = format!("no task listens, or a firewall rejects it: see {next}");
+                ("port", refused, format!("{firewall}: see {next}"))
+            }
+            Means::Vip => (
+                "call",
+                "the task that it chose does not listen there".to_owned(),
+                "no task is ready, or the one that it chose is not reached".to_owned(),
+            ),
+            Means::Backend => (
+                "call",
+                "the task is reached, and does not listen there".to_owned(),
+                "the path fails (see `meshctl doctor`), or the task drops it or is overloaded"
+                    .to_owned(),
+            ),
+            Means::Name(_) => {
+                let why = "the node's resolver does not run: see the log of its meshd";
+                ("name", why.to_owned(), why.to_owned())
+            }
+        };
+        let (result, detail) = match outcome {
+            Outcome::Answered(micros) => {
+                (Verdict::Ok, format!("answers in {:.1} ms", *micros as f64 / 1000.0))
+            }
+            Outcome::Refused => (Verdict::Failed, format!("refused: {refused}")),
+            Outcome::Silent => (Verdict::Failed, format!("no answer: {silent}")),
+            Outcome::Failed(why) => (Verdict::Failed, why.clone()),
+            Outcome::Untried(why) => (Verdict::Skipped, why.clone()),
+            Outcome::Denied(code) => (Verdict::Failed, format!("the resolver answers {code}")),
+            Outcome::Resolved(addresses) => self.resolved(addresses),
+            Outcome::Listeners(_) => return None,
+        };
+        Some(finding(check, (&self.from, &self.to), result, detail))
+    }
+
+    fn resolved(&self, addresses: &[IpAddr]) -> (Verdict, String) {
+        let wanted = if let Means::Name(wanted) = &self.means { &wanted[..] } else { &[] };
+        let shown = listed(addresses);
+        if addresses.is_empty() {
+            (Verdict::Failed, "it has no address: no task is ready".to_owned())
+        } else if wanted.is_empty() || addresses.iter().all(|it| wanted.contains(it)) {
+            (Verdict::Ok, format!("resolves to {shown}"))
+        } else {
+            let wanted = listed(wanted);
+            let why = "another service or container has that name or alias";
+            (Verdict::Failed, format!("resolves to {shown}, not to {wanted}: {why}"))
+        }
+    }
+}
+
+/// The first ones, and how many there are more.
+pub(super) fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    const SHOWN: usize = 6;
+    let mut items = items.into_iter();
+    let shown: Vec<_> = items.by_ref().take(SHOWN).map(|item| item.to_string()).collect();
+    match items.count() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}

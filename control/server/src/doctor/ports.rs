@@ -1,0 +1,67 @@
+//! Each published port through each node. The next node calls it, so that the call comes in by a
+//! link as a client's does.
+
+use std::net::SocketAddr;
+
+use mesh_api::Verdict;
+use mesh_control::{
+    model::{Node, Service},
+    store::Store,
+};
+use mesh_types::{
+    Protocol,
+    doctor::{Try, What},
+    spec::{PortSpec, ServiceMode},
+    task::TaskState,
+};
+
+use super::{
+    finding, is_heard,
+    plan::{Means, Plan, Step},
+};
+
+pub(super) fn plan(store: &Store, service: &Service, plan: &mut Plan) {
+    let mode = service.spec.mode;
+    let is_off = mode.is_job() || matches!(mode, ServiceMode::Replicated { replicas: 0 });
+    if service.removing || is_off {
+        return;
+    }
+    let running = || store.tasks.of(service.id).filter(|it| it.status.state == TaskState::Running);
+    if service.ports.is_empty() && running().all(|task| task.host_ports.is_empty()) {
+        return;
+    }
+    let heard = |node: &&Node| is_heard(node) && !node.status.has_left();
+    let nodes: Vec<&Node> = store.nodes.values().filter(heard).collect();
+    for (node, caller) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
+        let here = running().filter(|task| task.node == Some(node.id));
+        for port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {
+            through(&service.spec.name, port, node, caller, plan);
+        }
+    }
+}
+
+fn through(service: &str, port: &PortSpec, node: &Node, caller: &Node, plan: &mut Plan) {
+    let named = format!("{}/{}", port.published, port.protocol);
+    let to = format!("{}:{named} ({service})", node.name());
+    let (result, why) = match node.description.held_ports.get(&named) {
+        // A call would be answered, by the wrong program.
+        Some(program) => (
+            Verdict::Failed,
+            format!("{program} had the port first: stop it there, and publish the port anew"),
+        ),
+        None if port.protocol == Protocol::Udp => {
+            (Verdict::Skipped, "only the program knows a datagram that it answers".to_owned())
+        }
+        None if node.vtep.is_ipv6() => {
+            (Verdict::Skipped, "ports answer on IPv4, and nodes know each other by IPv6".to_owned())
+        }
+        None => {
+            let what = What::Connect(SocketAddr::new(node.vtep, port.published));
+            let (from, means) = (caller.name().to_owned(), Means::Port(service.to_owned()));
+            let step = Step { tried: Try { from: None, what }, from, to, means };
+            plan.include(caller.id, caller.name()).push(step);
+            return;
+        }
+    };
+    plan.found.push(finding("port", ("", &to), result, why));
+}

@@ -1,0 +1,69 @@
+//! Questions that try a name server, and what its answers say. For `meshctl doctor`.
+
+use std::net::IpAddr;
+
+use hickory_proto::{
+    op::{Message, MessageType, Query, ResponseCode},
+    rr::{Name, RData, RecordType},
+};
+
+/// What a server said.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Said {
+    /// No error, and these addresses.
+    Addresses(Vec<IpAddr>),
+    /// An error, by the name that `dig` has for it.
+    Error(String),
+}
+
+/// A query for the addresses of a name; without one, for the servers of the root, which any
+/// resolver knows and which tells nobody anything. `None`: that is no name.
+#[must_use]
+pub fn question(id: u16, name: Option<&str>) -> Option<Vec<u8>> {
+    let query = match name {
+        Some(name) => Query::query(Name::from_ascii(format!("{name}.")).ok()?, RecordType::A),
+        None => Query::query(Name::root(), RecordType::NS),
+    };
+    let mut message = Message::query();
+    message.metadata.id = id;
+    message.metadata.recursion_desired = true;
+    message.add_query(query);
+    message.to_vec().ok()
+}
+
+/// What a datagram says, if it answers the query of this id.
+#[must_use]
+pub fn said(id: u16, datagram: &[u8]) -> Option<Said> {
+    let message = Message::from_vec(datagram).ok()?;
+    if message.metadata.id != id || message.metadata.message_type != MessageType::Response {
+        return None;
+    }
+    let addresses = message.answers.iter().filter_map(|record| match &record.data {
+        RData::A(address) => Some(IpAddr::V4(address.0)),
+        _ => None,
+    });
+    Some(match message.metadata.response_code {
+        ResponseCode::NoError => Said::Addresses(addresses.collect()),
+        ResponseCode::NXDomain => Said::Error("NXDOMAIN".to_owned()),
+        ResponseCode::ServFail => Said::Error("SERVFAIL".to_owned()),
+        ResponseCode::Refused => Said::Error("REFUSED".to_owned()),
+        other => Said::Error(format!("error {}", u16::from(other))),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_answer_to_the_question_counts() {
+        let mut bytes = question(7, Some("shop_web")).unwrap();
+        assert_eq!(said(7, &bytes), None, "a question is no answer");
+        (bytes[2], bytes[3]) = (0x81, 5);
+        assert_eq!(said(8, &bytes), None);
+        assert_eq!(said(7, &bytes), Some(Said::Error("REFUSED".into())));
+        (bytes[3], bytes[7]) = (0, 1);
+        bytes.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 10, 0, 0, 2]);
+        assert_eq!(said(7, &bytes), Some(Said::Addresses(vec![[10, 0, 0, 2].into()])));
+    }
+}

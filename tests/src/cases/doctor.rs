@@ -1,0 +1,153 @@
+//! `meshctl doctor` finds nothing on a healthy cluster, and names each fault with its place.
+
+use anyhow::{Result, ensure};
+use mesh_lab::topology::CLIENT;
+use serde_json::Value;
+
+use super::group;
+use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
+
+group!("doctor": faults_are_named_with_their_place, a_service_is_followed);
+
+/// The rows, as `check result from -> to: detail`, and the exit status.
+fn doctor(c: &Cluster, node: &str, words: &str) -> Result<(Vec<String>, i32)> {
+    let ran = c.meshctl(node, &format!("doctor {words} --format json"))?;
+    let row = |line: &str| {
+        let row: Value = serde_json::from_str(line)?;
+        let [check, result, from, to, detail] = ["Check", "Result", "From", "To", "Detail"]
+            .map(|key| row[key].as_str().unwrap_or_default().to_owned());
+        Ok(format!("{check} {result} {from} -> {to}: {detail}"))
+    };
+    ensure!(!ran.stdout.is_empty(), "{ran:?}");
+    Ok((ran.stdout.lines().map(row).collect::<Result<_>>()?, ran.status))
+}
+
+/// Whether a row begins with the first words and has the others.
+fn is(row: &str, (start, words): &(&str, &str)) -> bool {
+    row.starts_with(start) && row.contains(words)
+}
+
+fn has(rows: &[String], wanted: &[(&str, &str)]) -> Result<()> {
+    for one in wanted {
+        ensure!(rows.iter().any(|row| is(row, one)), "no {one:?} in\n{}", rows.join("\n"));
+    }
+    Ok(())
+}
+
+/// Each of these is there, and nothing else failed.
+fn fails(c: &Cluster, words: &str, wanted: &[(&str, &str)]) -> Result<Vec<String>> {
+    eventually(&format!("`doctor {words}` to find {} faults", wanted.len()), SOON, || {
+        let (rows, status) = doctor(c, "m1", words)?;
+        has(&rows, wanted)?;
+        let is_wrong = |row: &&String| row.contains(" failed ") || row.contains(" warning ");
+        let others = rows.iter().filter(is_wrong).filter(|row| !wanted.iter().any(|w| is(row, w)));
+        let others: Vec<_> = others.collect();
+        ensure!(others.is_empty(), "{others:#?}");
+        ensure!(status == i32::from(!wanted.is_empty()), "exit status {status}");
+        Ok(rows)
+    })
+}
+
+/// All at once, each between other nodes, so that no node is taken for lost.
+fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
+    c.service("--name web --mode global --publish 8080:80", WHOAMI)?;
+    let rows = fails(c, "", &[])?;
+    has(
+        &rows,
+        &[
+            ("path ok w1 -> 4 nodes", ""),
+            ("mtu ok w2", "the link of w2 carries 1500 bytes"),
+            ("manager ok w2 -> m3", ""),
+            ("clock ok m2", ""),
+            ("dns ok w1", &CLIENT.to_string()),
+            ("way out ok w1 -> 192.0.2.1", "answers tasks"),
+            ("port ok", "w2:8080/tcp (web)"),
+        ],
+    )?;
+    let table = c.meshctl("m1", "doctor")?.ok()?;
+    ensure!(row_of(&table, "manager").contains("15 checks"), "{table}");
+
+    let address = |node: &str| c.lab.node(node).map(|node| node.address);
+    let (m2, m3, w1) = (address("m2")?, address("m3")?, address("w1")?);
+    let rules = [
+        ("w1", "ip", "output", format!("ip daddr {m2} udp dport 4789 drop")),
+        ("w1", "ip", "output", format!("ip daddr {CLIENT} udp dport 53 drop")),
+        ("w2", "ip", "output", format!("ip daddr {m3} tcp dport 2377 ct state new reject")),
+        ("m3", "ip", "input", format!("ip saddr {w1} udp sport 4789 drop")),
+        ("m2", "ip", "forward", "ip protocol icmp drop".to_owned()),
+        ("router", "bridge", "forward", "iifname w2 oifname m1 udp dport 4500 drop".to_owned()),
+        ("router", "bridge", "forward", "iifname m2 oifname w2 udp dport 4789 drop".to_owned()),
+        ("router", "bridge", "forward", "oifname m3 tcp dport 8080 drop".to_owned()),
+    ];
+    let found = (|| {
+        for (machine, family, hook, rule) in &rules {
+            let script = format!(
+                "table {family} doctor {{ chain {hook} {{ type filter hook {hook} priority 1; \
+                 {rule}; }}; }}"
+            );
+            c.on(machine, &["nft", &script])?.ok()?;
+        }
+        fails(
+            c,
+            "",
+            &[
+                ("path failed w1 -> m2: clear", "refused at the sender"),
+                ("path failed m3 -> w1: clear", "the firewall of m3 drops the answers"),
+                ("path failed w2 -> m1: encrypted", "lost on the way"),
+                ("path failed m2 -> w2: clear", "lost on the way"),
+                ("dns failed w1", &CLIENT.to_string()),
+                ("manager failed w2 -> m3", "TCP port 2377"),
+                ("way out failed m2", "not its tasks"),
+                ("port failed", "m3:8080/tcp (web): no answer"),
+            ],
+        )?;
+        // A worker tries what it depends on itself.
+        has(&doctor(c, "w2", "")?.0, &[("manager failed w2 -> m3", ""), ("node skipped", "")])?;
+        let network = c.meshctl("m1", "doctor network --format json")?.stdout;
+        let failed: Vec<_> = network.lines().filter(|row| row.contains("\"failed\"")).collect();
+        let is_blank = |row: &&str| row.contains("\"Passed\":0") && row.contains("Trip\":\"\"");
+        ensure!(failed.len() == 2 && failed.iter().all(is_blank), "{network}");
+        Ok(())
+    })();
+    for (machine, family, ..) in &rules {
+        c.on(machine, &["nft", "delete", "table", family, "doctor"])?;
+    }
+    found?;
+    fails(c, "", &[]).map(drop)
+}
+
+fn a_service_is_followed(c: &Cluster) -> Result<()> {
+    c.web("--replicas 2 --publish 8080:80")?;
+    c.shell()?;
+    c.network("other")?;
+    c.service("--name apart --network other", "sleep infinity")?;
+    let rows = fails(c, "service web", &[])?;
+    has(
+        &rows,
+        &[
+            ("listen ok  -> web.2", "80/tcp"),
+            ("name ok shell.1", "resolves to 10."),
+            ("call ok shell.1", ":80 (VIP)"),
+            ("call ok shell.1", ":80 (web.1 on"),
+            ("call ok shell.1", ":80 (web.2 on"),
+            ("port ok", "w1:8080/tcp"),
+        ],
+    )?;
+    fails(c, "service web --from apart", &[("name failed apart -> web", "share no network")])?;
+    let closed = [
+        ("listen failed", "nothing listens on 81/tcp; it listens on 7/tcp, 80/tcp"),
+        ("call failed shell.1", "refused"),
+    ];
+    fails(c, "service web --from shell --port 81", &closed)?;
+    // Without a port an echo proves the way.
+    let (rows, status) = doctor(c, "m1", "service shell --from web")?;
+    has(&rows, &[("listen warning", "no port"), ("call ok web.", "(shell.1 on")])?;
+    ensure!(status == 0, "{rows:#?}");
+
+    let deaf = "table ip doctor { chain in { type filter hook input priority 1; \
+                tcp dport 7 drop; }; }";
+    c.in_task("web.2", &["nft", deaf])?.ok()?;
+    let (rows, _) = doctor(c, "m1", "service web --from shell --port 7")?;
+    has(&rows, &[("call ok", "(web.1 on"), ("call failed", "(web.2 on")])?;
+    c.meshctl("m1", "doctor service nobody")?.refused(&["nobody", "not found"])
+}
