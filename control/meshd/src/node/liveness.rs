@@ -333,6 +333,8 @@ impl Seen {
             Some(_) if cut => true,
             Some(_) if joins && !daemon => return None,
             Some(_) if was_missed => true,
+            // It crashed: that its data path answered is hearsay of a moment before.
+            Some(_) if daemon && !was_silent => true,
             None if undecided && was_missed => true,
             _ => daemon && unreached >= AWAY,
         };

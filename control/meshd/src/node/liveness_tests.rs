@@ -97,6 +97,19 @@ fn a_node_whose_daemon_alone_is_silent_is_not_lost() {
     assert_eq!(said, [both(NodeState::Disconnected), both(NodeState::Down)]);
 }
 
+/// Word that its data path answered is still on its way when its daemon is given up.
+#[test]
+fn a_crashed_node_is_never_said_to_answer() {
+    let (mut liveness, mut store) = (Liveness::default(), store());
+    let other = NodeId::from_bits(2);
+    apply(&mut store, Command::AddNode(new_node(other, Role::Worker).into()));
+    watch(&mut liveness, &mut store, &[NODE, other], 0..2);
+    liveness.reached(other, at(3));
+    liveness.misses(NODE, [other].into(), BTreeSet::new());
+    let said = watch(&mut liveness, &mut store, &[NODE], 2..8);
+    assert_eq!(said, [(other, NodeState::Disconnected, Silent::Both)]);
+}
+
 #[test]
 fn a_manager_that_slept_blames_nobody() {
     let (mut liveness, mut store) = (Liveness::default(), store());
