@@ -268,6 +268,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             forward: true,
             servers: Vec::new(),
         }],
+        all_services: Vec::new(),
         upstreams: Vec::new(),
         // One task asks all of it.
         policy: Policy { rate_limit: 0, ..Policy::default() },

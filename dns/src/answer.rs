@@ -6,12 +6,13 @@ use hickory_proto::{
     op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode},
     rr::{
         DNSClass, Name, RData, Record, RecordType,
-        rdata::{A, AAAA, PTR, SOA, SRV},
+        rdata::{A, AAAA, PTR, SOA, SRV, opt::EdnsOption},
     },
 };
 use mesh_types::TaskId;
 
 use crate::{
+    forward::Unanswered,
     index::{Asker, Index, Lookup, Reverse, Target},
     names::MAX_ADDRESSES,
     reverse::{ARPA, ReverseName},
@@ -28,6 +29,13 @@ pub(crate) const UDP_BYTES_MAX: u16 = 1232;
 pub(crate) const LOCALHOST: &[u8] = b"\x09localhost";
 /// More SRV records than this are no use to anyone; with them an answer fits a TCP message.
 const MAX_TARGETS: usize = 256;
+
+/// The EDNS option of extended errors, and two of their codes (RFC 8914 sections 2 and 4).
+const EXTENDED_ERROR: u16 = 15;
+const OTHER_ERROR: u16 = 0;
+const NETWORK_ERROR: u16 = 23;
+/// With no more text than this, the longest question's negative answer fits [`UDP_BYTES`].
+const EXPLANATION_MAX: usize = 160;
 
 /// How the query came.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +93,11 @@ pub fn answer(
     match resolve(index, asker, question) {
         Found::Records(records) => reply.records(records, turn),
         Found::Targets(targets) => reply.targets(targets, turn),
-        Found::NoSuchName => reply.negative(ResponseCode::NXDomain),
+        Found::NoSuchName => {
+            let key = Key::from_labels(question.name.iter()).filter(|_| message.edns.is_some());
+            let why = key.and_then(|key| index.elsewhere(asker, key.as_bytes()));
+            reply.explained(ResponseCode::NXDomain, why)
+        }
         Found::Outside if asker.forward => Decision::Forward,
         Found::Outside if question.name.is_root() => reply.negative(ResponseCode::NoError),
         // Some libraries take nothing else for an answer, and ask on for seconds.
@@ -93,20 +105,52 @@ pub fn answer(
     }
 }
 
-/// The answer to a query that could not be forwarded.
+/// The answer to a query that no server answered: a server's own refusal, or SERVFAIL. Who asked
+/// with EDNS is told which servers failed, and how.
 #[must_use]
-pub fn failure(query: &[u8]) -> Option<Vec<u8>> {
-    Header::read(query).map(|header| match Message::from_vec(query) {
-        Ok(message) if message.queries.len() == 1 => {
+pub fn failure(query: &[u8], unanswered: &Unanswered) -> Option<Vec<u8>> {
+    let Unanswered { failed, refusal } = unanswered;
+    let header = Header::read(query)?;
+    let plain = || refusal.clone().unwrap_or_else(|| header.error(ResponseCode::ServFail));
+    let message = match Message::from_vec(query) {
+        Ok(message) if message.queries.len() == 1 => message,
+        _ => return Some(plain()),
+    };
+    let mut reply = match refusal.as_deref().map(Message::from_vec) {
+        Some(Ok(reply)) if message.edns.is_some() => reply,
+        Some(_) => return Some(plain()),
+        None => {
             let mut reply = Message::response(header.id, OpCode::Query);
             reply.metadata = Metadata::response_from_request(&message.metadata);
             reply.metadata.recursion_available = true;
             reply.metadata.response_code = ResponseCode::ServFail;
             reply.queries = message.queries;
-            reply.to_vec().unwrap_or_else(|_| header.error(ResponseCode::ServFail))
+            reply
         }
-        _ => header.error(ResponseCode::ServFail),
-    })
+    };
+    if message.edns.is_some() {
+        let each = failed.iter().map(|(server, how)| format!("DNS server {} {how}", server.ip()));
+        let text = match each.collect::<Vec<_>>().join("; ") {
+            text if text.is_empty() => "this node has no DNS server in /etc/resolv.conf".to_owned(),
+            text => text,
+        };
+        let is_network = refusal.is_none() && !failed.is_empty();
+        explain(&mut reply, if is_network { NETWORK_ERROR } else { OTHER_ERROR }, &text);
+    }
+    let fits = |bytes: &Vec<u8>| bytes.len() <= usize::from(UDP_BYTES);
+    Some(reply.to_vec().ok().filter(fits).unwrap_or_else(plain))
+}
+
+/// Adds an extended error (RFC 8914 section 2).
+fn explain(reply: &mut Message, code: u16, text: &str) {
+    let text = &text[..text.floor_char_boundary(EXPLANATION_MAX)];
+    let data = [&code.to_be_bytes()[..], text.as_bytes()].concat();
+    let edns = reply.edns.get_or_insert_with(|| {
+        let mut edns = Edns::new();
+        edns.set_max_payload(UDP_BYTES_MAX);
+        edns
+    });
+    edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR, data));
 }
 
 /// What can be read of a message that is otherwise broken.
@@ -275,7 +319,14 @@ impl Reply<'_> {
 
     /// No such name, or no such records: with the SOA that says for how long (RFC 2308 section 2).
     fn negative(&self, code: ResponseCode) -> Decision {
+        self.explained(code, None)
+    }
+
+    fn explained(&self, code: ResponseCode, why: Option<String>) -> Decision {
         let mut reply = self.start(code);
+        if let Some(why) = why {
+            explain(&mut reply, OTHER_ERROR, &why);
+        }
         reply.metadata.authoritative = true;
         let zone = self.question.name.trim_to(1);
         let seconds = self.index.ttl();

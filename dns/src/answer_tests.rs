@@ -9,6 +9,7 @@ use mesh_types::{
 use proptest::prelude::*;
 
 use super::*;
+use crate::forward::Failure;
 use crate::snapshot::{Policy, Snapshot, TaskView};
 
 fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
@@ -111,6 +112,7 @@ pub(crate) fn snapshot() -> Snapshot {
                 servers: Vec::new(),
             },
         ],
+        all_services: vec!["db".to_owned(), "web".to_owned()],
         upstreams: Vec::new(),
         policy: Policy::default(),
     }
@@ -510,10 +512,65 @@ fn bad_queries_get_their_error() {
     assert_eq!(answer(&index, asker(), &good[..11], Transport::Udp, 0), Decision::Drop);
 }
 
+/// The text of a reply's extended error.
+fn explained(reply: &Message) -> Option<String> {
+    let option = reply.edns.as_ref()?.option(EXTENDED_ERROR.into())?;
+    let EdnsOption::Unknown(_, data) = option else { panic!("{option:?}") };
+    Some(String::from_utf8(data[2..].to_vec()).unwrap())
+}
+
+fn with_edns(name: &str) -> Vec<u8> {
+    let mut ask = query(name, RecordType::A);
+    ask.edns = Some(Edns::new());
+    ask.to_vec().unwrap()
+}
+
+#[test]
+fn a_name_on_other_networks_is_explained() {
+    let mut snapshot = snapshot();
+    snapshot.endpoints.push(endpoint(1, 1000, 12, "API.1", "10.0.0.99"));
+    let index = Index::new(&snapshot);
+    for (name, said) in [
+        ("db.", Some("db exists, but shares no network with API")),
+        ("tasks.db.", Some("db exists, but shares no network with API")),
+        ("db.front.", Some("db exists, but shares no network with API")),
+        ("secret.", Some("secret exists, but shares no network with API")),
+        ("secret.other.", Some("secret.other exists, but API is not on network other")),
+        ("rr.front.", None),
+        ("nosuch.", None),
+    ] {
+        let reply = reply(answer(&index, asker(), &with_edns(name), Transport::Udp, 0));
+        assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain, "{name}");
+        assert_eq!(explained(&reply).as_deref(), said, "{name}");
+    }
+    assert!(reply(decide(asker(), "db.", RecordType::A)).edns.is_none(), "it asked without");
+}
+
+#[test]
+fn a_failure_names_the_servers() {
+    let ask = with_edns("example.test.");
+    let said = |unanswered: &Unanswered| {
+        let reply = Message::from_vec(&failure(&ask, unanswered).unwrap()).unwrap();
+        (reply.metadata.response_code, explained(&reply).unwrap())
+    };
+    let server = |last: u8| ([192, 0, 2, last], 53).into();
+    let mut unanswered = Unanswered { failed: vec![(server(1), Failure::Silent)], refusal: None };
+    let silent = "DNS server 192.0.2.1 does not answer";
+    assert_eq!(said(&unanswered), (ResponseCode::ServFail, silent.to_owned()));
+    let mut refusal = ask.clone();
+    (refusal[2], refusal[3]) = (0x81, ResponseCode::Refused.low());
+    unanswered.refusal = Some(refusal);
+    unanswered.failed.push((server(2), Failure::Refused));
+    let both = format!("{silent}; DNS server 192.0.2.2 answers REFUSED");
+    assert_eq!(said(&unanswered), (ResponseCode::Refused, both));
+}
+
 #[test]
 fn a_failure_repeats_the_question() {
     let ask = query("example.test.", RecordType::A);
-    let reply = Message::from_vec(&failure(&ask.to_vec().unwrap()).unwrap()).unwrap();
+    let reply =
+        Message::from_vec(&failure(&ask.to_vec().unwrap(), &Unanswered::default()).unwrap())
+            .unwrap();
     assert_eq!(reply.metadata.id, ask.metadata.id);
     assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
     assert_eq!(reply.queries, ask.queries);
@@ -535,7 +592,7 @@ proptest! {
             prop_assert_eq!(&reply[..2], &garbage[..2]);
             prop_assert!(Message::from_vec(&reply).is_ok());
         }
-        let _ = failure(&garbage);
+        let _ = failure(&garbage, &Unanswered::default());
     }
 
     #[test]

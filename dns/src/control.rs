@@ -4,7 +4,7 @@
 //! resolver sends its whole [`Status`] at once and whenever it changed. Sockets go with frames of
 //! both, see [`handover`](crate::handover).
 
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, net::SocketAddr};
 
 use mesh_types::{Revision, TaskId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -45,12 +45,25 @@ pub struct Status {
     pub counts: Counts,
     /// Of each task that asked for more than its share: how many of its queries were dropped.
     pub limited: BTreeMap<TaskId, u64>,
+    /// Other servers that fail now.
+    pub failing: Vec<FailingServer>,
     /// Whether it knows [`Request::Sockets`].
     pub takes_sockets: bool,
     /// Whether it knows [`Request::Journal`].
     pub takes_journal: bool,
     /// Tasks whose sockets come with this frame: each once on a connection.
     pub sockets: Vec<SocketsOf>,
+}
+
+/// A server that failed a task's query, and then a check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingServer {
+    /// Which.
+    pub server: SocketAddr,
+    /// The task whose own server it is; `None`: it is the node's.
+    pub task: Option<TaskId>,
+    /// How it fails: `does not answer`.
+    pub why: String,
 }
 
 /// What became of queries, since the process began.

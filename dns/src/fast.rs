@@ -70,6 +70,10 @@ pub(crate) fn answer(
                 reply.put(before.get(..tail * len)?)?;
             }
         }
+        // The slow way says why.
+        Lookup::NoSuchName if header.has_opt && index.elsewhere(asker, key).is_some() => {
+            return None;
+        }
         Lookup::NoSuchName => {
             let code = if index.is_above(asker, key) { NO_ERROR } else { NX_DOMAIN };
             header.write(&mut reply, code, 0, [0, 1])?;

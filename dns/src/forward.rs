@@ -4,7 +4,7 @@
 //! that the kernel drops what comes from elsewhere.
 
 use std::{
-    io,
+    fmt, io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
     time::Duration,
@@ -32,39 +32,97 @@ pub const MAX_UPSTREAMS: usize = 3;
 /// one beside it.
 const PATIENCE: Duration = Duration::from_secs(1);
 
+/// How a server failed a query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// Nothing came in time.
+    Silent,
+    /// The kernel says that it is not there, or the connection broke.
+    Unreachable(io::ErrorKind),
+    /// It will not answer.
+    Refused,
+    /// It cannot.
+    Failed,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Silent => f.write_str("does not answer"),
+            Self::Unreachable(why) => write!(f, "cannot be reached ({why})"),
+            Self::Refused => f.write_str("answers REFUSED"),
+            Self::Failed => f.write_str("answers SERVFAIL"),
+        }
+    }
+}
+
+/// No server had an answer.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Unanswered {
+    /// Each one that was asked.
+    pub failed: Vec<(SocketAddr, Failure)>,
+    /// The first reply that said so.
+    pub refusal: Option<Vec<u8>>,
+}
+
 /// Asks one resolver after the other, from the node's namespace or from another, and takes the
-/// first answer, whoever gives it. `None` if there is none.
+/// first answer, whoever gives it. `doubt` hears of each that fails or is late.
+///
+/// # Errors
+/// What each of them did instead.
 pub async fn forward(
     query: &[u8],
     upstreams: &[SocketAddr],
     transport: Transport,
     from: Option<&Path>,
-) -> Option<Vec<u8>> {
-    let ask = async |upstream: SocketAddr| {
-        let asked = async {
-            match transport {
-                Transport::Udp => ask_udp(query, upstream, from).await,
-                Transport::Tcp => ask_tcp(query, upstream, from).await,
-            }
-        };
-        let late = |_| Err(io::ErrorKind::TimedOut.into());
-        timeout(UPSTREAM_TIMEOUT, asked).await.unwrap_or_else(late).inspect_err(|error| {
-            tracing::debug!(address = %upstream, %error, "upstream resolver failed");
-        })
+    doubt: impl Fn(SocketAddr),
+) -> Result<Vec<u8>, Unanswered> {
+    let ask = |upstream: SocketAddr| async move {
+        (upstream, ask(query, upstream, transport, from, UPSTREAM_TIMEOUT).await)
     };
-    let mut next = upstreams.iter().take(MAX_UPSTREAMS);
-    let (mut asked, mut refusal) = (FuturesUnordered::new(), None);
+    let (mut asked, mut unanswered) = (FuturesUnordered::new(), Unanswered::default());
+    let mut turn = 0;
     loop {
-        asked.extend(next.next().map(|upstream| ask(*upstream)));
+        let next = upstreams.get(turn).copied().filter(|_| turn < MAX_UPSTREAMS);
+        turn += 1;
+        asked.extend(next.map(ask));
         match timeout(PATIENCE, asked.next()).await {
-            Ok(Some(Ok((reply, ResponseCode::ServFail | ResponseCode::Refused)))) => {
+            Ok(Some((_, Ok(reply)))) => return Ok(reply),
+            Ok(Some((upstream, Err((failure, reply))))) => {
+                doubt(upstream);
+                unanswered.failed.push((upstream, failure));
                 // Another may know better; if none does, this is the answer.
-                refusal.get_or_insert(reply);
+                unanswered.refusal = unanswered.refusal.or(reply);
             }
-            Ok(Some(Ok((reply, _)))) => return Some(reply),
-            Ok(None) => return refusal,
-            Ok(Some(Err(_))) | Err(_) => {}
+            Ok(None) => return Err(unanswered),
+            Err(_) => next.into_iter().for_each(&doubt),
         }
+    }
+}
+
+/// Asks one resolver. A failure comes with the reply that says so, if there is one.
+pub(crate) async fn ask(
+    query: &[u8],
+    upstream: SocketAddr,
+    transport: Transport,
+    from: Option<&Path>,
+    within: Duration,
+) -> Result<Vec<u8>, (Failure, Option<Vec<u8>>)> {
+    let asked = async {
+        match transport {
+            Transport::Udp => ask_udp(query, upstream, from).await,
+            Transport::Tcp => ask_tcp(query, upstream, from).await,
+        }
+    };
+    match timeout(within, asked).await {
+        Ok(Ok((reply, ResponseCode::ServFail))) => Err((Failure::Failed, Some(reply))),
+        Ok(Ok((reply, ResponseCode::Refused))) => Err((Failure::Refused, Some(reply))),
+        Ok(Ok((reply, _))) => Ok(reply),
+        Ok(Err(error)) if error.kind() != io::ErrorKind::TimedOut => {
+            tracing::debug!(address = %upstream, %error, "upstream resolver failed");
+            Err((Failure::Unreachable(error.kind()), None))
+        }
+        Ok(Err(_)) | Err(_) => Err((Failure::Silent, None)),
     }
 }
 
@@ -267,11 +325,11 @@ mod tests {
         let forgetful = resolver(2, at_once).await;
         let late = resolver(1, Duration::from_millis(3100)).await;
         let query = query("example.test.");
-        let ask = |upstreams| forward(&query, upstreams, Transport::Udp, None);
+        let ask = |upstreams| forward(&query, upstreams, Transport::Udp, None, |_| ());
         let upstreams = [[silent, good], [forgetful, silent], [late, silent]];
         let [one, two, three] = &upstreams;
         let said = tokio::join!(ask(one), ask(two), ask(three));
-        assert!(said.0.is_some() && said.1.is_some() && said.2.is_some(), "{said:?}");
+        assert!(said.0.is_ok() && said.1.is_ok() && said.2.is_ok(), "{said:?}");
     }
 
     proptest! {

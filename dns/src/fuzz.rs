@@ -115,7 +115,7 @@ pub fn query(index: &Index, task: TaskId, query: &[u8]) {
         message_of(&whole);
         assert!(whole.len() <= usize::from(u16::MAX));
     }
-    if let Some(reply) = failure(query) {
+    if let Some(reply) = failure(query, &crate::forward::Unanswered::default()) {
         message_of(&reply);
     }
 }

@@ -106,6 +106,8 @@ pub(crate) struct Asker {
     zones: Vec<ZoneIndex>,
     /// Whether it may ask for outside names.
     pub(crate) forward: bool,
+    /// Its service's name, if the records have that.
+    service: Option<String>,
 }
 
 /// The snapshot, ready to be asked.
@@ -120,6 +122,8 @@ pub struct Index {
     /// Subnets by their first address: they do not overlap.
     subnets: BTreeMap<[u8; 16], (IpNetwork, ZoneIndex)>,
     offers: HashMap<NameIndex, Offer>,
+    /// The names of all services of the cluster, as [`Key`]s.
+    services: HashSet<Box<[u8]>>,
     ttl: u32,
 }
 
@@ -152,7 +156,14 @@ impl Index {
             offers: HashMap::new(),
         };
         let (names, offers) = builder.build(snapshot);
+        let own: HashSet<TaskId> = snapshot.tasks.iter().map(|view| view.task).collect();
+        let of_own = snapshot.endpoints.iter().filter(|endpoint| own.contains(&endpoint.task));
+        let service_of: HashMap<_, _> = of_own.map(|it| (it.task, it.service)).collect();
+        let name_of: HashMap<_, _> = snapshot.services.iter().map(|it| (it.id, &it.name)).collect();
+        let services = snapshot.all_services.iter().filter_map(|name| Key::from_text(name));
+        let services = services.map(|key| key.as_bytes().into()).collect();
         let asker = |view: &TaskView| Asker {
+            service: service_of.get(&view.task).and_then(|id| name_of.get(id).copied()).cloned(),
             zones: view
                 .networks
                 .iter()
@@ -164,7 +175,7 @@ impl Index {
         };
         let askers = snapshot.tasks.iter().map(|view| (view.task, asker(view))).collect();
         let (revision, stranger) = (snapshot.revision, Asker::default());
-        Self { revision, names, zones, askers, stranger, subnets, offers, ttl }
+        Self { revision, names, zones, askers, stranger, subnets, offers, services, ttl }
     }
 
     /// How far the records are.
@@ -283,6 +294,28 @@ impl Index {
     /// Whether this may be a top-level domain: no name of a service or a task.
     pub(crate) fn is_top_level(&self, key: &[u8]) -> bool {
         labels(key).count() == 1 && !has_task_id(key) && !self.is_name_of_others(key)
+    }
+
+    /// Why a name that the task cannot see is no typing error, if it is none.
+    pub(crate) fn elsewhere(&self, asker: &Asker, key: &[u8]) -> Option<String> {
+        let who = asker.service.as_deref().unwrap_or("this task");
+        let key = key.strip_prefix(b"\x05tasks").filter(|rest| !rest.is_empty()).unwrap_or(key);
+        let unshared = |host: &[u8]| {
+            let is_in = |zone: ZoneIndex| self.find(zone, host).is_some();
+            let exists =
+                self.services.contains(host) || (0..self.zones.len() as ZoneIndex).any(is_in);
+            (exists && !asker.zones.iter().copied().any(is_in))
+                .then(|| format!("{} exists, but shares no network with {who}", text(host)))
+        };
+        let on_network = |(zone, number): (&Zone, ZoneIndex)| {
+            let host = key.strip_suffix(&*zone.name).filter(|_| !zone.name.is_empty())?;
+            if asker.zones.contains(&number) {
+                return unshared(host);
+            }
+            self.find(number, host)?;
+            Some(format!("{} exists, but {who} is not on network {}", text(key), text(&zone.name)))
+        };
+        unshared(key).or_else(|| self.zones.iter().zip(0..).find_map(on_network))
     }
 
     /// Whether some network has this name, without or with its own behind it.

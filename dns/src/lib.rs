@@ -16,6 +16,7 @@ pub mod ask;
 mod batch;
 mod cache;
 pub mod control;
+mod doubts;
 mod fast;
 pub mod forward;
 #[cfg(fuzzing)]

@@ -16,7 +16,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     io::Interest,
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::Semaphore,
+    sync::{Notify, Semaphore},
     task::{AbortHandle, JoinSet, yield_now},
     time::{sleep, timeout},
 };
@@ -26,6 +26,7 @@ use crate::{
     batch::{BATCH, Batch, Fate, QUERY_MAX},
     cache::{Cache, CacheKey},
     control::Counts,
+    doubts::{self, Doubts},
     fast,
     forward::{forward, read_message, write_message},
     index::Index,
@@ -54,6 +55,9 @@ pub(crate) struct Shared {
     cache: Mutex<Cache>,
     counts: Mutex<Counts>,
     limited: Mutex<BTreeMap<TaskId, u64>>,
+    pub(crate) doubts: Mutex<Doubts>,
+    /// Something was counted or found that meshd has not heard of.
+    pub(crate) news: Notify,
 }
 
 struct Buffers {
@@ -129,6 +133,8 @@ impl Shared {
             cache: Mutex::default(),
             counts: Mutex::default(),
             limited: Mutex::default(),
+            doubts: Mutex::default(),
+            news: Notify::new(),
         })
     }
 
@@ -186,13 +192,19 @@ impl Shared {
         if done.limited > 0 {
             *lock(&self.limited).entry(task).or_default() += done.limited as u64;
         }
+        self.news.notify_one();
     }
 
     fn turn(&self) -> usize {
         turn(&mut self.buffers().dice)
     }
 
-    async fn forward(&self, task: TaskId, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn forward(
+        self: &Arc<Self>,
+        task: TaskId,
+        query: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
         let serving = self.serving.load_full();
         let own = serving.own_servers.get(&task);
         let over_tcp = transport == Transport::Tcp;
@@ -204,11 +216,16 @@ impl Shared {
             return Some(reply);
         }
         lock(&self.counts).forwarded += 1;
-        let reply = match own {
-            Some((netns, servers)) => forward(query, servers, transport, Some(netns)).await,
-            None => forward(query, &serving.upstreams, transport, None).await,
+        let (from, servers) = match own {
+            Some((netns, servers)) => (Some(netns.as_path()), servers),
+            None => (None, &serving.upstreams),
         };
-        let Some(reply) = reply else { return failure(query) };
+        let owner = own.map(|_| task);
+        let doubt = |server| doubts::raise(self, (server, owner), query, transport);
+        let reply = match forward(query, servers, transport, from, doubt).await {
+            Ok(reply) => reply,
+            Err(unanswered) => return failure(query, &unanswered),
+        };
         // Others may be asked by now.
         if let Some(key) = key
             && Arc::ptr_eq(&serving, &self.serving())
@@ -223,7 +240,7 @@ fn turn(dice: &mut SmallRng) -> usize {
     dice.random::<u32>() as usize
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -416,6 +433,7 @@ async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<Open>) {
 
 async fn serve_stream(shared: Arc<Shared>, task: TaskId, mut stream: TcpStream) {
     while let Ok(Ok(Some(query))) = timeout(IDLE, read_message(&mut stream)).await {
+        shared.count(task, &Done { queries: 1, ..Done::default() });
         let decision = {
             let serving = shared.serving();
             answer(&serving.index, task, &query, Transport::Tcp, shared.turn())

@@ -26,7 +26,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
     task::{JoinSet, spawn_blocking},
-    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use crate::{
@@ -41,8 +41,8 @@ use crate::{
 
 /// How soon sockets that could not be opened are tried again.
 pub(crate) const RETRY: Duration = Duration::from_millis(100);
-/// How often meshd is told what was counted.
-const COUNT_EVERY: Duration = Duration::from_secs(5);
+/// How soon meshd is told what was counted.
+const COUNT_AFTER: Duration = Duration::from_millis(500);
 /// Snapshots are saved no more often than this.
 const SAVE_EVERY: Duration = Duration::from_millis(500);
 
@@ -229,8 +229,7 @@ impl Resolver {
         let mut terminate = signal(SignalKind::terminate())?;
         let (ask, mut asked) = mpsc::channel(1);
         let mut connections = JoinSet::new();
-        let mut count = interval(COUNT_EVERY);
-        count.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut count = None;
         loop {
             let retry = self.next_retry();
             let save = self.unsaved.as_ref().filter(|_| self.saving.is_empty());
@@ -242,7 +241,11 @@ impl Resolver {
                 () = at(retry) => Step::Retry,
                 () = at(save) => Step::Save,
                 Some(_) = self.saving.join_next() => continue,
-                _ = count.tick() => Step::Count,
+                () = self.shared.news.notified(), if count.is_none() => {
+                    count = Some(Instant::now() + COUNT_AFTER);
+                    continue;
+                }
+                () = at(count) => Step::Count,
                 _ = terminate.recv() => Step::End,
             };
             while connections.try_join_next().is_some() {}
@@ -280,7 +283,10 @@ impl Resolver {
                 Step::Opened(opened) => self.handle_opened(opened),
                 Step::Retry => self.retry(),
                 Step::Save => self.save(),
-                Step::Count => self.report(),
+                Step::Count => {
+                    count = None;
+                    self.report();
+                }
                 Step::End => {
                     while self.saving.join_next().await.is_some() {}
                     self.save();
@@ -438,12 +444,15 @@ impl Resolver {
             })
             .collect();
         let (counts, limited) = self.shared.counts();
+        let failing = serve::lock(&self.shared.doubts).failing();
         self.told.send_if_modified(|told| {
             let status = &mut told.status;
             let changed = status.revision != revision
                 || status.tasks != tasks
+                || status.failing != failing
                 || (status.counts, &status.limited) != (counts, &limited);
             status.counts = counts;
+            status.failing = failing;
             status.limited = limited;
             status.revision = revision;
             status.tasks = tasks;

@@ -29,6 +29,8 @@ pub struct Snapshot {
     pub services: Vec<ServiceRecord>,
     /// Endpoints.
     pub endpoints: Vec<EndpointRecord>,
+    /// The names of all services of the cluster, also of those on none of this node's networks.
+    pub all_services: Vec<String>,
     /// The tasks of this node, that ask.
     pub tasks: Vec<TaskView>,
     /// The node's own resolvers, in the order in which they are tried.
@@ -86,6 +88,7 @@ impl Snapshot {
             networks: records.networks.values().cloned().collect(),
             services: records.services.values().cloned().collect(),
             endpoints: records.endpoints.values().cloned().collect(),
+            all_services: Vec::new(),
             tasks,
             upstreams,
             policy,

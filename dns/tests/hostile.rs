@@ -194,6 +194,7 @@ fn snapshot(names: &[String]) -> Snapshot {
                 servers: Vec::new(),
             })
             .collect(),
+        all_services: Vec::new(),
         upstreams: vec![UPSTREAM.parse().unwrap()],
         policy: Policy::default(),
     }

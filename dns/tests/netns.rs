@@ -197,6 +197,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             .collect(),
         tasks,
         // The first does not answer.
+        all_services: Vec::new(),
         upstreams: vec!["192.0.2.2:54".parse().unwrap(), "192.0.2.2:53".parse().unwrap()],
         policy: Policy::default(),
     }
