@@ -30,6 +30,7 @@ mod swarm;
 mod system;
 mod task;
 mod volume;
+mod warning;
 
 pub use attachment::{Attach, Attached, AttachmentKey, kept_detaches};
 pub use balancing::{Backend, ServiceBalancing, UncountedNode};
@@ -84,6 +85,7 @@ pub use task::{
     TaskStatus,
 };
 pub use volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUsage, VolumesPruned};
+pub use warning::{NodeFit, Warning};
 
 /// Labels and other string maps.
 pub type Map = BTreeMap<String, String>;

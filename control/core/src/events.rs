@@ -36,6 +36,8 @@ pub enum EventKind {
     Secret,
     /// A config.
     Config,
+    /// A warning: its kind stands for an id.
+    Warning,
 }
 
 impl EventKind {
@@ -49,6 +51,7 @@ impl EventKind {
             Self::Task => "task",
             Self::Secret => "secret",
             Self::Config => "config",
+            Self::Warning => "warning",
         }
     }
 }
@@ -140,11 +143,17 @@ impl EventLog {
         // Nothing is news at the first look.
         if looked.is_some() {
             fresh.sort_by_key(|event| event.at_ms);
-            self.next += fresh.len() as u64;
-            self.events.extend(fresh.into_iter().map(Arc::new));
-            let excess = self.events.len().saturating_sub(self.most);
-            self.events.drain(..excess);
+            self.tell(fresh);
         }
+        self.next
+    }
+
+    /// Adds events; the number of the event to come next.
+    pub fn tell(&mut self, events: Vec<Event>) -> Number {
+        self.next += events.len() as u64;
+        self.events.extend(events.into_iter().map(Arc::new));
+        let excess = self.events.len().saturating_sub(self.most);
+        self.events.drain(..excess);
         self.next
     }
 

@@ -19,13 +19,18 @@ mod scheduler;
 mod stop;
 mod update;
 mod view;
+mod why;
 
 use std::collections::BTreeMap;
 
 use mesh_types::{NodeId, NodeNumber, Revision, ServiceId, spec::ServiceMode, task::TaskState};
 
 use self::view::{Places, Round, places};
-pub use self::{job::JobProgress, restart::attempts_spent};
+pub use self::{
+    job::JobProgress,
+    restart::attempts_spent,
+    why::{Fit, why},
+};
 use crate::{
     command::{Command, TaskChange},
     level::{self, Level},

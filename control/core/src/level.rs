@@ -290,11 +290,13 @@ impl NodeDescription {
             unsealed,
             advice,
             ipvs_netns,
+            warnings,
         } = self;
         if to < Level(2) {
             (*level, *runtimes, *engine_labels) = Default::default();
             (*held_ports, *generic, *unsealed, *advice) = Default::default();
             *ipvs_netns = None;
+            warnings.clear();
         }
     }
 

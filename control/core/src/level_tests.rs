@@ -32,6 +32,7 @@ fn described() -> NodeDescription {
         unsealed: Some("a program has its port".to_owned()),
         advice: vec!["a firewall drops it: let it pass".to_owned()],
         ipvs_netns: Some("mesh-lb".to_owned()),
+        warnings: vec![crate::warnings::NodeWarning::new(crate::warnings::Kind::Disk, "full")],
         ..new_node(2, Role::Worker).description
     }
 }

@@ -7,7 +7,7 @@
 //! - [`leader`]: orchestrators, allocator retries, scheduler, restart: pure functions from a store
 //!   view (and leader memory) to commands.
 //! - [`stream`]: the revision stream and assignments, derived from the store.
-//! - [`events`]: the history of changes, for `docker events`.
+//! - [`events`]: the history of changes, for `docker events`. [`warnings`]: what is wrong now.
 //! - [`token`]: join tokens. [`limit`]: rate limits. [`pace`]: the heartbeat interval.
 //!
 //! Nothing here reads a clock, draws random numbers or does IO. Time and fresh ids come with the
@@ -29,6 +29,7 @@ pub mod schedule;
 pub mod store;
 pub mod stream;
 pub mod token;
+pub mod warnings;
 
 /// Networks are encrypted unless created with `encrypted=false`. So is a new cluster's ingress.
 pub const ENCRYPTED_BY_DEFAULT: bool = true;

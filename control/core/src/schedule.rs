@@ -25,6 +25,13 @@ pub fn next(schedule: &str, after_ms: u64) -> Result<u64, String> {
     Ok(next.ok_or("that time never comes")?.timestamp_millis().unsigned_abs())
 }
 
+/// A time in ms since the epoch, to the second: `2026-11-20T23:51:13Z`.
+#[must_use]
+pub fn utc(ms: u64) -> String {
+    let time = DateTime::from_timestamp((ms / 1000).cast_signed(), 0).unwrap_or_default();
+    format!("{}T{}Z", time.date_naive(), time.time())
+}
+
 #[cfg(test)]
 mod tests {
     use super::next;

@@ -32,6 +32,7 @@ mod task;
 mod unknown;
 mod volume;
 mod wait;
+mod warnings;
 mod whoami;
 
 use std::process::ExitCode;

@@ -17,6 +17,7 @@ use crate::{
         ps::{self, TaskListArgs},
     },
     swarm::Availability,
+    warnings,
 };
 
 #[derive(Debug, Subcommand)]
@@ -157,6 +158,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     }
     let info: Info = client.get("/info").await?;
     let trust = info.swarm.cluster.map(|cluster| cluster.tls_info).unwrap_or_default();
+    let mut found = warnings::read(client, None).await?.unwrap_or_default();
+    found.retain(|warning| nodes.iter().any(|node| warning.node_ids.contains(&node.id)));
     let mut table = Table::with_more(COLUMNS, MORE);
     for node in nodes {
         let own = node.id == info.swarm.node_id;
@@ -176,7 +179,9 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
             json!(own),
         ]);
     }
-    table.print(&args.format)
+    table.print(&args.format)?;
+    warnings::print(found.into_iter().map(|warning| warning.text));
+    Ok(())
 }
 
 /// Whether a node trusts what its cluster does, in the stock CLI's words.

@@ -24,7 +24,7 @@ use mesh_dns::{
     snapshot::Snapshot,
 };
 use mesh_metrics::list;
-use mesh_types::TaskId;
+use mesh_types::{ServiceId, TaskId};
 use thiserror::Error;
 use tokio::{
     net::{UnixStream, unix::OwnedWriteHalf},
@@ -89,6 +89,8 @@ pub enum NotReady {
 /// The resolver's process. Dropping this leaves it alone: it goes on serving.
 #[derive(Debug)]
 pub struct Resolver {
+    /// The names of all services of the cluster, for the next snapshot.
+    pub(crate) services: watch::Sender<BTreeMap<ServiceId, String>>,
     paths: Paths,
     snapshots: watch::Sender<Option<Arc<Snapshot>>>,
     stop: watch::Sender<bool>,
@@ -136,7 +138,7 @@ impl Resolver {
             journal,
         };
         let supervisor = tokio::spawn(supervisor.run());
-        Ok(Self { paths, snapshots, stop, status, supervisor })
+        Ok(Self { services: watch::Sender::default(), paths, snapshots, stop, status, supervisor })
     }
 
     /// Serves this snapshot from now on. The latest counts: one that was not sent yet is skipped.

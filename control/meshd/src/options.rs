@@ -308,6 +308,9 @@ pub struct Options {
     /// For tests of large clusters: so many nodes alone probe each data path, however few exist.
     #[arg(long, hide = true, default_value_t = 0, value_name = "N")]
     pub fault_watchers: usize,
+    /// For tests of wrong clocks: the time that this node tells is so many seconds ahead.
+    #[arg(long, hide = true, default_value_t = 0, value_name = "SECONDS")]
+    pub fault_clock_ahead: u32,
     /// For tests of clear networks: the ingress network of a cluster made here is one.
     #[arg(
         long,

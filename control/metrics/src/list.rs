@@ -18,6 +18,11 @@ macro_rules! metrics {
 metrics! {
     BUILD = Gauge "mesh_build_info" ["version"] "Always 1: which meshd this is";
 
+    WARNINGS = Gauge "mesh_node_warnings" ["kind"]
+        "What this node finds wrong itself, by kind; `meshctl status` has the texts";
+    CLUSTER_WARNINGS = Gauge "mesh_cluster_warnings" ["kind"]
+        "On managers: the warnings of all nodes and services, by kind";
+
     OVERLAY_PACKETS = Counter "mesh_overlay_packets_total" ["path"]
         "Packets that the BPF programs carried, by the way that they took";
     OVERLAY_DROPS = Counter "mesh_overlay_drops_total" ["reason"]

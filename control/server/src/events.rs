@@ -221,11 +221,13 @@ impl Wanted {
         let is = |wanted: &str| event.id.starts_with(wanted) || name.starts_with(wanted);
         let about = |key: &str, kind: EventKind| {
             self.filters.any(key, |wanted| {
-                let of_task = || {
-                    event.kind == EventKind::Task
-                        && event.attributes.get(key).is_some_and(|of| of.starts_with(wanted))
+                let names_it = || {
+                    let mut named =
+                        event.attributes.get(key).into_iter().flat_map(|of| of.split(','));
+                    matches!(event.kind, EventKind::Task | EventKind::Warning)
+                        && named.any(|of| of.starts_with(wanted))
                 };
-                (event.kind == kind && is(wanted)) || of_task()
+                (event.kind == kind && is(wanted)) || names_it()
             })
         };
         let elsewhere = ["container", "daemon", "image", "plugin", "volume"];

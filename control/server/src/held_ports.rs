@@ -1,10 +1,13 @@
 //! Published ports that programs of nodes had first: there the service does not answer, and whoever
 //! looks at it is told.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use mesh_control::{model::Service, store::Store};
+use mesh_control::{
+    store::Store,
+    warnings::held_ports::{Held, warnings},
+};
 use mesh_types::{NodeId, Revision, ServiceId};
 use tokio::time::{sleep, timeout};
 
@@ -20,17 +23,7 @@ const ANSWER: Duration = Duration::from_secs(1);
 /// Between two questions to a node.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// By port, as `22/tcp`: the program's name.
-type Held = BTreeMap<String, String>;
-
-/// What to say of a service by what nodes have told of themselves.
-pub(crate) fn known(store: &Store, service: &Service) -> Vec<String> {
-    let nodes = store.nodes.values();
-    let told = nodes.map(|node| (node.name(), node.is_down(), &node.description.held_ports));
-    warnings(service, &told.collect::<Vec<_>>())
-}
-
-/// The same of a service that was just published: every node that is heard is asked.
+/// What to say of a service that was just published: every node that is heard is asked.
 pub(crate) async fn ask(node_api: &Shared, id: ServiceId) -> Vec<String> {
     let look = |store: &Store| {
         let service = store.services.get(&id).filter(|service| !service.ports.is_empty())?;
@@ -58,48 +51,5 @@ async fn ask_node(node_api: &Shared, node: NodeId, since: Revision) -> Option<He
             Some(applied) if applied < since => sleep(PAUSE).await,
             _ => return Some(stats.held_ports),
         }
-    }
-}
-
-/// A sentence for each program, with its ports and nodes. `nodes` has each one's name, whether it
-/// is down, and what programs have there.
-fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String> {
-    let ports = service.ports.iter().map(|port| {
-        let port = format!("{}/{}", port.published, port.protocol);
-        let answers = nodes.iter().any(|(_, down, held)| !down && !held.contains_key(&port));
-        (port, answers)
-    });
-    let ports: Vec<(String, bool)> = ports.collect();
-    let mut of: BTreeMap<(&str, bool, Vec<&str>), Vec<&str>> = BTreeMap::new();
-    for (node, _, held) in nodes {
-        let mut programs: BTreeMap<(&str, bool), Vec<&str>> = BTreeMap::new();
-        for (port, answers) in &ports {
-            if let Some(program) = held.get(port) {
-                programs.entry((program, *answers)).or_default().push(port);
-            }
-        }
-        for ((program, answers), ports) in programs {
-            of.entry((program, answers, ports)).or_default().push(node);
-        }
-    }
-    let said = |((program, answers, ports), nodes): ((&str, bool, Vec<&str>), Vec<&str>)| {
-        let elsewhere = if answers { "but on other nodes" } else { "nor anywhere else" };
-        format!(
-            "{program} had port {} first on {}: the service does not answer there, {elsewhere}. To \
-             change that, stop {program} there and publish the port anew",
-            listed(&ports),
-            listed(&nodes)
-        )
-    };
-    of.into_iter().map(said).collect()
-}
-
-/// The first ones, and how many there are more.
-pub(crate) fn listed<T: AsRef<str>>(names: &[T]) -> String {
-    const SHOWN: usize = 8;
-    let shown: Vec<&str> = names.iter().take(SHOWN).map(AsRef::as_ref).collect();
-    match names.len().saturating_sub(SHOWN) {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
     }
 }

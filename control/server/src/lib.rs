@@ -42,6 +42,7 @@ mod task_stats;
 mod tasks;
 pub mod usage;
 mod volumes;
+mod warnings;
 
 use std::{
     io,

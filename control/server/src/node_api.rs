@@ -13,6 +13,7 @@ use mesh_control::{
     command::{Command, Outcome},
     model::{Availability, CaRotation, Cluster, ClusterSpec, ExternalCa, Role, UnlockKey},
     store::Store,
+    warnings::NodeWarning,
 };
 use mesh_image::{Registry, Store as Images};
 use mesh_types::{
@@ -261,6 +262,8 @@ pub struct EngineFacts {
     pub advice: Vec<String>,
     /// The name of IPVS's namespace, while that balances published ports.
     pub ipvs_netns: Option<String>,
+    /// What else this node finds wrong now.
+    pub warnings: Vec<NodeWarning>,
     /// What the kernel holds containers by, as `docker info` says it: `name=apparmor`.
     pub security: Vec<String>,
     /// Whether tasks can be limited in CPU time, memory and processes.

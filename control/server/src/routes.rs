@@ -14,7 +14,7 @@ use mesh_api::BODY_BYTES_MAX;
 use super::{
     ApiError, Shared, attachments, autolock, backup, containers, distribution, doctor, events,
     images, logs, metrics, networks, nodes, own, paths, read, refused, request::BodyLimit, secrets,
-    services, swarm, system, task_stats, tasks, usage, volumes,
+    services, swarm, system, task_stats, tasks, usage, volumes, warnings,
 };
 
 /// What a route needs of the node.
@@ -173,6 +173,8 @@ fn table() -> Vec<Row> {
         row(DELETE, "/plugins/{*name}", (Nothing, 0), refused::always),
         row(GET, "/metrics", (Nothing, 0), metrics::answer),
         row(GET, "/mesh/status", (Nothing, 0), own::status),
+        row(GET, "/mesh/warnings", (Nothing, 0), warnings::list),
+        row(GET, "/mesh/service/{id}/why", (Manager, 0), warnings::why),
         row(GET, "/mesh/node/stats", (Nothing, 0), own::stats),
         row(GET, "/mesh/service/{id}/lb", (Manager, 0), super::balancing::show),
         row(GET, "/mesh/task/stats", (Manager, 0), task_stats::all),

@@ -110,7 +110,11 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     let lacking = [(cpu, "cpu cfs quota"), (memory, "memory limit"), (pids, "pids limit")];
     let lacking = lacking.iter().filter(|(can, _)| !can);
     let lacking = lacking.map(|(_, what)| format!("No {what} support"));
-    let warnings = lacking.chain(engine.advice.iter().cloned());
+    let found = engine.warnings.iter().map(|said| match &said.service {
+        Some((_, name)) => format!("service {name}: {}", said.text),
+        None => said.text.clone(),
+    });
+    let warnings = lacking.chain(engine.advice.iter().cloned()).chain(found);
     let warnings: Vec<String> = warnings.map(|what| format!("WARNING: {what}")).collect();
     let version = engine.cgroup_version.to_string();
     let labels: Vec<String> = engine.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();

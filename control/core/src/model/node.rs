@@ -15,7 +15,7 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{Meta, NodeKeys};
-use crate::level::Level;
+use crate::{level::Level, warnings::NodeWarning};
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -252,6 +252,9 @@ pub struct NodeDescription {
     /// The name of IPVS's network namespace, while that balances its published ports.
     #[serde(default)]
     pub ipvs_netns: Option<String>,
+    /// What else it finds wrong now: the first [`NodeWarning::MAX`].
+    #[serde(default)]
+    pub warnings: Vec<NodeWarning>,
 }
 
 impl NodeDescription {
@@ -320,6 +323,13 @@ impl NodeDescription {
                 Self::ADVICE_LENGTH_MAX
             ));
         }
+        if self.warnings.len() > NodeWarning::MAX || !self.warnings.iter().all(NodeWarning::fits) {
+            return Err(format!(
+                "the node has too many warnings, or too long ones: {} of {} characters can be kept",
+                NodeWarning::MAX,
+                NodeWarning::LENGTH_MAX
+            ));
+        }
         if host_routes.len() > Self::ROUTES_MAX {
             return Err(format!(
                 "the node has {} addresses and routes of its own; subnets can be kept apart from \
@@ -363,6 +373,22 @@ impl NodeStatus {
     pub fn left() -> Self {
         let (state, message) = (NodeState::Down, Self::LEFT.to_owned());
         Self { state, message, lost: true, ..Self::default() }
+    }
+
+    /// Why a node is as it is, since when, and what becomes of its tasks.
+    #[must_use]
+    pub fn told(&self) -> String {
+        let since = self.since_ms.map(|ms| format!(", since {}", crate::schedule::utc(ms)));
+        let tasks = match (self.state, self.lost) {
+            (NodeState::Down | NodeState::Disconnected, true) => {
+                " (lost: its tasks are replaced where another node can take them)"
+            }
+            (NodeState::Down | NodeState::Disconnected, false) => {
+                " (not lost: its tasks stay where they are)"
+            }
+            (NodeState::Ready | NodeState::Unknown, _) => "",
+        };
+        format!("{}{}{tasks}", self.message, since.unwrap_or_default())
     }
 
     /// Whether the node said that it leaves. It comes back under another id or not at all.

@@ -29,6 +29,7 @@ fn as_first_release(mut command: Command) -> Option<Command> {
         said.unsealed = None;
         said.advice.clear();
         said.ipvs_netns = None;
+        said.warnings.clear();
     };
     let knows = |spec: &ServiceSpec| {
         let mut keys = spec.task.constraints.iter().map(|constraint| &constraint.key);

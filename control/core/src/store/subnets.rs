@@ -52,7 +52,7 @@ pub(crate) fn hosts(net: IpNetwork) -> Option<(u128, u128)> {
 
 /// Whether two subnets share an address.
 #[must_use]
-pub(crate) fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
+pub fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
     let ((a0, a1), (b0, b1)) = (span(a), span(b));
     a.is_ipv4() == b.is_ipv4() && a0 <= b1 && b0 <= a1
 }

@@ -13,7 +13,7 @@ use mesh_api::{Node, Service, Task};
 
 use super::spec::spec_of;
 use crate::{
-    client::{Client, Refused, escape},
+    client::{Client, Refused, escape, filter_query},
     output::short,
     since::since,
 };
@@ -63,8 +63,8 @@ fn tail(text: &str) -> Result<String, String> {
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
     let target = escape(&args.service_or_task);
     let service = client.get::<Service>(&format!("/services/{target}?insertDefaults=false")).await;
-    let (kind, width) = match service {
-        Ok(service) => ("services", width(&spec_of(&service)?.mode)),
+    let (kind, width, of) = match service {
+        Ok(service) => ("services", width(&spec_of(&service)?.mode), Some(service.id)),
         Err(err) if is_missing(&err) => {
             let task = client.get::<Task>(&format!("/tasks/{target}")).await;
             if let Err(err) = task {
@@ -73,7 +73,7 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
                 }
                 return Err(err);
             }
-            ("tasks", 0)
+            ("tasks", 0, None)
         }
         Err(err) => return Err(err),
     };
@@ -90,17 +90,45 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
     let query: Vec<String> = query.map(|(key, value)| format!("{key}={value}")).collect();
     let mut body = client.stream(&format!("/{kind}/{target}/logs?{}", query.join("&"))).await?;
     let mut printer = Printer { client, args: &args, width, names: BTreeMap::new() };
-    let mut frames = Frames::default();
+    let (mut frames, mut silent) = (Frames::default(), true);
     while let Some(part) = body.frame().await {
         let part = part.context("the stream of the daemon broke")?;
         if let Some(data) = part.data_ref() {
             frames.push(data);
         }
         while let Some((stream, payload)) = frames.next() {
+            silent = false;
             printer.print(stream, &payload).await?;
         }
     }
+    // With `--tail 0` nothing was asked for.
+    if silent && !args.follow && args.tail != "0" {
+        let since = if args.since.is_some() { " in that time" } else { "" };
+        eprintln!("no output from {}{since}", sources(client, of).await?);
+    }
     Ok(())
+}
+
+/// Whose output was asked for: `2 tasks` of a service, or one task.
+async fn sources(client: &Client, service: Option<String>) -> Result<String> {
+    let Some(service) = service else { return Ok("1 task".to_owned()) };
+    let filter = filter_query(&[format!("service={service}")])?;
+    let tasks: Vec<Task> = client.get(&format!("/tasks?{filter}")).await?;
+    Ok(
+        match tasks
+            .iter()
+            .filter(|task| task.status.container_status.is_some() || ran(task))
+            .count()
+        {
+            0 => "0 tasks: none has started".to_owned(),
+            1 => "1 task".to_owned(),
+            count => format!("{count} tasks"),
+        },
+    )
+}
+
+fn ran(task: &Task) -> bool {
+    matches!(&task.status.state[..], "running" | "complete")
 }
 
 fn is_missing(err: &anyhow::Error) -> bool {

@@ -23,6 +23,7 @@ mod resources;
 mod restart;
 mod spec;
 mod update;
+mod why;
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
@@ -61,6 +62,8 @@ pub(crate) enum Command {
     /// List the tasks of services
     #[command(after_help = fields(ps::FILTERS, &[ps::COLUMNS]))]
     Ps(ps::PsArgs),
+    /// Say what each node lacks for one more task of a service
+    Why(why::WhyArgs),
     /// Show the logs of a service or task
     Logs(logs::LogsArgs),
     /// Show how a service is balanced: its backends with state, weight, flows and rate
@@ -104,6 +107,7 @@ pub(crate) async fn run(client: &Client, command: Command, raw: &[String]) -> Re
         Command::Create(args) => create::run(client, *args, raw).await,
         Command::Ls(args) => list(client, args, std::iter::empty()).await,
         Command::Ps(args) => ps::run(client, args).await,
+        Command::Why(args) => why::run(client, args).await,
         Command::Logs(args) => logs::run(client, args).await,
         Command::Lb(args) => lb::run(client, args).await,
         Command::Inspect { services, pretty, format } => {

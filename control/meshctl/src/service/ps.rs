@@ -59,10 +59,13 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
         match client.get::<Service>(&path).await {
             Ok(service) => {
                 let name = spec_of(&service)?.name;
-                let paused = service.update_status.filter(|it| it.state.ends_with("paused"));
-                warnings.extend(paused.map(|it| format!("service {name}: {}", it.message)));
+                if let Some(found) = crate::warnings::read(client, Some(&service.id)).await? {
+                    warnings.extend(found.into_iter().map(|warning| warning.text));
+                } else {
+                    let paused = service.update_status.filter(|it| it.state.ends_with("paused"));
+                    warnings.extend(paused.map(|it| format!("service {name}: {}", it.message)));
+                }
                 names.insert(service.id, name);
-                warnings.extend(service.port_warnings);
             }
             Err(err) => {
                 eprintln!("{}", error_text(&err));
@@ -74,9 +77,7 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
         let of = names.keys().map(|id| format!("service={id}"));
         print(client, &args.list, &names, of).await?;
     }
-    for warning in warnings {
-        eprintln!("warning: {warning}");
-    }
+    crate::warnings::print(warnings);
     match missing {
         Some(needle) => bail!("no such service: {needle}"),
         None => Ok(()),

@@ -4,7 +4,7 @@ mod report;
 
 use anyhow::Result;
 use clap::Args;
-use mesh_api::{Info, Network, Node, Service, Status, StatusManager, Task};
+use mesh_api::{Info, Network, Node, Service, Status, StatusManager, Task, Warning};
 
 use crate::{
     client::{Client, Refused},
@@ -22,7 +22,10 @@ pub(crate) struct StatusArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
-    let report = report::report(&read(client).await?);
+    let seen = read(client).await?;
+    // Last: by now a manager's store is current.
+    let seen = Seen { warnings: crate::warnings::read(client, None).await?, ..seen };
+    let report = report::report(&seen);
     match &args.format {
         Some(format) => object(&report, format),
         None => say(report.text(args.all, on_stdout())),
@@ -39,6 +42,8 @@ struct Seen {
     services: Vec<Service>,
     networks: Vec<Network>,
     tasks: Vec<Task>,
+    /// `None`: the daemon is too old to tell.
+    warnings: Option<Vec<Warning>>,
 }
 
 async fn read(client: &Client) -> Result<Seen> {
@@ -63,5 +68,6 @@ async fn read(client: &Client) -> Result<Seen> {
         networks: client.get("/networks").await?,
         tasks: client.get("/tasks").await?,
         info,
+        warnings: None,
     })
 }

@@ -1,18 +1,18 @@
 //! From what a manager knows to what an operator should. No IO.
 
-use std::collections::BTreeMap;
-
 use mesh_api::{JobStatus, Node, Service, Task};
 use serde::Serialize;
 
 use super::Seen;
 use crate::{
     output::{Tint, natural, title},
-    service::{job, mode_name, progress::preparation},
+    service::{job, mode_name},
 };
 
 /// Lists longer than this show what needs a look alone.
 const ROWS_MAX: usize = 12;
+const TOO_OLD: &str =
+    "this daemon is too old to tell what is wrong with nodes and services: upgrade meshd";
 
 /// What `meshctl status` says.
 #[derive(Debug, Default, Serialize)]
@@ -88,17 +88,6 @@ struct JobLine {
     problem: Option<String>,
 }
 
-impl JobLine {
-    fn warning(&self) -> Option<String> {
-        let why = self.problem.as_ref().map(|why| format!(": {why}"));
-        let (done, failed) = (job::completed(&self.run), self.run.failed_tasks);
-        match failed {
-            0 => Some(format!("{done}{}", why?)),
-            _ => Some(format!("{done}, {failed} failed{}", why.unwrap_or_default())),
-        }
-    }
-}
-
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NetworkLine {
@@ -125,7 +114,10 @@ pub(super) fn report(seen: &Seen) -> Report {
     if !swarm.error.is_empty() {
         report.warnings.push(format!("this node: {}", swarm.error));
     }
-    report.warnings.extend(seen.info.advice.iter().map(|what| format!("this node: {what}")));
+    match &seen.warnings {
+        Some(found) => report.warnings.extend(found.iter().map(|warning| warning.text.clone())),
+        None => report.warnings.push(TOO_OLD.to_owned()),
+    }
     if !swarm.control_available {
         report.warnings.push(match report.node.role {
             "manager" => "this manager is locked: `meshctl swarm unlock`".to_owned(),
@@ -157,18 +149,6 @@ pub(super) fn report(seen: &Seen) -> Report {
     report.services = services(seen);
     report.networks = networks(seen);
     report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
-    report.warnings.extend(of_nodes(&seen.nodes));
-    // What this node says of itself is there already.
-    let others = seen.nodes.iter().filter(|node| node.id != swarm.node_id);
-    let advice = |node: &Node| {
-        let name = node.description.hostname.clone();
-        node.advice.clone().into_iter().map(move |what| format!("node {name}: {what}"))
-    };
-    report.warnings.extend(others.flat_map(advice));
-    if swarm.cluster.as_ref().is_some_and(|cluster| cluster.root_rotation_in_progress) {
-        report.warnings.push("the root certificate is being rotated".to_owned());
-    }
-    report.warnings.extend(of_services(seen, &report.services));
     report
 }
 
@@ -245,22 +225,6 @@ fn nodes(seen: &Seen) -> Vec<NodeLine> {
     lines
 }
 
-fn of_nodes(nodes: &[Node]) -> Vec<String> {
-    let mut said: Vec<_> = nodes
-        .iter()
-        .filter(|node| node.status.state != "ready" || !node.status.message.is_empty())
-        .map(|node| {
-            let why = match node.status.message.is_empty() {
-                true => String::new(),
-                false => format!(": {}", node.status.message),
-            };
-            format!("node {} is {}{why}", node.description.hostname, node.status.state)
-        })
-        .collect();
-    said.sort();
-    said
-}
-
 fn services(seen: &Seen) -> Vec<ServiceLine> {
     let mut lines: Vec<_> = seen
         .services
@@ -288,92 +252,6 @@ fn services(seen: &Seen) -> Vec<ServiceLine> {
 
 fn name(service: &Service) -> String {
     service.spec["Name"].as_str().unwrap_or(&service.id).to_owned()
-}
-
-fn of_services(seen: &Seen, lines: &[ServiceLine]) -> Vec<String> {
-    let mut said = Vec::new();
-    for line in lines {
-        if let Some(job) = &line.job {
-            said.extend(job.warning().map(|warning| format!("job {}: {warning}", line.name)));
-            continue;
-        }
-        let service = seen.services.iter().find(|service| name(service) == line.name);
-        let Some(service) = service else { continue };
-        let of = |task: &&Task| task.service_id == service.id;
-        if let Some(update) = &service.update_status {
-            // Where an update failed, its spec is none to go back to.
-            let failed = service.previous_spec.is_none();
-            let what = match &update.state[..] {
-                "paused" => "its update is paused",
-                "rollback_paused" => "its rollback is paused",
-                "rollback_started" if failed => "its update is being rolled back",
-                "rollback_completed" if failed => "its last update was rolled back",
-                _ => "",
-            };
-            if !what.is_empty() {
-                said.push(format!("service {}: {what}: {}", line.name, update.message));
-            }
-        }
-        let rolls = matches!(&line.update[..], "updating" | "rollback started");
-        if line.running < line.desired && !rolls {
-            let why = newest_error(seen.tasks.iter().filter(of));
-            said.push(format!(
-                "service {}: {} of {} tasks run{why}",
-                line.name, line.running, line.desired
-            ));
-        }
-        let stuck = not_replaced(&seen.nodes, &seen.tasks.iter().filter(of).collect::<Vec<_>>());
-        said.extend(stuck.into_iter().map(|what| format!("service {}: {what}", line.name)));
-        let is_rejected = |task: &&Task| task.status.state == "rejected";
-        let rejected: Vec<_> = seen.tasks.iter().filter(of).filter(is_rejected).collect();
-        if !rejected.is_empty() {
-            let why = newest_error(rejected.iter().copied());
-            let count = rejected.len();
-            let tasks = if count == 1 { "task was" } else { "tasks were" };
-            said.push(format!("service {}: {count} {tasks} rejected{why}", line.name));
-        }
-        let held = service.port_warnings.iter();
-        said.extend(held.map(|warning| format!("service {}: {warning}", line.name)));
-        if service.plain_templates {
-            said.push(format!(
-                "service {0}: its tasks get `{{{{…}}}}` as it is written, as before this version; \
-                 `meshctl service update --force {0}` fills it in",
-                line.name
-            ));
-        }
-    }
-    said
-}
-
-/// For each lost node with tasks of a service whose successors no node takes: why.
-fn not_replaced(nodes: &[Node], tasks: &[&Task]) -> Vec<String> {
-    let waits = |task: &&Task| {
-        task.status.state == "pending"
-            && matches!(&task.desired_state[..], "ready" | "running")
-            && !task.status.err.is_empty()
-    };
-    let waiting: BTreeMap<u64, &Task> =
-        tasks.iter().copied().filter(waits).filter_map(|task| Some((task.slot?, task))).collect();
-    let of_node = |node: &Node| {
-        let on = |task: &&&Task| task.node_id == node.id && task.status.state == "running";
-        let successors = tasks.iter().filter(on).filter_map(|task| waiting.get(&task.slot?));
-        let successors: Vec<&Task> = successors.copied().collect();
-        let (count, name) = (successors.len(), &node.description.hostname);
-        let (tasks, are) = if count == 1 { ("task", "is") } else { ("tasks", "are") };
-        let why = newest_error(successors.into_iter());
-        (count > 0).then(|| format!("{count} {tasks} of node {name} {are} not replaced{why}"))
-    };
-    nodes.iter().filter(|node| node.status.state == "down").filter_map(of_node).collect()
-}
-
-/// What the newest task that has an error says; if none has, the newest that is being prepared.
-fn newest_error<'a>(tasks: impl Iterator<Item = &'a Task>) -> String {
-    let said = |task: &'a Task| {
-        let error = Some(task.status.err.clone()).filter(|err| !err.is_empty());
-        let is_error = error.is_some();
-        Some((is_error, &task.status.timestamp, error.or_else(|| preparation(task))?))
-    };
-    tasks.filter_map(said).max().map(|(_, _, said)| format!(": {said}")).unwrap_or_default()
 }
 
 fn networks(seen: &Seen) -> Vec<NetworkLine> {
@@ -500,9 +378,9 @@ impl NodeLine {
 impl ServiceLine {
     fn is_well(&self) -> bool {
         let update = matches!(&self.update[..], "" | "completed" | "rollback completed");
-        self.job
-            .as_ref()
-            .map_or(self.running == self.desired && update, |job| job.warning().is_none())
+        self.job.as_ref().map_or(self.running == self.desired && update, |job| {
+            job.problem.is_none() && job.run.failed_tasks == 0
+        })
     }
 }
 

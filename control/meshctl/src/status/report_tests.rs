@@ -1,6 +1,6 @@
 //! What `meshctl status` says of clusters in every state.
 
-use mesh_api::{ManagerStatus, Network, StatusManager, UpdateStatus};
+use mesh_api::{ManagerStatus, Network, StatusManager, UpdateStatus, Warning};
 use serde_json::json;
 
 use super::*;
@@ -62,6 +62,7 @@ fn seen() -> Seen {
             ..Network::default()
         }],
         tasks: vec![task("id-web", "id-w1", "running", "", "1")],
+        warnings: Some(Vec::new()),
         ..Seen::default()
     };
     seen.info.name = "m1".into();
@@ -150,81 +151,17 @@ Warning: manager m3 (192.0.2.1:2377) is silent";
 }
 
 #[test]
-fn what_needs_a_look_is_a_warning() {
+fn the_daemons_warnings_are_shown_as_they_are() {
     let mut seen = seen();
-    seen.nodes[3].status.state = "down".into();
-    seen.nodes[3].status.message = "silent".into();
-    seen.services = vec![
-        service("api", 1, 3, "paused"),
-        service("back", 2, 2, "rollback_completed"),
-        service("new", 0, 2, "updating"),
-    ];
-    seen.services[1].port_warnings = vec!["sshd had port 22/tcp first".into()];
-    seen.services[2].plain_templates = true;
-    seen.tasks = vec![
-        task("id-api", "", "pending", "no suitable node", "2"),
-        task("id-api", "id-w1", "rejected", "older", "1"),
-    ];
-    let report = report(&seen);
-    let expected = [
-        "node w1 is down: silent",
-        "service api: its update is paused: because",
-        "service api: 1 of 3 tasks run: no suitable node",
-        "service api: 1 task was rejected: older",
-        "service back: its last update was rolled back: because",
-        "service back: sshd had port 22/tcp first",
-        "service new: its tasks get `{{…}}` as it is written, as before this version; \
-         `meshctl service update --force new` fills it in",
-    ];
-    assert_eq!(report.warnings, expected);
-    let json = serde_json::to_value(&report).unwrap();
+    seen.services = vec![service("api", 1, 3, "paused")];
+    let text = "service api: 1 of 3 tasks run";
+    seen.warnings = Some(vec![Warning { text: text.into(), ..Warning::default() }]);
+    let json = serde_json::to_value(report(&seen)).unwrap();
     assert_eq!(json["Quorum"]["Leader"], "m1");
     assert_eq!(json["Services"][0]["Running"], 1);
-    assert_eq!(json["Warnings"].as_array().unwrap().len(), expected.len());
-}
-
-/// Also during an update, in which tasks that do not run are no warning.
-#[test]
-fn tasks_of_a_lost_node_that_no_other_takes_are_a_warning() {
-    let mut seen = seen();
-    seen.services = vec![service("web", 0, 1, "updating")];
-    seen.tasks.push(task("id-web", "", "pending", "no suitable node", "2"));
-    for task in &mut seen.tasks {
-        (task.slot, task.desired_state) = (Some(1), "running".into());
-    }
-    assert_eq!(report(&seen).warnings, [""; 0]);
-    seen.nodes[3].status.state = "down".into();
-    let said = "service web: 1 task of node w1 is not replaced: no suitable node";
-    assert_eq!(report(&seen).warnings, ["node w1 is down", said]);
-    seen.tasks[1].desired_state = "shutdown".into();
-    assert_eq!(report(&seen).warnings, ["node w1 is down"]);
-}
-
-#[test]
-fn a_pull_is_no_secret() {
-    let mut seen = seen();
-    seen.services = vec![service("api", 0, 1, "")];
-    let mut pulls = task("id-api", "id-w1", "preparing", "", "2");
-    pulls.status.message = "pulling: 0 of 1 layers, 4MiB of 39MiB".into();
-    seen.tasks = vec![pulls, task("id-api", "id-w1", "shutdown", "", "3")];
-    let said = "service api: 0 of 1 tasks run: pulling: 0 of 1 layers, 4MiB of 39MiB";
-    assert_eq!(report(&seen).warnings, [said]);
-    seen.tasks.push(task("id-api", "id-w1", "failed", "no such program", "1"));
-    assert_eq!(report(&seen).warnings, ["service api: 0 of 1 tasks run: no such program"]);
-}
-
-#[test]
-fn a_rollback_that_was_asked_for_is_no_warning() {
-    let mut seen = seen();
-    seen.services = vec![
-        service("back", 2, 2, "rollback_completed"),
-        service("goes", 1, 2, "rollback_started"),
-        service("stuck", 2, 2, "rollback_paused"),
-    ];
-    for service in &mut seen.services {
-        service.previous_spec = Some(service.spec.clone());
-    }
-    assert_eq!(report(&seen).warnings, ["service stuck: its rollback is paused: because"]);
+    assert_eq!(json["Warnings"], json!([text]));
+    seen.warnings = None;
+    assert_eq!(report(&seen).warnings, [TOO_OLD]);
 }
 
 #[test]
@@ -240,20 +177,6 @@ fn a_long_list_shows_what_is_not_well() {
 }
 
 #[test]
-fn what_the_node_advises_is_a_warning() {
-    let mut seen = seen();
-    seen.info.advice = vec!["set `publish_on`".into()];
-    assert_eq!(report(&seen).warnings, ["this node: set `publish_on`"]);
-    // Managers know what the others advise too.
-    for node in &mut seen.nodes[..2] {
-        node.advice = vec!["set `publish_on`".into()];
-    }
-    seen.info.swarm.node_id = seen.nodes[0].id.clone();
-    let expected = ["this node: set `publish_on`", "node m2: set `publish_on`"];
-    assert_eq!(report(&seen).warnings, expected);
-}
-
-#[test]
 fn nodes_with_ipvs_are_shown() {
     let mut seen = seen();
     seen.info.balancer = Some(mesh_api::BalancerInfo::ipvs("mesh-lb"));
@@ -266,7 +189,7 @@ fn nodes_with_ipvs_are_shown() {
 
 #[test]
 fn a_worker_knows_of_itself_alone() {
-    let mut seen = Seen::default();
+    let mut seen = Seen { warnings: Some(Vec::new()), ..Seen::default() };
     seen.info.name = "w1".into();
     seen.info.swarm.node_id = "x".into();
     seen.info.swarm.local_node_state = "active".into();

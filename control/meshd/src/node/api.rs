@@ -219,6 +219,7 @@ impl NodeApi for Node {
                 engine.ipvs_netns.clone_from(&member.dataplane.ipvs().borrow());
                 let narrow = member.handler.narrow.get();
                 engine.advice.extend(narrow.iter().flat_map(|it| it.said.borrow().clone()));
+                engine.warnings.clone_from(&member.warnings.borrow());
                 if *member.removed.borrow() {
                     return LocalState { engine, swarm: SwarmState::Error(REMOVED.to_owned()) };
                 }

@@ -132,9 +132,15 @@ pub(crate) struct Handle {
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
+    failure: watch::Receiver<Option<String>>,
 }
 
 impl Handle {
+    /// The first thing that the last round could not do.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
+    }
+
     /// What the operator should look at on this machine.
     pub(crate) fn advice(&self) -> watch::Receiver<Vec<String>> {
         self.advice.clone()
@@ -266,6 +272,7 @@ pub(crate) async fn start(
     };
     let expected = watch::Sender::new(());
     let expected_here = expected.clone();
+    let (failure, failure_watched) = watch::channel(None);
     let (opened, open) = oneshot::channel();
     std::thread::Builder::new()
         .name("dataplane".into())
@@ -310,6 +317,7 @@ pub(crate) async fn start(
                 ipvs,
                 ipvs_netns,
                 without_ipvs: None,
+                failure,
                 undone: 0,
             };
             driver.engine.set_balancer(balancer);
@@ -338,6 +346,7 @@ pub(crate) async fn start(
         held_ports: held_watched,
         advice: advice_watched,
         ipvs: ipvs_watched,
+        failure: failure_watched,
     })
 }
 
@@ -463,6 +472,7 @@ struct Driver {
     ipvs_netns: String,
     /// Why it does not, as of the last round.
     without_ipvs: Option<String>,
+    failure: watch::Sender<Option<String>>,
     /// Rounds in a row that left something undone.
     undone: u32,
 }
@@ -503,7 +513,13 @@ impl Driver {
                         };
                         self.detach(batch).await;
                     }
-                    Some(request) => self.serve(request).await,
+                    Some(request) => {
+                        // Who only reads leaves nothing for a round to look at.
+                        if matches!(request, Request::Counters { .. } | Request::Held { .. }) {
+                            busy = was_busy;
+                        }
+                        self.serve(request).await;
+                    }
                 },
                 // Who writes the records ends before the driver does: a teardown still comes then.
                 Ok(()) = self.records.changed() => {
@@ -735,6 +751,7 @@ impl Driver {
         let revision = self.tell_engine();
         let began = std::time::Instant::now();
         let report = self.engine.round().await;
+        self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
         let converged = self.judge(report);
         self.tell_held();
         self.tell_balancer();

@@ -28,6 +28,7 @@ pub(crate) fn read(options: &Options) -> EngineFacts {
         state_dir: options.state_dir.display().to_string(),
         advice: Vec::new(),
         ipvs_netns: None,
+        warnings: Vec::new(),
         security: security(),
         can_limit: cgroups.can_limit(),
         cgroup_version: cgroups.version(),

@@ -30,7 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     admit::Door,
-    attachments, containers, dataplane, doctor, exec, logs,
+    attachments, clock, containers, dataplane, doctor, exec, logs,
     manager::Manager,
     narrow::Narrow,
     payloads::{self, Found},
@@ -38,6 +38,7 @@ use super::{
     sealed::Sealed,
     secret_driver::Drivers,
     signer::sign,
+    warnings::Contact,
 };
 use crate::{
     dns_process::Resolver,
@@ -53,8 +54,8 @@ use crate::{
             LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest,
             ManagerAddress, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
             PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-            ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest,
-            UsageResponse,
+            ReportRequest, ReportResponse, ServiceNames, SessionRequest, StatsResponse,
+            UsageRequest, UsageResponse,
         },
     },
 };
@@ -97,6 +98,8 @@ pub(crate) struct Handler {
     pub(super) uplink: OnceLock<Arc<Uplink>>,
     /// Who this node is, for external CAs.
     pub(super) identity: OnceLock<watch::Receiver<Arc<Identity>>>,
+    /// How this node's own calls to managers went.
+    pub(super) contact: Arc<Contact>,
     /// Lets nodes in.
     door: Door,
     /// Whom it turned away.
@@ -342,6 +345,7 @@ impl RpcHandler for Handler {
                 takes_changes,
                 managers: Vec::new(),
                 keys: None,
+                named: None,
             };
             let mut revisions = manager.raft.watch();
             loop {
@@ -406,8 +410,11 @@ impl RpcHandler for Handler {
             let reported = manager.tasks_reported(from.node, statuses).await;
             reported.map_err(|error| not_proposed(&error))?;
         }
-        let answer =
-            |store: &Store| ReportResponse { revision: store.revision, level: store.level };
+        let answer = |store: &Store| ReportResponse {
+            revision: store.revision,
+            level: store.level,
+            now_ms: Some(clock::wall_ms()),
+        };
         Ok(manager.raft.read(answer))
     }
 
@@ -556,6 +563,8 @@ struct Feed {
     takes_changes: bool,
     managers: Vec<ManagerAddress>,
     keys: Option<(ClusterKeys, Common)>,
+    /// Up to which revision the node has the names of services.
+    named: Option<Revision>,
 }
 
 /// What of the cluster's spec all nodes follow.
@@ -588,6 +597,7 @@ impl Feed {
             let TaskSet { assigned, ended, gone } = set;
             (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
         }
+        update.services = manager.raft.read(|store| ServiceNames::since(store, &mut self.named));
         let managers = addresses(manager);
         if self.managers != managers {
             update.managers = Some(managers.clone());

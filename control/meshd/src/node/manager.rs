@@ -19,6 +19,7 @@ use mesh_control::{
     pace::HEARTBEAT,
     store::Store,
     stream::{NodeTasks, RecordLog},
+    warnings::Board,
 };
 use mesh_metrics::list;
 use mesh_raft::{ProposeError, Raft};
@@ -44,6 +45,8 @@ const GATHER: Duration = Duration::from_millis(5);
 const EVENTS_MAX: usize = 2048;
 /// Changes come in bursts.
 const EVENTS_GATHER: Duration = Duration::from_millis(20);
+/// Between two looks for warnings: what is shorter is no event.
+const WARNINGS_EVERY: Duration = Duration::from_secs(2);
 
 /// A manager's share of the control plane.
 pub(crate) struct Manager {
@@ -155,7 +158,12 @@ impl Manager {
         node: NodeId,
         description: mesh_control::model::NodeDescription,
     ) -> Result<(), ProposeError> {
-        let description = description.at(self.raft.read(|store| store.level));
+        let mut description = description.at(self.raft.read(|store| store.level));
+        // All nodes miss one that crashed: each would write that to the log, and then its end.
+        self.raft.read(|store| {
+            let is_down = |peer: NodeId| store.nodes.get(&peer).is_none_or(Node::is_down);
+            description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));
+        });
         let known = self
             .raft
             .read(|store| store.nodes.get(&node).is_some_and(|n| n.description == description));
@@ -312,6 +320,27 @@ impl Manager {
     /// Looks for events whenever the store changes. Its end is that of all who watch.
     async fn keep_events(&self) {
         let Some(feeder) = lock(&self.feeder).take() else { return };
+        tokio::select! {
+            () = self.tell_changes(&feeder) => {}
+            () = self.tell_warnings(&feeder) => {}
+        }
+    }
+
+    async fn tell_warnings(&self, feeder: &watch::Sender<Number>) {
+        let (mut revisions, mut board) = (self.raft.watch(), Board::default());
+        loop {
+            tokio::time::sleep(WARNINGS_EVERY).await;
+            revisions.borrow_and_update();
+            let events = self.raft.read(|store| board.look(store, clock::wall_ms()));
+            let next = lock(&self.events.log).tell(events);
+            feeder.send_if_modified(|known| std::mem::replace(known, next) != next);
+            if board.is_empty() && revisions.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn tell_changes(&self, feeder: &watch::Sender<Number>) {
         let mut revisions = self.raft.watch();
         loop {
             revisions.borrow_and_update();

@@ -15,6 +15,7 @@ use mesh_control::{
     level::Level,
     model::{GossipKeys, NodeDescription, NodeKeys},
     routes::condensed,
+    warnings::NodeWarning,
 };
 use mesh_executor::{
     DockerPaths, Executor, ExecutorConfig, Images, NoImages, Runtimes, remove_tree,
@@ -28,7 +29,7 @@ use tokio::{sync::watch, task::AbortHandle};
 use super::{
     Machine,
     attachments::{self, Attached, managers::Managers},
-    autolock, dataplane, facts,
+    autolock, clock, dataplane, facts,
     handler::Handler,
     manager::{AsyncForward, Hearsay, Manager},
     payloads::FromManagers,
@@ -39,6 +40,7 @@ use super::{
     role::{self, ManagerParts},
     sealed::{self, Sealed},
     session::{Answers, Session},
+    warnings::{self, Contact, Outlets},
 };
 use crate::{
     dns_process::Resolver,
@@ -67,6 +69,9 @@ const RELEASE_PATIENCE: Duration = Duration::from_secs(15);
 /// How long an anti-entropy exchange may take. It may carry a large cluster's whole membership.
 const COMPARE_PATIENCE: Duration = Duration::from_secs(10);
 
+/// Services of other networks concern only the resolver's explanations, which can wait so long.
+const NAMES_GATHER: Duration = Duration::from_secs(1);
+
 /// A node that is in a cluster.
 pub(crate) struct Member {
     /// Its identity; see [`Member::identity`].
@@ -89,6 +94,8 @@ pub(crate) struct Member {
     tasks: Tasks,
     pub(super) probes: probe::Handle,
     pub(super) sealed: Arc<Sealed>,
+    /// What it finds wrong now.
+    pub(super) warnings: watch::Receiver<Vec<NodeWarning>>,
     /// Whether the managers have removed this node.
     pub(super) removed: watch::Receiver<bool>,
     /// Listens for the calls that every node answers.
@@ -200,6 +207,12 @@ impl Member {
         let keys = Keys { identity: identity.subscribe(), gossip: held.subscribe() };
         let base = NodeDescription { keys: keys.held(), ..facts::describe(engine, options) };
         let (description, described) = watch::channel(base);
+        let outlets = Outlets {
+            name: engine.hostname.clone(),
+            own: watch::Sender::default(),
+            description: description.clone(),
+            events: Arc::clone(&machine.events),
+        };
         tasks.spawn(describe(
             keys,
             dataplane.clone(),
@@ -224,6 +237,8 @@ impl Member {
             client: client.clone(),
             heard,
             uplink,
+            contact: Arc::clone(&handler.contact),
+            resolver: Arc::clone(&resolver),
             kept: persist::KeptRecords::new(&options.state_dir),
             records,
             settings,
@@ -249,6 +264,7 @@ impl Member {
             tasks,
             probes,
             sealed,
+            warnings: outlets.own.subscribe(),
             removed,
             server,
             parts: Mutex::new(parts),
@@ -265,6 +281,7 @@ impl Member {
         tokio::spawn(role::keep(Arc::downgrade(&member), member.settings.clone()));
         tokio::spawn(role::keep_store(Arc::downgrade(&member)));
         tokio::spawn(autolock::keep(Arc::downgrade(&member)));
+        tokio::spawn(warnings::keep(Arc::downgrade(&member), outlets));
         Ok(member)
     }
 
@@ -436,6 +453,7 @@ pub(crate) fn forget(options: &Options) -> Result<()> {
 
 pub(super) struct Forward {
     pub(super) client: RpcClient,
+    pub(super) contact: Arc<Contact>,
 }
 
 impl AsyncForward for Forward {
@@ -450,12 +468,14 @@ impl AsyncForward for Forward {
             level: Level::OWN,
             ..ReportRequest::default()
         };
+        let asked_ms = clock::wall_ms();
         let sent: Result<ReportResponse, _> = self
             .client
             .call(address, Expect::Manager, Route::Report, &request, Duration::from_secs(1))
             .await;
-        if let Err(error) = sent {
-            tracing::debug!(%error, "could not pass on who is alive");
+        match sent {
+            Ok(answer) => self.contact.compare(address, asked_ms, answer.now_ms),
+            Err(error) => tracing::debug!(%error, "could not pass on who is alive"),
         }
     }
 }
@@ -629,10 +649,21 @@ async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, sealed: Arc<Sealed>) {
 
 /// Tells the resolver of every change of the records.
 async fn names(mut records: watch::Receiver<Arc<RecordSet>>, plumbing: Arc<Plumbing>) {
+    let mut services = plumbing.services();
     loop {
         records.borrow_and_update();
+        services.borrow_and_update();
         plumbing.push_names();
-        if records.changed().await.is_err() {
+        let elsewhere = async {
+            let changed = services.changed().await;
+            tokio::time::sleep(NAMES_GATHER).await;
+            changed
+        };
+        let changed = tokio::select! {
+            changed = records.changed() => changed,
+            changed = elsewhere => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }

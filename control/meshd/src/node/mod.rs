@@ -12,6 +12,7 @@
 //! - [`role`] promotes and demotes this node.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
 //!   backup, and [`redirect`] tells the other nodes.
+//! - [`warnings`] looks for what is wrong here.
 //! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API.
 
 mod address;
@@ -52,6 +53,7 @@ mod sealed;
 mod secret_driver;
 mod session;
 mod signer;
+mod warnings;
 
 use std::{
     os::unix::fs::PermissionsExt,
@@ -115,6 +117,7 @@ impl Node {
     pub async fn start(options: Options) -> Result<Arc<Self>> {
         private_dir(&options.state_dir)
             .with_context(|| format!("making {}", options.state_dir.display()))?;
+        clock::set_ahead(Duration::from_secs(options.fault_clock_ahead.into()));
         let engine = facts::read(&options);
         let images = Arc::new(NodeImages::open(&options).await?);
         let identity = Identity::load(&options.state_dir)?;

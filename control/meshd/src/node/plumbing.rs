@@ -15,7 +15,7 @@ use mesh_agent::{Plumber, Sockets};
 use mesh_dns::snapshot::{Policy, Snapshot, TaskView};
 use mesh_linux::netns::Netns;
 use mesh_types::{
-    NetworkId, Revision, TaskId,
+    NetworkId, Revision, ServiceId, TaskId,
     net::Mtu,
     record::{NetworkRecord, RecordSet},
     task::{EndpointLease, InterfaceKind, InterfaceSpec, TaskAssignment},
@@ -88,7 +88,13 @@ impl Plumbing {
             return;
         }
         let snapshot = Snapshot::new(&records, tasks, self.upstreams.clone(), self.policy);
-        self.resolver.push(snapshot);
+        let all_services = self.resolver.services.borrow().values().cloned().collect();
+        self.resolver.push(Snapshot { all_services, ..snapshot });
+    }
+
+    /// Follows the names of all services.
+    pub(crate) fn services(&self) -> watch::Receiver<BTreeMap<ServiceId, String>> {
+        self.resolver.services.subscribe()
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<TaskId, TaskView>> {

@@ -77,7 +77,7 @@ fn begin(
     manager: &Arc<Manager>,
 ) -> tokio::task::AbortHandle {
     handler.set_manager(Some(Arc::clone(manager)));
-    let forward = member::Forward { client: client.clone() };
+    let forward = member::Forward { client: client.clone(), contact: Arc::clone(&handler.contact) };
     let (manager, client) = (Arc::clone(manager), client.clone());
     let run = async move {
         tokio::join!(Arc::clone(&manager).run(forward), redirect::announce(&manager, &client));
@@ -133,7 +133,9 @@ pub(super) async fn keep(member: Weak<Member>, mut settings: watch::Receiver<Arc
             return;
         }
         let Some(member) = member.upgrade() else { return };
-        patience = match member.take_role().await {
+        let taken = member.take_role().await;
+        member.handler.contact.renewal(taken.as_ref().err().map(whole));
+        patience = match taken {
             Ok(()) => LOOK,
             Err(error) => {
                 let error = whole(&error);

@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
-use mesh_control::{model::NodeState, store::Store};
+use mesh_control::{
+    model::NodeState,
+    store::Store,
+    warnings::{self, Kind},
+};
 use mesh_metrics::{Metric, list};
 use mesh_server::{node_api::EngineFacts, usage};
 use mesh_types::task::TaskState;
 
-use super::{Node, State, manager::Manager, member::Member};
+use super::{Node, State, clock, manager::Manager, member::Member};
 use crate::{
     pki,
     rpc::messages::{CounterValue, PathReport, PathState, PathsRequest},
@@ -15,6 +19,8 @@ use crate::{
 
 /// What is looked up: without its source it is not there, rather than as it last was.
 const LOOKED_UP: &[&Metric] = &[
+    &list::WARNINGS,
+    &list::CLUSTER_WARNINGS,
     &list::OVERLAY_PACKETS,
     &list::OVERLAY_DROPS,
     &list::OVERLAY_EVENTS,
@@ -179,6 +185,13 @@ impl Member {
     /// Looks at its parts.
     fn look(&self) {
         list::DNS_UP.set(&[], u64::from(self.resolver.status().borrow().is_some()));
+        let (own, advice) =
+            (self.warnings.borrow().clone(), self.dataplane.advice().borrow().len());
+        let kinds = own.iter().map(|warning| warning.kind.as_str());
+        count_warnings(
+            &list::WARNINGS,
+            kinds.chain(std::iter::repeat_n(Kind::Host.name(), advice)),
+        );
         let probes = &self.probes;
         for (state, peers) in [
             ("reached", &probes.reached),
@@ -230,7 +243,17 @@ fn look_at_manager(manager: &Manager) {
     manager.raft.read(look_at_store);
 }
 
+/// Only the kinds that this version has: what a node calls its own makes no series.
+fn count_warnings<'a>(metric: &Metric, kinds: impl Iterator<Item = &'a str>) {
+    let kinds: Vec<&str> = kinds.collect();
+    for kind in Kind::ALL.iter().map(|kind| kind.name()) {
+        metric.set(&[kind], kinds.iter().filter(|found| **found == kind).count() as u64);
+    }
+}
+
 fn look_at_store(store: &Store) {
+    let found = warnings::all(store, None, clock::wall_ms());
+    count_warnings(&list::CLUSTER_WARNINGS, found.iter().map(|warning| warning.kind.as_str()));
     let states = [NodeState::Unknown, NodeState::Down, NodeState::Ready, NodeState::Disconnected];
     for state in states {
         let count = store.nodes.values().filter(|node| node.status.state == state).count();

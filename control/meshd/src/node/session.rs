@@ -20,8 +20,9 @@ use mesh_types::{
 };
 use tokio::sync::watch;
 
-use super::{clock, persist, redirect::Uplink};
+use super::{clock, persist, redirect::Uplink, warnings::Contact};
 use crate::{
+    dns_process::Resolver,
     identity::Identity,
     options::Options,
     rpc::{
@@ -42,6 +43,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const STATUSES_MAX: usize = 512;
 /// How often it says that it is shut out.
 const TOLD: Rate = Rate { burst: 1, every: Duration::from_secs(60) };
+const ANOTHER_ROOT: &str =
+    "it trusts another root certificate than the managers, and has to leave and join again";
 /// Between rounds over all managers.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
@@ -75,6 +78,10 @@ pub(crate) struct Session {
     pub(crate) removed: watch::Sender<bool>,
     /// Tells of recoveries, and is told of the manager.
     pub(super) uplink: Arc<Uplink>,
+    /// Is told how calls went.
+    pub(super) contact: Arc<Contact>,
+    /// Is told the names of services.
+    pub(super) resolver: Arc<Resolver>,
 }
 
 /// What probes of the peers' data paths came to.
@@ -141,6 +148,10 @@ impl Session {
                     Err(error) => {
                         let refused = is_refused(&error);
                         let error = whole(&error);
+                        self.contact.session(Some(match is_of_another_root(&error) {
+                            true => format!("{ANOTHER_ROOT} ({error})"),
+                            false => error.clone(),
+                        }));
                         if is_of_another_root(&error) && told.take(TOLD, clock::monotonic()) {
                             tracing::error!(
                                 address = %manager,
@@ -196,6 +207,7 @@ impl Session {
         let mut reporter = Reporter {
             client: self.client.clone(),
             manager,
+            contact: Arc::clone(&self.contact),
             statuses: self.agent.statuses(),
             applied: self.applied.clone(),
             heard: self.heard.subscribe(),
@@ -207,6 +219,7 @@ impl Session {
         let _abort = AbortOnDrop(reports.abort_handle());
         // A manager that was behind may have said otherwise.
         self.removed.send_replace(false);
+        self.contact.session(None);
         tracing::info!(address = %manager, "session");
         let mut decided = clock::monotonic();
         loop {
@@ -247,8 +260,12 @@ impl Session {
             keys,
             data_path_port,
             encryption,
+            services,
             ..
         } = update;
+        if let Some(services) = services {
+            self.resolver.services.send_if_modified(|known| services.apply(known));
+        }
         self.apply_records(delta);
         if let Some(assigned) = assignments {
             self.agent.assign(TaskSet { assigned, ended, gone });
@@ -347,6 +364,7 @@ fn keep(save: impl FnOnce() -> Result<()>) {
 struct Reporter {
     client: RpcClient,
     manager: SocketAddr,
+    contact: Arc<Contact>,
     statuses: StatusFeed,
     applied: watch::Receiver<Revision>,
     heard: watch::Receiver<Revision>,
@@ -412,10 +430,12 @@ impl Reporter {
                 level: Level::OWN,
                 ..ReportRequest::default()
             };
+            let asked_ms = clock::wall_ms();
             let answer: ReportResponse = self
                 .client
                 .call(self.manager, Expect::Manager, Route::Report, &request, PATIENCE)
                 .await?;
+            self.contact.compare(self.manager, asked_ms, answer.now_ms);
             risen = answer.level > level;
             level = answer.level;
             self.statuses.confirm(request.statuses);

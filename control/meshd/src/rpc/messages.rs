@@ -14,11 +14,11 @@ use mesh_control::{
         Attachment, AttachmentSpec, Availability, Cluster, GossipKeys, NodeDescription, Role,
         UnlockKey,
     },
-    store::Marks,
+    store::{Marks, ObjectId, Store},
 };
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
-    Encryption, NodeId, NodeNumber, PayloadId, Revision, TaskId,
+    Encryption, NodeId, NodeNumber, PayloadId, Revision, ServiceId, TaskId,
     payload::Sensitive,
     record::{Delta, Scope},
     task::{TaskAssignment, TaskStatus},
@@ -179,6 +179,53 @@ pub struct NodeUpdate {
     /// The manager knows no leader with a majority behind it: nobody decides anything now.
     #[serde(default)]
     pub undecided: bool,
+    /// The names of services, for the resolver's explanations.
+    #[serde(default)]
+    pub services: Option<ServiceNames>,
+}
+
+/// Names of services. A node has records only of those on its own networks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ServiceNames {
+    /// These are all; else the others stay.
+    pub whole: bool,
+    /// `None`: it is gone.
+    pub names: Vec<(ServiceId, Option<String>)>,
+}
+
+impl ServiceNames {
+    /// What may have changed since `told`, which becomes the store's revision.
+    pub(crate) fn since(store: &Store, told: &mut Option<Revision>) -> Option<Self> {
+        let changes = told.replace(store.revision).and_then(|told| store.changes(told));
+        let whole = changes.is_none();
+        let service = |id| if let ObjectId::Service(id) = id { Some(id) } else { None };
+        let ids: Vec<ServiceId> = match changes {
+            Some(changes) => changes.into_iter().filter_map(service).collect(),
+            None => store.services.keys().copied().collect(),
+        };
+        let name = |id: ServiceId| {
+            let service = store.services.get(&id).filter(|service| !service.removing);
+            (id, service.map(|service| service.spec.name.clone()))
+        };
+        (whole || !ids.is_empty())
+            .then(|| Self { whole, names: ids.into_iter().map(name).collect() })
+    }
+
+    /// Brings what a node knows up to date. Whether that may have changed it.
+    pub(crate) fn apply(self, known: &mut BTreeMap<ServiceId, String>) -> bool {
+        let mut changed = self.whole;
+        if self.whole {
+            known.clear();
+        }
+        for (id, name) in self.names {
+            // A service keeps its name.
+            changed |= match name {
+                Some(name) => known.insert(id, name).is_none(),
+                None => known.remove(&id).is_some(),
+            };
+        }
+        changed
+    }
 }
 
 impl std::fmt::Debug for NodeUpdate {
@@ -239,6 +286,9 @@ pub struct ReportResponse {
     /// The cluster's level: with a higher one, more is kept of what the node says of itself.
     #[serde(default)]
     pub level: Level,
+    /// The manager's clock, ms since the epoch.
+    #[serde(default)]
+    pub now_ms: Option<u64>,
 }
 
 /// One counter of a node's data plane, summed over CPUs.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use mesh_control::warnings::listed;
 use mesh_control::{
     level::Level,
     model::{Node, Service},
@@ -14,7 +15,7 @@ use mesh_types::{
     spec::{EndpointMode, ServiceMode},
 };
 
-use crate::{Shared, held_ports::listed, read};
+use crate::{Shared, read};
 
 /// What there is to say of a service now; nothing where the store cannot be read.
 pub(crate) fn now(node_api: &Shared, id: ServiceId) -> Vec<String> {

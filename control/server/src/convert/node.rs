@@ -1,8 +1,7 @@
 //! Nodes.
 
-use jiff::Timestamp;
 use mesh_api as api;
-use mesh_control::model::{Cluster, Node, NodeKeys, NodeSpec, NodeState, NodeStatus, Role};
+use mesh_control::model::{Cluster, Node, NodeKeys, NodeSpec, Role};
 use mesh_types::logging::DRIVERS;
 
 use super::{cluster::availability, resources::generic, time, version};
@@ -28,7 +27,7 @@ pub(crate) fn node(
         description: description(node, cluster),
         status: api::NodeStatus {
             state: node.status.state.name().into(),
-            message: message(&node.status),
+            message: node.status.told(),
             addr: node.address.ip().to_string(),
         },
         manager_status: (node.spec.role == Role::Manager).then(|| manager(node, leadership)),
@@ -36,23 +35,6 @@ pub(crate) fn node(
         advice: if node.is_down() { Vec::new() } else { node.description.advice.clone() },
         balancer: node.description.ipvs_netns.as_deref().map(api::BalancerInfo::ipvs),
     }
-}
-
-/// Why a node is as it is, since when, and what becomes of its tasks.
-fn message(status: &NodeStatus) -> String {
-    let since = status.since_ms.and_then(|ms| i64::try_from(ms / 1000).ok());
-    let since = since.and_then(|seconds| Timestamp::from_second(seconds).ok());
-    let since = since.map(|since| format!(", since {since}")).unwrap_or_default();
-    let tasks = match (status.state, status.lost) {
-        (NodeState::Down | NodeState::Disconnected, true) => {
-            " (lost: its tasks are replaced where another node can take them)"
-        }
-        (NodeState::Down | NodeState::Disconnected, false) => {
-            " (not lost: its tasks stay where they are)"
-        }
-        (NodeState::Ready | NodeState::Unknown, _) => "",
-    };
-    format!("{}{since}{tasks}", status.message)
 }
 
 fn manager(node: &Node, leadership: Option<&Leadership>) -> api::ManagerStatus {
@@ -139,13 +121,13 @@ pub(crate) fn spec(sent: api::NodeSpec) -> Result<NodeSpec, ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use mesh_control::model::{NodeState, NodeStatus};
 
     #[test]
     fn what_becomes_of_the_tasks_of_a_silent_node_is_told() {
         let since_ms = Some(1_795_218_673_250);
         let status = NodeStatus { message: "silent".into(), ..NodeStatus::default() };
-        let told = |state, lost| message(&NodeStatus { state, lost, ..status.clone() });
+        let told = |state, lost| NodeStatus { state, lost, ..status.clone() }.told();
         assert_eq!(
             told(NodeState::Down, true),
             "silent (lost: its tasks are replaced where another node can take them)"
@@ -156,7 +138,7 @@ mod tests {
         );
         assert_eq!(told(NodeState::Ready, false), "silent");
         assert_eq!(
-            message(&NodeStatus { state: NodeState::Disconnected, since_ms, ..status }),
+            NodeStatus { state: NodeState::Disconnected, since_ms, ..status }.told(),
             "silent, since 2026-11-20T23:51:13Z (not lost: its tasks stay where they are)"
         );
     }

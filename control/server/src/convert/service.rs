@@ -6,6 +6,7 @@ use mesh_api as api;
 use mesh_control::{
     model::{Node, Service, Task},
     store::Store,
+    warnings::held_ports,
 };
 use mesh_types::{
     NetworkId,
@@ -20,7 +21,6 @@ use super::{
     task::{desired, task_template},
     time, update, version,
 };
-use crate::held_ports;
 
 /// A service. `defaults` fills in what the user left out; `status` counts its tasks.
 pub(crate) fn service(

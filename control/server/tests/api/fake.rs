@@ -311,6 +311,7 @@ impl NodeApi for Fake {
             state_dir: "/var/lib/mesh".into(),
             advice: Vec::new(),
             ipvs_netns: None,
+            warnings: Vec::new(),
             security: vec!["name=apparmor".into()],
             can_limit: [true, true, false],
             cgroup_version: 1,

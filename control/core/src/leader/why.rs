@@ -1,0 +1,185 @@
+//! What each node lacks for one more task of a service: all of it, where the scheduler's refusal
+//! counts each node's first reason.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_types::{
+    NodeId,
+    resources::Stock,
+    spec::{Constraint, ConstraintKey, ServiceMode, TaskSpec},
+    task::TaskState,
+};
+
+use super::{
+    room::placed,
+    scheduler::{is_copy, is_enough},
+};
+use crate::{
+    model::{Availability, Node, NodeState, Service, Task},
+    store::{Claim, Claims, Store},
+};
+
+/// How a node suits a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fit<'a> {
+    /// The node.
+    pub node: &'a Node,
+    /// The service's tasks there.
+    pub tasks: usize,
+    /// Why it takes no further one; empty if it does.
+    pub lacks: Vec<String>,
+}
+
+/// Judges every node. It costs a look at all tasks.
+#[must_use]
+pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
+    let mut on: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
+    for task in store.tasks.values() {
+        if let Some(node) = placed(task) {
+            on.entry(node).or_default().push(task);
+        }
+    }
+    let waits = |task: &&Task| {
+        task.status.state == TaskState::Pending && task.desired <= TaskState::Running
+    };
+    let waiting = store.tasks.of(service.id).find(waits);
+    let spec = &service.spec.task;
+    let global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
+    let fit = |node: &'a Node| {
+        let there = on.get(&node.id).map_or(&[][..], Vec::as_slice);
+        let tasks = there.iter().filter(|task| is_copy(task, service.id, node.id)).count();
+        let mut lacks = unfit(node, spec);
+        // One that has its task of a global service needs room for no other.
+        if !(global && tasks > 0) {
+            let reserved = there.iter().map(|task| &task.spec.resources.reserved);
+            let free = reserved.fold(node.capacity(), |free, taken| free.minus(taken));
+            lacks.extend(too_little(&free, &spec.resources.reserved));
+            if is_enough(spec, || tasks) {
+                lacks.push(format!("--replicas-max-per-node {} is reached", spec.max_per_node));
+            }
+            lacks.extend(ports_in_use(store, node, there, spec, waiting));
+        }
+        Fit { node, tasks, lacks }
+    };
+    store.nodes.values().map(fit).collect()
+}
+
+/// What does not depend on the tasks that a node has.
+fn unfit(node: &Node, spec: &TaskSpec) -> Vec<String> {
+    let about = &node.description;
+    let mut lacks = Vec::new();
+    if node.status.state != NodeState::Ready {
+        lacks.push(format!("its state is {}", node.status.state.name()));
+    }
+    if node.spec.availability != Availability::Active {
+        lacks.push(format!("its availability is {}", node.spec.availability.name()));
+    }
+    let fails = |one: &&Constraint| !node.satisfies(std::slice::from_ref(one));
+    let failing = spec.constraints.iter().filter(fails);
+    lacks.extend(failing.map(|one| format!("{one} fails: {}", has(node, &one.key))));
+    if !node.is_one_of(&spec.platforms) {
+        let all = spec.platforms.iter().map(|it| format!("{}/{}", it.os, it.architecture));
+        let all = Vec::from_iter(all.collect::<BTreeSet<_>>()).join(", ");
+        lacks.push(format!("it is {}/{}, the image is for {all}", about.os, about.architecture));
+    }
+    if !node.understands(spec) {
+        lacks.push("its meshd is too old for this task".to_owned());
+    }
+    if !node.runs(spec) {
+        lacks.push(format!("it has no runtime {}", spec.runtime.name()));
+    }
+    lacks
+}
+
+/// What a constraint finds on a node.
+fn has(node: &Node, key: &ConstraintKey) -> String {
+    let about = &node.description;
+    let value = match key {
+        ConstraintKey::Id => Some(node.id.to_string()),
+        ConstraintKey::Hostname => Some(about.hostname.clone()),
+        ConstraintKey::Role => Some(node.spec.role.name().to_owned()),
+        ConstraintKey::Ip => Some(node.address.ip().to_string()),
+        ConstraintKey::Os => Some(about.os.clone()),
+        ConstraintKey::Architecture => Some(about.architecture.clone()),
+        ConstraintKey::Label(name) => node.spec.labels.get(name).cloned(),
+        ConstraintKey::EngineLabel(name) => about.engine_labels.get(name).cloned(),
+    };
+    value.map_or_else(|| "it has no such label".to_owned(), |value| format!("it has `{value}`"))
+}
+
+fn too_little(free: &Stock, wanted: &Stock) -> Vec<String> {
+    let cpus: fn(u64) -> String = |nanos| (nanos as f64 / 1e9).to_string();
+    let memory: fn(u64) -> String = |bytes| format!("{} MiB", bytes >> 20);
+    let count: fn(u64) -> String = |count| count.to_string();
+    let usual = [
+        ("CPUs", free.nano_cpus, wanted.nano_cpus, cpus),
+        ("memory", free.memory_bytes, wanted.memory_bytes, memory),
+    ];
+    let generic = wanted.generic.iter();
+    let generic = generic.map(|(kind, wanted)| (kind.as_str(), free.count(kind), *wanted, count));
+    let lacking = usual.into_iter().chain(generic).filter(|(_, free, wanted, _)| free < wanted);
+    lacking
+        .map(|(what, free, wanted, show)| {
+            format!("{what}: needs {}, has {} unreserved", show(wanted), show(free))
+        })
+        .collect()
+}
+
+/// Who has the ports of its own node that a task asks for.
+fn ports_in_use(
+    store: &Store,
+    node: &Node,
+    there: &[&Task],
+    spec: &TaskSpec,
+    waiting: Option<&Task>,
+) -> Vec<String> {
+    // A task may take over those of the one that it follows.
+    let gets = waiting
+        .map(|task| store.choose_host_ports(&Claim::of(task), node.id, &Claims::new()).is_some());
+    if gets == Some(true) {
+        return Vec::new();
+    }
+    let held = spec.host_ports.iter().filter_map(|port| {
+        let holds = |task: &&&Task| task.host_ports.iter().any(|held| held.key() == port.key());
+        let holder = &there.iter().find(holds)?.service_name;
+        Some(format!("a task of {holder} has host port {}/{}", port.published, port.protocol))
+    });
+    let held: Vec<String> = held.collect();
+    if held.is_empty() && gets == Some(false) {
+        return vec!["a host port is in use".to_owned()];
+    }
+    held
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{Bench, service};
+
+    #[test]
+    fn every_lack_of_each_node_is_named() {
+        let mut bench = Bench::with_nodes(3);
+        let mut spec = service("web", 2, &[]);
+        spec.task.constraints = vec!["node.role==worker".parse().unwrap()];
+        spec.task.max_per_node = 1;
+        bench.node_state(3, NodeState::Down);
+        let web = bench.create_service(1, spec);
+        bench.run();
+        let said = |service: &Service| -> Vec<String> {
+            let fits = why(&bench.store, service).into_iter();
+            fits.map(|it| format!("{} {}: {}", it.node.name(), it.tasks, it.lacks.join("; ")))
+                .collect()
+        };
+        let mut web = bench.store.services[&web].clone();
+        let expected = [
+            "n1 0: node.role==worker fails: it has `manager`",
+            "n2 1: --replicas-max-per-node 1 is reached",
+            "n3 0: its state is down",
+        ];
+        assert_eq!(said(&web), expected);
+        web.spec.task.max_per_node = 0;
+        assert_eq!(said(&web)[1], "n2 1: ");
+        web.spec.task.resources.reserved.generic.insert("gpu".to_owned(), 2);
+        assert_eq!(said(&web)[2], "n3 0: its state is down; gpu: needs 2, has 0 unreserved");
+    }
+}

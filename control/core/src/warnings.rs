@@ -1,0 +1,285 @@
+//! Warnings: what is wrong now, where, why, and what to do, in one line each.
+//!
+//! A node says what it alone can see ([`NodeWarning`], a part of its description). The rest follows
+//! from the store. None is kept anywhere else, so each ends with its cause. All who show warnings
+//! take the text from here.
+
+mod board;
+pub mod held_ports;
+mod services;
+
+use std::collections::BTreeMap;
+
+use mesh_types::{NodeId, ServiceId};
+use serde::{Deserialize, Serialize};
+
+pub use self::{board::Board, services::of_service};
+use crate::{
+    model::{Node, NodeState, Silent},
+    store::Store,
+};
+
+macro_rules! kinds {
+    ($($kind:ident $name:literal $about:literal;)*) => {
+        /// What a warning is about. Its name is a label of metrics, and a row of the manual.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Kind {
+            $(#[doc = $about] $kind,)*
+        }
+
+        impl Kind {
+            /// All of them.
+            pub const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// As users read it.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    NodeAway "node_away" "A node's daemon or data path is not heard.";
+    PathSilent "path_silent" "A node gets no answer from another one's data path.";
+    ManagerUnreachable "manager_unreachable" "A node cannot connect to a manager.";
+    NoSession "no_session" "A node follows no manager.";
+    Store "store" "A manager's store has stopped.";
+    Host "host" "The machine's firewall, links or programs are in the way.";
+    Kernel "kernel" "The kernel does not take what the node wants of it.";
+    Seal "seal" "A node cannot encrypt.";
+    SubnetOverlap "subnet_overlap" "A network hides addresses that a host has or routes.";
+    Clock "clock" "A node's clock differs from a manager's.";
+    Disk "disk" "A node's disk is nearly full.";
+    TableFull "table_full" "A table of connections is nearly full.";
+    Certificate "certificate" "A certificate is not renewed, or ends.";
+    RootRotation "root_rotation" "The next root certificate waits for nodes.";
+    DnsServer "dns_server" "A DNS server refuses, or does not answer.";
+    DnsResolver "dns_resolver" "A node's resolver process does not run.";
+    DnsRate "dns_rate" "Tasks ask for names faster than they may.";
+    PortClosed "port_closed" "Nothing in a task listens on a published port.";
+    PortHeld "port_held" "A program of a host had a published port first.";
+    PidsLimit "pids_limit" "A task has as many processes as it may.";
+    TasksMissing "tasks_missing" "Fewer tasks run than should, for a reason.";
+    TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
+    Update "update" "An update is paused, or was rolled back.";
+    Job "job" "Tasks of a job failed, or cannot run.";
+    Templates "templates" "A service of an earlier release does not fill in its templates.";
+}
+
+/// What a node finds wrong itself.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NodeWarning {
+    /// [`Kind::name`]. A text, for later versions have more of them.
+    pub kind: String,
+    /// The service whose tasks it is about, and its name.
+    pub service: Option<(ServiceId, String)>,
+    /// The other node that it is about.
+    pub peer: Option<NodeId>,
+    /// What, why and what to do. It does not name the node: several may say the same.
+    pub text: String,
+}
+
+impl NodeWarning {
+    /// The most that a node reports.
+    pub const MAX: usize = 32;
+    /// The most characters of each part.
+    pub const LENGTH_MAX: usize = 1024;
+
+    /// One that is about the node alone. The text is made one line, and cut where it must be.
+    #[must_use]
+    pub fn new(kind: Kind, text: &str) -> Self {
+        let text = one_line(text).chars().take(Self::LENGTH_MAX).collect();
+        Self { kind: kind.name().to_owned(), service: None, peer: None, text }
+    }
+
+    /// Whether a manager can keep it.
+    #[must_use]
+    pub fn fits(&self) -> bool {
+        let service = self.service.iter().map(|(_, name)| name);
+        let mut texts = [&self.kind, &self.text].into_iter().chain(service);
+        texts.all(|text| text.chars().count() <= Self::LENGTH_MAX)
+    }
+
+    /// Whether it is about another node that is still joining, or has a warning that says more.
+    fn is_explained(&self, store: &Store) -> bool {
+        let is_away = |peer: &Node| match self.kind == Kind::PathSilent.name() {
+            true => peer.status.state != NodeState::Ready || is_troubled(peer),
+            false => peer.status.state != NodeState::Ready,
+        };
+        self.peer.is_some_and(|peer| store.nodes.get(&peer).is_none_or(is_away))
+    }
+}
+
+/// A warning as users read it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Warning {
+    /// [`Kind::name`].
+    pub kind: String,
+    /// The nodes that it is about, and their names.
+    pub nodes: Vec<(NodeId, String)>,
+    /// The service that it is about, and its name.
+    pub service: Option<(ServiceId, String)>,
+    /// The whole line.
+    pub text: String,
+}
+
+impl Warning {
+    fn new(kind: Kind, text: &str) -> Self {
+        let (kind, text) = (kind.name().to_owned(), one_line(text));
+        Self { kind, nodes: Vec::new(), service: None, text }
+    }
+}
+
+/// What a node says at this moment. It may be more than the store has heard.
+#[derive(Debug, Clone, Copy)]
+pub struct Own<'a> {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: &'a str,
+    /// What it finds wrong.
+    pub warnings: &'a [NodeWarning],
+    /// See [`crate::model::NodeDescription::advice`].
+    pub advice: &'a [String],
+}
+
+impl Own<'_> {
+    fn said(&self) -> impl Iterator<Item = NodeWarning> {
+        let advice = self.advice.iter().map(|what| NodeWarning::new(Kind::Host, what));
+        advice.chain(self.warnings.iter().cloned())
+    }
+
+    /// Its warnings, for who has no store.
+    #[must_use]
+    pub fn alone(&self) -> Vec<Warning> {
+        joined(self.said().map(|said| (said, self.node, self.name)))
+    }
+}
+
+/// All warnings of a cluster. `own` stands in for what the store has of that node.
+#[must_use]
+pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
+    let mut services: Vec<_> = store.services.values().collect();
+    services.sort_by_key(|service| &service.spec.name);
+    let mut all = of_nodes(store, own);
+    all.extend(services.into_iter().flat_map(|service| of_service(store, service, now_ms)));
+    all
+}
+
+/// Those that follow from the nodes alone.
+#[must_use]
+pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
+    let mut nodes: Vec<&Node> = store.nodes.values().collect();
+    nodes.sort_by_key(|node| (node.name(), node.number));
+    let mut all: Vec<Warning> = nodes.iter().filter_map(|node| away(node)).collect();
+    all.extend(rotation(store, &nodes));
+    let seals = store.networks.values().any(|network| network.spec.encrypted);
+    let mut said = Vec::new();
+    for node in nodes {
+        let (about, name) = (&node.description, node.name());
+        let stored = Own { node: node.id, name, warnings: &about.warnings, advice: &about.advice };
+        let own = own.filter(|own| own.node == node.id);
+        // What a silent daemon said last is old.
+        if own.is_none() && node.is_down() && !node.is_cut_off() {
+            continue;
+        }
+        let is_news = |said: &NodeWarning| {
+            let is_gone = |(id, _): &(ServiceId, String)| !store.services.contains_key(id);
+            let is_cut_off = said.kind == Kind::PathSilent.name() && is_troubled(node);
+            !(said.is_explained(store) || is_cut_off || said.service.as_ref().is_some_and(is_gone))
+        };
+        let unsealed = about.unsealed.iter().filter(|_| seals && !is_troubled(node));
+        let unsealed = unsealed.map(|why| {
+            NodeWarning::new(Kind::Seal, &format!("tasks of encrypted networks cannot run: {why}"))
+        });
+        let own = own.unwrap_or(stored);
+        said.extend(own.said().filter(is_news).chain(unsealed).map(|it| (it, node.id, name)));
+    }
+    all.extend(joined(said.into_iter()));
+    all
+}
+
+/// One line for what several nodes say alike.
+fn joined<'a>(said: impl Iterator<Item = (NodeWarning, NodeId, &'a str)>) -> Vec<Warning> {
+    let mut by: BTreeMap<NodeWarning, Vec<(NodeId, String)>> = BTreeMap::new();
+    for (warning, node, name) in said {
+        by.entry(warning).or_default().push((node, name.to_owned()));
+    }
+    let line = |(said, nodes): (NodeWarning, Vec<(NodeId, String)>)| {
+        let NodeWarning { kind, service, text, .. } = said;
+        let names: Vec<&str> = nodes.iter().map(|(_, name)| name.as_str()).collect();
+        let of = service.as_ref().map(|(_, name)| format!("service {name} on "));
+        let text = format!("{}{}: {text}", of.unwrap_or_default(), named_nodes(&names));
+        Warning { kind, nodes, service, text: one_line(&text) }
+    };
+    by.into_iter().map(line).collect()
+}
+
+/// Whether the leader has something to say of a node. Of one that joins it has not.
+fn is_troubled(node: &Node) -> bool {
+    node.is_down() || !node.status.message.is_empty()
+}
+
+fn away(node: &Node) -> Option<Warning> {
+    if !is_troubled(node) {
+        return None;
+    }
+    let (name, status) = (node.name(), &node.status);
+    let remedy = match status.silent {
+        _ if status.has_left() => format!("; `meshctl node rm {name}` forgets it"),
+        _ if status.state == NodeState::Ready => String::new(),
+        Silent::Daemon => "; start meshd there, or see `meshctl status` there".to_owned(),
+        Silent::DataPath => "; `meshctl doctor` tries each path".to_owned(),
+        Silent::Both | Silent::Nothing => {
+            format!("; check the machine and its link, or give it up: `meshctl node rm {name}`")
+        }
+    };
+    let text = format!("node {name} is {}: {}{remedy}", status.state.name(), status.told());
+    Some(Warning { nodes: vec![(node.id, name.to_owned())], ..Warning::new(Kind::NodeAway, &text) })
+}
+
+/// Whom the next root waits for.
+fn rotation(store: &Store, nodes: &[&Node]) -> Option<Warning> {
+    let next = store.cluster.as_ref()?.ca_rotation.as_ref()?;
+    let late = nodes.iter().filter(|node| node.description.keys.issuer != Some(next.id));
+    let nodes: Vec<_> = late.map(|node| (node.id, node.name().to_owned())).collect();
+    let names: Vec<&str> = nodes.iter().map(|(_, name)| name.as_str()).collect();
+    let text = match names[..] {
+        [] => "the root certificate is being rotated".to_owned(),
+        _ => format!(
+            "the root certificate is being rotated, and waits for {}; if that lasts, see `meshctl \
+             status` there, or remove what is gone for good",
+            named_nodes(&names)
+        ),
+    };
+    Some(Warning { nodes, ..Warning::new(Kind::RootRotation, &text) })
+}
+
+/// `node w1`, `nodes w1, w2`.
+fn named_nodes(names: &[&str]) -> String {
+    format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, listed(names))
+}
+
+/// The first ones, and how many there are more.
+#[must_use]
+pub fn listed<T: AsRef<str>>(names: &[T]) -> String {
+    const SHOWN: usize = 8;
+    let shown: Vec<&str> = names.iter().take(SHOWN).map(AsRef::as_ref).collect();
+    match names.len().saturating_sub(SHOWN) {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+/// What tasks print comes into warnings: it must neither break the line nor steer a terminal.
+fn one_line(text: &str) -> String {
+    text.trim().replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+#[path = "warnings/tests.rs"]
+mod tests;

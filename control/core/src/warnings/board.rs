@@ -1,0 +1,79 @@
+//! Which warnings began and ended, for those who watch events. One that is gone by the next look
+//! is no news.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_types::{Revision, ServiceId, spec::Labels};
+
+use super::{Warning, of_nodes, of_service};
+use crate::{
+    events::{Action, Event, EventKind},
+    store::{ObjectId, Store},
+};
+
+/// The warnings at the last look.
+#[derive(Debug, Default)]
+pub struct Board {
+    looked: Option<Revision>,
+    /// By the service that they follow from, if any; and whether each was told.
+    seen: BTreeMap<Option<ServiceId>, BTreeMap<Warning, bool>>,
+}
+
+impl Board {
+    /// Whether nothing can be news until the store changes.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.seen.is_empty()
+    }
+
+    /// What is news since the last look. It costs a look at what changed, and at what has warnings.
+    pub fn look(&mut self, store: &Store, now_ms: u64) -> Vec<Event> {
+        let changes = self.looked.replace(store.revision).and_then(|at| store.changes(at));
+        let mut sources: BTreeSet<Option<ServiceId>> = self.seen.keys().copied().collect();
+        let mut nodes = changes.is_none();
+        for change in changes.into_iter().flatten() {
+            match change {
+                ObjectId::Node(_) => nodes = true,
+                ObjectId::Service(id) => sources.extend([Some(id)]),
+                ObjectId::Task(id) => sources.extend(store.tasks.get(&id).map(|t| Some(t.service))),
+                ObjectId::Network(_) => sources.extend([None]),
+                ObjectId::Payload(_) | ObjectId::Attachment(_) => {}
+            }
+        }
+        if nodes {
+            sources.extend(store.services.keys().copied().map(Some).chain([None]));
+        }
+        let mut events = Vec::new();
+        for source in sources {
+            let found = match source.map(|id| store.services.get(&id)) {
+                None => of_nodes(store, None),
+                Some(Some(service)) => of_service(store, service, now_ms),
+                Some(None) => Vec::new(),
+            };
+            let mut before = self.seen.remove(&source).unwrap_or_default();
+            for warning in found {
+                let told = before.remove(&warning);
+                if told == Some(false) {
+                    events.push(warning.event(Action::Create, now_ms));
+                }
+                self.seen.entry(source).or_default().insert(warning, told.is_some());
+            }
+            let ended = before.into_iter().filter(|(_, told)| *told);
+            events.extend(ended.map(|(warning, _)| warning.event(Action::Remove, now_ms)));
+        }
+        events
+    }
+}
+
+impl Warning {
+    /// That it began or ended.
+    #[must_use]
+    pub fn event(&self, action: Action, at_ms: u64) -> Event {
+        let mut attributes = Labels::from([("text".to_owned(), self.text.clone())]);
+        attributes
+            .extend(self.service.iter().map(|(_, name)| ("service".to_owned(), name.clone())));
+        let names: Vec<&str> = self.nodes.iter().map(|(_, name)| name.as_str()).collect();
+        attributes.extend((!names.is_empty()).then(|| ("node".to_owned(), names.join(","))));
+        Event { at_ms, kind: EventKind::Warning, action, id: self.kind.clone(), attributes }
+    }
+}

@@ -1,0 +1,54 @@
+//! Published ports that programs of nodes had first: there the service does not answer.
+
+use std::collections::BTreeMap;
+
+use super::listed;
+use crate::{model::Service, store::Store};
+
+/// By port, as `22/tcp`: the program's name.
+pub type Held = BTreeMap<String, String>;
+
+/// What to say of a service by what nodes have told of themselves.
+#[must_use]
+pub fn known(store: &Store, service: &Service) -> Vec<String> {
+    if service.ports.is_empty() {
+        return Vec::new();
+    }
+    let nodes = store.nodes.values();
+    let told = nodes.map(|node| (node.name(), node.is_down(), &node.description.held_ports));
+    warnings(service, &told.collect::<Vec<_>>())
+}
+
+/// A sentence for each program, with its ports and nodes. `nodes` has each one's name, whether it
+/// is down, and what programs have there.
+#[must_use]
+pub fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String> {
+    let ports = service.ports.iter().map(|port| {
+        let port = format!("{}/{}", port.published, port.protocol);
+        let answers = nodes.iter().any(|(_, down, held)| !down && !held.contains_key(&port));
+        (port, answers)
+    });
+    let ports: Vec<(String, bool)> = ports.collect();
+    let mut of: BTreeMap<(&str, bool, Vec<&str>), Vec<&str>> = BTreeMap::new();
+    for (node, _, held) in nodes {
+        let mut programs: BTreeMap<(&str, bool), Vec<&str>> = BTreeMap::new();
+        for (port, answers) in &ports {
+            if let Some(program) = held.get(port) {
+                programs.entry((program, *answers)).or_default().push(port);
+            }
+        }
+        for ((program, answers), ports) in programs {
+            of.entry((program, answers, ports)).or_default().push(node);
+        }
+    }
+    let said = |((program, answers, ports), nodes): ((&str, bool, Vec<&str>), Vec<&str>)| {
+        let elsewhere = if answers { "but on other nodes" } else { "nor anywhere else" };
+        format!(
+            "{program} had port {} first on {}: the service does not answer there, {elsewhere}. To \
+             change that, stop {program} there and publish the port anew",
+            listed(&ports),
+            listed(&nodes)
+        )
+    };
+    of.into_iter().map(said).collect()
+}

@@ -1,0 +1,267 @@
+//! What is wrong with a service, by its tasks. Tasks that are on their way, and say nothing else,
+//! are no warning: that is how every roll-out looks.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState, template};
+
+use super::{Kind, Warning, held_ports};
+use crate::{
+    leader::JobProgress,
+    model::{Node, NodeState, Place, Service, Task, UpdateState},
+    store::Store,
+};
+
+/// A task that has run for so long is well, whatever became of those before it.
+const SETTLED_MS: u64 = 60_000;
+/// Failures that are older say nothing of a task that runs.
+const LATELY_MS: u64 = 5 * 60_000;
+
+/// A program may take so long to be healthy, or its start period if that is longer.
+const STARTING: Duration = Duration::from_secs(5);
+
+/// How the scheduler's refusal begins.
+const UNSUITED: &str = "no suitable node";
+
+/// The tasks of one place, the newest first.
+type History<'a> = Vec<&'a Task>;
+
+/// The warnings of one service, but for those that nodes report.
+#[must_use]
+pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning> {
+    if service.removing {
+        return Vec::new();
+    }
+    let name = &service.spec.name;
+    let places = places(store, service.id);
+    let mut said = Vec::new();
+    let noun = if let Some(run) = JobProgress::of(store, service) {
+        said.extend(job(store, service, &places, run).map(|text| (Kind::Job, text)));
+        "job"
+    } else {
+        said.extend(update(service).map(|text| (Kind::Update, text)));
+        let missing = missing(store, service, &places, now_ms).into_iter();
+        let missing = missing.chain(not_replaced(store, &places));
+        said.extend(missing.map(|text| (Kind::TasksMissing, text)));
+        said.extend(failing(store, &places, now_ms).map(|text| (Kind::TasksFailing, text)));
+        "service"
+    };
+    said.extend(held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text)));
+    if !service.spec.task.container.templates && template::has_any(&service.spec.task) {
+        let text = format!(
+            "its tasks get `{{{{…}}}}` as it is written, as before this version; `meshctl service \
+             update --force {name}` fills it in"
+        );
+        said.push((Kind::Templates, text));
+    }
+    let warning = |(kind, text): (Kind, String)| Warning {
+        service: Some((service.id, name.clone())),
+        ..Warning::new(kind, &format!("{noun} {name}: {text}"))
+    };
+    said.into_iter().map(warning).collect()
+}
+
+fn places(store: &Store, service: ServiceId) -> Vec<History<'_>> {
+    let mut places: BTreeMap<Option<Place>, History<'_>> = BTreeMap::new();
+    for task in store.tasks.of(service) {
+        places.entry(task.place()).or_default().push(task);
+    }
+    let mut places: Vec<_> = places.into_values().collect();
+    for tasks in &mut places {
+        tasks.sort_by_key(|task| std::cmp::Reverse((task.made, task.id)));
+    }
+    places
+}
+
+fn update(service: &Service) -> Option<String> {
+    let (update, name) = (service.update.as_ref()?, &service.spec.name);
+    // Where an update failed, its spec is none to go back to.
+    let failed = service.previous_spec.is_none();
+    let again = "mend the cause, and update it again";
+    let (what, remedy) = match update.state {
+        UpdateState::Paused => {
+            ("its update is paused", format!("{again}, or `meshctl service rollback {name}`"))
+        }
+        UpdateState::RollbackPaused => ("its rollback is paused", again.to_owned()),
+        UpdateState::RollbackStarted if failed => {
+            ("its update is being rolled back", again.to_owned())
+        }
+        UpdateState::RollbackCompleted if failed => {
+            ("its last update was rolled back", again.to_owned())
+        }
+        _ => return None,
+    };
+    Some(format!("{what}: {}; {remedy}", update.message))
+}
+
+fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
+    store.nodes.get(&task.node?)
+}
+
+fn is_wanted(task: &Task) -> bool {
+    task.desired <= TaskState::Running
+}
+
+fn runs(store: &Store, task: &Task) -> bool {
+    let serves = node_of(store, task).is_none_or(Node::serves);
+    is_wanted(task) && task.status.state == TaskState::Running && serves
+}
+
+fn has_failed(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+}
+
+/// Whether a task has an error that is more than a part of its start: most programs fail their
+/// first health checks.
+fn complains(task: &Task, now_ms: u64) -> bool {
+    let began = task.history.iter().find(|(state, _)| *state == TaskState::Starting);
+    let allowed = task.spec.container.health.as_ref().and_then(|check| check.start_period);
+    let allowed = allowed.unwrap_or_default().max(STARTING);
+    let is_early =
+        began.is_some_and(|(_, ms)| Duration::from_millis(now_ms.saturating_sub(*ms)) < allowed);
+    !(task.status.err.is_empty() || task.status.state == TaskState::Starting && is_early)
+}
+
+/// The task that says why a place has none that runs: the wanted one, or the one before it.
+fn witness<'a>(tasks: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
+    let at = tasks.iter().position(|task| is_wanted(task))?;
+    let (task, before) = (tasks[at], tasks.get(at + 1).copied());
+    let status = &task.status;
+    // One that waits out a pause only repeats why the last one failed.
+    let pauses = task.desired < TaskState::Ready && before.is_some_and(has_failed);
+    if complains(task, now_ms) && !pauses || status.state >= TaskState::Running {
+        return Some(task);
+    }
+    let ended = |old: &&Task| has_failed(old) || old.status.state == TaskState::Complete;
+    before.filter(ended).filter(|old| old.spec == task.spec)
+}
+
+/// What a task says, where, and what to do about it.
+fn cause(store: &Store, task: &Task) -> String {
+    let (status, name) = (&task.status, &task.service_name);
+    let node = node_of(store, task).filter(|_| status.state >= TaskState::Assigned);
+    let on = node.map(|node| format!(" (on {})", node.name())).unwrap_or_default();
+    let logs = format!("`meshctl service logs {name}` shows its output");
+    let err = status.err.trim();
+    let remedy = match status.state {
+        TaskState::Running if err.is_empty() => {
+            return format!("a task is out of reach{on}; see the warning of its node");
+        }
+        TaskState::Complete => return format!("its program ended with status 0{on}; {logs}"),
+        state if err.is_empty() => return format!("a task is {}{on}; {logs}", state.name()),
+        TaskState::New if err.starts_with("no free") => {
+            "make room on that network, or use a larger one".to_owned()
+        }
+        TaskState::Pending if err.starts_with(UNSUITED) => {
+            format!("`meshctl service why {name}` says what each node lacks")
+        }
+        _ if err.contains("out of memory") => "raise --limit-memory, or have it use less".into(),
+        _ if status.unhealthy || err.contains("health") => format!("check --health-cmd; {logs}"),
+        _ if status.exit_code.is_some() || status.pid.is_some() => logs,
+        _ => format!("mend that, or change the service: `meshctl service update {name}`"),
+    };
+    format!("{err}{on}; {remedy}")
+}
+
+/// The cause that the newest of these tasks gives.
+fn newest<'a>(store: &Store, tasks: impl Iterator<Item = &'a Task>) -> Option<String> {
+    let said = |task: &&Task| (!task.status.err.is_empty(), task.made, task.id);
+    tasks.max_by_key(said).map(|task| cause(store, task))
+}
+
+fn missing(
+    store: &Store,
+    service: &Service,
+    places: &[History<'_>],
+    now_ms: u64,
+) -> Option<String> {
+    let wanted = || places.iter().filter(|tasks| tasks.iter().any(|task| is_wanted(task)));
+    let short = || wanted().filter(|tasks| !tasks.iter().any(|task| runs(store, task)));
+    // A large image takes its time, in which a new service has nothing else to show.
+    let pulls = || {
+        let mut tasks = short().flatten().filter(|_| service.rolls().is_none());
+        let pulls = tasks.find(|task| {
+            task.status.state == TaskState::Preparing && task.status.message.starts_with("pulling")
+        });
+        pulls.map(|task| task.status.message.clone())
+    };
+    let why = newest(store, short().filter_map(|tasks| witness(tasks, now_ms))).or_else(pulls)?;
+    let running = wanted().count() - short().count();
+    let desired = match service.spec.mode {
+        ServiceMode::Replicated { replicas } => replicas,
+        _ => wanted().count() as u64,
+    };
+    Some(format!("{running} of {desired} tasks run: {why}"))
+}
+
+/// For each lost node with tasks whose successors no node takes: why.
+fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<String> {
+    let mut waiting: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
+    for tasks in places {
+        let waits = tasks.iter().find(|task| {
+            is_wanted(task)
+                && task.status.state == TaskState::Pending
+                && !task.status.err.is_empty()
+        });
+        let Some(&waits) = waits else { continue };
+        let old = tasks.iter().filter(|task| task.status.state == TaskState::Running);
+        let mut nodes = old.filter_map(|task| node_of(store, task));
+        if let Some(node) = nodes.find(|node| node.status.state == NodeState::Down) {
+            waiting.entry(node.name()).or_default().push(waits);
+        }
+    }
+    let said = |(node, successors): (&str, Vec<&Task>)| {
+        let count = successors.len();
+        let (tasks, are) = if count == 1 { ("task", "is") } else { ("tasks", "are") };
+        let why = newest(store, successors.into_iter())?;
+        Some(format!("{count} {tasks} of node {node} {are} not replaced: {why}"))
+    };
+    waiting.into_iter().filter_map(said).collect()
+}
+
+/// Of places that have a task running: between two crashes all looks well.
+fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<String> {
+    let age = |task: &Task| now_ms.saturating_sub(task.status.since_ms);
+    let (mut troubled, mut failed) = (Vec::new(), Vec::new());
+    for tasks in places {
+        let Some(at) = tasks.iter().position(|task| runs(store, task)) else { continue };
+        let task = tasks[at];
+        if !task.status.err.is_empty() {
+            troubled.push(task);
+        }
+        // Beside one that runs, as in an update that starts first.
+        let next = tasks[..at].iter().filter(|next| is_wanted(next) && complains(next, now_ms));
+        troubled.extend(next.copied());
+        let alike = |old: &&Task| has_failed(old) && age(old) < LATELY_MS && old.spec == task.spec;
+        let before: History<'_> = tasks[at + 1..].iter().copied().take_while(alike).collect();
+        // One crash is an accident. A node that cannot run it at all is not.
+        let rejected = before.first().is_some_and(|old| old.status.state == TaskState::Rejected);
+        if age(task) < SETTLED_MS && (before.len() > 1 || rejected) {
+            failed.extend(before);
+        }
+    }
+    let tasks = |count: usize| format!("{count} {}", if count == 1 { "task" } else { "tasks" });
+    if let Some(why) = newest(store, failed.iter().copied()) {
+        return Some(format!("{} failed lately: {why}", tasks(failed.len())));
+    }
+    let why = newest(store, troubled.iter().copied())?;
+    Some(format!("{} in trouble: {why}", tasks(troubled.len())))
+}
+
+/// What holds a run up: the newest problem of a place that has not completed.
+fn job(
+    store: &Store,
+    service: &Service,
+    places: &[History<'_>],
+    run: JobProgress,
+) -> Option<String> {
+    let open = places.iter().filter(|tasks| !tasks.iter().any(|it| service.is_completed_by(it)));
+    let current = open.flatten().copied().filter(|task| !service.outdates(task));
+    let why = newest(store, current.filter(|task| !task.status.err.is_empty()));
+    let why = why.map(|why| format!(": {why}"));
+    let done = format!("{}/{} completed", run.completed, run.total);
+    match run.failed {
+        0 => Some(format!("{done}{}", why?)),
+        failed => Some(format!("{done}, {failed} failed{}", why.unwrap_or_default())),
+    }
+}

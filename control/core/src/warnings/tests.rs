@@ -1,0 +1,155 @@
+//! Which warnings a store gives, and when they end.
+
+use mesh_types::{
+    TaskId,
+    task::{TaskState, TaskStatus},
+};
+
+use super::*;
+use crate::{
+    command::{Command, NodeReport},
+    fixtures::{Bench, node_id, service},
+    model::{NodeDescription, NodeStatus},
+};
+
+fn texts(bench: &Bench) -> Vec<String> {
+    all(&bench.store, None, bench.now_ms).into_iter().map(|warning| warning.text).collect()
+}
+
+fn says(bench: &mut Bench, number: u128, warnings: &[NodeWarning]) {
+    let (id, warnings) = (node_id(number), warnings.to_vec());
+    let description = NodeDescription { warnings, ..bench.store.nodes[&id].description.clone() };
+    let report = NodeReport { id, status: None, description: Some(description) };
+    bench.apply(Command::ReportNodes(vec![report])).unwrap();
+}
+
+fn ends(bench: &mut Bench, task: TaskId, err: &str) {
+    let node = bench.store.tasks[&task].node.unwrap();
+    let status = TaskStatus {
+        state: TaskState::Failed,
+        since_ms: bench.now_ms,
+        err: err.to_owned(),
+        exit_code: Some(137),
+        ..TaskStatus::default()
+    };
+    bench.apply(Command::ReportTasks { node, statuses: vec![(task, status)] }).unwrap();
+    bench.settle();
+}
+
+fn silent(bench: &mut Bench, number: u8, state: NodeState) {
+    let (message, lost) = ("silent".to_owned(), state == NodeState::Down);
+    let status = NodeStatus { state, message, lost, silent: Silent::Both, since_ms: None };
+    bench.say_of_node(number, status);
+}
+
+#[test]
+fn tasks_on_their_way_are_no_warning() {
+    let mut bench = Bench::with_nodes(2);
+    let web = bench.create_service(1, service("web", 3, &[]));
+    bench.settle();
+    assert_eq!(texts(&bench), [""; 0]);
+    bench.run();
+    bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
+    bench.settle();
+    assert_eq!(texts(&bench), [""; 0]);
+}
+
+#[test]
+fn a_constraint_is_named_until_it_is_dropped() {
+    let mut bench = Bench::with_nodes(2);
+    let mut spec = service("web", 2, &[]);
+    spec.task.constraints = vec!["node.labels.disk==ssd".parse().unwrap()];
+    let web = bench.create_service(1, spec);
+    bench.run();
+    let said = "service web: 0 of 2 tasks run: no suitable node (scheduling constraints not \
+                satisfied on 2 nodes): node.labels.disk==ssd fails on 2 nodes; `meshctl service \
+                why web` says what each node lacks";
+    assert_eq!(texts(&bench), [said]);
+    bench.update_service(web, |spec| spec.task.constraints.clear()).unwrap();
+    bench.run();
+    assert_eq!(texts(&bench), [""; 0]);
+}
+
+#[test]
+fn crashes_are_told_also_between_two_of_them() {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 1, &[]));
+    bench.run();
+    let why = "exit (137): out of memory (on n1); raise --limit-memory, or have it use less";
+    for between in [vec![], vec![format!("service web: 2 tasks failed lately: {why}")]] {
+        let task = bench.live(web)[0].id;
+        ends(&mut bench, task, "exit (137):\nout of memory");
+        assert_eq!(texts(&bench), [format!("service web: 0 of 1 tasks run: {why}")]);
+        bench.now_ms += 10_000;
+        bench.run();
+        assert_eq!(texts(&bench), between);
+    }
+    bench.now_ms += 60_000;
+    assert_eq!(texts(&bench), [""; 0]);
+}
+
+#[test]
+fn tasks_of_a_lost_node_that_no_other_takes_are_told() {
+    let mut bench = Bench::with_nodes(2);
+    let mut spec = service("web", 1, &[]);
+    spec.task.constraints = vec!["node.hostname==n2".parse().unwrap()];
+    bench.create_service(1, spec);
+    bench.run();
+    silent(&mut bench, 2, NodeState::Down);
+    bench.settle();
+    bench.now_ms += 10_000;
+    bench.settle();
+    let said = texts(&bench);
+    assert!(said[0].starts_with("node n2 is down: silent (lost: its tasks"), "{said:?}");
+    let stuck = "service web: 1 task of node n2 is not replaced: no suitable node";
+    assert!(said.iter().any(|line| line.starts_with(stuck)), "{said:?}");
+}
+
+#[test]
+fn nodes_that_say_the_same_share_a_line_and_silent_ones_say_nothing() {
+    let mut bench = Bench::with_nodes(3);
+    let disk = NodeWarning::new(Kind::Disk, "full");
+    let path = NodeWarning { peer: Some(node_id(3)), ..NodeWarning::new(Kind::PathSilent, "n3") };
+    says(&mut bench, 2, &[disk.clone(), path]);
+    says(&mut bench, 3, &[disk]);
+    assert_eq!(texts(&bench), ["nodes n2, n3: full", "node n2: n3"]);
+    silent(&mut bench, 3, NodeState::Disconnected);
+    let said = texts(&bench);
+    assert!(said[0].starts_with("node n3 is disconnected: silent"), "{said:?}");
+    assert_eq!(said[1..], ["node n2: full"]);
+    let advice = ["a firewall".to_owned()];
+    let own = Own { node: node_id(2), name: "n2", warnings: &[], advice: &advice };
+    assert_eq!(of_nodes(&bench.store, Some(own))[1..], own.alone());
+}
+
+#[test]
+fn what_lasts_is_news_once_and_so_is_its_end() {
+    let (mut bench, mut board) = (Bench::with_nodes(2), Board::default());
+    let mut look = |bench: &Bench| -> Vec<String> {
+        let events = board.look(&bench.store, 0).into_iter();
+        events
+            .map(|it| format!("{} {} {}", it.action.name(), it.id, it.attributes["text"]))
+            .collect()
+    };
+    let disk = [NodeWarning::new(Kind::Disk, "full")];
+    for (warnings, news) in [
+        (&disk[..], None),
+        (&[], None),
+        (&disk, None),
+        (&disk, Some("create disk node n2: full")),
+        (&disk, None),
+        (&[], Some("remove disk node n2: full")),
+    ] {
+        says(&mut bench, 2, warnings);
+        assert_eq!(look(&bench), Vec::from_iter(news));
+    }
+    assert!(board.is_empty());
+}
+
+#[test]
+fn the_manual_has_a_row_for_each_kind() {
+    let manual = include_str!("../../../../docs/troubleshooting.md");
+    for kind in Kind::ALL {
+        assert!(manual.contains(&format!("| `{}` |", kind.name())), "{kind:?}");
+    }
+}

@@ -1,0 +1,52 @@
+//! `meshctl service why`: what each node lacks for a service's tasks.
+
+use anyhow::{Result, bail};
+use clap::Args;
+use mesh_api::{NodeFit, Service};
+use serde_json::json;
+
+use crate::{
+    client::{Client, escape, is_missing},
+    output::{Format, Table, natural},
+    warnings,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct WhyArgs {
+    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
+    format: Format,
+    /// Name or id
+    service: String,
+}
+
+const COLUMNS: &[(&str, &str)] =
+    &[("NODE", "Node"), ("TASKS", "Tasks"), ("FITS", "Fits"), ("WHY NOT", "Lacks")];
+
+pub(super) async fn run(client: &Client, args: WhyArgs) -> Result<()> {
+    let path = format!("/services/{}?insertDefaults=false", escape(&args.service));
+    let service: Service = client.get(&path).await?;
+    let path = format!("/mesh/service/{}/why", service.id);
+    let mut fits: Vec<NodeFit> = match client.get(&path).await {
+        Err(err) if is_missing(&err) => {
+            bail!("this daemon is too old for `service why`: upgrade meshd, or ask another manager")
+        }
+        fits => fits?,
+    };
+    fits.sort_by_key(|fit| natural(&fit.name));
+    let mut table = Table::with_more(COLUMNS, &[("NODE ID", "NodeID")]);
+    for NodeFit { node_id, name, tasks, lacks } in fits {
+        table.values(vec![
+            json!(name),
+            json!(tasks),
+            json!(if lacks.is_empty() { "yes" } else { "no" }),
+            json!(lacks.join("; ")),
+            json!(node_id),
+        ]);
+    }
+    table.print(&args.format)?;
+    // A node that fits is not all: a task may fail there, or have no address yet.
+    let found = warnings::read(client, Some(&service.id)).await?;
+    warnings::print(found.into_iter().flatten().map(|warning| warning.text));
+    Ok(())
+}

@@ -1,0 +1,23 @@
+//! The daemon's warnings, for the commands that show them.
+
+use anyhow::Result;
+use mesh_api::Warning;
+
+use crate::client::{Client, escape, is_missing};
+
+/// All, or those that bear on one service. `None`: the daemon is too old to tell.
+pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Option<Vec<Warning>>> {
+    let query = service.map(|id| format!("?service={}", escape(id))).unwrap_or_default();
+    match client.get(&format!("/mesh/warnings{query}")).await {
+        Err(err) if is_missing(&err) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Prints each once, on standard error: what scripts read of a table stays as it is.
+pub(crate) fn print(texts: impl IntoIterator<Item = String>) {
+    let mut said = std::collections::BTreeSet::new();
+    for text in texts.into_iter().filter(|text| said.insert(text.clone())) {
+        eprintln!("warning: {text}");
+    }
+}

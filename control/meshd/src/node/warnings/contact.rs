@@ -1,0 +1,190 @@
+//! What stands between this node and the managers: ports, sessions, clocks, certificates.
+
+use std::{
+    collections::BTreeMap,
+    io::ErrorKind,
+    net::SocketAddr,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use mesh_control::warnings::Kind;
+use mesh_types::record::RecordSet;
+use tokio::{net::TcpStream, task::JoinSet, time::timeout};
+
+use super::Finding;
+use crate::node::{clock, member::Member, redirect::MANAGED};
+
+/// A connection to a manager may take so long: its first packet may be lost once.
+const CONNECT: Duration = Duration::from_millis(1500);
+/// Managers that this node has no session with are tried once in so many looks, ...
+const TRY_EVERY: u64 = 4;
+/// ... and less often where each would get more tries than this in a look.
+const TRIES_MAX: u64 = 10;
+/// Clocks may differ by so much.
+const SKEW_MS: u64 = 2000;
+/// Managers are called each second: an older comparison is of one that is called no more.
+const COMPARED: Duration = Duration::from_secs(3);
+
+/// What those who call managers have noted.
+#[derive(Debug, Default)]
+pub(in crate::node) struct Contact(Mutex<Noted>);
+
+#[derive(Debug, Default)]
+struct Noted {
+    session: Option<String>,
+    renewal: Option<String>,
+    /// By how many ms this node's clock is ahead of a manager's, where that is too much.
+    skews: BTreeMap<SocketAddr, (i64, Instant)>,
+}
+
+impl Contact {
+    fn lock(&self) -> MutexGuard<'_, Noted> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Why the last session failed; `None`: there is one.
+    pub(in crate::node) fn session(&self, failure: Option<String>) {
+        self.lock().session = failure;
+    }
+
+    /// Why the certificate was not renewed; `None`: it was, or need not be.
+    pub(in crate::node) fn renewal(&self, failure: Option<String>) {
+        self.lock().renewal = failure;
+    }
+
+    /// A manager has just told its time, if its version does. It was asked at `asked_ms`.
+    pub(in crate::node) fn compare(&self, manager: SocketAddr, asked_ms: u64, its_ms: Option<u64>) {
+        let mut noted = self.lock();
+        match its_ms.and_then(|its_ms| skew(asked_ms, its_ms, clock::wall_ms())) {
+            Some(ahead) => noted.skews.insert(manager, (ahead, Instant::now())),
+            None => noted.skews.remove(&manager),
+        };
+    }
+}
+
+/// By how much this clock is ahead at least, if that is too much. The other one was read between
+/// question and answer, so a slow answer is never taken for a wrong clock.
+fn skew(asked_ms: u64, its_ms: u64, answered_ms: u64) -> Option<i64> {
+    let (ahead, behind) = (asked_ms.saturating_sub(its_ms), its_ms.saturating_sub(answered_ms));
+    match (ahead > SKEW_MS, behind > SKEW_MS) {
+        (true, false) => i64::try_from(ahead).ok(),
+        (false, true) => i64::try_from(behind).ok().map(|behind| -behind),
+        _ => None,
+    }
+}
+
+/// Tries the managers' ports: a session shows the way to one of them alone.
+#[derive(Debug, Default)]
+pub(super) struct Managers {
+    tries: JoinSet<(SocketAddr, Option<ErrorKind>)>,
+    /// Those whose last try failed.
+    failing: BTreeMap<SocketAddr, ErrorKind>,
+}
+
+impl Managers {
+    pub(super) fn look(&mut self, member: &Member, records: &RecordSet, look: u64) -> Vec<Finding> {
+        let decided = member
+            .handler
+            .uplink
+            .get()
+            .and_then(|uplink| *uplink.decided.lock().unwrap_or_else(PoisonError::into_inner));
+        let session = decided.filter(|(_, at)| at.elapsed() < MANAGED).map(|(address, _)| address);
+        let mut others = member.settings.borrow().managers.clone();
+        let own = member.identity().node;
+        others.retain(|manager| manager.node != own);
+        let named = |address: SocketAddr| {
+            let id = others.iter().find(|manager| manager.address == address)?.node;
+            let record = records.nodes.values().find(|record| record.id == id);
+            Some((id, record.map_or_else(|| id.to_string(), |record| record.name.clone())))
+        };
+        let spare = others.iter().map(|it| it.address).filter(|it| Some(*it) != session);
+        let every = TRY_EVERY.max(records.nodes.len() as u64 / TRIES_MAX);
+        self.try_ports(&spare.collect::<Vec<_>>(), look.is_multiple_of(every));
+
+        let mut found = Vec::new();
+        for (address, error) in &self.failing {
+            let Some((id, name)) = named(*address) else { continue };
+            let why = match error {
+                ErrorKind::TimedOut => "no answer; let firewalls pass that TCP port".to_owned(),
+                ErrorKind::ConnectionRefused => {
+                    "refused; start or unlock meshd there, or let firewalls pass that TCP port"
+                        .into()
+                }
+                other => format!("{other}; check routes and firewalls"),
+            };
+            let text = format!("manager {name} cannot be reached at {address}: {why}");
+            found.push(Finding::new(Kind::ManagerUnreachable, 3, error, &text).about(id));
+        }
+        let mut noted = member.handler.contact.lock();
+        if session.is_none() {
+            let why = noted.session.as_deref().unwrap_or("no manager with a majority is heard");
+            let text = format!(
+                "no session with a manager, so its tasks run on but hear of no change: {why}; see \
+                 `meshctl status` on a manager"
+            );
+            found.push(Finding::new(Kind::NoSession, 5, "", &text));
+        }
+        if let Some(why) = &noted.renewal {
+            let text = format!(
+                "its certificate is not renewed: {why}; mend that before the certificate ends, or \
+                 the node has to join again"
+            );
+            found.push(Finding::new(Kind::Certificate, 4, "renewal", &text));
+        }
+        noted.skews.retain(|_, (_, at)| at.elapsed() < COMPARED);
+        for (address, (ahead, _)) in &noted.skews {
+            let Some((id, name)) = named(*address) else { continue };
+            let how = if *ahead > 0 { "ahead of" } else { "behind" };
+            let text = format!(
+                "its clock is {} s {how} that of manager {name}, which upsets restart delays, \
+                 schedules and certificates; run NTP on both",
+                ahead.unsigned_abs().saturating_add(500) / 1000
+            );
+            found.push(Finding::new(Kind::Clock, 2, how, &text).about(id));
+        }
+        let stopped = member.manager().and_then(|it| it.raft.leadership().borrow().stopped.clone());
+        found.extend(stopped.map(|why| {
+            let text = format!("its store has stopped: {why}; it starts again once that is mended");
+            Finding::new(Kind::Store, 3, "", &text)
+        }));
+        found
+    }
+
+    /// Takes in the last tries, and makes the next: of those that failed at once, of all if `due`.
+    fn try_ports(&mut self, managers: &[SocketAddr], due: bool) {
+        while let Some(tried) = self.tries.try_join_next() {
+            match tried {
+                Ok((address, Some(error))) => self.failing.insert(address, error),
+                Ok((address, None)) => self.failing.remove(&address),
+                Err(_) => None,
+            };
+        }
+        self.failing.retain(|address, _| managers.contains(address));
+        if !self.tries.is_empty() {
+            return;
+        }
+        for address in managers.iter().copied().filter(|it| due || self.failing.contains_key(it)) {
+            self.tries.spawn(async move {
+                match timeout(CONNECT, TcpStream::connect(address)).await {
+                    Ok(connected) => (address, connected.err().map(|error| error.kind())),
+                    Err(_) => (address, Some(ErrorKind::TimedOut)),
+                }
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::skew;
+
+    #[test]
+    fn a_slow_answer_is_no_wrong_clock() {
+        assert_eq!(skew(100_000, 100_001, 109_000), None);
+        assert_eq!(skew(100_000, 108_999, 109_000), None);
+        assert_eq!(skew(100_000, 70_000, 100_010), Some(30_000));
+        assert_eq!(skew(100_000, 130_010, 100_010), Some(-30_000));
+        assert_eq!(skew(100_000, 98_500, 100_010), None);
+    }
+}

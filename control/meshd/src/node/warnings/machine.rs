@@ -1,0 +1,197 @@
+//! What the machine runs out of or stands in the way with: disks, tables, routes, certificates.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use ipnetwork::IpNetwork;
+use mesh_control::{schedule::utc, store::subnets::overlap, warnings::Kind};
+use mesh_types::record::{RecordSet, Scope};
+use nix::sys::statvfs::statvfs;
+use tokio::sync::watch;
+
+use super::Finding;
+use crate::{identity::Identity, node::member::Member, pki};
+
+/// Disks and the kernel's tables are read once in so many looks.
+const READ_EVERY: u64 = 3;
+/// A disk is nearly full with less than this, and less than a twentieth of it.
+const DISK_FREE: u64 = 1 << 30;
+/// A root certificate takes people to replace: they are told so long before its end.
+const ROOT_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// What was found, as far as it is not looked up each time.
+#[derive(Default)]
+pub(super) struct Machine {
+    read: Vec<Finding>,
+    routes: Option<watch::Receiver<BTreeSet<IpNetwork>>>,
+    /// This node's networks, and the routes that they hide.
+    networks: Vec<(String, IpNetwork)>,
+    hidden: Vec<Finding>,
+    /// An identity, the end of its certificate, and that of its last root.
+    ends: Option<(Arc<Identity>, Option<SystemTime>, Option<SystemTime>)>,
+}
+
+impl Machine {
+    pub(super) async fn look(
+        &mut self,
+        member: &Member,
+        records: &RecordSet,
+        look: u64,
+    ) -> Vec<Finding> {
+        if look.is_multiple_of(READ_EVERY) {
+            let options = &member.options;
+            let dirs = [options.state_dir.clone(), options.raft_dir(), options.volumes_dir()];
+            let read = move || disks(&dirs).into_iter().chain(conntrack()).collect();
+            self.read = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+        }
+        self.look_at_routes(member, records);
+        let mut found: Vec<Finding> = self.read.iter().chain(&self.hidden).cloned().collect();
+        found.extend(self.certificates(member));
+        let (flows, most) = *member.dataplane.flows().borrow();
+        found.extend(table("flow table", flows, most, "`conntrack_entries` in meshd.toml"));
+        found.extend(member.dataplane.failure().map(|why| {
+            let text = format!(
+                "the kernel does not take a change, so packets may go wrong: {why}; it is tried \
+                 again, and meshd's log has all failures"
+            );
+            Finding::new(Kind::Kernel, 4, "", &text)
+        }));
+        found
+    }
+
+    /// A subnet is leased beside the routes that there are; these may come later.
+    fn look_at_routes(&mut self, member: &Member, records: &RecordSet) {
+        let routes = self.routes.get_or_insert_with(|| member.dataplane.host_routes());
+        let own = records.scopes.iter().filter_map(|scope| match scope {
+            Scope::Network(id) => records.networks.get(id),
+            Scope::Cluster => None,
+        });
+        let networks: Vec<_> = own.map(|network| (network.name.clone(), network.subnet)).collect();
+        if networks == self.networks && !routes.has_changed().unwrap_or_default() {
+            return;
+        }
+        let routes = routes.borrow_and_update();
+        let hides = |(name, subnet): &(String, IpNetwork)| {
+            // Wider routes stand for the default one, as those of a VPN do.
+            let route = routes.iter().find(|it| it.prefix() >= 8 && overlap(*subnet, **it))?;
+            let text = format!(
+                "subnet {subnet} of network {name} overlaps {route}, a route of the host, so its \
+                 tasks do not reach those addresses; remove the route, or make the network anew \
+                 with another --subnet"
+            );
+            Some(Finding::new(Kind::SubnetOverlap, 2, name, &text))
+        };
+        self.hidden = networks.iter().filter_map(hides).collect();
+        self.networks = networks;
+    }
+
+    fn certificates(&mut self, member: &Member) -> Vec<Finding> {
+        let identity = member.identity();
+        self.ends.take_if(|(known, ..)| !Arc::ptr_eq(known, &identity));
+        let (_, own, root) = self.ends.get_or_insert_with(|| {
+            let end = |pem: &str| {
+                let certs = pki::parse_pems(pem).unwrap_or_default();
+                Some(pki::validity(certs.last()?).ok()?.1)
+            };
+            let leaf = pki::parse_pem(&identity.cert_pem).and_then(|cert| pki::validity(&cert));
+            (Arc::clone(&identity), leaf.ok().map(|(_, end)| end), end(&identity.ca_pem))
+        });
+        let at = |end: SystemTime| {
+            utc(end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().saturating_mul(1000))
+        };
+        let now = SystemTime::now();
+        let own = own.filter(|end| *end < now).map(|end| {
+            let text = format!(
+                "its certificate ended at {}, so no node talks to it; if its clock is right, \
+                 `meshctl swarm leave --force` and join again",
+                at(end)
+            );
+            Finding::new(Kind::Certificate, 1, "own", &text)
+        });
+        // The root is the cluster's: managers say it for all.
+        let root = root.filter(|end| *end < now + ROOT_NOTICE && member.manager().is_some());
+        let root = root.map(|end| {
+            let text = format!(
+                "the root certificate ends at {}, and all trust between nodes with it; `meshctl \
+                 swarm ca --rotate` replaces it",
+                at(end)
+            );
+            Finding::new(Kind::Certificate, 1, "root", &text)
+        });
+        own.into_iter().chain(root).collect()
+    }
+}
+
+/// Each file system once, by the first of these directories that is on it.
+fn disks(dirs: &[PathBuf]) -> Vec<Finding> {
+    let mut seen = BTreeSet::new();
+    let look = |dir: &PathBuf| {
+        let device = std::os::unix::fs::MetadataExt::dev(&dir.metadata().ok()?);
+        let disk = statvfs(dir).ok().filter(|_| seen.insert(device))?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let room = (bytes(disk.blocks_available()), bytes(disk.blocks()));
+        short_of(dir, room, (disk.files_available(), disk.files()))
+    };
+    dirs.iter().filter_map(look).collect()
+}
+
+/// Of bytes and inodes: how many are free, and how many there are. Some file systems count none.
+fn short_of(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<Finding> {
+    let left = if free < DISK_FREE.min(size / 20) {
+        format!("{} of {} MiB", free >> 20, size >> 20)
+    } else if inodes.0 < (inodes.1 / 100).min(10_000) {
+        format!("{} of {} inodes", inodes.0, inodes.1)
+    } else {
+        return None;
+    };
+    let text = format!(
+        "the disk of {} is nearly full ({left} free), and nothing starts or is kept on a full one; \
+         make room, `meshctl system df` shows what takes it",
+        dir.display()
+    );
+    Some(Finding::new(Kind::Disk, 2, dir.display(), &text))
+}
+
+/// The host's own table, by which tasks reach the world.
+fn conntrack() -> Option<Finding> {
+    let read = |name: &str| {
+        let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+        std::fs::read_to_string(path).ok()?.trim().parse::<u64>().ok()
+    };
+    let limit = "the sysctl net.netfilter.nf_conntrack_max";
+    table("host's conntrack table", read("count")?, read("max")?, limit)
+}
+
+fn table(name: &str, used: u64, most: u64, limit: &str) -> Option<Finding> {
+    (most > 0 && used >= most - most / 10).then(|| {
+        let text = format!(
+            "the {name} is nearly full ({used} of {most} entries), and a full one loses \
+             connections; raise {limit}"
+        );
+        Finding::new(Kind::TableFull, 4, name, &text)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_disk_is_not_full_by_percent_alone() {
+        let said = |room, inodes| short_of(Path::new("/d"), room, inodes).map(|it| it.warning.text);
+        assert_eq!(said((20 << 30, 4 << 40), (0, 0)), None);
+        assert_eq!(said((500 << 20, 1 << 30), (500, 1000)), None);
+        assert!(said((9 << 20, 1 << 30), (0, 0)).unwrap().contains("(9 of 1024 MiB free)"));
+        assert!(said((1 << 30, 1 << 30), (3, 1000)).unwrap().contains("(3 of 1000 inodes free)"));
+    }
+
+    #[test]
+    fn a_table_is_full_from_nine_tenths() {
+        let full = |used, most| table("table", used, most, "it").is_some();
+        assert_eq!([full(0, 0), full(89, 100), full(90, 100)], [false, false, true]);
+    }
+}

@@ -1,0 +1,50 @@
+//! Peers whose daemon is alive, and whose data path does not answer this node.
+
+use mesh_control::warnings::Kind;
+use mesh_types::{
+    EndpointId, NodeNumber,
+    record::{NodeRecord, RecordSet},
+};
+
+use super::Finding;
+use crate::node::member::Member;
+
+/// Longer than the leader takes to find a node that nobody reaches: that says more.
+const LOOKS: u64 = 5;
+/// Who misses more peers than this is cut off, and the leader says so.
+const PEERS_MAX: usize = 8;
+
+pub(super) fn look(member: &Member, records: &RecordSet) -> Vec<Finding> {
+    let sealed = &*member.sealed.silent().borrow() - &*member.sealed.reached().borrow();
+    let clear = &*member.probes.withdrawn.borrow() - &*member.probes.reached.borrow();
+    if sealed.is_empty() && clear.is_empty() {
+        return Vec::new();
+    }
+    let (alive, vxlan) = (member.alive(), member.settings.borrow().data_path_port);
+    let silent = |peer: &NodeRecord| {
+        let sealed = sealed.contains(&peer.number);
+        let clear = clear.contains(&peer.number) && shares_clear(records, peer.number);
+        let (ports, networks) = match (clear, sealed) {
+            (false, false) => return None,
+            (true, false) => (format!("port {vxlan}"), "clear networks"),
+            (false, true) => (format!("port {}", peer.esp_port), "encrypted networks"),
+            (true, true) => (format!("ports {vxlan} and {}", peer.esp_port), "all networks"),
+        };
+        let text = format!(
+            "no answer from node {} at UDP {ports} of {}, so tasks there are out of reach on \
+             {networks}; let firewalls pass that both ways",
+            peer.name, peer.vtep
+        );
+        Some(Finding::new(Kind::PathSilent, LOOKS, ports, &text).about(peer.id))
+    };
+    let peers = sealed.union(&clear).filter(|number| alive.contains(number));
+    peers.filter_map(|number| silent(records.nodes.get(number)?)).take(PEERS_MAX).collect()
+}
+
+/// Whether a peer has endpoints on a clear network of this node. Else that port may well be shut.
+fn shares_clear(records: &RecordSet, peer: NodeNumber) -> bool {
+    records.networks.values().filter(|network| !network.encrypted).any(|network| {
+        let all = (network.id, EndpointId::MIN)..=(network.id, EndpointId::MAX);
+        records.endpoints.range(all).any(|(_, endpoint)| endpoint.node == peer)
+    })
+}

@@ -1,0 +1,145 @@
+//! What is wrong with tasks that run: closed ports, limits, names.
+
+use std::{collections::BTreeMap, path::Path, sync::Arc};
+
+use mesh_agent::{AgentView, Sockets, TaskView};
+use mesh_control::warnings::Kind;
+use mesh_linux::netns::Netns;
+use mesh_types::{ServiceId, TaskId, task::TaskState, usage::UsageRequest};
+
+use super::Finding;
+use crate::node::{containers::usage_of, member::Member};
+
+/// A task that was well is visited again after so many looks, if its turn has come by then.
+const AGAIN: u64 = 5;
+/// Visits in one look, to tasks that were well and to others: the cost does not grow with them.
+const VISITS: (usize, usize) = (4, 16);
+/// A task asks too fast for so many looks after a query of its was dropped.
+const LIMITED: u64 = 5;
+
+/// What is known of the tasks.
+#[derive(Debug, Default)]
+pub(super) struct Tasks {
+    /// The look of the last visit, and what it found.
+    visited: BTreeMap<TaskId, (u64, Vec<Finding>)>,
+    /// Dropped queries, and the look at which they last became more.
+    limited: BTreeMap<TaskId, (u64, Option<u64>)>,
+}
+
+fn service(task: &TaskView) -> (ServiceId, String) {
+    (task.assignment.service, task.assignment.service_name.clone())
+}
+
+impl Tasks {
+    pub(super) async fn look(&mut self, member: &Member, look: u64) -> Vec<Finding> {
+        let view = member.agent.snapshot();
+        let watched = |task: &Arc<TaskView>| {
+            let it = &task.assignment;
+            (task.status.state, it.desired) == (TaskState::Running, TaskState::Running)
+                && !(it.ports.is_empty() && it.spec.resources.limits.pids == 0)
+        };
+        self.visited.retain(|id, _| view.tasks.get(id).is_some_and(watched));
+        let (mut well, mut others) = (Vec::new(), Vec::new());
+        for (id, task) in view.tasks.iter().filter(|(_, task)| watched(task)) {
+            match self.visited.get(id) {
+                Some((at, found)) if found.is_empty() => {
+                    well.extend((at + AGAIN <= look).then_some((*at, task)));
+                }
+                visited => others.push((visited.map_or(0, |(at, _)| *at), task)),
+            }
+        }
+        well.sort_by_key(|(at, _)| *at);
+        others.sort_by_key(|(at, _)| *at);
+        well.truncate(VISITS.0);
+        others.truncate(VISITS.1);
+        for (_, task) in [well, others].concat() {
+            self.visited.insert(task.assignment.id, (look, visit(member, task).await));
+        }
+        let mut found = self.names(member, &view, look);
+        found.extend(self.visited.values().flat_map(|(_, found)| found.iter().cloned()));
+        found
+    }
+
+    fn names(&mut self, member: &Member, view: &AgentView, look: u64) -> Vec<Finding> {
+        let status = member.resolver.status();
+        let status = status.borrow();
+        let Some(status) = status.as_ref() else {
+            let text = format!(
+                "its resolver process does not run, so its tasks find no names; {} says why",
+                member.options.state_dir.join("dns/log").display()
+            );
+            return vec![Finding::new(Kind::DnsResolver, 5, "", &text)];
+        };
+        let of = |task: TaskId| view.tasks.get(&task).map(|task| service(task));
+        let mut found = Vec::new();
+        for failing in &status.failing {
+            let (service, remedy) = match failing.task.map(of) {
+                Some(None) => continue,
+                Some(service) => (service, "give the service another --dns"),
+                None => (None, "name another in /etc/resolv.conf and restart meshd"),
+            };
+            let what = format!("DNS server {} {}", failing.server.ip(), failing.why);
+            let text = format!(
+                "{what}, so names outside the cluster fail or are slow; mend it or the way there, \
+                 or {remedy}"
+            );
+            found.push(Finding::new(Kind::DnsServer, 1, what, &text).of(service));
+        }
+        self.limited.retain(|task, _| status.limited.contains_key(task));
+        for (task, dropped) in &status.limited {
+            // What an earlier daemon's resolver counted is no news.
+            let (known, at) = self.limited.entry(*task).or_insert((*dropped, None));
+            if std::mem::replace(known, *dropped) != *dropped {
+                *at = Some(look);
+            }
+            let service = of(*task).filter(|_| at.is_some_and(|at| look < at + LIMITED));
+            found.extend(service.map(|service| {
+                let text = format!(
+                    "a task asks for more than {} names a second, and the rest gets no answer; \
+                     have it cache them, or raise `dns_rate_limit` in meshd.toml",
+                    member.options.dns_rate_limit
+                );
+                Finding::new(Kind::DnsRate, 1, "", &text).of(Some(service))
+            }));
+        }
+        found
+    }
+}
+
+/// What a task has now. One that ends meanwhile has nothing.
+async fn visit(member: &Member, task: &TaskView) -> Vec<Finding> {
+    let (it, mut found) = (&task.assignment, Vec::new());
+    if let Some(netns) = task.netns.clone().filter(|_| !it.ports.is_empty())
+        && let Ok(Some(sockets)) = tokio::task::spawn_blocking(move || sockets(&netns)).await
+    {
+        let closed = it.ports.iter().filter(|port| !sockets.listening.contains(port));
+        let mut closed = closed.map(|(protocol, port)| format!("{port}/{protocol}"));
+        let ports = closed.by_ref().take(8).collect::<Vec<_>>().join(", ");
+        let more = if closed.next().is_some() { " and more" } else { "" };
+        if !ports.is_empty() {
+            let text = format!(
+                "nothing in a task listens on port {ports}{more}, so callers of the published port \
+                 are refused; have the program listen there on 0.0.0.0, not 127.0.0.1, or publish \
+                 its port"
+            );
+            found.push(Finding::new(Kind::PortClosed, 2, ports, &text));
+        }
+    }
+    let most = it.spec.resources.limits.pids;
+    if most > 0 {
+        let used = usage_of(&member.agent, UsageRequest { tasks: vec![it.id] }).await;
+        if used.tasks.get(&it.id).is_some_and(|usage| usage.tasks >= most) {
+            let text = format!(
+                "a task has all of its {most} processes and threads, and can start no more; raise \
+                 --limit-pids"
+            );
+            found.push(Finding::new(Kind::PidsLimit, 2, "", &text));
+        }
+    }
+    found.into_iter().map(|finding| finding.of(Some(service(task)))).collect()
+}
+
+fn sockets(netns: &Path) -> Option<Sockets> {
+    let looked = Netns::open(netns).ok()?.run(|| Sockets::here(false));
+    looked.or_else(|_| Sockets::of(netns)).ok()
+}

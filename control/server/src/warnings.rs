@@ -1,0 +1,88 @@
+//! `GET /mesh/warnings` and `GET /mesh/service/{id}/why`.
+
+use std::collections::BTreeSet;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use jiff::Timestamp;
+use mesh_api as api;
+use mesh_control::{
+    leader,
+    store::Store,
+    warnings::{self, Own, Warning},
+};
+
+use super::{
+    ApiError, Shared, find,
+    node_api::{LocalState, SwarmState},
+    read,
+    request::Params,
+};
+
+/// The cluster's warnings where a current store is at hand, else this node's. With `service`: its
+/// own, and those of the nodes that its tasks are on.
+pub(super) async fn list(
+    State(node_api): State<Shared>,
+    params: Params,
+) -> Result<Json<Vec<api::Warning>>, ApiError> {
+    let LocalState { engine, swarm } = node_api.local();
+    let own = match swarm {
+        SwarmState::Active(member) => Some(Own {
+            node: member.node,
+            name: &engine.hostname,
+            warnings: &engine.warnings,
+            advice: &engine.advice,
+        }),
+        _ => None,
+    };
+    let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+    let found = match params.text("service") {
+        "" => read(&node_api, |store| warnings::all(store, own, now_ms))
+            .unwrap_or_else(|_| own.iter().flat_map(Own::alone).collect()),
+        name => read(&node_api, |store| of_service(store, name, own, now_ms))??,
+    };
+    let shown = |Warning { kind, nodes, service, text }| api::Warning {
+        kind,
+        node_ids: nodes.iter().map(|(id, _)| id.to_string()).collect(),
+        service_id: service.map(|(id, _)| id.to_string()).unwrap_or_default(),
+        text,
+    };
+    Ok(Json(found.into_iter().map(shown).collect()))
+}
+
+fn of_service(
+    store: &Store,
+    name: &str,
+    own: Option<Own<'_>>,
+    now_ms: u64,
+) -> Result<Vec<Warning>, ApiError> {
+    let service = find::service(store, name)?;
+    let live = store.tasks.of(service.id).filter(|task| !task.status.state.is_final());
+    let hosts: BTreeSet<_> = live.filter_map(|task| task.node).collect();
+    let mut found = warnings::of_nodes(store, own);
+    found.retain(|warning| match &warning.service {
+        Some((id, _)) => *id == service.id,
+        None => warning.nodes.iter().any(|(node, _)| hosts.contains(node)),
+    });
+    found.extend(warnings::of_service(store, service, now_ms));
+    Ok(found)
+}
+
+/// What each node lacks for one more task of a service.
+pub(super) async fn why(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<Json<Vec<api::NodeFit>>, ApiError> {
+    read(&node_api, |store| {
+        let fits = leader::why(store, find::service(store, &id)?).into_iter();
+        let fits = fits.map(|fit| api::NodeFit {
+            node_id: fit.node.id.to_string(),
+            name: fit.node.name().to_owned(),
+            tasks: fit.tasks as u64,
+            lacks: fit.lacks,
+        });
+        Ok(Json(fits.collect()))
+    })?
+}
