@@ -219,6 +219,16 @@ fn main() -> ExitCode {
             groups: &[cases::upgrade::GROUP],
         },
         Plan {
+            name: "faults",
+            topology: FIVE,
+            cluster: true,
+            meshd_args: &[],
+            clear: false,
+            alone: true,
+            registry: true,
+            groups: &[cases::faults::GROUP],
+        },
+        Plan {
             name: "few",
             topology: FIVE,
             cluster: true,

@@ -13,6 +13,7 @@ pub mod doctor;
 pub mod engine;
 pub mod events;
 pub mod external_ca;
+pub mod faults;
 pub mod frames;
 pub mod full_load;
 pub mod gateway;

@@ -1,0 +1,386 @@
+//! Faults that operators meet: `status` names the cause of each within ten seconds, and no longer
+//! than it lasts. Those that do not disturb one another are made together.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::{Child, Stdio},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
+
+use super::{
+    containers::push,
+    group,
+    metrics::{scrape, value},
+};
+use crate::{
+    cluster::{Cluster, SOON, WHOAMI, eventually, field, list, row_of},
+    load::Load,
+};
+
+group!("faults": a_healthy_cluster_gives_no_false_alarm, answers_name_their_object,
+    faults_of_services_are_named, faults_of_machines_are_named, nodes_that_are_away_are_named);
+
+const WITHIN: Duration = Duration::from_secs(10);
+
+/// Faults that were made, and are yet to be found.
+struct Faults<'a> {
+    c: &'a Cluster,
+    /// Whom to ask, the words of one line, and when it was made.
+    open: Vec<(&'static str, Vec<&'static str>, Instant)>,
+}
+
+impl<'a> Faults<'a> {
+    fn new(c: &'a Cluster) -> Self {
+        Self { c, open: Vec::new() }
+    }
+
+    /// One was made just now. Its warning has these words, which `|` separates.
+    fn made(&mut self, ask: &'static str, words: &'static str) {
+        self.open.push((ask, words.split('|').collect(), Instant::now()));
+    }
+
+    /// A service that cannot be well.
+    fn service(&mut self, options: &str, script: &str, words: &'static str) -> Result<()> {
+        self.c.create(&options.split_whitespace().collect::<Vec<_>>(), &["bash", "-c", script])?;
+        self.made("m1", words);
+        Ok(())
+    }
+
+    /// The same of containers.
+    fn image(&mut self, line: &str, words: &'static str) -> Result<()> {
+        let create = "service create --detach --no-resolve-image --stop-grace-period 0s";
+        self.c.meshctl("m1", &format!("{create} {line}"))?.ok()?;
+        self.made("m1", words);
+        Ok(())
+    }
+
+    /// Waits for all of them, each for its own time.
+    fn are_named(&mut self) -> Result<()> {
+        let mut late = Vec::new();
+        eventually("all faults to be judged", WITHIN * 3, || {
+            let asked: BTreeSet<_> = self.open.iter().map(|(ask, ..)| *ask).collect();
+            for node in asked {
+                let (began, said) = (Instant::now(), warnings(self.c, node)?);
+                self.open.retain(|(ask, words, made)| {
+                    let names = |line: &&String| words.iter().all(|word| line.contains(word));
+                    match said.iter().find(names) {
+                        _ if *ask != node => return true,
+                        Some(line) => println!("  {:4.1} s {line}", made.elapsed().as_secs_f64()),
+                        None if began < *made + WITHIN => return true,
+                        None => late.push(format!("{node} lacks {words:?}: {said:#?}")),
+                    }
+                    false
+                });
+            }
+            ensure!(self.open.is_empty(), "{:?}", self.open);
+            Ok(())
+        })?;
+        ensure!(late.is_empty(), "not within {WITHIN:?}: {}", late.join("\n"));
+        Ok(())
+    }
+}
+
+/// The warnings of `status` on a node, but for the note of workers.
+fn warnings(c: &Cluster, node: &str) -> Result<Vec<String>> {
+    let status = c.meshctl(node, "status")?.ok()?;
+    let lines = status.lines().filter_map(|line| line.strip_prefix("Warning: "));
+    Ok(lines.filter(|line| !line.contains("is a worker")).map(str::to_owned).collect())
+}
+
+fn all_is_well(c: &Cluster) -> Result<()> {
+    eventually("all warnings to end", SOON, || {
+        for node in c.lab.nodes() {
+            let said = warnings(c, &node.name)?;
+            ensure!(said.is_empty(), "{}: {said:#?}", node.name);
+        }
+        Ok(())
+    })
+}
+
+fn sh(c: &Cluster, machine: &str, script: &str) -> Result<()> {
+    c.on(machine, &["sh", "-ec", script])?.ok().map(drop)
+}
+
+/// Gives a machine's firewall a chain. [`open`] takes them all away.
+fn firewall(c: &Cluster, machine: &str, hook: &str, rules: &str) -> Result<()> {
+    let chain = format!("chain {hook}_hook {{ type filter hook {hook} priority 0; {rules}; }}");
+    c.on(machine, &["nft", &format!("table inet fault {{ {chain}; }}")])?.ok().map(drop)
+}
+
+fn open(c: &Cluster, machine: &str) -> Result<()> {
+    sh(c, machine, "nft add table inet fault; nft delete table inet fault")
+}
+
+/// A program of a machine; it ends with this.
+struct Program(Child);
+
+impl Program {
+    fn start(c: &Cluster, machine: &str, script: &str, port: u16) -> Result<Self> {
+        let mut command = c.lab.exec(machine, &["sh", "-ec", script]);
+        let program = Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+        let listens = format!("ss -Hltn sport = {port} | grep -q .");
+        eventually("it to listen", SOON, || sh(c, machine, &listens))?;
+        Ok(program)
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+/// A roll-out, scaling and restarts of daemons, under load. All nodes are asked all the while.
+fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
+    let (done, restarts) = (AtomicBool::new(false), AtomicBool::new(false));
+    let listen = || {
+        let mut heard = BTreeMap::new();
+        let _ = eventually("the end", SOON * 9, || {
+            for node in c.lab.nodes() {
+                let said =
+                    c.lab.call(&node.name, "GET", "/mesh/warnings", None).unwrap_or_default();
+                for warning in list(&said) {
+                    let (kind, text) = (field(warning, "Kind")?, field(warning, "Text")?);
+                    // On a slow machine a daemon is away for long enough that these are true.
+                    let away = ["node_away", "manager_unreachable", "no_session"].contains(&&*kind);
+                    if !(away && restarts.load(Ordering::Relaxed)) {
+                        heard.insert(text, node.name.clone());
+                    }
+                }
+            }
+            ensure!(done.load(Ordering::Relaxed), "it goes on");
+            Ok(())
+        });
+        heard
+    };
+    let work = || {
+        c.web("--replicas 4 --publish 8080:80 --update-parallelism 2")?;
+        let old = c.wait_running("web", 4)?.into_iter().map(|task| task.id).collect();
+        let load = Load::start(c, 8080, 100)?;
+        c.meshctl("m1", "service update --detach --force web")?.ok()?;
+        c.wait_replaced("web", 4, &old, SOON * 2)?;
+        c.scale("web", 6)?;
+        restarts.store(true, Ordering::Relaxed);
+        for node in ["w1".to_owned(), c.leader("m1")?] {
+            c.lab.restart_daemon_with(&node, &[])?;
+        }
+        all_is_well(c)?;
+        c.scale("web", 2)?;
+        load.stop().map(drop)
+    };
+    all_is_well(c)?;
+    thread::scope(|scope| {
+        let heard = scope.spawn(listen);
+        let worked = work();
+        done.store(true, Ordering::Relaxed);
+        let heard = heard.join().ok().context("the listener panicked")?;
+        ensure!(heard.is_empty(), "false alarms: {heard:#?}");
+        worked
+    })
+}
+
+fn answers_name_their_object(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    c.network("back")?;
+    // No task of `back` is on the asker's node, which so has no record of `db`.
+    let db = "--name db --network back --replicas 2 --constraint node.hostname==w2";
+    c.service(db, "sleep infinity")?;
+    let front = "--name front --network app --dns 192.0.2.1 --constraint node.hostname==w1";
+    c.service(front, "sleep infinity")?;
+    let dig = |name: &str| c.in_task("front.1", &["dig", "+tries=1", name])?.ok();
+    for (name, words) in [
+        ("db", ["NXDOMAIN", "(db exists, but shares no network with front)"]),
+        ("www.example.test", ["SERVFAIL", "(DNS server 192.0.2.1 cannot be reached"]),
+    ] {
+        eventually("an extended error", SOON, || {
+            let said = dig(name)?;
+            ensure!(words.iter().all(|word| said.contains(word)), "{said}");
+            Ok(())
+        })?;
+    }
+    let before = c.counter("w1", "dns_queries")?;
+    let said = c.task_sh("front.1", "for i in 1 2 3 4 5 6 7 8; do dig nosuch; done")?;
+    ensure!(said.contains("NXDOMAIN") && !said.contains("EDE"), "{said}");
+    eventually("the queries to be counted", Duration::from_secs(1), || {
+        ensure!(c.counter("w1", "dns_queries")? >= before + 8, "not yet");
+        Ok(())
+    })?;
+    let logs = c.meshctl("m1", "service logs db")?;
+    ensure!(logs.stdout.is_empty() && logs.stderr == "no output from 2 tasks\n", "{logs:?}");
+    let pretty = c.meshctl("m1", "service inspect --pretty db")?.ok()?;
+    ensure!(pretty.contains("Networks: back"), "{pretty}");
+    let why = c.meshctl("m1", "service why db")?.ok()?;
+    ensure!(row_of(&why, "w1").ends_with("node.hostname==w2 fails: it has `w1`"), "{why}");
+    ensure!(row_of(&why, "w2").split_whitespace().eq(["w2", "2", "yes"]), "{why}");
+    c.meshctl("m1", "service why nosuch")?.refused(&["nosuch", "not found"])
+}
+
+/// A TLS server whose certificate nobody has signed.
+const STRANGER: &str = "cd \"$DIR\"; openssl req -x509 -newkey ec -pkeyopt \
+    ec_paramgen_curve:P-256 -nodes -subj /CN=stranger -out tls.crt -keyout tls.key; \
+    exec openssl s_server -www -accept 5443 -cert tls.crt -key tls.key";
+const IDLE: &str = "exec sleep infinity";
+
+fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let dir = c.lab.places().state_dir("w1");
+    let _registry =
+        Program::start(c, "router", &format!("DIR={}; {STRANGER}", dir.display()), 5443)?;
+    let _server = Program::start(c, "w2", "exec meshctl whoami --http 8022", 8022)?;
+    c.network("--subnet 10.77.0.0/29 tiny")?;
+    let at_9000 = "--publish mode=host,published=9000,target=80 --constraint node.hostname==w1";
+    c.service(&format!("--name first {at_9000}"), WHOAMI)?;
+    c.service("--name rolled --stop-grace-period 0s", "sleep infinity")?;
+
+    let mut faults = Faults::new(c);
+    faults.service(
+        "--name picky --constraint node.labels.disk==ssd",
+        IDLE,
+        "service picky: 0 of 1|node.labels.disk==ssd fails on 5 nodes|service why picky",
+    )?;
+    faults.service("--name huge --reserve-memory 4000g", IDLE, "huge|insufficient memory")?;
+    faults.service(&format!("--name second {at_9000}"), IDLE, "second|port already in use")?;
+    faults.service("--name many --network tiny --replicas 5", IDLE, "many|tiny|address")?;
+    faults.service("--name lost --workdir /nowhere", IDLE, "service lost|/nowhere")?;
+    faults.service("--name crash", "exit 3", "crash|non-zero exit (3)|service logs crash")?;
+    faults.service("--name once --mode replicated-job", "exit 4", "job once|exit (4)")?;
+    faults.service(
+        "--name hungry --limit-memory 16m",
+        "exec tail /dev/zero",
+        "service hungry|out of memory|--limit-memory",
+    )?;
+    faults.service(
+        "--name forks --limit-pids 4 --stop-grace-period 0s",
+        "while :; do sleep 1000 & done",
+        "service forks on node|all of its 4 processes|--limit-pids",
+    )?;
+    faults.service(
+        "--name asks --dns 192.0.2.1",
+        "dig +tries=1 www.example.test; exec sleep infinity",
+        "service asks on node|DNS server 192.0.2.1 cannot be reached|--dns",
+    )?;
+    faults.service(
+        "--name held --publish 8022:80",
+        &format!("exec {WHOAMI}"),
+        "service held|meshctl had port 8022/tcp first on w2",
+    )?;
+    faults.image("--name typo busybx", "service typo|busybx")?;
+    faults.image("--name strange 192.0.2.1:5443/app", "service strange|certificate")?;
+    faults.image(
+        "--name ill --health-cmd false --health-interval 1s busybox sleep 1000",
+        "service ill|exit status 1|--health-cmd",
+    )?;
+    c.meshctl("m1", "service update --detach --workdir /nowhere rolled")?.ok()?;
+    faults.made("m1", "service rolled: its update is paused|service rollback rolled");
+    faults.service(
+        "--name deaf --publish 8081:81",
+        &format!("exec {WHOAMI}"),
+        "service deaf on node|listens on port 81/tcp",
+    )?;
+    faults.are_named()?;
+
+    the_same_text_stands_elsewhere(c)?;
+    let why = c.meshctl("m1", "service why second")?.ok()?;
+    ensure!(row_of(&why, "w1").ends_with("a task of first has host port 9000/tcp"), "{why}");
+    c.meshctl("m1", "node update --label-add disk=ssd w2")?.ok()?;
+    eventually("a warning to end with its cause", SOON, || {
+        let line = "events --since 1m --until 0s --filter service=picky --filter event=remove";
+        ensure!(c.meshctl("m1", line)?.ok()?.contains("warning remove tasks_missing"), "not yet");
+        Ok(())
+    })?;
+    c.empty()?;
+    all_is_well(c)
+}
+
+fn the_same_text_stands_elsewhere(c: &Cluster) -> Result<()> {
+    let said = warnings(c, "m1")?;
+    let text = said.iter().find(|line| line.starts_with("service deaf")).context("it is gone")?;
+    for line in ["service ps deaf", "service why deaf", "node ls"] {
+        let ran = c.meshctl("m2", line)?;
+        ensure!(ran.stderr.contains(&format!("warning: {text}\n")), "{ran:?}");
+        ensure!(ran.status == 0 && !ran.stdout.contains("warning"), "{ran:?}");
+    }
+    eventually("its event", SOON, || {
+        let told = c.docker("m2", "events --since 1m --until 0s --filter type=warning")?.ok()?;
+        ensure!(told.contains("warning create port_closed") && told.contains(text), "{told}");
+        Ok(())
+    })?;
+    let node = c.wait_running("deaf", 1)?.remove(0).node;
+    for (node, metric) in [("m2", "mesh_cluster_warnings"), (&node, "mesh_node_warnings")] {
+        let count = value(&scrape(c, node)?, &format!("{metric}{{kind=\"port_closed\"}}"));
+        ensure!(count == 1.0, "{metric} of {node} is {count}");
+    }
+    Ok(())
+}
+
+fn faults_of_machines_are_named(c: &Cluster) -> Result<()> {
+    c.network("--subnet 10.78.0.0/24 app")?;
+    c.service("--name each --mode global --network app --publish 8080:80", WHOAMI)?;
+    let tasks = c.wait_running("each", 5)?;
+    let ask = |node: &str, script: &str| {
+        let task = tasks.iter().find(|task| task.node == node).context("no task there")?;
+        c.task_sh(&task.id, &format!("({script}) > /dev/null 2>&1 || true"))
+    };
+    let volumes = c.lab.places().state_dir("w1").join("volumes").display().to_string();
+    let mut faults = Faults::new(c);
+    let named = (|| {
+        c.lab.restart_daemon_with("w2", &["--fault-clock-ahead", "90", "--dns-rate-limit", "2"])?;
+        faults.made("m1", "node w2: its clock is 90 s ahead of that of manager|NTP");
+        c.wait_node("m1", "w2", "Ready")?;
+        firewall(c, "w1", "input", "ip saddr 192.0.2.13 udp dport 4500 drop")?;
+        faults.made("m1", "node w1: no answer from node m3 at UDP port 4500 of 192.0.2.13");
+        firewall(c, "w1", "output", "ip daddr 192.0.2.12 tcp dport 2377 reject with tcp reset")?;
+        faults.made("w1", "node w1: manager m2 cannot be reached at 192.0.2.12:2377: refused");
+        firewall(c, "m2", "forward", "policy drop")?;
+        faults.made("m1", "node m2: tasks do not reach the world|table inet fault");
+        sh(c, "w1", &format!("mount -t tmpfs -o size=1m small {volumes}"))?;
+        sh(c, "w1", &format!("cat /dev/zero > {volumes}/filler 2> /dev/null || true"))?;
+        faults.made("m1", "node w1: the disk of|volumes is nearly full (0 of 1 MiB free)");
+        sh(c, "m3", "ip route add 10.78.0.128/25 via 192.0.2.1")?;
+        faults.made("m1", "node m3: subnet 10.78.0.0/24 of network app overlaps 10.78.0.128/25");
+        firewall(c, "m3", "input", "udp sport 53 drop")?;
+        ask("m3", "dig +tries=1 +time=1 www.example.test")?;
+        faults.made("m1", "node m3: DNS server 198.51.100.7 does not answer|/etc/resolv.conf");
+        ask(
+            "w2",
+            "for j in 1 2 3; do for i in 1 2 3 4; do dig +tries=1 +time=1 each & done; wait; done",
+        )?;
+        faults.made("m1", "service each on node w2|more than 2 names a second");
+        faults.are_named()
+    })();
+    for node in ["w1", "m2", "m3"] {
+        open(c, node)?;
+    }
+    sh(c, "w1", &format!("umount {volumes} || true"))?;
+    sh(c, "m3", "ip route del 10.78.0.128/25 || true")?;
+    c.lab.restart_daemon_with("w2", &[])?;
+    named?;
+    all_is_well(c)
+}
+
+fn nodes_that_are_away_are_named(c: &Cluster) -> Result<()> {
+    let identity = c.lab.places().state_dir("m3").join("identity").display().to_string();
+    let mut faults = Faults::new(c);
+    let named = (|| {
+        // A mount point cannot be replaced.
+        sh(c, "m3", &format!("mount --bind {identity} {identity}"))?;
+        c.lab.end_daemon("w2", DaemonSignal::Stop)?;
+        faults.made("m1", "node w2 is disconnected: its daemon is not heard|start meshd");
+        firewall(c, "w1", "output", "tcp dport 2377 reject with tcp reset")?;
+        faults.made("w1", "node w1: no session with a manager|:2377");
+        c.meshctl("m1", "swarm ca --rotate --detach")?.ok()?;
+        faults.made("m1", "root certificate is being rotated, and waits for nodes m3, w1, w2;");
+        faults.made("m1", "node m3: its certificate is not renewed|identity|busy");
+        faults.are_named()
+    })();
+    sh(c, "m3", &format!("umount {identity} || true"))?;
+    open(c, "w1")?;
+    c.lab.start("w2")?;
+    named?;
+    all_is_well(c)
+}
