@@ -24,6 +24,8 @@ pub(super) struct Tasks {
     visited: BTreeMap<TaskId, (u64, Vec<Finding>)>,
     /// Dropped queries, and the look at which they last became more.
     limited: BTreeMap<TaskId, (u64, Option<u64>)>,
+    /// Whether the resolver was heard at an earlier look.
+    heard: bool,
 }
 
 fn service(task: &TaskView) -> (ServiceId, String) {
@@ -86,9 +88,11 @@ impl Tasks {
             found.push(Finding::new(Kind::DnsServer, 1, what, &text).of(service));
         }
         self.limited.retain(|task, _| status.limited.contains_key(task));
+        // What the resolver counted before this daemon is no news.
+        let heard = std::mem::replace(&mut self.heard, true);
         for (task, dropped) in &status.limited {
-            // What an earlier daemon's resolver counted is no news.
-            let (known, at) = self.limited.entry(*task).or_insert((*dropped, None));
+            let before = if heard { 0 } else { *dropped };
+            let (known, at) = self.limited.entry(*task).or_insert((before, None));
             if std::mem::replace(known, *dropped) != *dropped {
                 *at = Some(look);
             }
