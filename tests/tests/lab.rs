@@ -19,6 +19,7 @@ const DATA_PLANE: &[Group] = &[
     cases::dns::GROUP,
     cases::security::GROUP,
     cases::gateway::GROUP,
+    cases::trace::GROUP,
     cases::heal::GROUP,
 ];
 
@@ -78,6 +79,7 @@ fn main() -> ExitCode {
                 cases::doctor::GROUP,
                 cases::dns::GROUP,
                 cases::gateway::GROUP,
+                cases::trace::GROUP,
                 cases::heal::GROUP,
             ],
         },
@@ -128,6 +130,8 @@ fn main() -> ExitCode {
                 cases::narrow::GROUP,
                 cases::security::GROUP,
                 cases::gateway::GROUP,
+                cases::trace::GROUP,
+                cases::trace_ends::GROUP,
             ],
         },
         Plan {

@@ -29,6 +29,7 @@ mod service;
 mod swarm;
 mod system;
 mod task;
+mod trace;
 mod volume;
 mod warning;
 
@@ -84,6 +85,7 @@ pub use task::{
     ContainerStatus, IpamOptions, NetworkAttachment, NetworkRef, NetworkRefSpec, PortStatus, Task,
     TaskStatus,
 };
+pub use trace::{Trace, TraceHop, TraceNews, TraceResult, Unwatched};
 pub use volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUsage, VolumesPruned};
 pub use warning::{NodeFit, Warning};
 

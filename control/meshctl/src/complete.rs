@@ -108,6 +108,7 @@ impl Kind {
         match change.unwrap_or(argument) {
             "payloads" if group == "secret" => &[Self::Secret],
             "payloads" | "config" => &[Self::Config],
+            "from" | "to" if group == "trace" => &[Self::Service, Self::Task, Self::Node],
             "image" | "images" => &[Self::Image],
             "network" | "networks" => &[Self::Network],
             "node" if group == "lab" => &[Self::Machine],

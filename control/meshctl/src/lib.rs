@@ -29,6 +29,7 @@ mod status;
 mod swarm;
 mod system;
 mod task;
+mod trace;
 mod unknown;
 mod volume;
 mod wait;
@@ -121,6 +122,12 @@ enum Command {
     /// Show the cluster on one screen: quorum, nodes, services, networks, warnings
     Status(status::StatusArgs),
     Doctor(doctor::DoctorArgs),
+    /// Follow a packet and its answer through the cluster, and say where they are lost
+    ///
+    /// It sends one packet from FROM, and shows what each node's programs did with it. With
+    /// --watch, and from outside the cluster, it waits for one. The exit status is 0 if the packet
+    /// was answered, or is a datagram that a task took.
+    Trace(trace::TraceArgs),
     #[command(subcommand)]
     Wait(wait::Command),
     /// Run commands in tasks, and show their logs and statistics
@@ -251,6 +258,7 @@ fn run(cli: Cli, raw: &[String]) -> Result<ExitCode> {
             Command::Config(command) => payload::run(&client, payload::Kind::Config, command).await,
             Command::Volume(command) => volume::run(&client, command).await,
             Command::Task(command) => return task::run(&client, command).await,
+            Command::Trace(args) => return trace::run(&client, args).await,
             Command::Events(args) => events::run(&client, args).await,
             Command::Status(args) => status::run(&client, args).await,
             Command::Doctor(args) => doctor::run(&client, args).await,

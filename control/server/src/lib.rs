@@ -40,6 +40,7 @@ mod swarm;
 mod system;
 mod task_stats;
 mod tasks;
+mod trace;
 pub mod usage;
 mod volumes;
 mod warnings;

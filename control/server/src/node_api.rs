@@ -24,6 +24,7 @@ use mesh_types::{
     path::PathsResponse,
     payload::Sensitive,
     spec::Labels,
+    trace::{TraceRequest, TraceResponse},
     usage::{UsageRequest, UsageResponse},
 };
 use mesh_volume::Volumes;
@@ -195,6 +196,12 @@ pub trait NodeApi: Send + Sync + 'static {
         node: NodeId,
         service: ServiceId,
     ) -> Result<Option<LoadsResponse>, ApiError>;
+
+    /// Has a node do a step of a trace.
+    ///
+    /// # Errors
+    /// Why not, without the node's name: it is too old, does not answer, or failed.
+    async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError>;
 
     /// The cluster's events.
     ///

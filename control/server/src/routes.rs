@@ -14,7 +14,7 @@ use mesh_api::BODY_BYTES_MAX;
 use super::{
     ApiError, Shared, attachments, autolock, backup, containers, distribution, doctor, events,
     images, logs, metrics, networks, nodes, own, paths, read, refused, request::BodyLimit, secrets,
-    services, swarm, system, task_stats, tasks, usage, volumes, warnings,
+    services, swarm, system, task_stats, tasks, trace, usage, volumes, warnings,
 };
 
 /// What a route needs of the node.
@@ -188,6 +188,7 @@ fn table() -> Vec<Row> {
         // It helps to find out why there is no majority.
         row(GET, "/mesh/network-paths", (Nothing, 0), paths::all),
         row(GET, "/mesh/doctor", (Nothing, 0), doctor::all),
+        row(GET, "/mesh/trace", (Nothing, 0), trace::run),
         row(POST, "/mesh/network-keys/rotate", (Manager, 0), own::rotate_keys),
         // A manager without a majority is backed up too. A restore reads its body itself.
         row(GET, "/mesh/swarm/backup", (Nothing, 0), backup::make),

@@ -19,7 +19,10 @@ use aya::{
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{Counter, FlowKey, FlowValue, Load, NETNS, SCHEMA, map, prog};
+use mesh_ebpf_abi::{
+    Counter, FlowKey, FlowValue, Load, NETNS, SCHEMA, map, prog,
+    trace::{EVENTS, TRACING},
+};
 
 use crate::{
     bpf_sys::{self, RawMap, SharedArray, TCX_EGRESS, TCX_INGRESS, TcxInfo},
@@ -27,6 +30,7 @@ use crate::{
     error::{OpError, OpenError},
     netlink::Socket,
     rtnl,
+    trace::{self, Traced},
 };
 
 /// The programs, prebuilt by `cargo xtask ebpf`.
@@ -77,6 +81,10 @@ pub(crate) struct Bpf {
     /// Why this kernel does not take the programs of [`GUARDS`].
     unguarded: Option<String>,
     pub(crate) tcx: bool,
+    /// While a trace runs, its programs belong at the hooks.
+    traced: Option<Traced>,
+    /// That has changed, and no round has followed it yet.
+    pub(crate) swapping: bool,
 }
 
 impl std::fmt::Debug for Bpf {
@@ -134,7 +142,7 @@ impl Bpf {
         for path in [&map_dir, &links] {
             fs::create_dir_all(path).map_err(io("create", path))?;
         }
-        let mut ebpf = load_object(&map_dir, sizes)?;
+        let mut ebpf = load_object(&map_dir, sizes, false)?;
         let open = |name: &str, sizes| open_map(&map_dir.join(name), sizes);
         let mut maps = BTreeMap::new();
         for id in MapId::ALL {
@@ -182,7 +190,47 @@ impl Bpf {
             pins,
             unguarded,
             tcx,
+            traced: None,
+            swapping: false,
         })
+    }
+
+    /// The loading of a traced copy of the programs that are loaded, for any thread.
+    pub(crate) fn load_traced(
+        &self,
+        sizes: MapSizes,
+    ) -> impl FnOnce() -> Result<Traced, OpenError> + Send + use<> {
+        let names = trace::PROGRAMS.iter().map(|(_, name, _)| *name);
+        let names: Vec<_> = names.filter(|name| self.ids.contains_key(name)).collect();
+        let map_dir = self.directory.join("maps");
+        move || {
+            let (mut ebpf, mut ids) = (load_object(&map_dir, &sizes, true)?, BTreeMap::new());
+            for name in names {
+                ids.insert(name, load_program(&mut ebpf, name)?);
+            }
+            Ok(Traced { ebpf, ids })
+        }
+    }
+
+    /// Which copy of the programs belongs at the hooks from now on.
+    pub(crate) fn set_traced(&mut self, traced: Option<Traced>) -> io::Result<()> {
+        // Where a pin was gone while it was loaded it has an empty map, and would drop everything.
+        for (name, id) in traced.iter().flat_map(|traced| &traced.ids) {
+            let usual = self.ids.get(name).map_or(Ok(Vec::new()), |id| bpf_sys::maps_of(*id))?;
+            let its = bpf_sys::maps_of(*id)?;
+            if self.pins.values().any(|(_, map)| usual.contains(map) && !its.contains(map)) {
+                return Err(io::Error::other("somebody has removed pinned maps: try again"));
+            }
+        }
+        self.swapping |= traced.is_some() || self.traced.is_some();
+        self.traced = traced;
+        Ok(())
+    }
+
+    /// The copy whose program of this name belongs at the hooks, and the ids of its programs.
+    fn copy_for(&self, name: &str) -> (&Ebpf, &BTreeMap<&'static str, u32>) {
+        let traced = self.traced.as_ref().filter(|traced| traced.ids.contains_key(name));
+        traced.map_or((&self.ebpf, &self.ids), |traced| (&traced.ebpf, &traced.ids))
     }
 
     /// Loads the hook's program, unless it is loaded.
@@ -204,13 +252,14 @@ impl Bpf {
 
     fn program_named(&self, name: &str) -> io::Result<BorrowedFd<'_>> {
         let missing = || io::Error::other("the program is not loaded");
-        let program = self.ebpf.program(name).ok_or_else(missing)?;
+        let program = self.copy_for(name).0.program(name).ok_or_else(missing)?;
         Ok(program.fd().map_err(io::Error::other)?.as_fd())
     }
 
     /// Whether this program id is the one that belongs at the hook now.
     pub(crate) fn is_current(&self, hook: Hook, program: u32) -> bool {
-        self.ids.get(program_of(hook)) == Some(&program)
+        let name = program_of(hook);
+        self.copy_for(name).1.get(name) == Some(&program)
     }
 
     /// Whether a program works on our maps: it is loaded here, or was by an earlier daemon.
@@ -402,13 +451,16 @@ fn cgroup_root() -> io::Result<PathBuf> {
     root.map(|mount| mount.mount_point).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
 }
 
-fn load_object(map_dir: &Path, sizes: &MapSizes) -> Result<Ebpf, OpenError> {
+fn load_object(map_dir: &Path, sizes: &MapSizes, traced: bool) -> Result<Ebpf, OpenError> {
     let own = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
         what: "cannot tell this network namespace from others".to_owned(),
         source,
     })?;
     let mut loader = EbpfLoader::new();
     loader.override_global(NETNS, &own, true);
+    if traced {
+        loader.override_global(TRACING, &1u64, true).map_max_entries(EVENTS, trace::EVENTS_MAX);
+    }
     for name in pinned_maps() {
         loader.map_pin_path(name, map_dir.join(name));
     }

@@ -4,6 +4,7 @@ mod attach;
 mod balancer;
 mod flows;
 mod loads;
+mod trace;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -664,6 +665,8 @@ impl Engine {
             }
         }
         self.account(&plan.ops, &done, &desired, &mut report);
+        let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
+        self.bpf.swapping &= report.failures.iter().any(at_hook);
         self.healed = self.healed.saturating_add(report.healed as u64);
         self.last = Some(desired);
         report
@@ -697,7 +700,8 @@ impl Engine {
         let done: BTreeSet<&Key> = done.iter().collect();
         for op in ops.iter().filter(|op| done.contains(op.key())) {
             report.applied.push(op.to_string());
-            report.healed += usize::from(self.was_wanted(op.key(), desired));
+            let swapped = self.bpf.swapping && matches!(op.key(), Key::Hook(_));
+            report.healed += usize::from(!swapped && self.was_wanted(op.key(), desired));
         }
     }
 

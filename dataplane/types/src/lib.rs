@@ -32,6 +32,7 @@ pub mod signal;
 pub mod spec;
 pub mod task;
 pub mod template;
+pub mod trace;
 pub mod usage;
 pub mod volume;
 

@@ -11,6 +11,8 @@
 #![no_std]
 #![forbid(unsafe_code)]
 
+pub mod trace;
+
 use core::mem::size_of;
 
 /// Bumped when a map's layout changes: pins live under a directory of this name.
@@ -537,7 +539,7 @@ counters! {
     DropMesh = 47, "mesh_unpublished";
     /// A kernel helper failed (out of memory, neighbour missing).
     DropHelper = 48, "helper_failed";
-    /// ICMP time to live exceeded.
+    /// Never counted: the programs leave the time to live alone. Metrics have had its name.
     DropTtl = 49, "ttl";
     /// From a task's `gw0` to another task's `gw0`: not a path.
     DropGatewayPeer = 50, "gateway_peer";

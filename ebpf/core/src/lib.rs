@@ -33,5 +33,6 @@ pub mod hash;
 pub mod icmp;
 pub mod mac;
 pub mod probe;
+pub mod trace;
 pub mod tunnel;
 pub mod wire;

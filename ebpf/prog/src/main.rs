@@ -23,6 +23,7 @@ mod packet;
 mod probe;
 mod quote;
 mod task_lo;
+mod trace;
 mod translate;
 mod tunnel;
 mod vip;
@@ -38,6 +39,7 @@ use aya_ebpf::{
 use crate::{
     maps::{config, count},
     packet::{TUNNEL, Verdict, Way, encapsulate},
+    trace::traced,
 };
 
 /// Goes the way that was decided, and counts the drop if it is one.
@@ -91,55 +93,55 @@ fn act(code: i32) -> i32 {
 /// Ingress of a task veth's host side.
 #[classifier]
 pub fn from_task(ctx: TcContext) -> i32 {
-    finish!(ctx, from_task::run)
+    traced!(ctx, AT_FROM_TASK, finish!(ctx, from_task::run))
 }
 
 /// Ingress of the underlay link.
 #[classifier]
 pub fn from_uplink(ctx: TcContext) -> i32 {
-    finish!(ctx, tunnel::from_uplink)
+    traced!(ctx, AT_FROM_UPLINK, finish!(ctx, tunnel::from_uplink))
 }
 
 /// Ingress of the VXLAN device.
 #[classifier]
 pub fn from_vxlan(ctx: TcContext) -> i32 {
-    finish!(ctx, tunnel::from_vxlan)
+    traced!(ctx, AT_FROM_VXLAN, finish!(ctx, tunnel::from_vxlan))
 }
 
 /// Ingress of the sealed link.
 #[classifier]
 pub fn from_sealed(ctx: TcContext) -> i32 {
-    finish!(ctx, tunnel::from_sealed)
+    traced!(ctx, AT_FROM_SEALED, finish!(ctx, tunnel::from_sealed))
 }
 
 /// Egress of the sealed link, where it is a device.
 #[classifier]
 pub fn to_sealed(ctx: TcContext) -> i32 {
-    act(encode(tunnel::to_sealed(&ctx)))
+    traced!(ctx, AT_TO_SEALED, act(encode(tunnel::to_sealed(&ctx))))
 }
 
 /// Egress of the underlay link.
 #[classifier]
 pub fn to_uplink(ctx: TcContext) -> i32 {
-    act(encode(tunnel::to_uplink(&ctx)))
+    traced!(ctx, AT_TO_UPLINK, act(encode(tunnel::to_uplink(&ctx))))
 }
 
 /// Ingress of a link without Ethernet headers.
 #[classifier]
 pub fn from_bare(ctx: TcContext) -> i32 {
-    finish!(ctx, bare::from_bare)
+    traced!(ctx, AT_FROM_BARE, finish!(ctx, bare::from_bare))
 }
 
 /// Egress of a link without Ethernet headers.
 #[classifier]
 pub fn to_bare(ctx: TcContext) -> i32 {
-    act(encode(bare::to_bare(&ctx)))
+    traced!(ctx, AT_TO_BARE, act(encode(bare::to_bare(&ctx))))
 }
 
 /// Ingress of the link to IPVS.
 #[classifier]
 pub fn from_ipvs(ctx: TcContext) -> i32 {
-    finish!(ctx, ipvs::from_ipvs)
+    traced!(ctx, AT_FROM_IPVS, finish!(ctx, ipvs::from_ipvs))
 }
 
 /// Egress of a task's `lo`.
@@ -157,7 +159,7 @@ pub fn to_fixed_mac(ctx: TcContext) -> i32 {
 /// Egress of the host's own `lo`.
 #[classifier]
 pub fn host_lo(ctx: TcContext) -> i32 {
-    finish!(ctx, host_lo::run)
+    traced!(ctx, AT_HOST_LO, finish!(ctx, host_lo::run))
 }
 
 /// A socket of IPv4 is bound.

@@ -60,6 +60,8 @@ pub mod security;
 pub mod service;
 pub mod six;
 pub mod swarm;
+pub mod trace;
+pub mod trace_ends;
 pub mod trust;
 pub mod updates;
 pub mod upgrade;

@@ -114,6 +114,8 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
         );
         Ok(())
     })?;
+    c.meshctl("m1", "trace w1 web")?.refused(&["too old to trace"])?;
+    c.meshctl("m2", "trace m1 web")?.refused(&["node m1", "too old to trace"])?;
     upgrade(c, "m1")?;
     new_works(c)?;
     let report = load.stop()?;

@@ -88,6 +88,7 @@ const TESTS: &[&str] = &[
     "links_without_ethernet",
     "no_host_becomes_a_router",
     "the_way_out_is_masqueraded",
+    "traced_programs_report",
     "xfrm::",
     "ipvs::",
 ];

@@ -28,7 +28,12 @@ use mesh_server::{
         SwarmState,
     },
 };
-use mesh_types::{NodeId, NodeNumber, TaskId, task::TaskState, whole};
+use mesh_types::{
+    NodeId, NodeNumber, TaskId,
+    task::TaskState,
+    trace::{TraceRequest, TraceResponse},
+    whole,
+};
 use mesh_volume::Volumes;
 use tokio::sync::mpsc;
 
@@ -535,6 +540,10 @@ impl NodeApi for Node {
     ) -> Result<Option<messages::LoadsResponse>, ApiError> {
         let (member, manager) = self.manager()?;
         super::loads::ask(&member, &manager, node, service).await
+    }
+
+    async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError> {
+        super::trace::ask(self.manager()?, node, request).await
     }
 
     async fn metrics(&self) -> String {

@@ -114,6 +114,7 @@ enum Request {
     Counters { done: oneshot::Sender<Vec<CounterValue>> },
     Loads { service: ServiceId, done: oneshot::Sender<LoadsResponse> },
     Teardown { done: oneshot::Sender<Result<()>> },
+    With(Box<dyn FnOnce(&mut Engine) + Send>),
 }
 
 /// The driver, for the rest of the node.
@@ -232,6 +233,14 @@ impl Handle {
     /// The flows that this node has given to the backends of a service.
     pub(crate) async fn loads(&self, service: ServiceId) -> Result<LoadsResponse> {
         self.ask(|done| Request::Loads { service, done }).await
+    }
+
+    /// Does something brief with the engine. If that asks for other programs, a round follows.
+    pub(crate) async fn with<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Engine) -> T + Send + 'static,
+    ) -> Result<T> {
+        self.ask(|done| Request::With(Box::new(|engine| drop(done.send(work(engine)))))).await
     }
 
     /// Removes everything of ours from the kernel; the driver ends.
@@ -581,6 +590,12 @@ impl Driver {
                 let clear = self.withdrawn.borrow().clone();
                 let missed = [&clear, &self.sealed.withdrawn.borrow().clone()];
                 let _ = done.send(super::loads::count(&self.engine, &records, missed, service));
+            }
+            Request::With(work) => {
+                work(&mut self.engine);
+                if self.engine.is_swapping() {
+                    self.round().await;
+                }
             }
             Request::Attach(_) | Request::Detach { .. } | Request::Teardown { .. } => {}
         }

@@ -24,6 +24,7 @@ use mesh_types::{
     Encryption, NodeId, NodeNumber, Revision, TaskId,
     record::{NodeRecord, RecordSet, Scope},
     task::{TaskSet, TaskStatus},
+    trace::{TraceRequest, TraceResponse},
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,6 +39,7 @@ use super::{
     sealed::Sealed,
     secret_driver::Drivers,
     signer::sign,
+    trace::Tracer,
     warnings::Contact,
 };
 use crate::{
@@ -100,6 +102,8 @@ pub(crate) struct Handler {
     pub(super) identity: OnceLock<watch::Receiver<Arc<Identity>>>,
     /// How this node's own calls to managers went.
     pub(super) contact: Arc<Contact>,
+    /// Follows a packet for a manager.
+    pub(super) tracer: Arc<Tracer>,
     /// Lets nodes in.
     door: Door,
     /// Whom it turned away.
@@ -515,6 +519,12 @@ impl RpcHandler for Handler {
             records.borrow().nodes.values().find(|node| node.id == from.node).map(|it| it.number)
         });
         Ok(narrow.link(number, request).await)
+    }
+
+    async fn trace(&self, request: TraceRequest) -> Result<TraceResponse, RpcError> {
+        let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
+        let done = self.tracer.serve(dataplane, request).await;
+        done.map_err(|error| unavailable(mesh_types::whole(&error)))
     }
 
     async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {

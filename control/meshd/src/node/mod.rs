@@ -53,6 +53,7 @@ mod sealed;
 mod secret_driver;
 mod session;
 mod signer;
+mod trace;
 mod warnings;
 
 use std::{

@@ -51,6 +51,8 @@ pub enum Route {
     Doctor,
     /// What a node's link carries.
     Link,
+    /// A step of a trace.
+    Trace,
     /// What tasks take of their node.
     Usage,
     /// The flows that a node has given to the backends of a service.
@@ -87,6 +89,7 @@ impl Route {
             Self::Paths => "/paths".into(),
             Self::Doctor => "/doctor".into(),
             Self::Link => "/link".into(),
+            Self::Trace => "/trace".into(),
             Self::Usage => "/usage".into(),
             Self::Loads => "/loads".into(),
             Self::Leave => "/leave".into(),
@@ -112,6 +115,7 @@ impl Route {
             "/paths" => Self::Paths,
             "/doctor" => Self::Doctor,
             "/link" => Self::Link,
+            "/trace" => Self::Trace,
             "/usage" => Self::Usage,
             "/loads" => Self::Loads,
             "/leave" => Self::Leave,
@@ -133,6 +137,7 @@ impl Route {
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
             Self::Keys | Self::Link | Self::Payloads | Self::Loads => 4 << 10,
             Self::Attachments | Self::Doctor => MIB,
+            Self::Trace => 16 << 10,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,
             Self::Stats | Self::Paths | Self::Usage | Self::Leave | Self::Recovery => MIB,

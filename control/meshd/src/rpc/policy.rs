@@ -70,6 +70,7 @@ impl Route {
             Self::AntiEntropy | Self::Keys | Self::Link => (Caller::Node, Standing::RecordedNode),
             Self::Doctor
             | Self::Exec
+            | Self::Trace
             | Self::Logs
             | Self::Stats
             | Self::Paths

@@ -26,7 +26,10 @@ use hyper::{
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mesh_control::limit::{Allowance, Rate};
 use mesh_raft::RpcKind;
-use mesh_types::NodeId;
+use mesh_types::{
+    NodeId,
+    trace::{TraceRequest, TraceResponse},
+};
 use rustls_pki_types::CertificateDer;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
@@ -205,6 +208,11 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// What tasks of this node take of it.
     async fn usage(&self, from: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError>;
+
+    /// A step of a trace.
+    async fn trace(&self, _: TraceRequest) -> Result<TraceResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
 
     /// The caller leaves the cluster.
     async fn leave(&self, from: Subject) -> Result<(), RpcError>;
@@ -625,6 +633,7 @@ async fn member_call(
             let request = message(&read(body, route).await?)?;
             done(&handler.usage(from, request).await?)
         }
+        Route::Trace => done(&handler.trace(message(&read(body, route).await?)?).await?),
         Route::Leave => done(&handler.leave(from).await?),
         Route::Report => {
             let request = message(&read(body, route).await?)?;

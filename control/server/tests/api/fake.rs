@@ -290,6 +290,14 @@ impl NodeApi for Fake {
         Some(Arc::new(crate::containers::OfStore(state.store.clone())))
     }
 
+    async fn trace(
+        &self,
+        _: NodeId,
+        _: mesh_types::trace::TraceRequest,
+    ) -> Result<mesh_types::trace::TraceResponse, ApiError> {
+        Err(ApiError::unavailable("it has no data plane"))
+    }
+
     fn attachments(&self) -> Result<Arc<dyn mesh_server::attachments::Attachments>, ApiError> {
         Err(ApiError::not_in_swarm())
     }

@@ -18,6 +18,7 @@ mod node;
 mod ports;
 mod sealed;
 mod storm;
+mod trace;
 mod tube;
 mod wire;
 mod xfrm;

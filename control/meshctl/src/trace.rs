@@ -1,0 +1,152 @@
+//! `meshctl trace`: where a packet goes, or is lost.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use http_body_util::BodyExt as _;
+use mesh_api::{Trace, TraceNews, TraceResult};
+use serde_json::json;
+
+use crate::{
+    client::{Client, Refused, escape},
+    output::{ObjectFormat, Tint, aligned, object, on_stdout, say},
+    paths::micros,
+    service::duration,
+};
+
+const EXAMPLES: &str = "Examples:
+  meshctl trace web.1 db:5432            a task calls a service
+  meshctl trace web.1 db.2               it pings another task
+  meshctl trace web.1 192.0.2.53:53/udp  it sends a datagram to the outside
+  meshctl trace w1 w2:8080               a node calls a published port
+  meshctl trace 198.51.100.7 web:8080    wait for a client outside, at any node";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct TraceArgs {
+    /// A task, a service (one of its tasks), a node, an address outside the cluster, or `any`
+    from: String,
+    /// A service, task, node, address or DNS name; with a port TCP, or UDP as in `db:53/udp`;
+    /// without one a ping
+    #[arg(value_name = "TO[:PORT]")]
+    to: String,
+    /// Send nothing: wait for a packet that FROM sends itself
+    #[arg(short, long)]
+    watch: bool,
+    /// How long to wait: for the answer (3s), or with --watch for the packet (1m); at most 10m
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    timeout: Option<u64>,
+    /// The size of the ping or datagram, with its IP header
+    #[arg(long, value_name = "BYTES", conflicts_with = "watch")]
+    size: Option<u16>,
+    /// `json`, or a Go template
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<ObjectFormat>,
+}
+
+pub(crate) async fn run(client: &Client, args: TraceArgs) -> Result<ExitCode> {
+    let trace = ask(client, &args).await?;
+    match &args.format {
+        Some(format) => object(&trace, format)?,
+        None => say(lines(&trace, on_stdout()).join("\n"))?,
+    }
+    Ok(if tint(trace.result) == Tint::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn ask(client: &Client, args: &TraceArgs) -> Result<Trace> {
+    let (from, to) = (escape(&args.from), escape(&args.to));
+    let mut path = format!("/mesh/trace?from={from}&to={to}&watch={}", args.watch);
+    path.extend(args.timeout.map(|nanos| format!("&timeout={}", nanos / 1_000_000)));
+    path.extend(args.size.map(|size| format!("&size={size}")));
+    let mut body = match client.stream(&path).await {
+        Err(err) if err.downcast_ref().is_some_and(|r: &Refused| r.message == "page not found") => {
+            bail!("this daemon is too old to trace: upgrade it, or ask another manager")
+        }
+        other => other?,
+    };
+    let mut rest = Vec::new();
+    while let Some(part) = body.frame().await {
+        let part = part.context("the daemon went away during the trace")?;
+        rest.extend_from_slice(part.data_ref().map(AsRef::as_ref).unwrap_or_default());
+        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = rest.drain(..=end).collect();
+            let news = serde_json::from_slice(&line)
+                .context("the daemon's trace is not understood: is it another version?")?;
+            match news {
+                TraceNews { trace: Some(trace), .. } => return Ok(trace),
+                TraceNews { error, .. } if !error.is_empty() => bail!("{error}"),
+                TraceNews { waiting, .. } => eprintln!("Waiting for {waiting}"),
+            }
+        }
+    }
+    bail!("the daemon went away during the trace")
+}
+
+fn tint(result: TraceResult) -> Tint {
+    match result {
+        TraceResult::Answered | TraceResult::Delivered => Tint::Good,
+        TraceResult::Unseen | TraceResult::Unknown => Tint::Between,
+        _ => Tint::Bad,
+    }
+}
+
+fn lines(trace: &Trace, colours: bool) -> Vec<String> {
+    let mut lines = vec![format!("From {} to {}", trace.from, trace.to), String::new()];
+    if !trace.steps.is_empty() {
+        let head = ["NODE", "AT", "PACKET", "DECISION"].map(str::to_owned).to_vec();
+        let rows = trace.steps.iter().map(|step| {
+            let packet = format!("{} {} > {}", step.packet, step.source, step.destination);
+            vec![step.node.clone(), step.at.clone(), packet, step.decision.clone()]
+        });
+        let mut table =
+            aligned(&[head].into_iter().chain(rows).collect::<Vec<_>>(), |_, _, _| None);
+        if let Some(turn) = trace.steps.iter().position(|step| step.answer) {
+            table.insert(turn + 1, String::new());
+        }
+        lines.extend(table.into_iter().chain([String::new()]));
+    }
+    let word = json!(trace.result).as_str().unwrap_or_default().to_owned();
+    let word = if colours { tint(trace.result).paint(&word) } else { word };
+    let took = trace.round_trip.map(|took| format!(" ({})", micros(took))).unwrap_or_default();
+    lines.push(format!("{word}: {}{took}", trace.summary));
+    lines.extend((!trace.advice.is_empty()).then(|| format!("what to do: {}", trace.advice)));
+    let unwatched = trace.unwatched.iter();
+    lines.extend(unwatched.map(|node| format!("not watched: {}: {}", node.node, node.why)));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trace_is_a_table_and_a_verdict() {
+        let step = |answer, node, packet, decision| {
+            json!({"Answer": answer, "Node": node, "At": "eth0", "Packet": packet, "Source": "a",
+                "Destination": "b", "Decision": decision})
+        };
+        let trace = json!({
+            "From": "web.1 on m1", "To": "db", "Result": "lost", "Summary": "gone", "Advice": "look",
+            "Steps": [step(false, "m1", "SYN", "sent"), step(true, "w1", "RST", "sent back")],
+            "Unwatched": [{"Node": "w2", "Why": "it is down"}],
+        });
+        let mut trace: Trace = serde_json::from_value(trace).unwrap();
+        assert_eq!(
+            lines(&trace, false).join("\n"),
+            "From web.1 on m1 to db
+
+NODE      AT        PACKET      DECISION
+m1        eth0      SYN a > b   sent
+
+w1        eth0      RST a > b   sent back
+
+lost: gone
+what to do: look
+not watched: w2: it is down"
+        );
+        trace.steps.clear();
+        trace.result = serde_json::from_value(json!("of a later version")).unwrap();
+        assert_eq!(lines(&trace, false)[2], "unknown: gone");
+    }
+}

@@ -1,0 +1,203 @@
+//! A node's part in `meshctl trace`: one trace at a time, step by step as a manager says, and to
+//! its end by itself when the manager says no more.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, anyhow, bail};
+use mesh_control::level::Level;
+use mesh_linux::{Sender, Tap};
+use mesh_server::ApiError;
+use mesh_types::{
+    NodeId,
+    trace::{
+        BEGIN_PATIENCE, Filter, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep,
+    },
+    whole,
+};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep},
+};
+
+use super::{dataplane::Handle, manager::Manager, member::Member};
+use crate::{
+    gossip::GOSSIP_PORT,
+    rpc::{CallError, Route, RpcErrorKind},
+    tls::Expect,
+};
+
+/// A trace ends so long after its last step. Between two of them the manager may wait for another
+/// node twice.
+const LEASE: Duration = Duration::from_secs(2 * STEP_PATIENCE.as_secs() + 2);
+/// The same after its first step, which others may take longer for.
+const FIRST_LEASE: Duration = Duration::from_secs(BEGIN_PATIENCE.as_secs() + 5);
+/// Of a trace's title, in bytes.
+const TITLE_MAX: usize = 512;
+const TOO_OLD: &str = "its meshd is too old to trace";
+
+/// The trace that runs on this node, if one does.
+#[derive(Default)]
+pub(super) struct Tracer(Mutex<Option<Running>>);
+
+struct Running {
+    id: u64,
+    title: String,
+    tap: Tap,
+    filter: Option<Filter>,
+    sender: Option<Sender>,
+    until: Instant,
+}
+
+impl Tracer {
+    /// Does a step to its end, even if the caller goes away half-way.
+    pub(super) async fn serve(
+        self: &Arc<Self>,
+        dataplane: &Handle,
+        request: TraceRequest,
+    ) -> Result<TraceResponse> {
+        tokio::spawn(Arc::clone(self).step(dataplane.clone(), request)).await?
+    }
+
+    async fn step(
+        self: Arc<Self>,
+        dataplane: Handle,
+        TraceRequest { id, step }: TraceRequest,
+    ) -> Result<TraceResponse> {
+        let mut running = self.0.lock().await;
+        let mut response = TraceResponse::default();
+        let own = running.as_ref().is_some_and(|running| running.id == id);
+        match (step, running.as_mut()) {
+            (TraceStep::Begin { .. }, Some(other)) => response.busy = Some(other.title.clone()),
+            (TraceStep::Begin { mut title, probe }, None) => {
+                let sender = match probe {
+                    Some(probe) => Some(open(&dataplane, probe).await?),
+                    None => None,
+                };
+                let tap = begin(&dataplane).await?;
+                title.truncate(title.floor_char_boundary(TITLE_MAX));
+                tracing::info!(reason = title, "a trace begins");
+                response.port = sender.as_ref().map_or(0, Sender::port);
+                let until = Instant::now() + FIRST_LEASE;
+                *running = Some(Running { id, title, tap, filter: None, sender, until });
+                tokio::spawn(Arc::clone(&self).expire(dataplane, id));
+            }
+            (TraceStep::End, _) if own => {
+                *running = None;
+                end(&dataplane).await;
+            }
+            (TraceStep::End, _) => {}
+            (step, Some(running)) if own => response = running.step(step)?,
+            _ => bail!("the trace has ended there: the manager was too slow, or meshd restarted"),
+        }
+        Ok(response)
+    }
+
+    /// Ends a trace whose manager says no more.
+    async fn expire(self: Arc<Self>, dataplane: Handle, id: u64) {
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            let mut running = self.0.lock().await;
+            let Some(own) = running.as_ref().filter(|running| running.id == id) else { return };
+            if own.until <= Instant::now() {
+                tracing::info!(reason = own.title, "a trace ends: its manager is silent");
+                *running = None;
+                return end(&dataplane).await;
+            }
+        }
+    }
+}
+
+impl Running {
+    fn step(&mut self, step: TraceStep) -> Result<TraceResponse> {
+        let mut response = TraceResponse::default();
+        self.until = Instant::now() + LEASE;
+        if let TraceStep::Look(filter) = step {
+            self.filter = Some(filter);
+        }
+        if let Some(filter) = &self.filter {
+            self.tap.look(filter, LEASE).context("telling the programs what to trace")?;
+        }
+        match step {
+            TraceStep::Send => self.sender.as_mut().context("it has nothing to send")?.send(),
+            TraceStep::Take => {
+                // First: what the socket has heard, the programs have seen.
+                response.heard = self.sender.as_mut().and_then(Sender::heard);
+                let taken = self.tap.take().context("reading what the programs saw")?;
+                (response.sightings, response.crowded) = taken;
+            }
+            TraceStep::Begin { .. } | TraceStep::Look(_) | TraceStep::End => {}
+        }
+        Ok(response)
+    }
+}
+
+/// The probe's socket, in the sender's namespace.
+async fn open(dataplane: &Handle, probe: Probe) -> Result<Sender> {
+    if probe.size.is_some_and(|size| !SIZES.contains(&size)) {
+        bail!("a packet has {} to {} bytes", SIZES.start(), SIZES.end());
+    }
+    let identifier = rand::random_range(1..=u16::MAX);
+    let open = move || Sender::open(probe, identifier);
+    let opened = match probe.from {
+        None => open(),
+        Some(endpoint) => {
+            let netns = dataplane.with(move |engine| engine.namespace_of(endpoint)).await?;
+            let netns = netns.context("the sender is not plugged in there")?;
+            tokio::task::spawn_blocking(move || netns.run(open)).await?
+        }
+    };
+    opened.context("opening a socket for the sender")
+}
+
+/// Puts the traced programs in place.
+async fn begin(dataplane: &Handle) -> Result<Tap> {
+    let load = dataplane.with(|engine| engine.load_traced()).await?;
+    let loaded = tokio::task::spawn_blocking(load).await?;
+    let (traced, tap) = loaded.context("loading the traced programs")?;
+    dataplane.with(|engine| engine.set_traced(Some(traced))).await??;
+    // Twice: a round fails at the link of a task that ends just then.
+    for _ in 0..2 {
+        if !dataplane.with(|engine| engine.is_swapping()).await? {
+            return Ok(tap);
+        }
+    }
+    end(dataplane).await;
+    Err(anyhow!("the traced programs cannot be attached: see the log of meshd there"))
+}
+
+/// Puts the usual programs back: by the round that follows, or by a later one.
+async fn end(dataplane: &Handle) {
+    // A data plane that has stopped has none.
+    let _ = dataplane.with(|engine| engine.set_traced(None)).await;
+}
+
+/// On a manager: has a node do a step. Errors say why not, without the node's name.
+pub(super) async fn ask(
+    (member, manager): (Arc<Member>, Arc<Manager>),
+    node: NodeId,
+    request: TraceRequest,
+) -> Result<TraceResponse, ApiError> {
+    if node == member.identity().node {
+        let done = member.handler.tracer.serve(&member.dataplane, request).await;
+        return done.map_err(|error| ApiError::unavailable(whole(&error)));
+    }
+    let found = manager.raft.read(|store| {
+        store.nodes.get(&node).map(|node| (node.address.ip(), node.description.level))
+    });
+    let (ip, level) = found.ok_or_else(|| ApiError::not_found("it has left the cluster"))?;
+    if level <= Level::FIRST {
+        return Err(ApiError::unavailable(TOO_OLD));
+    }
+    let (address, patience) = (SocketAddr::new(ip, GOSSIP_PORT), request.step.patience());
+    let answer = member.client.call(address, Expect::Node(node), Route::Trace, &request, patience);
+    answer.await.map_err(|error| match error {
+        // What a node says of a call that it does not know.
+        CallError::Refused(refusal)
+            if refusal.kind == RpcErrorKind::Denied && refusal.message.contains("may not call") =>
+        {
+            ApiError::unavailable(TOO_OLD)
+        }
+        CallError::Refused(refusal) => ApiError::unavailable(refusal.message),
+        other => ApiError::unavailable(format!("it does not answer: {other}")),
+    })
+}

@@ -1,0 +1,429 @@
+//! A journey in words: each step, how it ended, and what to do. Pure.
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, SocketAddrV4},
+};
+
+use mesh_api::{Trace, TraceHop, TraceResult};
+use mesh_types::{
+    MacKind, NodeId,
+    trace::{Heard, Kind, Packet, Place, Sighting, Transport},
+};
+
+use super::{
+    directory::Directory,
+    journey::{Fate, Journey, Seen},
+    plan::{Origin, Plan},
+};
+
+/// All that is known of a trace.
+pub(super) struct Facts<'a> {
+    pub(super) all: &'a Directory,
+    pub(super) plan: &'a Plan,
+    pub(super) journey: Journey<'a>,
+    /// The packet is a probe of ours.
+    pub(super) probed: bool,
+    /// What the probe's socket was told.
+    pub(super) heard: Option<&'a Heard>,
+    /// The nodes that told all they saw: only of them is it known what they did not see.
+    pub(super) watched: BTreeSet<NodeId>,
+}
+
+/// How it ended, that in words, and what to do.
+type Verdict = (TraceResult, String, String);
+
+fn verdict(result: TraceResult, summary: impl Into<String>, advice: impl Into<String>) -> Verdict {
+    (result, summary.into(), advice.into())
+}
+
+impl Facts<'_> {
+    pub(super) fn told(&self) -> Trace {
+        let Journey { steps, out } = &self.journey;
+        let (result, summary, advice) = match steps.last() {
+            Some(last) => self.ended(last),
+            None => self.unseen(),
+        };
+        let reason = steps.last().filter(|_| result == TraceResult::Dropped).map(|last| {
+            last.it.reason.as_ref().map_or("too_big_sent", |reason| reason.name.as_str()).to_owned()
+        });
+        let back = matches!(result, TraceResult::Answered | TraceResult::Refused);
+        let ends = steps.first().zip(self.journey.answer().last());
+        let ends = ends.filter(|(first, last)| back && first.node == last.node);
+        Trace {
+            from: self.plan.from.clone(),
+            to: self.plan.to.clone(),
+            steps: steps.iter().enumerate().map(|(at, seen)| self.hop(seen, at >= *out)).collect(),
+            result,
+            node: steps.last().map(|last| self.all.node_name(last.node)).unwrap_or_default(),
+            reason: reason.unwrap_or_default(),
+            summary,
+            advice,
+            round_trip: ends
+                .map(|(first, last)| last.it.at_ns.saturating_sub(first.it.at_ns) / 1000),
+            unwatched: Vec::new(),
+        }
+    }
+
+    fn hop(&self, seen: &Seen, answer: bool) -> TraceHop {
+        let Sighting { place, link, program, before, counted, .. } = &seen.it;
+        let at = match (place, before.from_mac.kind()) {
+            (Place::Task, Some(MacKind::Endpoint(id))) => self.all.task_name(id),
+            _ => link.clone(),
+        };
+        let (source, destination) = ends(before);
+        TraceHop {
+            answer,
+            node: self.all.node_name(seen.node),
+            at,
+            program: program.clone(),
+            packet: before.kind.to_string(),
+            source,
+            destination,
+            size: before.length,
+            counters: counted.clone(),
+            decision: self.decision(seen),
+        }
+    }
+
+    /// What a program did, in the order in which it did it.
+    fn decision(&self, seen: &Seen) -> String {
+        let Sighting { place, before, after, reason, .. } = &seen.it;
+        let fate = seen.fate();
+        let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
+        let notes = [
+            (*place == Place::SealedIn, "decrypted"),
+            (unwrapped, "from the tunnel"),
+            (seen.counted("mesh_in"), "published port"),
+            (seen.counted("mesh_rebalanced"), "its backend is gone"),
+            (seen.counted("flow_new"), "new flow"),
+            (seen.counted("flow_table_full"), "flow table full"),
+            (seen.counted("host_answer"), "answers the host"),
+        ];
+        let mut said: Vec<String> =
+            notes.into_iter().filter(|(so, _)| *so).map(|(_, note)| note.to_owned()).collect();
+        if !matches!(fate, Fate::Dropped | Fate::Turned) {
+            let (was, is) = (ends(before), ends(after));
+            said.extend((was.0 != is.0).then(|| format!("source becomes {}", is.0)));
+            said.extend((was.1 != is.1).then(|| format!("destination becomes {}", is.1)));
+        }
+        said.extend(reason.iter().map(|reason| format!("dropped ({})", reason.name)));
+        said.extend(match fate {
+            Fate::Dropped => None,
+            Fate::Turned => Some(format!("answered in place: {}", error(after))),
+            Fate::Tunnel if *place == Place::SealedOut => Some("the kernel encrypts it".to_owned()),
+            Fate::Tunnel => {
+                let whom = match after.to_mac.kind() {
+                    Some(MacKind::Endpoint(id) | MacKind::MeshForward(id)) => {
+                        format!(", for {}", self.all.task_name(id))
+                    }
+                    _ => String::new(),
+                };
+                let how = if seen.is_sealed() { "encrypted" } else { "clear" };
+                Some(format!("{how} tunnel to {}{whom}", self.next_name(seen)))
+            }
+            Fate::Task(id) => Some(format!("delivered to {}", self.all.task_name(id))),
+            Fate::Own => Some("delivered to the host".to_owned()),
+            Fate::Host if after.tunnelled => Some("left to the host's VXLAN device".to_owned()),
+            Fate::Host => Some("left to the host".to_owned()),
+            Fate::Ipvs => Some("published port, given to IPVS".to_owned()),
+            Fate::Routed => Some("routed to the client".to_owned()),
+            Fate::Out if after.tunnelled => Some("leaves in VXLAN".to_owned()),
+            Fate::Out => Some("leaves".to_owned()),
+        });
+        said.join(", ")
+    }
+
+    /// The node that a packet is on its way to.
+    fn next_node(&self, seen: &Seen) -> Option<NodeId> {
+        let after = &seen.it.after;
+        match seen.fate() {
+            Fate::Out if !after.tunnelled => self.all.host_at(receiver(after)).map(|host| host.id),
+            Fate::Tunnel | Fate::Out => self.all.node_for(after.to_mac),
+            _ => None,
+        }
+    }
+
+    fn next_name(&self, seen: &Seen) -> String {
+        self.next_node(seen).map_or("another node".to_owned(), |node| self.all.node_name(node))
+    }
+
+    /// No program saw the packet.
+    fn unseen(&self) -> Verdict {
+        let from = &self.plan.from;
+        let advice = match (&self.plan.origin, self.probed) {
+            (Origin::Task(..), true) => {
+                "look at the task's own routes and firewall; on internal networks alone it has no \
+                 way out"
+            }
+            (Origin::Node(_), true) => {
+                "look at the host's routes, its firewall's output chain and `ip neigh`; only links \
+                 in `publish_on` are watched"
+            }
+            (Origin::Outside(_), _) => {
+                "if the client did call, the packet was lost before the cluster, or came by a link \
+                 that is not in `publish_on`; behind NAT it has another address, so trace from `any`"
+            }
+            (_, false) => {
+                "of TCP only new connections are seen; without --watch a packet is sent for you"
+            }
+        };
+        let summary = match self.heard {
+            Some(Heard::Unsent(why)) => format!("{from} could not send it: {why}"),
+            Some(Heard::Error(why)) => format!("{from} was told before it left: {why}"),
+            Some(Heard::Answer) => {
+                let summary = "an answer came, by a way that has no program of mesh";
+                return verdict(TraceResult::Answered, summary, "");
+            }
+            Some(Heard::Refused) => {
+                let summary = "it was refused before any program of mesh saw it";
+                return verdict(TraceResult::Refused, summary, advice);
+            }
+            None if self.probed => format!("it never left {from}"),
+            None => "no such packet came in time".to_owned(),
+        };
+        verdict(TraceResult::Unseen, summary, advice)
+    }
+
+    fn ended(&self, last: &Seen) -> Verdict {
+        let (node, answer) = (self.all.node_name(last.node), self.journey.answer());
+        let what = if answer.is_empty() { "the packet" } else { "the answer" };
+        let (after, fate) = (&last.it.after, last.fate());
+        if let Some(reason) = &last.it.reason {
+            let summary = format!("{node} dropped {what} as `{}`: {}", reason.name, reason.what);
+            return verdict(TraceResult::Dropped, summary, &reason.remedy);
+        }
+        if fate == Fate::Turned && after.kind == Kind::TOO_BIG {
+            let (size, mtu) = (last.it.before.length, after.sequence);
+            let summary = format!("{what} has {size} bytes, and the path from {node} takes {mtu}");
+            let advice = "its sender was told, and should send smaller ones; `meshctl doctor \
+                          network` shows what passes";
+            return verdict(TraceResult::Dropped, summary, advice);
+        }
+        if fate == Fate::Turned {
+            let summary = format!("{node} answers pings to this address itself: no task saw it");
+            return verdict(TraceResult::Answered, summary, "name a port to reach a task");
+        }
+        let outside = matches!(self.plan.origin, Origin::Outside(_));
+        let home = !answer.is_empty()
+            && match fate {
+                Fate::Task(_) | Fate::Own => true,
+                Fate::Host => !after.tunnelled && self.plan.origin.node() == Some(last.node),
+                Fate::Out => !after.tunnelled && outside,
+                _ => false,
+            };
+        // Sockets are not told of every ICMP error.
+        let is_error = matches!(after.kind, Kind::Error(..));
+        let heard = self.heard.is_some_and(|heard| !matches!(heard, Heard::Unsent(_)));
+        if heard || (home && (!self.probed || is_error)) {
+            return self.came_back();
+        }
+        let next = self.next_node(last);
+        let tunnelled = fate == Fate::Tunnel || (fate == Fate::Out && after.tunnelled);
+        let blind = |node: NodeId| !self.watched.contains(&node);
+        if next.map_or(tunnelled, blind) {
+            let to = self.next_name(last);
+            let summary = format!("{node} sent {what} to {to}, where it could not be followed");
+            return verdict(TraceResult::Unknown, summary, format!("look at the counters of {to}"));
+        }
+        if blind(last.node) {
+            let summary = format!("{what} was last seen on {node}, which did not tell all it saw");
+            return verdict(TraceResult::Unknown, summary, "trace again");
+        }
+        if next.is_some() { self.lost_between(last, what) } else { self.stopped(last, what) }
+    }
+
+    /// The sender has an answer, of whichever kind.
+    fn came_back(&self) -> Verdict {
+        let Some(turn) = self.journey.request().last() else { return self.unseen() };
+        let (node, asked) = (self.all.node_name(turn.node), &turn.it.after);
+        let port = asked.dst.port();
+        let (who, advice) = match turn.fate() {
+            Fate::Task(id) => (
+                format!("{} on {node}", self.all.task_name(id)),
+                format!("have its program listen on port {port} at 0.0.0.0, not at 127.0.0.1"),
+            ),
+            Fate::Host if self.is_for_host(turn) => (
+                format!("the host of {node}"),
+                "`meshctl service ls` shows the published ports; one of a service without replicas \
+                 is left to the host"
+                    .to_owned(),
+            ),
+            _ => (
+                asked.dst.ip().to_string(),
+                "see what listens there, and whether a firewall on the way rejects".to_owned(),
+            ),
+        };
+        let answer = self.journey.answer().first().map(|seen| &seen.it.before);
+        let (result, mut summary, advice) = match (answer.map(|packet| packet.kind), self.heard) {
+            (Some(Kind::Reset | Kind::PORT_UNREACHABLE), _) | (None, Some(Heard::Refused)) => {
+                let summary = format!("{who} refused it: nothing listens on port {port}");
+                verdict(TraceResult::Refused, summary, advice)
+            }
+            (Some(Kind::Error(..)), _) => {
+                let said =
+                    answer.map(|packet| format!("{} says: {}", ends(packet).0, error(packet)));
+                let advice = "look at the routes, links and firewall of that machine";
+                verdict(TraceResult::Refused, said.unwrap_or_default(), advice)
+            }
+            (None, Some(Heard::Error(why))) => {
+                let advice = format!("look at the routes, links and firewall of {node}");
+                verdict(TraceResult::Refused, format!("the sender was told: {why}"), advice)
+            }
+            _ if self.plan.transport == Transport::Tcp => {
+                verdict(TraceResult::Answered, format!("{who} accepted the connection"), "")
+            }
+            _ => verdict(TraceResult::Answered, format!("{who} answered"), ""),
+        };
+        let gaps = [Some(turn), self.journey.answer().last()].into_iter().flatten();
+        for seen in gaps.filter(|seen| self.next_node(seen).is_some()) {
+            let (from, to) = (self.all.node_name(seen.node), self.next_name(seen));
+            let watched = self.next_node(seen).is_some_and(|node| self.watched.contains(&node));
+            summary += &match watched {
+                true => format!("; but only a repeat: the first was lost between {from} and {to}"),
+                false => format!("; what {to} did was not seen"),
+            };
+        }
+        (result, summary, advice)
+    }
+
+    /// Whether what was left to a host is for that host itself.
+    fn is_for_host(&self, seen: &Seen) -> bool {
+        let own = self.all.host_at(receiver(&seen.it.after)).is_some_and(|at| at.id == seen.node);
+        own || matches!(seen.it.place, Place::LinkIn | Place::Loopback)
+    }
+
+    /// It was sent to a node that was watched, and that never saw it.
+    fn lost_between(&self, last: &Seen, what: &str) -> Verdict {
+        let (from, to) = (self.all.node_name(last.node), self.next_name(last));
+        let Sighting { after, link, .. } = &last.it;
+        let large = match after.length {
+            0..=1200 => String::new(),
+            size => format!(
+                "; if smaller packets pass, a link between them does not take {size} \
+                             bytes and the tunnel's headers"
+            ),
+        };
+        let (summary, advice) = if last.is_sealed() {
+            (
+                format!(
+                    "{what} went into the encrypted tunnel on {from} and never came out on {to}"
+                ),
+                format!(
+                    "let UDP 4500 (or your `esp_port`) pass from {from} to {to}, also in the \
+                     firewalls of both hosts; `meshctl network stats` shows their keys and drops"
+                ),
+            )
+        } else if last.fate() == Fate::Tunnel {
+            (
+                format!("{what} went into the tunnel to {to} and never left {from}"),
+                format!("on {from}, look at the route to {to}, `ip neigh`, and the output chain"),
+            )
+        } else {
+            let port = match after.tunnelled {
+                true => "UDP 4789 (or your `--data-path-port`)".to_owned(),
+                false => format!("packets to {}", ends(after).1),
+            };
+            (
+                format!("{what} left {from} by {link} and never reached {to}"),
+                format!("let {port} pass from {from} to {to}: look at the network between them"),
+            )
+        };
+        verdict(TraceResult::Lost, summary, advice + &large)
+    }
+
+    /// Nothing more was seen of it, and it is for no other node.
+    fn stopped(&self, last: &Seen, what: &str) -> Verdict {
+        use TraceResult::{Delivered, Lost, Unanswered, Unknown};
+        let node = self.all.node_name(last.node);
+        let Sighting { after, link, place, .. } = &last.it;
+        let (to, asks) = (receiver(after), self.journey.answer().is_empty());
+        let forward = format!(
+            "on {node}, let the firewall's forward chain pass tasks' packets (`meshctl status` \
+             names such rules), and look at `ip route get {to}` and `ip neigh`"
+        );
+        match last.fate() {
+            Fate::Task(id) if asks => {
+                let task = format!("{} on {node}", self.all.task_name(id));
+                if self.plan.transport == Transport::Udp {
+                    return verdict(Delivered, format!("{task} took it, and sent no answer"), "");
+                }
+                verdict(
+                    Unanswered,
+                    format!("{task} got the packet and did not answer"),
+                    "look at the task's own firewall and routes, and whether its program still \
+                     accepts connections",
+                )
+            }
+            Fate::Task(_) | Fate::Own => verdict(
+                Lost,
+                format!("the answer was delivered to {}, but not to its socket", self.plan.from),
+                "look at the sender's own firewall",
+            ),
+            Fate::Out => verdict(
+                if asks { Unanswered } else { Lost },
+                format!("{what} left {node} by {link} for {to}, and nothing came back"),
+                format!("it is out of the cluster: look at the way to {to}, and at that machine"),
+            ),
+            Fate::Ipvs => verdict(
+                Lost,
+                format!("{node} gave {what} to IPVS, which never gave it back"),
+                format!("look at `meshctl status`, and at the log of meshd on {node}"),
+            ),
+            Fate::Routed => verdict(
+                Lost,
+                format!("{what} never left {node}"),
+                format!("on {node}, look at `ip route get {to}` and `ip neigh`"),
+            ),
+            Fate::Host if after.tunnelled => verdict(
+                Lost,
+                format!("{what} reached {node}, whose host kept it from the VXLAN device"),
+                format!("let the firewall of {node} take UDP 4789 (or your `--data-path-port`)"),
+            ),
+            Fate::Host if !asks && *place == Place::LinkIn => verdict(
+                Lost,
+                format!("the answer reached {node}, whose host kept it from {}", self.plan.from),
+                format!(
+                    "on {node}, let the firewall pass answers, in its input and forward chains"
+                ),
+            ),
+            Fate::Host if !self.is_for_host(last) => {
+                verdict(Lost, format!("the host of {node} did not send {what} on"), forward)
+            }
+            Fate::Host if *place == Place::Task && !self.probed => verdict(
+                Unknown,
+                format!("the host of {node} got it; its answers to tasks pass no program of mesh"),
+                "trace without --watch",
+            ),
+            _ => verdict(
+                Unanswered,
+                format!("it is for no published port of {node}, and the host did not answer"),
+                "`meshctl service ls` shows the published ports, and `meshctl status` those that a \
+                 program of the host holds; else look at the host's firewall",
+            ),
+        }
+    }
+}
+
+/// Where a packet goes: an ICMP error, to the sender of what it quotes.
+fn receiver(packet: &Packet) -> Ipv4Addr {
+    *if packet.reporter.is_some() { packet.src.ip() } else { packet.dst.ip() }
+}
+
+/// Source and destination, with ports where it has some.
+fn ends(packet: &Packet) -> (String, String) {
+    let ports = matches!(packet.kind, Kind::Syn | Kind::SynAck | Kind::Reset | Kind::Datagram);
+    let shown = |end: SocketAddrV4| if ports { end.to_string() } else { end.ip().to_string() };
+    match packet.reporter {
+        Some(reporter) => (reporter.to_string(), receiver(packet).to_string()),
+        None => (shown(packet.src), shown(packet.dst)),
+    }
+}
+
+/// What an ICMP message says.
+fn error(packet: &Packet) -> String {
+    match packet.kind {
+        Kind::TOO_BIG => format!("{} (MTU {})", packet.kind, packet.sequence),
+        kind => kind.to_string(),
+    }
+}

@@ -1,0 +1,208 @@
+//! A node's part in `meshctl trace`: a traced copy of the programs, what it reports, and the packet
+//! that is sent for it.
+//!
+//! The copy works on the node's own maps. While the engine has it, its programs are the ones that
+//! belong at the hooks, so a round puts them there and a later one takes them away, as after the
+//! start of a new daemon: no packet sees a hook without a program.
+
+#![allow(unsafe_code, reason = "the entries of two maps are plain bytes")]
+
+mod reasons;
+mod sender;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{Ipv4Addr, SocketAddrV4},
+    time::Duration,
+};
+
+use aya::{
+    Ebpf, Pod,
+    maps::{Array, MapData, MapError, Queue},
+};
+use mesh_ebpf_abi::{
+    Counter, prog,
+    trace::{self as abi, Event, Headers},
+};
+use mesh_ebpf_core::{
+    icmp,
+    wire::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, TCP_ACK, TCP_RST},
+};
+use mesh_types::{
+    Mac,
+    trace::{Action, Filter, Kind, Packet, Place, Sighting, Transport},
+};
+
+pub use sender::Sender;
+
+use crate::{engine::monotonic_ns, error::OpenError};
+
+/// Events that wait to be taken.
+pub(crate) const EVENTS_MAX: u32 = 4096;
+
+/// The programs that report, each by its number in events.
+pub(crate) const PROGRAMS: &[(u32, &str, Place)] = &[
+    (abi::AT_FROM_TASK, prog::FROM_TASK, Place::Task),
+    (abi::AT_FROM_UPLINK, prog::FROM_UPLINK, Place::LinkIn),
+    (abi::AT_TO_UPLINK, prog::TO_UPLINK, Place::LinkOut),
+    (abi::AT_FROM_VXLAN, prog::FROM_VXLAN, Place::Device),
+    (abi::AT_FROM_SEALED, prog::FROM_SEALED, Place::SealedIn),
+    (abi::AT_TO_SEALED, prog::TO_SEALED, Place::SealedOut),
+    (abi::AT_FROM_BARE, prog::FROM_BARE, Place::LinkIn),
+    (abi::AT_TO_BARE, prog::TO_BARE, Place::LinkOut),
+    (abi::AT_HOST_LO, prog::HOST_LO, Place::Loopback),
+    (abi::AT_FROM_IPVS, prog::FROM_IPVS, Place::Device),
+];
+
+/// `TC_ACT_*` of include/uapi/linux/pkt_cls.h.
+const SHOT: i32 = 2;
+const REDIRECT: i32 = 7;
+
+/// The traced copy of the programs, for [`crate::Engine::set_traced`].
+pub struct Traced {
+    pub(crate) ebpf: Ebpf,
+    /// Those that are loaded.
+    pub(crate) ids: BTreeMap<&'static str, u32>,
+}
+
+impl std::fmt::Debug for Traced {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Traced").field("ids", &self.ids).finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Copy)]
+#[repr(transparent)]
+struct Plain<T>(T);
+
+// SAFETY: `repr(C)`, of integers alone, and without padding: the ABI's crate asserts the size.
+unsafe impl Pod for Plain<abi::Filter> {}
+// SAFETY: the same.
+unsafe impl Pod for Plain<Event> {}
+
+/// Tells a [`Traced`] copy what to report, and takes its reports.
+pub struct Tap {
+    filter: Array<MapData, Plain<abi::Filter>>,
+    events: Queue<MapData, Plain<Event>>,
+}
+
+impl std::fmt::Debug for Tap {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Tap")
+    }
+}
+
+impl Tap {
+    pub(crate) fn of(Traced { ebpf, .. }: &mut Traced) -> Result<Self, OpenError> {
+        let mut map = |name: &str| {
+            ebpf.take_map(name).ok_or_else(|| OpenError::Load(format!("no map {name}")))
+        };
+        let unfit = |error: MapError| OpenError::Load(error.to_string());
+        Ok(Self {
+            filter: map(abi::FILTER)?.try_into().map_err(unfit)?,
+            events: map(abi::EVENTS)?.try_into().map_err(unfit)?,
+        })
+    }
+
+    /// Has these packets reported, for so long at most: the programs outlive the daemon.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn look(&mut self, filter: &Filter, time: Duration) -> io::Result<()> {
+        let time = u64::try_from(time.as_nanos()).unwrap_or(0);
+        let filter = abi::Filter {
+            until_ns: monotonic_ns().saturating_add(time),
+            patterns: filter.flows.map(|(client, server)| abi::Pattern {
+                client: client.ip().to_bits(),
+                server: server.ip().to_bits(),
+                client_port: client.port(),
+                server_port: server.port(),
+            }),
+            protocol: u32::from(match filter.transport {
+                Transport::Tcp => PROTOCOL_TCP,
+                Transport::Udp => PROTOCOL_UDP,
+                Transport::Echo => PROTOCOL_ICMP,
+            }),
+            arp: filter.arp.map_or(0, Ipv4Addr::to_bits),
+        };
+        self.filter.set(0, Plain(filter), 0).map_err(io::Error::other)
+    }
+
+    /// What was reported since the last call, and whether there was more than found room. For a
+    /// thread in the node's namespace.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn take(&mut self) -> io::Result<(Vec<Sighting>, bool)> {
+        let (mut sightings, mut links) = (Vec::new(), BTreeMap::new());
+        for _ in 0..EVENTS_MAX {
+            let event = match self.events.pop(0) {
+                Ok(Plain(event)) => event,
+                Err(MapError::ElementNotFound) => return Ok((sightings, false)),
+                Err(error) => return Err(io::Error::other(error)),
+            };
+            let link = links.entry(event.ifindex).or_insert_with(|| link_name(event.ifindex));
+            sightings.extend(sighting(&event, link));
+        }
+        Ok((sightings, true))
+    }
+}
+
+fn link_name(ifindex: u32) -> String {
+    let name = nix::net::if_::if_indextoname(ifindex).ok();
+    let name = name.and_then(|name| name.into_string().ok()).filter(|name| !name.is_empty());
+    name.unwrap_or_else(|| format!("link {ifindex}"))
+}
+
+fn sighting(event: &Event, link: &str) -> Option<Sighting> {
+    let (_, program, place) = PROGRAMS.iter().find(|(at, ..)| *at == event.place)?;
+    let before = packet(&event.before)?;
+    let grew = |counter: &Counter| event.counted.get(*counter as usize).is_some_and(|by| *by != 0);
+    let counted = || Counter::ALL.iter().copied().filter(grew);
+    Some(Sighting {
+        at_ns: event.at_ns,
+        place: *place,
+        program: (*program).to_owned(),
+        link: link.to_owned(),
+        before,
+        after: packet(&event.after).unwrap_or(before),
+        action: match event.action {
+            SHOT => Action::Drop,
+            REDIRECT => Action::Redirect,
+            _ => Action::Pass,
+        },
+        counted: counted().map(|counter| counter.name().to_owned()).collect(),
+        reason: counted().find_map(reasons::of),
+    })
+}
+
+fn packet(headers: &Headers) -> Option<Packet> {
+    let kind = match (headers.kind, headers.protocol) {
+        (abi::IS_ARP, _) => Kind::Arp,
+        (abi::IS_ERROR, _) => Kind::Error(headers.flags, headers.code),
+        (abi::IS_FLOW, PROTOCOL_TCP) if headers.flags & TCP_RST != 0 => Kind::Reset,
+        (abi::IS_FLOW, PROTOCOL_TCP) if headers.flags & TCP_ACK != 0 => Kind::SynAck,
+        (abi::IS_FLOW, PROTOCOL_TCP) => Kind::Syn,
+        (abi::IS_FLOW, PROTOCOL_UDP) => Kind::Datagram,
+        (abi::IS_FLOW, _) if headers.flags == icmp::ECHO => Kind::Echo,
+        (abi::IS_FLOW, _) => Kind::EchoReply,
+        _ => return None,
+    };
+    let mac = |bits: u64| {
+        let [_, _, bytes @ ..] = bits.to_be_bytes();
+        Mac(bytes)
+    };
+    Some(Packet {
+        kind,
+        src: SocketAddrV4::new(headers.src.into(), headers.sport),
+        dst: SocketAddrV4::new(headers.dst.into(), headers.dport),
+        reporter: (headers.kind == abi::IS_ERROR).then(|| headers.reporter.into()),
+        id: headers.id,
+        sequence: headers.sequence,
+        length: headers.length,
+        to_mac: mac(headers.to_mac),
+        from_mac: mac(headers.from_mac),
+        tunnelled: headers.tunnelled != 0,
+    })
+}

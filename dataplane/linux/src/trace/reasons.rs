@@ -1,0 +1,113 @@
+//! Each drop of the programs in words, as docs/drops.md has it.
+
+use mesh_ebpf_abi::Counter;
+use mesh_types::trace::Reason;
+
+/// `None`: this counts no drops.
+pub(super) fn of(counter: Counter) -> Option<Reason> {
+    let (what, remedy) = words(counter)?;
+    Some(Reason { name: counter.name().to_owned(), what: what.into(), remedy: remedy.into() })
+}
+
+/// What is so of the packet, and what to do.
+fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
+    const STALE: &str = "if it lasts, see whether `meshctl status` says that a node is behind";
+    Some(match counter {
+        Counter::DropNoBackend => (
+            "the service has no ready task",
+            "look at its tasks and their health checks: `meshctl service ps SERVICE`",
+        ),
+        Counter::DropNoEndpoint => (
+            "its destination is not on this network",
+            "see whether the client kept the address of an old task, and have it use a name",
+        ),
+        Counter::DropNoNode => (
+            "the node of its destination is unknown there",
+            "look at `meshctl node ls` and `meshctl status`",
+        ),
+        Counter::DropMesh => (
+            "it came through the routing mesh for a port or task that is not published there",
+            "if the port has not just changed, look at `meshctl status`",
+        ),
+        Counter::DropArp => (
+            "nobody on this network has the address",
+            "check the address that the task calls: a task's is gone with the task",
+        ),
+        Counter::DropNoSeal => (
+            "it is of an encrypted network, and the node has no sealed link",
+            "look at `meshctl network stats`, and at the log of meshd on that node",
+        ),
+        Counter::DropFragment => {
+            ("it is an IP fragment", "keep datagrams within the MTU of the task's interface")
+        }
+        Counter::DropTooBig => (
+            "it is larger than the path's MTU, and its sender cannot be told",
+            "send smaller packets, or set DF; `meshctl doctor network` shows what passes",
+        ),
+        Counter::DropMulticast => {
+            ("it is a broadcast or multicast", "send to each task: `tasks.SERVICE` names them")
+        }
+        Counter::DropIpv6 => ("it is IPv6", "use IPv4: networks carry nothing else"),
+        Counter::DropEtherType => {
+            ("it has a VLAN tag, or is not IP", "send plain IPv4 on the task's interface")
+        }
+        Counter::DropProtocol => (
+            "it cannot be balanced: it is neither TCP nor UDP, or it has IP options",
+            "send it to a task's own address",
+        ),
+        Counter::DropMalformed => (
+            "it is too short, has a bad header, or is for the tunnel's port and no node's",
+            "capture it where it is sent, and look at its headers",
+        ),
+        Counter::DropSourceMac | Counter::DropSourceAddr => (
+            "its source is not that of the task's interface",
+            "send from the interface's own address and MAC: tasks cannot route for others",
+        ),
+        Counter::DropGatewayPeer => {
+            ("it goes from one task's gw0 to another's", "put both services on a network")
+        }
+        Counter::DropNodePort => (
+            "it goes from a task to a port that nodes keep for each other",
+            "use another port: tasks reach neither the tunnels' ports nor 2377 and 7946",
+        ),
+        Counter::DropTunnelSource => (
+            "it came through the tunnel from an address that is no node's",
+            "look for NAT between the nodes, and at the sender's `--data-path-addr`",
+        ),
+        Counter::DropTunnelOwner => {
+            ("it came through the tunnel from a node that does not own its source", STALE)
+        }
+        Counter::DropTunnelVni => {
+            ("its VXLAN header names another network than that of its destination", STALE)
+        }
+        Counter::DropClear => ("it is clear and its network encrypted, or the reverse", STALE),
+        Counter::DropClearPort => (
+            "it is unencrypted on UDP 4790, the port that is used only inside ESP",
+            "use another port; if a node sent it, see who removes that node's XFRM policies",
+        ),
+        Counter::DropProbe => ("it is a malformed probe, or names the wrong node", STALE),
+        Counter::DropFlowTable => (
+            "connection tracking could not take a new flow",
+            "raise `conntrack_entries` in that node's meshd.toml",
+        ),
+        Counter::DropHelper => {
+            ("a helper of the kernel failed", "look at that node's memory and at `dmesg`")
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_drop_has_words_here_and_in_the_manual() {
+        let manual = include_str!(concat!("../../../../docs", "/drops.md"));
+        for &counter in Counter::ALL.iter().filter(|counter| **counter != Counter::DropTtl) {
+            assert_eq!(of(counter).is_some(), counter.is_drop(), "{counter:?}");
+            let named = manual.contains(&format!("`{}`", counter.name()));
+            assert!(named || !counter.is_drop(), "the manual lacks {counter:?}");
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! `meshctl trace`: every way that a packet takes, and every way to lose it.
+
+use std::{
+    io::{BufRead as _, BufReader},
+    process::{Child, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::group;
+use crate::cluster::{Cluster, SOON, eventually, field, list};
+
+group!("trace": packets_are_followed_to_where_they_end);
+
+/// `front.1` on m1, and `web.1` on w1, which publishes 8080.
+pub(super) fn services(c: &Cluster) -> Result<()> {
+    c.web("--constraint node.hostname==w1 --publish 8080:80")?;
+    c.service("--name front --network app --constraint node.hostname==m1", "sleep infinity")?;
+    eventually("web to answer", SOON, || {
+        c.fetch_in_task("front.1", "http://web/")?;
+        c.fetch("client", "http://192.0.2.22:8080/").map(drop)
+    })
+}
+
+/// A trace that waits for its packet; it is killed when this is dropped.
+pub(super) struct Watch(Option<Child>);
+
+impl Watch {
+    /// Returns once the nodes are ready.
+    pub(super) fn start(c: &Cluster, node: &str, line: &str) -> Result<Self> {
+        let mut command = c.host_command(c.lab.meshctl().to_owned(), node);
+        command.args(["trace", "--format", "json"]).args(line.split(' '));
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let mut said = String::new();
+        BufReader::new(child.stderr.as_mut().context("no pipe")?).read_line(&mut said)?;
+        let watch = Self(Some(child));
+        ensure!(said.starts_with("Waiting for"), "trace {line}: {said}");
+        Ok(watch)
+    }
+
+    fn end(mut self) -> Result<Value> {
+        let output = self.0.take().context("it has ended")?.wait_with_output()?;
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        if let Some(mut child) = self.0.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+/// Runs a trace, whose exit status must go with its result.
+pub(super) fn trace(c: &Cluster, node: &str, line: &str) -> Result<Value> {
+    let ran = c.meshctl(node, &format!("trace --format json {line}"))?;
+    let trace: Value = serde_json::from_str(&ran.stdout).with_context(|| format!("{ran:?}"))?;
+    let good = trace["Result"] == "answered" || trace["Result"] == "delivered";
+    ensure!(ran.status == i32::from(!good), "{ran:?}");
+    Ok(trace)
+}
+
+/// Checks the result, the nodes that were passed (`m1 w1 < w1 m1`), and words of it.
+pub(super) fn is(trace: &Value, result: &str, way: &str, words: &[&str]) -> Result<()> {
+    let mut passed = Vec::new();
+    for step in list(&trace["Steps"]) {
+        if step["Answer"] == true && !passed.iter().any(|mark| mark == "<") {
+            passed.push("<".to_owned());
+        }
+        passed.push(field(step, "Node")?);
+    }
+    passed.dedup();
+    ensure!(trace["Result"] == result && passed.join(" ") == way, "not {result}, {way}: {trace:#}");
+    let text = trace.to_string();
+    let missing = words.iter().find(|word| !text.contains(*word));
+    ensure!(missing.is_none(), "no {missing:?} in {trace:#}");
+    Ok(())
+}
+
+/// Does something while a machine has this table.
+fn with_rule<T>(
+    c: &Cluster,
+    (machine, family, hook): (&str, &str, &str),
+    rule: &str,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let chain = format!("chain c {{ type filter hook {hook} priority 1; {rule}; }}");
+    c.on(machine, &["nft", &format!("table {family} traced {{ {chain}; }}")])?.ok()?;
+    let done = work();
+    c.on(machine, &["nft", "delete", "table", family, "traced"])?.ok()?;
+    done
+}
+
+fn packets_are_followed_to_where_they_end(c: &Cluster) -> Result<()> {
+    services(c)?;
+    let healed = c.counter("w1", "healed")?;
+    ways(c)?;
+    drops(c)?;
+    losses(c)?;
+    ensure!(c.counter("w1", "healed")? == healed, "the change of programs passes for a repair");
+    Ok(())
+}
+
+fn ways(c: &Cluster) -> Result<()> {
+    let tunnel = if c.wire().is_ok() { "encrypted tunnel to w1" } else { "clear tunnel to w1" };
+    let table = c.meshctl("m2", "trace front web:80")?.ok()?;
+    println!("{table}");
+    for words in [tunnel, "destination becomes", "delivered to front.1", "answered: web.1 on w1"] {
+        ensure!(table.contains(words), "no {words:?} in {table}");
+    }
+    let sent = |line| trace(c, "m1", line);
+    is(&sent("front.1 web.1")?, "answered", "m1 w1 < w1 m1", &[tunnel, "echo reply"])?;
+    let masqueraded = ["to_host", "\"Source\":\"192.0.2.11:", "198.51.100.7 answered"];
+    is(&sent("front.1 www.example.test:7/udp")?, "answered", "m1 < m1", &masqueraded)?;
+    is(&sent("m2 w2:8080")?, "answered", "m2 w2 w1 < w1 w2 m2", &["mesh_in", "mesh_out"])?;
+    is(&sent("w2 web")?, "answered", "w2 w1 < w1 w2", &["host_lo"])?;
+
+    let watch = Watch::start(c, "m1", "198.51.100.7 web:8080")?;
+    c.fetch("client", "http://192.0.2.22:8080/")?;
+    is(&watch.end()?, "answered", "w2 w1 < w1 w2", &[tunnel, "198.51.100.7:"])?;
+    let watch = Watch::start(c, "m1", "--watch front.1 web:80")?;
+    c.fetch_in_task("front.1", "http://web/")?;
+    is(&watch.end()?, "answered", "m1 w1 < w1 m1", &["SYN-ACK"])?;
+    // Why `ttl` counts nothing: the programs are no hop.
+    let web = c.running("web")?.remove(0).addresses.remove("app").context("no address")?;
+    c.in_task("front.1", &["ping", "-c1", "-t1", "-W5", &web])?.ok().map(drop)
+}
+
+fn drops(c: &Cluster) -> Result<()> {
+    let sent = |line: &str| trace(c, "m1", line);
+    let nobody = ["nothing listens on port 81", "port unreachable"];
+    is(&sent("front.1 web:81/udp")?, "refused", "m1 w1 < w1 m1", &nobody)?;
+    is(&sent("front.1 w1:7946")?, "dropped", "m1", &["\"Reason\":\"node_port\"", "use another"])?;
+    let own = c.running("front")?.remove(0).addresses.remove("app").context("no address")?;
+    let (subnet, _) = own.rsplit_once('.').context("no IPv4 address")?;
+    is(&sent(&format!("front.1 {subnet}.250:80"))?, "dropped", "m1", &["\"Reason\":\"arp\""])?;
+    c.meshctl("m1", "trace w1 web.1:80")?.refused(&["only tasks on its networks"])?;
+    c.meshctl("m1", "trace front.1 web:80 --size 100")?.refused(&["ping or a datagram"])?;
+    c.meshctl("w1", "trace front.1 web:80")?.refused(&["not a swarm manager"])
+}
+
+fn losses(c: &Cluster) -> Result<()> {
+    // Of one size alone: the nodes' own probes pass, so nobody is withdrawn.
+    let rule = "iifname w1 oifname m1 udp dport { 4500, 4789 } meta length 600-750 drop";
+    let lost = with_rule(c, ("router", "bridge", "forward"), rule, || {
+        trace(c, "m1", "front.1 web.1 --size 600 --timeout 1s")
+    })?;
+    let words = match c.wire().is_ok() {
+        true => ["the answer went", "never came out on m1", "UDP 4500"],
+        false => ["the answer left w1", "never reached m1", "UDP 4789"],
+    };
+    is(&lost, "lost", "m1 w1 < w1", &words)?;
+    let kept = with_rule(c, ("m1", "ip", "forward"), "tcp dport 80 drop", || {
+        trace(c, "m1", "front.1 198.51.100.7:80 --timeout 300ms")
+    })?;
+    is(&kept, "lost", "m1", &["the host of m1 did not send", "forward chain"])
+}

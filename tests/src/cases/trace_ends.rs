@@ -1,0 +1,50 @@
+//! A trace leaves nothing behind, whoever dies; and it says what it could not see.
+
+use anyhow::{Result, ensure};
+use mesh_lab::DaemonSignal;
+
+use super::{
+    group,
+    trace::{Watch, is, services, trace},
+};
+use crate::cluster::{Cluster, SOON, eventually};
+
+group!("trace_ends": a_trace_ends_with_whoever_asked_for_it);
+
+/// The programs at the links of a node's tasks, with their ids.
+fn programs(c: &Cluster, node: &str) -> Result<String> {
+    let script = "for link in $(ip -o link | grep -o 'mv[0-9a-f]\\{10\\}'); do \
+                  tc filter show dev $link ingress; done";
+    let programs = c.on(node, &["sh", "-c", script])?.ok()?;
+    ensure!(programs.contains(" id "), "{node} has no programs: {programs}");
+    Ok(programs)
+}
+
+fn a_trace_ends_with_whoever_asked_for_it(c: &Cluster) -> Result<()> {
+    services(c)?;
+    let usual = programs(c, "w1")?;
+    let is_over = |why: &str| {
+        eventually(why, SOON, || {
+            ensure!(programs(c, "w1")? == usual, "w1 still has the traced programs");
+            Ok(())
+        })
+    };
+    let watch = Watch::start(c, "m1", "--watch front.1 web:7")?;
+    ensure!(programs(c, "w1")? != usual, "w1 traces with its usual programs");
+    c.meshctl("m2", "trace w1 web")?.refused(&["w1 is tracing from front.1", "one trace at"])?;
+    c.fetch_in_task("front.1", "http://web/")?;
+    drop(watch);
+    is_over("the trace to end with meshctl")?;
+
+    let _watch = eventually("m1 to be free", SOON, || Watch::start(c, "m2", "any w1:8080"))?;
+    c.lab.end_daemon("m2", DaemonSignal::Kill)?;
+    let over = is_over("the trace to end with its manager").and_then(|()| {
+        // The programs of m2 go on without their daemon.
+        let blind = trace(c, "m1", "front.1 m2:8080")?;
+        is(&blind, "answered", "m1 < m1", &["what m2 did was not seen", "\"Node\":\"m2\""])?;
+        c.meshctl("m1", "trace m2 web")?.refused(&["node m2 cannot trace"])
+    });
+    c.lab.start("m2")?;
+    c.wait_node("m1", "m2", "Ready")?;
+    over
+}
