@@ -23,7 +23,8 @@ use crate::{
 };
 
 group!("faults": a_healthy_cluster_gives_no_false_alarm, answers_name_their_object,
-    faults_of_services_are_named, faults_of_machines_are_named, nodes_that_are_away_are_named);
+    faults_of_services_are_named, faults_of_machines_are_named, a_narrow_link_is_named,
+    nodes_that_are_away_are_named);
 
 const WITHIN: Duration = Duration::from_secs(10);
 
@@ -359,6 +360,20 @@ fn faults_of_machines_are_named(c: &Cluster) -> Result<()> {
     sh(c, "w1", &format!("umount {volumes} || true"))?;
     sh(c, "m3", "ip route del 10.78.0.128/25 || true")?;
     c.lab.restart_daemon_with("w2", &[])?;
+    named?;
+    all_is_well(c)
+}
+
+/// By itself: it holds up all else that goes to that node.
+fn a_narrow_link_is_named(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    c.service("--name each --mode global --network app", "sleep infinity")?;
+    let mut faults = Faults::new(c);
+    // The kernel lets a frame pass that is larger by a VLAN tag.
+    sh(c, "router", "ip link set w2 mtu 1316")?;
+    faults.made("m1", "the link of w2 carries 1320 bytes");
+    let named = faults.are_named();
+    sh(c, "router", &format!("ip link set w2 mtu {}", c.lab.topology().mtu))?;
     named?;
     all_is_well(c)
 }
