@@ -185,8 +185,9 @@ impl Member {
     /// Looks at its parts.
     fn look(&self) {
         list::DNS_UP.set(&[], u64::from(self.resolver.status().borrow().is_some()));
-        let (own, advice) =
-            (self.warnings.borrow().clone(), self.dataplane.advice().borrow().len());
+        let own = self.warnings.borrow().clone();
+        let narrow = self.handler.narrow.get().map_or(0, |it| it.said.borrow().len());
+        let advice = self.dataplane.advice().borrow().len() + narrow;
         let kinds = own.iter().map(|warning| warning.kind.as_str());
         count_warnings(
             &list::WARNINGS,
