@@ -1,14 +1,14 @@
 //! Nodes on which IPVS balances published ports. The virtual machines have it; where the kernel has
 //! not, it is seen that the programs serve in its stead.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use mesh_linux::{Balancer, netns};
 use mesh_types::record::EndpointState;
 
 use crate::{
     cluster::{CLIENT, Cluster, Mode, vtep},
-    host::{eventually, in_vm, ip, sh},
+    host::{eventually, in_vm, inside, ip, sh},
     net::{Asking, Connection, Server, ask_tcp, ask_udp, own_port, udp},
     wire,
 };
@@ -57,9 +57,17 @@ fn table(cluster: &Cluster, node: u64) -> Vec<String> {
     listed(cluster, node, "").iter().map(|words| words[..words.len().min(4)].join(" ")).collect()
 }
 
-/// How many connections IPVS has given a backend.
-fn scheduled(cluster: &Cluster, node: u64) -> usize {
-    listed(cluster, node, "--stats --exact")[0][2].parse().unwrap()
+/// The backend that IPVS picked for each TCP port of clients. Its counters would lag by seconds.
+fn picked(cluster: &Cluster, node: u64) -> BTreeMap<u16, &'static str> {
+    let read = || fs::read_to_string("/proc/thread-self/net/ip_vs_conn").unwrap();
+    let flow = |line: &str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let ["TCP", _, port, _, _, backend, ..] = words[..] else { return None };
+        // 10.255.0.1 is `a`.
+        let backend = usize::from_str_radix(backend, 16).unwrap() % 256 - 1;
+        Some((u16::from_str_radix(port, 16).unwrap(), BACKENDS[backend]))
+    };
+    inside(&lb(cluster, node), read).lines().filter_map(flow).collect()
 }
 
 /// All that is told of other nodes holds for these, and for one with eBPF among them.
@@ -69,7 +77,7 @@ fn the_wire_is_the_same() {
     let mut cluster = Cluster::new("ipvs-wire", &modes);
     if choose(&mut cluster, &[1, 3]) {
         wire::tell(&mut cluster, false);
-        assert!(scheduled(&cluster, 1) > 0 && scheduled(&cluster, 3) > 0);
+        assert!(!picked(&cluster, 1).is_empty() && !picked(&cluster, 3).is_empty());
     }
 }
 
@@ -151,15 +159,15 @@ fn schedulers(cluster: &mut Cluster) {
         let report = cluster.round(1);
         assert_eq!(report.healed, 0, "{:?}", report.applied);
         assert_eq!(listed(cluster, 1, "")[0][2], name);
-        let before = scheduled(cluster, 1);
         let open = (0..count).map(|_| Connection::open(&client, vtep(1), PORT).unwrap());
         let open: Vec<Connection> = open.collect();
+        let picked = picked(cluster, 1);
         let mut shares = BTreeMap::from(BACKENDS.map(|task| (task, 0)));
         for Connection { answer, .. } in &open {
             assert_eq!((answer.client, answer.client.ip()), (answer.own, CLIENT.into()));
+            assert_eq!(picked[&answer.own.port()], answer.server, "{name}");
             *shares.get_mut(answer.server.as_str()).unwrap() += 1;
         }
-        eventually("IPVS has counted them", || scheduled(cluster, 1) == before + count);
         (shares.into_values().collect::<Vec<usize>>(), open)
     };
     assert_eq!(shares("rr", "1", 6).0, [2, 2, 2]);
@@ -194,10 +202,10 @@ fn healing(cluster: &mut Cluster) {
 }
 
 fn goes_through_ipvs(cluster: &Cluster, client: &str, node: u64) {
-    let (before, to): (_, Ipv4Addr) = (scheduled(cluster, node), vtep(node));
-    assert_eq!(ask_tcp(client, to, PORT).client.ip(), CLIENT);
-    assert_eq!(ask_udp(client, to, PORT).client.ip(), CLIENT);
-    eventually("IPVS has counted it", || scheduled(cluster, node) > before);
+    let answer = ask_tcp(client, vtep(node), PORT);
+    assert_eq!(answer.client.ip(), CLIENT);
+    assert_eq!(picked(cluster, node)[&answer.own.port()], answer.server);
+    assert_eq!(ask_udp(client, vtep(node), PORT).client.ip(), CLIENT);
 }
 
 /// A daemon that starts finds IPVS as it should be, and loses no packet.
@@ -206,7 +214,8 @@ fn restart(cluster: &mut Cluster) {
     cluster.restart(1);
     cluster.engine(1).set_balancer(Balancer::Ipvs);
     let mut applied = cluster.round(1).applied;
-    applied.retain(|what| !what.contains("program"));
+    // Any engine that starts puts its own in the place of these.
+    applied.retain(|what| !what.contains("program") && !what.contains("nft table"));
     assert_eq!(applied, [""; 0]);
     assert!(asking.stop() > 0);
 }
