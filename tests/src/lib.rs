@@ -9,6 +9,7 @@
 pub mod asks;
 pub mod cases;
 pub mod cluster;
+mod door;
 pub mod going;
 pub mod load;
 pub mod manual;

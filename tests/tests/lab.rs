@@ -25,8 +25,19 @@ const DATA_PLANE: &[Group] = &[
 
 const FIVE: Topology = Topology::FIVE;
 
-/// What needs a kernel with IPVS: `cargo xtask test vm` runs it.
-const IN_VMS: &[Plan] = &[];
+/// What needs a kernel with IPVS: `cargo xtask test vm` runs it. A lab takes two minutes to
+/// come up there, so all cases share one.
+const IN_VMS: &[Plan] = &[Plan {
+    name: "ipvs",
+    topology: Topology { managers: 1, workers: 2, ..FIVE },
+    cluster: true,
+    meshd_args: &["--balancer=ipvs"],
+    clear: false,
+    alone: true,
+    registry: false,
+    // `mixed` is last: it leaves one node with eBPF.
+    groups: &[cases::ipvs::GROUP, cases::balance::GROUP, cases::mixed::GROUP],
+}];
 
 fn main() -> ExitCode {
     let run = |plans| run(IN_VMS, plans);
@@ -231,6 +242,16 @@ fn main() -> ExitCode {
             alone: true,
             registry: true,
             groups: &[cases::faults::GROUP],
+        },
+        Plan {
+            name: "ebpf",
+            topology: Topology { managers: 1, workers: 2, ..FIVE },
+            cluster: true,
+            meshd_args: &[],
+            clear: false,
+            alone: true,
+            registry: false,
+            groups: &[cases::balance::GROUP],
         },
         Plan {
             name: "few",

@@ -1,5 +1,6 @@
 //! The cases, by what they are about. Each leaves services and networks to be cleared away.
 
+pub mod balance;
 pub mod churn;
 pub mod cli;
 pub mod cluster;
@@ -24,6 +25,7 @@ pub mod health;
 pub mod hooks;
 pub mod host;
 pub mod images;
+pub mod ipvs;
 pub mod jobs;
 pub mod join;
 pub mod jumbo;
@@ -38,6 +40,7 @@ pub mod managers;
 pub mod manual;
 pub mod mesh;
 pub mod metrics;
+pub mod mixed;
 pub mod mounts;
 pub mod narrow;
 pub mod nat;

@@ -39,15 +39,15 @@ fn under_load(c: &Cluster, change: impl FnOnce() -> Result<()>) -> Result<Report
 }
 
 /// So that the load is seen to pass before and after what is tried.
-fn pause() {
+pub(super) fn pause() {
     thread::sleep(Duration::from_millis(500));
 }
 
-fn ids(c: &Cluster, service: &str) -> Result<BTreeSet<String>> {
+pub(super) fn ids(c: &Cluster, service: &str) -> Result<BTreeSet<String>> {
     Ok(c.running(service)?.into_iter().map(|task| task.id).collect())
 }
 
-fn roll(c: &Cluster, node: &str, options: &str) -> Result<()> {
+pub(super) fn roll(c: &Cluster, node: &str, options: &str) -> Result<()> {
     let old = ids(c, "web")?;
     c.meshctl(node, &format!("service update --detach --force {options} web"))?.ok()?;
     c.wait_replaced("web", old.len(), &old, ROLL_OUT)

@@ -36,9 +36,12 @@ const FILES: &[(&str, &str)] = &[
     ("etc/resolv.conf", ""),
 ];
 /// Runs the script. Its output is no terminal: nobody is there to answer, and logs want no colour.
-const WORK: &str = "ln -s /proc/self/fd /dev/fd\n\
-                    { /usr/sbin/bash /script; echo \"VM-RESULT $?\"; } < /dev/null 2>&1 | \
-                    sed '/VM-RESULT [0-9]*$/q'";
+const WORK: &str = r#"ln -s /proc/self/fd /dev/fd
+{ /usr/sbin/bash /script; echo "VM-RESULT $?"; } < /dev/null 2>&1 | while IFS= read -r line; do
+  printf '%s\n' "$line"
+  # What it left running keeps the pipe open.
+  case $line in *VM-RESULT*) break; esac
+done"#;
 /// A script that takes longer hangs.
 const SCRIPT_MAX: Duration = Duration::from_secs(3600);
 
@@ -158,6 +161,7 @@ impl Cases {
         let listed = String::from_utf8_lossy(&listed.stdout);
         let names: Vec<_> = listed.lines().filter_map(|line| line.strip_suffix(": test")).collect();
         if names.is_empty() {
+            ensure!(filter.is_some(), "the labs have no case for virtual machines");
             return Ok(None);
         }
         let script = format!(

@@ -1,0 +1,390 @@
+//! What holds for both balancers. These cases run with eBPF nodes on this machine, and with IPVS
+//! nodes in virtual machines. Their labs have the nodes m1, w1 and w2.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{Ipv4Addr, SocketAddrV4},
+    sync::atomic::{AtomicU16, Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::{DaemonSignal, topology::CLIENT};
+use serde_json::Value;
+
+use super::{
+    group,
+    restart::netns,
+    trust::{ids, pause, roll},
+};
+use crate::{
+    cluster::{Cluster, SOON, eventually, field, list},
+    door::{Call, Door},
+    load::{Load, RATE, Report},
+    runner::in_vm,
+};
+
+group!("balance": algorithms_follow_their_models_and_change_live, flows_are_shown,
+    a_connection_goes_on_at_another_node, a_roll_out_fails_no_request, draining_fails_no_request,
+    a_restart_fails_no_request, a_lost_node_fails_no_new_request);
+
+/// The published ports of whoami's HTTP and echo.
+const HTTP: u16 = 8080;
+pub(super) const ECHO: u16 = 8007;
+const TASKS: [&str; 3] = ["web.1", "web.2", "web.3"];
+/// New connections a second where one emulated processor is all nodes, and the client too.
+const RATE_EMULATED: u32 = 50;
+
+/// A weight for each of [`TASKS`].
+type Weights = [usize; 3];
+const EQUAL: Weights = [1; 3];
+
+/// Service `web` with a task on each node, once every node leads to all of them.
+pub(super) fn web(c: &Cluster, options: &str) -> Result<()> {
+    let ports = format!("--publish {HTTP}:80 --publish {ECHO}:7");
+    c.web(&format!("--replicas 3 --stop-grace-period 30s {ports} {options}"))?;
+    for node in c.lab.nodes() {
+        let (door, mut seen) = (door(c, &node.name)?, BTreeSet::new());
+        let mut sources = sources(c)?.into_iter().cycle();
+        eventually(&format!("all tasks to answer {door}"), SOON, || {
+            for source in sources.by_ref().take(TASKS.len()) {
+                let call = door.call_from(SocketAddrV4::new(source, 0))?;
+                ensure!(call.keeps_source, "{call:?} does not see the client's address");
+                seen.insert(call.hang_up()?);
+            }
+            ensure!(seen.len() == TASKS.len(), "{seen:?} do");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// From the client to a node's published echo port.
+pub(super) fn door(c: &Cluster, node: &str) -> Result<Door> {
+    Ok(Door::outside(c, c.lab.node(node)?.address, ECHO))
+}
+
+/// From `web.1` to its service's VIP.
+fn vip_door(c: &Cluster) -> Result<Door> {
+    let app = field(&c.api("GET", "/networks/app")?, "Id")?;
+    let service = c.api("GET", "/services/web")?;
+    let vip = list(&service["Endpoint"]["VirtualIPs"]).iter().find(|vip| vip["NetworkID"] == *app);
+    let vip = field(vip.context("web has no VIP on app")?, "Addr")?;
+    let vip = vip.split('/').next().unwrap_or_default().parse()?;
+    Ok(Door { from: netns(c, &c.wait_running("web", 3)?[0])?, to: SocketAddrV4::new(vip, 7) })
+}
+
+/// Gives the client many more addresses: a hash of these misses one of three tasks once in 10^10.
+fn sources(c: &Cluster) -> Result<Vec<Ipv4Addr>> {
+    let first = Ipv4Addr::from_bits(CLIENT.to_bits() & !255 | 128);
+    c.on("client", &["ip", "route", "replace", "local", &format!("{first}/26"), "dev", "lo"])?
+        .ok()?;
+    Ok((0..64).map(|n| Ipv4Addr::from_bits(first.to_bits() + n)).collect())
+}
+
+/// How often each of [`TASKS`] is among these.
+fn shares<'a>(tasks: impl IntoIterator<Item = &'a String>) -> [usize; 3] {
+    let tasks: Vec<_> = tasks.into_iter().collect();
+    TASKS.map(|name| tasks.iter().filter(|task| **task == name).count())
+}
+
+pub(super) fn open_at(calls: &[Call]) -> [usize; 3] {
+    shares(calls.iter().map(|call| &call.task))
+}
+
+pub(super) fn all_go_on(calls: &[Call]) -> Result<()> {
+    calls.iter().try_for_each(Call::echo)
+}
+
+/// Changes algorithm and weights, and waits for nothing.
+pub(super) fn balance_by(c: &Cluster, algorithm: &str, weights: Weights) -> Result<()> {
+    let weights = TASKS.iter().zip(weights).map(|(task, n)| format!("--lb-weight {task}={n} "));
+    let weights: String = weights.collect();
+    c.meshctl("m1", &format!("service update --detach --lb {algorithm} {weights} web"))?.ok()?;
+    Ok(())
+}
+
+/// One door, with the connections that are open there all the time.
+struct Trial {
+    door: Door,
+    held: Vec<Call>,
+    /// The addresses that its caller has to choose from.
+    sources: Vec<Ipv4Addr>,
+}
+
+/// What an algorithm does with these weights. None is passed by chance, or by the one before it.
+type Model = fn(&Trial, Weights) -> Result<()>;
+
+fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
+    const STEPS: [(&str, Weights, Model); 7] = [
+        // First, while IPVS remembers few closed connections.
+        ("least-connections", EQUAL, to_the_least_loaded),
+        ("least-connections", [1, 2, 3], to_the_least_loaded),
+        ("round-robin", [1, 2, 3], |trial, _| in_turn(trial, EQUAL)),
+        ("weighted", [1, 2, 3], in_turn),
+        ("weighted", [4, 1, 2], in_turn),
+        ("source-hash", EQUAL, by_address),
+        ("maglev", [1, 6, 1], by_flow),
+    ];
+    web(c, "")?;
+    let before = ids(c, "web")?;
+    let mut trials = Vec::new();
+    for (door, sources) in [(door(c, "w1")?, sources(c)?), (vip_door(c)?, Vec::new())] {
+        let held = eventually("the first connections", SOON, || door.calls(3))?;
+        trials.push(Trial { door, held, sources });
+    }
+    for (algorithm, weights, model) in STEPS {
+        balance_by(c, algorithm, weights)?;
+        for trial in &mut trials {
+            let what = format!("{algorithm} with weights {weights:?} {}", trial.door);
+            eventually(&what, SOON, || model(trial, weights))?;
+            all_go_on(&trial.held).with_context(|| format!("after the change to {what}"))?;
+            // So that each algorithm has one of its own to leave to the others.
+            trial.held.push(trial.door.call()?);
+        }
+    }
+    let all: BTreeSet<_> = c.tasks("web")?.into_iter().map(|task| task.id).collect();
+    ensure!(
+        all == before && ids(c, "web")? == before,
+        "tasks were restarted: {:?}",
+        c.tasks("web")
+    );
+    Ok(())
+}
+
+/// In every round each task has as many turns as its weight.
+fn in_turn(trial: &Trial, weights: Weights) -> Result<()> {
+    let answers = trial.door.answers(24)?;
+    let mut rounds = answers.windows(weights.iter().sum());
+    ensure!(rounds.all(|round| shares(round) == weights), "{answers:?}");
+    Ok(())
+}
+
+/// Each connection goes to a task with the fewest open ones for its weight: also after one task has
+/// lost its own, which no algorithm that takes turns would notice.
+fn to_the_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
+    let mut calls: Vec<Call> = Vec::new();
+    for emptied in [None, Some(TASKS[2]), Some(TASKS[1])] {
+        let (gone, kept) = calls.into_iter().partition(|call| Some(&*call.task) == emptied);
+        calls = kept;
+        Vec::into_iter(gone).try_for_each(|call: Call| call.hang_up().map(drop))?;
+        for _ in 0..if emptied.is_none() { 18 } else { 6 } {
+            let open = shares(calls.iter().chain(&trial.held).map(|call| &call.task));
+            let call = trial.door.call()?;
+            let chosen = TASKS.iter().position(|task| *task == call.task).context("a stranger")?;
+            // IPVS counts 256 closed connections as an open one, so it may be off by one.
+            let least = |other: usize| {
+                open[chosen].saturating_sub(1) * weights[other] <= open[other] * weights[chosen]
+            };
+            ensure!((0..3).all(least), "{} was chosen with {open:?} open", call.task);
+            calls.push(call);
+        }
+    }
+    calls.into_iter().try_for_each(|call| call.hang_up().map(drop))
+}
+
+/// One address has one task, whatever its port; and not all addresses have the same.
+fn by_address(trial: &Trial, _: Weights) -> Result<()> {
+    let own = trial.door.answers(16)?;
+    ensure!(own.iter().all(|task| *task == own[0]), "one address is answered by {own:?}");
+    let mut seen = BTreeSet::new();
+    for &source in &trial.sources {
+        let ask = || trial.door.call_from(SocketAddrV4::new(source, 0))?.hang_up();
+        let (first, second) = (ask()?, ask()?);
+        ensure!(first == second, "{source} is answered by {first} and {second}");
+        seen.insert(first);
+        if seen.len() == TASKS.len() {
+            return Ok(());
+        }
+    }
+    ensure!(trial.sources.is_empty(), "all addresses are answered by {seen:?}");
+    Ok(())
+}
+
+/// One port has one task, whenever it calls; the heaviest task has most ports, but not all.
+fn by_flow(trial: &Trial, weights: Weights) -> Result<()> {
+    const PORTS: u16 = 40;
+    /// Below those that the kernel gives out. Each try has others, and so another throw.
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    let first = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 200 * PORTS;
+    let ask = |port| {
+        let call = trial.door.call_from(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port))?;
+        Ok((port, call.task))
+    };
+    let up: BTreeMap<_, _> = (first..first + PORTS).map(ask).collect::<Result<_>>()?;
+    let had = shares(up.values());
+    let heaviest = (0..3).max_by_key(|task| weights[*task]).unwrap_or_default();
+    ensure!(had[heaviest] >= 28 && !had.contains(&0), "{PORTS} ports are shared as {had:?}");
+    let down: BTreeMap<_, _> = (first..first + PORTS).rev().map(ask).collect::<Result<_>>()?;
+    ensure!(up == down, "at first {up:?}, then {down:?}");
+    Ok(())
+}
+
+/// `service lb` has each task's state and weight, and the flows that all nodes gave to it.
+pub(super) fn flows_are_shown(c: &Cluster) -> Result<()> {
+    web(c, "--lb weighted --lb-weight web.2=2 --lb-weight web.3=3")?;
+    let mut calls = door(c, "m1")?.calls(6)?;
+    calls.extend(door(c, "w1")?.calls(12)?);
+    let shows = |flows: [usize; 3]| {
+        eventually(&format!("flows of {flows:?} to be shown"), SOON, || {
+            let shown = c.meshctl("m1", "service lb web --format json")?.ok()?;
+            let shown: Value = serde_json::from_str(&shown)?;
+            let column =
+                |name: &'static str| list(&shown["Backends"]).iter().map(move |row| &row[name]);
+            let holds = shown["Algorithm"] == "weighted"
+                && column("Name").eq(&TASKS.map(Value::from))
+                && column("State").all(|state| state == "active")
+                && column("Weight").eq(&[1, 2, 3].map(Value::from))
+                && column("Flows").eq(&flows.map(Value::from));
+            ensure!(holds, "{shown}");
+            Ok(())
+        })
+    };
+    shows([3, 6, 9])?;
+    let (gone, kept): (Vec<_>, _) = calls.into_iter().partition(|call| call.task == TASKS[1]);
+    gone.into_iter().try_for_each(|call| call.hang_up().map(drop))?;
+    shows([3, 0, 9])?;
+    all_go_on(&kept)
+}
+
+/// Two nodes have one address, as behind a router with several paths, and the route changes.
+fn a_connection_goes_on_at_another_node(c: &Cluster) -> Result<()> {
+    const SHARED: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 80);
+    let ip = |machine: &str, line: String| {
+        c.on(machine, &[&["ip"], &line.split(' ').collect::<Vec<_>>()[..]].concat())?.ok()
+    };
+    let route =
+        |node| ip("router", format!("route replace {SHARED} via {}", door(c, node)?.to.ip()));
+    let door = Door::outside(c, SHARED, ECHO);
+    web(c, "")?;
+    for node in ["w2", "w1"] {
+        ip(node, format!("address replace {SHARED}/32 dev eth0"))?;
+        route(node)?;
+        eventually(&format!("{node} to serve {SHARED}"), SOON, || door.answers(1))?;
+    }
+    let calls = door.calls(18)?;
+    for node in ["w2", "w1"] {
+        let before = c.counter(node, "mesh_in")?;
+        route(node)?;
+        all_go_on(&calls).with_context(|| format!("at {node}"))?;
+        let came = c.counter(node, "mesh_in")? - before;
+        ensure!(came >= 18, "only {came} packets came to {node}");
+    }
+    drop(calls);
+    for node in ["w2", "w1"] {
+        ip(node, format!("address del {SHARED}/32 dev eth0"))?;
+    }
+    ip("router", format!("route del {SHARED}")).map(drop)
+}
+
+/// Runs `change` under a load through these nodes; it is given the load, for its clock.
+pub(super) fn under_load<T>(
+    c: &Cluster,
+    nodes: &[&str],
+    change: impl FnOnce(&Load) -> Result<T>,
+) -> Result<(Report, T)> {
+    let addresses = nodes.iter().map(|node| Ok(c.lab.node(node)?.address));
+    let addresses = addresses.collect::<Result<Vec<_>>>()?;
+    let load = Load::through(c, &addresses, HTTP, if in_vm() { RATE_EMULATED } else { RATE })?;
+    pause();
+    let changed = change(&load);
+    pause();
+    let report = load.stop()?;
+    println!("    {report}");
+    Ok((report, changed?))
+}
+
+pub(super) const ALL: &[&str] = &["m1", "w1", "w2"];
+
+pub(super) fn a_roll_out_fails_no_request(c: &Cluster) -> Result<()> {
+    web(c, "")?;
+    let options = "--update-order stop-first --update-parallelism 2";
+    under_load(c, ALL, |_| roll(c, "m1", options))?.0.none_failed()
+}
+
+/// By source hash all of the load is on the task that drains. It keeps what is open there.
+pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
+    web(c, "--lb source-hash")?;
+    let door = door(c, "w1")?;
+    let held = door.call()?;
+    let node = held.node.clone();
+    let set = |to| c.meshctl("m1", &format!("node update --availability {to} {node}"))?.ok();
+    let drained = under_load(c, ALL, |_| {
+        set("drain")?;
+        eventually("new connections to go elsewhere", SOON, || {
+            ensure!(door.call()?.node != node, "they go to {node}");
+            Ok(())
+        })?;
+        // Longer than a task without connections takes to end.
+        for _ in 0..2 {
+            pause();
+            held.echo().context("while its task drains")?;
+        }
+        held.hang_up()?;
+        eventually("the task to end", SOON, || {
+            let mut tasks = c.tasks("web")?;
+            tasks.retain(|task| task.state == "running");
+            ensure!(tasks.len() == 3 && tasks.iter().all(|task| task.node != node), "{tasks:?}");
+            Ok(())
+        })
+    });
+    set("active")?;
+    drained?.0.none_failed()
+}
+
+/// Waits until a node's daemon drives its balancer: a new task is reached through it.
+pub(super) fn follows_changes(c: &Cluster, node: &str) -> Result<()> {
+    let door = door(c, node)?;
+    c.scale("web", 4)?;
+    eventually(&format!("the new task to answer {door}"), SOON, || {
+        let answers = door.answers(4)?;
+        ensure!(answers.iter().any(|task| task == "web.4"), "{answers:?} do");
+        Ok(())
+    })
+}
+
+/// By round robin a connection that the balancer forgot would go to another task.
+fn a_restart_fails_no_request(c: &Cluster) -> Result<()> {
+    web(c, "--lb round-robin")?;
+    let held = door(c, "w1")?.calls(6)?;
+    let (report, ()) = under_load(c, ALL, |_| {
+        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        let without = all_go_on(&held).context("without a daemon");
+        c.lab.start("w1")?;
+        c.wait_node("m1", "w1", "Ready")?;
+        without.and_then(|()| follows_changes(c, "w1"))
+    })?;
+    all_go_on(&held)?;
+    report.none_failed()
+}
+
+/// What the node's task was answering is lost with it. Every later request is answered: one that
+/// is sent there before the others know tries again, and then gets another task.
+pub(super) fn a_lost_node_fails_no_new_request(c: &Cluster) -> Result<()> {
+    const OTHERS: &[&str] = &["m1", "w1"];
+    web(c, "--lb round-robin")?;
+    let mut held = door(c, "w1")?.calls(3)?;
+    held.retain(|call| call.node != "w2");
+    ensure!(held.len() == 2, "w2 has no task of its own: {held:?}");
+    let lost = under_load(c, OTHERS, |load| {
+        let begin = load.elapsed();
+        c.lab.crash("w2")?;
+        let end = load.elapsed();
+        c.wait_away("m1", "w2")?;
+        Ok((begin, end))
+    });
+    let kept = all_go_on(&held);
+    c.lab.start("w2")?;
+    c.wait_node("m1", "w2", "Ready")?;
+    let (report, (begin, end)) = lost?;
+    let under_way = begin.saturating_sub(Duration::from_millis(250))..end;
+    let spared = report.failed.iter().all(|request| under_way.contains(&request.start));
+    ensure!(spared, "w2 was lost within {under_way:?}: {report}");
+    let mut late = report.requests.iter().filter(|request| request.latency > SENT_AGAIN);
+    let late = late.next_back().map_or(end, |request| request.start);
+    ensure!(late < end + Duration::from_secs(1), "lost at {end:?}, and still chosen at {late:?}");
+    kept
+}
+
+/// A request that takes longer had its SYN sent again (RFC 6298).
+const SENT_AGAIN: Duration = Duration::from_secs(1);

@@ -1,0 +1,86 @@
+//! What an operator sees of IPVS with its own tool, on nodes that balance by it.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    balance::{ALL, ECHO, all_go_on, balance_by, door, open_at, web},
+    group,
+};
+use crate::cluster::{Cluster, SOON, Task, eventually, text};
+
+group!("ipvs": ipvsadm_shows_services_and_backends);
+
+/// The command that a node names for its table; none where eBPF balances.
+pub(super) fn ipvsadm(c: &Cluster, node: &str) -> Result<Option<String>> {
+    Ok(text(&c.lab.call(node, "GET", "/info", None)?["Balancer"]["Command"]))
+}
+
+fn run(c: &Cluster, node: &str, verb: &str) -> Result<String> {
+    let command = ipvsadm(c, node)?.with_context(|| format!("{node} does not balance by IPVS"))?;
+    let command = command.replace("-Ln", verb);
+    c.on(node, &command.split_whitespace().collect::<Vec<_>>())?.ok()
+}
+
+/// The echo port of a node's address, as `ipvsadm -Ln` has it.
+#[derive(Debug)]
+struct Shown {
+    /// With its flags.
+    scheduler: String,
+    /// Weight and active connections, by address and port.
+    backends: BTreeMap<String, (usize, usize)>,
+}
+
+fn shown(c: &Cluster, node: &str) -> Result<Shown> {
+    let (table, service) = (run(c, node, "-Ln")?, door(c, node)?.to.to_string());
+    let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let mut rows = rows.skip_while(|row| !row.starts_with(&["TCP", &service]));
+    let scheduler =
+        rows.next().with_context(|| format!("no port {ECHO} in {table}"))?[2..].join(" ");
+    let mut backends = BTreeMap::new();
+    for row in rows {
+        let ["->", backend, "Route", weight, active, _] = row[..] else { break };
+        backends.insert(backend.to_owned(), (weight.parse()?, active.parse()?));
+    }
+    Ok(Shown { scheduler, backends })
+}
+
+fn ipvsadm_shows_services_and_backends(c: &Cluster) -> Result<()> {
+    const MAGLEV: &str = "mh (mh-fallback,mh-port)";
+    web(c, "--lb weighted --lb-weight web.2=2 --lb-weight web.3=3")?;
+    let calls = door(c, "w1")?.calls(12)?;
+    let address = |task: &Task| task.addresses.get("ingress").map(|address| format!("{address}:7"));
+    let backends: Option<Vec<_>> = c.wait_running("web", 3)?.iter().map(address).collect();
+    let backends = backends.context("a task is not on the ingress network")?;
+    // Weights and active connections, in the order of the tasks.
+    let shows = |node: &str, scheduler: &str, holds: &dyn Fn(&[usize], &[usize]) -> bool| {
+        eventually(&format!("{node} to show {scheduler} and {backends:?}"), SOON, || {
+            let shown = shown(c, node)?;
+            let rows = backends.iter().filter_map(|backend| shown.backends.get(backend));
+            let (weights, active): (Vec<_>, Vec<_>) = rows.copied().unzip();
+            let all = weights.len() == 3 && shown.backends.len() == 3;
+            ensure!(all && shown.scheduler == scheduler && holds(&weights, &active), "{shown:?}");
+            Ok(())
+        })
+    };
+    for node in ALL {
+        let open = if *node == "w1" { open_at(&calls) } else { [0; 3] };
+        shows(node, "wrr", &|weights, active| weights == [1, 2, 3] && active == open)?;
+    }
+    for (algorithm, scheduler) in [
+        ("round-robin", "rr"),
+        ("least-connections", "wlc"),
+        ("source-hash", "sh (sh-fallback)"),
+        ("maglev", MAGLEV),
+    ] {
+        balance_by(c, algorithm, [1; 3])?;
+        shows("w1", scheduler, &|weights, _| weights == [1; 3])?;
+    }
+    c.meshctl("m1", "service scale --detach web=2")?.ok()?;
+    let one_drains = |weights: &[usize], _: &[usize]| weights.iter().sum::<usize>() == 2;
+    shows("w1", MAGLEV, &one_drains).context("while a task drains")?;
+    run(c, "w1", "--clear")?;
+    shows("w1", MAGLEV, &one_drains).context("after a flush")?;
+    all_go_on(&calls)
+}

@@ -1,0 +1,54 @@
+//! A cluster with both balancers: in a lab of IPVS nodes, m1 changes to eBPF and stays so.
+
+use anyhow::{Result, ensure};
+
+use super::{
+    balance::{self, ALL, all_go_on, door, follows_changes, under_load, web},
+    group,
+    ipvs::ipvsadm,
+};
+use crate::cluster::{Cluster, SOON, eventually};
+
+group!("mixed": a_change_of_balancer_fails_no_request, flows_are_shown,
+    a_roll_out_fails_no_request, draining_fails_no_request, a_lost_node_fails_no_new_request);
+
+/// Does nothing where a case before has done it.
+fn mixed(c: &Cluster) -> Result<&Cluster> {
+    if ipvsadm(c, "m1")?.is_some() {
+        c.lab.restart_daemon_with("m1", &["--balancer=ebpf"])?;
+    }
+    for node in ALL {
+        c.wait_node("m1", node, "Ready")?;
+        eventually(&format!("{node} to have its balancer"), SOON, || {
+            let table = ipvsadm(c, node)?;
+            ensure!(table.is_none() == (*node == "m1"), "its table of IPVS is {table:?}");
+            Ok(())
+        })?;
+    }
+    Ok(c)
+}
+
+fn a_change_of_balancer_fails_no_request(c: &Cluster) -> Result<()> {
+    ensure!(ipvsadm(c, "m1")?.is_some(), "m1 does not balance by IPVS");
+    web(c, "--lb round-robin")?;
+    let held = door(c, "m1")?.calls(6)?;
+    let (report, ()) = under_load(c, ALL, |_| follows_changes(mixed(c)?, "m1"))?;
+    all_go_on(&held)?;
+    report.none_failed()
+}
+
+fn flows_are_shown(c: &Cluster) -> Result<()> {
+    balance::flows_are_shown(mixed(c)?)
+}
+
+fn a_roll_out_fails_no_request(c: &Cluster) -> Result<()> {
+    balance::a_roll_out_fails_no_request(mixed(c)?)
+}
+
+fn draining_fails_no_request(c: &Cluster) -> Result<()> {
+    balance::draining_fails_no_request(mixed(c)?)
+}
+
+fn a_lost_node_fails_no_new_request(c: &Cluster) -> Result<()> {
+    balance::a_lost_node_fails_no_new_request(mixed(c)?)
+}
