@@ -49,7 +49,8 @@ enum Command {
         part: Option<Part>,
     },
     /// Run a benchmark: `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers`,
-    /// `stacks` beside their peers, `trust` while things fail, `scale` with many tasks and services
+    /// `stacks` beside their peers, `trust` while things fail, `scale` with many tasks and
+    /// services, `ipvs` in a virtual machine
     Bench {
         /// The benchmark
         name: String,
@@ -137,6 +138,7 @@ fn main() -> Result<()> {
         Command::Vm { kernel, script } => {
             std::process::exit(vm::lab::script(&kernel, &called_in.join(script))?)
         }
+        Command::Bench { name, arguments } if name == "ipvs" => vm::bench::run(&arguments),
         Command::Bench { name, arguments } => test::bench(&name, &arguments),
         Command::Nightly { seeds, first, name } => {
             let name = name.as_deref();

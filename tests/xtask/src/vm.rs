@@ -19,6 +19,7 @@ use xtask::notes::{Notes, UNSTABLE_MAX};
 
 use crate::shell::executables;
 
+pub(crate) mod bench;
 pub(crate) mod lab;
 mod systemd;
 
