@@ -28,9 +28,20 @@ pub fn table_len(backends: usize) -> u32 {
 /// More backends than slots (131,071) leave some without a slot.
 #[must_use]
 pub fn table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
+    fill(backends, seed, 0)
+}
+
+/// The same, with one size for up to 80 backends: clients that are to stay with their backend
+/// would move each time a small service crosses a step, as in every rolling update of 3 replicas.
+#[must_use]
+pub fn steady_table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
+    fill(backends, seed, 80)
+}
+
+fn fill(backends: &[(EndpointId, Weight)], seed: u64, room_for: usize) -> Vec<EndpointId> {
     let backends: BTreeMap<EndpointId, Weight> = backends.iter().copied().collect();
     let heaviest = backends.values().max().map_or(1, |weight| weight.get());
-    let size = u64::from(table_len(backends.len()));
+    let size = u64::from(table_len(backends.len().max(room_for)));
     let mut slots: Vec<Option<EndpointId>> = vec![None; size as usize];
     // Each has the credit for a slot in the first round, however light it is.
     let walk = |(id, weight): (&EndpointId, &Weight)| {
@@ -171,6 +182,16 @@ mod tests {
                 let off = (slots - share * table.len() as f64).abs();
                 prop_assert!(slots > 0.0 && off <= 2.0 + share * weights.len() as f64, "{off}");
             }
+        }
+
+        #[test]
+        fn a_steady_table_keeps_its_clients_across_the_steps(
+            count in prop::sample::select(&[3u64, 11][..]), seed: u64,
+        ) {
+            let all: Vec<_> = ids(1..=count).into_iter().map(|id| (id, Weight::ONE)).collect();
+            let (before, after) = (steady_table(&all, seed), steady_table(&all[1..], seed));
+            let moved = before.iter().zip(&after).filter(|(b, a)| **b != all[0].0 && b != a);
+            prop_assert!(before.len() == after.len() && moved.count() * 20 <= before.len());
         }
 
         /// Its own flows are 1/N of all.

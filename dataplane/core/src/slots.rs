@@ -47,7 +47,9 @@ pub(crate) fn place(
             });
             continue;
         };
-        write(&mut objects, service, index, (offset, table), ipvs && !service.host_mode);
+        // Without a backend to choose IPVS would drop flows that it has forgotten, and we have not.
+        let by_ipvs = ipvs && !service.host_mode && len > 0;
+        write(&mut objects, service, index, (offset, table), by_ipvs);
     }
     (objects, refusals)
 }

@@ -68,9 +68,10 @@ impl Recipe {
             Algorithm::RoundRobin => each.collect(),
             Algorithm::Weighted => turns(backends).into_iter().map(Slot::of).collect(),
             Algorithm::LeastConnections => backends.iter().copied().map(Slot::weighed).collect(),
-            Algorithm::SourceHash | Algorithm::Maglev => {
-                maglev::table(backends, *seed).into_iter().map(Slot::of).collect()
+            Algorithm::SourceHash => {
+                maglev::steady_table(backends, *seed).into_iter().map(Slot::of).collect()
             }
+            Algorithm::Maglev => maglev::table(backends, *seed).into_iter().map(Slot::of).collect(),
         }
     }
 }

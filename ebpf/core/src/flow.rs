@@ -389,6 +389,14 @@ pub const fn restarts(state: u16, flags: u8) -> bool {
     flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN && state & ENDING != 0
 }
 
+/// Whether a backend's packet accepts a connection that is not this flow. A SYN to the VIP would
+/// have replaced a flow that ended, so the client has called the backend itself from that port.
+#[inline(always)]
+#[must_use]
+pub const fn answers_another(state: u16, flags: u8) -> bool {
+    flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN | TCP_ACK && state & ENDING != 0
+}
+
 /// Whether the entry's timestamp should be set to `now`.
 #[inline(always)]
 #[must_use]

@@ -36,8 +36,9 @@ fn turn(index: u32, len: u32) -> u32 {
 }
 
 /// The slot with the fewest flows for its weight. Of equals the first from `start` on wins, so
-/// that flows which are not established yet are spread too.
-#[inline(never)]
+/// that flows which are not established yet are spread too. As a call of its own it would not fit
+/// the stack of older kernels, which round each frame up to 32 bytes.
+#[inline(always)]
 fn least_loaded(service: &Service, start: u32) -> u32 {
     let (mut best, mut least) = (start, u64::MAX);
     for step in 0..balance::COMPARED_MAX {

@@ -2,7 +2,7 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use mesh_ebpf_abi::{
-    Counter, FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY,
+    Counter, FLOW_MESH, FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY,
     FLOW_STATE_REPLIED, FLOW_STATE_RESET, FlowKey, FlowValue, Load,
 };
 use mesh_ebpf_core::{
@@ -93,6 +93,14 @@ impl Entry {
         !self.established && FLOWS.get_ptr(key).is_none() && !flow::is_answered(self.value().state)
     }
 
+    /// The client's packets come by this ingress node: from now on the replies go there.
+    #[inline(always)]
+    pub fn comes_by(&self, key: &FlowKey, node: u64) {
+        if self.value().node != node {
+            reroute(key, self, node);
+        }
+    }
+
     /// Removes the flow.
     #[inline(always)]
     pub fn forget(&self, key: &FlowKey) {
@@ -103,6 +111,20 @@ impl Entry {
     fn set(&self, state: u16) {
         // SAFETY: as in `value`.
         unsafe { (*self.at).state = state };
+    }
+}
+
+/// Writes another ingress node into both entries of a flow to a published port.
+#[inline(never)]
+fn reroute(key: &FlowKey, entry: &Entry, node: u64) {
+    // SAFETY: as in `Entry::value`.
+    unsafe { (*entry.at).node = node };
+    let Some(Scratch { partner, .. }) = scratch() else { return };
+    if flow::write_partner_of(FLOW_MESH, key, entry.value(), partner)
+        && let Some(at) = FLOWS.get_ptr_mut(&*partner).or_else(|| FLOWS_NEW.get_ptr_mut(&*partner))
+    {
+        // SAFETY: as above.
+        unsafe { (*at).node = node };
     }
 }
 
@@ -269,7 +291,7 @@ pub fn create<const KIND: u8>(
             own.client_port_be = flow::client_port(key.sport_be, hash, attempt);
             flow::write_partner_value_of(KIND, key, own, value);
             if flow::write_partner_of(KIND, key, own, partner)
-                && (!distinct || is_free(partner, value, own.last_ns))
+                && (!distinct || is_free(partner, value, own.last_ns, attempt))
             {
                 break;
             }
@@ -308,11 +330,15 @@ pub fn note(key: &FlowKey, now_ns: u64) {
     let _ = FLOWS_NEW.insert(key, &*own, ANY);
 }
 
-/// Whether no other flow that still lives has this entry.
+/// Whether no other flow that still lives has this entry. One that was reset may go on, but is
+/// kept for minutes: it gives way in the later attempts, or a busy client would run out of ports.
 #[inline(always)]
-fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64) -> bool {
+fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64, attempt: u32) -> bool {
     find(key, now_ns).is_none_or(|entry| {
-        flow::is_closed(entry.value().state) || flow::is_same(entry.value(), value)
+        let state = entry.value().state;
+        flow::is_closed(state)
+            || flow::is_same(entry.value(), value)
+            || (attempt >= PORT_ATTEMPTS / 2 && state & FLOW_STATE_RESET != 0)
     })
 }
 

@@ -117,7 +117,7 @@ pub fn ingress<const FROM: u8>(
     // A flow that is known keeps its backend, whatever IPVS says: so it outlives IPVS's table, and
     // a change of the balancer.
     let (asked, key) = Asked::of(ip);
-    let mut target = follow::<false>(&asked, key, 0);
+    let mut target = follow::<false>(&asked, key, config.node, 0);
     let known = target.endpoint != 0;
     if FROM == FROM_LINK
         && !known
@@ -188,8 +188,9 @@ impl Asked {
 
 /// The backend that the tables name for a flow, if that holds: it is known, not `gone`, and where
 /// it is withdrawn it has answered. With `RELAYED`, replies of flows to other nodes pass elsewhere.
+/// `node` is the packet's ingress node.
 #[inline(always)]
-fn follow<const RELAYED: bool>(asked: &Asked, key: &FlowKey, gone: u64) -> Target {
+fn follow<const RELAYED: bool>(asked: &Asked, key: &FlowKey, node: u64, gone: u64) -> Target {
     let Some(entry) = flows::find(key, asked.now) else { return Target::NONE };
     let value = entry.value();
     let target = Target::of(value);
@@ -199,6 +200,7 @@ fn follow<const RELAYED: bool>(asked: &Asked, key: &FlowKey, gone: u64) -> Targe
         entry.forget(key);
         return Target::NONE;
     }
+    entry.comes_by(key, node);
     let holds = if alone {
         entry.relay(asked.flags, asked.now)
     } else {
@@ -340,8 +342,11 @@ pub fn forwarded<const VIA: u8>(
             // The ingress node chose anew: its word counts.
             entry.forget(key);
             target.endpoint = 0;
-        } else if !entry.advance(key, false, asked.flags, asked.now) {
-            target.endpoint = 0;
+        } else {
+            entry.comes_by(key, node);
+            if !entry.advance(key, false, asked.flags, asked.now) {
+                target.endpoint = 0;
+            }
         }
     }
     if target.endpoint == 0 {
@@ -389,7 +394,7 @@ fn relay(
         return None;
     }
     let (asked, key) = Asked::of(ip);
-    let mut target = follow::<true>(&asked, key, gone);
+    let mut target = follow::<true>(&asked, key, ingress.id(), gone);
     if target.endpoint == 0 {
         let published = get!(PUBLISHED, &asked.port)?;
         admit(key, &asked.arrival(published, ingress.id(), 0), &mut target);

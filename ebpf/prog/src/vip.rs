@@ -183,6 +183,10 @@ pub fn to_client(ctx: &TcContext, client: u32, vni: u32, ip: &mut Ip) -> Result<
     let (flags, sport) = (ip.tcp_flags, ip.tuple.sport_be);
     let key = ip.key(FLOW_VIP_REPLY, vni);
     let Some(entry) = flows::find(key, now) else { return Ok(()) };
+    if flow::answers_another(entry.value().state, flags) {
+        entry.forget(key);
+        return Ok(());
+    }
     let vip = addr::low(&entry.value().addr);
     entry.advance(key, true, flags, now);
     translate::end(ctx, ip, End::Source, vip, sport)?;

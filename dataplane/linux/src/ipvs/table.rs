@@ -20,9 +20,10 @@ use crate::{
     rtnl::{self, Route},
 };
 
-/// A day for established TCP, where IPVS's own 900 s are known to cut idle connections. Here even
-/// one that is forgotten goes on: its next packet is scheduled, and the programs know its backend.
-const TIMEOUTS: Timeouts = [86_400, 120, 300];
+/// Twice IPVS's own 900 s for established TCP. Not more: IPVS does not see a backend's reset, and
+/// `wlc` counts such a connection until then. One that is forgotten goes on all the same: its next
+/// packet is scheduled, and the programs know its backend.
+const TIMEOUTS: Timeouts = [1800, 120, 300];
 /// IPVS tells of no change, and each service's servers take a request. So a round asks about this
 /// many services, and about those that are new or that it changed.
 const IN_TURN: usize = 32;

@@ -54,7 +54,8 @@ fn the_programs_balance_as_the_model_does() {
         ip("link set up0 address 0e:01:02:03:04:05");
         ip("link add lb0 type veth peer name lb1");
         let mut config = net.config();
-        (config.maps.flows, config.maps.flows_new) = (1 << 14, 1 << 16);
+        (config.maps.flows, config.maps.flows_new, config.maps.maglev) =
+            (1 << 14, 1 << 16, 1 << 16);
         let mut engine = Engine::open(config).unwrap();
         let mut run = Run { random: seed | 1, ..Run::default() };
         engine.set_records(run.records(&net.records()));
@@ -81,8 +82,66 @@ fn the_programs_balance_as_the_model_does() {
                 run.compare_loads(&engine);
             }
         }
+        a_port_that_called_the_vip_may_call_the_backend(&engine, &mut run);
+        replies_follow_a_flow_to_another_ingress_node(&engine);
+        flows_that_were_reset_give_up_their_ports(&engine);
         assert!(engine.teardown().await.is_converged());
     });
+}
+
+fn a_port_that_called_the_vip_may_call_the_backend(engine: &Engine, run: &mut Run) {
+    let flow = loop {
+        run.begin(engine);
+        let flow = run.flows.pop().unwrap();
+        if flow.entrance == Entrance::Vip && flow.tcp && !flow.is_local() {
+            break flow;
+        }
+    };
+    flow.answer(engine, TCP_SYN | TCP_ACK);
+    flow.ask(engine, TCP_ACK);
+    flow.ask(engine, TCP_RST);
+    let ends = (SocketAddrV4::new(address(flow.backend), 80), flow.client);
+    let (to, from) = (mac(ENDPOINT, CLIENT), mac(ENDPOINT, flow.backend));
+    for flags in [TCP_SYN | TCP_ACK, TCP_ACK] {
+        let (hook, sent) = tunnelled(5000, &frame(to, from, ends, Some(flags), &[]));
+        assert_eq!(flow.send(engine, hook, &sent)[26..30], ends.0.ip().octets());
+    }
+}
+
+/// A flow to the backend here, which IPVS names.
+fn local_flow(client: SocketAddrV4) -> Flow {
+    Flow { entrance: Entrance::Ipvs(101), tcp: true, client, backend: 101, stage: Stage::Asked }
+}
+
+/// A client's packet to `called`, as node 2 sends it on to the backend here.
+fn by_the_peer(engine: &Engine, flow: &Flow, called: SocketAddrV4, flags: u8) {
+    let (to, from) = (mac(MESH_FORWARD, 101), mac(MESH_RETURN, 2));
+    let (hook, sent) = tunnelled(4096, &frame(to, from, (flow.client, called), Some(flags), &[]));
+    flow.send(engine, hook, &sent);
+}
+
+/// The address that the client calls moves to node 2, and back.
+fn replies_follow_a_flow_to_another_ingress_node(engine: &Engine) {
+    let flow = local_flow("203.0.113.1:4000".parse().unwrap());
+    flow.ask(engine, TCP_SYN);
+    flow.answer(engine, TCP_SYN | TCP_ACK);
+    flow.ask(engine, TCP_ACK);
+    by_the_peer(engine, &flow, PUBLISHED, TCP_ACK);
+    let ends = (SocketAddrV4::new(address(101), 80), flow.client);
+    let reply = frame(mac(ENDPOINT, 0), mac(ENDPOINT, 101), ends, Some(TCP_ACK), &[]);
+    assert_eq!(flow.send(engine, from_task(101), &reply)[30..34], PEER.octets());
+    flow.ask(engine, TCP_ACK);
+    flow.answer(engine, TCP_ACK);
+}
+
+/// One client port at many addresses of nodes: to the backend each flow needs a port of its own.
+fn flows_that_were_reset_give_up_their_ports(engine: &Engine) {
+    let flow = local_flow("203.0.113.2:4000".parse().unwrap());
+    for host in 0..if in_vm() { 0 } else { 8000 } {
+        let called = SocketAddrV4::new(Ipv4Addr::from_bits(0xc612_0000 + host), PUBLISHED.port());
+        by_the_peer(engine, &flow, called, TCP_SYN);
+        by_the_peer(engine, &flow, called, TCP_RST);
+    }
 }
 
 /// How a flow comes to the balancer.
@@ -245,7 +304,9 @@ impl Run {
         let by_hash = |hash| {
             let weighed = |(id, weight): &(u8, u16)| (endpoint((*id).into()), weight_of(*weight));
             let weighed: Vec<_> = backends.iter().map(weighed).collect();
-            let table = maglev::table(&weighed, WEB.bits() as u64);
+            let steady = self.algorithm == Algorithm::SourceHash;
+            let table = if steady { maglev::steady_table } else { maglev::table };
+            let table = table(&weighed, WEB.bits() as u64);
             table[hash::slot(hash, table.len() as u32) as usize].get() as u8
         };
         let turn = self.turns[side];

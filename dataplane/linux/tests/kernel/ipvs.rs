@@ -124,7 +124,7 @@ fn listing(cluster: &mut Cluster) {
         "-> 10.255.0.3:80 Route 1",
     ];
     assert_eq!(table(cluster, 1), expected);
-    assert!(ipvsadm(&lb(cluster, 1), "-L --timeout").contains(": 86400 120 300"));
+    assert!(ipvsadm(&lb(cluster, 1), "-L --timeout").contains(": 1800 120 300"));
     assert_eq!(cluster.round(1).applied, [""; 0]);
 }
 
