@@ -96,6 +96,8 @@ struct Path {
 #[derive(Debug)]
 struct Shared {
     want: u32,
+    /// Sizes are multiples of this.
+    step: u32,
     /// The last limit that was found: paths over one link have the same.
     hint: Option<u32>,
     /// Some path is not as it was.
@@ -118,11 +120,19 @@ impl PathMtus {
     #[must_use]
     pub fn new(want: Mtu) -> Self {
         Self {
-            shared: Shared { want: want.get(), hint: None, changed: false },
+            shared: Shared { want: want.get(), step: 1, hint: None, changed: false },
             paths: BTreeMap::new(),
             turn: (NodeNumber::MIN, Duration::ZERO),
             suspected: None,
         }
+    }
+
+    /// For a tunnel that pads to a multiple of `step` bytes. Probes of one size on the wire would
+    /// leave as one batch (UDP GSO), which virtual links pass on whatever its segments' size.
+    #[must_use]
+    pub fn in_steps_of(mut self, step: u8) -> Self {
+        self.shared.step = step.max(1).into();
+        self
     }
 
     /// The underlay's own MTU changed: all is searched for anew.
@@ -133,7 +143,7 @@ impl PathMtus {
         }
         for path in self.paths.values_mut() {
             path.found = path.found.map(|found| found.min(want));
-            path.begin(want, false);
+            path.begin(&self.shared, false);
         }
     }
 
@@ -145,7 +155,7 @@ impl PathMtus {
             let path = self.paths.entry(*number).or_default();
             let reached = reached.contains(number);
             if reached && !path.reached {
-                path.begin(self.shared.want, false);
+                path.begin(&self.shared, false);
             }
             path.reached = reached;
         }
@@ -161,7 +171,7 @@ impl PathMtus {
     /// Searches at once, unless that is under way.
     pub fn search(&mut self, peer: NodeNumber) {
         if let Some(path) = self.paths.get_mut(&peer) {
-            path.suspect(self.shared.want);
+            path.suspect(&self.shared);
         }
     }
 
@@ -215,7 +225,7 @@ impl PathMtus {
             let holds = match path.found {
                 None => ERROR,
                 Some(_) if all => {
-                    path.suspect(want);
+                    path.suspect(&self.shared);
                     continue;
                 }
                 Some(found) if found < want => raise,
@@ -224,7 +234,7 @@ impl PathMtus {
                 Some(_) => continue,
             };
             if path.search.is_none() && since(path.at) >= holds {
-                path.begin(want, true);
+                path.begin(&self.shared, true);
             }
         }
     }
@@ -292,30 +302,33 @@ impl Round {
 }
 
 impl Path {
-    fn begin(&mut self, want: u32, routine: bool) {
+    fn begin(&mut self, shared: &Shared, routine: bool) {
+        let Shared { want, step, .. } = *shared;
         let (round, fails) = match self.found {
-            Some(found) if found < want => (Round::of([found, found + 1, want]), Some(found + 1)),
+            Some(found) if found < want => {
+                (Round::of([found, want.min(found + step), want]), Some(found + step))
+            }
             None if self.at.is_some() => (Round::of([LEAST.min(want), want]), None),
             _ => (Round::of([want]), None),
         };
         self.search = Some(Search { round, rounds: 0, fails, routine });
     }
 
-    fn suspect(&mut self, want: u32) {
+    fn suspect(&mut self, shared: &Shared) {
         match &mut self.search {
             Some(search) => search.routine = false,
-            None => self.begin(want, false),
+            None => self.begin(shared, false),
         }
     }
 
     /// A round is over: so is the search, or the next one begins.
     fn judge(&mut self, now: Duration, shared: &mut Shared) {
         let Some(Search { round, rounds, fails: failed, .. }) = self.search.take() else { return };
-        let (want, passes) = (shared.want, round.passes);
+        let (want, step, passes) = (shared.want, shared.step, round.passes);
         let above = |size: &u32| Some(*size) > passes;
         let fails = round.sizes.iter().copied().find(above).or(failed.filter(above));
         let over = match passes {
-            Some(passes) => passes >= want || fails == Some(passes + 1) && fails == failed,
+            Some(passes) => passes >= want || fails == Some(passes + step) && fails == failed,
             None => fails.is_some_and(|fails| fails <= LEAST),
         };
         // Said early, so that the other paths are searched beside this one.
@@ -331,7 +344,8 @@ impl Path {
         let (least, most) = (passes.unwrap_or(LEAST), fails.unwrap_or(want));
         let parts = if passes.is_some() { PARTS } else { 0 };
         let spread = (0..=parts).map(|part| least + most.saturating_sub(least) * part / PARTS);
-        let hinted = shared.hint.into_iter().flat_map(|hint| [hint, hint + 1]);
+        let spread = spread.map(|size| size - size % step);
+        let hinted = shared.hint.into_iter().flat_map(|hint| [hint, hint + step]);
         let round = Round::of(spread.chain(hinted.filter(|size| (least..=most).contains(size))));
         self.search = Some(Search { round, rounds: rounds + 1, fails, routine: false });
     }

@@ -165,6 +165,20 @@ fn who_answers_nothing_is_sent_nothing() {
     assert_eq!(world.found(1), None);
 }
 
+#[test]
+fn no_two_probes_of_a_round_are_alike_once_they_are_padded() {
+    for passes in 1300..1310 {
+        let mut world = World::new(1, 1408, passes);
+        world.paths = world.paths.in_steps_of(4);
+        for _ in 0..100 {
+            world.tick();
+            let searches = world.paths.paths.values().filter_map(|path| path.search.as_ref());
+            assert!(searches.flat_map(|it| &it.round.sizes).all(|size| size.is_multiple_of(4)));
+        }
+        assert_eq!(world.found(1), Some(passes & !3));
+    }
+}
+
 proptest! {
     /// Whatever passes is found to the byte, and so it is when some probes are lost.
     #[test]

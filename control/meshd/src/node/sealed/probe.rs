@@ -133,7 +133,8 @@ pub(super) fn start(inputs: Inputs) -> Handle {
     let (asks, asked) = mpsc::channel(16);
     let shell = Shell {
         probes: Probes::new(inputs.own, inputs.limits),
-        paths: PathMtus::new(Mtu::MIN),
+        // ESP pads to four bytes (RFC 4303 section 2.4).
+        paths: PathMtus::new(Mtu::MIN).in_steps_of(4),
         keyed: BTreeMap::new(),
         ticked: Duration::ZERO,
         inputs,
