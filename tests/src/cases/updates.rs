@@ -15,6 +15,7 @@ fn a_missed_deadline_pauses_and_ps_says_why(c: &Cluster) -> Result<()> {
     let listed = c.docker("m1", "service ps --no-trunc late")?.ok()?;
     ensure!(listed.contains("update paused: deadline missed: no suitable node"), "{listed}");
     let warned = c.meshctl("m1", "service ps late")?.stderr;
-    ensure!(warned.contains("service late: update paused because task"), "{warned}");
+    let paused = "service late: its update is paused: update paused because task";
+    ensure!(warned.contains(paused), "{warned}");
     Ok(())
 }
