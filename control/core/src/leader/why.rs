@@ -180,6 +180,9 @@ mod tests {
         web.spec.task.max_per_node = 0;
         assert_eq!(said(&web)[1], "n2 1: ");
         web.spec.task.resources.reserved.generic.insert("gpu".to_owned(), 2);
-        assert_eq!(said(&web)[2], "n3 0: its state is down; gpu: needs 2, has 0 unreserved");
+        // These nodes are of the first release, which has no generic resources.
+        let old = "its meshd is too old for this task";
+        let all = format!("n3 0: its state is down; {old}; gpu: needs 2, has 0 unreserved");
+        assert_eq!(said(&web)[2], all);
     }
 }
