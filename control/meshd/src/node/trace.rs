@@ -198,6 +198,8 @@ pub(super) async fn ask(
             ApiError::unavailable(TOO_OLD)
         }
         CallError::Refused(refusal) => ApiError::unavailable(refusal.message),
+        // The TLS library's words for this say nothing more.
+        CallError::Broken { .. } => ApiError::unavailable("the connection to its meshd broke"),
         other => ApiError::unavailable(format!("it does not answer: {other}")),
     })
 }

@@ -3,12 +3,17 @@
 //! Nothing marks the packet on the wire, and the nodes' clocks have nothing in common. So each step
 //! is found from the one before: what one program let go is what the next one got.
 
+use std::net::Ipv4Addr;
+
 use mesh_types::{
     EndpointId, Mac, MacKind, NodeId,
     trace::{Action, Kind, Packet, Place, Sighting, Transport},
 };
 
-use super::plan::{Origin, Plan};
+use super::{
+    directory::Directory,
+    plan::{Origin, Plan},
+};
 
 /// No way through the cluster has so many steps.
 const STEPS_MAX: usize = 32;
@@ -69,6 +74,18 @@ impl Seen {
     /// Whether it went to the sealed link.
     pub(super) fn is_sealed(&self) -> bool {
         self.counted("to_sealed") || self.it.place == Place::SealedOut
+    }
+
+    /// Whether it is for another node. A switch sends a frame to all its ports once it has
+    /// forgotten the receiver, as it does a dead one: such a copy is no step of the way.
+    pub(super) fn is_stray(&self, all: &Directory) -> bool {
+        let Sighting { place, action, before, .. } = &self.it;
+        let meant = || match before.tunnelled {
+            true => all.node_for(before.to_mac),
+            false => all.host_at(receiver(before)).map(|host| host.id),
+        };
+        (*place, *action) == (Place::LinkIn, Action::Pass)
+            && meant().is_some_and(|node| node != self.node)
     }
 
     /// Whether this is a packet of the plan where it is first seen. `port` is a probe's.
@@ -185,6 +202,11 @@ impl<'a> Journey<'a> {
             Fate::Dropped | Fate::Turned | Fate::Task(_) | Fate::Own => None,
         }
     }
+}
+
+/// Where a packet goes: an ICMP error, to the sender of what it quotes.
+pub(super) fn receiver(packet: &Packet) -> Ipv4Addr {
+    *if packet.reporter.is_some() { packet.src.ip() } else { packet.dst.ip() }
 }
 
 /// Whether two are one packet, of which a host may have translated one end.

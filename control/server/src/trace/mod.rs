@@ -312,7 +312,8 @@ impl Tracing {
                 self.nodes.unwatched.insert(node, CROWDED.to_owned());
             }
             if !full {
-                told.seen.extend(answer.sightings.into_iter().map(|it| Seen { node, it }));
+                let seen = answer.sightings.into_iter().map(|it| Seen { node, it });
+                told.seen.extend(seen.filter(|seen| !seen.is_stray(&self.all)));
             }
             told.heard = told.heard.take().or(answer.heard);
         }

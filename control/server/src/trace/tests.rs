@@ -168,6 +168,17 @@ fn told(seen: &[Seen], heard: Option<Heard>, watched: &[u8]) -> Trace {
 }
 
 #[test]
+fn what_a_switch_floods_to_other_nodes_is_no_step() {
+    let macs = (Mac::from(endpoint(1)), Mac::from(endpoint(2)));
+    let plain = packet(Kind::Syn, ("192.0.2.1:40000", "192.0.2.2:8080"), macs);
+    for packet in [plain, call()[1].it.after] {
+        let at = |n| seen((n, 1, Place::LinkIn), (packet, packet), Action::Pass, &[]);
+        assert!(at(3).is_stray(&cluster()) && !at(2).is_stray(&cluster()));
+    }
+    assert!(!call().iter().any(|seen| seen.is_stray(&cluster())));
+}
+
+#[test]
 fn steps_are_joined_by_the_packet_whatever_the_clocks_and_the_company() {
     let mut all = call();
     // Another connection, a moment earlier; and the answer once more.

@@ -1,9 +1,6 @@
 //! A journey in words: each step, how it ended, and what to do. Pure.
 
-use std::{
-    collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddrV4},
-};
+use std::{collections::BTreeSet, net::SocketAddrV4};
 
 use mesh_api::{Trace, TraceHop, TraceResult};
 use mesh_types::{
@@ -13,7 +10,7 @@ use mesh_types::{
 
 use super::{
     directory::Directory,
-    journey::{Fate, Journey, Seen},
+    journey::{Fate, Journey, Seen, receiver},
     plan::{Origin, Plan},
 };
 
@@ -403,11 +400,6 @@ impl Facts<'_> {
             ),
         }
     }
-}
-
-/// Where a packet goes: an ICMP error, to the sender of what it quotes.
-fn receiver(packet: &Packet) -> Ipv4Addr {
-    *if packet.reporter.is_some() { packet.src.ip() } else { packet.dst.ip() }
 }
 
 /// Source and destination, with ports where it has some.
