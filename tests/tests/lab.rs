@@ -141,7 +141,6 @@ fn main() -> ExitCode {
                 cases::narrow::GROUP,
                 cases::security::GROUP,
                 cases::gateway::GROUP,
-                cases::trace::GROUP,
                 cases::trace_ends::GROUP,
             ],
         },

@@ -35,8 +35,11 @@ fn a_trace_ends_with_whoever_asked_for_it(c: &Cluster) -> Result<()> {
     c.fetch_in_task("front.1", "http://web/")?;
     drop(watch);
     is_over("the trace to end with meshctl")?;
+    // The one way that the plans of `trace` lack: the programs unwrap a clear tunnel themselves.
+    let next = eventually("m1 to be free", SOON, || trace(c, "m1", "front.1 web:80"))?;
+    is(&next, "answered", "m1 w1 < w1 m1", &["leaves in VXLAN", "from the tunnel"])?;
 
-    let _watch = eventually("m1 to be free", SOON, || Watch::start(c, "m2", "any w1:8080"))?;
+    let _watch = Watch::start(c, "m2", "any w1:8080")?;
     c.lab.end_daemon("m2", DaemonSignal::Kill)?;
     let over = is_over("the trace to end with its manager").and_then(|()| {
         // The programs of m2 go on without their daemon.
