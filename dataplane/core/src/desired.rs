@@ -282,7 +282,9 @@ impl Builder<'_> {
             SealedKind::Tap { ifindex, name } => {
                 // Else the kernel would speak on it by itself.
                 let path = format!("net/ipv6/conf/{name}/disable_ipv6");
-                self.sysctl(Ns::Node, None, path, "1");
+                if *mtu >= Mtu::MIN {
+                    self.sysctl(Ns::Node, None, path, "1");
+                }
                 LinkRef::Index(*ifindex)
             }
             SealedKind::Vxlan => {
@@ -339,12 +341,18 @@ impl Builder<'_> {
         );
         let host = host_name(id);
         let (node, task) = (Ns::Node, Ns::Task(netns));
-        self.sysctl(node, Some(id), format!("net/ipv6/conf/{host}/disable_ipv6"), "1");
+        // A link that is too small for IPv6 has no settings of it.
+        let has_ipv6 = mtu >= Mtu::MIN.get();
+        if has_ipv6 {
+            self.sysctl(node, Some(id), format!("net/ipv6/conf/{host}/disable_ipv6"), "1");
+        }
         self.sysctl(node, Some(id), format!("net/ipv4/conf/{host}/rp_filter"), "0");
         let conf = |family: u8, name: &str| format!("net/ipv{family}/conf/{}/{name}", spec.ifname);
         self.sysctl(task, Some(id), conf(4, "rp_filter"), "0");
-        self.sysctl(task, Some(id), conf(6, "accept_ra"), "0");
-        if spec.address.is_ipv4() {
+        if has_ipv6 {
+            self.sysctl(task, Some(id), conf(6, "accept_ra"), "0");
+        }
+        if has_ipv6 && spec.address.is_ipv4() {
             self.sysctl(task, Some(id), conf(6, "disable_ipv6"), "1");
         }
         self.put(Key::Address(id, spec.address), Value::Present);

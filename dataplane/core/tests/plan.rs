@@ -448,6 +448,17 @@ fn sizes_follow_what_carries_a_network() {
     }
 }
 
+/// The kernel takes IPv6 from a link of less than 1280 bytes, and its settings with it.
+#[test]
+fn a_small_link_has_no_settings_of_ipv6() {
+    let mut world = small();
+    world.sealed = tap();
+    let of_ipv6 = |key: &Key| matches!(key, Key::Sysctl { path, .. } if path.contains("ipv6"));
+    assert!(world.desired().objects.keys().any(of_ipv6));
+    world.mtu = 1320;
+    assert!(!world.desired().objects.keys().any(of_ipv6));
+}
+
 /// An interface may be plugged in before the record of its network is here.
 #[test]
 fn a_network_that_is_not_known_is_not_clear() {
