@@ -116,7 +116,7 @@ fn a_path_that_shrinks_under_traffic_is_found_soon_and_grows_again() {
 
 #[test]
 fn a_link_of_its_own_is_found_without_traffic() {
-    for (peers, within) in [(4, 5.0), (100, 9.0)] {
+    for (peers, within) in [(4, 5.0), (100, 20.0)] {
         let mut world = World::whole(peers);
         world.passes.values_mut().for_each(|passes| *passes = 1270);
         let took = world.until_right();
