@@ -363,7 +363,8 @@ mod tests {
             "  ReadOnly:     true\n  Type:         volume\nResources:\n Reservations:\n",
             "  Memory:       4MiB\n",
             " Limits:\n  CPU:          0.5\n",
-            "  Memory:       64MiB\nEndpoint Mode:  vip\nPorts:\n PublishedPort = 8080\n",
+            "  Memory:       64MiB\nEndpoint Mode:  vip\n",
+            "\nPorts:\n PublishedPort = 8080\n",
         ] {
             assert!(text.contains(line), "{line:?} is not in\n{text}");
         }
