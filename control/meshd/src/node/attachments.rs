@@ -42,7 +42,7 @@ use self::{
     managers::{Managers, NotDone},
     namespace::Inside,
 };
-use super::persist::read_all;
+use super::{dataplane, persist::read_all};
 use crate::{options::Options, rpc::messages::AttachmentsRequest};
 
 /// Namespaces that ended are found so soon.
@@ -78,6 +78,7 @@ pub(crate) struct Attached {
     managers: Managers,
     records: watch::Receiver<Arc<RecordSet>>,
     plumber: Arc<dyn Plumber>,
+    dataplane: dataplane::Handle,
     agent: AgentHandle,
 }
 
@@ -88,6 +89,7 @@ impl Attached {
         managers: Managers,
         records: watch::Receiver<Arc<RecordSet>>,
         plumber: Arc<dyn Plumber>,
+        dataplane: dataplane::Handle,
         agent: AgentHandle,
     ) -> Self {
         let files = Files(options.state_dir.join(kept::DIR));
@@ -104,6 +106,7 @@ impl Attached {
             managers,
             records,
             plumber,
+            dataplane,
             agent,
         }
     }
@@ -369,6 +372,7 @@ impl Attached {
             starting: request.service.is_some(),
         });
         wanted.asked.push(request);
+        let _expected = self.dataplane.expect_attach();
         let leased = match self.files.begin() {
             Ok(()) => self.lease(&wanted).await.map_err(ApiError::from),
             Err(error) => Err(self.not_kept(&error)),

@@ -43,6 +43,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// After a round that left something undone the next ones come sooner: what stood in the way (a
 /// program that the kernel is still letting go of, say) is often gone in a moment.
 const RETRY: Duration = Duration::from_millis(100);
+/// See [`Handle::expect_attach`].
+const EXPECTED_WITHIN: Duration = Duration::from_millis(10);
 /// Rounds in a row that come so soon.
 const RETRIES_MAX: u32 = 5;
 /// The rules of the host's firewalls are looked at so often, and sooner if nftables has changed.
@@ -118,6 +120,7 @@ enum Request {
 #[derive(Debug, Clone)]
 pub(crate) struct Handle {
     requests: mpsc::Sender<Request>,
+    expected: watch::Sender<()>,
     applied: watch::Receiver<Revision>,
     host_routes: watch::Receiver<BTreeSet<IpNetwork>>,
     underlay_mtu: watch::Receiver<Mtu>,
@@ -178,6 +181,12 @@ impl Handle {
         let stopped = || anyhow!("the data plane driver has stopped");
         self.requests.send(make(done)).await.map_err(|_| stopped())?;
         answer.await.map_err(|_| stopped())
+    }
+
+    /// While the result is held, an attach is about to follow its own records. Their round gives it
+    /// a moment to go first: it would else wait for that round, and then for its own.
+    pub(crate) fn expect_attach(&self) -> impl Send + use<> {
+        self.expected.subscribe()
     }
 
     /// Plugs a task in. When it returns its interfaces carry traffic.
@@ -249,6 +258,8 @@ pub(crate) async fn start(
         options::Balancer::Ebpf => Balancer::Ebpf,
         options::Balancer::Ipvs => Balancer::Ipvs,
     };
+    let expected = watch::Sender::new(());
+    let expected_here = expected.clone();
     let (opened, open) = oneshot::channel();
     std::thread::Builder::new()
         .name("dataplane".into())
@@ -270,6 +281,7 @@ pub(crate) async fn start(
             };
             let mut driver = Driver {
                 engine,
+                expected: expected_here,
                 leases: read_kept(&leases_file),
                 leases_file,
                 ports: read_kept(&ports_file),
@@ -308,6 +320,7 @@ pub(crate) async fn start(
     open.await.context("the data plane's thread died")??;
     Ok(Handle {
         requests,
+        expected,
         applied: applied_watched,
         host_routes: host_routes_watched,
         underlay_mtu: mtu_watched,
@@ -407,6 +420,8 @@ async fn seen(look: &mut Option<oneshot::Receiver<Vec<Missing>>>) -> Vec<Missing
 
 struct Driver {
     engine: Engine,
+    /// Has a receiver for each attach that is expected.
+    expected: watch::Sender<()>,
     leases: BTreeMap<TaskId, Lease>,
     leases_file: PathBuf,
     /// Who has published ports, as it is kept.
@@ -464,14 +479,7 @@ impl Driver {
                         return;
                     }
                     Some(Request::Attach(first)) => {
-                        let mut batch = vec![first];
-                        next = loop {
-                            match requests.try_recv() {
-                                Ok(Request::Attach(more)) => batch.push(more),
-                                other => break other.ok(),
-                            }
-                        };
-                        self.attach(batch).await;
+                        next = self.attach_waiting(first, &mut requests).await;
                     }
                     Some(Request::Detach { task, done }) => {
                         let mut batch = vec![(task, done)];
@@ -486,7 +494,17 @@ impl Driver {
                     Some(request) => self.serve(request).await,
                 },
                 // Who writes the records ends before the driver does: a teardown still comes then.
-                Ok(()) = self.records.changed() => self.round().await,
+                Ok(()) = self.records.changed() => {
+                    if next.is_none() && self.expected.receiver_count() > 0 {
+                        next = match timeout(EXPECTED_WITHIN, requests.recv()).await {
+                            Ok(Some(Request::Attach(first))) => {
+                                self.attach_waiting(first, &mut requests).await
+                            }
+                            other => other.ok().flatten(),
+                        };
+                    }
+                    self.round().await;
+                }
                 Ok(()) = self.withdrawn.changed() => self.round().await,
                 () = self.sealed.changed() => self.round().await,
                 found = seen(&mut self.firewalls) => self.advise(found),
@@ -537,6 +555,23 @@ impl Driver {
             }
             Request::Attach(_) | Request::Detach { .. } | Request::Teardown { .. } => {}
         }
+    }
+
+    /// Plugs in one, and all right behind it. Gives the request that came after those.
+    async fn attach_waiting(
+        &mut self,
+        first: Attach,
+        requests: &mut mpsc::Receiver<Request>,
+    ) -> Option<Request> {
+        let mut batch = vec![first];
+        let next = loop {
+            match requests.try_recv() {
+                Ok(Request::Attach(more)) => batch.push(more),
+                other => break other.ok(),
+            }
+        };
+        self.attach(batch).await;
+        next
     }
 
     /// Plugs in all who wait for it, by one round.

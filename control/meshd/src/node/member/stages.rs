@@ -177,8 +177,14 @@ impl Network {
         let found = agent.snapshot();
         let found = found.tasks.values().filter_map(|t| Some((&t.assignment, t.netns.clone()?)));
         let plumber = Arc::clone(&plumbing);
-        let attached =
-            Arc::new(Attached::new(options, managers, records.clone(), plumber, agent.clone()));
+        let attached = Arc::new(Attached::new(
+            options,
+            managers,
+            records.clone(),
+            plumber,
+            dataplane.clone(),
+            agent.clone(),
+        ));
         let plugged = attached.plugged();
         plumbing.resume(found.chain(plugged.iter().map(|(task, netns)| (task, netns.clone()))));
         tasks.spawn(Arc::clone(&attached).keep());
