@@ -101,7 +101,7 @@ const COMMAND_LINE: &str =
 const DEADLINE: Duration = Duration::from_secs(1200);
 
 /// Runs an integration test and the labs of IPVS in every kernel, all at once: the cases that
-/// `filter` names, else [`TESTS`] and all of these labs. Gives whether there are any.
+/// `filter` names, else [`TESTS`] alone. Gives whether there are any.
 pub(crate) fn run(test: &str, filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     let dir = directory()?;
     let newest = |(series, prefix): &(&'static str, &str)| Kernel::fetch(&dir, series, prefix);
@@ -112,7 +112,8 @@ pub(crate) fn run(test: &str, filter: Option<&str>, notes: &mut Notes) -> Result
     let tests = executables(test)?;
     ensure!(!tests.is_empty(), "no integration test {test:?} found");
     let some_tests = filter.map_or(Ok(true), |filter| has(&tests, filter))?;
-    let labs = lab::Cases::chosen(filter)?;
+    // The labs would add a quarter of an hour or more to a whole run.
+    let labs = if filter.is_some() { lab::Cases::chosen(filter)? } else { None };
     if let (Some(filter), false, None) = (filter, some_tests, &labs) {
         println!("no test whose name contains {filter:?} runs in other kernels");
         return Ok(false);
