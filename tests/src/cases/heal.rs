@@ -147,6 +147,7 @@ const WAVES: &[Wave] = &[
     keeps(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
     keeps(&["nft add chain ip mesh more"]),
     // Maps: entries gone, corrupted, made up.
+    keeps(&["invent IPVS", "invent FIXED_MACS"]),
     keeps(&["bpftool map update pinned $PINS/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
     remakes(&[
         "erase ADDRESSES",
@@ -236,6 +237,11 @@ const WAVES: &[Wave] = &[
         "rm $PINS/maps/FLOWS",
         "rm $PINS/maps/FLOWS_NEW",
         "rm $PINS/maps/VIP_CLIENTS",
+        "rm $PINS/maps/TURNS",
+        "rm $PINS/maps/LOADS",
+        "rm $PINS/maps/EXPIRED",
+        "rm $PINS/maps/IPVS",
+        "rm $PINS/maps/FIXED_MACS",
     ]),
     keeps(&["rm $PINS/maps/VTEPS"]),
     keeps(&["rm -r $PINS/links", "rm -r $PINS/maps"]),
@@ -243,7 +249,8 @@ const WAVES: &[Wave] = &[
 
 /// Maps that the programs fill themselves: they are not restored, and nothing in them may keep new
 /// flows from passing. What is counted is no state.
-const FLOW_STATE: [&str; 4] = ["FLOWS", "FLOWS_NEW", "VIP_CLIENTS", "COUNTERS"];
+const FLOW_STATE: [&str; 7] =
+    ["TURNS", "LOADS", "EXPIRED", "FLOWS", "FLOWS_NEW", "VIP_CLIENTS", "COUNTERS"];
 
 /// Prints what the kernel holds of ours on `w1` and in its task, without what differs from time to
 /// time: numbers of links, and the VXLAN device's own MAC.
@@ -415,7 +422,12 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
         ensure!(harmed("$PINS/maps/"), "no harm takes away the pin of {map}");
         let contents = ["erase ", "clobber ", "invent "].iter().filter(|way| harmed(way)).count();
         // Of arrays nothing can be erased, and nothing invented.
-        let least = if ["CONFIG", "MAGLEV"].contains(&map) { 0 } else { 3 };
+        let least = match map {
+            "CONFIG" | "MAGLEV" => 0,
+            // Empty on this node: there is nothing to erase or to clobber.
+            "IPVS" | "FIXED_MACS" => 1,
+            _ => 3,
+        };
         ensure!(FLOW_STATE.contains(&map) || contents >= least, "not all is done to {map}");
     }
     for link in sh(c, &format!("{} ls $PINS/links", w1.prelude))?.lines() {
