@@ -70,7 +70,10 @@ impl Parser<'_> {
                         _ => self.parsed.files.extend(target),
                     }
                 }
-                '(' => self.list(Some(')'))?,
+                '(' => {
+                    self.list(Some(')'))?;
+                    piped = false;
+                }
                 ')' if end == Some(c) => {
                     self.call(words);
                     return Some(());
