@@ -302,7 +302,7 @@ impl Cluster {
             maps: MapSizes {
                 endpoints: 1024,
                 services: 256,
-                maglev: 16_384,
+                maglev: 65_536,
                 flows: 4096,
                 flows_new: 4096,
             },
