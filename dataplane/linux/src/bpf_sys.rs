@@ -434,10 +434,15 @@ impl RawMap {
     /// # Panics
     /// The key has not the map's size.
     pub fn delete(&self, key: &[u8]) -> io::Result<()> {
+        self.take(key).map(drop)
+    }
+
+    /// The same; whether the entry was there.
+    pub(crate) fn take(&self, key: &[u8]) -> io::Result<bool> {
         // SAFETY: the key buffer has the map's size.
         match unsafe { self.attr(key).call(BPF_MAP_DELETE_ELEM) } {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
-            _ => Ok(()),
+            done => Ok(done.is_ok()),
         }
     }
 

@@ -52,7 +52,8 @@ impl Engine {
                 // The cursor may be the partner: then the walk begins anew, which is harmless.
                 for (key, value) in std::iter::once((key, value)).chain(partner.zip(other)) {
                     let bytes = codec::flow_bytes(&key);
-                    let deleted = table.delete(&bytes).is_ok();
+                    // A program that was first has counted the flow's end itself.
+                    let deleted = table.take(&bytes).unwrap_or(false);
                     removed += usize::from(deleted);
                     if deleted && balance::is_counted(key.kind, value.state) {
                         self.bpf.count_expired(value.endpoint);
