@@ -23,6 +23,7 @@ use crate::{
     Backend, BackendState, Desired, SlotKey,
     object::{Key, Value},
     ports::Answers,
+    service::common_unit,
 };
 
 /// The most virtual services: one for each published port at each address. `mh` takes 32 KiB for
@@ -188,17 +189,13 @@ fn servers(backends: &[Backend], algorithm: Algorithm, port: u16) -> Vec<Server>
         backends.iter().rev().filter(|backend| taken.insert(backend.address)).map(server).collect();
     servers.reverse();
     if algorithm == Algorithm::SourceHash {
-        let unit = servers.iter().map(|server| server.weight).fold(0, gcd).max(1);
+        let unit = common_unit(servers.iter().map(|server| server.weight));
         let lap: u32 = servers.iter().map(|server| server.weight / unit).sum();
         for server in &mut servers {
             server.weight = (server.weight / unit * SH_LAP / lap.max(SH_LAP)).max(1);
         }
     }
     servers
-}
-
-fn gcd(a: u32, b: u32) -> u32 {
-    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 /// A real server as it is.

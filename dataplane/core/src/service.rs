@@ -210,3 +210,11 @@ impl Known<'_> {
         self.input.records.nodes.get(&node).map_or("", |node| &node.name)
     }
 }
+
+/// The largest number that divides all these weights; 1 for none.
+pub(crate) fn common_unit(weights: impl Iterator<Item = u32>) -> u32 {
+    fn gcd(a: u32, b: u32) -> u32 {
+        if b == 0 { a } else { gcd(b, a % b) }
+    }
+    weights.fold(0, gcd).max(1)
+}

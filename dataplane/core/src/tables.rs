@@ -13,7 +13,10 @@ use mesh_types::{
     ids::EndpointId,
 };
 
-use crate::{maglev, service::Service};
+use crate::{
+    maglev,
+    service::{Service, common_unit},
+};
 
 /// The most turns in a round, but for one that each backend always has. Larger weights are scaled
 /// down.
@@ -79,7 +82,7 @@ impl Recipe {
 /// One round of weighted turns, with each backend's turns spread evenly over it.
 fn turns(backends: &[(EndpointId, Weight)]) -> Vec<EndpointId> {
     let weights = backends.iter().map(|(_, weight)| u64::from(weight.get()));
-    let unit = weights.clone().fold(0, gcd).max(1);
+    let unit = u64::from(common_unit(backends.iter().map(|(_, weight)| weight.get().into())));
     let total = (weights.clone().sum::<u64>() / unit).max(TURNS_MAX);
     let mut turns = Vec::new();
     for ((endpoint, _), weight) in backends.iter().zip(weights) {
@@ -89,10 +92,6 @@ fn turns(backends: &[(EndpointId, Weight)]) -> Vec<EndpointId> {
     }
     turns.sort_unstable();
     turns.into_iter().map(|(_, endpoint)| endpoint).collect()
-}
-
-fn gcd(a: u64, b: u64) -> u64 {
-    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 /// The tables of a node's services.
