@@ -4,6 +4,8 @@ mod attach;
 mod balancer;
 mod flows;
 mod loads;
+mod ports;
+mod round;
 mod trace;
 
 use std::{
@@ -17,40 +19,32 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Answers, Attachment, Desired, Hook, Input, Key, MapId, NetnsId, Op, Options, PortKey, Ports,
-    PublishedPort, SealedKind, SealedLink, SlotKey, Underlay, Value, desired, object::SEALED_NAME,
-    plan,
+    Attachment, Desired, Hook, Input, NetnsId, Options, Ports, SealedKind, SealedLink, Underlay,
+    desired, object::SEALED_NAME,
 };
 use mesh_ebpf_abi::Counter;
-use mesh_types::{
-    ids::NodeNumber,
-    net::{Mtu, Protocol},
-    record::RecordSet,
-};
+use mesh_types::{ids::NodeNumber, net::Mtu, record::RecordSet};
 
 use crate::{
-    apply::Apply,
     bpf::{Bpf, MapSizes, versioned},
-    codec,
-    error::{Failure, Missing, OpError, OpenError},
+    error::{Failure, OpError, OpenError},
     ipvs::Ipvs,
     netlink::Socket,
     netns::{Netns, on_thread},
     nft::Nft,
-    observe::{Kernel, observe},
     preflight::{self, Features},
-    reserved::{Kept, Reserved},
+    reserved::Reserved,
     rtnl,
     seen::{Seen, Tables},
-    sockets,
     underlay::{self, PublishOn},
 };
 
-use self::attach::alive;
+use self::{attach::alive, ports::answered};
 pub use self::{
     attach::{AttachError, Lease},
     balancer::Balancer,
     loads::BackendLoad,
+    round::Report,
 };
 
 /// A node's data plane settings.
@@ -80,33 +74,6 @@ pub struct EngineConfig {
     pub gateway_range: IpNetwork,
     /// Sizes of the maps. Maps that are pinned already keep theirs.
     pub maps: MapSizes,
-}
-
-/// What one round did.
-#[derive(Debug, Default)]
-pub struct Report {
-    /// Operations done, in order.
-    pub applied: Vec<String>,
-    /// How many of them repaired what someone else had changed: it was wanted in the last round
-    /// too.
-    pub healed: usize,
-    /// What failed. The next round tries again.
-    pub failures: Vec<Failure>,
-    /// Attached namespaces that are gone, and with them their interfaces: detach their leases.
-    pub gone: Vec<Lease>,
-}
-
-impl Report {
-    fn broken(error: io::Error) -> Self {
-        let message = format!("the round was cut off: {error}");
-        Self { failures: vec![Failure { key: None, message }], ..Self::default() }
-    }
-
-    /// Whether the kernel is as desired.
-    #[must_use]
-    pub fn is_converged(&self) -> bool {
-        self.failures.is_empty()
-    }
 }
 
 /// The data plane of the node whose namespace the opening thread is in.
@@ -178,10 +145,6 @@ struct Grounds {
 
 /// All that is asked about the node's namespace within this time has one answer.
 const JUST_NOW: Duration = Duration::from_millis(500);
-/// See [`Engine::is_round_due`].
-const TASKS_A_SECOND: usize = 50;
-/// However many tasks there are, a round is due after this.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
 
 impl Engine {
     /// Checks the machine, then loads the programs over the maps that are pinned, if any. Nothing
@@ -324,67 +287,6 @@ impl Engine {
         self.healed
     }
 
-    /// Who has published ports on this host. Keep it: an engine that starts must be given it
-    /// ([`Engine::restore_ports`]) before its first round, which else gives those whose program is
-    /// away to the mesh, and those of the mesh to whoever came while the host started.
-    pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
-        self.ports.iter()
-    }
-
-    /// What [`Engine::ports`] said in an earlier daemon, and where they answered then.
-    pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>, on: &PublishOn) {
-        self.ports.restore(kept);
-        if *on != self.config.publish_on {
-            self.ports.look_again();
-        }
-    }
-
-    /// Why programs that come later are not told that a published port is in use, if so.
-    #[must_use]
-    pub fn unguarded(&self) -> Option<&str> {
-        self.unguarded.as_deref()
-    }
-
-    /// Why programs that ask for any port may be given a published one, if so.
-    #[must_use]
-    pub fn unreserved(&self) -> Option<&str> {
-        self.unreserved.as_deref()
-    }
-
-    /// Why it is not known whether programs had new published ports first, if so. Those may not
-    /// answer here until it is.
-    #[must_use]
-    pub fn unseen(&self) -> Option<&str> {
-        self.unseen.as_deref()
-    }
-
-    /// A look for programs that wait where the mesh answers and hear of nobody: they came while
-    /// nobody could tell them, before the first daemon of the host say. For any thread of this
-    /// namespace.
-    pub fn look_for_unheard(&mut self) -> impl FnOnce() -> Vec<Missing> + Send + use<> {
-        // Of UDP it is not to be seen who waits and who asks.
-        let ours = |port: &&PublishedPort| {
-            port.protocol == Protocol::Tcp && port.answers != Answers::Nowhere
-        };
-        let ours = self.ports.iter().filter(ours).map(|port| ((port.protocol, port.port), ()));
-        let ours: BTreeMap<PortKey, ()> = ours.collect();
-        let addresses = self.underlay().map(|underlay| underlay.addresses);
-        move || {
-            // Without the node's addresses it is not known what a program hears.
-            let programs = addresses.ok().and_then(|at| sockets::programs_at(&ours, &at).ok());
-            let unheard = programs.into_iter().flatten();
-            let unheard = unheard.filter(|(_, (left, _))| *left == Answers::Nowhere);
-            let said = |((protocol, port), (_, program))| Missing {
-                what: format!(
-                    "{program} waits at port {port}/{protocol}, which is published: who calls it \
-                     reaches the service"
-                ),
-                remedy: format!("give {program} another port, or publish another one"),
-            };
-            unheard.map(said).collect()
-        }
-    }
-
     /// What the node's namespace holds, or held when a round began just now.
     fn host(&mut self) -> Result<Arc<Tables>, OpError> {
         let host = match self.host.take() {
@@ -515,215 +417,6 @@ impl Engine {
         Ok(desired)
     }
 
-    /// Whether a round that a timer asks for is worth its cost. It is if the kernel has told of a
-    /// change. For what the kernel does not tell of (maps, pins, nft) a node pauses a second for
-    /// each 50 tasks, so that an idle one costs about the same with any number of them.
-    #[must_use]
-    pub fn is_round_due(&self) -> bool {
-        let pause = Duration::from_secs((self.leases.len() / TASKS_A_SECOND) as u64);
-        self.seen.age() >= pause.min(PAUSE_MAX) || self.seen.has_news()
-    }
-
-    /// One round: computes what should be, observes, and applies the difference.
-    ///
-    /// Blocks its thread for some milliseconds of system calls.
-    pub async fn round(&mut self) -> Report {
-        blocking(|| self.round_now()).unwrap_or_else(Report::broken)
-    }
-
-    fn round_now(&mut self) -> Report {
-        let mut report = self.round_once();
-        // Programs are told by now that new ports are in use. Who came before that has its port.
-        if !self.ports.unsure().is_empty()
-            && let Ok(underlay) = self.underlay()
-            && self.look_at_ports(&underlay)
-        {
-            self.round_again(&mut report);
-        }
-        if self.balance(&mut report) {
-            self.round_again(&mut report);
-        }
-        report
-    }
-
-    fn round_again(&mut self, report: &mut Report) {
-        let again = self.round_once();
-        report.applied.extend(again.applied);
-        report.healed += again.healed;
-        (report.failures, report.gone) = (again.failures, again.gone);
-    }
-
-    fn round_once(&mut self) -> Report {
-        self.host = None;
-        let tasks = self.tasks();
-        match self.desired_with(&tasks) {
-            Ok(desired) => self.reconcile_now(desired, tasks),
-            Err(message) => {
-                let failures = vec![Failure { key: None, message }];
-                Report { failures, gone: self.gone(&tasks), ..Report::default() }
-            }
-        }
-    }
-
-    /// Looks up who has the ports of which that is not known for sure. Whether one changed hands.
-    fn look_at_ports(&mut self, underlay: &Underlay) -> bool {
-        self.unseen = None;
-        if self.ports.unsure().is_empty() {
-            return false;
-        }
-        let programs = sockets::programs_at(self.ports.unsure(), &underlay.addresses);
-        // Who binds a port that the maps have is told that it is in use.
-        match programs.and_then(|programs| Ok((programs, answered(&self.bpf)?))) {
-            Ok((programs, told)) => self.ports.settle(programs, &told),
-            Err(error) => {
-                self.unseen = Some(error.to_string());
-                false
-            }
-        }
-    }
-
-    /// Brings the kernel to `desired`, continuing past failures.
-    pub async fn reconcile(&mut self, desired: &Desired) -> Report {
-        let reconcile = || {
-            self.host = None;
-            self.reconcile_now(Arc::new(desired.clone()), self.tasks())
-        };
-        blocking(reconcile).unwrap_or_else(Report::broken)
-    }
-
-    fn reconcile_now(&mut self, desired: Arc<Desired>, tasks: BTreeMap<NetnsId, Netns>) -> Report {
-        let mut report = Report { gone: self.gone(&tasks), ..Report::default() };
-        // What is done before the rest is even seen says nothing about that.
-        let mut made = Vec::new();
-        match self.bpf.pin_again() {
-            Ok(pins) => {
-                report.healed += pins.len();
-                made.extend(pins.iter().map(|pin| format!("create pin {pin}")));
-            }
-            Err(error) => {
-                let message = format!("cannot pin the maps: {error}");
-                report.failures.push(Failure { key: None, message });
-            }
-        }
-        for key in desired.objects.keys() {
-            if let Key::Hook(hook) = key
-                && let Err(error) = self.bpf.load_for(*hook)
-            {
-                report.failures.push(Failure { key: None, message: error.to_string() });
-            }
-        }
-        // Where published ports answer on one link, programs have always been at the others.
-        if !desired.objects.is_empty() && self.config.publish_on != PublishOn::Uplink {
-            let guarded = self.bpf.guard_ports();
-            self.unguarded = guarded.as_ref().err().map(ToString::to_string);
-            let guards = guarded.unwrap_or_default();
-            report.healed += if self.last.is_some() { guards.len() } else { 0 };
-            made.extend(guards);
-        }
-        let reserved = self.reserve_ports(&desired);
-        made.extend((reserved != Kept::Good).then(|| "change the reserved ports".to_owned()));
-        report.healed += usize::from(reserved == Kept::Repaired && self.last.is_some());
-        let host = self.host();
-        let kernel = Kernel {
-            home: &self.home,
-            socket: &mut self.socket,
-            bpf: &self.bpf,
-            nft: &mut self.nft,
-            seen: &mut self.seen,
-        };
-        let round = host.and_then(|host| observe(kernel, &host, tasks, &desired));
-        let mut round = match round {
-            Ok(round) => round,
-            Err(error) => {
-                let message = format!("cannot observe the kernel: {error}");
-                report.failures.push(Failure { key: None, message });
-                return report;
-            }
-        };
-        report.applied = made;
-        let plan = plan(&desired, &mut self.tables, &round.observed);
-        for refusal in &plan.refusals {
-            report.failures.push(Failure { key: None, message: refusal.to_string() });
-        }
-        let mut apply = Apply {
-            home: &self.home,
-            socket: &mut self.socket,
-            bpf: &self.bpf,
-            nft: &mut self.nft,
-            round: &mut round,
-        };
-        let done = apply.all(&plan.ops, &mut report.failures);
-        self.bpf.forget_loads(&plan.ops);
-        self.changed(&plan.ops).into_iter().for_each(|task| self.seen.forget(task));
-        if report.is_converged() {
-            match self.bpf.forget_other_layouts() {
-                Ok(pins) => report.applied.extend(pins.iter().map(|pin| format!("delete {pin}"))),
-                Err(error) => {
-                    let message = format!("cannot remove another layout's pins: {error}");
-                    report.failures.push(Failure { key: None, message });
-                }
-            }
-        }
-        self.account(&plan.ops, &done, &desired, &mut report);
-        let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
-        self.bpf.swapping &= report.failures.iter().any(at_hook);
-        self.healed = self.healed.saturating_add(report.healed as u64);
-        self.last = Some(desired);
-        report
-    }
-
-    /// Has the kernel give no port at which the mesh answers to who asks for any.
-    fn reserve_ports(&mut self, desired: &Arc<Desired>) -> Kept {
-        if !self.last.as_ref().is_some_and(|last| Arc::ptr_eq(last, desired)) {
-            let keys = desired.services.iter().flat_map(|service| &service.keys);
-            let ports = keys.filter_map(|(key, target)| match key {
-                SlotKey::Published(_, port) if target.answers != Answers::Nowhere => Some(*port),
-                _ => None,
-            });
-            self.reserved.publish(ports.collect());
-        }
-        let kept = self.reserved.keep();
-        self.unreserved = match &kept {
-            Err(error) => Some(error.to_string()),
-            Ok(_) if self.reserved.is_short() => Some(
-                "the host needs the rest of net.ipv4.ip_local_port_range itself: publish fewer \
-                 ports of that, or make it wider"
-                    .to_owned(),
-            ),
-            Ok(_) => None,
-        };
-        kept.unwrap_or(Kept::Good)
-    }
-
-    /// Fills in what was done, and how much of it was repair.
-    fn account(&self, ops: &[Op], done: &[Key], desired: &Desired, report: &mut Report) {
-        let done: BTreeSet<&Key> = done.iter().collect();
-        for op in ops.iter().filter(|op| done.contains(op.key())) {
-            report.applied.push(op.to_string());
-            let swapped = self.bpf.swapping && matches!(op.key(), Key::Hook(_));
-            report.healed += usize::from(!swapped && self.was_wanted(op.key(), desired));
-        }
-    }
-
-    /// Whether the last round wanted of this object what this one wants: then a change repairs.
-    fn was_wanted(&self, key: &Key, desired: &Desired) -> bool {
-        let Some(last) = &self.last else { return false };
-        match (last.objects.get(key), desired.objects.get(key)) {
-            (Some(before), Some(now)) => before == now,
-            // Of a service, or nobody's; or left by what went by itself, as a task that ended.
-            (None, None) => {
-                let stays = |key: &Key| desired.objects.contains_key(key);
-                last.services == desired.services && last.objects.keys().all(stays)
-            }
-            _ => false,
-        }
-    }
-
-    /// Leases whose namespace is gone: it is none of these.
-    fn gone(&self, tasks: &BTreeMap<NetnsId, Netns>) -> Vec<Lease> {
-        self.leases.iter().filter(|lease| !tasks.contains_key(&lease.netns)).cloned().collect()
-    }
-
     /// All counters, summed over CPUs.
     #[must_use]
     pub fn counters(&self) -> Vec<(Counter, u64)> {
@@ -788,20 +481,6 @@ impl Engine {
         let _ = fs::remove_dir(&self.config.pin_dir);
         report
     }
-}
-
-/// The published ports that the programs answer by what is pinned.
-fn answered(bpf: &Bpf) -> io::Result<BTreeSet<PortKey>> {
-    let entries = bpf.map(MapId::Published).dump(usize::from(u16::MAX) * 2)?;
-    let none = codec::LinkTable::default();
-    let ours = entries.into_iter().filter_map(|(key, value)| {
-        match codec::decode(MapId::Published, &key, &value, &none) {
-            (_, Value::Published { answers: Answers::Nowhere, .. }) => None,
-            (Key::Published(protocol, port), Value::Published { .. }) => Some((protocol, port)),
-            _ => None,
-        }
-    });
-    Ok(ours.collect())
 }
 
 fn io(what: &str) -> impl FnOnce(io::Error) -> OpenError {

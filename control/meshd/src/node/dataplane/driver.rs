@@ -1,0 +1,530 @@
+//! The thread around the engine: when it makes a round, and what it tells the node of each.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow};
+use ipnetwork::IpNetwork;
+use mesh_dataplane::{Answers, PublishedPort};
+use mesh_executor::contract::{write_atomic, write_unsynced};
+use mesh_linux::{Balancer, Engine, Lease, PublishOn, Report, monotonic_ns};
+use mesh_metrics::list;
+use mesh_types::{NodeNumber, Revision, TaskId, net::Mtu, record::RecordSet};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::{Instant, MissedTickBehavior, timeout},
+};
+
+use super::{
+    Attach, Facts, Handle, Request,
+    advice::Adviser,
+    engine_config,
+    kept::{KeptPorts, LEASES, PORTS, keep, read_kept},
+    nothing_left, open_engine,
+};
+use crate::{
+    gossip::update,
+    node::{loads, sealed::ForEngine},
+    options::{self, Options},
+    rpc::messages::CounterValue,
+};
+
+/// A round if one is due: what was corrupted heals within this time, twice over.
+const TICK: Duration = Duration::from_secs(1);
+/// After a round that left something undone the next ones come sooner: what stood in the way (a
+/// program that the kernel is still letting go of, say) is often gone in a moment.
+const RETRY: Duration = Duration::from_millis(100);
+/// See [`Handle::expect_attach`].
+const EXPECTED_WITHIN: Duration = Duration::from_millis(10);
+/// Rounds in a row that come so soon.
+const RETRIES_MAX: u32 = 5;
+
+/// Opens the engine and starts driving it.
+///
+/// # Errors
+/// What the machine lacks, before anything is changed.
+pub(crate) async fn start(
+    options: &Options,
+    facts: Facts,
+    records: watch::Receiver<Arc<RecordSet>>,
+    withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
+    sealed: ForEngine,
+) -> Result<Handle> {
+    let config = engine_config(options, facts);
+    let leases_file = options.state_dir.join(LEASES);
+    let ports_file = options.state_dir.join(PORTS);
+    let (requests, received) = mpsc::channel(64);
+    let (applied, applied_watched) = watch::channel(Revision::MIN);
+    let (host_routes, host_routes_watched) = watch::channel(BTreeSet::new());
+    let (mtu, mtu_watched) = watch::channel(Mtu::ETHERNET);
+    let (flows, flows_watched) = watch::channel((0, 0));
+    let (limit, clear_path_mtu) = watch::channel(BTreeMap::new());
+    let (traffic, traffic_watched) = watch::channel(0);
+    let (held_ports, held_watched) = watch::channel(BTreeMap::new());
+    let publish_on = config.publish_on.clone();
+    let (advice, advice_watched) = watch::channel(Vec::new());
+    let (ipvs, ipvs_watched) = watch::channel(None);
+    let ipvs_netns = options.ipvs_netns.clone();
+    let balancer = match options.balancer {
+        options::Balancer::Ebpf => Balancer::Ebpf,
+        options::Balancer::Ipvs => Balancer::Ipvs,
+    };
+    let expected = watch::Sender::new(());
+    let expected_here = expected.clone();
+    let (failure, failure_watched) = watch::channel(None);
+    let (opened, open) = oneshot::channel();
+    std::thread::Builder::new()
+        .name("dataplane".into())
+        .spawn(move || {
+            let runtime = match tokio::runtime::Builder::new_current_thread().enable_time().build()
+            {
+                Ok(runtime) => runtime,
+                Err(error) => {
+                    let _ = opened.send(Err(error.into()));
+                    return;
+                }
+            };
+            let engine = match open_engine(config) {
+                Ok(engine) => engine,
+                Err(error) => {
+                    let _ = opened.send(Err(error));
+                    return;
+                }
+            };
+            let mut driver = Driver {
+                engine,
+                expected: expected_here,
+                leases: read_kept(&leases_file),
+                leases_file,
+                ports: read_kept(&ports_file),
+                ports_file,
+                held_ports,
+                records,
+                withdrawn,
+                sealed,
+                applied,
+                host_routes,
+                mtu,
+                flows,
+                clear_path_mtu,
+                traffic,
+                complaints: BTreeMap::new(),
+                adviser: Adviser::new(publish_on.clone(), advice),
+                publish_on,
+                ipvs,
+                ipvs_netns,
+                failure,
+                undone: 0,
+            };
+            driver.engine.set_balancer(balancer);
+            driver.engine.restore(driver.leases.values().cloned().collect());
+            driver
+                .engine
+                .restore_ports(driver.ports.ports.iter().cloned(), &driver.ports.publish_on);
+            driver.held_ports.send_replace(driver.held());
+            runtime.block_on(async move {
+                driver.look();
+                let _ = opened.send(Ok(()));
+                driver.run(received).await;
+            });
+        })
+        .context("starting the data plane's thread")?;
+    open.await.context("the data plane's thread died")??;
+    Ok(Handle {
+        requests,
+        expected,
+        applied: applied_watched,
+        host_routes: host_routes_watched,
+        underlay_mtu: mtu_watched,
+        flows: flows_watched,
+        clear_path_mtu: limit,
+        traffic: traffic_watched,
+        held_ports: held_watched,
+        advice: advice_watched,
+        ipvs: ipvs_watched,
+        failure: failure_watched,
+    })
+}
+
+struct Driver {
+    engine: Engine,
+    /// Has a receiver for each attach that is expected.
+    expected: watch::Sender<()>,
+    leases: BTreeMap<TaskId, Lease>,
+    leases_file: PathBuf,
+    /// Who has published ports, as it is kept.
+    ports: KeptPorts,
+    ports_file: PathBuf,
+    held_ports: watch::Sender<BTreeMap<String, String>>,
+    records: watch::Receiver<Arc<RecordSet>>,
+    /// Nodes whose data path is silent.
+    withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
+    sealed: ForEngine,
+    applied: watch::Sender<Revision>,
+    host_routes: watch::Sender<BTreeSet<IpNetwork>>,
+    mtu: watch::Sender<Mtu>,
+    /// Entries of the flow table and their maximum.
+    flows: watch::Sender<(u64, u64)>,
+    clear_path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
+    traffic: watch::Sender<u64>,
+    /// What failed and since when, so that the log says a thing once.
+    complaints: BTreeMap<String, Instant>,
+    publish_on: PublishOn,
+    adviser: Adviser,
+    /// See [`Handle::ipvs`]; and the name, whether or not it balances.
+    ipvs: watch::Sender<Option<String>>,
+    ipvs_netns: String,
+    failure: watch::Sender<Option<String>>,
+    /// Rounds in a row that left something undone.
+    undone: u32,
+}
+
+impl Driver {
+    async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // What came behind a batch of tasks.
+        let mut next = None;
+        // Since the last tick. Rounds in between take the kernel's news, and do not look.
+        let mut busy = false;
+        loop {
+            let was_busy = std::mem::replace(&mut busy, true);
+            let request = async {
+                match next.take() {
+                    Some(request) => Some(request),
+                    None => requests.recv().await,
+                }
+            };
+            tokio::select! {
+                request = request => match request {
+                    None => return,
+                    Some(Request::Teardown { done }) => {
+                        let _ = done.send(self.teardown().await);
+                        return;
+                    }
+                    Some(Request::Attach(first)) => {
+                        next = self.attach_waiting(first, &mut requests).await;
+                    }
+                    Some(Request::Detach { task, done }) => {
+                        let mut batch = vec![(task, done)];
+                        next = loop {
+                            match requests.try_recv() {
+                                Ok(Request::Detach { task, done }) => batch.push((task, done)),
+                                other => break other.ok(),
+                            }
+                        };
+                        self.detach(batch).await;
+                    }
+                    Some(request) => {
+                        // Who only reads leaves nothing for a round to look at.
+                        if matches!(request, Request::Counters { .. } | Request::Held { .. }) {
+                            busy = was_busy;
+                        }
+                        self.serve(request).await;
+                    }
+                },
+                // Who writes the records ends before the driver does: a teardown still comes then.
+                Ok(()) = self.records.changed() => {
+                    if next.is_none() && self.expected.receiver_count() > 0 {
+                        next = match timeout(EXPECTED_WITHIN, requests.recv()).await {
+                            Ok(Some(Request::Attach(first))) => {
+                                self.attach_waiting(first, &mut requests).await
+                            }
+                            other => other.ok().flatten(),
+                        };
+                    }
+                    self.round().await;
+                }
+                Ok(()) = self.withdrawn.changed() => self.round().await,
+                () = self.sealed.changed() => self.round().await,
+                Ok(()) = self.clear_path_mtu.changed() => self.round().await,
+                found = self.adviser.found() => self.adviser.advise(&mut self.engine, found),
+                _ = tick.tick() => {
+                    busy = false;
+                    if was_busy || self.undone > 0 || self.engine.is_round_due() {
+                        self.round().await;
+                        self.look();
+                    }
+                    self.collect();
+                }
+            }
+            if (1..=RETRIES_MAX).contains(&self.undone) {
+                tick.reset_after(RETRY);
+            }
+        }
+    }
+
+    async fn serve(&mut self, request: Request) {
+        match request {
+            Request::Held { task, netns, done } => {
+                let held = self.leases.get(&task).filter(|held| held.path == netns);
+                let _ = done.send(held.map(|held| held.interfaces.clone()).unwrap_or_default());
+            }
+            Request::Close { task, done } => {
+                let _ = done.send(self.close(task).await);
+            }
+            Request::Counters { done } => {
+                let counters =
+                    self.engine.counters().into_iter().map(|(counter, value)| CounterValue {
+                        name: counter.name().to_owned(),
+                        value,
+                        is_drop: counter.is_drop(),
+                    });
+                // Not the programs' own: what was changed by hand, and came back.
+                let healed = CounterValue {
+                    name: "healed".to_owned(),
+                    value: self.engine.healed(),
+                    is_drop: false,
+                };
+                let _ = done.send(counters.chain([healed]).collect());
+            }
+            Request::Loads { service, done } => {
+                let records = Arc::clone(&self.records.borrow());
+                let clear = self.withdrawn.borrow().clone();
+                let missed = [&clear, &self.sealed.withdrawn.borrow().clone()];
+                let _ = done.send(loads::count(&self.engine, &records, missed, service));
+            }
+            Request::With(work) => {
+                work(&mut self.engine);
+                if self.engine.is_swapping() {
+                    self.round().await;
+                }
+            }
+            Request::Attach(_) | Request::Detach { .. } | Request::Teardown { .. } => {}
+        }
+    }
+
+    /// Plugs in one, and all right behind it. Gives the request that came after those.
+    async fn attach_waiting(
+        &mut self,
+        first: Attach,
+        requests: &mut mpsc::Receiver<Request>,
+    ) -> Option<Request> {
+        let mut batch = vec![first];
+        let next = loop {
+            match requests.try_recv() {
+                Ok(Request::Attach(more)) => batch.push(more),
+                other => break other.ok(),
+            }
+        };
+        self.attach(batch).await;
+        next
+    }
+
+    /// Plugs in all who wait for it, by one round.
+    async fn attach(&mut self, batch: Vec<Attach>) {
+        if self.is_blind() {
+            for Attach { task, netns, interfaces, done } in batch {
+                let held = self.leases.get(&task);
+                // Plugged in by an earlier daemon, and nothing was taken away since.
+                let holds =
+                    held.is_some_and(|held| held.path == netns && held.interfaces == interfaces);
+                let lost = "this node's records are lost, and no manager has sent them anew yet";
+                let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(lost)) });
+            }
+            return;
+        }
+        // It programs everything, like a round.
+        self.tell_engine();
+        let (who, wanted): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .map(|Attach { task, netns, interfaces, done }| ((task, done), (netns, interfaces)))
+            .unzip();
+        let plugged = self.engine.attach_all(&wanted).await;
+        for ((task, done), plugged) in who.into_iter().zip(plugged) {
+            let plugged = plugged.map(|lease| drop(self.leases.insert(task, lease)));
+            let _ = done.send(plugged.map_err(anyhow::Error::from));
+        }
+        // Nobody waits for this: an attachment that a crash takes from here is made again.
+        self.keep_leases();
+    }
+
+    /// Unplugs all who wait for it, by one round.
+    async fn detach(&mut self, batch: Vec<(TaskId, oneshot::Sender<Result<()>>)>) {
+        let leases: Vec<_> =
+            batch.iter().filter_map(|(task, _)| self.leases.remove(task)).collect();
+        if !leases.is_empty() {
+            let report = self.engine.detach_all(&leases).await;
+            self.judge(report);
+            // Before the answer: the next daemon would plug them in again, for nobody.
+            self.keep_leases();
+        }
+        for (_, done) in batch {
+            let _ = done.send(Ok(()));
+        }
+    }
+
+    async fn close(&mut self, task: TaskId) -> Result<()> {
+        let Some(lease) = self.leases.get_mut(&task) else { return Ok(()) };
+        lease.closed = true;
+        let lease = lease.clone();
+        let report = self.engine.close(&lease).await;
+        self.keep_leases();
+        anyhow::ensure!(self.judge(report), "the kernel is not as desired; see the log");
+        Ok(())
+    }
+
+    fn keep_leases(&self) {
+        // They end with a power cut.
+        keep(&self.leases_file, &self.leases, write_unsynced);
+    }
+
+    /// Published ports that programs had first.
+    fn held(&self) -> BTreeMap<String, String> {
+        let held = self.engine.ports().filter(|port| port.answers == Answers::Nowhere);
+        let named = |held: &PublishedPort| {
+            (format!("{}/{}", held.port, held.protocol), held.program.clone().unwrap_or_default())
+        };
+        held.map(named).collect()
+    }
+
+    /// Tells of them, if they are others.
+    fn tell_held(&self) {
+        let held = self.held();
+        for (port, program) in &held {
+            if !self.held_ports.borrow().contains_key(port) {
+                tracing::warn!(
+                    reason = %format!("{program} had {port} first"),
+                    "a published port does not answer on this node"
+                );
+            }
+        }
+        update(&self.held_ports, held);
+    }
+
+    /// Tells who balances, if that changed.
+    fn tell_balancer(&self) {
+        let serves = self.engine.balancer() == Balancer::Ipvs;
+        if serves && self.ipvs.borrow().is_none() {
+            tracing::info!("IPVS balances published ports");
+        }
+        update(&self.ipvs, serves.then(|| self.ipvs_netns.clone()));
+    }
+
+    /// Keeps who has published ports, if that changed.
+    fn keep_ports(&mut self) {
+        if self.engine.ports().eq(&self.ports.ports) && self.publish_on == self.ports.publish_on {
+            return;
+        }
+        let ports = self.engine.ports().cloned().collect();
+        let ports = KeptPorts { publish_on: self.publish_on.clone(), ports };
+        if keep(&self.ports_file, &ports, write_atomic) {
+            self.ports = ports;
+        }
+    }
+
+    /// Reads what the host is like.
+    fn look(&mut self) {
+        match self.engine.underlay() {
+            Ok(underlay) => {
+                self.mtu
+                    .send_if_modified(|mtu| std::mem::replace(mtu, underlay.mtu) != underlay.mtu);
+            }
+            Err(why) => self.complain(format!("the underlay: {why}")),
+        }
+        match self.engine.host_routes() {
+            Ok(routes) => {
+                self.host_routes.send_if_modified(|known| {
+                    let changed = *known != routes;
+                    *known = routes;
+                    changed
+                });
+            }
+            Err(error) => self.complain(format!("the host's routes: {error}")),
+        }
+    }
+
+    /// There are tasks, and no records: the kept ones could not be read. What the kernel holds is
+    /// better than nothing until a manager sends them.
+    fn is_blind(&self) -> bool {
+        !self.leases.is_empty() && self.records.borrow().revision == Revision::MIN
+    }
+
+    async fn round(&mut self) {
+        if self.is_blind() {
+            self.complain(
+                "the kept records are lost: nothing heals until managers send them".into(),
+            );
+            return;
+        }
+        // Before they are read: what changes meanwhile makes another round.
+        self.records.mark_unchanged();
+        self.withdrawn.mark_unchanged();
+        self.sealed.mark_unchanged();
+        let revision = self.tell_engine();
+        let began = std::time::Instant::now();
+        let report = self.engine.round().await;
+        self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
+        let converged = self.judge(report);
+        self.tell_held();
+        self.tell_balancer();
+        list::RECONCILER_SECONDS.observe_since(&["dataplane"], began);
+        list::RECONCILER_ROUNDS.count(&["dataplane", if converged { "done" } else { "undone" }]);
+        self.undone = if converged { 0 } else { self.undone.saturating_add(1) };
+        if converged {
+            self.applied
+                .send_if_modified(|applied| std::mem::replace(applied, revision) != revision);
+        }
+        // Published ports, and the addresses that tasks go out by, are among the records.
+        if revision != Revision::MIN {
+            // Nobody waits for the disk.
+            self.keep_ports();
+            self.adviser.look(&mut self.engine);
+        }
+    }
+
+    /// Gives the engine all that it goes by; the records' revision.
+    fn tell_engine(&mut self) -> Revision {
+        let records = Arc::clone(&self.records.borrow());
+        let revision = records.revision;
+        self.engine.set_records(records);
+        self.engine.set_withdrawn(self.withdrawn.borrow().clone());
+        self.engine.set_sealed(self.sealed.link.borrow().clone());
+        self.engine.set_withdrawn_sealed(self.sealed.withdrawn.borrow().clone());
+        self.engine.set_path_mtu(self.sealed.path_mtu.borrow().clone());
+        self.engine.set_clear_path_mtu(self.clear_path_mtu.borrow().clone());
+        revision
+    }
+
+    /// Logs what a round did; whether it left nothing undone.
+    fn judge(&mut self, report: Report) -> bool {
+        if report.healed > 0 {
+            tracing::warn!(
+                healed = report.healed,
+                objects = report.applied.join("; "),
+                "healed kernel state that someone else had changed"
+            );
+        }
+        let converged = report.is_converged();
+        for failure in report.failures {
+            self.complain(failure.message);
+        }
+        self.complaints.retain(|_, since| since.elapsed() < Duration::from_secs(60));
+        converged
+    }
+
+    fn complain(&mut self, what: String) {
+        self.complaints.entry(what).or_insert_with_key(|what| {
+            tracing::warn!(reason = %what, "kernel state is not as desired");
+            Instant::now()
+        });
+    }
+
+    fn collect(&mut self) {
+        self.engine.collect_flows(monotonic_ns());
+        self.flows.send_replace(self.engine.flows());
+        if self.records.borrow().networks.values().any(|network| !network.encrypted) {
+            let counters = self.engine.counters().into_iter();
+            let sent = counters.filter(|(it, _)| matches!(it.name(), "to_tunnel" | "mesh_in"));
+            update(&self.traffic, sent.map(|(_, packets)| packets).sum());
+        }
+    }
+
+    async fn teardown(self) -> Result<()> {
+        nothing_left(self.engine.teardown().await, &[self.leases_file, self.ports_file])
+    }
+}
