@@ -12,7 +12,7 @@
 //! | BASE | a round with the least size, after nothing larger passed |
 //! | SEARCHING | the rounds after it |
 //! | SEARCH_COMPLETE | no search; what was found is confirmed now and then |
-//! | ERROR | not even the least size passes: nothing is known |
+//! | ERROR | not even the least size passes: what was found before stays |
 //!
 //! Unlike there, the former size stays in use during a search: a sender that was told the base size
 //! would keep it for ten minutes.
@@ -50,8 +50,8 @@ const CONFIRM: Duration = Duration::from_secs(2);
 /// A narrow path is tried to be raised so often (RFC 8899, PMTU_RAISE_TIMER): a warning hangs on
 /// it. Of many, each adds the second time.
 const RAISE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(200));
-/// A path that takes no large probe is left alone for so long: the peer may be of a release that
-/// answers none.
+/// A path that never took a large probe is left alone for so long: the peer may be of a release
+/// that answers none.
 const ERROR: Duration = Duration::from_secs(60);
 /// A change makes all paths suspect, but not more often than this.
 const SUSPECT: Duration = Duration::from_secs(3);
@@ -333,7 +333,8 @@ impl Path {
         };
         // Said early, so that the other paths are searched beside this one.
         shared.changed |= rounds == 0 && self.found.is_some() && passes != self.found;
-        if over {
+        // That nothing passes says nothing of sizes: the path may be out for a moment.
+        if over && passes.is_some() {
             self.found = passes;
             shared.hint = passes.filter(|passes| *passes < want).or(shared.hint);
         }

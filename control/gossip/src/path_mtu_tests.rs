@@ -133,7 +133,7 @@ fn a_moment_in_which_all_is_lost_is_no_limit() {
         world.lose = 0;
         for _ in 0..50 {
             world.tick();
-            assert!(world.found(1).is_none_or(|found| found == WANT), "after {ticks} ticks");
+            assert_eq!(world.found(1), Some(WANT), "after {ticks} ticks");
         }
     }
 }
@@ -177,6 +177,15 @@ fn no_two_probes_of_a_round_are_alike_once_they_are_padded() {
         }
         assert_eq!(world.found(1), Some(passes & !3));
     }
+}
+
+#[test]
+fn a_limit_outlasts_an_outage() {
+    let mut world = World::new(1, WANT, 1270);
+    world.until_right();
+    world.lose = 1;
+    world.wait(10);
+    assert_eq!(world.found(1), Some(1270));
 }
 
 proptest! {
