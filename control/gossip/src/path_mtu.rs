@@ -2,9 +2,10 @@
 //! router has to say anything.
 //!
 //! A search goes in rounds. Each asks several sizes at once, and ends when the largest is answered
-//! or the others were missed three times. The first asks for the full size, and mostly ends the
-//! search. Later ones ask from the largest that passed to the least that did not, both included:
-//! so loss of any size is not taken for a limit, and a limit is believed when it was seen twice.
+//! or the others were missed. The first asks for the full size, and mostly ends the search. Later
+//! ones ask from the largest that passed to the least that did not, both included. A new limit is
+//! believed after a last round, which sends it and the next size side by side: loss takes both
+//! alike, a limit only the larger.
 //!
 //! | RFC 8899 section 5.2 | here |
 //! |---|---|
@@ -45,6 +46,10 @@ const PATIENCE: Duration = Duration::from_millis(300);
 const AGAIN: Duration = Duration::from_millis(90);
 /// A size does not pass when so many probes in a row were missed (RFC 8899, MAX_PROBES).
 const TRIES: u8 = 3;
+/// A new limit is believed when so many probes of its size were answered, and none of the larger
+/// ones beside them. Where half of all is lost, chance does that in one such round of 6561; and few
+/// searches of a whole path get as far as that round.
+const WITNESSES: u8 = 8;
 /// How long a finding holds while something is sent (RFC 8899, CONFIRMATION_TIMER).
 const CONFIRM: Duration = Duration::from_secs(2);
 /// A narrow path is tried to be raised so often (RFC 8899, PMTU_RAISE_TIMER): a warning hangs on
@@ -67,6 +72,10 @@ struct Round {
     at: Duration,
     /// The largest that was answered.
     passes: Option<u32>,
+    /// It is to prove a limit: its sizes are that and the next.
+    proves: bool,
+    /// How many probes were answered.
+    answers: u8,
 }
 
 #[derive(Debug)]
@@ -98,7 +107,7 @@ struct Shared {
     want: u32,
     /// Sizes are multiples of this.
     step: u32,
-    /// The last limit that was found: paths over one link have the same.
+    /// The last limit that was found, while a path has it: paths over one link have the same.
     hint: Option<u32>,
     /// Some path is not as it was.
     changed: bool,
@@ -197,6 +206,7 @@ impl PathMtus {
         nonce: &mut dyn FnMut() -> u64,
     ) -> Vec<(NodeNumber, Mtu, u64)> {
         self.begin_what_is_due(now);
+        self.shared.hint.take_if(|hint| self.paths.values().all(|path| path.found != Some(*hint)));
         let mut probes = Vec::new();
         for (number, path) in self.paths.iter_mut().filter(|(_, path)| path.reached) {
             if path.search.as_ref().is_some_and(|search| search.round.is_over(now)) {
@@ -258,6 +268,7 @@ impl PathMtus {
         let Some(Search { round, .. }) = &mut path.search else { return false };
         let Some(size) = round.sent.remove(&nonce) else { return false };
         round.passes = round.passes.max(Some(size));
+        round.answers = round.answers.saturating_add(1);
         if round.sizes.last() == Some(&size) {
             path.judge(now, &mut self.shared);
         }
@@ -283,17 +294,29 @@ impl Round {
         Self { sizes: sizes.into_iter().collect(), ..Self::default() }
     }
 
+    fn has_proved(&self) -> bool {
+        self.proves && self.answers >= WITNESSES
+    }
+
+    fn has_sent_all(&self) -> bool {
+        if self.proves {
+            return self.has_proved() || self.tries >= TRIES * WITNESSES;
+        }
+        // A round of many sizes only says where to look next, so it can be brief.
+        self.tries >= TRIES - u8::from(self.sizes.len() > 3)
+    }
+
     fn is_over(&self, now: Duration) -> bool {
-        self.tries >= TRIES && now.saturating_sub(self.at) >= PATIENCE
+        self.has_sent_all() && now.saturating_sub(self.at) >= PATIENCE
     }
 
     /// The probes that are due, and their nonces.
     fn send(&mut self, now: Duration, nonce: &mut dyn FnMut() -> u64) -> Vec<(Mtu, u64)> {
-        if self.tries >= TRIES || self.tries > 0 && now.saturating_sub(self.at) < AGAIN {
+        if self.has_sent_all() || self.tries > 0 && now.saturating_sub(self.at) < AGAIN {
             return Vec::new();
         }
         (self.tries, self.at) = (self.tries + 1, now);
-        let open = self.sizes.iter().filter(|size| Some(**size) > self.passes);
+        let open = self.sizes.iter().filter(|size| self.proves || Some(**size) > self.passes);
         let probes: Vec<_> =
             open.filter_map(|size| Some((Mtu::new(*size).ok()?, nonce()))).collect();
         self.sent.extend(probes.iter().map(|(size, nonce)| (*nonce, size.get())));
@@ -327,8 +350,9 @@ impl Path {
         let (want, step, passes) = (shared.want, shared.step, round.passes);
         let above = |size: &u32| Some(*size) > passes;
         let fails = round.sizes.iter().copied().find(above).or(failed.filter(above));
+        let exact = passes.is_some_and(|passes| fails == Some(passes + step));
         let over = match passes {
-            Some(passes) => passes >= want || fails == Some(passes + step) && fails == failed,
+            Some(size) => size >= want || exact && (passes == self.found || round.has_proved()),
             None => fails.is_some_and(|fails| fails <= LEAST),
         };
         // Said early, so that the other paths are searched beside this one.
@@ -348,6 +372,7 @@ impl Path {
         let spread = spread.map(|size| size - size % step);
         let hinted = shared.hint.into_iter().flat_map(|hint| [hint, hint + step]);
         let round = Round::of(spread.chain(hinted.filter(|size| (least..=most).contains(size))));
+        let round = Round { proves: exact, ..round };
         self.search = Some(Search { round, rounds: rounds + 1, fails, routine: false });
     }
 }

@@ -18,6 +18,8 @@ struct World {
     passes: BTreeMap<NodeNumber, u32>,
     /// Every so manieth probe is lost; 0: none.
     lose: u64,
+    /// So many of a hundred are lost by chance, and the state of that chance.
+    chance: (u64, u64),
     sent: u64,
 }
 
@@ -27,7 +29,7 @@ impl World {
         let mut paths = PathMtus::new(Mtu::new(want).unwrap());
         let all = passes.keys().copied().collect();
         paths.set_peers(&all, &all);
-        Self { paths, now: Duration::ZERO, passes, lose: 0, sent: 0 }
+        Self { paths, now: Duration::ZERO, passes, lose: 0, chance: (0, 0), sent: 0 }
     }
 
     /// One whose paths were all found to be whole, a while ago.
@@ -48,6 +50,9 @@ impl World {
         for (peer, size, nonce) in probes {
             self.sent += 1;
             let lost = self.lose != 0 && self.sent.is_multiple_of(self.lose);
+            let (percent, state) = &mut self.chance;
+            *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let lost = lost || (*state >> 33) % 100 < *percent;
             if size.get() <= self.passes[&peer] && !lost {
                 assert!(self.paths.answered(self.now, peer, nonce));
                 assert!(!self.paths.answered(self.now, peer, nonce), "one answer is one");
@@ -186,6 +191,40 @@ fn a_limit_outlasts_an_outage() {
     world.lose = 1;
     world.wait(10);
     assert_eq!(world.found(1), Some(1270));
+}
+
+#[test]
+fn hours_of_heavy_loss_lower_no_size() {
+    for (passes, percent) in [(WANT, 30), (WANT, 40), (WANT, 50), (1270, 30), (1270, 50)] {
+        let mut world = World::new(2, WANT, passes);
+        world.until_right();
+        world.chance = (percent, percent);
+        for second in 0..6 * 3600 {
+            world.wait(1);
+            assert!(world.is_right(), "{:?} after {second} s at {percent} %", world.paths.found());
+        }
+    }
+}
+
+#[test]
+fn a_limit_is_found_under_heavy_loss() {
+    for seed in 0..100 {
+        let mut world = World::whole(1);
+        world.chance = (30 + seed % 21, seed);
+        world.passes.insert(number(1), 1270);
+        let took = world.until_right();
+        assert!(took < 40.0, "{took} s with seed {seed}");
+    }
+}
+
+#[test]
+fn a_limit_that_no_path_has_is_no_hint() {
+    let mut world = World::new(1, WANT, 1270);
+    world.until_right();
+    assert_eq!(world.paths.shared.hint, Some(1270));
+    world.passes.insert(number(1), WANT);
+    world.wait(10);
+    assert_eq!(world.paths.shared.hint, None);
 }
 
 proptest! {
