@@ -19,10 +19,12 @@
 //! would keep it for ten minutes.
 //!
 //! A path that carries traffic is confirmed every two seconds. Of the others one has its turn each
-//! second, however many there are. A path that changes is a reason to look at all: the cause may be
-//! this node's own link.
+//! second, however many there are. Such routine takes about 20 probes a second at most, so with
+//! many paths each waits longer. A path in doubt does not wait. One that changes is a reason to
+//! look at all: the cause may be this node's own link.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
@@ -53,12 +55,15 @@ const WITNESSES: u8 = 8;
 /// How long a finding holds while something is sent (RFC 8899, CONFIRMATION_TIMER).
 const CONFIRM: Duration = Duration::from_secs(2);
 /// A narrow path is tried to be raised so often (RFC 8899, PMTU_RAISE_TIMER): a warning hangs on
-/// it. Of many, each adds the second time.
-const RAISE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(200));
+/// it.
+const RAISE: Duration = Duration::from_secs(5);
+/// Routine sends one probe in this time, on average: else a cluster's probes would grow with the
+/// square of its size.
+const PACE: Duration = Duration::from_millis(50);
 /// A path that never took a large probe is left alone for so long: the peer may be of a release
 /// that answers none.
 const ERROR: Duration = Duration::from_secs(60);
-/// A change makes all paths suspect, but not more often than this.
+/// A change makes all paths suspect, but not more often than this, or than [`PACE`] allows.
 const SUSPECT: Duration = Duration::from_secs(3);
 
 /// One round of a search.
@@ -122,6 +127,8 @@ pub struct PathMtus {
     turn: (NodeNumber, Duration),
     /// When all were last suspected.
     suspected: Option<Duration>,
+    /// Routine has used up its probes until then.
+    paced: Duration,
 }
 
 impl PathMtus {
@@ -133,6 +140,7 @@ impl PathMtus {
             paths: BTreeMap::new(),
             turn: (NodeNumber::MIN, Duration::ZERO),
             suspected: None,
+            paced: Duration::ZERO,
         }
     }
 
@@ -224,28 +232,39 @@ impl PathMtus {
     fn begin_what_is_due(&mut self, now: Duration) {
         let want = self.shared.want;
         let since = |at: Option<Duration>| at.map_or(Duration::MAX, |at| now.saturating_sub(at));
-        let all = std::mem::take(&mut self.shared.changed) && since(self.suspected) >= SUSPECT;
+        let rarely = SUSPECT.max(PACE * u32::try_from(self.paths.len()).unwrap_or(u32::MAX));
+        let all = std::mem::take(&mut self.shared.changed) && since(self.suspected) >= rarely;
         if all {
             self.suspected = Some(now);
         }
         let turn = self.take_turn(now);
-        let narrow = self.paths.values().filter(|path| path.found.is_some_and(|it| it < want));
-        let raise = RAISE.0.max(RAISE.1 * u32::try_from(narrow.count()).unwrap_or(u32::MAX));
+        let mut due = Vec::new();
         for (number, path) in self.paths.iter_mut().filter(|(_, path)| path.reached) {
-            let holds = match path.found {
-                None => ERROR,
+            // How long what was found holds, and how many probes it takes to see that it does.
+            let (holds, probes) = match path.found {
+                None => (ERROR, 2 * TRIES),
                 Some(_) if all => {
                     path.suspect(&self.shared);
                     continue;
                 }
-                Some(found) if found < want => raise,
-                Some(_) if turn == Some(*number) => Duration::ZERO,
-                Some(_) if path.busy => CONFIRM,
+                Some(found) if found < want => (RAISE, 1 + 2 * TRIES),
+                Some(_) if turn == Some(*number) => (Duration::ZERO, 1),
+                Some(_) if path.busy => (CONFIRM, 1),
                 Some(_) => continue,
             };
             if path.search.is_none() && since(path.at) >= holds {
-                path.begin(&self.shared, true);
+                due.push((since(path.at).saturating_sub(holds), probes, path));
             }
+        }
+        // The longest overdue first, so that none is left out.
+        due.sort_by_key(|(overdue, ..)| Reverse(*overdue));
+        self.paced = self.paced.max(now.saturating_sub(TURN));
+        for (_, probes, path) in due {
+            if self.paced > now {
+                break;
+            }
+            self.paced += PACE * u32::from(probes);
+            path.begin(&self.shared, true);
         }
     }
 

@@ -227,6 +227,25 @@ fn a_limit_that_no_path_has_is_no_hint() {
     assert_eq!(world.paths.shared.hint, None);
 }
 
+#[test]
+fn a_busy_node_sends_twenty_probes_a_second_and_leaves_no_path_out() {
+    let mut world = World::whole(400);
+    let second = |world: &mut World| {
+        (1..=400).for_each(|peer| world.paths.busy(number(peer)));
+        world.wait(1)
+    };
+    let sent: u64 = (0..30).map(|_| second(&mut world)).sum();
+    assert!(sent <= 21 * 30, "{sent} probes");
+    world.passes.insert(number(200), 1270);
+    world.passes.insert(number(400), 1270);
+    world.paths.search(number(400));
+    for seconds in 1..=25 {
+        second(&mut world);
+        assert!(seconds < 5 || world.found(400) == Some(1270), "a suspect does not wait");
+    }
+    assert!(world.is_right());
+}
+
 proptest! {
     /// Whatever passes is found to the byte, and so it is when some probes are lost.
     #[test]
