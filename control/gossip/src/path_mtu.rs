@@ -65,6 +65,8 @@ const PACE: Duration = Duration::from_millis(50);
 const ERROR: Duration = Duration::from_secs(60);
 /// A change makes all paths suspect, but not more often than this, or than [`PACE`] allows.
 const SUSPECT: Duration = Duration::from_secs(3);
+/// Doubt keeps findings back for so long at most: of many paths, some are in doubt at any time.
+const DOUBT_MAX: Duration = Duration::from_secs(6);
 
 /// One round of a search.
 #[derive(Debug, Default)]
@@ -129,6 +131,8 @@ pub struct PathMtus {
     suspected: Option<Duration>,
     /// Routine has used up its probes until then.
     paced: Duration,
+    /// Since when each tick has ended with something in doubt.
+    doubted: Option<Duration>,
 }
 
 impl PathMtus {
@@ -141,6 +145,7 @@ impl PathMtus {
             turn: (NodeNumber::MIN, Duration::ZERO),
             suspected: None,
             paced: Duration::ZERO,
+            doubted: None,
         }
     }
 
@@ -206,6 +211,13 @@ impl PathMtus {
         self.shared.changed || self.paths.values().any(|path| path.reached && doubted(path))
     }
 
+    /// Whether what [`PathMtus::found`] says is fit to be told: it is not in doubt, or has been
+    /// for too long to wait for the rest.
+    #[must_use]
+    pub fn stands(&self, now: Duration) -> bool {
+        !self.in_doubt() || self.doubted.is_some_and(|at| now.saturating_sub(at) >= DOUBT_MAX)
+    }
+
     /// Judges what was missed so far; the probes to send now: to whom, of what size, and their
     /// nonces.
     pub fn tick(
@@ -226,6 +238,7 @@ impl PathMtus {
             let sent = search.round.send(now, nonce).into_iter();
             probes.extend(sent.map(|(size, nonce)| (*number, size, nonce)));
         }
+        self.doubted = self.in_doubt().then_some(self.doubted.unwrap_or(now));
         probes
     }
 

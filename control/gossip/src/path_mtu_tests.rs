@@ -246,6 +246,20 @@ fn a_busy_node_sends_twenty_probes_a_second_and_leaves_no_path_out() {
     assert!(world.is_right());
 }
 
+#[test]
+fn a_link_of_its_own_is_told_while_all_peers_keep_asking() {
+    let mut world = World::whole(100);
+    world.passes.values_mut().for_each(|passes| *passes = 1270);
+    let told = (0..150).any(|tick| {
+        world.paths.search(number(1 + tick % 100));
+        world.tick();
+        assert!(world.paths.in_doubt());
+        assert!(tick > 50 || !world.paths.stands(world.now), "a search is waited for");
+        world.paths.stands(world.now) && world.is_right()
+    });
+    assert!(told, "{:?}", world.paths.found());
+}
+
 proptest! {
     /// Whatever passes is found to the byte, and so it is when some probes are lost.
     #[test]

@@ -80,7 +80,9 @@ impl Narrow {
 
     /// Answers a peer that asks for this node's link.
     pub(super) async fn link(&self, from: Option<NodeNumber>, asks: LinkRequest) -> LinkResponse {
-        let measured = self.measure(from.filter(|_| asks.narrow).into_iter().collect()).await;
+        // What is known is not searched for again: behind a narrow link all peers ask.
+        let news = from.filter(|peer| asks.narrow && !self.measured.borrow().is_narrow(*peer));
+        let measured = self.measure(news.into_iter().collect()).await;
         LinkResponse { mtu: measured.mtu, carries: measured.own_link() }
     }
 }

@@ -164,7 +164,7 @@ impl Shell {
             self.inputs.sealed.suspect(changed.copied().collect());
             self.inputs.limits.send_replace(limits);
         }
-        if self.paths.in_doubt() {
+        if !self.paths.stands(clock::monotonic()) {
             return;
         }
         let mut reached = self.inputs.reached.borrow().clone();
@@ -176,6 +176,9 @@ impl Shell {
         reached.extend(inside);
         let link = (*self.inputs.mtu.borrow(), self.inputs.tunnel.is_ipv6());
         update(&self.measured, Measured::new(link, &reached, &clear, &sealed));
+        if self.paths.in_doubt() {
+            return;
+        }
         for done in self.waiting.drain(..) {
             let _ = done.send(());
         }
