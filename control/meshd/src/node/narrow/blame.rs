@@ -85,7 +85,10 @@ impl Measured {
             answers.get(&peer).is_some_and(|answer| within(answer.mtu, carries))
         };
         let asked: Vec<_> = self.narrow().take(ASKED_MAX).collect();
-        let lost = asked.iter().any(|(peer, carries)| !by_its_mtu(*peer, *carries));
+        // Of a peer that never answered nothing is known: its MTU may be just that small.
+        let lost = asked
+            .iter()
+            .any(|(peer, size)| answers.contains_key(peer) && !by_its_mtu(*peer, *size));
         if let Some(carries) = self.own_link().filter(|_| lost) {
             return vec![format!(
                 "the link of {me} carries {carries} bytes, though its MTU is {mtu}: larger packets \
@@ -100,18 +103,25 @@ impl Measured {
                  {others}. {ADAPTS}. Give all nodes the same MTU"
             ));
         }
-        let mut paths: BTreeMap<Mtu, Vec<String>> = BTreeMap::new();
+        let mut paths: BTreeMap<(Mtu, bool), Vec<String>> = BTreeMap::new();
         for (peer, carries) in asked {
             // Of the two ends the one with the lower number speaks, if the other answers at all.
             let left_to_it = answers.get(&peer).is_some_and(|answer| {
                 peer < own || answer.carries.is_some_and(|its| within(its, carries))
             });
             if !left_to_it && !by_its_mtu(peer, carries) {
-                paths.entry(carries).or_default().push(name(peer));
+                paths.entry((carries, answers.contains_key(&peer))).or_default().push(name(peer));
             }
         }
-        said.extend(paths.into_iter().map(|(carries, peers)| {
+        said.extend(paths.into_iter().map(|((carries, answered), peers)| {
             let peers = peers.join(", ");
+            if !answered {
+                return format!(
+                    "the path between {me} and {peers} carries {carries} bytes, and the MTU of \
+                     {me} is {mtu}; that of the other end is not known. {ADAPTS}. Compare the \
+                     MTUs, then look at the links, tunnels and routers on the way"
+                );
+            }
             format!(
                 "the path between {me} and {peers} carries {carries} bytes, though the MTU is \
                  {mtu}: larger packets are lost. {ADAPTS}. Look at the links, tunnels and routers \
@@ -120,6 +130,17 @@ impl Measured {
         }));
         said
     }
+}
+
+/// The answers of the peers that were just called. One that gave none keeps its last: a daemon that
+/// restarts has the same link as before.
+pub(super) fn or_last(
+    called: Vec<(NodeNumber, Option<LinkResponse>)>,
+    mut last: BTreeMap<NodeNumber, LinkResponse>,
+) -> BTreeMap<NodeNumber, LinkResponse> {
+    last.retain(|peer, _| called.iter().any(|(number, _)| number == peer));
+    last.extend(called.into_iter().filter_map(|(peer, answer)| Some((peer, answer?))));
+    last
 }
 
 #[cfg(test)]
@@ -169,6 +190,23 @@ mod tests {
         let set = said(&[1500, 1320, 1500, 1500], |_, _| 9000);
         assert_eq!(set, ["the link of n2 carries 1320 bytes"]);
         assert_eq!(said(&[9000, 1500, 1500, 1500], |_, _| 9000), [""; 0], "nothing is lost");
+    }
+
+    #[test]
+    fn a_peer_that_does_not_answer_is_no_proof_of_loss() {
+        // All is well: the others' MTU is smaller.
+        let peers = [number(2), number(3)];
+        let measured = Measured { mtu: mtu(9000), paths: peers.map(|it| (it, mtu(1500))).into() };
+        let says = |answers: &BTreeMap<NodeNumber, LinkResponse>| {
+            measured.explain(number(1), answers, |number| format!("n{number}"))
+        };
+        let silent = || Vec::from(peers.map(|peer| (peer, None)));
+        let never = says(&or_last(silent(), BTreeMap::new()));
+        assert!(matches!(&never[..], [one] if !one.contains("lost")), "{never:?}");
+        let last = peers.map(|peer| (peer, LinkResponse { mtu: mtu(1500), carries: None }));
+        let kept = or_last(silent(), last.into());
+        assert_eq!(says(&kept), [""; 0]);
+        assert!(or_last(Vec::new(), kept).is_empty(), "who is not asked is forgotten");
     }
 
     #[test]

@@ -97,6 +97,7 @@ async fn explain(
 ) {
     // The own MTU that was last held against that of others.
     let mut compared = None;
+    let mut answers = BTreeMap::new();
     loop {
         while let Ok(Ok(())) = timeout(STANDS, measured.changed()).await {}
         let now = measured.borrow_and_update().clone();
@@ -110,11 +111,11 @@ async fn explain(
                 let peer = Expect::Node(node.id);
                 let answer = client.call(address, peer, Route::Link, &request, PATIENCE).await;
                 // One of the first release does not know the call: the path is named then.
-                Some((node.number, answer.ok()?))
+                (node.number, answer.ok())
             }
         });
-        let answers: BTreeMap<_, LinkResponse> =
-            join_all(asked).await.into_iter().flatten().collect();
+        let called = join_all(asked).await;
+        answers = blame::or_last(called, answers);
         if *measured.borrow() != now {
             continue;
         }
