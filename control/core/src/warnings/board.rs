@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Revision, ServiceId, spec::Labels};
 
-use super::{Warning, of_nodes, of_service};
+use super::{Warning, of_nodes, of_service, services::is_under_way};
 use crate::{
     events::{Action, Event, EventKind},
     store::{ObjectId, Store},
@@ -15,7 +15,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Board {
     looked: Option<Revision>,
-    /// By the service that they follow from, if any; and whether each was told.
+    /// By the service that they follow from, if any; and whether each was told. A service with
+    /// tasks on their way is here without any: that one hangs shows by time alone.
     seen: BTreeMap<Option<ServiceId>, BTreeMap<Warning, bool>>,
 }
 
@@ -51,6 +52,9 @@ impl Board {
                 Some(None) => Vec::new(),
             };
             let mut before = self.seen.remove(&source).unwrap_or_default();
+            if source.is_some_and(|id| store.tasks.of(id).any(is_under_way)) {
+                self.seen.insert(source, BTreeMap::new());
+            }
             for warning in found {
                 let told = before.remove(&warning);
                 if told == Some(false) {

@@ -1,5 +1,5 @@
 //! What is wrong with a service, by its tasks. Tasks that are on their way, and say nothing else,
-//! are no warning: that is how every roll-out looks.
+//! are no warning until they hang: that is how every roll-out looks.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,6 +19,10 @@ const LATELY_MS: u64 = 5 * 60_000;
 
 /// A program may take so long to be healthy, or its start period if that is longer.
 const STARTING: Duration = Duration::from_secs(5);
+/// A task that is on its way, and has no news for so long, hangs.
+const HANGS: Duration = Duration::from_secs(30);
+/// The pause between two health checks, where a service names none.
+const CHECK_EVERY: Duration = Duration::from_secs(30);
 
 /// How the scheduler's refusal begins.
 const UNSUITED: &str = "no suitable node";
@@ -36,7 +40,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     let places = places(store, service.id);
     let mut said = Vec::new();
     let noun = if let Some(run) = JobProgress::of(store, service) {
-        said.extend(job(store, service, &places, run).map(|text| (Kind::Job, text)));
+        said.extend(job(store, service, &places, run, now_ms).map(|text| (Kind::Job, text)));
         "job"
     } else {
         said.extend(update(service).map(|text| (Kind::Update, text)));
@@ -111,15 +115,37 @@ fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 
-/// Whether a task has an error that is more than a part of its start: most programs fail their
-/// first health checks.
+/// Whether its node should bring a task to run now, and has not yet.
+pub(super) fn is_under_way(task: &Task) -> bool {
+    task.desired == TaskState::Running
+        && (TaskState::Assigned..TaskState::Running).contains(&task.status.state)
+}
+
+/// Counted from its last change, not from its state's: it may have been told to wait until then.
+fn hangs(task: &Task, now_ms: u64) -> bool {
+    let mut allowed = HANGS;
+    // Its image may have a check too, of which the store knows nothing.
+    if task.status.state == TaskState::Starting {
+        let check = task.spec.container.health.as_ref();
+        let period = check.and_then(|check| check.start_period).unwrap_or_default();
+        let pause = check.and_then(|check| check.interval).unwrap_or(CHECK_EVERY);
+        allowed = allowed.saturating_add(period).saturating_add(pause);
+    }
+    let quiet = Duration::from_millis(now_ms.saturating_sub(task.meta.updated_ms));
+    is_under_way(task) && quiet >= allowed
+}
+
+/// Whether a task hangs, or has an error that is more than a part of its start: most programs fail
+/// their first health checks.
 fn complains(task: &Task, now_ms: u64) -> bool {
     let began = task.history.iter().find(|(state, _)| *state == TaskState::Starting);
     let allowed = task.spec.container.health.as_ref().and_then(|check| check.start_period);
     let allowed = allowed.unwrap_or_default().max(STARTING);
     let is_early =
         began.is_some_and(|(_, ms)| Duration::from_millis(now_ms.saturating_sub(*ms)) < allowed);
-    !(task.status.err.is_empty() || task.status.state == TaskState::Starting && is_early)
+    let is_quiet =
+        task.status.err.is_empty() || task.status.state == TaskState::Starting && is_early;
+    !is_quiet || hangs(task, now_ms)
 }
 
 /// The task that says why a place has none that runs: the wanted one, or the one before it.
@@ -148,6 +174,10 @@ fn cause(store: &Store, task: &Task) -> String {
             return format!("a task is out of reach{on}; see the warning of its node");
         }
         TaskState::Complete => return format!("its program ended with status 0{on}; {logs}"),
+        state if err.is_empty() && is_under_way(task) => {
+            let (state, last) = (state.name(), &status.message);
+            return format!("a task hangs in state {state}{on}: {last}; see meshd's log there");
+        }
         state if err.is_empty() => return format!("a task is {}{on}; {logs}", state.name()),
         TaskState::New if err.starts_with("no free") => {
             "make room on that network, or use a larger one".to_owned()
@@ -254,10 +284,12 @@ fn job(
     service: &Service,
     places: &[History<'_>],
     run: JobProgress,
+    now_ms: u64,
 ) -> Option<String> {
     let open = places.iter().filter(|tasks| !tasks.iter().any(|it| service.is_completed_by(it)));
     let current = open.flatten().copied().filter(|task| !service.outdates(task));
-    let why = newest(store, current.filter(|task| !task.status.err.is_empty()));
+    let why =
+        newest(store, current.filter(|task| !task.status.err.is_empty() || hangs(task, now_ms)));
     let why = why.map(|why| format!(": {why}"));
     let done = format!("{}/{} completed", run.completed, run.total);
     match run.failed {

@@ -55,6 +55,33 @@ fn tasks_on_their_way_are_no_warning() {
 }
 
 #[test]
+fn a_task_that_hangs_on_its_way_is_told() {
+    for (state, allowed_ms) in [
+        (TaskState::Assigned, 30_000),
+        (TaskState::Preparing, 30_000),
+        (TaskState::Starting, 60_000),
+    ] {
+        let (mut bench, mut board) = (Bench::with_nodes(1), Board::default());
+        let web = bench.create_service(1, service("web", 1, &[]));
+        bench.settle();
+        let task = bench.live(web)[0].id;
+        bench.report(task, state);
+        bench.now_ms += allowed_ms - 1;
+        assert_eq!(texts(&bench), [""; 0]);
+        assert!(board.look(&bench.store, bench.now_ms).is_empty() && !board.is_empty());
+        bench.now_ms += 1;
+        let said = texts(&bench).join("|");
+        let hangs = format!("0 of 1 tasks run: a task hangs in state {} (on n1)", state.name());
+        assert!(said.contains(&hangs), "{said}");
+        // It is an event too, though the store has not changed.
+        let news = [(); 2].map(|()| board.look(&bench.store, bench.now_ms).len());
+        assert_eq!(news, [0, 1]);
+        bench.run();
+        assert_eq!(texts(&bench), [""; 0]);
+    }
+}
+
+#[test]
 fn a_constraint_is_named_until_it_is_dropped() {
     let mut bench = Bench::with_nodes(2);
     let mut spec = service("web", 2, &[]);
