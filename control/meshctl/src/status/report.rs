@@ -12,7 +12,7 @@ use crate::{
 /// Lists longer than this show what needs a look alone.
 const ROWS_MAX: usize = 12;
 const TOO_OLD: &str =
-    "this daemon is too old to tell what is wrong with nodes and services: upgrade meshd";
+    "this daemon is too old to tell all that is wrong with nodes and services: upgrade meshd";
 
 /// What `meshctl status` says.
 #[derive(Debug, Default, Serialize)]
@@ -116,7 +116,7 @@ pub(super) fn report(seen: &Seen) -> Report {
     }
     match &seen.warnings {
         Some(found) => report.warnings.extend(found.iter().map(|warning| warning.text.clone())),
-        None => report.warnings.push(TOO_OLD.to_owned()),
+        None => report.warnings.extend(derived(seen)),
     }
     if !swarm.control_available {
         report.warnings.push(match report.node.role {
@@ -150,6 +150,41 @@ pub(super) fn report(seen: &Seen) -> Report {
     report.networks = networks(seen);
     report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
     report
+}
+
+/// For a daemon that has no warnings of its own: what its lists show.
+fn derived(seen: &Seen) -> Vec<String> {
+    let because = |why: &str| if why.is_empty() { String::new() } else { format!(": {why}") };
+    let mut said = Vec::new();
+    for node in seen.nodes.iter().filter(|node| node.status.state != "ready") {
+        let (name, status) = (&node.description.hostname, &node.status);
+        said.push(format!("node {name} is {}{}", status.state, because(&status.message)));
+    }
+    if seen.info.swarm.cluster.as_ref().is_some_and(|cluster| cluster.root_rotation_in_progress) {
+        said.push("the root certificate is being rotated".to_owned());
+    }
+    for service in &seen.services {
+        let name = name(service);
+        let (update, message) =
+            service.update_status.as_ref().map_or(("", ""), |it| (&it.state[..], &it.message[..]));
+        if update == "paused" || update.starts_with("rollback") {
+            let state = update.replace('_', " ");
+            said.push(format!("service {name}: its last update: {state}{}", because(message)));
+        }
+        let status = service.service_status.unwrap_or_default();
+        let (running, desired) = (status.running_tasks, status.desired_tasks);
+        let errs = |task: &&Task| task.service_id == service.id && !task.status.err.is_empty();
+        let newest = seen.tasks.iter().filter(errs).max_by_key(|task| &task.status.timestamp);
+        let why = because(newest.map_or("", |task| &task.status.err[..]));
+        if running < desired && update != "updating" {
+            said.push(format!("service {name}: {running} of {desired} tasks run{why}"));
+        } else if newest.is_some_and(|task| task.status.state == "rejected") {
+            said.push(format!("service {name}: a task was rejected{why}"));
+        }
+    }
+    said.sort();
+    said.push(TOO_OLD.to_owned());
+    said
 }
 
 /// Of the managers that vote: those that left by force do not.

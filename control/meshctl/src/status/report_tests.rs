@@ -160,8 +160,27 @@ fn the_daemons_warnings_are_shown_as_they_are() {
     assert_eq!(json["Quorum"]["Leader"], "m1");
     assert_eq!(json["Services"][0]["Running"], 1);
     assert_eq!(json["Warnings"], json!([text]));
-    seen.warnings = None;
+}
+
+#[test]
+fn of_an_old_daemon_the_lists_give_the_warnings() {
+    let mut seen = Seen { warnings: None, ..seen() };
     assert_eq!(report(&seen).warnings, [TOO_OLD]);
+    seen.nodes[3].status.state = "down".into();
+    seen.services.extend([service("api", 1, 3, "paused"), service("db", 0, 1, "updating")]);
+    seen.tasks.extend([
+        task("id-api", "id-w1", "failed", "new", "2"),
+        task("id-api", "id-w1", "failed", "old", "1"),
+        task("id-web", "id-w1", "rejected", "no image", "1"),
+    ]);
+    let expected = [
+        "node w1 is down",
+        "service api: 1 of 3 tasks run: new",
+        "service api: its last update: paused: because",
+        "service web: a task was rejected: no image",
+        TOO_OLD,
+    ];
+    assert_eq!(report(&seen).warnings, expected);
 }
 
 #[test]
