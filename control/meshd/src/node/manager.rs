@@ -160,6 +160,7 @@ impl Manager {
     ) -> Result<(), ProposeError> {
         let mut description = description.at(self.raft.read(|store| store.level));
         // All nodes miss one that crashed: each would write that to the log, and then its end.
+        // Nodes repeat such warnings, so one that outlasts the peer's absence is written then.
         self.raft.read(|store| {
             let is_down = |peer: NodeId| store.nodes.get(&peer).is_none_or(Node::is_down);
             description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));

@@ -31,6 +31,8 @@ use crate::gossip::update;
 const LOOK: Duration = Duration::from_secs(1);
 /// The text of a warning stays for so many looks.
 const STEADY: u64 = 30;
+/// Warnings about peers are sent to the managers once in so many looks.
+const REPEAT_EVERY: u64 = 4;
 
 /// What a look found.
 #[derive(Debug, Clone)]
@@ -126,16 +128,18 @@ pub(super) async fn keep(member: Weak<Member>, outlets: Outlets) {
             outlets.tell(&member, action, warning);
         }
         let warnings = standing.warnings();
-        if update(&outlets.own, warnings.clone()) {
-            let reported = warnings.into_iter().filter(is_reported).take(NodeWarning::MAX);
-            let reported: Vec<_> = reported.collect();
-            outlets.description.send_if_modified(|description| {
-                let changed = description.warnings != reported;
-                description.warnings = reported;
-                changed
-            });
-        }
+        outlets.description.send_if_modified(|it| report(&mut it.warnings, &warnings, look));
+        update(&outlets.own, warnings);
     }
+}
+
+/// Brings `reported` up to date. Whether the managers should hear it: they leave out what is about
+/// a peer that is down, so that is repeated for when it is back. They write only what differs.
+fn report(reported: &mut Vec<NodeWarning>, warnings: &[NodeWarning], look: u64) -> bool {
+    let now = warnings.iter().filter(|it| is_reported(it)).take(NodeWarning::MAX);
+    let before = std::mem::replace(reported, now.cloned().collect());
+    let is_due = look.is_multiple_of(REPEAT_EVERY) && reported.iter().any(|it| it.peer.is_some());
+    is_due || before != *reported
 }
 
 /// That a node has no session is over when a manager could hear of it.
@@ -166,6 +170,17 @@ impl Outlets {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_warning_about_a_peer_is_repeated() {
+        let sent = |finding: Finding| -> Vec<u64> {
+            let (mut reported, warnings) = (Vec::new(), [finding.warning]);
+            (1..=9).filter(|look| report(&mut reported, &warnings, *look)).collect()
+        };
+        let clock = Finding::new(Kind::Clock, 1, "", "ahead");
+        assert_eq!(sent(clock.clone()), [1]);
+        assert_eq!(sent(clock.about(NodeId::from_bits(2))), [1, 4, 8]);
+    }
 
     #[test]
     fn a_finding_must_last_and_then_keeps_its_words() {
