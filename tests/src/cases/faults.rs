@@ -341,7 +341,7 @@ fn faults_of_machines_are_named(c: &Cluster) -> Result<()> {
         faults.made("m1", "node m2: tasks do not reach the world|table inet fault");
         sh(c, "w1", &format!("mount -t tmpfs -o size=1m small {volumes}"))?;
         sh(c, "w1", &format!("cat /dev/zero > {volumes}/filler 2> /dev/null || true"))?;
-        faults.made("m1", "node w1: the disk of|volumes is nearly full (0 of 1 MiB free)");
+        faults.made("m1", "node w1: the disk of|volumes is nearly full (under 5 % of its space");
         sh(c, "m3", "ip route add 10.78.0.128/25 via 192.0.2.1")?;
         faults.made("m1", "node m3: subnet 10.78.0.0/24 of network app overlaps 10.78.0.128/25");
         firewall(c, "m3", "input", "udp sport 53 drop")?;

@@ -1,4 +1,7 @@
 //! What the machine runs out of or stands in the way with: disks, tables, routes, certificates.
+//!
+//! Texts name the limit that was passed, not the reading: each new text is a write to the managers'
+//! log, on disks that may be the full ones.
 
 use std::{
     collections::BTreeSet,
@@ -142,15 +145,15 @@ fn disks(dirs: &[PathBuf]) -> Vec<Finding> {
 /// Of bytes and inodes: how many are free, and how many there are. Some file systems count none.
 fn short_of(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<Finding> {
     let left = if free < DISK_FREE.min(size / 20) {
-        format!("{} of {} MiB", free >> 20, size >> 20)
+        "5 % of its space"
     } else if inodes.0 < (inodes.1 / 100).min(10_000) {
-        format!("{} of {} inodes", inodes.0, inodes.1)
+        "1 % of its inodes"
     } else {
         return None;
     };
     let text = format!(
-        "the disk of {} is nearly full ({left} free), and nothing starts or is kept on a full one; \
-         make room, `meshctl system df` shows what takes it",
+        "the disk of {} is nearly full (under {left} is free), and nothing starts or is kept on a \
+         full one; make room, `meshctl system df` shows what takes it",
         dir.display()
     );
     Some(Finding::new(Kind::Disk, 2, dir.display(), &text))
@@ -169,7 +172,7 @@ fn conntrack() -> Option<Finding> {
 fn table(name: &str, used: u64, most: u64, limit: &str) -> Option<Finding> {
     (most > 0 && used >= most - most / 10).then(|| {
         let text = format!(
-            "the {name} is nearly full ({used} of {most} entries), and a full one loses \
+            "the {name} is nearly full (90 % of {most} entries or more), and a full one loses \
              connections; raise {limit}"
         );
         Finding::new(Kind::TableFull, 4, name, &text)
@@ -185,8 +188,21 @@ mod tests {
         let said = |room, inodes| short_of(Path::new("/d"), room, inodes).map(|it| it.warning.text);
         assert_eq!(said((20 << 30, 4 << 40), (0, 0)), None);
         assert_eq!(said((500 << 20, 1 << 30), (500, 1000)), None);
-        assert!(said((9 << 20, 1 << 30), (0, 0)).unwrap().contains("(9 of 1024 MiB free)"));
-        assert!(said((1 << 30, 1 << 30), (3, 1000)).unwrap().contains("(3 of 1000 inodes free)"));
+        assert!(said((9 << 20, 1 << 30), (0, 0)).unwrap().contains("5 % of its space"));
+        assert!(said((1 << 30, 1 << 30), (3, 1000)).unwrap().contains("1 % of its inodes"));
+    }
+
+    #[test]
+    fn another_reading_is_the_same_warning() {
+        let disk = |free, inodes| short_of(Path::new("/d"), (free, 1 << 30), (inodes, 1000));
+        let flows = |used| table("table", used, 100, "it");
+        for (one, other) in [
+            (disk(9 << 20, 500), disk(3 << 20, 400)),
+            (disk(1 << 30, 3), disk(1 << 29, 2)),
+            (flows(91), flows(97)),
+        ] {
+            assert_eq!(one.unwrap().warning, other.unwrap().warning);
+        }
     }
 
     #[test]
