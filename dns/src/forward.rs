@@ -66,7 +66,7 @@ pub struct Unanswered {
 }
 
 /// Asks one resolver after the other, from the node's namespace or from another, and takes the
-/// first answer, whoever gives it. `doubt` hears of each that fails or is late.
+/// first answer, which comes with who gave it. `doubt` hears of each that fails or is late.
 ///
 /// # Errors
 /// What each of them did instead.
@@ -76,7 +76,7 @@ pub async fn forward(
     transport: Transport,
     from: Option<&Path>,
     doubt: impl Fn(SocketAddr),
-) -> Result<Vec<u8>, Unanswered> {
+) -> Result<(SocketAddr, Vec<u8>), Unanswered> {
     let ask = |upstream: SocketAddr| async move {
         (upstream, ask(query, upstream, transport, from, UPSTREAM_TIMEOUT).await)
     };
@@ -87,7 +87,7 @@ pub async fn forward(
         turn += 1;
         asked.extend(next.map(ask));
         match timeout(PATIENCE, asked.next()).await {
-            Ok(Some((_, Ok(reply)))) => return Ok(reply),
+            Ok(Some((upstream, Ok(reply)))) => return Ok((upstream, reply)),
             Ok(Some((upstream, Err((failure, reply))))) => {
                 doubt(upstream);
                 unanswered.failed.push((upstream, failure));

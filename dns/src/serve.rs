@@ -145,6 +145,7 @@ impl Shared {
         // What others said is not what these would.
         if before.upstreams != now.upstreams || before.own_servers != now.own_servers {
             lock(&self.cache).clear();
+            lock(&self.doubts).keep_to(&now);
         }
         lock(&self.limited).retain(|task, _| now.index.knows(*task));
     }
@@ -199,7 +200,7 @@ impl Shared {
         turn(&mut self.buffers().dice)
     }
 
-    async fn forward(
+    pub(crate) async fn forward(
         self: &Arc<Self>,
         task: TaskId,
         query: &[u8],
@@ -222,10 +223,11 @@ impl Shared {
         };
         let owner = own.map(|_| task);
         let doubt = |server| doubts::raise(self, (server, owner), query, transport);
-        let reply = match forward(query, servers, transport, from, doubt).await {
-            Ok(reply) => reply,
+        let (server, reply) = match forward(query, servers, transport, from, doubt).await {
+            Ok(answered) => answered,
             Err(unanswered) => return failure(query, &unanswered),
         };
+        doubts::answered(self, (server, owner), query);
         // Others may be asked by now.
         if let Some(key) = key
             && Arc::ptr_eq(&serving, &self.serving())
