@@ -4,13 +4,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     process::{Child, Stdio},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
+use serde_json::Value;
 
 use super::{
     containers::push,
@@ -19,7 +23,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually, field, list, row_of},
-    load::Load,
+    load::{Load, RATE},
 };
 
 group!("faults": a_healthy_cluster_gives_no_false_alarm, answers_name_their_object,
@@ -136,9 +140,43 @@ impl Drop for Program {
     }
 }
 
-/// A roll-out, scaling and restarts of daemons, under load. All nodes are asked all the while.
+/// The warnings whose beginning the nodes remember: kind, text and time of each. A worker tells its
+/// own, a manager the cluster's.
+fn raised(c: &Cluster) -> Result<BTreeSet<(String, String, Option<i64>)>> {
+    let line = "events --since 60m --until 0s --filter type=warning --filter event=create";
+    let mut all = BTreeSet::new();
+    for node in c.lab.nodes() {
+        let told = c.meshctl(&node.name, &format!("{line} --format json"))?.ok()?;
+        for event in told.lines() {
+            let event: Value = serde_json::from_str(event)?;
+            let (actor, at) = (&event["Actor"], event["timeNano"].as_i64());
+            all.insert((field(actor, "ID")?, field(&actor["Attributes"], "text")?, at));
+        }
+    }
+    Ok(all)
+}
+
+/// A roll-out, scaling and restarts of daemons, under load. Events have every warning that was
+/// raised meanwhile, but for those that a manager had for a moment: so all nodes are also asked all
+/// the while.
 fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
-    let (done, restarts) = (AtomicBool::new(false), AtomicBool::new(false));
+    all_is_well(c)?;
+    let (earlier, done) = (raised(c)?, AtomicBool::new(false));
+    let (first, second) = (OnceLock::<String>::new(), OnceLock::<String>::new());
+    // On a slow machine a daemon is away for long enough that it is missed. No other may be.
+    let is_true = |kind: &str, text: &str| {
+        [&first, &second].into_iter().filter_map(OnceLock::get).any(|node| match kind {
+            "node_away" => text.starts_with(&format!("node {node} is ")),
+            "manager_unreachable" => text.contains(&format!("manager {node} cannot")),
+            _ => kind == "no_session",
+        })
+    };
+    let none_was_raised = || -> Result<()> {
+        let mut alarms = &raised(c)? - &earlier;
+        alarms.retain(|(kind, text, _)| !is_true(kind, text));
+        ensure!(alarms.is_empty(), "false alarms among the events: {alarms:#?}");
+        Ok(())
+    };
     let listen = || {
         let mut heard = BTreeMap::new();
         let _ = eventually("the end", SOON * 9, || {
@@ -147,9 +185,7 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
                     c.lab.call(&node.name, "GET", "/mesh/warnings", None).unwrap_or_default();
                 for warning in list(&said) {
                     let (kind, text) = (field(warning, "Kind")?, field(warning, "Text")?);
-                    // On a slow machine a daemon is away for long enough that these are true.
-                    let away = ["node_away", "manager_unreachable", "no_session"].contains(&&*kind);
-                    if !(away && restarts.load(Ordering::Relaxed)) {
+                    if !is_true(&kind, &text) {
                         heard.insert(text, node.name.clone());
                     }
                 }
@@ -159,22 +195,23 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
         });
         heard
     };
-    let work = || {
+    let work = || -> Result<()> {
         c.web("--replicas 4 --publish 8080:80 --update-parallelism 2")?;
         let old = c.wait_running("web", 4)?.into_iter().map(|task| task.id).collect();
-        let load = Load::start(c, 8080, 100)?;
+        let load = Load::start(c, 8080, RATE)?;
         c.meshctl("m1", "service update --detach --force web")?.ok()?;
         c.wait_replaced("web", 4, &old, SOON * 2)?;
         c.scale("web", 6)?;
-        restarts.store(true, Ordering::Relaxed);
-        for node in ["w1".to_owned(), c.leader("m1")?] {
-            c.lab.restart_daemon_with(&node, &[])?;
+        for (restarted, node) in [(&first, "w1".to_owned()), (&second, c.leader("m1")?)] {
+            // A daemon's events end with it.
+            none_was_raised()?;
+            c.lab.restart_daemon_with(restarted.get_or_init(|| node), &[])?;
         }
         all_is_well(c)?;
         c.scale("web", 2)?;
-        load.stop().map(drop)
+        load.stop()?;
+        none_was_raised()
     };
-    all_is_well(c)?;
     thread::scope(|scope| {
         let heard = scope.spawn(listen);
         let worked = work();
@@ -182,6 +219,12 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
         let heard = heard.join().ok().context("the listener panicked")?;
         ensure!(heard.is_empty(), "false alarms: {heard:#?}");
         worked
+    })?;
+    // That silence proves something only if a warning would have been heard.
+    c.create(&["--name", "unfit", "--constraint", "node.hostname==none"], &["true"])?;
+    eventually("a true warning to be heard", SOON, || {
+        ensure!(raised(c)?.iter().any(|(_, text, _)| text.contains("service unfit")), "not yet");
+        Ok(())
     })
 }
 
