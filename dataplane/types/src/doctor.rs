@@ -71,6 +71,9 @@ pub struct DoctorResponse {
     pub node: Option<NodeFacts>,
     /// One for each of the first [`TRIES_MAX`] tries.
     pub outcomes: Vec<Outcome>,
+    /// Its `publish_on` leaves out its tunnel end, the one address that other nodes know to call.
+    #[serde(default)]
+    pub publishes_elsewhere: bool,
 }
 
 /// How what a node depends on fares.

@@ -140,11 +140,15 @@ async fn run(
     });
     let asked: Vec<_> = asked.collect();
     let told: Vec<_> = stream::iter(asked).buffered(AT_ONCE).collect().await;
+    let elsewhere = told.iter().filter_map(|(id, _, _, answer, _)| {
+        matches!(answer, Ok(Some(it)) if it.publishes_elsewhere).then_some(*id)
+    });
+    let elsewhere: BTreeSet<NodeId> = elsewhere.collect();
     let mut answers = Answers::new();
     for (id, name, steps, answer, asked_ms) in told {
         match answer {
             Ok(Some(answer)) => {
-                found.extend(plan::judge(&name, &steps, &answer.outcomes));
+                found.extend(plan::judge(&name, &steps, &answer.outcomes, &elsewhere));
                 answers.insert(id, Said { name, answer, asked_ms });
             }
             Ok(None) => found.push(finding("node", ("", &name), Verdict::Skipped, TOO_OLD)),

@@ -1,6 +1,9 @@
 //! Tries by the node that makes them, each with what its outcome means.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use mesh_api::{Finding, Verdict};
 use mesh_types::{
@@ -27,8 +30,8 @@ pub(super) struct Step {
 
 /// What a try is for.
 pub(super) enum Means {
-    /// A published port of this service.
-    Port(String),
+    /// A published port of this service, at the tunnel end of this node.
+    Port(String, NodeId),
     /// A service's virtual address.
     Vip,
     /// One of its tasks.
@@ -46,9 +49,14 @@ impl Plan {
     }
 }
 
-/// What came of a node's steps.
-pub(super) fn judge(node: &str, steps: &[Step], outcomes: &[Outcome]) -> Vec<Finding> {
-    let judged = steps.iter().zip(outcomes).filter_map(|(step, outcome)| step.judge(outcome));
+/// What came of a node's steps. The nodes in `elsewhere` publish no port at their tunnel ends.
+pub(super) fn judge(
+    node: &str,
+    steps: &[Step],
+    outcomes: &[Outcome],
+    elsewhere: &BTreeSet<NodeId>,
+) -> Vec<Finding> {
+    let judged = steps.iter().zip(outcomes).filter_map(|(step, it)| step.judge(it, elsewhere));
     let left_out = (steps.len() > outcomes.len()).then(|| {
         let more = steps.len() - outcomes.len();
         let why = format!("a node makes {TRIES_MAX} tries at most: {more} more were left out");
@@ -58,10 +66,14 @@ pub(super) fn judge(node: &str, steps: &[Step], outcomes: &[Outcome]) -> Vec<Fin
 }
 
 impl Step {
-    fn judge(&self, outcome: &Outcome) -> Option<Finding> {
+    fn judge(&self, outcome: &Outcome, elsewhere: &BTreeSet<NodeId>) -> Option<Finding> {
         let (check, refused, silent) = match &self.means {
             Means::Nothing => return None,
-            Means::Port(service) => {
+            Means::Port(_, node) if elsewhere.contains(node) => {
+                let why = "the node's `publish_on` leaves out the address that nodes know it by";
+                return Some(finding("port", (&self.from, &self.to), Verdict::Skipped, why));
+            }
+            Means::Port(service, _) => {
                 let next = format!("`meshctl doctor service {service}`");
                 let firewall = "a firewall may drop it, or the path to the task fails";
                 let refused = format!("no task listens, or a firewall rejects it: see {next}");
@@ -121,5 +133,26 @@ pub(super) fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String 
     match items.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::doctor::What;
+
+    use super::*;
+
+    #[test]
+    fn a_port_does_not_fail_where_it_is_not_published() {
+        let steps = [1, 2].map(|number| Step {
+            tried: Try { from: None, what: What::Connect("192.0.2.1:80".parse().unwrap()) },
+            from: "n0".to_owned(),
+            to: format!("n{number}"),
+            means: Means::Port("web".to_owned(), NodeId::from_bits(number)),
+        });
+        let elsewhere = BTreeSet::from([NodeId::from_bits(2)]);
+        let found = judge("n0", &steps, &[Outcome::Refused, Outcome::Refused], &elsewhere);
+        let results: Vec<_> = found.iter().map(|it| it.result).collect();
+        assert_eq!(results, [Verdict::Failed, Verdict::Skipped]);
     }
 }

@@ -57,9 +57,12 @@ fn through(service: &str, port: &PortSpec, node: &Node, caller: &Node, plan: &mu
         }
         None => {
             let what = What::Connect(SocketAddr::new(node.vtep, port.published));
-            let (from, means) = (caller.name().to_owned(), Means::Port(service.to_owned()));
+            let (from, means) =
+                (caller.name().to_owned(), Means::Port(service.to_owned(), node.id));
             let step = Step { tried: Try { from: None, what }, from, to, means };
             plan.include(caller.id, caller.name()).push(step);
+            // Only the node itself knows whether it publishes at that address.
+            plan.include(node.id, node.name());
             return;
         }
     };

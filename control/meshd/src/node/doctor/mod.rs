@@ -33,7 +33,7 @@ use crate::{
 
 /// Tries that are made at once.
 const AT_ONCE: usize = 128;
-/// For a manager's answer.
+/// For the answer of a manager, or of the data plane.
 const PATIENCE: Duration = Duration::from_secs(4);
 /// Tasks among which one with a way out is looked for.
 const TASKS_MAX: usize = 16;
@@ -67,8 +67,19 @@ pub(super) async fn answer(
             None => Ok(None),
         }
     };
-    let (outcomes, node) = tokio::join!(stream::iter(made).buffered(AT_ONCE).collect(), node);
-    Ok(DoctorResponse { clock_ms: (began, clock::wall_ms()), node: node?, outcomes })
+    let outcomes = stream::iter(made).buffered(AT_ONCE).collect();
+    let (outcomes, node, publishes) = tokio::join!(outcomes, node, publishes_at_vtep(handler));
+    let (clock_ms, publishes_elsewhere) = ((began, clock::wall_ms()), publishes == Some(false));
+    Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere })
+}
+
+/// Whether published ports answer at the node's tunnel end, if the data plane tells.
+async fn publishes_at_vtep(handler: &Handler) -> Option<bool> {
+    let asked = handler.dataplane.get()?.with(|engine| {
+        let underlay = engine.underlay().ok()?;
+        underlay.addresses.get(&underlay.vtep).copied()
+    });
+    tokio::time::timeout(PATIENCE, asked).await.ok()?.ok()?
 }
 
 async fn facts(
