@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
 group!("doctor": faults_are_named_with_their_place, a_service_is_followed);
 
 /// The rows, as `check result from -> to: detail`, and the exit status.
-fn doctor(c: &Cluster, node: &str, words: &str) -> Result<(Vec<String>, i32)> {
+pub(super) fn doctor(c: &Cluster, node: &str, words: &str) -> Result<(Vec<String>, i32)> {
     let ran = c.meshctl(node, &format!("doctor {words} --format json"))?;
     let row = |line: &str| {
         let row: Value = serde_json::from_str(line)?;
@@ -27,7 +27,7 @@ fn is(row: &str, (start, words): &(&str, &str)) -> bool {
     row.starts_with(start) && row.contains(words)
 }
 
-fn has(rows: &[String], wanted: &[(&str, &str)]) -> Result<()> {
+pub(super) fn has(rows: &[String], wanted: &[(&str, &str)]) -> Result<()> {
     for one in wanted {
         ensure!(rows.iter().any(|row| is(row, one)), "no {one:?} in\n{}", rows.join("\n"));
     }

@@ -8,7 +8,10 @@ use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
 use serde_json::{Value, json};
 
-use super::group;
+use super::{
+    doctor::{doctor, has},
+    group,
+};
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually, field, list},
     load::{Load, RATE},
@@ -113,6 +116,12 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
             "{said}"
         );
         Ok(())
+    })?;
+    eventually("the doctor to skip the old node and its calls", SOON, || {
+        let skipped = [("node skipped  -> m1", "too old"), ("port skipped m1 -> ", "too old")];
+        let (rows, _) = doctor(c, "m2", "")?;
+        has(&rows, &skipped)?;
+        has(&rows, &[("node ok  -> w1", ""), ("port ok", "m1:8080/tcp")])
     })?;
     c.meshctl("m1", "trace w1 web")?.refused(&["too old to trace"])?;
     c.meshctl("m2", "trace m1 web")?.refused(&["node m1", "too old to trace"])?;

@@ -19,7 +19,7 @@ use mesh_api::{Finding, Verdict};
 use mesh_control::{model::Node, store::Store};
 use mesh_types::{
     NodeId,
-    doctor::{DoctorRequest, DoctorResponse},
+    doctor::{DoctorRequest, DoctorResponse, Outcome},
 };
 
 use self::plan::Plan;
@@ -146,14 +146,19 @@ async fn run(
     let elsewhere: BTreeSet<NodeId> = elsewhere.collect();
     let mut answers = Answers::new();
     for (id, name, steps, answer, asked_ms) in told {
-        match answer {
+        let (result, detail, why) = match answer {
             Ok(Some(answer)) => {
                 found.extend(plan::judge(&name, &steps, &answer.outcomes, &elsewhere));
                 answers.insert(id, Said { name, answer, asked_ms });
+                continue;
             }
-            Ok(None) => found.push(finding("node", ("", &name), Verdict::Skipped, TOO_OLD)),
-            Err(error) => found.push(finding("node", ("", &name), Verdict::Failed, error.message)),
-        }
+            Ok(None) => (Verdict::Skipped, TOO_OLD.to_owned(), "the caller's meshd is too old"),
+            Err(error) => (Verdict::Failed, error.message, "the caller's meshd does not answer"),
+        };
+        found.push(finding("node", ("", &name), result, detail));
+        // Its tries are of other nodes and tasks, which must not pass for checked.
+        let untried = vec![Outcome::Untried(why.to_owned()); steps.len()];
+        found.extend(plan::judge(&name, &steps, &untried, &elsewhere));
     }
     (found, answers)
 }
