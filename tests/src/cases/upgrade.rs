@@ -123,6 +123,7 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
         has(&rows, &skipped)?;
         has(&rows, &[("node ok  -> w1", ""), ("port ok", "m1:8080/tcp")])
     })?;
+    c.meshctl("m1", "doctor")?.refused(&["too old for the doctor"])?;
     c.meshctl("m1", "trace w1 web")?.refused(&["too old to trace"])?;
     c.meshctl("m2", "trace m1 web")?.refused(&["node m1", "too old to trace"])?;
     upgrade(c, "m1")?;

@@ -6,7 +6,7 @@ use mesh_api::{Finding, Verdict};
 use serde_json::json;
 
 use crate::{
-    client::{Client, escape},
+    client::{Client, Refused, escape},
     output::{Format, Table},
 };
 
@@ -52,7 +52,7 @@ pub(crate) struct ServiceArgs {
 }
 
 pub(super) async fn cluster(client: &Client, args: &ShowArgs) -> Result<()> {
-    show(client.get("/mesh/doctor").await?, args)
+    show(ask(client, "/mesh/doctor").await?, args)
 }
 
 pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
@@ -62,7 +62,16 @@ pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
     let (service, from) = (escape(&args.service), escape(args.from.as_deref().unwrap_or("")));
     let port = args.port.map(|port| port.to_string()).unwrap_or_default();
     let path = format!("/mesh/doctor?service={service}&from={from}&port={port}");
-    show(client.get(&path).await?, &args.show)
+    show(ask(client, &path).await?, &args.show)
+}
+
+async fn ask(client: &Client, path: &str) -> Result<Vec<Finding>> {
+    match client.get::<Vec<Finding>>(path).await {
+        Err(err) if err.downcast_ref().is_some_and(|r: &Refused| r.message == "page not found") => {
+            bail!("this daemon is too old for the doctor: upgrade it, or ask another manager")
+        }
+        other => other,
+    }
 }
 
 fn show(found: Vec<Finding>, args: &ShowArgs) -> Result<()> {
