@@ -125,7 +125,9 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     })?;
     c.meshctl("m1", "doctor")?.refused(&["too old for the doctor"])?;
     c.meshctl("m1", "trace w1 web")?.refused(&["too old to trace"])?;
-    c.meshctl("m2", "trace m1 web")?.refused(&["node m1", "too old to trace"])?;
+    // Pings, which few nodes take part in: each that does loads programs beside the load.
+    c.meshctl("m2", "trace m1 198.51.100.7")?.refused(&["node m1", "too old to trace"])?;
+    eventually("an upgraded node to trace", SOON, || c.meshctl("m2", "trace w1 m1")?.ok())?;
     upgrade(c, "m1")?;
     new_works(c)?;
     let report = load.stop()?;

@@ -182,10 +182,13 @@ pub(super) async fn ask(
         return done.map_err(|error| ApiError::unavailable(whole(&error)));
     }
     let found = manager.raft.read(|store| {
-        store.nodes.get(&node).map(|node| (node.address.ip(), node.description.level))
+        let node = store.nodes.get(&node)?;
+        // While a manager is old the store says that of every node, and only a call tells.
+        let is_old = node.description.level <= Level::FIRST && store.level > Level::FIRST;
+        Some((node.address.ip(), is_old))
     });
-    let (ip, level) = found.ok_or_else(|| ApiError::not_found("it has left the cluster"))?;
-    if level <= Level::FIRST {
+    let (ip, is_old) = found.ok_or_else(|| ApiError::not_found("it has left the cluster"))?;
+    if is_old {
         return Err(ApiError::unavailable(TOO_OLD));
     }
     let (address, patience) = (SocketAddr::new(ip, GOSSIP_PORT), request.step.patience());
