@@ -16,7 +16,7 @@ use mesh_types::{
 };
 use tokio::{
     sync::Mutex,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{dataplane::Handle, manager::Manager, member::Member};
@@ -177,8 +177,10 @@ pub(super) async fn ask(
     node: NodeId,
     request: TraceRequest,
 ) -> Result<TraceResponse, ApiError> {
+    let patience = request.step.patience();
     if node == member.identity().node {
-        let done = member.handler.tracer.serve(&member.dataplane, request).await;
+        let done = timeout(patience, member.handler.tracer.serve(&member.dataplane, request)).await;
+        let done = done.map_err(|_| ApiError::unavailable("it does not answer in time"))?;
         return done.map_err(|error| ApiError::unavailable(whole(&error)));
     }
     let found = manager.raft.read(|store| {
@@ -191,7 +193,7 @@ pub(super) async fn ask(
     if is_old {
         return Err(ApiError::unavailable(TOO_OLD));
     }
-    let (address, patience) = (SocketAddr::new(ip, GOSSIP_PORT), request.step.patience());
+    let address = SocketAddr::new(ip, GOSSIP_PORT);
     let answer = member.client.call(address, Expect::Node(node), Route::Trace, &request, patience);
     answer.await.map_err(|error| match error {
         // What a node says of a call that it does not know.
