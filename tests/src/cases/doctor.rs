@@ -75,6 +75,7 @@ fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
         ("w2", "ip", "output", format!("ip daddr {m3} tcp dport 2377 ct state new reject")),
         ("m3", "ip", "input", format!("ip saddr {w1} udp sport 4789 drop")),
         ("m2", "ip", "forward", "ip protocol icmp drop".to_owned()),
+        ("w2", "ip", "forward", "ip protocol icmp reject with icmp type admin-prohibited".into()),
         ("router", "bridge", "forward", "iifname w2 oifname m1 udp dport 4500 drop".to_owned()),
         ("router", "bridge", "forward", "iifname m2 oifname w2 udp dport 4789 drop".to_owned()),
         ("router", "bridge", "forward", "oifname m3 tcp dport 8080 drop".to_owned()),
@@ -98,6 +99,7 @@ fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
                 ("dns failed w1", &CLIENT.to_string()),
                 ("manager failed w2 -> m3", "TCP port 2377"),
                 ("way out failed m2", "not its tasks"),
+                ("way out failed w2", "not its tasks"),
                 ("port failed", "m3:8080/tcp (web): no answer"),
             ],
         )?;

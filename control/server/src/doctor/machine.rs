@@ -101,8 +101,8 @@ fn way_out(gateway: Option<&Gateway>) -> (Verdict, String) {
         }
         (Outcome::Answered(_), Some(_)) => (
             Verdict::Failed,
-            "the gateway answers the node, but not its tasks: the host's firewall may drop \
-             forwarded packets",
+            "the gateway answers the node, but not its tasks: the host's firewall may drop or \
+             reject forwarded packets",
         ),
         (Outcome::Untried(why), _) => (Verdict::Skipped, &why[..]),
         _ if *is_neighbour => (Verdict::Skipped, "the gateway's MAC is known, but no echo comes"),

@@ -131,9 +131,13 @@ async fn gateway(tasks: Vec<PathBuf>) -> Option<Gateway> {
     }
     let from_task = async {
         for netns in tasks {
+            // One on internal networks alone has none.
+            if !tries::has_route(netns.clone(), address).await {
+                continue;
+            }
             match tries::ping(Some(netns), address).await {
-                // It is on internal networks alone, or has ended.
-                Outcome::Failed(_) | Outcome::Untried(_) => {}
+                // It has ended.
+                Outcome::Untried(_) => {}
                 outcome => return Some(outcome),
             }
         }

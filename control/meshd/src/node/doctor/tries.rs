@@ -79,6 +79,12 @@ async fn connect(netns: Option<PathBuf>, to: SocketAddr) -> Outcome {
     }
 }
 
+/// Whether a task has a route to an address. Nothing is sent, so no firewall has a say.
+pub(super) async fn has_route(netns: PathBuf, to: Ipv4Addr) -> bool {
+    let connect = move || std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.connect((to, 9));
+    inside(Some(netns), connect).await.is_ok()
+}
+
 pub(super) async fn ping(netns: Option<PathBuf>, to: Ipv4Addr) -> Outcome {
     let id: u16 = rand::random();
     // Type 8 and code 0, the checksum, the id, sequence number 0 (RFC 792).
