@@ -262,3 +262,17 @@ fn drops_and_refusals_say_who_and_why() {
     let trace = told(&all, Some(Heard::Refused), &[1, 2]);
     assert_eq!(trace.summary, "web.1 on n2 refused it: nothing listens on port 80");
 }
+
+#[test]
+fn a_firewall_that_rejects_is_not_taken_for_a_closed_port() {
+    let mut all = call()[..3].to_vec();
+    let (asked, came) = (all[0].it.before, all[2].it.after);
+    let error = Packet { kind: Kind::PORT_UNREACHABLE, reporter: Some(*came.dst.ip()), ..came };
+    all.push(seen((2, 2, Place::Task), (error, error), Action::Redirect, &["to_tunnel"]));
+    let trace = told(&all, Some(Heard::Refused), &[1, 2]);
+    assert!(trace.summary.starts_with("a firewall rejected it, at web.1 on n2"), "{trace:?}");
+    // What a host answers to its tasks passes no program.
+    let kept = [seen((1, 1, Place::Task), (asked, asked), Action::Pass, &[])];
+    let trace = told(&kept, Some(Heard::Refused), &[1, 2]);
+    assert!(trace.summary.starts_with("the firewall of n1 rejected it"), "{trace:?}");
+}

@@ -252,7 +252,25 @@ impl Facts<'_> {
             ),
         };
         let answer = self.journey.answer().first().map(|seen| &seen.it.before);
+        // TCP itself refuses by a reset. IPVS without a backend is the one other that does not.
+        let is_filtered = self.plan.transport == Transport::Tcp && turn.fate() != Fate::Ipvs;
+        let never_left = turn.fate() == Fate::Host
+            && !self.is_for_host(turn)
+            && self.watched.contains(&turn.node);
         let (result, mut summary, advice) = match (answer.map(|packet| packet.kind), self.heard) {
+            (Some(Kind::PORT_UNREACHABLE), _) if is_filtered => verdict(
+                TraceResult::Refused,
+                format!("a firewall rejected it, at {who} or on the way there"),
+                format!("let that firewall pass TCP port {port}"),
+            ),
+            (None, Some(Heard::Refused)) if never_left => verdict(
+                TraceResult::Refused,
+                format!("the firewall of {node} rejected it: it was not seen to leave"),
+                format!(
+                    "on {node}, let the forward chain pass tasks' packets; but if the way to {who} \
+                     is by no link in `publish_on`, see what listens there"
+                ),
+            ),
             (Some(Kind::Reset | Kind::PORT_UNREACHABLE), _) | (None, Some(Heard::Refused)) => {
                 let summary = format!("{who} refused it: nothing listens on port {port}");
                 verdict(TraceResult::Refused, summary, advice)
