@@ -42,7 +42,7 @@ pub(super) fn judge(answers: &Answers, managers: &[KnownManager]) -> Vec<Finding
     found
 }
 
-/// Each clock against the middle one of all, which no single wrong one moves.
+/// Each clock against the middle one of all, if most agree with that.
 fn clocks<'a>(answers: impl Iterator<Item = &'a Said>) -> Vec<Finding> {
     // As RFC 5905 section 8 has it: the offset, and half of the time on the way as its error.
     let measured = answers.map(|said| {
@@ -55,10 +55,23 @@ fn clocks<'a>(answers: impl Iterator<Item = &'a Said>) -> Vec<Finding> {
     sorted.sort_unstable();
     let middle = sorted.get(sorted.len() / 2).filter(|_| sorted.len() > 1);
     let Some(&(middle, its_error, _)) = middle else { return Vec::new() };
+    let agrees = |offset: i128, error: i128| {
+        (offset - middle).abs() <= i128::from(SKEW_MS) + error + its_error
+    };
+    let agreeing = sorted.iter().filter(|(offset, error, _)| agrees(*offset, *error)).count();
+    if let [(least, _, behind), .., (most, _, ahead)] = sorted[..]
+        && 2 * agreeing <= sorted.len()
+    {
+        let detail = format!(
+            "{ahead} is {:.1} s ahead of {behind}: no majority says which is right. Run NTP on all",
+            (most - least) as f64 / 1000.0
+        );
+        return vec![finding("clock", ("", ""), Verdict::Failed, detail)];
+    }
     let judged = measured.into_iter().map(|(offset, error, name)| {
-        let (off, error) = (offset - middle, error + its_error);
-        if off.abs() <= i128::from(SKEW_MS) + error {
-            let detail = format!("within {} ms of the others", off.abs() + error + 1);
+        let off = offset - middle;
+        if agrees(offset, error) {
+            let detail = format!("within {} ms of the others", off.abs() + error + its_error + 1);
             return finding("clock", (name, ""), Verdict::Ok, detail);
         }
         let detail = format!(
@@ -137,5 +150,13 @@ mod tests {
         // That of the node that asks.
         let own = wrong(&[(0, 0), (-60_000, 0), (-60_000, 0)]);
         assert_eq!(own, ["n0: it is 60.0 s ahead of the others"]);
+    }
+
+    #[test]
+    fn without_a_majority_no_clock_is_blamed() {
+        assert_eq!(wrong(&[(0, 0), (900, 0)]), [""; 0]);
+        assert_eq!(wrong(&[(0, 0), (4000, 0)]), [": n1 is 4.0 s ahead of n0"]);
+        let split = wrong(&[(0, 0), (0, 0), (-4000, 0), (-4000, 0)]);
+        assert_eq!(split, [": n1 is 4.0 s ahead of n2"]);
     }
 }
