@@ -145,6 +145,8 @@ fn a_service_is_followed(c: &Cluster) -> Result<()> {
     let (rows, status) = doctor(c, "m1", "service shell --from web")?;
     has(&rows, &[("listen warning", "no port"), ("call ok web.", "(shell.1 on")])?;
     ensure!(status == 0, "{rows:#?}");
+    c.service("--name hosted --network host", "sleep infinity")?;
+    has(&fails(c, "service hosted", &[])?, &[("listen skipped", "the host's network")])?;
 
     let deaf = "table ip doctor { chain in { type filter hook input priority 1; \
                 tcp dport 7 drop; }; }";

@@ -135,9 +135,11 @@ fn tasks(store: &Store, service: &Service) -> Plan {
         plan.found.push(finding("task", ("", &to), result, detail));
         // One that does not listen where it should may still count as starting.
         let has_process = matches!(status.state, TaskState::Starting | TaskState::Running);
-        if has_process && is_at_hand(store, task) {
-            let from = (!task.spec.host_network).then_some(task.id);
-            let tried = Try { from, what: What::Listeners };
+        if has_process && task.spec.host_network {
+            let why = "it is on the host's network, where its sockets are not told from others";
+            plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
+        } else if has_process && is_at_hand(store, task) {
+            let tried = Try { from: Some(task.id), what: What::Listeners };
             let step = Step { tried, from: String::new(), to, means: Means::Nothing };
             add(store, &mut plan, task, step);
         }
