@@ -1,5 +1,7 @@
 //! A trace leaves nothing behind, whoever dies; and it says what it could not see.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
 
@@ -18,6 +20,10 @@ fn programs(c: &Cluster, node: &str) -> Result<String> {
     let programs = c.on(node, &["sh", "-c", script])?.ok()?;
     ensure!(programs.contains(" id "), "{node} has no programs: {programs}");
     Ok(programs)
+}
+
+fn ids(listed: &str) -> BTreeSet<&str> {
+    listed.split(" id ").skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
 }
 
 fn a_trace_ends_with_whoever_asked_for_it(c: &Cluster) -> Result<()> {
@@ -49,5 +55,24 @@ fn a_trace_ends_with_whoever_asked_for_it(c: &Cluster) -> Result<()> {
     });
     c.lab.start("m2")?;
     c.wait_node("m1", "m2", "Ready")?;
-    over
+    over?;
+    the_next_daemon_replaces_the_traced_programs(c, &usual)
+}
+
+fn the_next_daemon_replaces_the_traced_programs(c: &Cluster, usual: &str) -> Result<()> {
+    let (_watch, traced) = eventually("w1 to trace", SOON, || {
+        let watch = Watch::start(c, "m1", "--watch front.1 web:7")?;
+        let traced = programs(c, "w1")?;
+        ensure!(traced != usual, "w1 traces with its usual programs");
+        Ok((watch, traced))
+    })?;
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    c.lab.start("w1")?;
+    // The usual ones may be loaded anew, under other ids.
+    eventually("the next meshd to replace the traced programs", SOON, || {
+        let now = programs(c, "w1")?;
+        ensure!(ids(&now).is_disjoint(&ids(&traced)), "w1 still has some: {now}");
+        c.fetch_in_task("front.1", "http://web/").map(drop)
+    })?;
+    c.wait_node("m1", "w1", "Ready")
 }
