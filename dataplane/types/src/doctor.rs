@@ -87,8 +87,11 @@ pub struct NodeFacts {
     pub paths: Vec<PathFacts>,
     /// For each manager: why a new connection to it fails, if it does.
     pub managers: Vec<(NodeId, Option<String>)>,
-    /// Its name servers.
+    /// The name servers that its resolver asks.
     pub servers: Vec<(SocketAddr, Outcome)>,
+    /// Its `/etc/resolv.conf` names others by now.
+    #[serde(default)]
+    pub servers_changed: bool,
     /// Its default route of IPv4.
     pub gateway: Option<Gateway>,
     /// What its operator should look at.

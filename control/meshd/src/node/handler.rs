@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock, PoisonError, RwLock},
     time::{Duration, Instant},
 };
@@ -90,6 +90,8 @@ pub(crate) struct Handler {
     pub(super) narrow: OnceLock<Narrow>,
     /// For its counters.
     pub(crate) resolver: OnceLock<Arc<Resolver>>,
+    /// The name servers that the resolver was given.
+    pub(super) upstreams: OnceLock<Vec<SocketAddr>>,
     /// Compares notes with others.
     pub(crate) gossip: OnceLock<Answers>,
     /// Who is a node and a manager, as this node was told.

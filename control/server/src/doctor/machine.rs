@@ -25,7 +25,10 @@ pub(super) fn judge(answers: &Answers, managers: &[KnownManager]) -> Vec<Finding
                 }
             });
         }
-        if facts.servers.is_empty() {
+        if facts.servers_changed {
+            let why = "/etc/resolv.conf names other servers than when meshd started: restart meshd";
+            found.push(finding("dns", (name, ""), Verdict::Warning, why));
+        } else if facts.servers.is_empty() {
             let why = "/etc/resolv.conf names no server: tasks resolve only names of the cluster";
             found.push(finding("dns", (name, ""), Verdict::Warning, why));
         }

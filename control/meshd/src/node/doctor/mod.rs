@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, future::join_all, stream};
+use mesh_dns::forward::MAX_UPSTREAMS;
 use mesh_types::{
     NodeId,
     doctor::{DoctorRequest, DoctorResponse, Gateway, NodeFacts, Outcome, TRIES_MAX, Try},
@@ -88,7 +89,9 @@ async fn facts(
     tasks: Vec<PathBuf>,
 ) -> Result<NodeFacts, RpcError> {
     let identity = handler.identity.get().ok_or_else(starting)?.borrow().clone();
-    let servers = upstreams()
+    let used = in_use(handler.upstreams.get().ok_or_else(starting)?);
+    let servers_changed = used != in_use(&upstreams());
+    let servers = used
         .into_iter()
         .map(|server| async move { (server, tries::ask(None, server, None).await) });
     let servers = join_all(servers);
@@ -98,7 +101,13 @@ async fn facts(
         servers,
         gateway(tasks),
     );
-    Ok(NodeFacts { managers: managers?, servers, gateway, ..paths? })
+    Ok(NodeFacts { managers: managers?, servers, servers_changed, gateway, ..paths? })
+}
+
+/// Those of a list of name servers that the resolver asks: the first ones, and never itself.
+fn in_use(servers: &[SocketAddr]) -> Vec<SocketAddr> {
+    let others = servers.iter().filter(|server| server.ip() != tries::RESOLVER);
+    others.take(MAX_UPSTREAMS).copied().collect()
 }
 
 /// By connections of its own: a firewall may let old ones go on.
@@ -191,5 +200,11 @@ mod tests {
         assert_eq!(default_route(routes.lines().last().unwrap()), None);
         assert!(is_neighbour("192.0.2.1 0x1 0x2 02:00:00:00:00:01 * eth0", gateway));
         assert!(!is_neighbour("192.0.2.1 0x1 0x0 00:00:00:00:00:00 * eth0", gateway));
+    }
+
+    #[test]
+    fn only_the_name_servers_in_use_are_tried() {
+        let servers = [11, 1, 2, 3, 4].map(|last: u8| SocketAddr::from(([127, 0, 0, last], 53)));
+        assert_eq!(in_use(&servers), servers[1..4]);
     }
 }

@@ -80,6 +80,7 @@ pub(super) async fn look(handler: &Handler, own: NodeNumber) -> Result<NodeFacts
         paths: records.nodes.values().filter(|node| node.number != own).map(path).collect(),
         managers: Vec::new(),
         servers: Vec::new(),
+        servers_changed: false,
         gateway: None,
         advice: after.advice.clone(),
     })

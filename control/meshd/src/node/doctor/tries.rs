@@ -21,7 +21,7 @@ const CONNECT: Duration = Duration::from_millis(2500);
 /// A datagram is sent so often, and its answer waited for so long each time.
 const DATAGRAMS: (u32, Duration) = (3, Duration::from_millis(800));
 /// Where tasks send their queries.
-const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The most sockets of one task that are told of.
 const LISTENERS_MAX: usize = 1024;
 

@@ -184,7 +184,7 @@ impl Network {
             dataplane.clone(),
             Arc::clone(sealed),
             Arc::clone(&resolver),
-            upstreams(),
+            handler.upstreams.get_or_init(upstreams).clone(),
             Policy { ttl: options.dns_ttl, rate_limit: options.dns_rate_limit },
             Hooks::of(options),
         ));
