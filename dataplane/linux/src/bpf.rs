@@ -28,6 +28,7 @@ use crate::{
     bpf_sys::{self, RawMap, SharedArray, TCX_EGRESS, TCX_INGRESS, TcxInfo},
     codec,
     error::{OpError, OpenError},
+    mirror::Mirrored,
     netlink::Socket,
     rtnl,
     trace::{self, Traced},
@@ -67,7 +68,7 @@ pub(crate) struct Bpf {
     /// Keeps programs and maps open.
     ebpf: Ebpf,
     ids: BTreeMap<&'static str, u32>,
-    maps: BTreeMap<MapId, RawMap>,
+    maps: BTreeMap<MapId, Mirrored>,
     pub(crate) maglev: SharedArray,
     pub(crate) counters: RawMap,
     pub(crate) flows: RawMap,
@@ -146,7 +147,7 @@ impl Bpf {
         let open = |name: &str, sizes| open_map(&map_dir.join(name), sizes);
         let mut maps = BTreeMap::new();
         for id in MapId::ALL {
-            maps.insert(id, open(id.name(), codec::sizes(id))?.0);
+            maps.insert(id, Mirrored::new(open(id.name(), codec::sizes(id))?.0));
         }
         let (flows, flow_capacity) =
             open(map::FLOWS, (size_of::<FlowKey>(), size_of::<FlowValue>()))?;
@@ -242,8 +243,13 @@ impl Bpf {
         Ok(())
     }
 
-    pub(crate) fn map(&self, id: MapId) -> &RawMap {
+    pub(crate) fn map(&self, id: MapId) -> &Mirrored {
         &self.maps[&id]
+    }
+
+    /// Has the next round read the maps themselves, which others may have changed.
+    pub(crate) fn forget_entries(&self) {
+        self.maps.values().for_each(Mirrored::forget);
     }
 
     fn program(&self, hook: Hook) -> io::Result<BorrowedFd<'_>> {

@@ -454,6 +454,7 @@ impl Engine {
 
     fn teardown_now(&mut self) -> Report {
         underlay::restore_settings(&mut self.socket);
+        self.bpf.forget_entries();
         self.host = None;
         let mut report = self.reconcile_now(Arc::default(), self.tasks());
         if let Ok(underlay) = self.underlay() {

@@ -19,6 +19,7 @@ mod engine;
 mod error;
 mod firewall;
 mod ipvs;
+mod mirror;
 mod netlink;
 pub mod netns;
 mod news;

@@ -27,9 +27,6 @@ use crate::{
     seen::{Seen, Tables, TaskTables},
 };
 
-/// Most entries of a map that one round looks at. Larger maps are not healed beyond it.
-const DUMP_LIMIT: usize = 1 << 20;
-
 /// A task's namespace in this round.
 #[derive(Debug)]
 pub(crate) struct TaskNs {
@@ -420,17 +417,17 @@ impl Round {
     fn maps(&mut self, bpf: &Bpf) -> Result<(), OpError> {
         let mut used = 0;
         for map in MapId::ALL {
-            for (key, value) in bpf.map(map).dump(DUMP_LIMIT)? {
+            bpf.map(map).each(|key, value| {
                 // An array always has its entry; all zeros is none.
                 if map == MapId::Config && value.iter().all(|byte| *byte == 0) {
-                    continue;
+                    return;
                 }
-                let (key, value) = codec::decode(map, &key, &value, &self.links);
+                let (key, value) = codec::decode(map, key, value, &self.links);
                 if let Value::Service(entry) = &value {
                     used = used.max(u64::from(entry.offset) + u64::from(entry.len));
                 }
                 self.put(key, value);
-            }
+            })?;
         }
         self.observed.maglev = bpf.maglev.read(usize::try_from(used).unwrap_or(usize::MAX));
         Ok(())

@@ -84,7 +84,8 @@ pub enum PathState {
 /// Asks a node what its own link carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LinkRequest {
-    /// The caller finds the path between the two narrow: it is tried before the answer.
+    /// The caller finds the path between the two narrow: it is tried before the answer, unless
+    /// it is known to be narrow.
     pub narrow: bool,
 }
 

@@ -198,7 +198,7 @@ impl Engine {
         for held in self.leases.iter_mut().filter(|held| same(held, lease)) {
             held.closed = true;
         }
-        self.round().await
+        self.follow().await
     }
 
     /// Unplugs what a lease holds. One that is not held changes nothing.
@@ -211,7 +211,7 @@ impl Engine {
         let leaves = |held: &Lease| leases.iter().any(|lease| same(held, lease));
         (self.leaving, self.leases) =
             std::mem::take(&mut self.leases).into_iter().partition(leaves);
-        let report = self.round().await;
+        let report = self.follow().await;
         self.leaving.clear();
         report
     }

@@ -119,14 +119,14 @@ impl Engine {
 
 /// The published ports that the programs answer by what is pinned.
 pub(super) fn answered(bpf: &Bpf) -> io::Result<BTreeSet<PortKey>> {
-    let entries = bpf.map(MapId::Published).dump(usize::from(u16::MAX) * 2)?;
-    let none = codec::LinkTable::default();
-    let ours = entries.into_iter().filter_map(|(key, value)| {
-        match codec::decode(MapId::Published, &key, &value, &none) {
-            (_, Value::Published { answers: Answers::Nowhere, .. }) => None,
-            (Key::Published(protocol, port), Value::Published { .. }) => Some((protocol, port)),
-            _ => None,
+    let (none, mut ours) = (codec::LinkTable::default(), BTreeSet::new());
+    bpf.map(MapId::Published).each(|key, value| {
+        if let (Key::Published(protocol, port), Value::Published { answers, .. }) =
+            codec::decode(MapId::Published, key, value, &none)
+            && answers != Answers::Nowhere
+        {
+            ours.insert((protocol, port));
         }
-    });
-    Ok(ours.collect())
+    })?;
+    Ok(ours)
 }

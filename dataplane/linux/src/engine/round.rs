@@ -65,6 +65,13 @@ impl Engine {
     ///
     /// Blocks its thread for some milliseconds of system calls.
     pub async fn round(&mut self) -> Report {
+        self.bpf.forget_entries();
+        self.follow().await
+    }
+
+    /// A quicker round, for a change of what should be. It takes the maps to hold what earlier
+    /// rounds left there: only [`Engine::round`] heals them.
+    pub async fn follow(&mut self) -> Report {
         blocking(|| self.round_now()).unwrap_or_else(Report::broken)
     }
 
@@ -105,6 +112,7 @@ impl Engine {
     /// Brings the kernel to `desired`, continuing past failures.
     pub async fn reconcile(&mut self, desired: &Desired) -> Report {
         let reconcile = || {
+            self.bpf.forget_entries();
             self.host = None;
             self.reconcile_now(Arc::new(desired.clone()), self.tasks())
         };

@@ -54,6 +54,28 @@ fn tasks_of_a_node_reach_each_other() {
     });
 }
 
+/// Rounds for changes go by a copy of the maps. It stays true, and hides no damage from a round.
+#[test]
+fn quick_rounds_leave_nothing_undone() {
+    run("quick", async |net| {
+        let mut engine = net.engine();
+        let (a, interfaces) = (net.task("a"), [net.eth0(1), net.gw0(2)]);
+        engine.set_records(net.records());
+        let lease = engine.attach(&a, &interfaces).await.unwrap();
+        assert_eq!(engine.follow().await.applied, [""; 0]);
+        let plugged = net.dump("ADDRESSES");
+        good(&engine.detach(&lease).await);
+        assert_eq!(engine.follow().await.applied, [""; 0]);
+        engine.attach(&a, &interfaces).await.unwrap();
+        assert_eq!(net.dump("ADDRESSES"), plugged);
+        assert_eq!(engine.round().await.applied, [""; 0]);
+        net.damage("ADDRESSES", Damage::Erase);
+        good(&engine.follow().await);
+        assert_eq!(engine.round().await.healed, 1);
+        good(&engine.teardown().await);
+    });
+}
+
 /// What is changed by hand is put back in one round, each kind of object once, and counted.
 #[test]
 fn corruption_heals() {

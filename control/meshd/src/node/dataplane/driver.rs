@@ -150,6 +150,13 @@ pub(crate) async fn start(
     })
 }
 
+/// Why a round is made. One by the timer follows each change within [`TICK`], and reads more.
+#[derive(Clone, Copy)]
+enum Cause {
+    Change,
+    Timer,
+}
+
 struct Driver {
     engine: Engine,
     /// Has a receiver for each attach that is expected.
@@ -237,16 +244,16 @@ impl Driver {
                             other => other.ok().flatten(),
                         };
                     }
-                    self.round().await;
+                    self.round(Cause::Change).await;
                 }
-                Ok(()) = self.withdrawn.changed() => self.round().await,
-                () = self.sealed.changed() => self.round().await,
-                Ok(()) = self.clear_path_mtu.changed() => self.round().await,
+                Ok(()) = self.withdrawn.changed() => self.round(Cause::Change).await,
+                () = self.sealed.changed() => self.round(Cause::Change).await,
+                Ok(()) = self.clear_path_mtu.changed() => self.round(Cause::Change).await,
                 found = self.adviser.found() => self.adviser.advise(&mut self.engine, found),
                 _ = tick.tick() => {
                     busy = false;
                     if was_busy || self.undone > 0 || self.engine.is_round_due() {
-                        self.round().await;
+                        self.round(Cause::Timer).await;
                         self.look();
                     }
                     self.collect();
@@ -291,7 +298,7 @@ impl Driver {
             Request::With(work) => {
                 work(&mut self.engine);
                 if self.engine.is_swapping() {
-                    self.round().await;
+                    self.round(Cause::Change).await;
                 }
             }
             Request::Attach(_) | Request::Detach { .. } | Request::Teardown { .. } => {}
@@ -444,7 +451,7 @@ impl Driver {
         !self.leases.is_empty() && self.records.borrow().revision == Revision::MIN
     }
 
-    async fn round(&mut self) {
+    async fn round(&mut self, cause: Cause) {
         if self.is_blind() {
             self.complain(
                 "the kept records are lost: nothing heals until managers send them".into(),
@@ -457,7 +464,10 @@ impl Driver {
         self.sealed.mark_unchanged();
         let revision = self.tell_engine();
         let began = std::time::Instant::now();
-        let report = self.engine.round().await;
+        let report = match cause {
+            Cause::Change => self.engine.follow().await,
+            Cause::Timer => self.engine.round().await,
+        };
         self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
         let converged = self.judge(report);
         self.tell_held();
