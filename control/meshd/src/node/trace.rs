@@ -34,6 +34,8 @@ const FIRST_LEASE: Duration = Duration::from_secs(BEGIN_PATIENCE.as_secs() + 5);
 /// Of a trace's title, in bytes.
 const TITLE_MAX: usize = 512;
 const TOO_OLD: &str = "its meshd is too old to trace";
+const TOO_SLOW: &str = "it does not answer in time, most likely because it is busy and slow to \
+                        load the traced programs; try again";
 
 /// The trace that runs on this node, if one does.
 #[derive(Default)]
@@ -180,7 +182,7 @@ pub(super) async fn ask(
     let patience = request.step.patience();
     if node == member.identity().node {
         let done = timeout(patience, member.handler.tracer.serve(&member.dataplane, request)).await;
-        let done = done.map_err(|_| ApiError::unavailable("it does not answer in time"))?;
+        let done = done.map_err(|_| ApiError::unavailable(TOO_SLOW))?;
         return done.map_err(|error| ApiError::unavailable(whole(&error)));
     }
     let found = manager.raft.read(|store| {
@@ -205,6 +207,7 @@ pub(super) async fn ask(
         CallError::Refused(refusal) => ApiError::unavailable(refusal.message),
         // The TLS library's words for this say nothing more.
         CallError::Broken { .. } => ApiError::unavailable("the connection to its meshd broke"),
+        CallError::Timeout { .. } => ApiError::unavailable(TOO_SLOW),
         other => ApiError::unavailable(format!("it does not answer: {other}")),
     })
 }
