@@ -153,7 +153,8 @@ fn short_of(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<
     };
     let text = format!(
         "the disk of {} is nearly full (under {left} is free), and nothing starts or is kept on a \
-         full one; make room, `meshctl system df` shows what takes it",
+         full one; make room: on that node, `meshctl system df` shows what mesh keeps, `df` and \
+         `du` what else fills it",
         dir.display()
     );
     Some(Finding::new(Kind::Disk, 2, dir.display(), &text))
