@@ -354,8 +354,8 @@ impl Facts<'_> {
         let Sighting { after, link, place, .. } = &last.it;
         let (to, asks) = (receiver(after), self.journey.answer().is_empty());
         let forward = format!(
-            "on {node}, let the firewall's forward chain pass tasks' packets (`meshctl status` \
-             names such rules), and look at `ip route get {to}` and `ip neigh`"
+            "on {node}, let the firewall's forward chain pass tasks' packets, and look at `ip \
+             route get {to}` and `ip neigh`"
         );
         match last.fate() {
             Fate::Task(id) if asks => {
