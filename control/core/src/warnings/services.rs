@@ -169,6 +169,9 @@ fn cause(store: &Store, task: &Task) -> String {
     let on = node.map(|node| format!(" (on {})", node.name())).unwrap_or_default();
     let logs = format!("`meshctl service logs {name}` shows its output");
     let err = status.err.trim();
+    if let Some((why, remedy)) = untrusted(err) {
+        return format!("{why}{on}; {remedy}, or list the registry in `insecure_registries`");
+    }
     let remedy = match status.state {
         TaskState::Running if err.is_empty() => {
             return format!("a task is out of reach{on}; see the warning of its node");
@@ -191,6 +194,20 @@ fn cause(store: &Store, task: &Task) -> String {
         _ => format!("mend that, or change the service: `meshctl service update {name}`"),
     };
     format!("{err}{on}; {remedy}")
+}
+
+/// A registry's certificate that the TLS library refuses, in plain words, and what to do.
+fn untrusted(err: &str) -> Option<(String, &'static str)> {
+    let (before, why) = err.split_once("invalid peer certificate: ")?;
+    let (why, remedy) = match why.split_once(';').map_or(why, |(why, _)| why) {
+        why if why.contains("CaUsedAsEndEntity") => (
+            "it is a CA's, which a server may not use as its own",
+            "give the registry one with CA:FALSE and put its issuer's into `registry_certs_dir`",
+        ),
+        "UnknownIssuer" => ("its CA is unknown", "put that CA's into `registry_certs_dir`"),
+        why => (why, "give the registry a valid one"),
+    };
+    Some((format!("{before}its certificate is not trusted: {why}"), remedy))
 }
 
 /// The cause that the newest of these tasks gives.

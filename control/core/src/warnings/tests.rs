@@ -97,6 +97,23 @@ fn a_constraint_is_named_until_it_is_dropped() {
     assert_eq!(texts(&bench), [""; 0]);
 }
 
+/// What is said of a service whose task has failed so.
+fn said_of(err: &str) -> String {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 1, &[]));
+    bench.run();
+    let task = bench.live(web)[0].id;
+    ends(&mut bench, task, err);
+    texts(&bench).join("|")
+}
+
+#[test]
+fn errors_are_told_plainly_with_their_remedies() {
+    let said = said_of("r: invalid peer certificate: Other(OtherError(CaUsedAsEndEntity)); put it");
+    assert!(said.contains("r: its certificate is not trusted: it is a CA's"), "{said}");
+    assert!(said.contains("(on n1); give the registry one with CA:FALSE"), "{said}");
+}
+
 #[test]
 fn crashes_are_told_also_between_two_of_them() {
     let mut bench = Bench::with_nodes(1);
