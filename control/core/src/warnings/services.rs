@@ -188,6 +188,9 @@ fn cause(store: &Store, task: &Task) -> String {
         TaskState::Pending if err.starts_with(UNSUITED) => {
             format!("`meshctl service why {name}` says what each node lacks")
         }
+        _ if err.contains("not found in registry") || err.contains("pull access denied") => {
+            format!("check the image's name and tag: `meshctl service update --image IMAGE {name}`")
+        }
         _ if err.contains("out of memory") => "raise --limit-memory, or have it use less".into(),
         _ if status.unhealthy || err.contains("health") => format!("check --health-cmd; {logs}"),
         _ if status.exit_code.is_some() || status.pid.is_some() => logs,

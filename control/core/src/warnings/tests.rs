@@ -112,6 +112,8 @@ fn errors_are_told_plainly_with_their_remedies() {
     let said = said_of("r: invalid peer certificate: Other(OtherError(CaUsedAsEndEntity)); put it");
     assert!(said.contains("r: its certificate is not trusted: it is a CA's"), "{said}");
     assert!(said.contains("(on n1); give the registry one with CA:FALSE"), "{said}");
+    let said = said_of("ngnix:latest not found in registry r: manifest unknown");
+    assert!(said.contains("(on n1); check the image's name and tag"), "{said}");
 }
 
 #[test]
