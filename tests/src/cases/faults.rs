@@ -287,8 +287,16 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
         IDLE,
         "service picky: 0 of 1|node.labels.disk==ssd fails on 5 nodes|service why picky",
     )?;
-    faults.service("--name huge --reserve-memory 4000g", IDLE, "huge|insufficient memory")?;
-    faults.service(&format!("--name second {at_9000}"), IDLE, "second|port already in use")?;
+    faults.service(
+        "--name huge --reserve-memory 4000g",
+        IDLE,
+        "huge|insufficient memory|4096000 MiB",
+    )?;
+    faults.service(
+        &format!("--name second {at_9000}"),
+        IDLE,
+        "second|port already in use|9000/tcp",
+    )?;
     faults.service("--name many --network tiny --replicas 5", IDLE, "many|tiny|address")?;
     faults.service("--name lost --workdir /nowhere", IDLE, "service lost|/nowhere")?;
     faults.service("--name crash", "exit 3", "crash|non-zero exit (3)|service logs crash")?;

@@ -186,7 +186,7 @@ fn cause(store: &Store, task: &Task) -> String {
             "make room on that network, or use a larger one".to_owned()
         }
         TaskState::Pending if err.starts_with(UNSUITED) => {
-            format!("`meshctl service why {name}` says what each node lacks")
+            format!("{}; `meshctl service why {name}` says what each node lacks", to_place(task))
         }
         _ if err.contains("not found in registry") || err.contains("pull access denied") => {
             format!("check the image's name and tag: `meshctl service update --image IMAGE {name}`")
@@ -197,6 +197,28 @@ fn cause(store: &Store, task: &Task) -> String {
         _ => format!("mend that, or change the service: `meshctl service update {name}`"),
     };
     format!("{err}{on}; {remedy}")
+}
+
+/// What to do for a task that no node takes. Nodes that lack only room count first.
+fn to_place(task: &Task) -> String {
+    let says = |words: &str| task.status.err.contains(words);
+    let first = if says("insufficient") && says("memory") {
+        let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
+        format!("reserve less than {mebibytes} MiB of memory")
+    } else if says("insufficient") {
+        "reserve less".to_owned()
+    } else if says("host-mode port") {
+        let fixed = task.spec.host_ports.iter().filter(|port| port.published != 0);
+        let ports: Vec<_> = fixed.map(|it| format!(" {}/{}", it.published, it.protocol)).collect();
+        format!("free or change host port{}", ports.join(","))
+    } else if says("max replicas") {
+        "raise --replicas-max-per-node".to_owned()
+    } else if says("constraints") {
+        return "change the constraint, or label or add a node that meets it".to_owned();
+    } else {
+        return "bring back or add a node that can run it".to_owned();
+    };
+    format!("{first}, run fewer replicas, or add a node")
 }
 
 /// A registry's certificate that the TLS library refuses, in plain words, and what to do.

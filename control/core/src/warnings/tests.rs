@@ -89,8 +89,9 @@ fn a_constraint_is_named_until_it_is_dropped() {
     let web = bench.create_service(1, spec);
     bench.run();
     let said = "service web: 0 of 2 tasks run: no suitable node (scheduling constraints not \
-                satisfied on 2 nodes): node.labels.disk==ssd fails on 2 nodes; `meshctl service \
-                why web` says what each node lacks";
+                satisfied on 2 nodes): node.labels.disk==ssd fails on 2 nodes; change the \
+                constraint, or label or add a node that meets it; `meshctl service why web` says \
+                what each node lacks";
     assert_eq!(texts(&bench), [said]);
     bench.update_service(web, |spec| spec.task.constraints.clear()).unwrap();
     bench.run();
