@@ -121,10 +121,16 @@ async fn visit(member: &Member, task: &TaskView) -> Vec<Finding> {
         let ports = closed.by_ref().take(8).collect::<Vec<_>>().join(", ");
         let more = if closed.next().is_some() { " and more" } else { "" };
         if !ports.is_empty() {
+            // Higher ports are those of clients, which come and go.
+            let is_other = |port: &&(_, u16)| port.1 < 32_768 && !it.ports.contains(port);
+            let open = sockets.listening.iter().filter(is_other).take(4);
+            let open: Vec<_> = open.map(|(protocol, port)| format!("{port}/{protocol}")).collect();
+            let open =
+                if open.is_empty() { String::new() } else { format!(" ({})", open.join(", ")) };
             let text = format!(
                 "nothing in a task listens on port {ports}{more}, so callers of the published port \
-                 are refused; have the program listen there on 0.0.0.0, not 127.0.0.1, or publish \
-                 its port"
+                 are refused; publish the port that its program listens on{open}, or have it \
+                 listen on this one at 0.0.0.0, not 127.0.0.1"
             );
             found.push(Finding::new(Kind::PortClosed, 2, ports, &text));
         }
