@@ -196,7 +196,10 @@ fn cause(store: &Store, task: &Task) -> String {
         _ if status.exit_code.is_some() || status.pid.is_some() => logs,
         _ => format!("mend that, or change the service: `meshctl service update {name}`"),
     };
-    format!("{err}{on}; {remedy}")
+    match err.split_once("unhealthy container") {
+        Some((_, how)) => format!("its health check fails{how}{on}; {remedy}"),
+        None => format!("{err}{on}; {remedy}"),
+    }
 }
 
 /// What to do for a task that no node takes. Nodes that lack only room count first.

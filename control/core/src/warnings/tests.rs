@@ -115,6 +115,8 @@ fn errors_are_told_plainly_with_their_remedies() {
     assert!(said.contains("(on n1); give the registry one with CA:FALSE"), "{said}");
     let said = said_of("ngnix:latest not found in registry r: manifest unknown");
     assert!(said.contains("(on n1); check the image's name and tag"), "{said}");
+    let said = said_of("task: non-zero exit (137): dockerexec: unhealthy container: exit status 1");
+    assert!(said.contains("run: its health check fails: exit status 1 (on n1); check"), "{said}");
 }
 
 #[test]
