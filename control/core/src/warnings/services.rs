@@ -183,7 +183,7 @@ fn cause(store: &Store, task: &Task) -> String {
         }
         state if err.is_empty() => return format!("a task is {}{on}; {logs}", state.name()),
         TaskState::New if err.starts_with("no free") => {
-            "make room on that network, or use a larger one".to_owned()
+            "make room on that network (VIPs take addresses too), or use a larger one".to_owned()
         }
         TaskState::Pending if err.starts_with(UNSUITED) => {
             format!("{}; `meshctl service why {name}` says what each node lacks", to_place(task))
