@@ -39,7 +39,7 @@ pub(crate) struct TraceArgs {
     timeout: Option<u64>,
     /// The size of the ping or datagram, with its IP header
     #[arg(long, value_name = "BYTES", conflicts_with = "watch")]
-    size: Option<u16>,
+    size: Option<u64>,
     /// `json`, or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
