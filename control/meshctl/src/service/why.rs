@@ -36,10 +36,11 @@ pub(super) async fn run(client: &Client, args: WhyArgs) -> Result<()> {
     fits.sort_by_key(|fit| natural(&fit.name));
     let mut table = Table::with_more(COLUMNS, &[("NODE ID", "NodeID")]);
     for NodeFit { node_id, name, tasks, lacks } in fits {
+        let word = if lacks.is_empty() { "yes" } else { "no" };
         table.values(vec![
             json!(name),
             json!(tasks),
-            json!(if lacks.is_empty() { "yes" } else { "no" }),
+            if args.format == Format::Json { json!(lacks.is_empty()) } else { json!(word) },
             json!(lacks.join("; ")),
             json!(node_id),
         ]);
