@@ -279,11 +279,12 @@ impl Shell {
     }
 
     fn tick(&mut self) {
+        if self.socket.is_none() {
+            self.open(clock::monotonic());
+        }
+        // After that: opening may wait for the kernel, which is no part of a round trip.
         let now = clock::monotonic();
         self.ticked = now;
-        if self.socket.is_none() {
-            self.open(now);
-        }
         let small = self.probes.tick(now, &mut rand::random);
         let small = small.into_iter().map(|(peer, _, nonce)| (peer, 0, nonce));
         let reached = self.probes.reached(now);
