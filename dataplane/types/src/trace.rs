@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{EndpointId, Mac, Protocol};
 
 /// A manager waits so long for [`TraceStep::Begin`]: the kernel verifies programs for it.
-pub const BEGIN_PATIENCE: Duration = Duration::from_secs(15);
+pub const BEGIN_PATIENCE: Duration = Duration::from_secs(30);
 /// And so long for any other step.
 pub const STEP_PATIENCE: Duration = Duration::from_secs(3);
 /// The sizes of a probe that can be asked for: of the IP packet, in bytes.
