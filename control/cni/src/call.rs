@@ -57,6 +57,7 @@ pub(crate) enum Verb {
     },
     Status {
         network: String,
+        service: Option<String>,
     },
     Gc {
         network: String,
@@ -141,7 +142,7 @@ impl Call {
                 let lacks = || Code::Config.with("CHECK needs prevResult: pass the result of ADD");
                 Verb::Check { key: key(env, config)?, earlier: earlier()?.ok_or_else(lacks)? }
             }
-            "STATUS" => Verb::Status { network: network(config)? },
+            "STATUS" => Verb::Status { network: network(config)?, service: service(config)? },
             _ => gc(config)?,
         };
         Ok(Self { version, socket, verb })
@@ -193,6 +194,14 @@ fn network(config: &Value) -> Result<String, Failure> {
         return Ok(name);
     }
     Err(Code::Config.with(format!("\"name\": \"{name}\" is invalid: give the name of a network")))
+}
+
+fn service(config: &Value) -> Result<Option<String>, Failure> {
+    match field::<String>(config, "service")?.filter(|name| !name.is_empty()) {
+        Some(name) if !AttachmentKey::is_name(&name) => Err(Code::Config
+            .with(format!("\"service\": \"{name}\" is invalid: give the name of a service"))),
+        name => Ok(name),
+    }
 }
 
 fn key(env: Env<'_>, config: &Value) -> Result<AttachmentKey, Failure> {
@@ -248,7 +257,7 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
     let mut dns: Dns = dns.unwrap_or_default();
     // podman gives the container's name as that of a pod.
     let name = args.remove("MESH_NAME").or_else(|| args.remove("K8S_POD_NAME"));
-    let service = field(config, "service")?.filter(|name: &String| !name.is_empty());
+    let service = service(config)?;
     let request = Attach {
         netns,
         // Runtimes allow dots in names, and the cluster takes one label.

@@ -35,8 +35,9 @@ impl Daemon {
         self.ask("POST", "/check", Some(key), Code::UnknownContainer)
     }
 
-    pub(crate) fn ready(&self, network: &str) -> Result<(), Failure> {
-        self.ask("GET", &format!("/ready?network={network}"), None::<&()>, Code::Config)
+    pub(crate) fn ready(&self, network: &str, service: &str) -> Result<(), Failure> {
+        let path = format!("/ready?network={network}&service={service}");
+        self.ask("GET", &path, None::<&()>, Code::Config)
     }
 
     pub(crate) fn list(&self) -> Result<Vec<Attached>, Failure> {

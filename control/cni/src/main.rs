@@ -85,8 +85,8 @@ fn carry_out(call: Call) -> Result<Option<Value>, Failure> {
         Verb::Del(Some(key)) => daemon.detach(&key)?,
         Verb::Del(None) => {}
         Verb::Check { key, earlier } => result::check(&earlier, &daemon.check(&key)?)?,
-        Verb::Status { network } => {
-            let ready = daemon.ready(&network);
+        Verb::Status { network, service } => {
+            let ready = daemon.ready(&network, &service.unwrap_or_default());
             ready.map_err(|failure| Failure { code: Code::Unavailable, ..failure })?;
         }
         Verb::Gc { network, valid } => {

@@ -33,11 +33,11 @@ pub trait Attachments: Send + Sync {
     /// 404 if it is not attached, 409 if it was changed.
     async fn check(&self, key: AttachmentKey) -> Result<Attached, ApiError>;
 
-    /// Whether an interface on this network could be made now.
+    /// Whether an interface on this network could be made now, and serve for this service.
     ///
     /// # Errors
     /// Those of [`Attachments::attach`].
-    async fn ready(&self, network: String) -> Result<(), ApiError>;
+    async fn ready(&self, network: String, service: Option<String>) -> Result<(), ApiError>;
 
     /// All interfaces.
     fn list(&self) -> Vec<Attached>;
@@ -91,12 +91,13 @@ pub(super) async fn check(
     node_api.attachments()?.check(key).await.map(Json)
 }
 
-/// `GET /mesh/attachments/ready?network=NAME`.
+/// `GET /mesh/attachments/ready?network=NAME&service=NAME`; the service may be left out.
 pub(super) async fn ready(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    node_api.attachments()?.ready(params.text("network").to_owned()).await?;
+    let service = Some(params.text("service").to_owned()).filter(|name| !name.is_empty());
+    node_api.attachments()?.ready(params.text("network").to_owned(), service).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

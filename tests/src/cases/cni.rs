@@ -347,6 +347,8 @@ fn it_is_installed_and_checked(c: &Cluster) -> Result<()> {
     c.network("--attachable app")?;
     ran("cni check")?.ok()?;
     ran("cni install --service web app")?.refused(&["--force"])?;
+    ran("cni install --force --service web app")?.ok()?;
+    lacks("service web not found")?;
     Ok(fs::remove_dir_all(dir)?)
 }
 

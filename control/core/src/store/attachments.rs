@@ -98,12 +98,14 @@ impl Store {
         Ok(network)
     }
 
-    /// Whether one more namespace can attach to a network now.
+    /// Whether one more namespace can attach to a network now, and serve for this service.
     ///
     /// # Errors
     /// Why not, and what to do.
-    pub fn takes_attachments(&self, name: &str) -> Result<(), Rejection> {
-        choose_address(self.attachable(name)?, None).map(drop)
+    pub fn takes_attachments(&self, name: &str, service: Option<&str>) -> Result<(), Rejection> {
+        let network = self.attachable(name)?;
+        service.map(|service| self.service_on(network, service)).transpose()?;
+        choose_address(network, None).map(drop)
     }
 
     /// The attachments on a network, each with its interface there.

@@ -123,7 +123,7 @@ fn what_cannot_be_is_refused_with_the_remedy() {
     }
     (2..6).for_each(|number| drop(attach(&mut bench, number, vec![on("app")])));
     refused(&mut bench, command(2, 6, vec![on("app")]), "no free address on network app");
-    assert!(matches!(bench.store.takes_attachments("app"), Err(Rejection::Exhausted(_))));
+    assert!(matches!(bench.store.takes_attachments("app", None), Err(Rejection::Exhausted(_))));
     assert!(command(2, 6, vec![on("db")]).fit(Level::FIRST).is_err());
 }
 

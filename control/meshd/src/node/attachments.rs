@@ -552,8 +552,8 @@ impl Attachments for Attached {
         self.seen(&key).await
     }
 
-    async fn ready(&self, network: String) -> Result<(), ApiError> {
-        Ok(self.managers.ask(&AttachmentsRequest::Ready { network }).await.map(drop)?)
+    async fn ready(&self, network: String, service: Option<String>) -> Result<(), ApiError> {
+        Ok(self.managers.ask(&AttachmentsRequest::Ready { network, service }).await.map(drop)?)
     }
 
     fn list(&self) -> Vec<api::Attached> {

@@ -427,6 +427,9 @@ pub enum AttachmentsRequest {
     Ready {
         /// On the network of this name.
         network: String,
+        /// Behind the VIP of this service.
+        #[serde(default)]
+        service: Option<String>,
     },
 }
 

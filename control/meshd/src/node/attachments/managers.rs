@@ -48,12 +48,12 @@ pub(in crate::node) async fn answer(
                 .raft
                 .read(|store| store.attachments.on(node).cloned().collect())));
         }
-        AttachmentsRequest::Ready { network } => {
+        AttachmentsRequest::Ready { network, service } => {
             current(manager).await?;
             return Ok(manager.raft.read(|store| {
                 let any = Command::Detach { node, id: TaskId::from_bits(0) };
                 any.fit(store.level)?;
-                store.takes_attachments(&network).map(|()| Vec::new())
+                store.takes_attachments(&network, service.as_deref()).map(|()| Vec::new())
             }));
         }
     };
