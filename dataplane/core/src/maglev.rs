@@ -146,7 +146,7 @@ mod tests {
     /// in shares of one backend, of which its own is one. Sorted.
     fn shares_moved(
         count: u64,
-        table: fn(&[(EndpointId, Weight)], u64) -> Vec<EndpointId>,
+        table: impl Fn(&[(EndpointId, Weight)], u64) -> Vec<EndpointId>,
     ) -> Vec<f64> {
         let of_service = |seed: u64| {
             let mut all: Vec<_> = ids(1..=count).into_iter().map(|id| (id, Weight::ONE)).collect();
