@@ -21,6 +21,8 @@ const LATELY_MS: u64 = 5 * 60_000;
 const STARTING: Duration = Duration::from_secs(5);
 /// A task that is on its way, and has no news for so long, hangs.
 const HANGS: Duration = Duration::from_secs(30);
+/// The same for a pull, which has no news while it unpacks a layer.
+const PULL_HANGS: Duration = Duration::from_secs(600);
 /// The pause between two health checks, where a service names none.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
@@ -123,13 +125,14 @@ pub(super) fn is_under_way(task: &Task) -> bool {
 
 /// Counted from its last change, not from its state's: it may have been told to wait until then.
 fn hangs(task: &Task, now_ms: u64) -> bool {
-    let mut allowed = HANGS;
+    let mut allowed = if task.status.message.starts_with("pulling") { PULL_HANGS } else { HANGS };
     // Its image may have a check too, of which the store knows nothing.
     if task.status.state == TaskState::Starting {
         let check = task.spec.container.health.as_ref();
         let period = check.and_then(|check| check.start_period).unwrap_or_default();
         let pause = check.and_then(|check| check.interval).unwrap_or(CHECK_EVERY);
-        allowed = allowed.saturating_add(period).saturating_add(pause);
+        let run = check.and_then(|check| check.timeout).unwrap_or_default();
+        allowed = [period, pause, run].into_iter().fold(allowed, Duration::saturating_add);
     }
     let quiet = Duration::from_millis(now_ms.saturating_sub(task.meta.updated_ms));
     is_under_way(task) && quiet >= allowed
@@ -169,7 +172,9 @@ fn cause(store: &Store, task: &Task) -> String {
     let on = node.map(|node| format!(" (on {})", node.name())).unwrap_or_default();
     let logs = format!("`meshctl service logs {name}` shows its output");
     let err = status.err.trim();
-    if let Some((why, remedy)) = untrusted(err) {
+    // Of a program that ran, the error may quote anything.
+    let ran = status.exit_code.is_some() || status.pid.is_some();
+    if !ran && let Some((why, remedy)) = untrusted(err) {
         return format!("{why}{on}; {remedy}, or list the registry in `insecure_registries`");
     }
     let remedy = match status.state {
@@ -188,12 +193,16 @@ fn cause(store: &Store, task: &Task) -> String {
         TaskState::Pending if err.starts_with(UNSUITED) => {
             format!("{}; `meshctl service why {name}` says what each node lacks", to_place(task))
         }
-        _ if err.contains("not found in registry") || err.contains("pull access denied") => {
+        _ if !ran && err.contains("not found in registry") => {
             format!("check the image's name and tag: `meshctl service update --image IMAGE {name}`")
         }
+        _ if !ran && err.contains("pull access denied") => format!(
+            "check the image's name, or log in and run `meshctl service update \
+             --with-registry-auth {name}`"
+        ),
         _ if err.contains("out of memory") => "raise --limit-memory, or have it use less".into(),
         _ if status.unhealthy || err.contains("health") => format!("check --health-cmd; {logs}"),
-        _ if status.exit_code.is_some() || status.pid.is_some() => logs,
+        _ if ran => logs,
         _ => format!("mend that, or change the service: `meshctl service update {name}`"),
     };
     match err.split_once("unhealthy container") {
@@ -205,8 +214,8 @@ fn cause(store: &Store, task: &Task) -> String {
 /// What to do for a task that no node takes. Nodes that lack only room count first.
 fn to_place(task: &Task) -> String {
     let says = |words: &str| task.status.err.contains(words);
-    let first = if says("insufficient") && says("memory") {
-        let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
+    let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
+    let first = if says("insufficient") && says("memory") && mebibytes > 0 {
         format!("reserve less than {mebibytes} MiB of memory")
     } else if says("insufficient") {
         "reserve less".to_owned()

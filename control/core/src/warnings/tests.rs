@@ -24,12 +24,16 @@ fn says(bench: &mut Bench, number: u128, warnings: &[NodeWarning]) {
 }
 
 fn ends(bench: &mut Bench, task: TaskId, err: &str) {
+    fails(bench, task, err, Some(137));
+}
+
+fn fails(bench: &mut Bench, task: TaskId, err: &str, exit_code: Option<i32>) {
     let node = bench.store.tasks[&task].node.unwrap();
     let status = TaskStatus {
         state: TaskState::Failed,
         since_ms: bench.now_ms,
         err: err.to_owned(),
-        exit_code: Some(137),
+        exit_code,
         ..TaskStatus::default()
     };
     bench.apply(Command::ReportTasks { node, statuses: vec![(task, status)] }).unwrap();
@@ -104,7 +108,7 @@ fn said_of(err: &str) -> String {
     let web = bench.create_service(1, service("web", 1, &[]));
     bench.run();
     let task = bench.live(web)[0].id;
-    ends(&mut bench, task, err);
+    fails(&mut bench, task, err, err.contains("exit (137)").then_some(137));
     texts(&bench).join("|")
 }
 
@@ -117,6 +121,9 @@ fn errors_are_told_plainly_with_their_remedies() {
     assert!(said.contains("(on n1); check the image's name and tag"), "{said}");
     let said = said_of("task: non-zero exit (137): dockerexec: unhealthy container: exit status 1");
     assert!(said.contains("run: its health check fails: exit status 1 (on n1); check"), "{said}");
+    let said = said_of("exit (137): unhealthy container: invalid peer certificate: UnknownIssuer");
+    assert!(!said.contains("registry"), "{said}");
+    assert!(said_of("pull access denied for x").contains("--with-registry-auth web"));
 }
 
 #[test]
