@@ -63,6 +63,8 @@ const PACE: Duration = Duration::from_millis(50);
 /// A path that never took a large probe is left alone for so long: the peer may be of a release
 /// that answers none.
 const ERROR: Duration = Duration::from_secs(60);
+/// After so many searches in which nothing passed, the next one waits as long.
+const VAIN_MAX: u32 = 4;
 /// A change makes all paths suspect, but not more often than this, or than [`PACE`] allows.
 const SUSPECT: Duration = Duration::from_secs(3);
 /// Doubt keeps findings back for so long at most: of many paths, some are in doubt at any time.
@@ -106,6 +108,8 @@ struct Path {
     /// Packets went there since.
     busy: bool,
     reached: bool,
+    /// Searches in a row in which nothing passed.
+    vain: u32,
 }
 
 /// What all searches share.
@@ -256,6 +260,7 @@ impl PathMtus {
             // How long what was found holds, and how many probes it takes to see that it does.
             let (holds, probes) = match path.found {
                 None => (ERROR, 2 * TRIES),
+                Some(_) if path.vain >= VAIN_MAX => (ERROR, 2 * TRIES),
                 Some(_) if all => {
                     path.suspect(&self.shared);
                     continue;
@@ -388,7 +393,8 @@ impl Path {
             None => fails.is_some_and(|fails| fails <= LEAST),
         };
         // Said early, so that the other paths are searched beside this one.
-        shared.changed |= rounds == 0 && self.found.is_some() && passes != self.found;
+        let is_news = passes.is_some() || self.vain == 0;
+        shared.changed |= rounds == 0 && is_news && self.found.is_some() && passes != self.found;
         // That nothing passes says nothing of sizes: the path may be out for a moment.
         if over && passes.is_some() {
             self.found = passes;
@@ -396,6 +402,7 @@ impl Path {
         }
         if over || rounds >= ROUNDS_MAX {
             (self.at, self.busy) = (Some(now), false);
+            self.vain = if passes.is_some() { 0 } else { self.vain.saturating_add(1) };
             return;
         }
         let (least, most) = (passes.unwrap_or(LEAST), fails.unwrap_or(want));

@@ -194,6 +194,22 @@ fn a_limit_outlasts_an_outage() {
 }
 
 #[test]
+fn a_path_that_stays_silent_is_seldom_searched() {
+    let mut world = World::whole(10);
+    world.passes.insert(number(1), 0);
+    let mut busy_for = |seconds| -> u64 {
+        let second = |_| {
+            world.paths.busy(number(1));
+            world.wait(1)
+        };
+        (0..seconds).map(second).sum()
+    };
+    busy_for(60);
+    let sent = busy_for(120);
+    assert!(sent < 200, "{sent} probes");
+}
+
+#[test]
 fn hours_of_heavy_loss_lower_no_size() {
     for (passes, percent) in [(WANT, 30), (WANT, 40), (WANT, 50), (1270, 30), (1270, 50)] {
         let mut world = World::new(2, WANT, passes);
