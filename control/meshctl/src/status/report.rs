@@ -167,10 +167,14 @@ fn derived(seen: &Seen) -> Vec<String> {
         let name = name(service);
         let (update, message) =
             service.update_status.as_ref().map_or(("", ""), |it| (&it.state[..], &it.message[..]));
-        if update == "paused" || update.starts_with("rollback") {
-            let state = update.replace('_', " ");
-            said.push(format!("service {name}: its last update: {state}{}", because(message)));
-        }
+        let what = match update {
+            "paused" => Some("its update is paused"),
+            "rollback_paused" => Some("its rollback is paused"),
+            "rollback_started" => Some("its update is being rolled back"),
+            "rollback_completed" => Some("its last update was rolled back"),
+            _ => None,
+        };
+        said.extend(what.map(|what| format!("service {name}: {what}: {message}")));
         let status = service.service_status.unwrap_or_default();
         let (running, desired) = (status.running_tasks, status.desired_tasks);
         let errs = |task: &&Task| task.service_id == service.id && !task.status.err.is_empty();
@@ -178,8 +182,12 @@ fn derived(seen: &Seen) -> Vec<String> {
         let why = because(newest.map_or("", |task| &task.status.err[..]));
         if running < desired && update != "updating" {
             said.push(format!("service {name}: {running} of {desired} tasks run{why}"));
-        } else if newest.is_some_and(|task| task.status.state == "rejected") {
-            said.push(format!("service {name}: a task was rejected{why}"));
+        }
+        let rejected = seen.tasks.iter().filter(errs).filter(|it| it.status.state == "rejected");
+        if let Some(newest) = rejected.clone().max_by_key(|task| &task.status.timestamp) {
+            let count = rejected.count();
+            let tasks = if count == 1 { "task was" } else { "tasks were" };
+            said.push(format!("service {name}: {count} {tasks} rejected: {}", newest.status.err));
         }
     }
     said.sort();

@@ -176,8 +176,8 @@ fn of_an_old_daemon_the_lists_give_the_warnings() {
     let expected = [
         "node w1 is down",
         "service api: 1 of 3 tasks run: new",
-        "service api: its last update: paused: because",
-        "service web: a task was rejected: no image",
+        "service api: its update is paused: because",
+        "service web: 1 task was rejected: no image",
         TOO_OLD,
     ];
     assert_eq!(report(&seen).warnings, expected);
