@@ -199,7 +199,7 @@ impl Driver {
         // Since the last tick. Rounds in between take the kernel's news, and do not look.
         let mut busy = false;
         loop {
-            let was_busy = std::mem::replace(&mut busy, true);
+            let (was_busy, undone) = (std::mem::replace(&mut busy, true), self.undone);
             let request = async {
                 match next.take() {
                     Some(request) => Some(request),
@@ -259,7 +259,8 @@ impl Driver {
                     self.collect();
                 }
             }
-            if (1..=RETRIES_MAX).contains(&self.undone) {
+            // Only after a round: a stream of requests must not put the timer off.
+            if self.undone != undone && (1..=RETRIES_MAX).contains(&self.undone) {
                 tick.reset_after(RETRY);
             }
         }
