@@ -90,7 +90,8 @@ pub(crate) fn run(options: &Cni) -> Result<()> {
         Row { measure: measure.into(), unit: "ms".into(), figures, verdicts: Vec::new() }
     };
     let mut both = row("ADD + DEL", |[add, del]| add + del);
-    let ours = paths.iter().filter(|path| path.name != BRIDGE);
+    // The target is that of clear networks.
+    let ours = paths.iter().filter(|path| path.name.contains("clear"));
     both.verdicts =
         ours.filter_map(|path| Verdict::of(&both.figures, &path.name, BRIDGE, -TARGET)).collect();
     let heading = format!(
