@@ -410,6 +410,8 @@ export PATH=/usr/sbin:/bin HOME=/ RUST_BACKTRACE=1 MESH_TEST_VM=1
 mount -t sysfs sysfs /sys
 mount -t devtmpfs devtmpfs /dev
 mount -t tmpfs tmpfs /run
+# Else whoever makes it a mount point later buries the names that are there by then.
+mkdir /run/netns && mount -t tmpfs tmpfs /run/netns
 mount -t tmpfs tmpfs /tmp
 mount -t bpf bpf /sys/fs/bpf
 mkdir -p /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup

@@ -160,7 +160,8 @@ fn serve_tcp(listener: &TcpListener, name: &str, stop: &AtomicBool) {
 }
 
 fn converse(mut stream: TcpStream, name: &str) -> io::Result<()> {
-    stream.set_read_timeout(Some(patience()))?;
+    // Some clients keep their connection through a whole test.
+    stream.set_read_timeout(Some(patience() * 20))?;
     let client = stream.peer_addr()?;
     stream.write_all(format!("{name} {client}\n").as_bytes())?;
     let mut bytes = Vec::new();
