@@ -235,7 +235,7 @@ fn away(node: &Node) -> Option<Warning> {
         Silent::Daemon => "; start meshd there, or see `meshctl status` there".to_owned(),
         Silent::DataPath => "; `meshctl doctor` tries each path".to_owned(),
         Silent::Both | Silent::Nothing => {
-            format!("; check the machine and its link, or give it up: `meshctl node rm {name}`")
+            format!("; check the machine and its link, or give it up: `meshctl node rm -f {name}`")
         }
     };
     let text = format!("node {name} is {}: {}{remedy}", status.state.name(), status.told());

@@ -61,8 +61,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// A node waits for each thing that it tries, and some come after others.
 const TRYING: Duration = Duration::from_secs(20);
 const BUSY: &str = "this node is joining or leaving already";
-const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `swarm leave` \
-    cleans up here, then it can join again";
+const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `swarm leave \
+    --force` cleans up here, then it can join again";
 
 impl Node {
     pub(super) fn member(&self) -> Result<Arc<Member>, ApiError> {
