@@ -183,11 +183,18 @@ fn a_daemon_may_die_at_any_step_of_a_container(c: &Cluster) -> Result<()> {
     push(c, "nginx")?;
     c.docker(NODE, "pull nginx")?.ok()?;
     let rest = Rest::new(c)?;
+    let before = held(c)?.remove(NODE).unwrap_or_default();
     // Undisturbed, they tell how many steps there are.
     let starts = dies_after(c, u64::MAX, || start(c))?;
     let ends = dies_after(c, u64::MAX, || rest.end())?;
     println!("    {starts} steps to start, {ends} to end");
-    let all = held(c)?;
+    // The daemon that has just started may not have heard yet that it needs the network no more.
+    let all = eventually("the maps to be as before", SOON, || {
+        let all = held(c)?;
+        let mut entries = all[NODE].lines().filter(|line| line.starts_with("{\"key\""));
+        ensure!(entries.all(|entry| before.contains(entry)), "{}", all[NODE]);
+        Ok(all)
+    })?;
     let (begin, first) = (Instant::now(), dice.below(1000));
     let mut deaths = 0;
     while begin.elapsed() < ROUNDS {
