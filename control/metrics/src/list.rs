@@ -16,23 +16,24 @@ macro_rules! metrics {
 }
 
 metrics! {
-    BUILD = Gauge "mesh_build_info" ["version"] "Always 1: which meshd this is";
+    BUILD = Gauge "mesh_build_info" ["version"] "Always 1; the label has the version of meshd";
 
     WARNINGS = Gauge "mesh_node_warnings" ["kind"]
-        "What this node finds wrong itself, by kind; `meshctl status` has the texts";
+        "Warnings that this node found itself, by kind; `meshctl status` has the texts";
     CLUSTER_WARNINGS = Gauge "mesh_cluster_warnings" ["kind"]
         "On managers: the warnings of all nodes and services, by kind";
 
     OVERLAY_PACKETS = Counter "mesh_overlay_packets_total" ["path"]
-        "Packets that the BPF programs carried, by the way that they took";
+        "Packets that the BPF programs forwarded, by path";
     OVERLAY_DROPS = Counter "mesh_overlay_drops_total" ["reason"]
-        "Packets that the BPF programs dropped, by reason";
+        "Dropped packets, by reason: `esp_*` in the packet process, the others in the BPF programs";
     OVERLAY_EVENTS = Counter "mesh_overlay_events_total" ["event"]
-        "What else the BPF programs did: answers in place, ICMP errors";
+        "Other counters of the BPF programs: local answers, ICMP errors, packets to and from the \
+         sealed link";
     OVERLAY_REVISION = Gauge "mesh_overlay_revision" ["of"]
-        "The revision that this node was told (`told`) and that its kernel has (`kernel`)";
+        "The revision of the records that this node received (`told`) and applied (`kernel`)";
     OVERLAY_RECORDS = Gauge "mesh_overlay_records" ["kind"]
-        "What this node knows of: nodes, networks, services, endpoints";
+        "Records on this node: nodes, networks, services, endpoints";
 
     SEALED_PACKETS = Counter "mesh_encrypted_packets_total" ["peer", "direction"]
         "Packets of encrypted networks, `out` to another node and `in` from it; `peer` is the \
@@ -40,8 +41,8 @@ metrics! {
     SEALED_BYTES = Counter "mesh_encrypted_bytes_total" ["peer", "direction"]
         "Bytes of these packets, as tasks sent them";
     SEALED_DROPS = Counter "mesh_encrypted_drops_total" ["peer", "reason"]
-        "Encrypted packets that were dropped: `replay`, they came twice or too late; `auth`, they \
-         were not the peer's or not whole";
+        "Encrypted packets that came twice or too late (`replay`), or failed authentication \
+         (`auth`)";
     SEALED_UP = Gauge "mesh_encrypted_up" ["peer"]
         "1 while encrypted packets pass to that node and back, 0 without keys or answers";
     SEALED_EPOCH = Gauge "mesh_encrypted_keys_epoch" ["peer"]
@@ -50,7 +51,7 @@ metrics! {
     SEALED_MTU = Gauge "mesh_encrypted_mtu_bytes" ["peer"]
         "The largest packet of a task that was seen to pass to that node";
     SEALED_ROUND_TRIP = Gauge "mesh_encrypted_round_trip_seconds" ["peer"]
-        "How long the last probe to that node and back took";
+        "Round-trip time of the last probe to that node";
 
     LB_FLOWS_NEW = Counter "mesh_lb_flows_new_total" []
         "New flows that were given a backend here";
@@ -59,46 +60,46 @@ metrics! {
     LB_TABLE_FULL = Counter "mesh_lb_flow_table_full_total" []
         "Packets of flows that found no room among the established ones";
     LB_FLOWS = Gauge "mesh_lb_flows" []
-        "Entries of the flow table, as its last whole walk found them; a flow has one or two";
+        "Entries of established flows at the last full scan of the flow table; a flow has one or \
+         two";
     LB_FLOWS_MAX = Gauge "mesh_lb_flows_max" [] "Entries that the flow table has room for";
 
     DNS_UP = Gauge "mesh_dns_up" [] "1 while the resolver process is connected to the daemon";
     DNS_LOST = Counter "mesh_dns_lost_total" []
         "How often the daemon lost the resolver process, which is then started again";
     DNS_QUERIES = Counter "mesh_dns_queries_total" []
-        "Questions of this node's tasks, since the resolver process began";
+        "DNS queries of this node's tasks, since the resolver process started";
     DNS_ANSWERS = Counter "mesh_dns_answers_total" ["source"]
-        "How they were answered: on the fast path, by other servers, from the cache of these; \
-         the rest was answered on the slow path";
-    DNS_DROPS = Counter "mesh_dns_drops_total" ["reason"] "Questions that were dropped, by reason";
+        "DNS queries answered on the fast path (`fast`), from the cache (`cache`) or by upstream \
+         servers (`forwarded`); the slow path is not counted";
+    DNS_DROPS = Counter "mesh_dns_drops_total" ["reason"] "Dropped DNS queries, by reason";
 
     ESP_LOST = Counter "mesh_esp_process_lost_total" []
         "How often the packet process of encrypted networks died, and was started again";
 
     GOSSIP_MEMBERS = Gauge "mesh_gossip_members" [] "Other nodes that answer gossip";
     GOSSIP_DATAGRAMS = Counter "mesh_gossip_datagrams_total" ["direction"]
-        "Datagrams of the gossip: `in`, `out`, or `rejected`: those that came in and were not \
-         understood";
+        "Gossip datagrams: received (`in`), sent (`out`), or received and unreadable (`rejected`)";
     GOSSIP_EVENTS = Counter "mesh_gossip_events_total" ["event"]
         "Changes of the membership as this node saw them";
     GOSSIP_SYNCS = Counter "mesh_gossip_syncs_total" ["result"]
-        "Comparisons of notes: calls of this node that were answered (`called`) or not \
-         (`failed`), and calls of others (`answered`)";
+        "Anti-entropy calls: this node's that were answered (`called`) or not (`failed`), and \
+         those of other nodes (`answered`)";
 
     PROBES = Counter "mesh_probe_datagrams_total" ["direction"]
-        "Probes of other nodes' data paths that were sent, and their answers";
+        "Probes sent to other nodes' data paths (`out`), and their answers (`in`)";
     PROBE_PEERS = Gauge "mesh_probe_peers" ["state"]
         "Nodes whose data path answered lately (`reached`), does not (`silent`), or gets no new \
          flows from here (`withdrawn`)";
 
     RECONCILER_ROUNDS = Counter "mesh_reconciler_rounds_total" ["loop", "result"]
-        "Rounds of the loops that bring what is to what should be";
+        "Rounds of the reconciliation loops";
     RECONCILER_SECONDS = Histogram "mesh_reconciler_round_seconds" ["loop"]
         "How long these rounds took";
     RECONCILER_HEALED = Counter "mesh_reconciler_healed_total" []
         "Kernel objects that someone else had changed, and that were put back";
 
-    RAFT_TERM = Gauge "mesh_raft_term" [] "The term";
+    RAFT_TERM = Gauge "mesh_raft_term" [] "The current raft term";
     RAFT_LEADER = Gauge "mesh_raft_leader" [] "1 while this node leads and a majority answers it";
     RAFT_QUORUM = Gauge "mesh_raft_quorum" [] "1 while a leader with a majority is known";
     RAFT_LEADER_NUMBER = Gauge "mesh_raft_leader_number" []
@@ -112,14 +113,14 @@ metrics! {
         "On the leader: by how many entries each other manager is behind";
     RAFT_STORE_BYTES = Gauge "mesh_raft_store_bytes" [] "The store's size on the disk";
     LEADER_COMMANDS = Counter "mesh_leader_commands_total" ["result"]
-        "What the leader's loops decided and had written";
+        "Commands that the leader's loops proposed: `done` or `failed`";
 
     TASKS = Gauge "mesh_tasks" ["state"] "Tasks that are assigned to this node, by state";
     TASK_EXITS = Counter "mesh_task_exits_total" ["result"]
-        "Tasks of this node whose process ended, by what that made of them: `complete`, `failed`, \
-         or `shutdown` when they were told to";
+        "Tasks of this node whose process ended, by final state: `complete`, `failed` or \
+         `shutdown`";
     TASK_STEPS = Counter "mesh_task_steps_total" ["step", "result"]
-        "What the agent did with tasks";
+        "Steps that the agent ran on tasks, by result";
 
     API_REQUESTS = Counter "mesh_api_requests_total" ["method", "route", "code"]
         "Requests to the API that were answered";
@@ -127,22 +128,22 @@ metrics! {
         "How long the answers took, to their first byte";
 
     REFUSED = Counter "mesh_refused_total" ["what"]
-        "What other machines asked of this node and was refused: connections, handshakes, calls, \
-         join tokens, tries to join";
+        "Requests of other machines that this node refused: `connections`, `handshakes`, `calls`, \
+         `join_tokens`, `join_tries`";
     CERTIFICATE_EXPIRY = Gauge "mesh_certificate_expiry_timestamp_seconds" []
-        "When this node's certificate ends, since the Unix epoch";
+        "When this node's certificate expires, since the Unix epoch";
 
     ENGINE_INFO = Gauge "engine_daemon_engine_info"
         ["architecture", "commit", "daemon_id", "graphdriver", "kernel", "os", "os_type",
          "os_version", "version"]
-        "Always 1: what this machine is";
+        "Always 1; the labels describe this machine";
     ENGINE_CPUS = Gauge "engine_daemon_engine_cpus_cpus" [] "CPUs of this machine";
     ENGINE_MEMORY = Gauge "engine_daemon_engine_memory_bytes" [] "Memory of this machine";
     ENGINE_CONTAINERS = Gauge "engine_daemon_container_states_containers" ["state"]
         "Tasks of this node, in the states of containers";
 
     SWARM_NODE_INFO = Gauge "swarm_node_info" ["swarm_id", "node_id"]
-        "Always 1: who this node is in its cluster";
+        "Always 1; the labels have the ids of this node and its cluster";
     SWARM_NODE_MANAGER = Gauge "swarm_node_manager" [] "1 on managers";
     SWARM_LEADER = Gauge "swarm_manager_leader" [] "1 on the leader";
     SWARM_NODES = Gauge "swarm_manager_nodes" ["state"] "Nodes of the cluster, by state";
@@ -150,7 +151,7 @@ metrics! {
     SWARM_SERVICES = Gauge "swarm_manager_services_total" [] "Services of the cluster";
     SWARM_NETWORKS = Gauge "swarm_manager_networks_total" [] "Networks of the cluster";
     SWARM_SCHEDULING = Histogram "swarm_dispatcher_scheduling_delay_seconds" []
-        "From a task's beginning until its node reported to this manager that it runs";
+        "Time from a task's creation until its node reported to this manager that it runs";
     SWARM_TRANSACTION = Histogram "swarm_raft_transaction_latency_seconds" []
         "On the leader: how long writes took until a majority had them";
     SWARM_SNAPSHOT = Histogram "swarm_raft_snapshot_latency_seconds" []
@@ -159,11 +160,11 @@ metrics! {
         "How long changes of the store in memory took";
 
     PROCESS_CPU = Counter "process_cpu_seconds_total" [] "CPU time of the daemon";
-    PROCESS_RESIDENT = Gauge "process_resident_memory_bytes" [] "Memory of the daemon";
+    PROCESS_RESIDENT = Gauge "process_resident_memory_bytes" [] "Resident memory of the daemon";
     PROCESS_VIRTUAL = Gauge "process_virtual_memory_bytes" [] "Address space of the daemon";
     PROCESS_THREADS = Gauge "process_threads" [] "Threads of the daemon";
     PROCESS_FDS = Gauge "process_open_fds" [] "Open files of the daemon";
-    PROCESS_FDS_MAX = Gauge "process_max_fds" [] "Open files that it may have";
+    PROCESS_FDS_MAX = Gauge "process_max_fds" [] "The daemon's limit of open files";
     PROCESS_START = Gauge "process_start_time_seconds" []
-        "When the daemon began, since the Unix epoch";
+        "When the daemon started, since the Unix epoch";
 }
