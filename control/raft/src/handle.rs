@@ -508,6 +508,12 @@ impl Raft {
         Ok(())
     }
 
+    /// Whether it stands for election when it hears no leader, as it does from its start. One that
+    /// was removed while it was away is a voter by its own log, and would ask for votes for ever.
+    pub fn set_electable(&self, electable: bool) {
+        self.0.core.runtime_config().elect(electable);
+    }
+
     /// Stops. The disk is released once every clone of the handle is gone.
     pub async fn shutdown(&self) {
         self.0.watcher.abort();

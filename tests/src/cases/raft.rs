@@ -361,10 +361,19 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
         again = again.max(info["ContainersRunning"].as_u64().context("no count")?);
         thread::sleep(Duration::from_millis(100));
     }
-    c.meshctl(away, "swarm leave --force")?.ok()?;
+    let logged = |words: &str| -> Result<usize> {
+        Ok(fs::read_to_string(c.lab.places().log(away))?.matches(words).count())
+    };
+    // Raft's words for each vote that it does not get.
+    let before = logged("while requesting")?;
+    thread::sleep(Duration::from_secs(3));
+    let (after, told) = (logged("while requesting")?, logged("this node was removed")?);
+    c.meshctl(away, "swarm leave")?.ok()?;
     let token = c.meshctl("m1", "swarm join-token -q manager")?.ok()?;
     c.meshctl(away, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;
     ended?;
+    ensure!(after == before, "it goes on asking for votes");
+    ensure!(told == 1, "its log says {told} times that it was removed");
     ensure!(again == 0, "it was started again");
     all_reachable(c)
 }

@@ -61,8 +61,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// A node waits for each thing that it tries, and some come after others.
 const TRYING: Duration = Duration::from_secs(20);
 const BUSY: &str = "this node is joining or leaving already";
-const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `swarm leave \
-    --force` cleans up here, then it can join again";
+const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `meshctl \
+    swarm leave` cleans up here, then it can join again";
 
 impl Node {
     pub(super) fn member(&self) -> Result<Arc<Member>, ApiError> {
@@ -188,7 +188,9 @@ impl Node {
                 )));
             }
         };
-        if member.identity().role == Role::Manager && !force {
+        // One that was removed is a manager by its certificate alone: no majority counts on it.
+        let removed = *member.removed.borrow();
+        if member.identity().role == Role::Manager && !removed && !force {
             let (managers, reachable) = member.manager().map_or((1, 1), |manager| {
                 let reachable = self.leadership().map_or(0, |l| l.reachable.len());
                 (manager.managers().len(), reachable)

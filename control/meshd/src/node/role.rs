@@ -92,7 +92,8 @@ fn stopped(manager: &Manager) -> Option<String> {
 }
 
 /// Starts a manager's store again whenever it ended, until the member is gone: its disk was full
-/// for a while, or raft failed. The node's other parts go on meanwhile.
+/// for a while, or raft failed. The node's other parts go on meanwhile. The store of a removed
+/// manager is kept from elections: no leader tells it that it is out.
 pub(super) async fn keep_store(member: Weak<Member>) {
     let (mut pause, mut tried, mut said) = (START_AGAIN.0, None::<Instant>, String::new());
     loop {
@@ -101,7 +102,9 @@ pub(super) async fn keep_store(member: Weak<Member>) {
             let Some(member) = member.upgrade() else { return };
             // A recovery stops the store on purpose while it holds this.
             let _role = member.leaving.lock().await;
-            member.manager().and_then(|manager| stopped(&manager))
+            let Some(manager) = member.manager() else { continue };
+            manager.raft.set_electable(!*member.removed.borrow());
+            stopped(&manager)
         };
         let Some(reason) = stopped else { continue };
         if tried.is_none_or(|tried| tried.elapsed() > RAN) {

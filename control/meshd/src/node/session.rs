@@ -180,13 +180,14 @@ impl Session {
     /// The cluster gives this node's addresses to others by now: its tasks must not go on. The rest
     /// stays until the operator lets the node leave.
     fn removed(&self) {
-        self.removed.send_replace(true);
-        if !self.agent.snapshot().tasks.is_empty() {
+        if !self.removed.send_replace(true) {
             tracing::error!(
                 node = %self.node,
-                "this node was removed from the cluster: its tasks end. `swarm leave` cleans up \
-                 here; then it can join again"
+                "this node was removed from the cluster: its tasks end. `meshctl swarm leave` \
+                 cleans up here; then it can join again"
             );
+        }
+        if !self.agent.snapshot().tasks.is_empty() {
             self.agent.assign(TaskSet::default());
         }
     }
