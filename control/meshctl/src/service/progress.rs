@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use mesh_api::{Node, Service, Task, UpdateStatus};
+use mesh_api::{Node, Service, ServiceStatus, Task, UpdateStatus};
 use mesh_types::whole;
 use serde_json::Value;
 use tokio::{task::JoinSet, time::Instant};
@@ -67,6 +67,8 @@ pub(crate) struct View {
     started: usize,
     /// A task that failed for good.
     pub(crate) failed: Option<String>,
+    /// During an update: the tasks of all specs, since the rest counts those of the newest alone.
+    all: Option<ServiceStatus>,
 }
 
 impl View {
@@ -79,7 +81,13 @@ impl View {
     pub(crate) fn told(&self) -> String {
         let problem = self.places.iter().find(|(_, (_, err))| !err.is_empty());
         let problem = problem.map(|(place, (_, err))| format!(" ({}: {err})", place.1));
-        format!("{} of {} tasks run{}", self.running, self.wanted, problem.unwrap_or_default())
+        let (running, problem) = (self.running, problem.unwrap_or_default());
+        match self.all {
+            Some(ServiceStatus { running_tasks, desired_tasks, .. }) => format!(
+                "{running_tasks} of {desired_tasks} tasks run, {running} up to date{problem}"
+            ),
+            None => format!("{running} of {} tasks run{problem}", self.wanted),
+        }
     }
 }
 
@@ -278,13 +286,20 @@ pub(crate) async fn look(client: &Client, service: &Service) -> Result<View> {
             places: BTreeMap::new(),
             started: running,
             failed: None,
+            all: None,
         });
     }
     let filters = [format!("service={}", service.id), "_up-to-date=true".to_owned()];
     let tasks: Vec<Task> = client.get(&format!("/tasks?{}", filter_query(&filters)?)).await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
     let replicas = service.spec.pointer("/Mode/Replicated/Replicas").and_then(Value::as_u64);
-    Ok(view(tasks, &nodes, replicas))
+    let mut seen = view(tasks, &nodes, replicas);
+    if service.update_status.as_ref().is_some_and(|update| !update.state.ends_with("completed")) {
+        let query = filter_query(&[format!("id={}", service.id)])?;
+        let listed: Vec<Service> = client.get(&format!("/services?status=true&{query}")).await?;
+        seen.all = listed.first().and_then(|listed| listed.service_status);
+    }
+    Ok(seen)
 }
 
 /// What a node does for a task that it prepares, and how far it is: mostly with the pull of its
@@ -366,7 +381,7 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
             (place, (status.state, said))
         })
         .collect();
-    View { wanted, running, places, started, failed }
+    View { wanted, running, places, started, failed, all: None }
 }
 
 /// Where progress goes.
@@ -588,6 +603,15 @@ mod tests {
         let next = Task { created_at: "2".into(), ..task(Some(1), "a", "ready", "ready") };
         let seen = view(vec![next, failed], &[node("a", "ready")], Some(1));
         assert_eq!(seen.told(), "0 of 1 tasks run (1: the last task failed: no such program)");
+    }
+
+    #[test]
+    fn tasks_that_wait_for_their_update_run_too() {
+        let new = vec![task(Some(1), "a", "running", "running")];
+        let all = Some(ServiceStatus { running_tasks: 3, desired_tasks: 3, completed_tasks: 0 });
+        let seen = View { all, ..view(new, &[node("a", "ready")], Some(3)) };
+        assert_eq!(seen.told(), "3 of 3 tasks run, 1 up to date");
+        assert!(!seen.converged());
     }
 
     #[test]
