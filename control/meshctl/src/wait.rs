@@ -283,6 +283,7 @@ fn judged(node: &Node, tasks: &[Task], condition: NodeCondition) -> Look {
         NodeCondition::Drained if node.spec.availability != "drain" => {
             (false, format!("its availability is {}", node.spec.availability))
         }
+        NodeCondition::Drained if running == 1 => (false, "it runs 1 task".to_owned()),
         NodeCondition::Drained => (running == 0, format!("it runs {running} tasks")),
         NodeCondition::Manager => {
             let reached = reached.unwrap_or("no manager");
@@ -335,7 +336,7 @@ mod tests {
         let tasks = [task("n1", "running"), task("n1", "shutdown"), task("n2", "running")];
         let drained = node("ready", "drain");
         assert_eq!(judge(&node("ready", "active"), &[], C::Drained), "its availability is active");
-        assert_eq!(judge(&drained, &tasks, C::Drained), "it runs 1 tasks");
+        assert_eq!(judge(&drained, &tasks, C::Drained), "it runs 1 task");
         assert_eq!(judge(&drained, &tasks[1..], C::Drained), "done");
         assert_eq!(judge(&drained, &[], C::Removed), "it is in the cluster");
         assert_eq!(judge(&drained, &[], C::Worker), "done");
