@@ -188,24 +188,27 @@ impl Store {
         force: bool,
     ) -> Result<Outcome, Rejection> {
         let node = self.nodes.get(&id).ok_or_else(|| not_found(id))?;
+        let name = node.name();
         if node.spec.role == Role::Manager && self.managers() == 1 {
             return Err(Rejection::Precondition(format!(
-                "node {id} is the last manager of the swarm and can't be removed"
+                "node {name} is the last manager of the swarm and can't be removed"
             )));
         }
         if node.spec.role == Role::Manager && !force {
             return Err(Rejection::Precondition(format!(
-                "node {id} is a cluster manager and is a member of the raft cluster. It must be \
-                 demoted to worker before removal; one that is gone for good can be removed by force"
+                "node {name} is a cluster manager and is a member of the raft cluster. It must be \
+                 demoted to worker before removal (`node demote`), and be down or have left; if it \
+                 is gone for good, use `node rm --force`"
             )));
         }
         let gone = matches!(node.status.state, NodeState::Down | NodeState::Disconnected);
         if !gone && !force {
             return Err(Rejection::Precondition(format!(
-                "node {id} is not down and can't be removed"
+                "node {name} is not down and can't be removed: run `swarm leave` there first, or \
+                 use `node rm --force`, which ends its tasks"
             )));
         }
-        let why = format!("node {} was removed from the cluster", node.name());
+        let why = format!("node {name} was removed from the cluster");
         let orphans: Vec<TaskId> = self
             .tasks
             .values()

@@ -397,11 +397,10 @@ fn nodes_are_removed_with_care() {
     let web = bench.create_service(1, service("web", 2, &[]));
     bench.run();
     let remove = |id, force| Command::RemoveNode { id, force };
-    assert_eq!(
-        text(bench.apply(remove(worker, false))),
-        format!("node {worker} is not down and can't be removed")
-    );
-    assert!(text(bench.apply(remove(manager, true))).contains("last manager"));
+    let said = text(bench.apply(remove(worker, false)));
+    assert!(said.starts_with("node n2 is not down and can't be removed"), "{said}");
+    assert!(said.contains("`node rm --force`"), "{said}");
+    assert!(text(bench.apply(remove(manager, true))).contains("n1 is the last manager"));
     let version = bench.store.nodes[&manager].meta.version;
     let demote = Command::UpdateNode { id: manager, version, spec: NodeSpec::default() };
     assert_eq!(text(bench.apply(demote)), "attempting to demote the last manager of the swarm");
@@ -421,6 +420,8 @@ fn managers_that_were_removed_have_no_voice() {
     assert!(bench.store.may_be_manager(unheard_of));
     bench.apply(Command::AddNode(Box::new(new_node(2, Role::Manager)))).unwrap();
     assert!(bench.store.may_be_manager(known));
+    let said = text(bench.apply(Command::RemoveNode { id: known, force: false }));
+    assert!(said.starts_with("node n2 is a cluster manager") && said.contains("--force"), "{said}");
     bench.apply(Command::RemoveNode { id: known, force: true }).unwrap();
     assert!(!bench.store.may_be_manager(known));
     bench.apply(Command::AddNode(Box::new(new_node(4, Role::Worker)))).unwrap();
