@@ -142,8 +142,11 @@ fn on_bpffs(path: &Path) -> bool {
 fn bpffs(pin_dir: &Path) -> Option<Missing> {
     (!on_bpffs(pin_dir)).then(|| {
         missing(
-            &format!("a bpffs at {}", pin_dir.display()),
-            "mount -t bpf bpf /sys/fs/bpf (and give a pin directory below it)",
+            &format!(
+                "a bpffs at {} (the file system for BPF programs and maps)",
+                pin_dir.display()
+            ),
+            "run `mount -t bpf bpf /sys/fs/bpf`, and keep the option `pin_dir` below that",
         )
     })
 }

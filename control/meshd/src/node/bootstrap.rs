@@ -281,14 +281,16 @@ fn keep(options: &Options, identity: &Identity, settings: &Settings) -> Result<(
 /// The kernel must be able to, before anything changes.
 pub(super) fn preflight(options: &Options) -> Result<(), ApiError> {
     let missing = mesh_linux::preflight(&options.pin_dir);
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let list: Vec<String> = missing.iter().map(|m| format!("{} ({})", m.what, m.remedy)).collect();
-    Err(ApiError::internal(format!(
+    if missing.is_empty() { Ok(()) } else { Err(ApiError::internal(unfit(&missing))) }
+}
+
+fn unfit(missing: &[mesh_linux::Missing]) -> String {
+    let lacks: Vec<_> =
+        missing.iter().map(|m| format!("it lacks {}: {}", m.what, m.remedy)).collect();
+    format!(
         "this machine cannot be a node: {}. See /usr/share/doc/mesh/docs/install.md#requirements",
-        list.join("; ")
-    )))
+        lacks.join("; ")
+    )
 }
 
 /// How the node is reached, as far as the user or its configuration says it.
@@ -389,6 +391,13 @@ fn only_of(addresses: &BTreeSet<(String, IpAddr)>) -> Result<IpAddr, ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_a_machine_lacks_is_called_so() {
+        let missing = mesh_linux::Missing { what: "a bpffs".into(), remedy: "mount one".into() };
+        let said = unfit(&[missing]);
+        assert!(said.contains("cannot be a node: it lacks a bpffs: mount one. See"), "{said}");
+    }
 
     #[test]
     fn managers_are_named_in_many_ways() {
