@@ -105,8 +105,8 @@ pub struct Registry {
     certified: Mutex<BTreeMap<String, (Certs, HttpClient)>>,
     silence: Duration,
     pauses: Vec<Duration>,
-    /// Registries that did not answer a question, and when.
-    silent: Mutex<BTreeMap<String, Instant>>,
+    /// Registries that did not answer a question: when, and why.
+    silent: Mutex<BTreeMap<String, (Instant, String)>>,
 }
 
 /// What a name means in its registry at the moment.
@@ -176,17 +176,21 @@ impl Registry {
         let host = reference.registry();
         let silent = || self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let unreachable = |reason| RegistryError::Unreachable { host: host.to_owned(), reason };
-        silent().retain(|_, since| since.elapsed() < SILENT);
-        if let Some(since) = silent().get(host) {
-            let seconds = since.elapsed().as_secs();
-            return Err(unreachable(format!("it did not answer {seconds} s ago")));
+        silent().retain(|_, (since, _)| since.elapsed() < SILENT);
+        if let Some((since, why)) = silent().get(host) {
+            let left = SILENT.saturating_sub(since.elapsed()).as_secs() + 1;
+            let why = format!("{why} (at the last try; it is not asked again for {left} s)");
+            return Err(unreachable(why));
         }
         let resolved = timeout(PATIENCE, self.resolve_now(reference, credentials)).await;
         let resolved = resolved.unwrap_or_else(|_| {
             Err(unreachable(format!("no answer within {} s", PATIENCE.as_secs())))
         });
-        if resolved.as_ref().is_err_and(|error| !error.is_answer()) {
-            silent().insert(host.to_owned(), Instant::now());
+        if let Err(
+            RegistryError::Unreachable { reason, .. } | RegistryError::Broken { reason, .. },
+        ) = &resolved
+        {
+            silent().insert(host.to_owned(), (Instant::now(), reason.clone()));
         }
         resolved
     }

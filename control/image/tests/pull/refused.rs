@@ -42,7 +42,8 @@ async fn a_silent_registry_is_not_asked_again_what_a_name_means() {
     server.answer(|_, _| Some(Answer::silence()));
     assert!(resolve().await.unwrap_err().contains("nothing came"));
     let start = Instant::now();
-    assert!(resolve().await.unwrap_err().contains("it did not answer 0 s ago"));
+    let said = resolve().await.unwrap_err();
+    assert!(said.contains("nothing came") && said.contains("not asked again for"), "{said}");
     assert!(start.elapsed() < SILENCE);
 }
 
