@@ -128,7 +128,8 @@ fn cause(path: &NetworkPath) -> Option<String> {
         )),
         "up" => None,
         "no keys" => Some(format!("no keys: {}", path.reason)),
-        _ => Some(format!("no answer: {}", path.reason)),
+        // The reason says itself where no answer comes.
+        _ => Some(path.reason.clone()),
     }
 }
 
@@ -149,6 +150,6 @@ mod tests {
         assert!(cause(&path("up", 0, 1408)).unwrap().contains("no packet"));
         assert!(cause(&path("up", 1300, 1408)).unwrap().contains("smaller MTU"));
         assert_eq!(cause(&path("no keys", 0, 0)).unwrap(), "no keys: refused");
-        assert_eq!(cause(&path("silent", 1408, 1408)).unwrap(), "no answer: refused");
+        assert_eq!(cause(&path("silent", 1408, 1408)).unwrap(), "refused");
     }
 }

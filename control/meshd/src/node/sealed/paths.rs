@@ -127,9 +127,9 @@ impl Known<'_> {
     fn silence(&self, number: NodeNumber, port: u16, error: Option<String>) -> String {
         let (seen, end) = if self.reached.contains(&number) {
             let port = format!("is UDP port {port} open both ways?");
-            (format!("answers outside the tunnel alone: {port}"), "")
+            (format!("no answer inside the tunnel, only outside: {port}"), "")
         } else {
-            ("answers neither inside the tunnel nor outside".to_owned(), ".")
+            ("no answer, neither inside the tunnel nor outside".to_owned(), ".")
         };
         match error {
             Some(error) => format!("{seen}{end} New keys: {error}"),
@@ -197,6 +197,7 @@ mod tests {
         assert_eq!((report.rtt_us, report.mtu.map(Mtu::get)), (Some(250), Some(1400)));
         let state = one(Known { withdrawn: &peer, said: &said, ..known }).state;
         let PathState::Silent(why) = state else { panic!("{state:?}") };
+        assert!(why.starts_with("no answer inside the tunnel, only outside"), "{why}");
         assert!(why.contains("UDP port 4501") && why.ends_with("refused"), "{why}");
         let report = one(Known { withdrawn: &peer, ..known });
         assert_eq!((report.rtt_us, report.mtu), (None, None), "they are of before it failed");
