@@ -36,6 +36,13 @@ pub(crate) struct Refused {
     pub(crate) message: String,
 }
 
+impl Refused {
+    /// Whether the daemon has no such route, as one that is older than the verb.
+    pub(crate) fn is_unknown_route(&self) -> bool {
+        self.message == "page not found"
+    }
+}
+
 impl std::fmt::Display for Refused {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Error response from daemon: {}", self.message)

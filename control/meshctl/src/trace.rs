@@ -60,7 +60,7 @@ async fn ask(client: &Client, args: &TraceArgs) -> Result<Trace> {
     path.extend(args.timeout.map(|nanos| format!("&timeout={}", nanos / 1_000_000)));
     path.extend(args.size.map(|size| format!("&size={size}")));
     let mut body = match client.stream(&path).await {
-        Err(err) if err.downcast_ref().is_some_and(|r: &Refused| r.message == "page not found") => {
+        Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {
             bail!("this daemon is too old to trace: upgrade it, or ask another manager")
         }
         other => other?,

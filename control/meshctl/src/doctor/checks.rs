@@ -72,7 +72,7 @@ pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
 
 async fn ask(client: &Client, path: &str) -> Result<Vec<Finding>> {
     match client.get::<Vec<Finding>>(path).await {
-        Err(err) if err.downcast_ref().is_some_and(|r: &Refused| r.message == "page not found") => {
+        Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {
             bail!("this daemon is too old for the doctor: upgrade it, or ask another manager")
         }
         other => other,
