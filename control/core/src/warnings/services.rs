@@ -174,9 +174,6 @@ fn cause(store: &Store, task: &Task) -> String {
     let err = status.err.trim();
     // Of a program that ran, the error may quote anything.
     let ran = status.exit_code.is_some() || status.pid.is_some();
-    if !ran && let Some((why, remedy)) = untrusted(err) {
-        return format!("{why}{on}; {remedy}, or list the registry in `insecure_registries`");
-    }
     let remedy = match status.state {
         TaskState::Running if err.is_empty() => {
             return format!("a task is out of reach{on}; see the warning of its node");
@@ -231,20 +228,6 @@ fn to_place(task: &Task) -> String {
         return "bring back or add a node that can run it".to_owned();
     };
     format!("{first}, run fewer replicas, or add a node")
-}
-
-/// A registry's certificate that the TLS library refuses, in plain words, and what to do.
-fn untrusted(err: &str) -> Option<(String, &'static str)> {
-    let (before, why) = err.split_once("invalid peer certificate: ")?;
-    let (why, remedy) = match why.split_once(';').map_or(why, |(why, _)| why) {
-        why if why.contains("CaUsedAsEndEntity") => (
-            "it is a CA's, which a server may not use as its own",
-            "give the registry one with CA:FALSE and put its issuer's into `registry_certs_dir`",
-        ),
-        "UnknownIssuer" => ("its CA is unknown", "put that CA's into `registry_certs_dir`"),
-        why => (why, "give the registry a valid one"),
-    };
-    Some((format!("{before}its certificate is not trusted: {why}"), remedy))
 }
 
 /// The cause that the newest of these tasks gives.

@@ -114,14 +114,11 @@ fn said_of(err: &str) -> String {
 
 #[test]
 fn errors_are_told_plainly_with_their_remedies() {
-    let said = said_of("r: invalid peer certificate: Other(OtherError(CaUsedAsEndEntity)); put it");
-    assert!(said.contains("r: its certificate is not trusted: it is a CA's"), "{said}");
-    assert!(said.contains("(on n1); give the registry one with CA:FALSE"), "{said}");
     let said = said_of("ngnix:latest not found in registry r: manifest unknown");
     assert!(said.contains("(on n1); check the image's name and tag"), "{said}");
     let said = said_of("task: non-zero exit (137): dockerexec: unhealthy container: exit status 1");
     assert!(said.contains("run: its health check fails: exit status 1 (on n1); check"), "{said}");
-    let said = said_of("exit (137): unhealthy container: invalid peer certificate: UnknownIssuer");
+    let said = said_of("exit (137): unhealthy container: pull access denied for x");
     assert!(!said.contains("registry"), "{said}");
     assert!(said_of("pull access denied for x").contains("--with-registry-auth web"));
 }

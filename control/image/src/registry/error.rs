@@ -201,13 +201,23 @@ pub(super) fn cause(error: &(dyn Error + 'static)) -> String {
     if said.contains("InvalidContentType") {
         return "it does not speak HTTPS; list the registry as insecure to do without".to_owned();
     }
-    if said.contains("certificate") {
-        return format!(
-            "{said}; put its CA's certificate into registry_certs_dir, or list the registry as \
-             insecure"
-        );
-    }
-    said
+    let Some((_, why)) = said.split_once("invalid peer certificate: ") else { return said };
+    // The library's word stays, for those who search for it.
+    let (why, remedy) = match why {
+        "UnknownIssuer" => (
+            "its CA is unknown (UnknownIssuer)",
+            "put that CA's certificate into `registry_certs_dir`",
+        ),
+        _ if why.contains("CaUsedAsEndEntity") => (
+            "it is a CA's, which a server may not use as its own (CaUsedAsEndEntity)",
+            "give the registry one with CA:FALSE and put its issuer's into `registry_certs_dir`",
+        ),
+        _ => (why, "give the registry a valid one"),
+    };
+    format!(
+        "its certificate is not trusted: {why}; {remedy}, or list the registry in \
+         `insecure_registries`"
+    )
 }
 
 /// What a registry says in the body of an error, made short; its status if it says nothing.
@@ -247,7 +257,15 @@ mod tests {
     #[test]
     fn the_remedy_is_in_the_cause() {
         let cause = |text: &str| cause(&io::Error::other(rustls::Error::General(text.to_owned())));
-        assert!(cause("invalid peer certificate").contains("its CA's certificate"));
+        for (why, remedy) in [
+            ("UnknownIssuer", "put that CA's certificate into `registry_certs_dir`"),
+            ("Other(OtherError(CaUsedAsEndEntity))", "one with CA:FALSE"),
+            ("Expired", "Expired; give the registry a valid one"),
+        ] {
+            let said = cause(&format!("invalid peer certificate: {why}"));
+            assert!(said.starts_with("its certificate is not trusted: "), "{said}");
+            assert!(said.contains(remedy), "{said}");
+        }
         let plain = "received corrupt message of type InvalidContentType";
         assert!(cause(plain).contains("does not speak HTTPS"));
     }
