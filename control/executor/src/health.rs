@@ -58,7 +58,7 @@ impl HealthCheck {
         let retries = |health: &Health| health.retries.filter(|retries| *retries > 0);
         (!argv.is_empty()).then(|| Self {
             argv,
-            interval: pick(|health| health.interval, Duration::from_secs(30)),
+            interval: pick(|health| health.interval, Health::DEFAULT_INTERVAL),
             timeout: pick(|health| health.timeout, Duration::from_secs(30)),
             retries: retries(service).or_else(|| retries(image)).unwrap_or(3),
             start_period: pick(|health| health.start_period, Duration::ZERO),

@@ -265,6 +265,11 @@ pub struct Health {
     pub start_interval: Option<Duration>,
 }
 
+impl Health {
+    /// The pause between two tests where neither a service nor its image names one: Docker's.
+    pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
+}
+
 /// What keeps a container in, besides its user and capabilities.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]

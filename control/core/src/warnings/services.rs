@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState, template};
+use mesh_types::{ServiceId, container::Health, spec::ServiceMode, task::TaskState, template};
 
 use super::{Kind, Warning, held_ports};
 use crate::{
@@ -23,8 +23,6 @@ const STARTING: Duration = Duration::from_secs(5);
 const HANGS: Duration = Duration::from_secs(30);
 /// The same for a pull, which has no news while it unpacks a layer.
 const PULL_HANGS: Duration = Duration::from_secs(600);
-/// The pause between two health checks, where a service names none.
-const CHECK_EVERY: Duration = Duration::from_secs(30);
 
 /// How the scheduler's refusal begins.
 const UNSUITED: &str = "no suitable node";
@@ -130,7 +128,7 @@ fn hangs(task: &Task, now_ms: u64) -> bool {
     if task.status.state == TaskState::Starting {
         let check = task.spec.container.health.as_ref();
         let period = check.and_then(|check| check.start_period).unwrap_or_default();
-        let pause = check.and_then(|check| check.interval).unwrap_or(CHECK_EVERY);
+        let pause = check.and_then(|check| check.interval).unwrap_or(Health::DEFAULT_INTERVAL);
         let run = check.and_then(|check| check.timeout).unwrap_or_default();
         allowed = [period, pause, run].into_iter().fold(allowed, Duration::saturating_add);
     }
