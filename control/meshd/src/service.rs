@@ -20,6 +20,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use nix::{
+    errno::Errno,
     sys::resource::{Resource, getrlimit, setrlimit},
     unistd::{Gid, Group},
 };
@@ -46,7 +47,11 @@ pub fn take_descriptors() {
 /// A group was named and there is none of this name.
 pub fn socket_group(named: Option<&str>) -> Result<Option<Gid>> {
     let name = named.unwrap_or(GROUP);
-    let group = Group::from_name(name).with_context(|| format!("looking up the group `{name}`"))?;
+    let group = match Group::from_name(name) {
+        // A minimal root has no /etc/group, and so no groups.
+        Err(Errno::ENOENT) => None,
+        found => found.with_context(|| format!("looking up the group `{name}`"))?,
+    };
     match (group, named) {
         (Some(group), _) => Ok(Some(group.gid)),
         (None, None) => {

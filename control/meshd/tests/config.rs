@@ -100,6 +100,24 @@ fn mistakes_are_told_and_the_daemon_does_not_start() {
     assert!(status == Some(1) && err.contains("no group `no-such-group`"), "{err}");
 }
 
+/// As root. `config check` looks the group up as the daemon does.
+#[test]
+fn a_root_without_etc_group_has_no_groups() {
+    if !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let check = |flags: &[&str]| {
+        let script = r#"mount -t tmpfs empty /etc && exec "$0" config check /dev/null "$@""#;
+        let words = ["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_meshd")];
+        let output = Command::new("unshare").args(words).args(flags).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    };
+    let (status, err) = check(&[]);
+    assert_eq!(status, Some(0), "{err}");
+    let (status, err) = check(&["--socket-group", "admins"]);
+    assert!(status == Some(1) && err.contains("no group `admins`"), "{err}");
+}
+
 fn dist(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../dist").join(name)
 }
