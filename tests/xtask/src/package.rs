@@ -3,6 +3,7 @@
 use std::{
     env::consts::ARCH,
     fs,
+    os::unix::fs::PermissionsExt as _,
     path::{self, Path, PathBuf},
     process::Command,
 };
@@ -65,14 +66,19 @@ fn version() -> String {
 fn debian(dir: &Path, version: &str) -> Result<PathBuf> {
     let architecture = output("dpkg", &["--print-architecture"])?;
     let libc = output("getconf", &["GNU_LIBC_VERSION"])?;
+    let root = dir.join("deb");
+    fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;
+    lay_out(&root, "DEBIAN")?;
+    // Not in blocks, which depend on the builder's file system.
+    let used = output("du", &["-sk", "--apparent-size", &root.to_string_lossy()])?;
     let control = fs::read_to_string("dist/package/control")?
+        .replace("@KIB@", used.split_whitespace().next().context("du printed no size")?)
         .replace("@VERSION@", version)
         .replace("@ARCHITECTURE@", &architecture)
         .replace("@LIBC@", libc.trim_start_matches("glibc "));
-    let root = dir.join("deb");
-    fs::write(place(&root, "DEBIAN/control")?, control)?;
-    fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;
-    lay_out(&root, "DEBIAN")?;
+    let path = root.join("DEBIAN/control");
+    fs::write(&path, control)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o644))?;
     let file = dir.join(format!("mesh_{version}_{architecture}.deb"));
     let options = ["--root-owner-group", "-Zgzip", "-z6", "--build"];
     visible(Command::new("dpkg-deb").args(options).arg(&root).arg(&file))?;

@@ -22,6 +22,9 @@ stage() {
     cp "$deb" "$root/opt/new/mesh.deb"
     for version in new old; do tar -xf "$tarball" -C "$root/opt/$version" --strip-components=1; done
     dpkg-deb --raw-extract "$deb" "$root/opt/deb"
+    size=$(dpkg-deb --field "$deb" Installed-Size)
+    files=$(du -sk --apparent-size "$root/opt/deb" | cut -f1)
+    test $((size * 100 / files)) -ge 95 -a $((size * 100 / files)) -le 105
     sed -i 's/^Version:.*/&~old/' "$root/opt/deb/DEBIAN/control"
     for program in "$root"/opt/{old,deb}/usr/bin/*; do echo old >> "$program"; done
     dpkg-deb -Znone --build "$root/opt/deb" "$root/opt/old/mesh.deb" > /dev/null
