@@ -36,7 +36,7 @@ fn main() -> ExitCode {
         eprintln!(
             "mesh-cni {}: a plugin for CNI {}. Container runtimes call it, with CNI_COMMAND set; \
              `meshctl cni install NETWORK` sets that up",
-            env!("CARGO_PKG_VERSION"),
+            option_env!("MESH_BUILD_VERSION").unwrap_or(env!("CARGO_PKG_VERSION")),
             VERSIONS.join(", ")
         );
         return ExitCode::FAILURE;

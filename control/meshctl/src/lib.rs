@@ -146,12 +146,16 @@ enum Command {
     Man(complete::ManArgs),
 }
 
-/// The program.
-pub fn main() -> ExitCode {
+/// The program. `version` is what `--version` says.
+pub fn main(version: &str) -> ExitCode {
     complete::answer_shell(Cli::command);
     let raw: Vec<String> = std::env::args().collect();
     let cli = match parse(&raw) {
         Ok(cli) => cli,
+        Err(err) if err.kind() == ErrorKind::DisplayVersion => {
+            let said = output::say(format!("meshctl {version}"));
+            return said.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        }
         Err(err) => return usage(&err, &raw),
     };
     match run(cli, &raw) {

@@ -2,6 +2,12 @@
 
 use std::process::ExitCode;
 
+/// `cargo xtask package` names the build. Read here, so that a new name recompiles no library.
+const VERSION: &str = match option_env!("MESH_BUILD_VERSION") {
+    Some(version) => version,
+    None => env!("CARGO_PKG_VERSION"),
+};
+
 fn main() -> ExitCode {
-    meshctl::main()
+    meshctl::main(VERSION)
 }

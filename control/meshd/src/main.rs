@@ -17,6 +17,12 @@ use meshd::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
+/// `cargo xtask package` names the build. Read here, so that a new name recompiles no library.
+const VERSION: &str = match option_env!("MESH_BUILD_VERSION") {
+    Some(version) => version,
+    None => env!("CARGO_PKG_VERSION"),
+};
+
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let result = match arguments.as_slice() {
@@ -41,7 +47,7 @@ fn main() -> ExitCode {
 
 /// Parses the command line and runs it.
 fn run() -> Result<()> {
-    let matches = Cli::command().get_matches();
+    let matches = Cli::command().version(VERSION).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match cli.other {
         Some(Other::Dns(args)) => {
@@ -118,12 +124,12 @@ async fn serve(options: Options) -> Result<()> {
         Some(address) => Some(metrics::listen(address).await?),
         None => None,
     };
-    let node = Node::start(options).await?;
+    let node = Node::start(options, VERSION).await?;
     if let Some(listener) = metrics {
         tokio::spawn(metrics::serve(listener, Arc::clone(&node) as _));
     }
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    tracing::info!(socket = %socket.display(), version = env!("CARGO_PKG_VERSION"), "serving");
+    tracing::info!(socket = %socket.display(), version = VERSION, "serving");
     tokio::spawn(log::tell_left_out());
     service::notify("READY=1");
     let mut again = false;

@@ -251,6 +251,8 @@ pub struct LocalState {
 pub struct EngineFacts {
     /// The node's name: the host's unless the daemon was given another.
     pub hostname: String,
+    /// The daemon's version; that of a packaged build names its commit.
+    pub version: String,
     /// `uname -r`.
     pub kernel: String,
     /// `PRETTY_NAME` of os-release.

@@ -9,10 +9,11 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use xtask::cargo;
 
 use crate::{
     setup,
-    shell::{build_release, output, require_root, visible},
+    shell::{output, require_root, visible},
 };
 
 const DIR: &str = "target/dist";
@@ -44,10 +45,11 @@ pub(crate) fn run(test: bool) -> Result<()> {
         require_root("testing the packages")?;
         setup::install(&[setup::DEMO, setup::PACKAGES].concat())?;
     }
-    build_release()?;
+    let version = version();
+    println!("building {version} (release)");
+    visible(cargo(&["build", "--release"]).env("MESH_BUILD_VERSION", &version))?;
     let dir = path::absolute(DIR)?;
     visible(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&dir))?;
-    let version = version();
     let made = [debian(&dir, &version)?, tarball(&dir, &version)?];
     made.iter().for_each(|file| println!("{}", file.display()));
     if test {
@@ -57,10 +59,12 @@ pub(crate) fn run(test: bool) -> Result<()> {
     Ok(())
 }
 
-/// With the time of the commit, so that apt takes a later one for an upgrade.
+/// With the time of the commit, so that apt takes a later one for an upgrade, and then its name.
 fn version() -> String {
-    let time = output("git", &["log", "-1", "--format=+%ct"]).unwrap_or_default();
-    format!("{}{time}", env!("CARGO_PKG_VERSION"))
+    let commit = output("git", &["log", "-1", "--no-show-signature", "--format=+%ct.g%h"])
+        .inspect_err(|error| eprintln!("warning: the version names no commit: {error:#}"))
+        .unwrap_or_default();
+    format!("{}{commit}", env!("CARGO_PKG_VERSION"))
 }
 
 fn debian(dir: &Path, version: &str) -> Result<PathBuf> {

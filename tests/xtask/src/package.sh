@@ -4,6 +4,7 @@
 set -Eeuo pipefail
 deb=$1 tarball=$2 root=$3
 meshctl=$root/usr/bin/meshctl
+build=$(dpkg-deb --field "$deb" Version)
 export MESH_LAB=package
 namespace=mesh-package-pod
 trap 'echo "failed in line $LINENO: $BASH_COMMAND"; $meshctl lab down; ip netns delete $namespace' ERR
@@ -33,7 +34,8 @@ stage() {
 
 is_complete() {
     inside meshd config check > /dev/null
-    inside meshctl --version
+    test "$(inside meshd --version)" = "meshd $build"
+    test "$(inside meshctl --version)" = "meshctl $build"
     echo '{"cniVersion": "1.1.0"}' | CNI_COMMAND=VERSION inside mesh-cni | grep -F 1.1.0
     inside getent group mesh
     inside systemctl is-enabled meshd
@@ -80,6 +82,7 @@ try() {
     # What systemd does on a real machine.
     for node in m1 w1; do $meshctl lab node $node restart; done
     on m1 meshctl service scale web=2 > /dev/null
+    test "$(on m1 meshctl node ls --format '{{.EngineVersion}}' | sort -u)" = "$build"
     on client curl -fsS http://192.0.2.21/ | grep 198.51.100.7
     on m1 meshctl service ps -q --filter desired-state=running web | grep "$task"
     pod_reaches_web
@@ -98,6 +101,7 @@ try() {
     echo "✓ $release: ${1/VERSION/new}"
 }
 
+if commit=$(git log -1 --no-show-signature --format=%h); then test "${build##*.g}" = "$commit"; fi
 . /etc/os-release
 for release in $(printf '%s\n' "$VERSION_CODENAME" trixie | uniq); do
     mmdebstrap --quiet --variant=essential --include=systemd,nftables,passwd "$release" "$root"

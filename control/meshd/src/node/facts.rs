@@ -11,7 +11,7 @@ use crate::options::Options;
 
 /// Reads the machine's facts. What cannot be read is left empty: nothing depends on it.
 #[must_use]
-pub(crate) fn read(options: &Options) -> EngineFacts {
+pub(crate) fn read(options: &Options, version: &str) -> EngineFacts {
     let uname = nix::sys::utsname::uname().ok();
     let of = |part: fn(&nix::sys::utsname::UtsName) -> &std::ffi::OsStr| {
         uname.as_ref().map(|u| part(u).to_string_lossy().into_owned()).unwrap_or_default()
@@ -19,6 +19,7 @@ pub(crate) fn read(options: &Options) -> EngineFacts {
     let cgroups = Hierarchies::observe(&options.cgroup()).unwrap_or_default();
     EngineFacts {
         hostname: options.node_name.clone().unwrap_or_else(|| of(|u| u.nodename())),
+        version: version.to_owned(),
         kernel: of(|u| u.release()),
         architecture: of(|u| u.machine()),
         operating_system: os_release("PRETTY_NAME").unwrap_or_else(|| "Linux".to_owned()),
@@ -47,7 +48,7 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
         hostname: facts.hostname.clone(),
         architecture: facts.architecture.clone(),
         os: "linux".to_owned(),
-        engine_version: env!("CARGO_PKG_VERSION").to_owned(),
+        engine_version: facts.version.clone(),
         nano_cpus: facts.cpus as u64 * 1_000_000_000,
         memory_bytes: facts.memory_bytes,
         esp_port: Some(options.esp_port),

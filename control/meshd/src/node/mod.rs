@@ -115,11 +115,11 @@ impl Node {
     ///
     /// # Errors
     /// If the state directory cannot be used.
-    pub async fn start(options: Options) -> Result<Arc<Self>> {
+    pub async fn start(options: Options, version: &str) -> Result<Arc<Self>> {
         private_dir(&options.state_dir)
             .with_context(|| format!("making {}", options.state_dir.display()))?;
         clock::set_ahead(Duration::from_secs(options.fault_clock_ahead.into()));
-        let engine = facts::read(&options);
+        let engine = facts::read(&options, version);
         let images = Arc::new(NodeImages::open(&options).await?);
         let identity = Identity::load(&options.state_dir)?;
         let directory = options.volumes_dir();

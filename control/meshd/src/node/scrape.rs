@@ -91,7 +91,7 @@ impl Node {
         // One at a time: another would clear what this one has looked up.
         let _scraping = self.scraping.lock().await;
         LOOKED_UP.iter().for_each(|metric| metric.clear());
-        list::BUILD.set(&[env!("CARGO_PKG_VERSION")], 1);
+        list::BUILD.set(&[self.machine.engine.version.as_str()], 1);
         mesh_metrics::look_at_process();
         let (member, manager) = match self.state() {
             State::Active(member) => (Some(member.clone()), member.manager()),

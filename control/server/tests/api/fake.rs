@@ -310,6 +310,7 @@ impl NodeApi for Fake {
         let state = self.lock();
         let engine = EngineFacts {
             hostname: "m1".into(),
+            version: "0.1.0".into(),
             kernel: "6.1".into(),
             operating_system: "Debian".into(),
             os_version: "12".into(),
