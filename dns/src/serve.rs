@@ -179,6 +179,14 @@ impl Shared {
         }
     }
 
+    /// Returns at a moment when no query is under way to another server.
+    pub(crate) async fn nothing_forwarded(&self) {
+        // Acquiring all permits instead would have new queries dropped meanwhile.
+        while self.forwards.available_permits() < MAX_FORWARDS {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     fn buffers(&self) -> MutexGuard<'_, Buffers> {
         lock(&self.buffers)
     }
@@ -468,6 +476,15 @@ mod tests {
         let pairs = (0..300).map(|_| [shared.turn() % 4, shared.turn() % 4]);
         let first: std::collections::BTreeSet<_> = pairs.map(|[a, _]| a).collect();
         assert_eq!(first.len(), 4);
+    }
+
+    #[tokio::test]
+    async fn the_end_waits_for_forwarded_queries() {
+        let shared = Shared::new().unwrap();
+        let under_way = shared.forwards.try_acquire().unwrap();
+        assert!(timeout(Duration::from_millis(20), shared.nothing_forwarded()).await.is_err());
+        drop(under_way);
+        timeout(IDLE, shared.nothing_forwarded()).await.unwrap();
     }
 
     #[test]

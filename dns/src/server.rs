@@ -26,7 +26,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
     task::{JoinSet, spawn_blocking},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use crate::{
@@ -45,6 +45,8 @@ pub(crate) const RETRY: Duration = Duration::from_millis(100);
 const COUNT_AFTER: Duration = Duration::from_millis(500);
 /// Snapshots are saved no more often than this.
 const SAVE_EVERY: Duration = Duration::from_millis(500);
+/// How long SIGTERM waits for the answers to forwarded queries.
+const END_WITHIN: Duration = Duration::from_secs(1);
 
 /// Where the resolver meets meshd.
 #[derive(Debug, Clone)]
@@ -291,6 +293,8 @@ impl Resolver {
                     while self.saving.join_next().await.is_some() {}
                     self.save();
                     while self.saving.join_next().await.is_some() {}
+                    // Last, so that none begins after it: a successor knows nothing of them.
+                    let _ = timeout(END_WITHIN, self.shared.nothing_forwarded()).await;
                     return Ok(());
                 }
             }

@@ -4,12 +4,14 @@
 //! Duplicates of the sockets that it serves are kept here: while it is dead they stay bound, so
 //! that what tasks ask waits for its successor, which is handed them. A meshd that starts gets them
 //! from the resolver that it finds. So is the journal of what a resolver was about to answer.
+//!
+//! An upgrade uses the same path: a resolver of another build is ended once its sockets are here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     os::fd::{AsFd as _, OwnedFd},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::Stdio,
     sync::{Arc, Mutex, PoisonError},
@@ -25,6 +27,10 @@ use mesh_dns::{
 };
 use mesh_metrics::list;
 use mesh_types::{ServiceId, TaskId};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use thiserror::Error;
 use tokio::{
     net::{UnixStream, unix::OwnedWriteHalf},
@@ -233,11 +239,18 @@ impl Kept {
         self.0
             .retain(|task, sockets| there.get(task).is_some_and(|netns| **netns == sockets.netns));
     }
+
+    /// Whether all that a resolver serves would stay bound without it.
+    fn has_all(&self, status: &Status) -> bool {
+        status.tasks.iter().all(|(task, failure)| failure.is_some() || self.0.contains_key(task))
+    }
 }
 
 /// How a conversation ended.
 enum Ended {
     Lost(io::Error),
+    /// It was of another build, and was told to end.
+    Outdated,
     Stopped,
 }
 
@@ -253,6 +266,7 @@ impl Supervisor {
                 self.publish.send_replace(None);
                 match ended {
                     Ended::Stopped => return self.reap().await,
+                    Ended::Outdated => continue,
                     Ended::Lost(error) => {
                         list::DNS_LOST.count(&[]);
                         tracing::warn!(%error, "lost the resolver process");
@@ -319,10 +333,24 @@ impl Supervisor {
         }
     }
 
+    /// The resolver at the other end, if it runs another file than this daemon does, as after an
+    /// upgrade. In doubt it stays: an old resolver is better than none.
+    fn outdated(&self, stream: &UnixStream) -> Option<Pid> {
+        // Our own child's successor would be no newer, and a missing program gives none at all.
+        if self.child.is_some() || !self.paths.exe.exists() {
+            return None;
+        }
+        let pid = stream.peer_cred().ok()?.pid()?;
+        let file = |path: &str| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        let differs = file(&format!("/proc/{pid}/exe"))? != file("/proc/self/exe")?;
+        differs.then_some(Pid::from_raw(pid))
+    }
+
     async fn converse(&mut self, stream: UnixStream) -> Ended {
+        let (mut outdated, mut told_to_end) = (self.outdated(&stream), false);
         let (mut reader, mut writer) = stream.into_split();
         let (pushed, stopping, kept) = (&mut self.pushed, &mut self.stopping, &self.kept);
-        let latest = pushed.clone();
+        let (latest, leaving) = (pushed.clone(), stopping.clone());
         let journal = &self.journal;
         let (greeted, mut greeting) = watch::channel(None::<(bool, bool)>);
         let tell = async {
@@ -381,6 +409,14 @@ impl Supervisor {
                     }
                     Err(error) => return Ended::Lost(error),
                 }
+                let can_go = !*leaving.borrow();
+                if let Some(pid) = outdated.take_if(|_| can_go && lock(kept).has_all(&status)) {
+                    // Not `Shutdown`, which forgets the snapshot that the successor begins with.
+                    told_to_end = kill(pid, Signal::SIGTERM)
+                        .inspect(|()| tracing::info!("replacing the resolver of another build"))
+                        .inspect_err(|error| tracing::warn!(%error, "the old resolver stays"))
+                        .is_ok();
+                }
                 greeted.send_replace(Some((status.takes_sockets, status.takes_journal)));
                 for (task, dropped) in &status.limited {
                     if said.insert(*task) {
@@ -396,7 +432,13 @@ impl Supervisor {
             ended = tell => ended,
             ended = listen => ended,
         };
-        if *self.stopping.borrow() { Ended::Stopped } else { ended }
+        if *self.stopping.borrow() {
+            Ended::Stopped
+        } else if told_to_end {
+            Ended::Outdated
+        } else {
+            ended
+        }
     }
 }
 
@@ -423,10 +465,6 @@ mod tests {
 
     use mesh_dns::snapshot::{Policy, TaskView};
     use mesh_types::NetworkId;
-    use nix::{
-        sys::signal::{Signal, kill},
-        unistd::Pid,
-    };
 
     use super::*;
 
@@ -529,6 +567,21 @@ mod tests {
             assert!(Instant::now() < gone, "it did not end");
             sleep(Duration::from_millis(10)).await;
         }
+    }
+
+    /// The sockets of many tasks come in several frames, each with the whole status.
+    #[test]
+    fn an_old_resolver_stays_until_all_its_sockets_are_here() {
+        let [first, second, failed] = [1, 2, 3].map(TaskId::from_bits);
+        let tasks = [(first, None), (second, None), (failed, Some("opening".to_owned()))];
+        let status = Status { tasks: tasks.into(), ..Status::default() };
+        let fd = || OwnedFd::from(fs::File::open("/dev/null").unwrap());
+        let mut kept = Kept::default();
+        for task in [first, second] {
+            assert!(!kept.has_all(&status));
+            kept.0.insert(task, Arc::new(Sockets { netns: "/n".into(), udp: fd(), tcp: fd() }));
+        }
+        assert!(kept.has_all(&status));
     }
 
     #[tokio::test]

@@ -240,7 +240,7 @@ fn an_end_without_a_daemon_is_reported(c: &Cluster) -> Result<()> {
 }
 
 /// The process id of the node's resolver: the one that is told to listen on the node's socket.
-fn resolver(c: &Cluster) -> Result<String> {
+pub(super) fn resolver(c: &Cluster) -> Result<String> {
     let socket = c.lab.places().state_dir(NODE).join("dns/control.sock");
     let socket = socket.display().to_string();
     for entry in fs::read_dir("/proc")? {

@@ -2,24 +2,30 @@
 //! it still has, and what is new works as soon as every manager understands it. In a lab without a
 //! cluster, of three managers and a worker.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use mesh_lab::DaemonSignal;
 use serde_json::{Value, json};
 
 use super::{
     doctor::{doctor, has},
     group,
+    restart::{netns, resolver},
 };
 use crate::{
+    asks::{Asks, Question},
     cluster::{Cluster, SOON, WHOAMI, eventually, field, list},
     load::{Load, RATE},
     released,
     runner::Skipped,
 };
 
-group!("upgrade": node_by_node_under_load, attachments_work_beside_an_old_node, all_at_once);
+group!("upgrade": node_by_node_under_load, the_resolver_is_replaced_and_no_lookup_lost,
+    attachments_work_beside_an_old_node, all_at_once);
 
 /// The release to come from. Every one whose state can be opened has had this test.
 const RELEASE: &str = "b079404";
@@ -134,6 +140,36 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     println!("    {report}");
     report.none_failed()?;
     same(&before, &known(c)?)
+}
+
+fn the_resolver_is_replaced_and_no_lookup_lost(c: &Cluster) -> Result<()> {
+    let old = begin(c)?;
+    let runs = |program: &Path| -> Result<String> {
+        let pid = resolver(c)?;
+        let found = fs::read_link(format!("/proc/{pid}/exe"))?;
+        ensure!(found == program.canonicalize()?, "it runs {}", found.display());
+        Ok(pid)
+    };
+    // The count is zero while the daemon is not connected, and begins anew with each resolver.
+    let answers = || {
+        eventually("the resolver to answer", SOON, || {
+            ensure!(c.counter("w1", "dns_queries")? > 0, "it has counted nothing");
+            Ok(())
+        })
+    };
+    let tasks = c.wait_running("web", 4)?;
+    let task = tasks.iter().find(|task| task.node == "w1").context("no task on w1")?;
+    let lookups = Asks::start(&netns(c, task)?, Question::Lookup("web".into()))?;
+    runs(&old)?;
+    upgrade(c, "w1")?;
+    let new = c.lab.meshctl().with_file_name("meshd");
+    let successor = eventually("a resolver of this build", SOON, || runs(&new))?;
+    answers()?;
+    upgrade(c, "w1")?;
+    answers()?;
+    println!("    {} lookups", lookups.stop()?);
+    ensure!(resolver(c)? == successor, "a restart of the same build replaced the resolver");
+    Ok(())
 }
 
 fn attachments_work_beside_an_old_node(c: &Cluster) -> Result<()> {
