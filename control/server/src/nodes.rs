@@ -101,7 +101,25 @@ pub(super) async fn remove(
     Path(id): Path<String>,
     params: Params,
 ) -> Result<(), ApiError> {
-    let id = read(&node_api, |store| find::node(store, &id).map(|node| node.id))??;
-    node_api.propose(Command::RemoveNode { id, force: params.flag("force") }).await?;
+    let force = params.flag("force");
+    let reachable = node_api.leadership().map(|known| known.reachable).unwrap_or_default();
+    let id = read(&node_api, |store| {
+        let node = find::node(store, &id)?;
+        // A manager that does not answer is not missed, however few the others are.
+        let needed = node.spec.role == Role::Manager
+            && reachable.contains(&node.number)
+            && !keeps_quorum(store, node, &reachable);
+        // Without force the store refuses every manager, in Docker's words.
+        if force && needed {
+            return Err(ApiError::from(Rejection::Precondition(format!(
+                "node {} can't be removed: this would result in a loss of quorum, as too few of \
+                 the other managers answer. First bring back or remove those that `node ls` shows \
+                 as Unreachable",
+                node.name()
+            ))));
+        }
+        Ok(node.id)
+    })??;
+    node_api.propose(Command::RemoveNode { id, force }).await?;
     Ok(())
 }

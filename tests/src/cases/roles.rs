@@ -114,6 +114,10 @@ fn what_would_lose_the_majority_is_refused(c: &Cluster) -> Result<()> {
         }
         c.docker(&leader, &format!("node demote {up}"))?.refused(&["loss of quorum"])?;
         c.meshctl(up, &format!("node update --role worker {up}"))?.refused(&["loss of quorum"])?;
+        for manager in [leader.as_str(), up] {
+            let removed = c.meshctl(manager, &format!("node rm --force {up}"))?;
+            removed.refused(&[up, "loss of quorum", "Unreachable"])?;
+        }
         // The one that is down is not missed.
         c.meshctl(up, &format!("node demote {down}"))?.ok()
     })();
