@@ -3,7 +3,7 @@
 //! Each controller is where the machine has it: on the cgroup2 hierarchy that tasks live in, or on
 //! a version 1 hierarchy beside it (hybrid machines), where the task gets a directory of the same
 //! path, its *twin*. A limit whose controller is nowhere is an error: a task is never silently
-//! unlimited.
+//! unlimited. The controllers that only count what a task uses are enabled where that is possible.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +21,9 @@ const PERIOD_US: u64 = 100_000;
 /// … and no less than this many of them, so that a very small share needs the longest period.
 const QUOTA_US_MIN: u64 = 1_000;
 const PERIOD_US_MAX: u64 = 1_000_000;
+/// What statistics need; CPU time is counted without a controller. One write each, because the
+/// kernel refuses a whole write for one controller that it lacks.
+const COUNTING: [&str; 2] = ["+io", "+memory"];
 
 /// What holds tasks to a kind of limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,6 +91,8 @@ impl From<&Container> for Swap {
 pub struct Plan {
     /// Its twins to make, which its processes join.
     pub twins: Vec<PathBuf>,
+    /// Each `cgroup.subtree_control` from the hierarchy's root down to the task's own cgroup.
+    controls: Vec<PathBuf>,
     /// In this order.
     settings: Vec<Setting>,
 }
@@ -165,7 +170,10 @@ impl Hierarchies {
     /// # Errors
     /// The limit that this machine cannot hold a task to, and why.
     pub fn plan(&self, cgroup: &Path, limits: &Limits, swap: Swap) -> Result<Plan, String> {
-        let mut plan = Plan::default();
+        let above = cgroup.ancestors().take_while(|path| path.starts_with(&self.unified));
+        let controls = above.map(|path| path.join("cgroup.subtree_control")).collect();
+        let mut plan = Plan { controls, ..Plan::default() };
+        plan.controls.reverse();
         let mut handed_down = String::new();
         let mut on_leaf = Vec::new();
         for (controller, limit, v2, v1) in files(limits, swap) {
@@ -195,11 +203,8 @@ impl Hierarchies {
             }
         }
         if !handed_down.is_empty() {
-            // From the hierarchy's root down to the task's own cgroup.
-            let above = cgroup.ancestors().take_while(|path| path.starts_with(&self.unified));
-            let above: Vec<&Path> = above.collect();
-            plan.settings.extend(above.into_iter().rev().map(|path| Setting {
-                file: path.join("cgroup.subtree_control"),
+            plan.settings.extend(plan.controls.iter().map(|file| Setting {
+                file: file.clone(),
                 value: handed_down.trim_start().to_owned(),
                 optional: false,
             }));
@@ -269,16 +274,17 @@ fn share(nano_cpus: u64) -> (u64, u64) {
 }
 
 impl Plan {
-    /// Does it; nothing if there is nothing to do. Afterwards the task's processes must join its
-    /// cgroup and its twins before they run anything.
+    /// Does it. Afterwards the task's processes must join its cgroup and its twins before they run
+    /// anything.
     ///
     /// # Errors
     /// Those of the file system, with the file.
     pub fn apply(&self, cgroup: &Cgroup) -> io::Result<()> {
-        if self.settings.is_empty() {
-            return Ok(());
-        }
         cgroup.create()?;
+        for controller in COUNTING {
+            // No task fails for its statistics.
+            let _ = self.controls.iter().try_for_each(|file| set(file, controller));
+        }
         let about = |path: &Path, error: io::Error| {
             io::Error::new(error.kind(), format!("{}: {error}", path.display()))
         };
@@ -378,10 +384,28 @@ mod tests {
         let one = Limits { pids: 1, ..Limits::default() };
         let plan = here.plan(&parent.join("t1"), &one, Swap::default()).unwrap();
         assert!(written(&plan)[0].ends_with("=+pids") && plan.settings.len() == 4);
-        assert_eq!(
-            here.plan(parent, &Limits::default(), Swap::default()).unwrap(),
-            Plan::default()
-        );
+        let plan = here.plan(parent, &Limits::default(), Swap::default()).unwrap();
+        assert!(plan.settings.is_empty() && plan.twins.is_empty());
+    }
+
+    #[test]
+    fn a_task_without_limits_is_counted_where_that_is_possible() {
+        let root = tempfile::tempdir().unwrap();
+        let here = Hierarchies { unified: root.path().to_owned(), ..Hierarchies::default() };
+        let cgroup = Cgroup::new(root.path().join("t1"));
+        let plan = here.plan(cgroup.path(), &Limits::default(), Swap::default()).unwrap();
+        let controls = [root.path(), cgroup.path()].map(|dir| dir.join("cgroup.subtree_control"));
+        assert_eq!(plan.controls, controls);
+        // Every write fails, and the task does not.
+        plan.apply(&cgroup).unwrap();
+        for file in &controls {
+            fs::write(file, "").unwrap();
+        }
+        plan.apply(&cgroup).unwrap();
+        for file in &controls {
+            // A plain file keeps the last write.
+            assert_eq!(fs::read_to_string(file).unwrap(), "+memory");
+        }
     }
 
     #[test]

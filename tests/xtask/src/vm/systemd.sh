@@ -31,6 +31,10 @@ cannot_mount() { in_box test -d /dev/shm && ! in_box mount -t tmpfs none /dev/sh
 # refused SERVICE COMMAND…: whether its container may not do that, by the kernel's own word for it.
 refused() { ! meshctl task exec "$@" > /run/refused 2>&1 && grep 'Operation not permitted' /run/refused; }
 makes_disk() { meshctl task exec "$1" sh -c 'test -b /dev/disk || busybox mknod /dev/disk b 7 0'; }
+is_counted() {
+  leaf=/sys/fs/cgroup/mesh/$(meshctl service ps --quiet --no-trunc box)/task
+  ls $leaf/io.stat $leaf/memory.current
+}
 restarts() { systemctl restart meshd; }
 same_mounts() { test "$(readlink /proc/1/ns/mnt)" = "$(readlink /proc/$(systemctl show --value -p MainPID meshd)/ns/mnt)"; }
 # journal PRIORITY: the lines of `told.1` that the journal has, by every field that docs/logging.md names.
@@ -56,6 +60,7 @@ check systemd::starts_a_container meshctl service create --detach --name box --n
 check systemd::runs_the_container in_box true
 if [ $failed != 0 ]; then meshctl service ps --no-trunc box; fi
 check systemd::shows_a_directory_of_home in_box ls /home/program-32
+check systemd::counts_its_disk_traffic_and_memory is_counted
 check systemd::gives_a_capability has_ipc_lock
 check systemd::runs_programs_of_32_bits runs_32_bits
 check systemd::holds_it_by_apparmor is_held
