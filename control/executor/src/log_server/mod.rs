@@ -35,7 +35,7 @@ const SYSLOG: &str = "/dev/log";
 pub struct Writer {
     /// What names it in each line.
     pub tag: String,
-    /// The task's id.
+    /// The id of the task's container, as `docker ps` shows it.
     pub id: String,
     /// The task's name.
     pub name: String,
@@ -63,14 +63,14 @@ pub(crate) fn writer(
     env: &[String],
     logging: &Logging,
 ) -> Result<Writer, String> {
-    let id = task.id.to_string();
+    let id = task.id.container_id();
     let short: String = id.chars().take(12).collect();
     // What Swarm gives to the containers of its tasks: people sort their logs by it.
     let swarms = [
         ("com.docker.swarm.node.id", task.node.to_string()),
         ("com.docker.swarm.service.id", task.service.to_string()),
         ("com.docker.swarm.service.name", task.service_name.clone()),
-        ("com.docker.swarm.task.id", id.clone()),
+        ("com.docker.swarm.task.id", task.id.to_string()),
         ("com.docker.swarm.task.name", task.name.clone()),
     ];
     let mut labels: Labels = swarms.map(|(key, value)| (key.to_owned(), value)).into();

@@ -46,7 +46,7 @@ pub(super) async fn output_is_kept() {
 pub(super) async fn a_log_server_gets_all_of_the_output() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("tcp://{}", listener.local_addr().unwrap());
-    let options = [("syslog-address", &*address), ("tag", "{{.Name}}")];
+    let options = [("syslog-address", &*address), ("tag", "{{.ID}}/{{.FullID}}/{{.Name}}")];
     let fixture = logged("seq 1 500; echo end >&2", "syslog", &options);
     let output = fixture.run().await;
     assert!(output.starts_with("1\n2\n") && output.ends_with("end\n"), "{output}");
@@ -56,7 +56,9 @@ pub(super) async fn a_log_server_gets_all_of_the_output() {
     })
     .await
     .unwrap();
-    assert!(lines[0].contains(" web.1.x[") && lines[0].ends_with("]: 1"), "{}", lines[0]);
+    let id = fixture.id().container_id();
+    let tag = format!(" {}/{id}/web.1.x[", &id[..12]);
+    assert!(lines[0].contains(&tag) && lines[0].ends_with("]: 1"), "{}", lines[0]);
     assert!(lines[499].ends_with("]: 500") && lines[500].ends_with("]: end"), "{lines:?}");
     fixture.end().await;
 }

@@ -40,9 +40,12 @@ same_mounts() { test "$(readlink /proc/1/ns/mnt)" = "$(readlink /proc/$(systemct
 # journal PRIORITY: the lines of `told.1` that the journal has, by every field that docs/logging.md names.
 journal() {
   id=$(meshctl service ps --quiet --no-trunc told)
-  journalctl --output cat PRIORITY=$1 CONTAINER_NAME=told.1.$id IMAGE_NAME=busybox CONTAINER_ID_FULL=$id \
-    CONTAINER_ID=$(echo $id | cut -c 1-12) CONTAINER_TAG=word SYSLOG_IDENTIFIER=word WORD=said \
-    COM_DOCKER_SWARM_SERVICE_NAME=told
+  # A container's host name is its short id.
+  short=$(meshctl task exec told.1 busybox hostname)
+  full=$(journalctl --field CONTAINER_ID_FULL | grep -xE "$short.{52}")
+  journalctl --output cat PRIORITY=$1 CONTAINER_NAME=told.1.$id IMAGE_NAME=busybox \
+    CONTAINER_ID_FULL=$full CONTAINER_ID=$short CONTAINER_TAG=word SYSLOG_IDENTIFIER=word \
+    WORD=said COM_DOCKER_SWARM_SERVICE_NAME=told
 }
 is_in_the_journal() { test "$(journal 6) $(journal 3)" = "good bad"; }
 is_kept() { test "$(meshctl task logs --raw told.1 2>&1 | sort | xargs)" = "bad good"; }
