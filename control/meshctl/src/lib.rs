@@ -110,7 +110,7 @@ enum Command {
     #[command(subcommand)]
     Secret(payload::Command),
     /// Manage configs: configuration files for containers
-    #[command(subcommand)]
+    #[command(subcommand, mut_subcommand("create", payload::hide_driver))]
     Config(payload::Command),
     /// Manage the volumes of this node
     #[command(subcommand)]
@@ -286,6 +286,14 @@ mod tests {
     fn the_command_line_is_sound() {
         Cli::command().debug_assert();
         with_valued_switches(Cli::command()).debug_assert();
+    }
+
+    #[test]
+    fn only_secrets_are_offered_a_driver() {
+        for (noun, offered) in [("secret", true), ("config", false)] {
+            let help = Cli::try_parse_from(["meshctl", noun, "create", "--help"]).unwrap_err();
+            assert_eq!(help.to_string().contains("--driver"), offered, "{help}");
+        }
     }
 
     #[test]

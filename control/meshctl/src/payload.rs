@@ -57,7 +57,7 @@ pub(crate) struct CreateArgs {
     /// `golang`: it is a template, which each node fills in for its tasks
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
-    /// For secrets: a program on the managers that gives the value, instead of a file
+    /// A program on the managers that gives the value, instead of a file
     #[arg(short, long, value_name = "DRIVER", conflicts_with = "file")]
     driver: Option<String>,
     /// Its name
@@ -65,6 +65,11 @@ pub(crate) struct CreateArgs {
     /// The file; `-`: standard input
     #[arg(required_unless_present = "driver")]
     file: Option<String>,
+}
+
+/// Configs have no drivers. The flag is still parsed, so that the daemon can say so.
+pub(crate) fn hide_driver(create: clap::Command) -> clap::Command {
+    create.mut_arg("driver", |arg| arg.hide(true))
 }
 
 /// Which of the two.

@@ -208,7 +208,8 @@ pub struct Options {
     )]
     pub registry_mirrors: List,
     /// Registries that need no certificate and may use plain HTTP: a name, or a network
-    /// (10.0.0.0/8) for registries named by address. Registries on this machine always may.
+    /// (10.0.0.0/8) for registries named by address. Loopback addresses and localhost
+    /// always may.
     #[arg(
         long,
         env = "MESH_INSECURE_REGISTRIES",

@@ -37,7 +37,7 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
-    /// Set up and run every test there is
+    /// Set up, then run the lints, the tests, the labs and a short run of the fuzzers
     #[command(args_conflicts_with_subcommands = true)]
     Test {
         /// Run only tests whose name contains it (no lints then)

@@ -61,7 +61,8 @@ pub struct RegistryConfig {
     /// Asked for images of docker.io before it is: `https://mirror.test`, in this order.
     pub mirrors: Vec<String>,
     /// Registries that need no certificate and may speak plain HTTP: `HOST`, `HOST:PORT`, or a
-    /// network such as `10.0.0.0/8` for those called by address. This machine always may.
+    /// network such as `10.0.0.0/8` for those called by address. Loopback addresses and
+    /// `localhost` always may.
     pub insecure: Vec<String>,
     /// Has a directory for each registry with certificates of its own, `HOST[:PORT]/ca.crt`. They
     /// are read when the registry is asked.

@@ -62,7 +62,8 @@ pub(crate) enum Command {
         /// Names or ids
         #[arg(required = true)]
         images: Vec<String>,
-        /// With all its names, if an id is given
+        /// Also if the id has several names or a task holds the image; one that runs only loses its
+        /// name
         #[arg(short, long)]
         force: bool,
     },
