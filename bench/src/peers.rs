@@ -56,6 +56,7 @@ impl Peers {
         let mut peers = Self { names: Vec::new() };
         NAMESPACES.into_iter().try_for_each(|name| peers.add_namespace(name))?;
         ip("sw", "link add br0 type bridge")?;
+        Netns::named(&ns("sw")).switch_without_netfilter()?;
         ip("sw", &format!("link set br0 up mtu {mtu}"))?;
         ip("sw", "addr add 192.0.2.1/24 dev br0")?;
         sysctl("sw", "net.ipv4.ip_forward=1")?;

@@ -49,6 +49,12 @@ impl Netns {
         sh(&self.line(rest))
     }
 
+    /// Makes its bridges plain switches, as a lab's are. Where `br_netfilter` is loaded, a new
+    /// namespace shows every frame to netfilter, which would slow the peers alone.
+    pub(crate) fn switch_without_netfilter(&self) -> Result<()> {
+        self.sh("sysctl --ignore -qw net.bridge.bridge-nf-call-iptables=0").map(drop)
+    }
+
     /// Runs a workload of this very program inside and parses what it prints.
     pub(crate) fn work(&self, cpu: usize, args: &str) -> Result<Value> {
         let exe = std::env::current_exe()?;

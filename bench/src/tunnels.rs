@@ -189,6 +189,7 @@ impl Tunnel {
             sh(&format!("ip -n {netns} link set lo up"))?;
         }
         sh(&format!("ip -n {switch} link add br0 mtu {mtu} type bridge"))?;
+        Netns::named(&switch).switch_without_netfilter()?;
         sh(&format!("ip -n {switch} link set br0 up mtu {mtu}"))?;
         for node in [1, 2] {
             let host = self.host(node);

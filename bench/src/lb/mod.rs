@@ -24,10 +24,10 @@ use balancers::{Balancers, HAPROXY, IPTABLES, NFTABLES};
 #[derive(Debug, Args)]
 pub(crate) struct Lb {
     /// Rounds; every other one runs the paths in reverse order.
-    #[arg(long, default_value_t = 9, value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 61, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Seconds per measurement.
-    #[arg(long, default_value_t = 0.7)]
+    /// Seconds per measurement. Many short ones follow a machine whose speed drifts.
+    #[arg(long, default_value_t = 0.3)]
     secs: f64,
     /// Services of the crowded clusters.
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u16).range(3..=16_000))]
