@@ -3,8 +3,12 @@
 //! A flow has an entry per direction. Both hold the decision that was taken for it; each names the
 //! other ([`partner`]). New flows begin in the LRU table; a flow moves to the table of established
 //! ones when its client sends on after a reply was seen, and back to the LRU when both sides have
-//! closed it, or one has reset it. So the LRU may evict what it likes: established flows are not in
+//! closed it, or one has reset it. So the LRU may evict what it likes: established flows do not need
 //! it, and an evicted half of a new flow is put back by the next packet ([`Step::CheckPartner`]).
+//!
+//! A flow that moves leaves a copy in the LRU, which the other table hides. A short flow finds it
+//! still there when it ends, and the next flow from that port does too: writing to it costs far
+//! less than an insertion. The copy is older than the flow, so it is forgotten when that expires.
 //!
 //! A reset may be forged, or be refused by the side that it is for (RFC 5961 section 3). So it only
 //! makes the flow end (RFC 7857 section 2.1): whoever goes on finds it as it was.

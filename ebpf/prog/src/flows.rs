@@ -56,7 +56,7 @@ impl Entry {
     }
 
     /// Does to the flow what a packet with these TCP flags (0: none) does. `false`: the decision is
-    /// void, and the entries are gone.
+    /// void, and [`create`] is to replace it.
     #[inline(always)]
     pub fn advance(&self, key: &FlowKey, reply: bool, flags: u8, now_ns: u64) -> bool {
         let value = self.value();
@@ -89,7 +89,7 @@ impl Entry {
     /// Whether nobody answered yet, as far as this entry tells after [`Entry::advance`].
     #[inline(always)]
     pub fn is_half_open(&self, key: &FlowKey) -> bool {
-        // What has just become established has left the LRU, and so has the entry looked at.
+        // Of what has just become established, the entry looked at is the copy that stayed behind.
         !self.established && FLOWS.get_ptr(key).is_none() && !flow::is_answered(self.value().state)
     }
 
@@ -165,37 +165,36 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
         }
         Step::Promote => {
             copy(value, &mut scratch.value);
-            if establish(key, &scratch.value) {
-                let _ = FLOWS_NEW.remove(key);
-            } else {
+            if !establish(key, &scratch.value) {
                 count(Counter::FlowTableFull);
             }
         }
         Step::Close(state) => {
             entry.set(state);
             copy(value, &mut scratch.own);
-            let _ = FLOWS_NEW.insert(key, &scratch.own, ANY);
+            put(key, &scratch.own);
             if paired {
                 flow::write_partner_value(key, value, &mut scratch.value);
-                let _ = FLOWS_NEW.insert(&scratch.partner, &scratch.value, ANY);
+                put(&scratch.partner, &scratch.value);
                 retire(&scratch.partner, &scratch.value);
             }
             retire(key, &scratch.own);
         }
-        Step::Restart if entry.established => {
-            copy(value, &mut scratch.own);
-            retire(key, &scratch.own);
-            if paired {
-                flow::write_partner_value(key, &scratch.own, &mut scratch.value);
-                retire(&scratch.partner, &scratch.value);
-            }
-            return 0;
-        }
+        // The next flow from this port may use the entries again.
+        Step::Restart if !entry.established && flags != FORGET => return 0,
         Step::Restart => {
-            // That it is gone already is as good.
+            copy(value, &mut scratch.own);
+            // The LRU's first: else its copy would show for a moment.
             let _ = FLOWS_NEW.remove(key);
             if paired {
                 let _ = FLOWS_NEW.remove(&scratch.partner);
+            }
+            if entry.established {
+                retire(key, &scratch.own);
+                if paired {
+                    flow::write_partner_value(key, &scratch.own, &mut scratch.value);
+                    retire(&scratch.partner, &scratch.value);
+                }
             }
             return 0;
         }
@@ -265,10 +264,29 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
         let _ = FLOWS.remove(&scratch.partner);
         entry.set(value.state | FLOW_STATE_REPLIED);
         count(Counter::FlowTableFull);
-        return;
     }
-    let _ = FLOWS_NEW.remove(key);
-    let _ = FLOWS_NEW.remove(&scratch.partner);
+}
+
+/// Writes an entry into the LRU; `false`: that failed.
+#[inline(always)]
+fn put(key: &FlowKey, value: &FlowValue) -> bool {
+    FLOWS_NEW.get_ptr_mut(key).is_some_and(|at| renew(at, value))
+        || FLOWS_NEW.insert(key, value, ANY).is_ok()
+}
+
+/// Makes an entry of the LRU equal to `value`, if it has the same decision. That takes no lock and
+/// evicts nothing, as an insertion does. The decision is never written in place: the entry may be
+/// another flow's a moment later.
+#[inline(always)]
+fn renew(at: *mut FlowValue, value: &FlowValue) -> bool {
+    // SAFETY: as in `Entry::value`.
+    unsafe {
+        let same = flow::is_same(&*at, value) && (*at).node == value.node;
+        if same {
+            ((*at).last_ns, (*at).state) = (value.last_ns, value.state);
+        }
+        same
+    }
 }
 
 /// Enters a new flow, both its entries. With `distinct`, for flows whose clients share an address
@@ -285,6 +303,15 @@ pub fn create<const KIND: u8>(
         return Err(Counter::DropFlowTable);
     };
     fill(own);
+    let before = FLOWS_NEW.get_ptr_mut(key);
+    if let Some(before) = before {
+        // SAFETY: as in `Entry::value`.
+        let before = unsafe { &*before };
+        // What an earlier backend still sends is none of this flow's.
+        if !flow::is_same(before, own) && flow::write_partner_of(KIND, key, before, partner) {
+            let _ = FLOWS_NEW.remove(&*partner);
+        }
+    }
     if own.state & FLOW_STATE_ALONE == 0 {
         let mut attempt = 0;
         loop {
@@ -300,9 +327,13 @@ pub fn create<const KIND: u8>(
                 return Err(Counter::DropFlowTable);
             }
         }
-        FLOWS_NEW.insert(&*partner, &*value, ANY).map_err(|_| Counter::DropFlowTable)?;
+        if !put(partner, value) {
+            return Err(Counter::DropFlowTable);
+        }
     }
-    FLOWS_NEW.insert(key, &*own, ANY).map_err(|_| Counter::DropFlowTable)?;
+    if !before.is_some_and(|at| renew(at, own)) {
+        FLOWS_NEW.insert(key, &*own, ANY).map_err(|_| Counter::DropFlowTable)?;
+    }
     count(Counter::FlowNew);
     if own.state & FLOW_STATE_COUNTED != 0 {
         balance::began(&own.endpoint, no_load);

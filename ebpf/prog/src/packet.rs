@@ -388,6 +388,8 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
     write(ctx, L3, outer)?;
     write(ctx, L4, udp)?;
     write(ctx, L4 + UdpHeader::LEN, vxlan)?;
+    // `to_uplink` has nothing to look up for it.
+    host::mark(ctx);
     let mut params =
         NextHop { family: AF_INET, addr: way.next_hop, rest_low: 0, rest_high: 0, last: 0 };
     // SAFETY: the parameters live across the call, and their size is given.

@@ -1,8 +1,8 @@
 //! The programs' balancing, held against a plain model on random packets (`BPF_PROG_TEST_RUN`).
 //!
-//! Flows begin, go on and end in random order, while algorithm, weights and states change under
-//! them. Every packet must go to the backend that the model names, and every backend's load must be
-//! the model's. `MESH_FUZZ_SEED` repeats a run.
+//! Flows begin, go on and end in random order, and their ports are used again, while algorithm,
+//! weights and states change under them. Every packet must go to the backend that the model names,
+//! and every backend's load must be the model's. `MESH_FUZZ_SEED` repeats a run.
 
 use std::{
     collections::BTreeMap,
@@ -100,12 +100,8 @@ fn a_port_that_called_the_vip_may_call_the_backend(engine: &Engine, run: &mut Ru
     flow.answer(engine, TCP_SYN | TCP_ACK);
     flow.ask(engine, TCP_ACK);
     flow.ask(engine, TCP_RST);
-    let ends = (SocketAddrV4::new(address(flow.backend), 80), flow.client);
-    let (to, from) = (mac(ENDPOINT, CLIENT), mac(ENDPOINT, flow.backend));
-    for flags in [TCP_SYN | TCP_ACK, TCP_ACK] {
-        let (hook, sent) = tunnelled(5000, &frame(to, from, ends, Some(flags), &[]));
-        assert_eq!(flow.send(engine, hook, &sent)[26..30], ends.0.ip().octets());
-    }
+    flow.answer_as_itself(engine, TCP_SYN | TCP_ACK);
+    flow.answer_as_itself(engine, TCP_ACK);
 }
 
 /// A flow to the backend here, which IPVS names.
@@ -178,6 +174,8 @@ struct Run {
     /// The tasks that get new flows, each with its weight.
     active: BTreeMap<u8, u16>,
     flows: Vec<Flow>,
+    /// Flows whose ports are free.
+    ended: Vec<Flow>,
     /// How many flows took turns, at the VIP and at the published port.
     turns: [usize; 2],
     totals: BTreeMap<u8, u64>,
@@ -255,7 +253,7 @@ impl Run {
                 self.flows[at].stage = Stage::Answered;
             }
             (Stage::Established, end @ (0 | 1)) if flow.tcp => {
-                match (end, self.below(2)) {
+                match (end, self.below(3)) {
                     (0, 0) => flow.ask(engine, TCP_RST),
                     (0, _) => flow.answer(engine, TCP_RST),
                     (_, 0) => {
@@ -263,12 +261,18 @@ impl Run {
                         flow.answer(engine, TCP_FIN | TCP_ACK);
                         flow.ask(engine, TCP_ACK);
                     }
-                    _ => {
+                    (_, 1) => {
                         flow.answer(engine, TCP_FIN | TCP_ACK);
                         flow.ask(engine, TCP_FIN | TCP_ACK);
                     }
+                    _ => {
+                        // The client's FIN is lost, and its next SYN ends the flow.
+                        flow.answer(engine, TCP_FIN | TCP_ACK);
+                        let earlier = self.flows.swap_remove(at);
+                        return self.begin_after(engine, earlier);
+                    }
                 }
-                self.flows.swap_remove(at);
+                self.ended.push(self.flows.swap_remove(at));
             }
             _ => {
                 flow.ask(engine, TCP_ACK);
@@ -278,6 +282,11 @@ impl Run {
     }
 
     fn begin(&mut self, engine: &Engine) {
+        if self.below(2) == 0
+            && let Some(earlier) = self.ended.pop()
+        {
+            return self.begin_after(engine, earlier);
+        }
         self.last_port += 1;
         let chosen = 100 + TASKS[self.below(TASKS.len())];
         let entrance = [Entrance::Vip, Entrance::Published, Entrance::Ipvs(chosen)][self.below(3)];
@@ -287,13 +296,24 @@ impl Run {
         };
         let client = SocketAddrV4::new(from, 10_000 + self.last_port);
         let tcp = self.below(5) > 0;
-        let mut flow = Flow { entrance, tcp, client, backend: chosen, stage: Stage::Asked };
-        if !matches!(entrance, Entrance::Ipvs(_)) {
-            flow.backend = self.choose(&flow);
+        self.open_flow(engine, Flow { entrance, tcp, client, backend: 0, stage: Stage::Asked });
+    }
+
+    /// A flow from the port of an earlier one, whose backend has no more say.
+    fn begin_after(&mut self, engine: &Engine, earlier: Flow) {
+        let backend = self.open_flow(engine, Flow { stage: Stage::Asked, ..earlier });
+        if earlier.entrance == Entrance::Vip && earlier.backend != backend && !earlier.is_local() {
+            earlier.answer_as_itself(engine, TCP_ACK);
         }
+    }
+
+    /// Sends a flow's first packet, and gives its backend.
+    fn open_flow(&mut self, engine: &Engine, mut flow: Flow) -> u8 {
+        flow.backend = if let Entrance::Ipvs(id) = flow.entrance { id } else { self.choose(&flow) };
         flow.ask(engine, TCP_SYN);
         *self.totals.entry(flow.backend).or_default() += 1;
         self.flows.push(flow);
+        flow.backend
     }
 
     /// What each algorithm means.
@@ -411,6 +431,14 @@ impl Flow {
         let out = self.send(engine, hook, &sent);
         assert_eq!(out[26..30], self.called().ip().octets(), "the answer of {self:?}");
         assert_eq!(out[34..36], self.called().port().to_be_bytes(), "the answer of {self:?}");
+    }
+
+    /// Sends a packet of a VIP's remote backend, and sees that it does not pass for the VIP's.
+    fn answer_as_itself(&self, engine: &Engine, flags: u8) {
+        let ends = (SocketAddrV4::new(address(self.backend), 80), self.client);
+        let (to, from) = (mac(ENDPOINT, CLIENT), mac(ENDPOINT, self.backend));
+        let (hook, sent) = tunnelled(5000, &frame(to, from, ends, Some(flags), &[]));
+        assert_eq!(self.send(engine, hook, &sent)[26..30], ends.0.ip().octets(), "after {self:?}");
     }
 
     fn send(&self, engine: &Engine, (hook, link): (Hook, String), frame: &[u8]) -> Vec<u8> {
