@@ -67,7 +67,7 @@ impl Balancers {
         let (netns, file) = host(HOSTS[2], haproxy())?;
         let haproxy = Command::new("nsenter")
             .arg(format!("--net={}", netns.0.display()))
-            .args(["haproxy", "-db", "-f"])
+            .args(["taskset", "-c", "0,1", "haproxy", "-db", "-f"])
             .arg(file)
             .stdin(Stdio::null())
             .spawn()
@@ -129,8 +129,8 @@ COMMIT
     )
 }
 
-/// A thread on each core, as the kernel's balancers work on each. It closes by reset, as the client
-/// does: else its ports would run out in `TIME_WAIT`.
+/// A thread on the client's core and one on the server's, where the kernel's balancers work too. It
+/// closes by reset, as the client does: else its ports would run out in `TIME_WAIT`.
 fn haproxy() -> String {
     format!(
         "global

@@ -24,10 +24,10 @@ use balancers::{Balancers, HAPROXY, IPTABLES, NFTABLES};
 #[derive(Debug, Args)]
 pub(crate) struct Lb {
     /// Rounds; every other one runs the paths in reverse order.
-    #[arg(long, default_value_t = 61, value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 41, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
     /// Seconds per measurement. Many short ones follow a machine whose speed drifts.
-    #[arg(long, default_value_t = 0.3)]
+    #[arg(long, default_value_t = 0.5)]
     secs: f64,
     /// Services of the crowded clusters.
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u16).range(3..=16_000))]
@@ -215,10 +215,10 @@ fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
     format!(
         "# Balancing, side by side\n\nMedians (least–greatest) of {rounds} interleaved rounds of \
          {secs} s in one run, order reversed every other round. A connection is a handshake, a \
-         byte each way and a reset; 64 are under way at a time. The one backend is on another \
-         host than the balancer. The peers reach it by plain routing and hide the client's \
-         address; mesh uses its tunnel and keeps the address. CPU time is that of the whole \
-         machine. *Many services* are {services} on one network, each with a VIP; all but two \
-         have no tasks.\n"
+         byte each way and a reset; 64 are under way at a time. The client has one address, so \
+         its ports come again within seconds. The one backend is on another host than the \
+         balancer. The peers reach it by plain routing and hide the client's address; mesh uses \
+         its tunnel and keeps the address. CPU time is that of the whole machine. *Many services* \
+         are {services} on one network, each with a VIP; all but two have no tasks.\n"
     )
 }

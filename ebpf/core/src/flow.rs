@@ -3,8 +3,8 @@
 //! A flow has an entry per direction. Both hold the decision that was taken for it; each names the
 //! other ([`partner`]). New flows begin in the LRU table; a flow moves to the table of established
 //! ones when its client sends on after a reply was seen, and back to the LRU when both sides have
-//! closed it, or one has reset it. So the LRU may evict what it likes: established flows do not need
-//! it, and an evicted half of a new flow is put back by the next packet ([`Step::CheckPartner`]).
+//! closed it, or one has reset it. So the LRU may evict what it likes: established flows need none
+//! of it, and the next packet puts back an evicted half of a new flow ([`Step::CheckPartner`]).
 //!
 //! A flow that moves leaves a copy in the LRU, which the other table hides. A short flow finds it
 //! still there when it ends, and the next flow from that port does too: writing to it costs far

@@ -9,12 +9,12 @@ use mesh_ebpf_core::{
     addr,
     balance::is_counted,
     flow::{self, Step},
-    wire::TCP_SYN,
+    wire::{TCP_ACK, TCP_SYN},
 };
 
 use crate::{
     balance,
-    maps::{FLOWS, FLOWS_NEW, NO_EXIST, SCRATCH, count},
+    maps::{FLOWS, FLOWS_NEW, NO_EXIST, SCRATCH, count, get},
 };
 
 const ANY: u64 = 0;
@@ -180,8 +180,10 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
             }
             retire(key, &scratch.own);
         }
-        // The next flow from this port may use the entries again.
-        Step::Restart if !entry.established && flags != FORGET => return 0,
+        // The flow that this SYN begins may use the entries again. With ACK it may begin none.
+        Step::Restart if !entry.established && flags & (FORGET | u32::from(TCP_ACK)) == 0 => {
+            return 0;
+        }
         Step::Restart => {
             copy(value, &mut scratch.own);
             // The LRU's first: else its copy would show for a moment.
@@ -307,9 +309,13 @@ pub fn create<const KIND: u8>(
     if let Some(before) = before {
         // SAFETY: as in `Entry::value`.
         let before = unsafe { &*before };
-        // What an earlier backend still sends is none of this flow's.
+        // What an earlier backend still sends is none of this flow's. Its entry goes, unless
+        // another flow has that key by now.
         if !flow::is_same(before, own) && flow::write_partner_of(KIND, key, before, partner) {
-            let _ = FLOWS_NEW.remove(&*partner);
+            flow::write_partner_value_of(KIND, key, before, value);
+            if get!(FLOWS_NEW, &*partner).is_some_and(|found| flow::is_same(found, value)) {
+                let _ = FLOWS_NEW.remove(&*partner);
+            }
         }
     }
     if own.state & FLOW_STATE_ALONE == 0 {

@@ -84,6 +84,7 @@ fn the_programs_balance_as_the_model_does() {
         }
         a_port_that_called_the_vip_may_call_the_backend(&engine, &mut run);
         replies_follow_a_flow_to_another_ingress_node(&engine);
+        a_new_flow_spares_who_took_the_port_of_an_ended_one(&engine);
         flows_that_were_reset_give_up_their_ports(&engine);
         assert!(engine.teardown().await.is_converged());
     });
@@ -128,6 +129,21 @@ fn replies_follow_a_flow_to_another_ingress_node(engine: &Engine) {
     assert_eq!(flow.send(engine, from_task(101), &reply)[30..34], PEER.octets());
     flow.ask(engine, TCP_ACK);
     flow.answer(engine, TCP_ACK);
+}
+
+/// One client port at two nodes: the second flow gets the entry of the first one's replies.
+fn a_new_flow_spares_who_took_the_port_of_an_ended_one(engine: &Engine) {
+    let flow = local_flow("203.0.113.3:4000".parse().unwrap());
+    flow.ask(engine, TCP_SYN);
+    flow.answer(engine, TCP_SYN | TCP_ACK);
+    flow.ask(engine, TCP_ACK);
+    flow.ask(engine, TCP_FIN | TCP_ACK);
+    flow.answer(engine, TCP_FIN | TCP_ACK);
+    by_the_peer(engine, &flow, SocketAddrV4::new(PEER, PUBLISHED.port()), TCP_SYN);
+    Flow { entrance: Entrance::Ipvs(111), backend: 111, ..flow }.ask(engine, TCP_SYN);
+    let ends = (SocketAddrV4::new(address(101), 80), flow.client);
+    let reply = frame(mac(ENDPOINT, 0), mac(ENDPOINT, 101), ends, Some(TCP_SYN | TCP_ACK), &[]);
+    assert_eq!(flow.send(engine, from_task(101), &reply)[30..34], PEER.octets());
 }
 
 /// One client port at many addresses of nodes: to the backend each flow needs a port of its own.
