@@ -146,7 +146,7 @@ enum Command {
     Man(complete::ManArgs),
 }
 
-/// The program. `version` is what `--version` says.
+/// The program. `version` is what `--version` and `meshctl version` say of it.
 pub fn main(version: &str) -> ExitCode {
     complete::answer_shell(Cli::command);
     let raw: Vec<String> = std::env::args().collect();
@@ -158,7 +158,7 @@ pub fn main(version: &str) -> ExitCode {
         }
         Err(err) => return usage(&err, &raw),
     };
-    match run(cli, &raw) {
+    match run(cli, &raw, version) {
         Ok(code) => code,
         Err(err) => {
             eprintln!("{}", output::error_text(&err));
@@ -227,7 +227,7 @@ fn usage(err: &clap::Error, raw: &[String]) -> ExitCode {
 }
 
 /// Labs and whoami start before any runtime: a process with threads cannot change namespaces.
-fn run(cli: Cli, raw: &[String]) -> Result<ExitCode> {
+fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
     let command = match cli.command {
         Command::Lab(args) => return lab::run(args),
         Command::Whoami(args) => return whoami::run(args).map(|()| ExitCode::SUCCESS),
@@ -246,7 +246,7 @@ fn run(cli: Cli, raw: &[String]) -> Result<ExitCode> {
         .context("cannot start the runtime")?;
     let result = runtime.block_on(async {
         match command {
-            Command::Version(args) => system::version(&client, args).await,
+            Command::Version(args) => system::version(&client, args, version).await,
             Command::Info(args) => system::info(&client, args).await,
             Command::Swarm(command) => swarm::run(&client, command).await,
             Command::Node(command) => node::run(&client, command).await,

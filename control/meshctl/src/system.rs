@@ -18,8 +18,7 @@ pub(crate) struct FormatArgs {
     format: Option<ObjectFormat>,
 }
 
-pub(crate) async fn version(client: &Client, args: FormatArgs) -> Result<()> {
-    let own = env!("CARGO_PKG_VERSION");
+pub(crate) async fn version(client: &Client, args: FormatArgs, own: &str) -> Result<()> {
     let (major, minor) = mesh_api::API_VERSION;
     let server: Result<VersionInfo> = client.get("/version").await;
     if let Some(format) = &args.format {

@@ -29,9 +29,9 @@ use super::{
 
 /// `GET /mesh/status`: also on workers and outside a cluster.
 pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::Status>, ApiError> {
-    let mut status =
-        api::Status { version: env!("CARGO_PKG_VERSION").into(), ..api::Status::default() };
-    let member = match node_api.local().swarm {
+    let local = node_api.local();
+    let mut status = api::Status { version: local.engine.version, ..api::Status::default() };
+    let member = match local.swarm {
         SwarmState::Inactive => {
             status.state = "inactive".into();
             return Ok(Json(status));

@@ -25,7 +25,6 @@ use super::{
     paths, read,
 };
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// When this was built, for who builds it with that: in seconds since the Unix epoch, as
 /// reproducible builds have it. Others say nothing, since no time is theirs.
 const BUILT: Option<&str> = option_env!("SOURCE_DATE_EPOCH");
@@ -66,7 +65,7 @@ pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo>
     let dotted = |(major, minor): (u32, u32)| format!("{major}.{minor}");
     let info = VersionInfo {
         platform: Map::from([("Name".into(), "mesh".into())]),
-        version: VERSION.into(),
+        version: engine.version,
         api_version: dotted(API_VERSION),
         min_api_version: dotted(MIN_API_VERSION),
         git_commit: "unknown".into(),
@@ -90,7 +89,7 @@ pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo>
     ];
     let engine = ComponentVersion {
         name: "Engine".into(),
-        version: VERSION.into(),
+        version: info.version.clone(),
         details: details.into_iter().map(|(k, v)| (k.to_owned(), v.clone())).collect(),
     };
     Json(VersionInfo { components: vec![engine], ..info })
@@ -126,7 +125,7 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     let info = Info {
         id: swarm.node_id.clone(),
         name: engine.hostname,
-        server_version: VERSION.into(),
+        server_version: engine.version,
         containers,
         containers_running: running,
         kernel_version: engine.kernel,

@@ -59,12 +59,18 @@ pub(crate) fn run(test: bool) -> Result<()> {
     Ok(())
 }
 
-/// With the time of the commit, so that apt takes a later one for an upgrade, and then its name.
 fn version() -> String {
-    let commit = output("git", &["log", "-1", "--no-show-signature", "--format=+%ct.g%h"])
+    let commit = commit()
         .inspect_err(|error| eprintln!("warning: the version names no commit: {error:#}"))
         .unwrap_or_default();
     format!("{}{commit}", env!("CARGO_PKG_VERSION"))
+}
+
+/// Its time, so that apt takes a later one for an upgrade; its name; whether the tree differs.
+fn commit() -> Result<String> {
+    let commit = output("git", &["log", "-1", "--no-show-signature", "--format=+%ct.g%h"])?;
+    let clean = output("git", &["status", "--porcelain"])?.is_empty();
+    Ok(if clean { commit } else { commit + ".dirty" })
 }
 
 fn debian(dir: &Path, version: &str) -> Result<PathBuf> {

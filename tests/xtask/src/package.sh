@@ -83,6 +83,8 @@ try() {
     for node in m1 w1; do $meshctl lab node $node restart; done
     on m1 meshctl service scale web=2 > /dev/null
     test "$(on m1 meshctl node ls --format '{{.EngineVersion}}' | sort -u)" = "$build"
+    format='{{.Client.Version}} {{.Server.Version}}'
+    test "$(on m1 meshctl version --format "$format")" = "$build $build"
     on client curl -fsS http://192.0.2.21/ | grep 198.51.100.7
     on m1 meshctl service ps -q --filter desired-state=running web | grep "$task"
     pod_reaches_web
@@ -101,7 +103,9 @@ try() {
     echo "✓ $release: ${1/VERSION/new}"
 }
 
-if commit=$(git log -1 --no-show-signature --format=%h); then test "${build##*.g}" = "$commit"; fi
+if commit=$(git log -1 --no-show-signature --format=%h); then
+    [[ ${build%.dirty} = *.g$commit ]]
+fi
 . /etc/os-release
 for release in $(printf '%s\n' "$VERSION_CODENAME" trixie | uniq); do
     mmdebstrap --quiet --variant=essential --include=systemd,nftables,passwd "$release" "$root"

@@ -114,7 +114,7 @@ impl Node {
 
 fn engine(facts: &EngineFacts, id: &str) {
     let EngineFacts { kernel, operating_system, architecture, cpus, memory_bytes, .. } = facts;
-    let version = env!("CARGO_PKG_VERSION");
+    let version = facts.version.as_str();
     let info = [architecture, "", id, "", kernel, operating_system, "linux", "", version];
     list::ENGINE_INFO.clear();
     list::ENGINE_INFO.set(&info, 1);
