@@ -119,7 +119,7 @@ pub struct NodePaths {
     pub name: String,
     /// Why it says nothing; empty if it does.
     pub error: String,
-    /// What seals there: `user`, `kernel` or `none`.
+    /// The sealer there: `user`, `kernel` or `none`.
     pub backend: String,
     /// Where sealed packets come in, IP and UDP port; empty if none do.
     pub address: String,
@@ -145,7 +145,7 @@ pub struct NetworkPath {
     pub state: String,
     /// Why it is not up.
     pub reason: String,
-    /// What seals there.
+    /// The sealer there.
     pub backend: String,
     /// The cipher; empty without keys.
     pub cipher: String,
@@ -180,7 +180,7 @@ pub struct NetworkPath {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EncryptionInfo {
-    /// What seals on the node that is asked: `user`, `kernel` or `none`.
+    /// The sealer on the node that is asked: `user`, `kernel` or `none`.
     pub backend: String,
     /// The ciphers in use with other nodes; before there are any, the setting of the cluster.
     pub cipher: String,

@@ -168,7 +168,7 @@ pub struct Options {
         value_enum,
         value_name = "BACKEND"
     )]
-    pub encryption_backend: EncryptionBackend,
+    pub encryption_backend: SealerChoice,
     /// Connection tracking entries for established flows, up to two per flow (1M entries cost about
     /// 180 MiB).
     #[arg(
@@ -377,7 +377,7 @@ fn ulimits(text: &str) -> Result<BTreeMap<String, Ulimit>, String> {
 
 /// What encrypts a node's overlay packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum EncryptionBackend {
+pub enum SealerChoice {
     /// The packet process if the kernel has TAP links, else the kernel.
     Auto,
     /// The packet process, `meshd vtep`.

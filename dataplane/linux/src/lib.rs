@@ -52,4 +52,4 @@ pub use reserved::leave_free_ports;
 pub use sockets::listeners;
 pub use trace::{Sender, Tap, Traced};
 pub use underlay::{PublishOn, uplink_mtu};
-pub use xfrm::{Installed, KernelBackend, KernelConfig, KernelError, PeerUsage, Usage};
+pub use xfrm::{Installed, KernelConfig, KernelError, KernelSealer, PeerUsage, Usage};

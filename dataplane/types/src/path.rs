@@ -16,7 +16,7 @@ pub struct PathsRequest {
 /// The answer to a [`PathsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PathsResponse {
-    /// What seals on this node: "user", "kernel" or "none".
+    /// The sealer on this node: "user", "kernel" or "none".
     pub backend: String,
     /// Where sealed packets come in, if any do.
     pub address: Option<SocketAddr>,
@@ -39,7 +39,7 @@ pub struct PathReport {
     pub number: NodeNumber,
     /// Its name.
     pub name: String,
-    /// What seals there: "user", "kernel" or "none".
+    /// The sealer there: "user", "kernel" or "none".
     pub backend: String,
     /// The cipher of what is sent; `None` without keys.
     pub suite: Option<Suite>,

@@ -191,7 +191,7 @@ impl Handler {
         Ok(StatsResponse { counters: self.counters().await?, applied, held_ports })
     }
 
-    /// The counters of the data plane, of gossip, of the resolver and of what seals.
+    /// The counters of the data plane, of gossip, of the resolver and of the sealer.
     pub(crate) async fn counters(&self) -> Result<Vec<CounterValue>, RpcError> {
         let starting = || unavailable(STARTING);
         let dataplane = self.dataplane.get().ok_or_else(starting)?;

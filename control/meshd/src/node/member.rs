@@ -355,7 +355,7 @@ impl Member {
             gossip.leave().await;
         }
         note("taking down the data plane", self.dataplane.teardown().await);
-        note("ending what seals", self.sealed.shutdown().await);
+        note("ending the encryption backend", self.sealed.shutdown().await);
         let parts = self.parts().take();
         if let Some(parts) = parts {
             parts.manager.raft.shutdown().await;

@@ -168,11 +168,11 @@ impl Plumber for Plumbing {
         let plugged = async {
             self.dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
             if encrypted.is_some() {
-                // Else its first packets would find what seals without its endpoint.
+                // Else its first packets would find the sealer without its endpoint.
                 let mut installed = self.sealed.installed();
                 let known = installed.wait_for(|installed| *installed >= records.revision);
                 let known = tokio::time::timeout(RECORDS_PATIENCE, known).await;
-                known.context("what seals packets on this node does not answer")??;
+                known.context("this node's encryption backend does not answer")??;
             }
             Ok(())
         };

@@ -32,7 +32,7 @@ impl Bytes<'_> {
             boot: [self.byte(); 16],
             spis: (0..count).filter_map(|_| spi(self.byte())).collect(),
             queues: self.byte() % 20,
-            backend: Backend::User,
+            backend: SealerKind::User,
             aes: self.byte() % 2 == 0,
             revision: Revision::new(self.byte().into()).unwrap_or_default(),
         }
@@ -51,7 +51,7 @@ pub fn keyring(data: &[u8]) {
             *byte = (drawn >> 56) as u8;
         }
     };
-    let facts = Facts { node: number(2), queues: 2, backend: Backend::User, aes: true };
+    let facts = Facts { node: number(2), queues: 2, backend: SealerKind::User, aes: true };
     let mut keyring = Keyring::new(facts, Settings::default(), Box::new(entropy));
     let mut now = Duration::from_secs(1000);
     let wanted = Wanted { address: SocketAddr::from(([10, 0, 0, 1], 4500)), rotated: None };

@@ -13,14 +13,14 @@ pub const EPOCH_MAX: u64 = 1 << 40;
 /// How a node seals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Backend {
+pub enum SealerKind {
     /// In the packet process.
     User,
     /// In the kernel, by XFRM.
     Kernel,
 }
 
-impl Backend {
+impl SealerKind {
     /// As people read it.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -63,7 +63,7 @@ pub struct Half {
     /// How many queues it has.
     pub queues: u8,
     /// How it seals.
-    pub backend: Backend,
+    pub backend: SealerKind,
     /// Whether its processor has instructions for AES.
     pub aes: bool,
     /// How far it knows the records ([`Made::revision`](crate::Made)).
@@ -74,7 +74,7 @@ pub struct Half {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abilities {
     /// With what.
-    pub backend: Backend,
+    pub backend: SealerKind,
     /// Whether its processor has instructions for AES.
     pub aes: bool,
     /// How many queues it has.
@@ -243,7 +243,7 @@ mod tests {
             let (public, boot) = keys;
             let (queues, user, aes, revision) = rest;
             let revision = Revision::new(revision).unwrap();
-            let backend = if user { Backend::User } else { Backend::Kernel };
+            let backend = if user { SealerKind::User } else { SealerKind::Kernel };
             Half { public, boot, spis, queues, backend, aes, revision }
         })
     }
@@ -283,7 +283,7 @@ mod tests {
             boot: [2; 16],
             spis: (0..queues).map(spi).collect(),
             queues,
-            backend: Backend::User,
+            backend: SealerKind::User,
             aes: true,
             revision: Revision::MIN,
         }

@@ -38,7 +38,7 @@ use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize;
 
-pub use self::message::{Abilities, Answer, Backend, Body, EPOCH_MAX, Request};
+pub use self::message::{Abilities, Answer, Body, EPOCH_MAX, Request, SealerKind};
 use self::{pair::Pair, slots::Slots};
 use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa};
 
@@ -65,10 +65,10 @@ impl<F: FnMut(&mut [u8]) + Send> Entropy for F {
 pub struct Facts {
     /// Which.
     pub node: NodeNumber,
-    /// Its queues, 1 to [`Queue::MAX`]; 1 with [`Backend::Kernel`].
+    /// Its queues, 1 to [`Queue::MAX`]; 1 with [`SealerKind::Kernel`].
     pub queues: u8,
     /// How it seals.
-    pub backend: Backend,
+    pub backend: SealerKind,
     /// Whether its processor has instructions for AES.
     pub aes: bool,
 }
@@ -146,7 +146,7 @@ pub enum Failure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// How the peer seals; `None` before it was heard.
-    pub backend: Option<Backend>,
+    pub backend: Option<SealerKind>,
     /// What this node sends by; `None`: nothing.
     pub keys: Option<Current>,
     /// Whether nothing is being agreed on.

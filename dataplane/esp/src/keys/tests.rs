@@ -17,7 +17,7 @@ fn epoch(n: u64) -> Epoch {
 }
 
 fn facts(n: u64, queues: u8) -> Facts {
-    Facts { node: number(n), queues, backend: Backend::User, aes: true }
+    Facts { node: number(n), queues, backend: SealerKind::User, aes: true }
 }
 
 /// Bytes that count: good enough for a test, and never all the same.
@@ -197,7 +197,7 @@ fn a_restart_that_kept_the_tables_asks_whether_they_are_good() {
     let mut a = Keyring::restore(facts(1, 2), Settings::default(), entropy(9), later, kept);
     assert_eq!(a.poll_peers(), None, "they are in use");
     let status = a.status().remove(&number(2)).unwrap();
-    assert_eq!(status.backend, Some(Backend::User), "it was said before");
+    assert_eq!(status.backend, Some(SealerKind::User), "it was said before");
     let (id, confirm) = call(&mut a, later);
     assert_eq!(ask(&mut b, later, &confirm), Some(Answer::Confirmed(epoch(1))));
     a.answered(later, id, Ok(Answer::Confirmed(epoch(1))));

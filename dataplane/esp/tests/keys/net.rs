@@ -9,7 +9,7 @@ use std::{
 
 use mesh_esp::{
     Peer, SaId, Slot, Tables, TxSa,
-    keys::{Answer, Backend, Facts, Failure, Keyring, Output, Request, Settings, Wanted},
+    keys::{Answer, Facts, Failure, Keyring, Output, Request, SealerKind, Settings, Wanted},
 };
 use mesh_types::{Epoch, NodeNumber, Revision, Suite};
 use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
@@ -146,7 +146,7 @@ impl Sim {
             let facts = Facts {
                 node: number(n),
                 queues: if kernel { 1 } else { sim.rng.random_range(1..=4) },
-                backend: if kernel { Backend::Kernel } else { Backend::User },
+                backend: if kernel { SealerKind::Kernel } else { SealerKind::User },
                 aes: sim.rng.random_bool(0.8),
             };
             let settings = Settings { rotate, ..Settings::default() };

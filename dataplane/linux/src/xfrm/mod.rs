@@ -1,7 +1,7 @@
 //! Encrypted overlays by the kernel: XFRM seals and opens what a VXLAN device of its own sends and
 //! receives on UDP 4790.
 //!
-//! [`KernelBackend`] takes the same [`Tables`] as the packet process, and does of them what a
+//! [`KernelSealer`] takes the same [`Tables`] as the packet process, and does of them what a
 //! kernel can: SAs and policies (`plan`), and a socket that opens ESP in UDP (`holder`). Which
 //! endpoint may send what is judged by the programs on the device. Peers behind NAT are not
 //! reached: their packets come from another address than policies name.
@@ -78,7 +78,7 @@ pub struct KernelConfig {
 /// The SAs, policies and socket of a node. All calls must come from the network namespace that it
 /// was opened in.
 #[derive(Debug)]
-pub struct KernelBackend {
+pub struct KernelSealer {
     config: KernelConfig,
     socket: Socket,
     nft: Nft,
@@ -146,7 +146,7 @@ pub enum KernelError {
     },
 }
 
-impl KernelBackend {
+impl KernelSealer {
     /// Tries out whether this kernel can seal between addresses like `local`, in a namespace that
     /// ends with the question.
     ///

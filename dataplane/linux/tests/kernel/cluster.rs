@@ -15,7 +15,7 @@ use std::{
 use mesh_dataplane::{SealedKind, SealedLink};
 use mesh_ebpf_abi::Counter;
 use mesh_linux::{
-    Engine, EngineConfig, KernelBackend, KernelConfig, Lease, MapSizes, PublishOn, Report, netns,
+    Engine, EngineConfig, KernelConfig, KernelSealer, Lease, MapSizes, PublishOn, Report, netns,
 };
 use mesh_types::{
     ids::{NetworkId, NodeId, TaskId},
@@ -110,7 +110,7 @@ pub(crate) struct Cluster {
     records: RecordSet,
     /// Between sealed links, where there are any.
     wire: Option<SealedWire>,
-    kernels: Vec<KernelBackend>,
+    kernels: Vec<KernelSealer>,
 }
 
 /// Where tunnels end at a node.
@@ -171,7 +171,7 @@ impl Cluster {
                 let others: Vec<_> = others.filter(|n| *n != number).map(at).collect();
                 let tables = xfrm::tables(number, &others, xfrm::SUITES[0], Some(1), &[1]);
                 let kernel = inside(&name, || {
-                    let mut kernel = KernelBackend::open(config).unwrap();
+                    let mut kernel = KernelSealer::open(config).unwrap();
                     let done = kernel.install(&tables).unwrap();
                     assert!(done.failures.is_empty(), "{done:?}");
                     kernel

@@ -1,6 +1,6 @@
 //! Encrypted networks: a wire between sealed links for tests, and what must not get through.
 //!
-//! What seals and opens is played by threads that carry frames from one node's TAP to another's, by
+//! The sealer is played by threads that carry frames from one node's TAP to another's, by
 //! what the MACs say, as the packet process does. What the underlay carries of an encrypted network
 //! is then nothing at all.
 

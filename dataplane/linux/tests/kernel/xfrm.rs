@@ -1,7 +1,7 @@
 //! What two nodes seal for each other, whichever way each of them does it.
 //!
 //! A sealed link is a plain Ethernet link here, without programs: addresses are on it, and its MAC
-//! is an endpoint's. So it is seen what the backends alone let through.
+//! is an endpoint's. So it is seen what the sealers alone let through.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use std::{
 use mesh_esp::{
     Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::Made,
 };
-use mesh_linux::{KernelBackend, KernelConfig, Usage, netns};
+use mesh_linux::{KernelConfig, KernelSealer, Usage, netns};
 use mesh_types::{
     Epoch, Spi,
     mac::{Mac, MacKind},
@@ -39,7 +39,7 @@ pub(crate) const SUITES: [Suite; 2] = [Suite::Aes256Gcm, Suite::Chacha20Poly1305
 /// Whether this kernel can seal. A virtual machine's has to.
 pub(crate) fn can_seal() -> bool {
     let families = [address(1, false), address(1, true)];
-    match families.into_iter().try_for_each(KernelBackend::probe) {
+    match families.into_iter().try_for_each(KernelSealer::probe) {
         Ok(()) => true,
         Err(missing) if !in_vm() => {
             println!("skipped: this kernel cannot seal: {missing:?}");
@@ -113,7 +113,7 @@ pub(crate) fn tables(
     }
 }
 
-/// Opens a backend whose port was given back. What another test forks has copies of all sockets
+/// Opens a sealer whose port was given back. What another test forks has copies of all sockets
 /// until its program begins: the port may be in use for a moment more.
 fn on_free_port<T, E: Debug>(open: impl Fn() -> Result<T, E>) -> T {
     let mut opened = None;
@@ -213,8 +213,8 @@ impl Pair {
         self.vxlan(number);
         let config = self.config(number, &[]);
         let netns = self.netns(number);
-        let backend = inside(&netns, || on_free_port(|| KernelBackend::open(config.clone())));
-        End { netns, backend: Backend::Kernel(Box::new(backend)) }
+        let sealer = inside(&netns, || on_free_port(|| KernelSealer::open(config.clone())));
+        End { netns, sealer: Sealer::Kernel(Box::new(sealer)) }
     }
 
     fn user(&self, number: u64) -> End {
@@ -234,7 +234,7 @@ impl Pair {
         let mac = Mac::from(MacKind::Endpoint(endpoint(number)));
         ip(&format!("-n {netns} link set {link} address {mac}"));
         self.link(number, link);
-        End { netns, backend: Backend::User(vtep) }
+        End { netns, sealer: Sealer::User(vtep) }
     }
 
     /// A program that is the packet process: this one, told to run one test.
@@ -260,53 +260,53 @@ impl Drop for Pair {
     }
 }
 
-enum Backend {
-    Kernel(Box<KernelBackend>),
+enum Sealer {
+    Kernel(Box<KernelSealer>),
     User(Vtep),
 }
 
 /// One of the two nodes.
 struct End {
     netns: String,
-    backend: Backend,
+    sealer: Sealer,
 }
 
 impl End {
     fn install(&mut self, tables: &Tables) {
         let netns = self.netns.clone();
-        inside(&netns, || match &mut self.backend {
-            Backend::Kernel(kernel) => {
+        inside(&netns, || match &mut self.sealer {
+            Sealer::Kernel(kernel) => {
                 let done = kernel.install(tables).unwrap();
                 assert!(done.failures.is_empty(), "{:?}", done.failures);
                 assert!(done.lost.is_empty(), "{:?}", done.lost);
             }
-            Backend::User(vtep) => vtep.install(tables).unwrap(),
+            Sealer::User(vtep) => vtep.install(tables).unwrap(),
         });
     }
 
     /// The kernel's figures.
     fn stats(&mut self) -> BTreeMap<SaId, Usage> {
-        match &mut self.backend {
-            Backend::Kernel(kernel) => kernel.stats().unwrap(),
-            Backend::User(_) => panic!("no kernel"),
+        match &mut self.sealer {
+            Sealer::Kernel(kernel) => kernel.stats().unwrap(),
+            Sealer::User(_) => panic!("no kernel"),
         }
     }
 
     /// Packets sent by an SA.
     fn sent(&mut self, id: SaId) -> u64 {
-        match &mut self.backend {
-            Backend::Kernel(_) => self.stats().get(&id).map_or(0, |usage| usage.packets),
-            Backend::User(vtep) => vtep.sent().get(&id).copied().unwrap_or(0),
+        match &mut self.sealer {
+            Sealer::Kernel(_) => self.stats().get(&id).map_or(0, |usage| usage.packets),
+            Sealer::User(vtep) => vtep.sent().get(&id).copied().unwrap_or(0),
         }
     }
 
     /// Packets that came again, or did not open.
     fn dropped(&mut self) -> u64 {
-        match &mut self.backend {
-            Backend::Kernel(_) => {
+        match &mut self.sealer {
+            Sealer::Kernel(_) => {
                 self.stats().values().map(|usage| usage.auth_drops + usage.replay_drops).sum()
             }
-            Backend::User(vtep) => {
+            Sealer::User(vtep) => {
                 let stats = vtep.stats();
                 stats.peers.values().map(|peer| peer.auth_drops + peer.replay_drops).sum()
             }
@@ -315,14 +315,14 @@ impl End {
 
     fn end(self) {
         let netns = self.netns;
-        inside(&netns, || match self.backend {
-            Backend::Kernel(kernel) => {
+        inside(&netns, || match self.sealer {
+            Sealer::Kernel(kernel) => {
                 kernel.teardown().unwrap();
                 assert_eq!(count("ip xfrm state", "src"), 0);
                 assert_eq!(count("ip xfrm policy", "src"), 0);
                 assert_eq!(count("nft list tables", "mesh-esp"), 0);
             }
-            Backend::User(vtep) => vtep.shutdown().unwrap(),
+            Sealer::User(vtep) => vtep.shutdown().unwrap(),
         });
     }
 }
@@ -521,8 +521,8 @@ fn clear_text_and_other_keys_are_dropped() {
     eventually("dropped: it came in clear text", || clear_drops(&b, "input") == 3);
 
     // Nor does a firewall that is loaded anew: the policies are there, and the table comes back.
-    inside(&b, || match &mut two.backend {
-        Backend::Kernel(kernel) => {
+    inside(&b, || match &mut two.sealer {
+        Sealer::Kernel(kernel) => {
             kernel.heal().unwrap();
             sh("nft flush ruleset");
             send_frame(&a, "up0", &clear);
@@ -531,7 +531,7 @@ fn clear_text_and_other_keys_are_dropped() {
             assert_eq!(clear_drops(&b, "input"), 0);
             assert!(!kernel.heal().unwrap().changed);
         }
-        Backend::User(_) => unreachable!(),
+        Sealer::User(_) => unreachable!(),
     });
 
     // The link by which nodes seal goes with it: nothing would keep it from sending in clear text.
@@ -563,7 +563,7 @@ fn a_restart_cuts_nothing() {
     let config = pair.config(1, &["sleep", "100000"]);
     let now = pair.tables(1, Some(1), &[1]);
     inside(&a, || {
-        let mut first = KernelBackend::open(config.clone()).unwrap();
+        let mut first = KernelSealer::open(config.clone()).unwrap();
         assert_eq!(first.tables(), None);
         first.install(&now).unwrap();
         ping(&a, &to);
@@ -571,7 +571,7 @@ fn a_restart_cuts_nothing() {
         drop(first);
         ping(&a, &to);
 
-        let mut second = KernelBackend::open(config.clone()).unwrap();
+        let mut second = KernelSealer::open(config.clone()).unwrap();
         assert_eq!(second.tables(), Some(&now), "the kernel has the keys");
         let done = second.install(&now).unwrap();
         assert!(done.failures.is_empty() && done.lost.is_empty(), "{done:?}");
@@ -594,7 +594,7 @@ fn a_restart_cuts_nothing() {
 
         // Who holds the port ends when it is another one.
         let local = SocketAddr::new(config.local.ip(), PORT + 1);
-        let third = KernelBackend::open(KernelConfig { local, ..config.clone() }).unwrap();
+        let third = KernelSealer::open(KernelConfig { local, ..config.clone() }).unwrap();
         let restored = third.tables().unwrap();
         assert!(restored.peers[0].tx.is_empty() && restored.peers[0].rx.is_empty());
         UdpSocket::bind(config.local).expect("nobody holds the port");
@@ -617,12 +617,12 @@ fn one_way_follows_the_other() {
         drop(pair.user(1));
         Vtep::sweep(&config.directory).unwrap();
         inside(&pair.netns(1), || {
-            let mut kernel = on_free_port(|| KernelBackend::open(config.clone()));
+            let mut kernel = on_free_port(|| KernelSealer::open(config.clone()));
             kernel.install(&pair.tables(1, Some(1), &[1])).unwrap();
             drop(kernel);
-            assert!(KernelBackend::is_left(&config.directory));
-            KernelBackend::sweep(&config.directory).unwrap();
-            assert!(!KernelBackend::is_left(&config.directory));
+            assert!(KernelSealer::is_left(&config.directory));
+            KernelSealer::sweep(&config.directory).unwrap();
+            assert!(!KernelSealer::is_left(&config.directory));
             assert_eq!(count("ip xfrm state", "src"), 0);
             assert_eq!(count("ip xfrm policy", "src"), 0);
         });

@@ -215,7 +215,7 @@ impl Network {
         tasks: &mut Tasks,
     ) -> (watch::Receiver<Revision>, watch::Receiver<DataPaths>) {
         let Self { probes, sealed, dataplane, .. } = self;
-        // A node has applied what both its kernel and what seals know; a peer is reached by either
+        // A node has applied what both its kernel and the sealer know; a peer is reached by either
         // way.
         let applied = merged(dataplane.applied(), sealed.installed(), tasks, |a, b| *a.min(b));
         let clear = merged(probes.withdrawn.clone(), probes.reached.clone(), tasks, answers);

@@ -1,4 +1,4 @@
-//! Encrypted networks on this node: what seals their packets ([`sealer`]), what it is told
+//! Encrypted networks on this node: the [`sealer`] of their packets, what it is told
 //! ([`view`], and the peers that there are keys with), and whether that works ([`probe`]).
 
 mod paths;
@@ -114,7 +114,7 @@ impl Drop for Ends {
     }
 }
 
-/// What seals here, or why nothing does, with the remedy.
+/// The sealer, or why there is none, with the remedy.
 pub(crate) type Opened = Result<Arc<PacketSealer>, String>;
 
 /// The encrypted networks of a running node.
@@ -139,7 +139,7 @@ struct Peers {
 }
 
 impl Sealed {
-    /// Starts or finds again what seals, and goes on by the records and by what was installed
+    /// Starts the sealer or finds it again, and goes on by the records and by what was installed
     /// before. Without means to seal the node lives on, refuses tasks of encrypted networks, and
     /// tries again. `reached`: peers that answer outside the tunnel.
     pub(crate) async fn start(
@@ -227,7 +227,7 @@ impl Sealed {
         self.opens.borrow().clone()
     }
 
-    /// What seals here, or why nothing does, as that changes.
+    /// The sealer, or why there is none, as that changes.
     pub(crate) fn opened(&self) -> watch::Receiver<Opened> {
         self.opens.subscribe()
     }
@@ -246,7 +246,7 @@ impl Sealed {
         }
     }
 
-    /// Up to which revision what seals knows the endpoints.
+    /// Up to which revision the sealer knows the endpoints.
     pub(crate) fn installed(&self) -> watch::Receiver<Revision> {
         self.installed.clone()
     }
@@ -307,7 +307,7 @@ impl Sealed {
         self.probes.suspect(peers);
     }
 
-    /// What was dropped by what seals here, by reason.
+    /// What was dropped by the sealer, by reason.
     pub(crate) async fn drops(&self) -> Vec<(&'static str, u64)> {
         match self.sealer() {
             Ok(sealer) => sealer.drops().await,
@@ -339,7 +339,7 @@ impl Sealed {
         self.links.tell(&sealer);
     }
 
-    /// Ends what seals and takes it away, as when the node leaves its cluster.
+    /// Ends the sealer and takes it away, as when the node leaves its cluster.
     pub(crate) async fn shutdown(&self) -> Result<()> {
         match self.sealer() {
             Ok(sealer) => sealer.shutdown().await,
@@ -369,7 +369,7 @@ impl Install for Installs {
     }
 }
 
-/// Takes away what seals of a membership that cannot be taken up.
+/// Takes away the sealer of a membership that cannot be taken up.
 pub(crate) async fn sweep(options: &Options) -> Result<()> {
     PacketSealer::sweep(options).await
 }
@@ -417,12 +417,12 @@ async fn retry(
     }
 }
 
-/// Looks after what seals.
+/// Looks after the sealer.
 async fn keep(sealer: Arc<PacketSealer>, links: Links, probes: Arc<probe::Handle>) {
     tokio::join!(keep_link(Arc::clone(&sealer), links), look_at_usage(sealer, probes));
 }
 
-/// Keeps what seals as it should be.
+/// Keeps the sealer as it should be.
 async fn keep_link(sealer: Arc<PacketSealer>, links: Links) {
     let mut said = String::new();
     loop {
@@ -430,7 +430,7 @@ async fn keep_link(sealer: Arc<PacketSealer>, links: Links) {
         match sealer.heal().await {
             Ok(false) => {}
             Ok(true) => {
-                tracing::warn!("healed what seals, which someone else had changed");
+                tracing::warn!("healed the encryption backend, which someone else had changed");
                 if links.tell(&sealer) {
                     // The name is the same, the link behind it is not.
                     links.named.send_replace(Some(sealer.named()));
@@ -439,7 +439,7 @@ async fn keep_link(sealer: Arc<PacketSealer>, links: Links) {
             Err(error) => {
                 let error = whole(&error);
                 if said != error {
-                    tracing::warn!(error, "what seals cannot be put right");
+                    tracing::warn!(error, "cannot heal the encryption backend");
                 }
                 said = error;
                 continue;

@@ -7,14 +7,14 @@ use std::{
 
 use mesh_esp::{
     Peer, Suite,
-    keys::{Backend, Status},
+    keys::{SealerKind, Status},
 };
 use mesh_types::{Epoch, NodeNumber, net::Mtu, record::RecordSet};
 
 use super::{View, probe::Found};
 use crate::rpc::messages::{PathReport, PathState};
 
-/// What went to a peer and came from it, since the backend knows it.
+/// What went to a peer and came from it, since the sealer knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Usage {
     pub(crate) tx_packets: u64,
@@ -37,7 +37,7 @@ pub(super) struct Keyed {
 /// What is said of a peer by what negotiates with it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Said {
-    /// What seals there: `user` or `kernel`, once it said so.
+    /// The sealer there: `user` or `kernel`, once it said so.
     pub(crate) backend: Option<&'static str>,
     /// Why there are no keys, or none of the newest.
     pub(crate) error: Option<String>,
@@ -45,7 +45,7 @@ pub(super) struct Said {
 
 impl From<Status> for Said {
     fn from(status: Status) -> Self {
-        Self { backend: status.backend.map(Backend::name), error: status.error }
+        Self { backend: status.backend.map(SealerKind::name), error: status.error }
     }
 }
 

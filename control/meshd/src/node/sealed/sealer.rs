@@ -1,4 +1,4 @@
-//! What seals: the packet process, or the kernel.
+//! The sealer: the packet process, or the kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,21 +11,21 @@ use std::{
 use anyhow::{Context, Result, bail};
 use mesh_dataplane::{SealedKind, SealedLink, object::SEALED_NAME};
 use mesh_esp::{SaId, Tables, keys};
-use mesh_linux::{Installed, KernelBackend, KernelConfig, PeerUsage};
+use mesh_linux::{Installed, KernelConfig, KernelSealer, PeerUsage};
 use mesh_metrics::list;
 use mesh_types::{NodeNumber, net::Mtu, whole};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
 use super::{Facts, paths::Usage};
-use crate::options::{EncryptionBackend, Options};
+use crate::options::{Options, SealerChoice};
 
 /// The TAP's name.
 const LINK: &str = "mesh-vtep";
 /// More queues than these gain nothing that was measured.
 const QUEUES_MAX: usize = 4;
 
-/// What seals on this node. Dropping it leaves that alone: packets need no daemon.
+/// The sealer on this node. Dropping it leaves that alone: packets need no daemon.
 #[derive(Debug)]
 pub(crate) struct PacketSealer {
     kind: Kind,
@@ -37,7 +37,7 @@ pub(crate) struct PacketSealer {
 enum Kind {
     User(Arc<Vtep>),
     /// `None` once it was taken down.
-    Kernel(Arc<Mutex<Option<KernelBackend>>>),
+    Kernel(Arc<Mutex<Option<KernelSealer>>>),
 }
 
 /// What the log has said already.
@@ -63,7 +63,7 @@ fn exe() -> Result<PathBuf> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    spawn_blocking(work).await.context("what seals is told no more")?
+    spawn_blocking(work).await.context("a call to the encryption backend did not finish")?
 }
 
 impl PacketSealer {
@@ -79,13 +79,13 @@ impl PacketSealer {
             let mtu = underlay.inside_esp(facts.esp.is_ipv6());
             let (user, kernel) = (|| user(&options, facts, mtu), || kernel(&options, facts));
             let kind = match options.encryption_backend {
-                EncryptionBackend::User => user()?,
-                EncryptionBackend::Kernel => kernel()?,
-                // What seals already goes on.
-                EncryptionBackend::Auto if KernelBackend::is_left(&dir(&options)) => {
+                SealerChoice::User => user()?,
+                SealerChoice::Kernel => kernel()?,
+                // A running sealer goes on.
+                SealerChoice::Auto if KernelSealer::is_left(&dir(&options)) => {
                     kernel().or_else(|_| user())?
                 }
-                EncryptionBackend::Auto => user().or_else(|first| {
+                SealerChoice::Auto => user().or_else(|first| {
                     kernel().map_err(|second| {
                         anyhow::anyhow!("{}; and the kernel: {}", whole(&first), whole(&second))
                     })
@@ -100,7 +100,7 @@ impl PacketSealer {
     pub(super) async fn sweep(options: &Options) -> Result<()> {
         let dir = dir(options);
         blocking(move || {
-            KernelBackend::sweep(&dir)?;
+            KernelSealer::sweep(&dir)?;
             Vtep::sweep(&dir).context("ending the packet process")
         })
         .await
@@ -127,10 +127,10 @@ impl PacketSealer {
     }
 
     /// How this node seals, and with how many queues, as other nodes need to know it.
-    pub(super) fn ability(&self) -> (keys::Backend, u8) {
+    pub(super) fn ability(&self) -> (keys::SealerKind, u8) {
         match &self.kind {
-            Kind::User(vtep) => (keys::Backend::User, u8::try_from(vtep.queues()).unwrap_or(1)),
-            Kind::Kernel(_) => (keys::Backend::Kernel, 1),
+            Kind::User(vtep) => (keys::SealerKind::User, u8::try_from(vtep.queues()).unwrap_or(1)),
+            Kind::Kernel(_) => (keys::SealerKind::Kernel, 1),
         }
     }
 
@@ -138,7 +138,7 @@ impl PacketSealer {
     pub(super) fn tables(&self) -> Option<Tables> {
         match &self.kind {
             Kind::User(vtep) => vtep.tables(),
-            Kind::Kernel(backend) => lock(backend).as_ref()?.tables().cloned(),
+            Kind::Kernel(sealer) => lock(sealer).as_ref()?.tables().cloned(),
         }
     }
 
@@ -150,8 +150,8 @@ impl PacketSealer {
                 vtep.install(&tables).context("the packet process")?;
                 Ok(Installed::default())
             }
-            Kind::Kernel(backend) => match &mut *lock(&backend) {
-                Some(backend) => Ok(backend.install(&tables)?),
+            Kind::Kernel(sealer) => match &mut *lock(&sealer) {
+                Some(sealer) => Ok(sealer.install(&tables)?),
                 None => bail!("this node leaves"),
             },
         })
@@ -193,10 +193,10 @@ impl PacketSealer {
                 let peers = stats.peers.iter().map(|(node, peer)| (*node, of(peer))).collect();
                 Ok((peers, stats.restarts))
             }
-            Kind::Kernel(backend) => {
-                let mut backend = lock(&backend);
-                let Some(backend) = &mut *backend else { return Ok((BTreeMap::new(), 0)) };
-                let peers = backend.peers()?;
+            Kind::Kernel(sealer) => {
+                let mut sealer = lock(&sealer);
+                let Some(sealer) = &mut *sealer else { return Ok((BTreeMap::new(), 0)) };
+                let peers = sealer.peers()?;
                 Ok((peers.into_iter().map(|(node, peer)| (node, Usage::from(peer))).collect(), 0))
             }
         })
@@ -213,7 +213,7 @@ impl PacketSealer {
                 peers
             }
             Err(error) => {
-                tracing::debug!(error = %whole(&error), "no counters of what seals");
+                tracing::debug!(error = %whole(&error), "no counters of the encryption backend");
                 BTreeMap::new()
             }
         }
@@ -224,9 +224,9 @@ impl PacketSealer {
         let kind = self.kind.clone();
         let sent = blocking(move || match kind {
             Kind::User(vtep) => Ok(vtep.sent()),
-            Kind::Kernel(backend) => match &mut *lock(&backend) {
-                Some(backend) => {
-                    let used = backend.stats()?;
+            Kind::Kernel(sealer) => match &mut *lock(&sealer) {
+                Some(sealer) => {
+                    let used = sealer.stats()?;
                     Ok(used.into_iter().map(|(id, usage)| (id, usage.sequence)).collect())
                 }
                 None => Ok(BTreeMap::new()),
@@ -251,8 +251,8 @@ impl PacketSealer {
         let kind = self.kind.clone();
         let healed = blocking(move || match kind {
             Kind::User(vtep) => Ok(Installed { changed: vtep.heal()?, ..Installed::default() }),
-            Kind::Kernel(backend) => match &mut *lock(&backend) {
-                Some(backend) => Ok(backend.heal()?),
+            Kind::Kernel(sealer) => match &mut *lock(&sealer) {
+                Some(sealer) => Ok(sealer.heal()?),
                 None => Ok(Installed::default()),
             },
         })
@@ -267,8 +267,8 @@ impl PacketSealer {
         let kind = self.kind.clone();
         blocking(move || match kind {
             Kind::User(vtep) => vtep.shutdown().context("ending the packet process"),
-            Kind::Kernel(backend) => match lock(&backend).take() {
-                Some(backend) => Ok(backend.teardown()?),
+            Kind::Kernel(sealer) => match lock(&sealer).take() {
+                Some(sealer) => Ok(sealer.teardown()?),
                 None => Ok(()),
             },
         })
@@ -278,7 +278,7 @@ impl PacketSealer {
 
 fn user(options: &Options, facts: Facts, mtu: Mtu) -> Result<Kind> {
     // The ESP port has one owner.
-    KernelBackend::sweep(&dir(options)).context("ending what the kernel sealed by")?;
+    KernelSealer::sweep(&dir(options)).context("removing the kernel's encryption state")?;
     let config = mesh_vtep::Config {
         node: facts.node,
         link: LINK.to_owned(),
@@ -298,7 +298,7 @@ fn user(options: &Options, facts: Facts, mtu: Mtu) -> Result<Kind> {
 }
 
 fn kernel(options: &Options, facts: Facts) -> Result<Kind> {
-    if let Err(missing) = KernelBackend::probe(facts.esp.ip()) {
+    if let Err(missing) = KernelSealer::probe(facts.esp.ip()) {
         let list: Vec<String> =
             missing.iter().map(|m| format!("{} ({})", m.what, m.remedy)).collect();
         bail!("this kernel does not seal: {}", list.join("; "));
@@ -308,8 +308,8 @@ fn kernel(options: &Options, facts: Facts) -> Result<Kind> {
         .with_context(|| format!("making {}", directory.display()))?;
     Vtep::sweep(&directory).context("ending the packet process")?;
     let holder = vec![exe()?.into_os_string(), "hold".into()];
-    let backend = KernelBackend::open(KernelConfig { local: facts.esp, directory, holder })?;
-    Ok(Kind::Kernel(Arc::new(Mutex::new(Some(backend)))))
+    let sealer = KernelSealer::open(KernelConfig { local: facts.esp, directory, holder })?;
+    Ok(Kind::Kernel(Arc::new(Mutex::new(Some(sealer)))))
 }
 
 impl From<PeerUsage> for Usage {
