@@ -58,6 +58,20 @@ pod_reaches_web() {
     ip netns exec $namespace curl -fsS --noproxy '*' --retry 3 --max-time 5 "http://$address/" > /dev/null
 }
 
+# resolvers_run VERSION: soon, each node's resolver is that version's program.
+resolvers_run() {
+    local node pid deadline=$((SECONDS + 30))
+    for node in m1 w1; do
+        until
+            pid=$(pgrep -f "meshd dns --control-socket /var/lib/mesh-lab/package/$node/" || true)
+            cmp -s "/proc/$pid/exe" "$root/opt/$1/usr/bin/meshd"
+        do
+            [ $SECONDS -lt $deadline ] || { echo "the resolver of $node is not the $1 one"; false; }
+            sleep 0.1
+        done
+    done
+}
+
 # try INSTALL REMOVE: VERSION in the first stands for `old` and `new`.
 try() {
     before=$(traces)
@@ -73,6 +87,7 @@ try() {
     install_plugin
     call_plugin ADD
     pod_reaches_web
+    resolvers_run old
 
     echo '# mine' >> "$root/etc/mesh/meshd.toml"
     inside ${1/VERSION/new}
@@ -81,6 +96,7 @@ try() {
     grep -q '# mine' "$root/etc/mesh/meshd.toml"
     # What systemd does on a real machine.
     for node in m1 w1; do $meshctl lab node $node restart; done
+    resolvers_run new
     on m1 meshctl service scale web=2 > /dev/null
     test "$(on m1 meshctl node ls --format '{{.EngineVersion}}' | sort -u)" = "$build"
     format='{{.Client.Version}} {{.Server.Version}}'
