@@ -28,6 +28,9 @@ service() { meshctl service inspect "$1" || meshctl service create --name "$@"; 
 
 remove() { meshctl service rm "$@" && meshctl wait service --for removed "$@"; }
 
+# soon COMMAND: waits until it succeeds.
+soon() { until "$@"; do sleep 0.5; done; }
+
 # answers ADDRESS:PORT: to the client outside.
 answers() { meshctl lab exec client -- curl -fsS --max-time 2 "http://$1/"; }
 
