@@ -341,6 +341,8 @@ pub struct KnownManager {
 pub struct Leadership {
     /// The managers that vote: one that left, or was just admitted, does not.
     pub voters: BTreeSet<NodeNumber>,
+    /// How many votes are a majority. That of a removed node counts until raft has dropped it.
+    pub quorum: usize,
     /// The leader.
     pub leader: NodeNumber,
     /// Managers that answer, as far as this node can tell; the leader is always among them.

@@ -124,6 +124,11 @@ fn what_would_lose_the_majority_is_refused(c: &Cluster) -> Result<()> {
     c.lab.start(down)?;
     refused?;
     wait_role(c, &leader, down, false)?;
+    // Of two, neither can go before it has given up its vote.
+    for node in [leader.as_str(), up] {
+        let removed = c.meshctl(&leader, &format!("node rm --force {node}"))?;
+        removed.refused(&[node, "loss of quorum", "`node demote`"])?;
+    }
     c.meshctl(&leader, &format!("node demote {up}"))?.ok()?;
     wait_role(c, &leader, up, false)?;
     for (who, said) in [

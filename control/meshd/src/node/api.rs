@@ -299,7 +299,7 @@ impl NodeApi for Node {
         let own = leadership.voters.contains_key(&manager.raft.number());
         reachable.extend(own.then(|| member.identity().number));
         let voters = leadership.voters.keys().filter_map(node).collect();
-        Some(Leadership { voters, leader, reachable })
+        Some(Leadership { voters, quorum: leadership.voters.len() / 2 + 1, leader, reachable })
     }
 
     fn managers(&self) -> Vec<KnownManager> {

@@ -348,7 +348,12 @@ impl NodeApi for Fake {
         let state = self.lock();
         Self::check(&state).ok()?;
         let reachable = BTreeSet::from([NodeNumber::MIN]);
-        Some(Leadership { voters: reachable.clone(), leader: NodeNumber::MIN, reachable })
+        Some(Leadership {
+            voters: reachable.clone(),
+            quorum: 1,
+            leader: NodeNumber::MIN,
+            reachable,
+        })
     }
 
     fn recall(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError> {
