@@ -5,7 +5,8 @@
 //! that what tasks ask waits for its successor, which is handed them. A meshd that starts gets them
 //! from the resolver that it finds. So is the journal of what a resolver was about to answer.
 //!
-//! An upgrade uses the same path: a resolver of another build is ended once its sockets are here.
+//! An upgrade uses the same path: a resolver of another build is ended once its sockets are here,
+//! and a snapshot for its successor.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -347,7 +348,7 @@ impl Supervisor {
     }
 
     async fn converse(&mut self, stream: UnixStream) -> Ended {
-        let (mut outdated, mut told_to_end) = (self.outdated(&stream), false);
+        let (outdated, mut told_to_end) = (self.outdated(&stream), false);
         let (mut reader, mut writer) = stream.into_split();
         let (pushed, stopping, kept) = (&mut self.pushed, &mut self.stopping, &self.kept);
         let (latest, leaving) = (pushed.clone(), stopping.clone());
@@ -409,14 +410,6 @@ impl Supervisor {
                     }
                     Err(error) => return Ended::Lost(error),
                 }
-                let can_go = !*leaving.borrow();
-                if let Some(pid) = outdated.take_if(|_| can_go && lock(kept).has_all(&status)) {
-                    // Not `Shutdown`, which forgets the snapshot that the successor begins with.
-                    told_to_end = kill(pid, Signal::SIGTERM)
-                        .inspect(|()| tracing::info!("replacing the resolver of another build"))
-                        .inspect_err(|error| tracing::warn!(%error, "the old resolver stays"))
-                        .is_ok();
-                }
                 greeted.send_replace(Some((status.takes_sockets, status.takes_journal)));
                 for (task, dropped) in &status.limited {
                     if said.insert(*task) {
@@ -428,9 +421,23 @@ impl Supervisor {
                 publish.send_replace(Some(status));
             }
         };
+        let replace = async {
+            if let Some(pid) = outdated
+                && replaceable(latest.clone(), publish.subscribe(), kept).await
+                && !*leaving.borrow()
+            {
+                // Not `Shutdown`, which forgets the snapshot that the successor begins with.
+                told_to_end = kill(pid, Signal::SIGTERM)
+                    .inspect(|()| tracing::info!("replacing the resolver of another build"))
+                    .inspect_err(|error| tracing::warn!(%error, "the old resolver stays"))
+                    .is_ok();
+            }
+            std::future::pending::<Ended>().await
+        };
         let ended = tokio::select! {
             ended = tell => ended,
             ended = listen => ended,
+            ended = replace => ended,
         };
         if *self.stopping.borrow() {
             Ended::Stopped
@@ -444,6 +451,18 @@ impl Supervisor {
 
 fn lock(kept: &Mutex<Kept>) -> std::sync::MutexGuard<'_, Kept> {
     kept.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Waits until a resolver may be ended: all its sockets are here, and a snapshot. Before the first
+/// one this daemon's start may still fail, and nobody would start a successor.
+async fn replaceable(
+    mut pushed: watch::Receiver<Option<Arc<Snapshot>>>,
+    mut status: watch::Receiver<Option<Status>>,
+    kept: &Mutex<Kept>,
+) -> bool {
+    let started = pushed.wait_for(Option::is_some).await.is_ok();
+    let has_all = |now: &Option<Status>| now.as_ref().is_some_and(|now| lock(kept).has_all(now));
+    started && status.wait_for(has_all).await.is_ok()
 }
 
 /// Gives a resolver the sockets that its predecessor left.
@@ -582,6 +601,18 @@ mod tests {
             kept.0.insert(task, Arc::new(Sockets { netns: "/n".into(), udp: fd(), tcp: fd() }));
         }
         assert!(kept.has_all(&status));
+    }
+
+    /// An idle resolver tells its status once, so the snapshot alone must end the wait.
+    #[tokio::test]
+    async fn an_old_resolver_stays_until_there_is_a_snapshot() {
+        let snapshots = watch::Sender::new(None);
+        let status = watch::Sender::new(Some(Status::default()));
+        let kept = Mutex::default();
+        let mut waits = Box::pin(replaceable(snapshots.subscribe(), status.subscribe(), &kept));
+        assert!(timeout(Duration::ZERO, &mut waits).await.is_err());
+        snapshots.send_replace(Some(Arc::new(Snapshot::default())));
+        assert!(timeout(LIMIT, waits).await.unwrap());
     }
 
     #[tokio::test]
