@@ -71,7 +71,7 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Of a node that cannot take up its membership, and so knows no task.
+/// Of a node that cannot resume its membership, and so knows no task.
 fn hooks_hear_of_a_forced_leave(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let node = c.lab.add_node(Role::Worker, Vec::new())?.name;
@@ -85,7 +85,7 @@ fn hooks_hear_of_a_forced_leave(c: &Cluster) -> Result<()> {
         c.lab.end_daemon(&node, DaemonSignal::Stop)?;
         fs::write(c.lab.places().state_dir(&node).join("member.json"), "{")?;
         c.lab.start(&node)?;
-        c.meshctl(&node, "swarm leave")?.refused(&["cannot take up its membership"])?;
+        c.meshctl(&node, "swarm leave")?.refused(&["cannot resume its membership"])?;
         c.meshctl(&node, "swarm leave --force")?.ok()?;
         let calls = fs::read_to_string(dir.join(".calls"))?;
         ensure!(calls.ends_with("1\nbefore-detach app web\nafter-detach app web\n"), "{calls}");

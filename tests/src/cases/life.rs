@@ -243,7 +243,7 @@ fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
     });
     address(c, NODE, "add", &old)?;
     waits?;
-    eventually("it to take up its membership", SOON, || {
+    eventually("it to resume its membership", SOON, || {
         let swarm = state()?;
         ensure!(swarm["LocalNodeState"] == "active", "{swarm}");
         Ok(())
@@ -257,6 +257,8 @@ fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
         ensure!(field(&swarm, "Error")?.contains("was removed from the cluster"), "{swarm}");
         Ok(())
     })?;
+    let said = c.meshctl(NODE, "status")?.stdout;
+    ensure!(said.contains("was removed") && !said.contains("--force"), "{said}");
     let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
     let join = format!("swarm join --token {token} 192.0.2.11:2377");
     c.meshctl(NODE, "swarm leave")?.ok()?;

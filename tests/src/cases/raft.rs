@@ -287,7 +287,7 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
     let info = c.lab.call(lost, "GET", "/info", None)?;
     let why = field(&info["Swarm"], "Error")?;
     ensure!(why.contains("raft.redb is gone") && why.contains("leave --force"), "{why}");
-    c.meshctl(lost, "node ls")?.refused(&["cannot take up its membership"])?;
+    c.meshctl(lost, "node ls")?.refused(&["cannot resume its membership"])?;
     ensure!(!store.exists(), "a store was made in the place of the lost one");
     // As if the machine was set up anew: nothing of it is left, and it joins under its old name.
     c.lab.end_daemon(lost, DaemonSignal::Kill)?;

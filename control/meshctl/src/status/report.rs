@@ -119,16 +119,19 @@ pub(super) fn report(seen: &Seen) -> Report {
         None => report.warnings.extend(derived(seen)),
     }
     if !swarm.control_available {
-        report.warnings.push(match report.node.role {
+        let advice = match report.node.role {
             "manager" => "this manager is locked: `meshctl swarm unlock`".to_owned(),
+            // It tries nothing any more, and its error says what to do.
+            "none" if swarm.error.starts_with("this node was removed") => return report,
             "none" if swarm.local_node_state == "error" => {
-                "this node keeps trying to take up its membership: mend the cause, or give it up \
+                "this node keeps trying to resume its membership: mend the cause, or give it up \
                  with `meshctl swarm leave --force`"
                     .to_owned()
             }
             "none" => "this node is in no cluster: `meshctl swarm init` or `join`".to_owned(),
             _ => "this node is a worker: ask a manager for the rest".to_owned(),
-        });
+        };
+        report.warnings.push(advice);
         return report;
     }
     if !seen.managers.is_empty() {

@@ -220,4 +220,7 @@ fn a_worker_knows_of_itself_alone() {
     assert!(report(&seen).text(false, false).contains("in no cluster"));
     seen.info.swarm.local_node_state = "error".into();
     assert!(report(&seen).text(false, false).contains("keeps trying"));
+    seen.info.swarm.error = "this node was removed from the cluster".into();
+    let text = report(&seen).text(false, false);
+    assert!(text.contains("was removed") && !text.contains("keeps trying"), "{text}");
 }

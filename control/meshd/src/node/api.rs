@@ -62,7 +62,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const TRYING: Duration = Duration::from_secs(20);
 const BUSY: &str = "this node is joining or leaving already";
 const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `meshctl \
-    swarm leave` cleans up here, then it can join again";
+    swarm leave` cleans up here, then it can join again. \
+    See /usr/share/doc/mesh/docs/troubleshooting.md#a-removed-node";
 
 impl Node {
     pub(super) fn member(&self) -> Result<Arc<Member>, ApiError> {
@@ -71,7 +72,7 @@ impl Node {
             State::Inactive | State::Pending => Err(ApiError::not_in_swarm()),
             State::Error(why) => {
                 let why =
-                    format!("this node cannot take up its membership: {why}. It is tried again");
+                    format!("this node cannot resume its membership: {why}. It is tried again");
                 Err(ApiError::unavailable(why))
             }
         }
@@ -161,7 +162,7 @@ fn not_called(node: &str, error: &CallError) -> ApiError {
 
 impl Node {
     async fn leave_now(&self, force: bool) -> Result<(), ApiError> {
-        // An attempt to take up the membership ends soon.
+        // An attempt to resume the membership ends soon.
         let changing = tokio::time::timeout(PATIENCE, self.changing.lock()).await;
         let _changing = changing.map_err(|_| ApiError::unavailable(BUSY))?;
         if self.is_locked() && !force {
@@ -183,7 +184,7 @@ impl Node {
             }
             State::Error(why) => {
                 return Err(ApiError::unavailable(format!(
-                    "this node cannot take up its membership ({why}). That is tried again; use \
+                    "this node cannot resume its membership ({why}). That is tried again; use \
                      `--force` to forget it."
                 )));
             }

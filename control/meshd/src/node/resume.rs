@@ -46,10 +46,7 @@ pub(super) async fn again(node: Weak<Node>) {
             let Some(node) = node.upgrade() else { return };
             let State::Error(error) = node.state() else { return };
             if said != error {
-                tracing::error!(
-                    error,
-                    "this node cannot take up its membership; it is tried again"
-                );
+                tracing::error!(error, "this node cannot resume its membership; it is tried again");
             }
             said = error;
         }
@@ -61,7 +58,7 @@ pub(super) async fn again(node: Weak<Node>) {
         if matches!(node.state(), State::Error(_)) {
             let state = attempt(&node.machine, began.elapsed()).await;
             if matches!(state, State::Active(_)) {
-                tracing::info!("this node has taken up its membership");
+                tracing::info!("this node has resumed its membership");
             }
             node.set_state(state);
         }
