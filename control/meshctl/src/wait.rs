@@ -228,7 +228,7 @@ async fn service(
     if stopped {
         bail!(Stopped(format!("the update of {name} is {}: {}", update.state, update.message)));
     }
-    let view = progress::look(client, &found).await?;
+    let view = progress::look(client, &found, true).await?;
     Ok(match &update.state[..] {
         "updating" | "rollback_started" => {
             Look::NotYet(format!("{}, {}", update.state, view.told()))

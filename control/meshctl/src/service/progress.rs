@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use mesh_api::{Node, Service, ServiceStatus, Task, UpdateStatus};
+use mesh_api::{Node, Service, Task, UpdateStatus};
 use mesh_types::whole;
 use serde_json::Value;
 use tokio::{task::JoinSet, time::Instant};
@@ -67,8 +67,8 @@ pub(crate) struct View {
     started: usize,
     /// A task that failed for good.
     pub(crate) failed: Option<String>,
-    /// During an update: the tasks of all specs, since the rest counts those of the newest alone.
-    all: Option<ServiceStatus>,
+    /// During an update: tasks of earlier specs that still run. The rest counts the newest alone.
+    old: usize,
 }
 
 impl View {
@@ -81,13 +81,12 @@ impl View {
     pub(crate) fn told(&self) -> String {
         let problem = self.places.iter().find(|(_, (_, err))| !err.is_empty());
         let problem = problem.map(|(place, (_, err))| format!(" ({}: {err})", place.1));
-        let (running, problem) = (self.running, problem.unwrap_or_default());
-        match self.all {
-            Some(ServiceStatus { running_tasks, desired_tasks, .. }) => format!(
-                "{running_tasks} of {desired_tasks} tasks run, {running} up to date{problem}"
-            ),
-            None => format!("{running} of {} tasks run{problem}", self.wanted),
-        }
+        let old = match self.old {
+            0 => String::new(),
+            1 => ", and 1 old one".to_owned(),
+            old => format!(", and {old} old ones"),
+        };
+        format!("{} of {} tasks run{old}{}", self.running, self.wanted, problem.unwrap_or_default())
     }
 }
 
@@ -164,7 +163,7 @@ pub(crate) async fn wait_for_state(
             let ended = tokio::time::timeout(timeout, job::wait(client, name, &enough, tell)).await;
             return ended.map_err(|_| anyhow!("after {} s, {last}", timeout.as_secs_f64()))?;
         }
-        let view = look(client, &service).await?;
+        let view = look(client, &service, show.tells_old()).await?;
         let update = Update::of(service.update_status.as_ref(), goal)?;
         let there = view.places.values().filter(|(state, _)| enough.contains(&&state[..])).count();
         let unplaced = view.wanted == 0 && is_global(&service);
@@ -207,7 +206,7 @@ async fn converge(client: &Client, id: &str, goal: Goal, mut show: Show) -> Resu
             }
             return job::wait(client, id, &["complete"], |line| show.line(line)).await;
         }
-        let view = look(client, &service).await?;
+        let view = look(client, &service, show.tells_old()).await?;
         let status = service.update_status.as_ref();
         if let Some(status) = status.filter(|status| status.state == "rollback_started") {
             cause = format!(" ({})", status.message);
@@ -275,8 +274,9 @@ fn monitor(service: &Service) -> Duration {
     nanos.filter(|nanos| *nanos > 0).map_or(MONITOR, Duration::from_nanos)
 }
 
-/// The tasks of a service's spec as they are now.
-pub(crate) async fn look(client: &Client, service: &Service) -> Result<View> {
+/// The tasks of a service's spec as they are now. `with_old`: counts those of earlier specs too,
+/// which takes another request, and which only [`View::told`] shows.
+pub(crate) async fn look(client: &Client, service: &Service, with_old: bool) -> Result<View> {
     if let Some(run) = &service.job_status {
         let count = |tasks| usize::try_from(tasks).unwrap_or(usize::MAX);
         let (wanted, running) = (count(run.total_tasks), count(run.completed_tasks));
@@ -286,7 +286,7 @@ pub(crate) async fn look(client: &Client, service: &Service) -> Result<View> {
             places: BTreeMap::new(),
             started: running,
             failed: None,
-            all: None,
+            old: 0,
         });
     }
     let filters = [format!("service={}", service.id), "_up-to-date=true".to_owned()];
@@ -294,10 +294,15 @@ pub(crate) async fn look(client: &Client, service: &Service) -> Result<View> {
     let nodes: Vec<Node> = client.get("/nodes").await?;
     let replicas = service.spec.pointer("/Mode/Replicated/Replicas").and_then(Value::as_u64);
     let mut seen = view(tasks, &nodes, replicas);
-    if service.update_status.as_ref().is_some_and(|update| !update.state.ends_with("completed")) {
-        let query = filter_query(&[format!("id={}", service.id)])?;
-        let listed: Vec<Service> = client.get(&format!("/services?status=true&{query}")).await?;
-        seen.all = listed.first().and_then(|listed| listed.service_status);
+    let status = service.update_status.as_ref();
+    if with_old && status.is_some_and(|update| !update.state.ends_with("completed")) {
+        let filters = [
+            format!("service={}", service.id),
+            "_up-to-date=false".to_owned(),
+            "desired-state=running".to_owned(),
+        ];
+        let old: Vec<Task> = client.get(&format!("/tasks?{}", filter_query(&filters)?)).await?;
+        seen.old = old.iter().filter(|task| task.status.state == "running").count();
     }
     Ok(seen)
 }
@@ -381,7 +386,7 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
             (place, (status.state, said))
         })
         .collect();
-    View { wanted, running, places, started, failed, all: None }
+    View { wanted, running, places, started, failed, old: 0 }
 }
 
 /// Where progress goes.
@@ -415,6 +420,11 @@ impl Show {
 
     fn summary(name: &str, quiet: bool) -> Self {
         Self { name: Some(name.to_owned()), quiet, ..Self::default() }
+    }
+
+    /// Whether it prints [`View::told`].
+    fn tells_old(&self) -> bool {
+        self.name.is_some() && !self.quiet
     }
 
     fn line(&self, text: String) -> Result<()> {
@@ -608,9 +618,9 @@ mod tests {
     #[test]
     fn tasks_that_wait_for_their_update_run_too() {
         let new = vec![task(Some(1), "a", "running", "running")];
-        let all = Some(ServiceStatus { running_tasks: 3, desired_tasks: 3, completed_tasks: 0 });
-        let seen = View { all, ..view(new, &[node("a", "ready")], Some(3)) };
-        assert_eq!(seen.told(), "3 of 3 tasks run, 1 up to date");
+        let seen = View { old: 2, ..view(new, &[node("a", "ready")], Some(3)) };
+        assert_eq!(seen.told(), "1 of 3 tasks run, and 2 old ones");
+        assert_eq!(View { old: 1, ..seen.clone() }.told(), "1 of 3 tasks run, and 1 old one");
         assert!(!seen.converged());
     }
 

@@ -226,7 +226,7 @@ async fn wait_for(
 /// Whether all tasks run that should.
 async fn runs(client: &Client, id: &str) -> Result<bool> {
     let service: Service = client.get(&format!("/services/{id}")).await?;
-    Ok(look(client, &service).await?.converged())
+    Ok(look(client, &service, false).await?.converged())
 }
 
 /// An error that says which object it is about.
