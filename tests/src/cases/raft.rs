@@ -23,6 +23,8 @@ group!("raft": a_leader_is_cut_off, a_leader_is_heard_but_does_not_hear,
 const MANAGERS: [&str; 5] = ["m1", "m2", "m3", "m4", "m5"];
 /// The promise after a partition.
 const AFTER_A_CUT: Duration = Duration::from_secs(3);
+/// Several election time-outs.
+const ELECTIONS: Duration = Duration::from_secs(4);
 
 fn but(node: &str) -> Vec<String> {
     MANAGERS.iter().filter(|&&other| other != node).map(|&other| other.to_owned()).collect()
@@ -344,6 +346,16 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     c.lab.end_daemon(away, DaemonSignal::Kill)?;
     c.lab.start(away)?;
     let up = eventually("it to be up", SOON, || c.meshctl(away, "node ls")?.refused(&["leader"]));
+    let logged = |words: &str| -> Result<usize> {
+        Ok(fs::read_to_string(c.lab.places().log(away))?.matches(words).count())
+    };
+    // Raft's words for each vote that it does not get. Unless they come, silence proves nothing.
+    let asked = || logged("while requesting");
+    let mut last = asked()?;
+    let asks = eventually("it to ask for votes", SOON, || {
+        ensure!(asked()? > last, "its log shows no request");
+        Ok(())
+    });
     let runs = std::path::Path::new(&format!("/proc/{pid}")).exists();
     c.lab.heal()?;
     removed?;
@@ -353,28 +365,30 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
         ensure!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "{pid} lives");
         Ok(())
     });
-    // And to stay so, whomever it asks next: its own store still has the task.
-    let begin = Instant::now();
-    let mut again = 0;
-    while begin.elapsed() < Duration::from_secs(3) {
+    let (mut since, mut again) = (Instant::now(), 0);
+    let silent = eventually("it to stop asking for votes", SOON, || {
+        // Its task stays ended, whomever it asks next: its own store still has it.
         let info = c.lab.call(away, "GET", "/info", None)?;
         again = again.max(info["ContainersRunning"].as_u64().context("no count")?);
-        thread::sleep(Duration::from_millis(100));
-    }
-    let logged = |words: &str| -> Result<usize> {
-        Ok(fs::read_to_string(c.lab.places().log(away))?.matches(words).count())
-    };
-    // Raft's words for each vote that it does not get.
-    let before = logged("while requesting")?;
-    thread::sleep(Duration::from_secs(3));
-    let (after, told) = (logged("while requesting")?, logged("this node was removed")?);
-    c.meshctl(away, "swarm leave")?.ok()?;
-    let token = c.meshctl("m1", "swarm join-token -q manager")?.ok()?;
-    c.meshctl(away, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;
+        let now = asked()?;
+        if now != last {
+            (last, since) = (now, Instant::now());
+        }
+        ensure!(since.elapsed() > ELECTIONS, "it asked {:?} ago", since.elapsed());
+        Ok(())
+    });
+    let told = logged("this node was removed")?;
+    let back = (|| {
+        c.meshctl(away, "swarm leave")?.ok()?;
+        let token = c.meshctl("m1", "swarm join-token -q manager")?.ok()?;
+        c.meshctl(away, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()
+    })();
+    asks?;
     ended?;
-    ensure!(after == before, "it goes on asking for votes");
+    silent?;
     ensure!(told == 1, "its log says {told} times that it was removed");
     ensure!(again == 0, "it was started again");
+    back?;
     all_reachable(c)
 }
 
