@@ -24,7 +24,7 @@ use balancers::{Balancers, HAPROXY, IPTABLES, NFTABLES};
 #[derive(Debug, Args)]
 pub(crate) struct Lb {
     /// Rounds; every other one runs the paths in reverse order.
-    #[arg(long, default_value_t = 41, value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 41, value_parser = value_parser!(u16).range(1..=1000))]
     rounds: u16,
     /// Seconds per measurement. Many short ones follow a machine whose speed drifts.
     #[arg(long, default_value_t = 0.5)]
@@ -42,8 +42,9 @@ const LABS: [(Setup, &str, &str); 2] =
     [(Setup::Clear, "benchlb", "benchlbn"), (Setup::Aes, "benchlbe", "benchlben")];
 /// Room for all VIPs.
 const NETWORK: &str = "--subnet 10.99.0.0/17";
-/// Where the workload's server takes connections.
-const PORT: u16 = 7002;
+/// The first port of the workload's server, and the one where it takes connections.
+const SERVER: u16 = 7000;
+const PORT: u16 = SERVER + 2;
 /// Clients that make services at once, so that their writes share a sync.
 const WRITERS: usize = 8;
 /// For a path to work once it is made.
@@ -53,6 +54,8 @@ const MESH: &str = "mesh";
 const ENCRYPTED: &str = "mesh, encrypted";
 const OWN: &str = "the task's address";
 const VIP: &str = "VIP";
+/// Each round calls another port, so no flow finds the entries of an earlier one.
+const FRESH: &str = "VIP, no port twice";
 const CROWDED: &str = "VIP, many services";
 
 /// A figure of the workload `conn`.
@@ -122,7 +125,7 @@ fn between_tasks(
     crowd(&crowded, &among_many, options.services.into())?;
     // A task that has called a VIP pays a look-up for every packet that it gets.
     let own = Path { client: cluster.second_client()?, ..own };
-    let paths = [(OWN, own), (VIP, vip), (CROWDED, among_many)];
+    let paths = [(OWN, own), (VIP, vip.clone()), (FRESH, vip), (CROWDED, among_many)];
     let paths = paths.map(|(name, path)| (Path { name, ..path }, PORT));
     let figures = interleaved(&CPU, &paths, options)?;
     // The targets are those of clear networks.
@@ -177,15 +180,17 @@ fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
 
 /// A figure for each path, which is called at the port beside it.
 fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result<Vec<Figure>> {
-    let once = |(path, port): &(Path, u16), secs: f64| {
-        let _server = path.server.serve(measure.cpus.1, "--bind 0.0.0.0")?;
-        let args = format!("conn --to {} --port {port} --secs {secs}", path.to);
+    let once = |(path, port): &(Path, u16), round: u16, secs: f64| {
+        let shift = if path.name == FRESH { round + 1 } else { 0 };
+        let serve = format!("--bind 0.0.0.0 --port {}", SERVER + shift);
+        let _server = path.server.serve(measure.cpus.1, &serve)?;
+        let args = format!("conn --to {} --port {} --secs {secs}", path.to, port + shift);
         path.client.work(measure.cpus.0, &args).with_context(|| format!("over {}", path.name))
     };
     // Neighbours, keys and haproxy take a moment, which no round is to pay for.
     for path in paths {
         until(&format!("connections over {}", path.0.name), || {
-            Ok(once(path, 0.2)?["per_s"].as_f64().is_some_and(|rate| rate > 0.0))
+            Ok(once(path, options.rounds, 0.2)?["per_s"].as_f64().is_some_and(|rate| rate > 0.0))
         })?;
     }
     let mut all = vec![(Vec::new(), 0, 0); paths.len()];
@@ -196,7 +201,7 @@ fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result
             order.reverse();
         }
         for (path, (rounds, stalled, errors)) in order {
-            let out = once(path, options.secs)?;
+            let out = once(path, round, options.secs)?;
             let figure = out[measure.figure].as_f64();
             let figure = figure.with_context(|| format!("no connection over {}", path.0.name))?;
             rounds.push(figure * measure.scale);
@@ -216,9 +221,10 @@ fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
         "# Balancing, side by side\n\nMedians (least–greatest) of {rounds} interleaved rounds of \
          {secs} s in one run, order reversed every other round. A connection is a handshake, a \
          byte each way and a reset; 64 are under way at a time. The client has one address, so \
-         its ports come again within seconds. The one backend is on another host than the \
-         balancer. The peers reach it by plain routing and hide the client's address; mesh uses \
-         its tunnel and keeps the address. CPU time is that of the whole machine. *Many services* \
-         are {services} on one network, each with a VIP; all but two have no tasks.\n"
+         its ports come again within seconds, but for *no port twice*. The one backend is on \
+         another host than the balancer. The peers reach it by plain routing and hide the \
+         client's address; mesh uses its tunnel and keeps the address. CPU time is that of the \
+         whole machine. *Many services* are {services} on one network, each with a VIP; all but \
+         two have no tasks.\n"
     )
 }
