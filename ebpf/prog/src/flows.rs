@@ -245,7 +245,7 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
         return;
     }
     let Some(other) = FLOWS_NEW.get_ptr(&scratch.partner) else {
-        let _ = FLOWS_NEW.insert(&scratch.partner, &scratch.value, ANY);
+        insert(&scratch.partner, &scratch.value);
         return;
     };
     // SAFETY: as in `Entry::value`.
@@ -272,8 +272,14 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
 /// Writes an entry into the LRU; `false`: that failed.
 #[inline(always)]
 fn put(key: &FlowKey, value: &FlowValue) -> bool {
-    FLOWS_NEW.get_ptr_mut(key).is_some_and(|at| renew(at, value))
-        || FLOWS_NEW.insert(key, value, ANY).is_ok()
+    FLOWS_NEW.get_ptr_mut(key).is_some_and(|at| renew(at, value)) || insert(key, value)
+}
+
+/// Inserts an entry into the LRU, and looks it up. The kernel evicts first what nobody has looked
+/// up: among entries that were all used, that is the newest, before its answer has come.
+#[inline(always)]
+fn insert(key: &FlowKey, value: &FlowValue) -> bool {
+    FLOWS_NEW.insert(key, value, ANY).is_ok() && FLOWS_NEW.get_ptr(key).is_some()
 }
 
 /// Makes an entry of the LRU equal to `value`, if it has the same decision. That takes no lock and
@@ -337,8 +343,8 @@ pub fn create<const KIND: u8>(
             return Err(Counter::DropFlowTable);
         }
     }
-    if !before.is_some_and(|at| renew(at, own)) {
-        FLOWS_NEW.insert(key, &*own, ANY).map_err(|_| Counter::DropFlowTable)?;
+    if !before.is_some_and(|at| renew(at, own)) && !insert(key, own) {
+        return Err(Counter::DropFlowTable);
     }
     count(Counter::FlowNew);
     if own.state & FLOW_STATE_COUNTED != 0 {
@@ -364,7 +370,7 @@ pub fn note(key: &FlowKey, now_ns: u64) {
         pad: 0,
     };
     // The LRU makes room. What fails all the same, the flow's next packet tries again.
-    let _ = FLOWS_NEW.insert(key, &*own, ANY);
+    insert(key, own);
 }
 
 /// Whether no other flow that still lives has this entry. One that was reset may go on, but is

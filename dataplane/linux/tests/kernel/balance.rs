@@ -43,6 +43,8 @@ const CLIENT: u8 = 1;
 /// The backends' endpoints on the overlay network. On the ingress network they are 100 higher.
 const TASKS: [u8; 6] = [CLIENT, 11, 12, 13, 14, 15];
 const REDIRECT: i32 = 7;
+/// Entries of the table of new flows.
+const LRU: u32 = 1 << 16;
 
 #[test]
 fn the_programs_balance_as_the_model_does() {
@@ -54,8 +56,7 @@ fn the_programs_balance_as_the_model_does() {
         ip("link set up0 address 0e:01:02:03:04:05");
         ip("link add lb0 type veth peer name lb1");
         let mut config = net.config();
-        (config.maps.flows, config.maps.flows_new, config.maps.maglev) =
-            (1 << 14, 1 << 16, 1 << 16);
+        (config.maps.flows, config.maps.flows_new, config.maps.maglev) = (1 << 14, LRU, 1 << 16);
         let mut engine = Engine::open(config).unwrap();
         let mut run = Run { random: seed | 1, ..Run::default() };
         engine.set_records(run.records(&net.records()));
@@ -86,6 +87,7 @@ fn the_programs_balance_as_the_model_does() {
         replies_follow_a_flow_to_another_ingress_node(&engine);
         a_new_flow_spares_who_took_the_port_of_an_ended_one(&engine);
         flows_that_were_reset_give_up_their_ports(&engine);
+        a_full_lru_keeps_flows_that_wait_for_an_answer(&engine);
         assert!(engine.teardown().await.is_converged());
     });
 }
@@ -153,6 +155,22 @@ fn flows_that_were_reset_give_up_their_ports(engine: &Engine) {
         let called = SocketAddrV4::new(Ipv4Addr::from_bits(0xc612_0000 + host), PUBLISHED.port());
         by_the_peer(engine, &flow, called, TCP_SYN);
         by_the_peer(engine, &flow, called, TCP_RST);
+    }
+}
+
+/// Short connections go through the LRU twice over, 200 at a time. None loses its way back.
+fn a_full_lru_keeps_flows_that_wait_for_an_answer(engine: &Engine) {
+    let flow = |at| local_flow(SocketAddrV4::new(Ipv4Addr::from_bits(0xc613_0000 + at), 4000));
+    for at in 0..if in_vm() { 0 } else { LRU } {
+        flow(at).ask(engine, TCP_SYN);
+        flow(at).answer(engine, TCP_SYN | TCP_ACK);
+        flow(at).ask(engine, TCP_ACK);
+        if let Some(earlier) = at.checked_sub(200) {
+            let flow = flow(earlier);
+            flow.ask(engine, TCP_FIN | TCP_ACK);
+            flow.answer(engine, TCP_FIN | TCP_ACK);
+            flow.ask(engine, TCP_ACK);
+        }
     }
 }
 
