@@ -243,7 +243,7 @@ pub(super) async fn containers_have_dockers_mounts() {
             "grep box /etc/hosts; echo 10.1.1.1 x >> /etc/hosts && echo writable",
             "10.0.0.5\tbox\nwritable\n",
         ),
-        ("ls -d /proc/[0-9]* | wc -l", "4\n"),
+        ("set -- /proc/[0-9]*; echo $#", "2\n"),
         ("ls /sys/class/net", "lo\n"),
     ] {
         assert_eq!(fixture.exec_output(script).await, expected, "{script}");
