@@ -378,6 +378,7 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
         Ok(())
     });
     let told = logged("this node was removed")?;
+    let listed = c.meshctl(away, "node ls")?.refused(&["was removed"]);
     let back = (|| {
         c.meshctl(away, "swarm leave")?.ok()?;
         let token = c.meshctl("m1", "swarm join-token -q manager")?.ok()?;
@@ -386,6 +387,7 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     asks?;
     ended?;
     silent?;
+    listed?;
     ensure!(told == 1, "its log says {told} times that it was removed");
     ensure!(again == 0, "it was started again");
     back?;

@@ -84,6 +84,10 @@ impl Node {
         }
         let member = self.member()?;
         let manager = member.manager().ok_or_else(ApiError::worker)?;
+        // Its store would say "no leader", and the remedy for that is a second cluster.
+        if *member.removed.borrow() {
+            return Err(ApiError::unavailable(REMOVED));
+        }
         Ok((member, manager))
     }
 
