@@ -201,7 +201,7 @@ fn what_lasts_is_news_once_and_so_is_its_end() {
 
 #[test]
 fn the_manual_has_a_row_for_each_kind() {
-    let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs");
     let manual = std::fs::read_to_string(docs.join("troubleshooting.md")).unwrap();
     for kind in Kind::ALL {
         assert!(manual.contains(&format!("| `{}` |", kind.name())), "{kind:?}");

@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn the_list_is_committed() {
-        let committed = include_str!("../../../dist/metrics.md");
+        let committed = include_str!("../../../../dist/metrics.md");
         assert_eq!(committed, table(), "write it anew: meshd metrics > dist/metrics.md");
     }
 
@@ -309,7 +309,7 @@ mod tests {
     /// The dashboard asks for nothing that is not there.
     #[test]
     fn the_dashboard_asks_for_metrics_that_there_are() {
-        let text = include_str!("../../../dist/grafana/mesh.json");
+        let text = include_str!("../../../../dist/grafana/mesh.json");
         let dashboard: serde_json::Value = serde_json::from_str(text).unwrap();
         let find = |word: &str| {
             let of = |end: &&str| word.strip_suffix(end);
