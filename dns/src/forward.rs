@@ -253,7 +253,7 @@ fn question_of(message: &[u8]) -> Option<(Header, Query)> {
 }
 
 /// An answer is taken if it is one, and goes out under the asker's number.
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub(crate) fn fuzz_accept(query: &[u8], reply: &[u8]) {
     let Ok(asked) = Asked::new(query) else { return };
     let mut reply = reply.to_vec();

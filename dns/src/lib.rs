@@ -19,7 +19,7 @@ pub mod control;
 mod doubts;
 mod fast;
 pub mod forward;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod handover;
 pub mod index;

@@ -10,7 +10,7 @@ mod complete;
 mod disk;
 mod doctor;
 mod events;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod image;
 mod lab;

@@ -256,7 +256,7 @@ fn parse(text: &str, name: &str) -> Result<BTreeMap<String, Entry>, Mistakes> {
 }
 
 /// Any text is a configuration, or it is said what is wrong with it.
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub fn fuzz(text: &str) {
     if let Err(Mistakes(mistakes)) = parse(text, "meshd.toml") {
         assert!(!mistakes.is_empty() && mistakes.iter().all(|why| why.starts_with("meshd.toml:")));

@@ -2,7 +2,7 @@
 //!
 //! One word per thing, in every line: `node`, `task`, `service`, `network` and `cluster` are ids,
 //! `number` is a node's (or a voter's), `address` where another one is, `error` and `reason` say
-//! why. `tests/tests/tidy.rs` holds the list.
+//! why. `tests/tests/repository/tidy.rs` holds the list.
 
 use std::{
     collections::HashMap,

@@ -448,7 +448,7 @@ impl Group {
 }
 
 /// Joins frames, each behind its length in one byte, and cuts what was joined.
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub fn fuzz(data: &[u8]) {
     let mut coalescer = Coalescer::new(Limits::default());
     let (mut at, mut pushed) = (0, 0);

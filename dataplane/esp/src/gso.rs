@@ -213,7 +213,7 @@ impl Plan {
 }
 
 /// Cuts `data`: a `virtio_net_hdr`, then a frame.
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub fn fuzz(data: &[u8]) {
     let (Some(hdr), Some(frame)) = (VnetHdr::parse(data), data.get(VnetHdr::LEN..)) else { return };
     let Ok(segmenter) = Segmenter::new(&hdr, frame) else { return };

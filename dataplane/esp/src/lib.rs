@@ -21,7 +21,7 @@
 pub mod aead;
 pub mod checksum;
 pub mod derive;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod gro;
 pub mod gso;

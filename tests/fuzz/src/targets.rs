@@ -7,16 +7,17 @@ use mesh_dns::index::Index;
 use mesh_gossip::{Config, Expected, Gossip, GossipKey, Keyring, Member, Timings, seal::Sealer};
 use mesh_types::{ClusterId, Epoch, NodeId, NodeNumber, TaskId};
 
-/// One of them.
-pub(crate) struct Target {
-    pub(crate) name: &'static str,
-    pub(crate) run: fn(&[u8]),
+/// A parser under test.
+#[derive(Debug)]
+pub struct Target {
+    pub name: &'static str,
+    pub run: fn(&[u8]),
     /// Good input, for the fuzzer to begin with.
-    pub(crate) seeds: fn() -> Vec<Vec<u8>>,
+    pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-/// All of them. `cargo xtask fuzz` knows their names.
-pub(crate) const TARGETS: &[Target] = &[
+/// Every target.
+pub const TARGETS: &[Target] = &[
     Target { name: "gossip", run: gossip, seeds: gossip_seeds },
     Target { name: "esp", run: mesh_esp::fuzz::packets, seeds: mesh_esp::fuzz::examples },
     Target { name: "cut", run: mesh_esp::gso::fuzz, seeds: mesh_esp::fuzz::super_frames },

@@ -1,6 +1,6 @@
 //! Reads the manual: its pages, and their commands, links and headings.
 //!
-//! `tests/tests/manual.rs` checks those without a cluster. `cases::manual` runs the commands in a
+//! `tests/tests/repository/manual.rs` checks those without a cluster. `cases::manual` runs the commands in a
 //! lab, with the [`script`] of `tests/manual.txt`.
 
 pub mod script;

@@ -16,7 +16,7 @@ mod doctor;
 mod error;
 pub mod events;
 mod find;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod held_ports;
 mod images;

@@ -74,7 +74,7 @@ impl<S: Send + Sync> FromRequest<S> for Body {
 }
 
 impl Body {
-    #[cfg(fuzzing)]
+    #[cfg(feature = "fuzz")]
     pub(super) fn of(bytes: &[u8]) -> Self {
         Self(Bytes::copy_from_slice(bytes))
     }

@@ -61,7 +61,7 @@ pub struct LeaderMemory {
     rest: rest::Rest,
 }
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 impl LeaderMemory {
     /// Has no memory of earlier rounds, so it looks at everything.
     pub(crate) fn afresh(&self) -> Self {

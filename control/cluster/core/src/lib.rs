@@ -34,11 +34,11 @@ pub mod warnings;
 /// Networks are encrypted unless created with `encrypted=false`. So is a new cluster's ingress.
 pub const ENCRYPTED_BY_DEFAULT: bool = true;
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 #[cfg_attr(not(test), allow(dead_code, reason = "fuzzers need little of it"))]
 #[allow(clippy::unwrap_used, reason = "for tests and fuzzers alone")]
 mod fixtures;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 #[cfg(test)]
 mod sim;

@@ -13,7 +13,7 @@
 mod config;
 mod disk;
 mod forward;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod handle;
 mod leadership;

@@ -221,7 +221,7 @@ fn understood(level: Level) -> io::Result<()> {
 }
 
 /// A snapshot from another manager.
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub(crate) fn fuzz_snapshot(data: &[u8]) -> io::Result<()> {
     restore(&SnapshotMeta::default(), data).map(drop)
 }

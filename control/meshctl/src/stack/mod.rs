@@ -281,7 +281,7 @@ async fn has_ended(client: &Client, id: &str) -> Result<bool> {
 
 /// Reads any bytes as a file: it is refused, or reads back from what is printed of it, and can be
 /// merged with itself. No other file is opened.
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn reads_back(bytes: &[u8]) {
     let read = |bytes: &[u8]| {
         let environment = |name: &str| (name == "A").then(|| "a".to_owned());

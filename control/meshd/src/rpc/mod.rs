@@ -8,7 +8,7 @@
 
 pub mod client;
 pub mod frames;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod messages;
 pub mod policy;

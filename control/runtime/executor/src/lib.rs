@@ -18,7 +18,7 @@ pub mod contract;
 mod log_links;
 mod log_server;
 pub mod logs;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz {
     //! What `cargo xtask fuzz` calls.
 

@@ -207,7 +207,7 @@ fn parse(line: &[u8]) -> Option<LogEntry> {
 }
 
 /// A line of a log that anything may have written.
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub fn fuzz_line(line: &[u8]) {
     let _ = parse(line);
 }

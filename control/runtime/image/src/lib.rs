@@ -7,7 +7,7 @@
 
 mod credentials;
 mod digest;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod image;
 mod platform;

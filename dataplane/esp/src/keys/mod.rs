@@ -19,7 +19,7 @@
 //! [`Keyring`] reads no clock, draws no randomness, and calls nobody: it is told what happened, and
 //! says what to do. All times are since the machine started.
 
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod message;
 mod pair;

@@ -109,7 +109,7 @@ fn secret(text: String) -> Option<HeaderValue> {
 }
 
 /// A header that may ask for a token.
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(header: &[u8]) {
     let header = HeaderValue::from_bytes(header).map(|header| (WWW_AUTHENTICATE, header));
     let challenge = Challenge::of(&header.into_iter().collect());

@@ -33,7 +33,7 @@ use hyper_util::{
 use rustls::ClientConfig;
 use tokio::time::timeout;
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 pub(crate) use self::auth::fuzz;
 use self::{
     certs::Certs,

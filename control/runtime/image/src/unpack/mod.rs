@@ -183,7 +183,7 @@ fn fill(archive: &mut impl Read, directory: &Path) -> io::Result<(u64, Vec<Strin
 }
 
 /// The entries of what may be a layer, if it is one. No input is large enough to need limits.
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(data: &[u8]) -> Option<usize> {
     let mut entries = Entries::new(decompress(data).ok()?);
     let mut count = 0;

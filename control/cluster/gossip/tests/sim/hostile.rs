@@ -1,8 +1,6 @@
 //! What strangers, former members and lying members send: dropped with a reason, and nobody's
 //! membership changes by it. Three members over a network that loses nothing.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use mesh_gossip::{

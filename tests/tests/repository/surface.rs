@@ -12,7 +12,7 @@ const LATER: &[&str] = &["--memory-swap=", "--memory-swappiness="];
 
 /// The table: verb to its flags, `-s --name=` each.
 fn table() -> BTreeMap<String, BTreeSet<String>> {
-    let text = include_str!("../surface.txt");
+    let text = include_str!("../../surface.txt");
     let mut verbs: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut last = String::new();
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {

@@ -1,0 +1,4 @@
+//! The integration tests of the resolver, linked as one program.
+
+mod hostile;
+mod netns;
