@@ -53,8 +53,8 @@ pub struct Level(u8);
 impl Level {
     /// That of the versions that know of no levels: who says nothing has this one.
     pub const FIRST: Self = Self(1);
-    /// What this version understands.
-    pub const OWN: Self = Self(2);
+    /// What this version understands. Release b079404 has level 1, and 3d94782 has level 2.
+    pub const OWN: Self = Self(3);
 
     /// As a number.
     #[must_use]
