@@ -25,6 +25,7 @@ use tokio::{
 use crate::{
     ExecControl, ExecSession, ExecSpec, ExecTerminal, ExecutorError,
     contract::{self, Request, Response, TaskDir},
+    sys::nonblocking,
     terminal,
 };
 
@@ -239,11 +240,6 @@ fn ended_pipe() -> io::Result<OwnedFd> {
 /// A pipe that nobody reads.
 fn deaf_pipe() -> io::Result<pipe::Sender> {
     pipe::Sender::from_owned_fd(pipe2(OFlag::O_CLOEXEC)?.1)
-}
-
-fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
-    nix::fcntl::fcntl(fd, nix::fcntl::FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    Ok(())
 }
 
 /// What a shim says about a request, for people. One of an older release does not know them all.

@@ -31,6 +31,7 @@ mod images;
 pub mod journal;
 mod mounts;
 mod oci;
+mod process;
 mod program;
 mod runtimes;
 pub mod shim;

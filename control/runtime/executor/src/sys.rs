@@ -23,8 +23,6 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::oci::Instruction;
-
 /// Which side of a fork this is.
 pub(crate) enum Fork {
     Parent(Pid),
@@ -291,6 +289,17 @@ pub(crate) fn filter_calls(filter: &[libc::sock_filter]) -> io::Result<()> {
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
+/// An instruction of eBPF (`struct bpf_insn`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(C)]
+pub(crate) struct Instruction {
+    pub(crate) code: u8,
+    /// The destination in the lower half, the source in the upper one.
+    pub(crate) registers: u8,
+    pub(crate) offset: i16,
+    pub(crate) value: i32,
+}
+
 /// Puts a cgroup and what is below it under a program that says which devices may be used.
 pub(crate) fn allow_devices(cgroup: &Path, program: &[Instruction]) -> io::Result<()> {
     /// `union bpf_attr` for BPF_PROG_LOAD, up to the field that is needed last.
@@ -393,4 +402,10 @@ pub(crate) fn loopback_up() -> io::Result<()> {
     // SAFETY: SIOCSIFFLAGS reads one such structure.
     let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) };
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Makes reads and writes of a descriptor return at once.
+pub(crate) fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
+    nix::fcntl::fcntl(fd, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))?;
+    Ok(())
 }

@@ -3,6 +3,7 @@
 //! daemon's cgroup (a service manager that stops meshd must not take the tasks along). What holds
 //! the task to its limits is in [`limits`].
 
+mod join;
 mod limits;
 mod moves;
 
@@ -13,7 +14,10 @@ use std::{
 };
 
 pub use self::limits::{Hierarchies, Plan, Swap};
-pub(crate) use self::moves::QuickMoves;
+pub(crate) use self::{
+    join::{Cgroups, hide_other_cgroups},
+    moves::QuickMoves,
+};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 /// A task's cgroup.

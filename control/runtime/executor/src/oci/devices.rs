@@ -5,6 +5,8 @@
 
 use libc::{S_IFBLK, S_IFCHR};
 
+use crate::sys::Instruction;
+
 /// What is done to a device: `BPF_DEVCG_ACC_*` of linux/bpf.h.
 const MAKE: i32 = 1;
 const ALL: i32 = MAKE | 2 | 4;
@@ -38,17 +40,6 @@ const DEFAULT: &[Rule] = &[
     character(5, Some(2)),
     character(136, None),
 ];
-
-/// An instruction of eBPF (`struct bpf_insn`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(C)]
-pub(crate) struct Instruction {
-    code: u8,
-    /// The destination in the lower half, the source in the upper one.
-    registers: u8,
-    offset: i16,
-    value: i32,
-}
 
 // Codes of linux/bpf_common.h and linux/bpf.h, put together.
 const LOAD_WORD: u8 = 0x61;

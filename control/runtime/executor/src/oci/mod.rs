@@ -43,13 +43,13 @@ use nix::{
     unistd::{Pid, pipe2},
 };
 
-pub(crate) use self::{confine::Confinement, devices::Instruction};
+pub(crate) use self::confine::Confinement;
 use self::{mounts::Mounts, sysctl::Sysctls};
 use crate::{
-    cgroup::Cgroup,
+    cgroup::{Cgroup, Cgroups, hide_other_cgroups},
     contract::{ContainerSpec, ShimSpec, TaskDir},
     given::Given,
-    shim::{Cgroups, Stdio, become_program, hide_other_cgroups, stay_as_init},
+    process::{Stdio, become_program, stay_as_init},
     sys,
     terminal::Terminal,
 };

@@ -7,40 +7,26 @@
 
 use std::{
     fs::File,
-    io::{self, Write as _},
+    io,
     os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
-    path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    path::Path,
 };
 
 use nix::{
-    mount::{MsFlags, mount},
-    sched::{CloneFlags, setns, unshare},
-    unistd::{Pid, chdir, dup, getcwd, pipe2, setpgid, setsid, tcsetpgrp},
+    mount::MsFlags,
+    sched::{CloneFlags, setns},
+    unistd::{Pid, chdir, dup, getcwd, pipe2, setsid},
 };
 
 use super::files;
 use crate::{
-    cgroup::Cgroup,
+    cgroup::{Cgroups, hide_other_cgroups},
     contract::{ShimSpec, TaskDir},
     oci::Confinement,
+    process::{Stdio, become_program, fail, forward_signals_until_the_end_of},
     sys::{self, Fork},
     terminal::Terminal,
 };
-
-/// How long an init that cannot be confined waits for the program's process to report why.
-const LAST_WORDS: Duration = Duration::from_secs(2);
-
-/// The standard streams of a process to run.
-#[derive(Debug)]
-pub(crate) struct Stdio {
-    pub(crate) stdin: OwnedFd,
-    pub(crate) stdout: OwnedFd,
-    pub(crate) stderr: OwnedFd,
-    /// Takes the place of all three.
-    pub(crate) terminal: Option<Terminal>,
-}
 
 /// One process to run in the task.
 pub(super) struct Program<'a> {
@@ -168,24 +154,6 @@ fn supervise(
     sys::exit_now(forward_signals_until_the_end_of(child))
 }
 
-fn forward_signals_until_the_end_of(child: Pid) -> i32 {
-    loop {
-        match sys::next_signal() {
-            libc::SIGCHLD => {
-                while let Some((pid, code)) = sys::reap() {
-                    if pid == child {
-                        return code;
-                    }
-                }
-            }
-            signal => {
-                // It may have ended already; its SIGCHLD follows.
-                let _ = sys::send_signal(child, signal);
-            }
-        }
-    }
-}
-
 /// The program's process until it is exec'd.
 fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
     sys::die_with_parent();
@@ -224,112 +192,4 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
         program.stdio.terminal.as_ref().map_or(Ok(()), Terminal::take)?;
         confinement.map_or(Ok(()), Confinement::apply)
     })
-}
-
-/// Forks the first process of a container. Its child goes on, to become the program; the caller
-/// stays as the init, which passes signals on, collects whoever lost its parent, and ends with the
-/// program's status. `confine` holds the init as the program is held.
-pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-    // The program's process unblocks them.
-    sys::block_signals();
-    let child = match sys::fork_into(0) {
-        Err(error) => return Err(format!("cannot fork: {error}")),
-        Ok(Fork::Child) => {
-            // A terminal's Ctrl-C is for the program alone.
-            let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
-            let _ = tcsetpgrp(io::stdin(), nix::unistd::getpid());
-            return Ok(());
-        }
-        Ok(Fork::Parent(child)) => child,
-    };
-    let _ = nix::sys::prctl::set_dumpable(false);
-    sys::set_name(c"init");
-    // Readers of the program's output must see its end, and nothing of the shim's is for us.
-    if let Ok(null) = File::options().read(true).write(true).open("/dev/null") {
-        for standard in 0..=2 {
-            let _ = sys::install_fd(null.as_raw_fd(), standard);
-        }
-    }
-    let _ = sys::close_from(3, false);
-    if confine().is_err() {
-        // The program's process fails in the same way and tells why, unless our end kills it first.
-        let deadline = Instant::now() + LAST_WORDS;
-        while sys::reap().is_none() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(1));
-        }
-        sys::exit_now(127);
-    }
-    sys::die_with_parent();
-    sys::exit_now(forward_signals_until_the_end_of(child))
-}
-
-/// Turns the calling process, a child of the shim, into a program, after `prepare`. If that fails,
-/// `writer` gets the reason.
-pub(crate) fn become_program(
-    argv: &[String],
-    env: &[String],
-    writer: BorrowedFd<'_>,
-    prepare: impl FnOnce() -> Result<(), String>,
-) -> ! {
-    if let Err(reason) = prepare() {
-        fail(writer, &reason);
-    }
-    // Whoever chooses the program's path could else name it through one of our descriptors.
-    let writer = match sys::keep_only(writer) {
-        Ok(writer) => writer,
-        Err(error) => fail(writer, &format!("cannot close what is not for the program: {error}")),
-    };
-    // Again: a change of the user ends that.
-    sys::die_with_parent();
-    sys::reset_signals();
-    let reason = sys::exec(argv, env);
-    fail(writer, &reason)
-}
-
-fn fail(writer: BorrowedFd<'_>, reason: &str) -> ! {
-    sys::tell(writer, reason);
-    sys::exit_now(127)
-}
-
-/// The task's cgroups, open while they can still be seen. A task comes into them late: with a share
-/// of a thousandth of a CPU, what setting up costs would take half a minute.
-pub(crate) struct Cgroups(Vec<(PathBuf, File)>);
-
-impl Cgroups {
-    pub(crate) fn open(spec: &ShimSpec) -> Result<Self, String> {
-        let task = Cgroup::new(&spec.cgroup).task();
-        let open = |cgroup: &PathBuf| {
-            let procs = cgroup.join("cgroup.procs");
-            match File::options().write(true).open(&procs) {
-                Ok(file) => Ok((procs, file)),
-                Err(error) => Err(format!("cannot open {}: {error}", procs.display())),
-            }
-        };
-        spec.twins.iter().chain([&task]).map(open).collect::<Result<_, _>>().map(Self)
-    }
-
-    /// Moves the calling process.
-    fn join(&self) -> Result<(), String> {
-        self.take(Pid::from_raw(0))
-    }
-
-    /// Moves a process.
-    pub(crate) fn take(&self, pid: Pid) -> Result<(), String> {
-        self.0.iter().try_for_each(|(path, file)| {
-            let (mut file, pid): (&File, _) = (file, pid.to_string());
-            let moved = file.write_all(pid.as_bytes());
-            moved.map_err(|error| format!("cannot join {}: {error}", path.display()))
-        })
-    }
-}
-
-/// Shows the calling process no cgroups but its own: these, if the kernel lets it, mounted with
-/// `flags` besides the usual ones.
-pub(crate) fn hide_other_cgroups(flags: MsFlags) -> Result<(), String> {
-    unshare(CloneFlags::CLONE_NEWCGROUP)
-        .map_err(|error| format!("cannot make a cgroup namespace: {error}"))?;
-    let none: Option<&str> = None;
-    let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    let _ = mount(Some("cgroup2"), "/sys/fs/cgroup", Some("cgroup2"), flags, none);
-    Ok(())
 }

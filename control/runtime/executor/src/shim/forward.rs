@@ -19,13 +19,14 @@ use nix::{
     },
 };
 
-use super::log::PART_BYTES_MAX;
 use crate::{
     contract::ShimLog,
     log_server::{Message, Sink},
     sys::{self, Fork},
 };
 
+/// A line longer than this is written in parts, as Docker's json-file driver does.
+pub(super) const PART_BYTES_MAX: usize = 16 * 1024;
 /// After the task's end, a server that does not answer is waited for this long.
 const FAREWELL: Duration = Duration::from_secs(5);
 /// Between two complaints.

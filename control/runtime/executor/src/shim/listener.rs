@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::nonblocking;
+use crate::sys::nonblocking;
 
 /// The program waits for a listener that reads slowly, as it does for a terminal; one that reads
 /// nothing for this long is let go.

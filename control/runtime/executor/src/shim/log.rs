@@ -11,11 +11,8 @@ use jiff::Timestamp;
 use mesh_types::{container::LogDriver, spec::Labels};
 use serde::Serialize;
 
-use super::forward::Forward;
+use super::forward::{Forward, PART_BYTES_MAX};
 use crate::{contract::ShimSpec, log_links};
-
-/// A line longer than this is written in parts, as Docker's json-file driver does.
-pub(super) const PART_BYTES_MAX: usize = 16 * 1024;
 
 /// Collects bytes and cuts them into entries: a line with its newline, or a part of a long one.
 #[derive(Debug, Default)]

@@ -35,7 +35,6 @@ use nix::{
     unistd::{Pid, pipe2, setsid},
 };
 
-pub(crate) use self::child::{Cgroups, Stdio, become_program, hide_other_cgroups, stay_as_init};
 use self::{
     child::Program,
     conn::{Conn, Input},
@@ -51,7 +50,8 @@ use crate::{
     },
     given::Given,
     oci::{self, Confinement},
-    sys,
+    process::Stdio,
+    sys::{self, nonblocking},
     terminal::{self, Terminal},
 };
 
@@ -715,11 +715,6 @@ impl Output {
 
 fn no_streams(error: io::Error) -> String {
     format!("cannot make the task's streams: {error}")
-}
-
-fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
-    nix::fcntl::fcntl(fd, nix::fcntl::FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    Ok(())
 }
 
 /// The streams of a program that makes its terminal itself.

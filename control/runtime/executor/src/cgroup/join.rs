@@ -1,0 +1,55 @@
+//! Moves processes into a task's cgroups, and hides all other cgroups from them.
+
+use std::{fs::File, io::Write as _, path::PathBuf};
+
+use nix::{
+    mount::{MsFlags, mount},
+    sched::{CloneFlags, unshare},
+    unistd::Pid,
+};
+
+use super::Cgroup;
+use crate::contract::ShimSpec;
+
+/// The task's cgroups, open while they can still be seen. A task comes into them late: with a share
+/// of a thousandth of a CPU, what setting up costs would take half a minute.
+pub(crate) struct Cgroups(Vec<(PathBuf, File)>);
+
+impl Cgroups {
+    pub(crate) fn open(spec: &ShimSpec) -> Result<Self, String> {
+        let task = Cgroup::new(&spec.cgroup).task();
+        let open = |cgroup: &PathBuf| {
+            let procs = cgroup.join("cgroup.procs");
+            match File::options().write(true).open(&procs) {
+                Ok(file) => Ok((procs, file)),
+                Err(error) => Err(format!("cannot open {}: {error}", procs.display())),
+            }
+        };
+        spec.twins.iter().chain([&task]).map(open).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Moves the calling process.
+    pub(crate) fn join(&self) -> Result<(), String> {
+        self.take(Pid::from_raw(0))
+    }
+
+    /// Moves a process.
+    pub(crate) fn take(&self, pid: Pid) -> Result<(), String> {
+        self.0.iter().try_for_each(|(path, file)| {
+            let (mut file, pid): (&File, _) = (file, pid.to_string());
+            let moved = file.write_all(pid.as_bytes());
+            moved.map_err(|error| format!("cannot join {}: {error}", path.display()))
+        })
+    }
+}
+
+/// Shows the calling process no cgroups but its own: these, if the kernel lets it, mounted with
+/// `flags` besides the usual ones.
+pub(crate) fn hide_other_cgroups(flags: MsFlags) -> Result<(), String> {
+    unshare(CloneFlags::CLONE_NEWCGROUP)
+        .map_err(|error| format!("cannot make a cgroup namespace: {error}"))?;
+    let none: Option<&str> = None;
+    let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    let _ = mount(Some("cgroup2"), "/sys/fs/cgroup", Some("cgroup2"), flags, none);
+    Ok(())
+}
