@@ -27,7 +27,7 @@ use tokio::{
 };
 
 /// The port of the gossip, on every node.
-pub const GOSSIP_PORT: u16 = 7946;
+pub const GOSSIP_PORT: u16 = mesh_types::record::NodeRecord::GOSSIP_PORT;
 
 /// Events that a slow reader may be behind; it loses the oldest, never [`Shell::members`].
 const EVENTS: usize = 256;

@@ -9,14 +9,13 @@ mod cfssl;
 pub mod cli;
 pub mod config;
 pub mod dns_process;
-#[cfg(test)]
-pub(crate) mod fixtures;
 pub mod gossip;
-pub mod identity;
 pub mod log;
 pub mod node;
 pub mod options;
-pub mod pki;
-pub mod rpc;
 pub mod service;
-pub mod tls;
+
+#[cfg(test)]
+use mesh_pki::fixtures;
+pub use mesh_pki::{self as pki, identity, tls};
+pub use mesh_rpc as rpc;

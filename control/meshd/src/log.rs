@@ -36,7 +36,8 @@ const LINES: Rate = Rate { burst: 50, every: Duration::from_millis(200) };
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
 /// The daemon's parts that are crates of their own: as modules of it, and as they log.
-const PARTS: [(&str, &str); 2] = [("meshd::agent", "mesh_agent"), ("meshd::api", "mesh_server")];
+const PARTS: [(&str, &str); 3] =
+    [("meshd::agent", "mesh_agent"), ("meshd::api", "mesh_server"), ("meshd::rpc", "mesh_rpc")];
 
 /// Begins to log to standard error. `filter` was checked with the other options.
 pub fn start(filter: &str, format: LogFormat) {
@@ -146,11 +147,12 @@ mod tests {
     fn a_filter_for_the_daemon_is_for_its_parts_too() {
         for (filter, with) in [
             ("info,openraft=warn", "info,openraft=warn"),
-            ("meshd=debug", "mesh_agent=debug,mesh_server=debug,meshd=debug"),
+            ("meshd=debug", "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,meshd=debug"),
+            ("meshd::rpc=debug", "mesh_rpc=debug,meshd::rpc=debug"),
             ("meshd::agent::core=trace", "mesh_agent::core=trace,meshd::agent::core=trace"),
             (
                 "meshd::api=warn,meshd=debug",
-                "mesh_agent=debug,mesh_server=debug,mesh_server=warn,meshd::api=warn,meshd=debug",
+                "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,mesh_server=warn,meshd::api=warn,meshd=debug",
             ),
         ] {
             assert_eq!(with_parts(filter), with);

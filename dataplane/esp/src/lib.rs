@@ -13,6 +13,7 @@
 //! - [`vnet`], [`gso`], [`gro`], [`checksum`]: frames of a TAP, cut into packets and joined again.
 //! - [`keys`]: how each pair of nodes agrees on keys, and replaces them.
 //! - [`tables`]: what a packet process has to know: peers, security associations, endpoints.
+//! - [`view`]: the encrypted endpoints, and the peers that need keys, from a node's records.
 //!
 //! Nothing here touches a socket, reads a clock or draws randomness.
 
@@ -30,6 +31,7 @@ mod packet;
 pub mod replay;
 pub mod suite;
 pub mod tables;
+pub mod view;
 pub mod vnet;
 pub mod wire;
 

@@ -105,6 +105,8 @@ pub struct NodeRecord {
 impl NodeRecord {
     /// Where ESP in UDP is taken unless the operator says otherwise (RFC 3948 section 2.1).
     pub const ESP_PORT: u16 = 4500;
+    /// The port on which every node receives gossip (UDP) and calls of other nodes (TCP).
+    pub const GOSSIP_PORT: u16 = 7946;
 }
 
 const fn esp_port() -> u16 {

@@ -29,8 +29,8 @@ pub const TARGETS: &[Target] = &[
     },
     Target { name: "raft", run: mesh_raft::fuzz::call, seeds: mesh_raft::fuzz::examples },
     Target { name: "commands", run: commands, seeds: command_seeds },
-    Target { name: "rpc", run: meshd::rpc::fuzz::message, seeds: meshd::rpc::fuzz::examples },
-    Target { name: "frames", run: meshd::rpc::fuzz::frames, seeds: frame_seeds },
+    Target { name: "rpc", run: mesh_rpc::fuzz::message, seeds: mesh_rpc::fuzz::examples },
+    Target { name: "frames", run: mesh_rpc::fuzz::frames, seeds: frame_seeds },
     Target { name: "api", run: api, seeds: api_seeds },
     Target { name: "config", run: config, seeds: config_seeds },
     Target { name: "text", run: text, seeds: text_seeds },
@@ -227,7 +227,7 @@ fn text(data: &[u8]) {
             }
         }
         1 => mesh_server::fuzz::filters(text),
-        2 => meshd::rpc::fuzz::path(text),
+        2 => mesh_rpc::fuzz::path(text),
         _ => mesh_dns::fuzz::name(text.as_bytes()),
     }
 }

@@ -27,9 +27,16 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("mesh-esp", &["mesh-types"]),
     ("mesh-vtep", &["mesh-types", "mesh-esp"]),
-    ("mesh-gossip", &["mesh-types"]),
+    ("mesh-paths", &["mesh-types"]),
+    // `mesh-paths` only to export its modules under their released paths.
+    ("mesh-gossip", &["mesh-types", "mesh-paths"]),
     ("mesh-control", &["mesh-types"]),
     ("mesh-raft", &["mesh-control", "mesh-types"]),
+    ("mesh-pki", &["mesh-types", "mesh-control", "mesh-raft"]),
+    (
+        "mesh-rpc",
+        &["mesh-types", "mesh-control", "mesh-esp", "mesh-gossip", "mesh-pki", "mesh-raft"],
+    ),
     // In the place of a dependency of openraft's.
     ("base2histogram", &[]),
     ("mesh-executor", &["mesh-types", "mesh-volume"]),
@@ -61,6 +68,9 @@ const ARROWS: &[(&str, &[&str])] = &[
             "mesh-gossip",
             "mesh-control",
             "mesh-raft",
+            "mesh-pki",
+            "mesh-rpc",
+            "mesh-paths",
             "mesh-dns",
             "mesh-metrics",
             "mesh-agent",
@@ -78,8 +88,15 @@ const ARROWS: &[(&str, &[&str])] = &[
 /// Tests and benchmarks may use anything.
 const FREE: &[&str] = &["mesh-tests", "mesh-bench", "mesh-fuzz", "mesh-features"];
 /// Crates that other programs simulate: no runtime, no kernel, not even indirectly by name.
-const SIMULATED: &[&str] =
-    &["mesh-types", "mesh-control", "mesh-dataplane", "mesh-esp", "mesh-gossip", "mesh-ebpf-core"];
+const SIMULATED: &[&str] = &[
+    "mesh-types",
+    "mesh-control",
+    "mesh-dataplane",
+    "mesh-esp",
+    "mesh-paths",
+    "mesh-gossip",
+    "mesh-ebpf-core",
+];
 const FORBIDDEN_IN_SIMULATED: &[&str] = &["tokio", "rtnetlink", "nix", "aya", "hyper"];
 
 fn root() -> PathBuf {

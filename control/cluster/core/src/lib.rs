@@ -6,6 +6,7 @@
 //! - [`level`]: which features a cluster of mixed versions may use, and how to add one.
 //! - [`leader`]: orchestrators, allocator retries, scheduler, restart: pure functions from a store
 //!   view (and leader memory) to commands.
+//! - [`liveness`]: which nodes are ready, disconnected or down, by their heartbeats and probes.
 //! - [`stream`]: the revision stream and assignments, derived from the store.
 //! - [`events`]: the history of changes, for `docker events`. [`warnings`]: what is wrong now.
 //! - [`token`]: join tokens. [`limit`]: rate limits. [`pace`]: the heartbeat interval.
@@ -22,6 +23,7 @@ pub mod events;
 pub mod leader;
 pub mod level;
 pub mod limit;
+pub mod liveness;
 pub mod model;
 pub mod pace;
 pub mod routes;

@@ -3,7 +3,7 @@
 //!
 //! It owns no socket and no clock: bytes and the time come in through `handle_*`, datagrams and
 //! events leave through `poll_*`. It says which daemons answer, and passes on what nodes say of
-//! their endpoints and of each other's data paths ([`hint`], [`probe`]); it never says where an
+//! their endpoints and of each other's data paths ([`hint`]); it never says where an
 //! endpoint is (that truth is the store's alone). Who may be a member is the store's word too:
 //! [`Gossip::set_members`].
 //!
@@ -17,12 +17,14 @@
 mod core;
 pub mod hint;
 mod member;
-pub mod path_mtu;
-pub mod probe;
 pub mod seal;
 mod suspicion;
 mod sync;
 pub mod wire;
+
+// Released code names these modules by their former paths.
+#[doc(hidden)]
+pub use mesh_paths::{path_mtu, probe};
 
 pub use self::{
     core::{Config, Event, Gossip, Reject, Timings},

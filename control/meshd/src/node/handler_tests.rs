@@ -21,7 +21,7 @@ use crate::{
     fixtures::Cluster,
     identity::Identity,
     node::manager::tests::Nobody,
-    rpc::{CallError, Route, RpcClient, RpcServer, client, tests::all_routes},
+    rpc::{CallError, Route, RpcClient, RpcServer, client, fixtures::all_routes},
     tls::{ClientTls, Expect, ServerTls},
 };
 
@@ -457,7 +457,7 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     bench.stop().await;
 }
 
-pub(in crate::node) fn program() -> ServiceSpec {
+fn program() -> ServiceSpec {
     ServiceSpec {
         name: "program".into(),
         labels: Default::default(),

@@ -15,6 +15,7 @@ use mesh_control::{
     events::{EventLog, Number},
     leader::{LeaderMemory, decide},
     level::Level,
+    liveness::Liveness,
     model::{Node, NodeState, NodeStatus, Role},
     pace::HEARTBEAT,
     store::Store,
@@ -34,7 +35,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{clock, liveness::Liveness};
+use super::clock;
 use crate::rpc::messages::Place;
 
 /// The leader looks at liveness this often.

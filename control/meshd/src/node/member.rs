@@ -20,8 +20,9 @@ use mesh_control::{
 use mesh_executor::{
     DockerPaths, Executor, ExecutorConfig, Images, NoImages, Runtimes, remove_tree,
 };
-use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings, probe::Limits};
+use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings};
 use mesh_metrics::list;
+use mesh_paths::probe::Limits;
 use mesh_raft::{Raft, RaftConfig, Timed};
 use mesh_types::{NodeNumber, net::Mtu, record::RecordSet, whole};
 use tokio::{sync::watch, task::AbortHandle};

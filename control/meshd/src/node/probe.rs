@@ -1,4 +1,4 @@
-//! Probes the peers' data paths by [`mesh_gossip::probe`]: its socket, and what goes in and out.
+//! Probes the peers' data paths by [`mesh_paths::probe`]: its socket, and what goes in and out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_dataplane::probe::{decode_reply, encode_request};
-use mesh_gossip::probe::{Limits, Probes};
 use mesh_metrics::list;
+use mesh_paths::probe::{Limits, Probes};
 use mesh_types::{NodeNumber, record::RecordSet, whole};
 use tokio::{
     net::UdpSocket,

@@ -6,10 +6,8 @@ use std::{
     time::Duration,
 };
 
-use mesh_gossip::{
-    Hint, HintState, Subject,
-    probe::{Limits, Probes, ROUND},
-};
+use mesh_gossip::{Hint, HintState, Subject};
+use mesh_paths::probe::{Limits, Probes, ROUND};
 use rand::RngExt;
 
 use crate::net::{SEC, Sim, expected, number};

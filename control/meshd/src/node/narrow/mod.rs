@@ -2,7 +2,6 @@
 //! [`sealed`](super::sealed) find theirs; [`blame`] says whose link it is. For that the two ends
 //! of a narrow path ask each other, so that one link makes one warning and not one on each node.
 
-mod blame;
 mod prober;
 
 use std::{
@@ -13,6 +12,7 @@ use std::{
 };
 
 use futures::future::join_all;
+use mesh_paths::blame;
 use mesh_types::{NodeNumber, record::RecordSet};
 use tokio::{
     sync::{mpsc, oneshot, watch},

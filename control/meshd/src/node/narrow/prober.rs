@@ -9,7 +9,7 @@ use std::{
 };
 
 use mesh_dataplane::probe::{LEN, decode_reply, padded_request};
-use mesh_gossip::{
+use mesh_paths::{
     path_mtu::{PathMtus, TURN},
     probe::PERIOD,
 };

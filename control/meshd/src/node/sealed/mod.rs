@@ -4,7 +4,6 @@
 mod paths;
 mod probe;
 mod sealer;
-mod view;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,8 +15,9 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use mesh_dataplane::SealedLink;
+pub(crate) use mesh_esp::view::View;
 use mesh_esp::{Peer, SaId, keys as esp};
-use mesh_gossip::probe::Limits;
+use mesh_paths::probe::Limits;
 use mesh_types::{NodeNumber, Revision, net::Mtu, record::RecordSet, whole};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -25,7 +25,6 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-pub(crate) use self::view::View;
 use self::{
     paths::{Keyed, Known, Said, Usage, keyed},
     sealer::PacketSealer,

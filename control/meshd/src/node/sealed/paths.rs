@@ -145,7 +145,7 @@ mod tests {
     use mesh_types::{NodeId, record::NodeRecord};
 
     use super::*;
-    use crate::node::sealed::view::Wanted;
+    use mesh_esp::view::Wanted;
 
     const PEER: NodeNumber = NodeNumber::MIN;
 

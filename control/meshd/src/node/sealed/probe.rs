@@ -10,11 +10,11 @@ use std::{
 };
 
 use mesh_dataplane::probe::{ETHERTYPE, decode_sealed_reply, sealed_request};
-use mesh_gossip::{
+use mesh_linux::PacketSocket;
+use mesh_paths::{
     path_mtu::PathMtus,
     probe::{Limits, PERIOD, Probes},
 };
-use mesh_linux::PacketSocket;
 use mesh_types::{NodeNumber, net::Mtu};
 use nix::net::if_::if_nametoindex;
 use tokio::{

@@ -3,42 +3,44 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use mesh_esp::{Endpoint, Peer, Tables};
-use mesh_types::{NetworkId, NodeId, NodeNumber, Revision, Vni, record::RecordSet};
+use mesh_types::{
+    NetworkId, NodeId, NodeNumber, Revision, Vni,
+    record::{NodeRecord, RecordSet},
+};
 
-use crate::gossip::GOSSIP_PORT;
+use crate::{Endpoint, Peer, Tables};
 
 /// A node that keys are needed with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub struct Wanted {
     /// Its id, which its certificate must say.
-    pub(crate) id: NodeId,
+    pub id: NodeId,
     /// Where its daemon answers calls.
-    pub(crate) rpc: SocketAddr,
+    pub rpc: SocketAddr,
     /// Where it takes sealed packets.
-    pub(crate) esp: SocketAddr,
+    pub esp: SocketAddr,
     /// When new keys were last asked for, on any that it shares with this node: those of before are
     /// to be replaced.
-    pub(crate) rotated: Option<Revision>,
+    pub rotated: Option<Revision>,
 }
 
 /// What the records of one revision say.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct View {
+pub struct View {
     /// Which revision.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
     /// The ingress network, if it is encrypted.
-    pub(crate) ingress: Option<Vni>,
+    pub ingress: Option<Vni>,
     /// Endpoints on encrypted networks, by id.
-    pub(crate) endpoints: Vec<Endpoint>,
+    pub endpoints: Vec<Endpoint>,
     /// The nodes that share an encrypted network with this one.
-    pub(crate) wanted: BTreeMap<NodeNumber, Wanted>,
+    pub wanted: BTreeMap<NodeNumber, Wanted>,
 }
 
 impl View {
     /// Of node `own`. The ingress network is shared by all; any other by the nodes with endpoints
     /// on it, of which this node is told when it has one itself.
-    pub(crate) fn new(own: NodeNumber, records: &RecordSet) -> Self {
+    pub fn new(own: NodeNumber, records: &RecordSet) -> Self {
         let ingress = records.ingress().filter(|network| network.encrypted);
         let mut endpoints = Vec::new();
         let mut shared: BTreeMap<NodeNumber, BTreeSet<NetworkId>> = BTreeMap::new();
@@ -60,7 +62,7 @@ impl View {
         let wanted =
             shared.iter().filter(|(number, _)| **number != own).filter_map(|(number, n)| {
                 let node = records.nodes.get(number)?;
-                let rpc = SocketAddr::new(node.address, GOSSIP_PORT);
+                let rpc = SocketAddr::new(node.address, NodeRecord::GOSSIP_PORT);
                 let esp = SocketAddr::new(node.vtep, node.esp_port);
                 Some((*number, Wanted { id: node.id, rpc, esp, rotated: rotated(n) }))
             });
@@ -70,12 +72,12 @@ impl View {
     }
 
     /// What the sealer has to know, with the peers that there are keys with.
-    pub(crate) fn tables(&self, node: NodeNumber, peers: Vec<Peer>) -> Tables {
+    pub fn tables(&self, node: NodeNumber, peers: Vec<Peer>) -> Tables {
         Tables { node, ingress: self.ingress, peers, endpoints: self.endpoints.clone() }
     }
 
     /// Whether tables of both differ at most in their peers.
-    pub(crate) fn says_the_same(&self, other: &Self) -> bool {
+    pub fn says_the_same(&self, other: &Self) -> bool {
         self.ingress == other.ingress && self.endpoints == other.endpoints
     }
 }
@@ -86,7 +88,7 @@ mod tests {
 
     use mesh_types::{
         EndpointId, ServiceId, TaskId,
-        record::{EndpointRecord, EndpointState, NetworkRecord, NodeRecord},
+        record::{EndpointRecord, EndpointState, NetworkRecord},
     };
 
     use super::*;

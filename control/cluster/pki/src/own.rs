@@ -17,7 +17,7 @@ const LIFE_MIN: Duration = Duration::from_secs(364 * 24 * 3600);
 impl Root {
     /// Checks what `--ca-cert` and `--ca-key` gave. Only the certificate itself is kept of its
     /// file: that goes to every node, and the file may hold the key too.
-    pub(crate) fn import(cert: &str, key: &[u8], now: SystemTime) -> anyhow::Result<Self> {
+    pub fn import(cert: &str, key: &[u8], now: SystemTime) -> anyhow::Result<Self> {
         let certs = parse_pems(cert).context("--ca-cert")?;
         let [der] = certs.as_slice() else {
             anyhow::bail!("--ca-cert holds {} certificates: give the root alone", certs.len());

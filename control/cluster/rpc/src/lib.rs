@@ -7,6 +7,8 @@
 //! - [`client`]: one pooled connection per peer. [`raft`]: raft's transport over it.
 
 pub mod client;
+#[doc(hidden)]
+pub mod fixtures;
 pub mod frames;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
@@ -195,4 +197,4 @@ impl RpcError {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

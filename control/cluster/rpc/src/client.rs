@@ -13,6 +13,10 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited, combinators::BoxBody};
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use mesh_pki::{
+    self as pki,
+    tls::{ClientTls, Expect, any_name},
+};
 use nix::sys::socket::{setsockopt, sockopt::TcpMaxSeg};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
@@ -29,10 +33,6 @@ use super::{
         ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogsOutput, LogsRequest,
         NodeUpdate, SessionRequest,
     },
-};
-use crate::{
-    pki,
-    tls::{ClientTls, Expect, any_name},
 };
 
 /// The most that an answer may have, in bytes.

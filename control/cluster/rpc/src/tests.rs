@@ -15,6 +15,12 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use mesh_control::model::{Availability, NodeDescription, Role};
 use mesh_esp::keys;
+use mesh_pki::{
+    self as pki, Subject,
+    fixtures::Cluster,
+    identity::Identity,
+    tls::{ClientTls, Expect, Peer, ServerTls},
+};
 use mesh_raft::{Raft, RaftConfig, RpcKind};
 use mesh_types::{NodeId, NodeNumber, Revision, TaskId, record::Delta};
 use rustls_pki_types::pem::PemObject;
@@ -27,6 +33,7 @@ use tokio::{
 use super::{
     CallError, Joiner, RaftTransport, Refusals, Route, RpcClient, RpcError, RpcErrorKind,
     RpcHandler, RpcServer, Standing, client,
+    fixtures::all_routes,
     frames::{FrameReader, FrameWriter},
     messages::{
         DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
@@ -35,12 +42,6 @@ use super::{
         RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
         UsageRequest, UsageResponse,
     },
-};
-use crate::{
-    fixtures::Cluster,
-    identity::Identity,
-    pki::{self, Subject},
-    tls::{ClientTls, Expect, Peer, ServerTls},
 };
 
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -222,36 +223,6 @@ async fn raw(
     route: Route,
 ) -> Result<Bytes, CallError> {
     client.call_bytes(to, expect, route, Bytes::from_static(b"\x80"), PATIENCE).await
-}
-
-/// All of them: one that is new does not compile without a place here.
-pub(crate) fn all_routes() -> Vec<Route> {
-    let next = |route| match route {
-        Route::Join => Some(Route::Session),
-        Route::Session => Some(Route::Report),
-        Route::Report => Some(Route::Exec),
-        Route::Exec => Some(Route::Renew),
-        Route::Renew => Some(Route::Logs),
-        Route::Logs => Some(Route::Stats),
-        Route::Stats => Some(Route::Paths),
-        Route::Paths => Some(Route::Link),
-        Route::Link => Some(Route::Doctor),
-        Route::Doctor => Some(Route::Usage),
-        Route::Usage => Some(Route::Loads),
-        Route::Loads => Some(Route::Trace),
-        Route::Trace => Some(Route::Leave),
-        Route::Leave => Some(Route::AntiEntropy),
-        Route::AntiEntropy => Some(Route::Keys),
-        Route::Keys => Some(Route::Payloads),
-        Route::Payloads => Some(Route::Attachments),
-        Route::Attachments => Some(Route::Recovery),
-        Route::Recovery => Some(Route::Raft(RpcKind::ALL[0])),
-        Route::Raft(kind) => {
-            let at = RpcKind::ALL.iter().position(|other| *other == kind).unwrap();
-            RpcKind::ALL.get(at + 1).copied().map(Route::Raft)
-        }
-    };
-    std::iter::successors(Some(Route::Join), |route| next(*route)).collect()
 }
 
 fn join_request() -> JoinRequest {

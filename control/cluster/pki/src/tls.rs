@@ -25,10 +25,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject};
 use thiserror::Error as ThisError;
 
-use crate::{
-    identity::Identity,
-    pki::{self, PkiError, PublicKey, Subject},
-};
+use crate::{self as pki, PkiError, PublicKey, Subject, identity::Identity};
 
 /// Why there is no TLS configuration.
 #[derive(Debug, ThisError)]
@@ -126,10 +123,7 @@ fn store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Error> {
 }
 
 /// Which of these roots signed a certificate itself. Dates play no part.
-pub(crate) fn issuer(
-    leaf: &CertificateDer<'_>,
-    roots: &[CertificateDer<'static>],
-) -> Option<RootId> {
+pub fn issuer(leaf: &CertificateDer<'_>, roots: &[CertificateDer<'static>]) -> Option<RootId> {
     let (since, _) = pki::validity(leaf).ok()?;
     let then = UnixTime::since_unix_epoch(since.duration_since(SystemTime::UNIX_EPOCH).ok()?);
     let parsed = ParsedCertificate::try_from(leaf).ok()?;
@@ -143,7 +137,7 @@ pub(crate) fn issuer(
 }
 
 /// Whether a node that trusts `root` alone accepts a certificate now. Both are PEM.
-pub(crate) fn accepts(root: &str, chain: &str, cluster: ClusterId) -> Result<(), TlsError> {
+pub fn accepts(root: &str, chain: &str, cluster: ClusterId) -> Result<(), TlsError> {
     let roots = Arc::new(store(pki::parse_pems(root)?)?);
     let verifier = ServerVerifier {
         trust: Trust::Roots(Arc::clone(&roots), cluster),
@@ -159,10 +153,7 @@ pub(crate) fn accepts(root: &str, chain: &str, cluster: ClusterId) -> Result<(),
 }
 
 /// For an HTTPS server that is no node, and has a certificate of `root` for its host name.
-pub(crate) fn web_client(
-    root: &str,
-    caller: Option<&Identity>,
-) -> Result<Arc<ClientConfig>, TlsError> {
+pub fn web_client(root: &str, caller: Option<&Identity>) -> Result<Arc<ClientConfig>, TlsError> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(store(pki::parse_pems(root)?)?);
@@ -175,7 +166,7 @@ pub(crate) fn web_client(
 #[derive(Debug, Clone)]
 pub struct ServerTls {
     /// `None` while the node is locked.
-    pub(crate) config: Option<Arc<ServerConfig>>,
+    pub config: Option<Arc<ServerConfig>>,
     verifier: Arc<MemberOrJoiner>,
 }
 
@@ -320,17 +311,13 @@ impl ClientTls {
     }
 
     /// As [`ClientTls::joiner`], with whatever certificate.
-    pub(crate) fn showing(
-        cert_pem: &str,
-        key_pem: &str,
-        root_digest: [u8; 32],
-    ) -> Result<Self, TlsError> {
+    pub fn showing(cert_pem: &str, key_pem: &str, root_digest: [u8; 32]) -> Result<Self, TlsError> {
         let certs = chain(&[cert_pem], key_pem)?;
         Ok(Self { certs: Some(Arc::new(certs)), trust: Trust::Digest(root_digest) })
     }
 
     /// The configuration of one connection.
-    pub(crate) fn config(&self, expect: Expect) -> Result<Arc<ClientConfig>, TlsError> {
+    pub fn config(&self, expect: Expect) -> Result<Arc<ClientConfig>, TlsError> {
         let provider = provider();
         let verifier = ServerVerifier {
             trust: self.trust.clone(),
@@ -351,7 +338,7 @@ impl ClientTls {
 }
 
 /// Nodes are known by the names in their certificates, not by what they are dialled as.
-pub(crate) fn any_name() -> ServerName<'static> {
+pub fn any_name() -> ServerName<'static> {
     ServerName::IpAddress(std::net::IpAddr::from([0, 0, 0, 0]).into())
 }
 

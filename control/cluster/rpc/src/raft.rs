@@ -4,11 +4,11 @@ use std::{net::SocketAddr, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use mesh_pki::tls::Expect;
 use mesh_raft::{RpcKind, Transport, TransportError};
 use mesh_types::NodeNumber;
 
 use super::{CallError, Route, RpcClient};
-use crate::tls::Expect;
 
 /// Carries raft's calls. The other side must be a manager of the cluster; that it is the right one
 /// is checked by raft itself, by number.

@@ -1,10 +1,5 @@
 //! Nodes that fall silent, in one way or another, and come back.
 
-use mesh_control::{
-    command::{Command, InitCluster, NewNode, Proposal, TaskChange},
-    level::Level,
-    model::{NodeDescription, Role},
-};
 use mesh_types::{
     NetworkId, ServiceId, TaskId,
     spec::{NetworkAttachment, NetworkSpec, ServiceSpec},
@@ -12,7 +7,12 @@ use mesh_types::{
 };
 
 use super::*;
-use crate::node::handler::tests::program;
+use crate::{
+    command::{Command, InitCluster, NewNode, Proposal, TaskChange},
+    fixtures,
+    level::Level,
+    model::{NodeDescription, Role},
+};
 
 const NODE: NodeId = NodeId::from_bits(7);
 const OTHERS: [NodeId; 2] = [NodeId::from_bits(8), NodeId::from_bits(9)];
@@ -209,7 +209,7 @@ fn use_a_clear_network(store: &mut Store) {
     apply(store, Command::CreateNetwork { id: network, spec });
     let networks = vec![NetworkAttachment { network, aliases: Vec::new() }];
     let (service, task) = (ServiceId::from_bits(1), TaskId::from_bits(1));
-    let spec = Box::new(ServiceSpec { networks, ..program() });
+    let spec = Box::new(ServiceSpec { networks, ..fixtures::service("program", 3, &[]) });
     apply(store, Command::CreateService { id: service, spec });
     assert!(!clear_networks_are_used(store), "no task is on it yet");
     let made = TaskChange::Create {

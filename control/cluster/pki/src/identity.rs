@@ -22,10 +22,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 pub use self::lock::Lock;
-use crate::{
-    pki::{self, PkiError, Subject},
-    tls,
-};
+use crate::{self as pki, PkiError, Subject, tls};
 
 /// Why the identity cannot be used.
 #[derive(Debug, Error)]

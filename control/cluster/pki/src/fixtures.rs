@@ -1,4 +1,5 @@
 //! What tests of connections between nodes share.
+#![expect(clippy::unwrap_used, reason = "only tests call this")]
 
 use std::time::{Duration, SystemTime};
 
@@ -6,27 +7,28 @@ use mesh_control::model::Role;
 use mesh_types::{ClusterId, NodeId, NodeNumber};
 
 use crate::{
+    self as pki, Root, Subject,
     identity::{Identity, Lock},
-    pki::{self, Root, Subject},
 };
 
 /// A cluster's root, and what it signs.
-pub(crate) struct Cluster {
-    pub(crate) id: ClusterId,
-    pub(crate) root: Root,
+#[derive(Debug)]
+pub struct Cluster {
+    pub id: ClusterId,
+    pub root: Root,
 }
 
 impl Cluster {
-    pub(crate) fn new(id: u128) -> Self {
+    pub fn new(id: u128) -> Self {
         let id = ClusterId::from_bits(id);
         Self { id, root: Root::generate(id, SystemTime::now()).unwrap() }
     }
 
-    pub(crate) fn node(&self, n: u64, role: Role) -> Identity {
+    pub fn node(&self, n: u64, role: Role) -> Identity {
         self.node_since(n, role, SystemTime::now())
     }
 
-    pub(crate) fn node_since(&self, n: u64, role: Role, since: SystemTime) -> Identity {
+    pub fn node_since(&self, n: u64, role: Role, since: SystemTime) -> Identity {
         let subject = Subject { node: NodeId::from_bits(u128::from(n)), role, cluster: self.id };
         let key_pem = pki::generate_key().unwrap();
         let public = pki::public_key(&key_pem).unwrap();
@@ -45,7 +47,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn digest(&self) -> [u8; 32] {
+    pub fn digest(&self) -> [u8; 32] {
         self.root.digest().unwrap()
     }
 }

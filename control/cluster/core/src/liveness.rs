@@ -5,20 +5,22 @@
 //! pass what they heard on to the leader. A new leader gives every node a fresh start, so that a
 //! change of leader declares nobody dead.
 
+mod reach;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use mesh_control::{
+use mesh_types::{NodeId, record::NodeRecord};
+
+use self::reach::Missed;
+use crate::{
     command::NodeReport,
     model::{Holder, Node, NodeState, NodeStatus, Silent},
     pace::HEARTBEAT,
     store::Store,
 };
-use mesh_types::{NodeId, record::NodeRecord};
-
-use super::reach::{self, Missed};
 
 /// A node whose daemon is silent for this long is disconnected.
 const AWAY: Duration = Duration::from_secs(3);
@@ -41,7 +43,7 @@ const SLEPT: Duration = Duration::from_secs(3);
 /// When each node was last heard. Time is a [`Duration`] since some moment an hour before the
 /// daemon's start.
 #[derive(Debug, Default)]
-pub(crate) struct Liveness {
+pub struct Liveness {
     heard: BTreeMap<NodeId, Duration>,
     /// When somebody's probe last reached its data path.
     reached: BTreeMap<NodeId, Duration>,
@@ -61,7 +63,7 @@ pub(crate) struct Liveness {
 impl Liveness {
     /// Time passes here too; called at least twice a second. After a gap (a paused machine, a
     /// stopped process) everybody starts afresh: their silence was this node's own.
-    pub(crate) fn pulse(&mut self, now: Duration) {
+    pub fn pulse(&mut self, now: Duration) {
         let before = self.pulse.replace(now);
         if before.is_some_and(|before| now.saturating_sub(before) > SLEPT) {
             self.since = Some(now);
@@ -75,26 +77,26 @@ impl Liveness {
 
     /// Everybody started afresh a moment ago. A new leader hears most nodes through other managers,
     /// and only from now on.
-    pub(crate) fn listening(&self, now: Duration) -> bool {
+    pub fn listening(&self, now: Duration) -> bool {
         self.since.is_some_and(|at| now.saturating_sub(at) < SILENT)
     }
 
     /// A node was heard, here or by another manager.
-    pub(crate) fn heard(&mut self, node: NodeId, now: Duration) {
+    pub fn heard(&mut self, node: NodeId, now: Duration) {
         self.pulse(now);
         let at = self.heard.entry(node).or_default();
         *at = (*at).max(now);
     }
 
     /// A node answered a data-path probe of somebody whose report is fresh.
-    pub(crate) fn reached(&mut self, node: NodeId, now: Duration) {
+    pub fn reached(&mut self, node: NodeId, now: Duration) {
         let at = self.reached.entry(node).or_default();
         *at = (*at).max(now);
     }
 
     /// A node says whose data paths do not answer it, and whose do so sealed alone. Whether that is
     /// news.
-    pub(crate) fn misses(
+    pub fn misses(
         &mut self,
         by: NodeId,
         peers: BTreeSet<NodeId>,
@@ -105,7 +107,7 @@ impl Liveness {
     }
 
     /// What the nodes that were heard within the last `window` say of both.
-    pub(crate) fn missed(&self, now: Duration, window: Duration) -> (Said, Said) {
+    pub fn missed(&self, now: Duration, window: Duration) -> (Said, Said) {
         let recent = self.recent(now, window);
         let by = |missed: &Missed| {
             let said = |node: &NodeId| Some((*node, missed.get(node)?.iter().copied().collect()));
@@ -115,24 +117,24 @@ impl Liveness {
     }
 
     /// Nodes reached within the last `window`.
-    pub(crate) fn recently_reached(&self, now: Duration, window: Duration) -> Vec<NodeId> {
+    pub fn recently_reached(&self, now: Duration, window: Duration) -> Vec<NodeId> {
         recent(&self.reached, now, window)
     }
 
     /// Nodes not heard for two seconds: others are better for new tasks, and nobody waits for their
     /// acknowledgements unless this manager is [listening](Self::listening).
-    pub(crate) fn silent(&self, store: &Store, now: Duration) -> BTreeSet<NodeId> {
+    pub fn silent(&self, store: &Store, now: Duration) -> BTreeSet<NodeId> {
         let heard = self.recent(now, SILENT).into_iter().collect();
         store.nodes.keys().copied().collect::<BTreeSet<_>>().difference(&heard).copied().collect()
     }
 
     /// Nodes heard within the last `window`: what a manager passes on to the leader.
-    pub(crate) fn recent(&self, now: Duration, window: Duration) -> Vec<NodeId> {
+    pub fn recent(&self, now: Duration, window: Duration) -> Vec<NodeId> {
         recent(&self.heard, now, window)
     }
 
     /// This manager became the leader: everybody starts afresh.
-    pub(crate) fn lead(&mut self, store: &Store, now: Duration) {
+    pub fn lead(&mut self, store: &Store, now: Duration) {
         self.since = Some(now);
         self.cut.clear();
         let at = now.saturating_sub(UNHEARD);
@@ -145,12 +147,7 @@ impl Liveness {
     }
 
     /// The verdicts that differ from the store's.
-    pub(crate) fn verdicts(
-        &mut self,
-        store: &Store,
-        now: Duration,
-        now_ms: u64,
-    ) -> Vec<NodeReport> {
+    pub fn verdicts(&mut self, store: &Store, now: Duration, now_ms: u64) -> Vec<NodeReport> {
         self.pulse(now);
         self.heard.retain(|node, _| store.nodes.contains_key(node));
         self.reached.retain(|node, _| store.nodes.contains_key(node));

@@ -7,15 +7,13 @@
 //! answer restores it, unless its link flaps: then it must answer without a gap for ever longer.
 //!
 //! In a large cluster only some nodes watch each so closely: the first by rendezvous hashing, so
-//! that all know who. What they find is told to all ([`Gossip::set_silent`]): a reason to look,
+//! that all know who. What they find is told to all (`Gossip::set_silent`): a reason to look,
 //! never proof: once enough of a peer's own watchers call it silent, every node looks at it as
 //! closely, and believes the answers that it gets or lacks itself. So a node that lies, or sees
 //! badly, in its own name or in that of others, takes nobody out of balancing anywhere but at home.
 //!
 //! That a node is well says little of the way between it and one other: a firewall or the keys of
 //! that pair may be wrong. So each node probes those that it does not watch too, a few every round.
-//!
-//! [`Gossip::set_silent`]: crate::Gossip::set_silent
 
 use std::{
     collections::{BTreeMap, BTreeSet},

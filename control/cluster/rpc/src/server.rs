@@ -25,6 +25,10 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mesh_control::limit::{Allowance, Rate};
+use mesh_pki::{
+    self as pki, PublicKey, Subject,
+    tls::{Peer, ServerTls, TlsError},
+};
 use mesh_raft::RpcKind;
 use mesh_types::{
     NodeId,
@@ -51,10 +55,6 @@ use super::{
         RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
         SessionRequest, StatsResponse, UsageRequest, UsageResponse,
     },
-};
-use crate::{
-    pki::{self, PublicKey, Subject},
-    tls::{Peer, ServerTls, TlsError},
 };
 
 /// Handshakes that take longer are cut.
@@ -387,7 +387,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, handler: Arc<dyn Rpc
 }
 
 /// What limits count as one source: an address, or the least that an IPv6 site has (RFC 6177).
-pub(crate) fn source(ip: IpAddr) -> IpAddr {
+pub fn source(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX)).into(),
         v4 => v4,

@@ -6,8 +6,14 @@
 //!
 //! While another root takes the root's place, certificates come with the new root's key signed by
 //! the old root: a text of PEM may hold several.
+//!
+//! [`identity`] stores a node's key and certificates. [`tls`] makes TLS configurations from them.
 
+#[doc(hidden)]
+pub mod fixtures;
+pub mod identity;
 mod own;
+pub mod tls;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -140,7 +146,7 @@ impl Root {
     }
 
     /// A request that another CA sign this root, PEM.
-    pub(crate) fn request(&self) -> Result<String, PkiError> {
+    pub fn request(&self) -> Result<String, PkiError> {
         request_for(own::name(&parse_der(&parse_pem(&self.cert_pem)?)?)?, &self.key_pem)
     }
 
@@ -267,7 +273,7 @@ pub fn public_key(key_pem: &str) -> Result<PublicKey, PkiError> {
 }
 
 /// A signing request for a node's key, PEM. It has no names: the manager adds them.
-pub(crate) fn request(key_pem: &str) -> Result<String, PkiError> {
+pub fn request(key_pem: &str) -> Result<String, PkiError> {
     request_for(DistinguishedName::new(), key_pem)
 }
 
@@ -279,7 +285,7 @@ fn request_for(name: DistinguishedName, key_pem: &str) -> Result<String, PkiErro
 }
 
 /// A certificate as PEM.
-pub(crate) fn to_pem(cert: &CertificateDer<'_>) -> String {
+pub fn to_pem(cert: &CertificateDer<'_>) -> String {
     // 48 bytes make a line of 64 characters.
     let lines: String = cert.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
     format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
@@ -335,7 +341,7 @@ fn parse_der<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Pk
 }
 
 /// Whether a certificate was issued by its own subject, as a joiner's is.
-pub(crate) fn is_self_issued(cert: &CertificateDer<'_>) -> Result<bool, PkiError> {
+pub fn is_self_issued(cert: &CertificateDer<'_>) -> Result<bool, PkiError> {
     let parsed = parse_der(cert)?;
     Ok(parsed.subject().as_raw() == parsed.issuer().as_raw())
 }

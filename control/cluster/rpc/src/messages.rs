@@ -81,7 +81,7 @@ pub struct ClusterKeys {
 
 impl ClusterKeys {
     /// As the store has them.
-    pub(crate) fn of(cluster: &Cluster) -> Self {
+    pub fn of(cluster: &Cluster) -> Self {
         let roots = cluster.roots().into_iter().map(str::to_owned).collect();
         Self { roots, gossip: cluster.gossip_keys() }
     }
@@ -195,7 +195,7 @@ pub struct ServiceNames {
 
 impl ServiceNames {
     /// What may have changed since `told`, which becomes the store's revision.
-    pub(crate) fn since(store: &Store, told: &mut Option<Revision>) -> Option<Self> {
+    pub fn since(store: &Store, told: &mut Option<Revision>) -> Option<Self> {
         let changes = told.replace(store.revision).and_then(|told| store.changes(told));
         let whole = changes.is_none();
         let service = |id| if let ObjectId::Service(id) = id { Some(id) } else { None };
@@ -212,7 +212,7 @@ impl ServiceNames {
     }
 
     /// Brings what a node knows up to date. Whether that may have changed it.
-    pub(crate) fn apply(self, known: &mut BTreeMap<ServiceId, String>) -> bool {
+    pub fn apply(self, known: &mut BTreeMap<ServiceId, String>) -> bool {
         let mut changed = self.whole;
         if self.whole {
             known.clear();

@@ -3,9 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_types::{Mtu, NodeNumber};
-
-use crate::rpc::messages::LinkResponse;
+use mesh_types::{Mtu, NodeNumber, path::LinkResponse};
 
 /// Peers of narrow paths that are asked at once, at most. Of further ones nothing is said.
 const ASKED_MAX: usize = 8;
@@ -17,20 +15,20 @@ const ADAPTS: &str = "Tasks are told to send smaller packets";
 
 /// What this node's paths carry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Measured {
+pub struct Measured {
     /// Of its own link.
-    pub(crate) mtu: Mtu,
+    pub mtu: Mtu,
     /// By peer, of those that answer large probes.
-    pub(crate) paths: BTreeMap<NodeNumber, Mtu>,
+    pub paths: BTreeMap<NodeNumber, Mtu>,
 }
 
 impl Measured {
-    pub(super) fn nothing(mtu: Mtu) -> Self {
+    pub fn nothing(mtu: Mtu) -> Self {
         Self { mtu, paths: BTreeMap::new() }
     }
 
     /// From the largest inner packets that pass in the clear and sealed, to the peers that answer.
-    pub(super) fn new(
+    pub fn new(
         (mtu, v6): (Mtu, bool),
         reached: &BTreeSet<NodeNumber>,
         clear: &BTreeMap<NodeNumber, Mtu>,
@@ -49,31 +47,31 @@ impl Measured {
         Self { mtu, paths: reached.iter().filter_map(path).collect() }
     }
 
-    pub(super) fn is_narrow(&self, peer: NodeNumber) -> bool {
+    pub fn is_narrow(&self, peer: NodeNumber) -> bool {
         self.paths.get(&peer).is_some_and(|carries| *carries < self.mtu)
     }
 
     /// The paths that carry less than the own link should.
-    pub(super) fn narrow(&self) -> impl Iterator<Item = (NodeNumber, Mtu)> {
+    pub fn narrow(&self) -> impl Iterator<Item = (NodeNumber, Mtu)> {
         let paths = self.paths.iter().map(|(peer, carries)| (*peer, *carries));
         paths.filter(|(_, carries)| *carries < self.mtu)
     }
 
     /// What the own link carries, if all paths say that it is less than its MTU. One path alone
     /// does not tell at which end it is narrow.
-    pub(crate) fn own_link(&self) -> Option<Mtu> {
+    pub fn own_link(&self) -> Option<Mtu> {
         let widest = self.paths.values().copied().max()?;
         (self.paths.len() > 1 && widest < self.mtu).then_some(widest)
     }
 
     /// Whose answers [`Measured::explain`] needs. `compare`: also of some whose paths are whole.
-    pub(super) fn to_ask(&self, compare: bool) -> BTreeSet<NodeNumber> {
+    pub fn to_ask(&self, compare: bool) -> BTreeSet<NodeNumber> {
         let others = self.paths.keys().copied().take(if compare { COMPARED } else { 0 });
         self.narrow().map(|(peer, _)| peer).take(ASKED_MAX).chain(others).collect()
     }
 
     /// What node `own` says. What a peer says itself is left to it.
-    pub(super) fn explain(
+    pub fn explain(
         &self,
         own: NodeNumber,
         answers: &BTreeMap<NodeNumber, LinkResponse>,
@@ -134,7 +132,7 @@ impl Measured {
 
 /// The answers of the peers that were just called. One that gave none keeps its last: a daemon that
 /// restarts has the same link as before.
-pub(super) fn or_last(
+pub fn or_last(
     called: Vec<(NodeNumber, Option<LinkResponse>)>,
     mut last: BTreeMap<NodeNumber, LinkResponse>,
 ) -> BTreeMap<NodeNumber, LinkResponse> {

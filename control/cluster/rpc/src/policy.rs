@@ -2,9 +2,9 @@
 //! the body. What it does not allow is refused.
 
 use mesh_control::model::Role;
+use mesh_pki::{Subject, tls::Peer};
 
 use super::Route;
-use crate::{pki::Subject, tls::Peer};
 
 /// What a call asks of its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,0 +1,35 @@
+//! Shared by the tests of this crate and of its handlers.
+
+use mesh_raft::RpcKind;
+
+use crate::Route;
+
+/// Lists every route. A new route does not compile until it is added here.
+pub fn all_routes() -> Vec<Route> {
+    let next = |route| match route {
+        Route::Join => Some(Route::Session),
+        Route::Session => Some(Route::Report),
+        Route::Report => Some(Route::Exec),
+        Route::Exec => Some(Route::Renew),
+        Route::Renew => Some(Route::Logs),
+        Route::Logs => Some(Route::Stats),
+        Route::Stats => Some(Route::Paths),
+        Route::Paths => Some(Route::Link),
+        Route::Link => Some(Route::Doctor),
+        Route::Doctor => Some(Route::Usage),
+        Route::Usage => Some(Route::Loads),
+        Route::Loads => Some(Route::Trace),
+        Route::Trace => Some(Route::Leave),
+        Route::Leave => Some(Route::AntiEntropy),
+        Route::AntiEntropy => Some(Route::Keys),
+        Route::Keys => Some(Route::Payloads),
+        Route::Payloads => Some(Route::Attachments),
+        Route::Attachments => Some(Route::Recovery),
+        Route::Recovery => Some(Route::Raft(RpcKind::ALL[0])),
+        Route::Raft(kind) => {
+            let at = RpcKind::ALL.iter().position(|other| *other == kind)?;
+            RpcKind::ALL.get(at + 1).copied().map(Route::Raft)
+        }
+    };
+    std::iter::successors(Some(Route::Join), |route| next(*route)).collect()
+}

@@ -1,0 +1,13 @@
+//! Monitors the paths between this node and its peers, as sans-IO state machines.
+//!
+//! - [`probe`]: whether a peer's data path answers.
+//! - [`path_mtu`]: the largest packet that reaches a peer.
+//! - [`blame`]: which link causes a low path MTU.
+//!
+//! The caller owns the sockets and the clock. `mesh_dataplane::probe` has the probes' wire format.
+
+#![forbid(unsafe_code)]
+
+pub mod blame;
+pub mod path_mtu;
+pub mod probe;
