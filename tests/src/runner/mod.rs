@@ -3,6 +3,7 @@
 mod arguments;
 mod trial;
 mod verdict;
+mod watchdog;
 
 use std::{
     env, fmt,

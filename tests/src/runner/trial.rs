@@ -10,10 +10,12 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_lab::{Lab, LabName, UpOptions, down};
+use xtask::timeline::{Kind, Timeline};
 
 use super::{
     Case, Plan, Skipped,
     verdict::{Failure, Tried},
+    watchdog::Watchdog,
 };
 use crate::{cluster::Cluster, wire::Wire};
 
@@ -43,9 +45,10 @@ impl<'a> Job<'a> {
         let mut tried = Tried::default();
         let mut rest = &self.cases[..];
         let keeps = std::env::var_os(KEEP).is_some();
+        let watchdog = Watchdog::start();
         for lab in 1.. {
             let careful = lab < LABS_MAX && !keeps;
-            let more = self.try_cases(meshctl, &mut rest, careful).unwrap_or_else(|e| {
+            let more = self.try_cases(meshctl, &mut rest, careful, &watchdog).unwrap_or_else(|e| {
                 let reason = format!("{e:#}");
                 println!("{plan}: {reason}");
                 let cases = std::mem::take(&mut rest).iter().map(|(name, _)| name.clone());
@@ -71,11 +74,14 @@ impl<'a> Job<'a> {
         meshctl: &Path,
         rest: &mut &[(String, Case)],
         careful: bool,
+        watchdog: &Watchdog,
     ) -> Result<Tried> {
-        let plan = self.plan;
+        watchdog.check_plan()?;
+        let (plan, timeline) = (self.plan, Timeline::inherited());
         // Several working trees may test on one machine.
         let prefix = std::env::var("MESH_TESTS_LAB").unwrap_or_else(|_| "test".to_owned());
         let name: LabName = format!("{prefix}-{}", plan.name).parse()?;
+        let _span = timeline.begin(Kind::Lab, &name.to_string());
         down(&name).context("clear away what an earlier run left")?;
         let clear_ingress = plan.clear.then_some(&"--clear-ingress");
         let options = UpOptions {
@@ -93,22 +99,24 @@ impl<'a> Job<'a> {
         let begin = Instant::now();
         let own = OwnLab(name.clone());
         let wire = OnceCell::new();
-        let lab = Lab::up(&name, options, &|step| {
+        let progress = |step: &str| {
             println!("  {}: {step}", plan.name);
             // With the first step there are machines, and no daemon yet.
             if !plan.clear {
                 wire.get_or_init(|| Wire::tap(&name));
             }
-        })?;
+        };
+        let comes_up = format!("{}/lab/comes-up", plan.name);
+        let lab = watchdog.step(&name, &comes_up, || Lab::up(&name, options, &progress))?;
         let cluster = Cluster::new(lab, begin.elapsed(), plan.clear);
         let cluster = cluster.tapped(wire.into_inner().transpose()?);
         let mut tried = Tried::default();
-        while let Some(((name, case), others)) = rest.split_first() {
-            let begin = Instant::now();
-            let result = run_case(&cluster, *case);
-            tried.judge(name, begin.elapsed(), result);
+        while let Some(((case_name, case), others)) = rest.split_first() {
+            let (_span, begin) = (timeline.begin(Kind::Case, case_name), Instant::now());
+            let result = watchdog.step(&name, case_name, || run_case(&cluster, *case));
+            tried.judge(case_name, begin.elapsed(), result);
             *rest = others;
-            if careful && !tried.failed.is_empty() {
+            if (careful && !tried.failed.is_empty()) || watchdog.check_plan().is_err() {
                 break;
             }
         }

@@ -3,7 +3,9 @@
 
 use std::{env, process::Command};
 
+pub mod deadline;
 pub mod notes;
+pub mod timeline;
 
 /// Set for tests that run in a virtual machine.
 pub const IN_VM: &str = "MESH_TEST_VM";

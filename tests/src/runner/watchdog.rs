@@ -1,0 +1,95 @@
+//! The deadlines of cases and plans. A case is a function on its plan's thread, so nothing can
+//! cancel it. Removing its lab makes whatever it waits for fail, and so it returns.
+
+use std::{
+    process,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, anyhow};
+use mesh_lab::{LabName, down};
+use xtask::deadline;
+
+/// For one case, and for bringing a lab up.
+const STEP_TIMEOUT: Duration = Duration::from_secs(6 * 60);
+/// For all cases of a plan, in all its labs.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
+/// For a step to return after its lab was removed.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+
+/// Watches the steps of one plan.
+pub(super) struct Watchdog {
+    plan_ends: Instant,
+}
+
+impl Watchdog {
+    pub(super) fn start() -> Self {
+        Self { plan_ends: Instant::now() + PLAN_TIMEOUT }
+    }
+
+    /// Fails once the plan has used up its time.
+    pub(super) fn check_plan(&self) -> Result<()> {
+        let minutes = PLAN_TIMEOUT.as_secs() / 60;
+        anyhow::ensure!(Instant::now() < self.plan_ends, "the plan took over {minutes} minutes");
+        Ok(())
+    }
+
+    /// Runs a step in a lab. A step that takes too long fails, and its lab is gone. One that does
+    /// not even return then ends the process, which has no other way to get its thread back.
+    pub(super) fn step<T>(
+        &self,
+        lab: &LabName,
+        name: &str,
+        work: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let timeout = STEP_TIMEOUT.min(self.plan_ends.saturating_duration_since(Instant::now()));
+        let exit = || {
+            println!("test {name} ... FAILED: it hangs even without its lab; the run ends here");
+            println!("`meshctl lab down --all` removes the labs that remain");
+            process::exit(1);
+        };
+        let remove_lab = || {
+            println!("test {name} has reached its deadline; removing lab {lab}");
+            if let Err(error) = down(lab) {
+                println!("{error:#}");
+            }
+        };
+        deadline::within(timeout + RETURN_TIMEOUT, exit, || limited(timeout, remove_lab, work)).0
+    }
+}
+
+/// Runs `work`. If `interrupt` had to be called, it has failed whatever it returns.
+fn limited<T>(
+    timeout: Duration,
+    interrupt: impl FnOnce() + Send,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    match deadline::within(timeout, interrupt, work) {
+        (result, false) => result,
+        (result, true) => {
+            let then = result.err().map(|error| format!(", and then: {error:#}"));
+            Err(anyhow!("timed out after {} s{}", timeout.as_secs(), then.unwrap_or_default()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn a_step_that_passes_only_once_its_lab_is_gone_has_failed() {
+        let (remove, removed) = mpsc::channel::<()>();
+        let waits = || removed.recv().map_or(Ok(()), Ok);
+        let error = limited(Duration::from_millis(1), || drop(remove), waits).unwrap_err();
+        assert_eq!(error.to_string(), "timed out after 0 s");
+    }
+
+    #[test]
+    fn a_plan_past_its_deadline_starts_nothing() {
+        assert!(Watchdog::start().check_plan().is_ok());
+        assert!(Watchdog { plan_ends: Instant::now() }.check_plan().is_err());
+    }
+}

@@ -1,0 +1,169 @@
+//! A file in which all processes of a test run record what begins and what ends. It answers two
+//! questions: what was still running at the deadline, and what took longest.
+
+use std::{
+    env, fs,
+    io::Write as _,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result};
+
+/// Passes the file's path to the programs of a run.
+pub const TIMELINE: &str = "MESH_TESTS_TIMELINE";
+
+/// What takes time in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A part of the run, such as the lints.
+    Part,
+    /// A lab, by the name that `meshctl lab down --name` takes.
+    Lab,
+    /// A lab case, or a program of unit or integration tests.
+    Case,
+}
+
+impl Kind {
+    const ALL: [Self; 3] = [Self::Part, Self::Lab, Self::Case];
+
+    /// Its word in the file and in messages.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Part => "part",
+            Self::Lab => "lab",
+            Self::Case => "case",
+        }
+    }
+}
+
+/// The file. Outside a run there is none, and nothing is recorded.
+#[derive(Debug, Clone)]
+pub struct Timeline(Option<PathBuf>);
+
+/// Something that runs until this is dropped.
+#[derive(Debug)]
+pub struct Span {
+    timeline: Timeline,
+    /// Kind and name, as in the file.
+    what: String,
+    began: Instant,
+}
+
+/// What a timeline holds.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Recorded {
+    /// What began and has not ended, oldest first.
+    pub running: Vec<(Kind, String)>,
+    /// What ended, and how long it took.
+    pub ended: Vec<(Kind, String, Duration)>,
+}
+
+impl Timeline {
+    /// Begins an empty one.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn create(path: &Path) -> Result<Self> {
+        let path = std::path::absolute(path)?;
+        fs::write(&path, "").with_context(|| format!("write {}", path.display()))?;
+        Ok(Self(Some(path)))
+    }
+
+    /// That of the run which started this process.
+    #[must_use]
+    pub fn inherited() -> Self {
+        Self(env::var_os(TIMELINE).map(PathBuf::from))
+    }
+
+    /// The environment that makes a child process record here.
+    pub fn environment(&self) -> impl Iterator<Item = (&'static str, &Path)> {
+        self.0.iter().map(|path| (TIMELINE, path.as_path()))
+    }
+
+    /// Records that something begins.
+    #[must_use]
+    pub fn begin(&self, kind: Kind, name: &str) -> Span {
+        let what = format!("{}\t{name}", kind.word());
+        self.append(&what);
+        Span { timeline: self.clone(), what, began: Instant::now() }
+    }
+
+    /// Reads all that was recorded so far.
+    #[must_use]
+    pub fn read(&self) -> Recorded {
+        let text = self.0.as_ref().and_then(|path| fs::read_to_string(path).ok());
+        parse(&text.unwrap_or_default())
+    }
+
+    /// One write for a line keeps the lines of several processes apart. A line that cannot be
+    /// written only makes the summary shorter, so it fails no test.
+    fn append(&self, line: &str) {
+        if let Some(path) = &self.0
+            && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
+        {
+            let _ = file.write_all(format!("{line}\n").as_bytes());
+        }
+    }
+}
+
+impl Drop for Span {
+    fn drop(&mut self) {
+        self.timeline.append(&format!("{}\t{}", self.what, self.began.elapsed().as_millis()));
+    }
+}
+
+/// A line has a kind and a name, and at an end also the milliseconds.
+fn parse(text: &str) -> Recorded {
+    let mut recorded = Recorded::default();
+    for line in text.lines() {
+        let mut fields = line.split('\t');
+        let kind = fields.next().and_then(|word| Kind::ALL.into_iter().find(|k| k.word() == word));
+        let (Some(kind), Some(name)) = (kind, fields.next()) else { continue };
+        match fields.next().and_then(|millis| millis.parse().ok()) {
+            None => recorded.running.push((kind, name.to_owned())),
+            Some(millis) => {
+                recorded.running.retain(|other| (other.0, other.1.as_str()) != (kind, name));
+                recorded.ended.push((kind, name.to_owned(), Duration::from_millis(millis)));
+            }
+        }
+    }
+    recorded
+}
+
+impl Recorded {
+    /// The slowest of a kind, slowest first.
+    #[must_use]
+    pub fn slowest(&self, kind: Kind, count: usize) -> Vec<(&str, Duration)> {
+        let of_kind = self.ended.iter().filter(|(other, ..)| *other == kind);
+        let mut all: Vec<_> = of_kind.map(|(_, name, took)| (name.as_str(), *took)).collect();
+        all.sort_by_key(|(_, took)| std::cmp::Reverse(*took));
+        all.truncate(count);
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_span_runs_until_it_is_dropped() {
+        let path = env::temp_dir().join(format!("mesh-timeline-{}", std::process::id()));
+        let timeline = Timeline::create(&path).unwrap();
+        let _labs = timeline.begin(Kind::Part, "labs");
+        drop(timeline.begin(Kind::Case, "labs"));
+        let recorded = timeline.read();
+        fs::remove_file(path).unwrap();
+        assert_eq!(recorded.running, [(Kind::Part, "labs".to_owned())]);
+        assert_eq!(recorded.slowest(Kind::Case, 10).len(), 1);
+    }
+
+    #[test]
+    fn the_slowest_come_first() {
+        let recorded = parse("case\ta\t5\ncase\tb\t70\npart\tc\t900\ncase\td\t20\n");
+        let millis = Duration::from_millis;
+        assert_eq!(recorded.slowest(Kind::Case, 2), [("b", millis(70)), ("d", millis(20))]);
+    }
+}
