@@ -8,20 +8,8 @@ use std::process::ExitCode;
 use mesh_lab::{Family, Topology};
 use mesh_tests::{
     cases,
-    runner::{Group, Plan, run},
+    runner::{Plan, run},
 };
-
-/// What depends on how packets travel.
-const DATA_PLANE: &[Group] = &[
-    cases::network::GROUP,
-    cases::vip::GROUP,
-    cases::mesh::GROUP,
-    cases::dns::GROUP,
-    cases::security::GROUP,
-    cases::gateway::GROUP,
-    cases::trace::GROUP,
-    cases::heal::GROUP,
-];
 
 const FIVE: Topology = Topology::FIVE;
 
@@ -102,7 +90,15 @@ fn main() -> ExitCode {
             clear: true,
             alone: false,
             registry: false,
-            groups: DATA_PLANE,
+            groups: &[
+                cases::network::TUNNEL,
+                cases::vip::TUNNEL,
+                cases::mesh::TUNNEL,
+                cases::security::TUNNEL,
+                cases::gateway::TUNNEL,
+                cases::trace::GROUP,
+                cases::heal::TUNNEL,
+            ],
         },
         Plan {
             name: "roles",
@@ -135,12 +131,12 @@ fn main() -> ExitCode {
             alone: false,
             registry: false,
             groups: &[
-                cases::network::GROUP,
-                cases::vip::GROUP,
-                cases::mesh::GROUP,
+                cases::network::TUNNEL,
+                cases::vip::TUNNEL,
+                cases::mesh::TUNNEL,
                 cases::narrow::GROUP,
                 cases::security::GROUP,
-                cases::gateway::GROUP,
+                cases::gateway::TUNNEL,
                 cases::trace_ends::GROUP,
             ],
         },

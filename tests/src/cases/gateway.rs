@@ -6,7 +6,8 @@ use super::group;
 use crate::cluster::{Cluster, SOON, eventually, field, host_of};
 
 group!("gateway": tasks_reach_the_world, it_sees_the_node, large_from_the_world,
-    internal_tasks_do_not, replies_without_a_network);
+    internal_tasks_do_not;
+    tunnel: replies_without_a_network);
 
 fn tasks_reach_the_world(c: &Cluster) -> Result<()> {
     c.network("app")?;

@@ -14,8 +14,8 @@ use anyhow::{Context, Result, ensure};
 use super::group;
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
-group!("heal": every_object_heals, flow_state_may_be_anything,
-    foreign_objects_stay, a_restart_changes_nothing);
+group!("heal": flow_state_may_be_anything, foreign_objects_stay;
+    tunnel: every_object_heals, a_restart_changes_nothing);
 
 /// The contract: within this, everything is as it should be. What the daemon's threads waited for
 /// a processor meanwhile, as the kernel counts it, comes on top: that is the machine's load.

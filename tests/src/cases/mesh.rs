@@ -16,10 +16,10 @@ use crate::{
     wire::MARKER,
 };
 
-group!("mesh": every_node_answers_tcp, every_node_answers_udp, spread_over_tasks,
-    the_task_is_addressed_itself, large_both_ways, many_at_once, a_taken_port_is_refused,
-    removed_means_closed, nodes_reach_it_too, too_big_is_said, a_flow_outlives_the_daemons,
-    a_wide_range_leaves_nodes_their_own);
+group!("mesh": the_task_is_addressed_itself, a_taken_port_is_refused, removed_means_closed,
+    a_wide_range_leaves_nodes_their_own;
+    tunnel: every_node_answers_tcp, every_node_answers_udp, spread_over_tasks, large_both_ways,
+    many_at_once, nodes_reach_it_too, too_big_is_said, a_flow_outlives_the_daemons);
 
 fn every_node_answers_tcp(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80")?;

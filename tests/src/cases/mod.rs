@@ -70,8 +70,18 @@ pub mod updates;
 pub mod upgrade;
 pub mod vip;
 
-/// A group of a module's functions: the name of a case is its function's.
+/// A group of a module's functions: the name of a case is its function's. The cases after `tunnel:`
+/// depend on how packets travel between nodes, so the plans with other kinds of tunnel repeat them.
 macro_rules! group {
+    ($name:literal: $($case:ident),*; tunnel: $($crossing:ident),* $(,)?) => {
+        crate::cases::group!($name: $($crossing,)* $($case),*);
+
+        /// The cases of this module that cross a tunnel.
+        pub const TUNNEL: crate::runner::Group = crate::runner::Group {
+            name: $name,
+            cases: &[$(crate::runner::Case { name: stringify!($crossing), run: $crossing }),*],
+        };
+    };
     ($name:literal: $($case:ident),* $(,)?) => {
         /// The cases of this module.
         pub const GROUP: crate::runner::Group = crate::runner::Group {

@@ -8,8 +8,9 @@ use crate::cluster::{Cluster, SOON, eventually, list};
 
 group!("network": create_inspect_remove, overlaps_are_refused, bad_subnets_are_refused,
     duplicate_names_are_refused, a_network_in_use_stays, malformed_and_oversized_bodies,
-    tasks_reach_each_other, tasks_on_one_node, networks_are_apart,
-    the_mtu_is_the_underlays, broadcasts_are_counted_drops, no_address_left);
+    broadcasts_are_counted_drops, no_address_left;
+    tunnel: tasks_reach_each_other, tasks_on_one_node, networks_are_apart,
+    the_mtu_is_the_underlays);
 
 fn create_inspect_remove(c: &Cluster) -> Result<()> {
     c.network(

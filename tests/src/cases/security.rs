@@ -8,10 +8,11 @@ use mesh_lab::Lab;
 use super::{group, restart};
 use crate::cluster::{Cluster, SOON, Task, eventually, list, text};
 
-group!("security": a_strangers_tunnel, another_nodes_tunnel, a_false_source_address, a_false_mac,
-    a_tunnel_without_sense, frames_that_no_task_sends, a_task_in_its_nodes_name,
-    no_path_around_the_overlay, no_path_to_another_network, no_path_to_a_nodes_loopback,
-    what_routers_and_servers_say_is_not_a_tasks_to_say, drops_are_shown);
+group!("security": a_false_source_address, a_false_mac, no_path_around_the_overlay,
+    no_path_to_a_nodes_loopback, what_routers_and_servers_say_is_not_a_tasks_to_say;
+    tunnel: a_strangers_tunnel, another_nodes_tunnel, a_tunnel_without_sense,
+    frames_that_no_task_sends, a_task_in_its_nodes_name, no_path_to_another_network,
+    drops_are_shown);
 
 /// Copies sent of each bad packet.
 const COPIES: u64 = 20;

@@ -8,9 +8,9 @@ use serde_json::Value;
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, field};
 
-group!("vip": tcp_is_spread, udp_is_answered, echo_is_answered, scaling_is_followed,
-    a_task_reaches_itself_through_its_vip, dnsrr_has_no_vip, a_large_answer_arrives,
-    a_flow_survives_scaling);
+group!("vip": echo_is_answered, scaling_is_followed, a_task_reaches_itself_through_its_vip,
+    dnsrr_has_no_vip;
+    tunnel: tcp_is_spread, udp_is_answered, a_large_answer_arrives, a_flow_survives_scaling);
 
 /// Who answered `count` requests of a task, by task name.
 fn answers(c: &Cluster, task: &str, url: &str, count: usize) -> Result<BTreeMap<String, usize>> {
