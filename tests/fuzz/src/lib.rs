@@ -2,6 +2,7 @@
 //! committed corpus through them. Their entry points sit beside the parsers, behind the feature
 //! `fuzz` of each crate.
 
+mod corpus;
 mod targets;
 
 pub use targets::{TARGETS, Target};

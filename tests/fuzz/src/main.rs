@@ -1,8 +1,8 @@
 //! One program for all fuzz targets: libFuzzer around the one that `MESH_FUZZ_TARGET` names.
 //! `cargo xtask fuzz` builds and runs it.
 //!
-//! libFuzzer's arguments are its own; `MESH_FUZZ_SEEDS` names a directory to write seeds to,
-//! `MESH_FUZZ_TARGET=list` prints what there is.
+//! libFuzzer's arguments are its own; `MESH_FUZZ_SEEDS` names a directory to write seeds and
+//! the committed corpus to; `MESH_FUZZ_TARGET=list` prints what there is.
 
 #![no_main]
 
@@ -22,7 +22,9 @@ libfuzzer_sys::fuzz_target!(
     init: {
         LazyLock::force(&TARGET);
         if let Some(directory) = std::env::var_os("MESH_FUZZ_SEEDS") {
-            for (n, seed) in (TARGET.seeds)().into_iter().enumerate() {
+            // A new target has no corpus yet.
+            let corpus = TARGET.corpus().unwrap_or_default();
+            for (n, seed) in (TARGET.seeds)().into_iter().chain(corpus).enumerate() {
                 let path = Path::new(&directory).join(format!("seed-{n}"));
                 fs::write(path, seed).expect("the seeds' directory can be written");
             }

@@ -6,6 +6,7 @@
 
 use std::{
     env, fs,
+    io::Write as _,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -22,22 +23,24 @@ use crate::{
     shell::{output, shown, visible},
 };
 
-/// The flags of cargo-fuzz, and `cfg(fuzzing)`.
+/// The flags of cargo-fuzz.
 const WRAPPER: &str = "#!/bin/sh
-exec \"$@\" --cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \\
+exec \"$@\" -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \\
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \\
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares
 ";
 /// The target that is no parser: the programs in the kernel.
 const PROGRAMS: &str = "programs";
 /// How long that test goes on, in any run of it.
-pub(crate) const PROGRAMS_SECONDS: &str = "MESH_FUZZ_SECONDS";
+const PROGRAMS_SECONDS: &str = "MESH_FUZZ_SECONDS";
 /// What a target may take, in MiB.
 const MEMORY: u32 = 1024;
 /// What one input may take where the fuzzer has a processor.
 pub(crate) const SLOW: Duration = Duration::from_secs(5);
 /// Bytes of an input.
 const LENGTH: u32 = 4096;
+/// The committed inputs: a file for each parser, with one input in Base64 on each line.
+const CORPUS: &str = "tests/fuzz/corpus";
 
 /// How long, and how.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +50,8 @@ pub(crate) struct Plan {
     pub(crate) jobs: usize,
     /// An input that takes longer by the clock hangs.
     pub(crate) slow: Duration,
+    /// Whether inputs that reach new code are added to the committed corpus.
+    pub(crate) save: bool,
 }
 
 /// The fuzzers, built.
@@ -102,11 +107,6 @@ impl Fuzzers {
         self.run_those(chosen, plan)
     }
 
-    /// Runs those that are parsers.
-    pub(crate) fn run_parsers(&self, plan: Plan) -> Result<()> {
-        self.run_those(self.names.iter().map(String::as_str).collect(), plan)
-    }
-
     /// Says which failed, and how to see it again.
     fn run_those(&self, chosen: Vec<&str>, plan: Plan) -> Result<()> {
         let (waiting, failed) = (Mutex::new(chosen.into_iter().rev()), Mutex::new(Vec::new()));
@@ -144,15 +144,14 @@ impl Fuzzers {
         // `#1048576	DONE   cov: 873 ft: 2981 …`, or `… frames, …`
         let sum = said.lines().rev().find(|line| line.contains("DONE") || line.contains("frames"));
         println!("✓ {name:<14} {}", sum.unwrap_or_default().replace('\t', " "));
+        if plan.save && name != PROGRAMS {
+            self.save(name).with_context(|| format!("add to the corpus of {name}"))?;
+        }
         Ok(())
     }
 
     fn parser(&self, name: &str, plan: Plan) -> Result<Command> {
-        let kept = Path::new("tests/fuzz/corpus").join(name);
-        let (found, seeds) = (directory("corpus")?.join(name), directory("seeds")?.join(name));
-        for path in [&found, &seeds] {
-            fs::create_dir_all(path)?;
-        }
+        let (found, seeds) = inputs(name)?;
         let mut command = Command::new(&self.binary);
         command
             .env("MESH_FUZZ_TARGET", name)
@@ -163,11 +162,40 @@ impl Fuzzers {
             .arg(format!("-max_len={LENGTH}"))
             .arg(format!("-artifact_prefix={}/", directory("found")?.display()))
             .args([&found, &seeds]);
-        if kept.is_dir() {
-            command.arg(std::path::absolute(kept)?);
-        }
         Ok(command)
     }
+
+    /// Appends to the committed corpus a smallest set of found inputs that reach all new code.
+    /// Nothing is removed, since a line may be the input of a bug that was fixed.
+    fn save(&self, name: &str) -> Result<()> {
+        let (found, seeds) = inputs(name)?;
+        // libFuzzer copies what adds coverage into the first directory, named by its hash.
+        let mut merge = Command::new(&self.binary);
+        merge.env("MESH_FUZZ_TARGET", name).env("MESH_FUZZ_SEEDS", &seeds);
+        merge.args(["-set_cover_merge=1", "-use_counters=0"]).args([&seeds, &found]);
+        visible(merge.stdout(Stdio::null()).stderr(Stdio::null()))?;
+        let mut lines = Vec::new();
+        for entry in fs::read_dir(&seeds)? {
+            let entry = entry?;
+            if !entry.file_name().to_string_lossy().starts_with("seed-") {
+                lines
+                    .push(output("base64", &["--wrap=0", &entry.path().to_string_lossy()])? + "\n");
+            }
+        }
+        lines.sort();
+        let path = Path::new(CORPUS).join(format!("{name}.base64"));
+        let mut corpus = fs::OpenOptions::new().create(true).append(true).open(&path)?;
+        corpus.write_all(lines.concat().as_bytes())?;
+        println!("  {name:<14} {} inputs added to {}", lines.len(), path.display());
+        Ok(())
+    }
+}
+
+/// The directory of the inputs that earlier runs found, and an empty one for the seeds.
+fn inputs(name: &str) -> Result<(PathBuf, PathBuf)> {
+    let seeds = format!("seeds/{name}");
+    fs::remove_dir_all(directory(&seeds)?)?;
+    Ok((directory(&format!("corpus/{name}"))?, directory(&seeds)?))
 }
 
 /// The test that runs frames through the programs.

@@ -1,8 +1,8 @@
 //! `cargo xtask`: the automation of this repository. It depends on no crate of the workspace, since
 //! it installs what the others need to build.
 
-mod again;
 mod apt;
+mod bench;
 mod demo;
 mod ebpf;
 mod fuzz;
@@ -19,7 +19,9 @@ mod vm;
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
+
+use crate::test::scope::{self, Scope};
 
 /// Set-up, demo, tests and benchmarks of mesh.
 #[derive(Debug, Parser)]
@@ -37,11 +39,11 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
-    /// Set up, then run the lints, the tests, the labs and a short run of the fuzzers
+    /// Set up, then run the lints, the tests, the labs and two virtual machines
     #[command(args_conflicts_with_subcommands = true)]
     Test {
-        /// Run only tests whose name contains it (no lints then)
-        filter: Option<String>,
+        #[command(flatten)]
+        selection: Selection,
         /// Leave out the tests that boot other kernels in virtual machines
         #[arg(long)]
         no_vm: bool,
@@ -85,8 +87,8 @@ enum Command {
     },
     /// Feed every parser, and the BPF programs, with what nobody should send
     ///
-    /// What fails is kept in target/fuzz/found; put it into tests/fuzz/corpus/TARGET once mended,
-    /// where each run begins with it.
+    /// An input that fails is kept in target/fuzz/found. Once it is fixed, append it as a line of
+    /// Base64 to tests/fuzz/corpus/TARGET.base64, which every test run replays.
     Fuzz {
         /// Only one target
         target: Option<String>,
@@ -96,6 +98,9 @@ enum Command {
         /// How many at a time
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..))]
         jobs: u16,
+        /// Add the inputs that reach new code to tests/fuzz/corpus
+        #[arg(long)]
+        save: bool,
     },
     /// Rebuild the BPF object with the pinned tools
     Ebpf {
@@ -113,6 +118,35 @@ enum Command {
     Images,
     /// Install the system packages that demo, tests and benchmarks use
     Setup,
+}
+
+/// Which tests run, if not the standard ones.
+#[derive(Debug, Args)]
+#[group(multiple = false)]
+struct Selection {
+    /// Run only tests whose name contains it (no lints then)
+    filter: Option<String>,
+    /// Also run the long parts: fuzzing, all kernels, IPVS clusters, packages, cargo deny
+    #[arg(long)]
+    all: bool,
+    /// Run only these parts
+    #[arg(long, value_name = "PART", value_delimiter = ',')]
+    only: Vec<scope::Part>,
+    /// Run what the difference between the working tree and a commit can affect
+    #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
+    changed: Option<String>,
+}
+
+impl Selection {
+    fn scope(self) -> Result<Scope> {
+        Ok(match self {
+            Self { filter: Some(filter), .. } => Scope::named(filter),
+            Self { changed: Some(commit), .. } => test::changed::scope(&commit)?,
+            Self { all: true, .. } => Scope::all(),
+            Self { only, .. } if !only.is_empty() => Scope::of(&only),
+            Self { .. } => Scope::standard(),
+        })
+    }
 }
 
 /// A part of the tests that is run by itself.
@@ -134,12 +168,15 @@ fn main() -> Result<()> {
     match cli.command {
         Command::Demo { keep } => demo::run(keep),
         Command::Test { part: Some(Part::Vm { filter }), .. } => test::in_vms(filter.as_deref()),
-        Command::Test { filter, no_vm, .. } => test::run(filter.as_deref(), !no_vm),
+        Command::Test { selection, no_vm, .. } => {
+            let scope = selection.scope()?;
+            test::run(&if no_vm { scope.without_vms() } else { scope })
+        }
         Command::Vm { kernel, script } => {
             std::process::exit(vm::lab::script(&kernel, &called_in.join(script))?)
         }
         Command::Bench { name, arguments } if name == "ipvs" => vm::bench::run(&arguments),
-        Command::Bench { name, arguments } => test::bench(&name, &arguments),
+        Command::Bench { name, arguments } => bench::run(&name, &arguments),
         Command::Nightly { seeds, first, name } => {
             let name = name.as_deref();
             if name != Some("upgrade") {
@@ -147,9 +184,9 @@ fn main() -> Result<()> {
             }
             if name.is_none_or(|name| name == "upgrade") { released::run() } else { Ok(()) }
         }
-        Command::Fuzz { target, seconds, jobs } => {
+        Command::Fuzz { target, seconds, jobs, save } => {
             let each = Duration::from_secs(seconds);
-            let plan = fuzz::Plan { each, jobs: jobs.into(), slow: fuzz::SLOW };
+            let plan = fuzz::Plan { each, jobs: jobs.into(), slow: fuzz::SLOW, save };
             fuzz::build()?.run(target.as_deref(), plan)
         }
         Command::Ebpf { check } => ebpf::run(check),
@@ -174,6 +211,10 @@ mod tests {
         };
         assert_eq!(filter.as_deref(), Some("xfrm"));
         let named = test("xtask test sealed --no-vm");
-        assert!(matches!(named, Ok(Command::Test { filter: Some(_), no_vm: true, part: None })));
+        let Ok(Command::Test { selection, no_vm: true, part: None }) = named else {
+            panic!("no name");
+        };
+        assert_eq!(selection.filter.as_deref(), Some("sealed"));
+        assert!(test("xtask test sealed --all").is_err(), "one selection would be dropped");
     }
 }

@@ -1,6 +1,11 @@
 //! Installs Debian packages that are missing, and only those.
 
-use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
+use std::{
+    env, fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, Result};
 use xtask::cargo;
@@ -170,6 +175,21 @@ fn install_tunnels() -> Result<()> {
     let unpacked = newer.unpack("wireguard-go")?;
     fs::copy(unpacked.join("usr/bin/wireguard-go"), bin.join("wireguard-go"))?;
     newer.remove()
+}
+
+/// Builds cargo-deny, which Debian 12 lacks, unless this machine has it. Returns the program.
+pub(crate) fn cargo_deny() -> Result<PathBuf> {
+    if on_path("cargo-deny") {
+        return Ok("cargo-deny".into());
+    }
+    let root = env::current_dir()?.join("target/tools");
+    let program = root.join("bin/cargo-deny");
+    if !program.exists() {
+        println!("set-up: building cargo-deny");
+        let mut install = cargo(&["install", "--locked", "--quiet", "--debug", "cargo-deny"]);
+        visible(install.env("CARGO_PROFILE_DEV_DEBUG", "false").arg("--root").arg(&root))?;
+    }
+    Ok(program)
 }
 
 /// Docker's engine of a newer Debian, unpacked and not installed: it needs nothing but a C library.

@@ -24,7 +24,7 @@ pub(crate) mod lab;
 mod systemd;
 
 /// A kernel series: its name for people, and the meta-package whose newest image is taken.
-const KERNELS: &[(&str, &str)] = &[("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
+const KERNELS: [(&str, &str); 2] = [("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
 /// What the data plane and its tests need; names differ little between the two series.
 const MODULES: &[&str] = &[
     "veth",
@@ -70,28 +70,34 @@ const MODULES: &[&str] = &[
 ];
 /// Tools that the tests call, beside busybox.
 const TOOLS: &[&str] = &["ip", "tc", "nft", "bridge", "ping", "ipvsadm"];
-/// What runs if nothing is asked for: what depends on the kernel most. Without KVM it takes seconds
-/// to verify the BPF programs, which every test does once for each of its nodes.
-const TESTS: &[&str] = &[
+/// The integration test that runs in other kernels too: that of mesh-linux.
+const KERNEL_TEST: &str = "kernel";
+/// What every run tries on the oldest kernel: its verifier sees each program, and a packet takes
+/// each path. Without KVM the verifier takes seconds for each node of each test, so these are few.
+const ESSENTIAL: &[&str] = &[
     "wire::mixed",
-    "wire::via_device",
     "wire::sealed_kernel",
+    "a_published_port_is_in_use",
+    "links_without_ethernet",
+    "traced_programs_report",
+    "ipvs::the_wire_is_the_same",
+];
+/// The other tests that depend much on the kernel.
+const THOROUGH: &[&str] = &[
+    "wire::via_device",
     "a_firewall_in_the_way_is_named",
     "a_namespace_that_ends_is_reported",
     "a_program_keeps_its_port",
-    "a_published_port_is_in_use",
     "a_restart_cuts_nothing",
     "answers_to_published_ports_arrive",
     "corruption_heals",
     "every_link_has_the_published_ports",
     "filters_behind_ours_are_asked",
     "foreign_objects_are_untouched",
-    "links_without_ethernet",
     "no_host_becomes_a_router",
     "the_way_out_is_masqueraded",
-    "traced_programs_report",
     "xfrm::",
-    "ipvs::",
+    "ipvs::it_balances_heals_and_goes",
 ];
 /// Without KVM on a busy machine the guest's timer may be late, and its kernel would panic. The
 /// last two spare the emulator work that changes no result.
@@ -100,41 +106,82 @@ const COMMAND_LINE: &str =
 /// A machine without KVM boots in 10 s and runs these tests in ten minutes at most.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
-/// Runs an integration test and the labs of IPVS in every kernel, all at once: the cases that
-/// `filter` names, else [`TESTS`] alone. Gives whether there are any.
-pub(crate) fn run(test: &str, filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
+/// Downloads the kernels that are missing, so that guests can start side by side later.
+pub(crate) fn fetch_kernels() -> Result<()> {
+    kernels(&directory()?).map(drop)
+}
+
+/// The newest image of each series, oldest series first.
+fn kernels(dir: &Path) -> Result<[Kernel; 2]> {
+    let [oldest, newest] = KERNELS.map(|(series, prefix)| Kernel::fetch(dir, series, prefix));
+    Ok([oldest?, newest?])
+}
+
+/// Runs the [`ESSENTIAL`] tests on the oldest kernel.
+pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
+    let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
+    let [oldest, _] = kernels(&dir)?;
+    sum_up([run_in(&dir, &oldest, &tests, ESSENTIAL)], notes)
+}
+
+/// Runs what [`oldest_kernel`] leaves out.
+pub(crate) fn other_kernels(notes: &mut Notes) -> Result<()> {
+    let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
+    let [oldest, newest] = kernels(&dir)?;
+    let guests: Vec<Boot<'_>> = vec![
+        Box::new(|| run_in(&dir, &oldest, &tests, THOROUGH)),
+        Box::new(|| run_in(&dir, &newest, &tests, &[ESSENTIAL, THOROUGH].concat())),
+    ];
+    all_at_once(guests, notes)
+}
+
+/// Runs the tests of the machine with systemd.
+pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
     let dir = directory()?;
-    let newest = |(series, prefix): &(&'static str, &str)| Kernel::fetch(&dir, series, prefix);
+    let [_, newest] = kernels(&dir)?;
+    sum_up([systemd::run(&dir, &newest)], notes)
+}
+
+/// Runs the kernel tests and the labs of IPVS that `filter` names, in every kernel. Without a
+/// filter it runs all that is listed above, and the machine with systemd. Returns whether there is
+/// anything to run.
+pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     if filter == Some(systemd::NAME) {
-        let kernel = KERNELS.last().context("no kernel")?;
-        return sum_up([systemd::run(&dir, &newest(kernel)?)], notes).map(|()| true);
+        return with_systemd(notes).map(|()| true);
     }
-    let tests = executables(test)?;
-    ensure!(!tests.is_empty(), "no integration test {test:?} found");
-    let some_tests = filter.map_or(Ok(true), |filter| has(&tests, filter))?;
-    // The labs would add a quarter of an hour or more to a whole run.
+    let (dir, tests) = (&directory()?, &executables(KERNEL_TEST)?);
+    let some_tests = filter.map_or(Ok(true), |filter| has(tests, filter))?;
     let labs = if filter.is_some() { lab::Cases::chosen(filter)? } else { None };
     if let (Some(filter), false, None) = (filter, some_tests, &labs) {
         println!("no test whose name contains {filter:?} runs in other kernels");
         return Ok(false);
     }
-    let kernels = KERNELS.iter().map(newest).collect::<Result<Vec<_>>>()?;
-    let results: Vec<_> = thread::scope(|scope| {
-        let (dir, tests) = (&dir, &tests);
-        let mut threads = Vec::new();
-        for kernel in &kernels {
-            if some_tests {
-                threads.push(scope.spawn(move || run_in(dir, kernel, tests, filter)));
-            }
-            threads.extend(labs.as_ref().map(|labs| scope.spawn(move || labs.run(dir, kernel))));
+    let names = &filter.map_or_else(|| [ESSENTIAL, THOROUGH].concat(), |filter| vec![filter]);
+    let kernels = kernels(dir)?;
+    let mut guests: Vec<Boot<'_>> = Vec::new();
+    for kernel in &kernels {
+        if some_tests {
+            guests.push(Box::new(move || run_in(dir, kernel, tests, names)));
         }
-        let newest = kernels.last().filter(|_| filter.is_none());
-        threads.extend(newest.map(|kernel| scope.spawn(|| systemd::run(dir, kernel))));
+        if let Some(labs) = &labs {
+            guests.push(Box::new(move || labs.run(dir, kernel)));
+        }
+    }
+    if filter.is_none() {
+        guests.push(Box::new(|| systemd::run(dir, &kernels[1])));
+    }
+    all_at_once(guests, notes).map(|()| true)
+}
+
+/// Boots a guest, and returns its tests that passed only at the second try.
+type Boot<'a> = Box<dyn FnOnce() -> Result<Vec<String>> + Send + 'a>;
+
+fn all_at_once(guests: Vec<Boot<'_>>, notes: &mut Notes) -> Result<()> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = guests.into_iter().map(|guest| scope.spawn(guest)).collect();
         let panicked = |_| Err(anyhow!("a thread that runs a kernel panicked"));
-        threads.into_iter().map(|t| t.join().unwrap_or_else(panicked)).collect()
-    });
-    sum_up(results, notes)?;
-    Ok(true)
+        sum_up(threads.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)), notes)
+    })
 }
 
 /// Where kernels, images and logs are kept.
@@ -157,16 +204,15 @@ fn sum_up(guests: impl IntoIterator<Item = Result<Vec<String>>>, notes: &mut Not
     Ok(())
 }
 
-fn run_in(
-    dir: &Path,
-    kernel: &Kernel,
-    tests: &[PathBuf],
-    filter: Option<&str>,
-) -> Result<Vec<String>> {
+/// Runs the tests whose name contains one of `names`.
+fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[&str]) -> Result<Vec<String>> {
     let Kernel { series, release, .. } = kernel;
+    for name in names {
+        ensure!(has(tests, name)?, "no kernel test's name contains {name:?}");
+    }
     println!("vm {series}: booting {release}");
     let start = Instant::now();
-    let words = filter.map_or_else(|| TESTS.join(" "), |filter| format!("'{filter}'"));
+    let words = format!("'{}'", names.join("' '"));
     let guest = Guest { dir, kernel, name: series, programs: tests.len() };
     let result = guest.run(|failed| {
         let arguments = match failed {
@@ -177,8 +223,7 @@ fn run_in(
     });
     println!("vm {series}: {} s", start.elapsed().as_secs());
     let (cases, unstable) = result?;
-    // The names above may have got stale.
-    ensure!(filter.is_some() || cases >= TESTS.len(), "only {cases} tests ran in {series}");
+    ensure!(cases >= names.len(), "only {cases} tests ran in {series}");
     Ok(unstable)
 }
 

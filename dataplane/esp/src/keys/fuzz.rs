@@ -21,7 +21,7 @@ impl Bytes<'_> {
     }
 
     fn suite(&mut self) -> Suite {
-        if self.byte() % 2 == 0 { Suite::Aes256Gcm } else { Suite::Chacha20Poly1305 }
+        if self.byte().is_multiple_of(2) { Suite::Aes256Gcm } else { Suite::Chacha20Poly1305 }
     }
 
     fn half(&mut self) -> Half {
@@ -33,7 +33,7 @@ impl Bytes<'_> {
             spis: (0..count).filter_map(|_| spi(self.byte())).collect(),
             queues: self.byte() % 20,
             backend: SealerKind::User,
-            aes: self.byte() % 2 == 0,
+            aes: self.byte().is_multiple_of(2),
             revision: Revision::new(self.byte().into()).unwrap_or_default(),
         }
     }

@@ -1,0 +1,224 @@
+//! `cargo xtask test --changed`: from the files that differ to the tests that they can affect.
+//!
+//! Lints and unit tests follow the dependencies between packages, so none is missed. Every lab
+//! runs the whole product, so lab cases are chosen by subject; only a whole run tries them all.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    path::Path,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use xtask::cargo;
+
+use super::scope::{Packages, Part, Scope};
+use crate::shell::output;
+
+/// The lab cases that prove what is below a path. The longest matching path counts.
+const LABS: &[(&str, &[&str])] = &[
+    ("control/api/metrics/", &["direct/metrics/"]),
+    ("control/api/", &["direct/cli/", "direct/service/", "images/node_containers/"]),
+    ("control/cluster/core/", &["direct/service/", "load/updates/", "load/jobs/"]),
+    ("control/cluster/gossip/", &["few/"]),
+    ("control/cluster/raft/", &["five/", "roles/managers/"]),
+    ("control/cluster/", &["hand/join/", "roles/roles/", "roles/rotation/"]),
+    ("control/cni/", &["load/cni/", "load/runtimes/"]),
+    ("control/meshctl/src/stack/", &["images/common_stacks/"]),
+    ("control/meshctl/", &["direct/cli/", "direct/service/"]),
+    ("control/meshd/", &["direct/cluster/", "direct/service/", "direct/vip/", "hand/join/"]),
+    ("control/runtime/image/", &["images/images/"]),
+    ("control/runtime/volume/", &["images/mounts/"]),
+    ("control/runtime/", &["images/containers/", "images/health/", "images/killed/"]),
+    ("dataplane/esp/", &["direct/sealed/", "roles/keys/"]),
+    ("dataplane/vtep/", &["direct/sealed/", "load/frames/"]),
+    ("dataplane/", &["direct/vip/", "direct/mesh/", "direct/heal/"]),
+    ("dns/", &["direct/dns/"]),
+    ("docs/", &["manual/"]),
+    ("ebpf/", &["clear/", "direct/mesh/"]),
+    ("tests/guides.txt", &["guides/"]),
+    ("tests/lab/", &["hand/lab/", "direct/cluster/"]),
+    ("tests/manual.", &["manual/"]),
+    ("tests/oracle/", &["images/oracle/"]),
+    ("tests/src/", &["direct/cluster/"]),
+    ("tests/stacks/", &["images/common_stacks/"]),
+    ("tests/tests/lab.rs", &["direct/cluster/"]),
+];
+
+/// The virtual machines that prove what is below a path.
+const VMS: &[(&str, Part)] = &[
+    ("dataplane/linux/", Part::OldestKernel),
+    ("ebpf/", Part::OldestKernel),
+    ("tests/xtask/src/vm.rs", Part::OldestKernel),
+    ("dist/mesh", Part::Systemd),
+    ("tests/xtask/src/vm/systemd", Part::Systemd),
+];
+
+/// Files that a package reads from outside its directory.
+const READERS: &[(&str, &[&str])] = &[
+    ("dist/", &["meshd", "mesh-metrics"]),
+    ("docs/", &["mesh-control", "mesh-linux"]),
+    ("ebpf/", &["mesh-linux"]),
+    ("tests/surface.txt", &["meshctl"]),
+];
+
+/// Files that decide how every package is built.
+const WORKSPACE_FILES: &[&str] =
+    &["Cargo.toml", "Cargo.lock", "clippy.toml", "rust-toolchain.toml", ".cargo/config.toml"];
+
+/// Its tests hold the rules of the whole repository, so any file can make them fail.
+const REPOSITORY_TESTS: &str = "mesh-tests";
+
+/// A package of the workspace.
+#[derive(Debug)]
+struct Package {
+    /// From the root of the repository.
+    directory: String,
+    dependencies: BTreeSet<String>,
+}
+
+/// What the difference between the working tree and a commit can affect.
+pub(crate) fn scope(commit: &str) -> Result<Scope> {
+    let changed = output("git", &["diff", "--name-only", "--no-renames", "-z", commit, "--"])
+        .with_context(|| format!("compare the working tree with {commit:?}"))?;
+    let new = output("git", &["ls-files", "-z", "--others", "--exclude-standard"])?;
+    let files: Vec<_> = changed.split('\0').chain(new.split('\0')).collect();
+    let files: Vec<_> = files.into_iter().filter(|file| !file.is_empty()).collect();
+    ensure!(!files.is_empty(), "nothing differs from {commit}: name an earlier commit");
+    let scope = affected(&files, &workspace()?);
+    println!("{} files differ from {commit}", files.len());
+    if let Packages::Named(names) = &scope.packages {
+        println!("packages: {}", Vec::from_iter(names.iter().cloned()).join(" "));
+    }
+    println!("lab cases: {}", Vec::from_iter(scope.labs.iter().cloned()).join(" "));
+    Ok(scope)
+}
+
+fn affected(files: &[&str], workspace: &BTreeMap<String, Package>) -> Scope {
+    let mut scope = Scope::of(&[Part::Lints, Part::Units]);
+    let mut names = BTreeSet::new();
+    for file in files {
+        let owners = workspace.iter().filter(|(_, p)| Path::new(file).starts_with(&p.directory));
+        names.extend(owners.max_by_key(|(_, p)| p.directory.len()).map(|(name, _)| name.as_str()));
+        names.extend(below(READERS, file).flat_map(|(_, readers)| readers.iter().copied()));
+        scope.parts.extend(below(VMS, file).map(|(_, part)| *part));
+        scope.labs.extend(labs_of(file));
+    }
+    if !scope.labs.is_empty() {
+        scope.parts.insert(Part::Labs);
+    }
+    if !files.iter().any(|file| WORKSPACE_FILES.contains(file)) {
+        let mut names = with_dependents(names, workspace);
+        names.insert(REPOSITORY_TESTS);
+        scope.packages = Packages::Named(names.into_iter().map(str::to_owned).collect());
+    }
+    scope
+}
+
+/// The rows of a table whose path the file is below.
+fn below<'a, T>(
+    table: &'a [(&'a str, T)],
+    file: &'a str,
+) -> impl Iterator<Item = &'a (&'a str, T)> {
+    table.iter().filter(move |(path, _)| file.starts_with(path))
+}
+
+fn with_dependents<'a>(
+    mut names: BTreeSet<&'a str>,
+    workspace: &'a BTreeMap<String, Package>,
+) -> BTreeSet<&'a str> {
+    loop {
+        let before = names.len();
+        for (name, package) in workspace {
+            if package.dependencies.iter().any(|dependency| names.contains(dependency.as_str())) {
+                names.insert(name);
+            }
+        }
+        if names.len() == before {
+            return names;
+        }
+    }
+}
+
+fn labs_of(file: &str) -> Vec<String> {
+    if let Some(module) = file.strip_prefix("tests/src/cases/") {
+        // A group's name stands in its module's first file.
+        let module = module.split(['/', '.']).next().unwrap_or_default();
+        let sources = [format!("{module}.rs"), format!("{module}/mod.rs")];
+        let read = |name: &String| fs::read_to_string(format!("tests/src/cases/{name}")).ok();
+        if let Some(group) = sources.iter().find_map(read).as_deref().and_then(group_name) {
+            return vec![format!("/{group}/")];
+        }
+    }
+    let row = below(LABS, file).max_by_key(|(path, _)| path.len());
+    row.into_iter().flat_map(|(_, labs)| labs.iter().map(|&lab| lab.to_owned())).collect()
+}
+
+fn group_name(source: &str) -> Option<&str> {
+    source.split_once("group!(\"")?.1.split('"').next()
+}
+
+fn workspace() -> Result<BTreeMap<String, Package>> {
+    let metadata = cargo(&["metadata", "--no-deps", "--format-version=1"]).output()?;
+    ensure!(metadata.status.success(), "{}", String::from_utf8_lossy(&metadata.stderr));
+    let metadata: Value = serde_json::from_slice(&metadata.stdout)?;
+    let root = metadata["workspace_root"].as_str().map_or(env::current_dir()?, Into::into);
+    let name = |value: &Value| value["name"].as_str().map(str::to_owned);
+    let package = |package: &Value| {
+        let directory = Path::new(package["manifest_path"].as_str()?).parent()?;
+        let directory = directory.strip_prefix(&root).ok()?.to_str()?.to_owned();
+        let dependencies = package["dependencies"].as_array()?.iter().filter_map(name).collect();
+        Some((name(package)?, Package { directory, dependencies }))
+    };
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    packages.map(package).collect::<Option<_>>().context("cargo's metadata has an unknown form")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
+    fn scope_of(files: &[&str]) -> (Vec<String>, Scope) {
+        let scope = affected(files, &workspace().unwrap());
+        let names = scope.packages.arguments().into_iter().map(str::to_owned).collect();
+        (names, scope)
+    }
+
+    #[test]
+    fn a_crate_affects_its_dependents_and_not_its_dependencies() {
+        let (names, scope) = scope_of(&["dns/src/lib.rs"]);
+        let has = |name: &str| names.iter().any(|other| other == name);
+        assert!(has("mesh-dns") && has("meshd") && has("mesh-bench"), "{names:?}");
+        assert!(!has("mesh-types") && !has("meshctl"), "{names:?}");
+        assert_eq!(Vec::from_iter(&scope.labs), ["direct/dns/"]);
+        assert!(scope.has(Part::Labs) && !scope.has_vms());
+    }
+
+    #[test]
+    fn the_bpf_object_is_tried_on_the_oldest_kernel() {
+        let (names, scope) = scope_of(&["ebpf/mesh.bpf.o"]);
+        assert!(names.contains(&"mesh-linux".to_owned()) && scope.has(Part::OldestKernel));
+    }
+
+    #[test]
+    fn a_file_without_lab_cases_starts_no_lab() {
+        assert!(!scope_of(&["bench/src/main.rs"]).1.has(Part::Labs));
+        assert_eq!(scope_of(&["Cargo.lock"]).1.packages, Packages::All);
+    }
+
+    #[test]
+    fn the_tables_name_what_exists() {
+        let files = output("git", &["-C", ROOT, "ls-files"]).unwrap();
+        let paths = LABS.iter().map(|row| row.0).chain(VMS.iter().map(|row| row.0));
+        for path in paths.chain(READERS.iter().map(|row| row.0)) {
+            assert!(files.lines().any(|file| file.starts_with(path)), "{path} does not exist");
+        }
+        let workspace = workspace().unwrap();
+        for reader in READERS.iter().flat_map(|row| row.1) {
+            assert!(workspace.contains_key(*reader), "{reader} is no package");
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! `cargo xtask test`: the order of a run's parts.
+//!
+//! A run is bound by the processors, so work that waits always has work beside it that does not.
+//! Set-up has the build. The labs have all that reads no clock, at idle priority. The other unit
+//! tests have the virtual machines.
+
+pub(crate) mod changed;
+mod processes;
+mod programs;
+mod report;
+pub(crate) mod scope;
+
+use std::{
+    fs, panic,
+    path::{self, PathBuf},
+    process::Command,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use xtask::{
+    cargo, deadline,
+    notes::{NOTES, Notes, UNSTABLE_MAX},
+};
+
+use self::{
+    programs::{Failure, Program},
+    report::Report,
+    scope::{Part, Scope},
+};
+use crate::{
+    fuzz, images, package, setup,
+    shell::{executables, give_way, require_root, visible},
+    vm,
+};
+
+/// The integration test that runs labs.
+const LAB_TEST: &str = "lab";
+
+/// How `--all` fuzzes.
+const FUZZING: fuzz::Plan =
+    fuzz::Plan { each: Duration::from_secs(30), jobs: 2, slow: fuzz::SLOW, save: false };
+
+/// Runs what the scope covers, and prints a summary.
+pub(crate) fn run(scope: &Scope) -> Result<()> {
+    require_root("`cargo xtask test`")?;
+    let (report, timeout) = (Report::new()?, scope.timeout());
+    let run = Run { scope, report: &report };
+    deadline::within(timeout, || report.abort(timeout), || run.all_parts());
+    report.close()
+}
+
+/// Runs only what runs in virtual machines, or what `filter` names of it.
+pub(crate) fn in_vms(filter: Option<&str>) -> Result<()> {
+    require_root("`cargo xtask test`")?;
+    setup::install(setup::ALL)?;
+    let mut notes = Notes::default();
+    let ran = vm::run(filter, &mut notes);
+    let closed = notes.close();
+    ensure!(ran?, "nothing was tested");
+    closed
+}
+
+struct Run<'a> {
+    scope: &'a Scope,
+    report: &'a Report,
+}
+
+impl Run<'_> {
+    /// Returns `None` if a part failed that all later ones need.
+    fn all_parts(&self) -> Option<()> {
+        let Self { scope, report } = self;
+        let (set_up, built) = side_by_side(
+            || report.part("set-up", || self.set_up()),
+            || report.part("build", lab_programs),
+        );
+        let ((), (lab, binaries)) = (set_up?, built?);
+        let mut labs = Command::new(lab);
+        labs.env("MESH_BIN_DIR", binaries).current_dir("tests");
+        if scope.filter.is_some() {
+            report.part("tests of that name", || self.some_test(&labs))?;
+        }
+        let ((programs, mut failures), _) = side_by_side(
+            || self.at_idle_priority(),
+            || self.part(Part::Labs, "labs", || self.labs(labs)),
+        );
+        side_by_side(
+            || self.standard_vms(),
+            || self.units("unit and namespace tests", &programs, &mut failures),
+        );
+        if !failures.is_empty() {
+            report.part("second tries", || self.retry(&failures));
+        }
+        self.long_parts();
+        Some(())
+    }
+
+    /// Runs a part if the scope has it.
+    fn part<T>(&self, part: Part, name: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
+        self.scope.has(part).then(|| self.report.part(name, work))?
+    }
+
+    fn set_up(&self) -> Result<()> {
+        setup::install_all()?;
+        images::make()?;
+        if self.scope.has_vms() && self.scope.filter.is_none() {
+            vm::fetch_kernels()?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless some test's name contains the filter. Those for other kernels are listed too.
+    fn some_test(&self, labs: &Command) -> Result<()> {
+        let filter = self.scope.filter.as_deref().unwrap_or_default();
+        let programs = programs::build(&self.scope.packages)?;
+        let mut listed = Vec::new();
+        let labs = Command::new(labs.get_program());
+        for mut program in programs.iter().map(Program::command).chain([labs]) {
+            listed.extend(program.args([filter, "--list"]).output()?.stdout);
+        }
+        println!("{} of them", count(&String::from_utf8_lossy(&listed), filter)?);
+        Ok(())
+    }
+
+    fn labs(&self, mut labs: Command) -> Result<()> {
+        if self.scope.filter.is_none() {
+            let listed = Command::new(labs.get_program()).arg("--list").output()?.stdout;
+            let listed = String::from_utf8_lossy(&listed);
+            self.scope.labs.iter().try_for_each(|part| count(&listed, part).map(drop))?;
+        }
+        let notes = path::absolute("target/lab-notes")?;
+        let _ = fs::remove_file(&notes);
+        labs.args(&self.scope.labs).env(NOTES, &notes).envs(self.report.timeline.environment());
+        visible(&mut labs).and(self.report.notes().take(&notes))
+    }
+
+    /// Does what reads no clock, with what the labs leave of the processors. Returns the test
+    /// programs that remain to be run, and those that failed.
+    fn at_idle_priority(&self) -> (Vec<Program>, Vec<Failure>) {
+        if let Err(error) = give_way() {
+            println!("the builds keep their priority beside the labs: {error:#}");
+        }
+        let packages = &self.scope.packages;
+        self.part(Part::Lints, "format", || visible(&mut cargo(&["fmt", "--all", "--check"])));
+        let programs = self.part(Part::Units, "build of tests", || programs::build(packages));
+        self.part(Part::Lints, "clippy", || {
+            let mut clippy = cargo(&["clippy", "--all-targets", "--quiet"]);
+            visible(clippy.args(packages.arguments()).args(["--", "-D", "warnings"]))
+        });
+        let (pure, others): (Vec<_>, _) =
+            programs.into_iter().flatten().partition(Program::is_pure);
+        let mut failures = Vec::new();
+        self.units("simulations and other pure tests", &pure, &mut failures);
+        (others, failures)
+    }
+
+    /// Runs programs one after the other, and collects the failures that get a second try.
+    fn units(&self, name: &str, programs: &[Program], failures: &mut Vec<Failure>) {
+        if programs.is_empty() {
+            return;
+        }
+        self.report.part(name, || {
+            let mut errors = Vec::new();
+            for program in programs {
+                match program.run(self.scope.filter.as_deref(), &self.report.timeline) {
+                    Ok(failure) => failures.extend(failure),
+                    Err(error) => errors.push(format!("{error:#}")),
+                }
+            }
+            ensure!(errors.is_empty(), errors.join("\n"));
+            Ok(())
+        });
+    }
+
+    /// Tries failed tests again, now that nothing else runs.
+    fn retry(&self, failures: &[Failure]) -> Result<()> {
+        let names: Vec<_> = failures.iter().map(|failure| format!("\n    {failure}")).collect();
+        let count: usize = failures.iter().map(Failure::count).sum();
+        ensure!(count <= UNSTABLE_MAX, "too many tests failed for a second try:{}", names.concat());
+        for failure in failures {
+            let unstable = failure.retry(self.scope.filter.as_deref())?;
+            self.report.notes().unstable.extend(unstable);
+        }
+        Ok(())
+    }
+
+    /// Runs a part that boots virtual machines, and keeps its notes.
+    fn vms(&self, part: Part, name: &str, work: impl FnOnce(&mut Notes) -> Result<()>) {
+        let mut notes = Notes::default();
+        self.part(part, name, || work(&mut notes));
+        self.report.notes().unstable.extend(notes.unstable);
+    }
+
+    fn standard_vms(&self) {
+        side_by_side(
+            || self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel),
+            || self.vms(Part::Systemd, "systemd", vm::with_systemd),
+        );
+    }
+
+    /// The parts that `--all` adds. Each of them keeps two processors busy by itself.
+    fn long_parts(&self) {
+        self.vms(Part::Kernels, "other kernels", |notes| match self.scope.filter.as_deref() {
+            None => vm::other_kernels(notes),
+            filter => vm::run(filter, notes).map(drop),
+        });
+        self.vms(Part::Ipvs, "IPVS clusters", |notes| vm::run(Some("ipvs/"), notes).map(drop));
+        self.part(Part::Fuzz, "fuzzers", || fuzz::build()?.run(None, FUZZING));
+        self.part(Part::Packages, "packages", || package::run(true));
+        self.part(Part::Deny, "cargo deny", || {
+            // Advisories are left out: they need a database that changes without this repository.
+            visible(
+                Command::new(setup::cargo_deny()?).args(["check", "bans", "licenses", "sources"]),
+            )
+        });
+    }
+}
+
+/// Runs the first on a thread of its own, and waits for both.
+fn side_by_side<A: Send, B>(
+    first: impl FnOnce() -> A + Send,
+    second: impl FnOnce() -> B,
+) -> (A, B) {
+    thread::scope(|scope| {
+        let (first, second) = (scope.spawn(first), second());
+        (first.join().unwrap_or_else(|why| panic::resume_unwind(why)), second)
+    })
+}
+
+/// Builds the labs' test and what it runs: its path, and the directory of these.
+pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
+    let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
+    visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
+    let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
+    // This is target/debug/deps/lab-….
+    let lab = fs::canonicalize(lab)?;
+    let built = lab.ancestors().nth(2).context("the labs' test is in no target directory")?;
+    Ok((lab.clone(), built.to_owned()))
+}
+
+/// How many tests a `--list` names. None is a failure: a run of none would pass.
+fn count(listed: &str, filter: &str) -> Result<usize> {
+    // A program with a harness of its own may list all its tests, whatever the filter.
+    let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+    let tests = names.filter(|name| name.contains(filter)).count();
+    ensure!(tests > 0, "no test's name contains {filter:?}: not of units, labs or other kernels");
+    Ok(tests)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::count;
+
+    #[test]
+    fn a_run_of_no_test_fails() {
+        assert_eq!(count("a::b: test\nlab/c/d: test\n\n2 tests, 0 benchmarks\n", "b").unwrap(), 2);
+        let none = count("other: test\n0 tests, 0 benchmarks\n", "typo").unwrap_err().to_string();
+        assert!(none.contains("no test's name contains \"typo\""), "{none}");
+    }
+}

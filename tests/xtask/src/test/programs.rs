@@ -1,0 +1,251 @@
+//! The programs of unit and integration tests: building them, and running each with a deadline.
+//! They are started directly, since cargo would wait for the builds that run beside them.
+
+use std::{
+    fmt, fs,
+    path::PathBuf,
+    process::{self, Command, Stdio},
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::Value;
+use xtask::{
+    cargo, deadline,
+    timeline::{Kind, Timeline},
+};
+
+use super::{LAB_TEST, processes, scope::Packages};
+use crate::shell::shown;
+
+/// Packages that read no clock, so their tests pass however long they wait for a processor.
+const PURE: &[&str] = &[
+    "mesh-api",
+    "mesh-control",
+    "mesh-dataplane",
+    "mesh-ebpf-core",
+    "mesh-esp",
+    "mesh-fuzz",
+    "mesh-gossip",
+    "mesh-history",
+    "mesh-types",
+];
+
+/// A program that runs longer hangs.
+const TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// A program of tests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Program {
+    package: String,
+    /// How `cargo test` chooses it: `--lib`, `--bin NAME` or `--test NAME`.
+    target: String,
+    executable: PathBuf,
+    /// The package's directory, in which cargo would start it.
+    directory: PathBuf,
+}
+
+/// A program that failed.
+#[derive(Debug)]
+pub(super) struct Failure {
+    program: Program,
+    /// The tests that failed. There are none if the program crashed or does not name them.
+    tests: Vec<String>,
+}
+
+/// Builds the test programs of some packages. The labs' program is left out of the list.
+pub(super) fn build(packages: &Packages) -> Result<Vec<Program>> {
+    let mut build = cargo(&["test", "--quiet", "--no-run"]);
+    build.arg("--message-format=json-render-diagnostics").args(packages.arguments());
+    let built = build.stderr(Stdio::inherit()).output().context("run cargo")?;
+    ensure!(built.status.success(), "{}: {}", shown(&build), built.status);
+    let messages = String::from_utf8_lossy(&built.stdout);
+    let mut programs: Vec<_> = messages.lines().filter_map(Program::of_message).collect();
+    programs.retain(|program| program.target != format!("--test {LAB_TEST}"));
+    programs.sort_by_key(Program::to_string);
+    Ok(programs)
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "-p {} {}", self.package, self.target)
+    }
+}
+
+impl Program {
+    /// The program that one of cargo's JSON messages announces, if any.
+    fn of_message(line: &str) -> Option<Self> {
+        let message: Value = serde_json::from_str(line).ok()?;
+        message["profile"]["test"].as_bool().filter(|test| *test)?;
+        let manifest = PathBuf::from(message["manifest_path"].as_str()?);
+        let directory = manifest.parent()?.to_owned();
+        // The id ends in `#NAME@VERSION`, or in `#VERSION` if the directory has the name.
+        let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
+        let package = id.split_once('@').map(|(name, _)| name);
+        let package = package.or(directory.file_name()?.to_str())?.to_owned();
+        let target = match message["target"]["kind"][0].as_str()? {
+            "lib" => "--lib".to_owned(),
+            kind => format!("--{kind} {}", message["target"]["name"].as_str()?),
+        };
+        let executable = message["executable"].as_str()?.into();
+        Some(Self { package, target, executable, directory })
+    }
+
+    /// Whether it can run at idle priority.
+    pub(super) fn is_pure(&self) -> bool {
+        PURE.contains(&self.package.as_str())
+    }
+
+    /// The command that starts it as cargo would.
+    pub(super) fn command(&self) -> Command {
+        let mut command = Command::new(&self.executable);
+        command.current_dir(&self.directory).env("CARGO_MANIFEST_DIR", &self.directory);
+        command
+    }
+
+    /// Runs the tests whose name contains `filter`, or all. A failure may get a second try; a
+    /// program that hangs gets none, and is an error.
+    pub(super) fn run(&self, filter: Option<&str>, timeline: &Timeline) -> Result<Option<Failure>> {
+        let _span = timeline.begin(Kind::Case, &self.to_string());
+        let (passed, output) = self.execute(self.command().args(filter), TIMEOUT)?;
+        if !passed {
+            println!("{self}:\n{output}");
+            return Ok(Some(Failure { program: self.clone(), tests: failed_tests(&output) }));
+        }
+        println!("{self}:\n{}", output.lines().rfind(|line| !line.is_empty()).unwrap_or_default());
+        Ok(None)
+    }
+
+    /// Returns whether it passed, and all that it printed.
+    fn execute(&self, command: &mut Command, timeout: Duration) -> Result<(bool, String)> {
+        // A pipe would stay open for as long as a daemon that a failed test left behind.
+        static RUNS: AtomicUsize = AtomicUsize::new(0);
+        let name = format!("mesh-test-{}-{}", process::id(), RUNS.fetch_add(1, Ordering::Relaxed));
+        let path = std::env::temp_dir().join(name);
+        let log = fs::File::create(&path).with_context(|| format!("create {}", path.display()))?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let mut child = command.spawn().with_context(|| format!("start {self}"))?;
+        let id = child.id();
+        let kill = || {
+            let descendants = processes::descendants(id);
+            processes::kill(descendants.iter().map(|process| process.id).chain([id]));
+        };
+        let (status, late) = deadline::within(timeout, kill, || child.wait());
+        let output = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
+        fs::remove_file(path)?;
+        // The test harness names each test that has run for a minute.
+        ensure!(!late, "{self} was killed after {} s. It printed:\n{output}", timeout.as_secs());
+        Ok((status?.success(), output))
+    }
+}
+
+impl Failure {
+    /// How many tests it stands for.
+    pub(super) fn count(&self) -> usize {
+        self.tests.len().max(1)
+    }
+
+    /// Runs the failed tests again, one at a time. Returns their names if all pass now.
+    pub(super) fn retry(&self, filter: Option<&str>) -> Result<Vec<String>> {
+        let Self { program, tests } = self;
+        println!("trying again: {self}");
+        let mut command = program.command();
+        if tests.is_empty() {
+            command.args(filter);
+        } else {
+            command.args(["--test-threads=1", "--exact"]).args(tests);
+        }
+        let (passed, output) = program.execute(&mut command, TIMEOUT)?;
+        println!("{output}");
+        // A test that was not found has not passed.
+        if !passed || passed_tests(&output) < tests.len() {
+            bail!("failed twice: {self}");
+        }
+        Ok(match &tests[..] {
+            [] => vec![program.to_string()],
+            tests => tests.iter().map(|test| format!("{program} {test}")).collect(),
+        })
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.program)?;
+        self.tests.iter().try_for_each(|test| write!(f, " {test}"))
+    }
+}
+
+/// The tests that the harness lists between its last `failures:` and its result.
+fn failed_tests(output: &str) -> Vec<String> {
+    let list = output.rsplit_once("\nfailures:\n").map(|(_, rest)| rest);
+    let list = list.and_then(|rest| rest.split_once("test result: FAILED"));
+    let lines = list.into_iter().flat_map(|(list, _)| list.lines());
+    lines.filter_map(|line| line.strip_prefix("    ")).map(str::to_owned).collect()
+}
+
+fn passed_tests(output: &str) -> usize {
+    let results = output.lines().filter_map(|line| line.strip_prefix("test result: ok. "));
+    results.filter_map(|rest| rest.split(' ').next()?.parse::<usize>().ok()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    const FAILED: &str = "running 3 tests\n\nfailures:\n\n---- b::one stdout ----\n    printed\n\n\
+        failures:\n    b::one\n    b::two\n\ntest result: FAILED. 1 passed; 2 failed\n";
+
+    fn program(executable: &str) -> Program {
+        let (package, target) = ("mesh-b".to_owned(), "--lib".to_owned());
+        Program { package, target, executable: executable.into(), directory: "/".into() }
+    }
+
+    #[test]
+    fn failed_tests_are_named_only_by_a_program_that_finished() {
+        assert_eq!(failed_tests(FAILED), ["b::one", "b::two"]);
+        assert_eq!(failed_tests("\nfailures:\n    b::one\nAborted"), [""; 0]);
+    }
+
+    #[test]
+    fn programs_are_read_from_cargos_messages() {
+        let message = |id: &str, kind: &str, test: bool| {
+            let message = serde_json::json!({
+                "package_id": id, "manifest_path": "/x/meshd/Cargo.toml", "executable": "/x/e",
+                "target": { "kind": [kind], "name": "config" }, "profile": { "test": test },
+            });
+            Program::of_message(&message.to_string()).map(|program| program.to_string())
+        };
+        assert_eq!(message("path+x#0.1.0", "test", true).unwrap(), "-p meshd --test config");
+        assert_eq!(message("path+x#mesh-dns@0.1.0", "lib", true).unwrap(), "-p mesh-dns --lib");
+        assert_eq!(message("path+x#0.1.0", "bin", false), None);
+    }
+
+    #[test]
+    fn a_program_that_hangs_is_killed_with_its_children() {
+        let program = program("sh");
+        let mut command = program.command();
+        command.args(["-c", "sleep 3600 & echo $!; wait"]);
+        let error = program.execute(&mut command, Duration::from_secs(2)).unwrap_err().to_string();
+        let (first, child) = error.trim().split_once('\n').unwrap();
+        assert_eq!(first, "-p mesh-b --lib was killed after 2 s. It printed:");
+        // A zombie has no executable.
+        let executable = Path::new("/proc").join(child).join("exe");
+        let ended = || executable.read_link().map_or(Ok(()), |_| bail!("it still runs"));
+        crate::shell::eventually(Duration::from_secs(20), ended).unwrap();
+    }
+
+    #[test]
+    fn a_retry_passes_only_if_every_test_ran_and_passed() {
+        // `echo` prints its arguments, and so the result that a test's name smuggles in.
+        let retry = |executable: &str, result: &str| {
+            let tests = vec!["a".to_owned(), format!("\ntest result: ok. {result} passed")];
+            Failure { program: program(executable), tests }.retry(None).map(|names| names.len())
+        };
+        assert_eq!(retry("echo", "2").unwrap(), 2);
+        assert!(retry("echo", "1").is_err(), "one test was not found");
+        assert!(retry("false", "2").is_err());
+    }
+}

@@ -1,0 +1,148 @@
+//! The results of a run's parts, and the summary at its end or at its deadline.
+
+use std::{
+    fmt::Write as _,
+    fs,
+    path::Path,
+    process::{self, Command},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use xtask::{
+    notes::Notes,
+    timeline::{Kind, Timeline},
+};
+
+use super::processes;
+
+/// How many of the slowest cases the summary names.
+const SLOWEST: usize = 10;
+
+/// A part that has ended.
+struct Outcome {
+    name: String,
+    began: Duration,
+    took: Duration,
+    passed: bool,
+}
+
+/// What the threads of a run have found so far.
+pub(super) struct Report {
+    pub(super) timeline: Timeline,
+    began: Instant,
+    ticks: Option<Ticks>,
+    outcomes: Mutex<Vec<Outcome>>,
+    notes: Mutex<Notes>,
+}
+
+impl Report {
+    pub(super) fn new() -> Result<Self> {
+        fs::create_dir_all("target")?;
+        Ok(Self {
+            timeline: Timeline::create(Path::new("target/test-timeline"))?,
+            began: Instant::now(),
+            ticks: Ticks::now(),
+            outcomes: Mutex::default(),
+            notes: Mutex::default(),
+        })
+    }
+
+    /// Runs a part, and returns its result unless it failed. The run goes on in both cases.
+    pub(super) fn part<T>(&self, name: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
+        println!("\n== {name}");
+        let (_span, began) = (self.timeline.begin(Kind::Part, name), self.began.elapsed());
+        let result = work().inspect_err(|error| println!("{name}: {error:#}")).ok();
+        let (took, passed) = (self.began.elapsed() - began, result.is_some());
+        lock(&self.outcomes).push(Outcome { name: name.to_owned(), began, took, passed });
+        result
+    }
+
+    pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
+        lock(&self.notes)
+    }
+
+    /// Prints the summary, and fails unless the run passed.
+    pub(super) fn close(&self) -> Result<()> {
+        print!("{}", self.summary());
+        let closed = self.notes().close();
+        let outcomes = lock(&self.outcomes);
+        let failed = outcomes.iter().filter(|outcome| !outcome.passed).count();
+        ensure!(failed == 0, "{failed} of {} parts failed", outcomes.len());
+        closed
+    }
+
+    /// Ends the run at its deadline: names what still runs, kills it, and removes its labs.
+    pub(super) fn abort(&self, timeout: Duration) -> ! {
+        // Other threads must not go on to their next part when their processes die.
+        let summary = self.summary();
+        let _outcomes = lock(&self.outcomes);
+        let running = self.timeline.read().running;
+        let processes = processes::descendants(process::id());
+        processes::kill(processes.iter().map(|process| process.id));
+        for (_, lab) in running.iter().filter(|(kind, _)| *kind == Kind::Lab) {
+            let down = ["60", "target/debug/meshctl", "lab", "down", "--name", lab];
+            let _ = Command::new("timeout").args(down).status();
+        }
+        println!("{summary}\n✗ the run did not end within {} minutes", timeout.as_secs() / 60);
+        for (kind, name) in running {
+            println!("    still running: {} {name}", kind.word());
+        }
+        let mut names: Vec<_> = processes.into_iter().map(|process| process.name).collect();
+        names.sort();
+        names.dedup();
+        println!("    killed: {}", names.join(" "));
+        process::exit(1)
+    }
+
+    fn summary(&self) -> String {
+        let mut text = "\n== slowest cases\n".to_owned();
+        for (name, took) in self.timeline.read().slowest(Kind::Case, SLOWEST) {
+            let _ = writeln!(text, "  {:>6}  {name}", clock(took));
+        }
+        let _ = writeln!(text, "\n== {:<44} {:>6} {:>6}", "summary", "began", "took");
+        let mut outcomes = lock(&self.outcomes);
+        outcomes.sort_by_key(|outcome| outcome.began);
+        for Outcome { name, began, took, passed } in outcomes.iter() {
+            let mark = if *passed { "✓" } else { "✗" };
+            let _ = writeln!(text, "{mark} {name:<45} {:>6} {:>6}", clock(*began), clock(*took));
+        }
+        let busy = self.ticks.zip(Ticks::now()).map(|(then, now)| now.busy_percent_since(then));
+        let all = busy.map_or("all".to_owned(), |busy| format!("all (processors {busy} % busy)"));
+        let _ = writeln!(text, "  {all:<52} {:>6}", clock(self.began.elapsed()));
+        text
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Minutes and seconds.
+fn clock(time: Duration) -> String {
+    format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60)
+}
+
+/// The time that all processors have spent since the boot. A busy run gets shorter only by less
+/// work, an idle one also by more overlap.
+#[derive(Clone, Copy)]
+struct Ticks {
+    all: u64,
+    idle: u64,
+}
+
+impl Ticks {
+    fn now() -> Option<Self> {
+        let stat = fs::read_to_string("/proc/stat").ok()?;
+        // User, nice, system, idle, I/O wait, interrupts, soft interrupts and stolen time.
+        let fields = stat.split_whitespace().skip(1).take(8);
+        let ticks: Vec<u64> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
+        Some(Self { all: ticks.iter().sum(), idle: ticks.get(3..5)?.iter().sum() })
+    }
+
+    fn busy_percent_since(self, then: Self) -> u64 {
+        let all = self.all.saturating_sub(then.all).max(1);
+        all.saturating_sub(self.idle.saturating_sub(then.idle)) * 100 / all
+    }
+}

@@ -1,0 +1,112 @@
+//! What a test run covers.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use clap::ValueEnum;
+
+/// A part of the tests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(crate) enum Part {
+    /// rustfmt and clippy
+    Lints,
+    /// Unit and integration tests, simulations, and the fuzzers' committed inputs
+    Units,
+    /// Clusters in network namespaces
+    Labs,
+    /// Each BPF program and packet path on the oldest supported kernel
+    OldestKernel,
+    /// A virtual machine in which systemd runs the daemon
+    Systemd,
+    /// Half a minute for each fuzzer (--all)
+    Fuzz,
+    /// The other tests that depend on the kernel, on 6.1 and 6.12 (--all)
+    Kernels,
+    /// Clusters of IPVS nodes in virtual machines (--all)
+    Ipvs,
+    /// The package and the tarball in empty Debian systems (--all)
+    Packages,
+    /// Licences, bans and sources of the dependencies (--all)
+    Deny,
+}
+
+impl Part {
+    /// The parts of `cargo xtask test`.
+    const STANDARD: [Self; 5] =
+        [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel, Self::Systemd];
+
+    fn boots_a_vm(self) -> bool {
+        matches!(self, Self::OldestKernel | Self::Systemd | Self::Kernels | Self::Ipvs)
+    }
+}
+
+/// The packages that are linted and tested.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Packages {
+    All,
+    Named(BTreeSet<String>),
+}
+
+impl Packages {
+    /// How cargo selects them. `mesh-features` keeps the features of the whole workspace.
+    pub(super) fn arguments(&self) -> Vec<&str> {
+        let Self::Named(names) = self else { return vec!["--workspace"] };
+        let names = names.iter().map(String::as_str).chain(["mesh-features"]);
+        names.flat_map(|name| ["--package", name]).collect()
+    }
+}
+
+/// What a run covers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Scope {
+    pub(super) parts: BTreeSet<Part>,
+    pub(super) packages: Packages,
+    /// A lab case runs if its name contains one of these, or if there are none.
+    pub(super) labs: BTreeSet<String>,
+    /// Any other test runs if its name contains this.
+    pub(super) filter: Option<String>,
+}
+
+impl Scope {
+    /// These parts, whole.
+    pub(crate) fn of(parts: &[Part]) -> Self {
+        let parts = parts.iter().copied().collect();
+        Self { parts, packages: Packages::All, labs: BTreeSet::new(), filter: None }
+    }
+
+    /// What continuous integration runs.
+    pub(crate) fn standard() -> Self {
+        Self::of(&Part::STANDARD)
+    }
+
+    /// Every part.
+    pub(crate) fn all() -> Self {
+        Self::of(Part::value_variants())
+    }
+
+    /// The tests whose name contains `filter`, wherever they run.
+    pub(crate) fn named(filter: String) -> Self {
+        let whole = Self::of(&[Part::Units, Part::Labs, Part::Kernels]);
+        Self { labs: [filter.clone()].into(), filter: Some(filter), ..whole }
+    }
+
+    /// The same without virtual machines.
+    pub(crate) fn without_vms(mut self) -> Self {
+        self.parts.retain(|part| !part.boots_a_vm());
+        self
+    }
+
+    pub(super) fn has(&self, part: Part) -> bool {
+        self.parts.contains(&part)
+    }
+
+    pub(super) fn has_vms(&self) -> bool {
+        self.parts.iter().any(|part| part.boots_a_vm())
+    }
+
+    /// When the run ends itself. Continuous integration is cut off after 90 minutes without a
+    /// word about the cause, so the standard run must end well before that.
+    pub(super) fn timeout(&self) -> Duration {
+        let standard = self.parts.iter().all(|part| Part::STANDARD.contains(part));
+        Duration::from_secs(60 * if standard { 75 } else { 90 })
+    }
+}
