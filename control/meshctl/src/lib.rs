@@ -10,9 +10,11 @@ mod complete;
 mod disk;
 mod doctor;
 mod events;
+mod flags;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod image;
+mod inspect;
 mod lab;
 mod login;
 mod network;

@@ -9,9 +9,10 @@ use mesh_api::{Ipam, IpamConfig, Map, Network, NetworkCreate, NetworkCreated, Ne
 use crate::{
     Usage,
     client::{Client, NOTHING, escape, filter_query, is_missing},
+    flags::key_values,
+    inspect::inspect_all,
     output::{InspectFormat, ListArgs, Table, fields, for_each, natural, objects, say, short},
     paths,
-    service::{inspect_all, key_values},
 };
 
 #[derive(Debug, Subcommand)]

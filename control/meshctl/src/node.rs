@@ -7,15 +7,14 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{Client, escape},
+    flags::key_values,
+    inspect::inspect_all,
     output::{
         self, Format, InspectFormat, ListArgs, Screen, Table, fields, for_each, natural, objects,
         say, title,
     },
     role::{self, Role},
-    service::{
-        inspect_all, key_values,
-        ps::{self, TaskListArgs},
-    },
+    service::ps::{self, TaskListArgs},
     swarm::Availability,
     warnings,
 };

@@ -12,8 +12,8 @@ use serde_json::json;
 
 use crate::{
     client::{Client, NOTHING, escape},
+    flags::duration,
     output::{Format, Table, say},
-    service::duration,
 };
 
 /// Between looks.

@@ -12,11 +12,12 @@ use mesh_api::{Data, DriverConfig, Payload, PayloadCreated, PayloadSpec};
 
 use crate::{
     client::{Client, escape},
+    flags::key_values,
+    inspect::inspect_all,
     output::{
         InspectFormat, ListArgs, Screen, Table, ago, fields, for_each, natural, objects, pretty,
         say,
     },
-    service::{inspect_all, key_values},
 };
 
 /// No more is read than the daemon needs to refuse it.

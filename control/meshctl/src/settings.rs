@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{Client, NOTHING},
+    flags::duration,
     output::say,
-    service::duration,
     swarm::autolock,
 };
 

@@ -2,7 +2,7 @@
 
 use jiff::{Timestamp, civil, tz::TimeZone};
 
-use crate::service::duration;
+use crate::flags::duration;
 
 /// As the daemon takes it: `seconds.nanoseconds` of Unix time.
 pub(crate) fn unix(text: &str, now: Timestamp) -> Result<String, String> {

@@ -11,8 +11,8 @@ use mesh_api::{
 
 use crate::{
     client::{Client, NOTHING, escape},
+    flags::duration,
     output::{InspectFormat, objects, say},
-    service::duration,
     settings,
 };
 

@@ -10,9 +10,9 @@ use serde_json::json;
 
 use crate::{
     client::{Client, Refused, escape},
+    flags::duration,
     output::{ObjectFormat, Tint, aligned, object, on_stdout, say},
     paths::micros,
-    service::duration,
 };
 
 const EXAMPLES: &str = "Examples:

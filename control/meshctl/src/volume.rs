@@ -6,10 +6,11 @@ use mesh_api::{Volume, VolumeCreate, VolumeList, VolumesPruned};
 
 use crate::{
     client::{Client, NOTHING, escape, filter_query},
+    flags::key_values,
+    inspect::inspect_all,
     network::confirmed,
     output::{InspectFormat, ListArgs, Table, fields, for_each, natural, objects, say},
     paths::size,
-    service::{inspect_all, key_values},
 };
 
 #[derive(Debug, Subcommand)]

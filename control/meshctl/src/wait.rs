@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use crate::{
     client::{Client, escape, is_missing},
+    flags::duration,
     output::say,
     service::{
-        duration,
         job::{self, Run},
         progress,
     },

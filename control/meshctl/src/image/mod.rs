@@ -11,9 +11,9 @@ use serde_json::Value;
 use crate::{
     Usage,
     client::{Client, NOTHING, escape, filter_query},
+    inspect::inspect_all,
     network::confirmed,
     output::{InspectFormat, ListArgs, Table, ago, fields, for_each, objects, say, short},
-    service::inspect_all,
 };
 
 #[derive(Debug, Subcommand)]

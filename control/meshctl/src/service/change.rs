@@ -10,7 +10,6 @@ use serde_json::{Map, Value, json};
 
 use super::{
     balance::BalanceChangeArgs,
-    flags::{key_values, words},
     health::HealthArgs,
     image::resolved,
     log_driver::LogArgs,
@@ -18,7 +17,10 @@ use super::{
     restart::RestartArgs,
     spec::{RUNTIME_LABEL, list, object},
 };
-use crate::client::{Client, escape};
+use crate::{
+    client::{Client, escape},
+    flags::{key_values, words},
+};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ChangeArgs {

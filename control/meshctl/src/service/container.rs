@@ -10,10 +10,8 @@ use clap::Args;
 use mesh_api::{ContainerSpec, Ulimit};
 use serde_json::{Map, Value, json};
 
-use super::{
-    flags::key_values,
-    spec::{list, object},
-};
+use super::spec::{list, object};
+use crate::flags::key_values;
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct ContainerArgs {

@@ -13,7 +13,6 @@ use mesh_api::{
 use super::{
     balance::BalanceArgs,
     container::{self, ContainerArgs, ContainerListArgs},
-    flags::{env, labels, words},
     generic,
     health::HealthArgs,
     image::resolved,
@@ -27,7 +26,13 @@ use super::{
     restart::RestartArgs,
     spec::RUNTIME_LABEL,
 };
-use crate::{Usage, client::Client, login, output::say};
+use crate::{
+    Usage,
+    client::Client,
+    flags::{env, labels, words},
+    login,
+    output::say,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Mode {

@@ -5,8 +5,8 @@ use clap::Args;
 use mesh_api::Healthcheck;
 use serde_json::{Value, json};
 
-use super::{flags::duration, spec::object};
-use crate::Usage;
+use super::spec::object;
+use crate::{Usage, flags::duration};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct HealthArgs {

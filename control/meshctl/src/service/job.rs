@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use mesh_api::{JobStatus, Service, Task};
 
-use super::progress::{POLL, preparation};
+use super::task_state::{POLL, preparation};
 use crate::client::{Client, filter_query};
 
 /// How the current run of a job stands.

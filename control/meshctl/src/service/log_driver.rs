@@ -5,8 +5,8 @@ use clap::Args;
 use mesh_api::DriverConfig;
 use serde_json::{Value, json};
 
-use super::{flags::labels, spec::object};
-use crate::Usage;
+use super::spec::object;
+use crate::{Usage, flags::labels};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct LogArgs {

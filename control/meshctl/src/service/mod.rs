@@ -4,7 +4,6 @@ mod balance;
 mod change;
 mod container;
 mod create;
-mod flags;
 mod generic;
 mod health;
 mod image;
@@ -22,6 +21,7 @@ mod publish;
 mod resources;
 mod restart;
 mod spec;
+mod task_state;
 mod update;
 mod why;
 
@@ -32,7 +32,6 @@ use serde_json::Value;
 
 pub(crate) use container::{ContainerArgs, ContainerListArgs, host, new as container};
 pub(crate) use create::env_lines;
-pub(crate) use flags::{duration, key_values, words};
 pub(crate) use image::resolved;
 use progress::{WaitArgs, warn};
 pub(crate) use publish::parse as published;
@@ -43,9 +42,10 @@ pub(crate) use spec::{mode_name, spec_of};
 use crate::{
     Usage,
     client::{Client, escape},
+    inspect::inspect_all,
     output::{
-        self, InspectFormat, ListArgs, Screen, Table, error_text, fields, for_each, natural,
-        objects, say, short,
+        self, InspectFormat, ListArgs, Screen, Table, fields, for_each, natural, objects, say,
+        short,
     },
 };
 
@@ -205,27 +205,6 @@ pub(crate) fn ports(ports: &[Port]) -> String {
         format!("*:{published}->{target}/{}", ports[0].protocol)
     });
     ranges.collect::<Vec<_>>().join(", ")
-}
-
-/// All objects that are found, and the last failure; earlier ones are printed.
-pub(crate) async fn inspect_all(
-    client: &Client,
-    names: &[String],
-    path: impl Fn(&str) -> String,
-) -> (Vec<Value>, Result<()>) {
-    let mut found = Vec::new();
-    let mut failed: Result<()> = Ok(());
-    for name in names {
-        match client.get(&path(&escape(name))).await {
-            Ok(object) => found.push(object),
-            Err(err) => {
-                if let Err(earlier) = std::mem::replace(&mut failed, Err(err)) {
-                    eprintln!("{}", error_text(&earlier));
-                }
-            }
-        }
-    }
-    (found, failed)
 }
 
 /// Puts the names of the services' networks where their ids are.

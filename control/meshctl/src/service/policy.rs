@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use mesh_api::UpdateConfig;
 
-use super::flags::duration;
+use crate::flags::duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum FailureAction {

@@ -15,14 +15,15 @@ use mesh_types::whole;
 use serde_json::Value;
 use tokio::{task::JoinSet, time::Instant};
 
-use super::job;
+use super::{
+    job,
+    task_state::{POLL, preparation},
+};
 use crate::{
     client::{Client, filter_query},
     output::{natural, say},
 };
 
-/// Between looks.
-pub(super) const POLL: Duration = Duration::from_millis(200);
 /// Tasks have to stay up this long, unless the service says how long.
 const MONITOR: Duration = Duration::from_secs(5);
 /// More tasks than this are shown as one sum.
@@ -305,14 +306,6 @@ pub(crate) async fn look(client: &Client, service: &Service, with_old: bool) -> 
         seen.old = old.iter().filter(|task| task.status.state == "running").count();
     }
     Ok(seen)
-}
-
-/// What a node does for a task that it prepares, and how far it is: mostly with the pull of its
-/// image, whose name is left out.
-pub(crate) fn preparation(task: &Task) -> Option<String> {
-    let image = task.spec.container_spec.as_ref().map_or("", |container| &container.image);
-    let said = task.status.message.replace(&format!("pulling {image}"), "pulling");
-    (task.status.state == "preparing" && said != "preparing").then_some(said)
 }
 
 /// Whether a task ended, and its restart policy wants no other.

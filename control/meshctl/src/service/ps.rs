@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use mesh_api::{Node, Port, Service, Task};
 
 use super::{
-    progress::preparation,
     spec::{image_name, spec_of},
+    task_state::preparation,
 };
 use crate::{
     client::{Client, escape, filter_query},

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use super::{
     change::ChangeArgs,
     container::{ContainerArgs, ContainerListChangeArgs},
-    flags::{env, words},
     generic::GenericArgs,
     mount::MountChangeArgs,
     names::NameArgs,
@@ -21,6 +20,7 @@ use super::{
 use crate::{
     Usage,
     client::{Client, escape},
+    flags::{env, words},
     login,
     output::say,
 };

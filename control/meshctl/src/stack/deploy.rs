@@ -22,11 +22,11 @@ use super::{
 };
 use crate::{
     client::{Client, escape, is_missing},
+    flags::duration,
     login,
     output::say,
     payload::Kind,
     service::{
-        duration,
         progress::{self, Goal, look, warn},
         resolved, spec_of,
     },

@@ -1,6 +1,9 @@
 //! Every key that a stack's file may have, and what it holds.
 
-use crate::service::{bytes, cpus, duration};
+use crate::{
+    flags::duration,
+    service::{bytes, cpus},
+};
 
 /// What a key holds, in all forms that it may be written in.
 #[derive(Debug, Clone, Copy)]

@@ -9,7 +9,7 @@ use super::{
     short,
     yaml::{Node, Place, Value},
 };
-use crate::{service::words, unknown::did_you_mean};
+use crate::{flags::words, unknown::did_you_mean};
 
 /// Brings a value into its form; `path` is where it is, for people. What is passed over is told in
 /// `notes`.

@@ -15,7 +15,10 @@ use super::{
     load::{DEFAULT_NETWORK, read},
     yaml::{Node, Value},
 };
-use crate::service::{self, ContainerArgs, ContainerListArgs, bytes, cpus, duration, host};
+use crate::{
+    flags::duration,
+    service::{self, ContainerArgs, ContainerListArgs, bytes, cpus, host},
+};
 
 /// All that a stack needs.
 #[derive(Debug, Default)]

@@ -48,12 +48,12 @@ pub(crate) fn duration(text: &str) -> Result<u64, String> {
 }
 
 /// The labels of `--label` flags.
-pub(super) fn labels(flags: &[String]) -> Map {
+pub(crate) fn labels(flags: &[String]) -> Map {
     key_values(flags).collect()
 }
 
 /// `KEY` alone takes its value from here, and is left out where there is none, as Docker does.
-pub(super) fn env(flags: &[String], environment: impl Fn(&str) -> Option<String>) -> Vec<String> {
+pub(crate) fn env(flags: &[String], environment: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let entry = |flag: &String| {
         if flag.contains('=') {
             Some(flag.clone())

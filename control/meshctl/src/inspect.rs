@@ -1,0 +1,30 @@
+//! Fetches the objects that an `inspect` command names.
+
+use anyhow::Result;
+use serde_json::Value;
+
+use crate::{
+    client::{Client, escape},
+    output::error_text,
+};
+
+/// Returns the objects that were found, and the last failure. Earlier failures are printed.
+pub(crate) async fn inspect_all(
+    client: &Client,
+    names: &[String],
+    path: impl Fn(&str) -> String,
+) -> (Vec<Value>, Result<()>) {
+    let mut found = Vec::new();
+    let mut failed: Result<()> = Ok(());
+    for name in names {
+        match client.get(&path(&escape(name))).await {
+            Ok(object) => found.push(object),
+            Err(err) => {
+                if let Err(earlier) = std::mem::replace(&mut failed, Err(err)) {
+                    eprintln!("{}", error_text(&earlier));
+                }
+            }
+        }
+    }
+    (found, failed)
+}
