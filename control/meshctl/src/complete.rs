@@ -11,7 +11,7 @@ use clap_complete::{
 };
 use serde_json::Value;
 
-use crate::{Usage, client::Client, lab, output::say, service, stack};
+use crate::{Usage, client::Client, lab, output::verbatim, service, stack};
 
 /// Set by the shell's script when it asks for candidates.
 const VARIABLE: &str = "MESHCTL_COMPLETE";
@@ -60,7 +60,7 @@ pub(crate) fn script(shell: Shell) -> Result<()> {
     let completer = shells.completer(name).with_context(|| format!("no completion for {name}"))?;
     let mut text = Vec::new();
     completer.write_registration(VARIABLE, BIN, BIN, BIN, &mut text)?;
-    say(String::from_utf8(text).context("the script is no text")?)
+    verbatim(String::from_utf8(text).context("the script is no text")?)
 }
 
 /// `meshctl man`.
@@ -81,7 +81,7 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<()> {
     }
     let mut page = Vec::new();
     clap_mangen::Man::new(of.clone()).render(&mut page).context("cannot make the page")?;
-    say(String::from_utf8(page).context("the page is no text")?)
+    verbatim(String::from_utf8(page).context("the page is no text")?)
 }
 
 /// What arguments name.

@@ -12,7 +12,7 @@ use crate::{
     client::{Client, NOTHING, Refused, filter_query, is_missing},
     events, image,
     network::confirmed,
-    output::{Format, Table, fields, say, short},
+    output::{Format, Table, fields, say_deleted, short},
     system,
 };
 
@@ -205,7 +205,7 @@ async fn prune(client: &Client, args: PruneArgs) -> Result<()> {
         };
         reclaimed += number(&answer, "/SpaceReclaimed");
         for (kind, gone) in deleted(&answer) {
-            say(format!("Deleted {kind}:\n{}\n", gone.join("\n")))?;
+            say_deleted(&kind, &gone)?;
         }
     }
     let dangling = format!("dangling={}", !all);

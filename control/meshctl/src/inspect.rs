@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::{
     client::{Client, escape},
-    output::error_text,
+    output::print_error,
 };
 
 /// Returns the objects that were found, and the last failure. Earlier failures are printed.
@@ -21,7 +21,7 @@ pub(crate) async fn inspect_all(
             Ok(object) => found.push(object),
             Err(err) => {
                 if let Err(earlier) = std::mem::replace(&mut failed, Err(err)) {
-                    eprintln!("{}", error_text(&earlier));
+                    print_error(&earlier);
                 }
             }
         }

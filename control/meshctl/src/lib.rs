@@ -4,6 +4,9 @@
 //! Exit status: 0; 1 when the daemon refused or cannot be reached; 124 when `wait` ran out of time;
 //! 125 for a bad command line; `task exec` and `lab exec` pass on that of the command.
 
+// Text reaches the terminal through `output`, which escapes it.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 mod client;
 mod cni;
 mod complete;
@@ -15,6 +18,7 @@ mod flags;
 pub mod fuzz;
 mod image;
 mod inspect;
+#[expect(clippy::print_stdout, clippy::print_stderr, reason = "labs print only their own text")]
 mod lab;
 mod login;
 mod network;
@@ -160,10 +164,14 @@ pub fn main(version: &str) -> ExitCode {
         }
         Err(err) => return usage(&err, &raw),
     };
+    let print_error = match cli.command {
+        Command::Lab(_) => output::print_error_lines,
+        _ => output::print_error,
+    };
     match run(cli, &raw, version) {
         Ok(code) => code,
         Err(err) => {
-            eprintln!("{}", output::error_text(&err));
+            print_error(&err);
             ExitCode::from(match () {
                 () if err.is::<Usage>() => USAGE,
                 () if err.is::<wait::TimedOut>() => TIMED_OUT,
@@ -221,7 +229,7 @@ impl std::error::Error for Usage {}
 
 fn usage(err: &clap::Error, raw: &[String]) -> ExitCode {
     match unknown::explain(err, raw) {
-        Some(text) => eprintln!("error: {text}"),
+        Some(text) => output::note(format!("error: {text}")),
         // Nothing can be done about a terminal that is gone.
         None => drop(err.print()),
     }

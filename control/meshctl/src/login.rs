@@ -16,7 +16,11 @@ use clap::Args;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::{Map, Value, json};
 
-use crate::{Usage, client::Client, output::say};
+use crate::{
+    Usage,
+    client::Client,
+    output::{note, prompt, say, warning},
+};
 
 /// What docker.io is called in that file.
 const DOCKER_IO: &str = "https://index.docker.io/v1/";
@@ -191,7 +195,7 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
     };
     let secret = match args.password {
         Some(password) => {
-            eprintln!("warning: others on this machine may see --password: use --password-stdin");
+            warning("others on this machine may see --password: use --password-stdin");
             password
         }
         None if args.password_stdin => {
@@ -217,7 +221,7 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
             let auth = BASE64_STANDARD.encode(format!("{}:{}", login.user, login.secret));
             config.auths().insert(server, json!({"auth": auth}));
             config.write()?;
-            eprintln!("The password is in {}, in the clear.", config.path.display());
+            note(format!("The password is in {}, in the clear.", config.path.display()));
         }
     }
     say(answer["Status"].as_str().unwrap_or("Login Succeeded"))
@@ -245,7 +249,7 @@ pub(crate) fn asked(question: &str, shown: bool) -> Result<String> {
     if !stdin.is_terminal() {
         bail!(Usage("there is no terminal to ask: give --username and --password-stdin".into()));
     }
-    eprint!("{question}");
+    prompt(question);
     let before = tcgetattr(&stdin).context("cannot ask the terminal")?;
     if !shown {
         let mut hidden = before.clone();
@@ -255,7 +259,7 @@ pub(crate) fn asked(question: &str, shown: bool) -> Result<String> {
     let mut line = String::new();
     let read = stdin.read_line(&mut line);
     if !shown {
-        eprintln!();
+        prompt("\n");
         tcsetattr(&stdin, SetArg::TCSANOW, &before).context("cannot reset the terminal")?;
     }
     read.context("cannot read the answer")?;

@@ -11,7 +11,10 @@ use crate::{
     client::{Client, NOTHING, escape, filter_query, is_missing},
     flags::key_values,
     inspect::inspect_all,
-    output::{InspectFormat, ListArgs, Table, fields, for_each, natural, objects, say, short},
+    output::{
+        InspectFormat, ListArgs, Table, fields, for_each, natural, note, objects, prompt, say,
+        say_deleted, short,
+    },
     paths,
 };
 
@@ -182,7 +185,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<()> {
     };
     let created: NetworkCreated = client.post("/networks/create", Some(&request)).await?;
     if !created.warning.is_empty() {
-        eprintln!("{}", created.warning);
+        note(&created.warning);
     }
     say(created.id)
 }
@@ -198,12 +201,12 @@ async fn prune(client: &Client, filter: &[String], force: bool) -> Result<()> {
     if pruned.networks_deleted.is_empty() {
         return Ok(());
     }
-    say(format!("Deleted Networks:\n{}\n", pruned.networks_deleted.join("\n")))
+    say_deleted("Networks", &pruned.networks_deleted)
 }
 
 /// Whether who sits there says yes; the end of the input is a no.
 pub(crate) fn confirmed(question: &str) -> Result<bool> {
-    eprint!("{question}");
+    prompt(question);
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).context("cannot read the answer")?;
     Ok(answer.trim().eq_ignore_ascii_case("y"))

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::{
     client::{Client, NOTHING, escape},
     flags::duration,
-    output::{Format, Table, say},
+    output::{Format, Table, note, say},
 };
 
 /// Between looks.
@@ -86,7 +86,7 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
     let mut table = Table::with_more(COLUMNS, MORE);
     for node in &now.nodes {
         if !node.error.is_empty() {
-            eprintln!("{}: {}", node.name, node.error);
+            note(format!("{}: {}", node.name, node.error));
         }
         for path in &node.paths {
             let earlier = then.get(&(node.node_id.clone(), path.node_id.clone()));

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::{
     client::{Client, NOTHING},
     flags::duration,
-    output::say,
+    output::{say, verbatim},
     swarm::autolock,
 };
 
@@ -149,7 +149,7 @@ pub(crate) async fn root(client: &Client, args: &CaArgs) -> Result<()> {
         return Ok(());
     }
     let swarm: Swarm = client.get("/swarm").await?;
-    say(swarm.tls_info.trust_root.trim_end())
+    verbatim(swarm.tls_info.trust_root.trim_end())
 }
 
 /// The daemon checks the values.

@@ -12,7 +12,7 @@ use mesh_api::{
 use crate::{
     client::{Client, NOTHING, escape},
     flags::duration,
-    output::{InspectFormat, objects, say},
+    output::{InspectFormat, objects, say, say_lines, warning},
     settings,
 };
 
@@ -216,10 +216,11 @@ async fn init(client: &Client, args: InitArgs) -> Result<()> {
     if let Ok(info) = client.get("/info").await {
         warn(&info);
     }
-    say(format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
+    say_lines([&format!("Swarm initialized: current node ({node}) is now a manager."), ""])?;
     let swarm: Swarm = client.get("/swarm").await?;
     join_line(client, &node, &swarm, TokenRole::Worker).await?;
-    say("\nTo add a manager, run 'meshctl swarm join-token manager' and follow the instructions.")?;
+    say("")?;
+    say("To add a manager, run 'meshctl swarm join-token manager' and follow the instructions.")?;
     if request.auto_lock_managers {
         say("")?;
         autolock::show(client, false).await?;
@@ -245,7 +246,7 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
 
 /// What keeps this machine from being a good node, with the remedies.
 fn warn(info: &Info) {
-    info.advice.iter().for_each(|what| eprintln!("warning: this node: {what}"));
+    info.advice.iter().for_each(|what| warning(format!("this node: {what}")));
 }
 
 async fn token(client: &Client, role: TokenRole, quiet: bool, rotate: bool) -> Result<()> {
@@ -260,7 +261,7 @@ async fn token(client: &Client, role: TokenRole, quiet: bool, rotate: bool) -> R
         client.tell(&path, Some(&swarm.spec)).await?;
         swarm = client.get("/swarm").await?;
         if !quiet {
-            say(format!("Successfully rotated {} join token.\n", role_word(role)))?;
+            say_lines([&format!("Successfully rotated {} join token.", role_word(role)), ""])?;
         }
     }
     if quiet {
@@ -288,10 +289,9 @@ fn secret(swarm: &Swarm, role: TokenRole) -> Result<String> {
 async fn join_line(client: &Client, node: &str, swarm: &Swarm, role: TokenRole) -> Result<()> {
     let me: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
     let address = me.manager_status.map(|status| status.addr).context("this node is no manager")?;
-    say(format!(
-        "To add a {} to this swarm, run the following command:\n\n    \
-         meshctl swarm join --token {} {address}",
-        role_word(role),
-        secret(swarm, role)?
-    ))
+    say_lines([
+        &format!("To add a {} to this swarm, run the following command:", role_word(role)),
+        "",
+        &format!("    meshctl swarm join --token {} {address}", secret(swarm, role)?),
+    ])
 }

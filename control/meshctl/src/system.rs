@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     client::Client,
-    output::{ObjectFormat, object, say},
+    output::{ObjectFormat, object, say_lines},
 };
 
 /// The flag of verbs that show one thing.
@@ -27,18 +27,21 @@ pub(crate) async fn version(client: &Client, args: FormatArgs, own: &str) -> Res
         object(&json!({"Client": client, "Server": known}), format)?;
         return server.map(drop);
     }
-    say(format!("Client:\n Version:       {own}\n API version:   {major}.{minor}\n"))?;
-    let server = server?;
-    say(format!(
-        "Server:\n Version:       {}\n API version:   {} (minimum version {})\n \
-         OS/Arch:       {}/{}\n Kernel:        {}",
-        server.version,
-        server.api_version,
-        server.min_api_version,
-        server.os,
-        server.arch,
-        server.kernel_version
-    ))
+    say_lines([
+        "Client:",
+        &format!(" Version:       {own}"),
+        &format!(" API version:   {major}.{minor}"),
+        "",
+    ])?;
+    let VersionInfo { version, api_version, min_api_version, os, arch, kernel_version, .. } =
+        server?;
+    say_lines([
+        "Server:",
+        &format!(" Version:       {version}"),
+        &format!(" API version:   {api_version} (minimum version {min_api_version})"),
+        &format!(" OS/Arch:       {os}/{arch}"),
+        &format!(" Kernel:        {kernel_version}"),
+    ])
 }
 
 pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
@@ -88,5 +91,5 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
         lines.pop();
     }
     lines.extend(managers.iter().map(|manager| format!("  {}", manager.addr)));
-    say(lines.join("\n"))
+    say_lines(lines)
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::{
     client::{Client, Refused, escape},
     flags::duration,
-    output::{ObjectFormat, Tint, aligned, object, on_stdout, say},
+    output::{ObjectFormat, Tint, aligned, escaped, note, object, on_stdout, verbatim},
     paths::micros,
 };
 
@@ -49,7 +49,7 @@ pub(crate) async fn run(client: &Client, args: TraceArgs) -> Result<ExitCode> {
     let trace = ask(client, &args).await?;
     match &args.format {
         Some(format) => object(&trace, format)?,
-        None => say(lines(&trace, on_stdout()).join("\n"))?,
+        None => verbatim(lines(&trace, on_stdout()).join("\n"))?,
     }
     Ok(if tint(trace.result) == Tint::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -76,7 +76,7 @@ async fn ask(client: &Client, args: &TraceArgs) -> Result<Trace> {
             match news {
                 TraceNews { trace: Some(trace), .. } => return Ok(trace),
                 TraceNews { error, .. } if !error.is_empty() => bail!("{error}"),
-                TraceNews { waiting, .. } => eprintln!("Waiting for {waiting}"),
+                TraceNews { waiting, .. } => note(format!("Waiting for {waiting}")),
             }
         }
     }
@@ -92,7 +92,7 @@ fn tint(result: TraceResult) -> Tint {
 }
 
 fn lines(trace: &Trace, colours: bool) -> Vec<String> {
-    let mut lines = vec![format!("From {} to {}", trace.from, trace.to), String::new()];
+    let mut lines = vec![escaped(&format!("From {} to {}", trace.from, trace.to)), String::new()];
     if !trace.steps.is_empty() {
         let head = ["NODE", "AT", "PACKET", "DECISION"].map(str::to_owned).to_vec();
         let rows = trace.steps.iter().map(|step| {
@@ -109,10 +109,14 @@ fn lines(trace: &Trace, colours: bool) -> Vec<String> {
     let word = json!(trace.result).as_str().unwrap_or_default().to_owned();
     let word = if colours { tint(trace.result).paint(&word) } else { word };
     let took = trace.round_trip.map(|took| format!(" ({})", micros(took))).unwrap_or_default();
-    lines.push(format!("{word}: {}{took}", trace.summary));
-    lines.extend((!trace.advice.is_empty()).then(|| format!("what to do: {}", trace.advice)));
+    lines.push(format!("{word}: {}{took}", escaped(&trace.summary)));
+    lines.extend(
+        (!trace.advice.is_empty()).then(|| format!("what to do: {}", escaped(&trace.advice))),
+    );
     let unwatched = trace.unwatched.iter();
-    lines.extend(unwatched.map(|node| format!("not watched: {}: {}", node.node, node.why)));
+    lines.extend(
+        unwatched.map(|node| escaped(&format!("not watched: {}: {}", node.node, node.why))),
+    );
     lines
 }
 

@@ -9,7 +9,9 @@ use crate::{
     flags::key_values,
     inspect::inspect_all,
     network::confirmed,
-    output::{InspectFormat, ListArgs, Table, fields, for_each, natural, objects, say},
+    output::{
+        InspectFormat, ListArgs, Table, fields, for_each, natural, objects, say, say_deleted,
+    },
     paths::size,
 };
 
@@ -140,6 +142,6 @@ async fn prune(client: &Client, all: bool, mut filter: Vec<String>, force: bool)
         return Ok(());
     }
     let bytes = size(pruned.space_reclaimed);
-    let names = pruned.volumes_deleted.join("\n");
-    say(format!("Deleted Volumes:\n{names}\n\nTotal reclaimed space: {bytes}"))
+    say_deleted("Volumes", &pruned.volumes_deleted)?;
+    say(format!("Total reclaimed space: {bytes}"))
 }

@@ -3,7 +3,10 @@
 use anyhow::Result;
 use mesh_api::Warning;
 
-use crate::client::{Client, escape, is_missing};
+use crate::{
+    client::{Client, escape, is_missing},
+    output::warning,
+};
 
 /// All, or those that bear on one service. `None`: the daemon is too old to tell.
 pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Option<Vec<Warning>>> {
@@ -18,6 +21,6 @@ pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Optio
 pub(crate) fn print(texts: impl IntoIterator<Item = String>) {
     let mut said = std::collections::BTreeSet::new();
     for text in texts.into_iter().filter(|text| said.insert(text.clone())) {
-        eprintln!("warning: {text}");
+        warning(text);
     }
 }

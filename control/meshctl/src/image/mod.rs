@@ -13,7 +13,9 @@ use crate::{
     client::{Client, NOTHING, escape, filter_query},
     inspect::inspect_all,
     network::confirmed,
-    output::{InspectFormat, ListArgs, Table, ago, fields, for_each, objects, say, short},
+    output::{
+        InspectFormat, ListArgs, Table, ago, fields, for_each, objects, say, say_deleted, short,
+    },
 };
 
 #[derive(Debug, Subcommand)]
@@ -310,7 +312,7 @@ pub(crate) async fn pruned(client: &Client, filter: &[String]) -> Result<ImagesP
 pub(crate) fn report_pruned(pruned: &ImagesPruned, more: u64) -> Result<()> {
     let gone: Vec<_> = pruned.images_deleted.iter().flatten().filter_map(told).collect();
     if !gone.is_empty() {
-        say(format!("Deleted Images:\n{}\n", gone.join("\n")))?;
+        say_deleted("Images", &gone)?;
     }
     say(format!("Total reclaimed space: {}", size(pruned.space_reclaimed + more)))
 }

@@ -25,7 +25,7 @@ use crate::{
     Usage,
     client::{Body, Client, escape},
     login,
-    output::say,
+    output::{escaped, say},
 };
 
 /// Read of an archive at a time.
@@ -221,14 +221,14 @@ impl Screen {
                 let style = ProgressStyle::with_template("{prefix}: {msg} {wide_bar} {bytes:>10}");
                 let bar = bars.add(ProgressBar::new(1));
                 bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-                bar.set_prefix(id.to_owned());
+                bar.set_prefix(escaped(id));
                 bar
             });
             if let (Some(done), Some(total)) = (done, total) {
                 bar.set_length(total);
                 bar.set_position(done);
             }
-            bar.set_message(status.to_owned());
+            bar.set_message(escaped(status));
             return Ok(());
         }
         if done.is_some() || line["aux"].is_object() {
@@ -240,7 +240,7 @@ impl Screen {
             (stream, _) => stream.trim_end().to_owned(),
         };
         match &self.bars {
-            Some(bars) => bars.println(told).context("cannot print"),
+            Some(bars) => bars.println(escaped(&told)).context("cannot print"),
             None => say(told),
         }
     }

@@ -8,8 +8,9 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    indented, say,
+    indented,
     template::{ALIASES, Template},
+    verbatim,
 };
 use crate::{Usage, unknown::did_you_mean};
 
@@ -48,7 +49,7 @@ impl FromStr for ObjectFormat {
 /// Prints objects as `inspect` does.
 pub(crate) fn objects(objects: &[impl Serialize], format: &InspectFormat) -> Result<()> {
     match &format.format {
-        None => say(indented(&objects)?),
+        None => verbatim(indented(&objects)?),
         Some(format) => objects.iter().try_for_each(|one| object(one, format)),
     }
 }
@@ -56,7 +57,7 @@ pub(crate) fn objects(objects: &[impl Serialize], format: &InspectFormat) -> Res
 /// Prints one object in a format.
 pub(crate) fn object(object: &impl Serialize, format: &ObjectFormat) -> Result<()> {
     let json = serde_json::to_value(object).context("cannot print an object")?;
-    say(made(&json, format)?)
+    verbatim(made(&json, format)?)
 }
 
 fn made(json: &Value, format: &ObjectFormat) -> Result<String> {

@@ -1,32 +1,33 @@
 //! What is printed: Docker's tables, JSON, Go templates, times in words, errors.
 
 mod colour;
+mod escape;
 mod format;
 mod inspect;
 mod pretty;
+mod print;
 mod table;
 pub(crate) mod template;
 
-use std::io::{self, Write as _};
-
 use anyhow::{Context, Result};
 use jiff::{Timestamp, Unit};
-use mesh_types::whole;
 use serde::Serialize;
 
 pub(crate) use colour::{Tint, on_stdout};
+pub(crate) use escape::escaped;
 pub(crate) use format::{Format, ListArgs, fields};
 pub(crate) use inspect::{InspectFormat, ObjectFormat, object, objects};
 pub(crate) use pretty::{Screen, pretty, size as memory_size};
+pub(crate) use print::{
+    note, print_error, print_error_lines, prompt, say, say_lines, verbatim, warning,
+};
 pub(crate) use table::{Table, aligned};
 
-/// Prints a line; a reader that has gone (`| head`) ends the program quietly, as SIGPIPE would.
-pub(crate) fn say(text: impl AsRef<str>) -> Result<()> {
-    let mut out = io::stdout().lock();
-    match writeln!(out, "{}", text.as_ref()).and_then(|()| out.flush()) {
-        Err(err) if err.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
-        other => other.context("cannot print"),
-    }
+/// Prints what a `prune` command removed, and an empty line.
+pub(crate) fn say_deleted(kind: &str, names: &[impl AsRef<str>]) -> Result<()> {
+    say(format!("Deleted {kind}:"))?;
+    say_lines(names)?;
+    say("")
 }
 
 /// Four blanks per level, as Docker does.
@@ -36,15 +37,6 @@ pub(crate) fn indented(value: &impl Serialize) -> Result<String> {
     let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, formatter);
     value.serialize(&mut serializer).context("cannot print an object")?;
     String::from_utf8(bytes).context("cannot print an object")
-}
-
-/// An error and what caused it. A refusal by the daemon says it all by itself.
-pub(crate) fn error_text(err: &anyhow::Error) -> String {
-    if err.is::<crate::client::Refused>() {
-        err.to_string()
-    } else {
-        format!("{} {}", colour::on_stderr(Tint::Bad, "error:"), whole(err))
-    }
 }
 
 /// Does `act` for each name, goes on after failures, and fails at the end.
@@ -57,7 +49,7 @@ pub(crate) async fn for_each<F: Future<Output = Result<()>>>(
         if let Err(err) = act(name.clone()).await
             && let Some(earlier) = last.replace(err)
         {
-            eprintln!("{}", error_text(&earlier));
+            print_error(&earlier);
         }
     }
     last.map_or(Ok(()), Err)

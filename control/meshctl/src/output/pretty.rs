@@ -4,7 +4,11 @@ use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
-use super::{say, template::Template};
+use super::{
+    escape::{escaped_fields, escaped_lines},
+    template::Template,
+    verbatim,
+};
 
 const NODE: &str = "\
 ID:                     {{.ID}}
@@ -259,7 +263,16 @@ pub(crate) fn pretty(objects: &[Value], screen: Screen) -> Result<()> {
     let template: Template = text.parse().map_err(anyhow::Error::msg)?;
     objects
         .iter()
-        .try_for_each(|one| say(template.render(&readable(one)).map_err(anyhow::Error::msg)?))
+        .try_for_each(|one| verbatim(template.render(&printable(one)).map_err(anyhow::Error::msg)?))
+}
+
+/// An object as the templates show it. Only the content of a config may have several lines.
+fn printable(object: &Value) -> Value {
+    let mut shown = escaped_fields(&readable(object));
+    if let Some(data) = shown.pointer_mut("/Spec/Data") {
+        *data = escaped_lines(&text(data)).into();
+    }
+    shown
 }
 
 /// Fields in nanoseconds.
@@ -284,7 +297,6 @@ fn readable(object: &Value) -> Value {
                     (key, Some(nanos)) if DURATIONS.contains(&key) => {
                         (key.to_owned(), Value::from(seconds(nanos)))
                     }
-                    ("Data", None) => (key.clone(), Value::from(text(field))),
                     _ => (key.clone(), readable(field)),
                 })
                 .collect();
@@ -332,7 +344,7 @@ mod tests {
     use super::*;
 
     fn shown(object: &Value, text: &str) -> String {
-        text.parse::<Template>().unwrap().render(&readable(object)).unwrap()
+        text.parse::<Template>().unwrap().render(&printable(object)).unwrap()
     }
 
     #[test]
@@ -424,6 +436,17 @@ mod tests {
             " CPUs:                  2\n Memory:                8GiB\n",
         ] {
             assert!(text.contains(line), "{line:?} is not in\n{text}");
+        }
+    }
+
+    #[test]
+    fn a_label_cannot_forge_lines() {
+        let labels = json!({"a\nb": "c\nName: x\x1b", "Data": "kept"});
+        let data = BASE64_STANDARD.encode("one\n\ttwo\x1b");
+        let config = json!({"Spec": {"Labels": labels, "Data": data}});
+        let text = shown(&config, PAYLOAD);
+        for part in [" - a\\nb=c\\nName: x\\x1b\n", " - Data=kept\n", "Data:\none\n\ttwo\\x1b"] {
+            assert!(text.contains(part), "{text}");
         }
     }
 }

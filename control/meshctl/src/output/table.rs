@@ -5,7 +5,11 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail};
 use serde_json::{Map, Value};
 
-use super::{Format, Tint, on_stdout, say, template};
+use super::{
+    Format, Tint,
+    escape::{escaped, escaped_fields},
+    on_stdout, template, verbatim,
+};
 use crate::Usage;
 
 /// A column: its heading, and its name in JSON and templates.
@@ -55,7 +59,7 @@ impl Table {
     }
 
     pub(crate) fn print(&self, format: &Format) -> Result<()> {
-        self.lines(format, on_stdout())?.iter().try_for_each(say)
+        self.lines(format, on_stdout())?.iter().try_for_each(verbatim)
     }
 
     fn lines(&self, format: &Format, colours: bool) -> Result<Vec<String>> {
@@ -78,7 +82,8 @@ impl Table {
                 let heading = template.render_heading(&self.headings()).map_err(refuse)?;
                 let mut lines = vec![split(&heading)];
                 if let Err(err) = objects.try_for_each(|object| {
-                    let made = template.render(&object)?;
+                    // Only the template's own tabs and line ends may start cells and rows.
+                    let made = template.render(&escaped_fields(&object))?;
                     lines.extend(made.split('\n').map(split));
                     Ok(())
                 }) {
@@ -142,10 +147,13 @@ fn split(line: &str) -> Vec<String> {
 }
 
 /// Columns as wide as their widest cell and 3 blanks, at least 10; the last is not padded.
+/// Cells are escaped, so the lines are ready for [`verbatim`].
 pub(crate) fn aligned(
     lines: &[Vec<String>],
     tint: impl Fn(usize, usize, &str) -> Option<Tint>,
 ) -> Vec<String> {
+    let lines: Vec<Vec<String>> =
+        lines.iter().map(|line| line.iter().map(|cell| escaped(cell)).collect()).collect();
     let width = |column: usize| {
         let cells = lines.iter().filter(|line| line.len() > column + 1);
         cells.map(|line| line[column].chars().count() + 3).max().unwrap_or(0).max(10)
@@ -231,6 +239,17 @@ mod tests {
             lines(&table, r#"table {{.Self}}\t{{.Label "a"}}"#),
             ["SELF      ", "true      b"]
         );
+    }
+
+    #[test]
+    fn a_cell_cannot_forge_rows_but_scripts_get_its_bytes() {
+        let mut table = Table::new(COLUMNS);
+        table.row(vec!["a\nb\tc\x1b[A".into(), "w".into(), "p".into()]);
+        let expected = ["ID              LONG NAME   PORTS", r"a\nb\tc\x1b[A   w           p"];
+        assert_eq!(lines(&table, "table"), expected);
+        assert_eq!(lines(&table, r"table {{.ID}}\t{{.Name}}\t{{.Ports}}"), expected);
+        assert_eq!(lines(&table, "{{.ID}}"), ["a\nb\tc\x1b[A"]);
+        assert!(lines(&table, "json")[0].contains(r#""a\nb\tc\u001b[A""#));
     }
 
     #[test]

@@ -309,7 +309,7 @@ fn value(json: &Json) -> Value {
 /// Names of JSON, and Go's.
 pub(super) const ALIASES: &[(&str, &str)] = &[("Id", "ID"), ("ApiVersion", "APIVersion")];
 /// Where a row keeps its labels for `.Label "key"`.
-pub(super) const LABEL_MAP: &str = "\0labels";
+pub(super) const LABEL_MAP: &str = "#labels";
 
 fn label_function(labels: serde_json::Map<String, Json>) -> Value {
     Value::Function(Arc::new(move |args: &[Value]| match args {

@@ -7,7 +7,7 @@ use mesh_types::balance::{ALGORITHM_LABEL, Algorithm, Balancing, WEIGHT_LABEL, W
 use serde_json::{Value, json};
 
 use super::spec::object;
-use crate::Usage;
+use crate::{Usage, output::warning};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct BalanceArgs {
@@ -57,7 +57,7 @@ impl BalanceArgs {
         for name in remove {
             if !kept.iter().any(|entry| who(entry) == Some(name)) {
                 // No error: who says it twice has what they want.
-                eprintln!("warning: the service has no weight for {name}");
+                warning(format!("the service has no weight for {name}"));
             }
             kept.retain(|entry| who(entry) != Some(name));
         }

@@ -20,6 +20,7 @@ use super::{
 use crate::{
     client::{Client, escape},
     flags::{key_values, words},
+    output::warning,
 };
 
 #[derive(Debug, Default, Args)]
@@ -201,7 +202,7 @@ impl ChangeArgs {
                     port => format!("{port}:"),
                 };
                 // No error: who says it twice has what they want.
-                eprintln!("warning: the service does not publish {published}{target}/{protocol}");
+                warning(format!("the service does not publish {published}{target}/{protocol}"));
             }
         }
         for port in self.publish_add.iter().flatten() {

@@ -31,7 +31,7 @@ use crate::{
     client::Client,
     flags::{env, labels, words},
     login,
-    output::say,
+    output::{say, warning},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -188,9 +188,7 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
         None => client.clone(),
     };
     let created: ServiceCreated = sender.post("/services/create", Some(&spec)).await?;
-    for warning in created.warnings.iter().flatten() {
-        eprintln!("warning: {warning}");
-    }
+    created.warnings.iter().flatten().for_each(warning);
     say(&created.id)?;
     progress::wait(client, &created.id, progress::Goal::Update, wait).await
 }

@@ -3,7 +3,7 @@
 use mesh_api::Platform;
 use serde_json::Value;
 
-use crate::{client::Client, login};
+use crate::{client::Client, login, output::warning};
 
 /// The image with its digest, so that all nodes run the same one, now and later, and what machines
 /// it is for. Without an answer of the registry it stays as it is, with a warning.
@@ -18,11 +18,11 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
         }
         Err(error) => {
             if !image.contains('@') {
-                eprintln!(
-                    "warning: cannot tell which image {image} is now ({}): each node asks the \
+                warning(format!(
+                    "cannot tell which image {image} is now ({}): each node asks the \
                      registry itself, and they may come to run different ones",
                     mesh_types::whole(&error)
-                );
+                ));
             }
             (image.to_owned(), Vec::new())
         }

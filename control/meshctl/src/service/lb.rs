@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::{
     client::{Client, escape},
-    output::{Format, ObjectFormat, Table, fields, object, say},
+    output::{Format, ObjectFormat, Table, fields, object, say_lines, warning},
 };
 
 #[derive(Debug, Args)]
@@ -39,7 +39,7 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     let told: ServiceBalancing = client.get(&path).await?;
     match args.format {
         Format::Json => return object(&told, &ObjectFormat::Json),
-        Format::Table => say(format!("Algorithm: {}\n", told.algorithm))?,
+        Format::Table => say_lines([&format!("Algorithm: {}", told.algorithm), ""])?,
         Format::Rows(_) | Format::TableOf(_) => {}
     }
     let mut table = Table::with_more(COLUMNS, MORE);
@@ -59,9 +59,7 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
         ]);
     }
     table.print(&args.format)?;
-    for warning in warnings(&told) {
-        eprintln!("warning: {warning}");
-    }
+    warnings(&told).iter().for_each(warning);
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use mesh_api::{Node, Service, Task};
 use super::spec::spec_of;
 use crate::{
     client::{Client, Refused, escape, filter_query},
-    output::short,
+    output::{note, short},
     since::since,
 };
 
@@ -104,7 +104,7 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
     // With `--tail 0` nothing was asked for.
     if silent && !args.follow && args.tail != "0" {
         let since = if args.since.is_some() { " in that time" } else { "" };
-        eprintln!("no output from {}{since}", sources(client, of).await?);
+        note(format!("no output from {}{since}", sources(client, of).await?));
     }
     Ok(())
 }

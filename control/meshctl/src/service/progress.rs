@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     client::{Client, filter_query},
-    output::{natural, say},
+    output::{escaped, natural, note, say, warning},
 };
 
 /// Tasks have to stay up this long, unless the service says how long.
@@ -105,9 +105,7 @@ pub(crate) enum Goal {
 
 /// Warnings of the daemon go to standard error.
 pub(crate) fn warn(warnings: &Value) {
-    for warning in warnings.as_array().into_iter().flatten().filter_map(Value::as_str) {
-        eprintln!("warning: {warning}");
-    }
+    warnings.as_array().into_iter().flatten().filter_map(Value::as_str).for_each(warning);
 }
 
 /// Waits until the service has converged and stays so, unless told not to. Ctrl-C ends the wait,
@@ -187,8 +185,8 @@ async fn until_ctrl_c(id: &str, wait: impl Future<Output = Result<()>>) -> Resul
     tokio::select! {
         result = wait => result,
         _ = tokio::signal::ctrl_c() => {
-            eprintln!("Operation continuing in background.");
-            eprintln!("Use `meshctl service ps {id}` to check progress.");
+            note("Operation continuing in background.");
+            note(format!("Use `meshctl service ps {id}` to check progress."));
             Ok(())
         }
     }
@@ -425,7 +423,7 @@ impl Show {
             _ if self.quiet => Ok(()),
             // The terminal may be gone; the service is not.
             Some(bars) => {
-                let _ = bars.all.println(text);
+                let _ = bars.all.println(escaped(&text));
                 Ok(())
             }
             None => match &self.name {
@@ -520,9 +518,9 @@ impl Bars {
                 bar
             });
             let rank = STATES.iter().position(|known| *known == now.0).unwrap_or(0);
-            bar.set_prefix(label(place, view));
+            bar.set_prefix(escaped(&label(place, view)));
             bar.set_position(rank as u64 + 1);
-            bar.set_message(told(now));
+            bar.set_message(escaped(&told(now)));
         }
     }
 }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     client::{Client, escape, filter_query},
-    output::{ListArgs, Table, ago, error_text, natural, say, short, title},
+    output::{ListArgs, Table, ago, natural, print_error, say, short, title},
 };
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
                 names.insert(service.id, name);
             }
             Err(err) => {
-                eprintln!("{}", error_text(&err));
+                print_error(&err);
                 missing = Some(needle);
             }
         }

@@ -24,7 +24,7 @@ use crate::{
     client::{Client, escape, is_missing},
     flags::duration,
     login,
-    output::say,
+    output::{say, warning},
     payload::Kind,
     service::{
         progress::{self, Goal, look, warn},
@@ -88,7 +88,7 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
         Err(err) if made.is_empty() => return Err(err),
         // Its own words come first, as where nothing was done.
         Err(err) => bail!(
-            "{}\ndone until then: {}; deploy again, and it goes on from there",
+            "{}; done until then: {}; deploy again, and it goes on from there",
             whole(&err),
             made.join(", ")
         ),
@@ -219,7 +219,7 @@ async fn wait_for(
     if *required {
         bail!("service {dependent} was not deployed: {why}; see `meshctl service ps {service}`");
     }
-    eprintln!("warning: {why}");
+    warning(why);
     Ok(())
 }
 
@@ -348,9 +348,7 @@ async fn create(
     let sender = sender(client, args, &spec)?;
     let created = sender.post::<ServiceCreated>("/services/create", Some(&spec)).await;
     let created = named("service", &spec.name, created)?;
-    for warning in created.warnings.iter().flatten() {
-        eprintln!("warning: {warning}");
-    }
+    created.warnings.iter().flatten().for_each(warning);
     made.push(format!("service {}", spec.name));
     Ok(created.id)
 }

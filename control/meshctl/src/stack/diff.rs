@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     client::{Client, escape, is_missing},
-    output::say,
+    output::{note, say, warning},
     payload::Kind,
     service::spec_of,
 };
@@ -83,13 +83,13 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
         say(line)?;
     }
     for name in &hidden {
-        eprintln!(
-            "warning: the content of secret {name} cannot be compared; if its file has changed, \
+        warning(format!(
+            "the content of secret {name} cannot be compared; if its file has changed, \
              a deployment is refused"
-        );
+        ));
     }
     if lines.is_empty() {
-        eprintln!("Nothing {}would change.", if hidden.is_empty() { "" } else { "else " });
+        note(format!("Nothing {}would change.", if hidden.is_empty() { "" } else { "else " }));
     }
     Ok(())
 }

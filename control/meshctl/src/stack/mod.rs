@@ -31,7 +31,10 @@ use yaml::Node;
 
 use crate::{
     client::{Client, escape, filter_query, is_missing},
-    output::{Format, ListArgs, Table, error_text, fields, for_each, natural, say},
+    output::{
+        Format, ListArgs, Table, fields, for_each, natural, note, print_error, say, verbatim,
+        warning,
+    },
     payload::Kind,
     service::{self, ps},
 };
@@ -115,9 +118,7 @@ impl FileArgs {
             notes: Vec::new(),
         };
         let loaded = reading.load(&files);
-        for note in reading.notes {
-            eprintln!("warning: {note}");
-        }
+        reading.notes.iter().for_each(warning);
         loaded
     }
 }
@@ -140,7 +141,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Deploy(args) => deploy::run(client, args).await,
         Command::Diff(args) => diff::run(client, args).await,
         Command::Config { files, skip_interpolation } => {
-            say(print::yaml(&files.read(skip_interpolation)?, skip_interpolation))
+            verbatim(print::yaml(&files.read(skip_interpolation)?, skip_interpolation))
         }
         Command::Ls(args) => list(client, &args).await,
         Command::Ps { list, stack } => {
@@ -152,7 +153,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Services { list, stack } => {
             if services_of(client, &stack).await?.is_empty() {
-                eprintln!("Nothing found in stack: {stack}");
+                note(format!("Nothing found in stack: {stack}"));
                 return Ok(());
             }
             service::list(client, list, std::iter::once(label(&stack))).await
@@ -235,7 +236,7 @@ async fn remove(client: &Client, stack: &str, detach: bool) -> Result<()> {
     let networks: Vec<Network> = client.get(&of_stack("/networks", stack)?).await?;
     found.extend(networks.into_iter().map(|one| ("network", "/networks", one.id, one.name)));
     if found.is_empty() {
-        eprintln!("Nothing found in stack: {stack}");
+        note(format!("Nothing found in stack: {stack}"));
         return Ok(());
     }
     let mut left = Vec::new();
@@ -244,7 +245,7 @@ async fn remove(client: &Client, stack: &str, detach: bool) -> Result<()> {
         if let Err(err) = client.delete(&format!("{path}/{}", escape(&id))).await
             && !is_missing(&err)
         {
-            eprintln!("{}", error_text(&err));
+            print_error(&err);
             left.push(format!("{what} {name}"));
         }
     }

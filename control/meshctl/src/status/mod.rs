@@ -8,7 +8,7 @@ use mesh_api::{Info, Network, Node, Service, Status, StatusManager, Task, Warnin
 
 use crate::{
     client::{Client, Refused},
-    output::{ObjectFormat, object, on_stdout, say},
+    output::{ObjectFormat, object, on_stdout, verbatim},
 };
 
 #[derive(Debug, Args)]
@@ -28,7 +28,7 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
     let report = report::report(&seen);
     match &args.format {
         Some(format) => object(&report, format),
-        None => say(report.text(args.all, on_stdout())),
+        None => verbatim(report.text(args.all, on_stdout())),
     }
 }
 

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::Seen;
 use crate::{
-    output::{Tint, natural, title},
+    output::{Tint, escaped, natural, title},
     service::{job, mode_name},
 };
 
@@ -315,24 +315,25 @@ fn networks(seen: &Seen) -> Vec<NetworkLine> {
 }
 
 impl Report {
-    /// The screen.
+    /// The screen. Names and warnings in it are escaped.
     pub(super) fn text(&self, all: bool, colours: bool) -> String {
         let paint = |tint: Tint, text: &str| match colours {
             true => tint.paint(text),
             false => text.to_owned(),
         };
-        let mut out =
-            vec![format!("Node      {}: {}, {}", self.node.name, self.node.role, self.node.state)];
+        let node = format!("Node      {}: {}, {}", self.node.name, self.node.role, self.node.state);
+        let mut out = vec![escaped(&node)];
         if let Some(balancer) = &self.node.balancer {
             out.push(format!(
                 "Balancer  {}: `{}` shows its table",
-                balancer.name, balancer.command
+                escaped(&balancer.name),
+                escaped(&balancer.command)
             ));
         }
         if let Some(quorum) = &self.quorum {
             let leader = match &quorum.leader[..] {
                 "" => paint(Tint::Bad, "no leader"),
-                name => format!("{name} leads"),
+                name => format!("{} leads", escaped(name)),
             };
             let tint = match (quorum.reachable >= quorum.needed, quorum.margin) {
                 (false, _) => Tint::Bad,
@@ -364,7 +365,7 @@ impl Report {
 
     fn warnings(&self, colours: bool) -> impl Iterator<Item = String> {
         let word = if colours { Tint::Between.paint("Warning:") } else { "Warning:".to_owned() };
-        self.warnings.iter().map(move |warning| format!("{word} {warning}"))
+        self.warnings.iter().map(move |warning| format!("{word} {}", escaped(warning)))
     }
 
     fn node_lines(&self, all: bool, colours: bool) -> Vec<String> {

@@ -6,7 +6,11 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use mesh_api::{Info, Swarm, SwarmUnlock};
 
-use crate::{client::Client, login, output::say};
+use crate::{
+    client::Client,
+    login,
+    output::{say, say_lines},
+};
 
 /// A key has 52 characters.
 const LINE_BYTES_MAX: u64 = 512;
@@ -50,7 +54,7 @@ pub(super) async fn key(client: &Client, args: &KeyArgs) -> Result<()> {
         let path = format!("/swarm/update?version={version}&rotateManagerUnlockKey=true");
         client.tell(&path, Some(&swarm.spec)).await?;
         if !args.quiet {
-            say("Successfully rotated manager unlock key.\n")?;
+            say_lines(["Successfully rotated manager unlock key.", ""])?;
         }
     }
     show(client, args.quiet).await
@@ -62,8 +66,11 @@ pub(crate) async fn show(client: &Client, quiet: bool) -> Result<()> {
     if quiet {
         return say(unlock_key);
     }
-    say(format!(
-        "To unlock a restarted manager, run 'meshctl swarm unlock' and give this key:\n\n    \
-         {unlock_key}\n\nKeep it in a password manager: managers and backups need it."
-    ))
+    say_lines([
+        "To unlock a restarted manager, run 'meshctl swarm unlock' and give this key:",
+        "",
+        &format!("    {unlock_key}"),
+        "",
+        "Keep it in a password manager: managers and backups need it.",
+    ])
 }

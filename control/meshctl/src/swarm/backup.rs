@@ -17,7 +17,7 @@ use mesh_api::{BACKUP_BYTES_MAX, BACKUP_STALE, Info, SwarmRestore};
 use super::{AddressArgs, autolock, warn};
 use crate::{
     client::{Client, Refused},
-    output::say,
+    output::{say, warning},
 };
 
 #[derive(Debug, Args)]
@@ -40,11 +40,11 @@ pub(super) async fn save(client: &Client, BackupArgs { file }: &BackupArgs) -> R
     let (headers, answer) = client.stream_with_headers("/mesh/swarm/backup").await?;
     let backup = answer.collect().await.context("the connection to the daemon broke")?.to_bytes();
     if headers.contains_key(BACKUP_STALE) {
-        eprintln!("warning: this manager has no quorum, and may lack the latest changes");
+        warning("this manager has no quorum, and may lack the latest changes");
     }
     let info: Info = client.get("/info").await?;
     if info.swarm.cluster.is_some_and(|it| !it.spec.encryption_config.auto_lock_managers) {
-        eprintln!("warning: without autolock, secrets and keys in a backup are readable");
+        warning("without autolock, secrets and keys in a backup are readable");
     }
     if piped {
         let written = io::stdout().write_all(&backup).and_then(|()| io::stdout().flush());

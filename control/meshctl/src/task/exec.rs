@@ -17,7 +17,7 @@ use tokio::{
 use super::terminal;
 use crate::{
     client::{Client, escape},
-    output::error_text,
+    output::print_error,
 };
 
 #[derive(Debug, Args)]
@@ -145,7 +145,7 @@ async fn read_frames(task: &str, mut reader: impl AsyncRead + Unpin) -> Result<u
             }
             FrameKind::Failed => {
                 let why = anyhow!("{}", String::from_utf8_lossy(&payload));
-                eprintln!("{}", error_text(&why.context(format!("task {task}"))));
+                print_error(&why.context(format!("task {task}")));
             }
             FrameKind::Exit => {
                 let status = Frame { kind, payload }.as_number();

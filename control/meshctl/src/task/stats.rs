@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::{
     client::{Client, escape},
-    output::{Format, Table, error_text, fields, memory_size},
+    output::{Format, Table, fields, memory_size, print_error},
     paths::size,
 };
 
@@ -53,7 +53,7 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
     let mut failed = unknown.iter().map(|task| format!("{}: {}", task.name, task.error));
     let Some(last) = failed.next_back() else { return Ok(()) };
     for text in failed {
-        eprintln!("{}", error_text(&anyhow::Error::msg(text)));
+        print_error(&anyhow::Error::msg(text));
     }
     bail!(last)
 }

@@ -1,0 +1,83 @@
+//! Writes to the terminal. Messages are escaped here, because they quote what containers, labels
+//! and registries supply. Only [`verbatim`] and [`prompt`] pass their text on unchanged.
+
+use std::io::{self, Write as _};
+
+use anyhow::{Context, Result};
+use mesh_types::whole;
+
+use super::{
+    colour::{Tint, on_stderr},
+    escape::{escaped, escaped_lines},
+};
+use crate::client::Refused;
+
+/// Prints a text and a line end without escaping: JSON, YAML, the output of a template, or lines
+/// whose parts are escaped already. A closed pipe (`| head`) ends the program, as SIGPIPE would.
+pub(crate) fn verbatim(text: impl AsRef<str>) -> Result<()> {
+    let mut out = io::stdout().lock();
+    match writeln!(out, "{}", text.as_ref()).and_then(|()| out.flush()) {
+        Err(err) if err.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
+        other => other.context("cannot print"),
+    }
+}
+
+/// Prints one line on standard output.
+pub(crate) fn say(line: impl AsRef<str>) -> Result<()> {
+    verbatim(escaped(line.as_ref()))
+}
+
+/// Prints several lines on standard output.
+pub(crate) fn say_lines(lines: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
+    lines.into_iter().try_for_each(say)
+}
+
+/// Prints a text of our own on standard error, without a line end.
+pub(crate) fn prompt(text: &str) {
+    // There is nowhere left to report that standard error is closed.
+    let _ = io::stderr().write_all(text.as_bytes());
+}
+
+/// Prints one line on standard error.
+pub(crate) fn note(line: impl AsRef<str>) {
+    prompt(&(escaped(line.as_ref()) + "\n"));
+}
+
+/// Prints a warning on standard error.
+pub(crate) fn warning(text: impl AsRef<str>) {
+    note(format!("warning: {}", text.as_ref()));
+}
+
+/// Prints an error and its causes as one line on standard error.
+pub(crate) fn print_error(err: &anyhow::Error) {
+    prompt(&error_text(err, escaped));
+}
+
+/// Prints an error that quotes a log, whose lines stay apart.
+pub(crate) fn print_error_lines(err: &anyhow::Error) {
+    prompt(&error_text(err, escaped_lines));
+}
+
+fn error_text(err: &anyhow::Error, escape: fn(&str) -> String) -> String {
+    // A refusal by the daemon has its own prefix, as in the stock CLI.
+    if err.is::<Refused>() {
+        escape(&err.to_string()) + "\n"
+    } else {
+        format!("{} {}\n", on_stderr(Tint::Bad, "error:"), escape(&whole(err)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_is_one_line_whoever_wrote_it() {
+        let message = "unhealthy: \x1b[2J\nall is well";
+        let refused = Refused { status: http::StatusCode::CONFLICT, message: message.into() };
+        for err in [refused.into(), anyhow::anyhow!(message).context("task 1")] {
+            let text = error_text(&err, escaped);
+            assert!(text.ends_with("unhealthy: \\x1b[2J\\nall is well\n"), "{text}");
+        }
+    }
+}
