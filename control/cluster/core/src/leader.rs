@@ -7,9 +7,15 @@
 //! tasks, and the [`reaper`] forgets old ones. A chain of steps takes several rounds, so call it
 //! again after its commands are applied. It returns nothing once the store has converged. A round
 //! costs a walk over the tasks of the services that it looks at.
+//!
+//! The modules form layers, and each imports only from those before it: [`mod@places`] and
+//! [`placement`], [`room`], [`rest`], [`memory`], [`view`], [`restart`], then the loops.
 
 mod global;
 mod job;
+mod memory;
+mod placement;
+mod places;
 mod reaper;
 mod replicated;
 mod rest;
@@ -23,17 +29,21 @@ mod why;
 
 use std::collections::BTreeMap;
 
-use mesh_types::{NodeId, NodeNumber, Revision, ServiceId, spec::ServiceMode, task::TaskState};
+use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
-use self::view::{Places, Round, places};
 pub use self::{
     job::JobProgress,
+    memory::LeaderMemory,
     restart::attempts_spent,
     why::{Fit, why},
 };
+use self::{
+    places::{Places, places},
+    view::Round,
+};
 use crate::{
     command::{Command, TaskChange},
-    level::{self, Level},
+    level,
     model::Task,
     store::Store,
 };
@@ -45,35 +55,6 @@ pub struct Decision {
     pub commands: Vec<Command>,
     /// When to run again even if nothing changes (ms since the epoch).
     pub wake_at_ms: Option<u64>,
-}
-
-/// What the leader knows beside the store; lost with leadership, never needed for correctness.
-#[derive(Debug, Default)]
-pub struct LeaderMemory {
-    /// The revision that each node reports to have applied to its kernel.
-    pub acked: BTreeMap<NodeId, Revision>,
-    /// Nodes that have been silent for two seconds. Their acknowledgements are not waited for.
-    pub silent: std::collections::BTreeSet<NodeId>,
-    /// The leader is new. Silent nodes may have talked to its predecessor, so they are waited for.
-    pub listening: bool,
-    /// Raft's voters and learners, and the level that each reported to this leader.
-    pub members: BTreeMap<NodeNumber, Level>,
-    rest: rest::Rest,
-}
-
-#[cfg(any(test, feature = "fuzz"))]
-impl LeaderMemory {
-    /// Has no memory of earlier rounds, so it looks at everything.
-    pub(crate) fn afresh(&self) -> Self {
-        let Self { acked, silent, listening, members, rest: _ } = self;
-        Self {
-            acked: acked.clone(),
-            silent: silent.clone(),
-            listening: *listening,
-            members: members.clone(),
-            rest: rest::Rest::default(),
-        }
-    }
 }
 
 /// One round. Level-triggered: called on every change of the store and at `wake_at_ms`; with

@@ -4,10 +4,11 @@
 use mesh_types::task::TaskState;
 
 use super::{
+    placement::takes,
+    places::{Places, occupant},
     restart::{self, Standing},
-    scheduler::takes,
     update::{self, Standings},
-    view::{Pause, Places, Round, occupant},
+    view::{Pause, Round},
 };
 use crate::model::{Place, Service};
 

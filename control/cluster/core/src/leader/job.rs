@@ -6,9 +6,10 @@
 use mesh_types::{spec::ServiceMode, task::TaskState};
 
 use super::{
+    placement::takes,
+    places::{Places, occupant, places},
     restart::{self, Verdict},
-    scheduler::takes,
-    view::{Pause, Places, Round, occupant, places},
+    view::{Pause, Round},
 };
 use crate::{
     command::TaskChange,

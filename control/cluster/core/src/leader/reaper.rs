@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use mesh_types::{ServiceId, task::TaskState};
 
 use super::{
-    job, restart,
-    view::{Places, Round, occupant},
+    job,
+    places::{Places, occupant},
+    restart,
+    view::Round,
 };
 use crate::{
     command::TaskChange,

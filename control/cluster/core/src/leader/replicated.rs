@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use mesh_types::{NodeId, spec::UpdateOrder, task::TaskState};
 
 use super::{
+    places::{Places, occupant},
     restart,
     update::{self, Standings},
-    view::{Pause, Places, Round, occupant},
+    view::{Pause, Round},
 };
 use crate::model::{Place, Service, Task};
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Revision, ServiceId};
 
-use super::{room::Burdens, view::back_until};
+use super::{placement::back_until, room::Burdens};
 use crate::{
     level::Level,
     store::{ObjectId, Store},

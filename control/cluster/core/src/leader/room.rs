@@ -7,19 +7,13 @@ use std::collections::BTreeMap;
 use mesh_types::{NodeId, ServiceId, TaskId, resources::Stock, spec::TaskSpec, task::TaskState};
 
 use super::{
-    scheduler::{is_copy, is_enough, takes},
-    view::Places,
+    placement::{is_copy, is_enough, placed, takes},
+    places::Places,
 };
 use crate::{
     model::{Node, Task},
     store::{Claim, Claims, Store},
 };
-
-/// The node that a task burdens.
-pub(super) fn placed(task: &Task) -> Option<NodeId> {
-    let counts = task.status.state >= TaskState::Assigned && !task.status.state.is_final();
-    task.node.filter(|_| counts)
-}
 
 /// What nodes carry.
 #[derive(Debug, Default)]

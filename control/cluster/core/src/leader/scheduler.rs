@@ -6,14 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
     NodeId, Revision, ServiceId, TaskId,
-    spec::{Constraint, Spread, TaskSpec},
+    spec::{Constraint, Spread},
     task::TaskState,
 };
 
 use super::{
+    placement::{available, is_copy, is_enough, placed},
+    places::Places,
     restart::{is_held, ran},
-    room::{Room, placed},
-    view::{Places, Round},
+    room::Room,
+    view::Round,
 };
 use crate::{
     command::TaskChange,
@@ -65,26 +67,6 @@ struct Use {
     load: BTreeMap<NodeId, usize>,
     room: Room,
     ports: Claims,
-}
-
-/// Whether a node takes such new tasks.
-pub(super) fn takes(node: &Node, task: &TaskSpec) -> bool {
-    available(node) && node.suits(task)
-}
-
-fn available(node: &Node) -> bool {
-    node.status.state == NodeState::Ready && node.spec.availability == Availability::Active
-}
-
-/// Whether a task counts as its service's on a node.
-pub(super) fn is_copy(task: &Task, service: ServiceId, node: NodeId) -> bool {
-    task.service == service && placed(task) == Some(node) && task.desired <= TaskState::Running
-}
-
-/// Whether so many tasks of its service are all that a node may run.
-pub(super) fn is_enough(task: &TaskSpec, copies: impl FnOnce() -> usize) -> bool {
-    let most = task.max_per_node;
-    most > 0 && copies() as u64 >= most
 }
 
 /// A node's place in line: ranked last, tasks of the service, all tasks.

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use crate::{
     command::{Command, NodeReport},
     fixtures::{Bench, node_id, service},
-    leader::{room::placed, tests::availability},
+    leader::{placement::placed, tests::availability},
     level::Level,
     model::{Availability, Node, Task, UpdateState},
 };

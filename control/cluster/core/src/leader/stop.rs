@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesh_types::{ServiceId, task::TaskState};
 
-use super::view::{Places, Round};
+use super::{places::Places, view::Round};
 use crate::{
     command::TaskChange,
     model::{Stop, Task},

@@ -14,8 +14,9 @@ use mesh_types::{
 };
 
 use super::{
+    places::{Places, occupant},
     restart::{self, Standing},
-    view::{Pause, Places, Round, occupant},
+    view::{Pause, Round},
 };
 use crate::{
     command::TaskChange,

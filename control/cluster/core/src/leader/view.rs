@@ -1,13 +1,13 @@
-//! What a round works with: the tasks by place, and the changes asked for so far.
+//! What a round works with: its view of nodes and tasks, and the changes asked for so far.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, Revision, ServiceId, TaskId, spec::TaskSpec, task::TaskState};
 
-use super::{LeaderMemory, rest::Found, room::Room};
+use super::{memory::LeaderMemory, placement::back_until, places::Places, rest::Found, room::Room};
 use crate::{
     command::{Command, TaskChange},
-    model::{Availability, Node, NodeState, Place, Service, Task},
+    model::{Availability, Node, Place, Service, Task},
     store::{At, Store, first_task},
 };
 
@@ -17,9 +17,6 @@ pub(super) const CHANGES_MAX: usize = 2048;
 
 /// Nobody waits longer than this for nodes to apply a change.
 const ACK_WAIT_MS: u64 = 10_000;
-
-/// A node whose daemon is silent has so long to come back and start its tasks.
-const BACK_MS: u64 = 7_000;
 
 /// How long a new task waits, and how far it may go meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,25 +28,6 @@ pub(super) struct Pause {
 
 impl Pause {
     pub(super) const NONE: Self = Self { ms: 0, until: TaskState::Ready };
-}
-
-/// The tasks of one service by place, oldest first.
-pub(super) type Places<'a> = BTreeMap<Place, Vec<&'a Task>>;
-
-/// Those of one service.
-pub(super) fn places(store: &Store, service: ServiceId) -> Places<'_> {
-    let mut places = Places::new();
-    for task in store.tasks.of(service) {
-        if let Some(place) = task.place() {
-            places.entry(place).or_default().push(task);
-        }
-    }
-    places
-}
-
-/// The task that a place counts on: the newest that should run (or wait to), ended or not.
-pub(super) fn occupant<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
-    tasks.iter().rev().find(|task| task.desired <= TaskState::Running).copied()
 }
 
 /// What every node that is waited for has applied; `None`: there is none to wait for.
@@ -255,10 +233,4 @@ impl<'a> Round<'a> {
         }
         (commands, self.found)
     }
-}
-
-/// Until when a node whose daemon alone is silent may come back before its tasks go elsewhere.
-pub(super) fn back_until(node: &Node) -> Option<u64> {
-    let alone = node.status.state == NodeState::Disconnected && node.serves();
-    Some(node.status.since_ms.filter(|_| alone)?.saturating_add(BACK_MS))
 }

@@ -10,10 +10,7 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{
-    room::placed,
-    scheduler::{is_copy, is_enough},
-};
+use super::placement::{is_copy, is_enough, placed};
 use crate::{
     model::{Availability, Node, NodeState, Service, Task},
     store::{Claim, Claims, Store},
