@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use mesh_api::Map;
+pub(crate) use mesh_types::duration::parse_nanos as duration;
 
 use crate::Usage;
 
@@ -11,40 +12,6 @@ pub(crate) fn key_values(flags: &[String]) -> impl Iterator<Item = (String, Stri
         let (key, value) = flag.split_once('=').unwrap_or((flag, ""));
         (key.to_owned(), value.to_owned())
     })
-}
-
-/// Go's durations (`1h30m`, `500ms`, `1.5s`) in nanoseconds.
-pub(crate) fn duration(text: &str) -> Result<u64, String> {
-    let invalid =
-        || format!("`{text}` is not a duration: use a number and a unit, like 5s or 1m30s");
-    if text == "0" {
-        return Ok(0);
-    }
-    let mut rest = text;
-    let mut nanos = 0.0_f64;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
-        let (number, tail) = rest.split_at(digits);
-        let end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(end);
-        let factor = match unit {
-            "ns" => 1.0,
-            "us" | "µs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            _ => return Err(invalid()),
-        };
-        nanos += number.parse::<f64>().map_err(|_| invalid())? * factor;
-        rest = tail;
-    }
-    // Go keeps durations in 63 bits.
-    if text.is_empty() || nanos > i64::MAX as f64 {
-        Err(invalid())
-    } else {
-        Ok(nanos.round() as u64)
-    }
 }
 
 /// The labels of `--label` flags.

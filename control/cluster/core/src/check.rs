@@ -14,6 +14,7 @@ use mesh_types::{
     resources::Limits,
     signal::parse_signal,
     spec::{Labels, Runtime, ServiceSpec, TaskSpec},
+    stop::{DRAIN_LABEL, parse_drain_timeout},
     template::{self, quoted},
 };
 
@@ -124,6 +125,7 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
     faults.extend(stop_signal.as_ref().and_then(|signal| parse_signal(signal).err()));
     faults.extend(host::faults(spec));
     faults.extend(balancing_faults(&spec.labels));
+    faults.extend(drain_fault(&spec.labels));
     faults.extend(limits_fault(&resources.limits));
     faults.extend(container::faults(of_container, *runtime, &resources.limits));
     faults.extend(template::faults(&spec.task, &spec.name, &spec.labels));
@@ -136,6 +138,11 @@ fn balancing_faults(labels: &Labels) -> impl Iterator<Item = String> {
         let alone = Labels::from([(name.to_owned(), labels.get(name)?.clone())]);
         Balancing::from_labels(&alone).err().map(|error| format!("invalid label {name}: {error}"))
     })
+}
+
+fn drain_fault(labels: &Labels) -> Option<String> {
+    let error = parse_drain_timeout(labels.get(DRAIN_LABEL)?).err()?;
+    Some(format!("invalid label {DRAIN_LABEL}: {error}"))
 }
 
 fn hostname_fault(name: &str, container: bool) -> Option<String> {

@@ -36,6 +36,7 @@ use std::{
 use mesh_types::{
     NodeNumber,
     spec::{Constraint, ConstraintKey, NetworkSpec, Runtime, ServiceSpec, TaskSpec},
+    stop,
 };
 use serde::{Deserialize, Serialize};
 
@@ -165,7 +166,7 @@ impl Command {
 fn service(spec: &ServiceSpec) -> Option<Need> {
     let ServiceSpec {
         name: _,
-        labels: _,
+        labels,
         mode,
         task: of_task,
         networks: _,
@@ -178,7 +179,10 @@ fn service(spec: &ServiceSpec) -> Option<Need> {
     let job = mode.is_job().then_some(Need(Level(2), "a job"));
     let deadline = update.deadline.or(rollback.deadline);
     let deadline = deadline.map(|_| Need(Level(2), "a progress deadline"));
-    task(of_task).max(job).max(deadline)
+    // An older manager would give the nodes that it serves the default. Workers of every level
+    // apply the timeout that they receive.
+    let drain = stop::drain_timeout(labels).map(|_| Need(Level(3), "--drain-timeout"));
+    task(of_task).max(job).max(deadline).max(drain)
 }
 
 /// Of managers, and of the node that is to run it.

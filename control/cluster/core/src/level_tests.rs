@@ -144,3 +144,32 @@ fn a_manager_that_is_too_old_is_refused_and_told_what_to_do() {
     say(&mut bench, 2, described());
     bench.apply(promoted(&bench)).unwrap();
 }
+
+#[test]
+fn a_drain_timeout_needs_new_managers_and_reaches_old_workers() {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 1, &[]));
+    bench.run();
+    let assigned = |bench: &Bench| {
+        let tasks = assignments(&bench.store, node_id(1));
+        tasks.iter().map(|task| (task.id, task.desired, task.drain.as_secs())).collect::<Vec<_>>()
+    };
+    let [(task, _, 10)] = assigned(&bench)[..] else { panic!("{:?}", assigned(&bench)) };
+    let update = |bench: &Bench, value: &str| {
+        let mut spec = Box::new(bench.store.services[&web].spec.clone());
+        spec.labels.insert(stop::DRAIN_LABEL.into(), value.into());
+        Command::UpdateService { id: web, version: bench.version(web), spec }
+    };
+    let refusal = update(&bench, "90").check(&bench.store).unwrap_err().to_string();
+    assert!(refusal.contains("invalid label mesh.drain-timeout: `90`"), "{refusal}");
+    let refusal = update(&bench, "90s").fit(Level(2)).unwrap_err().to_string();
+    assert!(refusal.contains("--drain-timeout") && refusal.contains("Upgrade"), "{refusal}");
+    bench.apply(update(&bench, "90s").fit(Level(3)).unwrap()).unwrap();
+    bench.run();
+    assert_eq!(assigned(&bench), [(task, TaskState::Running, 90)], "the same task runs on");
+    // An earlier release stored any value. The service keeps the default, and can be updated.
+    bench.apply(update(&bench, "long")).unwrap();
+    assert_eq!(assigned(&bench), [(task, TaskState::Running, 10)]);
+    assert_eq!(update(&bench, "long").check(&bench.store), Ok(()));
+    assert!(update(&bench, "long").fit(Level(2)).is_ok());
+}

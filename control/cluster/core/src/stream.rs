@@ -13,6 +13,7 @@ use mesh_types::{
         RecordKey, Scope, ServiceRecord,
     },
     spec::{Labels, PortSpec, ServiceMode, TaskSpec},
+    stop,
     task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState},
 };
 
@@ -21,9 +22,6 @@ use crate::{
     model::{Attachment, Network, Node, Role, Service, Stop, Task},
     store::{ObjectId, Store},
 };
-
-/// How long a task's open connections get to end before the task is stopped.
-const DRAIN: Duration = Duration::from_secs(10);
 
 /// Tombstones (and gaps) kept; a node that is further behind than the oldest gets its scopes anew.
 const TOMBSTONES: usize = 65_536;
@@ -507,8 +505,6 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
     let node = placed(task)?;
     let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
     let spec = || TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
-    // In the host's network, a task's connections cannot be told from those of the host.
-    let drains = store.services.contains_key(&task.service) && !task.spec.host_network;
     Some(TaskAssignment {
         id: task.id,
         name: task.name(),
@@ -525,10 +521,21 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
             Stop::Draining { .. } => task.desired.min(TaskState::Running),
             Stop::No | Stop::Released => task.desired,
         },
-        drain: if drains { DRAIN } else { Duration::ZERO },
+        drain: drain(store, task),
         ports: targets(store, task),
         generic: task.generic.clone(),
     })
+}
+
+/// How long a task's open connections may take to end before it receives its stop signal.
+pub(crate) fn drain(store: &Store, task: &Task) -> Duration {
+    match store.services.get(&task.service) {
+        // In the host's network, a task's connections cannot be told from those of the host.
+        Some(service) if !task.spec.host_network => {
+            stop::drain_timeout(&service.spec.labels).unwrap_or(stop::DRAIN_DEFAULT)
+        }
+        Some(_) | None => Duration::ZERO,
+    }
 }
 
 /// The whole set of tasks that a node should have. Costs a walk over all tasks.

@@ -101,6 +101,9 @@ impl ChangeArgs {
         self.log.apply(spec)?;
         labels(spec, &[], &self.label_add, &self.label_rm)?;
         self.balance.apply(spec)?;
+        if let Some((label, timeout)) = self.restart.drain_label() {
+            object(spec, &["Labels"])?.insert(label, json!(timeout));
+        }
         let container = &["TaskTemplate", "ContainerSpec"];
         labels(spec, container, &self.container_label_add, &self.container_label_rm)?;
         if !self.network_add.is_empty() || !self.network_rm.is_empty() {
@@ -290,6 +293,12 @@ mod tests {
         let made = changed("--restart-condition none", json!({"TaskTemplate": null}));
         assert_eq!(made, json!({"TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}));
         assert_eq!(changed("", json!({"Labels": null})), json!({"Labels": null}));
+    }
+
+    #[test]
+    fn the_drain_timeout_changes_only_its_label() {
+        let made = changed("--drain-timeout 2m", json!({"Labels": null}));
+        assert_eq!(made, json!({"Labels": {"mesh.drain-timeout": "2m"}}));
     }
 
     #[test]

@@ -234,6 +234,7 @@ fn spec(
     };
     let mut service_labels = labels(&args.label);
     args.balance.label(&mut service_labels, &[])?;
+    service_labels.extend(args.restart.drain_label());
     Ok(ServiceSpec {
         name: if args.name.is_empty() { random_name() } else { args.name },
         labels: service_labels,
@@ -434,6 +435,18 @@ mod tests {
         let line = "meshctl service create -l mesh.lb-weight=2 --lb wrr --lb-weight w1=3 nginx";
         let labels = serde_json::json!({"mesh.lb": "weighted", "mesh.lb-weight": "2,w1=3"});
         assert_eq!(serde_json::json!(parsed(line).unwrap().labels), labels);
+    }
+
+    #[test]
+    fn the_drain_timeout_becomes_a_label() {
+        let spec = parsed("meshctl service create --drain-timeout 1m30s nginx").unwrap();
+        assert_eq!(spec.labels["mesh.drain-timeout"], "1m30s");
+        assert!(drain_timeout_is_refused("90") && drain_timeout_is_refused("25h"));
+    }
+
+    fn drain_timeout_is_refused(value: &str) -> bool {
+        let line = ["meshctl", "service", "create", "--drain-timeout", value, "nginx"];
+        <crate::Cli as clap::Parser>::try_parse_from(line).is_err()
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use mesh_api::RestartPolicy;
+use mesh_types::stop::{DRAIN_LABEL, parse_drain_timeout};
 
 use crate::flags::duration;
 
@@ -27,6 +28,10 @@ pub(super) struct RestartArgs {
     /// The time over which restarts are counted
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     restart_window: Option<u64>,
+    /// Time that open connections get to end before the stop signal; 10s by default. Sets the label
+    /// mesh.drain-timeout
+    #[arg(long, value_parser = drain_timeout, value_name = "DURATION")]
+    drain_timeout: Option<String>,
     /// Time between the stop signal and SIGKILL; 10s by default
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(super) stop_grace_period: Option<u64>,
@@ -35,7 +40,16 @@ pub(super) struct RestartArgs {
     pub(super) stop_signal: Option<String>,
 }
 
+fn drain_timeout(text: &str) -> Result<String, String> {
+    parse_drain_timeout(text).map(|_| text.to_owned())
+}
+
 impl RestartArgs {
+    /// The service label that `--drain-timeout` stands for.
+    pub(super) fn drain_label(&self) -> Option<(String, String)> {
+        self.drain_timeout.clone().map(|timeout| (DRAIN_LABEL.to_owned(), timeout))
+    }
+
     /// What the `--restart-*` flags say; `None` without any.
     pub(super) fn policy(&self) -> Option<RestartPolicy> {
         let word = match self.restart_condition {

@@ -114,6 +114,7 @@ impl Sim {
             };
             let read = read.unwrap_or_else(|| panic!("{number} cannot read {entry:?}"));
             apply(store, index, read);
+            assert!(store.level <= *version, "{number} is too old for {entry:?}");
             assert_eq!(*store, self.truth[index + 1], "the stores differ after {entry:?}");
         }
     }
@@ -121,6 +122,10 @@ impl Sim {
     fn any(&mut self) -> u8 {
         let all: Vec<u8> = self.managers.keys().copied().collect();
         self.dice.pick(&all).unwrap()
+    }
+
+    fn any_version(&mut self) -> Level {
+        Level::from(1 + self.dice.below(Level::OWN.get().into()) as u8)
     }
 
     fn lead(&mut self, number: u8) {
@@ -138,7 +143,7 @@ impl Sim {
     }
 
     fn step(&mut self) {
-        let (number, version) = (self.any(), Level::from(1 + self.dice.below(2) as u8));
+        let (number, version) = (self.any(), self.any_version());
         match self.dice.below(10) {
             0 | 1 => {
                 self.objects += 1;
@@ -152,13 +157,11 @@ impl Sim {
                 self.propose(number, Command::CreateService { id, spec: Box::new(spec) });
             }
             2 => self.describe(number, self.managers[&number].version),
-            // Another version is started. The first release opens no store of a higher level.
-            3 | 4 if version > Level::FIRST || self.managers[&number].store.level == version => {
-                // Nor would it read on if the others were there meanwhile.
-                if version > Level::FIRST || self.truth[self.log.len()].level == version {
-                    self.managers.get_mut(&number).unwrap().version = version;
-                    self.told.remove(&number);
-                }
+            // Another version is started. No release opens a store of a higher level than its own,
+            // or reads on in a log that has risen above it.
+            3 | 4 if version >= self.truth[self.log.len()].level => {
+                self.managers.get_mut(&number).unwrap().version = version;
+                self.told.remove(&number);
             }
             5 => self.join(version),
             6 => self.lead(number),
