@@ -9,7 +9,8 @@
 //! costs a walk over the tasks of the services that it looks at.
 //!
 //! The modules form layers, and each imports only from those before it: [`mod@places`] and
-//! [`placement`], [`room`], [`rest`], [`memory`], [`view`], [`restart`], then the loops.
+//! [`placement`], [`succession`], [`room`], [`rest`], [`memory`], [`view`], [`restart`], then the
+//! loops.
 
 mod global;
 mod job;
@@ -23,6 +24,7 @@ mod restart;
 mod room;
 mod scheduler;
 mod stop;
+mod succession;
 mod update;
 mod view;
 mod why;
@@ -35,6 +37,7 @@ pub use self::{
     job::JobProgress,
     memory::LeaderMemory,
     restart::attempts_spent,
+    succession::replacement_deferred,
     why::{Fit, why},
 };
 use self::{

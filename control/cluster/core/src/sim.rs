@@ -29,6 +29,7 @@ use crate::{
         Bench, NODE_CAPACITY, network, network_id, new_node, node_id, port, service, service_id,
         told,
     },
+    leader::replacement_deferred,
     model::{Availability, Holder, Node, NodeState, Role, Stop, Task, UpdateState},
     store::Store,
     stream::{NodeTasks, RecordLog, assignments},
@@ -186,6 +187,7 @@ impl Sim {
     fn round(&mut self) {
         let before = self.bench.store.clone();
         self.bench.round();
+        check_stop_first(&before, &self.bench.store);
         let memory = &self.bench.memory;
         for (id, task) in before.tasks.iter() {
             let Stop::Draining { at, since_ms } = task.stop else { continue };
@@ -408,6 +410,25 @@ impl Sim {
     }
 }
 
+/// No round lets a stop-first successor start while the task that it follows is known to run.
+fn check_stop_first(before: &Store, after: &Store) {
+    let started = |task: &&Task| {
+        let waited = before.tasks.get(&task.id).is_none_or(|was| was.desired < TaskState::Running);
+        waited && task.desired == TaskState::Running && task.replaces.is_none()
+    };
+    for new in after.tasks.values().filter(started) {
+        let spec = &before.services[&new.service].spec;
+        if [spec.update.order, spec.rollback.order].contains(&UpdateOrder::StartFirst) {
+            continue;
+        }
+        let earlier = before.tasks.of(new.service).filter(|old| old.place() == new.place());
+        let last = earlier.filter(|old| old.running.is_some()).max_by_key(|old| old.age());
+        let Some(old) = last.filter(|old| old.status.state == TaskState::Running) else { continue };
+        let node = &before.nodes[&old.node.unwrap()];
+        assert!(node.status.lost && !node.is_cut_off(), "{new:#?} starts beside {old:#?}");
+    }
+}
+
 /// Every lease has one holder that knows of it, and no task that ended holds any.
 fn check_leases(store: &Store) {
     let mut vnis = BTreeSet::new();
@@ -617,7 +638,7 @@ fn updates_and_drains_take_no_more_away_than_they_may() {
         let drained = dice.chance(50).then(|| node_id(2 + u128::from(dice.below(3))));
         let order = if dice.chance(50) { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
         let parallelism = 1 + dice.below(2);
-        // One daemon may be dead: its task serves on, and nobody may wait for its end.
+        // One daemon may be dead: its task serves on, and only stop-first waits for its end.
         let deaf = dice.chance(50).then_some(4);
         if let Some(number) = deaf {
             bench.node_status(number, NodeState::Down, false);
@@ -663,13 +684,18 @@ fn updates_and_drains_take_no_more_away_than_they_may() {
             }
         }
         assert_eq!(serving(&bench, web) as u64, replicas);
-        if drained.is_none() {
+        let deferred = bench.live(web).iter().any(|task| replacement_deferred(&bench.store, task));
+        if deferred {
+            assert_eq!((order, updated_ms), (UpdateOrder::StopFirst, None), "seed {seed}");
+        } else if drained.is_none() {
             let took_ms = updated_ms.map(|at| at - begin_ms);
             assert!(took_ms.is_some_and(|took| took < 50_000), "seed {seed}: {took_ms:?}");
         }
         if let Some(number) = deaf {
             bench.mute = false;
             bench.node_state(number, NodeState::Ready);
+            bench.run();
+            bench.now_ms += 5_000;
             bench.run();
         }
         assert_eq!(bench.live(web).len() as u64, replicas, "seed {seed}: the old ones are gone");

@@ -85,7 +85,13 @@ fn error(store: &Store, task: &Task) -> String {
     let status = &task.status;
     let waits =
         status.state == TaskState::Ready && status.err.is_empty() && store.tasks.waits(task);
-    let err = if waits { "waits for the last task to end" } else { &status.err };
+    let err = if waits {
+        "waits for the last task to end"
+    } else if mesh_control::leader::replacement_deferred(store, task) {
+        "not replaced until the daemon of its node answers"
+    } else {
+        &status.err
+    };
     let Some(service) = store.services.get(&task.service) else { return err.to_owned() };
     let Some(failure) = service.paused_by(task) else { return err.to_owned() };
     let what = match service.update.as_ref().map(|update| update.state) {

@@ -9,6 +9,7 @@ use super::{
     placement::takes,
     places::{Places, occupant, places},
     restart::{self, Verdict},
+    succession,
     view::{Pause, Round},
 };
 use crate::{
@@ -139,8 +140,8 @@ pub(super) fn replicated(
     }
     // Two runs at once would exceed the limit, and might work on the same data. A task whose
     // daemon is silent runs on, so it is waited for too.
-    if places.values().flatten().any(|task| service.outdates(task) && round.blocks(task, task.node))
-    {
+    let runs = |task: &Task| succession::blocks(round.store, task, task.node, round.now_ms);
+    if places.values().flatten().any(|task| service.outdates(task) && runs(task)) {
         return;
     }
     let limit = if max_concurrent == 0 { completions } else { max_concurrent };

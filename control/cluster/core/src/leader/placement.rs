@@ -8,6 +8,18 @@ use crate::model::{Availability, Node, NodeState, Task};
 /// A node whose daemon is silent has this long to come back and start the tasks assigned to it.
 const BACK_MS: u64 = 7_000;
 
+impl Node {
+    /// Whether its daemon is silent, so that it receives no orders now.
+    pub(super) fn is_daemon_silent(&self) -> bool {
+        self.is_down() && !self.is_cut_off()
+    }
+
+    /// Whether it runs nothing any more, as far as anybody can tell.
+    pub(super) fn is_given_up(&self) -> bool {
+        self.status.lost && !self.is_cut_off()
+    }
+}
+
 /// The node of a task that has been assigned and has not ended.
 pub(super) fn placed(task: &Task) -> Option<NodeId> {
     let counts = task.status.state >= TaskState::Assigned && !task.status.state.is_final();

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use mesh_types::{NodeId, spec::UpdateOrder, task::TaskState};
+use mesh_types::{NodeId, task::TaskState};
 
 use super::{
+    placement::takes,
     places::{Places, occupant},
-    restart,
+    restart, succession,
     update::{self, Standings},
     view::{Pause, Round},
 };
@@ -40,14 +41,21 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         }
         let leaves = !task.status.state.is_final() && round.leaves(task);
         let serves = task.status.state == TaskState::Running;
+        let missed = serves && round.is_missed(task);
         // Its successor may find the same files, on whatever node: two at once would harm them.
-        let alone = service.spec.update.order == UpdateOrder::StopFirst
-            && task.spec.container.keeps_files();
-        if round.stranded(task) && !task.status.state.is_final() || leaves && (alone || !serves) {
+        let alone = succession::is_exclusive(round.store, task);
+        // A task that is merely hard to reach is not stopped while no other node would take it.
+        let moves =
+            leaves || missed && round.store.nodes.values().any(|node| takes(node, &task.spec));
+        if succession::replacement_deferred(round.store, task) {
+            standings.defers(place);
+        } else if round.stranded(task) && !task.status.state.is_final()
+            || moves && (alone || !serves)
+        {
             // Nobody is served there, or must be for a moment: replaced wherever there is room.
             restart::replace(round, service, place, tasks, task, Pause::NONE);
             standings.moves(place);
-        } else if leaves || serves && round.is_missed(task) {
+        } else if (leaves || missed) && !alone {
             // A drained node, one that no longer fits or is cut off: nobody must miss it.
             restart::succeed(round, service, place, tasks, task);
             standings.moves(place);
@@ -58,7 +66,23 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
     }
     let missing = replicas.saturating_sub(slots.len());
     let free: Vec<u64> = (1..).filter(|slot| !slots.contains_key(slot)).take(missing).collect();
-    for slot in free {
+    // A writer that is still stopping in a slot that stays empty counts as a replica until it has
+    // ended. Otherwise scaling down and up again would start its replacement in another slot.
+    let is_vacated = |place: &Place| {
+        matches!(place, Place::Slot(slot)
+            if !slots.contains_key(slot) && free.binary_search(slot).is_err())
+    };
+    let writes = |task: &&Task| {
+        succession::is_exclusive(round.store, task)
+            && succession::blocks(round.store, task, None, round.now_ms)
+    };
+    let vacated = places.iter().filter(|(place, _)| is_vacated(place));
+    let writers = vacated.filter(|(_, tasks)| tasks.iter().any(writes)).count();
+    for (index, slot) in free.into_iter().enumerate() {
+        if index + writers >= missing {
+            standings.defers(Place::Slot(slot));
+            continue;
+        }
         let place = Place::Slot(slot);
         let tasks = places.get(&place).map_or(&[][..], Vec::as_slice);
         round.create(service, place, tasks, Pause::NONE, None);

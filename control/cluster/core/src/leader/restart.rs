@@ -2,16 +2,16 @@
 
 use mesh_types::task::TaskState;
 
-use super::view::{Pause, Round};
+use super::{
+    placement::placed,
+    succession::Successor,
+    view::{Pause, Round},
+};
 use crate::{
     command::TaskChange,
     level::Level,
     model::{Place, Service, Task},
 };
-
-/// A successor waits this long for its predecessor's end where the node can be told, then starts
-/// all the same (as Swarm's).
-const STOP_WAIT_MS: u64 = 60_000;
 
 /// No pause that grows becomes longer, unless the policy's own delay is.
 const PAUSE_MAX_MS: u64 = 5 * 60_000;
@@ -205,7 +205,8 @@ fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
 
 /// Whether a task of the place is on its way down, on a node that can tell.
 pub(super) fn stopping(round: &Round<'_>, tasks: &[&Task]) -> bool {
-    tasks.iter().any(|task| task.desired > TaskState::Running && round.blocks(task, None))
+    let ending = tasks.iter().filter(|task| task.desired > TaskState::Running);
+    ending.filter_map(|task| placed(task)).any(|node| !round.lost(node) && !round.is_deaf(node))
 }
 
 /// Lets a task that waits go on to run: its delay is over, and what was there before it has ended.
@@ -215,19 +216,15 @@ pub(super) fn release(round: &mut Round<'_>, tasks: &[&Task]) {
         {
             continue;
         }
-        let start = task.start_at_ms.unwrap_or(0);
-        let blocked = tasks
-            .iter()
-            .take(index)
-            .any(|before| task.replaces != Some(before.id) && round.blocks(before, task.node));
-        let deadline = start.max(task.meta.created_ms.saturating_add(STOP_WAIT_MS));
-        let due = if blocked { deadline } else { start };
-        let before = tasks.get(..index).and_then(|before| before.last());
-        explain(round, task, before.copied(), round.now_ms >= due);
-        if round.now_ms >= due {
+        let (start_ms, earlier) = (task.start_at_ms.unwrap_or(0), &tasks[..index]);
+        let successor = Successor { node: task.node, replaces: task.replaces };
+        let due =
+            round.now_ms >= start_ms && !successor.must_wait(round.store, earlier, round.now_ms);
+        explain(round, task, earlier.last().copied(), due);
+        if due {
             round.push(TaskChange::Desire { id: task.id, state: TaskState::Running });
-        } else {
-            round.wake(due);
+        } else if round.now_ms < start_ms {
+            round.wake(start_ms);
         }
     }
 }

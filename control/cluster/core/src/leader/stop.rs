@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesh_types::{ServiceId, task::TaskState};
 
-use super::{places::Places, view::Round};
+use super::{places::Places, succession, view::Round};
 use crate::{
     command::TaskChange,
     model::{Stop, Task},
@@ -24,6 +24,10 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
                 round.push(TaskChange::Release { id: task.id });
             }
             orphan(round, task);
+            let deadline_ms = succession::leave_deadline_ms(round.store, task);
+            if let Some(deadline_ms) = deadline_ms.filter(|at_ms| *at_ms > round.now_ms) {
+                round.wake(deadline_ms);
+            }
         }
     }
 }

@@ -537,9 +537,12 @@ fn a_daemon_that_comes_back_soon_starts_its_tasks() {
 /// What runs there serves on, cannot be told to end, and may never be.
 #[test]
 fn a_roll_out_goes_on_past_a_node_whose_daemon_is_down() {
-    let orders = [UpdateOrder::StopFirst, UpdateOrder::StartFirst];
-    let modes = [replicas(3), ServiceMode::Global];
-    for (order, mode) in orders.into_iter().flat_map(|order| modes.map(|mode| (order, mode))) {
+    // Stop-first replicas wait for that node: see `succession_tests`.
+    for (order, mode) in [
+        (UpdateOrder::StartFirst, replicas(3)),
+        (UpdateOrder::StartFirst, ServiceMode::Global),
+        (UpdateOrder::StopFirst, ServiceMode::Global),
+    ] {
         let mut bench = Bench::with_nodes(3);
         let web = bench.create_service(1, ServiceSpec { mode, ..service("web", 3, &[]) });
         bench.run();

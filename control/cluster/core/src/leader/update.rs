@@ -28,12 +28,18 @@ use crate::{
 pub(super) struct Standings {
     moving: BTreeSet<Place>,
     outdated: BTreeSet<Place>,
+    deferred: BTreeSet<Place>,
 }
 
 impl Standings {
     /// Something is on its way there.
     pub(super) fn moves(&mut self, place: Place) {
         self.moving.insert(place);
+    }
+
+    /// The place cannot be changed yet. It takes no seat, but the update is not complete.
+    pub(super) fn defers(&mut self, place: Place) {
+        self.deferred.insert(place);
     }
 
     /// What [`restart::tend`] found.
@@ -105,7 +111,8 @@ pub(super) fn plan(
             round.wake(rested_ms);
         }
     }
-    if standings.outdated.is_empty() && standings.moving.is_empty() {
+    if [&standings.outdated, &standings.moving, &standings.deferred].iter().all(|it| it.is_empty())
+    {
         if round.now_ms < stable_ms {
             round.wake(stable_ms);
             return;

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, Revision, ServiceId, TaskId, spec::TaskSpec, task::TaskState};
 
-use super::{memory::LeaderMemory, placement::back_until, places::Places, rest::Found, room::Room};
+use super::{
+    memory::LeaderMemory, placement::back_until, places::Places, rest::Found, room::Room,
+    succession::Successor,
+};
 use crate::{
     command::{Command, TaskChange},
     model::{Availability, Node, Place, Service, Task},
@@ -133,8 +136,8 @@ impl<'a> Round<'a> {
             Place::Slot(slot) => (Some(slot), None),
             Place::Node(node) => (None, Some(node)),
         };
-        let blocks = |task: &&Task| Some(task.id) != replaces && self.blocks(task, node);
-        let waits = pause.ms > 0 || there.iter().any(blocks);
+        let waits =
+            pause.ms > 0 || Successor { node, replaces }.must_wait(self.store, there, self.now_ms);
         let (desired, start_at_ms) = if waits {
             (pause.until, Some(self.now_ms.saturating_add(pause.ms)))
         } else {
@@ -155,23 +158,9 @@ impl<'a> Round<'a> {
         self.push(TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces });
     }
 
-    /// Whether a task's successor has to wait for it: it has not ended, and its node can be told to
-    /// end it. One whose daemon is down cannot be, may be for ever, and serves on meanwhile: it
-    /// ends when its node is heard again. (A successor on that very node waits for that anyway.)
-    pub(super) fn blocks(&self, task: &Task, successor: Option<NodeId>) -> bool {
-        let waits = |node| {
-            let same = successor == Some(node) && task.status.state > TaskState::Assigned;
-            !self.lost(node) && (same || !self.is_deaf(node))
-        };
-        !task.status.state.is_final()
-            && task.status.state >= TaskState::Assigned
-            && task.node.is_some_and(waits)
-    }
-
     /// A node that can be told nothing now.
     pub(super) fn is_deaf(&self, node: NodeId) -> bool {
-        let is_deaf = |node: &Node| node.is_down() && !node.is_cut_off();
-        self.store.nodes.get(&node).is_none_or(is_deaf)
+        self.store.nodes.get(&node).is_none_or(Node::is_daemon_silent)
     }
 
     /// A node that was not heard for a moment: others are better for new tasks.
@@ -181,7 +170,7 @@ impl<'a> Round<'a> {
 
     /// A node that runs nothing any more as far as anybody can tell.
     pub(super) fn lost(&self, node: NodeId) -> bool {
-        self.store.nodes.get(&node).is_none_or(|node| node.status.lost && !node.is_cut_off())
+        self.store.nodes.get(&node).is_none_or(Node::is_given_up)
     }
 
     /// Whether a node must not keep such a task.

@@ -1,0 +1,226 @@
+//! Two tasks of one place never run at once, unless the service asks for that.
+
+use mesh_types::{
+    ServiceId,
+    container::{Mount, MountSource},
+    spec::{Labels, ServiceMode, ServiceSpec},
+};
+
+use super::*;
+use crate::{
+    command::{Command, NodeReport},
+    fixtures::{Bench, node_id, service, told},
+    leader::tests::availability,
+    level::Level,
+    model::{NodeState, NodeStatus, UpdateState},
+};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Three nodes that understand mounts, and a running service.
+fn running(spec: ServiceSpec) -> (Bench, ServiceId) {
+    let mut bench = Bench::with_nodes(3);
+    for id in (1..=3).map(node_id) {
+        let mut description = bench.store.nodes[&id].description.clone();
+        description.level = Level::OWN;
+        let report = NodeReport { id, status: None, description: Some(description) };
+        bench.apply(Command::ReportNodes(vec![report])).unwrap();
+    }
+    let id = bench.create_service(1, spec);
+    bench.run();
+    (bench, id)
+}
+
+/// A service with a writable volume and a grace period of two minutes.
+fn database(replicas: u64) -> ServiceSpec {
+    let source = MountSource::Volume {
+        name: Some("data".into()),
+        no_copy: false,
+        subpath: None,
+        driver: None,
+        options: Labels::new(),
+        labels: Labels::new(),
+    };
+    let mut spec = service("db", replicas, &[]);
+    spec.task.container.mounts = vec![Mount { target: "/data".into(), read_only: false, source }];
+    spec.task.stop_grace_period = Some(Duration::from_secs(120));
+    spec
+}
+
+/// Lets time pass while tasks start as they are told, but none finishes stopping.
+fn stop_slowly(bench: &mut Bench, ms: u64) {
+    for step_ms in [0, 0, ms, 0, 0] {
+        bench.now_ms += step_ms;
+        bench.settle();
+        let starts = |task: &&Task| {
+            let is_behind = task.status.state < told(task) && told(task) <= TaskState::Running;
+            placed(task).is_some() && !bench.is_deaf(task) && is_behind
+        };
+        let tasks = bench.store.tasks.values().filter(starts);
+        for (id, state) in tasks.map(|task| (task.id, told(task))).collect::<Vec<_>>() {
+            bench.report(id, state);
+        }
+    }
+}
+
+fn running_ids(bench: &Bench, id: ServiceId) -> Vec<TaskId> {
+    let tasks = bench.live(id).into_iter();
+    tasks.filter(|task| task.status.state == TaskState::Running).map(|task| task.id).collect()
+}
+
+fn force(bench: &mut Bench, id: ServiceId) {
+    bench.update_service(id, |spec| spec.task.force_update += 1).unwrap();
+    bench.settle();
+}
+
+fn scale(bench: &mut Bench, id: ServiceId, replicas: u64) {
+    bench.update_service(id, |spec| spec.mode = ServiceMode::Replicated { replicas }).unwrap();
+    bench.settle();
+}
+
+/// The number of the node that has the service's first task.
+fn node_number(bench: &Bench, id: ServiceId) -> u8 {
+    u8::try_from(bench.live(id)[0].node.unwrap().bits()).unwrap()
+}
+
+fn drain(bench: &mut Bench, id: ServiceId) {
+    let node = node_number(bench, id);
+    availability(bench, node.into(), Availability::Drain);
+    bench.settle();
+}
+
+#[test]
+fn a_successor_waits_however_long_the_old_task_takes_to_stop() {
+    type Change = fn(&mut Bench, ServiceId);
+    let one = ServiceMode::Replicated { replicas: 1 };
+    let job = ServiceMode::ReplicatedJob { max_concurrent: 1, completions: 1 };
+    let cases: [(&str, ServiceMode, Change); 10] = [
+        ("update", one, force),
+        ("rollback", one, |bench, id| {
+            force(bench, id);
+            bench.apply(Command::RollBackService { id, version: bench.version(id) }).unwrap();
+        }),
+        ("drain", one, drain),
+        ("scale down and up", one, |bench, id| {
+            scale(bench, id, 0);
+            scale(bench, id, 1);
+        }),
+        ("cut off", one, |bench, id| bench.cut_off(node_number(bench, id), true)),
+        ("global update", ServiceMode::Global, force),
+        ("global drain and return", ServiceMode::Global, |bench, id| {
+            let node = node_number(bench, id);
+            drain(bench, id);
+            availability(bench, node.into(), Availability::Active);
+        }),
+        ("job run", job, force),
+        ("job drain", job, drain),
+        ("global job run", ServiceMode::GlobalJob, force),
+    ];
+    for (what, mode, change) in cases {
+        let (mut bench, db) = running(ServiceSpec { mode, ..database(1) });
+        let old = running_ids(&bench, db);
+        change(&mut bench, db);
+        stop_slowly(&mut bench, HOUR_MS);
+        assert_eq!(running_ids(&bench, db), old, "{what}");
+        bench.run();
+        let new = running_ids(&bench, db);
+        assert!(new.len() == old.len() && new != old, "{what}: {:#?}", bench.live(db));
+    }
+}
+
+#[test]
+fn scaling_up_waits_for_a_writer_that_stops_in_another_slot() {
+    let (mut bench, db) = running(database(2));
+    let first = bench.live(db).iter().find(|task| task.slot == Some(1)).unwrap().id;
+    bench.report(first, TaskState::Failed);
+    scale(&mut bench, db, 1);
+    bench.run();
+    let old = running_ids(&bench, db);
+    assert_eq!(bench.store.tasks[&old[0]].slot, Some(2));
+    scale(&mut bench, db, 0);
+    scale(&mut bench, db, 1);
+    stop_slowly(&mut bench, HOUR_MS);
+    assert_eq!(running_ids(&bench, db), old);
+    bench.run();
+    let [task] = bench.live(db)[..] else { panic!("{:#?}", bench.live(db)) };
+    assert_eq!((task.slot, task.status.state), (Some(1), TaskState::Running));
+}
+
+#[test]
+fn a_replica_serves_on_until_its_silent_daemon_answers_or_is_given_up() {
+    type Outcome = fn(&mut Bench);
+    let outcomes: [Outcome; 3] = [
+        |bench| bench.node_state(3, NodeState::Ready),
+        |bench| bench.node_state(3, NodeState::Down),
+        |bench| drop(bench.apply(Command::RemoveNode { id: node_id(3), force: true }).unwrap()),
+    ];
+    for outcome in outcomes {
+        let (mut bench, web) = running(service("web", 3, &[]));
+        let state = |bench: &Bench| bench.store.services[&web].update.as_ref().unwrap().state;
+        bench.node_status(3, NodeState::Disconnected, false);
+        force(&mut bench, web);
+        bench.run();
+        bench.now_ms += HOUR_MS;
+        bench.run();
+        let mut old = bench.live(web);
+        assert_eq!((old.len(), state(&bench)), (3, UpdateState::Updating));
+        old.retain(|task| bench.store.services[&web].outdates(task));
+        let [old] = old[..] else { panic!("the other replicas are updated: {old:#?}") };
+        assert!(old.desired == TaskState::Running && replacement_deferred(&bench.store, old));
+        outcome(&mut bench);
+        bench.run();
+        bench.now_ms += 5_000;
+        bench.run();
+        assert_eq!(state(&bench), UpdateState::Completed);
+    }
+}
+
+#[test]
+fn a_daemon_that_falls_silent_during_a_stop_does_not_end_the_wait() {
+    let (mut bench, db) = running(database(1));
+    let (old, node) = (running_ids(&bench, db), node_number(&bench, db));
+    drain(&mut bench, db);
+    bench.node_status(node, NodeState::Disconnected, false);
+    stop_slowly(&mut bench, HOUR_MS);
+    assert_eq!(running_ids(&bench, db), old);
+    bench.node_state(node, NodeState::Down);
+    bench.run();
+    assert_eq!(bench.running(db), 2, "the node is given up");
+}
+
+#[test]
+fn a_writer_on_a_leaving_node_gets_its_time_to_stop() {
+    for reports_the_end in [true, false] {
+        let (mut bench, db) = running(database(1));
+        let old = running_ids(&bench, db);
+        bench.say_of_node(node_number(&bench, db), NodeStatus::left());
+        let deadline_ms = bench.now_ms + 10_000 + 120_000 + 15_000;
+        stop_slowly(&mut bench, 130_000);
+        assert_eq!((running_ids(&bench, db), bench.settle()), (old.clone(), Some(deadline_ms)));
+        if reports_the_end {
+            bench.report(old[0], TaskState::Shutdown);
+        } else {
+            bench.now_ms = deadline_ms;
+        }
+        bench.run();
+        assert!(running_ids(&bench, db).iter().any(|id| *id != old[0]));
+    }
+}
+
+#[test]
+fn a_long_stop_delays_nothing_in_a_start_first_service() {
+    let mut spec = service("web", 1, &[]);
+    spec.update.order = UpdateOrder::StartFirst;
+    let (mut bench, web) = running(spec);
+    let old = running_ids(&bench, web);
+    let newest = |bench: &Bench| running_ids(bench, web).into_iter().find(|id| *id != old[0]);
+    force(&mut bench, web);
+    stop_slowly(&mut bench, 10_000);
+    bench.report(newest(&bench).unwrap(), TaskState::Failed);
+    stop_slowly(&mut bench, 5_000);
+    assert_eq!(bench.running(web), 2, "the new task is restarted beside the old one");
+    scale(&mut bench, web, 0);
+    scale(&mut bench, web, 1);
+    stop_slowly(&mut bench, 0);
+    assert_eq!(bench.running(web), 3, "scaling up does not wait either");
+}
