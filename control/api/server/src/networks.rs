@@ -14,7 +14,10 @@ use mesh_control::{
     model::{Role, Service, Task},
     store::Store,
 };
-use mesh_types::{NetworkId, NodeId, spec::NetworkAttachment};
+use mesh_types::{
+    NetworkId, NodeId,
+    spec::{NetworkAttachment, TaskSpec},
+};
 use serde::Deserialize;
 
 use super::{
@@ -28,9 +31,9 @@ use super::{
     wait_while,
 };
 
-/// Tasks of services that were removed hold their networks until they have ended: who removes one
-/// after the other, as `docker stack rm` does, waits for that as long. (Docker removes the network
-/// under them. Its client for Python hangs up after 60 s.)
+/// Tasks of removed services hold their networks until they have ended. `docker stack rm` removes
+/// the networks right after the services, so a removal waits for the tasks' grace period and then
+/// this much longer. (Docker removes the network under the tasks.)
 const ENDING: Duration = Duration::from_secs(30);
 
 /// This node, if it is a manager, and can show networks.
@@ -172,9 +175,16 @@ pub(super) async fn remove(
         ));
     }
     let id = read(&node_api, |store| find::network(store, &id).map(|network| network.id))??;
-    wait_while(&node_api, ENDING, |store| soon_free(store, id)).await?;
+    let timeout =
+        read(&node_api, |store| removal_timeout(store.tasks_left_on(id).map(|t| &t.spec)))?;
+    wait_while(&node_api, timeout, |store| soon_free(store, id)).await?;
     node_api.propose(Command::RemoveNetwork { id }).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// How long the removal of a network waits for these tasks to end.
+fn removal_timeout<'a>(tasks: impl Iterator<Item = &'a TaskSpec>) -> Duration {
+    tasks.map(TaskSpec::grace_period).max().unwrap_or_default().saturating_add(ENDING)
 }
 
 /// Whether nothing holds a network but tasks of removed services, whose nodes can end them.
@@ -313,5 +323,12 @@ mod tests {
         for bad in ["", "yesterday", "10 parsecs"] {
             assert_eq!(at(bad), None, "{bad}");
         }
+    }
+
+    #[test]
+    fn a_removal_outlasts_the_longest_grace_period() {
+        let grace = Duration::from_secs(120);
+        let slow = TaskSpec { stop_grace_period: Some(grace), ..TaskSpec::default() };
+        assert_eq!(removal_timeout([TaskSpec::default(), slow].iter()), grace + ENDING);
     }
 }

@@ -63,9 +63,9 @@ use stages::{Control, Network};
 pub(crate) const MANAGER_PORT: u16 = 2377;
 /// How long the other managers may take to remove a leaving manager's vote.
 const VOTE_PATIENCE: Duration = Duration::from_secs(5);
-/// How long tasks may take to end when the node leaves.
+/// How long tasks may take to end when the node leaves, beyond their own timeouts.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
-/// How long the managers may take to end them, before the node does it itself.
+/// How much longer than those timeouts the node waits for the managers to end its tasks.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(15);
 /// How long an anti-entropy exchange may take. It may carry a large cluster's whole membership.
 const COMPARE_PATIENCE: Duration = Duration::from_secs(10);
@@ -343,14 +343,19 @@ impl Member {
             }
         };
         self.attached.leave().await;
+        // The tasks need their network until they have stopped, however long they may take.
+        let view = self.agent.snapshot();
+        let tasks = view.tasks.values().chain(view.left.values());
+        let running = tasks.filter(|task| !task.status.state.is_final());
+        let stop = running.map(|task| task.assignment.longest_stop()).max().unwrap_or_default();
         if self.tell_others().await {
             // The managers unassign the tasks, and must hear of each end while the session lasts.
             // Otherwise the tasks' addresses stay leased until the node is removed.
-            self.agent.released(RELEASE_PATIENCE).await;
+            self.agent.released(stop.saturating_add(RELEASE_PATIENCE)).await;
             note("giving the vote back", self.give_vote_back().await);
         }
         self.tasks.end();
-        note("ending tasks", self.agent.stop_all(LEAVE_PATIENCE).await);
+        note("ending tasks", self.agent.stop_all(stop.saturating_add(LEAVE_PATIENCE)).await);
         let gossip = self.gossip.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(gossip) = gossip {
             gossip.leave().await;
