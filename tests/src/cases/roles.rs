@@ -108,16 +108,13 @@ fn what_would_lose_the_majority_is_refused(c: &Cluster) -> Result<()> {
     let (up, down) = (others.next().context("no other")?, others.next().context("no third")?);
     c.lab.end_daemon(down, mesh_lab::DaemonSignal::Kill)?;
     let refused = (|| {
-        // Each manager goes by what it knows itself.
-        for manager in [leader.as_str(), up] {
-            c.wait_node(manager, down, "Unreachable")?;
+        // At once, while heartbeats still count the dead manager as reachable.
+        let words = [up, "loss of quorum", &format!("Unreachable managers: {down}.")];
+        for manager in [up, leader.as_str()] {
+            c.meshctl(manager, &format!("node rm --force {up}"))?.refused(&words)?;
         }
-        c.docker(&leader, &format!("node demote {up}"))?.refused(&["loss of quorum"])?;
-        c.meshctl(up, &format!("node update --role worker {up}"))?.refused(&["loss of quorum"])?;
-        for manager in [leader.as_str(), up] {
-            let removed = c.meshctl(manager, &format!("node rm --force {up}"))?;
-            removed.refused(&[up, "loss of quorum", "Unreachable"])?;
-        }
+        c.meshctl(up, &format!("node update --role worker {up}"))?.refused(&words)?;
+        c.docker(&leader, &format!("node demote {up}"))?.refused(&words)?;
         // The one that is down is not missed.
         c.meshctl(up, &format!("node demote {down}"))?.ok()
     })();

@@ -30,6 +30,7 @@ pub mod node_api;
 mod nodes;
 mod own;
 mod paths;
+mod quorum;
 mod refused;
 mod request;
 mod rest;

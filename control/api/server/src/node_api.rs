@@ -64,6 +64,12 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Who leads; `None` on workers, outside a cluster, and while no leader has a majority.
     fn leadership(&self) -> Option<Leadership>;
 
+    /// Like [`NodeApi::leadership`], but asks the other managers now: only those that answer are
+    /// reachable. Takes a moment if one is silent.
+    async fn probe_managers(&self) -> Option<Leadership> {
+        self.leadership()
+    }
+
     /// Waits until [`NodeApi::read`] shows every change that was acknowledged, by any manager,
     /// before this was called. On a node that is no manager there is nothing to wait for.
     ///
@@ -345,7 +351,8 @@ pub struct Leadership {
     pub quorum: usize,
     /// The leader.
     pub leader: NodeNumber,
-    /// Managers that answer, as far as this node can tell; the leader is always among them.
+    /// Managers that answer, as far as this node can tell. The leader is among them, unless it
+    /// has just failed to answer [`NodeApi::probe_managers`].
     pub reachable: BTreeSet<NodeNumber>,
 }
 

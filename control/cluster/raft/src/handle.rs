@@ -9,6 +9,7 @@ use openraft::{
     ConfigError, RaftMetrics, ServerState,
     async_runtime::watch::WatchReceiver as _,
     errors::{InitializeError, RaftError},
+    raft::{VoteRequest, VoteResponse},
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,9 +29,9 @@ use crate::{
     leadership::{LastHeard, Leadership, Progress, ended, judge},
     log::LogStore,
     machine::{Machine, Shared},
-    network::{Envelope, Network, RpcKind, SnapshotRequest, Transport},
+    network::{Envelope, Network, RpcKind, SnapshotRequest, Transport, call},
     seed,
-    types::{CodecError, Member, Snapshot, Types, Write, WriteId, decode, encode},
+    types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
 };
 
 pub(crate) type Core = openraft::Raft<Types, Machine>;
@@ -407,6 +408,26 @@ impl Raft {
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership.clone()
+    }
+
+    /// Asks every voter now, and returns those whose raft answers within `timeout`, this node
+    /// included. [`Leadership::reachable`] still lists a voter for a moment after it has died.
+    pub async fn probe_voters(&self, timeout: Duration) -> BTreeSet<NodeNumber> {
+        let (me, transport) = (self.number(), &*self.0.transport);
+        let voters = self.0.leadership.borrow().voters.clone();
+        // Every release answers a pre-vote, and it changes nothing on the voter. With term 0 and
+        // an empty log it is never granted.
+        let request = &VoteRequest::<Types>::new(Vote::new(0, me.get()), None);
+        let probes = voters.into_iter().map(|(number, address)| async move {
+            if number == me {
+                return Some(me);
+            }
+            let target = (number.get(), Member { address });
+            let answer: Result<VoteResponse<Types>, _> =
+                call(transport, target, RpcKind::PreVote, request, timeout).await;
+            answer.ok().map(|_| number)
+        });
+        futures::future::join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// How far the log is.

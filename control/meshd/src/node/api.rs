@@ -60,6 +60,8 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A node waits for each thing that it tries, and some come after others.
 const TRYING: Duration = Duration::from_secs(20);
+/// A manager that does not answer within this time does not count towards the quorum.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const BUSY: &str = "this node is joining or leaving already";
 const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `meshctl \
     swarm leave` cleans up here, then it can join again. \
@@ -305,6 +307,17 @@ impl NodeApi for Node {
         reachable.extend(own.then(|| member.identity().number));
         let voters = leadership.voters.keys().filter_map(node).collect();
         Some(Leadership { voters, quorum: leadership.voters.len() / 2 + 1, leader, reachable })
+    }
+
+    async fn probe_managers(&self) -> Option<Leadership> {
+        let (_, manager) = self.manager().ok()?;
+        let known = self.leadership()?;
+        let answered = manager.raft.probe_voters(PROBE_TIMEOUT).await;
+        let reachable = manager.raft.read(|store| {
+            let nodes = store.nodes.values().filter(|node| answered.contains(&node.voter()));
+            nodes.map(|node| node.number).collect()
+        });
+        Some(Leadership { reachable, ..known })
     }
 
     fn managers(&self) -> Vec<KnownManager> {

@@ -369,3 +369,20 @@ impl crate::Transport for Nowhere {
         Err(crate::TransportError::Unreachable("nobody is there".into()))
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_probe_misses_a_dead_voter_at_once() {
+    let net = Net::group("probe", 3, 1000).await;
+    let (id, _) = net.leader(0, PATIENCE).await;
+    let (living, dead) = (id % 3 + 1, (id + 1) % 3 + 1);
+    for (_, raft) in net.nodes() {
+        until(&raft, "three voters", |now| now.voters.len() == 3).await;
+        assert_eq!(raft.probe_voters(PATIENCE).await, [1, 2, 3].map(number).into());
+    }
+    net.stop(dead).await;
+    for asked in [id, living] {
+        let answered = net.node(asked).probe_voters(Duration::from_secs(2)).await;
+        assert_eq!(answered, [id, living].map(number).into());
+    }
+    write(&net.node(living), 1).await.unwrap();
+}
