@@ -9,6 +9,7 @@ mod aux_addresses;
 mod changes;
 mod cluster;
 mod host_ports;
+mod ingress;
 mod keys;
 pub mod leases;
 mod names;

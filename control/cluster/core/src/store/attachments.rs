@@ -105,7 +105,7 @@ impl Store {
     pub fn takes_attachments(&self, name: &str, service: Option<&str>) -> Result<(), Rejection> {
         let network = self.attachable(name)?;
         service.map(|service| self.service_on(network, service)).transpose()?;
-        choose_address(network, None).map(drop)
+        self.choose_address(network, None).map(drop)
     }
 
     /// The attachments on a network, each with its interface there.
@@ -156,7 +156,7 @@ impl Store {
             }
             let (endpoint, address) = match held {
                 Some((_, lease)) => (lease.endpoint, lease.address),
-                None => (endpoint()?, choose_address(network, interface.address)?),
+                None => (endpoint()?, self.choose_address(network, interface.address)?),
             };
             interface.address = Some(address.ip());
             let kind = InterfaceKind::Overlay { network: network.id, index };
@@ -180,7 +180,7 @@ impl Store {
                 (Some(held), _) => held.clone(),
                 (None, Some(ingress)) => {
                     self.check_share(ingress)?;
-                    let address = choose_address(ingress, None)?;
+                    let address = self.choose_address(ingress, None)?;
                     EndpointLease {
                         endpoint: endpoint()?,
                         kind,
@@ -287,36 +287,40 @@ impl Store {
             self.node_name(owner.node)
         )))
     }
-}
 
-/// The address that was asked for, or any.
-fn choose_address(
-    network: &Network,
-    asked: Option<IpAddr>,
-) -> Result<ipnetwork::IpNetwork, Rejection> {
-    let (name, subnet) = (&network.spec.name, network.subnet);
-    let Some(address) = asked else {
-        let free = network.free_address().ok_or_else(|| {
-            Rejection::Exhausted(format!("{}; free some, or use a larger subnet", network.full()))
-        })?;
-        return network.with_prefix(free).map_err(Rejection::Invalid);
-    };
-    let is_host = |(first, last)| (first..=last).contains(&bits(address));
-    if address.is_ipv4() != subnet.is_ipv4() || !subnets::hosts(subnet).is_some_and(is_host) {
-        return Err(Rejection::Invalid(format!(
-            "{address} is no host address of network {name}: choose one in {subnet}"
-        )));
+    /// The address that was asked for, or any.
+    fn choose_address(
+        &self,
+        network: &Network,
+        asked: Option<IpAddr>,
+    ) -> Result<ipnetwork::IpNetwork, Rejection> {
+        let (name, subnet) = (&network.spec.name, network.subnet);
+        let Some(address) = asked else {
+            let free = self.endpoint_address(network).ok_or_else(|| {
+                Rejection::Exhausted(format!(
+                    "{}; free some, or use a larger subnet",
+                    network.full()
+                ))
+            })?;
+            return network.with_prefix(free).map_err(Rejection::Invalid);
+        };
+        let is_host = |(first, last)| (first..=last).contains(&bits(address));
+        if address.is_ipv4() != subnet.is_ipv4() || !subnets::hosts(subnet).is_some_and(is_host) {
+            return Err(Rejection::Invalid(format!(
+                "{address} is no host address of network {name}: choose one in {subnet}"
+            )));
+        }
+        let holder = match network.leases.get(&address) {
+            None => return network.with_prefix(address).map_err(Rejection::Invalid),
+            Some(Holder::Gateway) => "the gateway",
+            Some(Holder::Vip(_)) => "a service's VIP",
+            Some(Holder::Endpoint(..)) => "a task or a container",
+            Some(Holder::Auxiliary) => "an --aux-address",
+        };
+        Err(Rejection::Exists(format!(
+            "address {address} on network {name} is taken by {holder}: choose another"
+        )))
     }
-    let holder = match network.leases.get(&address) {
-        None => return network.with_prefix(address).map_err(Rejection::Invalid),
-        Some(Holder::Gateway) => "the gateway",
-        Some(Holder::Vip(_)) => "a service's VIP",
-        Some(Holder::Endpoint(..)) => "a task or a container",
-        Some(Holder::Auxiliary) => "an --aux-address",
-    };
-    Err(Rejection::Exists(format!(
-        "address {address} on network {name} is taken by {holder}: choose another"
-    )))
 }
 
 /// What can be said without the store.

@@ -101,7 +101,7 @@ impl Store {
                 .network()
                 .and_then(|id| self.networks.get(&id))
                 .ok_or("a network that it joins was removed")?;
-            let address = network.free_address().ok_or_else(|| network.full())?;
+            let address = self.endpoint_address(network).ok_or_else(|| network.full())?;
             let id = endpoint.ok_or(NO_ENDPOINT)?;
             endpoint = id.next().filter(|next| *next < EndpointId::MAX);
             let address = network.with_prefix(address)?;
@@ -182,6 +182,7 @@ impl Store {
             }
             match (lease.kind.network(), node) {
                 (Some(network), _) => {
+                    self.reclaim_vip(network, lease.address.ip());
                     if let Some(network) = self.networks.get_mut(&network) {
                         network.lease(lease.address.ip(), Holder::Endpoint(id, lease.endpoint));
                     }

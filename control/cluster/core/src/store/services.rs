@@ -356,25 +356,25 @@ impl Store {
         let published = !spec.ports.is_empty() && self.level > Level::FIRST;
         let ingress = self.ingress().filter(|_| published).map(|network| network.id);
         let joined = spec.networks.iter().map(|attachment| attachment.network);
-        joined
-            .chain(ingress)
-            .map(|id| {
-                if let Some(held) = old.iter().find(|(network, _)| *network == id) {
-                    return Ok(*held);
-                }
-                let network = self
-                    .networks
-                    .get(&id)
-                    .ok_or_else(|| Rejection::NotFound(format!("network {id} not found")))?;
-                let vip = network.free_address().ok_or_else(|| {
-                    Rejection::Exhausted(format!(
+        let mut vips = Vec::new();
+        for id in joined.chain(ingress) {
+            let network = self
+                .networks
+                .get(&id)
+                .ok_or_else(|| Rejection::NotFound(format!("network {id} not found")))?;
+            let held = old.iter().find(|(on, _)| *on == id).map(|(_, vip)| *vip);
+            match held.or_else(|| network.free_address()) {
+                Some(vip) => vips.push((id, vip)),
+                None if self.is_vip_optional(network) => {}
+                None => {
+                    return Err(Rejection::Exhausted(format!(
                         "could not find an available IP while allocating VIP: {}",
                         network.full()
-                    ))
-                })?;
-                Ok((network.id, vip))
-            })
-            .collect()
+                    )));
+                }
+            }
+        }
+        Ok(vips)
     }
 
     /// Gives back the VIPs that are no longer held and takes the new ones.
