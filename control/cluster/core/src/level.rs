@@ -42,7 +42,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{Command, Rejection},
-    model::{ClusterSpec, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role},
+    model::{
+        ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role,
+    },
     store::Store,
 };
 
@@ -116,6 +118,10 @@ impl Command {
             }
             Self::ReportTasks { statuses, .. } if level < Level(2) => {
                 statuses.iter_mut().for_each(|(_, status)| status.unhealthy = false);
+            }
+            // Older managers accept and drop these, so they are not refused during an upgrade.
+            Self::UpdateCluster { spec, .. } if level < Level(3) => {
+                spec.inert = InertSettings::default();
             }
             _ => {}
         }
@@ -269,6 +275,8 @@ fn cluster(spec: &ClusterSpec) -> Option<Need> {
         reschedule_after_secs: _,
         encryption: _,
         external_cas,
+        // Left out by `Command::fit`.
+        inert: _,
     } = spec;
     (!external_cas.is_empty()).then_some(Need(Level(2), "--external-ca"))
 }

@@ -173,3 +173,14 @@ fn a_drain_timeout_needs_new_managers_and_reaches_old_workers() {
     assert_eq!(update(&bench, "long").check(&bench.store), Ok(()));
     assert!(update(&bench, "long").fit(Level(2)).is_ok());
 }
+
+#[test]
+fn inert_settings_are_stored_once_all_managers_would_keep_them() {
+    let update = |election_tick| {
+        let inert = InertSettings { election_tick, ..InertSettings::default() };
+        let spec = Box::new(ClusterSpec { inert, ..ClusterSpec::default() });
+        Command::UpdateCluster { version: mesh_types::Revision::MIN, spec }
+    };
+    assert_eq!(update(Some(20)).fit(Level(2)), Ok(update(None)));
+    assert_eq!(update(Some(20)).fit(Level(3)), Ok(update(Some(20))));
+}

@@ -24,7 +24,7 @@ mod payload;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
 pub use job::JobRun;
-pub use managers::{ExternalCa, Recovered, UnlockKey};
+pub use managers::{ExternalCa, InertSettings, Recovered, UnlockKey};
 pub use node::{
     Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Silent,
 };
@@ -223,6 +223,9 @@ pub struct ClusterSpec {
     /// Servers that sign the nodes' certificates in place of the managers.
     #[serde(default)]
     pub external_cas: Vec<ExternalCa>,
+    /// Settings that are only stored and shown.
+    #[serde(default)]
+    pub inert: InertSettings,
 }
 
 impl ClusterSpec {
@@ -269,6 +272,7 @@ impl Default for ClusterSpec {
             reschedule_after_secs: 15,
             encryption: Encryption::default(),
             external_cas: Vec::new(),
+            inert: InertSettings::default(),
         }
     }
 }

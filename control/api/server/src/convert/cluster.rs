@@ -52,9 +52,10 @@ pub(crate) fn swarm(cluster: &Cluster, tokens: Option<JoinTokens>) -> api::Swarm
     }
 }
 
-/// The settings, with the figures that mesh has in place of Swarm's. A tick is a heartbeat.
+/// The settings, with the figures that mesh has in place of Swarm's unless a client set others.
+/// A tick is a heartbeat.
 pub(crate) fn spec(spec: &ClusterSpec) -> api::ClusterSpec {
-    let timers = Timers::default();
+    let (timers, inert) = (Timers::default(), spec.inert);
     let election = timers.election_max.as_millis().div_ceil(timers.heartbeat.as_millis());
     api::ClusterSpec {
         name: "default".into(),
@@ -64,13 +65,15 @@ pub(crate) fn spec(spec: &ClusterSpec) -> api::ClusterSpec {
             reschedule_after: Some(spec.reschedule_after_secs.saturating_mul(NANOS)),
         },
         raft: api::RaftConfig {
-            snapshot_interval: SNAPSHOT_ENTRIES,
+            snapshot_interval: inert.snapshot_interval.unwrap_or(SNAPSHOT_ENTRIES),
             keep_old_snapshots: 0,
-            log_entries_for_slow_followers: 500,
-            election_tick: u64::try_from(election).unwrap_or(u64::MAX),
-            heartbeat_tick: 1,
+            log_entries_for_slow_followers: inert.log_entries_for_slow_followers.unwrap_or(500),
+            election_tick: inert.election_tick.or(election.try_into().ok()).unwrap_or(u64::MAX),
+            heartbeat_tick: inert.heartbeat_tick.unwrap_or(1),
         },
-        dispatcher: api::Dispatcher { heartbeat_period: HEARTBEAT_NANOS },
+        dispatcher: api::Dispatcher {
+            heartbeat_period: inert.heartbeat_period.unwrap_or(HEARTBEAT_NANOS),
+        },
         ca_config: api::CaConfig {
             node_cert_expiry: spec.certificate_secs.saturating_mul(NANOS),
             external_cas: spec.external_cas.iter().map(ca::show).collect(),
@@ -150,6 +153,7 @@ pub(crate) fn init(
              --availability, and use `swarm update` afterwards",
         ));
     }
+    set_inert(&mut spec, &request.spec);
     Ok(InitRequest {
         addresses: addresses(
             &request.listen_addr,
@@ -211,6 +215,23 @@ fn set(spec: &mut ClusterSpec, sent: &api::ClusterSpec) -> Result<(), ApiError> 
     Ok(())
 }
 
+/// Stores the settings that have no effect. Clients send back what they were shown, or zero for
+/// what they leave out: neither is a change.
+fn set_inert(stored: &mut ClusterSpec, sent: &api::ClusterSpec) {
+    let shown = spec(stored);
+    let set = |setting: &mut Option<u64>, of: fn(&api::ClusterSpec) -> u64| {
+        if ![0, of(&shown)].contains(&of(sent)) {
+            *setting = Some(of(sent));
+        }
+    };
+    let inert = &mut stored.inert;
+    set(&mut inert.snapshot_interval, |it| it.raft.snapshot_interval);
+    set(&mut inert.log_entries_for_slow_followers, |it| it.raft.log_entries_for_slow_followers);
+    set(&mut inert.election_tick, |it| it.raft.election_tick);
+    set(&mut inert.heartbeat_tick, |it| it.raft.heartbeat_tick);
+    set(&mut inert.heartbeat_period, |it| it.dispatcher.heartbeat_period);
+}
+
 /// `POST /swarm/update`: the settings as they become. Docker's clients send all that they know.
 pub(crate) fn update(
     sent: api::ClusterSpec,
@@ -225,6 +246,7 @@ pub(crate) fn update(
     refuse_other_settings(&sent)?;
     let mut spec = current.clone();
     set(&mut spec, &sent)?;
+    set_inert(&mut spec, &sent);
     spec.external_cas = ca::external(&sent.ca_config)?;
     spec.labels = sent.labels;
     Ok(spec)
@@ -408,6 +430,26 @@ mod tests {
         ] {
             assert!(said.contains(word), "{word}: {said}");
         }
+    }
+
+    #[test]
+    fn settings_without_effect_are_shown_as_they_were_set() {
+        let raft = api::RaftConfig {
+            snapshot_interval: 10_000,
+            keep_old_snapshots: 0,
+            log_entries_for_slow_followers: 700,
+            election_tick: 20,
+            heartbeat_tick: 2,
+        };
+        let dispatcher = api::Dispatcher { heartbeat_period: 5 * NANOS };
+        let sent = api::ClusterSpec { raft, dispatcher, ..api::ClusterSpec::default() };
+        let stored = update(sent.clone(), &ClusterSpec::default()).unwrap();
+        let shown = spec(&stored);
+        assert_eq!((&shown.raft, &shown.dispatcher), (&sent.raft, &sent.dispatcher));
+        assert_eq!(update(shown, &stored).unwrap(), stored);
+        assert_eq!(update(api::ClusterSpec::default(), &stored).unwrap(), stored);
+        let request = api::SwarmInit { spec: sent, ..api::SwarmInit::default() };
+        assert_eq!(init(request).unwrap().spec, stored);
     }
 
     #[test]

@@ -30,3 +30,20 @@ pub struct ExternalCa {
     /// The root that it signs with, PEM. It is asked only while that root signs.
     pub root: String,
 }
+
+/// Settings of Swarm's raft and dispatcher that have no effect in mesh. They are stored and shown,
+/// so that a tool which compares them with what it set finds no difference. `None`: never set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InertSettings {
+    /// `Raft.SnapshotInterval`.
+    pub snapshot_interval: Option<u64>,
+    /// `Raft.LogEntriesForSlowFollowers`.
+    pub log_entries_for_slow_followers: Option<u64>,
+    /// `Raft.ElectionTick`.
+    pub election_tick: Option<u64>,
+    /// `Raft.HeartbeatTick`.
+    pub heartbeat_tick: Option<u64>,
+    /// `Dispatcher.HeartbeatPeriod`, in nanoseconds.
+    pub heartbeat_period: Option<u64>,
+}
