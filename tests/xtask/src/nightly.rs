@@ -54,7 +54,7 @@ const SUITES: &[Suite] = &[
         share: 10,
         chunk: 24,
         side_by_side: false,
-        target: &["--lib"],
+        target: &["--lib", "--config=profile.dev.package.validit.debug-assertions=true"],
         filter: "histories_are_linearizable",
         seeds: |seeds| {
             vec![("MESH_RAFT_SEEDS", format!("{}-{}", seeds.start, seeds.end.saturating_sub(1)))]

@@ -29,6 +29,7 @@ const PURE: &[&str] = &[
     "mesh-fuzz",
     "mesh-gossip",
     "mesh-history",
+    "mesh-paths",
     "mesh-types",
 ];
 
