@@ -1,4 +1,4 @@
-//! The daemons of earlier releases, for what must hold between versions.
+//! The programs of earlier releases, for what must hold between versions.
 
 use std::{
     env, fs,
@@ -8,32 +8,42 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+pub use xtask::release::Release;
 
-/// The `meshd` that was built from a commit: as `cargo xtask nightly` left it in the target
-/// directory, or packed beside this checkout. `None`: it is in neither place.
+use crate::runner::Skipped;
+
+/// The path of a release's program. `cargo xtask nightly upgrade` has built it, or it is unpacked
+/// from the archive beside this checkout.
 ///
 /// # Errors
-/// When it is there and cannot be unpacked.
-pub fn meshd(commit: &str) -> Result<Option<PathBuf>> {
+/// [`Skipped`] when the program is in neither place; otherwise when it cannot be unpacked.
+pub fn program(release: Release, name: &str) -> Result<PathBuf> {
     // This is target/PROFILE/deps/lab-….
     let exe = env::current_exe().context("find this test")?;
     let target = exe.ancestors().nth(3).context("this test is not in a target directory")?;
-    let dir = target.join("released").join(commit);
-    let meshd = dir.join("meshd");
-    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let packed = checkout.join("../shared/released").join(commit).join("meshd.xz");
-    if meshd.exists() || !packed.exists() {
-        return Ok(meshd.exists().then_some(meshd));
+    let dir = release.dir(target);
+    let program = dir.join(name);
+    if program.exists() {
+        return Ok(program);
     }
-    let unpacked = Command::new("xz").arg("-dc").arg(&packed).output().context("run xz")?;
-    let said = String::from_utf8_lossy(&unpacked.stderr);
-    ensure!(unpacked.status.success(), "unpack {}: {said}", packed.display());
+    let archive = release.archive(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), name);
+    if !archive.exists() {
+        let commit = release.commit;
+        let remedy = "`cargo xtask nightly upgrade` builds and tests it";
+        return Err(Skipped(format!("no {name} of release {commit} here; {remedy}")).into());
+    }
     fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
-    // Whole or not at all, whoever else unpacks it.
-    let part = dir.join(format!("meshd.{}", std::process::id()));
-    fs::write(&part, unpacked.stdout)
-        .and_then(|()| fs::set_permissions(&part, fs::Permissions::from_mode(0o755)))
-        .and_then(|()| fs::rename(&part, &meshd))
-        .with_context(|| format!("write {}", meshd.display()))?;
-    Ok(Some(meshd))
+    // Another test run may unpack it at the same time, and must never start half a program.
+    let part = dir.join(format!("{name}.{}", std::process::id()));
+    // xz writes the file itself. A descriptor of ours could be inherited by a process that another
+    // thread is starting, and the program could then not be executed (ETXTBSY).
+    let mut xz = Command::new("sh");
+    xz.args(["-c", r#"xz -dc "$0" > "$1""#]).arg(&archive).arg(&part);
+    let unpacked = xz.output().context("run xz")?;
+    let stderr = String::from_utf8_lossy(&unpacked.stderr);
+    ensure!(unpacked.status.success(), "unpack {}: {stderr}", archive.display());
+    fs::set_permissions(&part, fs::Permissions::from_mode(0o755))
+        .and_then(|()| fs::rename(&part, &program))
+        .with_context(|| format!("write {}", program.display()))?;
+    Ok(program)
 }

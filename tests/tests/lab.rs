@@ -224,7 +224,8 @@ fn main() -> ExitCode {
             cluster: false,
             meshd_args: &[],
             clear: false,
-            alone: true,
+            alone: false,
+            // The cases start the registry, since the first release refuses the flags for it.
             registry: false,
             groups: &[cases::upgrade::GROUP],
         },

@@ -28,7 +28,8 @@ pub fn address() -> SocketAddr {
 }
 
 /// What every daemon is told of it: it is docker.io's mirror, and has no certificate.
-pub(crate) fn meshd_args() -> [String; 4] {
+#[must_use]
+pub fn meshd_args() -> [String; 4] {
     let mirror = format!("http://{}", address());
     let insecure = address().ip().to_string();
     ["--registry-mirrors".to_owned(), mirror, "--insecure-registries".to_owned(), insecure]
@@ -42,8 +43,19 @@ pub(crate) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Starts it; it ends with its machine.
-pub(crate) fn start(lab: &Lab) -> Result<()> {
+/// Starts the registry, unless it runs already. It ends with its machine.
+///
+/// # Errors
+/// When the program is missing, or does not answer in time.
+pub fn start(lab: &Lab) -> Result<()> {
+    let answers = || {
+        let open = || Ok(TcpStream::connect_timeout(&address(), START_DEADLINE).is_ok());
+        lab.inside(Role::Client.as_str(), open)
+    };
+    if answers()? {
+        return Ok(());
+    }
+    check()?;
     let places = lab.places();
     let (config, log) = (places.state.join("registry.yml"), places.log("registry"));
     fs::write(&config, configuration(places))
@@ -52,10 +64,7 @@ pub(crate) fn start(lab: &Lab) -> Result<()> {
     let mut serve: Command = lab.exec(Role::Client.as_str(), &[PROGRAM, "serve"]);
     serve.arg(&config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     serve.spawn().with_context(|| format!("start {PROGRAM}"))?;
-    wait_for("the registry to answer", START_DEADLINE, || {
-        let open = || Ok(TcpStream::connect_timeout(&address(), START_DEADLINE).is_ok());
-        lab.inside(Role::Client.as_str(), open)
-    })
+    wait_for("the registry to answer", START_DEADLINE, answers)
 }
 
 fn configuration(places: &Places) -> String {

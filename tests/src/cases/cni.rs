@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     thread,
     time::Instant,
@@ -26,6 +26,8 @@ pub(super) struct Container<'a> {
     pub(super) node: &'a str,
     pub(super) id: String,
     process: Child,
+    /// The plugin that its runtime calls.
+    pub(super) plugin: PathBuf,
 }
 
 impl Drop for Container<'_> {
@@ -45,7 +47,7 @@ impl<'a> Container<'a> {
     fn running(c: &'a Cluster, node: &'a str, id: &str, words: &[&str]) -> Result<Self> {
         let mut command = c.lab.exec(node, &[&["unshare", "-n"], words].concat());
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        let container = Self { c, node, id: id.to_owned(), process };
+        let container = Self { c, node, id: id.to_owned(), process, plugin: plugin(c) };
         eventually("its namespace", SOON, || {
             let line = fs::read(format!("/proc/{}/cmdline", container.process.id()))?;
             let second = line.split(|byte| *byte == 0).nth(1);
@@ -63,7 +65,7 @@ impl<'a> Container<'a> {
     pub(super) fn call(&self, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
         let netns = self.netns();
         let own = [("CNI_CONTAINERID", &*self.id), ("CNI_IFNAME", "eth0"), ("CNI_NETNS", &netns)];
-        call(self.c, self.node, verb, more, &[&own, env].concat())
+        call_plugin(self.c, &self.plugin, self.node, verb, more, &[&own, env].concat())
     }
 
     /// The result of an ADD that works.
@@ -78,7 +80,7 @@ impl<'a> Container<'a> {
         self.c.on(self.node, &["nsenter", &enter, "sh", "-c", line])
     }
 
-    fn resolve(&self, name: &str) -> Result<String> {
+    pub(super) fn resolve(&self, name: &str) -> Result<String> {
         let said = self.run(&format!("dig +short +time=2 +tries=2 @127.0.0.11 {name}"))?.ok()?;
         Ok(said.trim().to_owned())
     }
@@ -115,13 +117,24 @@ pub(super) fn plugin(c: &Cluster) -> PathBuf {
 
 /// What the plugin says: a result, an error, or null.
 fn call(c: &Cluster, node: &str, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
+    call_plugin(c, &plugin(c), node, verb, more, env)
+}
+
+fn call_plugin(
+    c: &Cluster,
+    plugin: &Path,
+    node: &str,
+    verb: &str,
+    more: &Value,
+    env: &[(&str, &str)],
+) -> Result<Value> {
     let socket = c.lab.places().socket(node);
     let mut config =
         json!({"cniVersion": "1.1.0", "name": "app", "type": "mesh-cni", "socket": socket});
     for (key, value) in more.as_object().into_iter().flatten() {
         config[key] = value.clone();
     }
-    let mut command = Command::new(plugin(c));
+    let mut command = Command::new(plugin);
     command.env("CNI_COMMAND", verb).envs(env.iter().copied());
     let ran = run(command, config.to_string().as_bytes())?;
     let said: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();

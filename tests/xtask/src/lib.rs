@@ -5,6 +5,7 @@ use std::{env, process::Command};
 
 pub mod deadline;
 pub mod notes;
+pub mod release;
 pub mod timeline;
 
 /// Set for tests that run in a virtual machine.

@@ -1,35 +1,29 @@
-//! The daemons of earlier releases, for the tests of upgrades: built from git history where nobody
-//! put them beside this checkout.
+//! Runs the upgrade tests, after building from git history the releases that are missing.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result};
 
-use xtask::cargo;
+use xtask::{cargo, release::Release};
 
 use crate::shell::{output, require_root, visible};
-
-/// The commits that `tests/src/cases/upgrade.rs` comes from.
-const RELEASES: &[&str] = &["b079404"];
 
 /// Builds what is missing, and runs the tests of upgrades.
 pub(crate) fn run() -> Result<()> {
     require_root("a test of upgrades")?;
-    for commit in RELEASES {
-        let packed = Path::new("../shared/released").join(commit).join("meshd.xz");
-        let built = PathBuf::from("target/released").join(commit);
-        if !packed.exists() && !built.join("meshd").exists() {
-            build(commit, &built).with_context(|| format!("build release {commit}"))?;
+    for release in [Release::FIRST, Release::LAST] {
+        let dir = release.dir(Path::new("target"));
+        let exists = |program: &&str| {
+            dir.join(program).exists() || release.archive(Path::new("."), program).exists()
+        };
+        if !release.programs.iter().all(exists) {
+            build(release, &dir).with_context(|| format!("build release {}", release.commit))?;
         }
     }
     visible(&mut cargo(&["test", "--workspace", "--test", "lab", "--", "upgrade/"]))
 }
 
-fn build(commit: &str, into: &Path) -> Result<()> {
+fn build(Release { commit, programs, .. }: Release, into: &Path) -> Result<()> {
     println!("upgrade: building release {commit}");
     let source = into.join("source");
     fs::create_dir_all(&source).with_context(|| format!("make {}", source.display()))?;
@@ -37,9 +31,14 @@ fn build(commit: &str, into: &Path) -> Result<()> {
     output("git", &["archive", "--output", &archive.to_string_lossy(), commit])?;
     visible(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
     let target = into.join("target");
-    let mut build = cargo(&["build", "--release", "--bin", "meshd", "--manifest-path"]);
-    visible(build.arg(source.join("Cargo.toml")).arg("--target-dir").arg(&target))?;
-    fs::rename(target.join("release/meshd"), into.join("meshd")).context("keep its meshd")?;
+    let mut build = cargo(&["build", "--release", "--workspace"]);
+    build.args(programs.iter().flat_map(|program| ["--bin", program]));
+    build.arg("--manifest-path").arg(source.join("Cargo.toml"));
+    visible(build.arg("--target-dir").arg(&target))?;
+    for program in programs {
+        fs::rename(target.join("release").join(program), into.join(program))
+            .with_context(|| format!("move {program} to {}", into.display()))?;
+    }
     for done in [source, target] {
         fs::remove_dir_all(&done).with_context(|| format!("remove {}", done.display()))?;
     }

@@ -1,0 +1,43 @@
+//! The `meshctl` of a release, or of this build, with input on stdin.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+
+use crate::{
+    cluster::{Cluster, Ran, run},
+    released::{self, Release},
+};
+
+/// One version of `meshctl`.
+pub(super) struct Cli<'a> {
+    c: &'a Cluster,
+    program: PathBuf,
+}
+
+impl<'a> Cli<'a> {
+    pub(super) fn released(c: &'a Cluster, release: Release) -> Result<Self> {
+        Ok(Self { c, program: released::program(release, "meshctl")? })
+    }
+
+    pub(super) fn current(c: &'a Cluster) -> Self {
+        Self { c, program: c.lab.meshctl().to_owned() }
+    }
+
+    /// Runs `line`, which is split at blanks, followed by the arguments `rest` as they are.
+    pub(super) fn run(&self, node: &str, line: &str, rest: &[&str], stdin: &str) -> Result<Ran> {
+        let mut command = self.c.host_command(self.program.clone(), node);
+        command.args(line.split_whitespace()).args(rest);
+        run(command, stdin.as_bytes())
+    }
+
+    /// The output of a command that must succeed.
+    pub(super) fn ok(&self, node: &str, line: &str) -> Result<String> {
+        self.run(node, line, &[], "")?.ok()
+    }
+
+    /// The output of a shell script in a task.
+    pub(super) fn sh(&self, task: &str, script: &str) -> Result<String> {
+        self.run("m1", &format!("task exec {task} -- sh -c"), &[script], "")?.ok()
+    }
+}

@@ -1,0 +1,175 @@
+//! Installs a release on the lab's nodes, and upgrades them to this build.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use mesh_lab::registry;
+
+use super::{MANAGERS, WORKER, cli::Cli};
+use crate::{
+    cases::restart::resolver,
+    cluster::{Cluster, SOON, eventually, field},
+    released::{self, Release},
+};
+
+/// Forms a new cluster of a release, whatever an earlier case left on the nodes.
+pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {
+    // The case is skipped before it changes anything.
+    for program in release.programs {
+        released::program(release, program)?;
+    }
+    let nodes = c.lab.nodes();
+    nodes.iter().try_for_each(|node| wipe(c, &node.name))?;
+    for node in &nodes {
+        c.lab.start(&node.name)?;
+        install(c, &node.name, release)?;
+    }
+    c.lab.form_cluster(&|_| {})
+}
+
+/// Destroys a machine and its disk.
+pub(super) fn wipe(c: &Cluster, node: &str) -> Result<()> {
+    c.lab.crash(node)?;
+    let state = c.lab.places().state_dir(node);
+    fs::remove_dir_all(&state).with_context(|| format!("remove {}", state.display()))
+}
+
+/// Restarts a node's daemon as that of a release.
+pub(super) fn install(c: &Cluster, node: &str, release: Release) -> Result<()> {
+    let meshd = released::program(release, "meshd")?;
+    match release {
+        Release::FIRST => c.lab.replace_daemon(node, &meshd, &[]),
+        _ => replace(c, node, &meshd),
+    }
+}
+
+/// Restarts a node's daemon as that of this build, and does not wait for the cluster.
+pub(super) fn install_current(c: &Cluster, node: &str) -> Result<()> {
+    replace(c, node, &current(c))
+}
+
+fn current(c: &Cluster) -> PathBuf {
+    c.lab.meshctl().with_file_name("meshd")
+}
+
+/// Passes flags that the first release does not have.
+fn replace(c: &Cluster, node: &str, meshd: &Path) -> Result<()> {
+    let registry = registry::meshd_args();
+    let args = registry.iter().map(String::as_str).chain(["--engine-labels", "disk=ssd"]);
+    c.lab.replace_daemon(node, meshd, &args.collect::<Vec<_>>())
+}
+
+/// Upgrades a node of a cluster without autolock, and waits until it takes part again.
+pub(super) fn upgrade(c: &Cluster, node: &str) -> Result<()> {
+    install_current(c, node)?;
+    wait_active(c, node)
+}
+
+/// Waits until a node is in its cluster again. A manager must also reach a quorum.
+pub(super) fn wait_active(c: &Cluster, node: &str) -> Result<()> {
+    eventually(&format!("{node} to be back"), SOON, || {
+        let state = local_state(c, node)?;
+        ensure!(state == "active", "it is {state}");
+        if MANAGERS.contains(&node) {
+            c.lab.call(node, "GET", "/nodes", None)?;
+        }
+        Ok(())
+    })
+}
+
+fn local_state(c: &Cluster, node: &str) -> Result<String> {
+    field(&c.lab.call(node, "GET", "/info", None)?["Swarm"], "LocalNodeState")
+}
+
+/// Upgrades the worker, whose resolver must be receiving queries. The upgrade replaces the
+/// resolver process, and a further restart of the daemon does not.
+pub(super) fn upgrade_worker(c: &Cluster, from: Release) -> Result<()> {
+    let runs = |program: &Path| -> Result<String> {
+        let pid = resolver(c)?;
+        let found = fs::read_link(format!("/proc/{pid}/exe"))?;
+        ensure!(found == program.canonicalize()?, "the resolver runs {}", found.display());
+        Ok(pid)
+    };
+    // The count is zero while the daemon is not connected, and restarts with each resolver.
+    let answers = || {
+        eventually("the resolver to answer", SOON, || {
+            ensure!(c.counter(WORKER, "dns_queries")? > 0, "it has counted no query");
+            Ok(())
+        })
+    };
+    runs(&released::program(from, "meshd")?)?;
+    upgrade(c, WORKER)?;
+    let successor = eventually("a resolver of this build", SOON, || runs(&current(c)))?;
+    answers()?;
+    upgrade(c, WORKER)?;
+    answers()?;
+    ensure!(resolver(c)? == successor, "a restart of the same build replaced the resolver");
+    Ok(())
+}
+
+/// Turns autolock on, and returns the unlock key once all managers have encrypted their keys.
+pub(super) fn enable_autolock(c: &Cluster, cli: &Cli<'_>) -> Result<String> {
+    cli.ok("m1", "swarm update --autolock")?;
+    eventually("the managers to encrypt their keys", SOON, || {
+        for node in MANAGERS {
+            let plain = c.lab.places().state_dir(node).join("identity/key.pem");
+            ensure!(!plain.exists(), "{node} still has its key in plain text");
+        }
+        Ok(())
+    })?;
+    cli.ok("m1", "swarm unlock-key -q")
+}
+
+/// Unlocks a manager, which must be locked.
+pub(super) fn unlock(c: &Cluster, cli: &Cli<'_>, node: &str, key: &str) -> Result<()> {
+    wait_state(c, node, "locked")?;
+    cli.run(node, "swarm unlock", &[], key)?.ok().map(drop)
+}
+
+/// Waits until `info` on a node shows this state.
+pub(super) fn wait_state(c: &Cluster, node: &str, expected: &str) -> Result<()> {
+    eventually(&format!("{node} to be in state {expected}"), SOON, || {
+        let state = local_state(c, node)?;
+        ensure!(state == expected, "it is {state}");
+        Ok(())
+    })
+}
+
+/// The level of the store. Only the header of a backup shows it.
+pub(super) fn store_level(c: &Cluster) -> Result<u8> {
+    let backup = c.raw("GET", "/mesh/swarm/backup", b"")?.body;
+    match backup.strip_prefix(b"mesh-backup\n") {
+        Some([_layout, level, ..]) => Ok(*level),
+        _ => bail!("no backup: {}", String::from_utf8_lossy(&backup)),
+    }
+}
+
+/// Waits until the leader has raised the store's level above that of the last release.
+pub(super) fn wait_level_raised(c: &Cluster) -> Result<()> {
+    eventually("the store's level to rise", SOON, || {
+        let level = store_level(c)?;
+        ensure!(level > Release::LAST.level, "it is {level}");
+        Ok(())
+    })
+}
+
+/// A manager of an earlier release would drop what it does not know, so it must stay out of a
+/// cluster whose level has risen. Installing this build again brings it back.
+pub(super) fn a_downgraded_manager_stays_out(c: &Cluster, release: Release) -> Result<()> {
+    const NODE: &str = "m3";
+    // A manager that has not stored the new level yet would start, and stop only later.
+    wait_level_raised(c)?;
+    c.lab.call(NODE, "GET", "/nodes", None)?;
+    install(c, NODE, release)?;
+    wait_state(c, NODE, "error")?;
+    install_current(c, NODE)?;
+    wait_active(c, NODE)?;
+    eventually("the manager to vote again", SOON, || {
+        let status = &c.api("GET", &format!("/nodes/{NODE}"))?["ManagerStatus"];
+        ensure!(status["Reachability"] == "reachable", "{status}");
+        Ok(())
+    })
+}

@@ -1,0 +1,184 @@
+//! A cluster of the last release is upgraded under load: node by node, and all nodes at once.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
+
+use super::{
+    MANAGERS, RATE, WORKER,
+    cli::Cli,
+    daemons,
+    ports::{self, Listeners},
+    workload::{PAGE, PORTS, WEB_PORT, Workload, task_ids},
+};
+use crate::{
+    cluster::{Cluster, SOON, eventually},
+    load::Load,
+    released::Release,
+};
+
+/// Commands of the released `meshctl` that print the same before and after the upgrade.
+const SAME_OUTPUT: &[(&str, &str)] = &[
+    ("m1", "node ls --format {{.ID}},{{.Hostname}},{{.Status}},{{.Availability}},{{.TLSStatus}}"),
+    ("m1", "network ls"),
+    ("m1", "service ls --filter name=shop"),
+    ("m1", "service inspect --pretty shop_web shop_store"),
+    ("m1", "service inspect --format {{.JobStatus.NextExecution}} yearly"),
+    ("m1", "stack ls"),
+    ("m1", "stack ps --format {{.ID}},{{.Name}},{{.Image}},{{.Node}},{{.Ports}} shop"),
+    ("m1", "secret inspect password"),
+    ("m1", "config inspect site"),
+    ("m1", "swarm join-token -q manager"),
+    ("m1", "swarm unlock-key -q"),
+    ("m1", "swarm ca"),
+    (WORKER, "volume inspect shop_rows"),
+    (WORKER, "image ls --format {{.Repository}},{{.Digest}},{{.ID}}"),
+];
+
+/// Commands of the released `meshctl` whose output varies, and which must still succeed.
+const STILL_WORK: &[&str] = &[
+    "version",
+    "info",
+    "status",
+    "doctor service shop_web",
+    "node inspect --pretty w1",
+    "node ps w1",
+    "node stats",
+    "network inspect app",
+    "service ps often",
+    "service why shop_store",
+    "service lb shop_web",
+    "task stats --no-stream",
+    "events --since 10m --until 0s",
+    "system df",
+];
+
+/// With autolock, as docs/install.md describes it.
+pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
+    daemons::form_cluster(c, Release::LAST)?;
+    let mut workload = Workload::create(c, 4)?;
+    let key = daemons::enable_autolock(c, &workload.old)?;
+    let upgrade_manager = |node| {
+        daemons::install_current(c, node)?;
+        daemons::unlock(c, &workload.old, node, &key)?;
+        daemons::wait_active(c, node)
+    };
+    let (before, listeners) = (workload.snapshot(|_, _| true)?, Listeners::list(c)?);
+    let printed = outputs(&workload.old)?;
+    let mut connections = Connections::open(c)?;
+    let (load, lookups) = (Load::start(c, WEB_PORT, RATE)?, workload.lookups()?);
+
+    upgrade_manager("m2")?;
+    daemons::upgrade_worker(c, Release::LAST)?;
+    upgrade_manager("m3")?;
+    both_versions_write(c, &workload.old)?;
+    let level = daemons::store_level(c)?;
+    ensure!(level == Release::LAST.level, "the level is {level}, though m1 is not upgraded");
+    upgrade_manager("m1")?;
+    daemons::wait_level_raised(c)?;
+
+    before.is_preserved(c)?;
+    connections.are_served()?;
+    println!("    {} lookups", lookups.stop()?);
+    let report = load.stop()?;
+    println!("    {report}");
+    report.none_failed()?;
+    // Tasks would wait for these connections when they are stopped.
+    drop(connections);
+    ports::answer(c, PORTS)?;
+    listeners.none_added(c)?;
+    the_released_cli_works(&workload.old, &printed)?;
+    workload.redeploying_changes_nothing()?;
+    workload.goes_on()?;
+    workload.old.ok("m1", "stack rm shop").map(drop)
+}
+
+/// The tasks of the last release are then replaced, still under load.
+pub(super) fn all_at_once(c: &Cluster) -> Result<()> {
+    daemons::form_cluster(c, Release::LAST)?;
+    let workload = Workload::create(c, 4)?;
+    let before = workload.snapshot(|_, _| true)?;
+    let load = Load::start(c, WEB_PORT, RATE)?;
+    let nodes = || MANAGERS.into_iter().chain([WORKER]);
+    nodes().try_for_each(|node| c.lab.end_daemon(node, DaemonSignal::Stop))?;
+    nodes().try_for_each(|node| daemons::install_current(c, node))?;
+    nodes().try_for_each(|node| daemons::wait_active(c, node))?;
+    daemons::wait_level_raised(c)?;
+    before.is_preserved(c)?;
+    let old_tasks = task_ids(c, "shop_web")?;
+    workload.old.ok("m1", "service update --detach --force shop_web")?;
+    c.wait_replaced("shop_web", 4, &old_tasks, SOON * 2)?;
+    workload.serves()?;
+    daemons::a_downgraded_manager_stays_out(c, Release::LAST)?;
+    let report = load.stop()?;
+    println!("    {report}");
+    report.none_failed()
+}
+
+/// While m1 is old and m2 is new, either version of `meshctl` writes through either manager, and
+/// the other manager shows the result.
+fn both_versions_write(c: &Cluster, old: &Cli<'_>) -> Result<()> {
+    let new = Cli::current(c);
+    for (cli, through, other) in [(old, "m2", "m1"), (&new, "m1", "m2")] {
+        let name = format!("through-{through}");
+        let options = "--replicas 0 --secret password --network app";
+        cli.ok(through, &format!("service create --detach --name {name} {options} busybox"))?;
+        let spec = |node| cli.ok(node, &format!("service inspect --format {{{{.Spec}}}} {name}"));
+        ensure!(spec(other)?.contains("password"), "{other} shows {}", spec(other)?);
+        cli.ok(other, &format!("service rm {name}"))?;
+    }
+    Ok(())
+}
+
+fn outputs(cli: &Cli<'_>) -> Result<Vec<String>> {
+    SAME_OUTPUT.iter().map(|(node, line)| cli.ok(node, line)).collect()
+}
+
+fn the_released_cli_works(old: &Cli<'_>, before: &[String]) -> Result<()> {
+    for (((_, line), before), after) in SAME_OUTPUT.iter().zip(before).zip(outputs(old)?) {
+        ensure!(*before == after, "`{line}` printed\n{before}\nand now prints\n{after}");
+    }
+    // `status` and `doctor` fail until every node has reported again.
+    for line in STILL_WORK {
+        eventually(&format!("`{line}` to succeed"), SOON, || old.ok("m1", line))?;
+    }
+    Ok(())
+}
+
+/// One connection from the client through each node, which stays open during the upgrade.
+struct Connections(Vec<(String, TcpStream)>);
+
+impl Connections {
+    fn open(c: &Cluster) -> Result<Self> {
+        let connect = |node: mesh_lab::Member| {
+            let stream = TcpStream::connect_timeout(&(node.address, WEB_PORT).into(), SOON)?;
+            stream.set_read_timeout(Some(SOON))?;
+            Ok((node.name, stream))
+        };
+        let all = c.lab.inside("client", || c.lab.nodes().into_iter().map(connect).collect())?;
+        let mut connections = Self(all);
+        connections.are_served()?;
+        Ok(connections)
+    }
+
+    fn are_served(&mut self) -> Result<()> {
+        self.0.iter_mut().try_for_each(|(node, stream)| {
+            request(stream).with_context(|| format!("the open connection through {node}"))
+        })
+    }
+}
+
+fn request(stream: &mut TcpStream) -> Result<()> {
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")?;
+    let (mut answer, mut buffer) = (Vec::new(), [0; 1024]);
+    while !answer.ends_with(format!("{PAGE}\n").as_bytes()) {
+        let length = stream.read(&mut buffer)?;
+        ensure!(length > 0, "it was closed after {:?}", String::from_utf8_lossy(&answer));
+        answer.extend(&buffer[..length]);
+    }
+    Ok(())
+}

@@ -1,0 +1,31 @@
+//! Clusters of earlier releases are upgraded. They keep all that they had, and new features work or
+//! are refused by name. The lab has three managers and a worker; each case forms its own cluster.
+//!
+//! A new feature adds a row to the table in [`features`].
+
+mod backup;
+mod cli;
+mod daemons;
+mod features;
+mod first_release;
+mod last_release;
+mod old_worker;
+mod ports;
+mod snapshot;
+mod workload;
+
+use self::{
+    backup::a_backup_of_the_last_release_is_restored,
+    first_release::from_the_first_release,
+    last_release::{all_at_once, node_by_node_under_load},
+    old_worker::new_features_beside_an_old_worker,
+};
+use super::group;
+
+group!("upgrade": node_by_node_under_load, all_at_once, a_backup_of_the_last_release_is_restored,
+    new_features_beside_an_old_worker, from_the_first_release);
+
+const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
+const WORKER: &str = "w1";
+/// New connections per second. It is low, since other plans run at the same time.
+const RATE: u32 = 100;

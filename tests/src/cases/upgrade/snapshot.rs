@@ -1,0 +1,103 @@
+//! What the API shows of a cluster before an upgrade, to compare with what it shows afterwards.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, SOON, eventually, list};
+
+/// The fields that an upgrade must not change, as JSON pointers, by the path that lists the
+/// objects.
+pub(super) type Fields = [(&'static str, &'static [&'static str])];
+
+/// Objects by the path that shows them, such as `/services/ID`.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    fields: &'static Fields,
+    objects: BTreeMap<String, Value>,
+}
+
+impl Snapshot {
+    /// Records the objects for which `keep` holds. It gets the path of the list, and the object.
+    pub(super) fn take(
+        c: &Cluster,
+        fields: &'static Fields,
+        keep: impl Fn(&str, &Value) -> bool,
+    ) -> Result<Self> {
+        let mut objects = BTreeMap::new();
+        for (path, pointers) in fields {
+            let answer = c.api("GET", path)?;
+            let all = if answer.is_array() { list(&answer) } else { std::slice::from_ref(&answer) };
+            for object in all.iter().filter(|object| keep(path, object)) {
+                let id = object["ID"].as_str().or(object["Id"].as_str()).unwrap_or_default();
+                let selected =
+                    pointers.iter().map(|at| ((*at).to_owned(), json!(object.pointer(at))));
+                objects.insert(format!("{path}/{id}"), selected.collect());
+            }
+        }
+        Ok(Self { fields, objects })
+    }
+
+    /// Checks that every recorded value is still shown. Objects and fields may have been added.
+    pub(super) fn is_preserved(&self, c: &Cluster) -> Result<()> {
+        // A node is not ready until its session is back. Lost data does not come back by waiting.
+        eventually("the cluster to show what it showed before", SOON, || {
+            let now = Self::take(c, self.fields, |_, _| true)?;
+            let mut found = Vec::new();
+            for (path, before) in &self.objects {
+                match now.objects.get(path) {
+                    Some(after) => differences(&format!("{path} "), before, after, &mut found),
+                    None => found.push(format!("{path} is gone")),
+                }
+            }
+            ensure!(found.is_empty(), "{}", found.join("\n"));
+            Ok(())
+        })
+    }
+}
+
+/// Lists the values of `before` that `after` lacks or has changed.
+fn differences(at: &str, before: &Value, after: &Value, found: &mut Vec<String>) {
+    match (before, after) {
+        (Value::Null, _) => {}
+        (Value::Object(fields), Value::Object(_)) => {
+            for (name, value) in fields {
+                let at = format!("{at}/{}", name.trim_start_matches('/'));
+                differences(&at, value, &after[name], found);
+            }
+        }
+        (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
+            for (index, (old, new)) in old.iter().zip(new).enumerate() {
+                differences(&format!("{at}/{index}"), old, new, found);
+            }
+        }
+        _ if before == after => {}
+        _ => found.push(format!("{at} was {before}, and is {after}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_may_be_added_but_not_changed_or_dropped() {
+        let before = json!({"Spec": {"Name": "a", "Env": ["A=1"], "Ports": [{"Target": 80}]}});
+        let compare = |after: Value| {
+            let mut found = Vec::new();
+            differences("", &before, &json!({ "Spec": after }), &mut found);
+            found
+        };
+        let more = json!({"Name": "a", "Env": ["A=1"], "Ports": [{"Target": 80, "Mode": "host"}]});
+        assert_eq!(compare(more), [""; 0]);
+        let mut found = compare(json!({"Env": ["A=1", "B=2"], "Ports": [{"Target": 81}]}));
+        found.sort();
+        let expected = [
+            r#"/Spec/Env was ["A=1"], and is ["A=1","B=2"]"#,
+            r#"/Spec/Name was "a", and is null"#,
+            "/Spec/Ports/0/Target was 80, and is 81",
+        ];
+        assert_eq!(found, expected);
+    }
+}

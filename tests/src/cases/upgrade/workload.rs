@@ -1,0 +1,193 @@
+//! What runs in a cluster of the last release when it is upgraded: one object of each kind, all
+//! made by that release's `meshctl` and CNI plugin.
+
+use std::{collections::BTreeSet, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::registry;
+use serde_json::{Value, json};
+
+use super::{
+    WORKER,
+    cli::Cli,
+    ports::Port,
+    snapshot::{Fields, Snapshot},
+};
+use crate::{
+    asks::{Asks, Question},
+    cases::{
+        cni::{Container, address, attached, done, plugin},
+        containers::push,
+    },
+    cluster::{Cluster, SOON, eventually, field},
+    released::{self, Release},
+};
+
+/// The published port of `shop_web`.
+pub(super) const WEB_PORT: u16 = 8080;
+/// The stack's ports. Port 80 is the target of both, and is not published itself.
+pub(super) const PORTS: &[Port] =
+    &[Port::Everywhere(WEB_PORT), Port::Only(WORKER, 8081), Port::Nowhere(80)];
+
+const STACK: &str = include_str!("stack.yml");
+const PASSWORD: &str = "hunter2\n";
+/// The config of `shop_web`. Connections stay open for longer than a case takes.
+const SITE: &str = r#"server { listen 80; keepalive_timeout 1h; return 200 "from the config\n"; }"#;
+/// What `shop_web` answers.
+pub(super) const PAGE: &str = "from the config";
+
+const FIELDS: &Fields = &[
+    ("/swarm", &["/CreatedAt", "/Spec", "/JoinTokens", "/TLSInfo", "/DefaultAddrPool"]),
+    ("/nodes", &["/CreatedAt", "/Spec", "/Status/State", "/Status/Addr"]),
+    ("/networks", &["/Name", "/Labels", "/IPAM", "/Options", "/Attachable", "/Containers"]),
+    ("/secrets", &["/Version", "/CreatedAt", "/Spec"]),
+    ("/configs", &["/Version", "/CreatedAt", "/Spec"]),
+    ("/services", &["/CreatedAt", "/Spec", "/PreviousSpec", "/Endpoint"]),
+    ("/tasks", &["/NodeID", "/Slot", "/Spec", "/DesiredState", "/Status", "/NetworksAttachments"]),
+];
+
+/// The objects, and the container that is attached through CNI.
+pub(super) struct Workload<'a> {
+    c: &'a Cluster,
+    /// The `meshctl` of the last release.
+    pub(super) old: Cli<'a>,
+    guest: Container<'a>,
+    /// The result of the guest's ADD.
+    attachment: Value,
+}
+
+impl<'a> Workload<'a> {
+    /// Creates it all, and waits until it runs. `shop_web` runs on each of the `active` nodes.
+    pub(super) fn create(c: &'a Cluster, active: usize) -> Result<Self> {
+        let old = Cli::released(c, Release::LAST)?;
+        registry::start(&c.lab)?;
+        ["busybox", "nginx"].into_iter().try_for_each(|image| push(c, image))?;
+        old.ok("m1", &format!("node update --label-add zone=a {WORKER}"))?;
+        old.ok("m1", "network create --driver overlay --attachable --label tier=front app")?;
+        old.run("m1", "secret create --label owner=shop password -", &[], PASSWORD)?.ok()?;
+        old.run("m1", "config create site -", &[], SITE)?.ok()?;
+        deploy(&old)?;
+        let job = format!(
+            "service create --detach --mode replicated-job --constraint node.hostname=={WORKER}"
+        );
+        old.ok("m1", &format!("{job} --name once busybox true"))?;
+        old.ok("m1", &format!("{job} --name yearly --label mesh.schedule=@yearly busybox true"))?;
+        let often = ["--label", "mesh.schedule=*/3 * * * * *", "busybox", "true"];
+        old.run("m1", &format!("{job} --name often --secret password"), &often, "")?.ok()?;
+        let mut guest = Container::new(c, WORKER, "guest")?;
+        guest.plugin = released::program(Release::LAST, "mesh-cni")?;
+        let attachment = guest.add(&Value::Null, &[])?;
+        old.ok("m1", "wait service --timeout 60s shop_web shop_store once")?;
+        c.wait_running("shop_web", active)?;
+        let workload = Self { c, old, guest, attachment };
+        workload.serves()?;
+        Ok(workload)
+    }
+
+    /// Records the objects for which `keep` holds, except the tasks of the frequent job.
+    pub(super) fn snapshot(&self, keep: impl Fn(&str, &Value) -> bool) -> Result<Snapshot> {
+        let often = field(&self.c.api("GET", "/services/often")?, "ID")?;
+        Snapshot::take(self.c, FIELDS, |path, it| it["ServiceID"] != *often && keep(path, it))
+    }
+
+    /// Begins to query the worker's resolver.
+    pub(super) fn lookups(&self) -> Result<Asks> {
+        Asks::start(Path::new(&self.guest.netns()), Question::Lookup("shop_web".into()))
+    }
+
+    /// Checks that the tasks have their files, and that tasks and guest reach each other by name.
+    pub(super) fn serves(&self) -> Result<()> {
+        eventually("the tasks and the guest to serve", SOON, || {
+            let files = self.old.sh("shop_store.1", "cat /run/secrets/password /data/starts")?;
+            ensure!(files == PASSWORD.repeat(2).trim(), "the secret and the volume: {files:?}");
+            let vip = self.guest.resolve("shop_web")?;
+            let page = self.guest.run(&format!("curl -sS --max-time 2 http://{vip}/"))?.ok()?;
+            ensure!(page == PAGE, "shop_web answers {page:?}");
+            for task in self.c.running("shop_web")? {
+                self.old.sh(&task.id, "curl -sSf --max-time 2 http://guest/")?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Checks that the upgraded cluster can go on with what the last release made. It replaces the
+    /// tasks of `shop_store`.
+    pub(super) fn goes_on(&mut self) -> Result<()> {
+        self.serves()?;
+        self.jobs_follow_their_schedules()?;
+        self.a_new_task_gets_the_secret_and_the_volume()?;
+        self.the_attachment_is_checked_and_renewed()
+    }
+
+    fn jobs_follow_their_schedules(&self) -> Result<()> {
+        let earlier = task_ids(self.c, "often")?;
+        eventually("the frequent job to run again", SOON, || {
+            let tasks = self.c.tasks("often")?;
+            let ran = tasks.iter().any(|it| it.state == "complete" && !earlier.contains(&it.id));
+            ensure!(ran, "{tasks:?}");
+            Ok(())
+        })?;
+        let runs = [self.c.tasks("once")?.len(), self.c.tasks("yearly")?.len()];
+        ensure!(runs == [1, 0], "the jobs `once` and `yearly` have {runs:?} tasks");
+        Ok(())
+    }
+
+    fn a_new_task_gets_the_secret_and_the_volume(&self) -> Result<()> {
+        let logs = self.old.ok("m1", "service logs --raw shop_store")?;
+        ensure!(logs == "started", "the output from before the upgrade is {logs:?}");
+        self.old.run(WORKER, "volume rm shop_rows", &[], "")?.refused(&["in use"])?;
+        self.old.run("m1", "secret rm password", &[], "")?.refused(&["shop_store"])?;
+        let before = task_ids(self.c, "shop_store")?;
+        self.old.ok("m1", "service update --detach --force shop_store")?;
+        self.c.wait_replaced("shop_store", 1, &before, SOON)?;
+        eventually("the new task to append its secret", SOON, || {
+            let starts = self.old.sh("shop_store.1", "cat /data/starts")?;
+            ensure!(starts == PASSWORD.repeat(2).trim(), "the volume has {starts:?}");
+            Ok(())
+        })
+    }
+
+    /// Runtimes call the old plugin until `meshctl cni install` is run again.
+    fn the_attachment_is_checked_and_renewed(&mut self) -> Result<()> {
+        let earlier = json!({"prevResult": self.attachment});
+        done(self.guest.call("CHECK", &earlier, &[])?).context("CHECK by the old plugin")?;
+        let mut late = Container::new(self.c, "m1", "late")?;
+        late.plugin = std::mem::replace(&mut self.guest.plugin, plugin(self.c));
+        late.add(&Value::Null, &[])?;
+        late.reaches("guest", &address(&self.attachment)?)?;
+        done(self.guest.call("CHECK", &earlier, &[])?).context("CHECK by the new plugin")?;
+        for container in [&self.guest, &late] {
+            done(container.call("DEL", &Value::Null, &[])?)?;
+        }
+        eventually("both attachments to end", SOON, || {
+            // The list also has the containers of tasks.
+            let left = attached(self.c, "app")?;
+            ensure!(!left.contains(&self.guest.id) && !left.contains(&late.id), "{left:?}");
+            Ok(())
+        })
+    }
+
+    /// Checks that deploying the same file again, with either `meshctl`, replaces no task.
+    pub(super) fn redeploying_changes_nothing(&self) -> Result<()> {
+        let before = self.snapshot(|path, _| path == "/tasks")?;
+        let ids = || {
+            Ok::<_, anyhow::Error>([task_ids(self.c, "shop_web")?, task_ids(self.c, "shop_store")?])
+        };
+        let tasks = ids()?;
+        for cli in [&self.old, &Cli::current(self.c)] {
+            deploy(cli)?;
+            cli.ok("m1", "wait service --timeout 60s shop_web shop_store")?;
+        }
+        ensure!(ids()? == tasks, "the stack has new tasks");
+        before.is_preserved(self.c)
+    }
+}
+
+fn deploy(cli: &Cli<'_>) -> Result<()> {
+    cli.run("m1", "stack deploy --detach -c - shop", &[], STACK)?.ok().map(drop)
+}
+
+/// The ids of all tasks of a service, also of those that have ended.
+pub(super) fn task_ids(c: &Cluster, service: &str) -> Result<BTreeSet<String>> {
+    Ok(c.tasks(service)?.into_iter().map(|task| task.id).collect())
+}

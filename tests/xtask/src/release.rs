@@ -1,0 +1,34 @@
+//! The releases that the upgrade tests start from, and where their programs are.
+
+use std::path::{Path, PathBuf};
+
+/// A commit that was released.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Release {
+    /// The short hash of the commit.
+    pub commit: &'static str,
+    /// The level of its store.
+    pub level: u8,
+    /// The programs that the release has.
+    pub programs: &'static [&'static str],
+}
+
+impl Release {
+    /// The oldest release whose state this version opens.
+    pub const FIRST: Self = Self { commit: "b079404", level: 1, programs: &["meshd", "meshctl"] };
+    /// The newest release.
+    pub const LAST: Self =
+        Self { commit: "3d94782", level: 2, programs: &["meshd", "meshctl", "mesh-cni"] };
+
+    /// The directory of its executable programs, below cargo's target directory.
+    #[must_use]
+    pub fn dir(self, target: &Path) -> PathBuf {
+        target.join("released").join(self.commit)
+    }
+
+    /// Where a compressed copy of a program may be, beside the checkout. It saves the build.
+    #[must_use]
+    pub fn archive(self, checkout: &Path, program: &str) -> PathBuf {
+        checkout.join("../shared/released").join(self.commit).join(format!("{program}.xz"))
+    }
+}
