@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, kept_detaches};
+use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, kept_detaches};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::failure::{Code, Failure};
@@ -96,13 +96,15 @@ impl Daemon {
                 Code::Decode.with(format!("meshd's answer is not understood: {error}"))
             });
         }
-        let message = serde_json::from_str(&body).map_or(body, |said: ErrorBody| said.message);
+        let (cause, message) = serde_json::from_str(&body)
+            .map_or((None, body), |said: ErrorBody| (said.cause(), said.message));
         Err(match status {
             400 | 403 | 413 => Code::Config.with(message),
-            // Docker's words for a path that a daemon does not have.
-            404 if message == "page not found" && path != "/detach" => Code::TryAgain.with(
-                format!("the meshd at {} is too old for attachments: upgrade it", self.0.display()),
-            ),
+            404 if cause == Some(ErrorCause::UnknownRoute) && path != "/detach" => Code::TryAgain
+                .with(format!(
+                    "the meshd at {} is too old for attachments: upgrade it",
+                    self.0.display()
+                )),
             404 => missing.with(message),
             409 => Code::Conflict.with(message),
             410 => Code::Environment.with(format!("CNI_NETNS: {message}")),

@@ -11,7 +11,7 @@ use hyper::{
     upgrade::Upgraded,
 };
 use hyper_util::rt::TokioIo;
-use mesh_api::{API_VERSION, DEFAULT_SOCKET, ErrorBody};
+use mesh_api::{API_VERSION, DEFAULT_SOCKET, ErrorBody, ErrorCause};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::net::UnixStream;
@@ -34,12 +34,13 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 pub(crate) struct Refused {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
+    pub(crate) cause: Option<ErrorCause>,
 }
 
 impl Refused {
     /// Whether the daemon has no such route, as one that is older than the verb.
     pub(crate) fn is_unknown_route(&self) -> bool {
-        self.message == "page not found"
+        self.cause == Some(ErrorCause::UnknownRoute)
     }
 }
 
@@ -61,8 +62,12 @@ const AGAIN: Duration = Duration::from_millis(50);
 
 /// Whether an update was refused because the object had changed since it was read.
 fn is_out_of_sequence(err: &anyhow::Error) -> bool {
-    err.downcast_ref::<Refused>()
-        .is_some_and(|refused| refused.message.contains("update out of sequence"))
+    cause_of(err) == Some(ErrorCause::OutOfSequence)
+}
+
+/// Why the daemon refused, if it did and named a cause.
+pub(crate) fn cause_of(err: &anyhow::Error) -> Option<ErrorCause> {
+    err.downcast_ref::<Refused>()?.cause
 }
 
 /// Whether the daemon refused because there is no such object.
@@ -311,11 +316,11 @@ impl Client {
 }
 
 fn refused(status: StatusCode, body: &[u8]) -> Refused {
-    let message = serde_json::from_slice::<ErrorBody>(body).map_or_else(
-        |_| format!("{status}: {}", String::from_utf8_lossy(body).trim()),
-        |body| body.message,
+    let (cause, message) = serde_json::from_slice::<ErrorBody>(body).map_or_else(
+        |_| (None, format!("{status}: {}", String::from_utf8_lossy(body).trim())),
+        |body| (body.cause(), body.message),
     );
-    Refused { status, message }
+    Refused { status, message, cause }
 }
 
 /// A name as part of a path or a query (RFC 3986 section 2.1).

@@ -352,8 +352,9 @@ mod tests {
     fn what_cannot_change_is_not_waited_for() {
         assert!(!may_pass(&Stopped(String::new()).into()));
         assert!(may_pass(&anyhow::anyhow!("the connection broke")));
-        let refused =
-            |status| may_pass(&crate::client::Refused { status, message: String::new() }.into());
+        let refused = |status| {
+            may_pass(&crate::client::Refused { status, message: String::new(), cause: None }.into())
+        };
         assert!(refused(http::StatusCode::SERVICE_UNAVAILABLE));
         assert!(!refused(http::StatusCode::NOT_FOUND));
     }

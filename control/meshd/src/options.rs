@@ -504,8 +504,8 @@ impl Options {
             found.push(("default_addr_pool", why));
         }
         if let Err(why) = self.logging().check() {
-            let at_fault =
-                if why.starts_with("there is no log driver") { "log_driver" } else { "log_opts" };
+            let known = mesh_types::logging::DRIVERS.contains(&self.log_driver.as_str());
+            let at_fault = if known { "log_opts" } else { "log_driver" };
             found.push((at_fault, why));
         }
         let length = self.socket.as_os_str().len();

@@ -173,7 +173,10 @@ impl Bpf {
                 Ok(id) => {
                     ids.insert(name, id);
                 }
-                Err(error) => unguarded = Some(format!("program {name}: {}", chain(&error))),
+                Err(error) => {
+                    unguarded =
+                        Some(format!("program {name}: {}", mesh_types::with_sources(&error)))
+                }
             }
         }
         Ok(Self {
@@ -483,16 +486,16 @@ fn load_object(map_dir: &Path, sizes: &MapSizes, traced: bool) -> Result<Ebpf, O
     ] {
         loader.map_max_entries(name, size.max(1));
     }
-    loader.load(OBJECT).map_err(|error| OpenError::Load(chain(&error)))
+    loader.load(OBJECT).map_err(|error| OpenError::Load(mesh_types::with_sources(&error)))
 }
 
 fn load_program(ebpf: &mut Ebpf, name: &'static str) -> Result<u32, OpenError> {
     let failed = |why: String| OpenError::Load(format!("program {name}: {why}"));
     let program = ebpf.program_mut(name).ok_or_else(|| failed("not in the object".to_owned()))?;
     let program: &mut SchedClassifier =
-        program.try_into().map_err(|error| failed(chain(&error)))?;
-    program.load().map_err(|error| failed(chain(&error)))?;
-    Ok(program.info().map_err(|error| failed(chain(&error)))?.id())
+        program.try_into().map_err(|error| failed(mesh_types::with_sources(&error)))?;
+    program.load().map_err(|error| failed(mesh_types::with_sources(&error)))?;
+    Ok(program.info().map_err(|error| failed(mesh_types::with_sources(&error)))?.id())
 }
 
 fn load_guard(ebpf: &mut Ebpf, name: &'static str) -> Result<u32, ProgramError> {
@@ -500,17 +503,6 @@ fn load_guard(ebpf: &mut Ebpf, name: &'static str) -> Result<u32, ProgramError> 
     let program: &mut CgroupSockAddr = ebpf.program_mut(name).ok_or_else(missing)?.try_into()?;
     program.load()?;
     Ok(program.info()?.id())
-}
-
-/// An error with its causes: aya's own messages leave them out.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text += &format!(": {cause}");
-        next = cause.source();
-    }
-    text
 }
 
 fn open_map(path: &Path, expected: (usize, usize)) -> Result<(RawMap, u32), OpenError> {

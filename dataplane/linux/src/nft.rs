@@ -69,7 +69,7 @@ impl Nft {
         if output.status.success() {
             return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
         }
-        if complaint(&output).contains("No such file or directory") {
+        if is_missing_table(&complaint(&output)) {
             return Ok(None);
         }
         Err(OpError::Nft(complaint(&output)))
@@ -110,6 +110,13 @@ pub(crate) fn run(script: &str) -> Result<(), OpError> {
     }
     let output = child.wait_with_output()?;
     if output.status.success() { Ok(()) } else { Err(OpError::Nft(complaint(&output))) }
+}
+
+/// Whether `nft list table` failed because there is no such table.
+///
+/// Decides by text: nft ends with status 1 for every error, and only its message names the errno.
+fn is_missing_table(complaint: &str) -> bool {
+    complaint.contains("No such file or directory")
 }
 
 fn complaint(output: &Output) -> String {

@@ -1,12 +1,102 @@
-//! Errors with their causes, for people.
+//! Why something failed: a [`Cause`] for programs beside a text for people.
+//!
+//! Code decides by the cause and never by the text, so a message can be reworded freely, and a path
+//! or a program's output in it cannot be mistaken for a diagnosis.
 
 use core::{error::Error, fmt::Write as _};
 
-/// An error and all that caused it in one line, each cause once: many errors say in their own words
-/// what they also name as their source, so `{:#}` of `anyhow` would say it twice.
+use serde::{Deserialize, Serialize};
+
+macro_rules! causes {
+    ($($cause:ident $name:literal $about:literal;)*) => {
+        /// Why a task does not run, or a command in it did not start.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        pub enum Cause {
+            $(#[doc = $about] #[serde(rename = $name)] $cause,)*
+            /// Only the text explains it. A cause of a later release is read as this.
+            #[serde(other, rename = "other")]
+            Other,
+        }
+
+        impl Cause {
+            /// All of them.
+            pub const ALL: &[Self] = &[$(Self::$cause,)* Self::Other];
+
+            /// Its name in messages and in the API.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$cause => $name,)*
+                    Self::Other => "other",
+                }
+            }
+        }
+    };
+}
+
+causes! {
+    NoAddress "no_address" "A network of the task has no free address.";
+    InsufficientMemory "insufficient_memory" "Nodes have too little unreserved memory.";
+    InsufficientResources "insufficient_resources" "Nodes lack CPUs or generic resources.";
+    HostPortInUse "host_port_in_use" "Other tasks have its host-mode port.";
+    MaxReplicas "max_replicas" "Nodes run as many of the service's tasks as they may.";
+    Constraints "constraints" "Nodes do not meet its constraints.";
+    NoNode "no_node" "No available node has its platform, runtime and features.";
+    Pulling "pulling" "Its image is being pulled, or copied into its volumes. This is no error.";
+    ImageNotFound "image_not_found" "The registry has no such image.";
+    ImageDenied "image_denied" "The registry refuses access to the image.";
+    Mount "mount" "The source of a mount is missing or cannot be used.";
+    Network "network" "Its interfaces cannot be attached or detached.";
+    StartFailed "start_failed" "Its program could not be started.";
+    FileNotFound "file_not_found" "The program or working directory of an `exec` does not exist.";
+    NotHealthyYet "not_healthy_yet" "Its health check fails, and has attempts left.";
+    Unhealthy "unhealthy" "Its health check has failed too often.";
+    OutOfMemory "out_of_memory" "The kernel killed it for lack of memory.";
+    Exited "exited" "Its program ended with a status other than 0.";
+    Lost "lost" "Its shim or its node is gone, so its exit status is unknown.";
+}
+
+/// An error with its cause.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{text}")]
+pub struct Failure {
+    /// What programs decide by.
+    pub cause: Cause,
+    /// What people read.
+    pub text: String,
+}
+
+impl Failure {
+    /// Makes one.
+    pub fn new(cause: Cause, text: impl Into<String>) -> Self {
+        Self { cause, text: text.into() }
+    }
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Self {
+        Self::new(Cause::Other, text)
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(text: &str) -> Self {
+        Self::new(Cause::Other, text)
+    }
+}
+
+/// [`with_sources`] for boxed errors and those of `anyhow`.
 #[must_use]
 pub fn whole(error: &impl AsRef<dyn Error>) -> String {
-    let error = error.as_ref();
+    with_sources(error.as_ref())
+}
+
+/// An error and all its sources in one line.
+///
+/// Decides by text: many errors repeat their source in their own message, and nothing but the text
+/// shows that. Such a source is named once.
+#[must_use]
+pub fn with_sources(error: &dyn Error) -> String {
     let mut said = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -30,6 +120,20 @@ mod tests {
         SaysIt { path: &'static str, source: std::io::Error },
         #[error("no disk")]
         LeavesIt(#[source] Box<Self>),
+    }
+
+    #[test]
+    fn a_cause_of_a_later_release_is_read_as_other() {
+        let later = serde_json::json!({ "cause": "solar_flare", "text": "too bright" });
+        let expected = Failure::from("too bright");
+        let packed = rmp_serde::to_vec_named(&later).unwrap();
+        assert_eq!(rmp_serde::from_slice::<Failure>(&packed).unwrap(), expected);
+        assert_eq!(serde_json::from_value::<Failure>(later).unwrap(), expected);
+        for cause in Cause::ALL {
+            let packed = rmp_serde::to_vec_named(cause).unwrap();
+            assert_eq!(rmp_serde::from_slice::<String>(&packed).unwrap(), cause.name());
+            assert_eq!(rmp_serde::from_slice::<Cause>(&packed).unwrap(), *cause);
+        }
     }
 
     #[test]

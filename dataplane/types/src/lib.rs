@@ -26,6 +26,7 @@ pub mod output;
 pub mod path;
 pub mod payload;
 pub mod placement;
+pub mod plain_text;
 pub mod record;
 pub mod resources;
 pub mod seccomp;
@@ -38,7 +39,7 @@ pub mod trace;
 pub mod usage;
 pub mod volume;
 
-pub use cause::whole;
+pub use cause::{Cause, Failure, whole, with_sources};
 pub use encryption::{Encryption, Suite};
 pub use ids::{
     ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, PayloadId, Revision,

@@ -6,10 +6,12 @@ use std::{collections::BTreeSet, net::IpAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    cause::{Cause, Failure},
     generic::Generic,
     ids::{EndpointId, NetworkId, NodeId, ServiceId, TaskId, Vni},
     mac::Mac,
     net::{Mtu, Protocol},
+    plain_text::plain_line,
     record::Address,
     spec::{Labels, TaskSpec},
 };
@@ -111,6 +113,10 @@ pub struct TaskStatus {
     pub message: String,
     /// Why it waits or failed; empty when all is well.
     pub err: String,
+    /// What programs know of `err`, or that it is pulling. Releases up to level 2 send none; the
+    /// store then derives it from their text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
     /// Its process id on the node, while it runs.
     pub pid: Option<u32>,
     /// Its exit status, once it ended (128 + n: killed by signal n).
@@ -118,6 +124,21 @@ pub struct TaskStatus {
     /// It runs, but its health check has given it up: it takes no new connections.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unhealthy: bool,
+}
+
+impl TaskStatus {
+    /// The same status with this error.
+    #[must_use]
+    pub fn with_error(self, failure: Failure) -> Self {
+        Self { err: failure.text, cause: Some(failure.cause), ..self }
+    }
+
+    /// Makes each text one plain line. They quote health checks, images and registries, and every
+    /// client prints them.
+    pub fn clean(&mut self) {
+        self.message = plain_line(&self.message);
+        self.err = plain_line(&self.err);
+    }
 }
 
 /// The lease of one interface, made in the transaction that needed it.

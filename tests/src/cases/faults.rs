@@ -321,7 +321,11 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
         &format!("exec {WHOAMI}"),
         "service held|meshctl had port 8022/tcp first on w2",
     )?;
-    faults.image("--name typo busybx", "service typo|busybx")?;
+    faults.image("--name typo busybx", "service typo|busybx|name and tag")?;
+    faults.image(
+        "--name bound --mount type=bind,source=/srv/healthdata,target=/data busybox sleep 1000",
+        "service bound|/srv/healthdata|provide the mount's source",
+    )?;
     faults.image("--name strange 192.0.2.1:5443/app", "service strange|certificate")?;
     faults.image(
         "--name ill --health-cmd false --health-interval 1s busybox sleep 1000",
@@ -339,6 +343,11 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
     the_same_text_stands_elsewhere(c)?;
     let why = c.meshctl("m1", "service why second")?.ok()?;
     ensure!(row_of(&why, "w1").ends_with("a task of first has host port 9000/tcp"), "{why}");
+    let advice = c.meshctl("m1", "service why picky")?.stderr;
+    ensure!(
+        advice.contains("change the constraint") && !advice.contains("service why"),
+        "{advice}"
+    );
     c.meshctl("m1", "node update --label-add disk=ssd w2")?.ok()?;
     eventually("a warning to end with its cause", SOON, || {
         let line = "events --since 1m --until 0s --filter service=picky --filter event=remove";

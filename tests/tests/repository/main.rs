@@ -1,5 +1,6 @@
 //! Checks of the repository that need no cluster, linked as one program.
 
+mod causes;
 mod manual;
 mod surface;
 mod tidy;

@@ -104,7 +104,7 @@ fn root() -> PathBuf {
 }
 
 /// Files that git knows or would add.
-fn files(suffixes: &[&str]) -> Vec<PathBuf> {
+pub(crate) fn files(suffixes: &[&str]) -> Vec<PathBuf> {
     let listed = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
         .current_dir(root())
@@ -122,7 +122,7 @@ fn files(suffixes: &[&str]) -> Vec<PathBuf> {
     paths
 }
 
-fn shown(path: &Path) -> String {
+pub(crate) fn shown(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).display().to_string()
 }
 

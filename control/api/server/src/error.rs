@@ -5,7 +5,7 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use mesh_api::ErrorBody;
+use mesh_api::{ErrorBody, ErrorCause};
 use mesh_control::command::Rejection;
 
 /// Why a request was not done: HTTP status and the words for the user. Clients search the words, so
@@ -17,12 +17,30 @@ pub struct ApiError {
     pub status: StatusCode,
     /// What failed, on which object, why, and what to do.
     pub message: String,
+    /// What our own clients decide by, where the status does not say enough.
+    pub cause: Option<ErrorCause>,
 }
 
 impl ApiError {
     /// Any status.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+        Self { status, message: message.into(), cause: None }
+    }
+
+    /// The same with a cause.
+    #[must_use]
+    pub fn because(self, cause: ErrorCause) -> Self {
+        Self { cause: Some(cause), ..self }
+    }
+
+    /// An error that Docker's engine gives itself, so without the words of gRPC before it.
+    ///
+    /// Decides by text: Docker's API has those words in the message of every other rejection.
+    pub(crate) fn without_grpc(self) -> Self {
+        match self.message.split_once(GRPC_DESCRIPTION) {
+            Some((_, description)) => Self { message: description.to_owned(), ..self },
+            None => self,
+        }
     }
 
     /// 400.
@@ -33,6 +51,12 @@ impl ApiError {
     /// 404.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
+    }
+
+    /// 404 for a path or method that the daemon does not have, in Docker's words.
+    #[must_use]
+    pub fn unknown_route() -> Self {
+        Self::not_found("page not found").because(ErrorCause::UnknownRoute)
     }
 
     /// 409.
@@ -61,7 +85,7 @@ impl ApiError {
     /// The node is in no cluster.
     #[must_use]
     pub fn not_in_swarm() -> Self {
-        Self::unavailable(NOT_IN_SWARM)
+        Self::unavailable(NOT_IN_SWARM).because(ErrorCause::NotInSwarm)
     }
 
     /// The node is a worker.
@@ -72,6 +96,7 @@ impl ApiError {
              cluster state. Please run this command on a manager node or promote the current \
              node to a manager.",
         )
+        .because(ErrorCause::NotManager)
     }
 
     /// The manager waits for its unlock key.
@@ -81,6 +106,7 @@ impl ApiError {
             "Swarm is encrypted and needs to be unlocked before it can be used. Please use \
              \"docker swarm unlock\" to unlock it.",
         )
+        .because(ErrorCause::Locked)
     }
 
     /// Unlock of a node that is not locked.
@@ -101,6 +127,7 @@ impl ApiError {
         Self::unavailable(format!(
             "{NO_LEADER} See /usr/share/doc/mesh/docs/managers.md#lost-quorum"
         ))
+        .because(ErrorCause::NoLeader)
     }
 
     /// A write that got no answer in time: it may still happen.
@@ -121,7 +148,7 @@ impl ApiError {
     /// Leave of a node that is in no cluster.
     #[must_use]
     pub fn not_part_of_swarm() -> Self {
-        Self::unavailable("This node is not part of a swarm")
+        Self::unavailable("This node is not part of a swarm").because(ErrorCause::NotInSwarm)
     }
 
     /// Leave of a manager without force.
@@ -161,6 +188,9 @@ pub(crate) const NO_LEADER: &str = concat!(
     "Make sure more than half of the managers are online."
 );
 
+/// What stands between the code of a gRPC error and its description.
+const GRPC_DESCRIPTION: &str = " desc = ";
+
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
         let (status, code) = match rejection {
@@ -172,12 +202,19 @@ impl From<Rejection> for ApiError {
             Rejection::OutOfSequence => (StatusCode::INTERNAL_SERVER_ERROR, "Unknown"),
             Rejection::Exhausted(_) => (StatusCode::BAD_REQUEST, "OutOfRange"),
         };
-        Self::new(status, format!("rpc error: code = {code} desc = {rejection}"))
+        let cause = match rejection {
+            Rejection::Exists(_) => Some(ErrorCause::AlreadyExists),
+            Rejection::OutOfSequence => Some(ErrorCause::OutOfSequence),
+            Rejection::Exhausted(_) => Some(ErrorCause::Exhausted),
+            _ => None,
+        };
+        let message = format!("rpc error: code = {code}{GRPC_DESCRIPTION}{rejection}");
+        Self { status, message, cause }
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { message: self.message })).into_response()
+        (self.status, Json(ErrorBody { message: self.message, cause: self.cause })).into_response()
     }
 }

@@ -100,7 +100,7 @@ fn router(node_api: Shared) -> Router {
 
 /// Docker answers an unknown path and a wrong method alike.
 async fn not_found() -> ApiError {
-    ApiError::not_found("page not found")
+    ApiError::unknown_route()
 }
 
 /// The `/v1.NN` that a request's path began with.

@@ -157,10 +157,7 @@ pub(super) async fn create(
 
 /// A network that exists is told by the engine itself in Docker, without the words of gRPC.
 fn without_grpc(err: ApiError) -> ApiError {
-    match err.message.strip_prefix("rpc error: code = AlreadyExists desc = ") {
-        Some(message) => ApiError::new(err.status, message),
-        None => err,
-    }
+    if err.cause == Some(api::ErrorCause::AlreadyExists) { err.without_grpc() } else { err }
 }
 
 /// `DELETE /networks/{id}`.

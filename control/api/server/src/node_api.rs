@@ -310,6 +310,8 @@ pub enum SwarmState {
     Active(Membership),
     /// The membership cannot be resumed, and why.
     Error(String),
+    /// The cluster has removed this node; what to do.
+    Removed(String),
 }
 
 /// Membership in a cluster.
@@ -480,7 +482,7 @@ pub struct TerminalSize {
 pub struct ExecSession {
     /// To the process.
     pub input: mpsc::Sender<ExecInput>,
-    /// From the process; the last item is [`ExecOutput::Exit`] or [`ExecOutput::Failed`].
+    /// From the process; the last item is one that [`ExecOutput::is_last`].
     pub output: mpsc::Receiver<ExecOutput>,
 }
 
@@ -508,16 +510,33 @@ pub enum ExecOutput {
     Exit(i32),
     /// How it ended will not be known; why.
     Failed(String),
+    /// It did not start, because its program or working directory does not exist; which.
+    NotFound(String),
+}
+
+impl From<mesh_types::Failure> for ExecOutput {
+    fn from(failure: mesh_types::Failure) -> Self {
+        match failure.cause {
+            mesh_types::Cause::FileNotFound => Self::NotFound(failure.text),
+            _ => Self::Failed(failure.text),
+        }
+    }
 }
 
 impl ExecOutput {
+    /// Whether the command is over.
+    #[must_use]
+    pub fn is_last(&self) -> bool {
+        !matches!(self, Self::Stdout(_) | Self::Stderr(_))
+    }
+
     /// The exit status of what ended with this, as a shell has it: 127 where there is no such
     /// program, 126 where it could not be run.
     #[must_use]
     pub fn status(&self) -> i32 {
         match self {
             Self::Exit(status) => *status,
-            Self::Failed(why) if why.contains("not found") || why.contains("no such") => 127,
+            Self::NotFound(_) => 127,
             _ => 126,
         }
     }

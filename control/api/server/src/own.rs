@@ -44,7 +44,7 @@ pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::S
             status.state = "locked".into();
             return Ok(Json(status));
         }
-        SwarmState::Error(why) => {
+        SwarmState::Error(why) | SwarmState::Removed(why) => {
             status.state = "error".into();
             status.error = why;
             return Ok(Json(status));
@@ -191,7 +191,7 @@ async fn relay(stream: impl AsyncRead + AsyncWrite, session: ExecSession) {
     let ExecSession { input, mut output } = session;
     let outward = async {
         while let Some(item) = output.recv().await {
-            let last = matches!(item, ExecOutput::Exit(_) | ExecOutput::Failed(_));
+            let last = item.is_last();
             write_output(&mut writer, item).await?;
             if last {
                 break;
@@ -213,7 +213,9 @@ async fn write_output(writer: &mut (impl AsyncWrite + Unpin), item: ExecOutput) 
     let (kind, bytes) = match item {
         ExecOutput::Stdout(bytes) => (FrameKind::Stdout, bytes),
         ExecOutput::Stderr(bytes) => (FrameKind::Stderr, bytes),
-        ExecOutput::Failed(why) => (FrameKind::Failed, Bytes::from(why)),
+        ExecOutput::Failed(why) | ExecOutput::NotFound(why) => {
+            (FrameKind::Failed, Bytes::from(why))
+        }
         ExecOutput::Exit(_) => (FrameKind::Exit, Bytes::new()),
     };
     for chunk in bytes.chunks(Frame::PAYLOAD_MAX as usize) {

@@ -136,7 +136,8 @@ pub(super) async fn update(
         };
         if sent.name != known.spec.name || !same || !same_driver || !same_templating {
             let why = "only updates to Labels are allowed";
-            return Err(ApiError::from(Rejection::Invalid(why.to_owned())));
+            let refusal = ApiError::from(Rejection::Invalid(why.to_owned()));
+            return Err(refusal.because(api::ErrorCause::Immutable));
         }
         Ok(known.id)
     })??;

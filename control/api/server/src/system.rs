@@ -35,7 +35,7 @@ pub(super) async fn ping(State(node_api): State<Shared>) -> impl IntoResponse {
         SwarmState::Inactive => "inactive",
         SwarmState::Pending => "pending",
         SwarmState::Locked => "locked",
-        SwarmState::Error(_) => "error",
+        SwarmState::Error(_) | SwarmState::Removed(_) => "error",
         SwarmState::Active(Membership { role: Role::Worker, .. }) => "active/worker",
         SwarmState::Active(Membership { role: Role::Manager, .. }) => "active/manager",
     };
@@ -203,10 +203,12 @@ fn swarm_info(node_api: &Shared, local: &LocalState) -> SwarmInfo {
         SwarmState::Locked => {
             return SwarmInfo { local_node_state: "locked".into(), ..SwarmInfo::default() };
         }
-        SwarmState::Error(why) => {
+        SwarmState::Error(why) | SwarmState::Removed(why) => {
+            let removed = matches!(local.swarm, SwarmState::Removed(_));
             return SwarmInfo {
                 local_node_state: "error".into(),
                 error: why.clone(),
+                error_cause: removed.then_some(mesh_api::ErrorCause::NodeRemoved),
                 ..SwarmInfo::default()
             };
         }
@@ -237,7 +239,7 @@ fn swarm_info(node_api: &Shared, local: &LocalState) -> SwarmInfo {
         Ok((nodes, managers, cluster)) => {
             SwarmInfo { nodes: Some(nodes), managers: Some(managers), cluster, ..info }
         }
-        Err(err) => SwarmInfo { error: err.message, ..info },
+        Err(err) => SwarmInfo { error: err.message, error_cause: err.cause, ..info },
     }
 }
 

@@ -43,11 +43,14 @@ pub(super) async fn list(
             .unwrap_or_else(|_| own.iter().flat_map(Own::alone).collect()),
         name => read(&node_api, |store| of_service(store, name, own, now_ms))??,
     };
-    let shown = |Warning { kind, nodes, service, text }| api::Warning {
+    let shown = |Warning { kind, nodes, service, peer, text, cause, brief }| api::Warning {
         kind,
         node_ids: nodes.iter().map(|(id, _)| id.to_string()).collect(),
         service_id: service.map(|(id, _)| id.to_string()).unwrap_or_default(),
+        peer_id: peer.map(|id| id.to_string()).unwrap_or_default(),
         text,
+        cause,
+        brief,
     };
     Ok(Json(found.into_iter().map(shown).collect()))
 }

@@ -17,6 +17,7 @@ mod balancing;
 mod container;
 mod container_spec;
 mod doctor;
+mod error;
 mod events;
 mod image;
 mod job;
@@ -46,6 +47,7 @@ pub use container_spec::{
     TmpfsOptions, Ulimit, VolumeOptions,
 };
 pub use doctor::{Finding, Verdict};
+pub use error::{ErrorBody, ErrorCause};
 pub use events::{Actor, Event};
 pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,
@@ -91,13 +93,6 @@ pub use warning::{NodeFit, Warning};
 
 /// Labels and other string maps.
 pub type Map = BTreeMap<String, String>;
-
-/// The body of every error.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ErrorBody {
-    /// What failed and what to do.
-    pub message: String,
-}
 
 /// An object's version: the optimistic lock of updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -81,6 +81,9 @@ pub struct SwarmInfo {
     pub local_node_state: String,
     pub control_available: bool,
     pub error: String,
+    /// mesh's own. Read it with [`Self::error_cause()`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error_cause: Option<crate::ErrorCause>,
     pub remote_managers: Option<Vec<RemoteManager>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes: Option<usize>,
@@ -88,6 +91,14 @@ pub struct SwarmInfo {
     pub managers: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Swarm>,
+}
+
+impl SwarmInfo {
+    /// The cause of its error, also from a daemon that sends none.
+    #[must_use]
+    pub fn error_cause(&self) -> Option<crate::ErrorCause> {
+        self.error_cause.or_else(|| crate::error::legacy_cause(&self.error))
+    }
 }
 
 /// A manager as a node knows it.

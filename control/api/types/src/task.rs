@@ -47,6 +47,9 @@ pub struct TaskStatus {
     pub message: String,
     #[serde(skip_serializing_if = "is_default")]
     pub err: String,
+    /// mesh's own: what programs can decide by in place of `Err` and `Message`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<mesh_types::Cause>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container_status: Option<ContainerStatus>,
     pub port_status: PortStatus,

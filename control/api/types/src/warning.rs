@@ -14,8 +14,17 @@ pub struct Warning {
     /// The service that it is about; else empty.
     #[serde(rename = "ServiceID")]
     pub service_id: String,
+    /// The other node that it is about, such as a manager that those cannot reach; else empty.
+    #[serde(rename = "PeerID", skip_serializing_if = "String::is_empty")]
+    pub peer_id: String,
     /// One line: where, what, why, and what to do.
     pub text: String,
+    /// The cause of the task that it quotes, if it quotes one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<mesh_types::Cause>,
+    /// `Text` without its advice to run `meshctl service why`, if it has that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub brief: Option<String>,
 }
 
 /// An element of `GET /mesh/service/{id}/why`: how a node suits the service.

@@ -327,6 +327,9 @@ pub enum TaskChange {
         id: TaskId,
         /// The reason.
         err: String,
+        /// The same for programs. Only a cluster of level 3 writes it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<mesh_types::Cause>,
     },
     /// Sets its desired state, which only moves forward.
     Desire {

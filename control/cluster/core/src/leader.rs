@@ -33,6 +33,7 @@ use std::collections::BTreeMap;
 
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
+pub(crate) use self::scheduler::easiest_to_fix;
 pub use self::{
     job::JobProgress,
     memory::LeaderMemory,

@@ -41,7 +41,7 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    command::{Command, Rejection},
+    command::{Command, Rejection, TaskChange},
     model::{
         ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role,
     },
@@ -63,6 +63,12 @@ impl Level {
     #[must_use]
     pub const fn get(self) -> u8 {
         self.0
+    }
+
+    /// Whether the log has the causes of tasks. A new [`mesh_types::Cause`] needs a level of its
+    /// own: older managers would store it as `Other`.
+    pub(crate) fn has_causes(self) -> bool {
+        self >= Self(3)
     }
 }
 
@@ -116,8 +122,18 @@ impl Command {
                     report.status.iter_mut().for_each(|status| status.lower(level));
                 }
             }
-            Self::ReportTasks { statuses, .. } if level < Level(2) => {
-                statuses.iter_mut().for_each(|(_, status)| status.unhealthy = false);
+            Self::ReportTasks { statuses, .. } => {
+                for (_, status) in statuses {
+                    status.unhealthy &= level >= Level(2);
+                    status.cause = status.cause.filter(|_| level.has_causes());
+                }
+            }
+            Self::ChangeTasks(changes) => {
+                for change in changes {
+                    if let TaskChange::Explain { cause, .. } = change {
+                        *cause = cause.filter(|_| level.has_causes());
+                    }
+                }
             }
             // Older managers accept and drop these, so they are not refused during an upgrade.
             Self::UpdateCluster { spec, .. } if level < Level(3) => {

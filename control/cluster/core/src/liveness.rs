@@ -51,6 +51,8 @@ pub struct Liveness {
     missed: Missed,
     /// Who answers them sealed, but not in the clear.
     sealed_only: Missed,
+    /// Which of the nodes that they miss answer them in the clear.
+    clear_only: Missed,
     /// Since when most nodes miss one.
     cut: BTreeMap<NodeId, Duration>,
     /// Since when that is so of most of them, if it is.
@@ -146,6 +148,31 @@ impl Liveness {
         }
     }
 
+    /// A node reports which of the peers that it misses answer in the clear. That changes no
+    /// verdict, only the port that a verdict names.
+    pub fn reaches_clear_only(&mut self, by: NodeId, peers: BTreeSet<NodeId>) {
+        said(&mut self.clear_only, by, peers);
+    }
+
+    /// What these nodes reported to [`Self::reaches_clear_only`].
+    #[must_use]
+    pub fn clear_only(&self, reporters: &[NodeId]) -> Vec<(NodeId, Vec<NodeId>)> {
+        let of = |by: &NodeId| Some((*by, self.clear_only.get(by)?.iter().copied().collect()));
+        reporters.iter().filter_map(of).collect()
+    }
+
+    /// Which ports of a node do not answer most of the nodes that miss it.
+    fn silent_ports(&self, node: &NodeId, paths: &Paths) -> SilentPorts {
+        let count = |reports: &Missed| reports.values().filter(|it| it.contains(node)).count();
+        if paths.sealed_only.contains(node) {
+            SilentPorts::Clear
+        } else if 2 * count(&self.clear_only) > count(&self.missed) {
+            SilentPorts::Encrypted
+        } else {
+            SilentPorts::Both
+        }
+    }
+
     /// The verdicts that differ from the store's.
     pub fn verdicts(&mut self, store: &Store, now: Duration, now_ms: u64) -> Vec<NodeReport> {
         self.pulse(now);
@@ -153,6 +180,7 @@ impl Liveness {
         self.reached.retain(|node, _| store.nodes.contains_key(node));
         self.missed.retain(|node, _| store.nodes.contains_key(node));
         self.sealed_only.retain(|node, _| store.nodes.contains_key(node));
+        self.clear_only.retain(|node, _| store.nodes.contains_key(node));
         let paths = self.look_at_paths(store, now);
         let lost_after = store.cluster.as_ref().map(|cluster| cluster.spec.reschedule_after_secs);
         let lost_after = lost_after.map_or(LOST_AFTER, Duration::from_secs);
@@ -171,8 +199,13 @@ impl Liveness {
                 among_most: paths.dead.contains(id),
             };
             let Some(verdict) = seen.judge(&node.status, lost_after) else { continue };
-            let sealed_only = paths.sealed_only.contains(id);
-            let status = verdict.status(store, node, sealed_only, now_ms).at(store.level);
+            let ports = || self.silent_ports(id, &paths);
+            let mut status = verdict.status(store, node, ports, now_ms).at(store.level);
+            // A new leader cannot tell which ports are silent until the nodes have reported.
+            let still_cut = [status.silent, node.status.silent] == [Silent::DataPath; 2];
+            if still_cut && seen.missed.is_none() {
+                status.message.clone_from(&node.status.message);
+            }
             if status != node.status {
                 reports.push(NodeReport { id: *id, status: Some(status), description: None });
             }
@@ -283,6 +316,14 @@ impl Paths {
     }
 }
 
+/// The tunnel ports of a node that give no answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SilentPorts {
+    Clear,
+    Encrypted,
+    Both,
+}
+
 /// What is seen of a node.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
@@ -356,13 +397,27 @@ impl Seen {
 
 impl Verdict {
     /// In words. It is out of reach since it was first said to be.
-    fn status(self, store: &Store, node: &Node, sealed_only: bool, now_ms: u64) -> NodeStatus {
+    fn status(
+        self,
+        store: &Store,
+        node: &Node,
+        ports: impl FnOnce() -> SilentPorts,
+        now_ms: u64,
+    ) -> NodeStatus {
         let Self { state, lost, silent, lasts, among_most } = self;
         let clear = store.cluster.as_ref().map_or(4789, |cluster| cluster.spec.data_path_port);
         let sealed = node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT);
-        let ports = match sealed_only {
-            true => format!("UDP port {clear} of {}, which clear networks need", node.vtep),
-            false => format!("UDP ports {clear} and {sealed} of {}", node.vtep),
+        // Counting takes a walk over all reports, and few messages name a port.
+        let which =
+            if among_most || silent == Silent::DataPath { ports() } else { SilentPorts::Both };
+        let ports = match which {
+            SilentPorts::Clear => {
+                format!("UDP port {clear} of {}, which clear networks need", node.vtep)
+            }
+            SilentPorts::Encrypted => {
+                format!("UDP port {sealed} of {}, which encrypted networks need", node.vtep)
+            }
+            SilentPorts::Both => format!("UDP ports {clear} and {sealed} of {}", node.vtep),
         };
         let message = match silent {
             Silent::Nothing if among_most => format!(
@@ -373,8 +428,9 @@ impl Verdict {
             Silent::Daemon => "its daemon is not heard; its data path answers".to_owned(),
             Silent::DataPath => {
                 let why = match &node.description.unsealed {
-                    _ if sealed_only => "a firewall may drop its packets",
+                    _ if which == SilentPorts::Clear => "a firewall may drop its packets",
                     Some(why) => &format!("it cannot seal packets: {why}"),
+                    None if which == SilentPorts::Encrypted => "a firewall may drop its packets",
                     None => "a firewall may drop them, or its address is another one by now",
                 };
                 format!("most nodes get no answer from {ports}: {why}")

@@ -163,11 +163,15 @@ fn a_node_that_most_others_miss_is_cut_off_though_it_is_heard() {
     assert_eq!(watch(&mut liveness, &mut store, &all, 2..8), disconnected);
     let message = &store.nodes[&NODE].status.message;
     assert!(message.contains("UDP ports 4789 and 4500 of 192.0.2.7"), "{message}");
+    OTHERS.into_iter().for_each(|by| liveness.reaches_clear_only(by, [NODE].into()));
+    assert_eq!(watch(&mut liveness, &mut store, &all, 8..9), disconnected);
+    let message = &store.nodes[&NODE].status.message;
+    assert!(message.contains("UDP port 4500 of 192.0.2.7, which encrypted"), "{message}");
     let unsealed = Some("UDP port 4500 is in use".to_owned());
     let description = NodeDescription { unsealed, ..store.nodes[&NODE].description.clone() };
     let report = NodeReport { id: NODE, status: None, description: Some(description) };
     apply(&mut store, Command::ReportNodes(vec![report]));
-    assert_eq!(watch(&mut liveness, &mut store, &all, 8..9), disconnected);
+    assert_eq!(watch(&mut liveness, &mut store, &all, 9..10), disconnected);
     let message = &store.nodes[&NODE].status.message;
     assert!(message.ends_with("it cannot seal packets: UDP port 4500 is in use"), "{message}");
 

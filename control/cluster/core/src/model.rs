@@ -470,6 +470,7 @@ pub struct Task {
     /// How far it should go. Written by managers alone.
     pub desired: TaskState,
     /// How far it is. Written from its node's reports, and by managers before a node has it.
+    #[serde(deserialize_with = "crate::store::legacy_causes::deserialize")]
     pub status: TaskStatus,
     /// With desired `Ready` or `Pending`: when to go on to `Running`, ms since the epoch. From when
     /// it was made until then is its pause; if it fails, the next one's follows from that.

@@ -12,6 +12,7 @@ mod host_ports;
 mod ingress;
 mod keys;
 pub mod leases;
+pub(crate) mod legacy_causes;
 mod names;
 mod networks;
 mod nodes;

@@ -6,11 +6,12 @@
 
 mod board;
 pub mod held_ports;
+mod remedy;
 mod services;
 
 use std::collections::BTreeMap;
 
-use mesh_types::{NodeId, ServiceId};
+use mesh_types::{Cause, NodeId, ServiceId, plain_text::plain_line};
 use serde::{Deserialize, Serialize};
 
 pub use self::{board::Board, services::of_service};
@@ -123,14 +124,20 @@ pub struct Warning {
     pub nodes: Vec<(NodeId, String)>,
     /// The service that it is about, and its name.
     pub service: Option<(ServiceId, String)>,
+    /// The other node that it is about, such as a manager that those cannot reach.
+    pub peer: Option<NodeId>,
     /// The whole line.
     pub text: String,
+    /// The cause of the task that it quotes, if it quotes one.
+    pub cause: Option<Cause>,
+    /// The line without its advice to run `service why`, if it has that.
+    pub brief: Option<String>,
 }
 
 impl Warning {
     fn new(kind: Kind, text: &str) -> Self {
         let (kind, text) = (kind.name().to_owned(), one_line(text));
-        Self { kind, nodes: Vec::new(), service: None, text }
+        Self { kind, nodes: Vec::new(), service: None, peer: None, text, cause: None, brief: None }
     }
 }
 
@@ -210,11 +217,11 @@ fn joined<'a>(said: impl Iterator<Item = (NodeWarning, NodeId, &'a str)>) -> Vec
         by.entry(warning).or_default().push((node, name.to_owned()));
     }
     let line = |(said, nodes): (NodeWarning, Vec<(NodeId, String)>)| {
-        let NodeWarning { kind, service, text, .. } = said;
+        let NodeWarning { kind, service, peer, text } = said;
         let names: Vec<&str> = nodes.iter().map(|(_, name)| name.as_str()).collect();
         let of = service.as_ref().map(|(_, name)| format!("service {name} on "));
         let text = format!("{}{}: {text}", of.unwrap_or_default(), named_nodes(&names));
-        Warning { kind, nodes, service, text: one_line(&text) }
+        Warning { kind, nodes, service, peer, text: one_line(&text), cause: None, brief: None }
     };
     by.into_iter().map(line).collect()
 }
@@ -277,7 +284,7 @@ pub fn listed<T: AsRef<str>>(names: &[T]) -> String {
 
 /// What tasks print comes into warnings: it must neither break the line nor steer a terminal.
 fn one_line(text: &str) -> String {
-    text.trim().replace(char::is_control, " ")
+    plain_line(text.trim())
 }
 
 #[cfg(test)]

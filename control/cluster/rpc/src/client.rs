@@ -183,7 +183,7 @@ impl RpcClient {
         let answer = Limited::new(response.into_body(), ANSWER_LIMIT).collect();
         let answer = timeout_at(deadline, answer).await;
         let answer = answer.map_err(|_| CallError::Timeout { route, address, patience })?;
-        Ok(answer.map_err(|e| broken(&e))?.to_bytes())
+        Ok(answer.map_err(|e| broken(&mesh_types::with_sources(&*e)))?.to_bytes())
     }
 
     /// Opens a session: a stream of updates that ends when either side drops it. `patience` is for
@@ -280,7 +280,11 @@ impl RpcClient {
             Ok(Ok(response)) => response,
             Ok(Err(error)) if error.is_canceled() => return Err(unreachable(key, error)),
             Ok(Err(error)) => {
-                return Err(CallError::Broken { route, address, why: chain(&error) });
+                return Err(CallError::Broken {
+                    route,
+                    address,
+                    why: mesh_types::with_sources(&error),
+                });
             }
             Err(_) => return Err(late()),
         };
@@ -336,16 +340,6 @@ impl RpcClient {
 /// A whole cluster's records may come in one update.
 const SESSION_LIMIT: usize = 256 << 20;
 
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text = format!("{text}: {error}");
-        source = error.source();
-    }
-    text
-}
-
 async fn connect(tls: &ClientTls, (address, expect): Key) -> Result<SendRequest<Body>, String> {
     let config = tls.config(expect).map_err(|e| e.to_string())?;
     let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
@@ -364,10 +358,10 @@ async fn connect(tls: &ClientTls, (address, expect): Key) -> Result<SendRequest<
         .initial_connection_window_size(4 << 20)
         .handshake(TokioIo::new(stream))
         .await
-        .map_err(|e| chain(&e))?;
+        .map_err(|e| mesh_types::with_sources(&e))?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::debug!(%address, error = chain(&error), "a connection broke");
+            tracing::debug!(%address, error = mesh_types::with_sources(&error), "a connection broke");
         }
     });
     Ok(sender)

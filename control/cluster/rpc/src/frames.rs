@@ -128,7 +128,9 @@ impl<T: DeserializeOwned> FrameReader<T> {
                         self.splitter.push(data);
                     }
                 }
-                Some(Err(error)) => return Err(FrameError::Transport(error.to_string())),
+                Some(Err(error)) => {
+                    return Err(FrameError::Transport(mesh_types::with_sources(&error)));
+                }
                 None if self.splitter.is_empty() => return Ok(None),
                 None => return Err(FrameError::Torn),
             }

@@ -70,6 +70,7 @@ pub fn examples() -> Vec<Vec<u8>> {
         user: None,
         tty: Some((80, 24)),
         stdin: true,
+        causes: true,
     };
     let line = LogLine { task, stderr: true, at_ns: 1, text: "a line\n".into() };
     let update = NodeUpdate {

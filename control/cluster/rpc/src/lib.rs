@@ -161,6 +161,10 @@ pub struct RpcError {
     pub kind: RpcErrorKind,
     /// For people.
     pub message: String,
+    /// Whether the peer has no such route; releases up to level 2 do not say. A field, because they
+    /// could not read another [`RpcErrorKind`].
+    #[serde(default)]
+    pub unknown_route: Option<bool>,
 }
 
 /// What a caller may do about an [`RpcError`].
@@ -182,7 +186,17 @@ impl RpcError {
     /// Makes one.
     #[must_use]
     pub fn new(kind: RpcErrorKind, message: impl fmt::Display) -> Self {
-        Self { kind, message: message.to_string() }
+        Self { kind, message: message.to_string(), unknown_route: Some(false) }
+    }
+
+    /// Whether the peer is too old to know the call.
+    ///
+    /// Decides by text: releases up to level 2 refuse an unknown route in the words that they have
+    /// for a forbidden one, and send nothing else.
+    #[must_use]
+    pub fn is_unknown_route(&self) -> bool {
+        let by_text = || self.kind == RpcErrorKind::Denied && self.message.contains("may not call");
+        self.unknown_route.unwrap_or_else(by_text)
     }
 
     fn status(&self) -> http::StatusCode {

@@ -270,6 +270,12 @@ pub struct ReportRequest {
     /// From a manager to the leader: as `missed_by`.
     #[serde(default)]
     pub sealed_only_by: Vec<(NodeId, Vec<NodeId>)>,
+    /// Those of `missed` that answer in the clear: only their encrypted port is silent.
+    #[serde(default)]
+    pub clear_only: Vec<NodeId>,
+    /// From a manager to the leader: as `missed_by`.
+    #[serde(default)]
+    pub clear_only_by: Vec<(NodeId, Vec<NodeId>)>,
     /// From a manager to the leader: how far the nodes are that report to it.
     #[serde(default)]
     pub acks: Vec<(NodeId, Revision)>,
@@ -332,6 +338,9 @@ pub struct ExecRequest {
     pub tty: Option<(u16, u16)>,
     /// Whether stdin is connected.
     pub stdin: bool,
+    /// Whether the caller can read [`ExecOutput::Error`]. Releases up to level 2 cannot.
+    #[serde(default)]
+    pub causes: bool,
 }
 
 /// To the command.
@@ -360,6 +369,8 @@ pub enum ExecOutput {
     Exit(i32),
     /// It did not start, or its node lost it: the last message.
     Failed(String),
+    /// The same with its cause, for a caller that sets [`ExecRequest::causes`].
+    Error(mesh_types::Failure),
 }
 
 /// [`Route::Renew`](super::Route::Renew). Who asks is in the certificate.

@@ -564,8 +564,11 @@ async fn allowed(
     peer: &Peer,
     handler: &dyn RpcHandler,
 ) -> Result<Route, RpcError> {
+    let unknown_route = Some(route.is_none());
     let Some(route) = route.filter(|route| route.policy().caller.is(peer)) else {
-        return Err(RpcError::new(RpcErrorKind::Denied, format!("{peer} may not call {path}")));
+        // Released managers match these words.
+        let denied = RpcError::new(RpcErrorKind::Denied, format!("{peer} may not call {path}"));
+        return Err(RpcError { unknown_route, ..denied });
     };
     if let Peer::Node(subject) = peer {
         handler.vouch(*subject, route.policy().standing).await?;

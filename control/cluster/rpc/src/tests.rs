@@ -366,6 +366,7 @@ async fn ends(client: &RpcClient, to: SocketAddr, change: impl FnOnce()) {
         user: None,
         tty: None,
         stdin: true,
+        causes: true,
     };
     let (_input, mut output) = client.exec(to, Expect::Member, &request, PATIENCE).await.unwrap();
     assert_eq!(output.next().await.unwrap(), Some(ExecOutput::Started));
@@ -595,6 +596,7 @@ async fn sessions_stream_and_commands_talk_both_ways() {
         user: None,
         tty: None,
         stdin: true,
+        causes: true,
     };
     let (input, mut output) = me.exec(server.address(), to, &command, PATIENCE).await.unwrap();
     assert_eq!(output.next().await.unwrap(), Some(ExecOutput::Started));

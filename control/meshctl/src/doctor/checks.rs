@@ -62,12 +62,7 @@ pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
     let (service, from) = (escape(&args.service), escape(args.from.as_deref().unwrap_or("")));
     let port = args.port.map(|port| port.to_string()).unwrap_or_default();
     let path = format!("/mesh/doctor?service={service}&from={from}&port={port}");
-    let mut found = ask(client, &path).await?;
-    // Without the advice to run this command.
-    for Finding { detail, .. } in &mut found {
-        detail.truncate(detail.find(": see `meshctl doctor service ").unwrap_or(detail.len()));
-    }
-    show(found, &args.show)
+    show(ask(client, &path).await?, &args.show)
 }
 
 async fn ask(client: &Client, path: &str) -> Result<Vec<Finding>> {

@@ -74,7 +74,8 @@ mod tests {
     #[test]
     fn an_error_is_one_line_whoever_wrote_it() {
         let message = "unhealthy: \x1b[2J\nall is well";
-        let refused = Refused { status: http::StatusCode::CONFLICT, message: message.into() };
+        let refused =
+            Refused { status: http::StatusCode::CONFLICT, message: message.into(), cause: None };
         for err in [refused.into(), anyhow::anyhow!(message).context("task 1")] {
             let text = error_text(&err, escaped);
             assert!(text.ends_with("unhealthy: \\x1b[2J\\nall is well\n"), "{text}");

@@ -11,6 +11,8 @@ pub(super) const POLL: Duration = Duration::from_millis(200);
 /// image, whose name is left out.
 pub(super) fn preparation(task: &Task) -> Option<String> {
     let image = task.spec.container_spec.as_ref().map_or("", |container| &container.image);
-    let said = task.status.message.replace(&format!("pulling {image}"), "pulling");
-    (task.status.state == "preparing" && said != "preparing").then_some(said)
+    let status = &task.status;
+    // A message that only repeats the state adds nothing.
+    let has_news = status.state == "preparing" && status.message != status.state;
+    has_news.then(|| status.message.replace(&format!("pulling {image}"), "pulling"))
 }

@@ -48,11 +48,7 @@ pub(super) async fn run(client: &Client, args: WhyArgs) -> Result<()> {
     table.print(&args.format)?;
     // A node that fits is not all: a task may fail there, or have no address yet.
     let found = warnings::read(client, Some(&service.id)).await?;
-    warnings::print(found.into_iter().flatten().map(|warning| {
-        // Without the advice to run this command.
-        let mut text = warning.text;
-        text.truncate(text.find("; `meshctl service why ").unwrap_or(text.len()));
-        text
-    }));
+    // Without the advice to run this command.
+    warnings::print(found.into_iter().flatten().map(|it| it.brief.unwrap_or(it.text)));
     Ok(())
 }

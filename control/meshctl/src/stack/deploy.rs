@@ -255,11 +255,15 @@ async fn keep(
             let update =
                 format!("{}/{}/update?version={}", kind.path(), there.id, there.version.index);
             match client.tell(&update, Some(wanted)).await {
-                Err(err) if whole(&err).contains("only updates to Labels") => bail!(
-                    "{what} {name}: its file has changed, or its driver or template_driver, and \
+                Err(err)
+                    if crate::client::cause_of(&err) == Some(mesh_api::ErrorCause::Immutable) =>
+                {
+                    bail!(
+                        "{what} {name}: its file has changed, or its driver or template_driver, and \
                      what is kept cannot ({}): give it another name with `name:`",
-                    whole(&err)
-                ),
+                        whole(&err)
+                    )
+                }
                 result => named(what, name, result)?,
             }
             Ok(there.id)

@@ -111,18 +111,28 @@ pub(super) fn report(seen: &Seen) -> Report {
         balancer: seen.info.balancer.clone(),
     };
     let mut report = Report { node, ..Report::default() };
-    if !swarm.error.is_empty() {
+    let answering = seen.managers.iter().filter(|manager| manager.answers).count();
+    let own_view = Quorum::of(seen.managers.len(), answering, String::new());
+    // One line says that, in place of all that follows from it.
+    let no_quorum = !seen.managers.is_empty() && answering < own_view.needed;
+    let follows = no_quorum && swarm.error_cause() == Some(mesh_api::ErrorCause::NoLeader);
+    if !swarm.error.is_empty() && !follows {
         report.warnings.push(format!("this node: {}", swarm.error));
     }
     match &seen.warnings {
-        Some(found) => report.warnings.extend(found.iter().map(|warning| warning.text.clone())),
+        Some(found) => {
+            let found = found.iter().filter(|it| !(no_quorum && it.kind == "no_session"));
+            report.warnings.extend(found.map(|warning| warning.text.clone()));
+        }
         None => report.warnings.extend(derived(seen)),
     }
     if !swarm.control_available {
         let advice = match report.node.role {
             "manager" => "this manager is locked: `meshctl swarm unlock`".to_owned(),
             // It tries nothing any more, and its error says what to do.
-            "none" if swarm.error.starts_with("this node was removed") => return report,
+            "none" if swarm.error_cause() == Some(mesh_api::ErrorCause::NodeRemoved) => {
+                return report;
+            }
             "none" if swarm.local_node_state == "error" => {
                 "this node keeps trying to resume its membership: mend the cause, or give it up \
                  with `meshctl swarm leave --force`"
@@ -135,13 +145,12 @@ pub(super) fn report(seen: &Seen) -> Report {
         return report;
     }
     if !seen.managers.is_empty() {
-        report.quorum = Some(Quorum::of(
-            seen.managers.len(),
-            seen.managers.iter().filter(|manager| manager.answers).count(),
-            String::new(),
-        ));
+        report.quorum = Some(own_view);
         report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
-        let silent = seen.managers.iter().filter(|manager| !manager.answers);
+        // The daemon's warning about a manager says more.
+        let warnings = seen.warnings.iter().flatten().filter(|it| it.kind == "manager_unreachable");
+        let explained: Vec<&String> = warnings.map(|warning| &warning.peer_id).collect();
+        let silent = seen.managers.iter().filter(|it| !it.answers && !explained.contains(&&it.id));
         report.warnings.extend(
             silent.map(|manager| format!("manager {} ({}) is silent", manager.name, manager.addr)),
         );
@@ -222,7 +231,8 @@ fn of_quorum(quorum: &Quorum) -> Vec<String> {
     if reachable < needed {
         said.push(format!(
             "no quorum: {reachable} of {managers} managers are reachable, {needed} are needed; \
-             nothing can be changed until they are back, what runs goes on"
+             nothing can be changed until they are back, what runs goes on. \
+             See /usr/share/doc/mesh/docs/managers.md#lost-quorum"
         ));
     } else if leader.is_empty() {
         said.push("there is no leader: nothing can be changed until one is elected".to_owned());

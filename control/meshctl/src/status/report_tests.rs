@@ -131,21 +131,31 @@ fn managers_that_left_do_not_count() {
 #[test]
 fn without_a_majority_the_missing_managers_are_named() {
     let manager = |name: &str, answers| StatusManager {
+        id: name.into(),
         name: name.into(),
         addr: "192.0.2.1:2377".into(),
         answers,
-        ..StatusManager::default()
     };
     let managers = vec![manager("m1", true), manager("m2", false), manager("m3", false)];
     let mut seen = Seen { managers, ..Seen { nodes: Vec::new(), ..seen() } };
     seen.info.swarm.error = "no leader".into();
+    seen.info.swarm.error_cause = Some(mesh_api::ErrorCause::NoLeader);
+    let warning = |kind: &str, peer: &str, text: &str| Warning {
+        kind: kind.into(),
+        peer_id: peer.into(),
+        text: text.into(),
+        ..Warning::default()
+    };
+    seen.warnings = Some(vec![
+        warning("manager_unreachable", "m2", "node m1: manager m2 cannot be reached: refused"),
+        warning("no_session", "", "node m1: no session with a manager"),
+    ]);
     let expected = "\
 Node      m1: manager, active
 Quorum    1 of 3 managers reachable, 2 needed; no leader
-Warning: this node: no leader
+Warning: node m1: manager m2 cannot be reached: refused
 Warning: no quorum: 1 of 3 managers are reachable, 2 are needed; nothing can be changed until they \
-are back, what runs goes on
-Warning: manager m2 (192.0.2.1:2377) is silent
+are back, what runs goes on. See /usr/share/doc/mesh/docs/managers.md#lost-quorum
 Warning: manager m3 (192.0.2.1:2377) is silent";
     assert_eq!(report(&seen).text(false, false), expected);
 }
@@ -223,4 +233,7 @@ fn a_worker_knows_of_itself_alone() {
     seen.info.swarm.error = "this node was removed from the cluster".into();
     let text = report(&seen).text(false, false);
     assert!(text.contains("was removed") && !text.contains("keeps trying"), "{text}");
+    seen.info.swarm.error = "in other words".into();
+    seen.info.swarm.error_cause = Some(mesh_api::ErrorCause::NodeRemoved);
+    assert!(!report(&seen).text(false, false).contains("keeps trying"));
 }

@@ -201,7 +201,8 @@ pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
         if let Some(new) = replaced(&member.options, &settings, &own, from) {
             // Else the next start would wait for the old one to come back.
             if let Err(error) = persist::save_settings(&member.options.state_dir, &new) {
-                tracing::warn!(%error, "this node's new address is not kept");
+                let error = mesh_types::whole(&error);
+                tracing::warn!(error, "this node's new address is not kept");
             }
             let (old, new) = (settings.address.ip(), new.address.ip());
             return Some(format!("this node's address changed from {old} to {new}"));

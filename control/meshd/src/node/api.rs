@@ -88,7 +88,7 @@ impl Node {
         let manager = member.manager().ok_or_else(ApiError::worker)?;
         // Its store would say "no leader", and the remedy for that is a second cluster.
         if *member.removed.borrow() {
-            return Err(ApiError::unavailable(REMOVED));
+            return Err(ApiError::unavailable(REMOVED).because(mesh_api::ErrorCause::NodeRemoved));
         }
         Ok((member, manager))
     }
@@ -235,7 +235,7 @@ impl NodeApi for Node {
                 engine.advice.extend(narrow.iter().flat_map(|it| it.said.borrow().clone()));
                 engine.warnings.clone_from(&member.warnings.borrow());
                 if *member.removed.borrow() {
-                    return LocalState { engine, swarm: SwarmState::Error(REMOVED.to_owned()) };
+                    return LocalState { engine, swarm: SwarmState::Removed(REMOVED.to_owned()) };
                 }
                 let settings = member.settings.borrow();
                 let identity = member.identity();
@@ -507,6 +507,7 @@ impl NodeApi for Node {
             user: request.user,
             tty: request.tty.map(|size| (size.columns, size.rows)),
             stdin: true,
+            causes: true,
         };
         // One of before would leave them out, and say nothing.
         if (call.user.is_some() || call.tty.is_some()) && node.description.level <= Level::FIRST {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use mesh_agent::AgentHandle;
-use mesh_executor::{ExecSession, ExecSpec, ExecutorError};
+use mesh_executor::{ExecSession, ExecSpec, ExecutorError, legacy};
 use mesh_server::node_api::{self, ExecInput, ExecOutput};
-use mesh_types::TaskId;
+use mesh_types::{Cause, Failure, TaskId};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::unix::pipe,
@@ -123,7 +123,7 @@ async fn run(
             end = control.wait(), if ended.is_none() => {
                 ended = Some(match end {
                     Ok(code) => ExecOutput::Exit(code),
-                    Err(error) => ExecOutput::Failed(error.to_string()),
+                    Err(error) => failure(&error).into(),
                 });
                 Ok(())
             }
@@ -146,12 +146,12 @@ pub(crate) async fn serve(
     mut input: FrameReader<messages::ExecInput>,
     output: FrameWriter<messages::ExecOutput>,
 ) {
-    let messages::ExecRequest { task, argv, env, dir, user, tty, stdin: _ } = request;
+    let messages::ExecRequest { task, argv, env, dir, user, tty, stdin: _, causes } = request;
     let spec = ExecSpec { argv, env, dir: dir.map(Into::into), user, tty };
     let mut session = match start(agent, task, spec).await {
         Ok(session) => session,
         Err(error) => {
-            let _ = output.send(&messages::ExecOutput::Failed(error.to_string())).await;
+            let _ = output.send(&to_wire(failure(&error).into(), causes)).await;
             return;
         }
     };
@@ -160,7 +160,7 @@ pub(crate) async fn serve(
         while let Some(item) = session.output.recv().await
             && sent.is_ok()
         {
-            sent = output.send(&to_wire(item)).await;
+            sent = output.send(&to_wire(item, causes)).await;
         }
     };
     let inward = async {
@@ -189,13 +189,35 @@ pub(crate) async fn serve(
     }
 }
 
-fn to_wire(item: ExecOutput) -> messages::ExecOutput {
+fn failure(error: &ExecutorError) -> Failure {
+    Failure::new(error.cause(), error.to_string())
+}
+
+/// With `causes` the caller can read them.
+fn to_wire(item: ExecOutput, causes: bool) -> messages::ExecOutput {
+    let failed = |cause, text| match causes {
+        true => messages::ExecOutput::Error(Failure { cause, text }),
+        false => messages::ExecOutput::Failed(text),
+    };
     match item {
         ExecOutput::Stdout(bytes) => messages::ExecOutput::Stdout(bytes),
         ExecOutput::Stderr(bytes) => messages::ExecOutput::Stderr(bytes),
         ExecOutput::Exit(code) => messages::ExecOutput::Exit(code),
-        ExecOutput::Failed(why) => messages::ExecOutput::Failed(why),
+        ExecOutput::Failed(why) => failed(Cause::Other, why),
+        ExecOutput::NotFound(why) => failed(Cause::FileNotFound, why),
     }
+}
+
+/// `None`: the message has nothing for the API's client.
+fn from_wire(message: messages::ExecOutput) -> Option<ExecOutput> {
+    Some(match message {
+        messages::ExecOutput::Started => return None,
+        messages::ExecOutput::Stdout(bytes) => ExecOutput::Stdout(bytes),
+        messages::ExecOutput::Stderr(bytes) => ExecOutput::Stderr(bytes),
+        messages::ExecOutput::Exit(code) => ExecOutput::Exit(code),
+        messages::ExecOutput::Failed(text) => legacy::exec_failure(text).into(),
+        messages::ExecOutput::Error(failure) => failure.into(),
+    })
 }
 
 /// On the manager: joins the wire to the API's channels.
@@ -208,15 +230,14 @@ pub(crate) fn bridge(
     let reading = tokio::spawn(async move {
         loop {
             let message = match reader.next().await {
-                Ok(Some(messages::ExecOutput::Started)) => continue,
-                Ok(Some(messages::ExecOutput::Stdout(bytes))) => ExecOutput::Stdout(bytes),
-                Ok(Some(messages::ExecOutput::Stderr(bytes))) => ExecOutput::Stderr(bytes),
-                Ok(Some(messages::ExecOutput::Exit(code))) => ExecOutput::Exit(code),
-                Ok(Some(messages::ExecOutput::Failed(why))) => ExecOutput::Failed(why),
+                Ok(Some(message)) => match from_wire(message) {
+                    Some(message) => message,
+                    None => continue,
+                },
                 Ok(None) => ExecOutput::Failed("the node ended the stream".to_owned()),
                 Err(error) => ExecOutput::Failed(error.to_string()),
             };
-            let last = matches!(message, ExecOutput::Exit(_) | ExecOutput::Failed(_));
+            let last = message.is_last();
             // Dropping the reader tells the node that the caller is gone.
             if outputs.send(message).await.is_err() || last {
                 return;
@@ -239,4 +260,26 @@ pub(crate) fn bridge(
         reading.abort();
     });
     node_api::ExecSession { input, output }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_of_a_failed_command_crosses_the_wire_of_every_release() {
+        let missing = r#"exec: "x": executable file not found in $PATH"#.to_owned();
+        let denied = r#"exec: "/no such/x": permission denied"#.to_owned();
+        for (item, status) in
+            [(ExecOutput::NotFound(missing), 127), (ExecOutput::Failed(denied), 126)]
+        {
+            for causes in [false, true] {
+                let sent = to_wire(item.clone(), causes);
+                assert_eq!(matches!(sent, messages::ExecOutput::Failed(_)), !causes);
+                assert_eq!(from_wire(sent).unwrap().status(), status);
+            }
+        }
+        let reworded = to_wire(ExecOutput::NotFound("any words".to_owned()), true);
+        assert_eq!(from_wire(reworded).unwrap().status(), 127);
+    }
 }

@@ -274,6 +274,8 @@ fn own(
         store.tasks.get(task).is_some_and(|task| task.node == Some(node)) && seen.insert(*task)
     });
     for (_, status) in &mut statuses {
+        // Nodes of older releases pass on what containers print.
+        status.clean();
         for text in [&mut status.message, &mut status.err] {
             text.truncate(text.floor_char_boundary(TEXT_MAX));
         }
@@ -390,8 +392,10 @@ impl RpcHandler for Handler {
             manager.heard(&heard);
             let mut missed: BTreeMap<_, _> = request.missed_by.into_iter().collect();
             let mut sealed_only: BTreeMap<_, _> = request.sealed_only_by.into_iter().collect();
+            let mut clear_only: BTreeMap<_, _> = request.clear_only_by.into_iter().collect();
             for node in heard {
                 let of = |said: &mut BTreeMap<_, _>| said.remove(&node).unwrap_or_default();
+                manager.reaches_clear_only(node, of(&mut clear_only));
                 manager.misses(node, of(&mut missed), of(&mut sealed_only));
             }
             for (node, revision) in manager.nodes_of(request.acks, |(node, _)| *node) {
@@ -401,6 +405,7 @@ impl RpcHandler for Handler {
         manager.reached(&manager.nodes_of(request.reached, |node| *node));
         if let Some(missed) = request.missed {
             let known = |nodes| manager.nodes_of(nodes, |node| *node);
+            manager.reaches_clear_only(from.node, known(request.clear_only));
             manager.misses(from.node, known(missed), known(request.sealed_only));
         }
         // What a manager passes on says nothing of its own kernel.

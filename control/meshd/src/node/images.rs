@@ -14,11 +14,12 @@ use mesh_executor::{
     contract::{ShimSpec, TaskDir},
 };
 use mesh_image::{
-    Collected, Config, Credentials, Hold, Keep, LayerState, Limits, Platform, Progress, Reference,
-    Registry, RegistryConfig, Store,
+    Collected, Config, Credentials, Hold, Keep, LayerState, Limits, Platform, Progress, PullError,
+    Reference, Registry, RegistryConfig, RegistryError, Store,
 };
 use mesh_types::{
-    TaskId, container::Health, resources::Bytes, spec::TaskSpec, task::TaskAssignment,
+    Cause, Failure, TaskId, container::Health, resources::Bytes, spec::TaskSpec,
+    task::TaskAssignment,
 };
 use serde_json::Value;
 use tokio::{
@@ -101,7 +102,7 @@ impl NodeImages {
         &self,
         task: &TaskSpec,
         progress: &watch::Sender<String>,
-    ) -> Result<mesh_image::Image, String> {
+    ) -> Result<mesh_image::Image, Failure> {
         let reference = task.image.parse::<Reference>();
         let reference = reference.map_err(|error| format!("image `{}`: {error}", task.image))?;
         let credentials = match &task.container.registry_auth {
@@ -127,22 +128,31 @@ impl NodeImages {
                 std::future::pending::<()>().await;
             }
         };
-        let reason = tokio::select! {
+        let failure = tokio::select! {
             pulled = pull => match pulled {
                 Ok(image) => return Ok(image),
-                Err(error) => error.to_string(),
+                Err(error) => pull_failure(&error),
             },
-            () = late => format!("no answer within {} s", ANSWER.as_secs()),
-            () = tell => String::new(),
+            () = late => format!("no answer within {} s", ANSWER.as_secs()).into(),
+            () = tell => String::new().into(),
         };
-        let Some(here) = here else { return Err(reason) };
+        let Some(here) = here else { return Err(failure) };
         tracing::warn!(
             image = task.image,
-            reason,
+            reason = failure.text,
             "no newer image can be had; taking the one here"
         );
         Ok(here)
     }
+}
+
+fn pull_failure(error: &PullError) -> Failure {
+    let cause = match error {
+        PullError::Registry(RegistryError::NotFound { .. }) => Cause::ImageNotFound,
+        PullError::Registry(RegistryError::Denied { .. }) => Cause::ImageDenied,
+        _ => Cause::Other,
+    };
+    Failure::new(cause, mesh_types::with_sources(error))
 }
 
 /// What the tasks in a directory are made of.
@@ -184,11 +194,11 @@ async fn collect(store: Store) {
 
 #[async_trait]
 impl Images for NodeImages {
-    async fn fetch(
+    async fn ensure(
         &self,
         task: &TaskAssignment,
         progress: &watch::Sender<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         for _ in 0..PULLS_MAX {
             let image = self.pull(&task.spec, progress).await?;
             // Somebody may have removed it in this moment.
@@ -197,7 +207,7 @@ impl Images for NodeImages {
                 return Ok(());
             }
         }
-        Err(format!("{} was removed again and again while it was pulled", task.spec.image))
+        Err(format!("{} was removed again and again while it was pulled", task.spec.image).into())
     }
 
     async fn find(&self, task: &TaskAssignment) -> Result<Image, String> {

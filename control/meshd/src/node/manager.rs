@@ -230,6 +230,11 @@ impl Manager {
         }
     }
 
+    /// Which of the peers that a node misses answer it in the clear.
+    pub(crate) fn reaches_clear_only(&self, by: NodeId, peers: Vec<NodeId>) {
+        lock(&self.liveness).reaches_clear_only(by, peers.into_iter().collect());
+    }
+
     /// What the leader should know: who was heard and reached lately, and how far they are.
     fn hearsay(&self) -> Hearsay {
         let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
@@ -237,10 +242,11 @@ impl Manager {
         let heard = liveness.recent(now, window);
         let reached = liveness.recently_reached(now, window);
         let (missed, sealed_only) = liveness.missed(now, window);
+        let clear_only = liveness.clear_only(&heard);
         drop(liveness);
         let acked = lock(&self.acked);
         let acks = heard.iter().filter_map(|node| Some((*node, *acked.get(node)?))).collect();
-        Hearsay { heard, reached, missed, sealed_only, acks }
+        Hearsay { heard, reached, missed, sealed_only, clear_only, acks }
     }
 
     /// A node reports how its tasks are.
@@ -535,6 +541,8 @@ pub(crate) struct Hearsay {
     pub(crate) missed: Vec<(NodeId, Vec<NodeId>)>,
     /// The same of those that answer sealed, but not in the clear.
     pub(crate) sealed_only: Vec<(NodeId, Vec<NodeId>)>,
+    /// The same of those that are missed, but answer in the clear.
+    pub(crate) clear_only: Vec<(NodeId, Vec<NodeId>)>,
     /// How far their kernels are.
     pub(crate) acks: Vec<(NodeId, Revision)>,
 }

@@ -464,12 +464,13 @@ pub(super) struct Forward {
 
 impl AsyncForward for Forward {
     async fn forward(&self, _leader: NodeNumber, address: SocketAddr, hearsay: Hearsay) {
-        let Hearsay { heard, reached, missed, sealed_only, acks } = hearsay;
+        let Hearsay { heard, reached, missed, sealed_only, clear_only, acks } = hearsay;
         let request = ReportRequest {
             heard,
             reached,
             missed_by: missed,
             sealed_only_by: sealed_only,
+            clear_only_by: clear_only,
             acks,
             level: Level::OWN,
             ..ReportRequest::default()

@@ -93,6 +93,8 @@ pub(crate) struct DataPaths {
     pub(crate) missed: BTreeSet<NodeNumber>,
     /// These answer sealed alone. Managers know whether clear networks are in use.
     pub(crate) sealed_only: BTreeSet<NodeNumber>,
+    /// These are missed, but answer in the clear.
+    pub(crate) clear_only: BTreeSet<NodeNumber>,
 }
 
 /// Whose tunnel ends answer, and whose do not: in the clear, or inside the tunnel.
@@ -109,6 +111,7 @@ impl DataPaths {
         Self {
             reached: &clear.reached | &inside.reached,
             sealed_only: &clear.missed - &missed,
+            clear_only: &(&missed & &clear.reached) - &clear.missed,
             missed,
         }
     }
@@ -347,11 +350,19 @@ fn is_refused(error: &anyhow::Error) -> bool {
 }
 
 /// Whether a handshake failed for the root of either side's certificate.
+///
+/// Decides by text: under TLS 1.3 a server's alert arrives after the handshake, through h2, which
+/// keeps only the text of an IO error. The texts are taken from rustls, so it may reword them.
 fn is_of_another_root(error: &str) -> bool {
-    // As rustls shows the alert that it got, or its own verdict. Roots of one cluster have one
-    // name, so mostly it is the signature that does not fit.
-    let words = ["UnknownCA", "UnknownIssuer", "DecryptError", "BadSignature"];
-    words.iter().any(|word| error.contains(word))
+    use rustls::{AlertDescription, CertificateError, Error};
+    // Roots of one cluster have one name, so mostly it is the signature that does not fit.
+    let known = [
+        Error::AlertReceived(AlertDescription::UnknownCA),
+        Error::AlertReceived(AlertDescription::DecryptError),
+        Error::InvalidCertificate(CertificateError::UnknownIssuer),
+        Error::InvalidCertificate(CertificateError::BadSignature),
+    ];
+    known.iter().any(|known| error.contains(&known.to_string()))
 }
 
 /// Keeps something on disk. That waits for the disk, so the runtime's other work moves away from
@@ -420,13 +431,15 @@ impl Reporter {
                 }
                 () = tokio::time::sleep(HEARTBEAT) => Vec::new(),
             };
-            let DataPaths { reached, missed, sealed_only } = self.paths.borrow_and_update().clone();
+            let DataPaths { reached, missed, sealed_only, clear_only } =
+                self.paths.borrow_and_update().clone();
             let request = ReportRequest {
                 statuses,
                 acked: self.acked(),
                 reached: self.ids(&reached),
                 missed: Some(self.ids(&missed)),
                 sealed_only: self.ids(&sealed_only),
+                clear_only: self.ids(&clear_only),
                 description,
                 level: Level::OWN,
                 ..ReportRequest::default()

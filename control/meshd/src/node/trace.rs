@@ -22,7 +22,7 @@ use tokio::{
 use super::{dataplane::Handle, manager::Manager, member::Member};
 use crate::{
     gossip::GOSSIP_PORT,
-    rpc::{CallError, Route, RpcErrorKind},
+    rpc::{CallError, Route},
     tls::Expect,
 };
 
@@ -198,12 +198,7 @@ pub(super) async fn ask(
     let address = SocketAddr::new(ip, GOSSIP_PORT);
     let answer = member.client.call(address, Expect::Node(node), Route::Trace, &request, patience);
     answer.await.map_err(|error| match error {
-        // What a node says of a call that it does not know.
-        CallError::Refused(refusal)
-            if refusal.kind == RpcErrorKind::Denied && refusal.message.contains("may not call") =>
-        {
-            ApiError::unavailable(TOO_OLD)
-        }
+        CallError::Refused(refusal) if refusal.is_unknown_route() => ApiError::unavailable(TOO_OLD),
         CallError::Refused(refusal) => ApiError::unavailable(refusal.message),
         // The TLS library's words for this say nothing more.
         CallError::Broken { .. } => ApiError::unavailable("the connection to its meshd broke"),

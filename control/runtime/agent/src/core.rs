@@ -27,7 +27,7 @@ use std::{
 
 use mesh_executor::{Exit, FoundState, HealthCheck, parse_signal};
 use mesh_types::{
-    Protocol, TaskId,
+    Cause, Failure, Protocol, TaskId,
     resources::Bytes,
     spec::Runtime,
     task::{InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
@@ -164,18 +164,35 @@ impl Task {
     }
 
     fn say(&mut self, now_ms: u64, state: TaskState, message: &str) {
-        self.report(TaskStatus {
+        self.report(self.progress(now_ms, state, message));
+    }
+
+    /// Reports how far the pull of its image is.
+    fn pulling(&mut self, now_ms: u64, message: &str) {
+        let status = self.progress(now_ms, TaskState::Preparing, message);
+        self.report(TaskStatus { cause: Some(Cause::Pulling), ..status });
+    }
+
+    /// Adds an error to its present status.
+    fn report_error(&mut self, failure: Failure) {
+        self.report(self.status.clone().with_error(failure));
+    }
+
+    /// A status without an error.
+    fn progress(&self, now_ms: u64, state: TaskState, message: &str) -> TaskStatus {
+        TaskStatus {
             state,
             since_ms: now_ms,
             message: message.to_owned(),
             pid: self.status.pid,
             unhealthy: self.is(HealthStatus::Unhealthy),
             ..TaskStatus::default()
-        });
+        }
     }
 
     /// Accepts a status, unless it goes back or has no news.
-    fn report(&mut self, status: TaskStatus) {
+    fn report(&mut self, mut status: TaskStatus) {
+        status.clean();
         let same = TaskStatus { since_ms: self.status.since_ms, ..status.clone() } == self.status;
         if status.state >= self.status.state && !self.status.state.is_final() && !same {
             self.status = status;
@@ -273,14 +290,14 @@ impl Core {
         match outcome {
             Outcome::Fetching(progress) => {
                 if task.busy == Some(Busy::Fetch) {
-                    task.say(now_ms, TaskState::Preparing, &progress);
+                    task.pulling(now_ms, &progress);
                 }
                 self.changed.insert(id);
                 return;
             }
             Outcome::Waiting(why) => {
                 if task.busy == Some(Busy::Fetch) {
-                    task.report(TaskStatus { err: why, ..task.status.clone() });
+                    task.report_error(why.into());
                 }
                 self.changed.insert(id);
                 return;

@@ -693,13 +693,16 @@ fn an_image_is_fetched_before_anything_is_made_of_it() {
     single.assert_status(TaskState::Preparing, "pulling nginx:latest", "");
     single.core.handle_outcome(2, web.id, Outcome::Fetching("pulling: 1 of 2 layers".into()));
     single.assert_status(TaskState::Preparing, "pulling: 1 of 2 layers", "");
+    assert_eq!(single.status().cause, Some(Cause::Pulling));
     assert!(steps(&mut single.core).is_empty());
     single.core.handle_outcome(3, web.id, Outcome::Done);
     assert_eq!(steps(&mut single.core), ["prepare"]);
 
     let mut single = new();
-    single.core.handle_outcome(2, web.id, Outcome::Failed("no such image".into()));
+    let failure = Failure::new(Cause::ImageNotFound, "no such\n\x1b[5mimage");
+    single.core.handle_outcome(2, web.id, Outcome::Failed(failure));
     single.assert_status(TaskState::Rejected, "preparing", "no such image");
+    assert_eq!(single.status().cause, Some(Cause::ImageNotFound));
 
     // Told to go meanwhile: it did not fail.
     let mut single = new();

@@ -29,7 +29,7 @@ use mesh_executor::{
 };
 use mesh_metrics::list;
 use mesh_types::{
-    TaskId,
+    Cause, Failure, TaskId,
     task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
     template,
 };
@@ -512,7 +512,8 @@ impl Hands {
         outcome.unwrap_or_else(|error| {
             let reason = mesh_types::whole(&error);
             tracing::warn!(%task, step = name, reason, "task step failed");
-            Outcome::Failed(reason)
+            let cause = error.downcast_ref().map_or(Cause::Other, ExecutorError::cause);
+            Outcome::Failed(Failure::new(cause, reason))
         })
     }
 

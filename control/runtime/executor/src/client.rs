@@ -10,7 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use mesh_types::TaskId;
+use mesh_types::{Cause, Failure, TaskId};
 use nix::{
     fcntl::OFlag,
     sys::socket::{ControlMessage, MsgFlags, sendmsg},
@@ -25,6 +25,7 @@ use tokio::{
 use crate::{
     ExecControl, ExecSession, ExecSpec, ExecTerminal, ExecutorError,
     contract::{self, Request, Response, TaskDir},
+    legacy,
     sys::nonblocking,
     terminal,
 };
@@ -127,7 +128,7 @@ impl ExecControl for Process {
                 self.ended = Some(code);
                 Ok(())
             }
-            Ok(Some(Response::Error { message })) => Err(ExecutorError::Exec(explained(message))),
+            Ok(Some(Response::Error { message, cause })) => Err(refusal(message, cause)),
             Ok(None) | Err(_) => Err(self.lost()),
         }
     }
@@ -138,7 +139,7 @@ impl ExecControl for Process {
         }
         match self.conn.receive().await {
             Ok(Some(Response::Exited { code })) => Ok(code),
-            Ok(Some(Response::Error { message })) => Err(ExecutorError::Exec(explained(message))),
+            Ok(Some(Response::Error { message, cause })) => Err(refusal(message, cause)),
             Ok(Some(Response::Status(_)) | None) | Err(_) => Err(self.lost()),
         }
     }
@@ -242,15 +243,13 @@ fn deaf_pipe() -> io::Result<pipe::Sender> {
     pipe::Sender::from_owned_fd(pipe2(OFlag::O_CLOEXEC)?.1)
 }
 
-/// What a shim says about a request, for people. One of an older release does not know them all.
-pub(crate) fn explained(message: String) -> String {
-    if message.starts_with("not a request") {
-        "the task was started by an older version of meshd, which has neither terminals nor other \
-         users for commands: replace it with `docker service update --force SERVICE`"
-            .to_owned()
-    } else {
-        message
-    }
+/// Why a shim did not run a command, or resize a terminal.
+pub(crate) fn refusal(message: String, cause: Option<Cause>) -> ExecutorError {
+    let failure = match cause {
+        Some(cause) => Failure::new(cause, message),
+        None => legacy::exec_failure(message),
+    };
+    ExecutorError::of(failure, ExecutorError::Exec)
 }
 
 fn encode(request: &Request) -> io::Result<Vec<u8>> {

@@ -37,7 +37,7 @@ use std::{
 };
 
 use mesh_types::{
-    TaskId,
+    Cause, Failure, TaskId,
     container::{LogDriver, Privileges, Ulimit},
 };
 use serde::{Deserialize, Serialize};
@@ -449,7 +449,18 @@ pub enum Response {
     Error {
         /// Why.
         message: String,
+        /// The same for programs. Shims of older releases send none: see [`crate::legacy`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
+}
+
+impl Response {
+    /// The answer to a request that was not done.
+    pub(crate) fn error(failure: impl Into<Failure>) -> Self {
+        let Failure { cause, text } = failure.into();
+        Self::Error { message: text, cause: Some(cause) }
+    }
 }
 
 /// How far a task is, as its shim knows it.

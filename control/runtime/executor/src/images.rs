@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use mesh_types::{TaskId, task::TaskAssignment};
+use mesh_types::{Failure, TaskId, task::TaskAssignment};
 use oci_spec::image::ImageConfiguration;
 use tokio::sync::watch;
 
@@ -26,12 +26,24 @@ pub trait Images: Send + Sync {
     /// on nobody can remove it, until [`Self::release`].
     ///
     /// # Errors
-    /// The reason for the user.
-    async fn fetch(
+    /// The cause, and the reason for the user.
+    async fn ensure(
         &self,
         task: &TaskAssignment,
         progress: &watch::Sender<String>,
-    ) -> Result<(), String>;
+    ) -> Result<(), Failure> {
+        #[expect(deprecated, reason = "implementations may have only that one")]
+        Ok(self.fetch(task, progress).await?)
+    }
+
+    /// The former name of [`Self::ensure`]. A store that cannot pull needs neither.
+    ///
+    /// # Errors
+    /// The reason for the user.
+    #[deprecated(note = "use `ensure`, whose error has a cause")]
+    async fn fetch(&self, task: &TaskAssignment, _: &watch::Sender<String>) -> Result<(), String> {
+        self.find(task).await.map(drop)
+    }
 
     /// A task's image, which must have been fetched.
     ///
@@ -57,10 +69,6 @@ pub struct NoImages;
 
 #[async_trait]
 impl Images for NoImages {
-    async fn fetch(&self, task: &TaskAssignment, _: &watch::Sender<String>) -> Result<(), String> {
-        self.find(task).await.map(drop)
-    }
-
     async fn find(&self, task: &TaskAssignment) -> Result<Image, String> {
         Err(format!("this node has no store of images for {}", task.spec.image))
     }

@@ -29,6 +29,7 @@ mod given;
 mod health;
 mod images;
 pub mod journal;
+pub mod legacy;
 mod mounts;
 mod oci;
 mod process;
@@ -36,6 +37,7 @@ mod program;
 mod runtimes;
 pub mod shim;
 mod signal;
+mod start_pipe;
 mod sys;
 mod terminal;
 pub mod usage;
@@ -48,7 +50,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use mesh_types::{TaskId, payload::Sensitive, task::TaskAssignment};
+use mesh_types::{Cause, Failure, TaskId, payload::Sensitive, task::TaskAssignment};
 use thiserror::Error;
 use tokio::{net::unix::pipe, sync::watch};
 
@@ -72,7 +74,7 @@ pub trait Executor: Send + Sync {
     /// latest report.
     ///
     /// # Errors
-    /// [`ExecutorError::Fetch`] with the reason for the user; try again later.
+    /// [`ExecutorError::Fetch`] or [`ExecutorError::Failed`]; try again later.
     async fn fetch(
         &self,
         _task: &TaskAssignment,
@@ -316,6 +318,10 @@ pub enum ExecutorError {
     /// The program of an `exec` could not be run.
     #[error("{0}")]
     Exec(String),
+    /// A step failed for a more specific cause than the variants above have, such as an unknown
+    /// image, an unusable mount, or the missing program of an `exec`.
+    #[error(transparent)]
+    Failed(Failure),
     /// The task's shim is gone and left no record.
     #[error(
         "task {0} was lost: its shim is gone and left no exit status (killed, or the machine restarted)"
@@ -332,6 +338,29 @@ pub enum ExecutorError {
 }
 
 impl ExecutorError {
+    /// What callers decide by.
+    #[must_use]
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::Failed(failure) => failure.cause,
+            Self::Start(_) => Cause::StartFailed,
+            Self::Lost(_) => Cause::Lost,
+            Self::Unsupported(_)
+            | Self::Fetch(_)
+            | Self::Prepare(_)
+            | Self::Exec(_)
+            | Self::Io { .. } => Cause::Other,
+        }
+    }
+
+    /// A failure with its cause; without a specific one, as the error of its `step`.
+    pub(crate) fn of(failure: Failure, step: fn(String) -> Self) -> Self {
+        match failure.cause {
+            Cause::Other => step(failure.text),
+            _ => Self::Failed(failure),
+        }
+    }
+
     pub(crate) fn io(what: &str, path: &Path, source: std::io::Error) -> Self {
         Self::Io { what: format!("{what} {}", path.display()), source }
     }

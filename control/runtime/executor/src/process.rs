@@ -12,6 +12,7 @@ use std::{
 use nix::unistd::{Pid, setpgid, tcsetpgrp};
 
 use crate::{
+    start_pipe::fail,
     sys::{self, Fork},
     terminal::Terminal,
 };
@@ -94,22 +95,15 @@ pub(crate) fn become_program(
     prepare: impl FnOnce() -> Result<(), String>,
 ) -> ! {
     if let Err(reason) = prepare() {
-        fail(writer, &reason);
+        fail(writer, reason);
     }
     // Whoever chooses the program's path could else name it through one of our descriptors.
     let writer = match sys::keep_only(writer) {
         Ok(writer) => writer,
-        Err(error) => fail(writer, &format!("cannot close what is not for the program: {error}")),
+        Err(error) => fail(writer, format!("cannot close what is not for the program: {error}")),
     };
     // Again: a change of the user ends that.
     sys::die_with_parent();
     sys::reset_signals();
-    let reason = sys::exec(argv, env);
-    fail(writer, &reason)
-}
-
-/// Reports why the program cannot run, and ends the calling process.
-pub(crate) fn fail(writer: BorrowedFd<'_>, reason: &str) -> ! {
-    sys::tell(writer, reason);
-    sys::exit_now(127)
+    fail(writer, sys::exec(argv, env))
 }

@@ -21,7 +21,7 @@ use std::{
 
 use async_trait::async_trait;
 use mesh_types::{
-    TaskId,
+    Cause, Failure, TaskId,
     container::{HostEntry, LogDriver, Ulimit},
     payload::Sensitive,
     spec::Runtime,
@@ -232,7 +232,7 @@ impl Runtimes {
     /// Asks for something whose answer is the task's status.
     async fn tell(&self, task: TaskId, request: &Request) -> Result<(), ExecutorError> {
         match self.ask(task, request, ANSWER_TIMEOUT).await? {
-            Response::Error { message } => {
+            Response::Error { message, .. } => {
                 let source = io::Error::other(message);
                 Err(ExecutorError::io("ask the shim in", self.dir(task).path(), source))
             }
@@ -501,15 +501,15 @@ impl Executor for Runtimes {
         match task.spec.runtime {
             Runtime::Process => Ok(()),
             Runtime::Oci => {
-                let fetched = self.images.fetch(task, progress).await;
-                fetched.map_err(ExecutorError::Fetch)?;
+                let fetched = self.images.ensure(task, progress).await;
+                fetched.map_err(|failure| ExecutorError::of(failure, ExecutorError::Fetch))?;
                 let Some(volumes) = self.config.volumes.clone() else { return Ok(()) };
                 if task.spec.container.mounts.is_empty() {
                     return Ok(());
                 }
                 let image = self.images.find(task).await.map_err(ExecutorError::Fetch)?;
                 let filled = mounts::fill(task, image, volumes, progress).await;
-                filled.map_err(ExecutorError::Fetch)
+                filled.map_err(|reason| ExecutorError::Failed(Failure::new(Cause::Mount, reason)))
             }
         }
     }
@@ -545,7 +545,7 @@ impl Executor for Runtimes {
                 Ok(mounts) => container.mounts = mounts,
                 Err(reason) => {
                     self.release_volumes(task.id).await?;
-                    return Err(ExecutorError::Prepare(reason));
+                    return Err(ExecutorError::Failed(Failure::new(Cause::Mount, reason)));
                 }
             }
         }
@@ -612,7 +612,7 @@ impl Executor for Runtimes {
     async fn start(&self, task: TaskId) -> Result<u32, ExecutorError> {
         match self.ask(task, &Request::Start, START_TIMEOUT).await? {
             Response::Status(ShimStatus::Running { pid }) => Ok(pid),
-            Response::Error { message } => Err(ExecutorError::Start(message)),
+            Response::Error { message, .. } => Err(ExecutorError::Start(message)),
             Response::Status(ShimStatus::Exited { exit }) => Err(ExecutorError::Start(
                 exit.error.unwrap_or_else(|| format!("it has ended already ({})", exit.code)),
             )),
@@ -704,7 +704,7 @@ impl Executor for Runtimes {
     async fn resize(&self, task: TaskId, size: (u16, u16)) -> Result<(), ExecutorError> {
         let (columns, rows) = size;
         match self.ask(task, &Request::Resize { columns, rows }, ANSWER_TIMEOUT).await? {
-            Response::Error { message } => Err(ExecutorError::Exec(client::explained(message))),
+            Response::Error { message, cause } => Err(client::refusal(message, cause)),
             Response::Status(_) | Response::Exited { .. } => Ok(()),
         }
     }

@@ -17,6 +17,7 @@ use std::{
     path::Path,
 };
 
+use mesh_types::{Cause, Failure};
 use nix::{
     errno::Errno,
     sys::socket::{AddressFamily, SockFlag, SockType, socket},
@@ -221,13 +222,13 @@ pub(crate) fn reap() -> Option<(Pid, i32)> {
 
 /// Runs `argv`, found in the PATH of `env`. Comes back only with the reason why not, in the words
 /// that Docker's users know.
-pub(crate) fn exec(argv: &[String], env: &[String]) -> String {
-    let Some(name) = argv.first() else { return "exec: no command given".to_owned() };
+pub(crate) fn exec(argv: &[String], env: &[String]) -> Failure {
+    let Some(name) = argv.first() else { return "exec: no command given".into() };
     let c_strings = |texts: &[String]| -> Result<Vec<CString>, _> {
         texts.iter().map(|text| CString::new(text.as_str())).collect()
     };
     let (Ok(c_argv), Ok(c_env)) = (c_strings(argv), c_strings(env)) else {
-        return format!("exec: \"{name}\": an argument or variable holds a NUL byte");
+        return format!("exec: \"{name}\": an argument or variable holds a NUL byte").into();
     };
     let path = env.iter().find_map(|entry| entry.strip_prefix("PATH=")).unwrap_or_default();
     let mut denied = false;
@@ -243,15 +244,19 @@ pub(crate) fn exec(argv: &[String], env: &[String]) -> String {
         match error {
             Errno::ENOENT | Errno::ENOTDIR => {}
             Errno::EACCES => denied = true,
-            other => return format!("exec: \"{candidate}\": {}", other.desc().to_lowercase()),
+            other => {
+                return format!("exec: \"{candidate}\": {}", other.desc().to_lowercase()).into();
+            }
         }
     }
     if denied {
-        format!("exec: \"{name}\": permission denied")
+        format!("exec: \"{name}\": permission denied").into()
     } else if name.contains('/') {
-        format!("exec: \"{name}\": stat {name}: no such file or directory")
+        let text = format!("exec: \"{name}\": stat {name}: no such file or directory");
+        Failure::new(Cause::FileNotFound, text)
     } else {
-        format!("exec: \"{name}\": executable file not found in $PATH")
+        let text = format!("exec: \"{name}\": executable file not found in $PATH");
+        Failure::new(Cause::FileNotFound, text)
     }
 }
 

@@ -62,8 +62,9 @@ use exec::{
     a_command_that_hangs_holds_up_nobody, exec_errors, exec_joins_the_task, exec_signals_and_hangup,
 };
 use given::{
-    files_are_given_and_on_no_disk, files_are_taken_before_the_start,
-    files_come_over_those_of_image_and_volume, files_may_be_where_links_lead_to_nothing,
+    a_file_in_a_read_only_mount_says_why, files_are_given_and_on_no_disk,
+    files_are_taken_before_the_start, files_come_over_those_of_image_and_volume,
+    files_may_be_where_links_lead_to_nothing,
 };
 use limits::{
     cpu_time_is_limited, limits_go_with_the_task, memory_is_limited, processes_are_limited,
@@ -152,6 +153,7 @@ const TESTS: &[Test] = &tests![
     files_are_taken_before_the_start,
     files_may_be_where_links_lead_to_nothing,
     files_come_over_those_of_image_and_volume,
+    a_file_in_a_read_only_mount_says_why,
     commands_have_terminals,
     commands_run_as_others,
     a_program_has_a_terminal_and_listeners,

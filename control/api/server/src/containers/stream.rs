@@ -201,7 +201,7 @@ pub(super) async fn carry(
         let (kind, bytes) = match &item {
             ExecOutput::Stdout(bytes) => (1, wanted.stdout.then_some(bytes)),
             ExecOutput::Stderr(bytes) => (2, wanted.stderr.then_some(bytes)),
-            ExecOutput::Exit(_) | ExecOutput::Failed(_) => break item,
+            ExecOutput::Exit(_) | ExecOutput::Failed(_) | ExecOutput::NotFound(_) => break item,
         };
         if let Some(bytes) = bytes
             && listens
@@ -214,7 +214,7 @@ pub(super) async fn carry(
         }
     };
     ended(&last);
-    if let ExecOutput::Failed(why) = &last
+    if let ExecOutput::Failed(why) | ExecOutput::NotFound(why) = &last
         && listens
     {
         // As Docker: the status was sent long ago.

@@ -74,6 +74,7 @@ fn status(store: &Store, task: &Task) -> api::TaskStatus {
         state: status.state.name().into(),
         message: status.message.clone(),
         err: error(store, task),
+        cause: status.cause,
         container_status: container,
         attempts_spent: mesh_control::leader::attempts_spent(task),
         port_status: api::PortStatus { ports: host::ports(&task.host_ports).collect() },

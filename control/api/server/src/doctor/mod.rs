@@ -96,7 +96,10 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
                 plan.found.push(finding("node", ("", node.name()), Verdict::Failed, why));
             }
         }
-        store.services.values().for_each(|service| ports::plan(store, service, &mut plan));
+        for service in store.services.values() {
+            let advice = format!(": see `meshctl doctor service {}`", service.spec.name);
+            ports::plan(store, service, &advice, &mut plan);
+        }
         (plan, away)
     });
     let local = node_api.local();

@@ -30,7 +30,7 @@ pub(super) struct Step {
 
 /// What a try is for.
 pub(super) enum Means {
-    /// A published port of this service, at the tunnel end of this node.
+    /// A published port at the tunnel end of this node, with the advice to add if it fails.
     Port(String, NodeId),
     /// A service's virtual address.
     Vip,
@@ -73,11 +73,10 @@ impl Step {
                 let why = "the node's `publish_on` leaves out the address that nodes know it by";
                 return Some(finding("port", (&self.from, &self.to), Verdict::Skipped, why));
             }
-            Means::Port(service, _) => {
-                let next = format!("`meshctl doctor service {service}`");
+            Means::Port(next, _) => {
                 let firewall = "a firewall may drop it, or the path to the task fails";
-                let refused = format!("no task listens, or a firewall rejects it: see {next}");
-                ("port", refused, format!("{firewall}: see {next}"))
+                let refused = format!("no task listens, or a firewall rejects it{next}");
+                ("port", refused, format!("{firewall}{next}"))
             }
             Means::Vip => (
                 "call",
@@ -148,7 +147,7 @@ mod tests {
             tried: Try { from: None, what: What::Connect("192.0.2.1:80".parse().unwrap()) },
             from: "n0".to_owned(),
             to: format!("n{number}"),
-            means: Means::Port("web".to_owned(), NodeId::from_bits(number)),
+            means: Means::Port(String::new(), NodeId::from_bits(number)),
         });
         let elsewhere = BTreeSet::from([NodeId::from_bits(2)]);
         let found = judge("n0", &steps, &[Outcome::Refused, Outcome::Refused], &elsewhere);

@@ -20,7 +20,8 @@ use super::{
     plan::{Means, Plan, Step},
 };
 
-pub(super) fn plan(store: &Store, service: &Service, plan: &mut Plan) {
+/// `advice` is added to the detail of each call that fails.
+pub(super) fn plan(store: &Store, service: &Service, advice: &str, plan: &mut Plan) {
     let mode = service.spec.mode;
     let is_off = mode.is_job() || matches!(mode, ServiceMode::Replicated { replicas: 0 });
     if service.removing || is_off {
@@ -35,12 +36,18 @@ pub(super) fn plan(store: &Store, service: &Service, plan: &mut Plan) {
     for (node, caller) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
         let here = running().filter(|task| task.node == Some(node.id));
         for port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {
-            through(&service.spec.name, port, node, caller, plan);
+            through(&service.spec.name, port, (node, caller), advice, plan);
         }
     }
 }
 
-fn through(service: &str, port: &PortSpec, node: &Node, caller: &Node, plan: &mut Plan) {
+fn through(
+    service: &str,
+    port: &PortSpec,
+    (node, caller): (&Node, &Node),
+    advice: &str,
+    plan: &mut Plan,
+) {
     let named = format!("{}/{}", port.published, port.protocol);
     let to = format!("{}:{named} ({service})", node.name());
     let (result, why) = match node.description.held_ports.get(&named) {
@@ -57,8 +64,7 @@ fn through(service: &str, port: &PortSpec, node: &Node, caller: &Node, plan: &mu
         }
         None => {
             let what = What::Connect(SocketAddr::new(node.vtep, port.published));
-            let (from, means) =
-                (caller.name().to_owned(), Means::Port(service.to_owned(), node.id));
+            let (from, means) = (caller.name().to_owned(), Means::Port(advice.to_owned(), node.id));
             let step = Step { tried: Try { from: None, what }, from, to, means };
             plan.include(caller.id, caller.name()).push(step);
             // Only the node itself knows whether it publishes at that address.

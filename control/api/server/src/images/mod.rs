@@ -198,7 +198,7 @@ pub(super) async fn one(
         }
         Some((name, "history")) => Ok(Json(history(&find(&node_api, name)?)).into_response()),
         Some((name, "get")) => stream::save(node_api, &[name.to_owned()], &params, &headers).await,
-        _ => Err(ApiError::not_found("page not found")),
+        _ => Err(ApiError::unknown_route()),
     }
 }
 
@@ -272,7 +272,7 @@ pub(super) async fn change(
     match path.rsplit_once('/') {
         Some((name, "tag")) => tag(&node_api, name, &params).await.map(IntoResponse::into_response),
         Some((name, "push")) => stream::push(node_api, name, &params, &headers).await,
-        _ => Err(ApiError::not_found("page not found")),
+        _ => Err(ApiError::unknown_route()),
     }
 }
 

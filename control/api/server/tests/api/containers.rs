@@ -88,7 +88,7 @@ impl Containers for OfStore {
                 return send.send(ExecOutput::Exit(0)).await;
             }
             if request.argv[0] == "nosuch" {
-                return send.send(ExecOutput::Failed("nosuch: not found".into())).await;
+                return send.send(ExecOutput::NotFound("nosuch: not found".into())).await;
             }
             let mut text = format!("{} by {:?}\n", request.argv.join(" "), request.user);
             if request.tty.is_some() {

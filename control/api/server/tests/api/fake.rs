@@ -509,7 +509,10 @@ impl NodeApi for Fake {
         let (input, mut received) = mpsc::channel(4);
         let (send, output) = mpsc::channel(4);
         if request.argv[0].starts_with("no") {
-            let _ = send.try_send(ExecOutput::Failed(request.argv.join(" ")));
+            let why = request.argv.join(" ");
+            let failed =
+                if why == "no such file" { ExecOutput::NotFound } else { ExecOutput::Failed };
+            let _ = send.try_send(failed(why));
             return Ok(ExecSession { input, output });
         }
         tokio::spawn(async move {

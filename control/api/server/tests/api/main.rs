@@ -146,6 +146,7 @@ async fn paths_go_with_every_known_version() {
     for (method, path) in [("GET", "/nosuch"), ("DELETE", "/info"), ("PUT", "/v1.51/services")] {
         let (status, answer) = server.json(method, path, None).await;
         assert_eq!((status, message(&answer)), (404, "page not found"), "{method} {path}");
+        assert_eq!(answer["cause"], "unknown_route");
     }
 }
 
@@ -312,6 +313,7 @@ async fn services_run_through_their_life() {
     let (status, answer) = server.post(&update("1".into()), spec.clone()).await;
     assert_eq!(status, 500);
     assert_eq!(message(&answer), "rpc error: code = Unknown desc = update out of sequence");
+    assert_eq!(answer["cause"], "out_of_sequence");
     assert_eq!(server.post(&update(version.to_string()), spec).await.0, 200);
 
     let up = || async {

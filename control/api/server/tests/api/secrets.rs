@@ -65,6 +65,7 @@ async fn both_are_kept_shown_changed_and_removed() {
         let (status, answer) = server.post(&update, make("key", "eA==")).await;
         let words = "only updates to Labels are allowed";
         assert!(status == 400 && message(&answer).ends_with(words), "{answer}");
+        assert_eq!(answer["cause"], "immutable");
         let mut same = make("key", "aHVudGVyMg==");
         same["Labels"] = json!({"tier": "web"});
         assert_eq!(server.post(&update, same.clone()).await.0, 200);

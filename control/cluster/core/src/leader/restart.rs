@@ -254,7 +254,8 @@ fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool)
         true => String::new(),
         false => format!("{why}{colon}waits for {seconds} s, as the last task never ran"),
     };
-    round.push(TaskChange::Explain { id: task.id, err });
+    let cause = before.and_then(|before| before.status.cause).unwrap_or(mesh_types::Cause::Other);
+    round.push(TaskChange::Explain { id: task.id, err, cause: (!due).then_some(cause) });
 }
 
 #[cfg(test)]

@@ -183,10 +183,13 @@ fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
     tasks.iter().enumerate().filter(|(_, task)| waits(task)).filter_map(pair).collect()
 }
 
+/// The name of memory among the resources that a node lacks.
+pub(super) const MEMORY: &str = "memory";
+
 fn lacking<'a>(free: &Stock, wanted: &'a Stock) -> Vec<&'a str> {
     let usual = [
         ("CPUs", free.nano_cpus, wanted.nano_cpus),
-        ("memory", free.memory_bytes, wanted.memory_bytes),
+        (MEMORY, free.memory_bytes, wanted.memory_bytes),
     ];
     let generic = wanted.generic.iter();
     let generic = generic.map(|(kind, count)| (kind.as_str(), free.count(kind), *count));

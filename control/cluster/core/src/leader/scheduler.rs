@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
-    NodeId, Revision, ServiceId, TaskId,
+    Cause, Failure, NodeId, Revision, ServiceId, TaskId,
     spec::{Constraint, Spread},
     task::TaskState,
 };
@@ -14,7 +14,7 @@ use super::{
     placement::{available, is_copy, is_enough, placed},
     places::Places,
     restart::{is_held, ran},
-    room::Room,
+    room::{MEMORY, Room},
     view::Round,
 };
 use crate::{
@@ -158,7 +158,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], use_of: &m
     let mut branches = Branches::new(nodes, over);
     // Nothing is given back in a round: what one task was refused for, the next one like it is.
     type Like = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
-    let mut refused: BTreeMap<Like, String> = BTreeMap::new();
+    let mut refused: BTreeMap<Like, Failure> = BTreeMap::new();
     for task in tasks {
         let ports = |node| store.choose_host_ports(&Claim::of(task), node, &use_of.ports);
         let fits = |(_, copies, _, id): &Rank| {
@@ -172,9 +172,10 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], use_of: &m
         let like = (task.spec_version, task.node, use_of.room.kept_on(task.id), heir);
         let best = if refused.contains_key(&like) { None } else { branches.best(fits) };
         let Some((path, rank)) = best else {
-            let err = refused.entry(like).or_insert_with(|| refusal(round, task, use_of, &copies));
-            if *err != task.status.err {
-                round.push(TaskChange::Explain { id: task.id, err: err.clone() });
+            let why = refused.entry(like).or_insert_with(|| refusal(round, task, use_of, &copies));
+            if why.text != task.status.err {
+                let (err, cause) = (why.text.clone(), Some(why.cause));
+                round.push(TaskChange::Explain { id: task.id, err, cause });
             }
             continue;
         };
@@ -196,11 +197,11 @@ fn refusal(
     task: &Task,
     Use { room, ports, .. }: &Use,
     copies: &BTreeMap<NodeId, usize>,
-) -> String {
+) -> Failure {
     let nodes = round.store.nodes.values();
     let asked = nodes.filter(|node| task.node.is_none_or(|chosen| chosen == node.id));
     // In the order in which they are said.
-    let mut unfit: BTreeMap<(u8, String), usize> = BTreeMap::new();
+    let mut unfit: BTreeMap<(u8, String, Cause), usize> = BTreeMap::new();
     let mut failing: BTreeMap<String, usize> = BTreeMap::new();
     let mut unavailable = [
         (0, "down"),
@@ -224,15 +225,29 @@ fn refusal(
                 let fails: BTreeSet<_> =
                     spec.constraints.iter().filter(fails).map(ToString::to_string).collect();
                 fails.into_iter().for_each(|one| *failing.entry(one).or_default() += 1);
-                Ok((0, "scheduling constraints not satisfied".to_owned()))
+                Ok((0, "scheduling constraints not satisfied".to_owned(), Cause::Constraints))
             }
-            _ if !node.is_one_of(&spec.platforms) => Ok((1, "unsupported platform".to_owned())),
-            _ if !node.understands(spec) => Ok((2, "meshd too old for this task".to_owned())),
-            _ if !node.runs(spec) => Ok((3, format!("no runtime {}", spec.runtime.name()))),
-            _ if !lacks.is_empty() => Ok((4, format!("insufficient {}", lacks.join(" and ")))),
-            _ if enough() => Ok((5, "max replicas per node reached".to_owned())),
+            _ if !node.is_one_of(&spec.platforms) => {
+                Ok((1, "unsupported platform".to_owned(), Cause::NoNode))
+            }
+            _ if !node.understands(spec) => {
+                Ok((2, "meshd too old for this task".to_owned(), Cause::NoNode))
+            }
+            _ if !node.runs(spec) => {
+                Ok((3, format!("no runtime {}", spec.runtime.name()), Cause::NoNode))
+            }
+            _ if !lacks.is_empty() => {
+                let cause = match lacks.contains(&MEMORY) {
+                    true => Cause::InsufficientMemory,
+                    false => Cause::InsufficientResources,
+                };
+                Ok((4, format!("insufficient {}", lacks.join(" and ")), cause))
+            }
+            _ if enough() => {
+                Ok((5, "max replicas per node reached".to_owned(), Cause::MaxReplicas))
+            }
             _ if round.store.choose_host_ports(&Claim::of(task), node.id, ports).is_none() => {
-                Ok((6, "host-mode port already in use".to_owned()))
+                Ok((6, "host-mode port already in use".to_owned(), Cause::HostPortInUse))
             }
             (NodeState::Ready, Availability::Active) => Err(5),
         };
@@ -242,7 +257,8 @@ fn refusal(
         }
     }
     let nodes = |count: usize| format!("{count} {}", if count == 1 { "node" } else { "nodes" });
-    let unfit = unfit.into_iter().map(|((_, why), count)| format!("{why} on {}", nodes(count)));
+    let cause = easiest_to_fix(unfit.keys().map(|(_, _, cause)| *cause));
+    let unfit = unfit.into_iter().map(|((_, why, _), count)| format!("{why} on {}", nodes(count)));
     let mut reasons: Vec<String> = unfit.collect();
     let parts: Vec<_> = unavailable.iter().filter(|(count, _)| *count > 0).collect();
     if !parts.is_empty() {
@@ -252,13 +268,26 @@ fn refusal(
         reasons.push(format!("{} not available for new tasks: {parts}", nodes(rest)));
     }
     if reasons.is_empty() {
-        return "no suitable node".to_owned();
+        return Failure::new(cause, "no suitable node");
     }
     // Behind all that clients match.
     let failing = failing.iter().map(|(one, count)| format!("{one} fails on {}", nodes(*count)));
     let failing = failing.collect::<Vec<_>>().join(", ");
     let colon = if failing.is_empty() { "" } else { ": " };
-    format!("no suitable node ({}){colon}{failing}", reasons.join("; "))
+    Failure::new(cause, format!("no suitable node ({}){colon}{failing}", reasons.join("; ")))
+}
+
+/// The cause of a refusal, from those of its nodes. Nodes that lack only room count first.
+pub(crate) fn easiest_to_fix(causes: impl Iterator<Item = Cause>) -> Cause {
+    const ORDER: [Cause; 5] = [
+        Cause::InsufficientMemory,
+        Cause::InsufficientResources,
+        Cause::HostPortInUse,
+        Cause::MaxReplicas,
+        Cause::Constraints,
+    ];
+    let causes: BTreeSet<Cause> = causes.collect();
+    ORDER.into_iter().find(|cause| causes.contains(cause)).unwrap_or(Cause::NoNode)
 }
 
 #[cfg(test)]

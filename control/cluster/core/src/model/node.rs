@@ -392,6 +392,8 @@ impl NodeStatus {
     }
 
     /// Whether the node said that it leaves. It comes back under another id or not at all.
+    ///
+    /// Decides by text: managers of released versions store and compare exactly this message.
     #[must_use]
     pub fn has_left(&self) -> bool {
         self.state == NodeState::Down && self.message == Self::LEFT

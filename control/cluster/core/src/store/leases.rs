@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    EndpointId, NodeId, TaskId,
+    Cause, EndpointId, Failure, NodeId, TaskId,
     task::{EndpointLease, InterfaceKind},
 };
 
@@ -84,6 +84,11 @@ impl Store {
     /// # Errors
     /// Why not, for people.
     pub fn choose_leases(&self, task: &Task) -> Result<Vec<EndpointLease>, String> {
+        self.leases_for(task).map_err(|failure| failure.text)
+    }
+
+    /// [`Self::choose_leases`], with the cause of its failure.
+    pub(super) fn leases_for(&self, task: &Task) -> Result<Vec<EndpointLease>, Failure> {
         let mut endpoint = self.next_endpoint();
         let mut leases = Vec::new();
         let overlays = task.networks.iter().enumerate().map(|(index, attachment)| {
@@ -101,7 +106,8 @@ impl Store {
                 .network()
                 .and_then(|id| self.networks.get(&id))
                 .ok_or("a network that it joins was removed")?;
-            let address = self.endpoint_address(network).ok_or_else(|| network.full())?;
+            let full = || Failure::new(Cause::NoAddress, network.full());
+            let address = self.endpoint_address(network).ok_or_else(full)?;
             let id = endpoint.ok_or(NO_ENDPOINT)?;
             endpoint = id.next().filter(|next| *next < EndpointId::MAX);
             let address = network.with_prefix(address)?;

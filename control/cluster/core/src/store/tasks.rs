@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
-    NodeId, Revision, ServiceId, TaskId,
+    Cause, Failure, NodeId, Revision, ServiceId, TaskId,
     generic::{Generic, Things},
     task::{TaskState, TaskStatus},
 };
 
-use super::{At, Claim, Claims, Store};
+use super::{At, Claim, Claims, Store, legacy_causes};
 use crate::{
     command::TaskChange,
     model::{Place, Service, Stop, Task, UpdateFailure},
@@ -33,7 +33,7 @@ impl Store {
             }
             TaskChange::Allocate { id } => self.allocate(at, *id),
             TaskChange::Assign { id, node } => self.assign(at, *id, *node, holders),
-            TaskChange::Explain { id, err } => self.explain(at, *id, err),
+            TaskChange::Explain { id, err, cause } => self.explain(at, *id, err, *cause),
             TaskChange::Desire { id, state } => self.desire(at, *id, *state),
             TaskChange::Conclude { id, state, err } => self.conclude(at, *id, *state, err),
             TaskChange::Release { id } => self.release(at, *id),
@@ -89,12 +89,12 @@ impl Store {
         if task.status.state != TaskState::New {
             return;
         }
-        match self.choose_leases(task) {
+        match self.leases_for(task) {
             Ok(leases) => {
                 self.take_leases(id, None, leases);
                 self.enter(at, id, TaskState::Pending, "pending task scheduling");
             }
-            Err(reason) => self.explain(at, id, &reason),
+            Err(Failure { cause, text }) => self.explain(at, id, &text, Some(cause)),
         }
     }
 
@@ -106,7 +106,7 @@ impl Store {
         }
         let Some(ports) = self.choose_host_ports(&Claim::of(task), node, &Claims::new()) else {
             let reason = format!("host-mode port already in use on node {}", self.node_name(node));
-            return self.explain(at, id, &reason);
+            return self.explain(at, id, &reason, Some(Cause::HostPortInUse));
         };
         let chosen = self.choose_generic(task, node, holders);
         let chosen = chosen.and_then(|got| Ok((got, self.choose_local_gateway(task, node)?)));
@@ -123,7 +123,7 @@ impl Store {
                 }
                 self.enter(at, id, TaskState::Assigned, "scheduler assigned task to node");
             }
-            Err(reason) => self.explain(at, id, &reason),
+            Err(Failure { cause, text }) => self.explain(at, id, &text, Some(cause)),
         }
     }
 
@@ -134,7 +134,7 @@ impl Store {
         task: &Task,
         node: NodeId,
         holders: &mut Holders,
-    ) -> Result<Generic, String> {
+    ) -> Result<Generic, Failure> {
         let wanted = &task.spec.resources.reserved.generic;
         let got = wanted.iter().map(|(kind, count)| {
             let all = self.nodes.get(&node).and_then(|node| node.description.generic.0.get(kind));
@@ -146,7 +146,10 @@ impl Store {
                 _ => BTreeSet::new(),
             };
             let got = all.and_then(|all| all.take(*count, &taken));
-            let short = || format!("insufficient {kind} on node {}", self.node_name(node));
+            let short = || {
+                let text = format!("insufficient {kind} on node {}", self.node_name(node));
+                Failure::new(Cause::InsufficientResources, text)
+            };
             Ok((kind.clone(), got.ok_or_else(short)?))
         });
         got.collect::<Result<_, _>>().map(Generic)
@@ -171,10 +174,12 @@ impl Store {
         live.filter_map(|task| task.generic.0.get(kind)).flat_map(Things::names).collect()
     }
 
-    fn explain(&mut self, at: At, id: TaskId, reason: &str) {
+    fn explain(&mut self, at: At, id: TaskId, reason: &str, cause: Option<Cause>) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         if task.status.state < TaskState::Assigned && task.status.err != reason {
             task.status.err = reason.to_owned();
+            task.status.cause = cause.filter(|_| self.level.has_causes());
+            legacy_causes::fill_in(&mut task.status);
             at.touch(&mut task.meta);
         }
     }
@@ -220,6 +225,8 @@ impl Store {
         self.enter(at, id, state, "ended by the cluster");
         if let Some(task) = self.tasks.get_mut(&id) {
             task.status.err = err.to_owned();
+            let cause = if state == TaskState::Orphaned { Cause::Lost } else { Cause::Other };
+            task.status.cause = (!err.is_empty()).then_some(cause);
         }
         self.release_leases(id);
     }
@@ -244,6 +251,7 @@ impl Store {
             if status.message.is_empty() {
                 status.message = describe(status.state).into();
             }
+            legacy_causes::fill_in(&mut status);
             if stale || status == task.status {
                 continue;
             }
@@ -298,6 +306,7 @@ impl Store {
         task.status.since_ms = at.now_ms;
         task.status.message = message.to_owned();
         task.status.err.clear();
+        task.status.cause = None;
         task.history.push((state, at.now_ms));
         at.touch(&mut task.meta);
     }

@@ -3,9 +3,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::{ServiceId, container::Health, spec::ServiceMode, task::TaskState, template};
+use mesh_types::{
+    Cause, ServiceId, container::Health, spec::ServiceMode, task::TaskState, template,
+};
 
-use super::{Kind, Warning, held_ports};
+use super::{
+    Kind, Warning, held_ports, one_line,
+    remedy::{Diagnosis, diagnose},
+};
 use crate::{
     leader::JobProgress,
     model::{Node, NodeState, Place, Service, Task, UpdateState},
@@ -24,9 +29,6 @@ const HANGS: Duration = Duration::from_secs(30);
 /// The same for a pull, which has no news while it unpacks a layer.
 const PULL_HANGS: Duration = Duration::from_secs(600);
 
-/// How the scheduler's refusal begins.
-const UNSUITED: &str = "no suitable node";
-
 /// The tasks of one place, the newest first.
 type History<'a> = Vec<&'a Task>;
 
@@ -43,24 +45,31 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         said.extend(job(store, service, &places, run, now_ms).map(|text| (Kind::Job, text)));
         "job"
     } else {
-        said.extend(update(service).map(|text| (Kind::Update, text)));
+        said.extend(update(service).map(|text| (Kind::Update, text.into())));
         let missing = missing(store, service, &places, now_ms).into_iter();
         let missing = missing.chain(not_replaced(store, &places));
         said.extend(missing.map(|text| (Kind::TasksMissing, text)));
         said.extend(failing(store, &places, now_ms).map(|text| (Kind::TasksFailing, text)));
         "service"
     };
-    said.extend(held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text)));
+    said.extend(
+        held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
+    );
     if !service.spec.task.container.templates && template::has_any(&service.spec.task) {
         let text = format!(
             "its tasks get `{{{{…}}}}` as it is written, as before this version; `meshctl service \
              update --force {name}` fills it in"
         );
-        said.push((Kind::Templates, text));
+        said.push((Kind::Templates, text.into()));
     }
-    let warning = |(kind, text): (Kind, String)| Warning {
-        service: Some((service.id, name.clone())),
-        ..Warning::new(kind, &format!("{noun} {name}: {text}"))
+    let warning = |(kind, Diagnosis { text, cause, unplaced })| {
+        let text = one_line(&format!("{noun} {name}: {text}"));
+        let mut warning = Warning::new(kind, &text);
+        if unplaced {
+            warning.text += &format!("; `meshctl service why {name}` says what each node lacks");
+            warning.brief = Some(text);
+        }
+        Warning { service: Some((service.id, name.clone())), cause, ..warning }
     };
     said.into_iter().map(warning).collect()
 }
@@ -98,7 +107,7 @@ fn update(service: &Service) -> Option<String> {
     Some(format!("{what}: {}; {remedy}", update.message))
 }
 
-fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
+pub(super) fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     store.nodes.get(&task.node?)
 }
 
@@ -121,9 +130,13 @@ pub(super) fn is_under_way(task: &Task) -> bool {
         && (TaskState::Assigned..TaskState::Running).contains(&task.status.state)
 }
 
+fn is_pulling(task: &Task) -> bool {
+    task.status.cause == Some(Cause::Pulling)
+}
+
 /// Counted from its last change, not from its state's: it may have been told to wait until then.
 fn hangs(task: &Task, now_ms: u64) -> bool {
-    let mut allowed = if task.status.message.starts_with("pulling") { PULL_HANGS } else { HANGS };
+    let mut allowed = if is_pulling(task) { PULL_HANGS } else { HANGS };
     // Its image may have a check too, of which the store knows nothing.
     if task.status.state == TaskState::Starting {
         let check = task.spec.container.health.as_ref();
@@ -163,75 +176,10 @@ fn witness<'a>(tasks: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
     before.filter(ended).filter(|old| old.spec == task.spec)
 }
 
-/// What a task says, where, and what to do about it.
-fn cause(store: &Store, task: &Task) -> String {
-    let (status, name) = (&task.status, &task.service_name);
-    let node = node_of(store, task).filter(|_| status.state >= TaskState::Assigned);
-    let on = node.map(|node| format!(" (on {})", node.name())).unwrap_or_default();
-    let logs = format!("`meshctl service logs {name}` shows its output");
-    let err = status.err.trim();
-    // Of a program that ran, the error may quote anything.
-    let ran = status.exit_code.is_some() || status.pid.is_some();
-    let remedy = match status.state {
-        TaskState::Running if err.is_empty() => {
-            return format!("a task is out of reach{on}; see the warning of its node");
-        }
-        TaskState::Complete => return format!("its program ended with status 0{on}; {logs}"),
-        state if err.is_empty() && is_under_way(task) => {
-            let (state, last) = (state.name(), &status.message);
-            return format!("a task hangs in state {state}{on}: {last}; see meshd's log there");
-        }
-        state if err.is_empty() => return format!("a task is {}{on}; {logs}", state.name()),
-        TaskState::New if err.starts_with("no free") => {
-            "make room on that network (VIPs take addresses too), or use a larger one".to_owned()
-        }
-        TaskState::Pending if err.starts_with(UNSUITED) => {
-            format!("{}; `meshctl service why {name}` says what each node lacks", to_place(task))
-        }
-        _ if !ran && err.contains("not found in registry") => {
-            format!("check the image's name and tag: `meshctl service update --image IMAGE {name}`")
-        }
-        _ if !ran && err.contains("pull access denied") => format!(
-            "check the image's name, or log in and run `meshctl service update \
-             --with-registry-auth {name}`"
-        ),
-        _ if err.contains("out of memory") => "raise --limit-memory, or have it use less".into(),
-        _ if status.unhealthy || err.contains("health") => format!("check --health-cmd; {logs}"),
-        _ if ran => logs,
-        _ => format!("mend that, or change the service: `meshctl service update {name}`"),
-    };
-    match err.split_once("unhealthy container") {
-        Some((_, how)) => format!("its health check fails{how}{on}; {remedy}"),
-        None => format!("{err}{on}; {remedy}"),
-    }
-}
-
-/// What to do for a task that no node takes. Nodes that lack only room count first.
-fn to_place(task: &Task) -> String {
-    let says = |words: &str| task.status.err.contains(words);
-    let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
-    let first = if says("insufficient") && says("memory") && mebibytes > 0 {
-        format!("reserve less than {mebibytes} MiB of memory")
-    } else if says("insufficient") {
-        "reserve less".to_owned()
-    } else if says("host-mode port") {
-        let fixed = task.spec.host_ports.iter().filter(|port| port.published != 0);
-        let ports: Vec<_> = fixed.map(|it| format!(" {}/{}", it.published, it.protocol)).collect();
-        format!("free or change host port{}", ports.join(","))
-    } else if says("max replicas") {
-        "raise --replicas-max-per-node".to_owned()
-    } else if says("constraints") {
-        return "change the constraint, or label or add a node that meets it".to_owned();
-    } else {
-        return "bring back or add a node that can run it".to_owned();
-    };
-    format!("{first}, run fewer replicas, or add a node")
-}
-
-/// The cause that the newest of these tasks gives.
-fn newest<'a>(store: &Store, tasks: impl Iterator<Item = &'a Task>) -> Option<String> {
+/// What is wrong with the newest of these tasks.
+fn newest<'a>(store: &Store, tasks: impl Iterator<Item = &'a Task>) -> Option<Diagnosis> {
     let said = |task: &&Task| (!task.status.err.is_empty(), task.made, task.id);
-    tasks.max_by_key(said).map(|task| cause(store, task))
+    tasks.max_by_key(said).map(|task| diagnose(store, task))
 }
 
 fn missing(
@@ -239,16 +187,14 @@ fn missing(
     service: &Service,
     places: &[History<'_>],
     now_ms: u64,
-) -> Option<String> {
+) -> Option<Diagnosis> {
     let wanted = || places.iter().filter(|tasks| tasks.iter().any(|task| is_wanted(task)));
     let short = || wanted().filter(|tasks| !tasks.iter().any(|task| runs(store, task)));
     // A large image takes its time, in which a new service has nothing else to show.
     let pulls = || {
         let mut tasks = short().flatten().filter(|_| service.rolls().is_none());
-        let pulls = tasks.find(|task| {
-            task.status.state == TaskState::Preparing && task.status.message.starts_with("pulling")
-        });
-        pulls.map(|task| task.status.message.clone())
+        let status = &tasks.find(|task| is_pulling(task))?.status;
+        Some(Diagnosis { cause: status.cause, ..status.message.clone().into() })
     };
     let why = newest(store, short().filter_map(|tasks| witness(tasks, now_ms))).or_else(pulls)?;
     let running = wanted().count() - short().count();
@@ -256,11 +202,11 @@ fn missing(
         ServiceMode::Replicated { replicas } => replicas,
         _ => wanted().count() as u64,
     };
-    Some(format!("{running} of {desired} tasks run: {why}"))
+    Some(why.after(&format!("{running} of {desired} tasks run")))
 }
 
 /// For each lost node with tasks whose successors no node takes: why.
-fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<String> {
+fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<Diagnosis> {
     let mut waiting: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
     for tasks in places {
         let waits = tasks.iter().find(|task| {
@@ -279,13 +225,13 @@ fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<String> {
         let count = successors.len();
         let (tasks, are) = if count == 1 { ("task", "is") } else { ("tasks", "are") };
         let why = newest(store, successors.into_iter())?;
-        Some(format!("{count} {tasks} of node {node} {are} not replaced: {why}"))
+        Some(why.after(&format!("{count} {tasks} of node {node} {are} not replaced")))
     };
     waiting.into_iter().filter_map(said).collect()
 }
 
 /// Of places that have a task running: between two crashes all looks well.
-fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<String> {
+fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnosis> {
     let age = |task: &Task| now_ms.saturating_sub(task.status.since_ms);
     let (mut troubled, mut failed) = (Vec::new(), Vec::new());
     for tasks in places {
@@ -307,10 +253,10 @@ fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<String>
     }
     let tasks = |count: usize| format!("{count} {}", if count == 1 { "task" } else { "tasks" });
     if let Some(why) = newest(store, failed.iter().copied()) {
-        return Some(format!("{} failed lately: {why}", tasks(failed.len())));
+        return Some(why.after(&format!("{} failed lately", tasks(failed.len()))));
     }
     let why = newest(store, troubled.iter().copied())?;
-    Some(format!("{} in trouble: {why}", tasks(troubled.len())))
+    Some(why.after(&format!("{} in trouble", tasks(troubled.len()))))
 }
 
 /// What holds a run up: the newest problem of a place that has not completed.
@@ -320,15 +266,17 @@ fn job(
     places: &[History<'_>],
     run: JobProgress,
     now_ms: u64,
-) -> Option<String> {
+) -> Option<Diagnosis> {
     let open = places.iter().filter(|tasks| !tasks.iter().any(|it| service.is_completed_by(it)));
     let current = open.flatten().copied().filter(|task| !service.outdates(task));
     let why =
         newest(store, current.filter(|task| !task.status.err.is_empty() || hangs(task, now_ms)));
-    let why = why.map(|why| format!(": {why}"));
     let done = format!("{}/{} completed", run.completed, run.total);
     match run.failed {
-        0 => Some(format!("{done}{}", why?)),
-        failed => Some(format!("{done}, {failed} failed{}", why.unwrap_or_default())),
+        0 => Some(why?.after(&done)),
+        failed => {
+            let lead = format!("{done}, {failed} failed");
+            Some(why.map(|why| why.after(&lead)).unwrap_or_else(|| lead.into()))
+        }
     }
 }

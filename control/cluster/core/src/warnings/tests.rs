@@ -1,7 +1,7 @@
 //! Which warnings a store gives, and when they end.
 
 use mesh_types::{
-    TaskId,
+    Cause, TaskId,
     task::{TaskState, TaskStatus},
 };
 
@@ -124,14 +124,55 @@ fn errors_are_told_plainly_with_their_remedies() {
 }
 
 #[test]
+fn a_path_in_an_error_does_not_choose_the_remedy() {
+    let said = said_of(
+        "invalid mount config for type \"bind\": bind source path does not exist: /srv/healthdata",
+    );
+    assert!(said.contains("provide the mount's source") && !said.contains("--health"), "{said}");
+}
+
+#[test]
+fn the_cause_chooses_the_remedy_once_all_managers_know_causes() {
+    for (level, remedy) in [(2, "fix that, or change"), (3, "check the image's name and tag")] {
+        let mut bench = Bench::with_nodes(1);
+        bench.store.level = level.into();
+        let web = bench.create_service(1, service("web", 1, &[]));
+        bench.settle();
+        let status = TaskStatus { state: TaskState::Rejected, ..TaskStatus::default() };
+        let status = status.with_error(mesh_types::Failure::new(Cause::ImageNotFound, "reworded"));
+        let statuses = vec![(bench.live(web)[0].id, status)];
+        let report = Command::ReportTasks { node: node_id(1), statuses };
+        bench.apply(report.fit(level.into()).unwrap()).unwrap();
+        bench.settle();
+        let said = texts(&bench).join("|");
+        assert!(said.contains(&format!("reworded (on n1); {remedy}")), "{said}");
+    }
+}
+
+#[test]
+fn a_task_without_a_node_has_the_same_cause_at_every_level() {
+    for level in [2, 3] {
+        let mut bench = Bench::with_nodes(1);
+        bench.store.level = level.into();
+        let mut spec = service("web", 1, &[]);
+        spec.task.constraints = vec!["node.labels.insufficient==memory".parse().unwrap()];
+        bench.create_service(1, spec);
+        bench.run();
+        let warning = all(&bench.store, None, bench.now_ms).remove(0);
+        assert_eq!(warning.cause, Some(Cause::Constraints));
+        assert!(warning.brief.unwrap().ends_with("or label or add a node that meets it"));
+    }
+}
+
+#[test]
 fn crashes_are_told_also_between_two_of_them() {
     let mut bench = Bench::with_nodes(1);
     let web = bench.create_service(1, service("web", 1, &[]));
     bench.run();
-    let why = "exit (137): out of memory (on n1); raise --limit-memory, or have it use less";
+    let why = "task: non-zero exit (137): out of memory (on n1); raise --limit-memory, or have it use less";
     for between in [vec![], vec![format!("service web: 2 tasks failed lately: {why}")]] {
         let task = bench.live(web)[0].id;
-        ends(&mut bench, task, "exit (137):\nout of memory");
+        ends(&mut bench, task, "task: non-zero exit (137): out of memory\n");
         assert_eq!(texts(&bench), [format!("service web: 0 of 1 tasks run: {why}")]);
         bench.now_ms += 10_000;
         bench.run();
@@ -205,5 +246,8 @@ fn the_manual_has_a_row_for_each_kind() {
     let manual = std::fs::read_to_string(docs.join("troubleshooting.md")).unwrap();
     for kind in Kind::ALL {
         assert!(manual.contains(&format!("| `{}` |", kind.name())), "{kind:?}");
+    }
+    for cause in Cause::ALL {
+        assert!(manual.contains(&format!("| `{}` |", cause.name())), "{cause:?}");
     }
 }

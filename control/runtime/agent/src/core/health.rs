@@ -133,7 +133,8 @@ impl Health {
     /// What the last test said, if it failed.
     pub(super) fn complaint(&self) -> Option<String> {
         let last = self.log.back().filter(|result| result.exit_code != 0)?;
-        let words = last.output.split_whitespace().collect::<Vec<_>>().join(" ");
+        let line = mesh_types::plain_text::plain_line(&last.output);
+        let words = line.split_whitespace().collect::<Vec<_>>().join(" ");
         let mut words: String = words.chars().take(WORDS_MAX).collect();
         if last.exit_code > 0 {
             let colon = if words.is_empty() { "" } else { ": " };

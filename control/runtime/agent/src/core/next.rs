@@ -116,7 +116,7 @@ impl Task {
             let assignment = self.assignment.clone()?;
             if assignment.spec.runtime == Runtime::Oci && !self.fetched {
                 let image = &assignment.spec.image;
-                self.say(now_ms, TaskState::Preparing, &format!("pulling {image}"));
+                self.pulling(now_ms, &format!("pulling {image}"));
                 // Its image may be held for it, also if it fails.
                 self.files = true;
                 return Some((Busy::Fetch, Step::Fetch(Box::new(assignment))));

@@ -7,7 +7,7 @@ impl Task {
     pub(super) fn step_done(&mut self, now_ms: u64, outcome: Outcome) {
         let Some(busy) = self.busy.take() else { return };
         match outcome {
-            Outcome::Failed(reason) => return self.step_failed(now_ms, busy, &reason),
+            Outcome::Failed(failure) => return self.step_failed(now_ms, busy, failure),
             Outcome::Prepared(netns, check) => {
                 self.process = Process::Created;
                 self.netns = Some(netns);
@@ -48,19 +48,20 @@ impl Task {
         self.failed = None;
     }
 
-    fn step_failed(&mut self, now_ms: u64, busy: Busy, reason: &str) {
+    fn step_failed(&mut self, now_ms: u64, busy: Busy, failure: Failure) {
+        let within = |cause, what: &str| Failure::new(cause, format!("{what}: {failure}"));
         match busy {
             // Told to go meanwhile: that is why it ended.
             Busy::Fetch if self.wanted().is_none() => {}
             Busy::Fetch | Busy::Prepare => {
-                self.end = Some(self.finally(now_ms, TaskState::Rejected, "preparing", reason));
+                self.end = Some(finally(now_ms, TaskState::Rejected, "preparing", Some(failure)));
             }
             Busy::Attach if self.process == Process::Created => {
-                let reason = format!("network: {reason}");
-                self.end = Some(self.finally(now_ms, TaskState::Rejected, "preparing", &reason));
+                let failure = within(Cause::Network, "network");
+                self.end = Some(finally(now_ms, TaskState::Rejected, "preparing", Some(failure)));
             }
             Busy::Start => {
-                self.end = Some(self.finally(now_ms, TaskState::Failed, "starting", reason));
+                self.end = Some(finally(now_ms, TaskState::Failed, "starting", Some(failure)));
             }
             Busy::Pause => {}
             // Its connections and its end matter more than those that a dead daemon sends.
@@ -68,26 +69,26 @@ impl Task {
             // What cannot be looked at is not waited for.
             Busy::Look => self.looked(now_ms, &Sockets::default(), Duration::MAX),
             // These are tried again: what exists must be plugged, stopped, unplugged, removed.
-            Busy::Attach => self.failed_again(busy, format!("network: {reason}")),
+            Busy::Attach => self.failed_again(busy, within(Cause::Network, "network")),
             Busy::Stop => {
                 self.stop_sent = false;
-                self.failed_again(busy, format!("stopping: {reason}"));
+                self.failed_again(busy, within(Cause::Other, "stopping"));
             }
-            Busy::Detach => self.failed_again(busy, format!("detaching the network: {reason}")),
-            Busy::Remove => self.failed_again(busy, format!("removing: {reason}")),
+            Busy::Detach => {
+                self.failed_again(busy, within(Cause::Network, "detaching the network"))
+            }
+            Busy::Remove => self.failed_again(busy, within(Cause::Other, "removing")),
         }
     }
 
     /// Counts a failure of a step that is tried again, and says why the task waits.
-    fn failed_again(&mut self, step: Busy, reason: String) {
+    fn failed_again(&mut self, step: Busy, failure: Failure) {
         let times = match self.failed {
             Some((failed, times)) if failed == step => times.saturating_add(1),
             _ => 1,
         };
         self.failed = Some((step, times));
-        let mut status = self.status.clone();
-        status.err = reason;
-        self.report(status);
+        self.report_error(failure);
     }
 
     /// How long to wait before this step: not at all, unless it just failed or was taken.
@@ -120,13 +121,16 @@ impl Task {
         self.process = Process::Ended;
         (self.opening, self.draining) = (None, None);
         self.failed = None;
-        let (state, message, err) = match &exit.error {
-            Some(reason) => (TaskState::Failed, "starting", reason.clone()),
-            None if self.stopping => (TaskState::Shutdown, "shutdown", String::new()),
-            None if self.is(HealthStatus::Unhealthy) => {
-                (TaskState::Failed, "started", self.illness(exit.code))
+        let failed = |cause, err| (TaskState::Failed, "started", Some(Failure::new(cause, err)));
+        let (state, message, failure) = match &exit.error {
+            Some(reason) => {
+                (TaskState::Failed, "starting", Some(Failure::new(Cause::StartFailed, reason)))
             }
-            None if exit.code == 0 => (TaskState::Complete, "finished", String::new()),
+            None if self.stopping => (TaskState::Shutdown, "shutdown", None),
+            None if self.is(HealthStatus::Unhealthy) => {
+                failed(Cause::Unhealthy, self.illness(exit.code))
+            }
+            None if exit.code == 0 => (TaskState::Complete, "finished", None),
             None if exit.oom => {
                 let err = format!("task: non-zero exit ({}): out of memory", exit.code);
                 let memory = |assignment: &TaskAssignment| {
@@ -135,11 +139,11 @@ impl Task {
                 let limit = self.assignment.as_ref().map_or(0, memory);
                 let of =
                     if limit > 0 { format!(", limit {}", Bytes(limit)) } else { String::new() };
-                (TaskState::Failed, "started", err + &of)
+                failed(Cause::OutOfMemory, err + &of)
             }
-            None => (TaskState::Failed, "started", format!("task: non-zero exit ({})", exit.code)),
+            None => failed(Cause::Exited, format!("task: non-zero exit ({})", exit.code)),
         };
-        let mut end = self.finally(now_ms, state, message, &err);
+        let mut end = finally(now_ms, state, message, failure);
         end.exit_code = Some(exit.code);
         self.end = Some(end);
     }
@@ -148,7 +152,8 @@ impl Task {
         self.process = Process::Ended;
         (self.opening, self.draining) = (None, None);
         self.failed = None;
-        self.end = Some(self.finally(now_ms, TaskState::Failed, "started", &reason));
+        let failure = Failure::new(Cause::Lost, reason);
+        self.end = Some(finally(now_ms, TaskState::Failed, "started", Some(failure)));
     }
 
     /// It is over: reports how. One that was told to go before it began was shut down.
@@ -156,25 +161,17 @@ impl Task {
         self.netns = None;
         match self.end.take() {
             Some(end) => self.report(end),
-            None => self.report(self.finally(now_ms, TaskState::Shutdown, "shutdown", "")),
+            None => self.report(finally(now_ms, TaskState::Shutdown, "shutdown", None)),
         }
     }
+}
 
-    pub(super) fn finally(
-        &self,
-        now_ms: u64,
-        state: TaskState,
-        message: &str,
-        err: &str,
-    ) -> TaskStatus {
-        TaskStatus {
-            state,
-            since_ms: now_ms,
-            message: message.to_owned(),
-            err: err.to_owned(),
-            pid: None,
-            exit_code: None,
-            unhealthy: false,
-        }
+/// The last status of a task.
+fn finally(now_ms: u64, state: TaskState, message: &str, failure: Option<Failure>) -> TaskStatus {
+    let message = message.to_owned();
+    let status = TaskStatus { state, since_ms: now_ms, message, ..TaskStatus::default() };
+    match failure {
+        Some(failure) => status.with_error(failure),
+        None => status,
     }
 }

@@ -79,7 +79,7 @@ pub(crate) enum Outcome {
     /// Of a step without a result: fetch, attach, close, stop, detach, remove.
     Done,
     /// Of any step, with the reason for the user.
-    Failed(String),
+    Failed(Failure),
     /// Of a watch.
     Ended(Exit),
     /// Of a watch.

@@ -19,8 +19,7 @@ impl Task {
         let why = complaint.as_deref().unwrap_or("its health check has not succeeded yet");
         self.say(now_ms, TaskState::Starting, &format!("started; not healthy yet: {why}"));
         if let Some(complaint) = complaint {
-            let status = TaskStatus { err: complaint, ..self.status.clone() };
-            self.report(status);
+            self.report_error(Failure::new(Cause::NotHealthyYet, complaint));
         }
     }
 
@@ -69,7 +68,7 @@ impl Task {
                 let state = self.status.state.max(TaskState::Starting);
                 self.say(now_ms, state, "unhealthy: new connections go to others");
                 let err = health_error(self.health.as_ref());
-                self.report(TaskStatus { err, ..self.status.clone() });
+                self.report_error(Failure::new(Cause::Unhealthy, err));
             }
             _ => {}
         }

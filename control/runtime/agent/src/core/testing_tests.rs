@@ -40,7 +40,8 @@ impl Single {
     }
 
     fn tested(&mut self, pid: Option<u32>, after: Duration, exit_code: i32) {
-        let output = "no answer\n".to_owned();
+        // What a check prints must not reach a terminal as it is.
+        let output = "\x1b[2J\x1b[31mno\r\nanswer\x1b[0m\n".to_owned();
         let result = HealthResult { start_ms: 1, end_ms: 2, exit_code, output };
         let tested = Tested { pid, after, took: Duration::ZERO, result };
         self.core.handle_outcome(3, self.id, Outcome::Tested(Box::new(tested)));
@@ -56,6 +57,7 @@ fn it_runs_once_a_test_succeeded() {
         single.test(1);
         let waits = "started; not healthy yet: exit status 1: no answer";
         single.assert_status(TaskState::Starting, waits, "exit status 1: no answer");
+        assert_eq!(single.status().cause, Some(Cause::NotHealthyYet));
     }
     single.test(0);
     single.assert_status(TaskState::Running, "started", "");
@@ -72,6 +74,7 @@ fn one_that_falls_ill_leaves_balancing_and_then_ends_as_failed() {
     let status = single.status();
     assert!(status.unhealthy && status.state == TaskState::Running, "{status:?}");
     assert_eq!(status.err, "unhealthy container: exit status 1: no answer");
+    assert_eq!(status.cause, Some(Cause::Unhealthy));
     single.step("close", Outcome::Done);
     // Nobody is connected any more, but some may not have heard yet.
     for _ in 0..5 {

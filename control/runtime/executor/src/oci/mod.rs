@@ -152,11 +152,7 @@ impl Made {
     pub(crate) fn start(&mut self) -> Result<(), String> {
         let started = self.container.start();
         started.map_err(|error| reason("cannot start the container", &error))?;
-        match io::read_to_string(&self.failure) {
-            Ok(failure) if failure.is_empty() => Ok(()),
-            Ok(failure) => Err(failure),
-            Err(error) => Err(error.to_string()),
-        }
+        crate::start_pipe::wait_for_start(&self.failure)
     }
 }
 
@@ -203,13 +199,7 @@ fn create(dir: &TaskDir, entry: Entry, stdio: Stdio) -> Result<Container, String
 
 /// An error with all that led to it.
 fn reason(what: &str, error: &dyn std::error::Error) -> String {
-    let mut text = format!("{what}: {error}");
-    let mut source = error.source();
-    while let Some(error) = source {
-        text.push_str(&format!(": {error}"));
-        source = error.source();
-    }
-    text
+    format!("{what}: {}", mesh_types::with_sources(error))
 }
 
 /// What the container's first process does last.

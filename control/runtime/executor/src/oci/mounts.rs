@@ -168,7 +168,7 @@ impl Place {
                 let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
                 let moved =
                     create_syscall().move_mount(tree.as_fd(), None, at.as_fd(), None, flags);
-                moved.map_err(|error| error.to_string())
+                moved.map_err(|error| mesh_types::with_sources(&error))
             }
             What::Memory { flags, data } => {
                 let path = format!("/proc/self/fd/{}", at.as_raw_fd());
@@ -270,7 +270,7 @@ fn tree(
         Ok(tree)
     };
     copy().map_err(|error: libcontainer::syscall::SyscallError| {
-        format!("cannot take a mount's source: {error}")
+        format!("cannot take a mount's source: {}", mesh_types::with_sources(&error))
     })
 }
 

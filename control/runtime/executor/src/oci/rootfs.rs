@@ -70,7 +70,7 @@ impl Files {
     pub(super) fn open(path: PathBuf) -> Result<Self, String> {
         match Root::open(&path) {
             Ok(root) => Ok(Self { path, root }),
-            Err(error) => Err(format!("cannot open {}: {error}", path.display())),
+            Err(error) => Err(format!("cannot open {}: {}", path.display(), reason(&error))),
         }
     }
 
@@ -85,7 +85,7 @@ impl Files {
             return Err(about(&"it is no file"));
         }
         let flags = OpenFlags::O_RDONLY | OpenFlags::O_CLOEXEC;
-        let file = handle.reopen(flags).map_err(|error| about(&error))?;
+        let file = handle.reopen(flags).map_err(|error| about(&reason(&error)))?;
         let mut bytes = Vec::new();
         file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| about(&error))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -94,7 +94,8 @@ impl Files {
     /// A file or directory that is there, to name it to the kernel.
     pub(super) fn find(&self, path: &Path) -> Result<OwnedFd, String> {
         let found = self.root.resolve(path);
-        found.map(OwnedFd::from).map_err(|error| format!("cannot find {}: {error}", path.display()))
+        let found = found.map(OwnedFd::from);
+        found.map_err(|error| format!("cannot find {}: {}", path.display(), reason(&error)))
     }
 
     /// Removes a symbolic link that leads nowhere: nothing could be mounted there.
@@ -147,7 +148,9 @@ impl Files {
         let flags = OpenFlags::O_CREAT | OpenFlags::O_EXCL | OpenFlags::O_CLOEXEC;
         match self.root.create_file(place, flags, &mode) {
             Ok(_) => Ok(()),
-            Err(error) => Err(format!("cannot make the file \"{}\": {error}", path.display())),
+            Err(error) => {
+                Err(format!("cannot make the file \"{}\": {}", path.display(), reason(&error)))
+            }
         }
     }
 
@@ -156,7 +159,19 @@ impl Files {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         match self.root.mkdir_all(self.follow(path), &mode) {
             Ok(_) => Ok(()),
-            Err(error) => Err(format!("cannot make the directory \"{}\": {error}", path.display())),
+            Err(error) => {
+                Err(format!("cannot make the directory \"{}\": {}", path.display(), reason(&error)))
+            }
         }
+    }
+}
+
+/// Why pathrs failed. Its own message names only the function; the kernel's reason is its source.
+fn reason(error: &pathrs::error::Error) -> String {
+    match error.kind() {
+        pathrs::error::ErrorKind::OsError(Some(code)) => {
+            nix::errno::Errno::from_raw(code).desc().to_lowercase()
+        }
+        _ => mesh_types::with_sources(error),
     }
 }

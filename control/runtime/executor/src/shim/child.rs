@@ -12,7 +12,9 @@ use std::{
     path::Path,
 };
 
+use mesh_types::{Cause, Failure};
 use nix::{
+    errno::Errno,
     mount::MsFlags,
     sched::{CloneFlags, setns},
     unistd::{Pid, chdir, dup, getcwd, pipe2, setsid},
@@ -23,7 +25,8 @@ use crate::{
     cgroup::{Cgroups, hide_other_cgroups},
     contract::{ShimSpec, TaskDir},
     oci::Confinement,
-    process::{Stdio, become_program, fail, forward_signals_until_the_end_of},
+    process::{Stdio, become_program, forward_signals_until_the_end_of},
+    start_pipe::{fail, wait_for_start},
     sys::{self, Fork},
     terminal::Terminal,
 };
@@ -61,8 +64,7 @@ pub(super) fn start_task(
         cgroups.join()?;
         hide_other_cgroups(MsFlags::empty())
     })?;
-    let reason = io::read_to_string(File::from(reader)).unwrap_or_else(|error| error.to_string());
-    if reason.is_empty() { Ok(pid) } else { Err(reason) }
+    wait_for_start(File::from(reader)).map(|()| pid)
 }
 
 /// Runs one more program in the namespaces of the task whose init is `init`. Returns at once, with
@@ -136,10 +138,10 @@ fn supervise(
     }
     let null = File::open("/dev/null");
     if let Err(reason) = set_up() {
-        fail(writer.as_fd(), &reason);
+        fail(writer.as_fd(), reason);
     }
     let child = match sys::fork_into(0) {
-        Err(error) => fail(writer.as_fd(), &format!("cannot fork: {error}")),
+        Err(error) => fail(writer.as_fd(), format!("cannot fork: {error}")),
         Ok(Fork::Child) => run(program, writer.as_fd()),
         Ok(Fork::Parent(child)) => child,
     };
@@ -162,7 +164,7 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
         (None, _) => None,
         (Some(user), Some(confinement)) => match confinement.for_user(user) {
             Ok(other) => Some(other),
-            Err(reason) => fail(writer, &reason),
+            Err(reason) => fail(writer, reason),
         },
         (Some(_), None) => fail(writer, "a program of the host runs as root: leave the user out"),
     };
@@ -173,13 +175,15 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
     {
         env.push(format!("HOME={}", confinement.home()));
     }
+    let dir = program.dir.unwrap_or(Path::new("/"));
+    // A directory that a descriptor leads to may be outside of the container, and has no name.
+    if let Err(error) = chdir(dir).and_then(|()| getcwd()) {
+        let cause = if error == Errno::ENOENT { Cause::FileNotFound } else { Cause::Other };
+        let text =
+            format!("working directory \"{}\": {}", dir.display(), error.desc().to_lowercase());
+        fail(writer, Failure::new(cause, text));
+    }
     become_program(program.argv, &env, writer, || {
-        let dir = program.dir.unwrap_or(Path::new("/"));
-        // A directory that a descriptor leads to may be outside of the container, and has no name.
-        chdir(dir).and_then(|()| getcwd().map(drop)).map_err(|error| {
-            let reason = error.desc().to_lowercase();
-            format!("working directory \"{}\": {reason}", dir.display())
-        })?;
         let streams = [&program.stdio.stdin, &program.stdio.stdout, &program.stdio.stderr];
         // Through duplicates above 2: a stream could itself be numbered 0, 1 or 2 and be
         // overwritten.

@@ -98,7 +98,7 @@ impl Conn {
     }
 
     fn refuse(&mut self, message: &str) -> Input {
-        self.answer(&Response::Error { message: message.to_owned() });
+        self.answer(&Response::error(message));
         Input::Closed
     }
 
@@ -128,10 +128,9 @@ impl Conn {
             return;
         }
         self.start = None;
-        if !reason.is_empty() {
+        if let Some(failure) = crate::start_pipe::decode(&reason) {
             self.exec = None;
-            let message = String::from_utf8_lossy(&reason).into_owned();
-            self.answer(&Response::Error { message });
+            self.answer(&Response::error(failure));
         } else if std::mem::take(&mut self.asks) {
             self.answer(status);
         }

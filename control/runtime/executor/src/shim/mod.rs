@@ -346,7 +346,7 @@ impl Shim {
             let gone = conn.listener.as_ref().is_some_and(Listener::is_gone);
             if gone {
                 let message = "the task's output was not read for too long: attach again";
-                conn.answer(&Response::Error { message: message.to_owned() });
+                conn.answer(&Response::error(message));
             }
             !gone
         });
@@ -459,7 +459,7 @@ impl Shim {
                 return;
             }
         };
-        conn.answer(&response.unwrap_or_else(|message| Response::Error { message }));
+        conn.answer(&response.unwrap_or_else(Response::error));
     }
 
     fn status(&self) -> Response {

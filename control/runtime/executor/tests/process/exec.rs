@@ -83,6 +83,15 @@ pub(super) async fn exec_errors() {
     assert_eq!(message, "exec: \"nosuch\": executable file not found in $PATH");
     let mut missing = fixture.executor.exec(id, spec(&["nosuch"])).await.unwrap();
     assert_eq!(missing.control.started().await.unwrap_err().to_string(), message);
+    let nowhere = ExecSpec { dir: Some("/nowhere".into()), ..spec(&["true"]) };
+    for (spec, cause) in [
+        (spec(&["nosuch"]), mesh_types::Cause::FileNotFound),
+        (nowhere, mesh_types::Cause::FileNotFound),
+        (spec(&["/dev/null"]), mesh_types::Cause::Other),
+    ] {
+        let mut failed = fixture.executor.exec(id, spec).await.unwrap();
+        assert_eq!(failed.control.wait().await.unwrap_err().cause(), cause);
+    }
     let mut short = fixture.executor.exec(id, spec(&["sh", "-c", "exit 3"])).await.unwrap();
     short.control.started().await.unwrap();
     assert_eq!(short.control.wait().await.unwrap(), 3);

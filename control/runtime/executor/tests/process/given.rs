@@ -80,6 +80,17 @@ pub(super) async fn files_are_taken_before_the_start() {
     fixture.end().await;
 }
 
+pub(super) async fn a_file_in_a_read_only_mount_says_why() {
+    let mut fixture = Fixture::container(&["true"]);
+    let source = fixture.dir.join("conf");
+    fs::create_dir(&source).unwrap();
+    fixture.task.spec.container.mounts = vec![Mount { read_only: true, ..bind(&source, "/conf") }];
+    fixture.context.files = vec![file("/conf/app", 0o444, "x=1")];
+    let message = start_error(&fixture).await;
+    assert!(message.ends_with("\"/conf/app\": read-only file system"), "{message}");
+    fixture.end().await;
+}
+
 pub(super) async fn files_may_be_where_links_lead_to_nothing() {
     let mut fixture =
         Fixture::container(&["cat", "/etc/site", "/srv/site/conf", "/sites/more", "/srv/more"]);

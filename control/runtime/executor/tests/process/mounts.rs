@@ -160,10 +160,9 @@ pub(super) async fn mounts_of_the_host_come_through() {
 
 pub(super) async fn what_cannot_be_mounted_is_said() {
     let fixture = Fixture::with_mounts("true", vec![bind(Path::new("/no/such"), "/x")]);
-    let error =
-        fixture.executor.prepare(&fixture.task, &fixture.context).await.unwrap_err().to_string();
+    let error = fixture.executor.prepare(&fixture.task, &fixture.context).await.unwrap_err();
     let says = "invalid mount config for type \"bind\": bind source path does not exist: /no/such";
-    assert_eq!(error, says);
+    assert_eq!((error.cause(), &*error.to_string()), (mesh_types::Cause::Mount, says));
     fixture.end().await;
 }
 

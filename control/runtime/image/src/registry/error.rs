@@ -3,6 +3,7 @@
 use std::{error::Error, time::Duration};
 
 use http::StatusCode;
+use rustls::{CertificateError, InvalidMessage, OtherError};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -192,32 +193,45 @@ fn list(platforms: &[Platform]) -> String {
 
 /// The innermost cause, which says the most: "Connection refused" rather than "client error".
 pub(super) fn cause(error: &(dyn Error + 'static)) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    let said = innermost.to_string();
-    // What rustls says of an answer without TLS.
-    if said.contains("InvalidContentType") {
-        return "it does not speak HTTPS; list the registry as insecure to do without".to_owned();
-    }
-    let Some((_, why)) = said.split_once("invalid peer certificate: ") else { return said };
+    let innermost = innermost(error);
+    let certificate = match innermost.downcast_ref() {
+        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            return "it does not speak HTTPS; list the registry as insecure to do without"
+                .to_owned();
+        }
+        Some(rustls::Error::InvalidCertificate(certificate)) => certificate,
+        _ => return innermost.to_string(),
+    };
     // The library's word stays, for those who search for it.
-    let (why, remedy) = match why {
-        "UnknownIssuer" => (
-            "its CA is unknown (UnknownIssuer)",
+    let (why, remedy) = match certificate {
+        CertificateError::UnknownIssuer => (
+            "its CA is unknown (UnknownIssuer)".to_owned(),
             "put that CA's certificate into `registry_certs_dir`",
         ),
-        _ if why.contains("CaUsedAsEndEntity") => (
-            "it is a CA's, which a server may not use as its own (CaUsedAsEndEntity)",
+        CertificateError::Other(other) if is_ca_used_as_server(other) => (
+            "it is a CA's, which a server may not use as its own (CaUsedAsEndEntity)".to_owned(),
             "give the registry one with CA:FALSE and put its issuer's into `registry_certs_dir`",
         ),
-        _ => (why, "give the registry a valid one"),
+        other => (other.to_string(), "give the registry a valid one"),
     };
     format!(
         "its certificate is not trusted: {why}; {remedy}, or list the registry in \
          `insecure_registries`"
     )
+}
+
+/// The last of an error's sources. `io::Error::source` skips the error that it wraps.
+fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    let wrapped = error.downcast_ref().and_then(std::io::Error::get_ref);
+    match wrapped {
+        Some(wrapped) => innermost(wrapped),
+        None => error.source().map_or(error, innermost),
+    }
+}
+
+/// Decides by text: rustls passes this error of its verifier on without exporting its type.
+fn is_ca_used_as_server(error: &OtherError) -> bool {
+    error.to_string().contains("CaUsedAsEndEntity")
 }
 
 /// What a registry says in the body of an error, made short; its status if it says nothing.
@@ -256,18 +270,22 @@ mod tests {
 
     #[test]
     fn the_remedy_is_in_the_cause() {
-        let cause = |text: &str| cause(&io::Error::other(rustls::Error::General(text.to_owned())));
+        // As tokio-rustls and hyper-rustls wrap it.
+        let cause = |error: rustls::Error| cause(&io::Error::other(io::Error::other(error)));
+        let of_ca = OtherError(std::sync::Arc::new(io::Error::other("CaUsedAsEndEntity")));
         for (why, remedy) in [
-            ("UnknownIssuer", "put that CA's certificate into `registry_certs_dir`"),
-            ("Other(OtherError(CaUsedAsEndEntity))", "one with CA:FALSE"),
-            ("Expired", "Expired; give the registry a valid one"),
+            (
+                CertificateError::UnknownIssuer,
+                "put that CA's certificate into `registry_certs_dir`",
+            ),
+            (CertificateError::Other(of_ca), "one with CA:FALSE"),
+            (CertificateError::Expired, "Expired; give the registry a valid one"),
         ] {
-            let said = cause(&format!("invalid peer certificate: {why}"));
+            let said = cause(why.into());
             assert!(said.starts_with("its certificate is not trusted: "), "{said}");
             assert!(said.contains(remedy), "{said}");
         }
-        let plain = "received corrupt message of type InvalidContentType";
-        assert!(cause(plain).contains("does not speak HTTPS"));
+        assert!(cause(InvalidMessage::InvalidContentType.into()).contains("does not speak HTTPS"));
     }
 
     #[test]

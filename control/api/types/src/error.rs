@@ -1,0 +1,84 @@
+//! The body of an error, and the causes that clients decide by.
+
+use serde::{Deserialize, Serialize};
+
+/// The body of every error.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorBody {
+    /// What failed and what to do.
+    pub message: String,
+    /// mesh's own, where the HTTP status does not say enough. Read it with [`Self::cause()`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<ErrorCause>,
+}
+
+/// Why a request was refused, more exactly than its HTTP status says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorCause {
+    /// The daemon has no such route. It may be older than the client.
+    UnknownRoute,
+    /// The object has changed since the client read it.
+    OutOfSequence,
+    /// The update would change more of a secret or config than its labels.
+    Immutable,
+    /// An object of that name exists.
+    AlreadyExists,
+    /// No address, port or id is left.
+    Exhausted,
+    /// The node is in no cluster.
+    NotInSwarm,
+    /// The node is a worker.
+    NotManager,
+    /// The manager waits for its unlock key.
+    Locked,
+    /// No leader has a majority of the managers.
+    NoLeader,
+    /// The node was removed from its cluster.
+    NodeRemoved,
+    /// A cause of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl ErrorBody {
+    /// Its cause, also from a daemon that sends none.
+    #[must_use]
+    pub fn cause(&self) -> Option<ErrorCause> {
+        self.cause.or_else(|| legacy_cause(&self.message))
+    }
+}
+
+/// The causes that clients need, in an error without one.
+///
+/// Decides by text: Docker and the releases up to level 2 send only a message. These are their
+/// fixed words, compared from the start so that no object's name can match.
+pub(crate) fn legacy_cause(message: &str) -> Option<ErrorCause> {
+    match message {
+        "page not found" => Some(ErrorCause::UnknownRoute),
+        "rpc error: code = Unknown desc = update out of sequence" => {
+            Some(ErrorCause::OutOfSequence)
+        }
+        "rpc error: code = InvalidArgument desc = only updates to Labels are allowed" => {
+            Some(ErrorCause::Immutable)
+        }
+        _ => message.starts_with("this node was removed").then_some(ErrorCause::NodeRemoved),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn errors_of_every_release_are_understood() {
+        let cause = |body| serde_json::from_value::<ErrorBody>(body).unwrap().cause();
+        let reworded = json!({ "message": "any words", "cause": "out_of_sequence" });
+        assert_eq!(cause(reworded), Some(ErrorCause::OutOfSequence));
+        assert_eq!(cause(json!({ "message": "x", "cause": "later" })), Some(ErrorCause::Other));
+        assert_eq!(cause(json!({ "message": "page not found" })), Some(ErrorCause::UnknownRoute));
+        assert_eq!(cause(json!({ "message": "invalid name `update out of sequence`" })), None);
+    }
+}

@@ -1,0 +1,149 @@
+//! Finds the cause in the task statuses of releases up to level 2, which have only texts.
+//!
+//! That happens once, when such a status enters the store: from a node, from the log, or from a
+//! snapshot. Below level 3 the log has no causes, so every manager derives the same ones here. The
+//! patterns are the texts of those releases and never change. They are anchored at the start,
+//! because the rest of a text may quote paths and programs.
+
+use mesh_types::{
+    Cause,
+    task::{TaskState, TaskStatus},
+};
+use serde::{Deserialize, Deserializer};
+
+/// Gives a status its cause, unless it has one.
+pub(super) fn fill_in(status: &mut TaskStatus) {
+    status.cause = status.cause.or_else(|| classify(status));
+}
+
+/// Reads the status of a stored task.
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<TaskStatus, D::Error> {
+    let mut status = TaskStatus::deserialize(from)?;
+    fill_in(&mut status);
+    Ok(status)
+}
+
+fn classify(status: &TaskStatus) -> Option<Cause> {
+    let TaskStatus { state, message, err, .. } = status;
+    if err.is_empty() {
+        let fetches = ["pulling", "copying "].iter().any(|start| message.starts_with(start));
+        return (*state == TaskState::Preparing && fetches).then_some(Cause::Pulling);
+    }
+    Some(match state {
+        TaskState::Orphaned => Cause::Lost,
+        TaskState::Starting if message.starts_with("started; not healthy yet") => {
+            Cause::NotHealthyYet
+        }
+        TaskState::Failed if message == "starting" => Cause::StartFailed,
+        _ => of_error(err),
+    })
+}
+
+/// Errors that their first words identify.
+const STARTS: &[(&str, Cause)] = &[
+    ("no free address on network ", Cause::NoAddress),
+    ("host-mode port already in use", Cause::HostPortInUse),
+    ("insufficient ", Cause::InsufficientResources),
+    ("pull access denied for ", Cause::ImageDenied),
+    ("invalid mount config ", Cause::Mount),
+    ("network: ", Cause::Network),
+    ("detaching the network: ", Cause::Network),
+    ("unhealthy container", Cause::Unhealthy),
+    ("task: unhealthy container", Cause::Unhealthy),
+    ("task: lost ", Cause::Lost),
+];
+
+fn of_error(err: &str) -> Cause {
+    if let Some((_, cause)) = STARTS.iter().find(|(start, _)| err.starts_with(start)) {
+        return *cause;
+    }
+    if let Some(reasons) = err.strip_prefix("no suitable node") {
+        return of_refusal(reasons);
+    }
+    if let Some(rest) = err.strip_prefix("task: non-zero exit (") {
+        let how = rest.split_once("): ").map_or("", |(_, how)| how);
+        return match how {
+            _ if how.starts_with("out of memory") => Cause::OutOfMemory,
+            _ if how.starts_with("dockerexec: unhealthy container") => Cause::Unhealthy,
+            _ => Cause::Exited,
+        };
+    }
+    let mut words = err.split(' ');
+    match std::array::from_fn(|_| words.next().unwrap_or_default()) {
+        [_image, "not", "found", "in", "registry"] => Cause::ImageNotFound,
+        ["task", _id, "was", "lost:", _] => Cause::Lost,
+        _ => Cause::Other,
+    }
+}
+
+/// The scheduler lists its reasons in parentheses. The user's constraints follow those.
+fn of_refusal(reasons: &str) -> Cause {
+    let listed = reasons.trim_start_matches([' ', '(']).split(')').next().unwrap_or_default();
+    let of_reason = |reason: &str| match reason.split(' ').next() {
+        Some("insufficient") if reason.contains(" memory ") => Cause::InsufficientMemory,
+        Some("insufficient") => Cause::InsufficientResources,
+        Some("host-mode") => Cause::HostPortInUse,
+        Some("max") => Cause::MaxReplicas,
+        Some("scheduling") => Cause::Constraints,
+        _ => Cause::NoNode,
+    };
+    crate::leader::easiest_to_fix(listed.split("; ").map(of_reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        fixtures::{Bench, service},
+        store::Store,
+    };
+
+    #[test]
+    fn texts_of_released_versions_get_their_causes() {
+        let bind = "invalid mount config for type \"bind\": bind source path does not exist";
+        let unsuited = |reasons: &str| format!("no suitable node ({reasons}");
+        for (err, cause) in [
+            (format!("{bind}: /srv/healthdata"), Cause::Mount),
+            ("cannot open /out of memory/health".into(), Cause::Other),
+            ("a:1 not found in registry r: manifest unknown".into(), Cause::ImageNotFound),
+            ("pull access denied for a, repository does not exist".into(), Cause::ImageDenied),
+            ("task: non-zero exit (3)".into(), Cause::Exited),
+            ("task: non-zero exit (137): out of memory, limit 16MiB".into(), Cause::OutOfMemory),
+            (
+                "task: non-zero exit (1): dockerexec: unhealthy container: out of memory".into(),
+                Cause::Unhealthy,
+            ),
+            ("task 1 was lost: its shim is gone".into(), Cause::Lost),
+            ("no free address on network a (10.0.1.0/29): 5 of 5 in use".into(), Cause::NoAddress),
+            ("no suitable node".into(), Cause::NoNode),
+            (unsuited("insufficient CPUs and memory on 1 node)"), Cause::InsufficientMemory),
+            (
+                unsuited(
+                    "unsupported platform on 1 node; max replicas per node reached on 1 node)",
+                ),
+                Cause::MaxReplicas,
+            ),
+            (
+                unsuited("scheduling constraints not satisfied on 1 node): a==insufficient memory"),
+                Cause::Constraints,
+            ),
+        ] {
+            assert_eq!(of_error(&err), cause, "{err}");
+        }
+    }
+
+    #[test]
+    fn tasks_in_a_snapshot_of_a_released_version_get_their_causes() {
+        let mut bench = Bench::with_nodes(1);
+        let mut spec = service("web", 1, &[]);
+        spec.task.constraints = vec!["node.labels.disk==ssd".parse().unwrap()];
+        let web = bench.create_service(1, spec);
+        bench.run();
+        let task = bench.live(web)[0].id;
+        let mut released = bench.store.clone();
+        released.tasks.get_mut(&task).unwrap().status.cause = None;
+        let snapshot = rmp_serde::to_vec_named(&released).unwrap();
+        let read: Store = rmp_serde::from_slice(&snapshot).unwrap();
+        assert_eq!(read.tasks[&task].status.cause, Some(Cause::Constraints));
+    }
+}

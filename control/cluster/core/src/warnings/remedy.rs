@@ -1,0 +1,128 @@
+//! What is wrong with a task and what to do about it. This is the one place that chooses a remedy
+//! for a task, and it goes by the [`Cause`] alone.
+
+use mesh_types::{Cause, task::TaskState};
+
+use super::services::{is_under_way, node_of};
+use crate::{model::Task, store::Store};
+
+/// A problem in words, with its remedy.
+#[derive(Debug)]
+pub(super) struct Diagnosis {
+    pub(super) text: String,
+    pub(super) cause: Option<Cause>,
+    /// No node takes the task, so `service why` has the details.
+    pub(super) unplaced: bool,
+}
+
+impl Diagnosis {
+    /// The same, with words before it.
+    pub(super) fn after(self, lead: &str) -> Self {
+        Self { text: format!("{lead}: {}", self.text), ..self }
+    }
+}
+
+impl From<String> for Diagnosis {
+    fn from(text: String) -> Self {
+        Self { text, cause: None, unplaced: false }
+    }
+}
+
+/// What a task reports, where, and what to do about it.
+pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
+    let (status, state) = (&task.status, task.status.state.name());
+    let node = node_of(store, task).filter(|_| status.state >= TaskState::Assigned);
+    let on = node.map(|node| format!(" (on {})", node.name())).unwrap_or_default();
+    let mut unplaced = false;
+    let text = match (status.state, status.err.trim()) {
+        (TaskState::Running, "") => {
+            format!("a task is out of reach{on}; see the warning of its node")
+        }
+        (TaskState::Complete, _) => format!("its program ended with status 0{on}; {}", logs(task)),
+        (_, "") if is_under_way(task) => {
+            format!("a task hangs in state {state}{on}: {}; see meshd's log there", status.message)
+        }
+        (_, "") => format!("a task is {state}{on}; {}", logs(task)),
+        (_, err) => {
+            let cause = status.cause.unwrap_or(Cause::Other);
+            unplaced = is_about_placement(cause);
+            let what = if cause == Cause::Unhealthy { unhealthy(err) } else { err.to_owned() };
+            format!("{what}{on}; {}", remedy(cause, task))
+        }
+    };
+    Diagnosis { text, cause: status.cause, unplaced }
+}
+
+fn remedy(cause: Cause, task: &Task) -> String {
+    let name = &task.service_name;
+    let make_room = |first: &str| format!("{first}, run fewer replicas, or add a node");
+    let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
+    let ran = task.status.exit_code.is_some() || task.status.pid.is_some();
+    match cause {
+        Cause::NoAddress => {
+            "make room on that network (VIPs take addresses too), or use a larger one".to_owned()
+        }
+        Cause::InsufficientMemory if mebibytes > 0 => {
+            make_room(&format!("reserve less than {mebibytes} MiB of memory"))
+        }
+        Cause::InsufficientMemory | Cause::InsufficientResources => make_room("reserve less"),
+        Cause::HostPortInUse => {
+            let fixed = task.spec.host_ports.iter().filter(|port| port.published != 0);
+            let ports: Vec<_> =
+                fixed.map(|it| format!(" {}/{}", it.published, it.protocol)).collect();
+            make_room(&format!("free or change host port{}", ports.join(",")))
+        }
+        Cause::MaxReplicas => make_room("raise --replicas-max-per-node"),
+        Cause::Constraints => {
+            "change the constraint, or label or add a node that meets it".to_owned()
+        }
+        Cause::NoNode => "bring back or add a node that can run it".to_owned(),
+        Cause::ImageNotFound => {
+            format!("check the image's name and tag: `meshctl service update --image IMAGE {name}`")
+        }
+        Cause::ImageDenied => format!(
+            "check the image's name, or log in and run `meshctl service update \
+             --with-registry-auth {name}`"
+        ),
+        Cause::Mount => format!(
+            "provide the mount's source on every node that may run it, or change the mount: \
+             `meshctl service update {name}`"
+        ),
+        Cause::Network => "see the warnings of that node, and meshd's log there".to_owned(),
+        Cause::NotHealthyYet | Cause::Unhealthy => format!("check --health-cmd; {}", logs(task)),
+        Cause::OutOfMemory => "raise --limit-memory, or have it use less".to_owned(),
+        Cause::Exited => logs(task),
+        Cause::Lost => "see meshd's log on that node".to_owned(),
+        Cause::Other if ran => logs(task),
+        Cause::Pulling | Cause::StartFailed | Cause::FileNotFound | Cause::Other => {
+            format!("fix that, or change the service: `meshctl service update {name}`")
+        }
+    }
+}
+
+fn is_about_placement(cause: Cause) -> bool {
+    matches!(
+        cause,
+        Cause::InsufficientMemory
+            | Cause::InsufficientResources
+            | Cause::HostPortInUse
+            | Cause::MaxReplicas
+            | Cause::Constraints
+            | Cause::NoNode
+    )
+}
+
+fn logs(task: &Task) -> String {
+    format!("`meshctl service logs {}` shows its output", task.service_name)
+}
+
+/// The error of an unhealthy task in plain words.
+///
+/// Decides by text: Docker's API fixes the words before the health check's output. They are left
+/// out here; the remedy does not depend on them.
+fn unhealthy(err: &str) -> String {
+    match err.split_once("unhealthy container") {
+        Some((_, output)) => format!("its health check fails{output}"),
+        None => err.to_owned(),
+    }
+}

@@ -1,0 +1,40 @@
+//! Finds the cause in the errors of shims and nodes of older releases, which send only a text.
+//!
+//! The patterns are the texts of those releases, so they never change.
+
+use mesh_types::{Cause, Failure};
+
+/// Why a command did not run in a task, by the text of an older release.
+#[must_use]
+pub fn exec_failure(text: String) -> Failure {
+    if text.starts_with("not a request") {
+        let explained = "the task was started by an older version of meshd, which has neither \
+                         terminals nor other users for commands: replace it with `docker service \
+                         update --force SERVICE`";
+        return explained.into();
+    }
+    // The user's words are in the middle of these texts.
+    let about_file = text.starts_with("exec: \"") || text.starts_with("working directory \"");
+    let missing = text.ends_with(": no such file or directory")
+        || text.ends_with(": executable file not found in $PATH");
+    Failure::new(if about_file && missing { Cause::FileNotFound } else { Cause::Other }, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_words_of_the_release_count() {
+        for (text, cause) in [
+            (r#"exec: "x": executable file not found in $PATH"#, Cause::FileNotFound),
+            (r#"exec: "/x": stat /x: no such file or directory"#, Cause::FileNotFound),
+            (r#"working directory "/x": no such file or directory"#, Cause::FileNotFound),
+            (r#"exec: "/not found/x": permission denied"#, Cause::Other),
+        ] {
+            assert_eq!(exec_failure(text.to_owned()), Failure::new(cause, text));
+        }
+        let unknown = exec_failure("not a request: unknown variant `exec_as`".to_owned());
+        assert!(unknown.text.contains("older version"), "{unknown}");
+    }
+}

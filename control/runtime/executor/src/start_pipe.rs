@@ -1,0 +1,35 @@
+//! The pipe through which a child of the shim reports why its program did not start.
+//!
+//! Both ends are the same binary. The pipe closes without data when the program runs. Otherwise it
+//! carries the name of the cause, a newline and the text.
+
+use std::{io, os::fd::BorrowedFd};
+
+use mesh_types::{Cause, Failure};
+
+use crate::sys;
+
+/// Reports a failure and ends the calling process.
+pub(crate) fn fail(writer: BorrowedFd<'_>, failure: impl Into<Failure>) -> ! {
+    let Failure { cause, text } = failure.into();
+    sys::tell(writer, &format!("{}\n{text}", cause.name()));
+    sys::exit_now(127)
+}
+
+/// What a child wrote. `None`: nothing, so its program runs.
+pub(crate) fn decode(written: &[u8]) -> Option<Failure> {
+    let written = String::from_utf8_lossy(written);
+    let (name, text) = written.split_once('\n')?;
+    let cause = Cause::ALL.iter().find(|cause| cause.name() == name);
+    Some(Failure::new(cause.copied().unwrap_or(Cause::Other), text))
+}
+
+/// Waits until a task's program runs.
+///
+/// # Errors
+/// The sentence that the user should read.
+pub(crate) fn wait_for_start(mut reader: impl io::Read) -> Result<(), String> {
+    let mut written = Vec::new();
+    reader.read_to_end(&mut written).map_err(|error| error.to_string())?;
+    decode(&written).map_or(Ok(()), |failure| Err(failure.text))
+}

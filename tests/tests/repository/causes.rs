@@ -1,0 +1,82 @@
+//! Code decides by causes, not by the text of an error.
+#![expect(clippy::unwrap_used, reason = "a test")]
+
+use std::fs;
+
+use crate::tidy::{files, shown};
+
+/// The names that errors' texts have in this workspace.
+const TEXTS: &[&str] = &[
+    "err",
+    "error",
+    "message",
+    "why",
+    "reason",
+    "complaint",
+    "detail",
+    "whole(&err)",
+    "whole(&error)",
+];
+/// Ways to search or compare a text, up to a literal.
+const SEARCHES: &[&str] = &[
+    ".contains(\"",
+    ".starts_with(\"",
+    ".ends_with(\"",
+    ".strip_prefix(\"",
+    ".split_once(\"",
+    ".find(\"",
+    " == \"",
+];
+/// In the comment of a function that has no other way, before the reason.
+const EXCUSE: &str = "Decides by text:";
+
+fn searches_an_error(line: &str) -> bool {
+    let is_text = |before: &str| {
+        let before = before.trim_end_matches(".to_string()");
+        let rests = TEXTS.iter().filter_map(|name| before.strip_suffix(name));
+        rests.into_iter().any(|rest| !rest.ends_with(|c: char| c.is_alphanumeric() || c == '_'))
+    };
+    SEARCHES.iter().any(|search| line.match_indices(search).any(|(at, _)| is_text(&line[..at])))
+}
+
+/// The lines of a file's product code that search an error without an excuse.
+fn offences(source: &str) -> Vec<usize> {
+    let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let (mut announced, mut excused, mut found) = (false, false, Vec::new());
+    for (index, line) in product.lines().enumerate() {
+        if line.trim_start().starts_with("//") {
+            announced |= line.contains(EXCUSE);
+            continue;
+        }
+        if line.split_whitespace().any(|word| word == "fn") {
+            excused = std::mem::take(&mut announced);
+        }
+        // Assertions of fuzz targets check texts, as tests do.
+        let decides = !excused && !line.trim_start().starts_with("assert");
+        found.extend((decides && searches_an_error(line)).then_some(index + 1));
+    }
+    found
+}
+
+#[test]
+fn nothing_decides_by_the_text_of_an_error() {
+    let sample = "/// Decides by text: nft.\nfn a() { err.contains(\"x\") }\n\
+                  fn b() { e.message == \"x\" }\nfn c() { stderr.contains(\"x\") }";
+    assert_eq!(offences(sample), [3]);
+    let mut wrong = Vec::new();
+    for path in files(&[".rs"]) {
+        let name = shown(&path);
+        // Tests check texts. Modules named `legacy` classify the texts of older releases.
+        let exempt = ["tests", "bench/", "/sim", "legacy"].iter().any(|part| name.contains(part));
+        if !exempt {
+            let lines = offences(&fs::read_to_string(&path).unwrap());
+            wrong.extend(lines.into_iter().map(|line| format!("{name}:{line}")));
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "give the error a typed cause. If a foreign program forces this, do it in one function \
+         whose comment says `{EXCUSE}` and why:\n{}",
+        wrong.join("\n")
+    );
+}
