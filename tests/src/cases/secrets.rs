@@ -369,7 +369,27 @@ fn goes_on_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     given(c, "meshctl", "stack deploy --prune -c - half", typo)?.refused(&["tpyo"])?;
     changed_files_prune_nothing(c, dir)?;
     c.meshctl("m1", "service inspect half_a")?.ok()?;
-    c.meshctl("m1", "stack rm half")?.ok().map(drop)
+    c.meshctl("m1", "stack rm half")?.ok()?;
+    an_empty_name_switches_no_volume(c)
+}
+
+/// The first deployment mounts what earlier releases made of an empty name.
+fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
+    let with_name = |verb: &str, name: &str| {
+        let text = format!(
+            "services: {{db: {{image: busybox, volumes: ['data:/d'], deploy: {{replicas: 0}}}}}}\n\
+             volumes: {{data: {{external: true, name: '{name}'}}}}"
+        );
+        given(c, "meshctl", &format!("stack {verb} -c - old"), &text)
+    };
+    with_name("deploy --detach", "old_data")?.ok()?;
+    with_name("deploy --detach", "")?.refused(&["means volume data", "uses volume old_data"])?;
+    let diff = with_name("diff", "")?.ok()?;
+    ensure!(diff.starts_with("! volumes.data has an empty name"), "{diff}");
+    with_name("deploy --detach", "data")?.ok()?;
+    let said = with_name("deploy --detach", "")?.ok()?;
+    ensure!(said.contains("old_db is up to date"), "{said}");
+    c.meshctl("m1", "stack rm old")?.ok().map(drop)
 }
 
 /// `diff` tells what would go and what it cannot know, and a refused secret ends a deployment

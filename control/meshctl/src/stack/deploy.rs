@@ -19,6 +19,7 @@ use super::{
     order::{Dependency, Step, order},
     services_of,
     spec::{Stack, stack},
+    unnamed,
 };
 use crate::{
     client::{Client, escape, is_missing},
@@ -79,6 +80,10 @@ pub(super) struct ImageArgs {
 pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     let file = args.files.load()?;
     let (wanted, steps) = (stack(&args.stack, &file)?, order(&file)?);
+    let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
+    if !switches.is_empty() {
+        bail!("stack {} was not deployed: {}", args.stack, switches.join("; "));
+    }
     for network in &wanted.external {
         external(client, network).await?;
     }

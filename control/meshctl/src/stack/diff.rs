@@ -11,6 +11,7 @@ use super::{
     deploy::{ImageArgs, pin, refer},
     name, of_stack, services_of,
     spec::stack,
+    unnamed,
 };
 use crate::{
     client::{Client, escape, is_missing},
@@ -31,8 +32,11 @@ pub(crate) struct DiffArgs {
 }
 
 pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
-    let wanted = stack(&args.stack, &args.files.load()?)?;
-    let (mut lines, mut hidden) = (Vec::new(), Vec::new());
+    let file = args.files.load()?;
+    let wanted = stack(&args.stack, &file)?;
+    let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
+    let mut lines: Vec<String> = switches.iter().map(|why| format!("! {why}")).collect();
+    let mut hidden = Vec::new();
     let there: Vec<Network> = client.get(&of_stack("/networks", &args.stack)?).await?;
     for network in &wanted.networks {
         match there.iter().find(|there| there.name == network.name) {

@@ -97,6 +97,7 @@ impl Reading<'_> {
         }
         for kind in ["networks", "volumes", "secrets", "configs"] {
             for (name, node) in below(&mut file, kind) {
+                drop_empty_drivers(node);
                 settle_external(kind, name, node, &mut self.notes)?;
                 if let Some(file) = node.text("file") {
                     let file = self.path(&file);
@@ -156,7 +157,7 @@ impl Reading<'_> {
         let Some(mut volumes) = service.take("volumes") else { return Ok(()) };
         if let Value::List(mounts) = &mut volumes.value {
             for mount in mounts.iter_mut().filter(|mount| is(mount, "type", "bind")) {
-                let Some(source) = mount.text("source") else {
+                let Some(source) = mount.text("source").filter(|path| !path.is_empty()) else {
                     bail!("{}: services.{name}.volumes: a bind needs a source", mount.at);
                 };
                 let source = self.path(&source);
@@ -212,7 +213,20 @@ pub(super) fn below<'a>(
     all.unwrap_or_default().iter_mut().map(|(name, node)| (name.as_str(), node))
 }
 
-/// `external` becomes a truth value, and a name is there.
+/// An empty driver, as an unset variable leaves it, means the default one.
+fn drop_empty_drivers(node: &mut Node) {
+    for key in ["driver", "template_driver"] {
+        if is(node, key, "") {
+            node.take(key);
+        }
+    }
+    if let Some(ipam) = node.get_mut("ipam") {
+        drop_empty_drivers(ipam);
+    }
+}
+
+/// Turns `external` into a truth value, and moves the name under it to `name`. An empty name stays
+/// empty, so that [`super::unnamed`] can find it.
 fn settle_external(kind: &str, name: &str, node: &mut Node, notes: &mut Vec<String>) -> Result<()> {
     let at = node.at.clone();
     let old_name = match node.take("external").map(|node| node.value) {
@@ -245,11 +259,17 @@ fn settle_external(kind: &str, name: &str, node: &mut Node, notes: &mut Vec<Stri
             notes.push(format!("{at}: {kind}.{name}.{other} is ignored: {name} is external"));
         }
     }
-    if old_name.is_some() && node.get("name").is_some() {
-        bail!("{at}: {kind}.{name} has two names: leave out the one under `external`");
+    let given = match (old_name, node.text("name")) {
+        (Some(old), Some(new)) if !old.is_empty() && !new.is_empty() => {
+            bail!("{at}: {kind}.{name} has two names: leave out the one under `external`")
+        }
+        (Some(old), Some(new)) => Some(if old.is_empty() { new } else { old }),
+        (old, new) => old.or(new),
+    };
+    if given.as_deref() == Some("") {
+        notes.push(format!("{at}: {kind}.{name} has an empty name, so `{name}` itself is used"));
     }
-    let said = old_name.or_else(|| node.text("name"));
-    node.set("name", Value::Text(said.unwrap_or_else(|| name.to_owned())));
+    node.set("name", Value::Text(given.unwrap_or_else(|| name.to_owned())));
     node.set("external", Value::Flag(true));
     Ok(())
 }
@@ -274,7 +294,11 @@ fn check(file: &Node) -> Result<()> {
         };
         let mounted = service.items("volumes").iter().filter_map(|mount| {
             let volume = mount.get("type").is_none() || is(mount, "type", "volume");
-            Some(("volumes", mount.text("source").filter(|_| volume)?, &mount.at))
+            Some((
+                "volumes",
+                mount.text("source").filter(|name| volume && !name.is_empty())?,
+                &mount.at,
+            ))
         });
         for (kind, used, at) in joined.chain(used("secrets")).chain(used("configs")).chain(mounted)
         {

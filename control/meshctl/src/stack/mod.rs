@@ -18,6 +18,7 @@ mod spec;
 #[cfg(test)]
 mod tests;
 mod text;
+mod unnamed;
 mod yaml;
 
 use std::{collections::BTreeMap, time::Duration};

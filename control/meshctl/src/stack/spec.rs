@@ -62,7 +62,7 @@ pub(super) fn stack(name: &str, file: &Node) -> Result<Stack> {
     Ok(made)
 }
 
-fn is_external(node: &Node) -> bool {
+pub(super) fn is_external(node: &Node) -> bool {
     node.flag("external") == Some(true)
 }
 
@@ -83,7 +83,11 @@ impl Convert<'_> {
     fn name_of(&self, kind: &str, name: &str) -> String {
         let node = self.file.get(kind).and_then(|all| all.get(name));
         let own = node.and_then(|node| node.text("name")).filter(|name| !name.is_empty());
-        own.unwrap_or_else(|| format!("{}_{name}", self.stack))
+        match own {
+            Some(own) => own,
+            None if node.is_some_and(is_external) => name.to_owned(),
+            None => format!("{}_{name}", self.stack),
+        }
     }
 
     fn labels(&self, node: Option<&Node>) -> Map {

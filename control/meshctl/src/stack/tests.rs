@@ -498,6 +498,54 @@ fn other_files_are_extended_and_included_with_their_own_paths() {
     assert!(said(&at("include: [DIR/loop.yml]")).contains("include has a cycle"));
 }
 
+/// A service that uses one external object of each kind, defined as given.
+fn with_externals(definition: &str) -> String {
+    let uses = "volumes: ['x:/x']\n    networks: [x]\n    secrets: [x]\n    configs: [x]";
+    let kinds = ["volumes", "networks", "secrets", "configs"];
+    with(uses) + &kinds.map(|kind| format!("{kind}: {{x: {definition}}}\n")).concat()
+}
+
+#[test]
+fn an_empty_name_is_no_name() {
+    let plain = service(&[&with_externals("{external: true}")]);
+    assert_eq!(plain["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"], "x");
+    for definition in [
+        "{external: true, name: '${UNSET}'}",
+        "{external: {name: '${UNSET}'}}",
+        "{external: {name: ''}, name: x}",
+        "{external: {name: x}, name: ''}",
+    ] {
+        assert_eq!(service(&[&with_externals(definition)]), plain, "{definition}");
+    }
+    let own = with("volumes: [{type: volume, source: '', target: /x}]")
+        + "networks: {default: {name: '', driver: '', ipam: {driver: ''}}}";
+    let network = made_in("/srv", &[&own]).unwrap().networks.remove(0);
+    assert_eq!([network.name, network.driver], ["app_default", "overlay"]);
+    assert_eq!(network.ipam.driver, "default");
+}
+
+#[test]
+fn objects_of_earlier_releases_are_not_switched_silently() {
+    let specs = |definition| made_in("/srv", &[&with_externals(definition)]).unwrap().services;
+    let empty = "{external: true, name: ''}";
+    let (wanted, mut former) = (specs(empty), specs("{external: true, name: app_x}"));
+    former[0].task_template.networks[0].target = "n1".into();
+    let networks =
+        [mesh_api::Network { id: "n1".into(), name: "app_x".into(), ..Default::default() }];
+    let file = load_in("/srv", &[with_externals(empty).as_bytes()]).0.unwrap();
+    let unnamed = super::unnamed::find("app", &file);
+    assert_eq!(unnamed.len(), 4);
+    for object in &unnamed {
+        let why = object.switch(&former, &wanted, &networks, false).unwrap();
+        assert!(why.contains("app_web uses") && why.contains("`name: app_x`"), "{why}");
+        assert!(why.contains("`name: x`"), "{why}");
+        assert_eq!(object.switch(&[], &wanted, &networks, false), None, "a new stack");
+        assert_eq!(object.switch(&wanted, &wanted, &networks, true), None, "switched already");
+    }
+    let after_rm = unnamed[0].switch(&[], &wanted, &networks, true).unwrap();
+    assert!(after_rm.contains("may have written to volume app_x"), "{after_rm}");
+}
+
 #[test]
 fn half_a_file_does_no_harm() {
     for end in (0..ALL.len()).step_by(11) {
