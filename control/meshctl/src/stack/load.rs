@@ -70,7 +70,7 @@ impl Reading<'_> {
     /// One file in its one form, as far as that needs no other file.
     pub(super) fn shaped(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
         let text = decode(bytes).with_context(|| format!("cannot read {name}"))?;
-        let mut file = parse(name, &text)?;
+        let mut file = parse(name, &text, &mut self.notes)?;
         if !matches!(file.value, Value::Map(_)) {
             bail!("{}: this is no stack's file: it begins with `services:` or such", file.at);
         }

@@ -5,6 +5,7 @@ mod compare;
 mod deploy;
 mod diff;
 mod interpolate;
+mod lenient;
 mod load;
 mod merge;
 mod order;

@@ -81,7 +81,7 @@ mod tests {
     fn what_is_printed_reads_back() {
         let text = "a: x\nb:\n  - c: \"1\"\n    d:\n      - \"yes\"\n      - \"22:22\"\n  - {}\n  - \
                     \"a: b\"\ne: \"ü\\n$\"\nf: []\n\"no\": v1.2\ng: \"\"\nh: null";
-        let tree = parse("f", text).unwrap();
+        let tree = parse("f", text, &mut Vec::new()).unwrap();
         assert_eq!(yaml(&tree, true), text);
         assert!(yaml(&tree, false).contains(r#"e: "ü\n$$""#));
     }

@@ -2,8 +2,11 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
+
+use super::lenient::standardized;
 
 /// More values than any stack has: aliases of aliases may mean billions.
 const NODES_MAX: usize = 100_000;
@@ -105,14 +108,19 @@ impl Node {
     }
 }
 
-/// The one document of a file.
-pub(super) fn parse(file: &str, text: &str) -> Result<Node> {
+/// Reads the first document of a file that is not empty. What is ignored is added to `notes`.
+pub(super) fn parse(file: &str, text: &str, notes: &mut Vec<String>) -> Result<Node> {
+    // Standard YAML is never rewritten.
+    let is_standard = Parser::new_from_str(text).all(|event| event.is_ok());
+    let rewritten = (!is_standard).then(|| standardized(text));
+    let text = rewritten.as_deref().unwrap_or(text);
     let mut composer = Composer {
         events: Parser::new_from_str(text),
         file: file.into(),
         anchors: BTreeMap::new(),
         nodes: 0,
         text,
+        notes,
     };
     let mut document = None;
     loop {
@@ -122,13 +130,16 @@ pub(super) fn parse(file: &str, text: &str) -> Result<Node> {
             Event::DocumentStart(_) => {
                 let (event, span) = composer.next()?;
                 let at = composer.place(&span);
-                let node = composer.node(event, &span, 0)?;
-                if node.value == Value::Null {
+                let is_empty = matches!(&event, Event::Scalar(text, ..) if is_null(text));
+                if is_empty {
                     continue;
                 }
-                if document.replace(node).is_some() {
-                    bail!("{at}: a second document begins here: a stack's file has one");
+                if document.is_some() {
+                    let note = format!("{at}: a second document begins here, and is ignored");
+                    composer.notes.push(note);
+                    break;
                 }
+                document = Some(composer.node(event, &span, 0)?);
             }
             _ => {}
         }
@@ -146,6 +157,7 @@ struct Composer<'a> {
     anchors: BTreeMap<usize, (Node, usize)>,
     nodes: usize,
     text: &'a str,
+    notes: &'a mut Vec<String>,
 }
 
 impl<'a> Composer<'a> {
@@ -199,17 +211,17 @@ impl<'a> Composer<'a> {
                 return Ok(Node { at, value: node.value.clone() });
             }
             Event::Scalar(text, style, anchor, tag) => {
-                let said = tag_of(tag.as_deref(), &at)?;
-                let plain = style == ScalarStyle::Plain && said != Some("str");
-                let value = match &*text {
-                    "" | "~" | "null" | "Null" | "NULL" if plain => Value::Null,
-                    text if plain => Value::Plain(text.to_owned()),
-                    text => Value::Text(text.to_owned()),
+                let value = match self.tag(tag.as_deref(), &at)? {
+                    Some("binary") => Value::Text(binary(&text, &at)?),
+                    Some("str") => Value::Text(text.into_owned()),
+                    _ if style != ScalarStyle::Plain => Value::Text(text.into_owned()),
+                    _ if is_null(&text) => Value::Null,
+                    _ => Value::Plain(text.into_owned()),
                 };
                 (value, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
-                tag_of(tag.as_deref(), &at)?;
+                self.tag(tag.as_deref(), &at)?;
                 let mut items = Vec::new();
                 loop {
                     match self.next()? {
@@ -220,7 +232,7 @@ impl<'a> Composer<'a> {
                 (Value::List(items), anchor)
             }
             Event::MappingStart(anchor, tag) => {
-                tag_of(tag.as_deref(), &at)?;
+                self.tag(tag.as_deref(), &at)?;
                 (Value::Map(self.fields(depth)?), anchor)
             }
             _ => bail!("{at}: this is no YAML: a value is missing"),
@@ -279,18 +291,36 @@ impl<'a> Composer<'a> {
         }
         Ok(fields)
     }
+
+    /// Returns the name of one of YAML's own tags. A value with another tag is a string.
+    fn tag<'t>(&mut self, tag: Option<&'t Tag>, at: &Place) -> Result<Option<&'t str>> {
+        const KNOWN: [&str; 10] =
+            ["binary", "bool", "float", "int", "map", "merge", "null", "seq", "str", "timestamp"];
+        let Some(tag) = tag else { return Ok(None) };
+        if tag.is_yaml_core_schema() && KNOWN.contains(&tag.suffix.as_str()) {
+            return Ok(Some(&tag.suffix));
+        }
+        match tag.suffix.as_str() {
+            "!" | "" => Ok(None),
+            // `docker stack` ignores these tags of Compose, and so keeps what they should remove.
+            "reset" | "override" => bail!("{at}: the tag `{tag}` is not implemented yet by mesh"),
+            _ => {
+                self.notes.push(format!("{at}: the tag `{tag}` is ignored"));
+                Ok(Some("str"))
+            }
+        }
+    }
 }
 
-/// The name of one of YAML's own tags. Others would change what the value means.
-fn tag_of<'a>(tag: Option<&'a Tag>, at: &Place) -> Result<Option<&'a str>> {
-    const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "map", "seq"];
-    match tag {
-        None => Ok(None),
-        Some(tag) if tag.is_yaml_core_schema() && KNOWN.contains(&tag.suffix.as_str()) => {
-            Ok(Some(&tag.suffix))
-        }
-        Some(tag) => bail!("{at}: the tag `{tag}` is not implemented yet by mesh"),
-    }
+fn is_null(text: &str) -> bool {
+    matches!(text, "" | "~" | "null" | "Null" | "NULL")
+}
+
+/// Decodes a value with the tag `!!binary`.
+fn binary(text: &str, at: &Place) -> Result<String> {
+    let bytes = BASE64_STANDARD.decode(text.split_whitespace().collect::<String>());
+    let decoded = bytes.ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    decoded.with_context(|| format!("{at}: `!!binary` needs UTF-8 text in base64"))
 }
 
 #[cfg(test)]
@@ -313,13 +343,13 @@ mod tests {
     }
 
     fn read(text: &str) -> String {
-        shown(&parse("f", text).unwrap())
+        shown(&parse("f", text, &mut Vec::new()).unwrap())
     }
 
     #[test]
     fn a_tree_has_all_values_and_their_lines() {
         let text = "a: 1\nb:\n  - 'x'\n  - !!str 2\n  -\nc:\n  d: yes\n  e: |\n    u\n";
-        let tree = parse("f", text).unwrap();
+        let tree = parse("f", text, &mut Vec::new()).unwrap();
         assert_eq!(shown(&tree), r#"{a=1 b=["x" "2" Null] c={d=yes e="u\n"}}"#);
         let Value::Map(fields) = &tree.value else { panic!("{tree:?}") };
         let lines: Vec<usize> = fields.iter().map(|(_, value)| value.at.line).collect();
@@ -342,6 +372,41 @@ mod tests {
         assert_eq!(read("a: 22:22\nb: on"), "{a=22:22 b=on}");
     }
 
+    /// Each text gives the same values in `docker stack config`.
+    #[test]
+    fn what_dockers_reader_accepts_is_read() {
+        for (text, standard) in [
+            ("a:\n  b: [\n    \"x\",\n    \"y\"\n  ]\n  c: 1", "a: {b: ['x', 'y'], c: 1}"),
+            ("a:\n  - b: {\nc: [x\ny, # ]\n\tz]\n}\n    d: 1", "a: [{b: {c: [x y, z]}, d: 1}]"),
+            ("a:\r\n  b: \"x\r\ny\\\r\nz\r\n\r\n\tw\"", r#"a: {b: "x yz\nw"}"#),
+            ("a:\n  b: 'it''s\n[x'\n  c: &d [\n1]", r#"a: {b: "it's [x", c: [1]}"#),
+            ("a: \"x\"#c\nb: [y,#c\n z]#c\nc: |#c\n  w\n", r#"{a: "x", b: [y, z], c: "w\n"}"#),
+            ("a: [cat, -]\nb: [tar -f -, x-]", "{a: [cat, '-'], b: [tar -f - , x-]}"),
+            ("a:\tx\nb: \"it\\'s \\\\'\"", r#"{a: x, b: "it's \\'"}"#),
+            ("a: &a {b: 1}\nc: {!!merge <<: *a}", "{a: {b: 1}, c: {b: 1}}"),
+            ("a: !!binary aGk=\nb: ! 5", "{a: 'hi', b: 5}"),
+        ] {
+            assert_eq!(read(text), read(standard), "{text}");
+        }
+    }
+
+    #[test]
+    fn rewriting_one_value_leaves_the_others_alone() {
+        let others = "a: |\n  x: [\n\n  \"y\"#z\t\\'\nb:\n  - it's [\n    \"x#y\n  - >\n   '\n    z\n\
+                      c:\n  x\t[-]\n  'y\n# \"\n";
+        let read = |last| read(&format!("{others}{last}"));
+        assert_eq!(read("d:\n  e: [\n1\n]"), read("d: {e: [1]}"));
+    }
+
+    #[test]
+    fn what_is_ignored_gets_a_warning() {
+        let mut notes = Vec::new();
+        let tree = parse("f", "a: !mine 1\n---\nb: 2\n", &mut notes).unwrap();
+        assert_eq!(shown(&tree), r#"{a="1"}"#);
+        let second = "f:3: a second document begins here, and is ignored";
+        assert_eq!(notes, ["f:1: the tag `!mine` is ignored", second]);
+    }
+
     #[test]
     fn what_is_wrong_has_its_line_and_a_reason() {
         let bomb = "a: &a [x,x,x,x,x,x,x,x,x,x]\n".to_owned()
@@ -357,7 +422,7 @@ mod tests {
             ("a: &a\n  b: *a\n", "f:2: this is a cycle"),
             ("a:\n\tb: 1\n", "not tabs"),
             ("a: [1\n", "f:"),
-            ("a: 1\n---\nb: 2\n", "f:3: a second document"),
+            ("a: [\n1\n]\nb: c: d\n", "f:4: this is no YAML"),
             ("a: !reset 1\n", "f:1: the tag `!reset`"),
             ("{[a]: b}\n", "a key is a text"),
             ("a: {<<: 1}\n", "merges mappings alone"),
@@ -365,7 +430,7 @@ mod tests {
             (&bomb, "more than a stack"),
             (&deep, "more than a stack"),
         ] {
-            let err = parse("f", text).unwrap_err().to_string();
+            let err = parse("f", text, &mut Vec::new()).unwrap_err().to_string();
             assert!(err.contains(said), "{text}: {err}");
         }
     }
