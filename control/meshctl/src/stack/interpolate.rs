@@ -8,30 +8,33 @@ use super::yaml::{Node, Place, Value};
 /// Where variables come from.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Fills in the variables of all texts below a node; what is filled in is text. `unset` gets the
-/// names of those that are nowhere.
-pub(super) fn fill_in(node: &mut Node, lookup: Lookup<'_>, unset: &mut Vec<String>) -> Result<()> {
+/// What the user should be warned of.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Findings {
+    /// Variables that are used and not set.
+    pub(super) unset: Vec<String>,
+    /// Defaults whose `$` was probably meant as a variable or an escape.
+    pub(super) notes: Vec<String>,
+}
+
+/// Fills in the variables of all texts below a node; what is filled in is text.
+pub(super) fn fill_in(node: &mut Node, lookup: Lookup<'_>, found: &mut Findings) -> Result<()> {
     match &mut node.value {
         Value::Plain(text) | Value::Text(text) if text.contains('$') => {
-            node.value = Value::Text(substituted(text, &node.at, lookup, unset)?);
+            node.value = Value::Text(substituted(text, &node.at, lookup, found)?);
         }
         Value::List(items) => {
-            items.iter_mut().try_for_each(|item| fill_in(item, lookup, unset))?;
+            items.iter_mut().try_for_each(|item| fill_in(item, lookup, found))?;
         }
         Value::Map(fields) => {
-            fields.iter_mut().try_for_each(|(_, value)| fill_in(value, lookup, unset))?;
+            fields.iter_mut().try_for_each(|(_, value)| fill_in(value, lookup, found))?;
         }
         _ => {}
     }
     Ok(())
 }
 
-fn substituted(
-    text: &str,
-    at: &Place,
-    lookup: Lookup<'_>,
-    unset: &mut Vec<String>,
-) -> Result<String> {
+fn substituted(text: &str, at: &Place, lookup: Lookup<'_>, found: &mut Findings) -> Result<String> {
     let (mut made, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('$') {
         made.push_str(before);
@@ -52,17 +55,18 @@ fn substituted(
                      write `${{{name}}}`"
                 );
             }
-            made.push_str(&value(name, lookup, unset));
+            made.push_str(&value(name, lookup, found));
             rest = after;
             continue;
         }
         let Some((operation, after)) = after.split_once('}') else {
             bail!("{at}: `{text}`: the `}}` of `${{{name}` is missing; for a `$` write `$$`");
         };
-        if operation.contains('$') {
+        // The stock CLI ends the default at the inner `}`, and keeps the outer one as text.
+        if operation.contains("${") {
             bail!("{at}: `{text}`: a default is plain text here, without variables");
         }
-        made.push_str(&operated(name, operation, text, at, lookup, unset)?);
+        made.push_str(&operated(name, operation, text, at, lookup, found)?);
         rest = after;
     }
     Ok(made + rest)
@@ -75,10 +79,10 @@ fn operated(
     text: &str,
     at: &Place,
     lookup: Lookup<'_>,
-    unset: &mut Vec<String>,
+    found: &mut Findings,
 ) -> Result<String> {
     if operation.is_empty() {
-        return Ok(value(name, lookup, unset));
+        return Ok(value(name, lookup, found));
     }
     let (empty_counts, operation) = match operation.strip_prefix(':') {
         Some(operation) => (false, operation),
@@ -87,7 +91,14 @@ fn operated(
     let value = lookup(name).filter(|value| empty_counts || !value.is_empty());
     match (operation.split_at_checked(1), value) {
         (Some(("-" | "?", _)), Some(value)) => Ok(value),
-        (Some(("-", default)), None) => Ok(default.to_owned()),
+        (Some(("-", default)), None) => {
+            if expects_substitution(default, lookup) {
+                let note =
+                    format!("{at}: the default of {name} is plain text: each `$` in it stays");
+                found.notes.push(note);
+            }
+            Ok(default.to_owned())
+        }
         (Some(("?", "")), None) => bail!("{at}: the variable {name} has to be set"),
         (Some(("?", why)), None) => bail!("{at}: the variable {name} has to be set: {why}"),
         _ => bail!(
@@ -97,13 +108,19 @@ fn operated(
     }
 }
 
-fn value(name: &str, lookup: Lookup<'_>, unset: &mut Vec<String>) -> String {
+fn value(name: &str, lookup: Lookup<'_>, found: &mut Findings) -> String {
     lookup(name).unwrap_or_else(|| {
-        if !unset.iter().any(|other| other == name) {
-            unset.push(name.to_owned());
+        if !found.unset.iter().any(|other| other == name) {
+            found.unset.push(name.to_owned());
         }
         String::new()
     })
+}
+
+/// Whether a default has `$$`, or names a variable that is set. A password hash has neither.
+fn expects_substitution(default: &str, lookup: Lookup<'_>) -> bool {
+    let is_set = |after: &str| !name(after).0.is_empty() && lookup(name(after).0).is_some();
+    default.contains("$$") || default.split('$').skip(1).any(is_set)
 }
 
 /// The name in front of a text, and the rest.
@@ -119,17 +136,17 @@ fn name(text: &str) -> (&str, &str) {
 mod tests {
     use super::*;
 
-    fn filled(text: &str) -> Result<(Value, Vec<String>)> {
+    fn filled(text: &str) -> Result<(Value, Findings)> {
         let at = Place { file: "f".into(), line: 7 };
         let mut node = Node { at, value: Value::Plain(text.to_owned()) };
-        let mut unset = Vec::new();
+        let mut found = Findings::default();
         let lookup = |name: &str| match name {
             "A" => Some("a".to_owned()),
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        fill_in(&mut node, &lookup, &mut unset)?;
-        Ok((node.value, unset))
+        fill_in(&mut node, &lookup, &mut found)?;
+        Ok((node.value, found))
     }
 
     #[test]
@@ -140,11 +157,26 @@ mod tests {
             ("${NO:-x y}|${NO-}|${EMPTY:-d}|${EMPTY-d}|${A:-d}", "x y||d||a"),
             ("${A:?why}${EMPTY?why}", "a"),
             ("${A?a-b}", "a"),
+            ("${NO:-a$2y$05$x}|${A:-a$2y$05$x}|${NO-5$}|${A:?set $A}", "a$2y$05$x|a|5$|a"),
         ] {
-            assert_eq!(filled(text).unwrap(), (Value::Text(made.to_owned()), vec![]), "{text}");
+            assert_eq!(
+                filled(text).unwrap(),
+                (Value::Text(made.to_owned()), Findings::default()),
+                "{text}"
+            );
         }
         assert_eq!(filled("5").unwrap().0, Value::Plain("5".to_owned()));
-        assert_eq!(filled("$NO$NO").unwrap(), (Value::Text(String::new()), vec!["NO".to_owned()]));
+        let (value, found) = filled("$NO$NO").unwrap();
+        assert_eq!((value, found.unset), (Value::Text(String::new()), vec!["NO".to_owned()]));
+    }
+
+    #[test]
+    fn a_default_that_looks_like_a_variable_stays_with_a_warning() {
+        for default in ["$A/x", "a$$b"] {
+            let (value, found) = filled(&format!("${{NO:-{default}}}")).unwrap();
+            assert_eq!(value, Value::Text(default.to_owned()));
+            assert_eq!(found.notes, ["f:7: the default of NO is plain text: each `$` in it stays"]);
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use super::{
-    interpolate::{Lookup, fill_in},
+    interpolate::{Findings, Lookup, fill_in},
     order::order,
     reuse::Reuse,
     schema::{FILE, Kind},
@@ -75,9 +75,10 @@ impl Reading<'_> {
             bail!("{}: this is no stack's file: it begins with `services:` or such", file.at);
         }
         if !self.keep_variables {
-            let mut unset = Vec::new();
-            fill_in(&mut file, self.environment, &mut unset)?;
-            for variable in unset {
+            let mut found = Findings::default();
+            fill_in(&mut file, self.environment, &mut found)?;
+            self.notes.append(&mut found.notes);
+            for variable in found.unset {
                 let note = format!("{name}: the variable {variable} is not set, and empty here");
                 let dot_env = self.dir.join(".env").exists();
                 let hint = "; stacks do not read .env: `set -a; . ./.env; set +a` does";
