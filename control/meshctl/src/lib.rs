@@ -12,6 +12,7 @@ mod cni;
 mod complete;
 mod disk;
 mod doctor;
+mod env_file;
 mod events;
 mod flags;
 #[cfg(feature = "fuzz")]
@@ -35,6 +36,7 @@ mod status;
 mod swarm;
 mod system;
 mod task;
+mod text;
 mod trace;
 mod unknown;
 mod volume;

@@ -29,6 +29,7 @@ use super::{
 use crate::{
     Usage,
     client::Client,
+    env_file,
     flags::{env, labels, words},
     login,
     output::{say, warning},
@@ -158,12 +159,13 @@ pub(crate) struct CreateArgs {
 }
 
 pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -> Result<()> {
-    let mut env = Vec::new();
+    let (mut env, mut notes) = (Vec::new(), Vec::new());
     for path in &args.env_file {
-        let text = std::fs::read_to_string(path)
+        let bytes = std::fs::read(path)
             .with_context(|| format!("cannot read --env-file {}", path.display()))?;
-        env.extend(env_lines(&text));
+        env.extend(env_file::variables(&path.to_string_lossy(), &bytes, &mut notes)?);
     }
+    notes.iter().for_each(warning);
     env.append(&mut args.env);
     args.env = env;
     let payloads = args.payloads.references(client).await?;
@@ -323,12 +325,6 @@ fn mode(mode: Mode, replicas: Option<u64>, max_concurrent: Option<u64>) -> Resul
     Ok(made)
 }
 
-/// The variables of an `--env-file`: a line each, but for blank ones and comments.
-pub(crate) fn env_lines(text: &str) -> impl Iterator<Item = String> {
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
-    lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned)
-}
-
 /// A name for a service whose user gave none.
 fn random_name() -> String {
     const LEFT: [&str; 8] = ["brave", "calm", "eager", "fond", "keen", "proud", "quiet", "witty"];
@@ -458,12 +454,6 @@ mod tests {
             let container = parsed(line).unwrap().task_template.container_spec.unwrap();
             assert_eq!((container.image, container.args.len()), ("nginx".into(), 2), "{line}");
         }
-    }
-
-    #[test]
-    fn files_of_variables_have_comments() {
-        let read: Vec<_> = env_lines("\u{feff}# c\nA=1 # b\n\n  HOME\nB=\n").collect();
-        assert_eq!(read, ["A=1 # b", "HOME", "B="]);
     }
 
     #[test]

@@ -31,7 +31,6 @@ use mesh_api::{Network, Port, Service};
 use serde_json::Value;
 
 pub(crate) use container::{ContainerArgs, ContainerListArgs, host, new as container};
-pub(crate) use create::env_lines;
 pub(crate) use image::resolved;
 use progress::{WaitArgs, warn};
 pub(crate) use publish::parse as published;

@@ -14,10 +14,9 @@ use super::{
     reuse::Reuse,
     schema::{FILE, Kind},
     shape::shape,
-    text::decode,
     yaml::{Node, Place, Value, parse},
 };
-use crate::{service::env_lines, unknown::did_you_mean};
+use crate::{env_file, text::decode, unknown::did_you_mean};
 
 /// No stack's file is larger, nor one of variables.
 const BYTES_MAX: u64 = 4 << 20;
@@ -111,12 +110,13 @@ impl Reading<'_> {
 
     /// The variables of a service: those of its files, then its own. What has no value has that of
     /// this environment.
-    fn variables(&self, name: &str, service: &mut Node) -> Result<()> {
+    fn variables(&mut self, name: &str, service: &mut Node) -> Result<()> {
+        let environment = self.environment;
         let mut all: Vec<(String, Node)> = Vec::new();
         let mut add = |name: String, at: Place, value: Value| {
             let given =
                 if value == Value::Text(String::new()) { Value::Null } else { value.clone() };
-            let value = match (given, (self.environment)(&name)) {
+            let value = match (given, environment(&name)) {
                 (Value::Null, Some(here)) => Value::Text(here),
                 _ => value,
             };
@@ -130,15 +130,13 @@ impl Reading<'_> {
             let at = &file.at;
             let path = self.path(file.as_text().unwrap_or_default());
             let said = || format!("{at}: services.{name}.env_file");
-            let text = read(&path).and_then(|bytes| decode(&bytes)).with_context(said)?;
-            for line in env_lines(&text) {
+            let lines =
+                read(&path).and_then(|bytes| env_file::variables(&path, &bytes, &mut self.notes));
+            for line in lines.with_context(said)? {
                 let (name, value) = match line.split_once('=') {
                     Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-                    None => (line.clone(), (self.environment)(&line)),
+                    None => (line.clone(), environment(&line)),
                 };
-                if name.is_empty() || name.contains([' ', '\t']) {
-                    bail!("{path}: `{line}` is no variable: use NAME=VALUE");
-                }
                 if let Some(value) = value {
                     add(name, at.clone(), Value::Text(value));
                 }

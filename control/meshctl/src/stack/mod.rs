@@ -18,7 +18,6 @@ mod short;
 mod spec;
 #[cfg(test)]
 mod tests;
-mod text;
 mod unnamed;
 mod yaml;
 

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 
 /// The text without a byte-order mark, whichever of the encodings with Unicode's letters it has.
-pub(super) fn decode(bytes: &[u8]) -> Result<String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<String> {
     let wide = |bytes: &[u8], number: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         if !rest.is_empty() {
