@@ -9,6 +9,7 @@ mod lenient;
 mod load;
 mod merge;
 mod order;
+mod portable;
 mod print;
 mod reuse;
 mod scalar;
@@ -142,7 +143,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Deploy(args) => deploy::run(client, args).await,
         Command::Diff(args) => diff::run(client, args).await,
         Command::Config { files, skip_interpolation } => {
-            verbatim(print::yaml(&files.read(skip_interpolation)?, skip_interpolation))
+            let mut file = files.read(skip_interpolation)?;
+            portable::make_portable(&mut file);
+            verbatim(print::yaml(&file, skip_interpolation))
         }
         Command::Ls(args) => list(client, &args).await,
         Command::Ps { list, stack } => {

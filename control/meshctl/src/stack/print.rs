@@ -68,8 +68,20 @@ fn quoted(text: &str) -> String {
     if text.starts_with(first) && text.chars().all(known) && word && !other && !broken {
         text.to_owned()
     } else {
-        // JSON's strings are YAML's.
-        serde_json::Value::from(text).to_string()
+        // JSON's strings are YAML's, except that Docker's reader refuses these characters or takes
+        // them for line ends.
+        let escape = |c: char| match c {
+            '\u{7f}'..='\u{9f}'
+            | '\u{2028}'
+            | '\u{2029}'
+            | '\u{feff}'
+            | '\u{fffe}'
+            | '\u{ffff}' => {
+                format!("\\u{:04x}", u32::from(c))
+            }
+            c => c.to_string(),
+        };
+        serde_json::Value::from(text).to_string().chars().map(escape).collect()
     }
 }
 
@@ -83,6 +95,7 @@ mod tests {
                     \"a: b\"\ne: \"ü\\n$\"\nf: []\n\"no\": v1.2\ng: \"\"\nh: null";
         let tree = parse("f", text, &mut Vec::new()).unwrap();
         assert_eq!(yaml(&tree, true), text);
+        assert_eq!(quoted("\u{7f}\u{85}\u{2028}"), r#""\u007f\u0085\u2028""#);
         assert!(yaml(&tree, false).contains(r#"e: "ü\n$$""#));
     }
 }

@@ -352,11 +352,45 @@ fn an_empty_file_is_no_secret_or_config() {
 #[test]
 fn what_is_printed_means_the_same() {
     let whole = load_in("/srv", &[ALL.as_bytes()]).0.unwrap();
-    let printed = yaml(&whole, false);
+    let printed = config(&[ALL]);
     let again = load_in("/elsewhere", &[printed.as_bytes()]).0.unwrap();
-    assert_eq!(yaml(&again, false), printed);
+    assert_eq!(config(&[&printed]), printed);
     let specs = |file: &Node| serde_json::to_value(&stack("app", file).unwrap().services).unwrap();
     assert_eq!(specs(&again), specs(&whole), "{printed}");
+}
+
+/// What `stack config` prints.
+fn config(files: &[&str]) -> String {
+    let files: Vec<&[u8]> = files.iter().map(|text| text.as_bytes()).collect();
+    let mut file = load_in("/srv", &files).0.unwrap();
+    super::portable::make_portable(&mut file);
+    yaml(&file, false)
+}
+
+#[test]
+fn what_is_printed_has_a_version_that_allows_it() {
+    for (written, lines, printed) in [
+        ("3.0", "ports: [80]", "3.8"),
+        ("3.3", "deploy: {resources: {limits: {pids: 1}}}", "3.9"),
+        ("3.9", "healthcheck: {start_interval: 1s}", "3.12"),
+        ("3.10", "ports: [80]", "3.10"),
+        ("3", "oom_score_adj: 1", "3"),
+    ] {
+        let text = config(&[&format!("version: '{written}'\n{}", with(lines))]);
+        assert!(text.starts_with(&format!("version: \"{printed}\"\n")), "{text}");
+    }
+}
+
+#[test]
+fn what_is_printed_fits_dockers_schema() {
+    let mounts = "volumes: [{source: v, target: /v}, {type: tmpfs, target: /t, tmpfs: {size: 1k}}]";
+    let file =
+        with(&format!("dns: 1.1.1.1\n    {mounts}\nvolumes: {{v: {{external: {{name: ''}}}}}}"));
+    let text = config(&[&file, &file]);
+    assert_eq!(text.matches("1.1.1.1").count(), 1, "{text}");
+    for part in ["type: volume", "size: 1024", "name: v"] {
+        assert!(text.contains(part), "{text}");
+    }
 }
 
 /// A service with more lines.

@@ -1,0 +1,88 @@
+//! Prepares a loaded file for `stack config`, so that `docker stack` accepts the output.
+//!
+//! Docker validates a file against the schema of its `version`. Loading writes out long forms and
+//! joins lists, which that schema may not allow even though it allowed the original files.
+
+use std::collections::BTreeSet;
+
+use super::{
+    load::below,
+    print,
+    spec::is_external,
+    yaml::{Node, Value},
+};
+use crate::service::bytes;
+
+/// Version 3.8 has all long forms, and all keys but those of [`LATER_KEYS`].
+const LONG_FORMS: u8 = 8;
+
+/// Keys of a service, with the minor version that introduced each.
+const LATER_KEYS: [(&[&str], u8); 3] = [
+    (&["deploy", "resources", "limits", "pids"], 9),
+    (&["healthcheck", "start_interval"], 12),
+    (&["oom_score_adj"], 13),
+];
+
+/// Changes the form of a file, and never its meaning.
+pub(super) fn make_portable(file: &mut Node) {
+    raise_version(file);
+    for (_, service) in below(file, "services") {
+        for key in ["cap_add", "cap_drop", "dns", "dns_search", "extra_hosts", "ports"] {
+            remove_repeats(service, key);
+        }
+        below(service, "networks").for_each(|(_, joined)| remove_repeats(joined, "aliases"));
+        for (_, limit) in below(service, "ulimits") {
+            for key in ["soft", "hard"] {
+                limit.set(key, Value::Int(limit.int(key).unwrap_or(0)));
+            }
+        }
+        if let Some(Node { value: Value::List(mounts), .. }) = service.get_mut("volumes") {
+            mounts.iter_mut().for_each(complete_mount);
+        }
+    }
+    for kind in ["networks", "volumes", "secrets", "configs"] {
+        for (key, object) in below(file, kind) {
+            if object.text("name").is_some_and(|name| name.is_empty()) {
+                object.take("name");
+                if is_external(object) {
+                    object.set("name", Value::Text(key.to_owned()));
+                }
+            }
+        }
+    }
+}
+
+/// Raises `version` no further than needed, because an older `docker` refuses a newer version. No
+/// version, and `3` alone, already mean the newest.
+fn raise_version(file: &mut Node) {
+    let minor = |version: String| version.strip_prefix("3.")?.parse::<u8>().ok();
+    let Some(written) = file.text("version").and_then(minor) else { return };
+    let services = file.get("services").map(Node::fields).unwrap_or_default();
+    let is_used = |path: &[&str]| {
+        let has =
+            |service: &Node| path.iter().try_fold(service, |node, key| node.get(key)).is_some();
+        services.iter().any(|(_, service)| has(service))
+    };
+    let needed = LATER_KEYS.iter().filter(|(path, _)| is_used(path)).map(|(_, minor)| *minor);
+    let minor = needed.fold(written.max(LONG_FORMS), u8::max);
+    file.set("version", Value::Text(format!("3.{minor}")));
+}
+
+fn remove_repeats(node: &mut Node, key: &str) {
+    if let Some(Node { value: Value::List(items), .. }) = node.get_mut(key) {
+        let mut seen = BTreeSet::new();
+        items.retain(|item| seen.insert(print::yaml(item, true)));
+    }
+}
+
+/// The schema requires a `type`, and a size in bytes.
+fn complete_mount(mount: &mut Node) {
+    if mount.get("type").is_none() {
+        mount.set("type", Value::Text("volume".to_owned()));
+    }
+    if let Some(tmpfs) = mount.get_mut("tmpfs")
+        && let Some(size) = tmpfs.text("size").and_then(|size| bytes(&size).ok())
+    {
+        tmpfs.set("size", Value::Int(size));
+    }
+}
