@@ -304,7 +304,7 @@ services:
       restart_policy: {delay: 1s}
       update_config: {parallelism: 2, order: start-first}
   worker:
-    image: busybox
+    image: docker.io/library/busybox
     command: [sleep, 1d]
     configs: [{source: site, target: /site, mode: 0400}]
 networks:

@@ -114,8 +114,11 @@ fn refuse_another(spec: &ServiceSpec, before: &ServiceSpec) -> Result<(), ApiErr
 /// The same words make the same tasks as before, also where an older release read them otherwise:
 /// whoever scales its services gets no new tasks for those that run.
 fn keep_tasks(spec: &mut ServiceSpec, before: &ServiceSpec) {
-    // The stock CLI adds the default tag to whatever it sends back.
-    if spec.task.image.strip_suffix(":latest") == Some(&before.task.image) {
+    // The stock CLI adds the default tag to whatever it sends back, and drops `docker.io/library/`.
+    let image = |spec: &ServiceSpec| spec.task.image.parse::<Reference>().ok();
+    if spec.task.image.strip_suffix(":latest") == Some(&before.task.image)
+        || image(before).is_some_and(|old| image(spec) == Some(old))
+    {
         spec.task.image.clone_from(&before.task.image);
     }
     let template = |spec| {
@@ -255,5 +258,23 @@ mod tests {
         };
         assert_eq!(updated(made(3, "A={{.Task.Slot}}")), before.task);
         assert!(updated(made(3, "B={{.Task.Slot}}")).container.templates);
+    }
+
+    #[test]
+    fn another_spelling_of_the_image_keeps_the_tasks() {
+        let made = |image: &str| {
+            let sent = json!({
+                "Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": image}},
+                "Mode": {"Replicated": {}},
+            });
+            service_spec(&Store::default(), sent).unwrap()
+        };
+        let before = made("docker.io/library/busybox");
+        for (image, kept) in [("busybox:latest", true), ("busybox:1", false), ("a/busybox", false)]
+        {
+            let mut spec = made(image);
+            keep_tasks(&mut spec, &before);
+            assert_eq!(spec.task == before.task, kept, "{image}");
+        }
     }
 }

@@ -50,14 +50,35 @@ fn platforms(found: &Value) -> Vec<Platform> {
     platforms
 }
 
+/// Whether two names are spellings of one image, like `nginx` and `docker.io/library/nginx:latest`.
+pub(crate) fn same_image(a: &str, b: &str) -> bool {
+    normalized(a) == normalized(b)
+}
+
+/// The name without Docker Hub's default prefixes, and with the default tag.
+fn normalized(image: &str) -> String {
+    let is_host = |first: &str| first == "localhost" || first.contains(['.', ':']);
+    let on_hub = ["docker.io/", "index.docker.io/"].iter().find_map(|hub| image.strip_prefix(hub));
+    // `docker.io/a.b/c` is not `a.b/c`.
+    let on_hub =
+        on_hub.filter(|rest| !rest.split_once('/').is_some_and(|(first, _)| is_host(first)));
+    let name = on_hub.unwrap_or(image);
+    let name = name.strip_prefix("library/").filter(|rest| !rest.contains('/')).unwrap_or(name);
+    format!("{name}{}", default_tag(name))
+}
+
+/// `:latest` for a name with neither a tag nor a digest.
+fn default_tag(image: &str) -> &'static str {
+    // A colon in front of a slash belongs to the registry's port.
+    let tagged = image.rsplit('/').next().is_some_and(|name| name.contains(':'));
+    if tagged { "" } else { ":latest" }
+}
+
 fn with_digest(image: &str, digest: &str) -> String {
     if image.contains('@') || digest.is_empty() {
         return image.to_owned();
     }
-    // A colon in front of a slash belongs to the registry's port.
-    let tagged = image.rsplit('/').next().is_some_and(|name| name.contains(':'));
-    let tag = if tagged { "" } else { ":latest" };
-    format!("{image}{tag}@{digest}")
+    format!("{image}{}@{digest}", default_tag(image))
 }
 
 #[cfg(test)]
@@ -72,6 +93,22 @@ mod tests {
         assert_eq!(with_digest("a.test:5000/b", "sha256:1"), "a.test:5000/b:latest@sha256:1");
         assert_eq!(with_digest("a/b:1.2", "sha256:1"), "a/b:1.2@sha256:1");
         assert_eq!(with_digest("a/b@sha256:2", "sha256:1"), "a/b@sha256:2");
+    }
+
+    #[test]
+    fn spellings_of_one_image_are_the_same() {
+        for (a, b, same) in [
+            ("docker.io/library/busybox", "busybox:latest", true),
+            ("index.docker.io/a/b:1@sha256:1", "a/b:1@sha256:1", true),
+            ("library/a:1", "docker.io/a:1", true),
+            ("a.test:5000/b", "a.test:5000/b:latest", true),
+            ("a:1", "a:1@sha256:1", false),
+            ("docker.io/a.b/c", "a.b/c", false),
+            ("library/a/b", "a/b", false),
+            ("a.test/library/b", "a.test/b", false),
+        ] {
+            assert_eq!(same_image(a, b), same, "{a} {b}");
+        }
     }
 
     #[test]

@@ -31,7 +31,7 @@ use mesh_api::{Network, Port, Service};
 use serde_json::Value;
 
 pub(crate) use container::{ContainerArgs, ContainerListArgs, host, new as container};
-pub(crate) use image::resolved;
+pub(crate) use image::{resolved, same_image};
 use progress::{WaitArgs, warn};
 pub(crate) use publish::parse as published;
 pub(crate) use resources::{bytes, cpus};

@@ -29,7 +29,7 @@ use crate::{
     payload::Kind,
     service::{
         progress::{self, Goal, look, warn},
-        resolved, spec_of,
+        resolved, same_image, spec_of,
     },
 };
 
@@ -317,7 +317,10 @@ pub(super) async fn pin(
     spec: &mut ServiceSpec,
     before: Option<&ServiceSpec>,
 ) {
-    let same = before.filter(|before| before.labels.get(IMAGE) == spec.labels.get(IMAGE));
+    let same = before.filter(|before| {
+        let names = before.labels.get(IMAGE).zip(spec.labels.get(IMAGE));
+        names.is_some_and(|(old, new)| same_image(old, new))
+    });
     let asks = match images.resolve_image {
         Resolve::Always => true,
         Resolve::Changed => same.is_none(),
@@ -333,6 +336,12 @@ pub(super) async fn pin(
     {
         container.image.clone_from(&known.image);
         platforms = before.task_template.placement.clone().unwrap_or_default().platforms;
+    }
+    // The stock CLI shortens names. Another spelling is no reason to update a service.
+    if let Some(known) = before.and_then(|before| before.task_template.container_spec.as_ref())
+        && same_image(&known.image, &container.image)
+    {
+        container.image.clone_from(&known.image);
     }
     spec.task_template.placement.get_or_insert_default().platforms = platforms;
 }
