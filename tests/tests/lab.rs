@@ -153,6 +153,7 @@ fn main() -> ExitCode {
                 cases::full_load::GROUP,
                 cases::jobs::GROUP,
                 cases::updates::GROUP,
+                cases::shutdown::GROUP,
                 cases::cni::GROUP,
                 cases::cni_runtimes::GROUP,
                 cases::hooks::GROUP,

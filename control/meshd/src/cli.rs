@@ -32,6 +32,16 @@ pub enum Other {
     /// Show and check the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Drain this node and stop its tasks and its daemon, before the machine shuts down. The unit
+    /// mesh-shutdown runs this. Takes the daemon's flags.
+    Shutdown {
+        /// The configuration file. The default, /etc/mesh/meshd.toml, may be missing.
+        #[arg(long, env = "MESH_CONFIG", value_name = "FILE")]
+        config: Option<PathBuf>,
+        /// The daemon's options.
+        #[command(flatten)]
+        options: Box<Options>,
+    },
     /// The resolver of this node's tasks.
     #[command(hide = true)]
     Dns(DnsArgs),

@@ -14,6 +14,7 @@ pub mod log;
 pub mod node;
 pub mod options;
 pub mod service;
+pub mod shutdown;
 
 #[cfg(test)]
 use mesh_pki::fixtures;

@@ -13,7 +13,7 @@ use meshd::{
     log::{self, LogFormat},
     node::Node,
     options::Options,
-    service,
+    service, shutdown,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -66,6 +66,19 @@ fn run() -> Result<()> {
             Ok(())
         }
         Some(Other::Config(command)) => configuration(&matches, command),
+        Some(Other::Shutdown { config, options }) => {
+            log::start("info", LogFormat::Text);
+            let given = matches.subcommand_matches("shutdown").context("no subcommand")?;
+            match config::effective(given, config.as_deref()) {
+                Ok(effective) => shutdown::run(&effective.options),
+                // A file that was edited since the daemon's start must not cost the tasks their
+                // grace periods.
+                Err(error) => {
+                    tracing::warn!(%error, "going on without the configuration file");
+                    shutdown::run(&options)
+                }
+            }
+        }
         None => config::effective(&matches, cli.config.as_deref())
             .map_err(Into::into)
             .and_then(|effective| daemon(effective.options)),
@@ -129,10 +142,15 @@ async fn serve(options: Options) -> Result<()> {
         tokio::spawn(metrics::serve(listener, Arc::clone(&node) as _));
     }
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut power = signal(SignalKind::from_raw(shutdown::SIGNAL as i32))?;
     tracing::info!(socket = %socket.display(), version = VERSION, "serving");
     tokio::spawn(log::tell_left_out());
     service::notify("READY=1");
-    let mut again = false;
+    let (mut again, mut drained) = (false, false);
+    let shut_down = async {
+        power.recv().await;
+        node.shut_down().await;
+    };
     tokio::select! {
         served = mesh_server::serve(listener, Limits::default(), Arc::clone(&node) as _) => {
             served.context("serving the API")?;
@@ -141,12 +159,17 @@ async fn serve(options: Options) -> Result<()> {
             tracing::error!(reason, "the daemon ends, to start with that");
             again = true;
         }
+        () = shut_down => drained = true,
         _ = term.recv() => {}
         _ = int.recv() => {}
     }
     service::notify("STOPPING=1");
-    // Tasks, the resolver and the kernel's state keep running.
-    tracing::info!("stopping; tasks and traffic go on");
+    if drained {
+        tracing::info!("stopping; the node is ready for the machine's shutdown");
+    } else {
+        // Tasks, the resolver and the kernel's state keep running.
+        tracing::info!("stopping; tasks and traffic go on");
+    }
     let _ = fs::remove_file(&socket);
     if again {
         service::restart();

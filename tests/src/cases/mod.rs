@@ -61,6 +61,7 @@ pub mod sealed;
 pub mod secrets;
 pub mod security;
 pub mod service;
+pub mod shutdown;
 pub mod six;
 pub mod swarm;
 pub mod trace;

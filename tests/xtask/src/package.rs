@@ -26,6 +26,7 @@ const FILES: &[(&str, &str)] = &[
     ("dist/meshd.toml", CONFIGURATION),
     ("dist/meshd.service", "usr/lib/systemd/system/meshd.service"),
     ("dist/mesh-docker-socket.service", "usr/lib/systemd/system/mesh-docker-socket.service"),
+    ("dist/mesh-shutdown.service", "usr/lib/systemd/system/mesh-shutdown.service"),
     ("dist/mesh.sysusers.conf", "usr/lib/sysusers.d/mesh.conf"),
     ("LICENSE", "usr/share/doc/mesh/copyright"),
 ];

@@ -39,6 +39,7 @@ is_complete() {
     echo '{"cniVersion": "1.1.0"}' | CNI_COMMAND=VERSION inside mesh-cni | grep -F 1.1.0
     inside getent group mesh
     inside systemctl is-enabled meshd
+    cmp dist/mesh-shutdown.service "$root/usr/lib/systemd/system/mesh-shutdown.service"
     for file in man/man1/meshctl-service-create.1.gz bash-completion/completions/meshctl \
         zsh/vendor-completions/_meshctl fish/vendor_completions.d/meshctl.fish; do
         test -s "$root/usr/share/$file"

@@ -97,6 +97,8 @@ pub(crate) struct Member {
     pub(super) sealed: Arc<Sealed>,
     /// What it finds wrong now.
     pub(super) warnings: watch::Receiver<Vec<NodeWarning>>,
+    /// What the node reports about itself.
+    pub(super) description: watch::Sender<NodeDescription>,
     /// Whether the managers have removed this node.
     pub(super) removed: watch::Receiver<bool>,
     /// Listens for the calls that every node answers.
@@ -266,6 +268,7 @@ impl Member {
             probes,
             sealed,
             warnings: outlets.own.subscribe(),
+            description: outlets.description.clone(),
             removed,
             server,
             parts: Mutex::new(parts),

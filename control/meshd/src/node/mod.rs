@@ -9,7 +9,7 @@
 //! - [`narrow`] finds paths that lose large packets, and says whose link it is.
 //! - [`doctor`] tries what the node depends on, when it is asked to.
 //! - [`images`] and [`containers`] are this node's images and containers.
-//! - [`role`] promotes and demotes this node.
+//! - [`role`] promotes and demotes this node. [`shutdown`] drains it when the machine shuts down.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
 //!   backup, and [`redirect`] tells the other nodes.
 //! - [`warnings`] looks for what is wrong here.
@@ -50,6 +50,7 @@ mod scrape;
 mod sealed;
 mod secret_driver;
 mod session;
+mod shutdown;
 mod signer;
 mod trace;
 mod warnings;

@@ -7,9 +7,11 @@
 //!
 //! This file has the state. `steps` names the steps, `next` chooses one, and `outcomes` takes its
 //! result. `looks` watches sockets, `testing` runs health checks, `restore` resumes after a
-//! restart, and `views` shows the tasks to others.
+//! restart, `interrupt` stops tasks for the machine's shutdown, and `views` shows the tasks to
+//! others.
 
 mod health;
+mod interrupt;
 mod looks;
 mod next;
 mod outcomes;
@@ -25,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_executor::{Exit, FoundState, HealthCheck, parse_signal};
+use mesh_executor::{Exit, FoundState, HealthCheck, contract::StopPolicy};
 use mesh_types::{
     Cause, Failure, Protocol, TaskId,
     resources::Bytes,
@@ -38,8 +40,6 @@ use self::looks::*;
 pub(super) use self::{restore::Kept, steps::*};
 use super::{AgentView, TaskView, restarts::Restarts, sockets::Sockets};
 
-/// Between SIGTERM and SIGKILL unless the service says otherwise (as in Swarm).
-const GRACE: Duration = Duration::from_secs(10);
 /// A step that must succeed in the end is tried again after at most this long.
 const RETRY_MAX: Duration = Duration::from_secs(2);
 /// The least time that an unhealthy task drains: other nodes only now learn of it.
@@ -107,6 +107,8 @@ struct Task {
     draining: Option<Looks>,
     /// It was asked to end.
     stopping: bool,
+    /// It is stopped for the machine's shutdown, and has not been started again since.
+    interrupted: bool,
     /// Its stop has been sent.
     stop_sent: bool,
     /// The step that failed last, and how often in a row.
@@ -138,6 +140,7 @@ impl Task {
             closed: false,
             draining: None,
             stopping: false,
+            interrupted: false,
             stop_sent: false,
             failed: None,
             restarts: Restarts::default(),
@@ -185,7 +188,8 @@ impl Task {
             since_ms: now_ms,
             message: message.to_owned(),
             pid: self.status.pid,
-            unhealthy: self.is(HealthStatus::Unhealthy),
+            // Managers of every release take such a task out of balancing.
+            unhealthy: self.is(HealthStatus::Unhealthy) || self.interrupted,
             ..TaskStatus::default()
         }
     }
@@ -211,6 +215,8 @@ pub(super) struct Core {
     /// The tasks that changed since the last [`Core::take_changed`]. A look alone is no change.
     changed: BTreeSet<TaskId>,
     managers: Managers,
+    /// The machine shuts down: running tasks are stopped, and none is started.
+    shutting_down: bool,
 }
 
 /// Whether managers are there to replace ended tasks.
@@ -303,6 +309,7 @@ impl Core {
                 return;
             }
             Outcome::Ended(exit) => task.ended(now_ms, &exit),
+            Outcome::Terminated(exit) => task.terminated(now_ms, &exit),
             Outcome::Lost(reason) => task.lost(now_ms, reason),
             Outcome::Tested(tested) => task.tested(now_ms, *tested),
             outcome => task.step_done(now_ms, outcome),
@@ -338,11 +345,17 @@ impl Core {
             task.watched = true;
             self.actions.push_back(Action { task: id, step: Step::Watch, after: Duration::ZERO });
         }
+        if self.shutting_down {
+            task.interrupt(now_ms);
+        }
         if let Some((test, after)) = task.next_test() {
             let step = Step::Test(Box::new(test));
             self.actions.push_back(Action { task: id, step, after });
         }
         if task.busy.is_some() || (task.assignment.is_none() && !self.assigned) {
+            return;
+        }
+        if self.shutting_down && task.waits_for_boot(self.managers, now_ms) {
             return;
         }
         if let Some((busy, step)) = task.next_step(now_ms, self.managers) {

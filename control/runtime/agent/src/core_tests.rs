@@ -12,6 +12,8 @@ use super::*;
 
 #[path = "core/histories.rs"]
 mod histories;
+#[path = "core/interrupt_tests.rs"]
+mod interrupt_tests;
 #[path = "core/testing_tests.rs"]
 mod testing_tests;
 
@@ -272,7 +274,7 @@ fn one_that_left_the_set_is_stopped_as_its_service_says() {
     single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
     single.core.handle_whole(3, Vec::new(), &BTreeSet::new());
     let action = single.core.poll_action().unwrap();
-    assert_eq!(action.step, Step::Stop { signal: Some(2), grace: GRACE });
+    assert_eq!(action.step, Step::Stop { signal: Some(2), grace: Duration::from_secs(10) });
     assert_eq!((single.core.leaving(), single.core.assigned_tasks().count()), (1, 0));
     // Also when meshd restarts before it is done, and no manager is there.
     let running = FoundState::Running { netns: netns(), pid: 42 };

@@ -12,6 +12,7 @@ mod report;
 mod resolv;
 mod restarts;
 mod shelf;
+mod shutdown;
 mod sockets;
 mod test;
 
@@ -34,7 +35,7 @@ use mesh_types::{
     template,
 };
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{mpsc, oneshot, watch},
     time::{sleep, timeout},
 };
 
@@ -47,9 +48,12 @@ pub use self::{
     core::{Health, HealthResult, HealthStatus},
     payloads::{PayloadError, PayloadSource},
     report::StatusFeed,
+    shutdown::stop_remaining_tasks,
     sockets::Sockets,
 };
 
+/// The file in the state directory that has the node's tasks.
+const STATE_FILE: &str = "agent.json";
 /// How often a pull reports progress. Each report is a write to the raft log.
 const PROGRESS: Duration = Duration::from_secs(5);
 /// How long a watch that failed for another reason than the task's end waits before it goes on.
@@ -114,7 +118,7 @@ impl AgentConfig {
     pub const RESOLV_CONF: &str = "nameserver 127.0.0.11\noptions ndots:0\n";
 
     fn file(&self) -> PathBuf {
-        self.state_dir.join("agent.json")
+        self.state_dir.join(STATE_FILE)
     }
 }
 
@@ -172,6 +176,8 @@ impl std::fmt::Debug for AgentHandle {
 enum Input {
     Assign(TaskSet),
     Leave,
+    /// The machine shuts down. The sender is told when every task has stopped.
+    ShutDown(oneshot::Sender<()>),
     Outcome(TaskId, Outcome),
     Managers(Managers),
 }
@@ -196,7 +202,12 @@ impl Agent {
             found.iter().filter(|(_, state)| !ended(state)).map(|(id, _)| *id).collect();
         let kept = shelf.tasks().map(|kept| &kept.assignment);
         payloads.take_over(&*executor, kept.filter(|task| lives.contains(&task.id)));
-        let core = Core::restore(now_ms(), shelf.tasks().cloned().collect(), found);
+        let mut kept: Vec<_> = shelf.tasks().cloned().collect();
+        // A shutdown may have stopped these tasks while no daemon ran.
+        for task in kept.iter_mut().filter(|task| !lives.contains(&task.assignment.id)) {
+            task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
+        }
+        let core = Core::restore(now_ms(), kept, found);
         let (inputs, receiver) = mpsc::unbounded_channel();
         let (publisher, view) = watch::channel(Arc::default());
         let mut driver = Driver {
@@ -212,6 +223,7 @@ impl Agent {
             shelf: Arc::new(Mutex::new(shelf)),
             unsynced: false,
             leaves: false,
+            shut_down: None,
             // Weak, so that the driver ends with the last handle.
             inputs: inputs.downgrade(),
             publisher,
@@ -341,6 +353,8 @@ struct Driver {
     unsynced: bool,
     /// A session that is being aborted may still send assignments: they no longer count.
     leaves: bool,
+    /// Waits until a shutdown has stopped every task.
+    shut_down: Option<oneshot::Sender<()>>,
     inputs: mpsc::WeakUnboundedSender<Input>,
     publisher: watch::Sender<Arc<AgentView>>,
 }
@@ -362,6 +376,9 @@ impl Driver {
                 self.with_shelf(Shelf::sync).await;
             }
             waiting.into_iter().for_each(|action| self.spawn(action));
+            if let Some(waiter) = self.shut_down.take_if(|_| self.core.is_shut_down()) {
+                let _ = waiter.send(());
+            }
             let Some(input) = receiver.recv().await else { return };
             self.handle(input);
             // What came meanwhile goes into the same save.
@@ -400,11 +417,18 @@ impl Driver {
                 self.leaves = true;
                 self.core.handle_assign(now_ms(), TaskSet::default());
             }
+            Input::ShutDown(waiter) => {
+                self.shut_down = Some(waiter);
+                self.core.handle_shutdown(now_ms());
+            }
             Input::Assign(_) if self.leaves => {}
             Input::Assign(set) => self.core.handle_assign(now_ms(), set),
             Input::Managers(managers) => self.core.handle_managers(now_ms(), managers),
             Input::Outcome(task, outcome) => {
-                let ended = matches!(outcome, Outcome::Ended(_) | Outcome::Lost(_));
+                let ended = matches!(
+                    outcome,
+                    Outcome::Ended(_) | Outcome::Terminated(_) | Outcome::Lost(_)
+                );
                 self.core.handle_outcome(now_ms(), task, outcome);
                 if ended {
                     self.tell_end(task);
@@ -598,6 +622,9 @@ impl Hands {
     async fn watch(&self, task: TaskId) -> Outcome {
         loop {
             match self.executor.wait(task).await {
+                Ok(exit) if shutdown::is_interrupted(&*self.executor, task) => {
+                    return Outcome::Terminated(exit);
+                }
                 Ok(exit) => return Outcome::Ended(exit),
                 Err(error @ ExecutorError::Lost(_)) => return Outcome::Lost(format!("{error}")),
                 Err(error) => {

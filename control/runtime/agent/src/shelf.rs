@@ -61,14 +61,15 @@ impl Shelf {
         }
         let mut lines = Vec::new();
         // A power cut ends all that runs here, however far it was. Which tasks there are must last,
-        // and which have begun: the others are started after it.
+        // which have begun, and which of those a shutdown stopped: these and the others start
+        // after it.
         let begun = |kept: &Kept| kept.status.state >= TaskState::Starting;
         let mut lasts = false;
         for change in changes {
             serde_json::to_writer(&mut lines, &change)?;
             lines.push(b'\n');
             let [before, now] = [self.tasks.get(&change.task), change.kept.as_ref()]
-                .map(|kept| kept.map(|kept| (&kept.assignment, begun(kept))));
+                .map(|kept| kept.map(|kept| (&kept.assignment, begun(kept), kept.interrupted)));
             lasts |= before != now;
             match change.kept {
                 Some(kept) => self.tasks.insert(change.task, kept),

@@ -11,6 +11,7 @@
 //! | `docker.sock` | shim | leads to the node's API, for a container that mounts it |
 //! | `pid` | shim, at start | the process id of the task's init on the host |
 //! | `exit.json` | shim, by rename | [`Exit`]; once it is there, the task has ended |
+//! | `interrupted` | shim, `meshd shutdown` | nothing; the task was stopped for a machine's shutdown |
 //! | `log.json`, `log.json.1` | shim | output: lines of `{"log","stream","time"}`, newest file first |
 //! | `shim.log` | shim | what went wrong in the shim itself |
 //! | `root/` | shim | where it mounts a container's files, seen by itself and the container alone |
@@ -34,11 +35,14 @@ use std::{
         unix::fs::OpenOptionsExt,
     },
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use mesh_types::{
     Cause, Failure, TaskId,
     container::{LogDriver, Privileges, Ulimit},
+    signal::parse_signal,
+    spec::TaskSpec,
 };
 use serde::{Deserialize, Serialize};
 
@@ -101,6 +105,20 @@ impl TaskDir {
     #[must_use]
     pub fn exit(&self) -> PathBuf {
         self.0.join("exit.json")
+    }
+
+    /// Records that the task is stopped because the machine shuts down, and not by its own doing.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn mark_interrupted(&self) -> io::Result<()> {
+        fs::write(self.0.join("interrupted"), "")
+    }
+
+    /// Whether [`Self::mark_interrupted`] was called.
+    #[must_use]
+    pub fn is_interrupted(&self) -> bool {
+        self.0.join("interrupted").exists()
     }
 
     /// The shim's own complaints.
@@ -241,6 +259,43 @@ pub struct ShimSpec {
     /// The directory in which its output is linked in Docker's layout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_links: Option<PathBuf>,
+    /// How the shim stops the task when the shim itself gets SIGTERM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop: Option<StopPolicy>,
+}
+
+/// How a service wants its tasks to be stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopPolicy {
+    /// The stop signal. `None`: the image's, else SIGTERM.
+    pub signal: Option<i32>,
+    /// The time between that signal and SIGKILL.
+    pub grace: Duration,
+}
+
+impl Default for StopPolicy {
+    /// Swarm's default.
+    fn default() -> Self {
+        Self { signal: None, grace: Duration::from_secs(10) }
+    }
+}
+
+impl StopPolicy {
+    /// The policy of a task, with defaults for what its spec leaves open.
+    #[must_use]
+    pub fn of(spec: &TaskSpec) -> Self {
+        Self {
+            signal: spec.stop_signal.as_ref().and_then(|name| parse_signal(name).ok()),
+            grace: spec.stop_grace_period.unwrap_or(Self::default().grace),
+        }
+    }
+}
+
+impl ShimSpec {
+    /// The stop signal that the task's image names.
+    pub(crate) fn signal_of_image(&self) -> Option<i32> {
+        parse_signal(self.container.as_ref()?.stop_signal.as_ref()?).ok()
+    }
 }
 
 /// What becomes of a task's output.

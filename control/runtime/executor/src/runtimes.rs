@@ -35,8 +35,8 @@ use crate::{
     ImageHealth, Images, Prepared, SIGTERM, TaskContext, TaskFile, apparmor,
     cgroup::{self, Cgroup, Hierarchies, Plan, QuickMoves},
     client::{self, Conn, START_TIMEOUT, is_gone},
-    contract::{self, Request, Response, ShimLog, ShimSpec, ShimStatus, TaskDir},
-    given, log_links, log_server, mounts, parse_signal,
+    contract::{self, Request, Response, ShimLog, ShimSpec, ShimStatus, StopPolicy, TaskDir},
+    given, log_links, log_server, mounts,
     program::{self, Program},
     remove_tree, shim, sys,
 };
@@ -199,8 +199,7 @@ impl Runtimes {
 
     /// What the task's image wants to be told to stop by.
     fn signal_of_image(&self, task: TaskId) -> Option<i32> {
-        let spec = TaskDir::read_json::<ShimSpec>(&self.dir(task).spec()).ok()??;
-        parse_signal(&spec.container?.stop_signal?).ok()
+        TaskDir::read_json::<ShimSpec>(&self.dir(task).spec()).ok()??.signal_of_image()
     }
 
     /// Asks the shim one thing that it answers within `limit`.
@@ -575,6 +574,7 @@ impl Executor for Runtimes {
             host_network: task.spec.host_network,
             api: docker.filter(|_| api).map(|paths| paths.socket.clone()),
             log_links: docker.filter(|_| json).map(|paths| paths.logs_of(task.id)),
+            stop: Some(StopPolicy::of(&task.spec)),
         };
         let written = {
             let (dir, context) = (dir.clone(), context.clone());

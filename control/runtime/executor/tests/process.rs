@@ -20,6 +20,8 @@ mod limits;
 mod logging;
 #[path = "process/mounts.rs"]
 mod mounts;
+#[path = "process/sigterm.rs"]
+mod sigterm;
 #[path = "process/surroundings.rs"]
 mod surroundings;
 #[path = "process/terminals.rs"]
@@ -79,6 +81,10 @@ use mounts::{
     mounts_lead_nowhere_else, mounts_of_the_host_come_through,
     templates_of_volumes_wait_for_their_task, what_cannot_be_mounted_is_said,
 };
+use sigterm::{
+    sigterm_ends_a_shim_whose_task_has_not_started, sigterm_to_a_shim_kills_after_the_grace_period,
+    sigterm_to_a_shim_sends_the_stop_signal,
+};
 use surroundings::{
     environment_and_directory, namespaces_are_its_own, no_change_of_the_hosts_etc_comes_by_halves,
     the_host_keeps_its_etc, the_task_sees_its_own_etc,
@@ -113,6 +119,9 @@ const TESTS: &[Test] = &tests![
     the_shim_outlives_the_daemon,
     a_killed_shim_takes_its_task_along,
     a_silent_shim_is_not_lost,
+    sigterm_ends_a_shim_whose_task_has_not_started,
+    sigterm_to_a_shim_kills_after_the_grace_period,
+    sigterm_to_a_shim_sends_the_stop_signal,
     exec_joins_the_task,
     exec_signals_and_hangup,
     exec_errors,

@@ -1,5 +1,5 @@
 //! A machine as operators run it: Debian's systemd starts `meshd` by the unit that we ship, and its
-//! containers must find nothing that the unit took away.
+//! containers must find nothing that the unit took away. At the end it is powered off.
 
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 
@@ -26,6 +26,13 @@ const INIT: &str = "#!/bin/busybox sh\n/bin/busybox mkdir /new\n\
 const UNIT: &str = "[Unit]\nAfter=basic.target\n[Service]\nType=oneshot\n\
                     ExecStart=/bin/sh /test.sh\nStandardOutput=tty\nStandardError=tty\n\
                     TTYPath=/dev/ttyS0\n";
+/// Stands in for the network's unit. The script checks the shutdown when this unit is stopped.
+const NETWORK: &str = "[Unit]\nWants=network.target\nBefore=network.target\n[Service]\n\
+                       Type=oneshot\nRemainAfterExit=yes\nExecStop=/bin/sh /test.sh poweroff\n\
+                       TimeoutStopSec=300\nStandardOutput=tty\nStandardError=tty\n\
+                       TTYPath=/dev/ttyS0\n";
+/// In place of 90 s, so that a short grace period outlasts it.
+const SYSTEM_CONF: &str = "[Manager]\nDefaultTimeoutStopSec=3\n";
 /// Units that a machine without disks and links has no use for.
 const MASKED: &[&str] = &[
     "getty.target",
@@ -95,10 +102,12 @@ fn install(root: &Path) -> Result<()> {
     let units = root.join("etc/systemd/system");
     let wanted = units.join("multi-user.target.wants");
     fs::create_dir_all(&wanted)?;
-    for unit in ["meshd.service", "mesh-docker-socket.service"] {
+    for unit in ["meshd.service", "mesh-docker-socket.service", "mesh-shutdown.service"] {
         copy(&Path::new("dist").join(unit), &units.join(unit))?;
     }
     fs::write(units.join("test.service"), UNIT)?;
+    fs::write(units.join("uplink.service"), NETWORK)?;
+    fs::write(root.join("etc/systemd/system.conf"), SYSTEM_CONF)?;
     symlink("../test.service", wanted.join("test.service"))?;
     for unit in MASKED {
         symlink("/dev/null", units.join(unit))?;

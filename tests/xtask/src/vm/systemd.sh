@@ -1,12 +1,5 @@
 # What a container finds under systemd. Each line that begins with `test` is a result.
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
-while read -r module; do insmod "/modules/$module" 2>/dev/null; done < /modules/order
-ip link set lo up
-ip link add uplink type veth peer name other
-ip address add 192.0.2.1/24 dev uplink
-ip link set uplink up
-ip link set other up
-echo "VM-KERNEL $(cat /proc/sys/kernel/osrelease)"
 
 # How test programs of Rust end: 101 if a test failed.
 failed=0
@@ -51,6 +44,33 @@ is_in_the_journal() { test "$(journal 6) $(journal 3)" = "good bad"; }
 is_kept() { test "$(meshctl task logs --raw told.1 2>&1 | sort | xargs)" = "bad good"; }
 nothing_is_left() { ! grep -q /var/lib/mesh/tasks /proc/self/mountinfo && test -z "$(ls /var/lib/mesh/tasks)"; }
 
+finish() {
+  if [ $failed != 0 ]; then journalctl --no-pager -u meshd -u mesh-shutdown | tail -n 60; fi
+  echo "VM-RESULT systemd $failed"
+  poweroff -f
+  exit
+}
+
+# The machine is powering off, and its network would go down next.
+if [ "${1-}" = poweroff ]; then
+  stopped=$(cat /run/slow/log)
+  check systemd::stops_a_container_before_the_network test "$(echo $stopped)" = "started stopped"
+  check systemd::drains_by_the_daemon sh -c 'journalctl -u mesh-shutdown | grep " 0 of them without"'
+  # This machine has no disk to boot from again, so a new daemon stands in for the boot.
+  meshd > /run/meshd.log 2>&1 &
+  check systemd::starts_it_again_after_the_boot sh -c 'test $(grep -c started /run/slow/log) = 2'
+  finish
+fi
+
+while read -r module; do insmod "/modules/$module" 2>/dev/null; done < /modules/order
+ip link set lo up
+ip link add uplink type veth peer name other
+ip address add 192.0.2.1/24 dev uplink
+ip link set uplink up
+ip link set other up
+echo "VM-KERNEL $(cat /proc/sys/kernel/osrelease)"
+
+check systemd::has_a_network_unit systemctl start uplink
 check systemd::starts_the_daemon systemctl start meshd
 check systemd::mounts_are_those_of_the_machine same_mounts
 check systemd::makes_a_cluster meshctl swarm init --advertise-addr 192.0.2.1
@@ -95,11 +115,22 @@ check systemd::keeps_them_too is_kept
 if [ $failed != 0 ]; then journalctl --output verbose CONTAINER_TAG=word; fi
 check systemd::removes_it meshctl service rm told
 before=$(meshctl service ps --quiet box)
+pid=/var/lib/mesh/tasks/$(meshctl service ps --quiet --no-trunc box)/pid
+process=$(cat $pid)
 check systemd::restarts_the_daemon restarts
+check systemd::stops_both_units systemctl stop mesh-shutdown meshd
+check systemd::starts_them_again systemctl start meshd
 check systemd::runs_exec_after_a_restart in_box ls /home/program-32
 check systemd::keeps_the_container test "$before" = "$(meshctl service ps --quiet box)"
+check systemd::keeps_its_process test "$process" = "$(cat $pid)"
 check systemd::removes_the_container meshctl service rm box
 check systemd::leaves_nothing nothing_is_left
-if [ $failed != 0 ]; then journalctl --no-pager -u meshd | tail -n 60; fi
-echo "VM-RESULT systemd $failed"
-poweroff -f
+# It needs longer to stop than systemd gives a unit here, and no restart policy brings it back.
+mkdir /run/slow
+check systemd::starts_one_that_stops_slowly meshctl service create --detach --name slow \
+  --no-resolve-image --restart-condition none --stop-signal USR1 --stop-grace-period 2m \
+  --mount type=bind,source=/run/slow,target=/out busybox sh -c \
+  'trap "sleep 6; echo stopped >> /out/log; exit" USR1; echo started >> /out/log; sleep 1d & wait'
+check systemd::runs_that_one grep started /run/slow/log
+[ $failed = 0 ] || finish
+systemctl poweroff

@@ -210,6 +210,7 @@ fn refusal(
         (0, "drained"),
         (0, "paused"),
         (0, "full"),
+        (0, "shutting down"),
     ];
     for node in asked {
         let (spec, lacks) = (&task.spec, room.lacks(node.id, task));
@@ -220,6 +221,7 @@ fn refusal(
             (NodeState::Unknown, _) => Err(2),
             (NodeState::Ready, Availability::Drain) => Err(3),
             (NodeState::Ready, Availability::Pause) => Err(4),
+            _ if node.description.is_shutting_down() => Err(6),
             _ if !node.satisfies(&spec.constraints) => {
                 let fails = |one: &&Constraint| !node.satisfies(std::slice::from_ref(one));
                 let fails: BTreeSet<_> =

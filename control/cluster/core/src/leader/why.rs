@@ -82,7 +82,9 @@ fn unfit(node: &Node, spec: &TaskSpec) -> Vec<String> {
     if !node.understands(spec) {
         lacks.push("its meshd is too old for this task".to_owned());
     }
-    if !node.runs(spec) {
+    if about.is_shutting_down() {
+        lacks.push("its machine was told to shut down".to_owned());
+    } else if !node.runs(spec) {
         lacks.push(format!("it has no runtime {}", spec.runtime.name()));
     }
     lacks

@@ -269,6 +269,22 @@ impl NodeDescription {
     /// The most characters of one: commands are in it.
     pub const ADVICE_LENGTH_MAX: usize = 1024;
 
+    /// The only runtime of a node whose machine shuts down. No task asks for this runtime, so the
+    /// managers move all tasks away as in a drain. Managers of level 2 do that too, which a new
+    /// field would not achieve.
+    const SHUTTING_DOWN: &str = "none: shutting down";
+
+    /// Announces that the machine shuts down. The next start of the daemon takes that back.
+    pub fn shut_down(&mut self) {
+        self.runtimes = BTreeSet::from([Self::SHUTTING_DOWN.to_owned()]);
+    }
+
+    /// Whether the node has announced that its machine shuts down.
+    #[must_use]
+    pub fn is_shutting_down(&self) -> bool {
+        self.runtimes.contains(Self::SHUTTING_DOWN)
+    }
+
     /// Whether it is within what a node may say of itself: every manager keeps it, and every change
     /// of it.
     ///

@@ -24,7 +24,7 @@ impl Task {
 
     fn next_while_running(&mut self) -> Option<(Busy, Step)> {
         self.stopping |= self.wanted().is_none();
-        if self.stopping || self.is(HealthStatus::Unhealthy) {
+        if self.stopping || self.interrupted || self.is(HealthStatus::Unhealthy) {
             if self.stop_sent {
                 return None;
             }
@@ -33,8 +33,7 @@ impl Task {
             }
             self.stop_sent = true;
             let spec = self.assignment.as_ref().map(|assignment| &assignment.spec);
-            let signal = spec.and_then(|spec| parse_signal(spec.stop_signal.as_ref()?).ok());
-            let grace = spec.and_then(|spec| spec.stop_grace_period).unwrap_or(GRACE);
+            let StopPolicy { signal, grace } = spec.map(StopPolicy::of).unwrap_or_default();
             return Some((Busy::Stop, Step::Stop { signal, grace }));
         }
         if self.plugged != Plugged::Yes {
@@ -89,6 +88,17 @@ impl Task {
     }
 
     fn next_without_process(&mut self, now_ms: u64, managers: Managers) -> Option<(Busy, Step)> {
+        if self.resumes() {
+            if self.plugged != Plugged::No {
+                return Some((Busy::Detach, Step::Detach));
+            }
+            // The managers may have replaced it while the machine was down.
+            if managers == Managers::Lost {
+                return None;
+            }
+            self.reset();
+            self.say(now_ms, self.status.state, "starting again after the machine's shutdown");
+        }
         let undecided = managers != Managers::There && self.plugged == Plugged::No;
         if undecided && self.may_start_again(now_ms) {
             if managers == Managers::Lost {
@@ -101,10 +111,7 @@ impl Task {
             if let Some(assignment) = &self.assignment {
                 self.restarts.count(&assignment.spec.restart, now_ms);
             }
-            (self.end, self.process, self.netns) = (None, Process::Absent, None);
-            (self.watched, self.paused, self.status.pid) = (false, false, None);
-            (self.closed, self.stop_sent, self.health) = (false, false, None);
-            self.fetched = false;
+            self.reset();
             let message = self.restarts.message();
             self.say(now_ms, TaskState::Running, &message);
         }
@@ -137,8 +144,16 @@ impl Task {
         (useless && self.files).then_some((Busy::Remove, Step::Remove))
     }
 
+    /// Forgets the process that ended, so that the task starts again from its first step.
+    fn reset(&mut self) {
+        (self.end, self.process, self.netns) = (None, Process::Absent, None);
+        (self.watched, self.paused, self.status.pid) = (false, false, None);
+        (self.closed, self.stop_sent, self.health) = (false, false, None);
+        self.fetched = false;
+    }
+
     /// Whether it ended by itself and its service wants it back, as far as this node can tell.
-    fn may_start_again(&self, now_ms: u64) -> bool {
+    pub(super) fn may_start_again(&self, now_ms: u64) -> bool {
         let (Some(end), Some(assignment)) = (&self.end, &self.assignment) else { return false };
         let policy = &assignment.spec.restart;
         let wanted = policy.wants_again(end.state) && !self.restarts.spent(policy, now_ms);

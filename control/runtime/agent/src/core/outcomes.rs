@@ -15,7 +15,7 @@ impl Task {
                 self.testing = false;
             }
             Outcome::Started(pid) => {
-                self.process = Process::Running;
+                (self.process, self.interrupted) = (Process::Running, false);
                 self.started(now_ms, pid);
             }
             Outcome::Looked(sockets, took) => self.looked(now_ms, &sockets, took),
@@ -23,6 +23,7 @@ impl Task {
             | Outcome::Fetching(_)
             | Outcome::Waiting(_)
             | Outcome::Ended(_)
+            | Outcome::Terminated(_)
             | Outcome::Lost(_)
             | Outcome::Tested(_) => match busy {
                 Busy::Fetch => self.fetched = true,
@@ -126,7 +127,7 @@ impl Task {
             Some(reason) => {
                 (TaskState::Failed, "starting", Some(Failure::new(Cause::StartFailed, reason)))
             }
-            None if self.stopping => (TaskState::Shutdown, "shutdown", None),
+            None if self.stopping || self.interrupted => (TaskState::Shutdown, "shutdown", None),
             None if self.is(HealthStatus::Unhealthy) => {
                 failed(Cause::Unhealthy, self.illness(exit.code))
             }
@@ -153,7 +154,11 @@ impl Task {
         (self.opening, self.draining) = (None, None);
         self.failed = None;
         let failure = Failure::new(Cause::Lost, reason);
-        self.end = Some(finally(now_ms, TaskState::Failed, "started", Some(failure)));
+        self.end = Some(if self.interrupted {
+            finally(now_ms, TaskState::Shutdown, "shutdown", None)
+        } else {
+            finally(now_ms, TaskState::Failed, "started", Some(failure))
+        });
     }
 
     /// It is over: reports how. One that was told to go before it began was shut down.

@@ -11,19 +11,22 @@ pub(crate) struct Kept {
     pub(crate) restarts: Restarts,
     #[serde(default)]
     pub(crate) health: Option<Health>,
+    /// It was stopped for the machine's shutdown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) interrupted: bool,
 }
 
 impl Core {
     /// Goes on after a restart from what was kept and what was found; no manager was heard yet.
     pub(crate) fn restore(now_ms: u64, kept: Vec<Kept>, found: Vec<(TaskId, FoundState)>) -> Self {
         let mut core = Self { managers: Managers::Lost, ..Self::default() };
-        for Kept { assignment, status, restarts, health } in kept {
+        for Kept { assignment, status, restarts, health, interrupted } in kept {
             let mut task = Task::new();
             let id = assignment.id;
             task.assignment = Some(assignment);
             task.named = true;
             task.status = status;
-            (task.restarts, task.health) = (restarts, health);
+            (task.restarts, task.health, task.interrupted) = (restarts, health, interrupted);
             core.tasks.insert(id, task);
         }
         let mut found: BTreeMap<TaskId, FoundState> = found.into_iter().collect();
@@ -45,6 +48,7 @@ impl Core {
             status: task.status.clone(),
             restarts: task.restarts.clone(),
             health: task.health.as_ref().map(Health::kept),
+            interrupted: task.interrupted,
         })
     }
 }

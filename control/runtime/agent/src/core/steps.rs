@@ -82,6 +82,8 @@ pub(crate) enum Outcome {
     Failed(Failure),
     /// Of a watch.
     Ended(Exit),
+    /// Of a watch: the task ended because its shim got SIGTERM.
+    Terminated(Exit),
     /// Of a watch.
     Lost(String),
 }

@@ -30,6 +30,7 @@ impl Task {
             && self.opening.is_none()
             && !self.testing
             && !self.stopping
+            && !self.interrupted
             && self.wanted().is_some();
         let health = self.health.as_ref().filter(|_| due)?;
         if health.status == HealthStatus::Unhealthy {

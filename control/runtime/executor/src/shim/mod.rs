@@ -12,6 +12,7 @@ mod forward;
 mod listener;
 mod log;
 mod session;
+mod stop;
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -59,9 +60,6 @@ use crate::{
 const CONNECTIONS_MAX: usize = 64;
 /// Of these, so many may be commands and listeners: the rest is for who stops the task.
 const SESSIONS_MAX: usize = 48;
-
-/// Longer than any task lives.
-const GRACE_MAX: Duration = Duration::from_secs(100 * 365 * 86400);
 
 /// Written to standard output when the shim answers its socket; anything else is why it does not.
 pub(crate) const READY: &str = "ready\n";
@@ -167,6 +165,10 @@ impl Shim {
         // A session of its own: no terminal's Ctrl-C reaches it. It fails for a group leader, whose
         // group is its own anyway.
         let _ = setsid();
+        // Blocked before any fork: a shutdown sends SIGTERM to every process, and the log driver
+        // and the API relay must serve the task until it has stopped.
+        let mask = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM]);
+        what("block signals", mask.thread_block())?;
         let version = what("read version", fs::read_to_string(dir.version()))?;
         if version.trim() != VERSION.to_string() {
             return Err(io::Error::other(format!(
@@ -197,9 +199,6 @@ impl Shim {
                 what("set up the network namespace", oci::open_network())?;
             }
         }
-        let mut mask = SigSet::empty();
-        mask.add(Signal::SIGCHLD);
-        what("block SIGCHLD", mask.thread_block())?;
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let signals = what("make a signalfd", SignalFd::with_flags(&mask, flags))?;
         let log = LogFile::open(dir.log(), dir.log_old(), spec.log_bytes_max);
@@ -332,6 +331,8 @@ impl Shim {
             self.accept();
         }
         if ready[0] {
+            // In this order: a task that got the same SIGTERM may have ended of it already.
+            self.read_signals();
             self.reap();
         }
         if self.kill_at.is_some_and(|at| at <= Instant::now()) {
@@ -401,11 +402,7 @@ impl Shim {
                 return;
             }
             Request::Stop { signal, grace_ms } => {
-                let grace = Duration::from_millis(grace_ms).min(GRACE_MAX);
-                let at = Instant::now() + grace;
-                // Asked again it may get shorter, never longer.
-                self.kill_at = Some(self.kill_at.map_or(at, |old| old.min(at)));
-                self.signal_task(signal).map(|()| self.status())
+                self.stop(signal, Duration::from_millis(grace_ms)).map(|()| self.status())
             }
             Request::Kill => {
                 self.kill_task();
@@ -621,25 +618,7 @@ impl Shim {
             .map_err(|error| format!("cannot resize the task's terminal: {error}"))
     }
 
-    fn signal_task(&self, signal: i32) -> Result<(), String> {
-        match self.phase {
-            Phase::Running(pid) => sys::send_signal(pid, signal)
-                .map_err(|error| format!("cannot send signal {signal}: {error}")),
-            _ => Ok(()),
-        }
-    }
-
-    /// SIGKILL to all of the task: the init, whose end takes its namespace along, and the cgroup,
-    /// where processes of an `exec` may be.
-    fn kill_task(&self) {
-        if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
-            eprintln!("task shim: kill {}: {error}", self.spec.cgroup.display());
-        }
-        let _ = self.signal_task(libc::SIGKILL);
-    }
-
     fn reap(&mut self) {
-        while let Ok(Some(_)) = self.signals.read_signal() {}
         while let Some((pid, code)) = sys::reap() {
             match self.phase {
                 Phase::Running(init) if init == pid => {

@@ -1,0 +1,52 @@
+//! The daemon's part when the machine shuts down. [`crate::shutdown`] asks for it.
+
+use std::time::Duration;
+
+use mesh_control::model::{Node as StoredNode, NodeDescription};
+use mesh_types::whole;
+use tokio::time::timeout;
+
+use super::{Node, State, manager::Manager, member::Member};
+
+/// A store that has not changed for this long has nothing left to do for this node's tasks.
+const STORE_QUIET: Duration = Duration::from_millis(500);
+/// The longest wait for a quiet store, and for a new leader.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Node {
+    /// Has the managers replace this node's tasks, and stops them. The daemon must end afterwards.
+    pub async fn shut_down(&self) {
+        let State::Active(member) = self.state() else { return };
+        tracing::info!("the machine shuts down: stopping this node's tasks");
+        // The only node of a cluster keeps its tasks. They then start after the boot even while the
+        // manager is locked.
+        if !is_only_node(&member) {
+            member.description.send_modify(NodeDescription::shut_down);
+            member.agent.wait_for_replacements().await;
+        }
+        if let Err(error) = member.agent.shut_down().await {
+            tracing::warn!(error = whole(&error), "not all tasks have stopped");
+        }
+        if let Some(manager) = member.manager().filter(|_| !is_only_node(&member)) {
+            step_down(&manager).await;
+        }
+    }
+}
+
+fn is_only_node(member: &Member) -> bool {
+    member.handler.records.get().is_some_and(|records| records.borrow().nodes.len() == 1)
+}
+
+/// Stays until the last replacements are started, since the quorum may end with this manager. A
+/// leader then hands over, so that writes do not wait for an election.
+async fn step_down(manager: &Manager) {
+    let mut revisions = manager.raft.watch();
+    let quiet = async { while let Ok(Ok(())) = timeout(STORE_QUIET, revisions.changed()).await {} };
+    let _ = timeout(MANAGER_TIMEOUT, quiet).await;
+    let managers = manager.managers();
+    let staying = managers.iter().filter(|node| !node.description.is_shutting_down());
+    let staying = staying.map(StoredNode::voter).collect();
+    if let Ok(Err(error)) = timeout(MANAGER_TIMEOUT, manager.raft.hand_over(&staying)).await {
+        tracing::info!(%error, "no other manager takes over the leadership");
+    }
+}

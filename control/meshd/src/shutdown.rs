@@ -1,0 +1,87 @@
+//! `meshd shutdown`: stops this node's tasks before the machine goes down. The unit `mesh-shutdown`
+//! runs it while the daemon and the network are still there.
+//!
+//! A running daemon gets [`SIGNAL`], drains the node and exits. Tasks that run after that, or
+//! without a daemon, are stopped through their shims.
+
+use std::{io, path::Path, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result};
+use mesh_executor::{ExecutorConfig, NoImages, Runtimes};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UnixStream,
+    time::{sleep, timeout},
+};
+
+use crate::options::Options;
+
+/// Tells the daemon that the machine shuts down. A daemon that is still starting, or of an older
+/// release, dies of it and leaves its tasks running.
+pub const SIGNAL: Signal = Signal::SIGPWR;
+
+/// Between two checks whether the daemon still runs.
+const POLL: Duration = Duration::from_millis(200);
+/// A daemon that does not answer for this long hangs. One that answers is waited for without a
+/// limit: its own limit follows from the tasks' grace periods.
+const PING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns when all tasks of this node have stopped.
+///
+/// # Errors
+/// When the caller is not root, or the tasks cannot be listed.
+pub fn run(options: &Options) -> Result<()> {
+    anyhow::ensure!(nix::unistd::geteuid().is_root(), "stopping tasks needs root: run it as root");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.context("starting the runtime")?.block_on(async {
+        if let Err(error) = stop_daemon(&options.socket).await {
+            tracing::info!(error = mesh_types::whole(&error), "the daemon does not drain the node");
+        }
+        let config = ExecutorConfig::new(options.tasks_dir(), options.cgroup());
+        let executor = Runtimes::new(config, Arc::new(NoImages))?;
+        let count = mesh_agent::stop_remaining_tasks(&options.state_dir, &executor).await?;
+        tracing::info!("all tasks have stopped, {count} of them without the daemon");
+        Ok(())
+    })
+}
+
+/// Signals the daemon that serves `socket`, and waits for its exit.
+async fn stop_daemon(socket: &Path) -> Result<()> {
+    let stream = UnixStream::connect(socket).await;
+    let stream = stream.with_context(|| format!("connecting to {}", socket.display()))?;
+    let daemon = peer(&stream).context("the daemon is in another PID namespace")?;
+    drop(stream);
+    kill(daemon, SIGNAL).with_context(|| format!("sending {SIGNAL} to process {daemon}"))?;
+    loop {
+        sleep(POLL).await;
+        let answered = timeout(PING_TIMEOUT, ping(socket)).await;
+        match answered.context("the daemon has stopped answering")? {
+            Ok(pid) if pid == Some(daemon) => {}
+            // A daemon with too many clients closes new connections, and is still at work.
+            Err(_) if is_served_by(socket, daemon).await => {}
+            Ok(_) | Err(_) => return Ok(()),
+        }
+    }
+}
+
+/// Waits for the first byte of an answer. Returns the process that sent it.
+async fn ping(socket: &Path) -> io::Result<Option<Pid>> {
+    let mut stream = UnixStream::connect(socket).await?;
+    stream.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").await?;
+    stream.read_u8().await?;
+    Ok(peer(&stream))
+}
+
+async fn is_served_by(socket: &Path, daemon: Pid) -> bool {
+    UnixStream::connect(socket).await.is_ok_and(|stream| peer(&stream) == Some(daemon))
+}
+
+/// The process that listens at the other end. The kernel reports 0 for a process outside of this
+/// PID namespace, and a signal to 0 would go to the caller's own process group.
+fn peer(stream: &UnixStream) -> Option<Pid> {
+    stream.peer_cred().ok()?.pid().filter(|pid| *pid > 0).map(Pid::from_raw)
+}

@@ -1,0 +1,67 @@
+//! Tasks that the node stops by itself because its machine shuts down.
+//!
+//! Such a task is *interrupted*. It is drained and stopped like any other, but its end is not
+//! reported: a final state would be judged by the restart policy. After the boot it starts again
+//! under the same id, unless the managers have ended it meanwhile.
+
+use super::*;
+
+impl Core {
+    /// The machine shuts down: stops every task that still runs, and starts no other.
+    pub(crate) fn handle_shutdown(&mut self, now_ms: u64) {
+        self.shutting_down = true;
+        self.advance_all(now_ms);
+    }
+
+    /// Whether the machine shuts down and every task has stopped.
+    pub(crate) fn is_shut_down(&self) -> bool {
+        let stopped = |task: &Task| match task.busy {
+            _ if task.process == Process::Running => false,
+            Some(Busy::Start) => false,
+            // A detach is retried for ever, so only its first attempt is waited for.
+            Some(Busy::Detach) => task.failed.is_some(),
+            _ => true,
+        };
+        self.shutting_down && self.tasks.values().all(stopped)
+    }
+}
+
+impl Task {
+    /// Marks a running task to be stopped, unless it is being stopped for another reason.
+    pub(super) fn interrupt(&mut self, now_ms: u64) {
+        let ends_anyway = self.wanted().is_none() || self.is(HealthStatus::Unhealthy);
+        if self.process == Process::Running && !ends_anyway && !self.interrupted {
+            self.interrupted = true;
+            self.say(now_ms, self.status.state, "stopping: the machine shuts down");
+        }
+    }
+
+    /// Whether the task was stopped for a shutdown and is still wanted.
+    pub(super) fn resumes(&self) -> bool {
+        let stopped = self.end.as_ref().is_some_and(|end| end.state == TaskState::Shutdown);
+        self.interrupted && stopped && self.wanted().is_some()
+    }
+
+    /// Whether the next step would lead to a start, which must not happen during a shutdown.
+    pub(super) fn waits_for_boot(&self, managers: Managers, now_ms: u64) -> bool {
+        if self.process == Process::Running || self.wanted().is_none() {
+            return false;
+        }
+        if self.end.is_none() {
+            return !self.status.state.is_final();
+        }
+        let restarts = managers != Managers::There && self.may_start_again(now_ms);
+        self.plugged == Plugged::No && (self.resumes() || restarts)
+    }
+
+    /// The task's shim got SIGTERM. While the machine stays up that is a failure whatever the exit
+    /// status: a job that exits with 0 on its stop signal has not done its work.
+    pub(super) fn terminated(&mut self, now_ms: u64, exit: &Exit) {
+        self.ended(now_ms, exit);
+        if let Some(end) = self.end.as_mut().filter(|end| end.state != TaskState::Shutdown) {
+            (end.state, end.message) = (TaskState::Failed, "started".to_owned());
+            end.err = format!("task: stopped because its shim got SIGTERM (exit {})", exit.code);
+            end.cause = Some(Cause::Other);
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The core while its machine shuts down, and after the boot.
+
+use super::*;
+
+/// A running task that no restart policy would bring back.
+fn running_once() -> (Single, TaskAssignment) {
+    let mut assignment = task(1, TaskState::Running);
+    assignment.spec.restart.condition = RestartCondition::None;
+    assignment.spec.stop_signal = Some("SIGINT".into());
+    assignment.spec.stop_grace_period = Some(Duration::from_secs(7200));
+    let mut single = Single::running();
+    single.core.handle_whole(2, vec![assignment.clone()], &BTreeSet::new());
+    (single, assignment)
+}
+
+/// The same task, stopped by a shutdown.
+fn interrupted() -> (Single, TaskAssignment) {
+    let (mut single, assignment) = running_once();
+    single.core.handle_shutdown(3);
+    single.step("stop", Outcome::Done);
+    single.core.handle_outcome(4, single.id, Outcome::Ended(exit(0)));
+    single.step("detach", Outcome::Done);
+    (single, assignment)
+}
+
+fn boot(single: &mut Single, found: FoundState) {
+    single.core = Core::restore(5, single.core.all_kept(), vec![(single.id, found)]);
+    single.step("detach", Outcome::Done);
+    assert!(steps(&mut single.core).is_empty(), "the managers may have replaced it");
+}
+
+#[test]
+fn a_shutdown_drains_a_task_and_gives_it_its_grace_period() {
+    let (mut single, mut assignment) = running_once();
+    assignment.drain = Duration::from_secs(10);
+    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_shutdown(3);
+    assert!(single.status().unhealthy, "it leaves the balancers of all nodes");
+    single.step("close", Outcome::Done);
+    for _ in 0..LOOKS_QUIET {
+        single.step("look", Outcome::Looked(Sockets::default(), UNHEALTHY_LEAVES));
+    }
+    let stop = Step::Stop { signal: Some(2), grace: Duration::from_secs(7200) };
+    assert_eq!(single.core.poll_action().unwrap().step, stop);
+    single.core.handle_outcome(4, single.id, Outcome::Done);
+    assert!(!single.core.is_shut_down());
+    single.core.handle_outcome(4, single.id, Outcome::Ended(exit(0)));
+    single.step("detach", Outcome::Done);
+    assert!(single.core.is_shut_down());
+    for managers in [Managers::There, Managers::Away] {
+        single.core.handle_managers(5, managers);
+        assert!(steps(&mut single.core).is_empty());
+        assert_eq!(single.status().state, TaskState::Running, "its end is not reported");
+    }
+}
+
+#[test]
+fn an_interrupted_task_starts_after_the_boot_whatever_its_restart_policy() {
+    for managers in [Managers::There, Managers::Away] {
+        for found in [FoundState::Exited(exit(0)), FoundState::Lost] {
+            let (mut single, _) = interrupted();
+            boot(&mut single, found);
+            single.core.handle_managers(6, managers);
+            single.step("prepare", Outcome::Prepared(netns(), None));
+            single.step("attach", Outcome::Done);
+            assert!(single.status().unhealthy, "it gets no connections before it runs");
+            single.step("start", Outcome::Started(43));
+            single.assert_status(TaskState::Running, "started", "");
+            assert!(!single.status().unhealthy);
+            // From here on its restart policy holds again.
+            single.step("watch", Outcome::Ended(exit(0)));
+            single.step("detach", Outcome::Done);
+            single.assert_status(TaskState::Complete, "finished", "");
+        }
+    }
+}
+
+#[test]
+fn an_interrupted_task_that_was_replaced_stays_down() {
+    let (mut single, assignment) = interrupted();
+    boot(&mut single, FoundState::Exited(exit(0)));
+    let ended = TaskAssignment { desired: TaskState::Shutdown, ..assignment };
+    single.core.handle_whole(6, vec![ended], &BTreeSet::new());
+    single.core.handle_managers(6, Managers::There);
+    assert!(steps(&mut single.core).is_empty());
+    single.assert_status(TaskState::Shutdown, "shutdown", "");
+}
+
+#[test]
+fn an_interrupted_task_that_cannot_start_again_fails() {
+    let (mut single, _) = interrupted();
+    boot(&mut single, FoundState::Exited(exit(0)));
+    single.core.handle_managers(6, Managers::There);
+    single.step("prepare", Outcome::Failed("no disk".into()));
+    single.assert_status(TaskState::Rejected, "preparing", "no disk");
+}
+
+#[test]
+fn no_task_starts_during_a_shutdown() {
+    let mut single = Single::new(TaskState::Running);
+    single.core.handle_shutdown(2);
+    single.step("prepare", Outcome::Prepared(netns(), None));
+    let both = vec![task(1, TaskState::Running), task(2, TaskState::Running)];
+    single.core.handle_whole(3, both, &BTreeSet::new());
+    assert!(steps(&mut single.core).is_empty() && single.core.is_shut_down());
+}
+
+#[test]
+fn a_task_whose_shim_got_sigterm_is_not_complete() {
+    let mut single = Single::running();
+    single.core.handle_outcome(3, single.id, Outcome::Terminated(exit(0)));
+    single.step("detach", Outcome::Done);
+    let err = "task: stopped because its shim got SIGTERM (exit 0)";
+    single.assert_status(TaskState::Failed, "started", err);
+}

@@ -1,0 +1,119 @@
+//! Stops the node's tasks when its machine shuts down: through the running agent, or through the
+//! shims alone when no daemon runs.
+
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use mesh_executor::{Executor, FoundState, contract::StopPolicy};
+use mesh_types::{TaskId, task::TaskState, whole};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
+
+use super::{ALONE_AFTER, AgentHandle, AgentView, Input, STATE_FILE, TaskView, shelf::Shelf};
+
+/// How long tasks keep serving while the managers start their replacements.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Added to a task's own timeouts, for SIGKILL and the detach. Only a task that hangs needs it.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the managers may take to confirm that tasks have ended.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl AgentHandle {
+    /// Waits until the managers have ended all tasks of a node that no longer takes any. Returns
+    /// early if no manager is there or a replacement is slow.
+    pub async fn wait_for_replacements(&self) {
+        let stays = |task: &TaskView| {
+            task.assignment.desired <= TaskState::Running && !task.status.state.is_final()
+        };
+        self.wait_for_managers(REPLACE_TIMEOUT, stays).await;
+    }
+
+    /// Drains and stops every task that still runs, and starts none from now on. Tasks that the
+    /// managers have not ended start again with the next agent.
+    ///
+    /// # Errors
+    /// When a task outlives its drain timeout, its grace period and SIGKILL.
+    pub async fn shut_down(&self) -> anyhow::Result<()> {
+        let view = self.snapshot();
+        let needs = view.tasks.values().chain(view.left.values()).map(|task| {
+            task.assignment.drain.saturating_add(StopPolicy::of(&task.assignment.spec).grace)
+        });
+        let limit = needs.max().unwrap_or_default().saturating_add(KILL_TIMEOUT);
+        let (waiter, stopped) = oneshot::channel();
+        let _ = self.inputs.send(Input::ShutDown(waiter));
+        let stopped = timeout(limit, stopped).await;
+        stopped.context("a task still runs after SIGKILL")?.context("the agent has ended")?;
+        // A stop-first replacement starts only when the managers know of the old task's end.
+        self.wait_for_managers(REPORT_TIMEOUT, |task| task.status.state.is_final()).await;
+        Ok(())
+    }
+
+    /// Waits until no assigned task is `pending`, for at most `limit`, and only while the node has
+    /// managers.
+    async fn wait_for_managers(&self, limit: Duration, pending: impl Fn(&TaskView) -> bool) {
+        let (mut view, mut managed) = (self.watch(), self.managed.subscribe());
+        let settled = |view: &Arc<AgentView>| !view.tasks.values().any(|task| pending(task));
+        let alone = async {
+            while managed.wait_for(|managed| !managed).await.is_ok()
+                && timeout(ALONE_AFTER, managed.wait_for(|managed| *managed)).await.is_ok()
+            {
+            }
+        };
+        tokio::select! {
+            _ = timeout(limit, view.wait_for(settled)) => {}
+            () = alone => {}
+        }
+    }
+}
+
+/// Whether a task was stopped for a shutdown without the agent: by its shim, or by
+/// [`stop_remaining_tasks`].
+pub(super) fn is_interrupted(executor: &dyn Executor, task: TaskId) -> bool {
+    executor.files(task).is_some_and(|dir| dir.is_interrupted())
+}
+
+/// Stops the tasks that run while no agent does, each with its stop signal and grace period, and
+/// waits for their end. They start again with the next agent. Shims of every release understand
+/// the request. Returns the number of tasks.
+///
+/// # Errors
+/// When the tasks cannot be listed.
+pub async fn stop_remaining_tasks(
+    state_dir: &Path,
+    executor: &dyn Executor,
+) -> anyhow::Result<usize> {
+    let policies: BTreeMap<TaskId, StopPolicy> = match Shelf::open(state_dir.join(STATE_FILE)) {
+        Ok(shelf) => {
+            let tasks = shelf.tasks().map(|kept| &kept.assignment);
+            tasks.map(|task| (task.id, StopPolicy::of(&task.spec))).collect()
+        }
+        Err(error) => {
+            tracing::warn!(error = whole(&error), "tasks get the default grace period");
+            BTreeMap::new()
+        }
+    };
+    let mut stopping = Vec::new();
+    for (task, state) in executor.list().await.context("cannot list this node's tasks")? {
+        if !matches!(state, FoundState::Running { .. }) {
+            continue;
+        }
+        if let Some(Err(error)) = executor.files(task).map(|dir| dir.mark_interrupted()) {
+            tracing::warn!(%task, %error, "the task's restart policy will apply after the boot");
+        }
+        let StopPolicy { signal, grace } = policies.get(&task).copied().unwrap_or_default();
+        match executor.stop(task, signal, grace).await {
+            Ok(()) => stopping.push((task, Instant::now(), grace.saturating_add(KILL_TIMEOUT))),
+            Err(error) => tracing::warn!(%task, %error, "cannot stop a task"),
+        }
+    }
+    for &(task, since, limit) in &stopping {
+        match timeout(limit.saturating_sub(since.elapsed()), executor.wait(task)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => tracing::warn!(%task, %error, "cannot wait for a task"),
+            Err(_) => tracing::warn!(%task, "a task still runs after SIGKILL"),
+        }
+    }
+    Ok(stopping.len())
+}

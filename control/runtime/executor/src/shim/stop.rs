@@ -1,0 +1,63 @@
+//! How a shim stops its task: on a request, and when the shim itself gets SIGTERM.
+
+use std::time::{Duration, Instant};
+
+use super::{Phase, Shim};
+use crate::{cgroup::Cgroup, sys};
+
+/// Longer than any task lives.
+const GRACE_MAX: Duration = Duration::from_secs(100 * 365 * 86400);
+
+impl Shim {
+    /// Sends `signal` now, and SIGKILL after `grace`. A second call can only shorten the wait.
+    pub(super) fn stop(&mut self, signal: i32, grace: Duration) -> Result<(), String> {
+        let at = Instant::now() + grace.min(GRACE_MAX);
+        self.kill_at = Some(self.kill_at.map_or(at, |old| old.min(at)));
+        self.signal_task(signal)
+    }
+
+    /// Empties the signalfd, and acts on SIGTERM.
+    pub(super) fn read_signals(&mut self) {
+        while let Ok(Some(signal)) = self.signals.read_signal() {
+            if signal.ssi_signo == libc::SIGTERM.cast_unsigned() {
+                self.terminate();
+            }
+        }
+    }
+
+    /// Stops the task as its service says. The shim ends when the task has.
+    fn terminate(&mut self) {
+        match self.phase {
+            Phase::Created => self.phase = Phase::Quit,
+            Phase::Running(_) if self.kill_at.is_none() => {
+                if let Err(error) = self.dir.mark_interrupted() {
+                    eprintln!("task shim: mark the task as interrupted: {error}");
+                }
+                let policy = self.spec.stop.unwrap_or_default();
+                let signal = policy.signal.or_else(|| self.spec.signal_of_image());
+                if let Err(error) = self.stop(signal.unwrap_or(libc::SIGTERM), policy.grace) {
+                    eprintln!("task shim: {error}");
+                }
+            }
+            // A task that is being stopped keeps the grace period that it was given.
+            Phase::Running(_) | Phase::Ended(_) | Phase::Quit => {}
+        }
+    }
+
+    pub(super) fn signal_task(&self, signal: i32) -> Result<(), String> {
+        match self.phase {
+            Phase::Running(pid) => sys::send_signal(pid, signal)
+                .map_err(|error| format!("cannot send signal {signal}: {error}")),
+            _ => Ok(()),
+        }
+    }
+
+    /// SIGKILL to all of the task: the init, whose end takes its namespace along, and the cgroup,
+    /// where processes of an `exec` may be.
+    pub(super) fn kill_task(&self) {
+        if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
+            eprintln!("task shim: kill {}: {error}", self.spec.cgroup.display());
+        }
+        let _ = self.signal_task(libc::SIGKILL);
+    }
+}
