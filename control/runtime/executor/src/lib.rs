@@ -34,6 +34,7 @@ mod mounts;
 mod oci;
 mod process;
 mod program;
+mod reclaim;
 mod runtimes;
 pub mod shim;
 mod signal;

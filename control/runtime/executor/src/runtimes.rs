@@ -28,7 +28,12 @@ use mesh_types::{
     task::TaskAssignment,
 };
 use mesh_volume::Volumes;
-use tokio::{io::AsyncReadExt, process::Command, sync::watch, time::timeout};
+use tokio::{
+    io::AsyncReadExt,
+    process::Command,
+    sync::{Semaphore, watch},
+    time::timeout,
+};
 
 use crate::{
     DockerPaths, ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, HealthCheck,
@@ -38,6 +43,7 @@ use crate::{
     contract::{self, Request, Response, ShimLog, ShimSpec, ShimStatus, StopPolicy, TaskDir},
     given, log_links, log_server, mounts,
     program::{self, Program},
+    reclaim::Reclaimer,
     remove_tree, shim, sys,
 };
 
@@ -49,6 +55,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const LAST_OUTPUT: Duration = Duration::from_secs(3);
 /// Processes die within this after SIGKILL, unless they hang in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// So many tasks are removed at once. Each removal takes a thread.
+const REMOVALS_MAX: usize = 8;
 
 /// Settings of the executor.
 #[derive(Debug, Clone)]
@@ -98,6 +106,8 @@ pub struct Runtimes {
     config: ExecutorConfig,
     hierarchies: Hierarchies,
     moves: Arc<QuickMoves>,
+    reclaimer: Arc<Reclaimer>,
+    removals: Semaphore,
     images: Arc<dyn Images>,
     /// The shims' program, which containers must not change.
     shim_program: OwnedFd,
@@ -137,7 +147,8 @@ impl Runtimes {
                 tracing::warn!(%error, "cannot let go of the volumes of tasks that are gone");
             }
         }
-        Ok(Self { config, hierarchies, moves, images, shim_program })
+        let (reclaimer, removals) = (Arc::default(), Semaphore::new(REMOVALS_MAX));
+        Ok(Self { config, hierarchies, moves, reclaimer, removals, images, shim_program })
     }
 
     fn dir(&self, task: TaskId) -> TaskDir {
@@ -394,6 +405,7 @@ impl Runtimes {
     /// another node may mount it now. The task keeps its volumes until it is removed.
     async fn ended(&self, task: TaskId) {
         self.images.ended(task);
+        self.reclaimer.ended(self.cgroup(task), self.hierarchies.twins(&self.cgroup(task)));
         let Some(volumes) = self.config.volumes.clone() else { return };
         let unmounted = tokio::task::spawn_blocking(move || volumes.end(&task.to_string()));
         if timeout(ANSWER_TIMEOUT, unmounted).await.is_err() {
@@ -451,6 +463,7 @@ impl Runtimes {
         }
         self.last_output(task).await;
         let path = self.cgroup(task);
+        self.reclaimer.cancel(&path);
         let destroyed = tokio::task::spawn_blocking({
             let (path, twins) = (path.clone(), self.hierarchies.twins(&path));
             move || Cgroup::new(path).destroy(&twins, KILL_TIMEOUT)
@@ -646,8 +659,10 @@ impl Executor for Runtimes {
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError> {
+        let _permit = self.removals.acquire().await;
         self.clear(task).await?;
         self.images.release(task);
+        self.reclaimer.wake();
         Ok(())
     }
 

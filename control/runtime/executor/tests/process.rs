@@ -69,7 +69,8 @@ use given::{
     files_may_be_where_links_lead_to_nothing,
 };
 use limits::{
-    cpu_time_is_limited, limits_go_with_the_task, memory_is_limited, processes_are_limited,
+    an_ended_task_holds_no_cgroup, cpu_time_is_limited, limits_go_with_the_task, memory_is_limited,
+    processes_are_limited,
 };
 use logging::{
     a_dead_log_server_holds_up_nobody, a_log_server_gets_all_of_the_output, output_is_kept,
@@ -139,6 +140,7 @@ const TESTS: &[Test] = &tests![
     processes_are_limited,
     cpu_time_is_limited,
     limits_go_with_the_task,
+    an_ended_task_holds_no_cgroup,
     a_container_lives_and_ends,
     a_container_is_stopped,
     a_lost_container_is_ended,

@@ -96,8 +96,13 @@ impl Cgroup {
     /// Those of the file system, and `TimedOut` while a process does not die (it hangs in the
     /// kernel).
     pub fn destroy(&self, twins: &[PathBuf], timeout: Duration) -> io::Result<()> {
-        let deadline = Instant::now() + timeout;
         Self::kill(&self.0)?;
+        self.remove(twins, timeout)
+    }
+
+    /// As [`Self::destroy`], but kills nothing.
+    pub(crate) fn remove(&self, twins: &[PathBuf], timeout: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
         self.wait_empty(&self.0, deadline)?;
         for path in [self.task(), self.shim(), self.nursery(), self.0.clone()] {
             absent_is_fine(fs::remove_dir(path))?;

@@ -76,3 +76,16 @@ pub(super) async fn limits_go_with_the_task() {
     assert!(error.to_string().starts_with("cannot set the limits: /"), "{error}");
     fixture.end().await;
 }
+
+pub(super) async fn an_ended_task_holds_no_cgroup() {
+    let mut fixture = Fixture::sh("echo done; exit 3");
+    fixture.task.spec.resources.limits.pids = 10;
+    assert_eq!(fixture.run().await, "done\n");
+    let cgroup = cgroup_parent().join(fixture.id().to_string());
+    let gone = || !cgroup.exists() && twins(&cgroup).iter().all(|twin| !twin.exists());
+    until("the removal of its cgroups", gone).await;
+    assert_eq!((fixture.code().await, fixture.output()), (3, "done\n".to_owned()));
+    // The same task can be started again, as a node without managers does.
+    assert_eq!(fixture.run().await, "done\n");
+    fixture.end().await;
+}

@@ -1,0 +1,86 @@
+//! Frees what ended tasks no longer need: their cgroups, and the daemon's unused heap.
+//!
+//! A shim and its log driver outlive their task for a moment, to deliver its last output. So one
+//! background thread removes each cgroup once it is empty, and no task's end waits for that.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::{cgroup::Cgroup, sys};
+
+/// Between two attempts to remove the cgroups.
+const POLL: Duration = Duration::from_millis(250);
+/// A cgroup that is still in use after this time stays until its task is removed.
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The heap is trimmed once no task has ended or been removed for this long.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// The cgroups that wait for their removal. The thread runs only while there is work.
+#[derive(Debug, Default)]
+pub(crate) struct Reclaimer(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Each cgroup with its version 1 twins, and when its task ended.
+    cgroups: BTreeMap<PathBuf, (Vec<PathBuf>, Instant)>,
+    /// When a task last ended or was removed. `None`: the thread is not running.
+    active: Option<Instant>,
+}
+
+impl Reclaimer {
+    /// A task has ended: removes its cgroups as soon as they are empty.
+    pub(crate) fn ended(self: &Arc<Self>, cgroup: PathBuf, twins: Vec<PathBuf>) {
+        self.state().cgroups.insert(cgroup, (twins, Instant::now()));
+        self.wake();
+    }
+
+    /// Leaves a cgroup alone from now on, since its task may be started again.
+    pub(crate) fn cancel(&self, cgroup: &Path) {
+        self.state().cgroups.remove(cgroup);
+    }
+
+    /// Starts the thread, or postpones its trim of the heap.
+    pub(crate) fn wake(self: &Arc<Self>) {
+        if self.state().active.replace(Instant::now()).is_none() {
+            let reclaimer = Arc::clone(self);
+            let thread = thread::Builder::new().name("reclaim".to_owned());
+            if thread.spawn(move || reclaimer.run()).is_err() {
+                self.state().active = None;
+            }
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn run(&self) {
+        loop {
+            thread::sleep(POLL);
+            let cgroups: Vec<PathBuf> = self.state().cgroups.keys().cloned().collect();
+            cgroups.iter().for_each(|cgroup| self.try_remove(cgroup));
+            let mut state = self.state();
+            if state.cgroups.is_empty() && state.active.is_none_or(|at| at.elapsed() >= QUIET) {
+                state.active = None;
+                drop(state);
+                return sys::trim_heap();
+            }
+        }
+    }
+
+    /// Holds the lock throughout, so that nothing is removed after a [`Self::cancel`].
+    fn try_remove(&self, path: &Path) {
+        let mut state = self.state();
+        let Some((twins, since)) = state.cgroups.get(path) else { return };
+        if Cgroup::new(path).remove(twins, Duration::ZERO).is_ok()
+            || since.elapsed() > EMPTY_TIMEOUT
+        {
+            state.cgroups.remove(path);
+        }
+    }
+}
