@@ -37,9 +37,11 @@ impl AgentHandle {
     /// When a task outlives its drain timeout, its grace period and SIGKILL.
     pub async fn shut_down(&self) -> anyhow::Result<()> {
         let view = self.snapshot();
-        let needs = view.tasks.values().chain(view.left.values()).map(|task| {
-            task.assignment.drain.saturating_add(StopPolicy::of(&task.assignment.spec).grace)
-        });
+        let needs = view
+            .tasks
+            .values()
+            .chain(view.left.values())
+            .map(|task| task.assignment.longest_stop());
         let limit = needs.max().unwrap_or_default().saturating_add(KILL_TIMEOUT);
         let (waiter, stopped) = oneshot::channel();
         let _ = self.inputs.send(Input::ShutDown(waiter));

@@ -43,6 +43,7 @@ use mesh_types::{
     container::{LogDriver, Privileges, Ulimit},
     signal::parse_signal,
     spec::TaskSpec,
+    stop::GRACE_DEFAULT,
 };
 use serde::{Deserialize, Serialize};
 
@@ -274,9 +275,8 @@ pub struct StopPolicy {
 }
 
 impl Default for StopPolicy {
-    /// Swarm's default.
     fn default() -> Self {
-        Self { signal: None, grace: Duration::from_secs(10) }
+        Self { signal: None, grace: GRACE_DEFAULT }
     }
 }
 
@@ -286,7 +286,7 @@ impl StopPolicy {
     pub fn of(spec: &TaskSpec) -> Self {
         Self {
             signal: spec.stop_signal.as_ref().and_then(|name| parse_signal(name).ok()),
-            grace: spec.stop_grace_period.unwrap_or(Self::default().grace),
+            grace: spec.grace_period(),
         }
     }
 }
