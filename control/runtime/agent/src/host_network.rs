@@ -6,15 +6,18 @@ use anyhow::{Context as _, Result};
 use mesh_executor::TaskContext;
 use mesh_types::spec::{DnsSpec, TaskSpec};
 
+use crate::resolv::NODE_FILE;
+
 /// Gives a task the node's host name, `/etc/hosts` and `/etc/resolv.conf`.
 pub(super) async fn adapt(context: &mut TaskContext, spec: &TaskSpec, node: &str) -> Result<()> {
     context.hostname = spec.hostname.clone().unwrap_or_else(|| node.to_owned());
     context.hosts = hosts(&read("/etc/hosts").await?);
-    context.resolv_conf = resolv_conf(&read("/etc/resolv.conf").await?, &spec.dns);
+    context.resolv_conf = resolv_conf(&read(NODE_FILE).await?, &spec.dns);
     Ok(())
 }
 
-async fn read(path: &str) -> Result<String> {
+/// Reads a file of the node. A missing file counts as empty.
+pub(super) async fn read(path: &str) -> Result<String> {
     match tokio::fs::read(path).await {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),

@@ -103,7 +103,7 @@ pub struct AgentConfig {
     pub node_name: String,
     /// Put in front of the tasks' PATH: the directory of meshctl.
     pub path_dir: Option<PathBuf>,
-    /// The tasks' `/etc/resolv.conf`.
+    /// The `nameserver` lines of the tasks' `/etc/resolv.conf` are taken from this text.
     pub resolv_conf: String,
     /// The source of the tasks' secrets and configs.
     pub payloads: Arc<dyn PayloadSource>,
@@ -598,7 +598,10 @@ impl Hands {
             Step::Prepare(assignment) => {
                 check(&assignment)?;
                 let assignment = self.filled_in(*assignment)?;
-                let mut context = context(&self.config, &assignment);
+                // An unreadable file costs the task its search list, and is no reason to fail it.
+                let node_resolv_conf =
+                    host_network::read(resolv::NODE_FILE).await.unwrap_or_default();
+                let mut context = context(&self.config, &assignment, &node_resolv_conf);
                 if assignment.spec.host_network {
                     let node = &self.config.node_name;
                     host_network::adapt(&mut context, &assignment.spec, node).await?;
@@ -663,7 +666,7 @@ fn check(assignment: &TaskAssignment) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn context(config: &AgentConfig, task: &TaskAssignment) -> TaskContext {
+fn context(config: &AgentConfig, task: &TaskAssignment, node_resolv_conf: &str) -> TaskContext {
     let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
     // The address of its way out is nobody's to connect to, unless the task has no other.
     let is_own = |lease: &&EndpointLease| matches!(lease.kind, InterfaceKind::Overlay { .. });
@@ -672,7 +675,7 @@ fn context(config: &AgentConfig, task: &TaskAssignment) -> TaskContext {
     TaskContext {
         hosts: leases.map(|lease| (lease.address.ip(), hostname.clone())).collect(),
         hostname,
-        resolv_conf: resolv::resolv_conf(&config.resolv_conf, &task.spec.dns),
+        resolv_conf: resolv::resolv_conf(&config.resolv_conf, node_resolv_conf, &task.spec.dns),
         env: vec![
             format!("MESH_TASK={}", task.name),
             format!("MESH_TASK_ID={}", task.id),

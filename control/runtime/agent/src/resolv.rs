@@ -2,26 +2,60 @@
 
 use mesh_types::spec::DnsSpec;
 
-/// The node's resolver, with the service's search list and options. The service's own servers are
-/// not in it: the resolver asks them, so that names of the cluster are found all the same.
-pub(super) fn resolv_conf(usual: &str, dns: &DnsSpec) -> String {
-    if dns.search.is_empty() && dns.options.is_empty() {
-        return usual.to_owned();
+/// The node's own file.
+pub(super) const NODE_FILE: &str = "/etc/resolv.conf";
+
+/// Names the servers of `usual`, with the search list and the options of the node. The service's
+/// own list and options replace these. Its own servers are not in the file: the resolver asks them,
+/// so that cluster names still resolve.
+pub(super) fn resolv_conf(usual: &str, of_node: &str, dns: &DnsSpec) -> String {
+    let servers = usual.lines().filter(|line| line.starts_with("nameserver"));
+    let mut text: String = servers.map(|line| format!("{line}\n")).collect();
+    let node = NodeSettings::parse(of_node);
+    let mut search = own_or(&dns.search, node.search);
+    search.retain(|domain| *domain != ".");
+    if !search.is_empty() {
+        text.push_str(&format!("search {}\n", search.join(" ")));
     }
-    let mut text = String::new();
-    for line in usual.lines().filter(|line| line.starts_with("nameserver")) {
-        text.push_str(line);
-        text.push('\n');
+    let mut options = own_or(&dns.options, node.options);
+    // A name is tried as it is before the search list, so cluster names win.
+    if !options.iter().any(|option| option.starts_with("ndots:")) {
+        options.push("ndots:0");
     }
-    if !dns.search.is_empty() {
-        text.push_str(&format!("search {}\n", dns.search.join(" ")));
-    }
-    // Names of the cluster have no dots, and are asked as they are first.
-    let ndots =
-        (!dns.options.iter().any(|option| option.starts_with("ndots:"))).then_some("ndots:0");
-    let options: Vec<&str> = dns.options.iter().map(String::as_str).chain(ndots).collect();
     text.push_str(&format!("options {}\n", options.join(" ")));
     text
+}
+
+fn own_or<'a>(own: &'a [String], inherited: Vec<&'a str>) -> Vec<&'a str> {
+    if own.is_empty() { inherited } else { own.iter().map(String::as_str).collect() }
+}
+
+/// The settings that tasks inherit from their node.
+#[derive(Default)]
+struct NodeSettings<'a> {
+    search: Vec<&'a str>,
+    options: Vec<&'a str>,
+}
+
+impl<'a> NodeSettings<'a> {
+    /// As in resolv.conf(5), the last `search` or `domain` line counts, and options add up.
+    fn parse(text: &'a str) -> Self {
+        let mut settings = Self::default();
+        for line in text.lines() {
+            let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
+            match words.next() {
+                Some("search") => settings.search = words.collect(),
+                Some("domain") => settings.search = words.take(1).collect(),
+                Some("options") => settings.options.extend(words),
+                _ => {}
+            }
+        }
+        // These would put the search list before cluster names, or in their place.
+        settings.options.retain(|option| {
+            !option.starts_with("ndots:") && !matches!(*option, "no-tld-query" | "no_tld_query")
+        });
+        settings
+    }
 }
 
 #[cfg(test)]
@@ -29,23 +63,44 @@ mod tests {
     use super::*;
     use crate::AgentConfig;
 
-    #[test]
-    fn it_says_what_the_service_says() {
-        let usual = AgentConfig::RESOLV_CONF;
+    /// The file after its `nameserver` line.
+    fn settings(of_node: &str, search: &[&str], options: &[&str]) -> String {
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-        let text = |search: &[&str], options: &[&str]| {
-            let servers = vec!["192.0.2.1".parse().unwrap()];
-            let (search, options) = (words(search), words(options));
-            resolv_conf(usual, &DnsSpec { servers, search, options })
-        };
-        assert_eq!(text(&[], &[]), usual);
-        assert_eq!(
-            text(&["a.test", "b.test"], &[]),
-            "nameserver 127.0.0.11\nsearch a.test b.test\noptions ndots:0\n"
-        );
-        assert_eq!(
-            text(&[], &["rotate", "ndots:2"]),
-            "nameserver 127.0.0.11\noptions rotate ndots:2\n"
-        );
+        let servers = vec!["192.0.2.1".parse().unwrap()];
+        let dns = DnsSpec { servers, search: words(search), options: words(options) };
+        let text = resolv_conf(AgentConfig::RESOLV_CONF, of_node, &dns);
+        text.strip_prefix("nameserver 127.0.0.11\n").unwrap().to_owned()
+    }
+
+    #[test]
+    fn a_task_inherits_from_its_node_and_cluster_names_win() {
+        for (of_node, expected) in [
+            ("", "options ndots:0\n"),
+            (
+                "nameserver 192.0.2.9\nsearch a.test\tb.test",
+                "search a.test b.test\noptions ndots:0\n",
+            ),
+            ("search a.test\ndomain b.test # office\r\n", "search b.test\noptions ndots:0\n"),
+            (
+                "# search a.test\nsearch .\noptions edns0 trust-ad",
+                "options edns0 trust-ad ndots:0\n",
+            ),
+            (
+                "options ndots:5 rotate\noptions no-tld-query timeout:1",
+                "options rotate timeout:1 ndots:0\n",
+            ),
+        ] {
+            assert_eq!(settings(of_node, &[], &[]), expected, "{of_node}");
+        }
+    }
+
+    #[test]
+    fn the_settings_of_a_service_replace_those_of_the_node() {
+        let node = "search node.test\noptions edns0\n";
+        let both = settings(node, &["a.test", "b.test"], &[]);
+        assert_eq!(both, "search a.test b.test\noptions edns0 ndots:0\n");
+        let options = settings(node, &[], &["rotate", "ndots:2"]);
+        assert_eq!(options, "search node.test\noptions rotate ndots:2\n");
+        assert_eq!(settings(node, &["."], &[]), "options edns0 ndots:0\n");
     }
 }

@@ -289,10 +289,10 @@ fn the_way_out_is_no_address_of_the_task() {
         fixed_mac: None,
     });
     let name = fixture.task.id.hostname();
-    let hosts = context(&fixture.config, &fixture.task).hosts;
+    let hosts = context(&fixture.config, &fixture.task, "").hosts;
     assert_eq!(hosts, [("10.0.1.7".parse().unwrap(), name.clone())]);
     fixture.task.leases.pop();
-    let hosts = context(&fixture.config, &fixture.task).hosts;
+    let hosts = context(&fixture.config, &fixture.task, "").hosts;
     assert_eq!(hosts, [("10.0.0.5".parse().unwrap(), name)]);
 }
 

@@ -46,7 +46,9 @@ pub(super) fn config(sent: Option<api::DnsConfig>) -> Result<DnsSpec, ApiError> 
     for option in &options {
         check_option(option)?;
     }
-    let search = search.into_iter().filter(|domain| !is_none(domain)).collect();
+    // `.` alone is stored, because an empty list stands for the node's domains.
+    let has_domains = !search.iter().all(is_none);
+    let search = search.into_iter().filter(|domain| !(has_domains && is_none(domain))).collect();
     Ok(DnsSpec { servers, search, options })
 }
 
@@ -123,6 +125,7 @@ mod tests {
         let spec = config(given).unwrap();
         assert_eq!(spec.servers.len(), 2);
         assert_eq!(spec.search, ["corp.example"]);
+        assert_eq!(config(sent(&[], &["."], &[])).unwrap().search, ["."]);
         assert_eq!(spec.options, ["ndots:2", "rotate"]);
     }
 
