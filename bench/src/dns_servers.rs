@@ -227,6 +227,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             ports: Vec::new(),
             idle: false,
             balancing: Default::default(),
+            stack: None,
         }
     };
     let endpoint = |number: usize| {
@@ -243,6 +244,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             state: EndpointState::Ready,
             host_ports: Vec::new(),
             aliases: Vec::new(),
+            hostname: None,
         })
     };
     Ok(Snapshot {

@@ -93,15 +93,14 @@ pub fn answer(
     match resolve(index, asker, question) {
         Found::Records(records) => reply.records(records, turn),
         Found::Targets(targets) => reply.targets(targets, turn),
-        Found::NoSuchName => {
+        Found::Outside if asker.forward => Decision::Forward,
+        Found::Outside if question.name.is_root() => reply.negative(ResponseCode::NoError),
+        // For an outside name too: some libraries accept no other code, and retry for seconds.
+        Found::NoSuchName | Found::Outside => {
             let key = Key::from_labels(question.name.iter()).filter(|_| message.edns.is_some());
             let why = key.and_then(|key| index.elsewhere(asker, key.as_bytes()));
             reply.explained(ResponseCode::NXDomain, why)
         }
-        Found::Outside if asker.forward => Decision::Forward,
-        Found::Outside if question.name.is_root() => reply.negative(ResponseCode::NoError),
-        // Some libraries take nothing else for an answer, and ask on for seconds.
-        Found::Outside => reply.negative(ResponseCode::NXDomain),
     }
 }
 

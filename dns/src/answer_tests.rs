@@ -44,6 +44,7 @@ pub(crate) fn service(
         ports: Vec::new(),
         idle: false,
         balancing: Default::default(),
+        stack: None,
     }
 }
 
@@ -66,6 +67,7 @@ pub(crate) fn endpoint(
         state: EndpointState::Ready,
         host_ports: Vec::new(),
         aliases: Vec::new(),
+        hostname: None,
     }
 }
 
@@ -215,7 +217,9 @@ fn internal_names_that_do_not_exist_are_denied_here() {
     check_missing("web\\.front.");
     check_missing("secret.other.");
     check_missing("tasks.secret.other.");
-    check_missing("a.b.front.");
+    check_missing("tasks.nosuch.front.");
+    check_missing("_80._tcp.nosuch.front.");
+    check_missing(&format!("web.9.{}.front.", TaskId::from_bits(9)));
     check_missing("_http._tcp.web.");
     check_missing("_http._tcp.secret.");
     check_missing("_http.front.");
@@ -231,6 +235,10 @@ fn the_rest_is_asked_outside() {
         "web.example.test.",
         "tasks.example.test.",
         "x.other.",
+        "www.example.front.",
+        "x.run.back.end.",
+        "tasks.www.example.front.",
+        "_ldap._tcp.dc.example.front.",
         "_http._tcp.example.test.",
         ".",
         "web\\.front.example.test.",
@@ -381,7 +389,7 @@ fn an_alias_with_a_star_is_all_names_below() {
         assert_eq!(ask(name), ["10.0.0.2"], "{name}");
     }
     assert_eq!(ask("own.pages."), ["10.0.0.3"]);
-    for name in ["pages.", "pages.front.", "a.pages.back.end."] {
+    for name in ["pages.", "pages.front.", "pages.back.end."] {
         assert!(ask(name).is_empty(), "{name}");
     }
 }
@@ -608,7 +616,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_under_an_attached_network_never_leaves(host in "[a-z0-9._-]{1,40}") {
+    fn one_label_below_an_attached_network_never_leaves(host in "(_[a-z]{1,4}\\.){0,2}(tasks\\.)?[a-z0-9][a-z0-9_-]{0,39}") {
         let index = Index::new(&snapshot());
         let Some(key) = Key::from_text(&format!("{host}.front")) else { return Ok(()) };
         let found = index.lookup(index.asker(asker()), key.as_bytes());

@@ -51,6 +51,12 @@ fn index() -> Index {
         snapshot.endpoints.push(sample::endpoint(2, 300 + id, 16, "many", &format!("fd00::{n}")));
     }
     snapshot.services[0].aliases.push("*.pages".to_owned());
+    // The asker is a task of `web`, whose stack has the alias `shared` and a host name.
+    snapshot.services[0].stack = Some("shop".to_owned());
+    snapshot.services[1].stack = Some("shop".to_owned());
+    snapshot.endpoints.push(sample::endpoint(2, 1000, 11, "web.4", "10.0.1.250"));
+    snapshot.endpoints[0].hostname = Some("web-1".to_owned());
+    snapshot.endpoints[3].hostname = Some("rr-1.example.test".to_owned());
     Index::new(&snapshot)
 }
 
@@ -62,6 +68,9 @@ fn what_is_ours_takes_the_fast_way() {
         ("WeB.FRONT.", 1),
         ("tasks.web.", 2),
         ("rr.back.end.", 2),
+        ("shared.", 1),
+        ("web-1.front.", 1),
+        ("rr-1.example.test.", 1),
         ("idle.", 0),
         ("nosuch.front.", 0),
         ("nosuch.", 0),
@@ -101,6 +110,7 @@ fn what_is_not_plain_takes_the_slow_way() {
     for (name, kind) in [
         ("web.", RecordType::MX),
         ("example.test.", RecordType::A),
+        ("www.example.front.", RecordType::A),
         (".", RecordType::A),
         ("2.0.0.10.in-addr.arpa.", RecordType::A),
     ] {
@@ -126,6 +136,10 @@ fn names() -> impl Strategy<Value = String> {
             "tasks.many.",
             "many.back.end.",
             "idle.",
+            "web-1.",
+            "rr-1.example.test.",
+            "example.test.back.end.",
+            "www.example.front.",
             "secret.",
             "tasks.nosuch.",
             "_a._b.web.",

@@ -46,6 +46,7 @@ pub fn snapshot() -> Snapshot {
         ports: vec![PortSpec { protocol: Protocol::Tcp, target: 80, published: 8080 }],
         idle: false,
         balancing: Default::default(),
+        stack: None,
     };
     let endpoint = |net: u128, id: u64, service: u128, name: &str| EndpointRecord {
         id: EndpointId::new(id).expect("an id"),
@@ -58,6 +59,7 @@ pub fn snapshot() -> Snapshot {
         state: EndpointState::Ready,
         host_ports: Vec::new(),
         aliases: Vec::new(),
+        hostname: None,
     };
     let task = |id: u128, networks: &[u128], forward: bool| TaskView {
         task: TaskId::from_bits(id),

@@ -8,8 +8,9 @@
 //! | `tasks.service`, `tasks.alias` | the ready tasks' addresses | does not exist |
 //! | `service.slot.task`, the task's id, its first 12 characters | that task's address, ready or not | does not exist |
 //! | an attachment's name or alias | the addresses of all that have it | does not exist |
+//! | a task's host name | the addresses of the tasks that have it | does not exist |
 //! | any of these + `.network` | the same, on that network | does not exist |
-//! | another name + `.network` | does not exist | asked outside |
+//! | another label, `tasks.x` or `….TASK_ID` + `.network` | does not exist | asked outside |
 //! | `_…` labels before an internal name | does not exist | does not exist |
 //! | another name without a dot | does not exist | does not exist |
 //! | what only stands behind others, as `network` does | has no address | does not exist |
@@ -18,9 +19,22 @@
 //! if it publishes that port of theirs; some ports have names (`_http`). An alias `*.x` has all the
 //! names under `x` that are not given otherwise.
 //!
-//! A name on several networks of a task is that of the first. Of a name's two meanings on one
-//! network a service's own name goes before an alias; an alias of several services has all their
-//! addresses.
+//! Everything else is forwarded. That includes an alias or a host name with a dot, such as
+//! `auth.example.com`, for tasks that are not on its network.
+//!
+//! A name is searched in this order, and within each step in the order of the task's networks:
+//!
+//! 1. the services and aliases of the task's own stack;
+//! 2. the host names of that stack;
+//! 3. all services, aliases, tasks and attachments;
+//! 4. all host names.
+//!
+//! Each step has one table per network. In a table, a service's own name goes before an alias, and
+//! an alias of several services has all their addresses.
+
+mod build;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -28,16 +42,13 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
-    NetworkId, Protocol, Revision, ServiceId, TaskId,
-    record::{EndpointRecord, EndpointState, ServiceRecord, wide},
-    spec::{EndpointMode, PortSpec},
-};
+use mesh_types::{NetworkId, Protocol, Revision, TaskId, record::wide};
 
+use self::build::Builder;
 use crate::{
-    names::{NameIndex, Names, Records, ZoneIndex},
+    names::{NameIndex, Names, Records, TableIndex},
     reverse::ReverseName,
-    snapshot::{Snapshot, TaskView},
+    snapshot::Snapshot,
     wire::{Key, labels, text},
 };
 
@@ -63,6 +74,16 @@ pub enum Reverse {
     Outside,
 }
 
+/// The number of a network. It is also the number of the table with the network's shared names.
+type ZoneIndex = TableIndex;
+
+/// A table of names on one network.
+#[derive(Debug, Clone, Copy)]
+struct Table {
+    zone: ZoneIndex,
+    number: TableIndex,
+}
+
 /// A network.
 #[derive(Debug)]
 struct Zone {
@@ -71,8 +92,17 @@ struct Zone {
     addresses: HashMap<IpAddr, NameIndex>,
     /// Whether there are aliases that begin with `*`.
     has_wildcards: bool,
-    /// What stands behind the first label of an alias, and of that.
+    /// What stands behind the first label of an alias or a host name, and of that.
     above: HashSet<Box<[u8]>>,
+    /// The host names of its tasks, if there are any.
+    hosts: Option<Table>,
+}
+
+impl Zone {
+    /// The part of a name before this network's name, if the name ends in that.
+    fn strip<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
+        key.strip_suffix(&*self.name).filter(|_| !self.name.is_empty())
+    }
 }
 
 /// What SRV records say of a service on a network.
@@ -104,6 +134,8 @@ enum Place {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Asker {
     zones: Vec<ZoneIndex>,
+    /// The names of its own stack, in the order in which they are searched.
+    stack: Vec<Table>,
     /// Whether it may ask for outside names.
     pub(crate) forward: bool,
     /// Its service's name, if the records have that.
@@ -144,36 +176,34 @@ impl Index {
             let name = Key::from_text(&network.name);
             let name = name.as_ref().map_or(&[][..], Key::as_bytes).into();
             let (addresses, above) = (HashMap::new(), HashSet::new());
-            zones.push(Zone { name, addresses, has_wildcards: false, above });
+            zones.push(Zone { name, addresses, has_wildcards: false, above, hosts: None });
             numbers.insert(network.id, number);
             subnets.insert(wide(network.subnet.network()), (network.subnet, number));
         }
         let ttl = snapshot.policy.ttl;
-        let builder = Builder {
-            names: Names::new(ttl),
-            zones: &mut zones,
-            numbers: &numbers,
-            offers: HashMap::new(),
-        };
-        let (names, offers) = builder.build(snapshot);
+        let mut builder = Builder::new(snapshot, &mut zones, &numbers);
         let own: HashSet<TaskId> = snapshot.tasks.iter().map(|view| view.task).collect();
         let of_own = snapshot.endpoints.iter().filter(|endpoint| own.contains(&endpoint.task));
         let service_of: HashMap<_, _> = of_own.map(|it| (it.task, it.service)).collect();
-        let name_of: HashMap<_, _> = snapshot.services.iter().map(|it| (it.id, &it.name)).collect();
+        let records: HashMap<_, _> = snapshot.services.iter().map(|it| (it.id, it)).collect();
         let services = snapshot.all_services.iter().filter_map(|name| Key::from_text(name));
         let services = services.map(|key| key.as_bytes().into()).collect();
-        let asker = |view: &TaskView| Asker {
-            service: service_of.get(&view.task).and_then(|id| name_of.get(id).copied()).cloned(),
-            zones: view
-                .networks
-                .iter()
-                .filter_map(|network| numbers.get(network))
-                .copied()
-                .collect(),
-            // Its own servers are asked from where it is.
-            forward: view.forward || !view.servers.is_empty(),
-        };
-        let askers = snapshot.tasks.iter().map(|view| (view.task, asker(view))).collect();
+        let mut askers = HashMap::new();
+        for view in &snapshot.tasks {
+            let service = service_of.get(&view.task).and_then(|id| records.get(id).copied());
+            let zones: Vec<_> =
+                view.networks.iter().filter_map(|network| numbers.get(network)).copied().collect();
+            let stack = service.and_then(|service| service.stack.as_deref());
+            let asker = Asker {
+                service: service.map(|service| service.name.clone()),
+                stack: stack.map(|stack| builder.stack(stack, &zones)).unwrap_or_default(),
+                zones,
+                // Its own servers are asked from where it is.
+                forward: view.forward || !view.servers.is_empty(),
+            };
+            askers.insert(view.task, asker);
+        }
+        let (names, offers) = builder.finish();
         let (revision, stranger) = (snapshot.revision, Asker::default());
         Self { revision, names, zones, askers, stranger, subnets, offers, services, ttl }
     }
@@ -217,28 +247,63 @@ impl Index {
                 Lookup::Addresses(_) | Lookup::NoSuchName => Lookup::NoSuchName,
             };
         }
-        if has_internal_form(key) || self.is_name_of_others(key) {
+        if has_internal_form(key) || self.is_qualified(key) {
             return Lookup::NoSuchName;
         }
         Lookup::Outside
     }
 
     fn place(&self, asker: &Asker, key: &[u8]) -> Place {
-        for zone in &asker.zones {
-            if let Some(name) = self.find(*zone, key) {
-                return Place::Name(*zone, name);
-            }
+        if let Some(place) = self.search(asker, &asker.zones, key) {
+            return place;
         }
         // Longest suffix first: names of networks may have dots.
         for (at, _) in labels(key) {
             let (host, suffix) = key.split_at(at);
             let named = |zone: &&ZoneIndex| self.zone_name(**zone) == suffix;
-            if let Some(zone) = asker.zones.iter().find(named) {
-                let found = self.find(*zone, host);
-                return found.map_or(Place::Missing, |name| Place::Name(*zone, name));
+            let Some(&zone) = asker.zones.iter().find(named) else { continue };
+            if let Some(place) = self.search(asker, &[zone], host) {
+                return place;
+            }
+            // A network named `test` must not hide `www.example.test`.
+            let is_parent = self.zones.get(zone as usize).is_some_and(|it| it.above.contains(host));
+            if host.is_empty() || has_internal_form(host) || is_parent {
+                return Place::Missing;
             }
         }
         Place::Unknown
+    }
+
+    /// Searches some networks of a task for a name, in the order given at the top of this file.
+    fn search(&self, asker: &Asker, zones: &[ZoneIndex], key: &[u8]) -> Option<Place> {
+        let in_stack = |key: &[u8]| {
+            let mut tables = asker.stack.iter().filter(|table| zones.contains(&table.zone));
+            tables.find_map(|it| Some(Place::Name(it.zone, self.names.find(it.number, key)?)))
+        };
+        if let Some(own) = in_stack(key) {
+            return Some(own);
+        }
+        for &zone in zones {
+            let Some(name) = self.find(zone, key) else { continue };
+            // If a wildcard matched, the task's stack may have the same wildcard.
+            let matched = self.names.key(name);
+            let own = if matched.starts_with(b"\x01*") { in_stack(matched) } else { None };
+            return own.or(Some(Place::Name(zone, name)));
+        }
+        zones.iter().find_map(|&zone| Some(Place::Name(zone, self.find_host(zone, key)?)))
+    }
+
+    fn find_host(&self, zone: ZoneIndex, key: &[u8]) -> Option<NameIndex> {
+        self.names.find(self.zones.get(zone as usize)?.hosts?.number, key)
+    }
+
+    /// Whether a network has a name, for any task on it.
+    fn has(&self, zone: ZoneIndex, key: &[u8]) -> bool {
+        self.find(zone, key).or_else(|| self.find_host(zone, key)).is_some()
+    }
+
+    fn any_network_has(&self, key: &[u8]) -> bool {
+        (0..self.zones.len() as ZoneIndex).any(|zone| self.has(zone, key))
     }
 
     /// A name in a network: its own, else that of the closest wildcard above it (RFC 4592).
@@ -293,7 +358,7 @@ impl Index {
 
     /// Whether this may be a top-level domain: no name of a service or a task.
     pub(crate) fn is_top_level(&self, key: &[u8]) -> bool {
-        labels(key).count() == 1 && !has_task_id(key) && !self.is_name_of_others(key)
+        labels(key).count() == 1 && !has_task_id(key) && !self.any_network_has(key)
     }
 
     /// Why a name that the task cannot see is no typing error, if it is none.
@@ -301,30 +366,26 @@ impl Index {
         let who = asker.service.as_deref().unwrap_or("this task");
         let key = key.strip_prefix(b"\x05tasks").filter(|rest| !rest.is_empty()).unwrap_or(key);
         let unshared = |host: &[u8]| {
-            let is_in = |zone: ZoneIndex| self.find(zone, host).is_some();
-            let exists =
-                self.services.contains(host) || (0..self.zones.len() as ZoneIndex).any(is_in);
-            (exists && !asker.zones.iter().copied().any(is_in))
+            let exists = self.services.contains(host) || self.any_network_has(host);
+            (exists && !asker.zones.iter().any(|zone| self.has(*zone, host)))
                 .then(|| format!("{} exists, but shares no network with {who}", text(host)))
         };
         let on_network = |(zone, number): (&Zone, ZoneIndex)| {
-            let host = key.strip_suffix(&*zone.name).filter(|_| !zone.name.is_empty())?;
+            let host = zone.strip(key)?;
             if asker.zones.contains(&number) {
                 return unshared(host);
             }
-            self.find(number, host)?;
-            Some(format!("{} exists, but {who} is not on network {}", text(key), text(&zone.name)))
+            self.has(number, host).then(|| {
+                format!("{} exists, but {who} is not on network {}", text(key), text(&zone.name))
+            })
         };
         unshared(key).or_else(|| self.zones.iter().zip(0..).find_map(on_network))
     }
 
-    /// Whether some network has this name, without or with its own behind it.
-    fn is_name_of_others(&self, key: &[u8]) -> bool {
-        self.zones.iter().zip(0..).any(|(zone, number)| {
-            let host = key.strip_suffix(&*zone.name).filter(|_| !zone.name.is_empty());
-            self.find(number, key).is_some()
-                || host.is_some_and(|host| self.find(number, host).is_some())
-        })
+    /// Whether this is a name on some network, followed by the name of that network.
+    fn is_qualified(&self, key: &[u8]) -> bool {
+        let mut zones = self.zones.iter().zip(0..);
+        zones.any(|(zone, number)| zone.strip(key).is_some_and(|host| self.has(number, host)))
     }
 
     fn zone_name(&self, zone: ZoneIndex) -> &[u8] {
@@ -393,197 +454,4 @@ fn has_task_id(key: &[u8]) -> bool {
     let is_id =
         |label: &[u8]| std::str::from_utf8(label).is_ok_and(|l| l.parse::<TaskId>().is_ok());
     labels(key).last().is_some_and(|(_, label)| is_id(label))
-}
-
-/// Fills the table of names. The first to have a name keeps it: own names of services go before
-/// aliases, whatever the order of the records.
-struct Builder<'a> {
-    names: Names,
-    zones: &'a mut [Zone],
-    numbers: &'a HashMap<NetworkId, ZoneIndex>,
-    offers: HashMap<NameIndex, Offer>,
-}
-
-/// The addresses of the ready tasks of each service on each network.
-type Backends = HashMap<(NetworkId, ServiceId), Vec<IpAddr>>;
-
-impl Builder<'_> {
-    fn build(mut self, snapshot: &Snapshot) -> (Names, HashMap<NameIndex, Offer>) {
-        let mut backends = Backends::new();
-        for endpoint in &snapshot.endpoints {
-            if endpoint.state == EndpointState::Ready {
-                let tasks = backends.entry((endpoint.network, endpoint.service)).or_default();
-                tasks.push(endpoint.address);
-            }
-        }
-        let mut own = HashSet::new();
-        for service in &snapshot.services {
-            self.add_service(service, &backends);
-            own.insert((service.network, service.name.to_ascii_lowercase()));
-        }
-        let mut aliases: BTreeMap<(NetworkId, String), Vec<&ServiceRecord>> = BTreeMap::new();
-        for service in &snapshot.services {
-            for alias in &service.aliases {
-                let alias = (service.network, alias.to_ascii_lowercase());
-                if !own.contains(&alias) {
-                    aliases.entry(alias).or_default().push(service);
-                }
-            }
-        }
-        for ((network, alias), services) in aliases {
-            self.add_alias(network, &alias, &services, &backends);
-        }
-        let mut tasks: HashMap<(NetworkId, ServiceId), Vec<NameIndex>> = HashMap::new();
-        // Attachments choose their names, and must not take those of tasks.
-        let (of_tasks, attached): (Vec<_>, Vec<_>) =
-            snapshot.endpoints.iter().partition(|endpoint| endpoint.aliases.is_empty());
-        let mut named: Vec<_> = of_tasks.into_iter().map(|it| (it, self.add_task(it))).collect();
-        named.extend(self.add_attached(&attached));
-        for (endpoint, name) in named {
-            if endpoint.state == EndpointState::Ready {
-                tasks.entry((endpoint.network, endpoint.service)).or_default().extend(name);
-            }
-        }
-        self.add_offers(snapshot, &tasks);
-        self.names.shrink();
-        (self.names, self.offers)
-    }
-
-    /// The ports of a service are in its record of the ingress network alone.
-    fn add_offers(
-        &mut self,
-        snapshot: &Snapshot,
-        tasks: &HashMap<(NetworkId, ServiceId), Vec<NameIndex>>,
-    ) {
-        let published = snapshot.services.iter().filter(|service| !service.ports.is_empty());
-        let ports: HashMap<ServiceId, &[PortSpec]> =
-            published.map(|service| (service.id, &service.ports[..])).collect();
-        for service in &snapshot.services {
-            let (Some(ports), Some(&zone)) =
-                (ports.get(&service.id), self.numbers.get(&service.network))
-            else {
-                continue;
-            };
-            let own = [service.name.clone(), format!("tasks.{}", service.name)];
-            for name in own.iter().chain(&service.aliases) {
-                let name = Key::from_text(name);
-                let name = name.and_then(|name| self.names.find(zone, name.as_bytes()));
-                let ports = ports.iter().map(|port| (port.protocol, port.target)).collect();
-                let tasks = tasks.get(&(service.network, service.id));
-                let tasks = tasks.map_or(&[][..], Vec::as_slice).into();
-                // Of services that share an alias the first is found.
-                if let Some(name) = name {
-                    self.offers.entry(name).or_insert(Offer { ports, tasks });
-                }
-            }
-        }
-    }
-
-    fn add_service(&mut self, service: &ServiceRecord, backends: &Backends) {
-        let Some(&zone) = self.numbers.get(&service.network) else { return };
-        let tasks = tasks_of(service, backends);
-        let Some(set) = self.names.add_set(tasks.iter().copied()) else { return };
-        self.name(zone, &format!("tasks.{}", service.name), set);
-        let set = match service.mode {
-            EndpointMode::Vip => self.names.add_set(service.vip),
-            EndpointMode::Dnsrr => Some(set),
-        };
-        let Some(name) = set.and_then(|set| self.name(zone, &service.name, set)) else { return };
-        if let Some(vip) = service.vip {
-            self.address(zone, vip, name);
-        }
-    }
-
-    fn add_alias(
-        &mut self,
-        network: NetworkId,
-        alias: &str,
-        services: &[&ServiceRecord],
-        backends: &Backends,
-    ) {
-        let Some(&zone) = self.numbers.get(&network) else { return };
-        let tasks = |service: &&ServiceRecord| tasks_of(service, backends).to_vec();
-        let addresses = |service: &&ServiceRecord| match service.mode {
-            EndpointMode::Vip => service.vip.into_iter().collect(),
-            EndpointMode::Dnsrr => tasks(service),
-        };
-        if let Some(zone) = self.zones.get_mut(zone as usize) {
-            zone.has_wildcards |= alias.starts_with("*.");
-            let key = Key::from_text(alias);
-            let key = key.as_ref().map_or(&[][..], Key::as_bytes);
-            zone.above.extend(labels(key).skip(1).map(|(at, _)| key[at..].into()));
-        }
-        let all = [
-            (format!("tasks.{alias}"), merged(services.iter().flat_map(tasks))),
-            (alias.to_owned(), merged(services.iter().flat_map(addresses))),
-        ];
-        for (name, addresses) in all {
-            if let Some(set) = self.names.add_set(addresses) {
-                self.name(zone, &name, set);
-            }
-        }
-    }
-
-    fn add_task(&mut self, endpoint: &EndpointRecord) -> Option<NameIndex> {
-        let &zone = self.numbers.get(&endpoint.network)?;
-        let set = self.names.add_set([endpoint.address])?;
-        let name = self.name(zone, &endpoint.task_name, set);
-        if let Some(name) = name {
-            self.address(zone, endpoint.address, name);
-        }
-        let task = endpoint.task;
-        for other in [task.to_string(), task.short(), task.hostname()] {
-            self.name(zone, &other, set);
-        }
-        name
-    }
-
-    /// A name that several attachments have stands for all of them. Each with its first name.
-    fn add_attached<'a>(
-        &mut self,
-        attached: &[&'a EndpointRecord],
-    ) -> Vec<(&'a EndpointRecord, Option<NameIndex>)> {
-        let mut addresses: BTreeMap<(ZoneIndex, String), Vec<IpAddr>> = BTreeMap::new();
-        for endpoint in attached.iter().filter(|it| it.state != EndpointState::Draining) {
-            let Some(&zone) = self.numbers.get(&endpoint.network) else { continue };
-            for alias in &endpoint.aliases {
-                let alias = (zone, alias.to_ascii_lowercase());
-                addresses.entry(alias).or_default().push(endpoint.address);
-            }
-        }
-        let mut given = BTreeMap::new();
-        for (alias, addresses) in addresses {
-            let set = self.names.add_set(merged(addresses.into_iter()));
-            given.extend(set.and_then(|set| self.name(alias.0, &alias.1, set)).map(|n| (alias, n)));
-        }
-        let mut first = |endpoint: &EndpointRecord| {
-            let &zone = self.numbers.get(&endpoint.network)?;
-            let &name = given.get(&(zone, endpoint.task_name.to_ascii_lowercase()))?;
-            self.address(zone, endpoint.address, name);
-            Some(name)
-        };
-        attached.iter().map(|endpoint| (*endpoint, first(endpoint))).collect()
-    }
-
-    fn name(&mut self, zone: ZoneIndex, name: &str, set: u32) -> Option<NameIndex> {
-        // What no name can be, nobody asks for.
-        self.names.add(zone, Key::from_text(name)?.as_bytes(), set)
-    }
-
-    fn address(&mut self, zone: ZoneIndex, address: IpAddr, name: NameIndex) {
-        if let Some(zone) = self.zones.get_mut(zone as usize) {
-            zone.addresses.entry(address).or_insert(name);
-        }
-    }
-}
-
-fn tasks_of<'a>(service: &ServiceRecord, backends: &'a Backends) -> &'a [IpAddr] {
-    backends.get(&(service.network, service.id)).map_or(&[], Vec::as_slice)
-}
-
-fn merged(addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
-    let mut all: Vec<_> = addresses.collect();
-    all.sort_unstable();
-    all.dedup();
-    all
 }

@@ -1,4 +1,4 @@
-//! A table of names that is built once and then only read: everything in a few blocks, with the
+//! Tables of names that are built once and then only read: everything in a few blocks, with the
 //! answers encoded beforehand.
 
 use std::{
@@ -17,8 +17,8 @@ pub(crate) const AAAA_LEN: usize = 28;
 /// More addresses than this are no use to anyone; with them an answer fits a TCP message.
 pub(crate) const MAX_ADDRESSES: usize = 2048;
 
-/// A zone's number.
-pub(crate) type ZoneIndex = u32;
+/// The number of a table of names. The same name may be in several tables.
+pub(crate) type TableIndex = u32;
 
 /// The addresses of a name, as records whose names point to the question's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,13 +46,13 @@ pub(crate) struct Set {
     aaaa: (u32, u16),
 }
 
-/// The number of a name in its table.
+/// The number of a name, unique over all tables.
 pub(crate) type NameIndex = u32;
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     at: u32,
-    zone: ZoneIndex,
+    table: TableIndex,
     set: u32,
     len: u8,
 }
@@ -61,7 +61,7 @@ struct Entry {
 #[derive(Debug)]
 pub(crate) struct Names {
     hasher: RandomState,
-    table: HashTable<NameIndex>,
+    hashed: HashTable<NameIndex>,
     entries: Vec<Entry>,
     keys: Vec<u8>,
     sets: Vec<Set>,
@@ -71,11 +71,11 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// A table without names; records of its sets get this TTL.
+    /// Starts without names. All records get this TTL.
     pub(crate) fn new(ttl: u32) -> Self {
         Self {
             hasher: RandomState::new(),
-            table: HashTable::new(),
+            hashed: HashTable::new(),
             entries: Vec::new(),
             keys: Vec::new(),
             sets: Vec::new(),
@@ -116,29 +116,29 @@ impl Names {
         Some(number)
     }
 
-    /// Names a set, unless its zone has the name already.
-    pub(crate) fn add(&mut self, zone: ZoneIndex, key: &[u8], set: u32) -> Option<NameIndex> {
-        if self.find(zone, key).is_some() {
+    /// Names a set, unless the table has the name already.
+    pub(crate) fn add(&mut self, table: TableIndex, key: &[u8], set: u32) -> Option<NameIndex> {
+        if self.find(table, key).is_some() {
             return None;
         }
         let number = u32::try_from(self.entries.len()).ok()?;
         let at = u32::try_from(self.keys.len()).ok()?;
         let len = u8::try_from(key.len()).ok()?;
         self.keys.extend_from_slice(key);
-        self.entries.push(Entry { at, zone, set, len });
-        let Self { hasher, table, entries, keys, .. } = self;
-        table.insert_unique(hasher.hash_one((zone, key)), number, |index| {
-            let (zone, key) = name(entries, keys, *index);
-            hasher.hash_one((zone, key))
+        self.entries.push(Entry { at, table, set, len });
+        let Self { hasher, hashed, entries, keys, .. } = self;
+        hashed.insert_unique(hasher.hash_one((table, key)), number, |index| {
+            let (table, key) = name(entries, keys, *index);
+            hasher.hash_one((table, key))
         });
         Some(number)
     }
 
     /// Finds a name.
-    pub(crate) fn find(&self, zone: ZoneIndex, key: &[u8]) -> Option<NameIndex> {
-        let hash = self.hasher.hash_one((zone, key));
-        let same = |index: &NameIndex| name(&self.entries, &self.keys, *index) == (zone, key);
-        self.table.find(hash, same).copied()
+    pub(crate) fn find(&self, table: TableIndex, key: &[u8]) -> Option<NameIndex> {
+        let hash = self.hasher.hash_one((table, key));
+        let same = |index: &NameIndex| name(&self.entries, &self.keys, *index) == (table, key);
+        self.hashed.find(hash, same).copied()
     }
 
     /// The addresses of a name.
@@ -157,10 +157,10 @@ impl Names {
 }
 
 /// Tables are small: an index beyond them is nobody's.
-fn name<'a>(entries: &[Entry], keys: &'a [u8], index: NameIndex) -> (ZoneIndex, &'a [u8]) {
-    let Some(entry) = entries.get(index as usize) else { return (ZoneIndex::MAX, &[]) };
+fn name<'a>(entries: &[Entry], keys: &'a [u8], index: NameIndex) -> (TableIndex, &'a [u8]) {
+    let Some(entry) = entries.get(index as usize) else { return (TableIndex::MAX, &[]) };
     let at = entry.at as usize;
-    (entry.zone, keys.get(at..at + usize::from(entry.len)).unwrap_or_default())
+    (entry.table, keys.get(at..at + usize::from(entry.len)).unwrap_or_default())
 }
 
 fn part(records: &[u8], (at, count): (u32, u16), len: usize) -> &[u8] {

@@ -232,6 +232,7 @@ mod tests {
                 ports: ports.iter().map(port).collect(),
                 idle: false,
                 balancing: Default::default(),
+                stack: None,
             }));
         }
         set

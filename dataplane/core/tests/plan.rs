@@ -111,6 +111,7 @@ impl World {
                     ports: if ingress { vec![port] } else { Vec::new() },
                     idle: self.idle.contains(service),
                     balancing: self.balancing.clone(),
+                    stack: None,
                 }));
             }
         }
@@ -131,6 +132,7 @@ impl World {
                 },
                 host_ports: Vec::new(),
                 aliases: Vec::new(),
+                hostname: None,
             }));
         }
         set

@@ -136,6 +136,7 @@ mod tests {
             state: EndpointState::Ready,
             host_ports: Vec::new(),
             aliases: Vec::new(),
+            hostname: None,
         }
     }
 

@@ -163,6 +163,9 @@ pub struct ServiceRecord {
     /// How its new flows are spread. Nodes of the first release go on with Maglev.
     #[serde(default, skip_serializing_if = "Balancing::is_default")]
     pub balancing: Balancing,
+    /// The stack that it belongs to. A task's own stack wins when a name is ambiguous.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stack: Option<String>,
 }
 
 /// An endpoint: one interface of one task, or of one attachment.
@@ -190,6 +193,10 @@ pub struct EndpointRecord {
     /// All names of an attachment, which others may have too; none for a task.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
+    /// Its task's `--hostname`, with templates expanded. This is not one of the `aliases`, because
+    /// released resolvers take an endpoint with aliases for an attachment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
 }
 
 /// [`EndpointRecord::service`] of an attachment that serves for none. Nodes of the first release

@@ -74,6 +74,17 @@ pub struct ServiceSpec {
     pub raw: Option<String>,
 }
 
+impl ServiceSpec {
+    /// The stack that the service belongs to, by the label that `stack deploy` sets.
+    #[must_use]
+    pub fn stack(&self) -> Option<&str> {
+        // A stack's name begins the names of its services, which are DNS labels.
+        const STACK_MAX: usize = 63;
+        let stack = self.labels.get("com.docker.stack.namespace")?;
+        (1..=STACK_MAX).contains(&stack.len()).then_some(stack.as_str())
+    }
+}
+
 /// How many tasks a service has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceMode {
@@ -213,7 +224,8 @@ pub struct TaskSpec {
 pub struct DnsSpec {
     /// Servers for names outside the cluster, instead of the node's.
     pub servers: Vec<IpAddr>,
-    /// Domains in which a name is looked for that is not found as it is.
+    /// Domains in which a name is looked for that is not found as it is. Empty: the node's
+    /// domains. `.` alone: none.
     pub search: Vec<String>,
     /// Options of resolv.conf(5).
     pub options: Vec<String>,

@@ -15,6 +15,7 @@ use gotmpl::{
 
 use crate::{
     container::MountSource,
+    ids::{NodeId, ServiceId, TaskId},
     payload::PayloadKind,
     spec::{Labels, TaskSpec},
     task::TaskAssignment,
@@ -88,21 +89,72 @@ pub fn expand(task: &TaskAssignment, node: NodeFacts<'_>) -> Result<TaskSpec, St
     }
 }
 
+/// A task, as templates see it.
+#[derive(Debug, Clone, Copy)]
+pub struct TaskFacts<'a> {
+    /// Its id.
+    pub id: TaskId,
+    /// Its name: `web.2.` and the id.
+    pub name: &'a str,
+    /// The number of a replica.
+    pub slot: Option<u64>,
+    /// Its node.
+    pub node: NodeId,
+    /// Its service.
+    pub service: ServiceId,
+    /// Its service's name.
+    pub service_name: &'a str,
+    /// Its service's labels.
+    pub service_labels: &'a Labels,
+}
+
+impl TaskFacts<'_> {
+    fn on(self, node: NodeFacts<'_>) -> Value {
+        let slot = self.slot.map_or_else(|| self.node.to_string(), |slot| slot.to_string());
+        let data = data(&[
+            ("Service.ID", &self.service.to_string()),
+            ("Service.Name", self.service_name),
+            ("Node.ID", &self.node.to_string()),
+            ("Node.Hostname", node.hostname),
+            ("Node.Platform.OS", "linux"),
+            ("Node.Platform.Architecture", node.architecture),
+            ("Task.ID", &self.id.to_string()),
+            ("Task.Name", self.name),
+            ("Task.Slot", &slot),
+        ]);
+        with_labels(data, self.service_labels)
+    }
+}
+
 /// What a template may name, of a task on its node.
 fn facts(task: &TaskAssignment, node: NodeFacts<'_>) -> Value {
-    let slot = task.slot.map_or_else(|| task.node.to_string(), |slot| slot.to_string());
-    let data = data(&[
-        ("Service.ID", &task.service.to_string()),
-        ("Service.Name", &task.service_name),
-        ("Node.ID", &task.node.to_string()),
-        ("Node.Hostname", node.hostname),
-        ("Node.Platform.OS", "linux"),
-        ("Node.Platform.Architecture", node.architecture),
-        ("Task.ID", &task.id.to_string()),
-        ("Task.Name", &task.name),
-        ("Task.Slot", &slot),
-    ]);
-    with_labels(data, &task.service_labels)
+    let task = TaskFacts {
+        id: task.id,
+        name: &task.name,
+        slot: task.slot,
+        node: task.node,
+        service: task.service,
+        service_name: &task.service_name,
+        service_labels: &task.service_labels,
+    };
+    task.on(node)
+}
+
+/// Whether a task's host name is a template, and so depends on its service and its node.
+#[must_use]
+pub fn has_hostname_template(spec: &TaskSpec) -> bool {
+    spec.container.templates && spec.hostname.as_ref().is_some_and(|name| name.contains("{{"))
+}
+
+/// The `--hostname` that [`expand`] gives a task. `None` if it has none, or no valid one.
+#[must_use]
+pub fn hostname(spec: &TaskSpec, task: TaskFacts<'_>, node: NodeFacts<'_>) -> Option<String> {
+    let text = spec.hostname.as_ref()?;
+    let name = match has_hostname_template(spec) {
+        true => render(text, &task.on(node), FuncMap::new(), HOSTNAME_MAX).ok()?,
+        false => text.clone(),
+    };
+    is_hostname(&name).then_some(name)
 }
 
 /// Answers what a template asks for by one of its functions: which, and with what.

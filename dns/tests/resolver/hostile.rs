@@ -154,6 +154,7 @@ fn snapshot(names: &[String]) -> Snapshot {
         ports: Vec::new(),
         idle: false,
         balancing: Default::default(),
+        stack: None,
     };
     let endpoint = |n: u8| EndpointRecord {
         id: EndpointId::new(n.into()).unwrap(),
@@ -166,6 +167,7 @@ fn snapshot(names: &[String]) -> Snapshot {
         state: EndpointState::Ready,
         host_ports: Vec::new(),
         aliases: Vec::new(),
+        hostname: None,
     };
     Snapshot {
         revision: Revision::MIN,

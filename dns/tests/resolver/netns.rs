@@ -180,6 +180,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             ports: Vec::new(),
             idle: false,
             balancing: Default::default(),
+            stack: None,
         }],
         endpoints: (1..=replicas)
             .map(|n| EndpointRecord {
@@ -193,6 +194,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
                 aliases: Vec::new(),
+                hostname: None,
             })
             .collect(),
         tasks,

@@ -73,7 +73,7 @@ impl Places {
 
     /// A machine's own `/etc/WHAT`.
     #[must_use]
-    pub(crate) fn machine_file(&self, member: &str, what: &str) -> PathBuf {
+    pub fn machine_file(&self, member: &str, what: &str) -> PathBuf {
         self.run.join(format!("{member}.{what}"))
     }
 

@@ -1,6 +1,8 @@
 //! Names inside tasks.
 
-use anyhow::{Result, ensure};
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
 
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually};
@@ -8,7 +10,8 @@ use crate::cluster::{Cluster, SOON, eventually};
 group!("dns": names_of_services_and_tasks, a_known_name_has_no_aaaa, an_unknown_name_is_nxdomain,
     other_networks_are_unknown, outside_names_are_forwarded, large_answers_go_by_tcp,
     resolv_conf_and_hosts, changes_show_soon, aliases_and_wildcards,
-    ports_ids_and_addresses_have_names, own_servers_search_and_options, a_task_serves_port_53);
+    ports_ids_and_addresses_have_names, own_servers_search_and_options, a_task_serves_port_53,
+    stacks_host_names_and_the_nodes_search_list);
 
 fn dig(c: &Cluster, words: &str) -> Result<String> {
     let words: Vec<_> =
@@ -229,6 +232,39 @@ fn own_servers_search_and_options(c: &Cluster) -> Result<()> {
         c.meshctl("m1", &format!("{create} {flags} -- sleep 1"))?.refused(&[word])?;
     }
     Ok(())
+}
+
+/// Two stacks share a network whose name is the top-level domain of the outside.
+fn stacks_host_names_and_the_nodes_search_list(c: &Cluster) -> Result<()> {
+    c.network("test")?;
+    let stack = |name| format!("--label com.docker.stack.namespace={name}");
+    for name in ["a", "b"] {
+        let db = "--network name=test,alias=db --hostname db-{{.Task.Slot}} --replicas 2";
+        c.service(&format!("--name {name}_db {} {db}", stack(name)), "sleep infinity")?;
+    }
+    let path = c.lab.places().machine_file("w1", "resolv.conf");
+    let usual = fs::read_to_string(&path)?;
+    fs::write(&path, format!("{usual}search example.test\noptions ndots:5 attempts:3\n"))?;
+    let shell =
+        format!("--name shell {} --network test --constraint node.hostname==w1", stack("b"));
+    let started = c.service(&shell, "sleep infinity");
+    fs::write(&path, usual)?;
+    started?;
+
+    let conf = c.task_sh("shell.1", "cat /etc/resolv.conf")?;
+    ensure!(conf.ends_with("\nsearch example.test\noptions attempts:3 ndots:0"), "{conf:?}");
+    let tasks = c.wait_running("b_db", 2)?;
+    let second = tasks.iter().find(|task| task.name == "b_db.2").context("no b_db.2")?;
+    let address = second.addresses.get("test").context("b_db.2 has no address")?;
+    eventually("the names of the own stack, and one outside", SOON, || {
+        let (vip, db, host) =
+            (dig(c, "+short b_db")?, dig(c, "+short db")?, dig(c, "+short db-2")?);
+        ensure!(!vip.is_empty() && db == vip, "db is {db:?}, and b_db {vip:?}");
+        ensure!(host == *address, "db-2 is {host:?}, not {address}");
+        let found = c.task_sh("shell.1", "getent ahostsv4 www")?;
+        ensure!(found.starts_with("198.51.100.7"), "{found}");
+        Ok(())
+    })
 }
 
 /// The resolver takes none of a task's ports: not even that of DNS.

@@ -1,5 +1,7 @@
 //! The revision stream and the assignments, derived from the store.
 
+mod hostnames;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -17,6 +19,7 @@ use mesh_types::{
     task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState},
 };
 
+use self::hostnames::{HostnameInputs, hostname};
 use crate::{
     level::Level,
     model::{Attachment, Network, Node, Role, Service, Stop, Task},
@@ -51,6 +54,7 @@ pub struct RecordLog {
     gaps: BTreeMap<Revision, Revision>,
     /// The records of each object that has some.
     sources: BTreeMap<ObjectId, Vec<RecordKey>>,
+    hostname_inputs: HostnameInputs,
     limit: usize,
 }
 
@@ -67,6 +71,7 @@ impl Default for RecordLog {
             buried: BTreeSet::new(),
             gaps: BTreeMap::new(),
             sources: BTreeMap::new(),
+            hostname_inputs: HostnameInputs::default(),
             limit: TOMBSTONES,
         }
     }
@@ -90,8 +95,10 @@ impl RecordLog {
             self.floor = store.revision;
         }
         self.revision = store.revision;
-        let changes = changes
+        let mut changes = changes
             .unwrap_or_else(|| store.objects().chain(self.sources.keys().copied()).collect());
+        let renamed = self.hostname_inputs.affected_tasks(store, &changes);
+        changes.extend(renamed.into_iter().map(ObjectId::Task));
         if matches!(changes.first(), Some(ObjectId::Node(_))) {
             self.derive_nodes(store, &changes);
         }
@@ -289,6 +296,7 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
             ports: ports.to_vec(),
             idle: service.spec.mode == ServiceMode::Replicated { replicas: 0 },
             balancing: Balancing::in_effect(&service.spec.labels),
+            stack: service.spec.stack().map(str::to_owned),
         })
     };
     let mut records: Vec<Record> = service
@@ -315,9 +323,11 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
     } else {
         EndpointState::Starting
     };
+    let hostname = hostname(store, task, node);
     task.leases
         .iter()
         .filter_map(|lease| {
+            let is_overlay = matches!(lease.kind, InterfaceKind::Overlay { .. });
             Some(Record::Endpoint(EndpointRecord {
                 id: lease.endpoint,
                 network: lease.kind.network()?,
@@ -332,6 +342,7 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
                     InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => Vec::new(),
                 },
                 aliases: Vec::new(),
+                hostname: hostname.clone().filter(|_| is_overlay),
             }))
         })
         .collect()
@@ -361,6 +372,7 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
             },
             host_ports: if interface.is_none() { spec.ports() } else { Vec::new() },
             aliases: names.into_iter().flatten().collect(),
+            hostname: None,
         }))
     };
     leases.iter().enumerate().filter_map(record).collect()

@@ -263,6 +263,7 @@ impl Run {
                     state: if active { EndpointState::Ready } else { EndpointState::Draining },
                     host_ports: Vec::new(),
                     aliases: Vec::new(),
+                    hostname: None,
                 }));
             }
         }

@@ -391,6 +391,7 @@ impl Cluster {
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
                 aliases: Vec::new(),
+                hostname: None,
             }));
         };
         publish(OVERLAY, id, address.into());
@@ -620,6 +621,7 @@ fn records(modes: &[Mode]) -> RecordSet {
             ports,
             idle: true,
             balancing: Default::default(),
+            stack: None,
         }));
     }
     set

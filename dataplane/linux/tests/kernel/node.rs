@@ -195,6 +195,7 @@ impl Node {
             ports: Vec::new(),
             idle: false,
             balancing: Default::default(),
+            stack: None,
         }));
         for (id, on) in [(1, 1), (3, 1), (9, 2)] {
             set.insert(Record::Endpoint(EndpointRecord {
@@ -208,6 +209,7 @@ impl Node {
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
                 aliases: Vec::new(),
+                hostname: None,
             }));
         }
         Arc::new(set)

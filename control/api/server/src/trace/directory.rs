@@ -60,6 +60,7 @@ pub(super) struct Interface {
 pub(super) struct Offer {
     pub(super) id: ServiceId,
     pub(super) name: String,
+    pub(super) stack: Option<String>,
     pub(super) networks: Vec<Joined>,
     pub(super) ports: Vec<PortSpec>,
 }
@@ -120,7 +121,8 @@ impl Directory {
                 aliases: joined.aliases.clone(),
             });
             let (name, ports) = (service.spec.name.clone(), service.ports.clone());
-            Offer { id: service.id, name, networks: joined.collect(), ports }
+            let stack = service.spec.stack().map(str::to_owned);
+            Offer { id: service.id, name, stack, networks: joined.collect(), ports }
         });
         let networks = store.networks.values().filter(|network| !network.spec.ingress);
         Self {

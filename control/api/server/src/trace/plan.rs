@@ -304,35 +304,43 @@ fn goal<'a>(
     }
 }
 
-/// A service or task of this name on one of the sender's networks.
+/// A service or task of this name on one of the sender's networks. As in DNS, the sender's own
+/// stack wins.
 fn on_shared_network<'a>(
     all: &'a Directory,
     task: &Party,
     name: &str,
 ) -> Option<Result<Goal<'a>, ApiError>> {
     let is = |known: &String| known.eq_ignore_ascii_case(name);
-    for network in task.interfaces.iter().filter_map(|interface| interface.network) {
-        for service in &all.services {
-            let joined = service.networks.iter().find(|joined| joined.network == network);
-            let joined = joined.filter(|joined| is(&service.name) || joined.aliases.iter().any(is));
-            let Some(joined) = joined else { continue };
-            let parties: Vec<_> = all.parties_of(service.id).collect();
-            let addresses: Vec<_> = match joined.vip {
-                Some(vip) => vec![vip],
-                None => parties.iter().filter_map(|party| party.address_on(network)).collect(),
-            };
-            if addresses.is_empty() {
-                return Some(Err(no_task(service)));
-            }
-            return Some(Ok(Goal::Overlay(network, addresses, parties)));
+    let goal = |network, service: &Offer| {
+        let joined = service.networks.iter().find(|joined| joined.network == network);
+        let joined = joined.filter(|joined| is(&service.name) || joined.aliases.iter().any(is))?;
+        let parties: Vec<_> = all.parties_of(service.id).collect();
+        let addresses: Vec<_> = match joined.vip {
+            Some(vip) => vec![vip],
+            None => parties.iter().filter_map(|party| party.address_on(network)).collect(),
+        };
+        if addresses.is_empty() {
+            return Some(Err(no_task(service)));
         }
-        if let Some(party) = party_named(all, name)
-            && let Some(address) = party.address_on(network)
-        {
-            return Some(Ok(Goal::Overlay(network, vec![address], vec![party])));
-        }
-    }
-    None
+        Some(Ok(Goal::Overlay(network, addresses, parties)))
+    };
+    let mut networks = task.interfaces.iter().filter_map(|interface| interface.network);
+    let own = all.services.iter().find(|service| task.services.contains(&service.id));
+    let stack = own.and_then(|service| service.stack.as_ref());
+    let in_stack = networks.clone().find_map(|network| {
+        let mut members =
+            all.services.iter().filter(|it| stack.is_some() && it.stack.as_ref() == stack);
+        members.find_map(|service| goal(network, service))
+    });
+    in_stack.or_else(|| {
+        networks.find_map(|network| {
+            all.services.iter().find_map(|service| goal(network, service)).or_else(|| {
+                let party = party_named(all, name)?;
+                Some(Ok(Goal::Overlay(network, vec![party.address_on(network)?], vec![party])))
+            })
+        })
+    })
 }
 
 fn at_address<'a>(

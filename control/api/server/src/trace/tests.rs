@@ -51,6 +51,7 @@ fn cluster() -> Directory {
     let service = |(name, n, on): (&str, u8, u8)| Offer {
         id: ServiceId::from_bits(n.into()),
         name: name.to_owned(),
+        stack: None,
         networks: vec![Joined {
             network: network(on),
             vip: Some(Ipv4Addr::new(10, 0, on, n)),
@@ -96,6 +97,20 @@ fn only_the_nodes_on_the_way_are_asked() {
     assert_eq!((&outside.origin, outside.transport), (&Origin::Outside(None), Transport::Tcp));
     let flows = outside.filter(None).flows.map(|(client, server)| format!("{client} {server}"));
     assert_eq!(flows, ["198.51.100.7:0 0.0.0.0:8080", "198.51.100.7:0 0.0.0.0:80"]);
+}
+
+#[test]
+fn an_alias_of_two_stacks_leads_to_the_senders_own() {
+    let mut all = cluster();
+    let network = all.services[1].networks[0].network;
+    let vip = Ipv4Addr::new(10, 0, 1, 3);
+    all.services[2].networks =
+        vec![Joined { network, vip: Some(vip), aliases: vec!["www".into()] }];
+    for (service, stack) in all.services.iter_mut().zip(["b", "a", "b"]) {
+        service.stack = Some(stack.to_owned());
+    }
+    let plan = Plan::make(&all, "front.1", &Target::parse("www:80").unwrap()).unwrap();
+    assert_eq!(plan.addresses, [vip]);
 }
 
 #[test]

@@ -1,0 +1,128 @@
+//! The host names in endpoint records. Managers expand the templates themselves, so a task's name
+//! resolves before the task starts, whichever release its node runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_types::{
+    NodeId, TaskId,
+    spec::Labels,
+    template::{self, NodeFacts, TaskFacts},
+};
+
+use crate::{
+    model::{Node, Task},
+    store::{ObjectId, Store},
+};
+
+/// The `--hostname` of a task on its node.
+pub(super) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String> {
+    task.spec.hostname.as_ref()?;
+    let (service, no_labels) = (store.services.get(&task.service), Labels::new());
+    let facts = TaskFacts {
+        id: task.id,
+        name: &task.name(),
+        slot: task.slot,
+        node: node.id,
+        service: task.service,
+        service_name: &task.service_name,
+        service_labels: service.map_or(&no_labels, |service| &service.spec.labels),
+    };
+    let (hostname, architecture) = (&node.description.hostname, &node.description.architecture);
+    template::hostname(&task.spec, facts, NodeFacts { hostname, architecture })
+}
+
+/// The host name and architecture of each node. Nodes change often and these values rarely, and the
+/// store has no index of tasks by node.
+#[derive(Debug, Default)]
+pub(super) struct HostnameInputs(BTreeMap<NodeId, (String, String)>);
+
+impl HostnameInputs {
+    /// The tasks whose host name may differ because their service or their node changed.
+    pub(super) fn affected_tasks(
+        &mut self,
+        store: &Store,
+        changes: &BTreeSet<ObjectId>,
+    ) -> Vec<TaskId> {
+        let mut tasks: Vec<&Task> = Vec::new();
+        for change in changes {
+            match *change {
+                ObjectId::Service(id) => tasks.extend(store.tasks.of(id)),
+                ObjectId::Node(id) if self.update(store, id) => {
+                    tasks.extend(store.tasks.values().filter(|task| task.node == Some(id)));
+                }
+                _ => {}
+            }
+        }
+        let templated = tasks.iter().filter(|task| template::has_hostname_template(&task.spec));
+        templated.map(|task| task.id).collect()
+    }
+
+    /// Stores a node's values, and returns whether they replace different ones.
+    fn update(&mut self, store: &Store, id: NodeId) -> bool {
+        let Some(node) = store.nodes.get(&id) else {
+            self.0.remove(&id);
+            return false;
+        };
+        let now = (node.description.hostname.clone(), node.description.architecture.clone());
+        self.0.insert(id, now.clone()).is_some_and(|before| before != now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::record::{RecordSet, Scope};
+
+    use super::*;
+    use crate::{
+        command::{Command, NodeReport},
+        fixtures::{Bench, network, node_id, port, service},
+        level::Level,
+        stream::RecordLog,
+    };
+
+    /// Brings a node's records up to date on all networks, and returns their host names.
+    fn follow(store: &Store, log: &mut RecordLog, set: &mut RecordSet) -> Vec<String> {
+        log.update(store);
+        let scopes = store.networks.keys().copied().map(Scope::Network).collect();
+        set.apply(log.delta(set.revision, &set.scopes, &scopes));
+        let mut names: Vec<_> = set.endpoints.values().flat_map(|it| it.hostname.clone()).collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn records_have_the_stack_and_follow_the_inputs_of_host_names() {
+        let mut bench = Bench::with_nodes(1);
+        bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+        let mut description = bench.store.nodes[&node_id(1)].description.clone();
+        description.level = Level::OWN;
+        let mut describe = |bench: &mut Bench, hostname: &str| {
+            description.hostname = hostname.to_owned();
+            let description = Some(description.clone());
+            let report = NodeReport { id: node_id(1), status: None, description };
+            bench.apply(Command::ReportNodes(vec![report])).unwrap();
+        };
+        describe(&mut bench, "n1");
+        let app = bench.create_network(1, network("app", None));
+        let mut spec = service("db", 2, &[app]);
+        spec.ports = vec![port(8080)];
+        spec.labels.insert("com.docker.stack.namespace".into(), "shop".into());
+        spec.labels.insert("role".into(), "db".into());
+        spec.task.container.templates = true;
+        spec.task.hostname =
+            Some(r#"{{index .Service.Labels "role"}}-{{.Task.Slot}}.{{.Node.Hostname}}"#.into());
+        let db = bench.create_service(1, spec);
+        bench.settle();
+        let (mut log, mut set) = (RecordLog::default(), RecordSet::default());
+        assert_eq!(follow(&bench.store, &mut log, &mut set), ["db-1.n1", "db-2.n1"]);
+        assert_eq!(set.services[&(app, db)].stack.as_deref(), Some("shop"));
+
+        // A manager that starts now derives these names, so one that has run all along must too.
+        describe(&mut bench, "n9");
+        assert_eq!(follow(&bench.store, &mut log, &mut set), ["db-1.n9", "db-2.n9"]);
+        bench
+            .update_service(db, |spec| drop(spec.labels.insert("role".into(), "pg".into())))
+            .unwrap();
+        assert_eq!(follow(&bench.store, &mut log, &mut set), ["pg-1.n9", "pg-2.n9"]);
+    }
+}

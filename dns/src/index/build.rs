@@ -1,0 +1,335 @@
+//! Fills the tables of names from a snapshot. In a table, the first to have a name keeps it.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::IpAddr,
+};
+
+use mesh_types::{
+    NetworkId, ServiceId,
+    record::{EndpointRecord, EndpointState, ServiceRecord},
+    spec::{EndpointMode, PortSpec},
+};
+
+use super::{Offer, Table, Zone, ZoneIndex};
+use crate::{
+    names::{NameIndex, Names, TableIndex},
+    snapshot::Snapshot,
+    wire::{Key, labels},
+};
+
+/// A value for each service on each network.
+type PerService<T> = HashMap<(NetworkId, ServiceId), T>;
+
+/// One stack's own tables on one network.
+#[derive(Clone, Copy)]
+struct StackTables {
+    services: Option<Table>,
+    hosts: Option<Table>,
+}
+
+/// Builds the tables of all networks at once, and those of a stack when a local task needs them.
+pub(super) struct Builder<'a> {
+    names: Names,
+    zones: &'a mut [Zone],
+    numbers: &'a HashMap<NetworkId, ZoneIndex>,
+    offers: HashMap<NameIndex, Offer>,
+    /// The number of the next table that is not a network's own.
+    next_table: TableIndex,
+    /// The addresses of the ready tasks.
+    backends: PerService<Vec<IpAddr>>,
+    /// The names of the ready tasks.
+    targets: PerService<Vec<NameIndex>>,
+    /// The endpoints that have a host name.
+    hosts: PerService<Vec<&'a EndpointRecord>>,
+    /// The ports of a service are in its record of the ingress network alone.
+    ports: HashMap<ServiceId, &'a [PortSpec]>,
+    stack_services: HashMap<(ZoneIndex, &'a str), Vec<&'a ServiceRecord>>,
+    stack_tables: HashMap<(ZoneIndex, &'a str), StackTables>,
+}
+
+impl<'a> Builder<'a> {
+    /// Builds the tables that all tasks of a network share.
+    pub(super) fn new(
+        snapshot: &'a Snapshot,
+        zones: &'a mut [Zone],
+        numbers: &'a HashMap<NetworkId, ZoneIndex>,
+    ) -> Self {
+        let published = snapshot.services.iter().filter(|service| !service.ports.is_empty());
+        let mut builder = Self {
+            names: Names::new(snapshot.policy.ttl),
+            next_table: zones.len() as TableIndex,
+            zones,
+            numbers,
+            offers: HashMap::new(),
+            backends: HashMap::new(),
+            targets: HashMap::new(),
+            hosts: HashMap::new(),
+            ports: published.map(|service| (service.id, &service.ports[..])).collect(),
+            stack_services: HashMap::new(),
+            stack_tables: HashMap::new(),
+        };
+        builder.add_networks(snapshot);
+        builder
+    }
+
+    /// The tables of a stack's own names on these networks: services first, then host names.
+    pub(super) fn stack(&mut self, stack: &'a str, zones: &[ZoneIndex]) -> Vec<Table> {
+        let tables: Vec<_> = zones.iter().map(|zone| self.stack_on(*zone, stack)).collect();
+        let services = tables.iter().filter_map(|tables| tables.services);
+        services.chain(tables.iter().filter_map(|tables| tables.hosts)).collect()
+    }
+
+    pub(super) fn finish(mut self) -> (Names, HashMap<NameIndex, Offer>) {
+        self.names.shrink();
+        (self.names, self.offers)
+    }
+
+    fn add_networks(&mut self, snapshot: &'a Snapshot) {
+        let mut hosts: BTreeMap<ZoneIndex, Vec<&EndpointRecord>> = BTreeMap::new();
+        for endpoint in &snapshot.endpoints {
+            let service = (endpoint.network, endpoint.service);
+            if endpoint.state == EndpointState::Ready {
+                self.backends.entry(service).or_default().push(endpoint.address);
+            }
+            if endpoint.hostname.is_some()
+                && let Some(&zone) = self.numbers.get(&endpoint.network)
+            {
+                self.hosts.entry(service).or_default().push(endpoint);
+                hosts.entry(zone).or_default().push(endpoint);
+            }
+        }
+        let mut services: BTreeMap<ZoneIndex, Vec<&ServiceRecord>> = BTreeMap::new();
+        for service in &snapshot.services {
+            let Some(&zone) = self.numbers.get(&service.network) else { continue };
+            services.entry(zone).or_default().push(service);
+            if let Some(stack) = service.stack.as_deref() {
+                self.stack_services.entry((zone, stack)).or_default().push(service);
+            }
+        }
+        for (&zone, services) in &services {
+            self.add_services(Table { zone, number: zone }, services);
+        }
+        self.add_endpoints(&snapshot.endpoints);
+        for (&zone, services) in &services {
+            self.add_offers(zone, services);
+        }
+        for (zone, endpoints) in hosts {
+            let table = self.add_hosts(zone, &endpoints);
+            if let Some(zone) = self.zones.get_mut(zone as usize) {
+                zone.hosts = table;
+            }
+        }
+    }
+
+    fn stack_on(&mut self, zone: ZoneIndex, stack: &'a str) -> StackTables {
+        if let Some(tables) = self.stack_tables.get(&(zone, stack)) {
+            return *tables;
+        }
+        let services = self.stack_services.remove(&(zone, stack)).unwrap_or_default();
+        let table = (!services.is_empty()).then(|| self.new_table(zone));
+        if let Some(table) = table {
+            self.add_services(table, &services);
+            self.add_offers(table.number, &services);
+        }
+        let hosts = services.iter().filter_map(|it| self.hosts.get(&(it.network, it.id)));
+        let hosts: Vec<_> = hosts.flatten().copied().collect();
+        let tables = StackTables { services: table, hosts: self.add_hosts(zone, &hosts) };
+        self.stack_tables.insert((zone, stack), tables);
+        tables
+    }
+
+    fn new_table(&mut self, zone: ZoneIndex) -> Table {
+        let number = self.next_table;
+        self.next_table += 1;
+        Table { zone, number }
+    }
+
+    /// Own names of services go before aliases, whatever the order of the records.
+    fn add_services(&mut self, table: Table, services: &[&ServiceRecord]) {
+        let mut aliases: BTreeMap<String, Vec<&ServiceRecord>> = BTreeMap::new();
+        for service in services {
+            self.add_service(table, service);
+            for alias in &service.aliases {
+                aliases.entry(alias.to_ascii_lowercase()).or_default().push(service);
+            }
+        }
+        for (alias, services) in aliases {
+            self.add_alias(table, &alias, &services);
+        }
+    }
+
+    fn add_service(&mut self, table: Table, service: &ServiceRecord) {
+        let tasks = tasks_of(service, &self.backends);
+        let Some(set) = self.names.add_set(tasks.iter().copied()) else { return };
+        self.name(table.number, &format!("tasks.{}", service.name), set);
+        let set = match service.mode {
+            EndpointMode::Vip => self.names.add_set(service.vip),
+            EndpointMode::Dnsrr => Some(set),
+        };
+        let name = set.and_then(|set| self.name(table.number, &service.name, set));
+        if let (Some(name), Some(vip)) = (name, service.vip) {
+            self.address(table.zone, vip, name);
+        }
+    }
+
+    fn add_alias(&mut self, table: Table, alias: &str, services: &[&ServiceRecord]) {
+        let tasks = |service: &&ServiceRecord| tasks_of(service, &self.backends).to_vec();
+        let addresses = |service: &&ServiceRecord| match service.mode {
+            EndpointMode::Vip => service.vip.into_iter().collect(),
+            EndpointMode::Dnsrr => tasks(service),
+        };
+        let all = [
+            (format!("tasks.{alias}"), merged(services.iter().flat_map(tasks))),
+            (alias.to_owned(), merged(services.iter().flat_map(addresses))),
+        ];
+        for (name, addresses) in all {
+            if let Some(set) = self.names.add_set(addresses) {
+                self.name(table.number, &name, set);
+            }
+        }
+        if let Some(zone) = self.zones.get_mut(table.zone as usize) {
+            zone.has_wildcards |= alias.starts_with("*.");
+        }
+        self.add_parents(table.zone, alias);
+    }
+
+    /// Notes the names above a name with several labels.
+    fn add_parents(&mut self, zone: ZoneIndex, name: &str) {
+        if let (Some(zone), Some(key)) = (self.zones.get_mut(zone as usize), Key::from_text(name)) {
+            let key = key.as_bytes();
+            zone.above.extend(labels(key).skip(1).map(|(at, _)| key[at..].into()));
+        }
+    }
+
+    fn add_offers(&mut self, table: TableIndex, services: &[&ServiceRecord]) {
+        for service in services {
+            let Some(ports) = self.ports.get(&service.id) else { continue };
+            let own = [service.name.clone(), format!("tasks.{}", service.name)];
+            for name in own.iter().chain(&service.aliases) {
+                let name = Key::from_text(name);
+                let name = name.and_then(|name| self.names.find(table, name.as_bytes()));
+                let ports = ports.iter().map(|port| (port.protocol, port.target)).collect();
+                let tasks = self.targets.get(&(service.network, service.id));
+                let tasks = tasks.map_or(&[][..], Vec::as_slice).into();
+                // Of services that share an alias the first is found.
+                if let Some(name) = name {
+                    self.offers.entry(name).or_insert(Offer { ports, tasks });
+                }
+            }
+        }
+    }
+
+    /// Builds a table of these tasks' host names, unless there are none.
+    fn add_hosts(&mut self, zone: ZoneIndex, endpoints: &[&EndpointRecord]) -> Option<Table> {
+        let mut hosts: BTreeMap<String, Vec<&EndpointRecord>> = BTreeMap::new();
+        for endpoint in endpoints {
+            if let Some(name) = endpoint.hostname.as_ref().filter(|name| !self.is_qualified(name)) {
+                hosts.entry(name.to_ascii_lowercase()).or_default().push(endpoint);
+            }
+        }
+        let table = (!hosts.is_empty()).then(|| self.new_table(zone))?;
+        // Replicas must find each other before they are healthy, so a task that starts has its
+        // name. While a task is replaced, the name leads to the one that can serve.
+        let rank = |endpoint: &EndpointRecord| match endpoint.state {
+            EndpointState::Ready => 0,
+            EndpointState::Starting => 1,
+            EndpointState::Draining => 2,
+        };
+        for (name, endpoints) in hosts {
+            let best = endpoints.iter().map(|endpoint| rank(endpoint)).min();
+            let chosen = endpoints.iter().filter(|endpoint| Some(rank(endpoint)) == best);
+            if let Some(set) = self.names.add_set(merged(chosen.map(|it| it.address))) {
+                self.name(table.number, &name, set);
+            }
+            self.add_parents(zone, &name);
+        }
+        Some(table)
+    }
+
+    /// Whether this is a name with its network, like `db.app`. A host name must not hide that.
+    fn is_qualified(&self, name: &str) -> bool {
+        let Some(key) = name.contains('.').then(|| Key::from_text(name)).flatten() else {
+            return false;
+        };
+        self.zones.iter().zip(0..).any(|(zone, number)| {
+            zone.strip(key.as_bytes()).is_some_and(|host| self.names.find(number, host).is_some())
+        })
+    }
+
+    fn add_endpoints(&mut self, endpoints: &[EndpointRecord]) {
+        // Attachments choose their names, and must not take those of tasks.
+        let (of_tasks, attached): (Vec<_>, Vec<_>) =
+            endpoints.iter().partition(|endpoint| endpoint.aliases.is_empty());
+        let mut named: Vec<_> = of_tasks.into_iter().map(|it| (it, self.add_task(it))).collect();
+        named.extend(self.add_attached(&attached));
+        for (endpoint, name) in named {
+            if endpoint.state == EndpointState::Ready {
+                self.targets.entry((endpoint.network, endpoint.service)).or_default().extend(name);
+            }
+        }
+    }
+
+    fn add_task(&mut self, endpoint: &EndpointRecord) -> Option<NameIndex> {
+        let &zone = self.numbers.get(&endpoint.network)?;
+        let set = self.names.add_set([endpoint.address])?;
+        let name = self.name(zone, &endpoint.task_name, set);
+        if let Some(name) = name {
+            self.address(zone, endpoint.address, name);
+        }
+        let task = endpoint.task;
+        for other in [task.to_string(), task.short(), task.hostname()] {
+            self.name(zone, &other, set);
+        }
+        name
+    }
+
+    /// A name that several attachments have stands for all of them. Each with its first name.
+    fn add_attached<'e>(
+        &mut self,
+        attached: &[&'e EndpointRecord],
+    ) -> Vec<(&'e EndpointRecord, Option<NameIndex>)> {
+        let mut addresses: BTreeMap<(ZoneIndex, String), Vec<IpAddr>> = BTreeMap::new();
+        for endpoint in attached.iter().filter(|it| it.state != EndpointState::Draining) {
+            let Some(&zone) = self.numbers.get(&endpoint.network) else { continue };
+            for alias in &endpoint.aliases {
+                let alias = (zone, alias.to_ascii_lowercase());
+                addresses.entry(alias).or_default().push(endpoint.address);
+            }
+        }
+        let mut given = BTreeMap::new();
+        for (alias, addresses) in addresses {
+            let set = self.names.add_set(merged(addresses.into_iter()));
+            given.extend(set.and_then(|set| self.name(alias.0, &alias.1, set)).map(|n| (alias, n)));
+        }
+        let mut first = |endpoint: &EndpointRecord| {
+            let &zone = self.numbers.get(&endpoint.network)?;
+            let &name = given.get(&(zone, endpoint.task_name.to_ascii_lowercase()))?;
+            self.address(zone, endpoint.address, name);
+            Some(name)
+        };
+        attached.iter().map(|endpoint| (*endpoint, first(endpoint))).collect()
+    }
+
+    fn name(&mut self, table: TableIndex, name: &str, set: u32) -> Option<NameIndex> {
+        // What no name can be, nobody asks for.
+        self.names.add(table, Key::from_text(name)?.as_bytes(), set)
+    }
+
+    fn address(&mut self, zone: ZoneIndex, address: IpAddr, name: NameIndex) {
+        if let Some(zone) = self.zones.get_mut(zone as usize) {
+            zone.addresses.entry(address).or_insert(name);
+        }
+    }
+}
+
+fn tasks_of<'a>(service: &ServiceRecord, backends: &'a PerService<Vec<IpAddr>>) -> &'a [IpAddr] {
+    backends.get(&(service.network, service.id)).map_or(&[], Vec::as_slice)
+}
+
+fn merged(addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
+    let mut all: Vec<_> = addresses.collect();
+    all.sort_unstable();
+    all.dedup();
+    all
+}

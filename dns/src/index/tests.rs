@@ -1,0 +1,142 @@
+//! Which meaning of a name a task gets: its stack's, a host name, or the one outside.
+
+use mesh_types::{
+    record::{EndpointRecord, EndpointState, ServiceRecord},
+    spec::PortSpec,
+};
+
+use super::*;
+use crate::answer::tests::{asker, endpoint, service, snapshot};
+
+/// The addresses that the asker gets, or why it gets none.
+fn resolve(snapshot: &Snapshot, name: &str) -> String {
+    let index = Index::new(snapshot);
+    match index.lookup(index.asker(asker()), Key::from_text(name).unwrap().as_bytes()) {
+        Lookup::Addresses(records) => {
+            records.addresses().map(|address| address.to_string()).collect::<Vec<_>>().join(" ")
+        }
+        Lookup::NoSuchName => "NXDOMAIN".to_owned(),
+        Lookup::Outside => "forwarded".to_owned(),
+    }
+}
+
+#[track_caller]
+fn check(snapshot: &Snapshot, expected: &[(&str, &str)]) {
+    for (name, expected) in expected {
+        assert_eq!(resolve(snapshot, name), *expected, "{name}");
+    }
+}
+
+fn host(hostname: &str, network: u128, id: u64, service: u128, address: &str) -> EndpointRecord {
+    let hostname = Some(hostname.to_owned());
+    EndpointRecord { hostname, ..endpoint(network, id, service, "task.1", address) }
+}
+
+/// Stacks `a` and `b` each have a `db` on `front`. The asker belongs to `stack`.
+fn two_stacks(stack: Option<&str>) -> Snapshot {
+    let mut all = snapshot();
+    let member = |stack: &str, id, vip| ServiceRecord {
+        stack: Some(stack.to_owned()),
+        ports: vec![PortSpec { protocol: Protocol::Tcp, target: 80, published: 8000 }],
+        ..service(1, id, &format!("{stack}_db"), &["db", "*.db.test"], Some(vip))
+    };
+    all.services.extend([member("a", 21, "10.0.0.21"), member("b", 22, "10.0.0.22")]);
+    all.endpoints
+        .extend([host("db-1", 1, 21, 21, "10.0.0.31"), host("db-1", 1, 22, 22, "10.0.0.32")]);
+    let caller = service(1, 23, "caller", &[], Some("10.0.0.23"));
+    all.services.push(ServiceRecord { stack: stack.map(str::to_owned), ..caller });
+    all.endpoints.push(endpoint(1, 1000, 23, "caller.1", "10.0.0.33"));
+    all
+}
+
+#[test]
+fn the_own_stack_wins_for_every_form_of_a_name() {
+    for (stack, vip, task) in [("a", "10.0.0.21", "10.0.0.31"), ("b", "10.0.0.22", "10.0.0.32")] {
+        let all = two_stacks(Some(stack));
+        check(&all, &[("db", vip), ("DB.front", vip), ("x.db.test", vip)]);
+        check(&all, &[("tasks.db", task), ("tasks.db.front", task), ("db-1", task)]);
+        check(&all, &[("a_db", "10.0.0.21"), ("b_db", "10.0.0.22"), ("web", "10.0.0.2")]);
+        let index = Index::new(&all);
+        let srv = Key::from_text("_80._tcp.db").unwrap();
+        let targets = index.targets(index.asker(asker()), srv.as_bytes()).unwrap();
+        let addresses: Vec<_> = targets.iter().map(|it| it.addresses[0].to_string()).collect();
+        assert_eq!(addresses, [task]);
+    }
+}
+
+#[test]
+fn a_caller_of_neither_stack_gets_both() {
+    for stack in [None, Some("proxy")] {
+        let both = [("db", "10.0.0.21 10.0.0.22"), ("db-1", "10.0.0.31 10.0.0.32")];
+        check(&two_stacks(stack), &both);
+    }
+}
+
+#[test]
+fn the_own_stack_wins_on_a_later_network_and_over_a_plain_service() {
+    let mut all = two_stacks(Some("c"));
+    let own = service(2, 24, "c_db", &["db", "web"], Some("10.0.1.24"));
+    all.services.push(ServiceRecord { stack: Some("c".to_owned()), ..own });
+    check(&all, &[("db", "10.0.1.24"), ("web", "10.0.1.24"), ("db.back.end", "10.0.1.24")]);
+    check(&all, &[("db.front", "10.0.0.21 10.0.0.22"), ("web.front", "10.0.0.2")]);
+}
+
+#[test]
+fn the_own_stack_is_invisible_on_networks_that_the_caller_lacks() {
+    let mut all = two_stacks(Some("c"));
+    let own = service(3, 24, "c_cache", &["cache"], Some("10.0.2.24"));
+    all.services.push(ServiceRecord { stack: Some("c".to_owned()), ..own });
+    all.endpoints.push(host("cache-1", 3, 24, 24, "10.0.2.34"));
+    check(&all, &[("cache", "NXDOMAIN"), ("cache-1", "NXDOMAIN"), ("cache-1.other", "NXDOMAIN")]);
+}
+
+#[test]
+fn a_host_name_leads_to_the_task_that_can_serve() {
+    use EndpointState::{Draining, Ready, Starting};
+    for (old, new, expected) in [
+        (Ready, Starting, "10.0.0.41"),
+        (Ready, Ready, "10.0.0.41 10.0.0.42"),
+        (Draining, Starting, "10.0.0.42"),
+        (Draining, Ready, "10.0.0.42"),
+        (Draining, Draining, "10.0.0.41 10.0.0.42"),
+    ] {
+        let mut all = snapshot();
+        all.endpoints.push(EndpointRecord { state: old, ..host("Db-2", 1, 41, 12, "10.0.0.41") });
+        all.endpoints.push(EndpointRecord { state: new, ..host("db-2", 1, 42, 12, "10.0.0.42") });
+        check(&all, &[("db-2", expected), ("db-2.front", expected), ("db-2.back.end", "NXDOMAIN")]);
+    }
+}
+
+#[test]
+fn a_host_name_takes_no_name_of_a_service() {
+    let mut all = two_stacks(Some("a"));
+    for (id, name) in (41..).zip(["rr", "www", "web.front"]) {
+        all.endpoints.push(host(name, 1, id, 12, "10.0.0.41"));
+    }
+    for (id, name) in (51..).zip(["a_db", "db", "db.front"]) {
+        all.endpoints.push(host(name, 1, id, 21, "10.0.0.51"));
+    }
+    check(&all, &[("rr", "10.0.1.21 10.0.1.22 fd00::6"), ("www", "10.0.0.2")]);
+    check(&all, &[("web.front", "10.0.0.2"), ("a_db", "10.0.0.21")]);
+    check(&all, &[("db", "10.0.0.21"), ("db.front", "10.0.0.21")]);
+}
+
+/// Otherwise the answer would depend on which other tasks run on the caller's node.
+#[test]
+fn a_dotted_name_on_another_network_hides_nothing() {
+    let mut all = snapshot();
+    let aliases = ["auth.example.com", "*.apps.example.com"];
+    all.services.push(service(3, 31, "proxy", &aliases, Some("10.0.2.31")));
+    all.endpoints.push(host("mail.example.com", 3, 31, 31, "10.0.2.41"));
+    for name in ["auth.example.com", "x.apps.example.com", "mail.example.com"] {
+        check(&all, &[(name, "forwarded"), (&format!("{name}.other"), "NXDOMAIN")]);
+    }
+}
+
+/// A resolver may be of another release than its daemon.
+#[test]
+fn snapshots_without_stacks_and_host_names_keep_their_released_form() {
+    let json = serde_json::to_string(&snapshot()).unwrap();
+    assert!(!json.contains("stack") && !json.contains("hostname"), "{json}");
+    assert_eq!(serde_json::from_str::<Snapshot>(&json).unwrap(), snapshot());
+}
