@@ -44,11 +44,11 @@ fn expect(log: &Path, lines: &str) -> Result<()> {
 }
 
 /// Runs what the unit `mesh-shutdown` runs, with the flags of the node's daemon.
-fn shut_down(c: &Cluster) -> Result<()> {
-    let daemon = c.lab.daemon_command(NODE, &[])?;
+pub(super) fn shut_down(c: &Cluster, node: &str) -> Result<()> {
+    let daemon = c.lab.daemon_command(node, &[])?;
     let mut words: Vec<_> = daemon.get_args().map(|word| word.to_string_lossy()).collect();
     words.splice(..0, [daemon.get_program().to_string_lossy(), "shutdown".into()]);
-    c.on(NODE, &words.iter().map(|word| &**word).collect::<Vec<_>>())?.ok().map(drop)
+    c.on(node, &words.iter().map(|word| &**word).collect::<Vec<_>>())?.ok().map(drop)
 }
 
 fn reboot(c: &Cluster, log: &Path) -> Result<()> {
@@ -64,7 +64,7 @@ fn tasks_move_or_return_after_the_boot(c: &Cluster) -> Result<()> {
     ensure!(c.running("web")?.iter().any(|task| task.node == NODE), "no task is on {NODE}");
     let log = start_pinned(c)?;
     let load = Load::through(c, &[c.lab.node("m1")?.address], 8080, 50)?;
-    shut_down(c)?;
+    shut_down(c, NODE)?;
     expect(&log, "started\nstopped\n")?;
     let web = c.running("web")?;
     ensure!(web.len() == 2 && web.iter().all(|task| task.node != NODE), "not replaced: {web:?}");
@@ -76,7 +76,7 @@ fn tasks_stop_without_a_daemon(c: &Cluster) -> Result<()> {
     let log = start_pinned(c)?;
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
     expect(&log, "started\n")?;
-    shut_down(c)?;
+    shut_down(c, NODE)?;
     expect(&log, "started\nstopped\n")?;
     reboot(c, &log)
 }

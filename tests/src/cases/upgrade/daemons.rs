@@ -58,7 +58,9 @@ fn current(c: &Cluster) -> PathBuf {
 /// Passes flags that the first release does not have.
 fn replace(c: &Cluster, node: &str, meshd: &Path) -> Result<()> {
     let registry = registry::meshd_args();
-    let args = registry.iter().map(String::as_str).chain(["--engine-labels", "disk=ssd"]);
+    // With small subnets, the ingress network is quickly filled.
+    let pool = ["--default-addr-pool=10.99.0.0/16", "--default-addr-pool-mask-length=27"];
+    let args = registry.iter().map(String::as_str).chain(pool).chain(["--engine-labels=disk=ssd"]);
     c.lab.replace_daemon(node, meshd, &args.collect::<Vec<_>>())
 }
 

@@ -3,15 +3,28 @@
 //! must never be accepted and then ignored.
 //!
 //! **Add a row for each new feature.** The managers run this build, and the store has its level.
-//! The network `app` and the image `busybox` exist. The service `standing` runs on the worker and
-//! must keep running. Other services are removed after each row; the row undoes all else itself.
+//! The network `app` and the image `busybox` exist, and `ingress` has 32 addresses.
+//! The service `standing` runs on the worker and must keep running. Other services are removed
+//! after each row; the row undoes all else itself.
 
-use anyhow::{Result, ensure};
+use std::{io::Read as _, net::TcpStream};
 
-use super::{WORKER, cli::Cli, ports::Port};
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    RATE, WORKER,
+    cli::Cli,
+    daemons,
+    ports::{self, Port},
+};
 use crate::{
-    cases::doctor::{doctor, has},
-    cluster::{Cluster, SOON, Task, eventually},
+    cases::{
+        doctor::{doctor, has},
+        shutdown::shut_down,
+    },
+    cluster::{Cluster, SOON, Task, WHOAMI, eventually, list},
+    load::Load,
+    released::Release,
 };
 
 /// A row of the table.
@@ -31,7 +44,27 @@ pub(super) const FEATURES: &[Feature] = &[
         ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
     },
     Feature { name: "doctor and trace", check: diagnostics_include_the_old_worker, ports: &[] },
+    Feature {
+        name: "--drain-timeout",
+        check: the_old_worker_applies_the_drain_timeout,
+        ports: &[Port::Nowhere(8102), Port::Nowhere(8103)],
+    },
+    Feature { name: "typed causes", check: the_old_workers_errors_get_causes, ports: &[] },
+    Feature { name: "names of hosts and stacks", check: new_nodes_resolve_new_names, ports: &[] },
+    Feature {
+        name: "a full ingress network",
+        check: a_service_without_a_vip_on_ingress_is_served,
+        ports: &[Port::Everywhere(8104), Port::Nowhere(8200)],
+    },
+    Feature {
+        name: "graceful shutdown",
+        check: tasks_move_to_the_old_worker_at_a_shutdown,
+        ports: &[Port::Everywhere(8105)],
+    },
 ];
+
+/// Flags of `service create` that are refused by name while a manager runs the last release.
+pub(super) const NEED_NEW_MANAGERS: &[(&str, &str)] = &[("--drain-timeout", "1m")];
 
 /// Creates a service of busybox containers on a node, and does not wait for it.
 fn create(c: &Cluster, node: &str, options: &str, script: &str) -> Result<()> {
@@ -80,4 +113,135 @@ fn diagnostics_include_the_old_worker(c: &Cluster) -> Result<()> {
         has(&rows, &[("node ok  -> w1", ""), ("path ok w1", "")])
     })?;
     eventually("a trace", SOON, || c.meshctl("m1", &format!("trace {WORKER} m1"))?.ok()).map(drop)
+}
+
+/// Two tasks with an open connection are stopped. The one with the default of 10 s is stopped
+/// first, so it would also end first if the worker ignored the other one's timeout.
+fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
+    let worker = c.lab.node(WORKER)?.address;
+    let mut connections = Vec::new();
+    for (name, port, flag) in [("slow", 8102, ""), ("quick", 8103, "--drain-timeout 0s")] {
+        let place = format!("--constraint node.hostname=={WORKER}");
+        c.service(&format!("--name {name} {place} --publish {port}:7 {flag}"), WHOAMI)?;
+        let connect = || {
+            let mut stream = TcpStream::connect_timeout(&(worker, port).into(), SOON)?;
+            stream.set_read_timeout(Some(SOON))?;
+            // The task greets each client.
+            stream.read_exact(&mut [0])?;
+            Ok(stream)
+        };
+        connections.push(eventually("a connection", SOON, || c.lab.inside("client", connect))?);
+    }
+    // The released `meshctl` sends the whole spec back, and must not drop the timeout.
+    Cli::released(c, Release::LAST)?.ok("m1", "service scale --detach slow=0 quick=0")?;
+    let runs = |name| Ok::<_, anyhow::Error>(c.tasks(name)?.iter().any(|it| it.state == "running"));
+    eventually("the task without a drain to end", SOON, || {
+        ensure!(!runs("quick")?, "it runs");
+        Ok(())
+    })?;
+    ensure!(runs("slow")?, "the task with the default timeout has ended too");
+    Ok(())
+}
+
+/// The old worker sends only texts. A path with `health` in it once got the wrong remedy.
+fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
+    let failures = [
+        ("mount", "--mount type=bind,src=/nosuch/healthdata,dst=/data busybox true"),
+        ("image_not_found", "--no-resolve-image nosuch:1"),
+        ("start_failed", "busybox nosuch"),
+        ("exited", "busybox false"),
+        ("unhealthy", "--init --health-cmd false --health-interval 100ms busybox sleep 1d"),
+    ];
+    let create = format!("service create --detach --constraint node.hostname=={WORKER}");
+    for (cause, what) in failures {
+        c.meshctl("m1", &format!("{create} --restart-condition none --name {cause} {what}"))?
+            .ok()?;
+    }
+    for (cause, _) in failures {
+        eventually(&format!("a task to end with the cause {cause}"), SOON, || {
+            let task = c.tasks(cause)?.pop().context("there is no task")?;
+            let status = &c.api("GET", &format!("/tasks/{}", task.id))?["Status"];
+            let ended = ["failed", "rejected"].contains(&&*task.state);
+            ensure!(ended && status["Cause"] == cause, "{status}");
+            Ok(())
+        })?;
+    }
+    eventually("the remedy for the mount", SOON, || {
+        let warnings = c.api("GET", "/mesh/warnings?service=mount")?;
+        let text = warnings.to_string();
+        ensure!(text.contains("mount's source") && !text.contains("--health-cmd"), "{text}");
+        Ok(())
+    })?;
+    let exec = c.in_task("standing.1", &["nosuch"])?;
+    ensure!(exec.status == 127, "{exec:?}");
+    Ok(())
+}
+
+/// Two stacks each have a `db` on the old worker. Its resolver answers as it did, which
+/// docs/names.md says; a caller on a new node gets the new answers.
+fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
+    let start = |name: &str, node: &str, options: &str| {
+        let (stack, _) = name.split_once('_').context("the name has no stack")?;
+        let label = format!("--label com.docker.stack.namespace={stack}");
+        let place = format!("--constraint node.hostname=={node}");
+        c.service(&format!("--name {name} {label} {place} {options}"), "sleep infinity")
+    };
+    let db = "--network name=app,alias=db --hostname db-{{.Task.Slot}}";
+    start("a_db", WORKER, db)?;
+    start("b_db", WORKER, db)?;
+    start("b_new", "m1", "--network app")?;
+    start("b_old", WORKER, "--network app")?;
+    let own = c.wait_running("b_db", 1)?.remove(0).addresses.remove("app").context("no address")?;
+    let dig = |task: &str, name: &str| -> Result<Vec<String>> {
+        let answer = c.task_sh(task, &format!("dig +short @127.0.0.11 {name} | sort"))?;
+        Ok(answer.lines().map(str::to_owned).collect())
+    };
+    eventually("the answers of a new node", SOON, || {
+        let [vip, db, host] = ["b_db", "db", "db-1"].map(|name| dig("b_new.1", name));
+        let (vip, db, host) = (vip?, db?, host?);
+        ensure!(vip.len() == 1 && db == vip, "db is {db:?}, and b_db is {vip:?}");
+        ensure!(host == [own.as_str()], "db-1 is {host:?}, not {own}");
+        Ok(())
+    })?;
+    eventually("the answers of the old worker", SOON, || {
+        let (db, tasks) = (dig("b_old.1", "db")?, dig("b_old.1", "tasks.b_db")?);
+        ensure!(db.len() == 2 && tasks == [own.as_str()], "db is {db:?}, its tasks {tasks:?}");
+        Ok(())
+    })
+}
+
+/// In the last release, every service with a published port had a VIP on `ingress`.
+fn a_service_without_a_vip_on_ingress_is_served(c: &Cluster) -> Result<()> {
+    for port in 8200..8232 {
+        let options = format!("--name idle{port} --replicas 0 --publish {port}:80");
+        c.create(&Vec::from_iter(options.split(' ')), &["true"])?;
+    }
+    let options = format!("--name last --publish 8104:80 --constraint node.hostname=={WORKER}");
+    c.service(&options, WHOAMI)?;
+    let endpoint = &c.api("GET", "/services/last")?["Endpoint"];
+    ensure!(list(&endpoint["VirtualIPs"]).is_empty(), "ingress is not full: {endpoint}");
+    Ok(())
+}
+
+fn tasks_move_to_the_old_worker_at_a_shutdown(c: &Cluster) -> Result<()> {
+    const NODE: &str = "m3";
+    let place = "--constraint node.hostname!=m1 --constraint node.hostname!=m2";
+    c.service(&format!("--name moves --replicas 2 --publish 8105:80 {place}"), WHOAMI)?;
+    let nodes = || -> Result<Vec<String>> {
+        Ok(c.running("moves")?.into_iter().map(|task| task.node).collect())
+    };
+    ensure!(nodes()?.iter().any(|node| node == NODE), "no task is on {NODE}");
+    ports::answer(c, &[Port::Everywhere(8105)])?;
+    let load = Load::through(c, &[c.lab.node(WORKER)?.address], 8105, RATE)?;
+    let moved = shut_down(c, NODE).and_then(|()| {
+        c.lab.crash(NODE)?;
+        // m1 may have to find a new leader first.
+        let nodes = eventually("a list of the tasks", SOON, nodes)?;
+        ensure!(nodes == [WORKER; 2], "the tasks run on {nodes:?}");
+        load.stop()?.none_failed()
+    });
+    c.lab.start(NODE)?;
+    // The lab has started the daemon without the flags that later rows need.
+    daemons::upgrade(c, NODE)?;
+    moved
 }

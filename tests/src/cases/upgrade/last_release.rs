@@ -12,6 +12,7 @@ use super::{
     MANAGERS, RATE, WORKER,
     cli::Cli,
     daemons,
+    features::NEED_NEW_MANAGERS,
     ports::{self, Listeners},
     workload::{PAGE, PORTS, WEB_PORT, Workload, task_ids},
 };
@@ -76,6 +77,10 @@ pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     daemons::upgrade_worker(c, Release::LAST)?;
     upgrade_manager("m3")?;
     both_versions_write(c, &workload.old)?;
+    for (flag, value) in NEED_NEW_MANAGERS {
+        c.meshctl("m2", &format!("service create --detach {flag} {value} busybox"))?
+            .refused(&[flag, "upgrade meshd on all managers"])?;
+    }
     let level = daemons::store_level(c)?;
     ensure!(level == Release::LAST.level, "the level is {level}, though m1 is not upgraded");
     upgrade_manager("m1")?;
