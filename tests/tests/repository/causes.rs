@@ -1,5 +1,4 @@
 //! Code decides by causes, not by the text of an error.
-#![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
 
