@@ -180,6 +180,7 @@ fn a_node_that_most_others_miss_is_cut_off_though_it_is_heard() {
     liveness.lead(&store, at(8));
     assert_eq!(watch(&mut liveness, &mut store, &all, 8..10), []);
     say(&mut liveness);
+    OTHERS.into_iter().for_each(|by| liveness.reaches_clear_only(by, [NODE].into()));
     assert_eq!(watch(&mut liveness, &mut store, &all, 10..24), []);
     assert_eq!(watch(&mut liveness, &mut store, &all, 24..27), [said(NodeState::Down)]);
     assert!(store.nodes[&NODE].status.lost && store.nodes[&NODE].is_cut_off());
