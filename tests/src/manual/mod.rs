@@ -1,7 +1,7 @@
 //! Reads the manual: its pages, and their commands, links and headings.
 //!
-//! `tests/tests/repository/manual.rs` checks those without a cluster. `cases::manual` runs the commands in a
-//! lab, with the [`script`] of `tests/manual.txt`.
+//! `tests/tests/repository/manual.rs` checks those without a cluster. `cases::manual` runs the
+//! commands in a lab, with the [`script`] of `tests/manual.txt`.
 
 pub mod script;
 pub mod shell;
