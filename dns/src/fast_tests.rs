@@ -56,7 +56,7 @@ fn index() -> Index {
     snapshot.services[1].stack = Some("shop".to_owned());
     snapshot.endpoints.push(sample::endpoint(2, 1000, 11, "web.4", "10.0.1.250"));
     snapshot.endpoints[0].hostname = Some("web-1".to_owned());
-    snapshot.endpoints[3].hostname = Some("rr-1.example.test".to_owned());
+    snapshot.endpoints[3].hostname = Some("rr-1".to_owned());
     Index::new(&snapshot)
 }
 
@@ -70,7 +70,7 @@ fn what_is_ours_takes_the_fast_way() {
         ("rr.back.end.", 2),
         ("shared.", 1),
         ("web-1.front.", 1),
-        ("rr-1.example.test.", 1),
+        ("rr-1.", 1),
         ("idle.", 0),
         ("nosuch.front.", 0),
         ("nosuch.", 0),
@@ -137,7 +137,7 @@ fn names() -> impl Strategy<Value = String> {
             "many.back.end.",
             "idle.",
             "web-1.",
-            "rr-1.example.test.",
+            "rr-1.",
             "example.test.back.end.",
             "www.example.front.",
             "secret.",

@@ -8,7 +8,7 @@
 //! | `tasks.service`, `tasks.alias` | the ready tasks' addresses | does not exist |
 //! | `service.slot.task`, the task's id, its first 12 characters | that task's address, ready or not | does not exist |
 //! | an attachment's name or alias | the addresses of all that have it | does not exist |
-//! | a task's host name | the addresses of the tasks that have it | does not exist |
+//! | a task's host name without a dot | the addresses of the tasks that have it | does not exist |
 //! | any of these + `.network` | the same, on that network | does not exist |
 //! | another label, `tasks.x` or `….TASK_ID` + `.network` | does not exist | asked outside |
 //! | `_…` labels before an internal name | does not exist | does not exist |
@@ -19,13 +19,13 @@
 //! if it publishes that port of theirs; some ports have names (`_http`). An alias `*.x` has all the
 //! names under `x` that are not given otherwise.
 //!
-//! Everything else is forwarded. That includes an alias or a host name with a dot, such as
-//! `auth.example.com`, for tasks that are not on its network.
+//! Everything else is forwarded. That includes an alias with a dot, such as `auth.example.com`,
+//! for tasks that are not on its network.
 //!
 //! A name is searched in this order, and within each step in the order of the task's networks:
 //!
 //! 1. the services and aliases of the task's own stack;
-//! 2. the host names of that stack;
+//! 2. the host names of that stack, unless one is a service's full name;
 //! 3. all services, aliases, tasks and attachments;
 //! 4. all host names.
 //!

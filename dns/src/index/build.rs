@@ -1,7 +1,7 @@
 //! Fills the tables of names from a snapshot. In a table, the first to have a name keeps it.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     net::IpAddr,
 };
 
@@ -44,6 +44,8 @@ pub(super) struct Builder<'a> {
     hosts: PerService<Vec<&'a EndpointRecord>>,
     /// The ports of a service are in its record of the ingress network alone.
     ports: HashMap<ServiceId, &'a [PortSpec]>,
+    /// The full names of all services, in lower case.
+    service_names: HashSet<String>,
     stack_services: HashMap<(ZoneIndex, &'a str), Vec<&'a ServiceRecord>>,
     stack_tables: HashMap<(ZoneIndex, &'a str), StackTables>,
 }
@@ -66,6 +68,11 @@ impl<'a> Builder<'a> {
             targets: HashMap::new(),
             hosts: HashMap::new(),
             ports: published.map(|service| (service.id, &service.ports[..])).collect(),
+            service_names: snapshot
+                .services
+                .iter()
+                .map(|it| it.name.to_ascii_lowercase())
+                .collect(),
             stack_services: HashMap::new(),
             stack_tables: HashMap::new(),
         };
@@ -133,7 +140,12 @@ impl<'a> Builder<'a> {
             self.add_offers(table.number, &services);
         }
         let hosts = services.iter().filter_map(|it| self.hosts.get(&(it.network, it.id)));
-        let hosts: Vec<_> = hosts.flatten().copied().collect();
+        let mut hosts: Vec<_> = hosts.flatten().copied().collect();
+        // A stack's table is searched first, and a service must stay reachable by its full name.
+        hosts.retain(|endpoint| {
+            let name = endpoint.hostname.as_deref().unwrap_or_default();
+            !self.service_names.contains(&name.to_ascii_lowercase())
+        });
         let tables = StackTables { services: table, hosts: self.add_hosts(zone, &hosts) };
         self.stack_tables.insert((zone, stack), tables);
         tables
@@ -224,7 +236,8 @@ impl<'a> Builder<'a> {
     fn add_hosts(&mut self, zone: ZoneIndex, endpoints: &[&EndpointRecord]) -> Option<Table> {
         let mut hosts: BTreeMap<String, Vec<&EndpointRecord>> = BTreeMap::new();
         for endpoint in endpoints {
-            if let Some(name) = endpoint.hostname.as_ref().filter(|name| !self.is_qualified(name)) {
+            // A name like `git.example.com` belongs to the proxy in front of the task.
+            if let Some(name) = endpoint.hostname.as_ref().filter(|name| !name.contains('.')) {
                 hosts.entry(name.to_ascii_lowercase()).or_default().push(endpoint);
             }
         }
@@ -242,19 +255,8 @@ impl<'a> Builder<'a> {
             if let Some(set) = self.names.add_set(merged(chosen.map(|it| it.address))) {
                 self.name(table.number, &name, set);
             }
-            self.add_parents(zone, &name);
         }
         Some(table)
-    }
-
-    /// Whether this is a name with its network, like `db.app`. A host name must not hide that.
-    fn is_qualified(&self, name: &str) -> bool {
-        let Some(key) = name.contains('.').then(|| Key::from_text(name)).flatten() else {
-            return false;
-        };
-        self.zones.iter().zip(0..).any(|(zone, number)| {
-            zone.strip(key.as_bytes()).is_some_and(|host| self.names.find(number, host).is_some())
-        })
     }
 
     fn add_endpoints(&mut self, endpoints: &[EndpointRecord]) {

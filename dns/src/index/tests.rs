@@ -113,12 +113,13 @@ fn a_host_name_takes_no_name_of_a_service() {
     for (id, name) in (41..).zip(["rr", "www", "web.front"]) {
         all.endpoints.push(host(name, 1, id, 12, "10.0.0.41"));
     }
-    for (id, name) in (51..).zip(["a_db", "db", "db.front"]) {
+    for (id, name) in (51..).zip(["a_db", "db", "db.front", "Web", "git.example.com"]) {
         all.endpoints.push(host(name, 1, id, 21, "10.0.0.51"));
     }
     check(&all, &[("rr", "10.0.1.21 10.0.1.22 fd00::6"), ("www", "10.0.0.2")]);
     check(&all, &[("web.front", "10.0.0.2"), ("a_db", "10.0.0.21")]);
     check(&all, &[("db", "10.0.0.21"), ("db.front", "10.0.0.21")]);
+    check(&all, &[("web", "10.0.0.2"), ("git.example.com", "forwarded")]);
 }
 
 /// Otherwise the answer would depend on which other tasks run on the caller's node.
@@ -127,8 +128,7 @@ fn a_dotted_name_on_another_network_hides_nothing() {
     let mut all = snapshot();
     let aliases = ["auth.example.com", "*.apps.example.com"];
     all.services.push(service(3, 31, "proxy", &aliases, Some("10.0.2.31")));
-    all.endpoints.push(host("mail.example.com", 3, 31, 31, "10.0.2.41"));
-    for name in ["auth.example.com", "x.apps.example.com", "mail.example.com"] {
+    for name in ["auth.example.com", "x.apps.example.com"] {
         check(&all, &[(name, "forwarded"), (&format!("{name}.other"), "NXDOMAIN")]);
     }
 }

@@ -14,7 +14,8 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// The `--hostname` of a task on its node.
+/// The `--hostname` of a task on its node. Exporters take their node's name, and that name must
+/// still lead to the node.
 pub(super) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String> {
     task.spec.hostname.as_ref()?;
     let (service, no_labels) = (store.services.get(&task.service), Labels::new());
@@ -28,7 +29,9 @@ pub(super) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String
         service_labels: service.map_or(&no_labels, |service| &service.spec.labels),
     };
     let (hostname, architecture) = (&node.description.hostname, &node.description.architecture);
-    template::hostname(&task.spec, facts, NodeFacts { hostname, architecture })
+    let name = template::hostname(&task.spec, facts, NodeFacts { hostname, architecture })?;
+    let short = hostname.split('.').next().unwrap_or_default();
+    (!name.eq_ignore_ascii_case(hostname) && !name.eq_ignore_ascii_case(short)).then_some(name)
 }
 
 /// The host name and architecture of each node. Nodes change often and these values rarely, and the
@@ -53,8 +56,8 @@ impl HostnameInputs {
                 _ => {}
             }
         }
-        let templated = tasks.iter().filter(|task| template::has_hostname_template(&task.spec));
-        templated.map(|task| task.id).collect()
+        let named = tasks.iter().filter(|task| task.spec.hostname.is_some());
+        named.map(|task| task.id).collect()
     }
 
     /// Stores a node's values, and returns whether they replace different ones.
@@ -124,5 +127,9 @@ mod tests {
             .update_service(db, |spec| drop(spec.labels.insert("role".into(), "pg".into())))
             .unwrap();
         assert_eq!(follow(&bench.store, &mut log, &mut set), ["pg-1.n9", "pg-2.n9"]);
+
+        let mut exporter = Task::clone(bench.store.tasks.of(db).next().unwrap());
+        exporter.spec.hostname = Some("{{.Node.Hostname}}".to_owned());
+        assert_eq!(hostname(&bench.store, &exporter, &bench.store.nodes[&node_id(1)]), None);
     }
 }
