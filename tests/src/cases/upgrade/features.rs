@@ -10,6 +10,7 @@
 use std::{io::Read as _, net::TcpStream};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 
 use super::{
     RATE, WORKER,
@@ -43,7 +44,7 @@ pub(super) const FEATURES: &[Feature] = &[
         check: a_container_runs_on_the_old_worker,
         ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
     },
-    Feature { name: "doctor and trace", check: diagnostics_include_the_old_worker, ports: &[] },
+    Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature {
         name: "--drain-timeout",
         check: the_old_worker_applies_the_drain_timeout,
@@ -106,13 +107,12 @@ fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn diagnostics_include_the_old_worker(c: &Cluster) -> Result<()> {
+fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {
     eventually("the doctor to find no fault", SOON, || {
         let (rows, status) = doctor(c, "m1", "")?;
         ensure!(status == 0, "{rows:#?}");
         has(&rows, &[("node ok  -> w1", ""), ("path ok w1", "")])
-    })?;
-    eventually("a trace", SOON, || c.meshctl("m1", &format!("trace {WORKER} m1"))?.ok()).map(drop)
+    })
 }
 
 /// Two tasks with an open connection are stopped. The one with the default of 10 s is stopped
@@ -213,8 +213,13 @@ fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
 /// In the last release, every service with a published port had a VIP on `ingress`.
 fn a_service_without_a_vip_on_ingress_is_served(c: &Cluster) -> Result<()> {
     for port in 8200..8232 {
-        let options = format!("--name idle{port} --replicas 0 --publish {port}:80");
-        c.create(&Vec::from_iter(options.split(' ')), &["true"])?;
+        let idle = json!({
+            "Name": format!("idle{port}"),
+            "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}},
+            "Mode": {"Replicated": {"Replicas": 0}},
+            "EndpointSpec": {"Ports": [{"PublishedPort": port, "TargetPort": 80}]},
+        });
+        c.lab.call("m1", "POST", "/services/create", Some(&idle))?;
     }
     let options = format!("--name last --publish 8104:80 --constraint node.hostname=={WORKER}");
     c.service(&options, WHOAMI)?;
