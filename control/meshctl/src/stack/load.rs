@@ -293,14 +293,14 @@ fn check(file: &Node) -> Result<()> {
         };
         let mounted = service.items("volumes").iter().filter_map(|mount| {
             let volume = mount.get("type").is_none() || is(mount, "type", "volume");
-            Some((
-                "volumes",
-                mount.text("source").filter(|name| volume && !name.is_empty())?,
-                &mount.at,
-            ))
+            Some(("volumes", mount.text("source").filter(|_| volume)?, &mount.at))
         });
         for (kind, used, at) in joined.chain(used("secrets")).chain(used("configs")).chain(mounted)
         {
+            // Docker mounts a new anonymous volume here, which hides the data of the named one.
+            if used.is_empty() {
+                bail!("{at}: services.{name}.{kind} has an empty `source`: is a variable not set?");
+            }
             let known = file.get(kind).map(Node::fields).unwrap_or_default();
             if !known.iter().any(|(name, _)| *name == used) {
                 let hint = did_you_mean(&used, known.iter().map(|(name, _)| &**name), "");

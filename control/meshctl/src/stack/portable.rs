@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use super::{
     load::below,
     print,
-    spec::is_external,
     yaml::{Node, Value},
 };
 use crate::service::bytes;
@@ -38,16 +37,6 @@ pub(super) fn make_portable(file: &mut Node) {
         }
         if let Some(Node { value: Value::List(mounts), .. }) = service.get_mut("volumes") {
             mounts.iter_mut().for_each(complete_mount);
-        }
-    }
-    for kind in ["networks", "volumes", "secrets", "configs"] {
-        for (key, object) in below(file, kind) {
-            if object.text("name").is_some_and(|name| name.is_empty()) {
-                object.take("name");
-                if is_external(object) {
-                    object.set("name", Value::Text(key.to_owned()));
-                }
-            }
         }
     }
 }

@@ -388,7 +388,7 @@ fn what_is_printed_fits_dockers_schema() {
         with(&format!("dns: 1.1.1.1\n    {mounts}\nvolumes: {{v: {{external: {{name: ''}}}}}}"));
     let text = config(&[&file, &file]);
     assert_eq!(text.matches("1.1.1.1").count(), 1, "{text}");
-    for part in ["type: volume", "size: 1024", "name: v"] {
+    for part in ["type: volume", "size: 1024"] {
         assert!(text.contains(part), "{text}");
     }
 }
@@ -429,6 +429,8 @@ fn mistakes_are_told_with_their_line_and_a_remedy() {
         ("volumes: ['./a:b']", "begins with `/`"),
         ("volumes: ['./a:/b:shiny']", "no option `shiny`"),
         ("volumes: [{type: bind, target: /a}]", "needs a source"),
+        ("volumes: [{type: bind, source: '', target: /a}]", "needs a source"),
+        ("volumes: [{type: volume, source: '', target: /a}]", "has an empty `source`"),
         ("volumes: [{type: tmpfs, source: a, target: /a}]", "has no source"),
         ("volumes: [{type: cluster, target: /a}]", "type cluster"),
         ("networks: [fornt]\nnetworks: {front: }", "did you mean `front`?"),
@@ -551,8 +553,7 @@ fn an_empty_name_is_no_name() {
     ] {
         assert_eq!(service(&[&with_externals(definition)]), plain, "{definition}");
     }
-    let own = with("volumes: [{type: volume, source: '', target: /x}]")
-        + "networks: {default: {name: '', driver: '', ipam: {driver: ''}}}";
+    let own = with("") + "networks: {default: {name: '', driver: '', ipam: {driver: ''}}}";
     let network = made_in("/srv", &[&own]).unwrap().networks.remove(0);
     assert_eq!([network.name, network.driver], ["app_default", "overlay"]);
     assert_eq!(network.ipam.driver, "default");
@@ -566,7 +567,8 @@ fn objects_of_earlier_releases_are_not_switched_silently() {
     former[0].task_template.networks[0].target = "n1".into();
     let networks =
         [mesh_api::Network { id: "n1".into(), name: "app_x".into(), ..Default::default() }];
-    let file = load_in("/srv", &[with_externals(empty).as_bytes()]).0.unwrap();
+    // The guard also holds for the output of `stack config`.
+    let file = load_in("/srv", &[config(&[&with_externals(empty)]).as_bytes()]).0.unwrap();
     let unnamed = super::unnamed::find("app", &file);
     assert_eq!(unnamed.len(), 4);
     for object in &unnamed {
@@ -576,6 +578,9 @@ fn objects_of_earlier_releases_are_not_switched_silently() {
         assert_eq!(object.switch(&[], &wanted, &networks, false), None, "a new stack");
         assert_eq!(object.switch(&wanted, &wanted, &networks, true), None, "switched already");
     }
+    let elsewhere = unnamed[0].other_nodes(&[], &wanted).unwrap();
+    assert!(elsewhere.contains("volume x") && elsewhere.contains("volume app_x"), "{elsewhere}");
+    assert_eq!(unnamed[0].other_nodes(&wanted, &wanted), None, "switched already");
     let after_rm = unnamed[0].switch(&[], &wanted, &networks, true).unwrap();
     assert!(after_rm.contains("may have written to volume app_x"), "{after_rm}");
 }

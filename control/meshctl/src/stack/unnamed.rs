@@ -9,6 +9,7 @@ use mesh_api::{Network, ServiceSpec};
 use super::{services_of, spec::is_external, yaml::Node};
 use crate::{
     client::{Client, escape, is_missing},
+    output::warning,
     service::spec_of,
 };
 
@@ -53,7 +54,10 @@ pub(super) async fn switches(
     let mut refusals = Vec::new();
     for object in unnamed {
         let on_this_node = object.kind == "volume" && volume_exists(client, &object.former).await?;
-        refusals.extend(object.switch(&deployed, wanted, &networks, on_this_node));
+        match object.switch(&deployed, wanted, &networks, on_this_node) {
+            Some(refusal) => refusals.push(refusal),
+            None => object.other_nodes(&deployed, wanted).iter().for_each(warning),
+        }
     }
     Ok(refusals)
 }
@@ -67,6 +71,23 @@ async fn volume_exists(client: &Client, name: &str) -> Result<bool> {
 }
 
 impl Unnamed {
+    /// Returns a warning for a volume that no service uses yet. A removed stack may have left the
+    /// former volume on a node whose volumes cannot be listed from here.
+    pub(super) fn other_nodes(
+        &self,
+        deployed: &[ServiceSpec],
+        wanted: &[ServiceSpec],
+    ) -> Option<String> {
+        let Self { kind, name, former } = self;
+        let used = |specs: &[ServiceSpec]| specs.iter().any(|spec| uses(spec, kind, name, &[]) > 0);
+        (*kind == "volume" && used(wanted) && !used(deployed)).then(|| {
+            format!(
+                "volume {name} is mounted, but earlier releases mounted volume {former}: if another \
+                 node has data in that one, write `name: {former}`"
+            )
+        })
+    }
+
     /// Explains why deploying `wanted` would switch this object, if it would. `on_this_node`: a
     /// volume with the former name exists here, as `stack rm` leaves it.
     pub(super) fn switch(
