@@ -4,25 +4,48 @@ use anyhow::{Context, Result, bail};
 
 use crate::text::decode;
 
+/// What to do about a name that is empty or has blanks, as in `export A=1`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum BadName {
+    Refuse,
+    /// `--env-file` has always passed such lines on.
+    Warn,
+}
+
 /// Returns the lines `NAME=VALUE` and `NAME` of a file, without blank lines and comments. Warnings
 /// are added to `notes`.
-pub(crate) fn variables(file: &str, bytes: &[u8], notes: &mut Vec<String>) -> Result<Vec<String>> {
+pub(crate) fn variables(
+    file: &str,
+    bytes: &[u8],
+    bad_name: BadName,
+    notes: &mut Vec<String>,
+) -> Result<Vec<String>> {
     let text = decode(bytes).with_context(|| format!("cannot read {file}"))?;
     let text = text.replace("\r\n", "\n");
-    if text.trim_end().contains('\r') {
+    // In a file that has LF, a CR is part of a value, as it is for the stock CLI.
+    let content = text.trim_end_matches(['\n', '\r']);
+    let line_end = if content.contains('\n') { '\n' } else { '\r' };
+    if line_end == '\n' && content.contains('\r') {
+        notes.push(format!("{file} has a CR inside a line: it does not end the line"));
+    } else if content.contains('\r') {
         notes.push(format!(
             "{file} has lines that end with CR alone, which `docker` joins into one: save it \
              with LF if you use both clients"
         ));
     }
     let mut found = Vec::new();
-    for (number, line) in (1..).zip(text.split(['\n', '\r']).map(str::trim_start)) {
+    for (number, line) in (1..).zip(content.split(line_end).map(str::trim_start)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let name = line.split_once('=').map_or(line, |(name, _)| name);
         if name.is_empty() || name.contains([' ', '\t']) {
-            bail!("{file}:{number}: `{name}` is not the name of a variable: use NAME=VALUE");
+            let why =
+                format!("{file}:{number}: `{name}` is not the name of a variable: use NAME=VALUE");
+            match bad_name {
+                BadName::Refuse => bail!(why),
+                BadName::Warn => notes.push(why),
+            }
         }
         found.push(line.to_owned());
     }
@@ -33,24 +56,32 @@ pub(crate) fn variables(file: &str, bytes: &[u8], notes: &mut Vec<String>) -> Re
 mod tests {
     use super::*;
 
-    const FILE: &str = "\u{feff}# c\nA=1 # b\n\n  HOME\nB=\n";
+    /// The variables, and the number of warnings.
+    fn read(text: &str) -> (Vec<String>, usize) {
+        let mut notes = Vec::new();
+        (variables("f", text.as_bytes(), BadName::Warn, &mut notes).unwrap(), notes.len())
+    }
 
     #[test]
     fn every_line_end_gives_the_same_variables() {
+        let file = "\u{feff}# c\nA=1 # b\n\n  HOME\nB=\n";
+        let expected = ["A=1 # b", "HOME", "B="].map(String::from).to_vec();
         for (end, warnings) in [("\n", 0), ("\r\n", 0), ("\r", 1)] {
-            let mut notes = Vec::new();
-            let read = variables("f", FILE.replace('\n', end).as_bytes(), &mut notes).unwrap();
-            assert_eq!(read, ["A=1 # b", "HOME", "B="], "{end:?}");
-            assert_eq!(notes.len(), warnings, "{end:?}");
+            assert_eq!(read(&file.replace('\n', end)), (expected.clone(), warnings), "{end:?}");
         }
     }
 
     #[test]
-    fn a_bad_name_is_refused_with_its_line() {
-        let err = variables("f", b"A=1\r\nexport B=secret\r\n", &mut Vec::new()).unwrap_err();
-        assert_eq!(
-            err.to_string(),
-            "f:2: `export B` is not the name of a variable: use NAME=VALUE"
-        );
+    fn odd_lines_stay_as_they_are_with_a_warning() {
+        for line in ["A=x\ry", "export A=1", "A = 1"] {
+            assert_eq!(read(&format!("{line}\nB=2\n")), (vec![line.into(), "B=2".into()], 1));
+        }
+    }
+
+    #[test]
+    fn a_stack_refuses_a_bad_name_with_its_line() {
+        let file = b"A=1\r\nexport B=secret\r\n";
+        let err = variables("f", file, BadName::Refuse, &mut Vec::new()).unwrap_err().to_string();
+        assert_eq!(err, "f:2: `export B` is not the name of a variable: use NAME=VALUE");
     }
 }

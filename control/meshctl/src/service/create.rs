@@ -163,7 +163,8 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
     for path in &args.env_file {
         let bytes = std::fs::read(path)
             .with_context(|| format!("cannot read --env-file {}", path.display()))?;
-        env.extend(env_file::variables(&path.to_string_lossy(), &bytes, &mut notes)?);
+        let file = path.to_string_lossy();
+        env.extend(env_file::variables(&file, &bytes, env_file::BadName::Warn, &mut notes)?);
     }
     notes.iter().for_each(warning);
     env.append(&mut args.env);

@@ -130,8 +130,9 @@ impl Reading<'_> {
             let at = &file.at;
             let path = self.path(file.as_text().unwrap_or_default());
             let said = || format!("{at}: services.{name}.env_file");
-            let lines =
-                read(&path).and_then(|bytes| env_file::variables(&path, &bytes, &mut self.notes));
+            let lines = read(&path).and_then(|bytes| {
+                env_file::variables(&path, &bytes, env_file::BadName::Refuse, &mut self.notes)
+            });
             for line in lines.with_context(said)? {
                 let (name, value) = match line.split_once('=') {
                     Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
