@@ -93,6 +93,8 @@ struct Task {
     plugged: Plugged,
     /// Something may be on disk.
     files: bool,
+    /// It starts again under the same id, so it has output and volumes of an earlier run.
+    ran_before: bool,
     busy: Option<Busy>,
     watched: bool,
     /// It was started, and is waited for until it listens.
@@ -132,6 +134,7 @@ impl Task {
             netns: None,
             plugged: Plugged::No,
             files: false,
+            ran_before: false,
             busy: None,
             watched: false,
             opening: None,

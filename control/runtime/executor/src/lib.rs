@@ -35,6 +35,7 @@ mod oci;
 mod process;
 mod program;
 mod reclaim;
+mod rerun;
 mod runtimes;
 pub mod shim;
 mod signal;
@@ -84,11 +85,13 @@ pub trait Executor: Send + Sync {
         Ok(())
     }
 
-    /// Makes the task's network namespace and all that its start needs, and runs nothing yet. What
-    /// an earlier attempt left is removed first. What it is made of must have been fetched.
+    /// Makes the task's network namespace and all that its start needs, and runs nothing yet. Of an
+    /// earlier run it keeps the output and the anonymous volumes, and removes the rest. What it is
+    /// made of must have been fetched.
     ///
     /// # Errors
-    /// [`ExecutorError::Prepare`] and [`ExecutorError::Io`]; nothing is left then.
+    /// [`ExecutorError::Prepare`], [`ExecutorError::Io`], and [`ExecutorError::Failed`] for a mount
+    /// that cannot be made. Only what it keeps of an earlier run is left then.
     async fn prepare(
         &self,
         task: &TaskAssignment,
@@ -139,7 +142,8 @@ pub trait Executor: Send + Sync {
     async fn list(&self) -> Result<Vec<(TaskId, FoundState)>, ExecutorError>;
 
     /// Runs one more process in a running task. Whether it could be run at all is told by
-    /// [`ExecControl::wait`], as [`ExecutorError::Exec`].
+    /// [`ExecControl::wait`]: as [`ExecutorError::Failed`] if its program or working
+    /// directory is missing, else as [`ExecutorError::Exec`].
     ///
     /// # Errors
     /// [`ExecutorError::Exec`] with the reason for the user when the task is not here.
@@ -291,13 +295,15 @@ pub trait ExecControl: fmt::Debug + Send {
     /// Waits until its program runs.
     ///
     /// # Errors
-    /// [`ExecutorError::Exec`] if it cannot, or takes too long; else as [`Self::signal`].
+    /// [`ExecutorError::Exec`] or [`ExecutorError::Failed`] if it cannot, or takes too long; else
+    /// as [`Self::signal`].
     async fn started(&mut self) -> Result<(), ExecutorError>;
 
     /// Waits for its end: the exit status, 128 + n for signal n. May be dropped and called again.
     ///
     /// # Errors
-    /// [`ExecutorError::Exec`] if it never ran; else as [`Self::signal`].
+    /// [`ExecutorError::Exec`] or [`ExecutorError::Failed`] if it never ran; else as
+    /// [`Self::signal`].
     async fn wait(&mut self) -> Result<i32, ExecutorError>;
 }
 

@@ -2,7 +2,7 @@
 //! its image ask for, made ready on this node. Its shim mounts them ([`crate::oci`]).
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Component, Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -28,7 +28,8 @@ static LOOKING: Mutex<Vec<(PathBuf, Instant)>> = Mutex::new(Vec::new());
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Makes all that is to be mounted, outer places first. Volumes are kept for the task until they
-/// are released. Waits for the disk, and for servers of files.
+/// are released. An anonymous volume is the one that `earlier` names for its target, if the task
+/// has run before. Waits for the disk, and for servers of files.
 ///
 /// # Errors
 /// The sentence that the user should read.
@@ -37,8 +38,14 @@ pub(crate) async fn ready(
     image: Image,
     volumes: Option<Volumes>,
     docker: Option<(DockerPaths, TaskDir)>,
+    earlier: &BTreeMap<PathBuf, String>,
 ) -> Result<Vec<ContainerMount>, String> {
-    let wanted = wanted(&task.spec.container.mounts, &image);
+    let mut wanted = wanted(&task.spec.container.mounts, &image);
+    for mount in &mut wanted {
+        if let MountSource::Volume { name: name @ None, .. } = &mut mount.source {
+            *name = earlier.get(&clean(&mount.target)).cloned();
+        }
+    }
     if wanted.is_empty() {
         return Ok(Vec::new());
     }

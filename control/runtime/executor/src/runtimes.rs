@@ -44,7 +44,7 @@ use crate::{
     given, log_links, log_server, mounts,
     program::{self, Program},
     reclaim::Reclaimer,
-    remove_tree, shim, sys,
+    remove_tree, rerun, shim, sys,
 };
 
 /// A shim that is not ready by then is given up.
@@ -287,7 +287,7 @@ impl Runtimes {
         if let Some(all) = dir.path().parent() {
             fs::create_dir_all(all)?;
         }
-        fs::DirBuilder::new().mode(0o700).create(dir.path())?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.path())?;
         fs::write(dir.version(), contract::VERSION.to_string())?;
         fs::create_dir(dir.etc())?;
         fs::write(dir.etc().join("resolv.conf"), &context.resolv_conf)?;
@@ -452,8 +452,9 @@ impl Runtimes {
         }
     }
 
-    /// Ends what is left of a task and removes its files. What it is made of stays.
-    async fn clear(&self, task: TaskId) -> Result<(), ExecutorError> {
+    /// Ends what is left of a task and removes its files, except those for its next run if it runs
+    /// `again`. What it is made of stays.
+    async fn clear(&self, task: TaskId, again: bool) -> Result<(), ExecutorError> {
         let dir = self.dir(task);
         if let Ok(mut conn) = Conn::open(&dir).await
             && conn.send(&Request::Quit).await.is_ok()
@@ -475,6 +476,12 @@ impl Runtimes {
         {
             tracing::warn!(%task, %error, "cannot remove the links to a task's output");
         }
+        if again {
+            let files = dir.clone();
+            let cleared = tokio::task::spawn_blocking(move || rerun::clear(&files)).await;
+            let cleared = cleared.map_err(io::Error::other).flatten();
+            return cleared.map_err(|error| ExecutorError::io("clear", dir.path(), error));
+        }
         // What filled the disk goes first: all that follows may have to write.
         let written = dir.upper();
         let removed = tokio::task::spawn_blocking(move || remove_tree(&written)).await;
@@ -489,6 +496,16 @@ impl Runtimes {
         });
         let removed = removed.await.map_err(io::Error::other).flatten();
         removed.map_err(|error| ExecutorError::io("remove", dir.path(), error))
+    }
+
+    /// Cleans up after a failed `prepare`.
+    async fn abandon(&self, task: TaskId, again: bool) {
+        if let Err(error) = self.clear(task, again).await {
+            tracing::warn!(%task, %error, "cannot clean up after prepare");
+        }
+        if again {
+            self.ended(task).await;
+        }
     }
 
     /// Whether the shim's process is there: one of its number that serves this task's directory.
@@ -546,22 +563,25 @@ impl Executor for Runtimes {
         let Program { argv, env, dir: program_dir, mut container } =
             program.map_err(ExecutorError::Prepare)?;
         let log = self.log(task, context, &argv, &env).map_err(ExecutorError::Prepare)?;
-        self.clear(task.id).await?;
+        let (dir, cgroup) = (self.dir(task.id), self.cgroup(task.id));
+        let again = dir.spec().exists();
+        self.clear(task.id, again).await?;
         let docker = self.config.docker_paths.as_ref();
         if let (Some(container), Some(image)) = (&mut container, image) {
             for (name, limit) in &self.config.ulimits {
                 container.ulimits.entry(name.clone()).or_insert(*limit);
             }
-            let docker = docker.map(|paths| (paths.clone(), self.dir(task.id)));
-            match mounts::ready(task, image, self.config.volumes.clone(), docker).await {
+            let docker = docker.map(|paths| (paths.clone(), dir.clone()));
+            let earlier = rerun::volumes(&dir)
+                .map_err(|error| ExecutorError::io("read", &dir.spec(), error))?;
+            match mounts::ready(task, image, self.config.volumes.clone(), docker, &earlier).await {
                 Ok(mounts) => container.mounts = mounts,
                 Err(reason) => {
-                    self.release_volumes(task.id).await?;
+                    self.abandon(task.id, again).await;
                     return Err(ExecutorError::Failed(Failure::new(Cause::Mount, reason)));
                 }
             }
         }
-        let (dir, cgroup) = (self.dir(task.id), self.cgroup(task.id));
         let mut limits = task.spec.resources.limits;
         if limits.pids > 0 && container.is_none() {
             // One more for the task's init, which is ours.
@@ -614,9 +634,7 @@ impl Executor for Runtimes {
         match netns {
             Ok(netns) => Ok(Prepared { netns, health }),
             Err(error) => {
-                if let Err(more) = self.clear(task.id).await {
-                    tracing::warn!(task = %task.id, error = %more, "cannot clean up after prepare");
-                }
+                self.abandon(task.id, again).await;
                 Err(error)
             }
         }
@@ -660,7 +678,7 @@ impl Executor for Runtimes {
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError> {
         let _permit = self.removals.acquire().await;
-        self.clear(task).await?;
+        self.clear(task, false).await?;
         self.images.release(task);
         self.reclaimer.wake();
         Ok(())

@@ -77,10 +77,11 @@ use logging::{
     without_a_log_that_is_said,
 };
 use mounts::{
-    a_directory_of_the_host_stays_as_it_is, a_volume_begins_with_what_the_image_has,
-    an_ended_task_keeps_no_device_mounted, mounts_are_where_and_as_they_should_be,
-    mounts_lead_nowhere_else, mounts_of_the_host_come_through,
-    templates_of_volumes_wait_for_their_task, what_cannot_be_mounted_is_said,
+    a_directory_of_the_host_stays_as_it_is, a_task_that_runs_again_keeps_its_volumes_and_output,
+    a_volume_begins_with_what_the_image_has, an_ended_task_keeps_no_device_mounted,
+    mounts_are_where_and_as_they_should_be, mounts_lead_nowhere_else,
+    mounts_of_the_host_come_through, templates_of_volumes_wait_for_their_task,
+    what_cannot_be_mounted_is_said,
 };
 use sigterm::{
     sigterm_ends_a_shim_whose_task_has_not_started, sigterm_to_a_shim_kills_after_the_grace_period,
@@ -154,6 +155,7 @@ const TESTS: &[Test] = &tests![
     what_an_image_lacks_is_said,
     a_volume_begins_with_what_the_image_has,
     mounts_are_where_and_as_they_should_be,
+    a_task_that_runs_again_keeps_its_volumes_and_output,
     mounts_lead_nowhere_else,
     mounts_of_the_host_come_through,
     what_cannot_be_mounted_is_said,

@@ -15,11 +15,13 @@ impl Core {
 
     /// Whether the machine shuts down and every task has stopped.
     pub(crate) fn is_shut_down(&self) -> bool {
-        let stopped = |task: &Task| match task.busy {
-            _ if task.process == Process::Running => false,
-            Some(Busy::Start) => false,
-            // A detach is retried for ever, so only its first attempt is waited for.
-            Some(Busy::Detach) => task.failed.is_some(),
+        let stopped = |task: &Task| match (task.process, task.busy) {
+            (Process::Running, _) | (_, Some(Busy::Start)) => false,
+            // A detach is retried for ever, so only its first attempt is waited for. It may still
+            // be queued behind another step.
+            (Process::Ended, Some(_)) | (_, Some(Busy::Detach)) => {
+                task.plugged == Plugged::No || matches!(task.failed, Some((Busy::Detach, _)))
+            }
             _ => true,
         };
         self.shutting_down && self.tasks.values().all(stopped)
@@ -42,6 +44,16 @@ impl Task {
         self.interrupted && stopped && self.wanted().is_some()
     }
 
+    /// Whether an interrupted task may start now. The managers may have replaced it while the
+    /// machine was down, so without them it starts only if its policy allows a restart.
+    pub(super) fn may_resume(&self, managers: Managers, now_ms: u64) -> bool {
+        match managers {
+            Managers::There => true,
+            Managers::Lost => false,
+            Managers::Away => self.may_start_again(now_ms),
+        }
+    }
+
     /// Whether the next step would lead to a start, which must not happen during a shutdown.
     pub(super) fn waits_for_boot(&self, managers: Managers, now_ms: u64) -> bool {
         if self.process == Process::Running || self.wanted().is_none() {
@@ -57,6 +69,7 @@ impl Task {
     /// The task's shim got SIGTERM. While the machine stays up that is a failure whatever the exit
     /// status: a job that exits with 0 on its stop signal has not done its work.
     pub(super) fn terminated(&mut self, now_ms: u64, exit: &Exit) {
+        self.stop_sent = true;
         self.ended(now_ms, exit);
         if let Some(end) = self.end.as_mut().filter(|end| end.state != TaskState::Shutdown) {
             (end.state, end.message) = (TaskState::Failed, "started".to_owned());

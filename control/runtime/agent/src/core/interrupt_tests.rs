@@ -55,11 +55,17 @@ fn a_shutdown_drains_a_task_and_gives_it_its_grace_period() {
 }
 
 #[test]
-fn an_interrupted_task_starts_after_the_boot_whatever_its_restart_policy() {
+fn an_interrupted_task_starts_after_the_boot_if_managers_or_its_policy_allow() {
     for managers in [Managers::There, Managers::Away] {
         for found in [FoundState::Exited(exit(0)), FoundState::Lost] {
-            let (mut single, _) = interrupted();
+            let (mut single, mut assignment) = interrupted();
             boot(&mut single, found);
+            single.core.handle_managers(6, Managers::Away);
+            assert!(steps(&mut single.core).is_empty(), "it must not run beside a replacement");
+            if managers == Managers::Away {
+                assignment.spec.restart.condition = RestartCondition::OnFailure;
+                single.core.handle_whole(6, vec![assignment], &BTreeSet::new());
+            }
             single.core.handle_managers(6, managers);
             single.step("prepare", Outcome::Prepared(netns(), None));
             single.step("attach", Outcome::Done);
@@ -93,6 +99,48 @@ fn an_interrupted_task_that_cannot_start_again_fails() {
     single.core.handle_managers(6, Managers::There);
     single.step("prepare", Outcome::Failed("no disk".into()));
     single.assert_status(TaskState::Rejected, "preparing", "no disk");
+    assert!(steps(&mut single.core).is_empty(), "its output and volumes stay");
+}
+
+#[test]
+fn an_interrupted_task_that_is_ended_before_its_start_keeps_its_files() {
+    let (mut single, _) = interrupted();
+    boot(&mut single, FoundState::Exited(exit(0)));
+    single.core.handle_managers(6, Managers::There);
+    single.want(TaskState::Shutdown);
+    single.step("prepare", Outcome::Prepared(netns(), None));
+    single.step("stop", Outcome::Done);
+    single.assert_status(TaskState::Shutdown, "shutdown", "");
+    assert!(steps(&mut single.core).is_empty());
+    single.want(TaskState::Remove);
+    assert_eq!(steps(&mut single.core), ["remove"]);
+}
+
+#[test]
+fn a_job_that_finishes_during_the_drain_is_complete() {
+    let (mut single, mut assignment) = running_once();
+    assignment.drain = Duration::from_secs(10);
+    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_shutdown(3);
+    single.core.handle_outcome(4, single.id, Outcome::Ended(exit(0)));
+    assert!(!single.core.is_shut_down(), "its detach is still to come");
+    assert!(!single.core.all_kept()[0].interrupted);
+    single.step("close", Outcome::Done);
+    assert!(!single.core.is_shut_down());
+    single.step("detach", Outcome::Done);
+    assert!(single.core.is_shut_down());
+    single.assert_status(TaskState::Complete, "finished", "");
+}
+
+#[test]
+fn a_shutdown_waits_for_the_first_attempt_to_detach() {
+    let (mut single, _) = running_once();
+    single.core.handle_shutdown(3);
+    single.core.handle_outcome(4, single.id, Outcome::Ended(exit(0)));
+    single.step("stop", Outcome::Failed("gone".into()));
+    assert!(!single.core.is_shut_down());
+    single.step("detach", Outcome::Failed("busy".into()));
+    assert!(single.core.is_shut_down());
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Looks at a task's sockets: a new task is awaited until it listens, and one that drains until its
 //! connections have ended.
 
+use mesh_types::stop::DRAIN_DEFAULT;
+
 use super::*;
 
 /// A task whose published ports do not open for this long counts as running all the same: its
@@ -55,7 +57,10 @@ impl Task {
     }
 
     pub(super) fn drain_limit(&self) -> Duration {
-        self.assignment.as_ref().map_or(Duration::ZERO, |assignment| assignment.drain)
+        let limit = self.assignment.as_ref().map_or(Duration::ZERO, |assignment| assignment.drain);
+        // An unhealthy task gets its successor only when it has ended.
+        let blocks_successor = self.is(HealthStatus::Unhealthy) && !self.stopping;
+        if blocks_successor { limit.min(DRAIN_DEFAULT) } else { limit }
     }
 
     /// The first look is taken at once.

@@ -73,6 +73,11 @@ impl Task {
     fn next_before_start(&mut self, now_ms: u64) -> Option<(Busy, Step)> {
         let wanted = self.wanted().filter(|_| self.end.is_none() && !self.status.state.is_final());
         let Some(desired) = wanted else {
+            if self.ran_before {
+                // Only its shim ends. What the earlier run left stays, as after any other end.
+                self.process = Process::Ended;
+                return Some((Busy::Stop, Step::Stop { signal: None, grace: Duration::ZERO }));
+            }
             // It never ran: nothing to stop, no output to keep.
             return Some((Busy::Remove, Step::Remove));
         };
@@ -92,8 +97,7 @@ impl Task {
             if self.plugged != Plugged::No {
                 return Some((Busy::Detach, Step::Detach));
             }
-            // The managers may have replaced it while the machine was down.
-            if managers == Managers::Lost {
+            if !self.may_resume(managers, now_ms) {
                 return None;
             }
             self.reset();
@@ -139,6 +143,9 @@ impl Task {
             return Some((Busy::Detach, Step::Detach));
         }
         self.report_end(now_ms);
+        if self.ran_before {
+            self.process = Process::Ended;
+        }
         // One that never ran has no output to keep.
         let useless = self.process == Process::Absent || self.forgettable();
         (useless && self.files).then_some((Busy::Remove, Step::Remove))
@@ -149,7 +156,7 @@ impl Task {
         (self.end, self.process, self.netns) = (None, Process::Absent, None);
         (self.watched, self.paused, self.status.pid) = (false, false, None);
         (self.closed, self.stop_sent, self.health) = (false, false, None);
-        self.fetched = false;
+        (self.fetched, self.ran_before) = (false, true);
     }
 
     /// Whether it ended by itself and its service wants it back, as far as this node can tell.

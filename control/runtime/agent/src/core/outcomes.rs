@@ -119,6 +119,8 @@ impl Task {
     }
 
     pub(super) fn ended(&mut self, now_ms: u64, exit: &Exit) {
+        // A task that ends before its stop signal has ended by itself.
+        self.interrupted &= self.stop_sent;
         self.process = Process::Ended;
         (self.opening, self.draining) = (None, None);
         self.failed = None;

@@ -69,6 +69,7 @@ impl Task {
         match found {
             Some(FoundState::Created { netns }) => {
                 self.process = Process::Created;
+                self.ran_before = self.status.state == TaskState::Running;
                 self.netns = Some(netns);
             }
             Some(FoundState::Running { netns, pid }) => {
@@ -78,6 +79,7 @@ impl Task {
             }
             Some(FoundState::Exited(exit)) => {
                 self.stopping = self.wanted().is_none();
+                self.stop_sent = self.interrupted;
                 self.ended(now_ms, &exit);
             }
             Some(FoundState::Lost) | None if started => {

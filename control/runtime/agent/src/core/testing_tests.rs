@@ -91,6 +91,22 @@ fn one_that_falls_ill_leaves_balancing_and_then_ends_as_failed() {
 }
 
 #[test]
+fn an_unhealthy_task_drains_for_ten_seconds_at_most_unless_it_is_replaced() {
+    for (desired, next) in [(TaskState::Running, "stop"), (TaskState::Shutdown, "look")] {
+        let mut single = started();
+        let long =
+            |desired| TaskAssignment { drain: Duration::from_secs(3600), ..task(1, desired) };
+        single.core.handle_whole(2, vec![long(TaskState::Running)], &BTreeSet::new());
+        [0, 1, 1].into_iter().for_each(|code| single.test(code));
+        single.core.handle_whole(2, vec![long(desired)], &BTreeSet::new());
+        single.step("close", Outcome::Done);
+        // One look without connections does not end a drain.
+        single.step("look", Outcome::Looked(Sockets::default(), Duration::from_secs(10)));
+        assert_eq!(steps(&mut single.core), [next]);
+    }
+}
+
+#[test]
 fn one_that_never_was_well_is_stopped_at_once() {
     let mut single = started();
     let assignment =

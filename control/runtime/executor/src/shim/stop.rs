@@ -9,8 +9,13 @@ use crate::{cgroup::Cgroup, sys};
 const GRACE_MAX: Duration = Duration::from_secs(100 * 365 * 86400);
 
 impl Shim {
-    /// Sends `signal` now, and SIGKILL after `grace`. A second call can only shorten the wait.
+    /// Sends `signal` now, and SIGKILL after `grace`. A second call can only shorten the wait. A
+    /// shim whose task has not started just ends.
     pub(super) fn stop(&mut self, signal: i32, grace: Duration) -> Result<(), String> {
+        if matches!(self.phase, Phase::Created) {
+            self.phase = Phase::Quit;
+            return Ok(());
+        }
         let at = Instant::now() + grace.min(GRACE_MAX);
         self.kill_at = Some(self.kill_at.map_or(at, |old| old.min(at)));
         self.signal_task(signal)

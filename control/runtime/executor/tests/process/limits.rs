@@ -86,6 +86,6 @@ pub(super) async fn an_ended_task_holds_no_cgroup() {
     until("the removal of its cgroups", gone).await;
     assert_eq!((fixture.code().await, fixture.output()), (3, "done\n".to_owned()));
     // The same task can be started again, as a node without managers does.
-    assert_eq!(fixture.run().await, "done\n");
+    assert_eq!(fixture.run().await, "done\ndone\n");
     fixture.end().await;
 }

@@ -67,6 +67,30 @@ pub(super) async fn a_volume_begins_with_what_the_image_has() {
     fixture.end().await;
 }
 
+pub(super) async fn a_task_that_runs_again_keeps_its_volumes_and_output() {
+    let script = "echo a >>/a/f; echo b >>/b/f; echo layer >>/f; echo $(cat /a/f /b/f /f)";
+    let mut fixture = Fixture::with_mounts(script, vec![volume(None, "/a"), volume(None, "/b/")]);
+    assert_eq!(fixture.run().await, "a b layer\n");
+    let dir = fixture.executor.files(fixture.id()).unwrap();
+    dir.mark_interrupted().unwrap();
+    // A start that fails loses nothing either, even if the daemon restarts afterwards.
+    fixture.task.spec.container.mounts.push(bind(Path::new("/no/such"), "/x"));
+    fixture.executor.prepare(&fixture.task, &fixture.context).await.unwrap_err();
+    fixture.task.spec.container.mounts.pop();
+    fixture.reopen();
+    // Nor does one that is called off.
+    let netns = fixture.prepare().await;
+    fixture.executor.stop(fixture.id(), None, Duration::ZERO).await.unwrap();
+    until("the shim's end", || !netns.exists()).await;
+    assert_eq!(fixture.run().await, "a b layer\na a b b layer\n");
+    assert!(!dir.is_interrupted());
+    let entries = || fs::read_dir(fixture.dir.join("volumes")).unwrap().count();
+    assert_eq!(entries(), 3, "two volumes and what is half done");
+    fixture.executor.remove(fixture.id()).await.unwrap();
+    assert_eq!(entries(), 1, "the volumes still go with the task");
+    fixture.end().await;
+}
+
 pub(super) async fn mounts_are_where_and_as_they_should_be() {
     let mut fixture = Fixture::container(&["sleep", "1000"]);
     let (outer, inner) = (fixture.dir.join("outer"), fixture.dir.join("inner"));

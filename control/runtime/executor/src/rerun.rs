@@ -1,0 +1,42 @@
+//! What a task keeps when its node starts it again under the same id: its output and its anonymous
+//! volumes. Its writable layer starts empty.
+
+use std::{collections::BTreeMap, fs, io, path::PathBuf};
+
+use crate::{
+    contract::{ContainerMountSource, ShimSpec, TaskDir},
+    remove_tree,
+};
+
+/// The names of the volumes that the task had in its last run, by their targets.
+///
+/// # Errors
+/// When the spec of that run cannot be read.
+pub(crate) fn volumes(dir: &TaskDir) -> io::Result<BTreeMap<PathBuf, String>> {
+    let container = TaskDir::read_json::<ShimSpec>(&dir.spec())?.and_then(|spec| spec.container);
+    let mounts = container.into_iter().flat_map(|container| container.mounts);
+    let volumes = mounts.filter_map(|mount| match mount.source {
+        ContainerMountSource::Volume { name, .. } => Some((mount.target, name)),
+        _ => None,
+    });
+    Ok(volumes.collect())
+}
+
+/// Removes the files of the last run, except its output and the spec that names its volumes. The
+/// directory stays, because the next daemon releases the volumes of a task that has none.
+///
+/// # Errors
+/// Those of the file system.
+pub(crate) fn clear(dir: &TaskDir) -> io::Result<()> {
+    let kept = [dir.version(), dir.spec(), dir.log(), dir.log_old()];
+    for entry in fs::read_dir(dir.path())? {
+        let entry = entry?;
+        let path = entry.path();
+        if entry.file_type()?.is_dir() {
+            remove_tree(&path)?;
+        } else if !kept.contains(&path) {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
