@@ -147,7 +147,8 @@ fn commands_and_terminals_reach_containers(c: &Cluster) -> Result<()> {
     ] {
         let keys = [
             ("# ", "stty size; tty\n"),
-            ("/dev/pts/", "echo $((6 * 7)); sleep 1000\n"),
+            // The process that prints must be the one that waits, or Ctrl-C can come between two.
+            ("/dev/pts/", "awk 'BEGIN { print 6 * 7 } { }'\n"),
             ("42", "\x03"),
             ("# ", "exit 5\n"),
         ];
