@@ -15,7 +15,7 @@ use xtask::timeline::{Kind, Timeline};
 use super::{
     Case, Plan, Skipped,
     verdict::{Failure, Tried},
-    watchdog::Watchdog,
+    watchdog::{TimedOut, Watchdog},
 };
 use crate::{cluster::Cluster, wire::Wire};
 
@@ -110,18 +110,20 @@ impl<'a> Job<'a> {
         let lab = watchdog.step(&name, &comes_up, || Lab::up(&name, options, &progress))?;
         let cluster = Cluster::new(lab, begin.elapsed(), plan.clear);
         let cluster = cluster.tapped(wire.into_inner().transpose()?);
-        let mut tried = Tried::default();
+        let (mut tried, mut removed) = (Tried::default(), false);
         while let Some(((case_name, case), others)) = rest.split_first() {
             let (_span, begin) = (timeline.begin(Kind::Case, case_name), Instant::now());
             let result = watchdog.step(&name, case_name, || run_case(&cluster, *case));
+            removed = result.as_ref().is_err_and(|error| error.is::<TimedOut>());
             tried.judge(case_name, begin.elapsed(), result);
             *rest = others;
-            if (careful && !tried.failed.is_empty()) || watchdog.check_plan().is_err() {
+            if removed || (careful && !tried.failed.is_empty()) {
                 break;
             }
         }
         // Also where cases left something as it should not be the tap must have heard all.
-        let heard = cluster.wire().map_or(Ok(()), |wire| wire.settle(&cluster.lab));
+        let tapped = cluster.wire().ok().filter(|_| !removed);
+        let heard = tapped.map_or(Ok(()), |wire| wire.settle(&cluster.lab));
         let logs = cluster.logs();
         let wire = cluster.into_wire();
         drop(own);

@@ -2,11 +2,11 @@
 //! cancel it. Removing its lab makes whatever it waits for fail, and so it returns.
 
 use std::{
-    process,
+    fmt, process,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use mesh_lab::{LabName, down};
 use xtask::deadline;
 
@@ -16,6 +16,18 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
 /// For a step to return after its lab was removed.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+
+/// The error of a step that reached its deadline. Its lab is gone.
+#[derive(Debug)]
+pub(super) struct TimedOut(Duration);
+
+impl fmt::Display for TimedOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "timed out after {} s", self.0.as_secs())
+    }
+}
+
+impl std::error::Error for TimedOut {}
 
 /// Watches the steps of one plan.
 pub(super) struct Watchdog {
@@ -66,10 +78,8 @@ fn limited<T>(
 ) -> Result<T> {
     match deadline::within(timeout, interrupt, work) {
         (result, false) => result,
-        (result, true) => {
-            let then = result.err().map(|error| format!(", and then: {error:#}"));
-            Err(anyhow!("timed out after {} s{}", timeout.as_secs(), then.unwrap_or_default()))
-        }
+        (Ok(_), true) => Err(TimedOut(timeout).into()),
+        (Err(error), true) => Err(error.context(TimedOut(timeout))),
     }
 }
 
@@ -84,7 +94,7 @@ mod tests {
         let (remove, removed) = mpsc::channel::<()>();
         let waits = || removed.recv().map_or(Ok(()), Ok);
         let error = limited(Duration::from_millis(1), || drop(remove), waits).unwrap_err();
-        assert_eq!(error.to_string(), "timed out after 0 s");
+        assert!(error.is::<TimedOut>(), "{error:#}");
     }
 
     #[test]
