@@ -93,9 +93,10 @@ fn fill_and_free(
 }
 
 /// Its own firewall drops the tunnels. Its daemon is heard all the time.
+/// Clear tunnels end before the firewall, so only the encrypted port falls silent.
 fn a_node_that_most_miss_gives_its_tasks_away(c: &Cluster) -> Result<()> {
     let chains = "chain in { type filter hook input priority 0; udp dport { 4500, 4789 } drop; }";
-    gives_its_tasks_away(c, ["w1", "inet", chains], "", "UDP ports 4789 and 4500")
+    gives_its_tasks_away(c, ["w1", "inet", chains], "", "UDP port 4500 of")
 }
 
 /// Sealed packets pass all the time, and no task needs those.
