@@ -64,12 +64,14 @@ pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
 }
 
 /// Until when an exclusive task on a node that is leaving the cluster may still be stopping. Such a
-/// node counts as lost at once, but stops its tasks in the usual way and reports their ends.
+/// node counts as lost at once, but stops its tasks in the usual way and reports their ends. If its
+/// session breaks, it waits that long for the managers and then stops the tasks by itself, so the
+/// time counts twice.
 pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     let node = node_of(store, task).filter(|node| node.status.has_left())?;
     let since_ms = node.lost_since_ms.filter(|_| is_exclusive(store, task))?;
     let stop = stream::drain(store, task).saturating_add(task.spec.grace_period());
-    let limit_ms = u64::try_from(stop.saturating_add(REPORT_TIMEOUT).as_millis());
+    let limit_ms = u64::try_from(stop.saturating_add(REPORT_TIMEOUT).saturating_mul(2).as_millis());
     Some(since_ms.saturating_add(limit_ms.unwrap_or(u64::MAX)))
 }
 

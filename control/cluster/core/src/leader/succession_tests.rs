@@ -194,7 +194,7 @@ fn a_writer_on_a_leaving_node_gets_its_time_to_stop() {
         let (mut bench, db) = running(database(1));
         let old = running_ids(&bench, db);
         bench.say_of_node(node_number(&bench, db), NodeStatus::left());
-        let deadline_ms = bench.now_ms + 10_000 + 120_000 + 15_000;
+        let deadline_ms = bench.now_ms + 2 * (10_000 + 120_000 + 15_000);
         stop_slowly(&mut bench, 130_000);
         assert_eq!((running_ids(&bench, db), bench.settle()), (old.clone(), Some(deadline_ms)));
         if reports_the_end {
