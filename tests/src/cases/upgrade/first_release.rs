@@ -86,7 +86,10 @@ fn diagnostics_name_the_old_nodes(c: &Cluster) -> Result<()> {
         let skipped = [("node skipped  -> m1", "too old"), ("port skipped m1 -> ", "too old")];
         let (rows, _) = doctor(c, "m2", "")?;
         has(&rows, &skipped)?;
-        has(&rows, &[("node ok  -> m3", ""), ("port ok", "m1:8080/tcp")])
+        has(&rows, &[("node ok  -> m3", "")])?;
+        // Each node calls the next one, in an order that differs from cluster to cluster.
+        has(&rows, &[("port ok", "m1:8080/tcp")])
+            .or_else(|_| has(&rows, &[("port ok", "w1:8080/tcp")]))
     })?;
     c.meshctl("m1", "doctor")?.refused(&["too old for the doctor"])?;
     c.meshctl("m1", "trace m3 web")?.refused(&["too old to trace"])?;
