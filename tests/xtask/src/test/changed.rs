@@ -32,6 +32,7 @@ const LABS: &[(&str, &[&str])] = &[
     ("control/runtime/volume/", &["images/mounts/"]),
     ("control/runtime/", &["images/containers/", "images/health/", "images/killed/"]),
     ("dataplane/esp/", &["direct/sealed/", "roles/keys/"]),
+    ("dataplane/paths/", &["direct/narrow/", "few/paths/"]),
     ("dataplane/vtep/", &["direct/sealed/", "load/frames/"]),
     ("dataplane/", &["direct/vip/", "direct/mesh/", "direct/heal/"]),
     ("dns/", &["direct/dns/"]),

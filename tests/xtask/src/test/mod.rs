@@ -2,7 +2,7 @@
 //!
 //! A run is bound by the processors, so work that waits always has work beside it that does not.
 //! Set-up has the build. The labs have all that reads no clock, at idle priority. The other unit
-//! tests have the virtual machines.
+//! tests have a virtual machine.
 
 pub(crate) mod changed;
 mod processes;
@@ -85,9 +85,13 @@ impl Run<'_> {
             || self.at_idle_priority(),
             || self.part(Part::Labs, "labs", || self.labs(labs)),
         );
+        // A guest keeps one processor busy, and the tests that read a clock need the other.
         side_by_side(
-            || self.standard_vms(),
-            || self.units("unit and namespace tests", &programs, &mut failures),
+            || self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel),
+            || {
+                self.units("unit and namespace tests", &programs, &mut failures);
+                self.vms(Part::Systemd, "systemd", vm::with_systemd);
+            },
         );
         if !failures.is_empty() {
             report.part("second tries", || self.retry(&failures));
@@ -190,13 +194,6 @@ impl Run<'_> {
         let mut notes = Notes::default();
         self.part(part, name, || work(&mut notes));
         self.report.notes().unstable.extend(notes.unstable);
-    }
-
-    fn standard_vms(&self) {
-        side_by_side(
-            || self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel),
-            || self.vms(Part::Systemd, "systemd", vm::with_systemd),
-        );
     }
 
     /// The parts that `--all` adds. Each of them keeps two processors busy by itself.
