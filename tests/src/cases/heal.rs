@@ -227,7 +227,9 @@ const WAVES: &[Wave] = &[
         "rm $PINS/maps/ADDRESSES",
         "rm $PINS/maps/ENDPOINTS",
         "rm $PINS/maps/PORTS",
-        "rm $PINS/maps/NODES; bpftool map pin id $(map_id VTEPS) $PINS/maps/NODES",
+        // The daemon may pin the right map again between the two commands.
+        "swap() { rm $PINS/maps/NODES; bpftool map pin id $1 $PINS/maps/NODES; }; \
+         other=$(map_id VTEPS); swap $other || swap $other",
         "rm $PINS/maps/SERVICES",
         "rm $PINS/maps/PUBLISHED",
         "rm $PINS/maps/LOCAL_ADDRS",
