@@ -160,16 +160,6 @@ fn main() -> ExitCode {
             ],
         },
         Plan {
-            name: "guides",
-            topology: Topology { managers: 2, workers: 1, ..FIVE },
-            cluster: false,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: true,
-            groups: &[cases::guides::GROUP],
-        },
-        Plan {
             name: "manual",
             topology: FIVE,
             cluster: true,
@@ -178,6 +168,27 @@ fn main() -> ExitCode {
             alone: false,
             registry: true,
             groups: &[cases::manual::GROUP],
+        },
+        Plan {
+            name: "upgrade",
+            topology: Topology { workers: 1, ..FIVE },
+            cluster: false,
+            meshd_args: &[],
+            clear: false,
+            alone: false,
+            // The cases start the registry, since the first release refuses the flags for it.
+            registry: false,
+            groups: &[cases::upgrade::GROUP],
+        },
+        Plan {
+            name: "guides",
+            topology: Topology { managers: 2, workers: 1, ..FIVE },
+            cluster: false,
+            meshd_args: &[],
+            clear: false,
+            alone: false,
+            registry: true,
+            groups: &[cases::guides::GROUP],
         },
         Plan {
             name: "hand",
@@ -218,17 +229,6 @@ fn main() -> ExitCode {
             alone: true,
             registry: false,
             groups: &[cases::raft::GROUP],
-        },
-        Plan {
-            name: "upgrade",
-            topology: Topology { workers: 1, ..FIVE },
-            cluster: false,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            // The cases start the registry, since the first release refuses the flags for it.
-            registry: false,
-            groups: &[cases::upgrade::GROUP],
         },
         Plan {
             name: "faults",
