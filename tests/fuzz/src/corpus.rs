@@ -1,5 +1,5 @@
-//! The committed inputs: `corpus/TARGET.base64` holds one on each line. `cargo xtask fuzz --save`
-//! adds those that reach new code.
+//! The committed corpus: `corpus/TARGET.base64` holds one input on each line. `cargo xtask fuzz
+//! --save` adds the inputs that reach new code.
 
 use std::{fs, io};
 
@@ -8,10 +8,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use crate::Target;
 
 impl Target {
-    /// Its committed inputs.
+    /// Reads the target's committed inputs.
     ///
     /// # Errors
-    /// When its file is missing or holds a line that is not Base64.
+    /// When the corpus file is missing or holds a line that is not Base64.
     pub fn corpus(&self) -> io::Result<Vec<Vec<u8>>> {
         let path = format!("{}/corpus/{}.base64", env!("CARGO_MANIFEST_DIR"), self.name);
         let text = fs::read_to_string(path)?;

@@ -1,8 +1,9 @@
-//! One program for all fuzz targets: libFuzzer around the one that `MESH_FUZZ_TARGET` names.
+//! One program for all fuzz targets: it runs libFuzzer on the target that `MESH_FUZZ_TARGET` names.
 //! `cargo xtask fuzz` builds and runs it.
 //!
-//! libFuzzer's arguments are its own; `MESH_FUZZ_SEEDS` names a directory to write seeds and
-//! the committed corpus to; `MESH_FUZZ_TARGET=list` prints what there is.
+//! The command line belongs to libFuzzer, so our settings are environment variables.
+//! `MESH_FUZZ_SEEDS` names a directory to write the seeds and the committed corpus to.
+//! `MESH_FUZZ_TARGET=list` prints the names of all targets.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! What is fuzzed: each target takes any bytes, and panics if they do harm.
+//! The fuzz targets. Each takes arbitrary bytes, and panics if they expose a bug.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::LazyLock, time::Duration};
 
@@ -12,7 +12,7 @@ use mesh_types::{ClusterId, Epoch, NodeId, NodeNumber, TaskId};
 pub struct Target {
     pub name: &'static str,
     pub run: fn(&[u8]),
-    /// Good input, for the fuzzer to begin with.
+    /// Returns valid inputs for the fuzzer to start from.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -52,7 +52,7 @@ fn text_of(seeds: &[&str]) -> Vec<Vec<u8>> {
     seeds.iter().map(|seed| seed.as_bytes().to_vec()).collect()
 }
 
-/// Parts, each behind its length in one byte.
+/// Splits the input into parts, each of which has a one-byte length prefix.
 fn parts(mut data: &[u8]) -> Vec<&[u8]> {
     let mut parts = Vec::new();
     while let Some((length, rest)) = data.split_first() {
@@ -84,8 +84,8 @@ fn keys() -> Keyring {
 const CLUSTER: ClusterId = ClusterId::from_bits(5);
 const MEMBERS: std::ops::RangeInclusive<u64> = 1..=3;
 
-/// Datagrams to a member, as they come and sealed by another one, and calls to compare notes.
-/// Whatever they say, only those that the store knows are members.
+/// Feeds a member with raw datagrams, correctly encrypted datagrams and sync requests. No input may
+/// add a member that the store does not list.
 fn gossip(data: &[u8]) {
     let identity = member(1);
     let config = Config { identity, cluster: CLUSTER, keys: keys(), timings: Timings::LAN };
@@ -117,7 +117,7 @@ fn gossip(data: &[u8]) {
     }
 }
 
-/// What three members say to each other.
+/// Records the messages that three members exchange.
 fn gossip_seeds() -> Vec<Vec<u8>> {
     let mut now = Duration::from_secs(1);
     let mut all: Vec<_> = MEMBERS
@@ -165,7 +165,7 @@ fn gossip_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Commands one after the other, as they are in the log.
+/// Applies a sequence of commands, encoded as in the raft log.
 fn commands(data: &[u8]) {
     let mut rest = data;
     let next = std::iter::from_fn(|| {
@@ -213,7 +213,7 @@ fn config(data: &[u8]) {
     }
 }
 
-/// The example, with its keys set.
+/// Returns the settings of the example configuration, uncommented: each alone, and all together.
 fn config_seeds() -> Vec<Vec<u8>> {
     let example = include_str!("../../../dist/meshd.toml");
     let keys = example.lines().filter_map(|line| line.strip_prefix("#").or(Some(line)));
@@ -221,7 +221,7 @@ fn config_seeds() -> Vec<Vec<u8>> {
     keys.iter().map(|key| key.as_bytes().to_vec()).chain([keys.join("\n").into_bytes()]).collect()
 }
 
-/// Small grammars, the first byte says which.
+/// Fuzzes several small text parsers. The first byte selects the parser.
 fn text(data: &[u8]) {
     let Some((kind, text)) = data.split_first() else { return };
     let Ok(text) = std::str::from_utf8(text) else { return };
@@ -259,13 +259,13 @@ fn index() -> &'static Index {
 }
 
 fn dns_query(data: &[u8]) {
-    // Two that are attached, and a stranger.
+    // The first two tasks are attached to a network, and the third is unknown.
     for task in [1000, 1001, 7].map(TaskId::from_bits) {
         mesh_dns::fuzz::query(index(), task, data);
     }
 }
 
-/// A query as dig sends it.
+/// Builds a DNS query like those that dig sends.
 fn query(name: &str, kind: u8, edns: bool) -> Vec<u8> {
     let mut query = vec![0x12, 0x34, 1, 0x20, 0, 1, 0, 0, 0, 0, 0, u8::from(edns)];
     for label in name.split('.').filter(|label| !label.is_empty()) {
