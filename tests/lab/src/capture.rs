@@ -1,5 +1,5 @@
-//! Writes what a link carries as pcap: a packet socket and a file header are all it takes, so a
-//! capture needs no program that may not be installed.
+//! Captures a link's packets in pcap format. This takes only a packet socket and a file header, so
+//! a capture does not depend on an external program.
 
 use std::{
     io::{ErrorKind, Write},
@@ -18,9 +18,9 @@ use nix::{
     },
 };
 
-/// Largest packet that is kept whole: what a link hands on before it is segmented.
+/// The largest packet that is captured whole. It allows for GSO packets, not yet segmented.
 const PACKET_MAX: usize = 256 << 10;
-/// What the kernel holds for us while we write, bytes.
+/// The size of the socket's receive buffer in bytes. It holds packets while we write.
 const BUFFER: usize = 16 << 20;
 /// LINKTYPE_ETHERNET.
 pub(crate) const ETHERNET: u32 = 1;
@@ -71,7 +71,7 @@ pub(crate) fn run(
     let written =
         out.write_all(&header(link_type)).and_then(|()| write_all(&packets, index, out, stop));
     match written {
-        // `| head` has seen enough.
+        // The reader, such as `head`, has closed the pipe.
         Err(e) if e.kind() == ErrorKind::BrokenPipe => Ok(()),
         other => other.context("write the capture"),
     }
@@ -85,7 +85,7 @@ fn write_all(
 ) -> std::io::Result<()> {
     let mut buffer = vec![0; PACKET_MAX];
     loop {
-        // Nothing waits: what came so far is there to be read.
+        // Flush before blocking, so that the reader sees all packets captured so far.
         out.flush()?;
         let mut ready =
             [PollFd::new(packets.as_fd(), PollFlags::POLLIN), PollFd::new(stop, PollFlags::POLLIN)];
@@ -94,7 +94,7 @@ fn write_all(
             other => other?,
         };
         let stopped = ready[1].any().unwrap_or(true);
-        // What is in the socket by now came before the end.
+        // Drain the socket even after a stop: these packets arrived before it.
         loop {
             let socket = packets.as_fd().as_raw_fd();
             match recvfrom::<LinkAddr>(socket, &mut buffer) {
@@ -104,7 +104,8 @@ fn write_all(
                 }
                 Ok(_) => {}
                 Err(Errno::EAGAIN) => break,
-                // The link went down, or a signal: it may come up again.
+                // Keep capturing after a signal, and after the link went down: it may come up
+                // again.
                 Err(Errno::ENETDOWN | Errno::EINTR) => {}
                 Err(e) => return Err(e.into()),
             }

@@ -20,10 +20,11 @@ use crate::{
 
 /// The managers' port.
 pub(crate) const MANAGER_PORT: u16 = 2377;
-/// How long nodes may take to be Ready. The promise is 10 s; a loaded machine gets more.
+/// How long nodes may take to be Ready. We promise 10 s, but allow more for a loaded machine.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The address that a manager advertises. One in a home has only its own LAN's nodes to serve.
+/// The address that a manager advertises. A manager in a home serves only the nodes of its own LAN,
+/// so it advertises its private address.
 fn advertised(record: &Record, node: &Member) -> IpAddr {
     match record.layout.shape(&node.name) {
         Shape::Home(_) => record.layout.local_address(node).into(),
@@ -34,16 +35,16 @@ fn advertised(record: &Record, node: &Member) -> IpAddr {
 /// A request to make or join a cluster, with the addresses that a user would have to type.
 fn request(record: &Record, node: &Member, joins: bool) -> Value {
     let (advertise, listen) = match record.layout.shape(&node.name) {
-        // No link shows a cloud's public address.
+        // A cloud's public address is on none of the node's links, so the daemon cannot detect it.
         Shape::Nat(_) => (node.address.to_string(), record.layout.local_address(node)),
-        // It has two links, and no manager's address to choose by.
+        // The node has two links, and no manager's address to choose between them by.
         Shape::Flat if !joins => (advertised(record, node).to_string(), Ipv4Addr::UNSPECIFIED),
         _ => (String::new(), Ipv4Addr::UNSPECIFIED),
     };
     json!({"AdvertiseAddr": advertise, "ListenAddr": format!("{listen}:{MANAGER_PORT}")})
 }
 
-/// Makes a cluster of one on `first`.
+/// Creates a single-node cluster on `first`.
 pub(crate) fn init(places: &Places, record: &Record, first: &Member) -> Result<()> {
     let mut body = request(record, first, false);
     body["Spec"] = json!({});
@@ -92,7 +93,7 @@ fn join_one(
     Ok(())
 }
 
-/// A node of the cluster that `nodes` form whose word counts: a manager with a majority behind it.
+/// Finds a manager among `nodes` that has a quorum, and can therefore serve requests.
 pub(crate) fn find_manager<'a>(places: &Places, nodes: &'a [Member]) -> Option<&'a Member> {
     nodes.iter().find(|node| http::call(&places.socket(&node.name), "GET", "/nodes", None).is_ok())
 }
@@ -103,7 +104,7 @@ pub(crate) fn is_in_one(places: &Places, node: &Member) -> bool {
         .is_ok_and(|info| info["Swarm"]["LocalNodeState"] == "active")
 }
 
-/// Takes `node` out of the cluster that `manager` is of: it leaves if it can, then it is removed.
+/// Removes `node` from the cluster of `manager`. If the node `runs`, it leaves the cluster first.
 pub(crate) fn remove(places: &Places, manager: &Member, node: &Member, runs: bool) -> Result<()> {
     let id = id_of(places, manager, &node.name)?;
     if runs {

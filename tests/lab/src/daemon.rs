@@ -1,4 +1,4 @@
-//! The daemons of a lab's nodes: starting, signalling, and telling whether one lives.
+//! Starts and signals the daemons of a lab's nodes, and checks whether they are running.
 
 use std::{
     ffi::OsString,
@@ -24,17 +24,17 @@ use crate::{
     topology::{LabName, Member},
 };
 
-/// A daemon that does not answer by then is not going to.
+/// How long a daemon may take to answer after its start.
 const START_DEADLINE: Duration = Duration::from_secs(20);
-/// A daemon told to stop has this long to write down what it must.
+/// How long a daemon may take to persist its state and exit after a signal.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
-/// Entries of each connection tracking map: a lab has five of each on one machine.
+/// The size of each connection tracking map. It is small because all nodes share one machine.
 const CONNTRACK_ENTRIES: &str = "65536";
 
 /// How to end a daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DaemonSignal {
-    /// SIGTERM: it shuts down, tasks run on.
+    /// SIGTERM: the daemon shuts down, and its tasks keep running.
     Stop,
     /// SIGKILL.
     Kill,
@@ -44,7 +44,7 @@ fn pid_file(places: &Places, node: &str) -> PathBuf {
     places.run.join(format!("{node}.pid"))
 }
 
-/// The daemon of a node, if it lives.
+/// Returns the pid of a node's daemon, if it is running.
 pub(crate) fn pid(places: &Places, node: &str) -> Option<Pid> {
     live_pid(&pid_file(places, node), &places.cgroup_of(node))
 }
@@ -69,12 +69,12 @@ pub(crate) fn spawn(
         .process_group(0)
         .spawn()
         .with_context(|| format!("start {}", record.meshctl.display()))?;
-    // It enters the machine and then becomes meshd: the process stays the same.
+    // The child enters the machine and then executes meshd, so its pid is the daemon's.
     host::write_whole(&pid_file(places, node), &child.id().to_string())
 }
 
-/// The command that a node's daemon is. It names no address and no link: an installed daemon has
-/// to find those too.
+/// Builds the command line of a node's daemon. It names no address and no link, because an
+/// installed daemon has to detect those too.
 pub(crate) fn command(
     record: &Record,
     places: &Places,
@@ -85,7 +85,7 @@ pub(crate) fn command(
     let path_dir = record.meshctl.parent().map(OsString::from).unwrap_or_default();
     let own: Vec<_> = record.node_args.get(&node.name).into_iter().flatten().chain(extra).collect();
     meshd
-        // A configuration of this host's own daemon is no business of a lab's.
+        // A lab must not read the configuration of a daemon that is installed on this host.
         .args(["--config", "/dev/null"])
         .arg("--state-dir")
         .arg(places.state_dir(&node.name))
@@ -101,18 +101,20 @@ pub(crate) fn command(
         .args(["--conntrack-entries", CONNTRACK_ENTRIES])
         .args(record.meshd_args.iter().filter(|arg| !own.iter().any(|own| replaces(own, arg))))
         .args(own)
-        // Nor are its hooks. No flag: the daemon of an earlier release would refuse that.
+        // A lab must not run the host's hooks either. This is a variable because the daemon of an
+        // earlier release would refuse an unknown flag.
         .env("MESH_HOOKS_DIR", places.hooks_dir(&node.name))
         .env_remove("MESH_HOST")
         .env_remove("DOCKER_HOST");
-    // The lab's registry is not behind this host's proxy.
+    // The lab's registry cannot be reached through this host's proxy.
     for name in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
         meshd.env_remove(name).env_remove(name.to_lowercase()).env_remove(format!("MESH_{name}"));
     }
     meshd
 }
 
-/// A node's own `--flag=value` takes the place of the lab's: `meshd` refuses a flag twice.
+/// Whether a node's own `--flag=value` overrides a lab-wide argument. Only one of the two can be
+/// passed, because `meshd` refuses a repeated flag.
 fn replaces(own: &str, of_all: &str) -> bool {
     let both = own.split_once('=').zip(of_all.split_once('='));
     both.is_some_and(|((own, _), (of_all, _))| own.starts_with("--") && own == of_all)
@@ -141,14 +143,14 @@ pub(crate) fn wait_until_up(places: &Places, node: &str) -> Result<()> {
     })
 }
 
-/// Whether the process still is on its way into the machine.
+/// Whether the spawned process is alive, although it may not have joined its cgroup yet.
 fn starting(places: &Places, node: &str) -> bool {
     let text = fs::read_to_string(pid_file(places, node)).unwrap_or_default();
     let stat = fs::read_to_string(format!("/proc/{}/stat", text.trim())).unwrap_or_default();
     stat.rsplit(") ").next().is_some_and(|s| !s.is_empty() && !s.starts_with(['Z', 'X']))
 }
 
-/// Ends a node's daemon and waits until it is gone. Without one there is nothing to do.
+/// Signals a node's daemon and waits until it has exited. Does nothing if it is not running.
 pub(crate) fn end(places: &Places, node: &str, how: DaemonSignal) -> Result<()> {
     let Some(daemon) = pid(places, node) else { return Ok(()) };
     let signal = match how {

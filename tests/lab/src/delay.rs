@@ -19,12 +19,12 @@ use nix::{errno::Errno, libc, net::if_::if_nametoindex};
 
 use crate::{faults, host::Places, lab::Record, machine, tools, topology::LabName, vpn, wire};
 
-/// Packets that one direction holds. Further ones are lost.
+/// The most packets that are held back in one direction. Further packets are dropped.
 const HELD_MAX: usize = 100_000;
 /// Packets that may wait for the process to read them.
 const QUEUE: usize = 10_000;
 
-/// A packet, and when it is to leave.
+/// A packet, and the time at which to send it.
 type Held = (Instant, Vec<u8>);
 
 fn device(link: &str) -> String {
@@ -36,8 +36,8 @@ pub(crate) fn remove(link: &str) {
     let _ = tools::ip(&format!("link del dev {}", device(link)));
 }
 
-/// Delays a node's link as the lab's record says, until its devices are removed. Says `ready` on
-/// its output once packets are delayed, or the error in one line.
+/// Delays a node's link as the lab's record specifies, until its devices are removed. Prints
+/// `ready` once packets are being delayed, or else the error in one line.
 ///
 /// # Errors
 /// When the devices or the filters cannot be made.
@@ -57,7 +57,7 @@ pub fn run_delay(lab: &LabName, node: &str) -> Result<()> {
 
 fn set_up(lab: &LabName, node: &str) -> Result<(Vec<End>, Delay)> {
     let places = Places::of(lab)?;
-    // In the machine's cgroup, it ends with the machine.
+    // Join the machine's cgroup, so that this process is killed with the machine.
     machine::join_cgroup(&places.system_cgroup(node))?;
     let Record { faults, layout, .. } = Record::read(&places)?;
     let impairment = faults.impaired.get(node).context("its link is not impaired")?;
@@ -93,8 +93,8 @@ pub(crate) fn divert(link: &str, kind: libc::c_int) -> Result<End> {
     Ok(End { device, link: open_behind_hooks(link).context("open a packet socket")? })
 }
 
-/// Opens a socket whose packets skip the link's filter and its egress programs. They have seen each
-/// packet already, and would take a task's reply that came again for a packet of the host's own.
+/// Opens a socket whose packets skip the link's filter and its egress programs. The programs have
+/// already seen each packet, and would mistake a task's re-sent reply for the host's own packet.
 #[expect(unsafe_code, reason = "nix does not wrap PACKET_QDISC_BYPASS")]
 fn open_behind_hooks(link: &str) -> Result<PacketSocket> {
     /// See packet(7).

@@ -1,4 +1,4 @@
-//! Removing a lab: by name, whatever of it there is, however far its `up` came.
+//! Removes a lab. Its resources are found by name, so this also works after an incomplete `up`.
 
 use std::{
     fs, io,
@@ -16,11 +16,11 @@ use crate::{
     wire,
 };
 
-/// Removes everything of a lab, and says whether there was anything. What fails does not keep the
-/// rest from going; all failures are in the error.
+/// Removes all resources of a lab, and returns whether there were any. A step that fails does not
+/// stop the others, and the error lists all failures.
 ///
 /// # Errors
-/// When something of the lab would not go.
+/// When some resource of the lab cannot be removed.
 pub fn down(name: &LabName) -> Result<bool> {
     if !host::is_root() {
         bail!("removing a lab needs root. Run it with sudo. Nothing was changed");
@@ -37,7 +37,8 @@ pub fn down(name: &LabName) -> Result<bool> {
         };
         attempt(machine::kill_cgroup(&places.cgroup));
         let members = members_there(name, &places)?;
-        // The router last: with its links go those of the machines that have nothing else.
+        // Remove the router last. Deleting its links also deletes their other ends, in machines of
+        // which nothing else is left.
         for member in members.iter().filter(|m| *m != "router").chain([&"router".to_owned()]) {
             attempt(remove_machine(name, &places, member));
         }
@@ -45,7 +46,7 @@ pub fn down(name: &LabName) -> Result<bool> {
         attempt(remove_tree(&places.pins));
         attempt(unmount_below(&places.state));
         attempt(remove_tree(&places.state));
-        // Parents that no other lab uses.
+        // Remove the parent directories too. This fails harmlessly if another lab uses them.
         let cgroups = places.cgroup.parent();
         let twins = cgroups.and_then(|cgroups| host::twins(cgroups).ok()).unwrap_or_default();
         let parents = [cgroups, places.pins.parent()].into_iter().flatten();
@@ -63,12 +64,12 @@ pub fn down(name: &LabName) -> Result<bool> {
     Ok(there)
 }
 
-/// Ends one machine: processes, links, namespace, pins, cgroup. Its state directory stays.
+/// Removes a machine's processes, links, namespace, pins and cgroup. Its state directory stays.
 pub(crate) fn remove_machine(name: &LabName, places: &Places, member: &str) -> Result<()> {
     let cgroup = places.cgroup_of(member);
     machine::kill_cgroup(&cgroup)?;
     if host::netns_path(&name.netns(member)).exists() {
-        // The file may be there without the namespace, when `up` died between the two.
+        // The file exists without a namespace if `up` died between creating and mounting it.
         if let Ok(netns) = machine::open_netns(name, member)
             && is_namespace(&netns)
         {
@@ -76,7 +77,8 @@ pub(crate) fn remove_machine(name: &LabName, places: &Places, member: &str) -> R
         }
         machine::forget_netns(&name.netns(member))?;
     }
-    // It was mounted within the machine, and went with that; the file is the host's.
+    // The IPVS namespace was mounted inside the machine and ended with it, but the file that served
+    // as its mount point remains on the host.
     machine::forget_netns(&name.ipvs_netns(member))?;
     remove_tree(&places.pins_of(member))?;
     machine::remove_cgroup(&cgroup)
@@ -87,7 +89,7 @@ fn is_namespace(file: &fs::File) -> bool {
         .is_ok_and(|s| s.filesystem_type() == nix::sys::statfs::NSFS_MAGIC)
 }
 
-/// Machines of the lab that have left a namespace or a cgroup.
+/// Lists the lab's machines that still have a namespace or a cgroup.
 fn members_there(name: &LabName, places: &Places) -> Result<Vec<String>> {
     let netns = host::list(Path::new(host::NETNS_DIR))?;
     let mut members: Vec<String> =
@@ -125,8 +127,8 @@ fn remove_tree(path: &Path) -> Result<()> {
     }
 }
 
-/// Nothing of a node should be mounted in the host's namespace; if something is, removing the tree
-/// must not reach through it.
+/// Unmounts everything below `dir`. A node should leave no mount in the host's namespace, but if it
+/// does, removing the tree must not delete the mounted files.
 fn unmount_below(dir: &Path) -> Result<()> {
     for mount in host::mounts()?.iter().rev().filter(|m| m.point.starts_with(dir)) {
         umount2(&mount.point, MntFlags::MNT_DETACH)

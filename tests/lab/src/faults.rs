@@ -1,14 +1,16 @@
-//! What is wrong with a lab's underlay on purpose: partitions and bad links.
+//! Faults that are injected into a lab's underlay: partitions and impaired links.
 //!
-//! All of it is one value, remembered in the lab's record. What drops is one table of the bridge
-//! family in the router's namespace, made anew from the whole value in one transaction: the switch
-//! sees every frame of every node, ARP and VXLAN too, and ports are matched by name, so that a node
-//! that crashes and comes back is still cut off. What delays is a queueing discipline at each end
-//! of the node's link; both go with the link, and are set again when it returns. Without netem, a
-//! process does the delaying (see [`delay`]).
+//! One value in the lab's record describes all faults. Packets are dropped by an nftables table of
+//! the bridge family in the router's namespace, which is rebuilt from that value in one
+//! transaction. The switch sees every frame of every node, including ARP and VXLAN. Rules match
+//! ports by name, so a node that crashes and comes back is still cut off.
 //!
-//! The switch does not see a node of another shape by its port. Such a node's packets are dropped
-//! at the far end of its own link, by the address of the other machine.
+//! Packets are delayed by a queueing discipline at each end of the node's link. Both disappear with
+//! the link, and are set again when it returns. Without netem, a process delays the packets (see
+//! [`delay`]).
+//!
+//! A node that is not flat has no port on the switch. Its packets are dropped at the far end of its
+//! own link, by rules that match the other machine's address.
 
 use std::{collections::BTreeMap, fs::File, str::FromStr, time::Duration};
 
@@ -23,26 +25,26 @@ use crate::{
     vpn, wire,
 };
 
-/// The table that drops.
+/// The nftables table that drops packets.
 const TABLE: &str = "mesh-lab-faults";
-/// A burst that a rate limit lets through, bytes: two jumbo frames.
+/// The burst that a rate limit allows, in bytes. It has room for two jumbo frames.
 const BURST: u32 = 32 << 10;
 /// How long a packet may wait for its turn at a limited rate.
 const LATENCY: &str = "50ms";
 /// Packets that a delayed link holds: 1 s at 100,000 a second.
 const HELD_MAX: &str = "100000";
-/// How many packets a link may be given as one (`GSO_MAX_SEGS` of the kernel). While it is impaired
-/// each comes alone, so that what happens to one happens to one packet of the wire.
+/// The default number of segments in a GSO packet (the kernel's `GSO_MAX_SEGS`). An impaired link
+/// gets one segment at a time, so that each fault hits a single packet on the wire.
 const TOGETHER: &str = "65535";
 /// See [`TOGETHER`].
 const ONE_BY_ONE: &str = "1";
 
-/// A share of packets, in parts of a million; read from `5%`.
+/// A share of packets in parts per million, parsed from text such as `5%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share(u32);
 
 impl Share {
-    /// As nft and tc want it.
+    /// 100 %, in the unit of the rules for nft.
     const ALL: u32 = 1_000_000;
 }
 
@@ -63,7 +65,7 @@ impl FromStr for Share {
     }
 }
 
-/// A number with one of some units at its end, in the smallest unit.
+/// Parses a number followed by one of `units`, and returns it in the smallest unit.
 fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit())?;
     let (number, unit) = text.split_at(digits);
@@ -71,10 +73,10 @@ fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(*times)
 }
 
-/// A time, read from `20ms`.
+/// Parses a delay such as `20ms`.
 ///
 /// # Errors
-/// When it is none, or over a minute.
+/// When the text is not a duration, or the duration is over a minute.
 pub fn parse_delay(text: &str) -> Result<Duration> {
     let micros = with_unit(text, &[("us", 1), ("ms", 1000), ("s", 1_000_000)]);
     match micros.map(Duration::from_micros) {
@@ -83,10 +85,10 @@ pub fn parse_delay(text: &str) -> Result<Duration> {
     }
 }
 
-/// Bits per second, read from `100mbit`.
+/// Parses a rate such as `100mbit` into bits per second.
 ///
 /// # Errors
-/// When it is none.
+/// When the text is not a rate, or the rate is below 8 kbit/s.
 pub fn parse_rate(text: &str) -> Result<u64> {
     let units = [("bit", 1), ("kbit", 1000), ("mbit", 1_000_000), ("gbit", 1_000_000_000)];
     match with_unit(text, &units) {
@@ -95,7 +97,7 @@ pub fn parse_rate(text: &str) -> Result<u64> {
     }
 }
 
-/// What is wrong with a link, in each direction.
+/// The faults of a link. They apply in each direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Impairment {
     /// Packets dropped.
@@ -125,7 +127,7 @@ impl Impairment {
         delay.is_some() && delay_alone && probe_netem().is_err()
     }
 
-    /// Says what makes no sense, or cannot be done on this machine.
+    /// Refuses an impairment that is empty or inconsistent, or that this kernel cannot apply.
     pub(crate) fn check(&self) -> Result<()> {
         let Self { loss, delay, jitter, reorder, duplicate: _, rate } = self;
         ensure!(
@@ -157,7 +159,8 @@ impl Impairment {
         Ok(())
     }
 
-    /// The queueing discipline at each end of the link, as tc wants it; loss is the table's.
+    /// The tc arguments for the queueing discipline at each end of the link. Loss is not among
+    /// them, because the nftables table drops packets.
     fn discipline(&self) -> Option<String> {
         let Self { loss: _, delay, jitter, reorder, duplicate, rate } = self;
         if !self.needs_netem() {
@@ -197,7 +200,7 @@ pub(crate) struct Partition {
 }
 
 impl Partition {
-    /// Checks the names against the machines that there are.
+    /// Builds a partition, and checks that the groups name only machines of the lab.
     pub(crate) fn new(groups: &[Vec<String>], one_way: bool, members: &[Member]) -> Result<Self> {
         ensure!(
             groups.len() >= 2,
@@ -231,7 +234,7 @@ impl Partition {
         Ok(Self { groups: groups.to_vec(), one_way })
     }
 
-    /// Pairs of machines of which the second gets nothing from the first.
+    /// Returns the pairs of sender and receiver between which packets are dropped.
     fn cuts(&self) -> impl Iterator<Item = (&str, &str)> {
         let Self { groups, one_way } = self;
         let pairs = groups.iter().enumerate().flat_map(move |(i, from)| {
@@ -246,7 +249,7 @@ impl Partition {
     }
 }
 
-/// All that is wrong on purpose.
+/// All faults that are injected into a lab.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Faults {
     pub(crate) partition: Option<Partition>,
@@ -254,7 +257,7 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    /// A node is gone for good.
+    /// Removes a node that has left the lab from all faults.
     pub(crate) fn forget(&mut self, node: &str) {
         self.impaired.remove(node);
         if let Some(partition) = &mut self.partition {
@@ -264,7 +267,7 @@ impl Faults {
         }
     }
 
-    /// All tables, by namespace and family. Those without rules are to be taken away.
+    /// Builds all nftables tables, by namespace and family. A table without rules is to be deleted.
     fn tables(&self, layout: &Layout) -> BTreeMap<(String, &'static str), Table> {
         let Self { partition, impaired } = self;
         let places = layout.shaped().map(|(_, place)| place).chain([Place::Flat]);
@@ -275,7 +278,8 @@ impl Faults {
         };
         for (from, to) in partition.iter().flat_map(Partition::cuts) {
             let (source, target) = (layout.place(from), layout.place(to));
-            // Only its own link tells a node from the others that share its home's address.
+            // The nodes of a home share one public address, so only its own link identifies such a
+            // node.
             if target != Place::Flat && (source == Place::Flat || layout.home_of(to).is_some()) {
                 let from = addresses(layout, from, target);
                 add(target, "postrouting", format!("oifname {to:?} ip saddr {from} drop"));
@@ -286,7 +290,7 @@ impl Faults {
                 add(source, "prerouting", format!("iifname {from:?} ip daddr {to} drop"));
                 continue;
             }
-            // What the router's own stack sends or gets is its own or the client's.
+            // Traffic of the router and of the client passes the bridge's input and output hooks.
             match (from, to) {
                 ("router", to) => add(source, "output", format!("oifname {to:?} drop")),
                 (from, "router") => add(source, "input", format!("iifname {from:?} drop")),
@@ -303,7 +307,8 @@ impl Faults {
         }
         for (node, impairment) in impaired {
             if let Some(Share(loss)) = impairment.loss {
-                // nft refuses a bound that is never drawn, as that of `<` is for all packets.
+                // nft refuses a bound outside the generator's range, which `<` would need for a
+                // loss of 100 %.
                 let dice = match loss {
                     0 => continue,
                     _ => format!("numgen random mod {} <= {} drop", Share::ALL, loss - 1),
@@ -315,7 +320,7 @@ impl Faults {
         tables
     }
 
-    /// Makes the switches and the router drop what they should.
+    /// Installs the drop rules in the switches and the router.
     pub(crate) fn apply(&self, lab: &LabName, layout: &Layout) -> Result<()> {
         for ((netns, family), table) in self.tables(layout) {
             let netns = machine::open_netns(lab, &netns)?;
@@ -325,14 +330,14 @@ impl Faults {
         Ok(())
     }
 
-    /// Makes a node's link as bad as it should be.
+    /// Applies the recorded impairment to a node's link.
     pub(crate) fn impair_link(&self, lab: &LabName, layout: &Layout, node: &str) -> Result<()> {
         let Some(impairment) = self.impaired.get(node) else { return Ok(()) };
         let discipline = impairment.discipline().filter(|_| !impairment.needs_process());
         for (end, link) in ends(lab, layout, node)? {
             wire::on_thread_in(&end, || {
                 batch(link, ONE_BY_ONE)?;
-                // None there is no failure.
+                // It is not an error if the link has no queueing discipline yet.
                 let _ = tc(&["qdisc", "del", "dev", link, "root"]);
                 delay::remove(link);
                 if let Some(discipline) = &discipline {
@@ -346,7 +351,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Makes a node's link good again.
+    /// Removes the impairment of a node's link.
     pub(crate) fn clear_link(&mut self, lab: &LabName, layout: &Layout, node: &str) -> Result<()> {
         if self.impaired.remove(node).is_none() {
             return Ok(());
@@ -363,7 +368,7 @@ impl Faults {
     }
 }
 
-/// Says how many packets a link, in the calling thread's namespace, may be given as one.
+/// Limits the segments per GSO packet on a link of the calling thread's namespace.
 fn batch(link: &str, most: &str) -> Result<()> {
     tools::ip(&format!("link set dev {link} gso_max_segs {most}"))
 }
@@ -385,7 +390,7 @@ fn table_of(place: Place) -> (String, &'static str) {
     (place.far_end(), if switched { "bridge" } else { "inet" })
 }
 
-/// The addresses that packets of `machine` have on a link that leads to `place`, as a set of nft.
+/// The addresses that packets of `machine` have on a link that leads to `place`, as an nft set.
 fn addresses(layout: &Layout, machine: &str, place: Place) -> String {
     let client = [CLIENT, vpn::CLIENT];
     let mut all = match machine {
@@ -406,9 +411,9 @@ fn addresses(layout: &Layout, machine: &str, place: Place) -> String {
 struct Table(BTreeMap<&'static str, Vec<String>>);
 
 impl Table {
-    /// The script that makes the table what it should be, or takes it away.
+    /// Returns the nft script that replaces the table, or deletes it if it has no rules.
     fn script(&self, family: &str) -> String {
-        // Declared first: the deletion is good whether or not it is there.
+        // Declare the table first, so that the deletion succeeds even if it did not exist.
         let mut script = format!("table {family} {TABLE}\ndelete table {family} {TABLE}\n");
         if self.0.is_empty() {
             return script;

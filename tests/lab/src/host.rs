@@ -1,5 +1,5 @@
-//! The host that labs share: where their files, cgroups, pins and namespaces are, and the mounts
-//! that a first lab may have to make and the last one takes away again.
+//! The host that labs share: the paths of their files, cgroups, pins and namespaces, and the mounts
+//! that the first lab may have to create and the last lab removes.
 
 use std::{
     fs::{self, File},
@@ -22,17 +22,18 @@ use crate::topology::LabName;
 pub const RUN_DIR: &str = "/run/mesh-lab";
 /// State directories and logs of each lab.
 pub const STATE_DIR: &str = "/var/lib/mesh-lab";
-/// Where `ip netns` looks.
+/// The directory in which `ip netns` finds named namespaces.
 pub const NETNS_DIR: &str = "/run/netns";
 /// Where the host's bpffs belongs.
 pub const BPFFS: &str = "/sys/fs/bpf";
 
-/// What a kernel with CONFIG_BPF_PRELOAD puts into every bpffs: no use of it by anyone.
+/// Files that a kernel with CONFIG_BPF_PRELOAD puts into every bpffs. They do not mean that the
+/// mount is in use.
 const KERNELS_OWN: [&str; 2] = ["maps.debug", "progs.debug"];
-/// How often a condition is looked at while waiting for it.
+/// The interval at which [`wait_for`] polls its condition.
 const POLL: Duration = Duration::from_millis(5);
 
-/// Where one lab keeps its things.
+/// The directories of one lab.
 #[derive(Debug, Clone)]
 pub struct Places {
     /// Sockets, process ids, the lab's record: `/run/mesh-lab/LAB`.
@@ -71,7 +72,7 @@ impl Places {
         self.run.join(format!("{node}.sock"))
     }
 
-    /// A machine's own `/etc/WHAT`.
+    /// The file that is mounted over `/etc/WHAT` in a machine.
     #[must_use]
     pub fn machine_file(&self, member: &str, what: &str) -> PathBuf {
         self.run.join(format!("{member}.{what}"))
@@ -83,13 +84,13 @@ impl Places {
         self.state.join(node)
     }
 
-    /// Where a node's daemon looks for hooks; whoever has some makes it.
+    /// The hooks directory of a node's daemon. A test that installs hooks must create it.
     #[must_use]
     pub fn hooks_dir(&self, node: &str) -> PathBuf {
         self.state_dir(node).join("hooks")
     }
 
-    /// What a node's daemon says.
+    /// The log file of a node's daemon.
     #[must_use]
     pub fn log(&self, node: &str) -> PathBuf {
         self.state.join(format!("{node}.log"))
@@ -101,8 +102,8 @@ impl Places {
         self.cgroup.join(member)
     }
 
-    /// The leaf for everything of a machine that is not a task: a cgroup with processes of its own
-    /// cannot hand controllers to its children (cgroup-v2, "No Internal Process Constraint").
+    /// The leaf cgroup for a machine's processes other than tasks. A cgroup with processes of its
+    /// own cannot hand controllers to its children (cgroup-v2, "No Internal Process Constraint").
     #[must_use]
     pub fn system_cgroup(&self, member: &str) -> PathBuf {
         self.cgroup_of(member).join("system")
@@ -133,8 +134,8 @@ pub fn cgroup_root() -> Result<PathBuf> {
     Ok(found.point)
 }
 
-/// Where a cgroup of the cgroup2 mount has version 1 hierarchies beside it: daemons limit tasks
-/// there.
+/// Returns the cgroups of the same path as `cgroup` in the version 1 hierarchies. On a hybrid host,
+/// daemons set their tasks' limits there.
 pub(crate) fn twins(cgroup: &Path) -> Result<Vec<PathBuf>> {
     let root = cgroup_root()?;
     let Ok(below) = cgroup.strip_prefix(&root) else { return Ok(Vec::new()) };
@@ -163,7 +164,7 @@ fn parse_mount(line: &str) -> Option<Mount> {
     Some(Mount { point: PathBuf::from(unescape(point)), kind: kind.to_owned() })
 }
 
-/// Blanks and backslashes stand as three octal digits in mountinfo.
+/// Decodes the octal escapes that mountinfo uses for whitespace and backslashes.
 fn unescape(field: &str) -> String {
     [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
         .iter()
@@ -176,7 +177,7 @@ pub fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// Waits until `ready` says so.
+/// Polls `ready` until it returns true.
 ///
 /// # Errors
 /// When `ready` fails, or `what` did not come true in time.
@@ -195,8 +196,9 @@ pub fn wait_for(
     Ok(())
 }
 
-/// An exclusive lock on a directory, held while this lives. The directory may be removed and made
-/// again by others between opening and locking; only a lock on what is there now counts.
+/// An exclusive lock on a directory, held until this value is dropped. Another process may remove
+/// and recreate the directory between our open and our lock, so a lock counts only if the path
+/// still leads to the locked inode.
 #[derive(Debug)]
 pub(crate) struct DirLock(#[expect(dead_code, reason = "held, not read")] File);
 
@@ -245,12 +247,12 @@ fn is_same(file: &File, dir: &Path) -> bool {
     }
 }
 
-/// Says that a mount is a lab's own doing.
+/// The path of the marker file which records that a lab created a mount.
 fn marker(of: &str) -> PathBuf {
     Path::new(RUN_DIR).join(format!(".mounted-{of}"))
 }
 
-/// Makes the host's bpffs and `/run/netns` ready, remembering what was not there before.
+/// Mounts the host's bpffs and `/run/netns` if needed, and records which of them it mounted.
 pub(crate) fn prepare_mounts() -> Result<()> {
     let _lock = DirLock::wait(Path::new(RUN_DIR))?;
     if !is_bpffs() {
@@ -276,7 +278,8 @@ pub(crate) fn prepare_mounts() -> Result<()> {
     Ok(())
 }
 
-/// Takes away what labs made on the host, once the last lab is gone. What others use by now stays.
+/// Removes the mounts that labs created on the host, once the last lab is gone. A mount that other
+/// programs have started to use stays.
 pub(crate) fn release_mounts() -> Result<()> {
     let run = Path::new(RUN_DIR);
     let _lock = DirLock::wait(run)?;
@@ -300,7 +303,7 @@ pub(crate) fn release_mounts() -> Result<()> {
         }
         fs::remove_file(&marker).with_context(|| format!("remove {}", marker.display()))?;
     }
-    // Not if another lab begins this moment: its directory keeps this one.
+    // These calls fail harmlessly if another lab has just created its directories.
     let _ = fs::remove_dir(run);
     let _ = fs::remove_dir(STATE_DIR);
     Ok(())
@@ -310,7 +313,7 @@ fn is_bpffs() -> bool {
     statfs(BPFFS).is_ok_and(|s| s.filesystem_type() == BPF_FS_MAGIC)
 }
 
-/// Names in a directory; none if it does not exist.
+/// Lists the names in a directory, sorted. A missing directory counts as empty.
 pub(crate) fn list(dir: &Path) -> Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -326,7 +329,7 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Writes a whole file or nothing: readers never see half of it.
+/// Writes a file atomically, so that readers never see half of it.
 pub(crate) fn write_whole(path: &Path, text: &str) -> Result<()> {
     let temporary = path.with_extension("new");
     fs::write(&temporary, text).with_context(|| format!("write {}", temporary.display()))?;

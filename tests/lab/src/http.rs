@@ -1,5 +1,5 @@
-//! A request to a daemon's unix socket: one per connection, bodies whole in memory. That is all
-//! that a lab needs, and it needs it without a runtime.
+//! A minimal HTTP client for a daemon's unix socket: one request per connection, with whole bodies
+//! in memory. A lab needs no more, and this needs no async runtime.
 
 use std::{
     io::{self, Read, Write},
@@ -11,10 +11,10 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-/// Largest answer that is read.
+/// The most bytes of a response that are read.
 const ANSWER_MAX: u64 = 64 << 20;
 
-/// What came back.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The HTTP status.
@@ -36,7 +36,7 @@ impl Answer {
             .with_context(|| format!("not JSON: {:?}", String::from_utf8_lossy(&self.body)))
     }
 
-    /// The daemon's own words for what went wrong.
+    /// The daemon's error message.
     #[must_use]
     pub fn message(&self) -> String {
         let message = self.json().ok().and_then(|v| v["message"].as_str().map(str::to_owned));
@@ -44,10 +44,10 @@ impl Answer {
     }
 }
 
-/// Sends one request with a raw body and waits for the whole answer.
+/// Sends one request with a raw body and waits for the whole response.
 ///
 /// # Errors
-/// When the daemon is not there, or silent for `patience`, or does not speak HTTP.
+/// When the daemon is unreachable, is silent for the timeout `patience`, or does not speak HTTP.
 pub fn send(
     socket: &Path,
     method: &str,
@@ -79,7 +79,7 @@ pub fn send(
     parse(&raw).with_context(|| format!("answer to {method} {path}"))
 }
 
-/// Sends one request with JSON and fails on any status but 2xx, in the daemon's words.
+/// Sends one JSON request. Any status but 2xx is an error that carries the daemon's message.
 ///
 /// # Errors
 /// As [`send`], and when the daemon refuses.
@@ -125,7 +125,7 @@ pub fn parse(raw: &[u8]) -> Result<Answer> {
     Ok(Answer { status, body })
 }
 
-/// RFC 9112 section 7.1, without trailers.
+/// Decodes a chunked body (RFC 9112 section 7.1). Trailers are not supported.
 fn join_chunks(mut rest: &[u8]) -> Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {

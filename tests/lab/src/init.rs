@@ -1,5 +1,6 @@
-//! The init of a machine: makes its namespaces, sets up what is seen inside, and stays. On the
-//! client it also serves the world outside.
+//! The init process of a machine. It creates the machine's namespaces, sets up its files and
+//! mounts, and keeps them alive. On the client it also runs the servers that simulate the outside
+//! world.
 
 use std::{
     fs,
@@ -26,8 +27,8 @@ use crate::{
     wire,
 };
 
-/// Runs as the init of machine `name`, and returns only with an error. Says `ready` on its output
-/// once the namespaces are as they should be, or the error in one line.
+/// Runs as the init of machine `name`, and returns only with an error. Prints `ready` once the
+/// namespaces are set up, or else the error in one line.
 ///
 /// # Errors
 /// When the machine cannot be set up.
@@ -51,7 +52,7 @@ pub fn run_init(lab: &LabName, name: &str) -> Result<()> {
 
 fn set_up(lab: &LabName, name: &str) -> Result<Option<Outside>> {
     let places = Places::of(lab)?;
-    // First of all, so that `down` ends this process from here on, whoever dies in between.
+    // Join the cgroup first, so that `down` can kill this process even if `up` dies.
     join_cgroup(&places.system_cgroup(name))?;
     let record = Record::read(&places)?;
     let members = record.members();
@@ -65,9 +66,8 @@ fn set_up(lab: &LabName, name: &str) -> Result<Option<Outside>> {
     (me.role == Role::Client).then(Outside::bind).transpose()
 }
 
-/// Duplicate address detection would keep IPv6 addresses unusable for a second; there is nobody
-/// else here who could have them. The router forwards, and nobody else does, whatever this machine
-/// does.
+/// Turns off duplicate address detection, which would keep IPv6 addresses unusable for a second
+/// although a lab has no duplicates. Only the router forwards, whatever the host's own setting is.
 fn set_sysctls(role: Role) -> Result<()> {
     let mut settings = vec![
         ("ipv6/conf/all/accept_dad", "0"),
@@ -85,8 +85,9 @@ fn set_sysctls(role: Role) -> Result<()> {
 /// Gives the machine its own `/etc/hostname`, `hosts` and `resolv.conf`.
 fn set_files(places: &Places, me: &Member, members: &[Member]) -> Result<()> {
     let none = None::<&str>;
-    // Slave: what the host unmounts goes here too (else a namespace of another lab would live as
-    // long as this machine), what is mounted here does not show outside.
+    // With slave propagation, mounts made here stay invisible to the host, while the host's
+    // unmounts apply here too. Otherwise this machine would keep the namespaces of other labs
+    // alive.
     mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)
         .context("keep mounts apart from the host's")?;
     let files = [
@@ -119,7 +120,7 @@ fn hosts(members: &[Member]) -> String {
     hosts
 }
 
-/// Tells every machine that is up of all machines: what they have mounted is written in place.
+/// Rewrites every machine's hosts file. It writes in place, because the files are bind-mounted.
 pub(crate) fn update_hosts(places: &Places, members: &[Member]) -> Result<()> {
     for member in members {
         let path = places.machine_file(&member.name, "hosts");
@@ -131,7 +132,8 @@ pub(crate) fn update_hosts(places: &Places, members: &[Member]) -> Result<()> {
     Ok(())
 }
 
-/// A sysfs that shows this machine's links, with the host's cgroups, bpffs and security modules.
+/// Mounts a sysfs that shows this machine's links, and keeps the host's cgroups, bpffs and security
+/// modules below it.
 fn remount_sys() -> Result<()> {
     let none = None::<&str>;
     let cgroup = host::cgroup_root()?;

@@ -1,4 +1,5 @@
-//! A lab as its users handle it: up, what is in it, its daemons and links.
+//! The public interface of a lab: bringing it up, listing its machines, and controlling its daemons
+//! and links.
 
 use std::{
     collections::BTreeMap,
@@ -26,14 +27,14 @@ use crate::{
     wire,
 };
 
-/// What `up` is asked for.
+/// The options of `lab up`.
 #[derive(Debug, Clone)]
 pub struct UpOptions {
     /// How many machines, and the underlay's MTU.
     pub topology: Topology,
     /// Whether to form a cluster, or leave that to the user.
     pub cluster: bool,
-    /// The `meshctl` that machines are run by; `meshd` is beside it.
+    /// The `meshctl` that runs the machines. `meshd` must be in the same directory.
     pub meshctl: PathBuf,
     /// Arguments added to every daemon's own.
     pub meshd_args: Vec<String>,
@@ -41,20 +42,20 @@ pub struct UpOptions {
     pub registry: bool,
 }
 
-/// What is remembered of a lab. All else is found by name.
+/// The persisted description of a lab. Everything else is found by name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) topology: Topology,
     pub(crate) meshctl: PathBuf,
     pub(crate) meshd: PathBuf,
-    /// Nodes whose daemon is another program.
+    /// The nodes that run a different `meshd`, each with its path.
     #[serde(default)]
     pub(crate) other_meshds: BTreeMap<String, PathBuf>,
     pub(crate) meshd_args: Vec<String>,
-    /// What single nodes' daemons have besides.
+    /// Extra daemon arguments of individual nodes.
     #[serde(default)]
     pub(crate) node_args: BTreeMap<String, Vec<String>>,
-    /// Names of the nodes that there are now.
+    /// The names of the current nodes.
     nodes: Vec<String>,
     #[serde(default)]
     pub(crate) faults: Faults,
@@ -82,11 +83,11 @@ impl Record {
     }
 }
 
-/// What a machine is doing.
+/// The state of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// The daemon lives (client and router: the machine does).
+    /// The daemon is running. For the client and the router, the machine is up.
     Running,
     /// The machine is up, its daemon is not.
     Stopped,
@@ -111,7 +112,7 @@ impl NodeState {
 pub struct Row {
     /// Its name and hostname.
     pub name: String,
-    /// What it is in the lab.
+    /// Its role in the lab.
     pub role: Role,
     /// The IPv4 address at which others see it.
     pub address: Ipv4Addr,
@@ -119,9 +120,9 @@ pub struct Row {
     pub address6: std::net::Ipv6Addr,
     /// Its network namespace.
     pub netns: String,
-    /// The daemon, if it lives; none for client and router.
+    /// The daemon's pid, if it is running. The client and the router have none.
     pub pid: Option<i32>,
-    /// What it is doing.
+    /// Its current state.
     pub state: NodeState,
     /// The API's socket; none for client and router.
     pub socket: Option<PathBuf>,
@@ -138,13 +139,15 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Builds a lab and waits until its nodes are Ready; `progress` hears of every step done.
+    /// Builds a lab and waits until its nodes are Ready. Calls `progress` after each step.
     ///
-    /// A lab that fails to come up is left as it is, for a look at its logs; `down` clears it.
+    /// A lab that fails to come up is left in place so that its logs can be read; `down` removes
+    /// it.
     ///
     /// # Errors
-    /// Before anything was changed: without root, on a machine that lacks something, with a name
-    /// that is taken. Later: with the step that failed, and the end of the log of its daemon.
+    /// Fails without changing anything if the caller is not root, the host lacks a requirement, or
+    /// the name is taken. A later error names the failed step and quotes the end of the daemon's
+    /// log.
     pub fn up(name: &LabName, options: UpOptions, progress: &dyn Fn(&str)) -> Result<Self> {
         Self::up_shaped(name, options, &Shapes::default(), progress)
     }
@@ -203,10 +206,10 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A lab that is there.
+    /// Opens an existing lab.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// When no lab has that name.
     pub fn open(name: &LabName) -> Result<Self> {
         let places = Places::of(name)?;
         ensure!(
@@ -230,7 +233,7 @@ impl Lab {
 
         let router = machine::open_netns(&self.name, "router")?;
         wire::set_up_router(&router)?;
-        // The client is first: a node on the VPN takes it there too.
+        // Connect the client first, because connecting a VPN node also puts the client on the VPN.
         let (client, nodes) = (self.member("client")?, self.nodes());
         for member in std::iter::once(&client).chain(&nodes) {
             self.connect(member)?;
@@ -263,10 +266,10 @@ impl Lab {
         daemon::wait_until_up(&self.places, &node.name)
     }
 
-    /// Makes a cluster of all nodes, and waits until they are Ready.
+    /// Forms a cluster of all nodes, and waits until they are Ready.
     ///
     /// # Errors
-    /// When one is in a cluster already, or does not come up.
+    /// When a node is already in a cluster, or does not come up.
     pub fn form_cluster(&self, progress: &dyn Fn(&str)) -> Result<()> {
         let nodes = self.nodes();
         let (first, others) = nodes.split_first().context("a lab has at least one manager")?;
@@ -288,7 +291,7 @@ impl Lab {
         &self.name
     }
 
-    /// Where the lab keeps its things.
+    /// The lab's directories.
     #[must_use]
     pub fn places(&self) -> &Places {
         &self.places
@@ -300,12 +303,12 @@ impl Lab {
         self.record.topology
     }
 
-    /// What is remembered of it now: another process may have made it grow or shrink.
+    /// Rereads the record, because another process may have added or removed nodes.
     fn record_now(&self) -> Record {
         Record::read(&self.places).unwrap_or_else(|_| self.record.clone())
     }
 
-    /// All machines that there are now.
+    /// The lab's current machines.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.record_now().members()
@@ -356,7 +359,7 @@ impl Lab {
         Ok(self.record_now().layout.local_address(&self.node(node)?))
     }
 
-    /// What every machine is and does.
+    /// Returns the rows of `lab ps`, one for each machine.
     #[must_use]
     pub fn ps(&self) -> Vec<Row> {
         self.members().into_iter().map(|member| self.row(member)).collect()
@@ -384,7 +387,7 @@ impl Lab {
         }
     }
 
-    /// Asks a node's API.
+    /// Sends a request to a node's API.
     ///
     /// # Errors
     /// As [`http::call`].
@@ -406,10 +409,11 @@ impl Lab {
         exec
     }
 
-    /// Runs `work` on a thread inside a machine's network namespace: what it opens, it opens there.
+    /// Runs `work` on a thread inside a machine's network namespace, so that its sockets belong to
+    /// that machine.
     ///
     /// # Errors
-    /// When there is no such machine, or it is down, and those of `work`.
+    /// When the machine does not exist or is down, or `work` fails.
     pub fn inside<T: Send>(
         &self,
         member: &str,
@@ -419,10 +423,10 @@ impl Lab {
         wire::on_thread_in(&netns, work)
     }
 
-    /// The same inside the network namespace at `path`: a task's, say.
+    /// Runs `work` on a thread inside the network namespace at `path`, such as a task's.
     ///
     /// # Errors
-    /// When there is no such namespace, and those of `work`.
+    /// When the namespace does not exist, or `work` fails.
     pub fn inside_netns<T: Send>(
         path: &Path,
         work: impl FnOnce() -> Result<T> + Send,
@@ -437,12 +441,12 @@ impl Lab {
     /// When there is no such node.
     pub fn daemon_command(&self, node: &str, extra: &[String]) -> Result<Command> {
         let mut meshd = daemon::command(&self.record, &self.places, &self.node(node)?, extra);
-        // All nodes have one `/run/netns`.
+        // All nodes share `/run/netns`, so each needs its own name for its IPVS namespace.
         meshd.env("MESH_IPVS_NETNS", self.name.ipvs_netns(node));
         Ok(meshd)
     }
 
-    /// Ends a node's daemon if it runs, and starts it with arguments added to its own, this once.
+    /// Stops a node's daemon if it is running, and starts it with `extra_args` for this start only.
     ///
     /// # Errors
     /// When there is no such node, its machine is down, or the daemon does not answer in time.
@@ -454,8 +458,8 @@ impl Lab {
         self.start_daemon(&node, extra_args)
     }
 
-    /// Ends a node's daemon if it runs, and starts another `meshd` there, which its later starts
-    /// take too; with arguments added to its own, this once.
+    /// Stops a node's daemon if it is running, and starts another `meshd` in its place. Later
+    /// starts use that program too, but `extra_args` apply to this start only.
     ///
     /// # Errors
     /// As [`Self::restart_daemon_with`].
@@ -479,7 +483,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Ends a node's daemon; its tasks run on.
+    /// Stops or kills a node's daemon. Its tasks keep running.
     ///
     /// # Errors
     /// When there is no such node, or the daemon does not end in time.
@@ -489,7 +493,7 @@ impl Lab {
         daemon::end(&self.places, &node.name, how)
     }
 
-    /// Starts a node's daemon, and before it the machine if that is gone. One that runs is left.
+    /// Starts a node's daemon unless it is running. Boots the machine first if it has crashed.
     ///
     /// # Errors
     /// When there is no such node, or the daemon does not answer in time.
@@ -510,23 +514,24 @@ impl Lab {
         Ok(())
     }
 
-    /// The sudden death of a machine; only its disk, the state directory, stays.
+    /// Simulates the crash of a machine. Only its disk, the state directory, survives.
     ///
     /// # Errors
-    /// When there is no such node, or something of it will not go.
+    /// When there is no such node, or one of its resources cannot be removed.
     pub fn crash(&self, node: &str) -> Result<()> {
         let node = self.node(node)?;
         let _lock = DirLock::wait(&self.places.run)?;
         self.clear_machine(&node)
     }
 
-    /// The link first: nothing that the dying machine does in its last moment gets out.
+    /// Removes a machine, starting with its link, so that no packet gets out while its processes
+    /// die.
     fn clear_machine(&self, node: &Member) -> Result<()> {
         if host::netns_path(&self.name.netns(&node.name)).exists() {
             let place = self.place(node);
             let far_end = machine::open_netns(&self.name, &place.far_end())?;
             if let Err(e) = wire::remove_port(&far_end, &node.name, place == Place::Flat) {
-                // A crash of a crashed node: its link is gone.
+                // If the node had already crashed, its link is gone, which is no error.
                 ensure!(machine::init_pid(&self.places, &node.name).is_none(), "{}", whole(&e));
             }
         }
@@ -590,14 +595,14 @@ impl Lab {
         home.with_context(|| format!("{node} has the shape {shape}: only a home has such a router"))
     }
 
-    /// Splits the underlay into groups of machines that do not reach each other; with `one_way`
-    /// only what the first group sends to the others is lost. It takes the place of an earlier
-    /// partition. A machine in no group reaches all and is reached by all; the client is behind
-    /// the router and is cut off with it, if that is named.
+    /// Splits the underlay into groups of machines that cannot reach each other, replacing any
+    /// earlier partition. With `one_way`, only packets from the first group to the others are
+    /// dropped. A machine in no group is not affected. The client is behind the router, so cutting
+    /// off the router cuts off the client too.
     ///
     /// # Errors
-    /// Before anything was changed: with fewer than two groups, and names that are unknown or
-    /// twice there.
+    /// Fails without changing anything if there are fewer than two groups, or a name is unknown or
+    /// repeated.
     pub fn partition(&self, groups: &[Vec<String>], one_way: bool) -> Result<()> {
         let _lock = DirLock::wait(&self.places.run)?;
         let mut record = Record::read(&self.places)?;
@@ -605,10 +610,10 @@ impl Lab {
         self.apply_faults(&record)
     }
 
-    /// Ends a partition; without one there is nothing to do. Impaired links stay so.
+    /// Ends the partition, if there is one. Impaired links stay impaired.
     ///
     /// # Errors
-    /// When the switch will not change.
+    /// When the drop rules cannot be updated.
     pub fn heal(&self) -> Result<()> {
         let _lock = DirLock::wait(&self.places.run)?;
         let mut record = Record::read(&self.places)?;
@@ -616,17 +621,17 @@ impl Lab {
         self.apply_faults(&record)
     }
 
-    /// Makes the switch do as the record says, and remembers it.
+    /// Installs the record's drop rules, and persists the record.
     fn apply_faults(&self, record: &Record) -> Result<()> {
         record.faults.apply(&self.name, &record.layout)?;
         record.write(&self.places)
     }
 
-    /// Makes a node's link bad, in place of what was wrong with it before.
+    /// Impairs a node's link, replacing any earlier impairment.
     ///
     /// # Errors
-    /// Before anything was changed: when there is no such node, its machine is down, or this
-    /// machine cannot do what is asked.
+    /// Fails without changing anything if the node does not exist or is down, or the host cannot
+    /// apply the impairment.
     pub fn impair(&self, node: &str, impairment: Impairment) -> Result<()> {
         let node = self.node(node)?;
         impairment.check()?;
@@ -647,7 +652,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Makes a node's link good again.
+    /// Removes the impairment of a node's link.
     ///
     /// # Errors
     /// When there is no such node, or its machine is down.
@@ -660,10 +665,10 @@ impl Lab {
         self.apply_faults(&record)
     }
 
-    /// Writes what a node's underlay link carries to `out` as pcap, until `stop` is readable.
+    /// Writes the packets of a node's underlay link to `out` as pcap, until `stop` is readable.
     ///
     /// # Errors
-    /// When there is no such node, its machine is down, or `out` takes no more.
+    /// When there is no such node, its machine is down, or writing to `out` fails.
     pub fn capture(
         &self,
         node: &str,
@@ -679,8 +684,8 @@ impl Lab {
             .with_context(|| format!("capture on {}", node.name))
     }
 
-    /// Adds the next node that is free. If the lab has a cluster the node joins it, and is waited
-    /// for until it is Ready.
+    /// Adds a node under the first free name. If the lab has a cluster, joins the node to it and
+    /// waits until the node is Ready.
     ///
     /// # Errors
     /// When the lab is full, the cluster has no majority, or the node does not come up.
@@ -739,11 +744,12 @@ impl Lab {
         Ok(node)
     }
 
-    /// Takes a node out of the cluster, then out of the lab, with all that it has.
+    /// Removes a node from the cluster, and then deletes its machine, state and logs.
     ///
     /// # Errors
-    /// Before anything was changed: when there is no such node, it is the last manager, or no other
-    /// manager can remove it. Later: when the node does not leave, or something of it will not go.
+    /// Fails without changing anything if the node does not exist, is the last manager, or no other
+    /// manager can remove it. Fails later if the node does not leave, or a resource cannot be
+    /// removed.
     pub fn remove_node(&self, node: &str) -> Result<()> {
         let node = self.node(node)?;
         let _lock = DirLock::wait(&self.places.run)?;
@@ -783,7 +789,7 @@ impl Lab {
         init::update_hosts(&self.places, &record.members())
     }
 
-    /// The `meshctl` that this lab's machines are run by.
+    /// The `meshctl` that runs this lab's machines.
     #[must_use]
     pub fn meshctl(&self) -> &Path {
         &self.record.meshctl
@@ -794,7 +800,7 @@ fn names(members: &[Member]) -> String {
     members.iter().map(|m| m.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// Does `work` for all members at once; the first error counts.
+/// Runs `work` for all members in parallel, and returns the first error.
 fn in_parallel(members: &[Member], work: impl Fn(&Member) -> Result<()> + Sync) -> Result<()> {
     thread::scope(|scope| {
         let workers: Vec<_> = members.iter().map(|m| scope.spawn(|| work(m))).collect();

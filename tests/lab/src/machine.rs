@@ -1,5 +1,5 @@
-//! A machine of a lab: its cgroup, and the init process that holds its namespaces. Entering it,
-//! and ending it.
+//! Boots, enters and kills the machines of a lab. A machine is a cgroup and an init process that
+//! holds its namespaces.
 
 use std::{
     fs::{self, File},
@@ -36,7 +36,7 @@ pub(crate) fn boot(meshctl: &Path, lab: &LabName, places: &Places, member: &str)
     name_netns(&lab.netns(member), &format!("/proc/{pid}/ns/net"))
 }
 
-/// Starts `meshctl lab COMMAND MEMBER`, which stays, and waits until it says that it is ready.
+/// Starts the long-running helper `meshctl lab COMMAND MEMBER`, and waits until it prints `ready`.
 pub(crate) fn start_helper(
     meshctl: &Path,
     lab: &LabName,
@@ -59,7 +59,8 @@ pub(crate) fn start_helper(
         BufReader::new(stdout).read_line(&mut said).context("read from the machine's helper")?;
     }
     if said.trim() != "ready" {
-        // The one line is its error; a silent end leaves only the status.
+        // Any other line is the helper's error. If it printed nothing, only its exit status is
+        // known.
         let status = helper.wait().context("wait for the machine's helper")?;
         bail!("machine {member} does not come up: {} ({status})", said.trim());
     }
@@ -82,7 +83,7 @@ fn name_netns(netns: &str, source: &str) -> Result<()> {
         .with_context(|| format!("bind {source} to {}", path.display()))
 }
 
-/// Takes the name away; the namespace ends with its last process.
+/// Removes a namespace's name. The namespace itself ends with its last process.
 pub(crate) fn forget_netns(netns: &str) -> Result<()> {
     let path = netns_path(netns);
     match umount2(&path, MntFlags::MNT_DETACH) {
@@ -104,17 +105,18 @@ fn init_pid_file(places: &Places, member: &str) -> PathBuf {
     places.run.join(format!("{member}.init"))
 }
 
-/// The machine's init, if it lives.
+/// Returns the pid of the machine's init, if it is running.
 pub(crate) fn init_pid(places: &Places, member: &str) -> Option<Pid> {
     live_pid(&init_pid_file(places, member), &places.cgroup_of(member))
 }
 
-/// The process that `file` names, if it still is one of cgroup `cgroup`: numbers are used again.
+/// Returns the pid in `file` if that process is alive and in `cgroup`. The cgroup is checked
+/// because pids are reused.
 pub(crate) fn live_pid(file: &Path, cgroup: &Path) -> Option<Pid> {
     let pid: i32 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
     let root = host::cgroup_root().ok()?;
     let below = cgroup.strip_prefix(&root).ok()?;
-    // A zombie child of ours is no daemon any more; one of others is reaped by them.
+    // Reap the process if it is our own zombie child. Other zombies are reaped by their parents.
     let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let state = stat.rsplit(") ").next()?.chars().next()?;
@@ -123,7 +125,7 @@ pub(crate) fn live_pid(file: &Path, cgroup: &Path) -> Option<Pid> {
         .lines()
         .filter_map(|line| line.strip_prefix("0::/"))
         .any(|path| Path::new(path).starts_with(below));
-    // Its first thread may have ended while others still hold its sockets: it is not gone yet.
+    // The main thread may be a zombie while other threads still hold the process's sockets.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     (ours && (threads > 1 || !matches!(state, 'Z' | 'X'))).then(|| Pid::from_raw(pid))
 }
@@ -135,7 +137,7 @@ pub(crate) fn kill_cgroup(cgroup: &Path) -> Result<()> {
     }
     let events = cgroup.join("cgroup.events");
     wait_for(&format!("the end of all processes in {}", cgroup.display()), BOOT_DEADLINE, || {
-        // Each time anew: an init whose `up` was killed may join after one kill.
+        // Kill again at each poll: an init whose `up` was killed may join the cgroup late.
         kill(cgroup)?;
         let text = fs::read_to_string(&events).unwrap_or_default();
         Ok(!text.lines().any(|line| line == "populated 1"))
@@ -166,7 +168,8 @@ fn remove_tree(cgroup: &Path) -> Result<()> {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(true),
             Err(e) if e.kind() == std::io::ErrorKind::ResourceBusy => {
-                // By who joined since all were killed. Version 1 hierarchies have no such file.
+                // A process may have joined since the last kill. Version 1 has no `cgroup.kill`, so
+                // errors are ignored.
                 let _ = kill(cgroup);
                 Ok(false)
             }
@@ -175,8 +178,9 @@ fn remove_tree(cgroup: &Path) -> Result<()> {
     })
 }
 
-/// Moves the calling process into a machine: its cgroup and namespaces. What it executes next runs
-/// there. The process must have one thread: the kernel lets nobody else change mount namespaces.
+/// Moves the calling process into a machine's cgroup and namespaces, so that the program it
+/// executes next runs there. The process must be single-threaded, or the kernel refuses to change
+/// its mount namespace.
 ///
 /// # Errors
 /// When there is no such machine, or it is down.
@@ -187,7 +191,7 @@ pub fn enter(lab: &LabName, places: &Places, member: &str) -> Result<()> {
     let Some(init) = init_pid(places, member) else {
         bail!("{member} is down; `meshctl lab node {member} start --name {lab}` brings it back");
     };
-    // All opened first: after the mount namespace, /proc may be another one.
+    // Open all namespaces first, because /proc may differ in the machine's mount namespace.
     let open = |kind: &str| {
         let path = format!("/proc/{init}/ns/{kind}");
         File::open(&path).with_context(|| format!("open {path}"))
@@ -203,7 +207,8 @@ pub fn enter(lab: &LabName, places: &Places, member: &str) -> Result<()> {
         setns(&file, flag).with_context(|| format!("enter the namespaces of {member}"))?;
     }
     if let Some(here) = here {
-        // Joining a mount namespace goes to its root. A directory that is not there is no harm.
+        // Joining a mount namespace resets the working directory to `/`. Restore it if it exists
+        // here.
         let _ = std::env::set_current_dir(here);
     }
     Ok(())

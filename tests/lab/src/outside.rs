@@ -22,7 +22,7 @@ use crate::topology::{CLIENT, CLIENT6};
 
 /// The zone served.
 pub const ZONE: &str = "example.test";
-/// The name with so many addresses that its answer needs TCP.
+/// The number of addresses of `many.example.test`: so many that the answer needs TCP.
 pub const MANY: u8 = 40;
 /// A connection that is silent for so long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -42,10 +42,10 @@ pub struct Outside {
 }
 
 impl Outside {
-    /// Takes the ports.
+    /// Binds the servers' ports.
     ///
     /// # Errors
-    /// When one of them is taken.
+    /// When a port is in use.
     pub fn bind() -> Result<Self> {
         let udp =
             |port| UdpSocket::bind(&any(port)[..]).with_context(|| format!("bind UDP port {port}"));
@@ -94,7 +94,7 @@ impl Outside {
     }
 }
 
-/// Both families by one socket, or IPv4 alone on a kernel without IPv6.
+/// The wildcard addresses to try in order: dual-stack, then IPv4 for a kernel without IPv6.
 fn any(port: u16) -> [SocketAddr; 2] {
     [SocketAddr::from(([0_u16; 8], port)), SocketAddr::from(([0_u8; 4], port))]
 }
@@ -105,7 +105,7 @@ fn each_datagram(
 ) -> io::Result<()> {
     let mut buffer = [0; 65536];
     loop {
-        // An earlier answer's ICMP error shows up here; the next client is not to blame for it.
+        // An ICMP error for an earlier reply is reported here, and must not stop the server.
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
         if let Some(answer) = answer(&buffer[..length], from) {
             let _ = socket.send_to(&answer, from);
@@ -121,7 +121,7 @@ fn each_connection(
         let Ok((stream, _)) = listener.accept() else { continue };
         stream.set_read_timeout(Some(IDLE_MAX))?;
         stream.set_write_timeout(Some(IDLE_MAX))?;
-        // A broken connection is its client's business.
+        // An error on one connection affects only that client, so it is ignored.
         let _ = thread::Builder::new().spawn(move || drop(serve(stream)));
     }
 }
@@ -132,7 +132,7 @@ fn whoami(client: SocketAddr, server: SocketAddr, protocol: &str) -> String {
 }
 
 fn serve_http(mut stream: TcpStream) -> io::Result<()> {
-    /// A request's head is not longer.
+    /// The most bytes of a request's head that are read.
     const HEAD_MAX: u64 = 16 << 10;
     let body = whoami(stream.peer_addr()?, stream.local_addr()?, "tcp");
     let mut reader = BufReader::new(stream.try_clone()?).take(HEAD_MAX);
@@ -227,9 +227,9 @@ fn question(query: &[u8]) -> Option<Question> {
     Some(Question { name: labels.join("."), kind, end: at + 4 })
 }
 
-/// Answers one DNS query of at most one question, authoritative for [`ZONE`], refusing all else.
-/// An answer longer than `size_max` is cut to nothing with the TC bit (RFC 2181 section 9).
-/// `None` for what is no query at all.
+/// Answers a DNS query with one question. The server is authoritative for [`ZONE`] and refuses
+/// other zones. An answer longer than `size_max` is sent without records and with the TC bit (RFC
+/// 2181 section 9). Returns `None` if the input is not a query.
 #[must_use]
 pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
     let header: [u8; 12] = query.get(..12)?.try_into().ok()?;
@@ -254,7 +254,7 @@ pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
     };
     let negative = records.is_empty() && matches!(rcode, code::NO_ERROR | code::NO_SUCH_NAME);
     let mut out = Vec::from(&header[..2]);
-    // QR, AA; RD as asked; no recursion here.
+    // Set QR and AA, and copy the opcode and RD from the query. RA stays clear: we do not recurse.
     out.extend([0x84 | header[2] & 0x79, rcode]);
     out.extend(if question_end > 12 { [0, 1] } else { [0, 0] });
     out.extend(u16::try_from(records.len()).ok()?.to_be_bytes());
@@ -288,18 +288,19 @@ fn matching(all: &[IpAddr], asked: u16) -> Vec<Vec<u8>> {
     records
 }
 
-/// Class IN, TTL 60 s.
+/// Encodes a record of class IN with a TTL of 60 s.
 fn record(name: &[u8], kind: u16, data: &[u8]) -> Vec<u8> {
     let mut out = name.to_vec();
     out.extend(kind.to_be_bytes());
     out.extend([0, 1, 0, 0, 0, 60]);
-    // Never longer than an SOA of this zone.
+    // The length always fits, since the longest data is this zone's SOA.
     out.extend(u16::try_from(data.len()).unwrap_or(u16::MAX).to_be_bytes());
     out.extend(data);
     out
 }
 
-/// For negative answers (RFC 2308 section 3): its minimum, 5 s, is how long they hold.
+/// The SOA record for negative answers (RFC 2308 section 3). Its minimum field lets resolvers cache
+/// them for 5 s.
 fn soa() -> Vec<u8> {
     let zone: Vec<u8> = ZONE
         .split('.')
@@ -316,7 +317,8 @@ fn soa() -> Vec<u8> {
     record(&zone, kind::SOA, &data)
 }
 
-/// Asks the server at `server` for nothing but to say who asks; for tests and demos outside labs.
+/// Connects to the echo server and returns its first line, which names the client's address. It
+/// serves tests and demos outside labs.
 ///
 /// # Errors
 /// When the server does not answer.
@@ -344,7 +346,7 @@ mod tests {
         out
     }
 
-    /// Id, response code, TC, answers, authorities.
+    /// Returns the answer's id, response code, TC bit, and counts of answer and authority records.
     fn facts(name: &str, kind: u16, max: usize) -> (u16, u8, bool, u8, u8) {
         let a = answer(&query(name, kind), max).unwrap();
         (u16::from_be_bytes([a[0], a[1]]), a[3] & 0xf, a[2] & 2 != 0, a[7], a[9])

@@ -1,4 +1,4 @@
-//! What a lab needs of the machine, looked at before anything is changed.
+//! Checks that the host meets a lab's requirements, before anything is changed.
 
 use std::{fs, path::Path};
 
@@ -11,7 +11,7 @@ use crate::{
 };
 use mesh_types::whole;
 
-/// Says everything that is missing, each with its remedy, in one error.
+/// Reports every missing requirement, each with its remedy, in one error.
 pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
     if !host::is_root() {
         bail!(
@@ -23,7 +23,8 @@ pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
     if !meshd.exists() {
         missing.push(format!("{}: build it with `cargo build --release`", meshd.display()));
     }
-    // Its `cgroup.kill` is of 5.14, before the oldest kernel that the data plane accepts.
+    // `cgroup.kill` needs no check: it came with Linux 5.14, and the data plane needs a newer
+    // kernel.
     missing.extend(host::cgroup_root().err().map(|e| e.to_string()));
     let filesystems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     if !filesystems.lines().any(|line| line.trim_end().ends_with("\tbpf")) {
@@ -39,7 +40,7 @@ pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
         let probed = wire::probe(|| vpn::tun(vpn::LINK).map(drop));
         missing.extend(probed.err().map(|e| format!("{}; try: modprobe tun", whole(&e))));
     }
-    // What the daemons will ask for. A bpffs that is not mounted is no lack: `up` mounts it.
+    // Check the daemons' requirements too. A missing bpffs mount is fine, because `up` mounts it.
     let lacking = mesh_linux::preflight(Path::new(host::BPFFS)).into_iter();
     let lacking = lacking.filter(|m| !m.what.starts_with("a bpffs"));
     missing.extend(lacking.map(|m| format!("{}: {}", m.what, m.remedy)));

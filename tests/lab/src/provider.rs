@@ -1,7 +1,7 @@
 //! Connects the nodes that are not flat, as their providers would.
 //!
-//! The underlay switch stands for the internet. Gateways of sites are on it beside the flat nodes.
-//! Routed nodes and the VPN hang on the router, which is everybody's default gateway.
+//! The underlay switch stands for the internet. The sites' gateways are attached to it, beside the
+//! flat nodes. Routed nodes and the VPN are attached to the router, which is the default gateway.
 
 use std::net::Ipv4Addr;
 
@@ -44,13 +44,13 @@ pub(crate) fn connect(
         }
     };
     connected.with_context(|| format!("make the link to {}", member.name))?;
-    // The internet drops packets for private addresses, and does not say so.
+    // The internet silently drops packets for private addresses.
     let private = ["172.20.0.0/16", "192.168.1.0/24", vpn::SUBNET];
     let routes = private.map(|subnet| format!("route replace blackhole {subnet} metric 9999\n"));
     provider.configure("router", &[], &routes.concat())
 }
 
-/// Takes a node whose machine is gone out of the layout, and removes what its provider kept for it.
+/// Removes a node from the layout after its machine is gone, and frees its provider's resources.
 pub(crate) fn disconnect(
     lab: &LabName,
     places: &Places,
@@ -103,8 +103,9 @@ impl Provider<'_> {
     fn route(&self, node: &Member) -> Result<()> {
         let Member { name, address, .. } = node;
         let (veth, mac) = (self.veth(node, *address), mac_text(ROUTER));
-        // The route to a peer address returns by itself when a link that was cut comes up. Machines
-        // on the switch take the node for one of theirs, so the router answers their ARP, at once.
+        // With a peer address, the kernel restores the route when a cut link comes up again.
+        // Machines on the switch assume that the node is on their subnet, so the router answers for
+        // it by proxy ARP, without the usual delay.
         self.configure(
             "router",
             &[(format!("ipv4/neigh/{SWITCH}/proxy_delay").as_str(), "0")],
@@ -174,7 +175,7 @@ impl Provider<'_> {
     fn tunnel(&self, name: &str, address: Ipv4Addr) -> Result<()> {
         machine::start_helper(&self.record.meshctl, self.lab, self.places, "vpn", name)?;
         let (link, port, mtu, router) = (vpn::LINK, vpn::port(name), vpn::MTU, vpn::ROUTER);
-        // The forwarder may have to wait for a processor, and its packets wait in this queue.
+        // The queue is long because packets wait in it while the forwarder waits for a processor.
         let up = format!("mtu {mtu} txqueuelen 4096 up");
         let far =
             format!("address add {router} peer {address}/32 dev {port}\nlink set {port} {up}");

@@ -1,5 +1,5 @@
-//! A registry on the client's machine, which the nodes use as their mirror for docker.io: images by
-//! their usual names, without the world outside.
+//! A registry on the client's machine, which the nodes use as their mirror for docker.io. They can
+//! thus pull images by their usual names without internet access.
 
 use std::{
     fs::{self, File},
@@ -16,7 +16,7 @@ use crate::{
     topology::{CLIENT, Role},
 };
 
-/// Debian's package and program.
+/// The name of the registry program, and of its Debian package.
 const PROGRAM: &str = "docker-registry";
 const PORT: u16 = 5000;
 const START_DEADLINE: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ pub fn address() -> SocketAddr {
     (CLIENT, PORT).into()
 }
 
-/// What every daemon is told of it: it is docker.io's mirror, and has no certificate.
+/// The daemon arguments that make this registry the mirror of docker.io, without TLS.
 #[must_use]
 pub fn meshd_args() -> [String; 4] {
     let mirror = format!("http://{}", address());
@@ -68,7 +68,7 @@ pub fn start(lab: &Lab) -> Result<()> {
 }
 
 fn configuration(places: &Places) -> String {
-    // JSON is YAML, and quotes whatever a path holds.
+    // JSON is valid YAML, and its encoder quotes any character in a path.
     serde_json::json!({
         "version": "0.1",
         "log": {"level": "warn"},

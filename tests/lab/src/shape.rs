@@ -18,9 +18,9 @@ use crate::{
     vpn, wire,
 };
 
-/// The last number of a node that has a private network to itself.
+/// The last octet of a node that has a private network to itself.
 const ALONE: u8 = 5;
-/// A home's other public address is so much higher than its first. No node has such a number.
+/// The offset from a home's first public address to its second. No node has so high a last octet.
 const RENUMBERED: u8 = 100;
 /// The longest name of a group.
 const GROUP_MAX: usize = 16;
@@ -110,17 +110,17 @@ impl FromStr for Shapes {
     }
 }
 
-/// A private network with its gateway. It has the last number of the first node that was on it.
+/// Identifies a site, a private network with its gateway, by the last octet of its first node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SiteId(u8);
 
 impl SiteId {
-    /// The gateway's name: of its namespace after the lab's name, and of its port on the switch.
+    /// The name of the gateway's port on the switch, and the suffix of its namespace's name.
     pub(crate) fn name(self) -> String {
         format!("site{}", self.0)
     }
 
-    /// Whether [`Self::name`] gives such names.
+    /// Whether `name` has the form that [`Self::name`] returns.
     pub(crate) fn is_name(name: &str) -> bool {
         let number = name.strip_prefix("site").and_then(|number| number.parse().ok());
         number.is_some_and(|number| Self(number).name() == name)
@@ -234,7 +234,8 @@ impl Layout {
         self.sites.retain(|id, _| places.values().any(|place| place.site() == Some(*id)));
     }
 
-    /// Whether a site still has the number of a node that is gone, so that no new node can have it.
+    /// Whether a site still uses this node's last octet as its id. A site can outlive its first
+    /// node, and no new node may take that octet meanwhile.
     pub(crate) fn holds_number_of(&self, node: &Member) -> bool {
         self.sites.contains_key(&SiteId(last(node.address)))
     }
@@ -295,7 +296,7 @@ impl Layout {
         Ok((old, new))
     }
 
-    /// The node of a name, with the address at which others see it. Only flat nodes have IPv6.
+    /// Returns the named node, with the address at which others see it. Only flat nodes have IPv6.
     pub(crate) fn node(&self, name: &str) -> Option<Member> {
         let flat = Member::named(name)?;
         let address = match self.place(name) {
@@ -320,7 +321,7 @@ fn last(address: Ipv4Addr) -> u8 {
     address.octets()[3]
 }
 
-/// Another address of the same /24.
+/// Returns `address` with its last octet replaced.
 pub(crate) fn with_last(address: Ipv4Addr, last: u8) -> Ipv4Addr {
     let [a, b, c, _] = address.octets();
     Ipv4Addr::new(a, b, c, last)

@@ -55,7 +55,8 @@ pub(crate) fn ensure(lab: &LabName, site: SiteId, private: Ipv4Addr, mtu: u32) -
         tools::sysctls(&wire::SWITCH_SYSCTLS)?;
         tools::sysctls(&[
             ("ipv4/ip_forward", "1"),
-            // What a cloud sends back into the LAN must keep coming to the gateway.
+            // A cloud's gateway routes some packets back into the LAN. A redirect would make nodes
+            // bypass it.
             ("ipv4/conf/all/send_redirects", "0"),
             ("ipv4/conf/default/send_redirects", "0"),
         ])?;
@@ -70,7 +71,7 @@ pub(crate) fn ensure(lab: &LabName, site: SiteId, private: Ipv4Addr, mtu: u32) -
     })
 }
 
-/// Gives a gateway the public addresses and the rules for the nodes that the layout has there.
+/// Installs a gateway's public addresses and NAT rules for the nodes that the layout puts there.
 pub(crate) fn translate(lab: &LabName, layout: &Layout, site: SiteId) -> Result<()> {
     let gateway = layout.gateway(site).context("the lab has no such site")?;
     let nodes = layout.shaped().filter_map(|(name, place)| match place {
@@ -98,7 +99,7 @@ pub(crate) fn translate(lab: &LabName, layout: &Layout, site: SiteId) -> Result<
     })
 }
 
-/// Takes a public address from a gateway that has another.
+/// Removes a public address from a gateway, which must have another one.
 pub(crate) fn release(lab: &LabName, site: SiteId, public: Ipv4Addr) -> Result<()> {
     inside(lab, site, || tools::ip(&format!("address del {public}/32 dev wan")))
 }
@@ -107,7 +108,8 @@ pub(crate) fn release(lab: &LabName, site: SiteId, public: Ipv4Addr) -> Result<(
 fn rules(gateway: Gateway, nodes: &[(Ipv4Addr, Ipv4Addr)]) -> String {
     let (mut inward, mut outward) = (String::new(), String::new());
     match gateway {
-        // Also from the LAN itself: a cloud's hosts reach each other at their public addresses.
+        // The rules also match packets from the LAN, because a cloud's hosts reach each other at
+        // their public addresses.
         Gateway::Cloud => {
             for (private, public) in nodes {
                 inward += &format!("ip daddr {public} dnat to {private}\n");
@@ -118,8 +120,8 @@ fn rules(gateway: Gateway, nodes: &[(Ipv4Addr, Ipv4Addr)]) -> String {
             outward += &format!("oifname wan snat to {public} fully-random\n");
         }
     }
-    // The input chain is why a home neither answers strangers nor loops traffic back. A packet
-    // that is invalid would pass untranslated.
+    // The input chain keeps a home from answering unsolicited packets and from hairpinning. Invalid
+    // packets are dropped, because they would otherwise pass untranslated.
     format!(
         "table ip gateway
         delete table ip gateway
@@ -149,7 +151,8 @@ fn rules(gateway: Gateway, nodes: &[(Ipv4Addr, Ipv4Addr)]) -> String {
 
 /// Makes a gateway forget all its flows, as `conntrack -F` does.
 pub(crate) fn forget_flows(lab: &LabName, site: SiteId) -> Result<()> {
-    /// `IPCTNL_MSG_CT_DELETE` of `NFNL_SUBSYS_CTNETLINK`. Without a flow it means all.
+    /// `IPCTNL_MSG_CT_DELETE` of `NFNL_SUBSYS_CTNETLINK`. If it names no flow, it deletes all
+    /// flows.
     const DELETE: u16 = 1 << 8 | 2;
     /// A netlink header, and a `struct nfgenmsg` of zeros, which stands for every family.
     const LENGTH: u32 = 20;
@@ -172,7 +175,7 @@ pub(crate) fn forget_flows(lab: &LabName, site: SiteId) -> Result<()> {
     })
 }
 
-/// Tries out whether the kernel can do what a gateway does.
+/// Checks that the kernel accepts a gateway's NAT rules.
 pub(crate) fn probe() -> Result<()> {
     wire::probe(|| tools::nft(&rules(Gateway::Home(ROUTER), &[])))
 }

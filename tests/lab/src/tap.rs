@@ -1,6 +1,6 @@
-//! A tap on a lab's underlay: it sees every frame that one node sends another, searches it for
-//! words, and keeps none. What it sees is counted where the switch takes it in, so also what a
-//! partition drops then.
+//! A tap on a lab's underlay. It searches every frame between two nodes for given words, and stores
+//! no frames. Frames are counted as they enter the switch, so the counts include those that a
+//! partition then drops.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,14 +29,14 @@ use crate::{
     wire,
 };
 
-/// So much of a frame is searched: all of one that a wire carries, and the first packets of those
-/// that a link hands on before they are segmented, or bulk would come faster than it is searched.
+/// How many bytes of a frame are searched. This covers a whole frame on the wire, but only the
+/// first segments of a GSO packet: otherwise the search could not keep up with bulk traffic.
 const SEARCHED: usize = 9200;
-/// What the kernel holds for us while we search, bytes.
+/// The size of the socket's receive buffer in bytes. It holds frames while we search.
 const BUFFER: usize = 128 << 20;
-/// Between two looks at what has come: a wake-up for every frame would cost more than the search.
+/// The pause between two polls. Waking up for every frame would cost more than the search.
 const REST: Duration = Duration::from_millis(5);
-/// Frames with a word that are described.
+/// The most matching frames for which a description is kept.
 const DESCRIBED_MAX: usize = 8;
 /// Any EtherType (`linux/if_ether.h`).
 const ALL: u16 = 3;
@@ -47,7 +47,7 @@ const ESP_PORT: u16 = 4500;
 #[derive(Debug)]
 pub struct Tap {
     shared: Arc<Shared>,
-    /// Closed, it ends the thread.
+    /// Closing this socket stops the thread.
     stop: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
 }
@@ -56,18 +56,18 @@ pub struct Tap {
 struct Shared {
     frames: AtomicU64,
     lost: AtomicU64,
-    /// By word: how many frames had it.
+    /// For each word, the number of frames that contained it.
     found: Vec<AtomicU64>,
     described: Mutex<Vec<String>>,
-    /// By the last numbers of the addresses of sender and receiver: the SPIs that were used.
+    /// The SPIs seen, keyed by the last octets of the sender's and the receiver's address.
     spis: Mutex<BTreeMap<(u8, u8), BTreeSet<u32>>>,
 }
 
 impl Tap {
-    /// Begins to listen for these words; of frames that hold the first one some are described.
+    /// Starts searching for `words`. Some frames that contain the first word are also described.
     ///
     /// # Errors
-    /// When the lab has no router yet, or it takes no packet socket.
+    /// When the lab has no router yet, or a packet socket cannot be opened there.
     pub fn start(lab: &LabName, words: &[&str]) -> Result<Self> {
         let router = machine::open_netns(lab, "router")?;
         let socket = wire::on_thread_in(&router, || {
@@ -93,11 +93,11 @@ impl Tap {
         Ok(Self { shared, stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Searches what has come, and listens no more. What was counted stays to be asked for.
+    /// Searches the frames that are still queued, and stops listening. The counts remain readable.
     pub fn stop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // One that panicked has said so.
+            // If the thread panicked, it has already printed its message.
             let _ = thread.join();
         }
     }
@@ -108,7 +108,7 @@ impl Tap {
         self.shared.frames.load(Ordering::Relaxed)
     }
 
-    /// Frames that came faster than they were searched, of all links.
+    /// The number of frames, on all links, that were dropped because the search fell behind.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.shared.lost.load(Ordering::Relaxed)
@@ -120,18 +120,18 @@ impl Tap {
         self.shared.found.get(word).map_or(0, |found| found.load(Ordering::Relaxed))
     }
 
-    /// What some of the frames with the first word were.
+    /// Descriptions of some of the frames that contained the first word.
     #[must_use]
     pub fn described(&self) -> Vec<String> {
         self.shared.described.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Forgets the descriptions: what they are of was to be seen.
+    /// Discards the descriptions so far. Call it after traffic in which the word was expected.
     pub fn forget_descriptions(&self) {
         self.shared.described.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// The SPIs that a node sent another packets by since this was asked last.
+    /// Returns the SPIs of the packets that `from` sent to `to` since the last call.
     #[must_use]
     pub fn take_spis(&self, from: &Member, to: &Member) -> BTreeSet<u32> {
         let [from, to] = [from, to].map(|node| node.address.octets()[3]);
@@ -161,7 +161,7 @@ impl Shared {
                 match socket.receive(&mut buffer) {
                     Ok(length) => self.search(buffer.get(..length).unwrap_or_default(), words),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                    // A link went down, or a signal.
+                    // A link went down or a signal arrived. Neither ends the tap.
                     Err(_) => {}
                 }
             }
@@ -193,7 +193,8 @@ impl Shared {
     }
 }
 
-/// The IP packet in a frame. On the VPN that is the whole frame: no MAC here begins like IPv4.
+/// Returns the IP packet in a frame. A VPN frame has no Ethernet header, which its first byte
+/// reveals: no MAC in a lab starts like an IPv4 header.
 fn packet_of(frame: &[u8]) -> Option<&[u8]> {
     if frame.first() == Some(&0x45) {
         return Some(frame);
@@ -201,8 +202,8 @@ fn packet_of(frame: &[u8]) -> Option<&[u8]> {
     matches!(frame.get(12..14)?, [0x08, 0x00] | [0x86, 0xdd]).then(|| &frame[14..])
 }
 
-/// The last numbers of a frame's sender and receiver, if both are nodes. The MACs show them unless
-/// the frame goes through the router.
+/// Returns the last address octets of a frame's sender and receiver, if both are nodes. They come
+/// from the MACs, or from the IP header if the frame goes through the router.
 fn nodes_of(frame: &[u8]) -> Option<(u8, u8)> {
     let head = frame.first_chunk::<14>()?;
     Member::host_of_mac(&head[6..12]).zip(Member::host_of_mac(&head[..6])).or_else(|| {

@@ -23,8 +23,8 @@ pub(crate) fn tc(words: &[&str]) -> Result<()> {
     fed(Command::new("tc").args(words), "")
 }
 
-/// Sets values below `/proc/sys/net`. One that is absent is of a feature that the kernel lacks or
-/// has not loaded, such as IPv6 or `br_netfilter`.
+/// Sets values below `/proc/sys/net`. A missing sysctl is skipped: it belongs to a feature that the
+/// kernel lacks or has not loaded, such as IPv6 or `br_netfilter`.
 pub(crate) fn sysctls(settings: &[(&str, &str)]) -> Result<()> {
     for (name, value) in settings {
         let path = Path::new("/proc/sys/net").join(name);
@@ -46,7 +46,7 @@ fn fed(command: &mut Command, input: &str) -> Result<()> {
         other => other.with_context(|| format!("start {shown}"))?,
     };
     if let Some(mut stdin) = child.stdin.take() {
-        // One that ends early says why itself.
+        // If the command exits early, its stderr explains more than this write's error would.
         let _ = writeln!(stdin, "{input}");
     }
     let output = child.wait_with_output().with_context(|| format!("wait for {shown}"))?;

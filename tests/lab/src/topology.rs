@@ -1,5 +1,4 @@
-//! Names and addresses of a lab. They are a contract with scripts of others: see the table in
-//! docs/lab.md.
+//! Names and addresses of a lab. Users' scripts depend on them: see the table in docs/lab.md.
 
 use std::{
     fmt,
@@ -35,9 +34,9 @@ pub const PREFIX6: u8 = 64;
 pub const MANAGERS_MAX: u8 = 9;
 /// Workers are `.21` to `.99`.
 pub const WORKERS_MAX: u8 = 79;
-/// Below it there is no IPv6 (RFC 8200 section 5).
+/// The smallest MTU that IPv6 allows (RFC 8200 section 5).
 pub const MTU_MIN: u32 = 1280;
-/// What a veth takes at most.
+/// The largest MTU of a veth device.
 pub const MTU_MAX: u32 = 65535;
 
 /// A lab's name: it begins the names of its namespaces.
@@ -128,7 +127,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The role that a machine's name says, if it is a machine's name at all.
+    /// Returns the role that a machine's name implies, or `None` if it is not a machine's name.
     #[must_use]
     pub fn of_name(name: &str) -> Option<Self> {
         let numbered = |rest: &str| {
@@ -166,7 +165,7 @@ impl Role {
 pub struct Member {
     /// Its name and hostname (`m1`, `client`).
     pub name: String,
-    /// What it is.
+    /// Its role in the lab.
     pub role: Role,
     /// The IPv4 address at which others see it: the public one, if it is behind NAT.
     pub address: Ipv4Addr,
@@ -174,22 +173,21 @@ pub struct Member {
     pub address6: Ipv6Addr,
 }
 
-/// The MAC of the link with an address. A machine that crashed comes back with the same, and the
-/// router keeps its own when machines come and go: so their neighbours' tables stay true, as with
-/// real cards.
+/// Derives a link's MAC from its address. A crashed machine thus comes back with the same MAC, and
+/// the router keeps its MAC when machines come and go. ARP caches stay valid, as with real cards.
 pub(crate) fn mac_of(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
-    // Locally administered, unicast, and of none of the kinds that mesh gives a meaning.
+    // This is a locally administered unicast MAC, outside the ranges that mesh itself interprets.
     [0xee, 0, a, b, c, d]
 }
 
-/// The same as `ip` reads it.
+/// Formats [`mac_of`] as an argument for `ip`.
 pub(crate) fn mac_text(address: Ipv4Addr) -> String {
     mac_of(address).map(|byte| format!("{byte:02x}")).join(":")
 }
 
 impl Member {
-    /// The node of a name, `None` if it is no node's.
+    /// Returns the node with this name, or `None` if it is not a valid node name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let role = Role::of_name(name).filter(|role| role.is_node())?;
@@ -225,8 +223,8 @@ impl Member {
         mac_of(self.address)
     }
 
-    /// The last number of the IPv4 address of the node whose link has this MAC, `None` if it is
-    /// no node's; the inverse of [`Self::mac`].
+    /// Returns the last octet of the node that has this MAC, or `None` if it is not a node's MAC.
+    /// This is the inverse of [`Self::mac`].
     pub(crate) fn host_of_mac(mac: &[u8]) -> Option<u8> {
         match *mac {
             [0xee, 0, 192, 0, 2, host] if host > 10 => Some(host),
@@ -234,7 +232,7 @@ impl Member {
         }
     }
 
-    /// The same by an address at which others see a node, whatever its shape.
+    /// Like [`Self::host_of_mac`], but for the address at which others see a node of any shape.
     pub(crate) fn host_of_address(address: &[u8]) -> Option<u8> {
         match *address {
             [192, 0, 2, host] | [100, 64, 0, host] if host > 10 => Some(host),
@@ -253,14 +251,14 @@ impl Member {
     }
 }
 
-/// By which addresses the nodes of a lab know each other. They have those of both families.
+/// The address family that a lab's nodes use to reach each other. Flat nodes have both kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Family {
-    /// Those of IPv4.
+    /// Nodes use their IPv4 addresses.
     #[default]
     Ipv4,
-    /// Those of IPv6: nothing passes between nodes by IPv4.
+    /// Nodes use their IPv6 addresses, and no IPv4 passes between them.
     Ipv6,
 }
 
@@ -296,7 +294,7 @@ pub struct Topology {
     pub workers: u8,
     /// MTU of the underlay links, bytes of an IP packet.
     pub mtu: u32,
-    /// By which addresses nodes advertise themselves and tunnel.
+    /// The address family that nodes advertise and use for their tunnels.
     #[serde(default)]
     pub underlay: Family,
 }
@@ -311,7 +309,7 @@ impl Topology {
     /// Three managers and two workers on an Ethernet.
     pub const FIVE: Self = Self { managers: 3, workers: 2, mtu: 1500, underlay: Family::Ipv4 };
 
-    /// Says which number is out of its range.
+    /// Checks that all numbers are in range.
     ///
     /// # Errors
     /// When there is no manager, or more machines than addresses, or the MTU is out of range.

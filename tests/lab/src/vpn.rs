@@ -35,13 +35,14 @@ pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 7);
 /// The VPN's subnet.
 pub(crate) const SUBNET: &str = "100.64.0.0/24";
 
-/// The router's end of a machine's link. The client has an Ethernet link under its own name.
+/// The name of the router's end of a machine's VPN link. The client's has a suffix, because its
+/// Ethernet link is already called `client`.
 pub(crate) fn port(machine: &str) -> &str {
     if machine == "client" { "client-vpn" } else { machine }
 }
 
-/// Runs as the forwarder of a machine until one of its devices is removed. Says `ready` on its
-/// output once they exist, or the error in one line.
+/// Runs as the forwarder of a machine until one of its devices is removed. Prints `ready` once the
+/// devices exist, or else the error in one line.
 ///
 /// # Errors
 /// When the devices cannot be made.
@@ -61,7 +62,7 @@ pub fn run_forwarder(lab: &LabName, machine: &str) -> Result<()> {
 }
 
 fn open_ends(lab: &LabName, member: &str) -> Result<(File, File)> {
-    // In the machine's cgroup, it ends with the machine.
+    // Join the machine's cgroup, so that this process is killed with the machine.
     machine::join_cgroup(&Places::of(lab)?.system_cgroup(member))?;
     let open = |netns, link| wire::on_thread_in(&machine::open_netns(lab, netns)?, || tun(link));
     Ok((open(member, LINK)?, open("router", port(member))?))

@@ -20,7 +20,7 @@ use crate::topology::{
 
 /// The underlay switch, in the router's namespace.
 pub(crate) const SWITCH: &str = "underlay";
-/// A switch must not show frames to a firewall, which it does where `br_netfilter` is loaded.
+/// Keeps bridged frames away from the firewall, which would see them if `br_netfilter` is loaded.
 pub(crate) const SWITCH_SYSCTLS: [(&str, &str); 3] = [
     ("bridge/bridge-nf-call-iptables", "0"),
     ("bridge/bridge-nf-call-ip6tables", "0"),
@@ -72,7 +72,7 @@ pub(crate) fn set_up_router(router: &File) -> Result<()> {
     inside(router, async |handle| {
         loopback_up(&handle).await?;
         for (switch, address) in [(SWITCH, ROUTER), (SECOND_SWITCH, ROUTER_SECOND)] {
-            // Without one of its own a bridge takes that of a port, another one when ports change.
+            // Without a fixed MAC, a bridge borrows a port's MAC and changes it when ports change.
             let link = LinkBridge::new(switch).address(mac_of(address).to_vec()).up();
             let made = handle.link().add(link.build()).execute().await;
             made.with_context(|| format!("make the switch {switch}"))?;
@@ -164,7 +164,7 @@ async fn set_up_end(handle: &Handle, member: &Member) -> Result<()> {
     handle.route().add(route).execute().await.context("add the default route of IPv6")
 }
 
-/// Cuts or restores a node's link, at the switch: the node sees its carrier go, like a pulled
+/// Cuts or restores a node's link at its far end. The node loses its carrier, as with a pulled
 /// cable, and keeps its addresses and routes.
 pub(crate) fn set_port(far_end: &File, node: &str, up: bool) -> Result<()> {
     inside(far_end, async |handle| set_link(&handle, node, up).await)
@@ -183,8 +183,9 @@ pub(crate) fn remove_port(far_end: &File, node: &str, flat: bool) -> Result<()> 
     })
 }
 
-/// Removes every link of a namespace that is about to go. The kernel would do it too, but some
-/// time after the last process; what hangs on the links (programs, peers) would seem left over.
+/// Removes every link of a namespace that is about to be deleted. The kernel would do so too, but
+/// only some time after the last process exits. Until then, the links' programs and peers would
+/// look like leaks.
 pub(crate) fn remove_links(netns: &File) -> Result<()> {
     inside(netns, async |handle| {
         let mut links = handle.link().get().execute();
@@ -193,7 +194,8 @@ pub(crate) fn remove_links(netns: &File) -> Result<()> {
             indices.push(link.header.index);
         }
         for index in indices {
-            // One end of a pair takes the other along, and some (lo, sit0) cannot go: no matter.
+            // Errors are expected: deleting a veth deletes its peer, and lo and sit0 cannot be
+            // deleted.
             let _ = handle.link().del(index).execute().await;
         }
         Ok(())
@@ -232,7 +234,7 @@ async fn add_address(
     request.execute().await.with_context(|| format!("add address {address}/{prefix}"))
 }
 
-/// Tries something out in a namespace that ends with the thread.
+/// Runs `work` in a temporary network namespace, which ends with the thread.
 pub(crate) fn probe(work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     thread::scope(|scope| {
         let probe = scope.spawn(|| {
