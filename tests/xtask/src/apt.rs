@@ -1,4 +1,4 @@
-//! Debian's packages: what is missing is added. Nothing that is on this machine is removed for it.
+//! Installs missing Debian packages, and never removes an installed package to do so.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::shell::{on_path, output, require_root, visible};
 
-/// How this installs: never at the price of what is there.
+/// The arguments of every installation. `--no-remove` makes apt fail rather than remove a package.
 const INSTALL: &[&str] =
     &["install", "--yes", "--no-remove", "--quiet=2", "--no-install-recommends"];
 
@@ -20,7 +20,7 @@ fn apt_get() -> Command {
     apt
 }
 
-/// Learns what packages there are.
+/// Updates apt's package lists.
 pub(crate) fn update() -> Result<()> {
     require_root("installing packages")?;
     if !on_path("apt-get") {
@@ -36,14 +36,14 @@ pub(crate) fn download(packages: &[&str], to: &Path) -> Result<()> {
     visible(apt.current_dir(to)).with_context(|| format!("download {}", packages.join(" ")))
 }
 
-/// Installs packages of this release. Those that clash with one that is here, of the release's
-/// backports perhaps, are taken from there too.
+/// Installs packages from this Debian release. A package that apt refuses is taken from the
+/// backports instead, since it may conflict with an installed package that came from there.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
     let plain = |packages: &[&str]| visible(apt_get().args(INSTALL).args(packages));
     if plain(packages).is_ok() {
         return Ok(());
     }
-    // Each by itself: one that is refused keeps all others out.
+    // Install the packages one by one, because a single refusal fails the whole batch.
     for package in packages {
         if plain(&[package]).is_ok() {
             continue;
@@ -64,21 +64,21 @@ fn backport(package: &str) -> Result<()> {
     suites.remove()
 }
 
-/// This release's name.
+/// The codename of this Debian release.
 fn release() -> Result<String> {
     let about = fs::read_to_string("/etc/os-release").context("read /etc/os-release")?;
     let name = about.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
     name.map(str::to_owned).context("/etc/os-release has no VERSION_CODENAME")
 }
 
-/// Suites of Debian that this machine does not take packages from, with lists and caches of their
-/// own.
+/// Debian suites that are not among this machine's sources. They get their own package lists and
+/// caches, so the system's apt state is untouched.
 pub(crate) struct Suites {
     directory: PathBuf,
 }
 
 impl Suites {
-    /// Learns what packages they have.
+    /// Sets up the suites in `directory`, and downloads their package lists.
     pub(crate) fn new(directory: impl AsRef<Path>, names: &str) -> Result<Self> {
         let directory = std::path::absolute(directory)?;
         for inside in ["etc", "lists/partial", "cache/archives/partial"] {
@@ -109,7 +109,8 @@ impl Suites {
         visible(apt.args(arguments))
     }
 
-    /// Downloads a package and unpacks it beside others; says where.
+    /// Downloads a package and unpacks it into a directory shared by all packages. Returns that
+    /// directory.
     pub(crate) fn unpack(&self, package: &str) -> Result<PathBuf> {
         self.apt_get(&["download", "--quiet=2"], &[package])?;
         let file = fs::read_dir(&self.directory)?
@@ -122,7 +123,7 @@ impl Suites {
         Ok(to)
     }
 
-    /// Forgets lists and caches.
+    /// Deletes the directory with the package lists and caches.
     pub(crate) fn remove(self) -> Result<()> {
         let Self { directory } = self;
         fs::remove_dir_all(&directory).with_context(|| format!("remove {}", directory.display()))
@@ -145,7 +146,7 @@ mod tests {
 
     use super::{INSTALL, apt_get, fs, output};
 
-    /// What apt-get would do on a machine that has `old`, which `new` conflicts with.
+    /// Simulates apt-get on a machine that has the package `old`, with which `new` conflicts.
     #[test]
     fn nothing_is_removed_for_what_is_installed() {
         let machine = env::temp_dir().join(format!("mesh-apt-{}", process::id()));

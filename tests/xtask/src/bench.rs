@@ -19,6 +19,6 @@ pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
         images::make()?;
     }
     build_release()?;
-    // Not by `cargo run`, which takes one package and so would build some dependencies once more.
+    // `cargo run` would select a single package, and so rebuild some dependencies.
     visible(Command::new("target/release/mesh-bench").arg(name).args(arguments))
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 /// Runs `work` on this thread. If it takes longer than `timeout`, another thread calls `expired`,
-/// which must make `work` return or end the process. Returns whether that happened, too.
+/// which must make `work` return or end the process. Returns the result and whether it timed out.
 pub fn within<T>(
     timeout: Duration,
     expired: impl FnOnce() + Send,

@@ -1,5 +1,6 @@
-//! Building the BPF object with pinned tools: one nightly (core is built from source for the BPF
-//! target), one bpf-linker, one LLVM. The object is committed, so that nobody else needs them.
+//! Builds the BPF object with pinned versions of nightly Rust, bpf-linker and LLVM. Nightly is
+//! needed to build `core` from source for the BPF target. The object is committed, so that other
+//! builds need none of these tools.
 
 use std::{
     fs,
@@ -49,12 +50,12 @@ pub(crate) fn run(check: bool) -> Result<()> {
     Ok(())
 }
 
-/// Builds the object; nothing in it depends on where the source lies.
+/// Builds the object. The result does not depend on the path of the checkout.
 fn build(toolchain: &str) -> Result<PathBuf> {
-    // Joined as CARGO_ENCODED_RUSTFLAGS wants them. No path may be among them: cargo names crates
-    // by a hash of its flags too.
+    // The flags are joined as CARGO_ENCODED_RUSTFLAGS requires. They must hold no absolute path,
+    // because cargo includes them in the hash that names each crate.
     let flags = [
-        // From the root of the programs' workspace.
+        // This path is relative to the root of the BPF programs' workspace.
         "-Clinker=./link.sh",
         "-Clinker-plugin-lto",
         "-Clink-arg=-O3",
@@ -71,7 +72,7 @@ fn build(toolchain: &str) -> Result<PathBuf> {
         .arg("--target-dir")
         .arg(target)
         .env("CARGO_ENCODED_RUSTFLAGS", flags);
-    // What the cargo that runs this set for its own toolchain.
+    // Drop the variables that the outer cargo set for its own toolchain.
     for name in ["CARGO", "RUSTC", "RUSTUP_TOOLCHAIN", "RUSTFLAGS", "CARGO_BUILD_TARGET"] {
         cargo.env_remove(name);
     }
@@ -79,10 +80,11 @@ fn build(toolchain: &str) -> Result<PathBuf> {
     Ok(target.join("bpfel-unknown-none/release/mesh"))
 }
 
-/// The pinned nightly by whatever name it is installed; installs it if it is not.
+/// Returns the name under which the pinned nightly is installed, and installs it if it is missing.
 fn toolchain() -> Result<String> {
     for name in [TOOLCHAIN, "nightly"] {
-        // Asking rustup to run what is not there would install it: look first.
+        // Check the list first, because rustup may install a missing toolchain when asked to run
+        // it.
         let here = output("rustup", &["toolchain", "list"])?.lines().any(|line| {
             line.strip_prefix(name)
                 .is_some_and(|rest| rest.starts_with("-x86_64") || rest.starts_with("-aarch64"))
@@ -134,7 +136,8 @@ fn linker() -> Result<()> {
     visible(&mut install).with_context(|| format!("install bpf-linker {LINKER}"))
 }
 
-/// LLVM's full version, for the message alone: Debian may move it within a release.
+/// LLVM's full version. It is only reported, not pinned, because Debian may update it within a
+/// release.
 fn llvm_version() -> String {
     let config = format!("/usr/lib/llvm-{LLVM}/bin/llvm-config");
     output(config, &["--version"]).unwrap_or_else(|_| format!("{LLVM} (unknown)"))

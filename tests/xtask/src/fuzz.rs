@@ -1,8 +1,7 @@
-//! Fuzzing: every parser is fed by libFuzzer, the BPF programs by a test of their own.
+//! Runs the fuzzers: libFuzzer for every parser, and a kernel test for the BPF programs.
 //!
-//! libFuzzer is led by what the code under test covers, so our crates are compiled once more with
-//! LLVM's coverage pass, by way of `RUSTC_WORKSPACE_WRAPPER`: other crates are taken as they are,
-//! and the stable compiler will do.
+//! libFuzzer is guided by coverage, so our crates are recompiled with LLVM's coverage pass through
+//! `RUSTC_WORKSPACE_WRAPPER`. Dependencies are not instrumented, and the stable compiler suffices.
 
 use std::{
     env, fs,
@@ -23,46 +22,46 @@ use crate::{
     shell::{output, shown, visible},
 };
 
-/// The flags of cargo-fuzz.
+/// A rustc wrapper that adds the coverage flags which cargo-fuzz uses.
 const WRAPPER: &str = "#!/bin/sh
 exec \"$@\" -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \\
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \\
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares
 ";
-/// The target that is no parser: the programs in the kernel.
+/// The name of the target that fuzzes the BPF programs in the kernel.
 const PROGRAMS: &str = "programs";
-/// How long that test goes on, in any run of it.
+/// The environment variable that sets how long the BPF programs are fuzzed.
 const PROGRAMS_SECONDS: &str = "MESH_FUZZ_SECONDS";
-/// What a target may take, in MiB.
+/// The memory limit of a target, in MiB.
 const MEMORY: u32 = 1024;
-/// What one input may take where the fuzzer has a processor.
+/// The timeout for one input, assuming that the fuzzer has a processor to itself.
 pub(crate) const SLOW: Duration = Duration::from_secs(5);
-/// Bytes of an input.
+/// The maximum length of an input, in bytes.
 const LENGTH: u32 = 4096;
 /// The committed inputs: a file for each parser, with one input in Base64 on each line.
 const CORPUS: &str = "tests/fuzz/corpus";
 
-/// How long, and how.
+/// The settings of a fuzzing run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Plan {
     pub(crate) each: Duration,
-    /// At a time.
+    /// How many targets run in parallel.
     pub(crate) jobs: usize,
-    /// An input that takes longer by the clock hangs.
+    /// An input that takes more wall-clock time than this counts as a hang.
     pub(crate) slow: Duration,
     /// Whether inputs that reach new code are added to the committed corpus.
     pub(crate) save: bool,
 }
 
-/// The fuzzers, built.
+/// The built fuzzing program and its targets.
 #[derive(Debug)]
 pub(crate) struct Fuzzers {
     binary: PathBuf,
-    /// Of the parsers.
+    /// The names of the parser targets.
     names: Vec<String>,
 }
 
-/// Builds them.
+/// Builds the fuzzing program with coverage instrumentation.
 pub(crate) fn build() -> Result<Fuzzers> {
     setup::install(setup::FUZZ)?;
     let wrapper = directory("")?.join("rustc-wrapper");
@@ -75,7 +74,7 @@ pub(crate) fn build() -> Result<Fuzzers> {
             .env("RUSTC_WORKSPACE_WRAPPER", &wrapper)
             .env("CARGO_INCREMENTAL", "0"),
     )?;
-    // The next ordinary build puts another program of that name there.
+    // Keep a copy, because the next ordinary build overwrites the program.
     let binary = directory("")?.join("mesh-fuzz");
     fs::copy(target_directory().join("debug/mesh-fuzz"), &binary).context("keep mesh-fuzz")?;
     let names = output("env", &["MESH_FUZZ_TARGET=list", &binary.display().to_string()])?;
@@ -86,7 +85,7 @@ fn target_directory() -> PathBuf {
     env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from)
 }
 
-/// A directory of ours below the target directory, absolute.
+/// Creates a directory below `target/fuzz`, and returns its absolute path.
 fn directory(name: &str) -> Result<PathBuf> {
     let path = std::path::absolute(target_directory().join("fuzz").join(name))?;
     fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;
@@ -94,7 +93,7 @@ fn directory(name: &str) -> Result<PathBuf> {
 }
 
 impl Fuzzers {
-    /// Runs all, or the one of that name.
+    /// Runs the target named `only`, or all targets.
     pub(crate) fn run(&self, only: Option<&str>, plan: Plan) -> Result<()> {
         let chosen: Vec<_> = self
             .names
@@ -107,7 +106,7 @@ impl Fuzzers {
         self.run_those(chosen, plan)
     }
 
-    /// Says which failed, and how to see it again.
+    /// Runs the chosen targets, and prints each failure with the command that reproduces it.
     fn run_those(&self, chosen: Vec<&str>, plan: Plan) -> Result<()> {
         let (waiting, failed) = (Mutex::new(chosen.into_iter().rev()), Mutex::new(Vec::new()));
         thread::scope(|scope| {
@@ -141,7 +140,8 @@ impl Fuzzers {
             "{status}\n{}\n  again: {command:?} and the file that it names",
             tail(&said)
         );
-        // `#1048576	DONE   cov: 873 ft: 2981 …`, or `… frames, …`
+        // Find the summary: `#1048576 DONE cov: 873 ft: 2981 …` from libFuzzer, or `… frames, …`
+        // from the BPF test.
         let sum = said.lines().rev().find(|line| line.contains("DONE") || line.contains("frames"));
         println!("✓ {name:<14} {}", sum.unwrap_or_default().replace('\t', " "));
         if plan.save && name != PROGRAMS {
@@ -169,7 +169,8 @@ impl Fuzzers {
     /// Nothing is removed, since a line may be the input of a bug that was fixed.
     fn save(&self, name: &str) -> Result<()> {
         let (found, seeds) = inputs(name)?;
-        // libFuzzer copies what adds coverage into the first directory, named by its hash.
+        // libFuzzer copies the inputs that add coverage into the first directory, named by their
+        // hash.
         let mut merge = Command::new(&self.binary);
         merge.env("MESH_FUZZ_TARGET", name).env("MESH_FUZZ_SEEDS", &seeds);
         merge.args(["-set_cover_merge=1", "-use_counters=0"]).args([&seeds, &found]);

@@ -1,6 +1,6 @@
-//! Images of real software, made of Debian's packages: what the demo and the labs run as
-//! containers, without a registry of the world outside. Each is an OCI layout below
-//! `target/images`; `skopeo` copies it into a lab's registry.
+//! Builds container images of real software from Debian's packages, so that the demo and the labs
+//! need no external registry. Each image is an OCI layout below `target/images`, which `skopeo`
+//! copies into a lab's registry.
 
 use std::{
     fs,
@@ -16,9 +16,9 @@ use crate::{
     shell::{require_root, visible},
 };
 
-/// Where the layouts are, `NAME:latest` in each.
+/// The directory of the OCI layouts. Each holds one image, `NAME:latest`.
 pub(crate) const DIR: &str = "target/images";
-/// What every image has: the layout of directories, users, the C library, a shell.
+/// The packages in every image: the directory tree, users, the C library and a shell.
 const BASE: &[&str] = &["base-files", "base-passwd", "libc6", "libgcc-s1", "busybox-static"];
 /// Commands that are links to busybox.
 const COMMANDS: &str = "sh cat cp echo env grep head hostname id ip kill ls mkdir mount nslookup \
@@ -29,11 +29,11 @@ const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin
 #[derive(Debug)]
 struct Image {
     name: &'static str,
-    /// Besides [`BASE`].
+    /// The packages that the image has in addition to [`BASE`].
     packages: &'static [&'static str],
-    /// Files that packages make when they are configured, which they are not here.
+    /// Files that the packages' install scripts would create. Those scripts do not run here.
     files: &'static [(&'static str, &'static str)],
-    /// Symbolic links: where, to what.
+    /// Symbolic links, each as its path and its target.
     links: &'static [(&'static str, &'static str)],
     /// Arguments of `umoci config`.
     config: &'static [&'static str],
@@ -43,7 +43,7 @@ const IMAGES: &[Image] = &[
     Image { name: "busybox", packages: &[], files: &[], links: &[], config: &["--config.cmd=sh"] },
     Image {
         name: "nginx",
-        // The second part is what curl needs, with which health checks are written.
+        // From `curl` on, the list holds curl and its libraries, because health checks use it.
         packages: &[
             "nginx",
             "nginx-common",
@@ -180,8 +180,8 @@ const IMAGES: &[Image] = &[
     },
 ];
 
-/// Makes a database where there is none yet, and serves it: to everybody, unless
-/// `POSTGRES_PASSWORD_FILE` is set.
+/// The entry script of the postgres image. It creates the database if needed and serves it, without
+/// a password unless `POSTGRES_PASSWORD_FILE` is set.
 const POSTGRES: &str = r#"set -e
 data=/var/lib/postgresql/data
 bin=/usr/lib/postgresql/15/bin
@@ -199,11 +199,11 @@ fi
 exec $bin/postgres -D "$data" -c listen_addresses='*' -k /tmp -c jit=off
 "#;
 
-/// What of the packages no program here reads.
+/// Directories that are left out of the images, because no program there reads them.
 const DROPPED: &[&str] =
     &["usr/share/doc", "usr/share/locale", "usr/share/man", "usr/lib/postgresql/15/lib/bitcode"];
 
-/// Makes the images that are missing or of another making.
+/// Builds the images that are missing, or whose recipe has changed.
 pub(crate) fn make() -> Result<()> {
     require_root("making images")?;
     setup::install_idle(setup::IMAGES, &["docker-registry"])?;
@@ -273,7 +273,7 @@ fn write_below(
     write(path.clone()).with_context(|| format!("write {}", path.display()))
 }
 
-/// One layer of what is below `root`.
+/// Packs the tree below `root` into an image with a single layer.
 fn pack(layout: &Path, bundle: &Path, root: &Path, config: &[&str]) -> Result<()> {
     let image = format!("{}:latest", layout.display());
     let umoci = |args: &[&str]| visible(Command::new("umoci").args(["--log=error"]).args(args));

@@ -1,5 +1,5 @@
-//! What `cargo xtask` shares with the tests that it runs: how a program that cargo runs calls cargo
-//! itself, and what is said at a run's end.
+//! Code that `cargo xtask` shares with the tests that it runs, such as calling cargo from a program
+//! that cargo started, and the notes at the end of a run.
 
 use std::{env, process::Command};
 
@@ -11,11 +11,11 @@ pub mod timeline;
 /// Set for tests that run in a virtual machine.
 pub const IN_VM: &str = "MESH_TEST_VM";
 
-/// Begins the names of the lab plans that the standard run leaves out.
+/// The name prefix of the lab plans that the standard run leaves out.
 pub const LONG_PLANS: &str = "long-";
 
-/// What cargo tells a program about the program's own package: how the names of these variables
-/// begin. Nobody else sets them.
+/// The prefixes of the variables in which cargo describes a program's own package. Only cargo sets
+/// them.
 const ABOUT_A_PACKAGE: &[&str] = &[
     "CARGO_BIN_",
     "CARGO_CRATE_NAME",
@@ -25,9 +25,9 @@ const ABOUT_A_PACKAGE: &[&str] = &[
     "CARGO_TARGET_TMPDIR",
 ];
 
-/// The cargo that runs this, without what it said of this program's package. The build scripts of
-/// some dependencies run again whenever that changes, and then all that needs these is compiled
-/// again.
+/// Returns a command for the cargo that started this program, without the variables that describe
+/// this program's package. Some dependencies' build scripts rerun whenever those variables change,
+/// which would recompile everything that depends on them.
 #[must_use]
 pub fn cargo(args: &[&str]) -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn cargo_hears_nothing_of_the_package_that_calls_it() {
-        // As long as it says so to tests.
+        // This test is meaningful only as long as cargo sets the variables for tests.
         assert!(std::env::var_os("CARGO_MANIFEST_DIR").is_some());
         let cargo = cargo(&["build"]);
         let removed: Vec<_> = cargo.get_envs().filter(|(_, value)| value.is_none()).collect();

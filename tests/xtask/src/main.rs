@@ -163,7 +163,8 @@ enum Part {
 fn main() -> Result<()> {
     let cli = Cli::parse();
     let called_in = std::env::current_dir()?;
-    // It may be called from anywhere in the tree; every path here is relative to the root.
+    // The command may be called from anywhere in the tree, but all our paths are relative to the
+    // root.
     std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))?;
     match cli.command {
         Command::Demo { keep } => demo::run(keep),

@@ -16,17 +16,19 @@ use crate::shell::visible;
 /// A simulation.
 struct Suite {
     name: &'static str,
-    /// The part of the seeds asked for that it runs: 1 is all of them, 10 a tenth.
+    /// The divisor of the requested number of seeds: 1 runs all of them, and 10 runs a tenth.
     share: u64,
-    /// Seeds of one process: what is lost of a failing one, and what progress is told in.
+    /// The number of seeds per process. A failure loses at most this many, and progress is reported
+    /// in steps of this size.
     chunk: u64,
-    /// Whether several processes may run at a time: not where real time counts.
+    /// Whether several processes may run in parallel. A simulation on the real clock must run
+    /// alone.
     side_by_side: bool,
-    /// What cargo is told to build.
+    /// The cargo arguments that select the test program.
     target: &'static [&'static str],
-    /// The tests that are run of it.
+    /// The filter that selects the tests in that program.
     filter: &'static str,
-    /// The environment that names the seeds.
+    /// Returns the environment variables that select a range of seeds.
     seeds: fn(&Range<u64>) -> Vec<(&'static str, String)>,
 }
 
@@ -67,8 +69,8 @@ fn first_and_count(seeds: &Range<u64>) -> Vec<(&'static str, String)> {
     vec![("MESH_SIM_SEED", seeds.start.to_string()), ("MESH_SIM_SEEDS", count.to_string())]
 }
 
-/// Runs the simulations (or the one of that name) with the seeds; says which fail and how to see
-/// one of them again.
+/// Runs all simulations, or the one named `only`, with the given seeds. Prints each failure with
+/// the command that reproduces it.
 pub(crate) fn run(seeds: &Range<u64>, only: Option<&str>) -> Result<()> {
     let suites: Vec<_> =
         SUITES.iter().filter(|suite| only.is_none_or(|only| only == suite.name)).collect();
@@ -83,7 +85,7 @@ pub(crate) fn run(seeds: &Range<u64>, only: Option<&str>) -> Result<()> {
 }
 
 impl Suite {
-    /// How many processes failed.
+    /// Runs this simulation's share of the seeds, and returns how many processes failed.
     fn run(&self, seeds: &Range<u64>) -> Result<usize> {
         let count = (seeds.end - seeds.start).div_ceil(self.share);
         let end = seeds.start + count;
@@ -127,11 +129,11 @@ impl Suite {
         Ok(done.into_inner().unwrap_or_else(PoisonError::into_inner).1)
     }
 
-    /// What to tell of the seeds, if one of them fails.
+    /// Runs the seeds in one process, and returns a report if any of them fails.
     fn try_seeds(&self, seeds: &Range<u64>) -> Result<Option<String>> {
         let output = self.command(seeds).output().context("run cargo")?;
         if output.status.success() {
-            // A test that was renamed would pass for ever.
+            // Without this check, a renamed test would match nothing and always pass.
             let said = String::from_utf8_lossy(&output.stdout);
             ensure!(said.contains(" ... ok"), "{}: no test ran: {said}", self.name);
             return Ok(None);
@@ -153,12 +155,12 @@ impl Suite {
     fn command(&self, seeds: &Range<u64>) -> Command {
         let mut command = cargo(&["test", "--workspace"]);
         command.args(self.target).args(["--", self.filter]).envs((self.seeds)(seeds));
-        // What is told of a seed is how to run it again.
+        // The report needs no backtrace, because it shows how to rerun the seed.
         command.env("RUST_BACKTRACE", "0");
         command
     }
 
-    /// The command as one types it.
+    /// Formats the command for a shell.
     fn line(&self, seeds: &Range<u64>) -> String {
         let set = (self.seeds)(seeds).into_iter().map(|(name, value)| format!("{name}={value} "));
         let (set, target) = (set.collect::<String>(), self.target.join(" "));

@@ -1,30 +1,31 @@
-//! What a test run says at its end beside its failures, whichever of its programs found it.
+//! The unstable and skipped tests that a run lists at its end, collected from all its programs.
 
 use std::{env, fmt, fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
-/// So many tests may fail at first and pass alone, in a whole run. More of them are no accident.
+/// The most tests in a whole run that may fail at first and then pass alone. More than that
+/// indicates a real fault.
 pub const UNSTABLE_MAX: usize = 3;
 
-/// Names the file in which a program leaves its notes to the run that it is a part of.
+/// The environment variable that names the file in which a program passes its notes to its run.
 pub const NOTES: &str = "MESH_TESTS_NOTES";
 
-/// Tests that neither failed nor simply passed. Of each the first line is shown.
+/// Tests that neither failed nor simply passed. Only the first line of each entry is shown.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Notes {
-    /// What failed at first and passed alone.
+    /// Tests that failed at first and passed when rerun alone.
     pub unstable: Vec<String>,
-    /// What cannot run here, and why.
+    /// Tests that cannot run here, each with the reason.
     pub skipped: Vec<String>,
 }
 
 impl Notes {
-    /// Ends a run: prints them, and judges whether there are too many. In a program that is a part
-    /// of another run they are left to that.
+    /// Prints the notes and checks the number of unstable tests. If this program is part of a
+    /// larger run, it writes the notes to that run's file instead.
     ///
     /// # Errors
-    /// With more than [`UNSTABLE_MAX`] unstable tests, or if nothing can be left.
+    /// When more than [`UNSTABLE_MAX`] tests are unstable, or the file cannot be written.
     pub fn close(&self) -> Result<()> {
         if let Some(file) = env::var_os(NOTES) {
             return self.leave(file.as_ref());
@@ -40,10 +41,10 @@ impl Notes {
         fs::write(file, text).with_context(|| format!("write {}", file.display()))
     }
 
-    /// Adds what a program left, if anything, and clears it away.
+    /// Adds the notes that a program wrote to `file`, if any, and deletes the file.
     ///
     /// # Errors
-    /// When that cannot be read or removed.
+    /// When the file cannot be read or removed.
     pub fn take(&mut self, file: &Path) -> Result<()> {
         if !file.exists() {
             return Ok(());

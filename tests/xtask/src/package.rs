@@ -18,7 +18,7 @@ use crate::{
 
 const DIR: &str = "target/dist";
 const CONFIGURATION: &str = "etc/mesh/meshd.toml";
-/// What is copied, and where it is installed.
+/// The packaged files, each as its source and its installed path.
 const FILES: &[(&str, &str)] = &[
     ("target/release/meshd", "usr/bin/meshd"),
     ("target/release/meshctl", "usr/bin/meshctl"),
@@ -33,9 +33,10 @@ const FILES: &[(&str, &str)] = &[
     ("dist/mesh.networkmanager.conf", "usr/lib/NetworkManager/conf.d/10-mesh.conf"),
     ("LICENSE", "usr/share/doc/mesh/copyright"),
 ];
-/// Lists the pages and all that they link to. They keep their paths, below [`DOCUMENTS`].
+/// The file that lists the manual's pages and all that they link to. They keep their relative paths
+/// below [`DOCUMENTS`].
 const MANUAL: &str = "dist/package/manual";
-/// Errors name pages by this path.
+/// Where the manual is installed. Error messages refer to pages by this path.
 const DOCUMENTS: &str = "usr/share/doc/mesh";
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/meshctl"),
@@ -43,7 +44,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("zsh", "usr/share/zsh/vendor-completions/_meshctl"),
 ];
 
-/// Makes both, and tries them if asked to.
+/// Builds the package and the tarball, and tests them if `test` is set.
 pub(crate) fn run(test: bool) -> Result<()> {
     if test {
         require_root("testing the packages")?;
@@ -70,7 +71,8 @@ fn version() -> String {
     format!("{}{commit}", env!("CARGO_PKG_VERSION"))
 }
 
-/// Its time, so that apt takes a later one for an upgrade; its name; whether the tree differs.
+/// Returns the version's suffix: the commit's time, its hash, and `.dirty` if the tree has changes.
+/// The time comes first, so that apt treats a later commit as an upgrade.
 fn commit() -> Result<String> {
     let commit = output("git", &["log", "-1", "--no-show-signature", "--format=+%ct.g%h"])?;
     let clean = output("git", &["status", "--porcelain"])?.is_empty();
@@ -83,7 +85,7 @@ fn debian(dir: &Path, version: &str) -> Result<PathBuf> {
     let root = dir.join("deb");
     fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;
     lay_out(&root, "DEBIAN")?;
-    // Not in blocks, which depend on the builder's file system.
+    // Use apparent sizes, because block counts depend on the builder's file system.
     let used = output("du", &["-sk", "--apparent-size", &root.to_string_lossy()])?;
     let control = fs::read_to_string("dist/package/control")?
         .replace("@KIB@", used.split_whitespace().next().context("du printed no size")?)
@@ -127,7 +129,7 @@ fn lay_out(root: &Path, scripts: &str) -> Result<()> {
     let pages = root.join("usr/share/man/man1");
     visible(Command::new(meshctl).args(["man", "--dir"]).arg(&pages))?;
     visible(Command::new("gzip").arg("-9nr").arg(pages))?;
-    // Whatever the builder's umask is.
+    // Make the permissions independent of the builder's umask.
     visible(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(root))
 }
 
@@ -135,7 +137,7 @@ fn copy(from: &str, root: &Path, to: &str) -> Result<()> {
     visible(Command::new("cp").args(["-R", from]).arg(place(root, to)?))
 }
 
-/// A path below `root`, whose directory exists.
+/// Returns `path` below `root`, after creating its parent directory.
 fn place(root: &Path, path: &str) -> Result<PathBuf> {
     let path = root.join(path);
     let dir = path.parent().unwrap_or(root);

@@ -1,5 +1,5 @@
-//! What the demo's overlay is measured against: a bridge and a VXLAN device per node, two nodes on
-//! the same underlay switch as the lab's, one task on each.
+//! The baseline for the demo's throughput: two nodes on the lab's underlay switch, each with a
+//! bridge, a VXLAN device and one task.
 
 use anyhow::{Context, Result};
 
@@ -10,7 +10,7 @@ pub(crate) const SERVER: &str = "10.231.77.2";
 const UNDERLAY: [&str; 2] = ["192.0.2.201", "192.0.2.202"];
 const TASKS: [&str; 2] = ["10.231.77.1", SERVER];
 
-/// Four namespaces, gone when dropped.
+/// The baseline's four namespaces, which are deleted when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct BridgeVxlan {
     lab: String,
@@ -27,7 +27,7 @@ impl Drop for BridgeVxlan {
 }
 
 impl BridgeVxlan {
-    /// Builds it on the switch of lab `lab`.
+    /// Builds the baseline on the switch of lab `lab`.
     pub(crate) fn build(lab: &str) -> Result<Self> {
         let peer = Self { lab: lab.to_owned() };
         for side in 0..2 {
@@ -40,7 +40,7 @@ impl BridgeVxlan {
         format!("{}-peer-node{side}", self.lab)
     }
 
-    /// The namespace of a task of the peer; 1 is the server's.
+    /// The namespace of the task on `side`. The server is on side 1.
     pub(crate) fn task(&self, side: usize) -> String {
         format!("{}-peer-task{side}", self.lab)
     }

@@ -26,7 +26,8 @@ impl Release {
         target.join("released").join(self.commit)
     }
 
-    /// Where a compressed copy of a program may be, beside the checkout. It saves the build.
+    /// The path of an optional compressed copy of a program, beside the checkout. If the copy
+    /// exists, the program need not be built.
     #[must_use]
     pub fn archive(self, checkout: &Path, program: &str) -> PathBuf {
         checkout.join("../shared/released").join(self.commit).join(format!("{program}.xz"))

@@ -15,7 +15,7 @@ use crate::{
     shell::{on_path, visible},
 };
 
-/// A program, and the packages that may bring it, best first.
+/// A program, and the packages that can provide it, in order of preference.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tool {
     program: &'static str,
@@ -26,7 +26,7 @@ const fn tool(program: &'static str, packages: &'static [&'static str]) -> Tool 
     Tool { program, packages }
 }
 
-/// What the demo and the lab use: the first [`DEMO_TOOLS`] of all.
+/// The tools that the demo and the lab use: the first [`DEMO_TOOLS`] entries of [`ALL`].
 pub(crate) const DEMO: &[Tool] = ALL.split_at(DEMO_TOOLS).0;
 const DEMO_TOOLS: usize = 7;
 
@@ -39,7 +39,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("dig", &["bind9-dnsutils", "dnsutils"]),
     tool("curl", &["curl"]),
     tool("tcpdump", &["tcpdump"]),
-    // For the tests alone.
+    // Only the tests need the tools from here on.
     tool("ethtool", &["ethtool"]),
     tool("jq", &["jq"]),
     tool("bpftool", &["bpftool"]),
@@ -55,7 +55,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("strip", &["binutils"]),
 ];
 
-/// What images are made and kept with. The registry is a daemon: see [`install_idle`].
+/// The tools that build and serve images. The registry is a daemon: see [`install_idle`].
 pub(crate) const IMAGES: &[Tool] = &[
     tool("umoci", &["umoci"]),
     tool("skopeo", &["skopeo"]),
@@ -63,20 +63,21 @@ pub(crate) const IMAGES: &[Tool] = &[
     tool("busybox", &["busybox-static"]),
 ];
 
-/// Who calls the CNI plugin in its tests, and those that it is chained and compared with.
+/// The runtimes that call the CNI plugin in its tests, and the plugins that it is chained and
+/// compared with.
 const CNI: &[Tool] = &[
     tool("podman", &["podman"]),
     tool("runc", &["runc"]),
     tool("/usr/lib/cni/bridge", &["containernetworking-plugins"]),
 ];
-/// What podman's package would start.
+/// The systemd units that podman's package would start.
 const CNI_DAEMONS: &[&str] =
     &["podman.socket", "podman.service", "podman-restart.service", "podman-auto-update.timer"];
 
-/// What makes the empty system that packages are tested in.
+/// The tool that creates the empty Debian system in which packages are tested.
 pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
 
-/// What libFuzzer is compiled with.
+/// The compiler that libFuzzer needs.
 pub(crate) const FUZZ: &[Tool] = &[tool("c++", &["g++"])];
 
 /// The peers of `bench dns`. They are daemons: see [`install_peers`].
@@ -90,31 +91,33 @@ const DNS_PEERS: &[Tool] = &[
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
 /// The peers of `bench lb`, likewise.
 const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
-/// The peers of `bench encrypted` that this release of Debian has in a version that will do; see
-/// [`install_tunnels`].
+/// The peers of `bench encrypted` that are recent enough in this Debian release. For the others,
+/// see [`install_tunnels`].
 const ENCRYPTED_PEERS: &[Tool] = &[tool("wg", &["wireguard-tools"]), tool("nebula", &["nebula"])];
-/// Where the others go, which are no part of this system: beside what is built, where the
-/// benchmark looks for them.
+/// The directory of the other peers, which are not installed system-wide. The benchmark looks for
+/// them here.
 const TUNNELS: &str = "target/peers";
-/// The release whose wireguard-go is the newest that can be had.
+/// The Debian release with the newest available wireguard-go.
 const WIREGUARD_GO_FROM: &str = "trixie";
-/// What Docker's engine runs containers with: that of a newer Debian wants a newer C library.
+/// The runtime for Docker's engine. It comes from this Debian release, because the runc of a newer
+/// one needs a newer C library.
 const CONTAINER_PEERS: &[Tool] = &[tool("runc", &["runc"])];
-/// Docker's engine is there too, of the release that has the newest.
+/// Where Docker's engine is unpacked. It comes from [`ENGINE_FROM`], which has the newest version.
 const ENGINE: &str = "target/peers/docker";
 const ENGINE_FROM: &str = "sid";
-/// What says whether a package may start its daemon (invoke-rc.d(8)).
+/// The script that decides whether a package may start its daemon (invoke-rc.d(8)).
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 
-/// Installs all that tests and benchmarks use, and Docker's engine, which a lab has beside mesh.
+/// Installs all that tests and benchmarks use, including Docker's engine, which one lab runs beside
+/// mesh.
 pub(crate) fn install_all() -> Result<()> {
     install(ALL)?;
     install_peers("cni")?;
     install_peers("containers")
 }
 
-/// Installs what a benchmark compares mesh with. None of it serves this machine, now or after its
-/// next start.
+/// Installs the programs that a benchmark compares mesh with. Their daemons are not started, now or
+/// at the next boot.
 pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
     let (peers, daemons): (_, &[&str]) = match benchmark {
         "dns" => (DNS_PEERS, &["unbound", "nsd"]),
@@ -134,7 +137,7 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
     install_idle(peers, daemons)
 }
 
-/// Installs programs that come with daemons, none of which runs, now or after the next start.
+/// Installs tools whose packages include daemons, and keeps those from starting now or at boot.
 pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     if tools.iter().all(|tool| on_path(tool.program)) {
         return Ok(());
@@ -156,8 +159,8 @@ pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// wireguard-go of a newer Debian, of which the program alone is taken (it is linked statically),
-/// and boringtun from crates.io.
+/// Fetches the statically linked wireguard-go program from a newer Debian, and builds boringtun
+/// from crates.io.
 fn install_tunnels() -> Result<()> {
     let root = env::current_dir()?.join(TUNNELS);
     let bin = root.join("bin");
@@ -192,7 +195,7 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Docker's engine of a newer Debian, unpacked and not installed: it needs nothing but a C library.
+/// Unpacks Docker's engine from a newer Debian without installing it. It needs only a C library.
 fn install_engine() -> Result<()> {
     let root = env::current_dir()?.join(ENGINE);
     if root.join("package/usr/bin/containerd").exists() {

@@ -1,4 +1,4 @@
-//! Running other programs: what they print, and what they say when they fail.
+//! Helpers that run other programs and report their output and failures.
 
 use std::{
     env,
@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use xtask::cargo;
 
-/// Runs a command and gives what it printed, trimmed; its own words are in the error.
+/// Runs a command and returns its trimmed stdout. If it fails, the error includes its stderr.
 pub(crate) fn output(program: impl AsRef<Path>, args: &[&str]) -> Result<String> {
     let program = program.as_ref();
     let output = Command::new(program)
@@ -33,14 +33,14 @@ pub(crate) fn visible(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// A command as one types it, without its environment.
+/// Formats a command line for messages, without its environment.
 pub(crate) fn shown(command: &Command) -> String {
     let words = [command.get_program()].into_iter().chain(command.get_args());
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// Builds, for release, all that the demo and the benchmarks run. As README.md has it: what one of
-/// them compiled is then finished for the others.
+/// Builds all that the demo and the benchmarks run, in release mode. It uses the same command as
+/// README.md, so that all of them share one build.
 pub(crate) fn build_release() -> Result<()> {
     println!("building (release)");
     visible(&mut cargo(&["build", "--release"]))
@@ -53,7 +53,7 @@ pub(crate) fn executables(test: &str) -> Result<Vec<PathBuf>> {
         .context("running cargo")?;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.success(), "the tests do not build:\n{text}");
-    // `  Executable tests/engine.rs (target/debug/deps/engine-0123456789abcdef)`
+    // Parse lines such as `Executable tests/engine.rs (target/debug/deps/engine-0123456789abcdef)`.
     Ok(text
         .lines()
         .filter(|line| line.trim_start().starts_with("Executable"))
@@ -61,14 +61,14 @@ pub(crate) fn executables(test: &str) -> Result<Vec<PathBuf>> {
         .collect())
 }
 
-/// From now on this thread, and all that it starts, gets only what others leave of the processors.
+/// Moves this thread, and all that it starts from now on, to idle scheduling priority.
 pub(crate) fn give_way() -> Result<()> {
     let thread = std::fs::read_link("/proc/thread-self").context("read /proc/thread-self")?;
     let id = thread.file_name().unwrap_or_default().to_string_lossy();
     output("chrt", &["--idle", "--pid", "0", &id]).map(drop)
 }
 
-/// Tries until it works; the last failure is the error.
+/// Retries `attempt` until it succeeds or `within` has passed, and then returns its last result.
 pub(crate) fn eventually<T>(within: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + within;
     loop {

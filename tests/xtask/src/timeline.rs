@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 /// Passes the file's path to the programs of a run.
 pub const TIMELINE: &str = "MESH_TESTS_TIMELINE";
 
-/// What takes time in a run.
+/// The kinds of work that a timeline records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A part of the run, such as the lints.
@@ -27,7 +27,7 @@ pub enum Kind {
 impl Kind {
     const ALL: [Self; 3] = [Self::Part, Self::Lab, Self::Case];
 
-    /// Its word in the file and in messages.
+    /// The kind's name in the file and in messages.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -38,11 +38,11 @@ impl Kind {
     }
 }
 
-/// The file. Outside a run there is none, and nothing is recorded.
+/// A handle to the timeline's file. Outside a run there is no file, and nothing is recorded.
 #[derive(Debug, Clone)]
 pub struct Timeline(Option<PathBuf>);
 
-/// Something that runs until this is dropped.
+/// A piece of work in progress. Dropping it records its end.
 #[derive(Debug)]
 pub struct Span {
     timeline: Timeline,
@@ -61,7 +61,7 @@ pub struct Recorded {
 }
 
 impl Timeline {
-    /// Begins an empty one.
+    /// Creates an empty timeline at `path`.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -71,7 +71,7 @@ impl Timeline {
         Ok(Self(Some(path)))
     }
 
-    /// That of the run which started this process.
+    /// Returns the timeline of the run that started this process.
     #[must_use]
     pub fn inherited() -> Self {
         Self(env::var_os(TIMELINE).map(PathBuf::from))
@@ -97,8 +97,8 @@ impl Timeline {
         parse(&text.unwrap_or_default())
     }
 
-    /// One write for a line keeps the lines of several processes apart. A line that cannot be
-    /// written only makes the summary shorter, so it fails no test.
+    /// Appends a line in a single write, so that lines of several processes do not interleave.
+    /// Errors are ignored: a lost line only shortens the summary, and should not fail a test.
     fn append(&self, line: &str) {
         if let Some(path) = &self.0
             && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
@@ -114,7 +114,8 @@ impl Drop for Span {
     }
 }
 
-/// A line has a kind and a name, and at an end also the milliseconds.
+/// Parses the file. Each line has a kind and a name, and the line for an end adds the duration in
+/// milliseconds.
 fn parse(text: &str) -> Recorded {
     let mut recorded = Recorded::default();
     for line in text.lines() {

@@ -1,7 +1,9 @@
-//! Stock Debian kernels in QEMU: the data plane's own tests, run where tcx is missing (6.1) and
-//! where it is there (6.12). No image is needed: an initramfs holds busybox, the modules, a few
-//! tools, and the test executables with their libraries. One more machine is as operators have it:
-//! [`systemd`]. Others run whole clusters, for what needs IPVS: [`lab`].
+//! Runs the data plane's tests on stock Debian kernels in QEMU: 6.1, which lacks tcx, and 6.12,
+//! which has it. No disk image is needed, because an initramfs holds busybox, the modules, a few
+//! tools, and the test executables with their libraries.
+//!
+//! The [`systemd`] module boots a machine that is set up like an operator's. The [`lab`] module
+//! runs whole clusters in a guest, for the tests that need IPVS.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -23,9 +25,10 @@ pub(crate) mod bench;
 pub(crate) mod lab;
 mod systemd;
 
-/// A kernel series: its name for people, and the meta-package whose newest image is taken.
+/// Each kernel series, as its display name and the name prefix of its Debian packages. The newest
+/// matching package is used.
 const KERNELS: [(&str, &str); 2] = [("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
-/// What the data plane and its tests need; names differ little between the two series.
+/// The kernel modules that the data plane and its tests need. One list serves both series.
 const MODULES: &[&str] = &[
     "veth",
     "vxlan",
@@ -48,7 +51,7 @@ const MODULES: &[&str] = &[
     "xfrm_user",
     "esp4",
     "esp6",
-    // What esp4 asks for by the names of algorithms, which the guest has no modprobe for.
+    // esp4 requests these by algorithm name, and the guest cannot load modules on demand.
     "sha512_generic",
     "jitterentropy_rng",
     "drbg",
@@ -71,10 +74,11 @@ const MODULES: &[&str] = &[
 ];
 /// Tools that the tests call, beside busybox.
 const TOOLS: &[&str] = &["ip", "tc", "nft", "bridge", "ping", "ipvsadm"];
-/// The integration test that runs in other kernels too: that of mesh-linux.
+/// The integration test of mesh-linux, which also runs on other kernels.
 const KERNEL_TEST: &str = "kernel";
-/// What every run tries on the oldest kernel: its verifier sees each program, and a packet takes
-/// each path. Without KVM the verifier takes seconds for each node of each test, so these are few.
+/// The tests that every run executes on the oldest kernel. Together they pass each program through
+/// its verifier, and a packet along each path. The list is short because, without KVM, the verifier
+/// takes seconds for each node of each test.
 const ESSENTIAL: &[&str] = &[
     "wire::mixed",
     "wire::sealed_kernel",
@@ -111,11 +115,12 @@ const THOROUGH: &[&str] = &[
 /// only these, because it takes twice as long for a case as the newest.
 const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
-/// Without KVM on a busy machine the guest's timer may be late, and its kernel would panic. The
-/// last two spare the emulator work that changes no result.
+/// The guest's kernel command line. Without KVM on a busy host the guest's timer may be late, and
+/// without `no_timer_check` the kernel would panic. The last two options save the emulator work
+/// that changes no result.
 const COMMAND_LINE: &str =
     "console=ttyS0 panic=-1 quiet no_timer_check mitigations=off init_on_alloc=0";
-/// A machine without KVM boots in 10 s and runs these tests in ten minutes at most.
+/// The timeout of a guest. Without KVM, it boots in 10 s and runs these tests within ten minutes.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
 /// Downloads the kernels that are missing, so that guests can start side by side later.
@@ -167,9 +172,8 @@ pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
     sum_up([systemd::run(&dir, &newest)], notes)
 }
 
-/// Runs the kernel tests and the labs of IPVS that `filter` names, in every kernel. Without a
-/// filter it runs all that is listed above, and the machine with systemd. Returns whether there is
-/// anything to run.
+/// Runs the kernel tests and IPVS labs that match `filter`, on every kernel. Without a filter it
+/// runs [`ESSENTIAL`], [`THOROUGH`] and the systemd machine. Returns whether anything matched.
 pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     if filter == Some(systemd::NAME) {
         return with_systemd(notes).map(|()| true);
@@ -216,7 +220,7 @@ fn directory() -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Notes what passed at the second try alone, in all guests.
+/// Adds the unstable tests of all guests to `notes`, and combines their failures into one error.
 fn sum_up(guests: impl IntoIterator<Item = Result<Vec<String>>>, notes: &mut Notes) -> Result<()> {
     let mut failures = Vec::new();
     for guest in guests {
@@ -252,7 +256,7 @@ fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[&str]) -> Res
     Ok(unstable)
 }
 
-/// Whether one of these executables has a test whose name contains it.
+/// Whether one of these executables has a test whose name contains `filter`.
 fn has(tests: &[PathBuf], filter: &str) -> Result<bool> {
     for test in tests {
         if text(&test.to_string_lossy(), &["--list", filter])?.contains(": test") {
@@ -269,7 +273,7 @@ struct Kernel {
 }
 
 impl Kernel {
-    /// The newest one of a series that a person names.
+    /// Fetches the newest kernel of the series that the user named.
     fn of(dir: &Path, series: &str) -> Result<Self> {
         let Some((series, prefix)) = KERNELS.iter().find(|(name, _)| *name == series) else {
             let known: Vec<_> = KERNELS.iter().map(|(name, _)| *name).collect();
@@ -319,7 +323,7 @@ impl Kernel {
     fn module_files(&self, module: &str) -> Result<Vec<PathBuf>> {
         let root = self.root.to_string_lossy();
         let args = ["-d", &root, "-S", &self.release, "--show-depends", module];
-        // A module that this kernel has built in, or does not know, is no file.
+        // A module that is built in, or unknown to this kernel, has no file to load.
         let Ok(out) = text("modprobe", &args) else { return Ok(Vec::new()) };
         Ok(out
             .lines()
@@ -328,7 +332,7 @@ impl Kernel {
     }
 }
 
-/// The newest kernel package whose name begins so, of those that apt knows.
+/// Returns the newest stock kernel package that apt knows whose name starts with `prefix`.
 fn newest(prefix: &str) -> Result<Option<String>> {
     let pattern = format!("^{}[0-9].*-amd64$", prefix.replace('.', r"\."));
     let found = text("apt-cache", &["search", "--names-only", &pattern])?;
@@ -338,7 +342,7 @@ fn newest(prefix: &str) -> Result<Option<String>> {
     Ok(stock.max_by_key(|name| version_key(name)).map(str::to_owned))
 }
 
-/// Numbers compare as numbers: 6.12.107 is newer than 6.12.99.
+/// A sort key that compares versions numerically, so that 6.12.107 is newer than 6.12.99.
 fn version_key(name: &str) -> Vec<u64> {
     name.split(|c: char| !c.is_ascii_digit()).filter_map(|n| n.parse().ok()).collect()
 }
@@ -422,7 +426,7 @@ fn initramfs(dir: &Path, kernel: &Kernel, tests: &[PathBuf], arguments: &str) ->
     pack(&root, &dir.join(format!("initramfs-{}.cpio.gz", kernel.release)))
 }
 
-/// Puts [`MODULES`] and `more` under `root`; in which order they are to be loaded.
+/// Copies [`MODULES`] and `more` below `root`, and returns their file names in loading order.
 fn load_modules(kernel: &Kernel, more: &[&str], root: &Path) -> Result<Vec<String>> {
     let mut order = Vec::new();
     let mut seen = BTreeSet::new();
@@ -444,7 +448,7 @@ fn load_modules(kernel: &Kernel, more: &[&str], root: &Path) -> Result<Vec<Strin
     Ok(order)
 }
 
-/// Makes an initramfs of what is below `root`, compressed if its name says so.
+/// Packs the tree below `root` into an initramfs, compressed if the name ends in `.gz`.
 fn pack(root: &Path, image: &Path) -> Result<PathBuf> {
     let gzip = if image.extension().is_some_and(|e| e == "gz") { "| gzip -1" } else { "" };
     let pack = format!(
@@ -466,7 +470,7 @@ fn which(program: &str) -> Result<PathBuf> {
     bail!("{program} is not installed: `cargo xtask setup` installs it")
 }
 
-/// What sets a guest up, does `work`, and turns it off.
+/// Returns the init script that sets up a guest, runs `work` and powers off.
 fn init_script(modules: &[String], work: &str) -> String {
     let load: String = modules
         .iter()
@@ -495,19 +499,20 @@ poweroff -f
     )
 }
 
-/// How many processors a guest has: as many as there are, shared by the kernels, within reason.
+/// The number of processors of a guest: the host's, divided among the kernels, but one or two.
 fn cpus() -> String {
     let all = thread::available_parallelism().map_or(1, usize::from);
     (all / KERNELS.len()).clamp(1, 2).to_string()
 }
 
-/// What tells a guest the time.
+/// The source of a guest's time.
 #[derive(Clone, Copy)]
 enum Clock {
-    /// The host's: the guest finds its processors slow, the more so the busier the host is.
+    /// The host's clock. The busier the host is, the slower the guest's processors appear.
     Host,
-    /// Its own instructions, a nanosecond each; while it is idle, time jumps to its next timer. So
-    /// it finds one processor of 1 GHz whatever the host does, and time-outs hold as they are.
+    /// The guest's instruction count, at one nanosecond each. While the guest is idle, time jumps
+    /// to its next timer. It thus sees one 1 GHz processor whatever the host's load is, and
+    /// timeouts need no adjustment.
     Instructions,
 }
 
@@ -519,8 +524,8 @@ struct Machine<'a> {
 }
 
 impl Machine<'_> {
-    /// Runs it to its end; each line that it prints goes to `log` and to `hear`. Gives whether it
-    /// was ended, since it took longer than `within`.
+    /// Runs the machine until it powers off, and passes each line of output to `log` and `hear`.
+    /// Returns whether it was killed for taking longer than `within`.
     fn run(&self, log: &Path, within: Duration, mut hear: impl FnMut(&str)) -> Result<bool> {
         let mut log = fs::File::create(log).with_context(|| format!("make {}", log.display()))?;
         let processors = match self.clock {
@@ -574,13 +579,14 @@ struct Guest<'a> {
     dir: &'a Path,
     kernel: &'a Kernel,
     name: &'a str,
-    /// How many programs say how their tests went.
+    /// The number of test programs that are expected to report a result.
     programs: usize,
 }
 
 impl Guest<'_> {
-    /// Boots what `image` gives for no names, to run all tests, and if some fail what it gives for
-    /// these, to run them alone. Gives how many passed, and those that did at the second try only.
+    /// Boots `image(&[])` to run all tests. If some fail, boots `image(failed)` to rerun only
+    /// those. Returns the number of tests that passed, and the names of those that needed the
+    /// second try.
     fn run(&self, image: impl Fn(&[String]) -> Result<PathBuf>) -> Result<(usize, Vec<String>)> {
         let Self { name, programs, .. } = self;
         let first = self.boot(name, &image(&[])?)?;
@@ -618,7 +624,7 @@ impl Guest<'_> {
         self.dir.join(format!("{name}.log"))
     }
 
-    /// What is said of a run that has failed.
+    /// Formats the error message for a failed run.
     fn failure(&self, name: &str, Heard { passed, failed, late, .. }: &Heard) -> String {
         let late = match late {
             true => format!(", ended after {} s", DEADLINE.as_secs()),
@@ -634,32 +640,33 @@ impl Guest<'_> {
     }
 }
 
-/// How a test program of Rust ends where tests failed, and not it itself.
+/// The exit status of a Rust test program in which tests failed, as opposed to a crash.
 const TESTS_FAILED: &str = "101";
-/// How many lines tell why a guest failed.
+/// The most lines of output that are shown to explain a guest's failure.
 const WHY: usize = 150;
 
-/// What a guest said.
+/// The results parsed from a guest's console output.
 #[derive(Default)]
 struct Heard {
-    /// Test programs that passed, and those that came to their end with tests that failed.
+    /// The number of test programs that passed. `ended` counts those that finished with failed
+    /// tests.
     passed: usize,
     ended: usize,
     /// Tests that passed, and the names of those that did not.
     cases: usize,
     failed: Vec<String>,
-    /// Whether it was ended, since that took too long.
+    /// Whether the guest was killed at its deadline.
     late: bool,
     /// What the tests that failed printed: between `failures:` and `test result:`.
     failures: Vec<String>,
-    /// Whether more of that is to come.
+    /// Whether the output is currently in that section.
     in_failures: bool,
     /// The newest lines.
     tail: VecDeque<String>,
 }
 
 impl Heard {
-    /// Takes a line; whether to show it at once.
+    /// Parses a line of output, and returns whether to show it at once.
     fn line(&mut self, line: &str) -> bool {
         if self.tail.len() == WHY / 5 {
             self.tail.pop_front();
@@ -687,20 +694,21 @@ impl Heard {
         false
     }
 
-    /// Whether all is well with so many test programs.
+    /// Whether all `programs` test programs passed, and no test failed.
     fn holds(&self, programs: usize) -> bool {
         self.failed.is_empty() && self.passed == programs
     }
 
-    /// The tests that get a second try: none if others were not tried at all, or if so many failed
-    /// that the run has failed whatever a second try says.
+    /// Returns the tests to retry. There are none if some program did not finish, or if so many
+    /// tests failed that the run fails whatever the retry shows.
     fn again(&self, programs: usize) -> &[String] {
         let all_tried = self.passed + self.ended == programs;
         if all_tried && self.failed.len() <= UNSTABLE_MAX { &self.failed } else { &[] }
     }
 
-    /// Why it failed: the output of the tests that did, or what came last if the guest ended, or
-    /// was ended, before they could say. A panic's message is near the beginning.
+    /// Returns the lines that explain the failure: the failed tests' output, or the last lines if
+    /// the guest died or was killed before printing that. Long output is cut at the end, because a
+    /// panic's message is near the beginning.
     fn why(&self) -> Vec<String> {
         if self.failures.is_empty() {
             return self.tail.iter().cloned().collect();

@@ -37,7 +37,7 @@ const REPLICAS: usize = 5;
 /// How long a fresh service may take until its name, VIP and ports work everywhere.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Runs the demo; an error if any line of it fails.
+/// Runs the demo, and fails if any of its claims fails.
 pub(crate) fn run(keep: bool) -> Result<()> {
     require_root("the demo")?;
     setup::install(setup::DEMO)?;
@@ -62,9 +62,9 @@ fn release_dir() -> PathBuf {
 
 struct Demo {
     meshctl: PathBuf,
-    /// Makes things fail, and measures what is felt of it.
+    /// The path of `mesh-bench`, which injects failures and measures their effect on clients.
     bench: PathBuf,
-    /// What the current line is to prove.
+    /// The claim that is being checked.
     claim: RefCell<String>,
     failed: u32,
 }
@@ -111,7 +111,7 @@ impl Demo {
         Ok(())
     }
 
-    /// One line of proof: progress while it works, then the figure.
+    /// Checks one claim. Its line shows progress while `prove` runs, and then the result.
     fn line(&mut self, claim: &str, prove: impl FnOnce(&Self) -> Result<String>) {
         self.claim.replace(claim.to_owned());
         self.progress("");
@@ -125,7 +125,7 @@ impl Demo {
         }
     }
 
-    /// What goes on behind the current line, until its figure takes the place.
+    /// Shows the current step after the claim on a terminal, until the result replaces it.
     fn progress(&self, doing: &str) {
         if stdout().is_terminal() {
             let separator = if doing.is_empty() { "" } else { ": " };
@@ -144,7 +144,7 @@ impl Demo {
         self.ctl(&[&head, command].concat())
     }
 
-    /// Runs a command inside a task, as seen from m1.
+    /// Runs a command inside a task, through `meshctl task exec` on m1.
     fn in_task(&self, task: &str, command: &[&str]) -> Result<String> {
         self.on("m1", &[&["meshctl", "task", "exec", task, "--"], command].concat())
     }

@@ -1,4 +1,5 @@
-//! What a cluster does when all is well: nodes, names, balancing, the mesh, the world outside.
+//! The demo's checks of a healthy cluster: nodes, DNS, load balancing, the routing mesh, and access
+//! to the outside world.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +40,7 @@ impl Demo {
             &["meshctl", "whoami", "--http", "80"],
         )?;
         self.service(&["--name", "iperf", "--replicas", "1"], &["iperf3", "-s"])?;
-        // Docker's overlays are clear: beside them, so is ours.
+        // Docker's overlays are unencrypted, so a fair comparison needs an unencrypted network.
         let clear = ["--driver", "overlay", "--opt", "encrypted=false", "clear"];
         self.on("m1", &[&["meshctl", "network", "create"], &clear[..]].concat())?;
         for (name, replicas) in [("clear-server", "1"), ("clear-client", "5")] {
@@ -49,7 +50,8 @@ impl Demo {
             self.on("m1", &[&head[..], &options, &["--"], &command].concat())?;
         }
         let took = begin.elapsed().as_secs_f64();
-        // Each `service create` watches for five seconds whether its tasks go on.
+        // The time includes five seconds in which each `service create` checks that its tasks stay
+        // up.
         Ok(format!("{REPLICAS} replicas run; four services were seen to be stable in {took:.1} s"))
     }
 
@@ -61,7 +63,7 @@ impl Demo {
         self.on("client", &[&copy[..], &[&source, &target]].concat()).map(drop)
     }
 
-    /// As somebody types it who knows Docker Swarm.
+    /// Deploys nginx with the commands that a Docker Swarm user would type.
     pub(super) fn containers(&self) -> Result<String> {
         self.push("nginx")?;
         let begin = Instant::now();

@@ -1,4 +1,4 @@
-//! That nobody on the way reads what tasks say to each other.
+//! Shows that traffic between tasks cannot be read on the underlay.
 
 use std::{
     fs,
@@ -11,15 +11,15 @@ use anyhow::{Context as _, Result, ensure};
 use super::{Demo, LAB, PATIENCE};
 use crate::shell::{eventually, output};
 
-/// What a task says, and no node may be heard saying.
+/// A string that a task sends, and that must not appear on the wire.
 const MARKER: &str = "attack-at-dawn";
 const REQUESTS: usize = 20;
 /// ESP in UDP (RFC 3948).
 const ESP_PORT: u16 = 4500;
 
 impl Demo {
-    /// Requests with a word in them are captured on the wire of their sender's node: packets are
-    /// there, the word is not.
+    /// Sends requests that contain the marker while capturing on the sender's node. The capture
+    /// must hold ESP packets, and must not hold the marker.
     pub(super) fn sealed(&self) -> Result<String> {
         let node = self.in_task("iperf.1", &["sh", "-c", "echo $MESH_NODE"])?;
         let node = node.trim();
@@ -41,7 +41,7 @@ impl Demo {
     }
 }
 
-/// A capture that runs.
+/// A running `meshctl lab capture`.
 struct Capture<'a> {
     child: Child,
     file: &'a Path,
@@ -57,7 +57,7 @@ impl<'a> Capture<'a> {
             .spawn()
             .context("start a capture")?;
         let capture = Self { child, file };
-        // The header is written when it listens.
+        // The capture writes the file's header once its socket is open.
         eventually(PATIENCE, || {
             let length = fs::metadata(file).map_or(0, |meta| meta.len());
             ensure!(length > 0, "nothing is captured");
@@ -80,7 +80,7 @@ impl Drop for Capture<'_> {
     }
 }
 
-/// The packets of a pcap file of this machine's byte order.
+/// Iterates over the packets of a little-endian pcap file.
 fn packets(pcap: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = pcap.get(24..).unwrap_or_default();
     std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! The demo's overlay beside a bridge and a VXLAN device per node, in one run.
+//! Compares the throughput of the demo's overlay with that of a bridge and a VXLAN device per node.
 
 use std::process::{Child, Command, Stdio};
 
@@ -11,12 +11,13 @@ use crate::{
     shell::{eventually, output},
 };
 
-/// Interleaved rounds, and the length of each.
+/// The number of interleaved rounds. The next constant is the length of each.
 const ROUNDS: usize = 3;
 const ROUND_SECONDS: &str = "2";
 
 impl Demo {
-    /// The server's node, and a client task elsewhere; peers in turn, medians.
+    /// Runs iperf3 between tasks on different nodes, over each path in turn, and reports the
+    /// medians.
     pub(super) fn throughput(&self) -> Result<String> {
         let node_of = |task: &str| self.in_task(task, &["sh", "-c", "echo $MESH_NODE"]);
         let elsewhere = |server: &str, clients: &str| {
@@ -58,7 +59,7 @@ impl Demo {
     }
 }
 
-/// What iperf3 says was received.
+/// Reads the received rate in Gbit/s from iperf3's JSON report.
 fn gbits(report: String) -> Result<f64> {
     let report: Value = serde_json::from_str(&report).context("iperf3's report")?;
     let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
@@ -70,7 +71,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// A process that ends with this.
+/// A child process that is killed when this value is dropped.
 struct Background(Child);
 
 impl Background {

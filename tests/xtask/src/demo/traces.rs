@@ -1,4 +1,4 @@
-//! What a lab could leave on the host.
+//! Finds the resources that a lab could leave behind on the host.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::LAB;
 use crate::shell::output;
 
-/// As lines to compare.
+/// A snapshot of the host's resources, one line each, so that two snapshots can be compared.
 #[derive(Debug)]
 pub(super) struct Traces(BTreeSet<String>);
 
@@ -22,7 +22,7 @@ impl Traces {
             ("nft", "nft", &["list", "tables"]),
         ] {
             let listed = output(program, args)?;
-            // Counters of a link's state are no trace; its name is.
+            // Only a link's name is compared, because its state may change for other reasons.
             let name = |line: &str| if kind == "link" { first_word(line) } else { line.to_owned() };
             lines.extend(listed.lines().map(|line| format!("{kind} {}", name(line))));
         }
@@ -31,7 +31,7 @@ impl Traces {
         }
         lines.extend(directories(Path::new("/sys/fs/cgroup/mesh")));
         lines.extend(directories(Path::new("/sys/fs/bpf/mesh")));
-        // Hybrid machines have one for each hierarchy.
+        // A host with hybrid cgroups has a `mesh` directory in each hierarchy.
         for hierarchy in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
             lines.extend(directories(&hierarchy.path().join("mesh")));
         }
@@ -44,8 +44,8 @@ impl Traces {
         Ok(Self(lines))
     }
 
-    /// What is here and was not there before, but for what belongs to labs of others: they come
-    /// and go as they please.
+    /// Returns the resources that are new since `before`. Those of other labs are ignored, because
+    /// such labs may start at any time.
     pub(super) fn beyond(&self, before: &Self) -> Vec<String> {
         let others = other_labs();
         let ours = |line: &&String| !others.iter().any(|lab| is_of(line, lab));
@@ -60,7 +60,7 @@ fn other_labs() -> Vec<String> {
     names.filter(|name| name != LAB).collect()
 }
 
-/// Whether a line names something of a lab: a path below its name, or its namespaces, `LAB-NODE`.
+/// Whether a line belongs to a lab: it has a path with the lab's name, or a namespace `LAB-NODE`.
 fn is_of(line: &str, lab: &str) -> bool {
     line.split(['/', ' '])
         .any(|part| part == lab || part.strip_prefix(lab).is_some_and(|rest| rest.starts_with('-')))

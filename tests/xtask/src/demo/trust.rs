@@ -1,4 +1,5 @@
-//! What users feel when something fails or is changed: events of `mesh-bench trust`, each once.
+//! Shows how failures and updates affect clients, by running events of `mesh-bench trust` once
+//! each.
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -10,8 +11,8 @@ use serde_json::Value;
 
 use super::{Demo, LAB};
 
-/// Events as the benchmark calls them, and the lines' claims. A crashed worker comes back without
-/// tasks; the roll-out after it spreads them again.
+/// Each event's name in the benchmark, and its claim in the demo. The order matters: a crashed
+/// worker comes back without tasks, and the following roll-out spreads them again.
 pub(super) const EVENTS: [(&str, &str); 4] = [
     ("leader killed", "leader killed under load"),
     ("meshd killed and restarted", "meshd killed and restarted"),
@@ -20,7 +21,7 @@ pub(super) const EVENTS: [(&str, &str); 4] = [
 ];
 
 impl Demo {
-    /// What an event comes to; an error if a promise is broken.
+    /// Runs an event and returns its figures. Fails if they miss the promised limits.
     pub(super) fn survives(&self, event: &str) -> Result<String> {
         let mut child = Command::new(&self.bench)
             .args(["event", event, "--lab", LAB])

@@ -16,7 +16,7 @@ use xtask::cargo;
 use super::scope::{Packages, Part, Scope};
 use crate::shell::output;
 
-/// The lab cases that prove what is below a path. The longest matching path counts.
+/// The lab cases that test the code below each path. The longest matching path wins.
 const LABS: &[(&str, &[&str])] = &[
     ("control/api/metrics/", &["direct/metrics/"]),
     ("control/api/", &["direct/cli/", "direct/service/", "images/node_containers/"]),
@@ -47,7 +47,7 @@ const LABS: &[(&str, &[&str])] = &[
     ("tests/tests/lab.rs", &["direct/cluster/"]),
 ];
 
-/// The virtual machines that prove what is below a path.
+/// The virtual machine tests that cover the code below each path.
 const VMS: &[(&str, Part)] = &[
     ("dataplane/linux/", Part::OldestKernel),
     ("ebpf/", Part::OldestKernel),
@@ -68,18 +68,18 @@ const READERS: &[(&str, &[&str])] = &[
 const WORKSPACE_FILES: &[&str] =
     &["Cargo.toml", "Cargo.lock", "clippy.toml", "rust-toolchain.toml", ".cargo/config.toml"];
 
-/// Its tests hold the rules of the whole repository, so any file can make them fail.
+/// The package whose tests check rules for the whole repository. Any file can make them fail.
 const REPOSITORY_TESTS: &str = "mesh-tests";
 
 /// A package of the workspace.
 #[derive(Debug)]
 struct Package {
-    /// From the root of the repository.
+    /// The package's directory, relative to the root of the repository.
     directory: String,
     dependencies: BTreeSet<String>,
 }
 
-/// What the difference between the working tree and a commit can affect.
+/// Selects the tests that the difference between the working tree and `commit` can affect.
 pub(crate) fn scope(commit: &str) -> Result<Scope> {
     let changed = output("git", &["diff", "--name-only", "--no-renames", "-z", commit, "--"])
         .with_context(|| format!("compare the working tree with {commit:?}"))?;
@@ -144,7 +144,7 @@ fn with_dependents<'a>(
 
 fn labs_of(file: &str) -> Vec<String> {
     if let Some(module) = file.strip_prefix("tests/src/cases/") {
-        // A group's name stands in its module's first file.
+        // The name of a group of cases is declared in the root file of its module.
         let module = module.split(['/', '.']).next().unwrap_or_default();
         let sources = [format!("{module}.rs"), format!("{module}/mod.rs")];
         let read = |name: &String| fs::read_to_string(format!("tests/src/cases/{name}")).ok();

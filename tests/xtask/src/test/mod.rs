@@ -1,8 +1,8 @@
 //! `cargo xtask test`: the order of a run's parts.
 //!
-//! A run is bound by the processors, so work that waits always has work beside it that does not.
-//! Set-up has the build. The labs have all that reads no clock, at idle priority. The other unit
-//! tests have a virtual machine.
+//! A run is limited by processor time, so each part that mostly waits is paired with one that
+//! computes. Set-up runs beside the build. The labs run beside all work that does not depend on
+//! timing, which gets idle priority. The remaining unit tests run beside a virtual machine.
 
 pub(crate) mod changed;
 mod processes;
@@ -52,7 +52,7 @@ pub(crate) fn run(scope: &Scope) -> Result<()> {
     report.close()
 }
 
-/// Runs only what runs in virtual machines, or what `filter` names of it.
+/// Runs only the tests in virtual machines, or those of them that match `filter`.
 pub(crate) fn in_vms(filter: Option<&str>) -> Result<()> {
     require_root("`cargo xtask test`")?;
     setup::install(setup::ALL)?;
@@ -121,7 +121,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Fails unless some test's name contains the filter. Those for other kernels are listed too.
+    /// Fails unless some test's name contains the filter. Tests for other kernels count too.
     fn some_test(&self, labs: &Command) -> Result<()> {
         let filter = self.scope.filter.as_deref().unwrap_or_default();
         let programs = programs::build(&self.scope.packages)?;
@@ -147,8 +147,8 @@ impl Run<'_> {
         visible(&mut labs).and(self.report.notes().take(&notes))
     }
 
-    /// Does what reads no clock, with what the labs leave of the processors. Returns the test
-    /// programs that remain to be run, and those that failed.
+    /// Runs the lints, the test builds and the tests that read no clock, at idle priority beside
+    /// the labs. Returns the test programs that remain to be run, and those that failed.
     fn at_idle_priority(&self) -> (Vec<Program>, Vec<Failure>) {
         if let Err(error) = give_way() {
             println!("the builds keep their priority beside the labs: {error:#}");
@@ -204,7 +204,7 @@ impl Run<'_> {
         self.report.notes().unstable.extend(notes.unstable);
     }
 
-    /// The parts that `--all` adds. Each of them keeps two processors busy by itself.
+    /// Runs the parts that `--all` adds, one at a time, since each keeps two processors busy.
     fn long_parts(&self) {
         self.vms(Part::Kernels, "other kernels", |notes| match self.scope.filter.as_deref() {
             None => vm::other_kernels(notes),
@@ -222,7 +222,7 @@ impl Run<'_> {
     }
 }
 
-/// Runs the first on a thread of its own, and waits for both.
+/// Runs both closures in parallel, the first on a new thread, and waits for both.
 fn side_by_side<A: Send, B>(
     first: impl FnOnce() -> A + Send,
     second: impl FnOnce() -> B,
@@ -233,18 +233,20 @@ fn side_by_side<A: Send, B>(
     })
 }
 
-/// Builds the labs' test and what it runs: its path, and the directory of these.
+/// Builds the lab test and the programs that it runs. Returns the test's path and the programs'
+/// directory.
 pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
     let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
     visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
     let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
-    // This is target/debug/deps/lab-….
+    // The test is target/debug/deps/lab-…, so the programs are two levels up.
     let lab = fs::canonicalize(lab)?;
     let built = lab.ancestors().nth(2).context("the labs' test is in no target directory")?;
     Ok((lab.clone(), built.to_owned()))
 }
 
-/// How many tests a `--list` names. None is a failure: a run of none would pass.
+/// Counts the matching tests in the output of `--list`. Zero is an error, because an empty run
+/// would pass.
 fn count(listed: &str, filter: &str) -> Result<usize> {
     // A program with a harness of its own may list all its tests, whatever the filter.
     let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));

@@ -33,10 +33,10 @@ const PURE: &[&str] = &[
     "mesh-types",
 ];
 
-/// A program that runs longer hangs.
+/// A test program that runs longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// A program of tests.
+/// A test executable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Program {
     package: String,
@@ -120,7 +120,8 @@ impl Program {
 
     /// Returns whether it passed, and all that it printed.
     fn execute(&self, command: &mut Command, timeout: Duration) -> Result<(bool, String)> {
-        // A pipe would stay open for as long as a daemon that a failed test left behind.
+        // Output goes to a file, because a daemon left behind by a failed test would keep a pipe
+        // open.
         static RUNS: AtomicUsize = AtomicUsize::new(0);
         let name = format!("mesh-test-{}-{}", process::id(), RUNS.fetch_add(1, Ordering::Relaxed));
         let path = std::env::temp_dir().join(name);
@@ -135,14 +136,14 @@ impl Program {
         let (status, late) = deadline::within(timeout, kill, || child.wait());
         let output = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
         fs::remove_file(path)?;
-        // The test harness names each test that has run for a minute.
+        // The output shows which test hung: the harness names each test that has run for a minute.
         ensure!(!late, "{self} was killed after {} s. It printed:\n{output}", timeout.as_secs());
         Ok((status?.success(), output))
     }
 }
 
 impl Failure {
-    /// How many tests it stands for.
+    /// The number of failed tests. A program that names none counts as one.
     pub(super) fn count(&self) -> usize {
         self.tests.len().max(1)
     }
@@ -240,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_retry_passes_only_if_every_test_ran_and_passed() {
-        // `echo` prints its arguments, and so the result that a test's name smuggles in.
+        // `echo` prints its arguments, so a test's name can fake the harness's result line.
         let retry = |executable: &str, result: &str| {
             let tests = vec!["a".to_owned(), format!("\ntest result: ok. {result} passed")];
             Failure { program: program(executable), tests }.retry(None).map(|names| names.len())

@@ -28,7 +28,7 @@ struct Outcome {
     passed: bool,
 }
 
-/// What the threads of a run have found so far.
+/// The results that the threads of a run have collected so far.
 pub(super) struct Report {
     pub(super) timeline: Timeline,
     began: Instant,
@@ -75,7 +75,8 @@ impl Report {
 
     /// Ends the run at its deadline: names what still runs, kills it, and removes its labs.
     pub(super) fn abort(&self, timeout: Duration) -> ! {
-        // Other threads must not go on to their next part when their processes die.
+        // Hold the lock on the outcomes, so that other threads cannot start their next part when
+        // their processes are killed.
         let summary = self.summary();
         let _outcomes = lock(&self.outcomes);
         let running = self.timeline.read().running;
@@ -119,13 +120,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Minutes and seconds.
+/// Formats a duration as minutes and seconds.
 fn clock(time: Duration) -> String {
     format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60)
 }
 
-/// The time that all processors have spent since the boot. A busy run gets shorter only by less
-/// work, an idle one also by more overlap.
+/// The time that all processors have spent since boot. The busy share shows how to shorten a run: a
+/// busy run needs less work, while an idle run can also gain from more overlap.
 #[derive(Clone, Copy)]
 struct Ticks {
     all: u64,

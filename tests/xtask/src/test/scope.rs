@@ -49,7 +49,8 @@ pub(super) enum Packages {
 }
 
 impl Packages {
-    /// How cargo selects them. `mesh-features` keeps the features of the whole workspace.
+    /// The cargo arguments that select these packages. `mesh-features` is added so that
+    /// dependencies keep the features that they have in a build of the whole workspace.
     pub(super) fn arguments(&self) -> Vec<&str> {
         let Self::Named(names) = self else { return vec!["--workspace"] };
         let names = names.iter().map(String::as_str).chain(["mesh-features"]);
@@ -69,7 +70,7 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// These parts, whole.
+    /// A scope that runs all tests of these parts.
     pub(crate) fn of(parts: &[Part]) -> Self {
         let parts = parts.iter().copied().collect();
         Self { parts, packages: Packages::All, labs: BTreeSet::new(), filter: None }
@@ -105,8 +106,8 @@ impl Scope {
         self.parts.iter().any(|part| part.boots_a_vm())
     }
 
-    /// When the run ends itself. Continuous integration is cut off after 90 minutes without a
-    /// word about the cause, so the standard run must end well before that. The parts that `--all`
+    /// The time after which the run aborts itself. CI kills a job after 90 minutes without
+    /// reporting the cause, so the standard run must end well before that. The parts that `--all`
     /// adds have 90 minutes of their own.
     pub(super) fn timeout(&self) -> Duration {
         let (standard, long): (Vec<&Part>, Vec<_>) =

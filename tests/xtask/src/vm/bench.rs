@@ -1,5 +1,6 @@
-//! `cargo xtask bench ipvs`: new connections through our IPVS and through one that is set up by
-//! hand, in one virtual machine. Its clock counts instructions, and so do the figures.
+//! `cargo xtask bench ipvs`: compares the rate of new connections through mesh's IPVS with that
+//! through a hand-configured IPVS, in one virtual machine. The guest's clock counts instructions,
+//! so the figures reflect instruction counts and not real time.
 
 use std::{fmt::Write as _, fs, path::Path, time::Duration};
 
@@ -17,7 +18,7 @@ use crate::{
 };
 
 const SCRIPT: &str = include_str!("bench.sh");
-/// Of a round, by the guest's clock.
+/// The length of a round, by the guest's clock.
 const SECONDS: u64 = 1;
 const RESULTS: &str = "bench/results/ipvs.md";
 
@@ -33,10 +34,10 @@ struct Options {
     rounds: u64,
 }
 
-/// What was measured of one path.
+/// The measurements of one path.
 struct Figure {
     path: String,
-    /// Connections a second of each round, least first.
+    /// The connections per second of each round, in ascending order.
     rates: Vec<f64>,
     /// Connections that failed or got no answer.
     failed: u64,
@@ -77,7 +78,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     fs::write(RESULTS, table).with_context(|| format!("write {RESULTS}"))
 }
 
-/// The paths in the order of their first rounds.
+/// Parses the script's output into one figure per path, in order of first appearance.
 fn figures(said: &str) -> Result<Vec<Figure>> {
     let mut figures: Vec<Figure> = Vec::new();
     for line in said.lines().filter_map(|line| line.strip_prefix("ROUND ")) {
@@ -99,7 +100,7 @@ fn figures(said: &str) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// With the first path's ratio to each.
+/// Formats the figures as a Markdown table, with the ratio of the first path's median to each.
 fn table(figures: &[Figure]) -> String {
     let Some(ours) = figures.first() else { return String::new() };
     let mut table = format!(

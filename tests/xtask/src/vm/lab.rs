@@ -1,6 +1,6 @@
-//! Whole clusters in a virtual machine, whose kernel has IPVS: the labs' cases, or a person's
-//! script. Nodes give each other up after 300 ms, which no emulator on a busy host can keep to. So
-//! these machines count time by their instructions.
+//! Runs whole clusters in a virtual machine whose kernel has IPVS, for lab cases or a user's
+//! script. Nodes consider a peer failed after 300 ms, a deadline that an emulator on a busy host
+//! cannot meet. The clock of these machines therefore counts instructions.
 
 use std::{
     fs,
@@ -23,11 +23,11 @@ use crate::{
     test::lab_programs,
 };
 
-/// What people look at a lab with, beside the tools of all guests.
+/// Tools for inspecting a lab, in addition to those that every guest has.
 const TOOLS: &[&str] = &["bash", "curl", "jq", "nsenter", "ss", "tcpdump"];
-/// What these need.
+/// The kernel modules that these tools need.
 const MODULES: &[&str] = &["inet_diag", "tcp_diag", "udp_diag"];
-/// What the C library wants to find, and what a lab puts a machine's own files over.
+/// Files that the C library expects, or that a lab mounts a machine's own files over.
 const FILES: &[(&str, &str)] = &[
     ("etc/passwd", "root:x:0:0::/:/bin/sh\ntcpdump:x:1:1::/:/bin/false\n"),
     ("etc/group", "root:x:0:\ntcpdump:x:1:\n"),
@@ -35,29 +35,30 @@ const FILES: &[(&str, &str)] = &[
     ("etc/hosts", "127.0.0.1 localhost\n"),
     ("etc/resolv.conf", ""),
 ];
-/// Runs the script. Its output is no terminal: nobody is there to answer, and logs want no colour.
+/// Runs the script without a terminal, so that nothing prompts for input or colours the logs.
 const WORK: &str = r#"ln -s /proc/self/fd /dev/fd
 { /usr/sbin/bash /script; echo "VM-RESULT $?"; } < /dev/null 2>&1 | while IFS= read -r line; do
   printf '%s\n' "$line"
   # What it left running keeps the pipe open.
   case $line in *VM-RESULT*) break; esac
 done"#;
-/// A script that takes longer hangs.
+/// A script that runs longer than this is considered hung.
 const SCRIPT_MAX: Duration = Duration::from_secs(3600);
 
 /// A script, and the machine that it runs in.
 pub(super) struct Script<'a> {
-    /// Of its files in `target/vm`.
+    /// The base name of the machine's files in `target/vm`.
     pub(super) name: &'a str,
     pub(super) kernel: &'a Kernel,
-    /// What it finds on its `PATH`, beside the tools.
+    /// The programs that are put on the script's `PATH`, in addition to the tools.
     pub(super) programs: &'a [PathBuf],
     pub(super) text: &'a str,
     pub(super) within: Duration,
 }
 
 impl Script<'_> {
-    /// Boots the machine; `hear` gets what the script prints. Gives its exit status.
+    /// Boots the machine, passes each line that the script prints to `hear`, and returns the
+    /// script's exit status.
     pub(super) fn run(&self, dir: &Path, mut hear: impl FnMut(&str)) -> Result<i32> {
         let Self { kernel, within, .. } = *self;
         let name = format!("{}-{}", self.name, kernel.series);
@@ -105,7 +106,7 @@ impl Script<'_> {
     }
 }
 
-/// Tells a script's lines from those of firmware and kernel.
+/// Separates a script's output from that of the firmware and the kernel.
 #[derive(Default)]
 struct Said {
     begun: bool,
@@ -113,7 +114,7 @@ struct Said {
 }
 
 impl Said {
-    /// What of a line is the script's.
+    /// Returns the part of a console line that the script printed, if any.
     fn line<'a>(&mut self, line: &'a str) -> Option<&'a str> {
         if !self.begun || self.status.is_some() {
             self.begun |= line.contains("VM-KERNEL");
@@ -121,17 +122,17 @@ impl Said {
         }
         let Some((rest, status)) = line.rsplit_once("VM-RESULT ") else { return Some(line) };
         self.status = status.parse().ok();
-        // Its last line may have no end.
+        // The script's last line may lack a newline, and then precedes the marker.
         (!rest.is_empty()).then_some(rest)
     }
 }
 
-/// The daemon and the CLI in a directory.
+/// The paths of `meshd` and `meshctl` in `dir`.
 pub(super) fn products(dir: &Path) -> Vec<PathBuf> {
     ["meshd", "meshctl"].map(|program| dir.join(program)).into()
 }
 
-/// Runs a person's script, and gives its exit status.
+/// Runs a user's script, and returns its exit status.
 pub(crate) fn script(series: &str, path: &Path) -> Result<i32> {
     let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
     require_root("`cargo xtask vm`")?;
@@ -152,7 +153,8 @@ pub(super) struct Cases {
 }
 
 impl Cases {
-    /// Builds the labs, and takes those cases whose name contains one of `filters`, if any.
+    /// Builds the labs, and selects the cases whose name contains one of `filters`. Returns `None`
+    /// if no case matches.
     pub(super) fn chosen(filters: &[&str]) -> Result<Option<Self>> {
         let (test, built) = lab_programs()?;
         let listed = Command::new(&test).arg("--list").args(filters).env(IN_VM, "1").output();
@@ -172,13 +174,13 @@ impl Cases {
         Ok(Some(Self { programs: [products(&built), vec![test]].concat(), script }))
     }
 
-    /// Runs them in a kernel. Gives those that passed at the second try alone.
+    /// Runs the cases on a kernel, and returns those that passed only at the second try.
     pub(super) fn run(&self, dir: &Path, kernel: &Kernel) -> Result<Vec<String>> {
         let Kernel { series, release, .. } = kernel;
         println!("vm {series} labs: booting {release}");
         let (start, mut unstable) = (Instant::now(), Vec::new());
         let Self { programs, script: text } = self;
-        // They share the host with the other machines, and may try a lab twice.
+        // The timeout is doubled because guests share the host, and a lab may be tried twice.
         let script = Script { name: "labs", kernel, programs, text, within: DEADLINE * 2 };
         let status = script.run(dir, |line| match line.strip_prefix(UNSTABLE) {
             Some(case) => unstable.push(format!("{series}: {case}")),
@@ -190,7 +192,7 @@ impl Cases {
     }
 }
 
-/// Begins the line of a case that passed at the second try alone.
+/// The prefix of a line that names a case which passed only at the second try.
 const UNSTABLE: &str = "VM-UNSTABLE ";
 
 #[cfg(test)]

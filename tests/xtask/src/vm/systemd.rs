@@ -1,5 +1,6 @@
-//! A machine as operators run it: Debian's systemd starts `meshd` by the unit that we ship, and its
-//! containers must find nothing that the unit took away. At the end it is powered off.
+//! Tests a machine that is set up like an operator's. Debian's systemd starts `meshd` with the unit
+//! that we ship, and the unit's restrictions must not affect containers. At the end the machine is
+//! powered off.
 
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 
@@ -9,15 +10,16 @@ use xtask::cargo;
 use super::{Guest, Kernel, copy, copy_with_libraries, load_modules, pack, quiet, text, which};
 use crate::{apt, images, shell::visible};
 
-/// What it is called where tests are chosen.
+/// The filter that selects this machine's tests.
 pub(super) const NAME: &str = "systemd";
-/// What [`SCRIPT`] needs beside what the data plane's tests do.
+/// The kernel modules that [`SCRIPT`] needs in addition to those of the data plane's tests.
 const MODULES: &[&str] = &["overlay", "loop"];
 const TOOLS: &[&str] = &["ip", "nft"];
 const COMMANDS: &str = "cat echo grep head insmod mkdir poweroff seq sh sleep test";
 /// Prints a line for each test, as Rust's tests do.
 const SCRIPT: &str = include_str!("systemd.sh");
-/// What the kernel unpacked cannot be left by pivot_root(2), as containers do.
+/// The init script. It moves the root to a tmpfs before it starts systemd, because containers use
+/// pivot_root(2), which does not work on an initramfs.
 const INIT: &str = "#!/bin/busybox sh\n/bin/busybox mkdir /new\n\
                     /bin/busybox mount -t tmpfs -o size=90% tmpfs /new\ncd /\n\
                     for name in *; do\n  [ $name = new ] || /bin/busybox cp -a $name /new/\ndone\n\
@@ -31,7 +33,7 @@ const NETWORK: &str = "[Unit]\nWants=network.target\nBefore=network.target\n[Ser
                        Type=oneshot\nRemainAfterExit=yes\nExecStop=/bin/sh /test.sh poweroff\n\
                        TimeoutStopSec=300\nStandardOutput=tty\nStandardError=tty\n\
                        TTYPath=/dev/ttyS0\n";
-/// In place of 90 s, so that a short grace period outlasts it.
+/// Lowers systemd's default stop timeout from 90 s, so that even a short grace period exceeds it.
 const SYSTEM_CONF: &str = "[Manager]\nDefaultTimeoutStopSec=3\n";
 /// Units that a machine without disks and links has no use for.
 const MASKED: &[&str] = &[
@@ -46,7 +48,7 @@ const MASKED: &[&str] = &[
     "systemd-udevd-kernel.socket",
     "systemd-udevd.service",
 ];
-/// A program of 32 bits, which ends with status 7.
+/// A 32-bit x86 ELF program that exits with status 7.
 const PROGRAM_32: &[u8] = &[
     0x7f, b'E', b'L', b'F', 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, // of 32 bits
     2, 0, 3, 0, 1, 0, 0, 0, 0x54, 0x80, 4, 8, 52, 0, 0, 0, 0, 0, 0, 0, // begins at 0x8048054
@@ -56,7 +58,8 @@ const PROGRAM_32: &[u8] = &[
     0x31, 0xc0, 0x40, 0xb3, 7, 0xcd, 0x80, // xor eax, eax; inc eax; mov bl, 7; int 0x80
 ];
 
-/// Boots it and judges what the script says. Gives what passed at the second try alone.
+/// Boots the machine and checks the script's results. Returns the tests that passed only at the
+/// second try.
 pub(super) fn run(dir: &Path, kernel: &Kernel) -> Result<Vec<String>> {
     println!("vm {NAME}: booting {}", kernel.release);
     visible(&mut cargo(&["build", "--workspace", "--quiet"]))?;
@@ -67,7 +70,7 @@ pub(super) fn run(dir: &Path, kernel: &Kernel) -> Result<Vec<String>> {
     fs::write(root.join("modules/order"), order.join("\n") + "\n")?;
     let image = pack(&root, &dir.join("systemd.cpio.gz"))?;
     let guest = Guest { dir, kernel, name: NAME, programs: 1 };
-    // A step follows from those before it: the second try is of all.
+    // Each step depends on the earlier ones, so a second try repeats all of them.
     guest.run(|_| Ok(image.clone())).map(|(_, unstable)| unstable)
 }
 
