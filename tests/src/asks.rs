@@ -1,6 +1,5 @@
-//! Questions at a steady rate from inside a task's network namespace, and which of them had no
-//! answer: pings, and look-ups by the task's resolver. The rate is open: one that waits does not
-//! hold back the next.
+//! Sends pings or DNS queries at a steady rate from a task's network namespace, and records which
+//! got no answer. The load is open-loop: an unanswered request does not delay the next one.
 
 use std::{
     fmt,
@@ -17,19 +16,19 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
 use crate::{going::Going, wire::MARKER};
 
-/// Questions per second.
+/// Requests per second.
 const RATE: u32 = 100;
-/// The resolver of every task.
+/// The address at which every task reaches its resolver.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
-/// Tells our echo requests from those of others.
+/// Distinguishes our echo requests from those of other processes.
 const ECHO_ID: u16 = 0x6d65;
 
-/// What is asked.
+/// The kind of request to send.
 #[derive(Debug, Clone)]
 pub enum Question {
-    /// An ICMP echo request that says the marker.
+    /// An ICMP echo request whose payload is the marker.
     Ping(Ipv4Addr),
-    /// A name's IPv4 address.
+    /// A DNS query for a name's IPv4 address.
     Lookup(String),
 }
 
@@ -39,7 +38,7 @@ impl Question {
             Self::Ping(to) => {
                 let flags = SockFlag::SOCK_CLOEXEC;
                 let raw = socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp);
-                // It sends and receives like one, and that is all that is asked of it.
+                // Only `send` and `recv` are needed, which work as they do on a UDP socket.
                 let socket = UdpSocket::from(raw.context("open a raw socket")?);
                 socket.connect((*to, 0)).with_context(|| format!("connect to {to}"))?;
                 Ok(socket)
@@ -52,12 +51,12 @@ impl Question {
         }
     }
 
-    /// The last ones are still on their way when no more are asked: what has no answer by then is
-    /// lost.
+    /// How long to wait for outstanding answers after the last request was sent. A request that is
+    /// still unanswered then counts as lost.
     fn patience(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Ping(_) => 1,
-            // A libc asks again after the same time.
+            // A libc resolver retries after the same time.
             Self::Lookup(_) => 5,
         })
     }
@@ -69,7 +68,7 @@ impl Question {
         }
     }
 
-    /// The number of the question that a packet answers, if it does.
+    /// Returns the sequence number of the request that a packet answers, if any.
     fn answered(&self, packet: &[u8]) -> Option<u16> {
         match self {
             Self::Ping(_) => echo_reply(packet),
@@ -78,14 +77,14 @@ impl Question {
     }
 }
 
-/// What became of the questions.
+/// The results of a run of requests.
 #[derive(Debug, Clone, Default)]
 pub struct Answers {
-    /// How many were asked.
+    /// The number of requests sent.
     pub asked: usize,
-    /// When those without a good answer were asked, since the first.
+    /// The send times of the requests without a valid answer, relative to the first request.
     pub lost: Vec<Duration>,
-    /// The longest wait for a good one.
+    /// The longest wait for a valid answer.
     pub slowest: Duration,
 }
 
@@ -100,42 +99,42 @@ impl fmt::Display for Answers {
     }
 }
 
-/// Questions that go on until they are stopped, or dropped.
+/// Sends requests in the background until it is stopped or dropped.
 #[derive(Debug)]
 pub struct Asks(Going<Answers>);
 
 impl Asks {
-    /// Begins to ask in a network namespace.
+    /// Starts sending requests from a network namespace.
     ///
     /// # Errors
-    /// When there is none, or no socket in it.
+    /// Fails if the namespace does not exist or no socket can be opened in it.
     pub fn start(netns: &Path, question: Question) -> Result<Self> {
         let socket = Lab::inside_netns(netns, || question.open())?;
         Ok(Self(Going::start(move |stop| ask(&socket, &question, stop))))
     }
 
-    /// Begins to ping an IPv4 address.
+    /// Starts pinging an IPv4 address.
     ///
     /// # Errors
-    /// When it is none, and those of [`Self::start`].
+    /// Fails if `to` is not an IPv4 address, or if [`Self::start`] fails.
     pub fn ping(netns: &Path, to: &str) -> Result<Self> {
         Self::start(netns, Question::Ping(to.parse().with_context(|| format!("ping {to:?}"))?))
     }
 
-    /// Asks no more, waits for what is under way, and reports.
+    /// Stops sending, waits for outstanding answers, and returns the results.
     ///
     /// # Errors
-    /// When nothing was asked, or for too long.
+    /// Fails if no request was sent, or if the run was so long that sequence numbers ran out.
     pub fn count(self) -> Result<Answers> {
         let answers = self.0.stop()?;
         ensure!(answers.asked > 0, "nothing was asked");
         Ok(answers)
     }
 
-    /// The same: how many were asked; all must have been answered.
+    /// Stops like [`Self::count`], and returns the number of requests if all were answered.
     ///
     /// # Errors
-    /// When not all were, and those of [`Self::count`].
+    /// Fails if a request was lost, or if [`Self::count`] fails.
     pub fn stop(self) -> Result<usize> {
         let answers = self.count()?;
         ensure!(answers.lost.is_empty(), "{answers}");
@@ -146,7 +145,7 @@ impl Asks {
 fn ask(socket: &UdpSocket, question: &Question, stop: &AtomicBool) -> Result<Answers> {
     let begin = Instant::now();
     let interval = Duration::from_secs(1) / RATE;
-    // When each was asked; none once it is answered.
+    // The send time of each request, or `None` once it is answered.
     let mut open: Vec<Option<Instant>> = Vec::new();
     let (mut slowest, mut buffer) = (Duration::ZERO, [0; 1500]);
     let mut last = begin;
@@ -159,7 +158,7 @@ fn ask(socket: &UdpSocket, question: &Question, stop: &AtomicBool) -> Result<Ans
             }
         } else if now >= due {
             let number = u16::try_from(open.len()).context("asked for too long")?;
-            // One that is not even sent stays open, and so is lost.
+            // A request that cannot be sent stays unanswered, so it counts as lost.
             let _ = socket.send(&question.encode(number));
             open.push(Some(now));
             last = now;
@@ -167,7 +166,8 @@ fn ask(socket: &UdpSocket, question: &Question, stop: &AtomicBool) -> Result<Ans
         }
         let wait = due.saturating_duration_since(now).clamp(Duration::from_millis(1), interval);
         socket.set_read_timeout(Some(wait)).context("set the time-out")?;
-        // Errors tell that it is time, or of one that is lost: that one stays open.
+        // An error means that the read timed out or that a request was lost. A lost request simply
+        // stays unanswered.
         let Ok(length) = socket.recv(&mut buffer) else { continue };
         let number = question.answered(buffer.get(..length).unwrap_or_default());
         let asked = number.and_then(|number| open.get_mut(usize::from(number)));
@@ -179,7 +179,7 @@ fn ask(socket: &UdpSocket, question: &Question, stop: &AtomicBool) -> Result<Ans
     Ok(Answers { asked: open.len(), lost, slowest })
 }
 
-/// RFC 792.
+/// Builds an ICMP echo request (RFC 792).
 fn echo_request(number: u16) -> Vec<u8> {
     let mut packet = vec![8, 0, 0, 0];
     packet.extend(ECHO_ID.to_be_bytes());
@@ -190,14 +190,15 @@ fn echo_request(number: u16) -> Vec<u8> {
     packet
 }
 
-/// A raw socket gives the IPv4 header too.
+/// Returns the sequence number of a reply to one of our pings. The packet comes from a raw socket,
+/// so it starts with the IPv4 header.
 fn echo_reply(packet: &[u8]) -> Option<u16> {
     let icmp = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
     let &[0, 0, _, _, id0, id1, n0, n1] = icmp.first_chunk::<8>()? else { return None };
     (u16::from_be_bytes([id0, id1]) == ECHO_ID).then(|| u16::from_be_bytes([n0, n1]))
 }
 
-/// RFC 1035: type A, class IN, recursion desired.
+/// Builds a DNS query (RFC 1035) of type A and class IN, with recursion desired.
 fn query(number: u16, name: &str) -> Vec<u8> {
     let mut packet = number.to_be_bytes().to_vec();
     packet.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
@@ -209,7 +210,7 @@ fn query(number: u16, name: &str) -> Vec<u8> {
     packet
 }
 
-/// An answer without an error and with an address.
+/// Returns the id of a DNS response that has no error code and at least one answer record.
 fn good_answer(packet: &[u8]) -> Option<u16> {
     let &[id0, id1, flags, code, _, _, a0, a1, ..] = packet.first_chunk::<12>()?;
     let good = flags & 0x80 != 0 && code & 0xf == 0 && (a0, a1) != (0, 0);
@@ -248,7 +249,7 @@ mod tests {
         assert_eq!(good_answer(&answer), None, "SERVFAIL");
     }
 
-    /// Against a server that answers all but every fifth, and one of these wrongly.
+    /// The server fails every fifth query: it ignores three and answers one without an address.
     #[test]
     fn what_is_not_answered_is_lost() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -1,5 +1,5 @@
-//! What cases do to a cluster: both command lines, commands in tasks and machines, the API, and
-//! waiting for what must become true.
+//! Helpers with which test cases drive a cluster: they run `meshctl` and `docker`, run commands in
+//! tasks and machines, call the API, and wait for conditions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,10 +23,11 @@ use xtask::cargo;
 
 use crate::wire::{MARKER, Wire};
 
-/// How long things that happen at once may take on a loaded machine.
+/// The timeout for operations that are normally immediate, with room for a loaded machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
-/// A command that runs longer hangs: a client may wait for ever for what will never be.
+/// A command that runs longer is killed, since a client may wait forever for a state that is never
+/// reached.
 const COMMAND_MAX: Duration = Duration::from_secs(180);
 
 /// A lab and the tools to handle its cluster.
@@ -34,41 +35,42 @@ const COMMAND_MAX: Duration = Duration::from_secs(180);
 pub struct Cluster {
     /// The lab.
     pub lab: Lab,
-    /// How long it took to come up.
+    /// How long the lab took to come up.
     pub up_took: Duration,
-    /// Its networks are clear.
+    /// Whether its networks are unencrypted.
     clear: bool,
-    /// Its underlay, if somebody listens there.
+    /// The packet capture on its underlay, if there is one.
     wire: Option<Wire>,
 }
 
-/// What a command did.
+/// The exit status and output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Ran {
     command: String,
     /// Its exit status; 128 + n when signal n ended it.
     pub status: i32,
-    /// What it printed.
+    /// Its standard output.
     pub stdout: String,
-    /// What it complained.
+    /// Its standard error.
     pub stderr: String,
 }
 
 impl Ran {
-    /// What it printed, trimmed.
+    /// Returns the standard output, trimmed.
     ///
     /// # Errors
-    /// When it failed.
+    /// Fails if the command failed.
     pub fn ok(self) -> Result<String> {
         let Self { command, status, stdout, stderr } = self;
         ensure!(status == 0, "{command}: exit {status}: {}{}", stderr.trim(), stdout.trim());
         Ok(stdout.trim().to_owned())
     }
 
-    /// Checks that it failed, and that its complaint holds all of `words` in any case.
+    /// Checks that the command failed and that its standard error contains all `words`, ignoring
+    /// case.
     ///
     /// # Errors
-    /// When it did not, or does not.
+    /// Fails if the command succeeded or a word is missing.
     pub fn refused(self, words: &[&str]) -> Result<()> {
         let Self { command, status, stdout, stderr } = self;
         ensure!(status != 0, "{command}: not refused; it printed {stdout:?}");
@@ -83,7 +85,7 @@ impl Ran {
 /// Runs a command to its end.
 ///
 /// # Errors
-/// When it cannot be started, or does not end.
+/// Fails if the command cannot be started or times out.
 pub fn run(mut command: Command, stdin: &[u8]) -> Result<Ran> {
     let shown = format!("{command:?}").replace('"', "");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -116,13 +118,13 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<Ran> {
 pub struct Task {
     /// Its id.
     pub id: String,
-    /// `web.1`; a global service's has its node's id for the number.
+    /// Its name, such as `web.1`. In a global service the node's id replaces the slot number.
     pub name: String,
     /// Its node's name, empty while none is chosen.
     pub node: String,
     /// `running`, `failed`, …
     pub state: String,
-    /// What it should be.
+    /// Its desired state.
     pub desired: String,
     /// Why it failed.
     pub error: String,
@@ -130,16 +132,16 @@ pub struct Task {
     pub addresses: BTreeMap<String, String>,
 }
 
-/// Builds the binaries under test, so that none of an earlier build is tested, and gives the path
-/// of `meshctl`. `MESH_BIN_DIR` names a directory of finished ones instead.
+/// Builds the binaries under test, so that stale ones are never tested, and returns the path of
+/// `meshctl`. If `MESH_BIN_DIR` is set, the prebuilt binaries in that directory are used instead.
 ///
 /// # Errors
-/// When they do not build.
+/// Fails if the build fails.
 pub fn binaries() -> Result<PathBuf> {
     if let Some(dir) = env::var_os("MESH_BIN_DIR") {
         return Ok(PathBuf::from(dir).join("meshctl"));
     }
-    // This is target/PROFILE/deps/lab-….
+    // The test binary is target/PROFILE/deps/lab-….
     let exe = env::current_exe().context("find this test")?;
     let dir = exe.ancestors().nth(2).context("this test is not in a target directory")?;
     let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
@@ -153,10 +155,10 @@ pub fn binaries() -> Result<PathBuf> {
     Ok(dir.join("meshctl"))
 }
 
-/// Tries until it works.
+/// Retries `attempt` until it succeeds.
 ///
 /// # Errors
-/// The last failure, when time is up.
+/// Returns the last error once `within` has passed.
 pub fn eventually<T>(
     what: &str,
     within: Duration,
@@ -173,34 +175,34 @@ pub fn eventually<T>(
 }
 
 impl Cluster {
-    /// The cluster of a lab that took `up_took` to come up; `clear`: with clear networks.
+    /// Wraps a lab that took `up_took` to come up. `clear` makes its networks unencrypted.
     #[must_use]
     pub fn new(lab: Lab, up_took: Duration, clear: bool) -> Self {
         Self { lab, up_took, clear, wire: None }
     }
 
-    /// With its underlay tapped.
+    /// Attaches the packet capture of the underlay.
     #[must_use]
     pub fn tapped(self, wire: Option<Wire>) -> Self {
         Self { wire, ..self }
     }
 
-    /// Its underlay, where it is tapped.
+    /// Returns the packet capture of the underlay.
     ///
     /// # Errors
-    /// Where it is not.
+    /// Fails if the underlay is not being captured.
     pub fn wire(&self) -> Result<&Wire> {
         self.wire.as_ref().context("nobody listens to the underlay")
     }
 
-    /// Its underlay, to be listened to after its end.
+    /// Takes the packet capture, so that it can continue until the lab is down.
     #[must_use]
     pub fn into_wire(self) -> Option<Wire> {
         self.wire
     }
 
-    /// What its networks leave of the underlay's MTU: less outer IP, UDP, VXLAN and Ethernet; where
-    /// they are encrypted, less ESP's headers, trailer and tag, and UDP once more.
+    /// Returns the overlay MTU: the underlay's MTU minus the outer IP, UDP, VXLAN and Ethernet
+    /// headers. Encryption also costs ESP's headers, trailer and tag, and a second UDP header.
     pub(crate) fn mtu(&self) -> u32 {
         let Topology { mtu, underlay, .. } = self.lab.topology();
         let v6 = if underlay == Family::Ipv6 { 20 } else { 0 };
@@ -219,7 +221,7 @@ impl Cluster {
         command
     }
 
-    /// Runs `meshctl` against a node; `line` is split at blanks.
+    /// Runs `meshctl` against a node. `line` is split at whitespace.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -239,7 +241,7 @@ impl Cluster {
         run(command, b"")
     }
 
-    /// Runs `meshctl` or `docker` against a node, with words that hold blanks.
+    /// Runs `meshctl` or `docker` against a node, with arguments that may contain spaces.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -250,7 +252,7 @@ impl Cluster {
         run(command, b"")
     }
 
-    /// Runs a command in a task, as seen from `m1`.
+    /// Runs a command in a task, through the API of `m1`.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -260,7 +262,7 @@ impl Cluster {
         run(exec, b"")
     }
 
-    /// Runs a line of shell in a task.
+    /// Runs a shell script in a task and returns its output.
     ///
     /// # Errors
     /// When it cannot be started, or fails.
@@ -276,12 +278,13 @@ impl Cluster {
         run(self.lab.exec(machine, command), b"")
     }
 
-    /// Fetches from a machine, and gives the JSON that `whoami` answers.
+    /// Fetches a URL from within a machine and returns the JSON that `whoami` answers with.
     ///
     /// # Errors
-    /// When there is no answer, or none of that kind.
+    /// Fails if there is no answer or the answer is not JSON.
     pub fn fetch(&self, machine: &str, url: &str) -> Result<Value> {
-        // From node to node it would go in the clear, as from any host outside.
+        // Only the client sends the marker. A node's request would cross the underlay unencrypted,
+        // like that of any outside host, and the capture would report a leak.
         let word = if machine == "client" { MARKER } else { "nothing" };
         let header = format!("X-Said: {word}");
         let curl = ["curl", "-sS", "-H", &header, "--max-time", "5", url];
@@ -289,7 +292,7 @@ impl Cluster {
         serde_json::from_str(&said).with_context(|| format!("{url} answered {said:?}"))
     }
 
-    /// The same from a task.
+    /// Like [`Self::fetch`], but from within a task.
     ///
     /// # Errors
     /// As [`Self::fetch`].
@@ -300,15 +303,15 @@ impl Cluster {
         serde_json::from_str(&said).with_context(|| format!("{url} answered {said:?}"))
     }
 
-    /// Asks the API of `m1`.
+    /// Calls the API of `m1`.
     ///
     /// # Errors
-    /// When it refuses.
+    /// Fails if the API refuses the request.
     pub fn api(&self, method: &str, path: &str) -> Result<Value> {
         self.lab.call("m1", method, path, None)
     }
 
-    /// Sends `m1` a body as it is.
+    /// Sends a request with a raw body to the API of `m1`.
     ///
     /// # Errors
     /// When there is no answer.
@@ -327,10 +330,10 @@ impl Cluster {
         Ok(list(&nodes).iter().filter_map(name).collect())
     }
 
-    /// Which manager leads, by the word of `ask`.
+    /// Returns the name of the leader, as node `ask` reports it.
     ///
     /// # Errors
-    /// When the API refuses, or nobody leads.
+    /// Fails if the API refuses the request or there is no leader.
     pub fn leader(&self, ask: &str) -> Result<String> {
         let nodes = self.lab.call(ask, "GET", "/nodes", None)?;
         let leads = |node: &&Value| node["ManagerStatus"]["Leader"] == true;
@@ -338,10 +341,11 @@ impl Cluster {
         field(&leader["Description"], "Hostname")
     }
 
-    /// Waits until `node ls` on `ask` has this word in a node's row: `Ready`, `Down`, `Reachable`.
+    /// Waits until `node ls` on node `ask` shows `word` in the row of `node`, for example `Ready`,
+    /// `Down` or `Reachable`.
     ///
     /// # Errors
-    /// When it has not in time.
+    /// Fails if the word does not appear in time.
     pub fn wait_node(&self, ask: &str, node: &str, word: &str) -> Result<()> {
         eventually(&format!("{node} to be {word}"), SOON, || {
             let nodes = self.meshctl(ask, "node ls")?.ok()?;
@@ -350,10 +354,10 @@ impl Cluster {
         })
     }
 
-    /// Waits until `node ls` on `ask` has a node out of reach: `Disconnected`, or `Down` by then.
+    /// Waits until `node ls` on node `ask` shows `node` as `Disconnected`, or already as `Down`.
     ///
     /// # Errors
-    /// When it is reached all the time.
+    /// Fails if the node stays reachable.
     pub fn wait_away(&self, ask: &str, node: &str) -> Result<()> {
         eventually(&format!("{node} to be away"), SOON, || {
             let nodes = self.meshctl(ask, "node ls")?.ok()?;
@@ -378,7 +382,7 @@ impl Cluster {
         Ok(tasks.into_iter().map(|task| to_task(service, task, &names)).collect())
     }
 
-    /// Its tasks that run and should.
+    /// Lists the tasks of a service whose actual and desired states are both `running`.
     ///
     /// # Errors
     /// When there is no such service.
@@ -392,7 +396,7 @@ impl Cluster {
     /// Waits until exactly `count` tasks of a service run.
     ///
     /// # Errors
-    /// When they do not in time.
+    /// Fails if that number is not reached in time.
     pub fn wait_running(&self, service: &str, count: usize) -> Result<Vec<Task>> {
         eventually(&format!("{count} running tasks of {service}"), SOON, || {
             let tasks = self.running(service)?;
@@ -403,11 +407,10 @@ impl Cluster {
         })
     }
 
-    /// Waits until exactly `count` tasks of a service run that are none of `old`, and all others
-    /// have ended.
+    /// Waits until exactly `count` tasks of a service run, and none of them is in `old`.
     ///
     /// # Errors
-    /// When it is not so in time.
+    /// Fails if that does not happen in time.
     pub fn wait_replaced(
         &self,
         service: &str,
@@ -436,8 +439,8 @@ impl Cluster {
         self.meshctl("m1", &line)?.ok()
     }
 
-    /// Creates a process service with meshctl and waits until all its tasks run. Not by
-    /// `service create` itself, which watches for five more seconds whether they stay.
+    /// Creates a process service with meshctl and waits until all its tasks run. It polls the API,
+    /// because `service create` would spend five more seconds verifying that the tasks stay up.
     ///
     /// # Errors
     /// When it is refused or its tasks do not run.
@@ -448,7 +451,7 @@ impl Cluster {
         )
     }
 
-    /// The same with words that hold blanks.
+    /// Like [`Self::service`], but with arguments that may contain spaces.
     ///
     /// # Errors
     /// As [`Self::service`].
@@ -464,7 +467,7 @@ impl Cluster {
         })
     }
 
-    /// Creates a service and waits for nothing. Its id.
+    /// Creates a service and returns its id without waiting for its tasks.
     ///
     /// # Errors
     /// When it is refused.
@@ -484,7 +487,7 @@ impl Cluster {
         self.wait_running(service, count)
     }
 
-    /// Network `app` with service `web`: whoami on HTTP 80, TCP 7 and UDP 7.
+    /// Creates network `app` and service `web`, which runs `whoami` on HTTP 80, TCP 7 and UDP 7.
     ///
     /// # Errors
     /// When either is refused.
@@ -493,7 +496,7 @@ impl Cluster {
         self.service(&format!("--name web --network app {options}"), WHOAMI)
     }
 
-    /// A service `shell` of one task on network `app`, for commands in it: `shell.1`.
+    /// Creates service `shell` on network `app`. Cases run commands in its only task, `shell.1`.
     ///
     /// # Errors
     /// When it is refused.
@@ -517,10 +520,10 @@ impl Cluster {
     /// Removes all services and networks that users made.
     ///
     /// # Errors
-    /// When something will not go.
+    /// Fails if a service or network cannot be removed.
     pub fn empty(&self) -> Result<()> {
         let Ok(services) = self.api("GET", "/services") else {
-            // Not in a cluster.
+            // The node is not in a cluster, so there is nothing to remove.
             return Ok(());
         };
         for service in list(&services) {
@@ -538,7 +541,7 @@ impl Cluster {
         })
     }
 
-    /// The end of every daemon's log.
+    /// Returns the last lines of every daemon's log.
     #[must_use]
     pub fn logs(&self) -> String {
         let mut shown = String::new();
@@ -555,7 +558,7 @@ impl Cluster {
     }
 }
 
-/// The command of a service that answers with who it is.
+/// The command of a service whose tasks answer each request with their identity.
 pub const WHOAMI: &str = "meshctl whoami --http 80 --tcp 7 --udp 7";
 
 fn to_task(service: &str, task: &Value, nodes: &BTreeMap<String, String>) -> Task {
@@ -577,29 +580,30 @@ fn to_task(service: &str, task: &Value, nodes: &BTreeMap<String, String>) -> Tas
     }
 }
 
-/// The row of a table that has `word` in a column of its own; ids hold any letters.
+/// Returns the first row of a table that has `word` as a whole word. A substring match could hit a
+/// random id.
 #[must_use]
 pub fn row_of<'a>(table: &'a str, word: &str) -> &'a str {
     let has = |line: &&str| line.split_whitespace().any(|column| column == word);
     table.lines().find(has).unwrap_or_default()
 }
 
-/// The elements of an array; none of anything else.
+/// Returns the elements of a JSON array, or an empty slice for any other value.
 #[must_use]
 pub fn list(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-/// A string of a JSON value.
+/// Returns a JSON value's text if the value is a string.
 #[must_use]
 pub fn text(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-/// A field that must be text.
+/// Returns a string field of a JSON object.
 ///
 /// # Errors
-/// When it is not.
+/// Fails if the field is missing or is not a string.
 pub fn field(value: &Value, name: &str) -> Result<String> {
     text(&value[name]).with_context(|| format!("no {name:?} in {value}"))
 }

@@ -1,5 +1,6 @@
-//! Single connections to whoami's echo port, from a chosen source: who answers each, and whether it
-//! stays open. Where [`crate::load`] counts many requests, these follow a balancer step by step.
+//! Opens single connections to whoami's echo port from a chosen source, to see which task answers
+//! and whether the connection stays open. [`crate::load`] counts many requests, whereas these
+//! connections follow a balancer's decisions one by one.
 
 use std::{
     fmt,
@@ -22,10 +23,10 @@ use crate::{
     wire::MARKER,
 };
 
-/// Any address and port.
+/// The wildcard address and port, which let the kernel choose the source.
 const ANY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
 
-/// A way to a service: an address, and the network namespace that calls it.
+/// A path to a service: the address to connect to, and the network namespace to connect from.
 #[derive(Debug, Clone)]
 pub(crate) struct Door {
     pub(crate) from: PathBuf,
@@ -39,7 +40,7 @@ impl fmt::Display for Door {
 }
 
 impl Door {
-    /// From the lab's client.
+    /// Returns the path from the lab's client to an address and port.
     pub(crate) fn outside(c: &Cluster, address: Ipv4Addr, port: u16) -> Self {
         let from = netns_path(&c.lab.name().netns("client"));
         Self { from, to: SocketAddrV4::new(address, port) }
@@ -50,20 +51,20 @@ impl Door {
         self.call_from(ANY)
     }
 
-    /// Opens so many, each after the one before was answered.
+    /// Opens `count` connections, each after the previous one was answered.
     pub(crate) fn calls(&self, count: usize) -> Result<Vec<Call>> {
         (0..count).map(|_| self.call()).collect()
     }
 
-    /// Opens one from this source, in which 0 stands for any.
+    /// Opens a connection from `source`. The kernel chooses an address or port that is zero.
     pub(crate) fn call_from(&self, source: SocketAddrV4) -> Result<Call> {
         let stream = Lab::inside_netns(&self.from, || {
             let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
-            // It ends by a reset unless it is hung up, so that its port is free at once.
+            // Dropping the socket without `hang_up` sends a reset, which frees its port at once.
             setsockopt(&fd, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
             bind(fd.as_raw_fd(), &SockaddrIn::from(source))?;
             let stream = TcpStream::from(fd);
-            // It limits connect(2) too.
+            // The write timeout also limits connect(2).
             stream.set_write_timeout(Some(PATIENCE))?;
             stream.set_read_timeout(Some(PATIENCE))?;
             connect(stream.as_raw_fd(), &SockaddrIn::from(self.to))?;
@@ -81,7 +82,7 @@ impl Door {
         Ok(Call { stream, task, node: field(&who, "node")?, keeps_source: seen == own.to_string() })
     }
 
-    /// The tasks that answer so many connections, each of which is closed before the next.
+    /// Opens and closes `count` connections in sequence, and returns the task that answered each.
     pub(crate) fn answers(&self, count: usize) -> Result<Vec<String>> {
         (0..count).map(|_| self.call()?.hang_up()).collect()
     }
@@ -91,7 +92,7 @@ impl Door {
 #[derive(Debug)]
 pub(crate) struct Call {
     stream: TcpStream,
-    /// Who answered: `web.1`.
+    /// The task that answered, such as `web.1`.
     pub(crate) task: String,
     /// That task's node.
     pub(crate) node: String,
@@ -100,7 +101,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Checks that it still carries words both ways.
+    /// Checks that the connection still carries data in both directions.
     pub(crate) fn echo(&self) -> Result<()> {
         let (mut stream, mut back) = (&self.stream, [0; MARKER.len()]);
         let echoed =
@@ -110,10 +111,11 @@ impl Call {
         Ok(())
     }
 
-    /// Checks that what it sends is answered with a reset.
+    /// Checks that data sent on the connection is answered with a reset.
     pub(crate) fn gets_reset(&self) -> Result<()> {
         let mut stream = &self.stream;
-        // The first segments may be sent before the nodes know, and are sent again ever later.
+        // The first segments may be sent before the nodes have learned of the change, and TCP
+        // retransmits them with growing delays.
         stream.set_read_timeout(Some(SOON))?;
         let read = stream.write_all(MARKER.as_bytes()).and_then(|()| stream.read(&mut [0]));
         let reset = read.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionReset);
@@ -121,7 +123,8 @@ impl Call {
         Ok(())
     }
 
-    /// Closes it in order, and gives its task. The balancer has seen that when this returns.
+    /// Closes the connection gracefully and returns its task. The balancer has seen the close when
+    /// this returns.
     pub(crate) fn hang_up(self) -> Result<String> {
         self.stream.shutdown(Shutdown::Write)?;
         let ended = (&self.stream).read_to_end(&mut Vec::new());

@@ -1,4 +1,5 @@
-//! What goes on beside a case until it is told to stop: any work, streams at full speed.
+//! Background work that runs during a test case until it is stopped: any closure, or a TCP stream
+//! at full speed.
 
 use std::{
     io::{Read, Write},
@@ -17,7 +18,7 @@ use mesh_lab::Lab;
 
 use crate::{cluster::SOON, wire::MARKER};
 
-/// Work that goes on until it is told to stop.
+/// A background thread that runs until it is stopped.
 #[derive(Debug)]
 pub struct Going<T> {
     stop: Arc<AtomicBool>,
@@ -25,17 +26,17 @@ pub struct Going<T> {
 }
 
 impl<T: Send + 'static> Going<T> {
-    /// Begins it on a thread of its own; it looks at the flag now and then.
+    /// Runs `work` on a new thread. `work` must poll the stop flag that it is given.
     pub fn start(work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&stop);
         Self { stop, thread: Some(thread::spawn(move || work(&flag))) }
     }
 
-    /// Tells it to stop, and waits for what it gives.
+    /// Sets the stop flag and waits for the thread's result.
     ///
     /// # Errors
-    /// Its own; and that it panicked.
+    /// Fails if the work failed or panicked.
     pub fn stop(mut self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().context("it runs")?;
@@ -49,7 +50,7 @@ impl<T> Drop for Going<T> {
     }
 }
 
-/// Lets all others go before the calling thread.
+/// Gives the calling thread the lowest scheduling priority.
 fn give_way() -> Result<()> {
     let thread = std::fs::read_link("/proc/thread-self").context("find this thread")?;
     let thread = thread.file_name().context("a thread without a number")?;
@@ -59,8 +60,8 @@ fn give_way() -> Result<()> {
     Ok(())
 }
 
-/// A connection that carries the marker over and over as fast as it can when nobody else wants the
-/// processors, each byte of which is looked at where it comes to.
+/// A TCP connection that sends the marker repeatedly, as fast as idle CPU time allows. The receiver
+/// verifies every byte.
 #[derive(Debug)]
 pub struct Stream {
     sender: Going<u64>,
@@ -71,7 +72,7 @@ impl Stream {
     /// Connects two namespaces; `to` is an address of the second.
     ///
     /// # Errors
-    /// When they do not connect.
+    /// Fails if the connection cannot be established.
     pub fn start(from_netns: &Path, to_netns: &Path, to: SocketAddrV4) -> Result<Self> {
         let listener =
             Lab::inside_netns(to_netns, || TcpListener::bind(to).context("bind a stream's end"))?;
@@ -81,7 +82,7 @@ impl Stream {
         let (mut receiver, _) = listener.accept().context("accept a stream")?;
         sender.set_write_timeout(Some(SOON))?;
         receiver.set_read_timeout(Some(SOON))?;
-        // Longer than what is read at once, so that it is compared in two parts at most.
+        // No read is longer than this block, so each is compared in at most two parts.
         let block: Arc<[u8]> = MARKER.bytes().cycle().take(MARKER.len() << 14).collect();
         let blocks = Arc::clone(&block);
         let sender = Going::start(move |stop| {
@@ -114,10 +115,10 @@ impl Stream {
         Ok(Self { sender, receiver })
     }
 
-    /// Ends it: how many bytes went, all of which came.
+    /// Stops the stream and returns the number of bytes sent, all of which have arrived.
     ///
     /// # Errors
-    /// When it was reset, stood still, or not all came.
+    /// Fails if the connection was reset, stalled or lost data.
     pub fn stop(self) -> Result<u64> {
         let sent = self.sender.stop()?;
         let received = self.receiver.stop()?;

@@ -1,10 +1,10 @@
-//! End-to-end tests of mesh in labs: what users do, through the command lines that they have.
+//! End-to-end tests that run mesh in labs and drive it through the same command lines as users do.
 //!
-//! All cases of a plan share one lab, one after the other, and leave it empty behind them. The
-//! cases that cross a tunnel run three times: encrypted, clear, and through the VXLAN device. The
-//! binary `lab` (`tests/lab.rs`) is its own test harness: a lab must be taken down at the end.
-//! Where networks are encrypted the underlay is tapped all the while ([`wire`]): what cases send
-//! holds a word that nobody on the way may read.
+//! The cases of a plan run one after the other in a shared lab, and each leaves it empty. Cases
+//! that cross a tunnel run three times: encrypted, clear, and through the VXLAN device. The binary
+//! `lab` (`tests/lab.rs`) is its own test harness, because labs must be taken down at the end. If a
+//! plan's networks are encrypted, its underlay is captured throughout ([`wire`]): the cases'
+//! traffic contains a marker, which must never be readable there.
 
 pub mod asks;
 pub mod cases;

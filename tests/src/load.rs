@@ -1,8 +1,8 @@
-//! Load from the lab's client: new connections at a steady rate, one request on each, through all
-//! nodes in turn, and what became of every one of them.
+//! An HTTP load generator that runs on the lab's client. It opens connections at a steady rate to
+//! all nodes in turn, sends one request on each, and records every outcome.
 //!
-//! The rate is open: a request that hangs does not hold back the next. That is what users do, and
-//! what shows a gap of some milliseconds.
+//! The load is open-loop: a request that hangs does not delay the next one. Real users behave that
+//! way, and it reveals outages of a few milliseconds.
 
 use std::{
     fmt, io,
@@ -28,12 +28,12 @@ use crate::{cluster::Cluster, wire::MARKER};
 
 /// New connections per second, unless a test needs another rate.
 pub const RATE: u32 = 300;
-/// A request without a whole answer by then has failed.
+/// The timeout for a request to get its complete answer.
 pub const PATIENCE: Duration = Duration::from_secs(5);
-/// Failures that a message lists; their number says the rest.
+/// The most failures that a message lists. The rest are only counted.
 const LISTED_MAX: usize = 20;
 
-/// What became of a request.
+/// How a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// A whole answer with status 200.
@@ -63,17 +63,17 @@ impl fmt::Display for Outcome {
 /// One request.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// When it began, since the load began.
+    /// When it began, relative to the start of the load.
     pub start: Duration,
     /// How long it took.
     pub latency: Duration,
     /// The node that it was sent to.
     pub through: Ipv4Addr,
-    /// What became of it.
+    /// How it ended.
     pub outcome: Outcome,
-    /// The name of the node whose task answered, if it said so.
+    /// The name of the node whose task answered, if the answer includes it.
     pub node: Option<String>,
-    /// The task that answered, if it said so.
+    /// The task that answered, if the answer includes it.
     pub task: Option<String>,
 }
 
@@ -85,18 +85,18 @@ impl fmt::Display for Request {
     }
 }
 
-/// What became of a load.
+/// The results of a load.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// All requests, by when they began.
+    /// All requests, ordered by start time.
     pub requests: Vec<Request>,
-    /// Those that failed.
+    /// The requests that failed.
     pub failed: Vec<Request>,
-    /// Latency that half of the good ones did not exceed.
+    /// The median latency of the successful requests.
     pub p50: Duration,
-    /// Latency that 99 of 100 good ones did not exceed.
+    /// The 99th percentile of the latency of the successful requests.
     pub p99: Duration,
-    /// The longest latency of a good one.
+    /// The longest latency of a successful request.
     pub max: Duration,
 }
 
@@ -108,7 +108,7 @@ impl Report {
         let mut latencies: Vec<_> = good.iter().map(|request| request.latency).collect();
         latencies.sort();
         let at = |percent: usize| {
-            // The smallest that so many do not exceed.
+            // Nearest rank: the smallest latency that `percent` percent of them do not exceed.
             let rank = (latencies.len() * percent).div_ceil(100).saturating_sub(1);
             latencies.get(rank).copied().unwrap_or_default()
         };
@@ -117,24 +117,24 @@ impl Report {
         Self { failed, p50, p99, max, requests }
     }
 
-    /// That not one request failed, and that there were some.
+    /// Checks that requests were sent and that none failed.
     ///
     /// # Errors
-    /// With the failures, when each began and how it ended.
+    /// The error lists the failed requests with their start times and outcomes.
     pub fn none_failed(&self) -> Result<()> {
         ensure!(!self.requests.is_empty(), "the load sent nothing");
         ensure!(self.failed.is_empty(), "{self}");
         Ok(())
     }
 
-    /// When the last request began that a task on `node` answered; none if there was none.
+    /// Returns the start time of the last request that a task on `node` answered, if any.
     #[must_use]
     pub fn last_answer_of(&self, node: &str) -> Option<Duration> {
         let by_it = self.requests.iter().filter(|request| request.node.as_deref() == Some(node));
         by_it.map(|request| request.start).next_back()
     }
 
-    /// When the last failed request began; none if none failed.
+    /// Returns the start time of the last failed request, if any.
     #[must_use]
     pub fn last_failure(&self) -> Option<Duration> {
         self.failed.last().map(|request| request.start)
@@ -175,16 +175,17 @@ impl Load {
     /// the lab in turn.
     ///
     /// # Errors
-    /// When the client is not there.
+    /// Fails if the lab has no client.
     pub fn start(cluster: &Cluster, port: u16, rate: u32) -> Result<Self> {
         let nodes: Vec<_> = cluster.lab.nodes().iter().map(|node| node.address).collect();
         Self::through(cluster, &nodes, port, rate)
     }
 
-    /// The same through the nodes at `addresses` alone: who kills a whole node does not send there.
+    /// Like [`Self::start`], but only through the nodes at `addresses`. A test that kills a whole
+    /// node uses this to avoid that node.
     ///
     /// # Errors
-    /// When the client is not there, and without addresses or a rate.
+    /// Fails if the lab has no client, `addresses` is empty or `rate` is zero.
     pub fn through(
         cluster: &Cluster,
         addresses: &[Ipv4Addr],
@@ -198,10 +199,10 @@ impl Load {
         let (started, starts) = mpsc::channel();
         let thread = thread::Builder::new().name("load".to_owned()).spawn(move || {
             lab.inside("client", || {
-                // On this thread alone: its sockets are the client's.
+                // Only this thread is in the client's namespace, so the runtime must use no other.
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 let begin = Instant::now();
-                // Who started the load is there as long as it runs.
+                // The send cannot fail, because the caller is waiting for it.
                 let _ = started.send(begin);
                 runtime.block_on(generate(&targets, rate, begin, &flag))
             })
@@ -216,16 +217,16 @@ impl Load {
         }
     }
 
-    /// The time since the load began: what the requests' times count from.
+    /// Returns the time since the load began, on the same clock as the requests' start times.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.begin.elapsed()
     }
 
-    /// Sends no more, waits for what is under way, and reports.
+    /// Stops sending, waits for outstanding requests, and returns the report.
     ///
     /// # Errors
-    /// When the load could not go on.
+    /// Fails if the load generator itself failed.
     pub fn stop(mut self) -> Result<Report> {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().context("the load runs")?;
@@ -310,10 +311,10 @@ fn outcome_of(error: &io::Error) -> Outcome {
     }
 }
 
-/// The outcome, and the answer's JSON if it is some.
+/// Returns the outcome and the answer's body, which is null unless it is JSON.
 fn outcome_of_answer(raw: &[u8]) -> (Outcome, Value) {
     match mesh_lab::http::parse(raw) {
-        // Cut off: the connection ended in order, the answer did not.
+        // The connection closed gracefully, but the answer is truncated.
         Err(_) => (Outcome::Reset, Value::Null),
         Ok(answer) if answer.status != 200 => {
             (Outcome::Other(format!("status {}", answer.status)), Value::Null)
@@ -365,7 +366,7 @@ mod tests {
         assert_eq!(refusal.0, Outcome::Other("status 503".to_owned()));
     }
 
-    /// Against a server that answers, one that resets, and a port where nothing listens.
+    /// Sends to a server that answers, a server that resets, and a closed port.
     #[test]
     fn what_goes_wrong_is_told_apart() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -383,7 +384,7 @@ mod tests {
             });
             assert_eq!(asked.outcome, Outcome::Ok);
             let (asked, ()) = tokio::join!(request(target, Instant::now()), async {
-                // Unread data makes the kernel end it with a reset.
+                // Closing a socket with unread data makes the kernel send a reset.
                 let (stream, _) = listener.accept().await.unwrap();
                 stream.readable().await.unwrap();
             });

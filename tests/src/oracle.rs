@@ -1,6 +1,6 @@
-//! Docker's own engine as the measure: the same calls go to it and to mesh, and the answers are
-//! compared field by field. What the engine said is recorded in `tests/oracle/engine.json` by
-//! `mesh-bench record`, so that tests need no engine.
+//! Uses Docker's engine as a test oracle: the same API calls go to the engine and to mesh, and the
+//! answers are compared field by field. `mesh-bench record` saves the engine's answers in
+//! `tests/oracle/engine.json`, so that the tests need no engine.
 
 mod updates;
 pub mod view;
@@ -19,8 +19,8 @@ use serde_json::{Map, Value, json};
 
 use crate::cluster::{SOON, eventually, list, run};
 
-/// Each call: its name, its method, its path and its body. `{container}` is that of service `web`,
-/// `{node}` the node.
+/// The name, method, path and body of each call. `{container}` stands for the id of service `web`'s
+/// container, and `{node}` for the node's id.
 const CALLS: &[(&str, &str, &str, &str)] = &[
     ("info", "GET", "/info", ""),
     ("version", "GET", "/version", ""),
@@ -67,7 +67,7 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
     ("volume filter", "GET", "/volumes?filters={\"bogus\":[\"x\"]}", ""),
 ];
 
-/// What is told of the life of service `web` when it is over: the names of the lists, and filters.
+/// The name and filters of each query for events. They run after service `web` is removed.
 const EVENTS: &[(&str, &str)] = &[
     ("events", "\"type\":[\"service\"],\"service\":[\"web\"]"),
     (
@@ -77,7 +77,7 @@ const EVENTS: &[(&str, &str)] = &[
     ("network events", "\"network\":[\"front\"]"),
 ];
 
-/// Keys whose numbers and texts are another time's or another machine's.
+/// Keys whose values depend on the time or the machine, so only their types are compared.
 const ANY: &[&str] = &[
     "BuildTime",
     "CertIssuerPublicKey",
@@ -142,15 +142,15 @@ const ANY: &[&str] = &[
     "timeNano",
 ];
 
-/// What depends on the machine alone, down to whether there is any.
+/// Keys that are dropped, because even their presence depends on the machine.
 const MACHINE: &[&str] = &["SecurityOptions", "Warnings"];
 
-/// Makes service `web` on network `front` with the stock command line, sends the calls, and removes
-/// the service; then tries updates. What is another one each time is left out of the answers. The
-/// node must have no other containers.
+/// Creates service `web` on network `front` with the stock CLI, sends the calls, removes the
+/// service, and then runs the update cases. Returns the answers with the values that vary between
+/// runs masked. The node must have no other containers.
 ///
 /// # Errors
-/// When there is no such service in the end, or no answer at all.
+/// Fails if the service does not start or a call gets no answer.
 pub fn ask(socket: &Path) -> Result<Value> {
     let docker = |line: &str| docker(socket, line.split_whitespace());
     let info = send(socket, "GET", "/info", "")?.json()?;
@@ -172,7 +172,7 @@ pub fn ask(socket: &Path) -> Result<Value> {
     })?;
     let mut answers = Map::new();
     let mut say = |name: &str, status: u16, body: &Value| {
-        // Its name is the machine's.
+        // The node is named after the machine, so its name is masked.
         let body = body.to_string().replace(&format!("\"{host}\""), "\"(node)\"");
         let said = json!({ "status": status, "body": settled(&serde_json::from_str(&body)?) });
         answers.insert(name.to_owned(), said);
@@ -196,7 +196,7 @@ pub fn ask(socket: &Path) -> Result<Value> {
     })?;
     for (name, filters) in EVENTS {
         let answer = events(filters).with_context(|| (*name).to_owned())?;
-        // One after the other, as they came.
+        // The body is a sequence of JSON objects, in the order of the events.
         let lines = serde_json::Deserializer::from_slice(&answer.body).into_iter();
         let lines = lines.collect::<Result<Vec<Value>, _>>().context("events")?;
         say(name, answer.status, &Value::Array(lines))?;
@@ -213,7 +213,7 @@ fn docker<'a>(socket: &Path, words: impl IntoIterator<Item = &'a str>) -> Result
     run(command, b"")?.ok()
 }
 
-/// In seconds since the Unix epoch.
+/// Returns the current time in seconds since the Unix epoch.
 fn now() -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     Ok(format!("{}.{:09}", now.as_secs(), now.subsec_nanos()))
@@ -230,7 +230,7 @@ fn send(socket: &Path, method: &str, path: &str, body: &str) -> Result<http::Ans
     )
 }
 
-/// An answer without what is another one each time.
+/// Masks the values of an answer that vary between runs.
 fn settled(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -261,7 +261,7 @@ fn kind_of(value: &Value) -> Value {
     Value::String(word.to_owned())
 }
 
-/// A word, or what it is if it is another one each time: an id, a time, a digest, an address.
+/// Replaces the ids, times, digests and addresses in a word with placeholders for their kinds.
 fn kind(word: &str) -> String {
     if word.starts_with("20") && word.as_bytes().get(10) == Some(&b'T') {
         return "(time)".to_owned();
@@ -289,7 +289,7 @@ fn kind(word: &str) -> String {
     out
 }
 
-/// What clients read where a field is absent.
+/// Whether a value is the zero value, which clients also read for an absent field.
 fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -301,8 +301,8 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// Where an answer differs from the engine's: `CALL PATH`, and both values. Fields that the engine
-/// lacks are fine, and so is an absent one that is empty there.
+/// Lists where our answers differ from the engine's, as `CALL PATH` with both values. A field that
+/// only mesh has is accepted, and so is one that mesh omits and the engine leaves empty.
 #[must_use]
 pub fn differences(engine: &Value, ours: &Value) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
@@ -336,11 +336,11 @@ fn compare(at: &str, engine: &Value, ours: &Value, found: &mut BTreeMap<String, 
     }
 }
 
-/// Holds differences against those that are meant: lines of `PLACE  REASON` (two blanks between),
-/// where a place stands for all below it.
+/// Checks the differences against the intended ones. `meant` has lines of `PLACE  REASON`,
+/// separated by two spaces. A place also covers everything below it.
 ///
 /// # Errors
-/// What is not meant, and what is meant and no longer there.
+/// Fails if a difference is not listed, or if a listed one no longer exists.
 pub fn judge(differences: &BTreeMap<String, String>, meant: &str) -> Result<()> {
     let lines = meant.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let places: BTreeSet<&str> =

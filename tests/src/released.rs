@@ -1,4 +1,4 @@
-//! The programs of earlier releases, for what must hold between versions.
+//! Finds the binaries of earlier releases, for tests of compatibility between versions.
 
 use std::{
     env, fs,
@@ -12,13 +12,13 @@ pub use xtask::release::Release;
 
 use crate::runner::Skipped;
 
-/// The path of a release's program. `cargo xtask nightly upgrade` has built it, or it is unpacked
-/// from the archive beside this checkout.
+/// Returns the path of a release's program. It uses the one that `cargo xtask nightly upgrade`
+/// built, or else unpacks it from the archive beside this checkout.
 ///
 /// # Errors
 /// [`Skipped`] when the program is in neither place; otherwise when it cannot be unpacked.
 pub fn program(release: Release, name: &str) -> Result<PathBuf> {
-    // This is target/PROFILE/deps/lab-….
+    // The test binary is target/PROFILE/deps/lab-….
     let exe = env::current_exe().context("find this test")?;
     let target = exe.ancestors().nth(3).context("this test is not in a target directory")?;
     let dir = release.dir(target);

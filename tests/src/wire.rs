@@ -1,6 +1,6 @@
-//! What the underlay of a lab shows whoever listens there: nothing, if its networks are encrypted.
-//! Cases send [`MARKER`] whatever they send; the whole of a plan's frames from node to node are
-//! searched for it, from before the first daemon runs until the lab is down.
+//! Checks that encrypted networks leak no plaintext onto a lab's underlay. Cases put [`MARKER`] in
+//! all their traffic. A packet capture (the tap) searches every frame between nodes for it, from
+//! before the first daemon starts until the lab is down.
 
 use std::{
     net::UdpSocket,
@@ -12,23 +12,23 @@ use mesh_lab::{Lab, LabName, Tap};
 
 use crate::cluster::{SOON, eventually};
 
-/// What tasks and clients say, and the wire must not.
+/// The text that tasks and clients send, and that must not be readable on the underlay.
 pub const MARKER: &str = "attack-at-dawn";
-/// What nodes say in the clear, so that it is seen that the tap hears them.
+/// The text that nodes send unencrypted to prove that the tap captures their traffic.
 const CONTROL: &str = "can-you-read-me";
-/// The indices of both among the tap's words.
+/// The indices of `MARKER` and `CONTROL` among the tap's search strings.
 const MARKED: usize = 0;
 const HEARD: usize = 1;
-/// Where nobody listens (RFC 863).
+/// The discard port (RFC 863), on which nothing listens.
 const DISCARD: u16 = 9;
-/// Of so many frames one may be lost to the search, on a machine that is busy.
+/// On a busy machine the tap may miss one in this many frames.
 const SEARCHED_MIN: u64 = 50;
 
-/// A lab's underlay, tapped.
+/// A packet capture on a lab's underlay.
 #[derive(Debug)]
 pub struct Wire {
     tap: Tap,
-    /// Frames that could be read because they were to be.
+    /// The number of frames in which a case deliberately sent the marker unencrypted.
     meant: AtomicU64,
 }
 
@@ -36,16 +36,16 @@ impl Wire {
     /// Taps the underlay of a lab that is about to come up.
     ///
     /// # Errors
-    /// When its router is not there yet.
+    /// Fails if the lab's router does not exist yet.
     pub fn tap(lab: &LabName) -> Result<Self> {
         let tap = Tap::start(lab, &[MARKER, CONTROL]).context("tap the underlay")?;
         Ok(Self { tap, meant: AtomicU64::new(0) })
     }
 
-    /// Waits until all that was sent so far has been searched.
+    /// Waits until every frame sent so far has been searched.
     ///
     /// # Errors
-    /// When the tap does not hear two nodes of the lab.
+    /// Fails if the tap does not capture a control packet between two nodes of the lab.
     pub fn settle(&self, lab: &Lab) -> Result<()> {
         let nodes = lab.nodes();
         let [from, to, ..] = &nodes[..] else { anyhow::bail!("{nodes:?} are not two nodes") };
@@ -60,13 +60,13 @@ impl Wire {
         })
     }
 
-    /// Frames so far in which the marker could be read.
+    /// Returns the number of frames so far in which the marker was readable.
     #[must_use]
     pub fn marked(&self) -> u64 {
         self.tap.found(MARKED)
     }
 
-    /// The SPIs that packets went by from node to node since this was asked last.
+    /// Returns the SPIs of the packets from node `from` to node `to` since the last call.
     ///
     /// # Errors
     /// When there are no such nodes.
@@ -74,10 +74,11 @@ impl Wire {
         Ok(self.tap.take_spis(&lab.node(from)?, &lab.node(to)?).into_iter().collect())
     }
 
-    /// Does what may be read on the way, and says in how many frames it could be.
+    /// Runs `work`, which may send the marker unencrypted, and returns the number of frames in
+    /// which the marker was readable. Those frames do not count as leaks.
     ///
     /// # Errors
-    /// Those of `work`, and of [`Self::settle`].
+    /// Fails if `work` or [`Self::settle`] fails.
     pub fn in_the_clear(&self, lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<u64> {
         self.settle(lab)?;
         let before = self.marked();
@@ -89,7 +90,7 @@ impl Wire {
         worked.and(settled).map(|()| seen)
     }
 
-    /// Listens no more: the lab is down.
+    /// Stops the capture and prints its counts. Call it once the lab is down.
     pub fn stop(&mut self) {
         self.tap.stop();
         let (frames, lost) = (self.tap.frames(), self.tap.lost());
@@ -99,20 +100,20 @@ impl Wire {
         );
     }
 
-    /// Checks that what went by was searched, but for a few frames.
+    /// Checks that nearly all frames were searched.
     ///
     /// # Errors
-    /// When too little was.
+    /// Fails if the tap missed too many.
     pub fn searched(&self) -> Result<()> {
         let (frames, lost) = (self.tap.frames(), self.tap.lost());
         ensure!(lost * SEARCHED_MIN <= frames, "{lost} of {frames} frames were not searched");
         Ok(())
     }
 
-    /// Checks that nothing could be read that was not to be.
+    /// Checks that the marker was readable only where a case intended it.
     ///
     /// # Errors
-    /// With what was read.
+    /// The error describes the frames that leaked it.
     pub fn silent(&self) -> Result<()> {
         let (marked, meant) = (self.marked(), self.meant.load(Ordering::Relaxed));
         let described = self.tap.described().join("\n      ");

@@ -1,7 +1,7 @@
-//! Labs and what must hold in them. `cargo test --workspace --test lab -- NAME` runs the cases
-//! whose name contains NAME. Plans run side by side, in this order: what takes longest comes first.
-//! Cases that fail are tried once more at the end, alone; with `MESH_TESTS_KEEP=1` the lab is left
-//! up for a look instead.
+//! The plans of the lab tests. `cargo test --workspace --test lab -- NAME` runs the cases whose
+//! name contains NAME. Plans run in parallel and start in the order listed, the slowest first.
+//! Failed cases are retried once at the end, alone. With `MESH_TESTS_KEEP=1` they are not retried,
+//! and the lab is left up for inspection.
 
 use std::process::ExitCode;
 
@@ -13,8 +13,8 @@ use mesh_tests::{
 
 const FIVE: Topology = Topology::FIVE;
 
-/// What needs a kernel with IPVS: `cargo xtask test vm` runs it. A lab takes two minutes to
-/// come up there, so all cases share one.
+/// The plans that need a kernel with IPVS, which `cargo xtask test vm` runs. A lab takes two
+/// minutes to come up there, so all cases share one.
 const IN_VMS: &[Plan] = &[Plan {
     name: "ipvs",
     topology: Topology { managers: 1, workers: 2, ..FIVE },
@@ -118,7 +118,7 @@ fn main() -> ExitCode {
                 cases::events::GROUP,
                 cases::logging::GROUP,
                 cases::external_ca::GROUP,
-                // Last: it leaves fewer nodes.
+                // This group is last because it leaves the cluster with fewer nodes.
                 cases::managers::GROUP,
             ],
         },

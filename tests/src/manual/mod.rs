@@ -10,16 +10,16 @@ use std::{fs, path::PathBuf, process::Command};
 
 use anyhow::{Context, Result, ensure};
 
-/// The repository.
+/// Returns the root directory of the repository.
 #[must_use]
 pub fn root() -> PathBuf {
     concat!(env!("CARGO_MANIFEST_DIR"), "/..").into()
 }
 
-/// The files that match one of git's patterns, by their path from the [`root`].
+/// Lists the files that match any of the git pathspecs, relative to the [`root`].
 ///
 /// # Errors
-/// When there is none.
+/// Fails if no file matches.
 pub fn files(patterns: &[&str]) -> Result<Vec<String>> {
     let listed = Command::new("git")
         .args(["ls-files", "--cached", "--others", "--exclude-standard", "--"])
@@ -51,7 +51,7 @@ pub struct Page {
     pub path: String,
     /// The commands of its `sh` blocks, and those after a `$` prompt in any block.
     pub commands: Vec<Line>,
-    /// What stands in backticks outside of blocks.
+    /// Its inline code spans: the text in backticks outside code blocks.
     pub spans: Vec<Line>,
     /// The targets of its links.
     pub links: Vec<Line>,
@@ -62,7 +62,7 @@ pub struct Page {
 /// A piece of a page.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Line {
-    /// The line that it begins in, from 1.
+    /// The number of the line on which it begins, counted from 1.
     pub number: usize,
     /// The piece, as it is written.
     pub text: String,
@@ -148,7 +148,7 @@ impl Page {
     }
 }
 
-/// The language after a code fence; nothing for another line.
+/// Returns the language of a code fence, or `None` if the line is not a fence.
 fn fence(line: &str) -> Option<&str> {
     line.trim_start().strip_prefix("```")
 }

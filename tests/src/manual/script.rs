@@ -1,5 +1,5 @@
-//! `tests/manual.txt`: what the pages' commands need in a lab, and what they must print. The top
-//! of that file explains its lines.
+//! Parses `tests/manual.txt`, which says what the manual's commands need in a lab and what they
+//! must print. The top of that file explains its syntax.
 
 use std::{collections::BTreeMap, fs};
 
@@ -14,49 +14,49 @@ pub struct Script {
     pub setup: Vec<String>,
     /// Commands that run after each page.
     pub cleanup: Vec<String>,
-    /// Names that examples take for granted, and the command that creates each.
+    /// The objects that examples assume to exist, by name, with the command that creates each.
     pub objects: BTreeMap<String, String>,
-    /// The pages that it knows, in the order in which they run.
+    /// The pages that the script covers, in the order in which they run.
     pub pages: Vec<PageScript>,
 }
 
-/// What it says of one page.
+/// The script's section for one page.
 #[derive(Debug)]
 pub struct PageScript {
     /// The page's path.
     pub path: String,
-    /// What it says of the page's commands.
+    /// The instructions for the page's commands.
     pub cues: Vec<Cue>,
 }
 
-/// What it says of the commands that contain some text.
+/// The instructions for the commands that contain a given text.
 #[derive(Debug, Default)]
 pub struct Cue {
-    /// That text.
+    /// The text that selects the commands.
     pub at: String,
     /// Commands that run first.
     pub before: Vec<String>,
     /// Commands that must succeed soon afterwards.
     pub after: Vec<String>,
-    /// The node that it runs on, if not `m1`.
+    /// The node to run the command on, if not `m1`.
     pub on: Option<String>,
     /// Placeholders, and what replaces each.
     pub with: Vec<(String, String)>,
-    /// What it must print.
+    /// Texts that the command must print.
     pub prints: Vec<String>,
-    /// It goes on until it is interrupted.
+    /// Whether the command runs until it is interrupted.
     pub follows: bool,
-    /// It must fail.
+    /// Whether the command must fail.
     pub fails: bool,
-    /// Why it cannot run in a lab.
+    /// The reason why the command cannot run in a lab, if it cannot.
     pub skip: Option<String>,
 }
 
 impl Script {
-    /// Reads it.
+    /// Reads and parses `tests/manual.txt`.
     ///
     /// # Errors
-    /// At a line that makes no sense.
+    /// Fails at the first invalid line.
     pub fn read() -> Result<Self> {
         let text = fs::read_to_string(root().join("tests/manual.txt"))?;
         let mut script = Self::default();

@@ -1,15 +1,15 @@
-//! As much of the shell's grammar as the pages use: which programs a command starts, and with
-//! which words. Nothing is expanded.
+//! Parses the subset of shell syntax that the manual uses, to find which programs a command starts
+//! and with which arguments. Nothing is expanded.
 
 use std::{iter::Peekable, mem, str::Chars};
 
 /// Stands for the output of `$(…)` or `<(…)`.
 const SUBSTITUTED: &str = "$…";
 
-/// Words before a program that do not change what it is given.
+/// Words that may precede a program without changing its arguments.
 const PREFIXES: &[&str] = &["sudo", "watch", "time", "!", "if", "then", "while", "until", "do"];
 
-/// What a command of the shell does.
+/// The programs and files that a shell command uses.
 #[derive(Debug, Default)]
 pub struct Parsed {
     /// The words of each program that it starts.
@@ -18,7 +18,7 @@ pub struct Parsed {
     pub files: Vec<String>,
 }
 
-/// Takes a command apart; nothing if it goes on in the next line.
+/// Parses a command. Returns `None` if the command continues on the next line.
 #[must_use]
 pub fn parse(text: &str) -> Option<Parsed> {
     let mut parser = Parser { rest: text.chars().peekable(), parsed: Parsed::default() };
@@ -45,7 +45,7 @@ impl Parser<'_> {
         while let Some(&c) = self.rest.peek() {
             if !" \t\n#|&;()<>".contains(c) {
                 let word = self.word()?;
-                // Neither a joined line nor the descriptor in `2>` is a word.
+                // Neither a line continuation nor the descriptor in `2>` is a word.
                 let redirects = self.rest.peek() == Some(&'>');
                 words.extend(word.filter(|word| !(redirects && word.parse::<u8>().is_ok())));
                 piped &= words.is_empty();
@@ -93,7 +93,8 @@ impl Parser<'_> {
         (end.is_none() && !piped && heredoc.is_none()).then_some(())
     }
 
-    /// Reads a word without its quotes. There is none in a backslash that joins two lines.
+    /// Reads a word and removes its quotes. Returns `Some(None)` for a bare line continuation, and
+    /// `None` if the word is unfinished.
     fn word(&mut self) -> Option<Option<String>> {
         let (mut word, mut quote) = (None::<String>, None);
         while let Some(c) = self.rest.next_if(|&c| quote.is_some() || !" \t\n|&;()<>".contains(c)) {

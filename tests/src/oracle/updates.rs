@@ -1,4 +1,4 @@
-//! What becomes of updates and rollbacks under each knob of their policies.
+//! Records how updates and rollbacks end under each setting of their policies.
 
 use std::{collections::BTreeSet, path::Path, thread, time::Duration};
 
@@ -9,17 +9,18 @@ use super::{docker, send};
 use crate::cluster::{eventually, list};
 
 const REPLICAS: usize = 3;
-/// The engine takes its time for all these services at once.
+/// The timeout is long because the engine is slow when it runs all these services at once.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Programs: two that run, one that never does, and one that ends after the default `monitor` here.
+/// The tasks' programs: two keep running, one cannot start, and one exits after the `monitor`
+/// period that these cases use by default.
 const FIRST: &str = "sleep 1d";
 const SECOND: &str = "sleep 2d";
 const MISSING: &str = "nosuch";
 const BRIEF: &str = "sleep 6";
 
-/// Each case: its name, its policy, and the program that it is updated to. In the engine the next
-/// step races with the news of a failure, so the cases that fail have a delay.
+/// The name, policy and new program of each case. In the engine, the next update step races with
+/// the report of a failure, so the failing cases have a delay.
 const UPDATES: &[(&str, &str, &str)] = &[
     ("two-at-once", "--update-parallelism 2 --update-delay 4s", SECOND),
     ("all-at-once", "--update-parallelism 0 --update-delay 4s --update-order start-first", SECOND),
@@ -32,7 +33,7 @@ const UPDATES: &[(&str, &str, &str)] = &[
     ("after-monitor", "--update-parallelism 0", BRIEF),
 ];
 
-/// The same for rollbacks by hand, with the program that they go back to.
+/// The name, policy and restored program of each manual rollback.
 const ROLLBACKS: &[(&str, &str, &str)] = &[
     ("back", "--rollback-parallelism 2 --rollback-delay 4s --rollback-order start-first", SECOND),
     ("back-pause", "--rollback-delay 4s", MISSING),
@@ -40,7 +41,7 @@ const ROLLBACKS: &[(&str, &str, &str)] = &[
     ("back-ratio", "--rollback-delay 4s --rollback-max-failure-ratio 0.4", MISSING),
 ];
 
-/// Runs all cases at once on a node that has busybox; how each ended.
+/// Runs all cases concurrently on a node that has busybox, and returns how each ended.
 pub(super) fn ask(socket: &Path, node: &str) -> Result<Map<String, Value>> {
     let updates = UPDATES.iter().map(|case| (case, false));
     let cases = updates.chain(ROLLBACKS.iter().map(|case| (case, true)));
@@ -66,7 +67,7 @@ struct Service<'a> {
 impl Service<'_> {
     fn run(&self, node: &str, policy: &str, program: &str, back: bool) -> Result<Value> {
         let Self { socket, name } = self;
-        // A task that failed stays so: what runs in the end is the update's work alone.
+        // Failed tasks are not restarted, so only the update decides what runs in the end.
         let create = format!(
             "service create --detach --no-resolve-image --name {name} --replicas {REPLICAS} \
              --constraint node.id=={node} --stop-signal SIGKILL --restart-condition none \
@@ -91,7 +92,7 @@ impl Service<'_> {
         let message = service["UpdateStatus"]["Message"].as_str().unwrap_or_default();
         let ended = json!({
             "state": service["UpdateStatus"]["State"],
-            // mesh goes on with the task's own error.
+            // mesh appends the task's own error after a colon.
             "message": message.split(':').next(),
             "program": service["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"],
             "can roll back": !service["PreviousSpec"].is_null(),
@@ -102,7 +103,8 @@ impl Service<'_> {
         Ok(ended)
     }
 
-    /// Waits until what is under way has ended, in a state that begins so; the service then.
+    /// Waits until the update has completed or paused in a state that starts with `state`, and
+    /// returns the service.
     fn ended(&self, state: &str) -> Result<Value> {
         eventually("the update's end", PATIENCE, || {
             let service = self.get(&format!("/services/{}", self.name))?;
@@ -113,7 +115,7 @@ impl Service<'_> {
         })
     }
 
-    /// In how many groups, seconds apart, tasks of the first change were made.
+    /// Counts the batches, seconds apart, in which the change under test created tasks.
     fn steps(&self, before: &[Value]) -> Result<usize> {
         let mut made = Vec::new();
         for task in self.tasks()? {

@@ -17,7 +17,7 @@ use crate::cluster::{SOON, eventually, run};
 
 const SCRIPT: &str = include_str!("view.sh");
 
-/// Each service's name and options.
+/// The name and options of each service.
 const SERVICES: [(&str, &str); 2] = [
     (
         "view-limited",
@@ -33,13 +33,14 @@ const SERVICES: [(&str, &str); 2] = [
     ),
 ];
 
-/// The sysctls of which a container has its own.
+/// The sysctls that are private to a container's namespaces.
 const SYSCTLS: &str = "net fs.mqueue kernel.domainname kernel.msgmax kernel.msgmnb kernel.msgmni \
                        kernel.sem kernel.shm_rmid_forced kernel.shmall kernel.shmmax kernel.shmmni";
-/// Left out: counters of connections, and what differs only on machines with a strict `rp_filter`.
+/// Sysctls that are ignored: connection counters, and those that differ only on machines with a
+/// strict `rp_filter`.
 const UNSTEADY: [&str; 2] = ["conntrack", "rp_filter"];
 
-/// The value at each place.
+/// Maps each property that the script reports to its value.
 type View = BTreeMap<String, String>;
 
 /// The views of the services' programs, and that of an `exec`, by name.
@@ -53,7 +54,7 @@ pub type Views = BTreeMap<String, View>;
 pub fn ask(socket: &Path) -> Result<Views> {
     let info = send(socket, "GET", "/info", "")?.json()?;
     let node = info["Swarm"]["NodeID"].as_str().context("the node is in no cluster")?;
-    // File systems stamp files by a coarser clock.
+    // Start a second early, because file timestamps come from a coarser clock.
     let since = (SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() - 1).to_string();
     docker(socket, ["network", "create", "--driver", "overlay", "view"])?;
     for kind in ["secrets", "configs"] {
@@ -103,12 +104,12 @@ fn parse(text: &str) -> Result<View> {
     Ok(view)
 }
 
-/// The text with one blank between its words.
+/// Collapses each run of whitespace to one space.
 fn words(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// What any process in new namespaces has on this machine.
+/// The sysctls and limits that any process in new namespaces gets on this machine.
 struct Machine {
     sysctls: View,
     limits: View,
@@ -118,7 +119,7 @@ impl Machine {
     fn read() -> Result<Self> {
         let mut command = Command::new("unshare");
         command.args(["--net", "--ipc", "--uts", "busybox", "sysctl"]).args(SYSCTLS.split(' '));
-        // Some sysctls cannot be read, so its status tells nothing.
+        // Some sysctls cannot be read, so the exit status is ignored.
         let said = run(command, b"")?.stdout;
         let sysctls = said.lines().filter_map(|line| line.split_once(" ="));
         let sysctls: View = sysctls.map(|(name, value)| (name.to_owned(), words(value))).collect();
@@ -129,13 +130,13 @@ impl Machine {
         Ok(Self { sysctls, limits })
     }
 
-    /// Leaves the sysctls and limits that the container's runtime has changed.
+    /// Removes from a view the sysctls and limits that the container's runtime did not change.
     fn take_out_of(&self, view: View) -> View {
         let changed = |(place, value): (String, String)| {
             let value = match place.split_once('.') {
                 Some(("sysctls", name)) => {
                     let steady = !UNSTEADY.iter().any(|part| name.contains(part));
-                    // A new namespace has no links but `lo`, and so not their sysctls.
+                    // A new namespace has only `lo`, so it has no baseline for other links.
                     (steady && *self.sysctls.get(name)? != value).then_some(value)?
                 }
                 Some(("limits", name)) => changed_limit(name, &value, self.limits.get(name)?)?,
@@ -147,8 +148,8 @@ impl Machine {
     }
 }
 
-/// `SOFT HARD` of a limit, unless both are inherited. The number of open files always counts, since
-/// runtimes raise their own soft limit.
+/// Returns a limit as `SOFT HARD`, or `None` if both values are inherited. The limit on open files
+/// is always returned, since runtimes raise their own soft limit.
 fn changed_limit(name: &str, seen: &str, inherited: &str) -> Option<String> {
     if seen == inherited && name != "open files" {
         return None;

@@ -1,10 +1,10 @@
-//! The command line of the lab tests: that of any test of cargo's.
+//! Parses the command line of the lab tests, which is that of any cargo test.
 
 use anyhow::{Context, Result};
 
-/// The arguments that `cargo test` passes on: words that a case's name must contain one of,
-/// `--list`, and `--test-threads`, which is how many plans run side by side. Other options of the
-/// usual harness are accepted and change nothing.
+/// The arguments that `cargo test` passes on: name filters, of which a case must match one,
+/// `--list`, and `--test-threads`, which sets how many plans run in parallel. Other options of the
+/// standard harness are accepted and ignored.
 pub(super) struct Arguments {
     pub(super) list: bool,
     filters: Vec<String>,
@@ -12,7 +12,7 @@ pub(super) struct Arguments {
     pub(super) side_by_side: usize,
 }
 
-/// Plans mostly wait, but a machine of two cores has no room for the clusters of three.
+/// Plans mostly wait, but a two-core machine cannot run three clusters at once.
 const SIDE_BY_SIDE: usize = 2;
 
 impl Arguments {

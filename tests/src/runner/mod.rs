@@ -1,4 +1,4 @@
-//! Runs groups of cases against labs, those that failed a second time, and sums up.
+//! Runs groups of test cases in labs, retries failed cases once, and prints a summary.
 
 mod arguments;
 mod trial;
@@ -22,12 +22,12 @@ use arguments::Arguments;
 use trial::{Job, KEEP};
 use verdict::{Tried, Verdict};
 
-/// One thing that must hold.
+/// One test case.
 #[derive(Debug, Clone, Copy)]
 pub struct Case {
-    /// What, in words.
+    /// What the case checks, in words.
     pub name: &'static str,
-    /// Tries it. The error is [`Skipped`] where that cannot be done.
+    /// Runs the case. It returns the error [`Skipped`] if it cannot run here.
     pub run: fn(&Cluster) -> Result<()>,
 }
 
@@ -52,11 +52,11 @@ pub struct Group {
     pub cases: &'static [Case],
 }
 
-/// A lab, and what runs in it.
+/// A lab's configuration and the cases that run in it.
 #[derive(Debug)]
 pub struct Plan {
-    /// The first part of all names in it, and of the lab's. `cases::shapes` lists by this name the
-    /// plans whose nodes are not flat.
+    /// The prefix of its cases' names, which also names the lab. `cases::shapes` uses this name to
+    /// list the plans whose nodes are not on a flat network.
     pub name: &'static str,
     /// How big the lab is.
     pub topology: Topology,
@@ -66,11 +66,11 @@ pub struct Plan {
     pub meshd_args: &'static [&'static str],
     /// Whether its networks are clear, `ingress` too.
     pub clear: bool,
-    /// Whether it runs when no other does: its cases measure time.
+    /// Whether it must run while no other plan does, because its cases measure time.
     pub alone: bool,
     /// Whether its nodes pull images from a registry of the lab.
     pub registry: bool,
-    /// What runs.
+    /// The groups of cases to run.
     pub groups: &'static [Group],
 }
 
@@ -90,8 +90,8 @@ pub fn in_vm() -> bool {
     env::var_os(xtask::IN_VM).is_some()
 }
 
-/// Runs the plans as the command line says; failure unless all is well. A virtual machine runs
-/// those `in_vms` and no others, and nobody else runs them: they need its kernel.
+/// Runs the cases that the command line selects, and returns a failure code if any fails. The plans
+/// `in_vms` need a virtual machine's kernel, so they run only there, and no others run there.
 #[must_use]
 pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
     let (plans, elsewhere) = if in_vm() { (in_vms, &[][..]) } else { (plans, in_vms) };
@@ -105,7 +105,7 @@ pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
     }
 }
 
-/// Whether all is well.
+/// Runs the selected cases and returns whether the run passed.
 fn try_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
     let arguments = Arguments::parse(env::args().skip(1))?;
     let mut jobs: Vec<_> =
@@ -145,27 +145,27 @@ fn try_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
     Ok(verdict.holds() && closed.inspect_err(|e| println!("{e:#}")).is_ok())
 }
 
-/// Tries all jobs once.
+/// Runs every job once.
 fn try_jobs(jobs: &[Job<'_>], at_once: usize, meshctl: &Path) -> Tried {
     let (alone, together): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| job.plan.alone);
     let tried = side_by_side(&together, at_once, meshctl);
     alone.into_iter().map(|job| job.run(meshctl)).fold(tried, Tried::and)
 }
 
-/// Tries once more what failed: one lab at a time, on a machine that has nothing else to do.
+/// Retries the failed cases one lab at a time, so that no other lab loads the machine.
 fn try_again(plans: &[Plan], first: &Tried, meshctl: &Path) -> Option<Tried> {
     let again = first.again();
     if again.is_empty() || env::var_os(KEEP).is_some() {
         return None;
     }
     println!("\ntrying again, alone: {}", Vec::from_iter(again.clone()).join(", "));
-    // The wire of a plan is judged also without other cases.
+    // A plan is rerun even if only a check of its packet capture failed, and no case did.
     let of = |plan: &&Plan| again.iter().any(|name| name.split('/').next() == Some(plan.name));
     let jobs = plans.iter().filter(of).map(|plan| Job::new(plan, |name| again.contains(name)));
     Some(jobs.map(|job| job.run(meshctl)).fold(Tried::default(), Tried::and))
 }
 
-/// Runs jobs on so many threads, each taking the next one.
+/// Runs the jobs on `at_once` threads, which take them from a shared queue.
 fn side_by_side(jobs: &[&Job<'_>], at_once: usize, meshctl: &Path) -> Tried {
     let next = AtomicUsize::new(0);
     let work = || {

@@ -1,5 +1,5 @@
-//! One try of a plan's cases, in a lab of its own that is gone afterwards. Who fails may leave the
-//! lab in any state: those that follow get another one, or each failure would look like many.
+//! Runs a plan's cases once, in a lab that is removed afterwards. A failed case may leave the lab
+//! in any state, so the remaining cases get a new lab. Otherwise one failure would look like many.
 
 use std::{
     cell::OnceCell,
@@ -20,11 +20,11 @@ use super::{
 };
 use crate::{cases::shapes, cluster::Cluster, wire::Wire};
 
-/// Leaves labs up, for a look.
+/// The environment variable that leaves labs up for inspection.
 pub(super) const KEEP: &str = "MESH_TESTS_KEEP";
 
-/// So many labs a plan gets. With more failures than that the run is lost, and need not take
-/// longer.
+/// The most labs that a plan gets. With that many failures the run has failed anyway, and further
+/// labs would only make it longer.
 const LABS_MAX: usize = 4;
 
 /// A plan's cases that are to run.
@@ -34,12 +34,12 @@ pub(super) struct Job<'a> {
 }
 
 impl<'a> Job<'a> {
-    /// Those of a plan's cases that are wanted.
+    /// Selects the cases of a plan that `wanted` accepts.
     pub(super) fn new(plan: &'a Plan, wanted: impl Fn(&str) -> bool) -> Self {
         Self { plan, cases: plan.names().filter(|(name, _)| wanted(name)).collect() }
     }
 
-    /// Tries them; without a lab all of them have failed.
+    /// Runs the cases. If a lab does not come up, all remaining cases fail.
     pub(super) fn run(&self, meshctl: &Path) -> Tried {
         let begin = Instant::now();
         let plan = self.plan.name;
@@ -68,8 +68,8 @@ impl<'a> Job<'a> {
         tried
     }
 
-    /// Tries the first of `rest`, and takes them from it: all, or with `careful` those up to the
-    /// first that fails.
+    /// Runs cases from the front of `rest` in a new lab, and removes them from `rest`. With
+    /// `careful`, it stops after the first failure.
     fn try_cases(
         &self,
         meshctl: &Path,
@@ -79,7 +79,7 @@ impl<'a> Job<'a> {
     ) -> Result<Tried> {
         watchdog.check_plan()?;
         let (plan, timeline) = (self.plan, Timeline::inherited());
-        // Several working trees may test on one machine.
+        // The prefix is configurable because several working trees may test on one machine.
         let prefix = std::env::var("MESH_TESTS_LAB").unwrap_or_else(|_| "test".to_owned());
         let name: LabName = format!("{prefix}-{}", plan.name).parse()?;
         let _span = timeline.begin(Kind::Lab, &name.to_string());
@@ -102,7 +102,7 @@ impl<'a> Job<'a> {
         let wire = OnceCell::new();
         let progress = |step: &str| {
             println!("  {}: {step}", plan.name);
-            // With the first step there are machines, and no daemon yet.
+            // Start capturing at the first step, when the machines exist but no daemon runs yet.
             if !plan.clear {
                 wire.get_or_init(|| Wire::tap(&name));
             }
@@ -125,7 +125,7 @@ impl<'a> Job<'a> {
                 break;
             }
         }
-        // Also where cases left something as it should not be the tap must have heard all.
+        // The capture must be complete even if cases left the lab in a bad state.
         let tapped = cluster.wire().ok().filter(|_| !removed);
         let heard = tapped.map_or(Ok(()), |wire| wire.settle(&cluster.lab));
         let logs = cluster.logs();
@@ -138,7 +138,7 @@ impl<'a> Job<'a> {
             tried.judge(&name("is-searched"), begin.elapsed(), searched);
             let before = tried.failed.len();
             tried.judge(&name("shows-nothing-that-is-said"), begin.elapsed(), wire.silent());
-            // What could be read was said: no second try takes it back.
+            // A leak of plaintext is a fact, which a retry that passes cannot undo.
             tried.failed[before..].iter_mut().for_each(|failure| failure.proven = true);
         }
         if !tried.failed.is_empty() {
@@ -149,7 +149,7 @@ impl<'a> Job<'a> {
 }
 
 impl Tried {
-    /// Takes what became of a case, and says so.
+    /// Records and prints the result of a case.
     fn judge(&mut self, name: &str, took: Duration, result: Result<()>) {
         let took = took.as_secs_f64();
         match result {
@@ -171,7 +171,7 @@ impl Tried {
     }
 }
 
-/// A lab that goes with this.
+/// A guard that removes its lab when dropped.
 struct OwnLab(LabName);
 
 impl Drop for OwnLab {
@@ -190,13 +190,13 @@ impl Drop for OwnLab {
 /// labs are below one `cpu` cgroup there, which by default weighs as much as a single daemon.
 fn raise_cpu_weight(lab: &Lab) -> Result<()> {
     const HIERARCHY: &str = "/sys/fs/cgroup/cpu";
-    // About as many daemons, shims and builds compete with the containers, with 1024 each.
+    // The containers compete with about 16 daemons, shims and builds of 1024 shares each.
     const SHARES: &str = "16384";
     if !Path::new(HIERARCHY).join("cpu.shares").exists() {
         return Ok(());
     }
     let own = Path::new(HIERARCHY).join(lab.places().cgroup.strip_prefix(cgroup_root()?)?);
-    // The lab's own cgroup keeps another lab's end from removing the parent.
+    // Creating this lab's cgroup keeps the parent from being removed when another lab goes down.
     fs::create_dir_all(&own).with_context(|| format!("create {}", own.display()))?;
     let shares = own.with_file_name("cpu.shares");
     fs::write(&shares, SHARES).with_context(|| format!("write {}", shares.display()))
@@ -205,7 +205,8 @@ fn raise_cpu_weight(lab: &Lab) -> Result<()> {
 fn run_case(cluster: &Cluster, case: Case) -> Result<()> {
     let result = catch_unwind(AssertUnwindSafe(|| (case.run)(cluster)))
         .unwrap_or_else(|panic| Err(anyhow!("panicked: {}", said(&*panic))));
-    // What the case made goes in any event; a failure of that counts only if nothing else failed.
+    // Always remove what the case created. An error in the cleanup is reported only if the case
+    // itself passed.
     let cleaned = cluster.empty().context("clean up after the case");
     result.and(cleaned)
 }

@@ -1,6 +1,6 @@
-//! What a run comes to: which cases are tried a second time, and whether all is well after that.
-//! A case that fails once among hundreds, on a machine that is busy with others, says little of
-//! mesh; one that fails again in a fresh lab, alone, does.
+//! Decides which cases are retried and whether the run passed. One failure among hundreds of cases
+//! on a busy machine says little about mesh. A second failure, alone in a fresh lab, is
+//! significant.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,24 +9,24 @@ use std::{
 
 use xtask::notes::Notes;
 
-/// With more failures than these the run has failed whatever a second try says: the time is better
-/// spent on mending.
+/// With more failures than this, nothing is retried: the run has failed in any case, and the time
+/// is better spent on fixes.
 const AGAIN_MAX: usize = 10;
 
-/// Something that failed.
+/// A failed case, or a lab that did not come up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Failure {
     /// `PLAN/GROUP/CASE`.
     pub(super) name: String,
-    /// Why.
+    /// The error message.
     pub(super) reason: String,
-    /// The cases that did not pass for it: itself, or all of a lab that did not come up.
+    /// The affected cases: the failed case itself, or all cases of a lab that did not come up.
     pub(super) cases: Vec<String>,
-    /// What was seen stays true, however often it is not seen again.
+    /// Whether the failure is conclusive, so that a retry cannot clear it.
     pub(super) proven: bool,
 }
 
-/// How one try of some cases went.
+/// The results of running some cases once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Tried {
     pub(super) passed: Vec<String>,
@@ -36,7 +36,7 @@ pub(super) struct Tried {
 }
 
 impl Tried {
-    /// Two tries as one.
+    /// Merges two sets of results.
     pub(super) fn and(mut self, other: Self) -> Self {
         self.passed.extend(other.passed);
         self.failed.extend(other.failed);
@@ -44,7 +44,7 @@ impl Tried {
         self
     }
 
-    /// The cases that get a second try.
+    /// Returns the cases to retry.
     pub(super) fn again(&self) -> BTreeSet<&str> {
         let open = self.failed.iter().filter(|failure| !failure.proven);
         if open.clone().count() > AGAIN_MAX {
@@ -54,19 +54,19 @@ impl Tried {
     }
 }
 
-/// What a run comes to.
+/// The final result of a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Verdict {
     /// How many cases passed, at the first try or the second.
     passed: usize,
     failed: Vec<Failure>,
-    /// Those that failed at first only, with the reason of then.
+    /// The failures that a retry cleared, with their original errors.
     unstable: Vec<Failure>,
     skipped: BTreeMap<String, String>,
 }
 
 impl Verdict {
-    /// Of the first try, and of the second one, of [`Tried::again`], if there was any.
+    /// Combines the first try with the retry of the cases in [`Tried::again`], if there was one.
     pub(super) fn new(first: Tried, second: Option<Tried>) -> Self {
         let mut passed: BTreeSet<_> = first.passed.into_iter().collect();
         let mut skipped = first.skipped;
@@ -87,7 +87,7 @@ impl Verdict {
             if failure.cases.iter().all(settled) {
                 unstable.push(failure);
             } else if failure.cases.iter().all(|case| !lost.contains(case)) {
-                // Nobody tried it again.
+                // Its cases were not retried, so the failure stands.
                 failed.push(failure);
             }
         }
@@ -99,7 +99,7 @@ impl Verdict {
         self.failed.is_empty()
     }
 
-    /// What is to be said beside that.
+    /// Returns the flaky and the skipped cases, which are reported beside the result.
     pub(super) fn notes(&self) -> Notes {
         let because = |(name, reason): (&String, &String)| format!("{name}: {reason}");
         let unstable = self.unstable.iter().map(|failure| (&failure.name, &failure.reason));
@@ -109,7 +109,7 @@ impl Verdict {
         }
     }
 
-    /// What passed, and what failed.
+    /// Formats the summary: the counts, the duration, and each failure.
     pub(super) fn after(&self, took: Duration) -> String {
         let cases: BTreeSet<_> = self.failed.iter().flat_map(|failure| &failure.cases).collect();
         let (passed, failed) = (self.passed, cases.len());

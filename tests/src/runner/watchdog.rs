@@ -1,5 +1,5 @@
-//! The deadlines of cases and plans. A case is a function on its plan's thread, so nothing can
-//! cancel it. Removing its lab makes whatever it waits for fail, and so it returns.
+//! Enforces the deadlines of cases and plans. A case is a function on its plan's thread, so it
+//! cannot be cancelled. Instead its lab is removed, which makes whatever the case waits for fail.
 
 use std::{
     fmt, process,
@@ -10,11 +10,11 @@ use anyhow::Result;
 use mesh_lab::{LabName, down};
 use xtask::deadline;
 
-/// For one case, and for bringing a lab up.
+/// The timeout for one case, and for bringing a lab up.
 const STEP_TIMEOUT: Duration = Duration::from_secs(6 * 60);
-/// For all cases of a plan, in all its labs.
+/// The timeout for all cases of a plan, in all its labs.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
-/// For a step to return after its lab was removed.
+/// The timeout for a step to return after its lab was removed.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// The error of a step that reached its deadline. Its lab is gone.
@@ -46,8 +46,8 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Runs a step in a lab. A step that takes too long fails, and its lab is gone. One that does
-    /// not even return then ends the process, which has no other way to get its thread back.
+    /// Runs a step in a lab. If the step times out, it fails and its lab is removed. If it still
+    /// does not return, the process exits, since there is no other way to end the thread.
     pub(super) fn step<T>(
         &self,
         lab: &LabName,
@@ -70,7 +70,7 @@ impl Watchdog {
     }
 }
 
-/// Runs `work`. If `interrupt` had to be called, it has failed whatever it returns.
+/// Runs `work` and calls `interrupt` at the timeout. Interrupted work fails, whatever it returns.
 fn limited<T>(
     timeout: Duration,
     interrupt: impl FnOnce() + Send,

@@ -1,10 +1,10 @@
-//! Code decides by causes, not by the text of an error.
+//! Checks that code branches on typed causes and never on the text of an error.
 
 use std::fs;
 
 use crate::tidy::{files, shown};
 
-/// The names that errors' texts have in this workspace.
+/// The variables and expressions that hold an error's text in this workspace.
 const TEXTS: &[&str] = &[
     "err",
     "error",
@@ -16,7 +16,7 @@ const TEXTS: &[&str] = &[
     "whole(&err)",
     "whole(&error)",
 ];
-/// Ways to search or compare a text, up to a literal.
+/// The ways to search or compare a string, each up to the opening quote of a literal.
 const SEARCHES: &[&str] = &[
     ".contains(\"",
     ".starts_with(\"",
@@ -26,7 +26,8 @@ const SEARCHES: &[&str] = &[
     ".find(\"",
     " == \"",
 ];
-/// In the comment of a function that has no other way, before the reason.
+/// Exempts a function that has no alternative. It goes in the function's comment, before the
+/// reason.
 const EXCUSE: &str = "Decides by text:";
 
 fn searches_an_error(line: &str) -> bool {
@@ -38,7 +39,7 @@ fn searches_an_error(line: &str) -> bool {
     SEARCHES.iter().any(|search| line.match_indices(search).any(|(at, _)| is_text(&line[..at])))
 }
 
-/// The lines of a file's product code that search an error without an excuse.
+/// Returns the numbers of the non-test lines that search an error's text without an exemption.
 fn offences(source: &str) -> Vec<usize> {
     let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let (mut announced, mut excused, mut found) = (false, false, Vec::new());

@@ -1,5 +1,5 @@
-//! What must hold of the manual without a cluster: its commands parse, its links resolve, the
-//! package has what they lead to, and the pages that errors name exist.
+//! Checks the manual without a cluster: its commands parse, its links resolve, the package contains
+//! their targets, and the pages that errors name exist.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{fs, path::Path};
@@ -13,25 +13,25 @@ use mesh_tests::manual::{Page, files, pages, root, script::Script, shell};
 /// Where the package installs the manual. Errors name a page by its whole path below this.
 const INSTALLED: &str = "/usr/share/doc/mesh/";
 
-/// The nouns of `docker` whose verbs and flags `meshctl` has too.
+/// The subcommands of `docker` whose verbs and flags `meshctl` shares.
 const SHARED: &[&str] = &["service", "stack", "swarm", "node", "network", "secret", "volume"];
 
 /// How much of a command is written out.
 #[derive(Clone, Copy, PartialEq)]
 enum Written {
-    /// All, as in a block.
+    /// The whole command, as in a code block.
     Whole,
-    /// Its beginning, as in a sentence: `meshctl service ps`.
+    /// Only its beginning, as in a sentence: `meshctl service ps`.
     Partly,
 }
 
-/// Why a call of `meshctl`, `meshd` or `docker` would be refused, if it would.
+/// Returns the error with which `meshctl`, `meshd` or `docker` would reject these words, if any.
 fn refusal(words: &[String], written: Written) -> Option<clap::Error> {
     let shared = words.get(1).is_some_and(|noun| SHARED.contains(&noun.as_str()));
     let error = match words[0].as_str() {
         "meshd" => meshd::cli::Cli::try_parse_from(words).err()?,
         "meshctl" => meshctl::parse_only(words).err()?,
-        // Sentences also name what `docker` has and mesh lacks.
+        // Only whole commands are checked, as prose also names Docker features that mesh lacks.
         "docker" if shared && written == Written::Whole => meshctl::parse_only(words).err()?,
         _ => return None,
     };
@@ -55,11 +55,11 @@ fn refusal(words: &[String], written: Written) -> Option<clap::Error> {
     (!fine).then_some(error)
 }
 
-/// What is wrong with a command.
+/// Lists the errors in a command.
 fn mistakes(text: &str, written: Written) -> Vec<String> {
     let text = match written {
         Written::Whole => text.to_owned(),
-        // Brackets mark what may be left out.
+        // Brackets mark optional arguments.
         Written::Partly => text.replace(['[', ']'], ""),
     };
     let Some(parsed) = shell::parse(&text) else {
@@ -69,7 +69,7 @@ fn mistakes(text: &str, written: Written) -> Vec<String> {
     errors.map(|error| error.to_string().lines().take(2).collect::<Vec<_>>().join(" ")).collect()
 }
 
-/// The flag that `meshctl` lacks in a span without a program, like `service ps --no-trunc`.
+/// Finds a flag that `meshctl` lacks in a span without a program, like `service ps --no-trunc`.
 fn unknown_flag(span: &str) -> Option<String> {
     let words = shell::parse(&format!("meshctl {span}"))?.calls.into_iter().next()?;
     words.get(1).filter(|noun| SHARED.contains(&noun.as_str()))?;
@@ -118,7 +118,8 @@ fn every_command_parses() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Why `PATH#ANCHOR`, from the root, leads nowhere in the repository or in the package.
+/// Returns why the link `PATH#ANCHOR` is broken in the repository or in the package, if it is. The
+/// path is relative to the repository's root.
 fn dead_end(target: &str) -> Option<&'static str> {
     let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
     let Ok(file) = root().join(path).canonicalize() else { return Some("there is no such file") };
@@ -163,7 +164,7 @@ fn the_readme_or_the_architecture_links_to_every_page() {
 fn pages_that_programs_name_are_installed_there() {
     let (mut wrong, mut named) = (Vec::new(), 0);
     let sources = ["control/*.rs", "dataplane/*.rs", "dns/*.rs", "dist/*.service", "dist/package"];
-    // What tests say of a page reaches no user.
+    // Tests are skipped, because users never see the pages that tests name.
     for path in files(&sources).unwrap().into_iter().filter(|path| !path.contains("tests")) {
         let text = fs::read_to_string(root().join(&path)).unwrap();
         for (number, line) in (1..).zip(text.lines().take_while(|line| *line != "mod tests {")) {
@@ -191,7 +192,7 @@ fn the_script_names_commands_that_exist() {
         let page = Page::read(&script.path).unwrap();
         let mut commands: Vec<_> = page.commands.iter().collect();
         for cue in &script.cues {
-            // A command follows the first `at` that it contains.
+            // Only the first `at` whose text a command contains applies to that command.
             let before = commands.len();
             commands.retain(|command| !command.text.contains(&cue.at));
             if commands.len() == before {

@@ -1,5 +1,5 @@
-//! Holds the table of the stock CLI's verbs and flags, `tests/surface.txt`, against what `docker`
-//! itself says it has. That meshctl does what the table says is meshctl's own test.
+//! Compares `tests/surface.txt`, the table of the stock CLI's verbs and flags, with the help of
+//! `docker` itself. A test in meshctl checks that meshctl follows the table.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
@@ -7,10 +7,10 @@ use std::{
     process::Command,
 };
 
-/// Flags of a later `docker` than that which is installed for the tests.
+/// Flags that exist only in a newer `docker` than the one installed for the tests.
 const LATER: &[&str] = &["--memory-swap=", "--memory-swappiness="];
 
-/// The table: verb to its flags, `-s --name=` each.
+/// Parses the table into the flags of each verb, each in the form `-s --name=`.
 fn table() -> BTreeMap<String, BTreeSet<String>> {
     let text = include_str!("../../surface.txt");
     let mut verbs: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -28,16 +28,17 @@ fn table() -> BTreeMap<String, BTreeSet<String>> {
     verbs
 }
 
-/// A verb, as `docker … --help` tells of it.
+/// A verb as `docker … --help` describes it.
 struct Verb {
-    /// All of its names, `container ls` and `ps`, if there is more than one.
+    /// All its names, such as `container ls` and `ps`, if it has more than one.
     names: Vec<String>,
     flags: BTreeSet<String>,
 }
 
 /// All verbs that begin with these words.
 fn verbs(words: &[&str]) -> BTreeMap<String, Verb> {
-    // Without a daemon nothing is hidden, and without a directory of settings there are no plugins.
+    // Without a daemon `docker` hides no commands, and without a config directory it has no
+    // plugins.
     let nowhere = concat!(env!("CARGO_TARGET_TMPDIR"), "/no-docker");
     let output = Command::new("docker")
         .args(words)
@@ -49,7 +50,7 @@ fn verbs(words: &[&str]) -> BTreeMap<String, Verb> {
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let commands = under(&text, "Commands:").filter_map(|line| line.split_whitespace().next());
-    // Those of plugins have a star.
+    // Plugins' commands are marked with an asterisk.
     let commands: Vec<&str> = commands.filter(|name| !name.ends_with('*')).collect();
     if commands.is_empty() {
         let names = under(&text, "Aliases:").flat_map(|line| line.split(", "));
@@ -63,17 +64,18 @@ fn verbs(words: &[&str]) -> BTreeMap<String, Verb> {
     commands.iter().flat_map(|command| verbs(&[words, &[*command]].concat())).collect()
 }
 
-/// The lines under headings that end like this.
+/// Returns the lines under every heading that ends with `heading`.
 fn under<'a>(text: &'a str, heading: &'a str) -> impl Iterator<Item = &'a str> {
     let parts = text.split("\n\n").map(|part| part.trim_start_matches('\n'));
     let parts = parts.filter(move |part| part.lines().next().is_some_and(|l| l.ends_with(heading)));
     parts.flat_map(|part| part.lines().skip(1))
 }
 
-/// `-f, --filter filter   Filter output` as `-f --filter=`; nothing for a text's second line.
+/// Turns `-f, --filter filter   Filter output` into `-f --filter=`. Returns `None` for a line that
+/// continues a description.
 fn flag(line: &str) -> Option<String> {
     let signature = line.trim_start();
-    // `-s, --name` or `    --name`.
+    // A flag's line starts with `-s, --name` or `    --name`, so it is indented by six at most.
     if line.len() - signature.len() > 6 || !signature.starts_with('-') {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Rules of the workspace that no compiler holds: sizes, arrows between crates, words.
+//! Checks the workspace rules that the compiler cannot: sizes, dependencies between crates, words.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
@@ -10,12 +10,12 @@ use std::{
 
 use serde_json::Value;
 
-/// Columns of a line of code.
+/// The most columns that a line of code may have.
 const COLUMNS_MAX: usize = 100;
-/// Lines of a file; the soft limit is 600.
+/// The most lines that a file may have. The soft limit is 600.
 const LINES_MAX: usize = 1000;
 
-/// Which crate may depend on which. Anything else is a decision, not an edit.
+/// The crates that each crate may depend on. Adding an entry is a design decision.
 const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-types", &[]),
     ("mesh-ebpf-abi", &["mesh-types"]),
@@ -28,7 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-esp", &["mesh-types"]),
     ("mesh-vtep", &["mesh-types", "mesh-esp"]),
     ("mesh-paths", &["mesh-types"]),
-    // `mesh-paths` only to export its modules under their released paths.
+    // It needs `mesh-paths` only to re-export that crate's modules under their released paths.
     ("mesh-gossip", &["mesh-types", "mesh-paths"]),
     ("mesh-control", &["mesh-types"]),
     ("mesh-raft", &["mesh-control", "mesh-types"]),
@@ -37,17 +37,18 @@ const ARROWS: &[(&str, &[&str])] = &[
         "mesh-rpc",
         &["mesh-types", "mesh-control", "mesh-esp", "mesh-gossip", "mesh-pki", "mesh-raft"],
     ),
-    // In the place of a dependency of openraft's.
+    // Replaces a dependency of openraft.
     ("base2histogram", &[]),
     ("mesh-executor", &["mesh-types", "mesh-volume"]),
     ("mesh-image", &[]),
     ("mesh-volume", &["mesh-types"]),
-    // In the place of a dependency of libcontainer's.
+    // Replaces a dependency of libcontainer.
     ("rust-criu", &[]),
     ("mesh-api", &["mesh-types"]),
     ("mesh-dns", &["mesh-types"]),
     ("mesh-metrics", &[]),
-    // What a node runs, and what its clients see: neither knows of the other, nor of the daemon.
+    // The agent runs a node's tasks and the server serves its API. Neither depends on the other or
+    // on the daemon.
     ("mesh-agent", &["mesh-types", "mesh-executor", "mesh-metrics"]),
     (
         "mesh-server",
@@ -82,12 +83,13 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-cni", &["mesh-api", "mesh-types"]),
     ("mesh-lab", &["mesh-types", "mesh-api", "mesh-linux"]),
     ("mesh-history", &[]),
-    // It installs what the others need to compile.
+    // It installs what the other crates need to compile, so it cannot depend on them.
     ("xtask", &[]),
 ];
 /// Tests and benchmarks may use anything.
 const FREE: &[&str] = &["mesh-tests", "mesh-bench", "mesh-fuzz", "mesh-features"];
-/// Crates that other programs simulate: no runtime, no kernel, not even indirectly by name.
+/// Crates that run in simulations. They must not depend on an async runtime or on a crate that
+/// wraps the kernel.
 const SIMULATED: &[&str] = &[
     "mesh-types",
     "mesh-control",
@@ -103,7 +105,7 @@ fn root() -> PathBuf {
     fs::canonicalize(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).unwrap()
 }
 
-/// Files that git knows or would add.
+/// Lists the tracked and the unignored files that end in one of the suffixes.
 pub(crate) fn files(suffixes: &[&str]) -> Vec<PathBuf> {
     let listed = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -126,7 +128,7 @@ pub(crate) fn shown(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).display().to_string()
 }
 
-/// The workspace's packages: name to its normal and build dependencies, and its directory.
+/// Maps each package of the workspace to its normal and build dependencies and its directory.
 fn packages() -> BTreeMap<String, (BTreeSet<String>, PathBuf)> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -171,7 +173,7 @@ fn crates_depend_only_along_the_arrows() {
     assert!(wrong.is_empty(), "arrows that are not allowed:\n{}", wrong.join("\n"));
 }
 
-/// Packages as they are built, with their features; `edges` are the kinds of dependencies.
+/// Lists the packages that are built, with their features, following the dependency kinds `edges`.
 fn built(edges: &str) -> BTreeSet<String> {
     let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["tree", "--workspace", "--offline", "--prefix=none", "--format={p} [{f}]"])
@@ -236,7 +238,7 @@ fn every_member_is_explained_and_inherits_the_lints() {
     }
 }
 
-/// Whether a line may be longer: a string, an address or a table's row cannot always be broken.
+/// Whether a line is exempt from the limit: a string, a URL or a table row cannot always be broken.
 fn may_be_long(line: &str) -> bool {
     let table = line.trim_start().starts_with("//! |") || line.trim_start().starts_with("/// |");
     table || line.contains('"') || line.contains("://") || line.contains("r#")
@@ -268,7 +270,7 @@ fn lines_and_files_are_short_enough() {
 #[test]
 fn every_todo_has_an_owner() {
     let mut wrong = Vec::new();
-    // In two halves, so that this file is not caught by itself.
+    // The marks are split in halves, so that this file does not match them.
     let marks = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     for path in files(&[".rs", ".toml", ".sh"]) {
         for (number, line) in fs::read_to_string(&path).unwrap().lines().enumerate() {
@@ -319,9 +321,9 @@ fn the_licence_and_the_readme_are_there() {
     assert!(read(".ci/run").contains("cargo xtask test"), ".ci/run is not the README's command");
 }
 
-/// The fields of log lines, one word per thing, so that one search finds all about it: ids
-/// (`node`), numbers of nodes and voters (`number`), where another one is (`address`) and what it
-/// asked for (`route`), what happened and why (`state`, `reason`), what is of this machine.
+/// The allowed fields of log lines. Each concept has one name, so that one search finds all about
+/// it: ids (`node`), numbers of nodes and voters (`number`), a peer's location (`address`) and
+/// request (`route`), what happened and why (`state`, `reason`), and objects of this machine.
 const LOG_FIELDS: &[&str] = &[
     "address", "at", "cluster", "dropped", "epoch", "error", "event", "group", "healed", "image",
     "kind", "left_out", "log", "lost", "most", "network", "node", "number", "numbers", "objects",
@@ -329,13 +331,13 @@ const LOG_FIELDS: &[&str] = &[
     "status", "step", "suite", "task", "term", "uid", "version",
 ];
 
-/// The fields of each log line in a text.
+/// Returns the field names of every logging call in a source text.
 fn log_fields(text: &str) -> Vec<String> {
     let mut fields = Vec::new();
     for level in ["error", "warn", "info", "debug"] {
         let macro_call = format!("tracing::{level}!(");
         for (at, _) in text.match_indices(&macro_call) {
-            // Up to the message, which is the first string that stands alone.
+            // The fields end at the message, which is the first argument that is a bare string.
             let arguments = &text[at + macro_call.len()..];
             let (mut depth, mut argument) = (0, String::new());
             for c in arguments.chars() {
