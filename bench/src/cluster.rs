@@ -1,4 +1,4 @@
-//! The mesh side: a lab of its own, with idle tasks whose namespaces the workloads run in.
+//! Sets up mesh for a benchmark: a lab with idle tasks, in whose namespaces the workloads run.
 
 use std::{
     collections::BTreeMap,
@@ -16,21 +16,21 @@ use crate::{
     shell::{Netns, sh},
 };
 
-/// What the mesh publishes for the connection workload.
+/// The port that the routing mesh publishes for the connection workload.
 pub(crate) const PUBLISHED: u16 = 17_002;
 
-/// What its network is.
+/// Whether and how the lab's network is encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Setup {
     Clear,
-    /// Encrypted, by the cipher that pairs agree on.
+    /// Encrypted with the cipher that each pair of nodes negotiates.
     Aes,
-    /// Encrypted, by the other one.
+    /// Encrypted with ChaCha20-Poly1305.
     ChaCha,
 }
 
 impl Setup {
-    /// The lab's name: several may be up at a time.
+    /// Returns the lab's name. Each setup has its own, so that several can be up at once.
     fn lab(self) -> &'static str {
         match self {
             Self::Clear => "bench",
@@ -49,7 +49,7 @@ fn meshctl() -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("meshctl"))
 }
 
-/// A running lab, gone when dropped.
+/// A running lab, which is removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     lab: &'static str,
@@ -64,8 +64,8 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// One manager, one worker, a network, idle tasks on both nodes, one server behind a VIP and a
-    /// published port.
+    /// Starts a lab with one manager, one worker, a network, an idle task on each node, and one
+    /// server task behind a VIP and a published port.
     pub(crate) fn up(mtu: u32, via_device: bool, setup: Setup) -> Result<Self> {
         Self::named(setup.lab(), (mtu, via_device, setup), "")
     }
@@ -77,7 +77,7 @@ impl Cluster {
         }
     }
 
-    /// As [`Self::up`], in a lab of this name, and with more flags for its network.
+    /// Like [`Self::up`], but with a given lab name and extra flags for `network create`.
     pub(crate) fn named(
         lab: &'static str,
         (mtu, via_device, setup): (u32, bool, Setup),
@@ -120,14 +120,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The processes that seal and open, of all its nodes.
+    /// Returns the PIDs of the packet processes of all its nodes.
     pub(crate) fn packet_processes(&self) -> Result<Vec<u32>> {
         let lab = format!("/{}/", self.lab);
         let mut found = Vec::new();
         for process in std::fs::read_dir("/proc").context("reading /proc")? {
             let process = process?;
             let Ok(id) = process.file_name().to_string_lossy().parse() else { continue };
-            // One that ended meanwhile has no arguments.
+            // A process that has exited in the meantime is treated as having no arguments.
             let args = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
             let args = String::from_utf8_lossy(&args);
             let mut args = args.split('\0');
@@ -150,7 +150,7 @@ impl Cluster {
         self.sockets.get(node).with_context(|| format!("the lab has no node {node}"))
     }
 
-    /// Makes something through the manager's API.
+    /// Creates an object through the manager's API.
     pub(crate) fn post(&self, path: &str, body: &Value) -> Result<()> {
         let (mut stream, body) = (UnixStream::connect(self.socket("m1")?)?, body.to_string());
         let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
@@ -161,7 +161,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks the manager's API.
+    /// Sends a GET request to the manager's API.
     pub(crate) fn get(&self, path: &str) -> Result<Value> {
         let mut stream = UnixStream::connect(self.socket("m1")?)?;
         write!(stream, "GET {path} HTTP/1.0\r\nHost: mesh\r\n\r\n")?;
@@ -171,7 +171,7 @@ impl Cluster {
         serde_json::from_str(body).with_context(|| format!("GET {path}: {answer}"))
     }
 
-    /// Namespace, address and node of each running task of a service.
+    /// Waits until a service has running tasks, and returns their namespaces, addresses and nodes.
     fn tasks(&self, service: &str) -> Result<Vec<Task>> {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
@@ -230,7 +230,7 @@ impl Cluster {
         Ok(tasks)
     }
 
-    /// The task of a global service on the other node than the server's.
+    /// Waits for a task of a global service that is not on the server's node.
     fn task_apart(&self, service: &str, server: &Task) -> Result<Task> {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
@@ -253,7 +253,7 @@ impl Cluster {
         Ok(self.task_apart("second", &server)?.netns)
     }
 
-    /// The paths to measure: direct, by VIP, and through the mesh from outside.
+    /// Returns the paths to measure: direct, by VIP, and from outside through the routing mesh.
     pub(crate) fn paths(&self) -> Result<[Path; 3]> {
         let server = self.tasks("server")?.pop().context("the server has no task")?;
         let client = self.task_apart("idle", &server)?;

@@ -1,7 +1,7 @@
-//! `mesh-bench cni`: what a runtime waits for the plugin, beside Debian's `bridge` plugin.
+//! `mesh-bench cni`: compares how long a runtime waits for `mesh-cni` and for Debian's `bridge`.
 //!
-//! Each round attaches one new namespace with each path, and detaches it. A time goes from the
-//! start of the plugin's process to its end.
+//! In each round, every path attaches and detaches one new namespace. A call is timed from the
+//! start of the plugin's process to its exit.
 
 use std::{
     io::Write as _,
@@ -31,9 +31,9 @@ const LAB: &str = "benchn";
 /// Where Debian has its plugins.
 const PLUGINS: &str = "/usr/lib/cni";
 const BRIDGE: &str = "bridge";
-/// ADD and DEL together, against those of [`BRIDGE`], at most.
+/// The target: ADD and DEL together take at most this fraction of the time of [`BRIDGE`].
 const TARGET: f64 = 0.5;
-/// Before each call, so that none pays for what the kernel or a daemon still does of the last.
+/// The pause before each call, so that the kernel and the daemons can finish the previous one.
 const PAUSE: Duration = Duration::from_millis(150);
 
 /// Options of the benchmark.
@@ -69,7 +69,7 @@ pub(crate) fn clean() {
 pub(crate) fn run(options: &Cni) -> Result<()> {
     let (lab, paths) = set_up()?;
     let mut times = vec![Vec::new(); paths.len()];
-    // The first is not counted: it makes the bridge, and reads the programs from the disk.
+    // Round 0 is a warm-up: it creates the bridge and loads the programs from disk.
     for round in 0..=options.rounds {
         eprintln!("ADD and DEL · round {round}");
         let mut order: Vec<_> = paths.iter().zip(&mut times).collect();
@@ -90,7 +90,7 @@ pub(crate) fn run(options: &Cni) -> Result<()> {
         Row { measure: measure.into(), unit: "ms".into(), figures, verdicts: Vec::new() }
     };
     let mut both = row("ADD + DEL", |[add, del]| add + del);
-    // The target is that of clear networks.
+    // The target applies only to clear networks.
     let ours = paths.iter().filter(|path| path.name.contains("clear"));
     both.verdicts =
         ours.filter_map(|path| Verdict::of(&both.figures, &path.name, BRIDGE, -TARGET)).collect();
@@ -114,7 +114,7 @@ fn set_up() -> Result<(Lab, Vec<Path>)> {
     let config = json!({"cniVersion": "1.0.0", "name": BRIDGE, "type": BRIDGE, "isGateway": true,
         "ipam": {"type": "host-local", "subnet": "10.88.0.0/16", "routes": [{"dst": "0.0.0.0/0"}],
             "dataDir": lab.places().state_dir("m1").join("host-local")}});
-    // Where no daemon would look at its links.
+    // `bridge` runs on the client, where no daemon watches the links that it creates.
     let mut paths = vec![Path { name: BRIDGE.into(), machine: "client", program, config }];
     for (network, encrypted) in [("clear", false), ("encrypted", true)] {
         sh(&format!(
@@ -132,7 +132,8 @@ fn set_up() -> Result<(Lab, Vec<Path>)> {
     Ok((lab, paths))
 }
 
-/// The milliseconds of both, for a new namespace. Each must have had its effect when it ends.
+/// Times ADD and DEL for a new namespace, in milliseconds. Each call must have taken effect by the
+/// time that it returns.
 fn add_and_del(path: &Path) -> Result<[f64; 2]> {
     thread::scope(|scope| {
         let (made, namespace) = mpsc::channel();

@@ -1,7 +1,8 @@
-//! `mesh-bench dns`: addresses of services among ten thousand, beside servers that do nothing else.
+//! `mesh-bench dns`: compares mesh's resolver with dedicated DNS servers on lookups among ten
+//! thousand service names.
 //!
-//! dnsperf on one CPU, the server with one worker on the other, all in one namespace. The tasks'
-//! port rewriting is not part of it: it is the servers that are compared.
+//! dnsperf runs on one CPU, and the server runs with one worker on the other, in the same
+//! namespace. Only the servers are compared, so the port rewriting in tasks is not measured.
 
 use std::{fmt::Write as _, fs, io::BufRead as _, path::Path};
 
@@ -16,7 +17,7 @@ use crate::{
 
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
-/// The peer that the targets are about, and whose half load the times are taken at.
+/// The reference server for the targets. Latencies are measured at half of its throughput.
 const UNBOUND: &str = "unbound";
 const NSD: &str = "nsd";
 
@@ -29,7 +30,7 @@ pub(crate) struct Dns {
     /// Seconds per measurement.
     #[arg(long, default_value_t = 3)]
     secs: u64,
-    /// Names that are served.
+    /// The number of names to serve.
     #[arg(long, default_value_t = 10_000)]
     names: usize,
     /// Where the table and the JSON go.
@@ -37,11 +38,11 @@ pub(crate) struct Dns {
     out: std::path::PathBuf,
 }
 
-/// What dnsperf says of one run.
+/// The results of one dnsperf run.
 struct Run {
     per_second: f64,
     lost: u64,
-    /// Answers that were no address.
+    /// The number of answers with an error code instead of an address.
     wrong: u64,
 }
 
@@ -65,7 +66,7 @@ pub(crate) fn run(options: &Dns) -> Result<()> {
     load.verdicts.extend(Verdict::of(&load.figures, MESH, UNBOUND, 1.1));
     load.verdicts.extend(Verdict::of(&load.figures, MESH, NSD, 0.95));
 
-    // The same load for all, or a faster server would be measured under more.
+    // All servers get the same rate. Otherwise a faster one would be timed under a heavier load.
     let unbound = servers.iter().position(|server| server.name == UNBOUND);
     let half = unbound.map_or(0.0, |at| load.figures[at].median * 1e3 / 2.0) as u64;
     let mut rows = vec![load];
@@ -103,7 +104,7 @@ pub(crate) fn run(options: &Dns) -> Result<()> {
     table::write(&options.out, "dns", &heading, "lost / wrong", &rows)
 }
 
-/// Calls for every server in every round.
+/// Calls `measure` for every server in every round, reversing the order in every other round.
 fn in_turns(
     servers: &[Server],
     rounds: usize,
@@ -121,7 +122,7 @@ fn in_turns(
     Ok(())
 }
 
-/// Rounds, lost and wrong answers of each server.
+/// Each server's figures by round, and its counts of lost queries and wrong answers.
 struct Measured {
     rounds: Vec<(Vec<f64>, u64, u64)>,
 }
@@ -148,12 +149,13 @@ impl Measured {
     }
 }
 
-/// Every name some times, in an order that no cache likes.
+/// Returns about eight queries per name, in a pseudo-random order that defeats caches.
 fn questions_in_disorder(names: usize) -> String {
     let mut text = String::new();
     let mut number = 1_u64;
     for _ in 0..names * 8 {
-        // Knuth's multiplier; the upper bits are the good ones.
+        // A linear congruential generator with Knuth's multiplier. Its upper bits are the most
+        // random.
         number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let (name, _) = name((number >> 33) as usize % names);
         let _ = writeln!(text, "{name}.app A");
@@ -161,8 +163,8 @@ fn questions_in_disorder(names: usize) -> String {
     text
 }
 
-/// One run against one server; with a rate at which queries are sent, and a file for a line about
-/// each answer.
+/// Runs dnsperf once against a server. `timed` gives a fixed query rate, and a file that receives
+/// one line per answer.
 fn dnsperf(
     place: &Place,
     server: &Server,
@@ -174,8 +176,8 @@ fn dnsperf(
         Some((rate, to)) => (format!(" -v -Q {rate}"), to.to_owned()),
         None => (String::new(), place.path("summary")),
     };
-    // A shell for the redirection: the lines must not go through this process, which has no CPU of
-    // its own.
+    // A shell redirects the output to a file. It must not pass through this process, which has no
+    // CPU of its own.
     let script = place.path("dnsperf.sh");
     let line = format!(
         "exec taskset -c {CLIENT_CPU} dnsperf -s {} -p {} -d {} -l {secs} -c 8 -q 200{rate} >{} 2>&1\n",
@@ -201,14 +203,14 @@ fn dnsperf(
     Ok(Run { per_second, lost, wrong: completed.saturating_sub(good) })
 }
 
-/// What dnsperf says at the end.
+/// Reads dnsperf's final summary, without the lines about single answers.
 fn summary_of(path: &Path) -> Result<Vec<String>> {
     let file = std::io::BufReader::new(fs::File::open(path)?);
     let lines = file.lines().map_while(Result::ok).filter(|line| !line.starts_with('>'));
     Ok(lines.collect())
 }
 
-/// The median and the 99th percentile of what dnsperf wrote, in µs.
+/// Returns the median and the 99th percentile of the latencies in dnsperf's output, in µs.
 fn percentiles(path: &Path) -> Result<[f64; 2]> {
     let file = std::io::BufReader::new(fs::File::open(path)?);
     let mut times: Vec<f64> = file

@@ -1,5 +1,5 @@
-//! The servers of `mesh-bench dns`: all in one namespace, on its loopback, each with one worker,
-//! and all of the same names.
+//! Starts the servers of `mesh-bench dns`. They all listen on the loopback of one namespace, have
+//! one worker each, and serve the same names.
 
 use std::{
     fs,
@@ -32,7 +32,7 @@ const START: Duration = Duration::from_secs(20);
 /// The server that is measured against the others.
 pub(crate) const MESH: &str = "mesh";
 
-/// The namespace and the directory that the servers are in; gone when dropped.
+/// The servers' namespace and directory, which are removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Place {
     pub(crate) netns: Netns,
@@ -50,7 +50,7 @@ impl Place {
     pub(crate) fn make() -> Result<Self> {
         let _ = sh(&format!("ip netns del {NAMESPACE}"));
         sh(&format!("ip netns add {NAMESPACE}"))?;
-        // In memory: dnsperf writes a line for each answer of which the time is taken.
+        // The directory is in memory, because dnsperf writes a line for every timed answer.
         let dir = PathBuf::from(format!("/dev/shm/{NAMESPACE}-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
         let place = Self { netns: Netns::named(NAMESPACE), dir };
@@ -75,7 +75,7 @@ pub(crate) fn name(number: usize) -> (String, Ipv4Addr) {
     (format!("svc-{number:05}"), address)
 }
 
-/// A server under way; killed when dropped.
+/// A running server, which is killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) name: &'static str,
@@ -95,7 +95,7 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Starts all of them.
+    /// Starts all servers and waits until they answer.
     pub(crate) fn start_all(place: &Place, names: usize, cpu: usize) -> Result<Vec<Self>> {
         let servers = vec![
             mesh(place, names, cpu)?,
@@ -149,7 +149,7 @@ impl Server {
         Ok(())
     }
 
-    /// Its processes: itself and its children.
+    /// Returns the PIDs of the server and its descendants.
     fn pids(&self) -> Vec<u32> {
         let mut pids = vec![self.child.id()];
         let mut next = 0;
@@ -212,7 +212,7 @@ fn mesh(place: &Place, names: usize, cpu: usize) -> Result<Server> {
     }
 }
 
-/// As many services, each with a virtual address and one task.
+/// Builds a resolver snapshot with `names` services, each with a VIP and one task.
 fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
     let network = NetworkId::from_bits(1);
     let service = |number: usize| {
@@ -273,7 +273,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
         }],
         all_services: Vec::new(),
         upstreams: Vec::new(),
-        // One task asks all of it.
+        // All queries come from one task, so the rate limit is off.
         policy: Policy { rate_limit: 0, ..Policy::default() },
     })
 }

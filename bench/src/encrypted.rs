@@ -1,5 +1,5 @@
-//! `mesh-bench encrypted`: the encrypted overlay beside other tunnels in user space, with the clear
-//! overlay and plain veths as ceilings.
+//! `mesh-bench encrypted`: compares the encrypted overlay with other user-space tunnels. The clear
+//! overlay and plain veths serve as upper bounds.
 
 use std::{any::Any, collections::BTreeMap, fs, thread, time::Duration};
 
@@ -30,7 +30,7 @@ pub(crate) struct Encrypted {
     /// Only paths whose name contains this.
     #[arg(long)]
     path: Option<String>,
-    /// The tunnels alone, no labs: for a profile, or while there is no meshd.
+    /// Measure only the tunnels and start no labs, for profiling or when meshd is not built.
     #[arg(long)]
     no_labs: bool,
     /// Where the table and the JSON go.
@@ -38,7 +38,7 @@ pub(crate) struct Encrypted {
     out: std::path::PathBuf,
 }
 
-/// What runs, and what of its output is shown.
+/// A workload to run, and the figures of its output that the table shows.
 struct Workload {
     name: &'static str,
     mtu: u32,
@@ -46,7 +46,7 @@ struct Workload {
     figures: &'static [Shown],
 }
 
-/// One figure of a workload's output: a row.
+/// One figure of a workload's output, which becomes a row of the table.
 struct Shown {
     measure: &'static str,
     unit: &'static str,
@@ -54,7 +54,8 @@ struct Shown {
     scale: f64,
     /// Whether less is better.
     less: bool,
-    /// Of one of our paths against the best peer (`None`) or another path.
+    /// Each target names one of our paths, the path to compare it with (`None` for the best
+    /// competitor), and the ratio to reach.
     targets: &'static [(&'static str, Option<&'static str>, f64)],
 }
 
@@ -135,7 +136,7 @@ const WORKLOADS: &[Workload] = &[
     },
 ];
 
-/// What a path is made of.
+/// How a path is set up.
 #[derive(Debug, Clone, Copy)]
 enum Made {
     Tunnel(Kind),
@@ -160,7 +161,7 @@ const PATHS: [(&str, Made); 10] = [
 /// A path that is up, until it is dropped.
 struct Subject {
     path: Path,
-    /// Those whose idleness is measured.
+    /// The processes whose idle cost is measured.
     processes: Vec<u32>,
     _made: Box<dyn Any>,
 }
@@ -188,7 +189,7 @@ impl Subject {
     }
 }
 
-/// Removes all that a run makes.
+/// Removes everything that a run creates.
 pub(crate) fn clean() {
     UNDERLAYS.into_iter().for_each(vtep::remove);
     KINDS.into_iter().chain(UNDERLAYS).for_each(tunnels::remove);
@@ -245,7 +246,8 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
     Ok(())
 }
 
-/// All rows of a workload. A path that fails is left alone from then on.
+/// Measures a workload on all paths and returns its rows. A path that fails is skipped in the
+/// remaining rounds.
 fn measure(
     workload: &Workload,
     names: &[&str],
@@ -297,7 +299,7 @@ fn once(workload: &Workload, path: &Path, options: &Encrypted) -> Result<Value> 
     path.client.work(0, &format!("{} --to {} --secs {}", workload.args, path.to, options.secs))
 }
 
-/// The tunnel that is to be beaten.
+/// Returns the name of the competing tunnel with the best median.
 fn best_peer(figures: &[Figure], less: bool) -> Option<&'static str> {
     let there = |kind: &Kind| figures.iter().find(|f| f.is_of(kind.name()) && f.is_there());
     let of = |kind: &Kind| there(kind).map(|f| f.median);
@@ -308,9 +310,9 @@ fn best_peer(figures: &[Figure], less: bool) -> Option<&'static str> {
     best.map(|(_, name)| name)
 }
 
-/// What the processes of both ends take when nothing is sent.
+/// Measures the CPU use and wake-ups of both ends' processes while no traffic flows.
 fn idleness(subjects: &[Subject], options: &Encrypted, failed: &mut Failed) -> Vec<Row> {
-    // What came before has to be over: keepalives, timers of connections that ended.
+    // Wait for earlier activity to end: keepalives, and the timers of closed connections.
     thread::sleep(Duration::from_secs(3));
     let mut all: BTreeMap<&str, (Vec<f64>, Vec<f64>)> = BTreeMap::new();
     let mut left: Vec<_> = subjects.iter().filter(|of| !of.processes.is_empty()).collect();
@@ -354,7 +356,7 @@ fn idleness(subjects: &[Subject], options: &Encrypted, failed: &mut Failed) -> V
     ]
 }
 
-/// What some processes have used since they started.
+/// The CPU time and voluntary context switches of some processes since they started.
 struct Spent {
     cpu_secs: f64,
     switches: u64,
@@ -368,7 +370,8 @@ impl Spent {
                 .with_context(|| format!("a process of {} is gone", subject.path.name))?;
             for task in tasks {
                 let task = task?.path();
-                // Nanoseconds on a CPU first (proc_pid_schedstat in the kernel's sched-stats.rst).
+                // The first field is the CPU time in nanoseconds (proc_pid_schedstat in the
+                // kernel's sched-stats.rst).
                 let stat = fs::read_to_string(task.join("schedstat"))?;
                 let nanos: f64 = stat.split_whitespace().next().unwrap_or("0").parse()?;
                 spent.cpu_secs += nanos / 1e9;
@@ -382,7 +385,7 @@ impl Spent {
     }
 }
 
-/// What the table says above itself.
+/// Returns the text above the table.
 fn heading(options: &Encrypted, failed: &Failed) -> String {
     let version = |kind: Kind| kind.version().unwrap_or_else(|_| "(no version)".to_owned());
     let versions = KINDS.map(|kind| format!("{} {}", kind.name(), version(kind)));

@@ -1,5 +1,5 @@
-//! `mesh-bench`: measures mesh beside its peers, interleaved in one run, and what is felt when
-//! something fails; writes the tables.
+//! `mesh-bench` compares mesh with similar tools in interleaved rounds of one run, measures how
+//! failures affect users, and writes the results as tables.
 
 mod cluster;
 mod cni;
@@ -54,12 +54,12 @@ enum Command {
     /// A manager, or writers to etcd (used by `control`).
     #[command(hide = true, subcommand)]
     ControlPart(control::Part),
-    /// What users feel when something fails, or is changed, each many times.
+    /// The effect of failures and changes on users, each measured many times.
     Trust(trust::Trust),
     /// One event of `trust` in a lab that is up (used by the demo).
     #[command(hide = true)]
     Event(trust::One),
-    /// Builds the peers alone and checks that they carry packets.
+    /// Builds only the reference paths and checks that they carry packets.
     Peers,
     /// A packet process (used by `encrypted`).
     #[command(hide = true)]

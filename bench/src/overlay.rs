@@ -32,7 +32,7 @@ pub(crate) struct Overlay {
     out: std::path::PathBuf,
 }
 
-/// A measure: a workload, and the figure of its output that counts.
+/// A workload, and the figure of its output that is reported.
 struct Measure {
     name: &'static str,
     unit: &'static str,
@@ -44,7 +44,7 @@ struct Measure {
     args: &'static str,
     window: Option<usize>,
     from_outside: bool,
-    /// What the first mesh path is compared with, and the target ratio.
+    /// Each target names a mesh path, the path to compare it with, and the ratio to reach.
     targets: &'static [(&'static str, &'static str, f64)],
 }
 
@@ -220,7 +220,7 @@ fn once(measure: &Measure, path: &Path, secs: f64) -> Result<Value> {
     )
 }
 
-/// What the table says above itself.
+/// Returns the text above the table.
 fn heading(options: &Overlay) -> String {
     format!(
         "# Clear overlay, side by side\n\nMedians (least–greatest) of {} interleaved rounds of {} s in \

@@ -1,4 +1,5 @@
-//! A parent for a benchmark that makes namespaces and daemons: what it made goes however it ends.
+//! Supervises a benchmark from a parent process, so that its namespaces and daemons are removed
+//! however it ends.
 
 use std::{
     env,
@@ -15,16 +16,16 @@ use nix::{
     unistd::Pid,
 };
 
-/// Set for the child.
+/// The environment variable that marks the child process.
 const CHILD: &str = "MESH_BENCH_CHILD";
 /// What shells add to the number of the signal that ended a program.
 const KILLED: i32 = 128;
 
-/// Runs the benchmark in a child, and `clean` before and after it, also where somebody ends one of
-/// the two. Does not return in the parent unless it fails.
+/// Runs the benchmark in a child process. It calls `clean` before and afterwards, even if a signal
+/// ends the child or interrupts the parent. In the parent it returns only with an error.
 pub(crate) fn watch(clean: fn(), run: impl FnOnce() -> Result<()>) -> Result<()> {
     if env::var_os(CHILD).is_some() {
-        // The parent has them blocked.
+        // The child inherits the signals that the parent blocked.
         SigSet::all().thread_unblock()?;
         prctl::set_pdeathsig(Signal::SIGKILL)?;
         return run();
@@ -38,7 +39,7 @@ pub(crate) fn watch(clean: fn(), run: impl FnOnce() -> Result<()>) -> Result<()>
     let mut child = Command::new(env::current_exe()?)
         .args(env::args_os().skip(1))
         .env(CHILD, "1")
-        // A terminal's Ctrl-C is for the parent, which ends them all.
+        // In its own group the child misses Ctrl-C. The parent gets it and kills the whole group.
         .process_group(0)
         .spawn()
         .context("starting the benchmark")?;

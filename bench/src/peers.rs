@@ -1,6 +1,7 @@
-//! The peers, built by hand in namespaces of their own over a switched underlay like the lab's:
-//! *raw* (plain routing, no encapsulation, no netfilter) and *docker* (VXLAN and a bridge in a
-//! sandbox namespace, br_netfilter, connection tracking and NAT rules as Docker makes them).
+//! The reference paths that mesh is compared with. They are built in their own namespaces, over a
+//! switched underlay like the lab's. *Raw* is plain routing without encapsulation or netfilter.
+//! *Docker* is VXLAN and a bridge in a sandbox namespace, with br_netfilter, connection tracking
+//! and NAT rules as Docker sets them up.
 
 use anyhow::Result;
 
@@ -20,11 +21,11 @@ pub(crate) struct Path {
     pub(crate) client: Netns,
     /// Where the server runs.
     pub(crate) server: Netns,
-    /// The address that the client goes to.
+    /// The address that the client connects to.
     pub(crate) to: String,
 }
 
-/// The peers, gone when dropped.
+/// The namespaces of the reference paths, which are removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Peers {
     names: Vec<String>,
@@ -51,7 +52,7 @@ fn sysctl(name: &str, setting: &str) -> Result<()> {
 }
 
 impl Peers {
-    /// Builds everything.
+    /// Builds the switch and all reference paths.
     pub(crate) fn build(mtu: u32) -> Result<Self> {
         let mut peers = Self { names: Vec::new() };
         NAMESPACES.into_iter().try_for_each(|name| peers.add_namespace(name))?;
@@ -88,7 +89,8 @@ impl Peers {
         self.add_namespace(name)?;
         plug(name, address, 1500)?;
         ip(name, "route add 10.90.2.0/24 via 192.0.2.12")?;
-        // It forwards to the link that a packet came from, and the router is not to skip it.
+        // The host forwards packets out of the link that they came in on. An ICMP redirect would
+        // make the router bypass it.
         for link in ["all", "eth0"] {
             sysctl(name, &format!("net.ipv4.conf.{link}.send_redirects=0"))?;
         }
@@ -121,7 +123,7 @@ impl Peers {
     }
 }
 
-/// Removes what a run that was killed has left, also the hosts that it had added.
+/// Removes the namespaces that a killed run left behind, including the hosts named in `added`.
 pub(crate) fn remove(added: &[&str]) {
     drop(Peers { names: NAMESPACES.iter().chain(added).map(|name| ns(name)).collect() });
 }
@@ -157,7 +159,7 @@ fn outside(mtu: u32) -> Result<()> {
     ip("c", &format!("link set eth0 up mtu {mtu}"))?;
     ip("c", "addr add 198.51.100.7/24 dev eth0")?;
     ip("c", "route add default via 198.51.100.1")?;
-    // The mesh's way: in through the first host, to the second, and back the same way.
+    // Take the routing mesh's path: in through the first host to the second, and back the same way.
     ip("sw", "route add 10.90.2.0/24 via 192.0.2.11")?;
     ip("r2", "route add 198.51.100.0/24 via 192.0.2.11")
 }
@@ -165,7 +167,7 @@ fn outside(mtu: u32) -> Result<()> {
 fn docker(node: u32, own: &str, peer: &str, inner_mtu: u32) -> Result<()> {
     let (host, task, sandbox) = (format!("d{node}"), format!("dt{node}"), format!("dx{node}"));
     let other = 3 - node;
-    // The VXLAN device is made on the host, so that its socket is there, and moved.
+    // The VXLAN device is created on the host and then moved, so that its socket stays on the host.
     ip(
         &host,
         &format!(

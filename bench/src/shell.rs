@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-/// Runs a command line (split at blanks) and returns its standard output.
+/// Runs a command line, split at whitespace, and returns its standard output.
 pub(crate) fn sh(line: &str) -> Result<String> {
     let output = command(line)?.output().with_context(|| format!("running `{line}`"))?;
     checked(line, &output)
@@ -44,25 +44,26 @@ impl Netns {
         format!("nsenter --net={} {rest}", self.0.display())
     }
 
-    /// Runs a command line inside.
+    /// Runs a command line in the namespace.
     pub(crate) fn sh(&self, rest: &str) -> Result<String> {
         sh(&self.line(rest))
     }
 
-    /// Makes its bridges plain switches, as a lab's are. Where `br_netfilter` is loaded, a new
-    /// namespace shows every frame to netfilter, which would slow the peers alone.
+    /// Makes the namespace's bridges plain switches, like a lab's. If `br_netfilter` is loaded, a
+    /// new namespace passes every bridged frame to netfilter, which would slow only mesh's
+    /// competitors.
     pub(crate) fn switch_without_netfilter(&self) -> Result<()> {
         self.sh("sysctl --ignore -qw net.bridge.bridge-nf-call-iptables=0").map(drop)
     }
 
-    /// Runs a workload of this very program inside and parses what it prints.
+    /// Runs `mesh-bench work` in the namespace and parses its JSON output.
     pub(crate) fn work(&self, cpu: usize, args: &str) -> Result<Value> {
         let exe = std::env::current_exe()?;
         let out = self.sh(&format!("{} work --cpu {cpu} {args}", exe.display()))?;
         serde_json::from_str(&out).with_context(|| format!("output of `{args}`: {out}"))
     }
 
-    /// Starts a workload server inside; it ends with the returned guard.
+    /// Starts a workload server in the namespace. It runs until the returned guard is dropped.
     pub(crate) fn serve(&self, cpu: usize, args: &str) -> Result<Server> {
         let exe = std::env::current_exe()?;
         let line = self.line(&format!("{} work --cpu {cpu} serve {args}", exe.display()));
@@ -75,7 +76,7 @@ impl Netns {
     }
 }
 
-/// A server under way; killed when dropped.
+/// A running server, which is killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Server(Child);
 

@@ -1,11 +1,11 @@
-//! Tables of figures: medians of paths side by side, and how they stand to each other.
+//! Writes the result tables: the median of each path, and the ratios between paths.
 
 use std::{fmt::Write as _, fs, path::Path};
 
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-/// Median, least and greatest of one path's rounds.
+/// The median, minimum and maximum of one path's rounds.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Figure {
     path: String,
@@ -18,7 +18,7 @@ pub(crate) struct Figure {
 }
 
 impl Figure {
-    /// Whether it is this path's.
+    /// Whether this figure belongs to `path`.
     pub(crate) fn is_of(&self, path: &str) -> bool {
         self.path == path
     }
@@ -28,7 +28,7 @@ impl Figure {
         !self.rounds.is_empty()
     }
 
-    /// Of some rounds; of none where it could not be measured.
+    /// Summarises a path's rounds. `rounds` is empty if the path could not be measured.
     pub(crate) fn new(path: &str, rounds: Vec<f64>, stalled: u64, errors: u64) -> Self {
         let mut sorted = rounds.clone();
         sorted.sort_by(f64::total_cmp);
@@ -45,7 +45,7 @@ impl Figure {
     }
 }
 
-/// Whether a path is as good as it should be.
+/// Whether a path meets its target.
 #[derive(Debug, Serialize)]
 pub(crate) struct Verdict {
     path: String,
@@ -56,14 +56,15 @@ pub(crate) struct Verdict {
 }
 
 impl Verdict {
-    /// Of one path against another, both among the figures. A negative target is a ceiling.
+    /// Compares the ratio of two paths' medians with a target. A positive target is a minimum, and
+    /// a negative one stands for a maximum. Returns `None` if either path was not measured.
     pub(crate) fn of(figures: &[Figure], path: &str, against: &str, target: f64) -> Option<Self> {
         let there = |name: &str| figures.iter().find(|f| f.path == name && f.is_there());
         let median = |name: &str| there(name).map(|f| f.median);
         Some(Self::new(path, against, median(path)? / median(against)?, target))
     }
 
-    /// Of a path alone, against a number.
+    /// Compares one path's median with an absolute maximum.
     pub(crate) fn below(figures: &[Figure], path: &str, ceiling: f64, unit: &str) -> Option<Self> {
         let figure = figures.iter().find(|f| f.path == path && f.is_there())?;
         Some(Self::new(path, unit, figure.median, -ceiling))
@@ -76,7 +77,7 @@ impl Verdict {
     }
 }
 
-/// A measure.
+/// One measurement, with a figure for each path and the verdicts on them.
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     pub(crate) measure: String,
@@ -85,8 +86,8 @@ pub(crate) struct Row {
     pub(crate) verdicts: Vec<Verdict>,
 }
 
-/// Prints the table, and writes it to `STEM.md` and `STEM.json`. `spoilt` names the two counts of
-/// what went wrong.
+/// Prints the table, and writes it to `STEM.md` and `STEM.json`. `spoilt` is the heading of the
+/// column with the two failure counts.
 pub(crate) fn write(
     dir: &Path,
     stem: &str,

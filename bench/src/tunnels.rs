@@ -1,7 +1,8 @@
-//! Other tunnels that encrypt in user space, each between two hosts (namespaces) of its own over a
-//! switched underlay like the lab's: wireguard-go, boringtun, nebula. And plain veths, as ceiling.
+//! Sets up competing user-space encrypted tunnels: wireguard-go, boringtun and nebula. Each joins
+//! two hosts (namespaces) of its own over a switched underlay like the lab's. Plain veths serve as
+//! the upper bound.
 //!
-//! The workloads run on the hosts themselves: these tunnels end there, mesh's end in a task.
+//! The workloads run on the hosts themselves, because these tunnels end there. mesh's end in tasks.
 
 use std::{
     fs,
@@ -20,12 +21,12 @@ use crate::{
 
 /// Prefix of the namespaces.
 const PREFIX: &str = "ebench";
-/// Bytes that WireGuard takes of a packet, over IPv6 as over IPv4 (what wg-quick sets).
+/// WireGuard's overhead per packet in bytes, as wg-quick sets it for both IPv4 and IPv6.
 const WIREGUARD: u32 = 80;
-/// Bytes that nebula takes over IPv4: outer headers, its own, the tag.
+/// nebula's overhead per packet over IPv4 in bytes: the outer headers, its own header and the tag.
 const NEBULA: u32 = 60;
 
-/// One of them.
+/// A kind of tunnel, or of bare underlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Veth,
@@ -35,7 +36,7 @@ pub(crate) enum Kind {
     /// An underlay for [`crate::vtep`].
     VtepAes,
     VtepChaCha,
-    /// The same with a third host, which relays.
+    /// An underlay for [`crate::vtep`] with a third host, which relays.
     VtepRelay,
 }
 
@@ -44,7 +45,7 @@ pub(crate) const UNDERLAYS: [Kind; 3] = [Kind::VtepAes, Kind::VtepChaCha, Kind::
 /// How long a tunnel may take to come up.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// All tunnels, the ceiling first.
+/// All tunnels, starting with the plain veths that are the upper bound.
 pub(crate) const KINDS: [Kind; 4] = [Kind::Veth, Kind::WireguardGo, Kind::Boringtun, Kind::Nebula];
 
 impl Kind {
@@ -76,7 +77,7 @@ impl Kind {
         1..=if self == Self::VtepRelay { 3 } else { 2 }
     }
 
-    /// What it says of its version.
+    /// Returns the version of the tunnel's program, or of the kernel if there is no program.
     pub(crate) fn version(self) -> Result<String> {
         let line = match self {
             Self::Veth | Self::VtepAes | Self::VtepChaCha | Self::VtepRelay => {
@@ -96,7 +97,8 @@ pub(crate) fn remove(kind: Kind) {
     Tunnel::new(kind).remove();
 }
 
-/// A program that `cargo xtask bench encrypted` put beside what was built, else the system's.
+/// Finds a program that `cargo xtask bench encrypted` installed in the target directory, or else
+/// falls back to the system's.
 fn program(name: &str) -> PathBuf {
     let own = std::env::current_exe()
         .ok()
@@ -104,7 +106,7 @@ fn program(name: &str) -> PathBuf {
     own.filter(|path| path.exists()).unwrap_or_else(|| name.into())
 }
 
-/// A tunnel between two hosts, gone when dropped.
+/// A tunnel between two hosts, which is removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Tunnel {
     kind: Kind,
@@ -128,7 +130,7 @@ impl Tunnel {
         Self { kind, daemons: Vec::new(), dir }
     }
 
-    /// Removes all that there is of it, also what an earlier run left.
+    /// Removes the tunnel's processes, namespaces and files, including those of an earlier run.
     fn remove(&self) {
         for netns in self.namespaces() {
             for process in sh(&format!("ip netns pids {netns}")).unwrap_or_default().lines() {
@@ -137,13 +139,13 @@ impl Tunnel {
             let _ = sh(&format!("ip netns del {netns}"));
         }
         for node in [1, 2] {
-            // What a daemon of WireGuard that was killed leaves; who speaks to it is not heard.
+            // A killed WireGuard daemon leaves its control socket behind, with nobody listening.
             let _ = fs::remove_file(format!("/run/wireguard/{}.sock", self.tunnel_link(node)));
         }
         let _ = fs::remove_dir_all(&self.dir);
     }
 
-    /// Builds one, and waits until it carries packets.
+    /// Builds a tunnel and waits until it carries packets.
     pub(crate) fn up(kind: Kind, mtu: u32) -> Result<Self> {
         let mut tunnel = Self::new(kind);
         tunnel.remove();
@@ -159,7 +161,7 @@ impl Tunnel {
         Ok(tunnel)
     }
 
-    /// From its first host to its second.
+    /// Returns the path from the first host to the second.
     pub(crate) fn path(&self) -> Path {
         let tunnels = [Kind::WireguardGo, Kind::Boringtun, Kind::Nebula].contains(&self.kind);
         let to = if !tunnels { "192.0.2.2" } else { "10.99.0.2" };
@@ -193,7 +195,8 @@ impl Tunnel {
         self.kind.hosts().map(|node| self.host(node)).chain([self.switch()]).collect()
     }
 
-    /// The hosts at one bridge, in another namespace: the machine's own filters what is bridged.
+    /// Connects the hosts to one bridge. The bridge has its own namespace, because the machine's
+    /// root namespace filters bridged traffic.
     fn underlay(&self, mtu: u32) -> Result<()> {
         let switch = self.switch();
         for netns in self.namespaces() {
@@ -217,7 +220,7 @@ impl Tunnel {
     fn spawn(&mut self, node: u32, program: &PathBuf, args: &[&str]) -> Result<()> {
         let netns = format!("--net=/run/netns/{}", self.host(node));
         let log = fs::File::create(self.dir.join(format!("{node}.log")))?;
-        // nsenter becomes the program: its id is the daemon's.
+        // nsenter execs the program, so the child's PID is the daemon's.
         let daemon = Command::new("nsenter")
             .arg(netns)
             .arg(program)
@@ -266,7 +269,7 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Until it works, for as long as all daemons run.
+    /// Retries `works` until it succeeds. Fails at the timeout, or as soon as a daemon exits.
     fn eventually(&mut self, mut works: impl FnMut() -> Result<()>) -> Result<()> {
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = works() {

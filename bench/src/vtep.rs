@@ -1,5 +1,5 @@
-//! Two packet processes with keys made by hand, from TAP to TAP: what mesh's tunnel does without
-//! tasks and BPF programs, as the other tunnels are measured. A third process may relay for them.
+//! Runs two packet processes with static keys, from TAP to TAP. This measures mesh's tunnel without
+//! tasks or BPF programs, the way the other tunnels are measured. A third process may be a relay.
 
 use std::{env, fs, net::SocketAddr, path::PathBuf, thread};
 
@@ -17,12 +17,12 @@ use crate::{
     tunnels::{Kind, Tunnel},
 };
 
-/// Threads of each direction: a lab's node of this machine has as many.
+/// The number of threads per direction, the same as a lab node has on this machine.
 const QUEUES: usize = 2;
 /// The number of the node that relays.
 const RELAY: u32 = 3;
 const LINK: &str = "mesh-vtep";
-/// Names another build of the packet process, to hold two beside each other.
+/// The environment variable that selects another build of the packet process, to compare builds.
 const EXE: &str = "MESH_BENCH_VTEP";
 
 /// Where the packet process of an end has its files.
@@ -30,7 +30,7 @@ fn dir(kind: Kind, node: u32) -> PathBuf {
     env::temp_dir().join(format!("mesh-bench-{kind:?}-{node}"))
 }
 
-/// Ends what an earlier run left of both ends.
+/// Stops the packet processes that an earlier run left, and removes their files.
 pub(crate) fn remove(kind: Kind) {
     for dir in kind.hosts().map(|node| dir(kind, node)) {
         let _ = Vtep::sweep(&dir);
@@ -38,7 +38,7 @@ pub(crate) fn remove(kind: Kind) {
     }
 }
 
-/// Both ends, gone when dropped.
+/// Both ends of the tunnel, which are shut down when dropped.
 #[derive(Debug)]
 pub(crate) struct Pair {
     name: &'static str,
@@ -56,7 +56,7 @@ impl Drop for Pair {
 }
 
 impl Pair {
-    /// Builds one over an underlay of its own, and installs its keys.
+    /// Builds a pair over its own underlay, and installs the keys.
     pub(crate) fn up(name: &'static str, kind: Kind, mtu: u32) -> Result<Self> {
         let mut pair = Self { name, underlay: Tunnel::up(kind, mtu)?, ends: Vec::new() };
         for node in kind.hosts() {
@@ -87,7 +87,7 @@ impl Pair {
         Ok(pair)
     }
 
-    /// From its first host to its second.
+    /// Returns the path from the first host to the second.
     pub(crate) fn path(&self) -> Path {
         Path { name: self.name, to: "10.99.0.2".into(), ..self.underlay.path() }
     }
@@ -98,7 +98,7 @@ impl Pair {
         for process in fs::read_dir("/proc").context("reading /proc")? {
             let process = process?;
             let Ok(id) = process.file_name().to_string_lossy().parse() else { continue };
-            // One that ended meanwhile has no arguments.
+            // A process that has exited in the meantime is treated as having no arguments.
             let args = fs::read(process.path().join("cmdline")).unwrap_or_default();
             let args = String::from_utf8_lossy(&args);
             let of = |dir: &PathBuf| args.split('\0').any(|arg| dir.as_os_str() == arg);
@@ -125,7 +125,7 @@ fn open(netns: &Netns, node: u32, mtu: u32, dir: PathBuf) -> Result<Vtep> {
         exe: env::var_os(EXE).map_or_else(env::current_exe, |exe| Ok(exe.into()))?,
         dir,
     };
-    // A thread of its own goes there, and ends there.
+    // `setns` affects only the calling thread, so a short-lived thread enters the namespace.
     let opened = thread::spawn(move || {
         nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET)?;
         Vtep::open(config)
@@ -133,7 +133,7 @@ fn open(netns: &Netns, node: u32, mtu: u32, dir: PathBuf) -> Result<Vtep> {
     opened.join().ok().context("the thread that opens a TAP panicked")?.context("opening a TAP")
 }
 
-/// What the node of this number has to know. Keys differ by pair and queue; they are nobody's.
+/// Builds the tables of one node. The keys differ by pair and queue, and are not secret.
 fn tables(node: u32, kind: Kind) -> Result<Tables> {
     let suite = if kind == Kind::VtepChaCha { Suite::Chacha20Poly1305 } else { Suite::Aes256Gcm };
     let number = |node: u32| NodeNumber::new(node.into());

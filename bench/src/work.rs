@@ -40,7 +40,8 @@ pub(crate) struct Work {
 
 #[derive(Debug, Subcommand)]
 enum Kind {
-    /// Serves rr (port), bulk (port + 1), conn (port + 2), counts UDP (port + 3), until killed.
+    /// Serves rr (port), bulk (port + 1) and conn (port + 2), and counts UDP (port + 3), until
+    /// killed.
     Serve {
         #[arg(long)]
         bind: IpAddr,
@@ -50,7 +51,7 @@ enum Kind {
         #[arg(long)]
         window: Option<usize>,
     },
-    /// Sends UDP and asks the server how much of it came.
+    /// Sends UDP datagrams and asks the server how many arrived.
     Udp {
         #[arg(long)]
         to: IpAddr,
@@ -85,7 +86,7 @@ enum Kind {
     Conn {
         #[arg(long)]
         to: IpAddr,
-        /// The very port to connect to.
+        /// The exact port to connect to. Unlike in other workloads, no offset is added.
         #[arg(long, default_value_t = 7002)]
         port: u16,
         #[arg(long, default_value_t = 2.0)]
@@ -161,7 +162,7 @@ fn echo_bytes(mut stream: TcpStream) {
     while stream.read_exact(&mut byte).is_ok() && stream.write_all(&byte).is_ok() {}
 }
 
-/// Counts datagrams by `recvmmsg`, never looking at them.
+/// Counts datagrams with `recvmmsg`, without inspecting them.
 fn count_datagrams(socket: &UdpSocket, counter: &AtomicU64) {
     let mut buffers = vec![[0u8; 128]; BATCH];
     let mut iovecs: Vec<libc::iovec> = buffers
@@ -200,7 +201,7 @@ fn answer_counts(socket: &UdpSocket, counter: &AtomicU64) {
     }
 }
 
-/// Asks the server how many datagrams it has counted. Lost questions are asked again.
+/// Asks the server how many datagrams it has counted, and retries if the query is lost.
 fn ask_count(socket: &UdpSocket) -> Result<u64> {
     let mut answer = [0u8; 8];
     for _ in 0..50 {
@@ -254,7 +255,7 @@ fn udp(to: IpAddr, port: u16, time: Duration) -> Result<Value> {
     }))
 }
 
-/// The server's count once it no longer moves.
+/// Returns the server's count once it has stopped changing.
 fn settled_count(control: &UdpSocket) -> Result<u64> {
     let mut last = ask_count(control)?;
     for _ in 0..100 {
@@ -300,7 +301,8 @@ fn bulk(
     let mut threads = Vec::new();
     for _ in 0..streams {
         let mut stream = TcpStream::connect((to, port + 1))?;
-        // Linux's own, whatever this machine's default is: others pace what they send by timers.
+        // Use Linux's standard algorithm, whatever this machine's default is. Others pace their
+        // packets with timers.
         setsockopt(&stream, sockopt::TcpCongestion, &OsString::from("cubic"))?;
         if let Some(window) = window {
             setsockopt(&stream, sockopt::SndBuf, &(window / 2))?;
@@ -313,7 +315,7 @@ fn bulk(
             }
         }));
     }
-    // The first half second is slow start.
+    // Skip the first half second, which is TCP's slow start.
     std::thread::sleep(Duration::from_millis(500));
     let (before, start, busy) = (total.load(Ordering::Relaxed), Instant::now(), busy_secs()?);
     std::thread::sleep(time);
@@ -329,19 +331,19 @@ fn bulk(
     }))
 }
 
-/// Seconds that this machine's CPUs were not idle, interrupts and all: what a tunnel costs is not
-/// in its own process alone.
+/// Returns the seconds that this machine's CPUs were busy, including interrupts, because part of a
+/// tunnel's cost lies outside its own process.
 fn busy_secs() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat").context("reading /proc/stat")?;
     let line = stat.lines().next().context("/proc/stat is empty")?;
     let ticks: Vec<f64> = line.split_whitespace().skip(1).filter_map(|n| n.parse().ok()).collect();
     ensure!(ticks.len() >= 7, "/proc/stat has no line of all CPUs");
-    // user, nice, system; not idle, not iowait; irq, softirq.
+    // Sum user, nice, system, irq and softirq, and skip idle and iowait.
     Ok((ticks[..3].iter().sum::<f64>() + ticks[5] + ticks[6]) / 100.0)
 }
 
 mod conn {
-    //! Connections by the second, on one epoll loop at each end.
+    //! Measures new connections per second, with one epoll loop at each end.
 
     use std::{
         collections::HashMap,
@@ -359,7 +361,7 @@ mod conn {
 
     use super::*;
 
-    /// Accepts, reads a byte, writes a byte, waits for the end.
+    /// Accepts connections, echoes one byte on each, and waits for the client to close it.
     pub(super) fn serve(listener: &TcpListener) {
         if let Err(error) = serve_loop(listener) {
             eprintln!("connection server: {error:#}");
@@ -418,8 +420,9 @@ mod conn {
         Ok(Slot { fd, begun: Instant::now(), sent: false })
     }
 
-    /// Keeps `slots` connections under way. A slot that gets no answer within 3 s is *stalled*:
-    /// counted apart, since a balancer that loses half a flow shows it so and not as an error.
+    /// Keeps `slots` connections in flight. A connection without an answer within 3 s is *stalled*.
+    /// Stalls are counted separately, since a balancer that loses one direction of a flow causes a
+    /// stall and not an error.
     pub(super) fn run(to: SocketAddr, time: Duration, slots: usize) -> Result<Value> {
         const STALL: Duration = Duration::from_secs(3);
         let epoll = Epoll::new(EpollCreateFlags::empty())?;
@@ -461,7 +464,7 @@ mod conn {
             }
         }
         let (elapsed, busy) = (start.elapsed().as_secs_f64(), busy_secs()? - busy);
-        // A short run ends before a connection could stall.
+        // A short run ends before `STALL`, so connections older than half the run count too.
         stalled += open_slots.iter().filter(|slot| slot.begun.elapsed() > time / 2).count() as u64;
         times.sort_unstable();
         let at = |q: f64| {

@@ -1,5 +1,5 @@
-//! Docker's engine: a swarm of two nodes in namespaces of their own, from the packages that `cargo
-//! xtask bench` unpacks. It finds no registry but its own.
+//! Runs Docker's engine as a two-node swarm in network namespaces, from the packages that
+//! `cargo xtask bench` unpacks. It can reach only the registry that is started for it.
 
 use std::{
     fs::{self, File},
@@ -17,18 +17,19 @@ use crate::shell::{Netns, sh};
 
 /// Where the packages are unpacked.
 const PEER: &str = "target/peers/docker/package";
-/// All that it writes.
+/// The directory for everything that the engine writes.
 const STATE: &str = "/var/tmp/mesh-bench-docker";
 const NODES: [(&str, &str); 2] = [("bench-docker1", "10.99.0.1"), ("bench-docker2", "10.99.0.2")];
 const REGISTRY: &str = "127.0.0.1:5000";
 
-/// Daemons under way, and all that they left; gone when dropped.
+/// Stops the running daemons and removes their state when dropped.
 #[derive(Default)]
 struct Guard(Vec<Child>);
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // Children of `ip netns exec` are the daemons themselves, which end their containers.
+        // The launchers exec the daemons, so these are the daemons' own PIDs. On SIGTERM a daemon
+        // stops its containers.
         for child in &self.0 {
             let _ = sh(&format!("kill {}", child.id()));
         }
@@ -124,7 +125,7 @@ pub(super) fn start() -> Result<Side> {
 fn daemon(node: usize, netns: &str) -> Result<Child> {
     let state = Path::new(STATE).join(node.to_string());
     fs::create_dir_all(&state)?;
-    // Else each look-up of an image waits for servers that are not there.
+    // Otherwise every image lookup would wait for unreachable DNS servers.
     let resolv = state.join("resolv.conf");
     fs::write(&resolv, "nameserver 127.0.0.1\n")?;
     let log = File::create(state.join("log"))?;
@@ -137,7 +138,7 @@ fn daemon(node: usize, netns: &str) -> Result<Child> {
          {state}/exec --pidfile {state}/pid",
         resolv.display()
     );
-    // Not by `ip netns exec`, which hides the cgroups.
+    // `nsenter` is used because `ip netns exec` hides the cgroups.
     Command::new("nsenter")
         .arg(format!("--net={}", Netns::named(netns).0.display()))
         .args(["unshare", "--mount", "--uts", "sh", "-c", &script])

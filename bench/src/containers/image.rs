@@ -1,5 +1,5 @@
-//! The images: `busybox`, which `cargo xtask images` made, and a large one of this machine's own
-//! files.
+//! The benchmark's images: `busybox`, which `cargo xtask images` builds, and a large image that is
+//! built from this machine's files.
 
 use std::{
     fs,
@@ -9,13 +9,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-/// Where the layouts are.
+/// The directory of the OCI image layouts.
 const DIR: &str = "target/images";
-/// The large one's name, and how much is in it.
+/// The large image's name, number of layers, and bytes per layer.
 pub(super) const LARGE: &str = "large";
 const LAYERS: usize = 4;
 const LAYER_BYTES: u64 = 60_000_000;
-/// Programs and libraries: they compress as those in images do.
+/// The source of the large image's files. Programs and libraries compress like real images do.
 const FROM: &str = "/usr/lib";
 
 /// The layout of `busybox`.
@@ -25,7 +25,7 @@ pub(super) fn small() -> Result<PathBuf> {
     Ok(layout)
 }
 
-/// The layout of [`LARGE`], made if it is not there: four layers, 240 MB unpacked.
+/// Returns the layout of [`LARGE`], and builds it if it is missing: four layers, 240 MB unpacked.
 pub(super) fn large() -> Result<PathBuf> {
     let layout = Path::new(DIR).join(LARGE);
     if layout.exists() {
@@ -64,7 +64,7 @@ pub(super) fn large() -> Result<PathBuf> {
     Ok(layout)
 }
 
-/// Regular files and their sizes.
+/// Collects the regular files below a directory with their sizes, skipping very large ones.
 fn collect(directory: &Path, files: &mut Vec<(PathBuf, u64)>) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -82,14 +82,14 @@ fn umoci(arguments: &[&str]) -> Result<()> {
     run(Command::new("umoci").arg("--log=error").args(arguments))
 }
 
-/// The command line that copies a layout to where `skopeo` calls `to`.
+/// Returns the command line that copies a layout to `to`, a destination in `skopeo`'s syntax.
 pub(super) fn copy(layout: &Path, to: &str) -> [String; 7] {
     let from = format!("oci:{}:latest", layout.display());
     ["skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false", &from, to]
         .map(str::to_owned)
 }
 
-/// Runs a command to its end; its own words are in the error.
+/// Runs a command to completion. If it fails, the error includes its standard error.
 pub(super) fn run(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("run {command:?}"))?;
     let said = String::from_utf8_lossy(&output.stderr);

@@ -1,8 +1,8 @@
-//! `mesh-bench containers`: how soon a container runs, how soon twenty answer, how long a pull
-//! takes and what a container costs, beside Docker's own engine.
+//! `mesh-bench containers`: compares mesh with Docker's engine on the time to start one container,
+//! the time until twenty answer, the time of a pull, and the memory per container.
 //!
-//! Both have two nodes in namespaces of this machine and the same images. They take turns in every
-//! round, and both are told what to do by a command line, as users do.
+//! Both clusters have two nodes in namespaces of this machine, and the same images. They take turns
+//! in every round, and both are driven through their command lines, as users drive them.
 
 mod engine;
 mod image;
@@ -26,9 +26,9 @@ const MESH: &str = "mesh";
 const DOCKER: &str = "Docker";
 /// The lab's name.
 const LAB: &str = "benchbox";
-/// Tasks that are started at once.
+/// The number of tasks that are started at once.
 const MANY: usize = 20;
-/// Whatever is waited for comes sooner than this, or is broken.
+/// The timeout for every wait. Anything that takes longer is broken.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Options of the benchmark.
@@ -78,7 +78,7 @@ pub(crate) fn run(options: &Containers) -> Result<()> {
     table::write(&options.out, "containers", &heading, "stalled / errors", &rows)
 }
 
-/// Starts both clusters and measures them in turns: the rounds of mesh, and those of Docker.
+/// Starts both clusters and measures them alternately. Returns mesh's rounds, then Docker's.
 fn in_turns<T: Debug>(
     options: &Containers,
     measure: impl Fn(&Side, usize) -> Result<T>,
@@ -86,7 +86,7 @@ fn in_turns<T: Debug>(
     ensure!(options.rounds > 0, "--rounds is at least 1");
     let sides = [mesh()?, engine::start()?];
     let mut rounds = [const { Vec::new() }; 2];
-    // The first of each finds cold caches: it is not counted.
+    // Round 0 runs with cold caches, so it is not counted.
     for round in 0..=options.rounds {
         for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
             let side = &sides[at];
@@ -101,7 +101,7 @@ fn in_turns<T: Debug>(
     Ok(rounds)
 }
 
-/// A lab that is gone when dropped.
+/// A guard that removes its lab when dropped.
 struct Guard(LabName);
 
 impl Drop for Guard {

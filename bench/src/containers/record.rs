@@ -1,4 +1,5 @@
-//! What Docker's engine answers and shows to a container, for the tests that hold mesh against it.
+//! Records the API answers of Docker's engine and what its containers see, for the tests that
+//! compare mesh with it.
 
 use std::{
     fs,
@@ -28,7 +29,7 @@ pub(crate) struct Record {
 
 pub(crate) fn record(options: &Record) -> Result<()> {
     let engine = engine::start()?;
-    // The benchmark's own would be in the answers.
+    // Remove the benchmark's service and network, which would appear in the answers.
     engine.clear()?;
     if !options.view_only {
         write(&options.out, &oracle::ask(&engine.socket)?)?;

@@ -1,4 +1,4 @@
-//! `mesh-bench scale`: what many tasks and many services cost.
+//! `mesh-bench scale`: measures the cost of many tasks and of many services.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ const HEADING: &str = "# Scale\n\nOne manager and two workers in namespaces of t
     are `sleep` as a program of the host, on one encrypted network; each start is measured once. \
     Idle: CPU time of each node's daemon over 30 s. Services: the 50 calls of `POST \
     /services/create` up to that number, each with a VIP and no replicas.\n";
-/// Long enough for the slowest of a daemon's timers.
+/// How long idle daemons are measured. It covers the slowest of a daemon's timers.
 const IDLE: Duration = Duration::from_secs(30);
 
 /// Options of the benchmark.
@@ -96,7 +96,7 @@ fn spec(name: &str, replicas: u64) -> Value {
     })
 }
 
-/// Seconds until all tasks of a new service run.
+/// Creates a service and returns the seconds until all its tasks run.
 fn start(lab: &Lab, name: &str, replicas: u64) -> Result<f64> {
     let spec = spec(name, replicas);
     let begin = Instant::now();
@@ -112,7 +112,8 @@ fn start(lab: &Lab, name: &str, replicas: u64) -> Result<f64> {
     }
 }
 
-/// The share of a core that each daemon takes. The kernel counts in hundredths of a second.
+/// Returns each idle daemon's CPU use in percent of a core. The kernel counts in hundredths of a
+/// second, so ticks per second are already a percentage.
 fn idle(lab: &Lab) -> Result<Vec<f64>> {
     let ticks = |pid| -> Result<f64> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
@@ -121,7 +122,7 @@ fn idle(lab: &Lab) -> Result<Vec<f64>> {
     };
     let nodes = || lab.ps().into_iter().filter(|row| lab.node(&row.name).is_ok());
     let all = || nodes().filter_map(|row| row.pid).map(ticks).collect::<Result<Vec<_>>>();
-    // What the starts set off ends first.
+    // Let the work that starting the tasks caused finish first.
     thread::sleep(Duration::from_secs(5));
     let before = all()?;
     thread::sleep(IDLE);

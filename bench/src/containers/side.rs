@@ -1,5 +1,5 @@
-//! One of the two clusters, told what to do by its command line and asked by its API. Both speak
-//! Docker's words, so they differ in little.
+//! One of the two clusters under comparison, driven through its CLI and queried through its API.
+//! Both follow Docker's interface, so nearly all code is shared.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,25 +13,25 @@ use serde_json::Value;
 
 use super::{MANY, PATIENCE, image, watch};
 
-/// The network of [`MANY`] tasks, and their service.
+/// The name of the service with [`MANY`] tasks, and of its network.
 pub(super) const NETWORK: &str = "many";
-/// The service whose task asks the others.
+/// The service from whose task the benchmark connects to the other tasks.
 const PROBER: &str = "prober";
 
 /// A cluster of two nodes that have the image `busybox`, and a registry with the large one.
 pub(super) struct Side {
     pub(super) name: &'static str,
     pub(super) cli: PathBuf,
-    /// Of the manager, which pulls and runs the single container too.
+    /// The API socket of the manager, which also pulls the image and runs the single container.
     pub(super) socket: PathBuf,
-    /// How one container is started, up to the image; and removed.
+    /// The CLI arguments that start one container (up to the image name), and those that remove it.
     pub(super) run: &'static str,
     pub(super) remove: &'static str,
-    /// The large image's name there.
+    /// The name by which this cluster pulls the large image.
     pub(super) large: String,
     /// The names of its daemons and shims.
     pub(super) programs: &'static [&'static str],
-    /// What ends it.
+    /// Tears the cluster down when dropped.
     pub(super) _guard: Box<dyn std::any::Any>,
 }
 
@@ -54,7 +54,7 @@ impl Side {
         Ok(tasks.filter(|task| task["ServiceID"] == id["ID"]).cloned().collect())
     }
 
-    /// Makes the network, and a task on the manager from which the others are asked.
+    /// Creates the network, and the prober's task on the manager.
     pub(super) fn furnish(&self) -> Result<()> {
         self.tell(&format!("network create --driver overlay {NETWORK}"))?;
         self.tell(&format!(
@@ -88,16 +88,18 @@ impl Side {
         let begin = Instant::now();
         while !done().unwrap_or(false) {
             ensure!(begin.elapsed() < PATIENCE, "{}: waited in vain for {what}", self.name);
-            // Fine enough for what takes a few hundred milliseconds, and no load on what is slow.
+            // The interval grows with the wait: short operations are timed precisely, and slow ones
+            // are not burdened by polling.
             std::thread::sleep((begin.elapsed() / 20).max(Duration::from_millis(10)));
         }
         Ok(())
     }
 
-    /// One round: milliseconds for the first three, mebibytes for the last.
+    /// Measures one round. Returns the milliseconds to start one container, to start many and to
+    /// pull, and then the MiB per container.
     pub(super) fn measure(&self, round: usize) -> Result<[f64; 4]> {
         let ms = |time: Duration| time.as_secs_f64() * 1000.0;
-        // A number that no other process of this machine is told.
+        // This argument is unique on the machine, so it identifies the container's process.
         let seconds = (1_000_000 + round).to_string();
         let start = || self.tell(&format!("{} busybox sleep {seconds}", self.run));
         let one = watch::until_runs(&seconds, start)?;
@@ -124,7 +126,7 @@ impl Side {
         Ok([ms(one), ms(many), ms(pull), memory])
     }
 
-    /// Those of the tasks that have one.
+    /// Returns the addresses that the service's tasks have been given so far.
     fn addresses(&self) -> Result<Vec<String>> {
         let of = |task: &Value| {
             let attached = task["NetworksAttachments"].as_array()?;

@@ -20,9 +20,9 @@ use super::{
 };
 use crate::table::{self, Figure, Row, Verdict};
 
-/// Services of the stack, and replicas of the service that is updated.
+/// The number of services in the stack, and of replicas in the service that is updated.
 const COUNT: usize = 10;
-/// Both measures may take this share of Docker's time.
+/// The target: both measurements take at most this fraction of Docker's time.
 const TARGET: f64 = 0.25;
 /// The pause between requests during an update.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -54,14 +54,14 @@ pub(crate) fn run(options: &Containers) -> Result<()> {
     table::write(&options.out, "stacks", &heading, "stalled / failed requests", &rows)
 }
 
-/// Milliseconds, and no requests that could fail.
+/// Times a deployment in milliseconds. It sends no requests, so the count of failures is zero.
 fn deployment(side: &Side) -> Result<(f64, u64)> {
     let took = deploy(side, COUNT, 1, "1")?;
     remove(side)?;
     Ok((took, 0))
 }
 
-/// Milliseconds, and failed requests.
+/// Returns the milliseconds that a rolling update takes, and the number of failed requests.
 fn rolling_update(side: &Side) -> Result<(f64, u64)> {
     deploy(side, 1, COUNT, "1")?;
     let update = || deploy(side, 1, COUNT, "2");
@@ -73,12 +73,12 @@ fn rolling_update(side: &Side) -> Result<(f64, u64)> {
     Ok(measured)
 }
 
-/// Milliseconds until all tasks of this version run, and no others of the stack.
+/// Deploys the stack and returns the milliseconds until exactly the tasks of this version run.
 fn deploy(side: &Side, services: usize, replicas: usize, version: &str) -> Result<f64> {
     let service = json!({
         "image": "busybox",
         "command": "busybox httpd -f -p 80 -h /etc",
-        // As process 1 it ignores SIGTERM, and the grace period would be all that is measured.
+        // As PID 1, httpd ignores SIGTERM, so the benchmark would measure only the grace period.
         "stop_signal": "SIGKILL",
         "labels": { "version": version },
         "deploy": { "replicas": replicas, "update_config": { "order": "start-first" } },
@@ -115,7 +115,7 @@ fn vip(side: &Side) -> Result<SocketAddr> {
     Ok(SocketAddr::new(ip.parse()?, 80))
 }
 
-/// Does some work while requests go from a namespace to a server, and counts those that fail.
+/// Runs `work` while sending requests from a namespace to a server, and counts failed requests.
 fn under_load<T>(
     netns: &Path,
     server: SocketAddr,
@@ -140,7 +140,7 @@ fn under_load<T>(
 }
 
 fn answers(server: SocketAddr) -> io::Result<bool> {
-    // Less than the second after which TCP would hide a lost SYN.
+    // TCP retransmits a lost SYN after one second, so a longer timeout would hide the loss.
     let timeout = Duration::from_millis(900);
     let mut stream = TcpStream::connect_timeout(&server, timeout)?;
     stream.set_read_timeout(Some(timeout))?;

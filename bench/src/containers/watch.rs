@@ -1,4 +1,5 @@
-//! Seeing that containers run, that they answer, and what they take, in the same way for everybody.
+//! Detects when containers run and answer, and measures their memory, in the same way for mesh and
+//! for Docker.
 
 use std::{
     collections::BTreeSet,
@@ -14,13 +15,13 @@ use mesh_lab::Lab;
 
 use super::PATIENCE;
 
-/// How long a server that is there may take to accept.
+/// The timeout for a running server to accept a connection.
 const ANSWER: Duration = Duration::from_millis(50);
 
-/// Calls `start`, and says how long it took from then until some process of this machine runs
-/// `sleep ARGUMENT`.
+/// Calls `start` and returns the time until a process on this machine runs `sleep ARGUMENT`.
 pub(super) fn until_runs(argument: &str, start: impl FnOnce() -> Result<()>) -> Result<Duration> {
-    // A look at all processes would take a good part of a core from those who are measured.
+    // Only new PIDs are polled. Scanning all processes would take much of a core away from the
+    // system under test.
     let before = newest()?;
     let wanted = format!("sleep\0{argument}\0").into_bytes();
     let begin = Instant::now();
@@ -39,8 +40,8 @@ pub(super) fn until_runs(argument: &str, start: impl FnOnce() -> Result<()>) -> 
     watching.join().map_err(|_| anyhow!("the watch panicked"))?
 }
 
-/// Calls `start`, and says how long it took from then until `count` servers answered at port 80 of
-/// the addresses that `look` knows, asked from a network namespace.
+/// Calls `start` and returns the time until port 80 of `count` servers accepts connections from
+/// `netns`. `look` returns the servers' addresses that are known so far.
 pub(super) fn until_answer(
     count: usize,
     netns: &Path,
@@ -61,7 +62,8 @@ pub(super) fn until_answer(
     bail!("{} of {count} tasks answer after {PATIENCE:?}", answered.len())
 }
 
-/// Asks all at once: one that is not there yet is waited for, and would hold up the others.
+/// Returns the addresses that accept a connection. They are tried in parallel, because waiting for
+/// a server that is not up yet would delay the others.
 fn answering(addresses: Vec<String>) -> Vec<String> {
     let answers = |address: &String| {
         let to = address.parse().map(|ip| SocketAddr::new(ip, 80));
@@ -74,7 +76,8 @@ fn answering(addresses: Vec<String>) -> Vec<String> {
     })
 }
 
-/// What all processes of some programs take, in MiB: shared pages count in parts.
+/// Returns the memory of all processes of some programs, in MiB. It sums the proportional set size,
+/// which divides shared pages among their users.
 pub(super) fn memory(programs: &[&str]) -> Result<f64> {
     let mut kib = 0.0;
     for pid in processes()? {
@@ -93,7 +96,7 @@ pub(super) fn memory(programs: &[&str]) -> Result<f64> {
     Ok(kib / 1024.0)
 }
 
-/// The number that was given last to a process or a thread.
+/// Returns the most recently assigned process or thread id.
 fn newest() -> Result<u32> {
     let load = fs::read_to_string("/proc/loadavg").context("read /proc/loadavg")?;
     let newest = load.split_whitespace().next_back().and_then(|pid| pid.parse().ok());

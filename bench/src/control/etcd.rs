@@ -1,4 +1,4 @@
-//! Writes to etcd, by gRPC: one message in, one out, over HTTP/2 in clear.
+//! Writes to etcd with unary gRPC calls over unencrypted HTTP/2.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,9 +13,10 @@ use tokio::net::TcpStream;
 
 use super::load;
 
-/// Writers that share a connection.
+/// The number of writers that share a connection.
 const EACH: usize = 8;
-/// etcd keeps a write that its dead leader had for seven seconds; a user's client would not.
+/// The timeout for a write. etcd holds a write that went to a dead leader for seven seconds, but a
+/// real client would not wait that long.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Options of the writers.
@@ -24,10 +25,10 @@ pub(crate) struct Writer {
     /// Where etcd listens.
     #[arg(long)]
     to: SocketAddr,
-    /// Writers.
+    /// The number of concurrent writers.
     #[arg(long)]
     writers: usize,
-    /// For how long.
+    /// How long to write, in milliseconds.
     #[arg(long)]
     millis: u64,
 }
@@ -64,7 +65,7 @@ async fn connect(to: SocketAddr) -> Result<SendRequest<Full<Bytes>>> {
     Ok(sender)
 }
 
-/// `etcdserverpb.KV/Put` of a key of the writer's own.
+/// Calls `etcdserverpb.KV/Put` on a key that only this writer uses.
 async fn put(
     to: SocketAddr,
     mut connection: SendRequest<Full<Bytes>>,
@@ -91,7 +92,8 @@ async fn put(
     Ok(())
 }
 
-/// A gRPC frame with a `PutRequest`: key is field 1, value field 2, both of bytes.
+/// Encodes a gRPC frame with a `PutRequest`. The key is field 1 and the value is field 2, both of
+/// type `bytes`.
 fn put_request(key: &str, value: &str) -> Bytes {
     let mut body = BytesMut::new();
     for (field, text) in [(1u8, key), (2, value)] {

@@ -1,4 +1,4 @@
-//! Writers, each with one write under way, and what they saw.
+//! Runs concurrent writers, each with one write in flight, and collects their statistics.
 
 use std::{
     sync::Arc,
@@ -7,26 +7,27 @@ use std::{
 
 use serde::Serialize;
 
-/// Bytes of a value.
+/// The size of a value in bytes.
 pub(super) const VALUE: usize = 256;
 
-/// What writers saw together.
+/// The combined statistics of all writers.
 #[derive(Debug, Serialize)]
 pub(super) struct Seen {
     per_second: f64,
     p50_us: f64,
     p99_us: f64,
     failed: usize,
-    /// Between two writes that were done one after the other, by whomever.
+    /// The longest time between two consecutive successful writes, across all writers.
     longest_gap_ms: f64,
 }
 
-/// A value that differs from others.
+/// Returns a value that is unique to this writer and count.
 pub(super) fn value(writer: usize, count: usize) -> String {
     format!("{:x<VALUE$}", format!("{writer}-{count}-"))
 }
 
-/// Has `write(writer, count)` called by as many writers, each when its last one was done.
+/// Runs `writers` loops for the duration `patience`. Each calls `write(writer, count)` as soon as
+/// its previous write has finished.
 pub(super) async fn drive<F, W>(writers: usize, patience: Duration, write: F) -> Seen
 where
     F: Fn(usize, usize) -> W + Send + Sync + 'static,
@@ -47,7 +48,7 @@ where
                     Ok(()) => done.push((asked, Instant::now())),
                     Err(_) => {
                         failed += 1;
-                        // Refused at once, it would be asked without end.
+                        // Back off, or writes that fail immediately would make this a busy loop.
                         tokio::time::sleep(Duration::from_millis(5)).await;
                     }
                 }
@@ -58,7 +59,7 @@ where
     let each: Vec<_> = each.collect();
     let (mut done, mut failed) = (Vec::new(), 0);
     for writer in each {
-        // A writer that panicked wrote nothing.
+        // A writer that panicked counts as having written nothing.
         let (of, not) = writer.await.unwrap_or_default();
         done.extend(of);
         failed += not;

@@ -1,9 +1,9 @@
-//! `mesh-bench control`: writes through raft beside etcd's, and how long there are none after the
-//! leader's death.
+//! `mesh-bench control`: compares raft writes in mesh and in etcd, and how long writes stall after
+//! the leader dies.
 //!
-//! Three managers each, in namespaces on one bridge, their files on one disk, both syncing each
-//! write to it before it counts. mesh's are managers without the rest of the daemon: the store on
-//! raft on redb, and its calls over mutual TLS.
+//! Each store has three members in namespaces on one bridge, with their files on one disk. Both
+//! sync every write before they acknowledge it. mesh's members are managers without the rest of the
+//! daemon: only the store, raft, redb, and RPC over mutual TLS.
 
 mod etcd;
 mod load;
@@ -19,14 +19,14 @@ use serde_json::Value;
 use self::place::{Member, Place, Store};
 use crate::table::{self, Figure, Row, Verdict};
 
-/// The paths of the table.
+/// The names of the paths in the table.
 const MESH: &str = "mesh";
 const FORWARDED: &str = "mesh, through a follower";
 const ETCD: &str = "etcd";
-/// Writers under way while the leader dies.
+/// The number of writers that run while the leader is killed.
 const WRITERS: usize = 8;
 
-/// A store's rates and median times, by round, and how many of its writes failed.
+/// A store's write rates and median latencies, by round, and its number of failed writes.
 type Round = (Vec<f64>, Vec<f64>, u64);
 
 /// Options of the benchmark.
@@ -38,7 +38,7 @@ pub(crate) struct Control {
     /// Seconds per measurement.
     #[arg(long, default_value_t = 4)]
     secs: u64,
-    /// How often the leader is killed.
+    /// How many times the leader is killed.
     #[arg(long, default_value_t = 10)]
     deaths: usize,
     /// Where both keep their files: a directory on the disk to be measured.
@@ -52,7 +52,7 @@ pub(crate) struct Control {
 /// Parts of the benchmark, in processes of their own.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Part {
-    /// One manager; takes orders on its standard input.
+    /// Runs one manager, which reads commands from its standard input.
     Node(node::Node),
     /// Writes to etcd.
     Etcd(etcd::Writer),
@@ -67,7 +67,7 @@ pub(crate) fn part(part: Part) -> Result<()> {
     }
 }
 
-/// Whom a measurement asks.
+/// The member to which a measurement sends its writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum At {
     Leader,
@@ -122,7 +122,7 @@ pub(crate) fn run(options: &Control) -> Result<()> {
     let mut gaps = vec![(Vec::new(), 0); stores.len()];
     for death in 0..options.deaths {
         for (at, (name, whom, store)) in stores.iter_mut().enumerate() {
-            // A leader that is dead answers nobody: all are asked through a follower.
+            // A dead leader cannot answer, so this measurement always writes through a follower.
             if (*name, *whom) == (MESH, At::Leader) {
                 continue;
             }

@@ -41,7 +41,7 @@ use super::load;
 
 const CLUSTER: ClusterId = ClusterId::from_bits(1);
 const PORT: u16 = 2377;
-/// A certificate's life: longer than any run.
+/// The lifetime of a certificate, which is longer than any run.
 const LIFE: Duration = Duration::from_secs(86_400);
 
 /// Options of one manager.
@@ -53,7 +53,7 @@ pub(crate) struct Node {
     /// Its directory, with its key and certificate.
     #[arg(long)]
     dir: PathBuf,
-    /// Go on from what is there.
+    /// Resume from the state in the directory.
     #[arg(long)]
     resume: bool,
 }
@@ -62,7 +62,7 @@ pub(super) fn address(number: u64) -> SocketAddr {
     (super::place::ip(number), PORT).into()
 }
 
-/// Makes a root, and a key and a certificate in each node's directory.
+/// Generates a root CA, and writes a key and a certificate to each node's directory.
 pub(super) fn certify(dirs: &[PathBuf]) -> Result<()> {
     let now = SystemTime::now();
     let root = Root::generate(CLUSTER, now)?;
@@ -99,8 +99,8 @@ fn identity(number: u64, dir: &Path) -> Result<Identity> {
 }
 
 impl Node {
-    /// Serves, and does what standard input says: `found`, `add NUMBER`, `load WRITERS
-    /// MILLISECONDS`, `leader`. Each order is answered by a line.
+    /// Serves RPCs and runs the commands on standard input: `found`, `add NUMBER`,
+    /// `load WRITERS MILLISECONDS` and `leader`. It prints one line in reply to each.
     pub(super) async fn run(self) -> Result<()> {
         let (number, own) = (self.number, address(self.number));
         let identity = identity(number, &self.dir)?;
@@ -167,7 +167,7 @@ fn init() -> InitCluster {
     InitCluster { id: CLUSTER, ..InitCluster::example(first) }
 }
 
-/// Raft's calls, and no others.
+/// An RPC handler that serves only raft's calls.
 struct Handler {
     raft: Raft,
     refusals: Refusals,

@@ -19,18 +19,19 @@ use crate::shell::{Netns, sh};
 
 const PREFIX: &str = "mbench-raft";
 pub(super) const MEMBERS: u64 = 3;
-/// How long a member may take to start, and a store to have a leader.
+/// The timeout for a member to start and for a store to elect a leader.
 const START: Duration = Duration::from_secs(30);
-/// The load that a leader dies under, and when it dies: past the load's first moments.
+/// How long the load runs when the leader is killed, and how far into it the kill comes. The delay
+/// lets the load warm up.
 const UNDER: Duration = Duration::from_secs(6);
 const DIES_AFTER: Duration = Duration::from_millis(1500);
 
-/// A member, from 1.
+/// A member's number, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Member(pub(super) u64);
 
 impl Member {
-    /// Another one.
+    /// Returns a different member.
     pub(super) fn other(self) -> Self {
         Self(self.0 % MEMBERS + 1)
     }
@@ -40,7 +41,7 @@ pub(super) fn ip(number: u64) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, number as u8)
 }
 
-/// Namespaces and files; gone when dropped.
+/// The members' namespaces and files, which are removed when dropped.
 #[derive(Debug)]
 pub(super) struct Place {
     dir: PathBuf,
@@ -92,20 +93,21 @@ impl Drop for Place {
     }
 }
 
-/// A program inside a member's namespace.
+/// Returns a command that runs a program in a member's namespace.
 fn inside(number: u64, program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", Place::netns(number).0.display())).arg(program);
     command
 }
 
-/// What is measured.
+/// A replicated store under test.
 pub(super) trait Store {
-    /// Who leads, once somebody does.
+    /// Waits until there is a leader, and returns it.
     fn leader(&mut self) -> Result<Member>;
-    /// Writers that ask a member, for a while; what they saw.
+    /// Runs writers against a member for the duration `patience`, and returns their statistics.
     fn load(&mut self, whom: Member, writers: usize, patience: Duration) -> Result<Value>;
-    /// Kills the leader under writers that ask another; then starts it again. What they saw.
+    /// Kills the leader while writers write through a follower, and then restarts it. Returns the
+    /// writers' statistics.
     fn kill_leader_under(&mut self, writers: usize) -> Result<Value>;
 }
 
@@ -190,7 +192,7 @@ impl Store for Rc<RefCell<Mesh>> {
                 mesh.managers.iter_mut().map(|manager| manager.ask("leader")).collect();
             let said = said?;
             let first = said.first().map_or("0", String::as_str);
-            // All of them know: none is only starting.
+            // All managers must name the same leader, which shows that none is still starting.
             let agreed = first != "0" && said.iter().all(|of| of == first);
             Ok(if agreed { Some(Member(first.parse()?)) } else { None })
         })
@@ -245,7 +247,7 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// With the settings that it comes with.
+    /// Starts a member with etcd's default tuning.
     fn member(&self, number: u64) -> Result<Child> {
         let dir = &self.dirs[number as usize - 1];
         let log = fs::File::options().create(true).append(true).open(dir.with_extension("log"))?;

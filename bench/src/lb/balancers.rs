@@ -1,6 +1,6 @@
-//! The balancers that the routing mesh is compared with. Each has a host of its own, so that none
-//! pays for another's connection tracking. All are called by the same client, and send to the same
-//! task on another host: by plain routing, with no tunnel and no netfilter there.
+//! The balancers that the routing mesh is compared with. Each has its own host, so that none pays
+//! for another's connection tracking. The same client calls them all. They forward to the same task
+//! on another host, by plain routing, with no tunnel and no netfilter on that host.
 
 use std::{
     fs,
@@ -22,14 +22,14 @@ pub(super) const HAPROXY: &str = "haproxy";
 /// Their hosts, and the last bytes of their addresses.
 pub(super) const HOSTS: [(&str, u8); 3] = [(NFTABLES, 31), (IPTABLES, 32), (HAPROXY, 33)];
 
-/// Where the task of [`Peers::raw`] takes connections.
+/// The address and port at which the server of [`Peers::raw`] accepts connections.
 const BACKEND: &str = "10.90.2.2";
 const PORT: u16 = 7002;
 
-/// The three of them, gone when dropped.
+/// The three balancers, which are removed when dropped.
 #[derive(Debug)]
 pub(super) struct Balancers {
-    /// The way with no balancer, then through each.
+    /// The path without a balancer, followed by the path through each balancer.
     pub(super) paths: Vec<Path>,
     haproxy: Child,
     _peers: Peers,
@@ -42,7 +42,7 @@ impl Drop for Balancers {
     }
 }
 
-/// Where their configurations are.
+/// Returns the directory of the balancers' configuration files.
 pub(super) fn directory() -> PathBuf {
     PathBuf::from("/run/mesh-bench-lb")
 }
@@ -76,8 +76,8 @@ impl Balancers {
     }
 }
 
-/// A verdict map of ports, and a map of backends by hash. Without the masquerade the answers of a
-/// remote backend would not come back through this host.
+/// Returns a ruleset with a verdict map of ports and a map from hashes to backends. Without the
+/// masquerade rule, a remote backend's replies would not return through this host.
 fn nftables() -> String {
     format!(
         "table ip lb {{
@@ -129,8 +129,9 @@ COMMIT
     )
 }
 
-/// A thread on the client's core and one on the server's, where the kernel's balancers work too. It
-/// closes by reset, as the client does: else its ports would run out in `TIME_WAIT`.
+/// Returns haproxy's configuration. It runs one thread on the client's core and one on the
+/// server's, the same cores that the kernel's balancers use. Like the client, it closes connections
+/// with a reset, or `TIME_WAIT` would exhaust its ports.
 fn haproxy() -> String {
     format!(
         "global

@@ -1,4 +1,5 @@
-//! `mesh-bench lb`: what balancing costs a new connection, beside nftables, iptables and haproxy.
+//! `mesh-bench lb`: compares the cost of balancing a new connection in mesh, nftables, iptables and
+//! haproxy.
 
 mod balancers;
 
@@ -26,10 +27,10 @@ pub(crate) struct Lb {
     /// Rounds; every other one runs the paths in reverse order.
     #[arg(long, default_value_t = 41, value_parser = value_parser!(u16).range(1..=1000))]
     rounds: u16,
-    /// Seconds per measurement. Many short ones follow a machine whose speed drifts.
+    /// Seconds per measurement. Many short measurements cancel out drift in the machine's speed.
     #[arg(long, default_value_t = 0.5)]
     secs: f64,
-    /// Services of the crowded clusters.
+    /// The number of services in the clusters that measure many services.
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u16).range(3..=16_000))]
     services: u16,
     /// Where the table and the JSON go.
@@ -37,24 +38,24 @@ pub(crate) struct Lb {
     out: PathBuf,
 }
 
-/// What the networks are, the lab with one service to call, and the crowded one.
+/// For each kind of network, the names of the lab with one server and the lab with many services.
 const LABS: [(Setup, &str, &str); 2] =
     [(Setup::Clear, "benchlb", "benchlbn"), (Setup::Aes, "benchlbe", "benchlben")];
-/// Room for all VIPs.
+/// A subnet that is large enough for all VIPs.
 const NETWORK: &str = "--subnet 10.99.0.0/17";
-/// The first port of the workload's server, and the one where it takes connections.
+/// The base port of the workload's server, and its port for the connection workload.
 const SERVER: u16 = 7000;
 const PORT: u16 = SERVER + 2;
-/// Clients that make services at once, so that their writes share a sync.
+/// The number of clients that create services in parallel, so that their writes share a disk sync.
 const WRITERS: usize = 8;
-/// For a path to work once it is made.
+/// The timeout for a new path to start working.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const MESH: &str = "mesh";
 const ENCRYPTED: &str = "mesh, encrypted";
 const OWN: &str = "the task's address";
 const VIP: &str = "VIP";
-/// Each round calls another port, so no flow finds the entries of an earlier one.
+/// This path uses a new port in each round, so no flow finds table entries from an earlier one.
 const FRESH: &str = "VIP, no port twice";
 const CROWDED: &str = "VIP, many services";
 
@@ -67,7 +68,8 @@ struct Measure {
 }
 
 const RATE: Measure = Measure { figure: "per_s", scale: 1e-3, cpus: (0, 1) };
-/// On one core: the time that two spend on waking each other varies more than what is looked for.
+/// Client and server share one core here. The time that two cores spend waking each other varies by
+/// more than the difference that is being measured.
 const CPU: Measure = Measure { figure: "cpu_us", scale: 1.0, cpus: (0, 0) };
 
 /// Removes whatever a run may have left.
@@ -94,7 +96,7 @@ fn up(name: &'static str, setup: Setup) -> Result<Cluster> {
     Cluster::named(name, (1500, false, setup), NETWORK)
 }
 
-/// From outside, through one host, to a task on another.
+/// Measures connections from outside, through one host, to a task on another host.
 fn published(clear: &Cluster, encrypted: &Cluster, options: &Lb) -> Result<Row> {
     let balancers = Balancers::build()?;
     let (routed, others) = balancers.paths.split_first().context("no peers")?;
@@ -105,14 +107,14 @@ fn published(clear: &Cluster, encrypted: &Cluster, options: &Lb) -> Result<Row> 
         paths.push((Path { name, ..path }, PUBLISHED));
     }
     let figures = interleaved(&RATE, &paths, options)?;
-    // The ratio to iptables is to be seen; it has no target beyond that of being no worse.
+    // The ratio to iptables is shown for information. Its only target is to be no worse.
     let targets = [(NFTABLES, 1.2), (IPTABLES, 1.0), (HAPROXY, 1.15)].into_iter();
     let verdicts = targets.filter_map(|(peer, target)| Verdict::of(&figures, MESH, peer, target));
     let (measure, verdicts) = ("new connections to a published port".into(), verdicts.collect());
     Ok(Row { measure, unit: "k/s".into(), figures, verdicts })
 }
 
-/// From a task to one on another node.
+/// Measures connections from a task to a task on another node.
 fn between_tasks(
     kind: &str,
     cluster: &Cluster,
@@ -123,12 +125,13 @@ fn between_tasks(
     let crowded = up(lab, setup)?;
     let ([own, vip, _], [_, among_many, _]) = (cluster.paths()?, crowded.paths()?);
     crowd(&crowded, &among_many, options.services.into())?;
-    // A task that has called a VIP pays a look-up for every packet that it gets.
+    // The baseline needs its own client: a task that has called a VIP pays for a lookup on every
+    // packet that it receives.
     let own = Path { client: cluster.second_client()?, ..own };
     let paths = [(OWN, own), (VIP, vip.clone()), (FRESH, vip), (CROWDED, among_many)];
     let paths = paths.map(|(name, path)| (Path { name, ..path }, PORT));
     let figures = interleaved(&CPU, &paths, options)?;
-    // The targets are those of clear networks.
+    // The targets apply only to clear networks.
     let targets = [(VIP, OWN, -1.1), (CROWDED, VIP, -1.05)].into_iter();
     let targets = targets.filter(|_| setup == Setup::Clear);
     let verdicts = targets.filter_map(|(path, of, most)| Verdict::of(&figures, path, of, most));
@@ -136,8 +139,8 @@ fn between_tasks(
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
 }
 
-/// Fills a cluster up to so many services, and waits until the client's node has them all. They
-/// have no tasks, for which no machine has room; a look-up costs the same without.
+/// Adds services until the cluster has `services`, and waits until the client's node has them all.
+/// They have no tasks, since no machine could run so many, and a lookup costs the same without.
 fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
     let create = |number: usize| {
         let labels = json!({ "mesh.runtime": "process" });
@@ -149,7 +152,7 @@ fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
         });
         cluster.post("/services/create", &spec)
     };
-    // The client and the server are two of them.
+    // The client's and the server's services already exist, and count as the first two.
     let (numbers, last) = (3..services, services);
     thread::scope(|scope| {
         let share = |writer| numbers.clone().skip(writer).step_by(WRITERS).try_for_each(create);
@@ -162,7 +165,7 @@ fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
     let service = cluster.get(&format!("/services/s{last}"))?;
     let vip = service["Endpoint"]["VirtualIPs"][0]["Addr"].as_str();
     let (vip, _) = vip.and_then(|vip| vip.split_once('/')).context("a service without a VIP")?;
-    // Only a VIP that is in the kernel refuses.
+    // A VIP without backends refuses connections only once it is programmed into the kernel.
     until("the last VIP to be in the kernel", || {
         let called = path.client.work(0, &format!("rr --to {vip} --secs 0.1"));
         Ok(called.is_err_and(|error| error.to_string().contains("refused")))
@@ -178,7 +181,7 @@ fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     Ok(())
 }
 
-/// A figure for each path, which is called at the port beside it.
+/// Measures each path at its port in interleaved rounds, and returns one figure per path.
 fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result<Vec<Figure>> {
     let once = |(path, port): &(Path, u16), round: u16, secs: f64| {
         let shift = if path.name == FRESH { round + 1 } else { 0 };
@@ -187,7 +190,7 @@ fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result
         let args = format!("conn --to {} --port {} --secs {secs}", path.to, port + shift);
         path.client.work(measure.cpus.0, &args).with_context(|| format!("over {}", path.name))
     };
-    // Neighbours, keys and haproxy take a moment, which no round is to pay for.
+    // Warm up, so that no round pays for neighbour resolution, key setup or haproxy's start.
     for path in paths {
         until(&format!("connections over {}", path.0.name), || {
             Ok(once(path, options.rounds, 0.2)?["per_s"].as_f64().is_some_and(|rate| rate > 0.0))
@@ -215,7 +218,7 @@ fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result
     Ok(paths.iter().zip(all).map(figure).collect())
 }
 
-/// What the table says above itself.
+/// Returns the text above the table.
 fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
     format!(
         "# Balancing, side by side\n\nMedians (least–greatest) of {rounds} interleaved rounds of \

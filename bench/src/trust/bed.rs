@@ -1,5 +1,5 @@
-//! What events happen to: the cluster of a lab with service `web` on network `app`, published on
-//! port 8080.
+//! The test bed for events: a lab cluster with service `web`, which is attached to network `app`
+//! and published on port 8080.
 
 use std::{
     collections::BTreeSet,
@@ -20,10 +20,10 @@ use mesh_tests::{
 
 /// The service under load.
 pub(crate) const SERVICE: &str = "web";
-/// Its tasks: one on each node of the lab.
+/// The service's number of tasks, one on each node of the lab.
 pub(crate) const REPLICAS: usize = 5;
 const PORT: u16 = 8080;
-/// A roll-out of few tasks, draining and all, on a busy machine; so may a node come back.
+/// The timeout for a small roll-out on a busy machine, including draining, or for a node's return.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A cluster under test.
@@ -42,7 +42,7 @@ pub(crate) struct Spot {
 }
 
 impl Bed {
-    /// The cluster of a lab that is up, with its service.
+    /// Wraps a running lab.
     pub(crate) fn of(lab: Lab) -> Self {
         Self { cluster: Cluster::new(lab, Duration::ZERO, false) }
     }
@@ -51,7 +51,7 @@ impl Bed {
         &self.cluster.lab
     }
 
-    /// Makes network and service.
+    /// Creates the network and the service.
     pub(crate) fn furnish(&self) -> Result<()> {
         self.cluster.network("app")?;
         let options =
@@ -59,12 +59,12 @@ impl Bed {
         self.cluster.service(&options, WHOAMI)
     }
 
-    /// Tells whoever waits what goes on.
+    /// Prints a progress message.
     pub(crate) fn step(&self, what: &str) {
         eprintln!("{what}");
     }
 
-    /// Waits until nothing of an earlier event is felt any more.
+    /// Waits until the cluster has fully recovered from earlier events.
     pub(crate) fn settle(&self) -> Result<()> {
         self.step("waiting for a cluster at rest");
         eventually("all nodes to be ready and to follow one leader", PATIENCE, || {
@@ -86,9 +86,9 @@ impl Bed {
         })
     }
 
-    /// The same, with a task on every node: the scheduler spreads new ones. It puts none on a node
-    /// that it has not heard for two seconds, as after a change of leaders; so it may take a second
-    /// roll-out.
+    /// Like [`Self::settle`], but also ensures a task on every node by replacing the tasks, which
+    /// the scheduler spreads. The scheduler skips a node that has been silent for two seconds, as
+    /// after a leader change, so a second roll-out may be needed.
     pub(crate) fn settle_spread(&self) -> Result<()> {
         self.settle()?;
         eventually("a task on every node", PATIENCE, || {
@@ -103,7 +103,7 @@ impl Bed {
         })
     }
 
-    /// Waits until exactly so many tasks run and none is on its way to its end.
+    /// Waits until exactly `count` tasks run, including any that are still shutting down.
     pub(crate) fn wait_for_replicas(&self, count: usize) -> Result<()> {
         self.cluster.wait_replaced(SERVICE, count, &BTreeSet::new(), PATIENCE)
     }
@@ -117,7 +117,7 @@ impl Bed {
         self.cluster.wait_replaced(SERVICE, old.len(), &old, PATIENCE)
     }
 
-    /// Changes the number of tasks, and waits until it is so.
+    /// Scales the service and waits until `count` tasks run.
     pub(crate) fn scale(&self, count: usize) -> Result<()> {
         self.cluster.meshctl("m1", &format!("service scale --detach {SERVICE}={count}"))?.ok()?;
         self.wait_for_replicas(count)
@@ -128,7 +128,7 @@ impl Bed {
         self.cluster.leader("m1")
     }
 
-    /// All nodes but one: their names.
+    /// Returns the names of all nodes except `node`.
     pub(crate) fn all_but(&self, node: &str) -> Vec<String> {
         let names = self.lab().nodes().into_iter().map(|node| node.name);
         names.filter(|name| name != node).collect()
@@ -150,12 +150,12 @@ impl Bed {
         })
     }
 
-    /// Load through all nodes.
+    /// Starts a load through all nodes.
     pub(crate) fn load(&self) -> Result<Load> {
         self.load_past("")
     }
 
-    /// Load through all nodes but one.
+    /// Starts a load through all nodes except `node`.
     pub(crate) fn load_past(&self, node: &str) -> Result<Load> {
         let nodes = self.lab().nodes().into_iter().filter(|one| one.name != node);
         let addresses: Vec<_> = nodes.map(|node| node.address).collect();
@@ -165,7 +165,7 @@ impl Bed {
         Ok(load)
     }
 
-    /// The resolver's process on a node.
+    /// Returns the PID of a node's resolver.
     pub(crate) fn resolver(&self, node: &str) -> Result<i32> {
         let control = self.lab().places().state_dir(node).join("dns");
         let control = control.display().to_string();
@@ -184,8 +184,8 @@ impl Bed {
     }
 }
 
-/// Puts this process's threads of a name before all others on the machine's processors: a client
-/// that waits for one itself would see gaps that are its own.
+/// Raises the scheduling priority of this process's threads with the given name. A client that has
+/// to wait for a CPU would measure its own delays as outages.
 pub(crate) fn put_first(name: &str) -> Result<()> {
     for thread in fs::read_dir("/proc/self/task").context("list threads")?.filter_map(Result::ok) {
         let is = fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
@@ -199,31 +199,32 @@ pub(crate) fn put_first(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// So that what goes before and after an event is seen to pass.
+/// Waits briefly, so that the load also covers the time before and after an event.
 pub(crate) fn pause() {
     thread::sleep(Duration::from_millis(500));
 }
 
-/// Does `work` while a node is away, and brings the node back whatever came of it.
+/// Runs `work`, which takes a node down, and restarts the node whether or not `work` succeeds.
 pub(crate) fn and_back<T>(lab: &Lab, node: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let done = work();
     lab.start(node)?;
     done
 }
 
-/// Kills a daemon; the time is that of the kill.
+/// Kills a node's daemon and returns the time of the kill.
 pub(crate) fn kill(lab: &Lab, node: &str) -> Result<Instant> {
     let begin = Instant::now();
     lab.end_daemon(node, DaemonSignal::Kill)?;
     Ok(begin)
 }
 
-/// By then every balancer must long have noticed that somebody is away, and tasks do not move yet.
+/// By this time every balancer must have long noticed that a node is down, but the node's tasks
+/// have not been moved yet.
 pub(crate) const NOTICED: Duration = Duration::from_secs(10);
 
-/// How long after `at` the last request began that went where nobody is: it failed, or its first
-/// packet was lost, which takes a client a second to notice. Some of them are told. What begins
-/// after `within` has other reasons.
+/// Returns how long after `at` the last request to an unreachable backend began. Such a request
+/// either failed, or lost its first packet, which a client retransmits after a second. The last few
+/// are printed. Requests that begin after `within` are ignored, as they have other causes.
 pub(crate) fn last_astray(report: &Report, at: Duration, within: Duration) -> Duration {
     const RETRY: Duration = Duration::from_millis(900);
     const TOLD_MAX: usize = 5;

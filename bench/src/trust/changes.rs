@@ -1,4 +1,4 @@
-//! What is changed on purpose, under load: roll-outs, the number of tasks, drained nodes.
+//! Planned changes under load: roll-outs, scaling, and draining a node.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use super::{
     figure::Figure,
 };
 
-/// Does it under load; no request may fail.
+/// Makes a change under load. The target is that no request fails.
 fn under_load(bed: &Bed, change: impl FnOnce() -> Result<()>) -> Result<Vec<Figure>> {
     let load = bed.load()?;
     let begin = Instant::now();

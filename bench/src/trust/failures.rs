@@ -1,4 +1,4 @@
-//! What fails: leaders, whole nodes, links, daemons, resolvers.
+//! Failures to inject: of leaders, whole nodes, links, daemons and resolvers.
 
 use std::{
     thread,
@@ -22,21 +22,22 @@ use super::{
     figure::Figure,
 };
 
-/// How long a link stays cut: noticed by all, and not yet a reason to move tasks.
+/// How long a link stays cut: long enough for all nodes to notice, but too short to move tasks.
 const CUT: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Requests that failed, without a promise: what was on its way to a dead node is lost.
+/// Counts the failed requests. There is no target, as requests in flight to a dead node are lost.
 fn failed(report: &Report) -> Figure {
     Figure::count("requests failed", report.failed.len(), report.requests.len())
 }
 
-/// Makes a network by `manager`'s API, as often as it takes, and forgets it again.
+/// Creates a network through `manager`'s API, retrying until that succeeds, and removes it again.
+/// Returns the time of the successful write.
 fn write(bed: &Bed, manager: &str) -> Result<Instant> {
     let mut attempts = 0;
     let written = eventually("a write", PATIENCE, || {
         attempts += 1;
-        // A name of its own: one that was told to fail may have been written all the same.
+        // Each attempt uses a new name, since a write that reported failure may still be committed.
         let body = json!({ "Name": format!("written-{attempts}"), "Driver": "overlay" });
         bed.lab().call(manager, "POST", "/networks/create", Some(&body))?;
         Ok(Instant::now())
@@ -168,7 +169,7 @@ pub(super) fn daemon_killed(bed: &Bed) -> Result<Vec<Figure>> {
         ensure!(said["Swarm"]["LocalNodeState"] == "active", "{}", said["Swarm"]);
         Ok(())
     })?;
-    // Rounds of the new daemon's own, which would undo what it does not know.
+    // Let the new daemon reconcile a few times, which would remove any state that it does not know.
     thread::sleep(Duration::from_secs(2));
     let (pings, lookups) = (pings.count()?, lookups.count()?);
     let report = load.stop()?;

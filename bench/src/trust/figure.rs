@@ -1,20 +1,20 @@
-//! A figure of one event, its target, and what many rounds of it come to.
+//! The figures of an event, their targets, and their statistics over many rounds.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// What a figure counts.
+/// The unit of a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Unit {
     /// Seconds.
     Seconds,
-    /// So many of so many.
+    /// A count out of this total.
     Of(usize),
     /// MiB.
     Mebibytes,
-    /// Hundredths of a core.
+    /// Percent of one core.
     Percent,
 }
 
@@ -22,13 +22,13 @@ pub(crate) enum Unit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Judged {
-    /// The one in the middle.
+    /// The median round.
     ByMedian,
-    /// All.
+    /// Every round.
     ByWorst,
 }
 
-/// The most that a figure may be.
+/// The maximum that is allowed for a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Target {
     most: f64,
@@ -50,9 +50,9 @@ impl Figure {
         Self { what, value: took.as_secs_f64(), unit: Unit::Seconds, target: None }
     }
 
-    /// So many of `of`.
+    /// A count out of the total `of`.
     pub(crate) fn count(what: &'static str, count: usize, of: usize) -> Self {
-        // Counts of a minute's requests are far from where this would round.
+        // A minute's requests are far too few to lose precision as `f64`.
         Self { what, value: count as f64, unit: Unit::Of(of), target: None }
     }
 
@@ -61,13 +61,13 @@ impl Figure {
         Self { what, value, unit, target: None }
     }
 
-    /// The median of many may be `most`.
+    /// Sets the target that the median of all rounds is at most `most`.
     pub(crate) fn median_at_most(mut self, most: f64) -> Self {
         self.target = Some(Target { most, judged: Judged::ByMedian });
         self
     }
 
-    /// None may be more than `most`.
+    /// Sets the target that no round exceeds `most`.
     pub(crate) fn at_most(mut self, most: f64) -> Self {
         self.target = Some(Target { most, judged: Judged::ByWorst });
         self
@@ -78,7 +78,7 @@ impl Figure {
         self.what
     }
 
-    /// Whether this one meets its target, however many are judged later.
+    /// Whether this single round meets the target, even if the target applies to the median.
     pub(crate) fn met(&self) -> bool {
         self.target.is_none_or(|target| self.value <= target.most)
     }
@@ -120,7 +120,7 @@ pub(crate) struct Row {
     worst: f64,
     met: Option<bool>,
     rounds: Vec<f64>,
-    /// What counts are of, over all rounds.
+    /// The total that the counts refer to, summed over all rounds.
     of: usize,
 }
 
@@ -147,7 +147,7 @@ impl Row {
         }
         let mut sorted = self.rounds.clone();
         sorted.sort_by(f64::total_cmp);
-        // Of an even number the upper one: never the more flattering of two.
+        // With an even number of rounds, take the upper middle value, which is the less flattering.
         self.median = sorted.get(sorted.len() / 2).copied().unwrap_or(f64::NAN);
         self.worst = sorted.last().copied().unwrap_or(f64::NAN);
         self.met = self.target.map(|Target { most, judged }| match judged {
@@ -205,7 +205,7 @@ impl Table {
         self.rows.iter().filter(|row| row.met == Some(false)).count()
     }
 
-    /// As a Markdown table.
+    /// Renders the figures as a Markdown table.
     pub(crate) fn markdown(&self) -> String {
         let head = "| what happens | figure | median | worst | all rounds | target | |\n\
                     |---|---|---|---|---|---|---|\n";

@@ -1,5 +1,5 @@
-//! `mesh-bench trust`: what users feel when something fails, or is changed, under 300 new
-//! connections a second; each event many times, beside its target.
+//! `mesh-bench trust`: measures how failures and changes affect users, under a load of 300 new
+//! connections a second. Each event is repeated many times and compared with its target.
 
 mod bed;
 mod changes;
@@ -23,7 +23,7 @@ const LAB: &str = "trust";
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Trust {
-    /// How often each event happens.
+    /// How many times each event happens.
     #[arg(long, default_value_t = 10)]
     rounds: usize,
     /// Only events whose name contains this.
@@ -37,7 +37,7 @@ pub(crate) struct Trust {
 /// Options of one event.
 #[derive(Debug, Args)]
 pub(crate) struct One {
-    /// The event; without it, the names of all.
+    /// The event to run. If it is omitted, all events are listed.
     name: Option<String>,
     /// A lab that is up, with service `web` of five tasks on network `app`, published on 8080.
     #[arg(long)]
@@ -47,7 +47,7 @@ pub(crate) struct One {
 /// Something that happens to a cluster.
 struct Event {
     name: &'static str,
-    /// Once, not in every round: it says the same each time.
+    /// Whether it runs only in the last round, because its result does not vary.
     once: bool,
     run: fn(&Bed) -> Result<Vec<Figure>>,
 }
@@ -56,7 +56,7 @@ const fn event(name: &'static str, run: fn(&Bed) -> Result<Vec<Figure>>) -> Even
     Event { name, once: false, run }
 }
 
-/// In this order a round has to spread tasks again only twice.
+/// In this order, a round has to spread the tasks over the nodes again only twice.
 const EVENTS: &[Event] = &[
     event("leader killed", failures::leader_killed),
     event("leader cut off", failures::leader_cut_off),
@@ -71,8 +71,7 @@ const EVENTS: &[Event] = &[
     Event { name: "idle, 30 s", once: true, run: upkeep::idle },
 ];
 
-/// One event in a lab that is up: what it came to as JSON, what goes on meanwhile as lines of
-/// standard error.
+/// Runs one event in a running lab. It prints the result as JSON, and progress on standard error.
 pub(crate) fn one(options: &One) -> Result<()> {
     let names: Vec<_> = EVENTS.iter().map(|event| event.name).collect();
     let event = EVENTS.iter().find(|event| options.name.as_deref() == Some(event.name));
@@ -88,7 +87,7 @@ pub(crate) fn one(options: &One) -> Result<()> {
     Ok(())
 }
 
-/// A lab that is gone when dropped.
+/// A guard that removes its lab when dropped.
 struct Guard(LabName);
 
 impl Drop for Guard {
@@ -125,7 +124,7 @@ pub(crate) fn run(options: &Trust) -> Result<()> {
                     figures.iter().for_each(|figure| eprintln!("   {figure}"));
                     table.add(event.name, &figures);
                 }
-                // The others' figures are worth having; this is told at the end, and not forgotten.
+                // Continue, since the other figures are still useful. The report lists this error.
                 Err(e) => {
                     let said = format!("round {round}, {}: {e:#}", event.name);
                     eprintln!("   ✗ {said}");
@@ -155,7 +154,7 @@ pub(crate) fn run(options: &Trust) -> Result<()> {
     fs::write(options.out.join("trust.json"), record).context("write trust.json")
 }
 
-/// Of the last minute: what else was at work on the machine is part of the figures.
+/// Returns the one-minute load average, since other work on the machine affects the figures.
 fn load_average() -> String {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().unwrap_or_default().to_owned()

@@ -1,4 +1,4 @@
-//! What the cluster does when nothing is asked of it: it heals its kernels, and idles.
+//! Measures what the cluster does on its own: how fast it repairs kernel state, and its idle cost.
 
 use std::{
     fs, thread,
@@ -18,7 +18,8 @@ use super::{
 /// How long idle daemons are watched.
 const WATCH: Duration = Duration::from_secs(30);
 
-/// Harms, and what holds when they are healed; lines of shell on the node.
+/// Each kind of damage: its name, a shell command that causes it on the node, and a shell command
+/// that succeeds once it is repaired.
 const HARMS: [(&str, &str, &str); 4] = [
     ("nft ruleset flushed: healed", "nft flush ruleset", "nft list ruleset | grep -q masquerade"),
     (
@@ -62,10 +63,11 @@ pub(super) fn kernel_harmed(bed: &Bed) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Processor time that a process used.
+/// Returns the CPU time that a process has used.
 fn used(pid: i32) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("read a process's times")?;
-    // After the name, which may hold anything: the state is field 3, the times are 14 and 15.
+    // The name may contain any character, so parse from its end. The state, which follows it, is
+    // field 3, and the times are fields 14 and 15.
     let fields = stat.rsplit(") ").next().unwrap_or_default();
     let ticks: u64 = fields
         .split(' ')
