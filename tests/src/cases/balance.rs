@@ -1,5 +1,5 @@
-//! What holds for both balancers. These cases run with eBPF nodes on this machine, and with IPVS
-//! nodes in virtual machines. Their labs have the nodes m1, w1 and w2.
+//! Behaviour that both load balancers share. These cases run with eBPF nodes on this machine, and
+//! with IPVS nodes in virtual machines. Their labs have the nodes m1, w1 and w2.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,18 +29,19 @@ group!("balance": algorithms_follow_their_models_and_change_live, flows_are_show
     a_restart_fails_no_request, a_lost_node_fails_no_new_request,
     connections_to_a_lost_node_are_reset);
 
-/// The published ports of whoami's HTTP and echo.
+/// The published ports of whoami's HTTP server and of its echo server.
 const HTTP: u16 = 8080;
 pub(super) const ECHO: u16 = 8007;
 const TASKS: [&str; 3] = ["web.1", "web.2", "web.3"];
-/// New connections a second where one emulated processor is all nodes, and the client too.
+/// New connections per second when one emulated processor runs all nodes and the client.
 const RATE_EMULATED: u32 = 50;
 
 /// A weight for each of [`TASKS`].
 type Weights = [usize; 3];
 const EQUAL: Weights = [1; 3];
 
-/// Service `web` with a task on each node, once every node leads to all of them.
+/// Creates the service `web` with a task on each node, and waits until every node forwards
+/// connections to all three tasks.
 pub(super) fn web(c: &Cluster, options: &str) -> Result<()> {
     let ports = format!("--publish {HTTP}:80 --publish {ECHO}:7");
     c.web(&format!("--replicas 3 --stop-grace-period 30s {ports} {options}"))?;
@@ -60,12 +61,12 @@ pub(super) fn web(c: &Cluster, options: &str) -> Result<()> {
     Ok(())
 }
 
-/// From the client to a node's published echo port.
+/// Returns the path from the client to a node's published echo port.
 pub(super) fn door(c: &Cluster, node: &str) -> Result<Door> {
     Ok(Door::outside(c, c.lab.node(node)?.address, ECHO))
 }
 
-/// From `web.1` to its service's VIP.
+/// Returns the path from `web.1` to the echo port at its own service's VIP.
 fn vip_door(c: &Cluster) -> Result<Door> {
     let app = field(&c.api("GET", "/networks/app")?, "Id")?;
     let service = c.api("GET", "/services/web")?;
@@ -75,7 +76,8 @@ fn vip_door(c: &Cluster) -> Result<Door> {
     Ok(Door { from: netns(c, &c.wait_running("web", 3)?[0])?, to: SocketAddrV4::new(vip, 7) })
 }
 
-/// Gives the client many more addresses: a hash of these misses one of three tasks once in 10^10.
+/// Gives the client 64 more source addresses. With that many, the chance that a source hash misses
+/// one of three tasks is below 1 in 10^10.
 fn sources(c: &Cluster) -> Result<Vec<Ipv4Addr>> {
     let first = Ipv4Addr::from_bits(CLIENT.to_bits() & !255 | 128);
     c.on("client", &["ip", "route", "replace", "local", &format!("{first}/26"), "dev", "lo"])?
@@ -83,7 +85,7 @@ fn sources(c: &Cluster) -> Result<Vec<Ipv4Addr>> {
     Ok((0..64).map(|n| Ipv4Addr::from_bits(first.to_bits() + n)).collect())
 }
 
-/// How often each of [`TASKS`] is among these.
+/// Counts how often each of [`TASKS`] occurs in `tasks`.
 fn shares<'a>(tasks: impl IntoIterator<Item = &'a String>) -> [usize; 3] {
     let tasks: Vec<_> = tasks.into_iter().collect();
     TASKS.map(|name| tasks.iter().filter(|task| **task == name).count())
@@ -97,7 +99,7 @@ pub(super) fn all_go_on(calls: &[Call]) -> Result<()> {
     calls.iter().try_for_each(Call::echo)
 }
 
-/// Changes algorithm and weights, and waits for nothing.
+/// Changes the algorithm and the weights, without waiting for the change to take effect.
 pub(super) fn balance_by(c: &Cluster, algorithm: &str, weights: Weights) -> Result<()> {
     let weights = TASKS.iter().zip(weights).map(|(task, n)| format!("--lb-weight {task}={n} "));
     let weights: String = weights.collect();
@@ -105,20 +107,21 @@ pub(super) fn balance_by(c: &Cluster, algorithm: &str, weights: Weights) -> Resu
     Ok(())
 }
 
-/// One door, with the connections that are open there all the time.
+/// One path to the service, with the connections that stay open on it throughout the case.
 struct Trial {
     door: Door,
     held: Vec<Call>,
-    /// The addresses that its caller has to choose from.
+    /// The additional source addresses that the caller can use.
     sources: Vec<Ipv4Addr>,
 }
 
-/// What an algorithm does with these weights. None is passed by chance, or by the one before it.
+/// Checks that the balancer behaves as an algorithm should with the given weights. No check can
+/// pass by chance, or while the algorithm of the previous step is still in effect.
 type Model = fn(&Trial, Weights) -> Result<()>;
 
 fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
     const STEPS: [(&str, Weights, Model); 7] = [
-        // First, while IPVS remembers few closed connections.
+        // Least-connections comes first, while IPVS still tracks few closed connections.
         ("least-connections", EQUAL, to_the_least_loaded),
         ("least-connections", [1, 2, 3], to_the_least_loaded),
         ("round-robin", [1, 2, 3], |trial, _| in_turn(trial, EQUAL)),
@@ -140,7 +143,7 @@ fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
             let what = format!("{algorithm} with weights {weights:?} {}", trial.door);
             eventually(&what, SOON, || model(trial, weights))?;
             all_go_on(&trial.held).with_context(|| format!("after the change to {what}"))?;
-            // So that each algorithm has one of its own to leave to the others.
+            // Each algorithm opens one connection that must survive the later algorithms.
             trial.held.push(trial.door.call()?);
         }
     }
@@ -153,7 +156,7 @@ fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In every round each task has as many turns as its weight.
+/// Checks that in every round each task gets as many connections as its weight.
 fn in_turn(trial: &Trial, weights: Weights) -> Result<()> {
     let answers = trial.door.answers(24)?;
     let mut rounds = answers.windows(weights.iter().sum());
@@ -161,8 +164,8 @@ fn in_turn(trial: &Trial, weights: Weights) -> Result<()> {
     Ok(())
 }
 
-/// Each connection goes to a task with the fewest open ones for its weight: also after one task has
-/// lost its own, which no algorithm that takes turns would notice.
+/// Checks that each connection goes to a task with the fewest open connections for its weight. This
+/// must also hold after one task's connections are closed, which round robin would not notice.
 fn to_the_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
     let mut calls: Vec<Call> = Vec::new();
     for emptied in [None, Some(TASKS[2]), Some(TASKS[1])] {
@@ -173,7 +176,7 @@ fn to_the_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
             let open = shares(calls.iter().chain(&trial.held).map(|call| &call.task));
             let call = trial.door.call()?;
             let chosen = TASKS.iter().position(|task| *task == call.task).context("a stranger")?;
-            // IPVS counts 256 closed connections as an open one, so it may be off by one.
+            // IPVS counts 256 closed connections as one open connection, so it may be off by one.
             let least = |other: usize| {
                 open[chosen].saturating_sub(1) * weights[other] <= open[other] * weights[chosen]
             };
@@ -184,7 +187,8 @@ fn to_the_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
     calls.into_iter().try_for_each(|call| call.hang_up().map(drop))
 }
 
-/// One address has one task, whatever its port; and not all addresses have the same.
+/// Checks that a source address always reaches the same task, whatever its port, and that the
+/// addresses do not all reach the same task.
 fn by_address(trial: &Trial, _: Weights) -> Result<()> {
     let own = trial.door.answers(16)?;
     ensure!(own.iter().all(|task| *task == own[0]), "one address is answered by {own:?}");
@@ -202,10 +206,12 @@ fn by_address(trial: &Trial, _: Weights) -> Result<()> {
     Ok(())
 }
 
-/// One port has one task, whenever it calls; the heaviest task has most ports, but not all.
+/// Checks that a source port always reaches the same task, and that the task with the highest
+/// weight gets most of the ports but not all.
 fn by_flow(trial: &Trial, weights: Weights) -> Result<()> {
     const PORTS: u16 = 40;
-    /// Below those that the kernel gives out. Each try has others, and so another throw.
+    /// Selects source ports below the kernel's ephemeral range. Each attempt uses different ports,
+    /// so a retry draws a new sample.
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 200 * PORTS;
     let ask = |port| {
@@ -221,7 +227,7 @@ fn by_flow(trial: &Trial, weights: Weights) -> Result<()> {
     Ok(())
 }
 
-/// `service lb` has each task's state and weight, and the flows that all nodes gave to it.
+/// `service lb` shows each task's state and weight, and its flows summed over all nodes.
 pub(super) fn flows_are_shown(c: &Cluster) -> Result<()> {
     web(c, "--lb weighted --lb-weight web.2=2 --lb-weight web.3=3")?;
     let mut calls = door(c, "m1")?.calls(6)?;
@@ -248,7 +254,8 @@ pub(super) fn flows_are_shown(c: &Cluster) -> Result<()> {
     all_go_on(&kept)
 }
 
-/// Two nodes have one address, as behind a router with several paths, and the route changes.
+/// Two nodes share one address, as behind a multipath router. Open connections survive when the
+/// route moves from one node to the other.
 fn a_connection_goes_on_at_another_node(c: &Cluster) -> Result<()> {
     const SHARED: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 80);
     let ip = |machine: &str, line: String| {
@@ -278,7 +285,8 @@ fn a_connection_goes_on_at_another_node(c: &Cluster) -> Result<()> {
     ip("router", format!("route del {SHARED}")).map(drop)
 }
 
-/// Runs `change` under a load through these nodes; it is given the load, for its clock.
+/// Runs `change` while requests go through `nodes`. `change` receives the load so that it can read
+/// the load's clock.
 pub(super) fn under_load<T>(
     c: &Cluster,
     nodes: &[&str],
@@ -303,7 +311,8 @@ pub(super) fn a_roll_out_fails_no_request(c: &Cluster) -> Result<()> {
     under_load(c, ALL, |_| roll(c, "m1", options))?.0.none_failed()
 }
 
-/// By source hash all of the load is on the task that drains. It keeps what is open there.
+/// The source hash puts the whole load on the task that is drained. The connection that is already
+/// open to that task keeps working.
 pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
     web(c, "--lb source-hash")?;
     let door = door(c, "w1")?;
@@ -316,7 +325,7 @@ pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
             ensure!(door.call()?.node != node, "they go to {node}");
             Ok(())
         })?;
-        // Longer than a task without connections takes to end.
+        // Hold the connection for longer than a task without connections takes to stop.
         for _ in 0..2 {
             pause();
             held.echo().context("while its task drains")?;
@@ -333,7 +342,7 @@ pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
     drained?.0.none_failed()
 }
 
-/// Waits until a node's daemon drives its balancer: a new task is reached through it.
+/// Waits until a node's daemon updates its balancer: adds a task and reaches it through that node.
 pub(super) fn follows_changes(c: &Cluster, node: &str) -> Result<()> {
     let door = door(c, node)?;
     c.scale("web", 4)?;
@@ -344,7 +353,8 @@ pub(super) fn follows_changes(c: &Cluster, node: &str) -> Result<()> {
     })
 }
 
-/// By round robin a connection that the balancer forgot would go to another task.
+/// The case uses round robin because a connection that the balancer forgot would then move to
+/// another task and fail.
 fn a_restart_fails_no_request(c: &Cluster) -> Result<()> {
     web(c, "--lb round-robin")?;
     let held = door(c, "w1")?.calls(6)?;
@@ -359,8 +369,9 @@ fn a_restart_fails_no_request(c: &Cluster) -> Result<()> {
     report.none_failed()
 }
 
-/// What the node's task was answering is lost with it. Every later request is answered: one that
-/// is sent there before the others know tries again, and then gets another task.
+/// Requests in flight to the crashed node's task are lost. Every later request is answered: if it
+/// goes to that node before the others notice the crash, the client retransmits its SYN and gets
+/// another task.
 pub(super) fn a_lost_node_fails_no_new_request(c: &Cluster) -> Result<()> {
     const OTHERS: &[&str] = &["m1", "w1"];
     web(c, "--lb round-robin")?;
@@ -387,7 +398,7 @@ pub(super) fn a_lost_node_fails_no_new_request(c: &Cluster) -> Result<()> {
     kept
 }
 
-/// The client learns that its connection is over, and the connections to other nodes go on.
+/// Clients of the lost node's task receive a reset, while connections to other nodes continue.
 fn connections_to_a_lost_node_are_reset(c: &Cluster) -> Result<()> {
     web(c, "--lb round-robin")?;
     let caller = c.running("web")?.into_iter().find(|task| task.node != "w2");
@@ -410,5 +421,5 @@ fn connections_to_a_lost_node_are_reset(c: &Cluster) -> Result<()> {
     reset
 }
 
-/// A request that takes longer had its SYN sent again (RFC 6298).
+/// A request that takes longer than this had its SYN retransmitted (RFC 6298).
 const SENT_AGAIN: Duration = Duration::from_secs(1);

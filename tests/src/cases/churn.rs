@@ -1,5 +1,5 @@
-//! Whoever dies when, and whatever is taken away or comes back: in the end the nodes hold what
-//! should be, nothing else, and no address has two owners.
+//! Kills daemons at arbitrary moments, and removes nodes and brings them back. In the end the nodes
+//! must hold exactly the desired state, and no address may have two owners.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,14 +23,15 @@ use crate::{
 group!("churn": fifty_kills_leak_nothing, a_removed_node_comes_back_with_its_old_state,
     a_removed_node_comes_back_wiped, leader_kills_and_partitions_keep_one_owner);
 
-/// How often a daemon is killed.
+/// The number of times that a daemon is killed.
 const KILLS: usize = 50;
-/// A task that ends all the time, and is started again.
+/// The command of a task that keeps exiting and being restarted.
 const BRIEF: &str = "sleep 1";
-/// How long a cluster may take to settle when nobody harms it any more.
+/// How long a cluster may take to converge after the last fault.
 const SETTLED: Duration = Duration::from_secs(40);
 
-/// Dice from `MESH_TESTS_SEED`, or new ones; the seed is printed in any case.
+/// Returns a random number generator, seeded from `MESH_TESTS_SEED` or else from the clock. The
+/// seed is always printed, so that a run can be repeated.
 pub(super) fn dice() -> Result<Dice> {
     let given = env::var("MESH_TESTS_SEED").ok().map(|seed| seed.parse());
     let now = || SystemTime::UNIX_EPOCH.elapsed().map_or(1, |now| now.subsec_nanos().into());
@@ -39,9 +40,9 @@ pub(super) fn dice() -> Result<Dice> {
     Ok(Dice::new(seed))
 }
 
-/// Prints what a node holds of tasks, without what differs from time to time: `D` is its state
-/// directory, `G` its cgroup, `PINS` its pins. Version 1 of cgroups has the same below each
-/// controller.
+/// A script that prints the resources that a node holds for tasks, omitting values that vary over
+/// time. `D` is the node's state directory, `G` its cgroup and `PINS` its directory of BPF pins.
+/// With cgroup v1 the same hierarchy exists under each controller.
 const HELD: &str = r#"
 echo links; ip -br link | grep -oE '^(mv|mesh-)[0-9a-z]*' | sort
 echo namespaces; ip netns list-id | wc -l
@@ -67,7 +68,7 @@ echo files; (cd $D && find . -not -path './raft*' -not -path './*.new' -not -pat
 grep -oE '"ino":[0-9]+' $D/leases.json 2> /dev/null; true
 "#;
 
-/// Of each node, what [`HELD`] prints.
+/// Returns the output of [`HELD`] for each node.
 pub(super) fn held(c: &Cluster) -> Result<BTreeMap<String, String>> {
     let places = c.lab.places();
     let of = |node: mesh_lab::Member| {
@@ -95,12 +96,14 @@ pub(super) fn same(
     Ok(())
 }
 
-/// Who has which address, as the kernels say: the local entries of every node's endpoint map, and
-/// the interfaces in its tasks. Fails if two nodes, or two tasks, have one. Addresses that every
-/// node has for itself are left out.
+/// Checks that no address belongs to two nodes or two tasks, and returns the number of entries
+/// checked. The owners come from the kernels: from the local entries of every node's endpoint map,
+/// and from the interfaces in its tasks. Node-local addresses are skipped, because every node uses
+/// the same ones.
 ///
 /// # Errors
-/// When an address has two owners, or a kernel cannot be read.
+///
+/// Fails if an address has two owners, or if a kernel's state cannot be read.
 pub fn one_owner(c: &Cluster) -> Result<usize> {
     let mut owner: BTreeMap<String, String> = BTreeMap::new();
     for node in c.lab.nodes() {
@@ -116,13 +119,14 @@ pub fn one_owner(c: &Cluster) -> Result<usize> {
         let (map, interfaces) = said.split_once('\n').unwrap_or((&said, ""));
         let mut found: Vec<(String, String)> = Vec::new();
         for entry in list(&serde_json::from_str(map).context("bpftool's JSON")?) {
-            // It went while bpftool read the map.
+            // The entry was deleted while bpftool read the map.
             if entry["value"]["error"].is_string() {
                 continue;
             }
             let value = bytes(&entry["value"])?;
             let key = bytes(&entry["key"])?;
-            // Address 0..16, VNI at 56, link at 60 (`mesh_ebpf_abi::Endpoint`).
+            // `mesh_ebpf_abi::Endpoint` has the address in bytes 0..16, the VNI at offset 56 and
+            // the link at offset 60.
             let (vni, link) = (number(&value, 56)?, number(&value, 60)?);
             if vni != 0 && link != 0 {
                 let address = format!("{}.{}.{}.{}", value[12], value[13], value[14], value[15]);
@@ -159,7 +163,7 @@ fn number(bytes: &[u8], at: usize) -> Result<u32> {
     Ok(u32::from_ne_bytes(word.try_into()?))
 }
 
-/// One thing that a user does. It may be refused: daemons are dying.
+/// Runs one random user command. The command may fail, because daemons are being killed.
 fn act(c: &Cluster, dice: &mut Dice, number: u64) -> Result<()> {
     let first = usize::try_from(dice.below(3))?;
     let service = format!("s{}", dice.below(4));
@@ -185,7 +189,7 @@ fn act(c: &Cluster, dice: &mut Dice, number: u64) -> Result<()> {
     let mut result = Ok(());
     for manager in managers {
         result = c.meshctl(manager, &line)?.ok().map(drop);
-        // Another one answers while that is dead.
+        // If this manager is dead, try the next one.
         if !matches!(&result, Err(e) if e.to_string().contains("Connection refused")) {
             break;
         }
@@ -193,9 +197,9 @@ fn act(c: &Cluster, dice: &mut Dice, number: u64) -> Result<()> {
     result
 }
 
-/// Kills daemons at random moments, each of which is started again at once, and may be killed
-/// while it starts. A manager only when two things were `done` since the last one was: without
-/// a majority all the time nothing would come and go.
+/// Kills daemons at random moments. Each is restarted at once, and may be killed again while it
+/// starts. A manager is killed only after `done` has counted two more commands since the last
+/// manager was killed. Otherwise the cluster would never have a quorum, and nothing would change.
 fn kill_at_random(c: &Cluster, dice: &mut Dice, done: &AtomicUsize) -> Result<()> {
     let nodes = c.lab.nodes();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
@@ -211,19 +215,19 @@ fn kill_at_random(c: &Cluster, dice: &mut Dice, done: &AtomicUsize) -> Result<()
                 let rows = c.lab.ps();
                 let row = rows.iter().find(|row| row.name == name).context("no such node")?;
                 let pid = row.pid.context("it is dead")?;
-                // Without the lab's lock, which is held while a daemon starts.
+                // Signal the process directly: the lab's lock is held while a daemon starts.
                 c.on("router", &["kill", "-KILL", &pid.to_string()])?.ok()?;
                 done_then = if manager { done } else { done_then };
                 Ok((name, pid))
             })?;
             scope.spawn(move || {
-                // One that is dying still counts as running, and would not be started.
+                // A dying daemon still counts as running, so `start` would do nothing.
                 let _ = eventually("its end", SOON, || {
                     let same = |row: &mesh_lab::Row| row.name == node && row.pid == Some(killed);
                     ensure!(!c.lab.ps().iter().any(same), "{killed} is still there");
                     Ok(())
                 });
-                // It may be killed before it answers.
+                // The start can fail, because the daemon may be killed again before it answers.
                 let _ = c.lab.start(node);
             });
         }
@@ -231,7 +235,7 @@ fn kill_at_random(c: &Cluster, dice: &mut Dice, done: &AtomicUsize) -> Result<()
     })
 }
 
-/// What runs is what should: every service has its tasks, and no node has another.
+/// Checks that every service has its desired tasks, and that no node runs an unknown task.
 fn converged(c: &Cluster) -> Result<()> {
     let services = c.api("GET", "/services?status=true")?;
     let mut wanted: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -265,7 +269,7 @@ fn converged(c: &Cluster) -> Result<()> {
         let missing: Vec<_> = wanted.difference(&there).collect();
         ensure!(missing.is_empty(), "{} lacks {missing:?}", node.name);
         for extra in there.difference(&wanted) {
-            // Of the services whose tasks end all the time.
+            // An extra task may belong to a service whose tasks keep exiting.
             let known = list(&tasks).iter().any(|task| task["ID"] == extra.as_str());
             ensure!(known, "{} runs {extra}, which nobody knows", node.name);
         }
@@ -273,7 +277,7 @@ fn converged(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The tasks of a node whose process runs.
+/// Returns the ids of a node's tasks whose process is running.
 fn alive(tasks: &Path) -> Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     let Ok(entries) = fs::read_dir(tasks) else { return Ok(found) };
@@ -376,7 +380,7 @@ fn leader(c: &Cluster) -> Result<String> {
     field(&leader["Description"], "Hostname")
 }
 
-/// Tasks come and go all the while.
+/// The service is scaled during each fault, so addresses are leased and released throughout.
 fn leader_kills_and_partitions_keep_one_owner(c: &Cluster) -> Result<()> {
     c.web("--replicas 5 --publish 8080:80 --stop-grace-period 1s")?;
     owners_stay_single(c, || {
@@ -400,7 +404,8 @@ fn leader_kills_and_partitions_keep_one_owner(c: &Cluster) -> Result<()> {
         let wrote = eventually("a write by the majority", SOON, || {
             c.meshctl("m2", "service scale --detach web=9")?.ok()
         })
-        // Tasks of silent nodes are replaced while those run on behind the partition.
+        // The majority replaces the tasks of unreachable nodes, while the old tasks keep running
+        // behind the partition.
         .and_then(|_| {
             eventually("the majority to run nine", SETTLED, || {
                 let tasks = c.lab.call("m2", "GET", "/tasks", None)?;
@@ -441,10 +446,10 @@ fn join(c: &Cluster, node: &str) -> Result<()> {
     })
 }
 
-/// Takes `w2` out while its daemon is dead and its tasks run on, and fills the small network anew,
-/// so that its tasks' addresses are others'. Returns those addresses.
+/// Removes `w2` from the cluster while its daemon is dead and its tasks still run. Then refills the
+/// small network, so that other tasks get the addresses of those on `w2`. Returns these addresses.
 fn remove_w2(c: &Cluster) -> Result<BTreeSet<String>> {
-    // Thirteen addresses for tasks: a gateway and a virtual address take two of fifteen less one.
+    // The /28 has 14 host addresses. The gateway and the VIP take two, which leaves 12 for tasks.
     c.network("--subnet 10.66.0.0/28 small")?;
     c.service("--name web --replicas 8 --network small --publish 8080:80", WHOAMI)?;
     let old: BTreeSet<String> = c
@@ -468,10 +473,11 @@ fn remove_w2(c: &Cluster) -> Result<BTreeSet<String>> {
     Ok(old)
 }
 
-/// Its tasks ended, its kernel empty of them, and nobody was ever answered by them.
+/// The returning node stops its stale tasks and removes their links from its kernel. No request
+/// reaches those tasks in the meantime.
 fn a_removed_node_comes_back_with_its_old_state(c: &Cluster) -> Result<()> {
     let tried = remove_w2(c).and_then(|old| comes_back(c, &old));
-    // For the next case, whatever became of this one.
+    // Rejoin w2 for the next case, whether or not this case passed.
     c.lab.start("w2")?;
     if state_of(c, "w2")? != "inactive" {
         c.meshctl("w2", "swarm leave --force")?.ok()?;
@@ -484,7 +490,7 @@ fn comes_back(c: &Cluster, old: &BTreeSet<String>) -> Result<()> {
     let w2 = c.lab.member("w2")?.address;
     let others: Vec<_> =
         c.lab.nodes().iter().map(|node| node.address).filter(|address| *address != w2).collect();
-    // Its stale tasks run, and could send; nobody takes it.
+    // The stale tasks on w2 still run and could send packets, which no node may accept.
     let tasks = c.lab.places().state_dir("w2").join("tasks");
     ensure!(!alive(&tasks)?.is_empty(), "the stale tasks have ended already: nothing is tried");
     let load = Load::through(c, &others, 8080, RATE)?;

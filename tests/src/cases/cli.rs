@@ -1,4 +1,4 @@
-//! Both command lines: the same verbs, one API.
+//! `meshctl` and the stock CLI offer the same commands over the same API.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -45,7 +45,7 @@ fn the_stock_client_does_it_all(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Every flag of the verbs that make things, through both clients, gives one and the same.
+/// Both clients create the same objects from the flags of `network create` and `service create`.
 fn both_make_the_same(c: &Cluster) -> Result<()> {
     let network = "network create --driver overlay --attachable --internal --label a=b \
         --opt com.docker.network.driver.mtu=1400";
@@ -79,7 +79,7 @@ fn both_make_the_same(c: &Cluster) -> Result<()> {
         ensure!(networks[0][key] == networks[1][key], "{key}: {networks:?}");
     }
     ensure!(networks[0]["Internal"] == true && networks[0]["Labels"]["a"] == "b", "{networks:?}");
-    // What differs on purpose has its number in it.
+    // Names and ports differ on purpose, by the client's index. Normalize them and the network id.
     let alike = |value: &Value, network: &Value| {
         let id = network["Id"].as_str().unwrap_or_default();
         value.to_string().replace(id, "NETWORK")
@@ -110,7 +110,7 @@ fn both_make_the_same(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The flags of `service update` leave the same spec, whichever client is given them.
+/// The flags of `service update` produce the same spec with either client.
 fn both_change_the_same(c: &Cluster) -> Result<()> {
     for network in ["old", "new"] {
         c.meshctl("m1", &format!("network create {network}"))?.ok()?;
@@ -134,7 +134,7 @@ fn both_change_the_same(c: &Cluster) -> Result<()> {
         for line in ["Service Mode:", "Image:", "host2", "PublishedPort = 8131"] {
             ensure!(pretty.contains(line), "{program} lacks {line}:\n{pretty}");
         }
-        // Which of them is left out and which is 0 is each client's own.
+        // The clients differ in whether they omit this field or send 0.
         spec["TaskTemplate"]["ForceUpdate"] = Value::Null;
         specs.push(spec);
         c.meshctl("m1", "service rm svc")?.ok()?;
@@ -181,7 +181,8 @@ fn both_show_the_same(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Each says what it does, and takes back what the last update did: here each other's.
+/// Each client reports the rollback and reverts the last update. Here the second rollback reverts
+/// the first, which the other client made.
 fn both_roll_back(c: &Cluster) -> Result<()> {
     let policy = "--update-parallelism 0 --update-monitor 1s --rollback-parallelism 0 \
                   --rollback-monitor 1s";
@@ -202,7 +203,8 @@ fn both_roll_back(c: &Cluster) -> Result<()> {
         let line = "service rollback web";
         let said = if ours { c.meshctl("m2", line)? } else { c.docker("m2", line)? }.ok()?;
         ensure!(said.contains("rollback: manually requested rollback"), "{said}");
-        // The stock client is silent where the manager finds it first, and may be done before.
+        // The stock CLI does not report convergence if the manager completes the rollback first. It
+        // may also return before the rollback is complete.
         ensure!(said.contains("converged") || !ours, "{said}");
         eventually("the end of the rollback", SOON, || {
             ensure!(shown()? == (env.into(), "rollback_completed".into()), "{:?}", shown()?);
@@ -216,7 +218,8 @@ fn both_roll_back(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service update --rollback --force web")?.refused(&["--rollback"])
 }
 
-/// Whoever comes second looks again: no change is lost, and nobody is bothered.
+/// A client that loses the race rereads the service and retries, so no change is lost and no user
+/// sees an error.
 fn updates_at_the_same_time_all_happen(c: &Cluster) -> Result<()> {
     c.service("--name web --replicas 1", "sleep infinity")?;
     let names = ["A", "B", "C", "D"];
@@ -257,7 +260,7 @@ fn formats(c: &Cluster) -> Result<()> {
     c.web("--replicas 1")?;
     for line in ["node ls", "network ls", "service ls", "service ps web"] {
         let text = c.meshctl("m1", &format!("{line} --format json"))?.ok()?;
-        // One object a line, as Docker prints them.
+        // The output has one object per line, as Docker's does.
         for object in text.lines() {
             let json: Value =
                 serde_json::from_str(object).with_context(|| format!("{line}: {text}"))?;
@@ -271,7 +274,7 @@ fn formats(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The stock client's own fields and functions: letter by letter what it prints.
+/// With the stock CLI's template fields and functions, `meshctl` prints exactly the same text.
 fn both_format_the_same(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80 --label tier=front")?;
     let node = "{{.ID}} {{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}} \
@@ -306,7 +309,8 @@ fn both_format_the_same(c: &Cluster) -> Result<()> {
         let words: Vec<&str> = line.split(' ').chain(["--format", format]).collect();
         let said = |program| -> Result<Vec<String>> {
             let said = c.client(program, "m1", &words)?.ok()?;
-            // Go's JSON is fit for HTML. In which order things are listed is each client's own.
+            // Go's JSON encoder escapes `>` for HTML, and the clients list objects in different
+            // orders.
             let said = said.replace(r"\u003e", ">");
             let mut lines: Vec<_> = said.lines().map(|line| line.trim().to_owned()).collect();
             lines.sort();
@@ -343,7 +347,7 @@ fn filters_and_formats_are_checked(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A service that fits on no node.
+/// The command that creates a service which no node can run.
 const LOST: &str = "service create --detach --name lost --constraint node.hostname==nowhere \
                     --runtime process -- sleep 600";
 
@@ -415,7 +419,7 @@ fn shells_learn_names(c: &Cluster) -> Result<()> {
         ("volume rm ''", &["things"]),
         ("lab node ''", &["router"]),
     ] {
-        // On a busy machine some names come too late.
+        // On a busy machine, completion may time out before it has all the names.
         eventually("names", SOON, || {
             let told = ask(words, 3)?;
             let known = |name: &&str| told.lines().any(|line| line == *name);
@@ -450,7 +454,8 @@ fn unknown_flags_are_refused_by_name(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service inspect x")?.refused(&["x"])
 }
 
-/// Values for flags of `service create` that may not work yet; --log-opt alone is not even sent.
+/// Sample values for flags of `service create` that may not be implemented yet. `--log-opt` is
+/// missing because the client does not send it on its own.
 const VALUES: &[(&str, &str)] = &[
     ("--cap-add", "NET_ADMIN"),
     ("--cap-drop", "ALL"),
@@ -488,7 +493,8 @@ const VALUES: &[(&str, &str)] = &[
     ("--user", "1"),
 ];
 
-/// What the table has as due or refused is not taken and forgotten when the stock client sends it.
+/// If `surface.txt` lists a flag as due or refused, the daemon must refuse it from the stock CLI
+/// too, and not silently ignore it.
 fn what_is_due_is_refused_to_docker_too(c: &Cluster) -> Result<()> {
     let table = include_str!("../../surface.txt");
     let verb = table.split("\n\n").flat_map(str::lines);

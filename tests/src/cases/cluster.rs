@@ -1,4 +1,4 @@
-//! Forming a cluster, and what nodes say of it.
+//! Forming a cluster, and what the nodes report about it.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, SOON, eventually, list};
 group!("cluster": ready_in_time, managers_and_one_leader, a_follower_forwards_writes, daemon_killed,
     a_new_leader_after_a_crash);
 
-/// The promise of issue and README: five nodes Ready in under 10 s.
+/// The README promises that five nodes are Ready in under 10 s.
 fn ready_in_time(c: &Cluster) -> Result<()> {
     ensure!(c.up_took < Duration::from_secs(10), "the lab took {:?}", c.up_took);
     let nodes = c.api("GET", "/nodes")?;
@@ -34,7 +34,7 @@ fn managers_and_one_leader(c: &Cluster) -> Result<()> {
 fn a_follower_forwards_writes(c: &Cluster) -> Result<()> {
     for (manager, network) in [("m1", "by1"), ("m2", "by2"), ("m3", "by3")] {
         c.meshctl(manager, &format!("network create --driver overlay {network}"))?.ok()?;
-        // Whoever wrote it reads it at once.
+        // The manager that took the write can read the result at once.
         c.meshctl(manager, &format!("network inspect {network}"))?.ok()?;
     }
     eventually("all networks on every manager", SOON, || {
@@ -47,7 +47,8 @@ fn a_follower_forwards_writes(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Tasks and packets need no daemon; and a daemon that comes back finds them again.
+/// Tasks keep running and packets keep flowing without a daemon. The restarted daemon adopts the
+/// same tasks.
 fn daemon_killed(c: &Cluster) -> Result<()> {
     c.web("--replicas 5 --publish 8080:80")?;
     let before = c.wait_running("web", 5)?;

@@ -1,4 +1,4 @@
-//! The CNI plugin, called as runtimes call it, for namespaces that are no tasks.
+//! The CNI plugin, called as container runtimes call it, for namespaces that are not tasks.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,7 @@ pub(super) struct Container<'a> {
     pub(super) node: &'a str,
     pub(super) id: String,
     process: Child,
-    /// The plugin that its runtime calls.
+    /// The path of the plugin that the container's runtime calls.
     pub(super) plugin: PathBuf,
 }
 
@@ -38,7 +38,7 @@ impl Drop for Container<'_> {
 }
 
 impl<'a> Container<'a> {
-    /// One that answers HTTP on port 80.
+    /// Starts a container that serves HTTP on port 80.
     pub(super) fn new(c: &'a Cluster, node: &'a str, id: &str) -> Result<Self> {
         let meshctl = c.lab.meshctl().to_string_lossy();
         Self::running(c, node, id, &[&meshctl, "whoami", "--http", "80"])
@@ -61,14 +61,14 @@ impl<'a> Container<'a> {
         format!("/proc/{}/ns/net", self.process.id())
     }
 
-    /// Calls the plugin for `eth0` on `app`, unless `more` or `env` say otherwise.
+    /// Calls the plugin for `eth0` on the network `app`, unless `more` or `env` override these.
     pub(super) fn call(&self, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
         let netns = self.netns();
         let own = [("CNI_CONTAINERID", &*self.id), ("CNI_IFNAME", "eth0"), ("CNI_NETNS", &netns)];
         call_plugin(self.c, &self.plugin, self.node, verb, more, &[&own, env].concat())
     }
 
-    /// The result of an ADD that works.
+    /// Calls ADD, which must succeed, and returns its result.
     pub(super) fn add(&self, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
         let result = self.call("ADD", more, env)?;
         ensure!(result["code"].is_null(), "ADD of {}: {result}", self.id);
@@ -85,7 +85,7 @@ impl<'a> Container<'a> {
         Ok(said.trim().to_owned())
     }
 
-    /// Waits until a name has this address, and that answers.
+    /// Waits until `name` resolves to `address`, and that address answers an HTTP request.
     pub(super) fn reaches(&self, name: &str, address: &str) -> Result<()> {
         eventually(&format!("{} to reach {name}", self.id), SOON, || {
             let found = self.resolve(name)?;
@@ -94,7 +94,8 @@ impl<'a> Container<'a> {
         })
     }
 
-    /// CHECK finds what `harm` did to `eth0`, until that is repaired.
+    /// Breaks `eth0` with the command `harm`. CHECK must report the damage, and pass after the
+    /// repair.
     fn is_checked_and_healed(&self, harm: &str, earlier: &Value) -> Result<()> {
         eventually("CHECK to come before the repair", SOON, || {
             self.run(harm)?.ok()?;
@@ -108,14 +109,15 @@ impl<'a> Container<'a> {
     }
 }
 
-/// Beside the other binaries; where only those were copied elsewhere, the one of this tree.
+/// Returns the plugin's path, next to the other binaries. If those were copied elsewhere without
+/// the plugin, returns the plugin built in this source tree.
 pub(super) fn plugin(c: &Cluster) -> PathBuf {
     let beside = c.lab.meshctl().with_file_name("mesh-cni");
     let built = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/debug/mesh-cni");
     if beside.exists() { beside } else { built.into() }
 }
 
-/// What the plugin says: a result, an error, or null.
+/// Calls the plugin and returns its output: a result, an error, or null.
 fn call(c: &Cluster, node: &str, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
     call_plugin(c, &plugin(c), node, verb, more, env)
 }
@@ -153,13 +155,13 @@ pub(super) fn refused(said: Value, code: u64, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// The last address of a result, without its prefix length.
+/// Returns the last address of a CNI result, without its prefix length.
 pub(super) fn address(result: &Value) -> Result<String> {
     let ip = result["ips"].as_array().and_then(|ips| ips.last()).context("no address")?;
     Ok(field(ip, "address")?.split('/').next().unwrap_or_default().to_owned())
 }
 
-/// The containers that `network inspect` shows.
+/// Returns the ids of the containers that `network inspect` shows.
 pub(super) fn attached(c: &Cluster, network: &str) -> Result<Vec<String>> {
     let shown = c.api("GET", &format!("/networks/{network}"))?;
     Ok(shown["Containers"].as_object().into_iter().flatten().map(|(id, _)| id.clone()).collect())
@@ -173,7 +175,7 @@ pub(super) fn wait_attached(c: &Cluster, expected: &[&str]) -> Result<()> {
     })
 }
 
-/// Ends all that is on `app`.
+/// Removes all attachments to `app`, by a GC call that lists none as valid.
 fn collect(c: &Cluster) -> Result<()> {
     for node in ["m1", "w1"] {
         done(call(c, node, "GC", &json!({"cni.dev/valid-attachments": []}), &[])?)?;
@@ -201,7 +203,7 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     ensure!(attached(c, "app")? == ["one", "two"]);
     c.meshctl("m1", "network rm app")?.refused(&["in use by container"])?;
 
-    // Another network comes and goes, and the first one stays as it is.
+    // Attaching and detaching a second network leaves the first attachment unchanged.
     let (db, net1) = (json!({"name": "db"}), [("CNI_IFNAME", "net1")]);
     let inside = address(&one.add(&db, &net1)?)?;
     ensure!(two.resolve("one.db")?.is_empty(), "it knows names of a network that it is not on");
@@ -216,7 +218,7 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     let earlier = json!({"prevResult": second});
     done(two.call("CHECK", &earlier, &[])?)?;
 
-    // The guard drops what comes from an address that was not leased.
+    // The anti-spoofing check drops packets from a source address that was not leased.
     let own = address(&second)?;
     let (subnet, _) = own.rsplit_once('.').context("it is not of IPv4")?;
     two.run(&format!("ip addr add {subnet}.200/32 dev eth0"))?.ok()?;
@@ -287,7 +289,7 @@ fn bad_requests_leave_nothing(c: &Cluster) -> Result<()> {
     refused(hooked?, 100, "not here")?;
     ensure!(attached(c, "app")? == ["one"] && !two.has("gw0")?);
 
-    // Twelve addresses are left, and all are asked for at once.
+    // Twelve addresses are free. Request all of them concurrently.
     let add = |number: usize| {
         let container = Container::new(c, ["m1", "w1"][number % 2], &format!("c{number}"))?;
         Ok::<_, anyhow::Error>((address(&container.add(PLAIN, &[])?)?, container))
@@ -316,7 +318,7 @@ fn attachments_outlive_the_daemon(c: &Cluster) -> Result<()> {
     ends.add(PLAIN, &[])?;
     stays.reaches("peer", &there)?;
 
-    // A hook holds an ADD up when its interface is there, and the daemon is killed then.
+    // A hook blocks an ADD after its interface is created, and the daemon is killed at that point.
     let hook = c.lab.places().hooks_dir("w1").join("hold");
     install_hook(&hook, "grep -q after-attach || exit 0; while [ -e $0 ]; do sleep 0.1; done")?;
     let cut = thread::scope(|scope| {
@@ -366,7 +368,7 @@ fn it_is_installed_and_checked(c: &Cluster) -> Result<()> {
 }
 
 fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
-    // As Docker makes them: it looks like an endpoint's.
+    // A MAC in the form that Docker generates, which resembles the MAC of a mesh endpoint.
     const MAC: &str = "02:42:0a:00:01:05";
     c.network("--attachable app")?;
     c.create(&["--name", "web", "--network", "app", "--replicas", "0"], &["true"])?;
@@ -377,7 +379,7 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
     ensure!(fixed.run("ip link show eth0")?.ok()?.contains(MAC));
     let own = address(&result)?;
     let beside = address(&near.add(PLAIN, &[])?)?;
-    // No other namespace sees it, so it may be there too.
+    // No other namespace sees a fixed MAC, so a second container may use the same one.
     let there = address(&far.add(PLAIN, &[("CNI_ARGS", &format!("MAC={MAC}"))])?)?;
     let vip = fixed.resolve("web")?;
     let works = || {
@@ -385,7 +387,8 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
         fixed.reaches("far", &there)?;
         far.reaches("web", &vip)?;
         fixed.reaches("web", &vip)?;
-        // This answer comes through the pair, where the kernel looks at the MAC.
+        // The echo reply arrives through the veth pair, where the kernel checks its destination
+        // MAC.
         let ping = format!("ping -c1 -W1 {vip}");
         eventually("the VIP's echo", SOON, || fixed.run(&ping)?.ok()).map(drop)
     };
@@ -396,7 +399,7 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
     let earlier = json!({"prevResult": result});
     let other = "ip link set eth0 address 02:42:0a:00:01:06";
     fixed.is_checked_and_healed(other, &earlier)?;
-    // The guard lets that one MAC pass, and for its own interface alone.
+    // The anti-spoofing check accepts only the fixed MAC, and only from the interface that owns it.
     for (forger, mac, to) in [(&fixed, "02:42:0a:00:01:06", &beside), (&near, MAC, &own)] {
         let before = c.counter("w1", "source_mac")?;
         eventually("a frame to come before the repair", SOON, || {
@@ -451,14 +454,15 @@ fn a_hundred_on(c: &Cluster, node: &str) -> Result<()> {
     let began = Instant::now();
     c.meshctl(node, "swarm leave")?.ok()?;
     println!("    the node left in {:.1?}", began.elapsed());
-    // It has said so itself: nobody has removed it yet.
+    // The node itself reported that its attachments are gone: it has not been removed yet.
     wait_attached(c, &["peer"])?;
     ensure!(!all[0].has("eth0")? && !all[99].has("gw0")?);
     drop(peer);
     wait_attached(c, &[])
 }
 
-/// In a cluster whose managers are upgraded, and whose `w1` is of the release before attachments.
+/// Tests attachments in a cluster whose managers are upgraded, while `w1` still runs the release
+/// that had no attachments.
 pub(super) fn beside_an_old_node(c: &Cluster) -> Result<()> {
     c.network("--attachable both")?;
     c.service("--name old --network both --constraint node.hostname==w1", WHOAMI)?;

@@ -1,4 +1,4 @@
-//! The CNI plugin among the programs that it is made for: podman, and Debian's other plugins.
+//! The CNI plugin with the programs that it is meant for: podman, and Debian's other CNI plugins.
 
 use std::{
     fs,
@@ -16,15 +16,15 @@ use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, field, run};
 
 group!("runtimes": podman_calls_and_serves_across_nodes, each_version_works_in_a_chain);
 
-/// Where Debian has its plugins.
+/// The directory in which Debian installs its CNI plugins.
 const PLUGINS: &str = "/usr/lib/cni";
 
-/// podman on a node. All that it keeps is in the lab's directories.
+/// Runs podman on a node, with all of its state in the lab's directories.
 struct Podman<'a> {
     c: &'a Cluster,
     node: &'a str,
     dir: PathBuf,
-    /// Its path must be short.
+    /// The runtime directory, whose path podman requires to be short.
     run_dir: PathBuf,
 }
 
@@ -37,7 +37,8 @@ impl Drop for Podman<'_> {
 }
 
 impl<'a> Podman<'a> {
-    /// Set up as the manual says, and as `cni check` reminds of.
+    /// Configures podman as the manual describes. `cni check` must name the required settings until
+    /// they are made.
     fn new(c: &'a Cluster, node: &'a str, install: &str) -> Result<Self> {
         let dir = c.lab.places().state_dir(node).join("podman");
         let run_dir = c.lab.places().socket(node).with_extension("podman");
@@ -82,9 +83,9 @@ impl<'a> Podman<'a> {
         self.c.on(self.node, &[&line.split(' ').collect::<Vec<_>>(), args].concat())
     }
 
-    /// What a script prints in a container.
+    /// Runs a script in a new container and returns its output.
     fn run(&self, options: &str, script: &str) -> Result<String> {
-        // It leaves no cgroup behind, and ends even if this test is killed.
+        // With these options the container leaves no cgroup, and exits even if the test is killed.
         let line = format!(
             "run --cgroups no-conmon --cgroup-parent / --timeout 300 --network app {options} \
              --rootfs {}/image /bin/busybox sh -c",
@@ -131,7 +132,7 @@ fn podman_calls_and_serves_across_nodes(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A list of plugins for one container, called as libcni does.
+/// A chain of plugins for one container, called as libcni calls them.
 struct Chain<'a> {
     c: &'a Cluster,
     container: &'a Container<'a>,
@@ -181,7 +182,7 @@ fn each_version_works_in_a_chain(c: &Cluster) -> Result<()> {
     ];
     for version in ["0.3.1", "0.4.0", "1.0.0", "1.1.0"] {
         let container = Container::new(c, "w1", "chained")?;
-        // Those of Debian 12 end at 1.0.0.
+        // Debian 12's plugins support CNI only up to 1.0.0, so at 1.1.0 our plugin runs alone.
         let alone = version == "1.1.0";
         let plugins = if alone { &plugins[1..2] } else { &plugins[..] };
         let chain = Chain { c, container: &container, version, plugins };

@@ -1,4 +1,4 @@
-//! The stacks in `tests/stacks`: deployed, then updated, scaled and removed under load.
+//! Deploys the stacks in `tests/stacks`, then updates, scales and removes them under load.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -16,7 +16,7 @@ use crate::{
 group!("common_stacks": no_request_fails);
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/stacks");
-/// Each with the port that gets its load, and the requests per second.
+/// Each stack's name, the port that receives its load, and the requests per second.
 const STACKS: [(&str, u16, u32); 10] = [
     ("shop", 8190, 30),
     ("proxy", HOST_PORT, 30),
@@ -29,9 +29,9 @@ const STACKS: [(&str, u16, u32); 10] = [
     ("hardened", 8192, 10),
     ("admin", 8193, 10),
 ];
-/// Only the manager has it; the other ports are on all nodes.
+/// This port answers only on the manager. The other ports answer on all nodes.
 const HOST_PORT: u16 = 8191;
-/// These go while the others are still under load.
+/// The stacks that are removed while the others are still under load.
 const REMOVED_FIRST: [&str; 6] = ["logging", "monitoring", "portainer", "admin", "batch", "peers"];
 /// The services whose tasks a new release replaces.
 const UPDATED: [&str; 12] = [
@@ -61,7 +61,7 @@ const SCALED: [&str; 9] = [
     "admin_console",
 ];
 
-/// The stock CLI deploys them and `meshctl` updates them, so both read every file.
+/// The stock CLI deploys the stacks and `meshctl` updates them, so both clients parse every file.
 fn no_request_fails(c: &Cluster) -> Result<()> {
     ["busybox", "nginx", "postgres", "redis"].into_iter().try_for_each(|image| push(c, image))?;
     deploy(c, Path::new("docker"), 1)?;
@@ -80,7 +80,7 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
     they_work(c, 2)?;
     c.meshctl("m1", &format!("service scale --detach {}=1", SCALED.join("=1 ")))?.ok()?;
     for service in SCALED {
-        // The load has to outlast the tasks that go.
+        // Keep the load running until the surplus tasks have stopped.
         c.wait_replaced(service, 1, &BTreeSet::new(), SOON)?;
     }
     none_failed(first)?;
@@ -95,7 +95,7 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
     eventually("a free volume", SOON, || c.docker("m1", "volume rm shop_rows")?.ok().map(drop))
 }
 
-/// Begins a load, once the port answers wherever it should.
+/// Starts a load on a port, once the port answers on every node that should serve it.
 fn load(c: &Cluster, port: u16, rate: u32) -> Result<Load> {
     let nodes = c.lab.nodes();
     let nodes = nodes.iter().filter(|node| port != HOST_PORT || node.name == "m1");
@@ -113,7 +113,7 @@ fn none_failed(loads: Vec<(&str, Load)>) -> Result<()> {
     })
 }
 
-/// Release `n` has `n` replicas.
+/// Deploys a release of every stack. Release `n` has `n` replicas.
 fn deploy(c: &Cluster, client: &Path, release: usize) -> Result<()> {
     for (stack, ..) in STACKS {
         let mut command = c.host_command(client.to_owned(), "m1");
@@ -124,7 +124,7 @@ fn deploy(c: &Cluster, client: &Path, release: usize) -> Result<()> {
     Ok(())
 }
 
-/// Each stand-in can do what the real program needs.
+/// Checks that each stand-in service can do what the real program would need to do.
 fn they_work(c: &Cluster, replicas: usize) -> Result<()> {
     let nodes = c.lab.nodes().len();
     let get = |url: &str| eventually(url, SOON, || c.on("client", &["curl", "-sfm3", url])?.ok());

@@ -1,4 +1,4 @@
-//! What a service asks of its container, through the stock CLI, and what its processes find.
+//! Container options of a service, set with the stock CLI and checked from inside the container.
 
 use std::collections::BTreeSet;
 
@@ -15,13 +15,13 @@ group!("container_spec": a_container_is_held_as_its_service_says,
     an_image_by_id_reaches_its_node_by_name, templates_are_filled_in_on_the_node,
     what_cannot_work_is_refused);
 
-/// A field of `/proc/PID/status`.
+/// Returns a field of `/proc/PID/status`.
 fn field<'a>(status: &'a str, name: &str) -> &'a str {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     line.unwrap_or_default().trim()
 }
 
-/// The container's own program and one that joins it later must be held in the same way.
+/// The same restrictions apply to the container's main process and to a process started by exec.
 fn a_container_is_held_as_its_service_says(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker(
@@ -56,7 +56,7 @@ fn a_container_is_held_as_its_service_says(c: &Cluster) -> Result<()> {
     c.in_task("held.1", &["touch", "/here"])?.refused(&["Read-only file system"])
 }
 
-/// By default a program may become another user, and the first process is its own.
+/// Without these options a process may gain privileges, and the service's command runs as PID 1.
 fn an_init_and_no_new_privileges(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.meshctl(
@@ -70,7 +70,7 @@ fn an_init_and_no_new_privileges(c: &Cluster) -> Result<()> {
     ensure!(field(&first, "Name") != "sleep", "no init: {first}");
     let own = sh(c, "tight.1", "cat /proc/$(pidof sleep)/status")?;
     ensure!(field(&own, "NoNewPrivs") == "1" && field(&own, "Seccomp") == "0", "{own}");
-    // Whose parent ended belongs to the init, which collects it.
+    // The init process adopts an orphan and reaps it.
     sh(c, "tight.1", "(sleep 0.1 &) ")?;
     eventually("the orphan to be collected", SOON, || {
         let states = sh(c, "tight.1", "grep State /proc/[0-9]*/status")?;
@@ -108,7 +108,7 @@ fn an_update_changes_how(c: &Cluster) -> Result<()> {
         c.wait_replaced("changed", 1, &old, SOON)
     };
     let old = c.wait_running("changed", 1)?;
-    // A read-only root, the usual capabilities and NET_ADMIN.
+    // Despite the read-only root, the task has the default capabilities plus NET_ADMIN.
     let before = sh(c, "changed.1", "cat /proc/1/status")?;
     ensure!(field(&before, "CapBnd") == "00000000a80435fb", "{before}");
     c.docker(
@@ -172,7 +172,8 @@ fn what_cannot_work_is_refused(c: &Cluster) -> Result<()> {
     ] {
         c.docker("m1", &format!("service create --detach {flags}"))?.refused(&words)?;
     }
-    // Only a node finds this. The init fails on it too, and must leave the program time to say so.
+    // Only the node can detect that this limit is too high. The init process fails on it too, and
+    // must leave the task's program enough time to report the reason.
     let flags = "--init --ulimit nofile=4000000000 --replicas 12 --restart-condition none";
     c.meshctl("m1", &format!("service create --detach --name greedy {flags} busybox true"))?
         .ok()?;

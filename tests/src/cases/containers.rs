@@ -17,15 +17,15 @@ use crate::cluster::{Cluster, SOON, eventually, field};
 group!("containers": an_image_answers_through_every_node, containers_find_each_other,
     a_container_outlives_its_daemon, what_cannot_run_is_said_and_paced);
 
-/// What `cargo xtask images` made.
+/// The directory of the images that `cargo xtask images` builds.
 pub(super) const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/images");
 
-/// Puts an image into the lab's registry.
+/// Pushes an image to the lab's registry.
 pub(super) fn push(c: &Cluster, name: &str) -> Result<()> {
     push_as(c, name, name)
 }
 
-/// The same under another name of Docker Hub's.
+/// Pushes an image to the lab's registry under the Docker Hub name `other`.
 pub(super) fn push_as(c: &Cluster, name: &str, other: &str) -> Result<()> {
     let layout = Path::new(IMAGES).join(name);
     ensure!(layout.exists(), "there is no image {name}: `cargo xtask images` makes it");
@@ -40,12 +40,12 @@ fn copy(c: &Cluster, from: &str, to: &str) -> Result<()> {
     c.on("client", &copy)?.ok().map(drop)
 }
 
-/// The images have no bash.
+/// Runs a script in a task with `sh`, because the images have no bash.
 pub(super) fn sh(c: &Cluster, task: &str, script: &str) -> Result<String> {
     c.in_task(task, &["sh", "-c", script])?.ok()
 }
 
-/// As somebody types it who knows Docker Swarm.
+/// Uses the command that a Docker Swarm user would type.
 fn an_image_answers_through_every_node(c: &Cluster) -> Result<()> {
     push(c, "nginx")?;
     c.docker("m1", "service create --detach --name web --replicas 3 -p 80:80 nginx")?.ok()?;
@@ -98,8 +98,8 @@ fn a_container_outlives_its_daemon(c: &Cluster) -> Result<()> {
     sh(c, "box.1", "ls /left-here").map(drop)
 }
 
-/// `busybox:cut`: its layer ends in the middle. It is what all digests say, so only who unpacks it
-/// can tell.
+/// Pushes `busybox:cut`, whose layer is truncated. All digests match the truncated data, so the
+/// damage shows only when the layer is unpacked.
 fn push_cut(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state.join("cut");
     let (path, manifest) = (format!("dir:{}", dir.display()), dir.join("manifest.json"));
@@ -118,7 +118,7 @@ fn push_cut(c: &Cluster) -> Result<()> {
     let mut image: Value = serde_json::from_slice(&fs::read(&manifest)?)?;
     let layer = read(&image["layers"][0])?;
     write(&mut image["layers"][0], &layer[..layer.len() / 2])?;
-    // Nodes that have busybox's own layer would take that.
+    // Change the diff id too, or a node that has the real busybox layer would reuse it.
     let mut config: Value = serde_json::from_slice(&read(&image["config"])?)?;
     config["rootfs"]["diff_ids"][0] = image["layers"][0]["digest"].clone();
     write(&mut image["config"], config.to_string().as_bytes())?;
@@ -126,7 +126,7 @@ fn push_cut(c: &Cluster) -> Result<()> {
     copy(c, &path, &format!("docker://{}/library/busybox:cut", registry::address()))
 }
 
-/// Whoever made the service hears why, and nobody is asked for the impossible all the time.
+/// `service ps` shows why a task cannot run, and the attempts to start it back off.
 fn what_cannot_run_is_said_and_paced(c: &Cluster) -> Result<()> {
     const FAILURES: usize = 3;
     push(c, "busybox")?;
@@ -154,7 +154,7 @@ fn what_cannot_run_is_said_and_paced(c: &Cluster) -> Result<()> {
             ensure!(failures >= FAILURES, "{told}");
             Ok(failures)
         })?;
-        // There is 1 s between the first two, and each pause is twice as long as the one before.
+        // The first retry comes after 1 s, and each further delay is twice the previous one.
         let (took, least) = (begin.elapsed(), Duration::from_secs((1 << (failures - 1)) - 1));
         ensure!(took >= least, "no {name}: {failures} failures in {took:?}");
     }

@@ -1,4 +1,4 @@
-//! Names inside tasks.
+//! Name resolution inside tasks.
 
 use std::fs;
 
@@ -19,7 +19,8 @@ fn dig(c: &Cluster, words: &str) -> Result<String> {
     c.in_task("shell.1", &words)?.ok()
 }
 
-/// Network `app`, service `web` of three tasks, and `shell.1`, whose resolver knows them.
+/// Creates the network `app`, the service `web` with three tasks, and the task `shell.1`. Waits
+/// until `shell.1` can resolve all three.
 fn set_up(c: &Cluster) -> Result<()> {
     c.web("--replicas 3")?;
     c.shell()?;
@@ -40,7 +41,7 @@ fn names_of_services_and_tasks(c: &Cluster) -> Result<()> {
     let mut addresses = Vec::new();
     for task in c.wait_running("web", 3)? {
         let address = task.addresses.get("app").cloned().unwrap_or_default();
-        // Docker's name of a task's container.
+        // This is the name that Docker gives to a task's container.
         let name = format!("{}.{}", task.name, task.id);
         ensure!(dig(c, &format!("+short {name}"))? == address, "{name} is not {address}");
         addresses.push(address);
@@ -234,7 +235,7 @@ fn own_servers_search_and_options(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Two stacks share a network whose name is the top-level domain of the outside.
+/// Two stacks share a network whose name, `test`, is also the top-level domain of external names.
 fn stacks_host_names_and_the_nodes_search_list(c: &Cluster) -> Result<()> {
     c.network("test")?;
     let stack = |name| format!("--label com.docker.stack.namespace={name}");
@@ -263,14 +264,14 @@ fn stacks_host_names_and_the_nodes_search_list(c: &Cluster) -> Result<()> {
         ensure!(host == *address, "db-2 is {host:?}, not {address}");
         let found = c.task_sh("shell.1", "getent ahostsv4 www")?;
         ensure!(found.starts_with("198.51.100.7"), "{found}");
-        // Like musl, dig sends the name as it is.
+        // Like musl, dig sends the name without applying the search list.
         let found = dig(c, "+short www")?;
         ensure!(found.contains("198.51.100.7"), "www is {found:?}");
         Ok(())
     })
 }
 
-/// The resolver takes none of a task's ports: not even that of DNS.
+/// The resolver occupies none of a task's ports, not even port 53.
 fn a_task_serves_port_53(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name own --network app", "meshctl whoami --http 80 --tcp 53 --udp 53")?;

@@ -1,4 +1,4 @@
-//! `meshctl doctor` finds nothing on a healthy cluster, and names each fault with its place.
+//! `meshctl doctor` finds nothing on a healthy cluster, and reports each fault with its location.
 
 use anyhow::{Result, ensure};
 use mesh_lab::topology::CLIENT;
@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
 
 group!("doctor": faults_are_named_with_their_place, a_service_is_followed);
 
-/// The rows, as `check result from -> to: detail`, and the exit status.
+/// Runs `doctor`. Returns its rows, as `check result from -> to: detail`, and its exit status.
 pub(super) fn doctor(c: &Cluster, node: &str, words: &str) -> Result<(Vec<String>, i32)> {
     let ran = c.meshctl(node, &format!("doctor {words} --format json"))?;
     let row = |line: &str| {
@@ -22,7 +22,7 @@ pub(super) fn doctor(c: &Cluster, node: &str, words: &str) -> Result<(Vec<String
     Ok((ran.stdout.lines().map(row).collect::<Result<_>>()?, ran.status))
 }
 
-/// Whether a row begins with the first words and has the others.
+/// Returns whether a row begins with `start` and contains `words`.
 fn is(row: &str, (start, words): &(&str, &str)) -> bool {
     row.starts_with(start) && row.contains(words)
 }
@@ -34,7 +34,7 @@ pub(super) fn has(rows: &[String], wanted: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-/// Each of these is there, and nothing else failed.
+/// Waits until `doctor` reports all rows in `wanted` and no other failure or warning.
 fn fails(c: &Cluster, words: &str, wanted: &[(&str, &str)]) -> Result<Vec<String>> {
     eventually(&format!("`doctor {words}` to find {} faults", wanted.len()), SOON, || {
         let (rows, status) = doctor(c, "m1", words)?;
@@ -48,7 +48,8 @@ fn fails(c: &Cluster, words: &str, wanted: &[(&str, &str)]) -> Result<Vec<String
     })
 }
 
-/// All at once, each between other nodes, so that no node is taken for lost.
+/// Injects all faults at once, each between a different pair of nodes, so that no node is
+/// considered lost.
 fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
     c.service("--name web --mode global --publish 8080:80", WHOAMI)?;
     let rows = fails(c, "", &[])?;
@@ -103,7 +104,7 @@ fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
                 ("port failed", "m3:8080/tcp (web): no answer"),
             ],
         )?;
-        // A worker tries what it depends on itself.
+        // On a worker, `doctor` checks only what that worker depends on.
         has(&doctor(c, "w2", "")?.0, &[("manager failed w2 -> m3", ""), ("node skipped", "")])?;
         let network = c.meshctl("m1", "doctor network --format json")?.stdout;
         let failed: Vec<_> = network.lines().filter(|row| row.contains("\"failed\"")).collect();
@@ -141,7 +142,7 @@ fn a_service_is_followed(c: &Cluster) -> Result<()> {
         ("call failed shell.1", "refused"),
     ];
     fails(c, "service web --from shell --port 81", &closed)?;
-    // Without a port an echo proves the way.
+    // If the service listens on no port, `doctor` checks the path with a ping.
     let (rows, status) = doctor(c, "m1", "service shell --from web")?;
     has(&rows, &[("listen warning", "no port"), ("call ok web.", "(shell.1 on")])?;
     ensure!(status == 0, "{rows:#?}");

@@ -1,5 +1,5 @@
-//! Docker's own engine beside mesh on one host: containers, services and published ports of both
-//! work, and Docker's go on when mesh ends.
+//! Docker Engine and mesh on the same host. The containers, services and published ports of both
+//! work, and Docker's keep working when mesh stops.
 
 use std::{
     fs,
@@ -19,12 +19,12 @@ use crate::cluster::{Cluster, Ran, SOON, eventually, field, host_of, run};
 
 group!("engine": dockers_containers_and_the_mesh_live_together);
 
-/// Where `cargo xtask` unpacks it.
+/// The directory into which `cargo xtask` unpacks Docker Engine.
 const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/docker/package");
-/// The host of both.
+/// The node that runs both Docker Engine and mesh.
 const NODE: &str = "m1";
 
-/// Docker's engine on [`NODE`]; it ends with its containers.
+/// Docker Engine on [`NODE`]. Dropping it removes its container and stops the daemon.
 struct Engine {
     daemon: Child,
     directory: PathBuf,
@@ -33,7 +33,7 @@ struct Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         let _ = self.tell("rm --force web");
-        // `lab exec` is the daemon itself by now.
+        // The `lab exec` process has become dockerd by now, through exec.
         let pid = self.daemon.id().try_into().map(Pid::from_raw);
         let _ = pid.map(|pid| kill(pid, Signal::SIGTERM));
         let _ = self.daemon.wait();
@@ -74,7 +74,7 @@ impl Engine {
         run(docker, b"")
     }
 
-    /// A container on a bridge of its own, with a published port.
+    /// Starts a container with a published port on a user-defined bridge network.
     fn serve(&self) -> Result<()> {
         let archive = self.directory.join("busybox.tar");
         let from = format!("oci:{IMAGES}/busybox:latest");
@@ -89,7 +89,7 @@ impl Engine {
         self.tell(web)?.ok().map(drop)
     }
 
-    /// The container serves the client, and reaches the world.
+    /// Checks that the container serves the client and can reach external hosts.
     fn works(&self, c: &Cluster) -> Result<()> {
         eventually("Docker's container to work", SOON, || {
             let url = format!("http://{}:8081/hostname", c.lab.node(NODE)?.address);
@@ -111,8 +111,8 @@ fn is_seen_as_the_node(c: &Cluster, answer: &serde_json::Value) -> Result<()> {
     Ok(())
 }
 
-/// Docker's firewall drops what tasks send to the world. Who makes a node of the host is told, and
-/// by `status` and `doctor` too; what they say mends it.
+/// Docker's firewall drops the packets that tasks send to external hosts. `swarm init`, `status`
+/// and `doctor` all warn of this, and the command that they suggest fixes it.
 fn dockers_containers_and_the_mesh_live_together(c: &Cluster) -> Result<()> {
     join::leave_all(c)?;
     let engine = Engine::start(c)?;

@@ -1,4 +1,4 @@
-//! What happens is told to those who watch, by either command line, on any manager.
+//! The event stream, watched with either client on any manager.
 
 use std::{
     io::{BufRead, BufReader},
@@ -17,7 +17,7 @@ group!("events": what_happens_is_told_as_it_happens, the_past_is_remembered_and_
     watching_ends_with_the_managers_office, networks_that_nothing_uses_are_pruned,
     what_is_no_container_is_refused_with_the_remedy, disk_use_and_facts_are_told);
 
-/// A client that watches; what it said so far.
+/// A client that watches events, and the lines that it has printed so far.
 struct Watch {
     child: Child,
     said: Arc<Mutex<Vec<String>>>,
@@ -64,7 +64,8 @@ impl Drop for Watch {
     }
 }
 
-/// Makes networks until a watcher hears of one: from then on it misses nothing.
+/// Creates networks until the watcher reports one. This proves that it is subscribed, so it will
+/// miss no later event.
 fn tuned_in(c: &Cluster, watch: &Watch, name: &str) -> Result<()> {
     let mut number = 0;
     eventually("the first event", SOON, || {
@@ -125,7 +126,7 @@ fn the_past_is_remembered_and_has_an_end(c: &Cluster) -> Result<()> {
         c.meshctl("m1", line)?.refused(&[words])?;
         c.docker("m1", line)?.refused(&[words])?;
     }
-    // A worker tells of itself alone.
+    // A worker reports only its own events.
     let told = c.meshctl("w1", "events --since 1h --until 0s --filter type=service")?.ok()?;
     ensure!(told.is_empty(), "{told}");
     Ok(())

@@ -22,7 +22,7 @@ const CERTIFICATES: &str = "new='openssl req -x509 -newkey ec -pkeyopt ec_paramg
 const SERVE: &str = "exec cfssl serve -address 198.51.100.7 -ca ca.crt -ca-key ca.key \
     -config config.json -tls-cert tls.crt -tls-key tls.key";
 
-/// Ends a process when dropped.
+/// Kills the server process when dropped.
 struct Server(Child);
 
 impl Drop for Server {
@@ -68,7 +68,7 @@ fn issuer(c: &Cluster, node: &str) -> Result<String> {
     c.on(node, &["openssl", "x509", "-noout", "-issuer", "-in", &cert])?.ok()
 }
 
-/// w2 makes a cluster of its own, and comes back.
+/// Makes w2 leave, create its own cluster with the external CA, and then rejoin the lab's cluster.
 fn a_cluster_begins_with_it(c: &Cluster, dir: &Path) -> Result<()> {
     c.meshctl("w2", "swarm leave")?.ok()?;
     c.meshctl("m1", "node rm --force w2")?.ok()?;
@@ -76,7 +76,7 @@ fn a_cluster_begins_with_it(c: &Cluster, dir: &Path) -> Result<()> {
         format!("swarm init --advertise-addr eth0 --external-ca protocol=cfssl,url={SERVER}");
     let root = format!("cacert={}/ca.crt", dir.display());
     c.docker("w2", &init)?.refused(&["cacert=FILE"])?;
-    // It leaves no cluster behind, or the next one would be refused.
+    // A failed init must leave no cluster behind, or the next init would be refused.
     c.meshctl("w2", &format!("{init},{root}"))?.refused(&["the usual path"])?;
     c.docker("w2", &format!("{init}/api/v1/cfssl/sign,{root}"))?.ok()?;
     ensure!(issuer(c, "w2")?.contains("Outside"), "{}", issuer(c, "w2")?);

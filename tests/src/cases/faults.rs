@@ -1,5 +1,5 @@
-//! Faults that operators meet: `status` names the cause of each within ten seconds, and no longer
-//! than it lasts. Those that do not disturb one another are made together.
+//! Faults that operators meet. `status` must name the cause of each within ten seconds, and stop
+//! warning when the fault ends. Faults that do not interfere with each other are injected together.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,10 +32,10 @@ group!("faults": a_healthy_cluster_gives_no_false_alarm, answers_name_their_obje
 
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Faults that were made, and are yet to be found.
+/// The faults that were injected and that `status` has not reported yet.
 struct Faults<'a> {
     c: &'a Cluster,
-    /// Whom to ask, the words of one line, and when it was made.
+    /// For each fault: the node to ask, the words expected in one warning, and the injection time.
     open: Vec<(&'static str, Vec<&'static str>, Instant)>,
 }
 
@@ -44,19 +44,20 @@ impl<'a> Faults<'a> {
         Self { c, open: Vec::new() }
     }
 
-    /// One was made just now. Its warning has these words, which `|` separates.
+    /// Records a fault that was just injected. `words` lists the phrases that its warning must
+    /// contain, separated by `|`.
     fn made(&mut self, ask: &'static str, words: &'static str) {
         self.open.push((ask, words.split('|').collect(), Instant::now()));
     }
 
-    /// A service that cannot be well.
+    /// Creates a faulty service that runs `script`, and records the expected warning.
     fn service(&mut self, options: &str, script: &str, words: &'static str) -> Result<()> {
         self.c.create(&options.split_whitespace().collect::<Vec<_>>(), &["bash", "-c", script])?;
         self.made("m1", words);
         Ok(())
     }
 
-    /// The same of containers.
+    /// Like `service`, but for a service that runs an image.
     fn image(&mut self, line: &str, words: &'static str) -> Result<()> {
         let create = "service create --detach --no-resolve-image --stop-grace-period 0s";
         self.c.meshctl("m1", &format!("{create} {line}"))?.ok()?;
@@ -64,7 +65,7 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Waits for all of them, each for its own time.
+    /// Waits until every fault is reported. Each fault's deadline counts from its own injection.
     fn are_named(&mut self) -> Result<()> {
         let mut late = Vec::new();
         eventually("all faults to be judged", WITHIN * 3, || {
@@ -90,7 +91,7 @@ impl<'a> Faults<'a> {
     }
 }
 
-/// The warnings of `status` on a node, but for the note of workers.
+/// Returns the warnings of `status` on a node, except the notice that the node is a worker.
 fn warnings(c: &Cluster, node: &str) -> Result<Vec<String>> {
     let status = c.meshctl(node, "status")?.ok()?;
     let lines = status.lines().filter_map(|line| line.strip_prefix("Warning: "));
@@ -111,7 +112,7 @@ fn sh(c: &Cluster, machine: &str, script: &str) -> Result<()> {
     c.on(machine, &["sh", "-ec", script])?.ok().map(drop)
 }
 
-/// Gives a machine's firewall a chain. [`open`] takes them all away.
+/// Adds a chain to a machine's firewall. [`open`] removes all such chains.
 fn firewall(c: &Cluster, machine: &str, hook: &str, rules: &str) -> Result<()> {
     let chain = format!("chain {hook}_hook {{ type filter hook {hook} priority 0; {rules}; }}");
     c.on(machine, &["nft", &format!("table inet fault {{ {chain}; }}")])?.ok().map(drop)
@@ -121,7 +122,7 @@ fn open(c: &Cluster, machine: &str) -> Result<()> {
     sh(c, machine, "nft add table inet fault; nft delete table inet fault")
 }
 
-/// A program of a machine; it ends with this.
+/// A program that runs on a lab machine and is killed when this value is dropped.
 struct Program(Child);
 
 impl Program {
@@ -140,8 +141,8 @@ impl Drop for Program {
     }
 }
 
-/// The warnings whose beginning the nodes remember: kind, text and time of each. A worker tells its
-/// own, a manager the cluster's.
+/// Returns the kind, text and time of each warning whose `create` event a node still has. A worker
+/// reports its own warnings, and a manager those of the cluster.
 fn raised(c: &Cluster) -> Result<BTreeSet<(String, String, Option<i64>)>> {
     let line = "events --since 60m --until 0s --filter type=warning --filter event=create";
     let mut all = BTreeSet::new();
@@ -156,14 +157,15 @@ fn raised(c: &Cluster) -> Result<BTreeSet<(String, String, Option<i64>)>> {
     Ok(all)
 }
 
-/// A roll-out, scaling and restarts of daemons, under load. Events have every warning that was
-/// raised meanwhile, but for those that a manager had for a moment: so all nodes are also asked all
-/// the while.
+/// Rolls out an update, scales a service and restarts daemons, all under load. The events record
+/// every warning raised meanwhile, except those that a manager had only briefly. To catch these
+/// too, the case polls all nodes throughout.
 fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
     all_is_well(c)?;
     let (earlier, done) = (raised(c)?, AtomicBool::new(false));
     let (first, second) = (OnceLock::<String>::new(), OnceLock::<String>::new());
-    // On a slow machine a daemon is away for long enough that it is missed. No other may be.
+    // On a slow machine a restarted daemon can be down long enough to cause a correct warning.
+    // Warnings about any other node are false alarms.
     let is_true = |kind: &str, text: &str| {
         [&first, &second].into_iter().filter_map(OnceLock::get).any(|node| match kind {
             "node_away" => text.starts_with(&format!("node {node} is ")),
@@ -203,7 +205,7 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
         c.wait_replaced("web", 4, &old, SOON * 2)?;
         c.scale("web", 6)?;
         for (restarted, node) in [(&first, "w1".to_owned()), (&second, c.leader("m1")?)] {
-            // A daemon's events end with it.
+            // Check before the restart, because a daemon loses its events when it stops.
             none_was_raised()?;
             c.lab.restart_daemon_with(restarted.get_or_init(|| node), &[])?;
         }
@@ -220,7 +222,7 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
         ensure!(heard.is_empty(), "false alarms: {heard:#?}");
         worked
     })?;
-    // That silence proves something only if a warning would have been heard.
+    // The absence of warnings proves something only if this case can detect a real one.
     c.create(&["--name", "unfit", "--constraint", "node.hostname==none"], &["true"])?;
     eventually("a true warning to be heard", SOON, || {
         ensure!(raised(c)?.iter().any(|(_, text, _)| text.contains("service unfit")), "not yet");
@@ -231,7 +233,7 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
 fn answers_name_their_object(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.network("back")?;
-    // No task of `back` is on the asker's node, which so has no record of `db`.
+    // No task on `back` runs on the querying task's node, so that node has no record of `db`.
     let db = "--name db --network back --replicas 2 --constraint node.hostname==w2";
     c.service(db, "sleep infinity")?;
     let front = "--name front --network app --dns 192.0.2.1 --constraint node.hostname==w1";
@@ -264,7 +266,7 @@ fn answers_name_their_object(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service why nosuch")?.refused(&["nosuch", "not found"])
 }
 
-/// A TLS server whose certificate nobody has signed.
+/// A script that runs a TLS server with a self-signed certificate.
 const STRANGER: &str = "cd \"$DIR\"; openssl req -x509 -newkey ec -pkeyopt \
     ec_paramgen_curve:P-256 -nodes -subj /CN=stranger -out tls.crt -keyout tls.key; \
     exec openssl s_server -www -accept 5443 -cert tls.crt -key tls.key";
@@ -424,12 +426,12 @@ fn faults_of_machines_are_named(c: &Cluster) -> Result<()> {
     all_is_well(c)
 }
 
-/// By itself: it holds up all else that goes to that node.
+/// This fault has its own case, because a low MTU disrupts all other traffic to the node.
 fn a_narrow_link_is_named(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name each --mode global --network app", "sleep infinity")?;
     let mut faults = Faults::new(c);
-    // The kernel lets a frame pass that is larger by a VLAN tag.
+    // The kernel accepts frames that exceed the MTU by a VLAN tag, so 1316 carries 1320 bytes.
     sh(c, "router", "ip link set w2 mtu 1316")?;
     faults.made("m1", "the link of w2 carries 1320 bytes");
     let named = faults.are_named();
@@ -442,7 +444,7 @@ fn nodes_that_are_away_are_named(c: &Cluster) -> Result<()> {
     let identity = c.lab.places().state_dir("m3").join("identity").display().to_string();
     let mut faults = Faults::new(c);
     let named = (|| {
-        // A mount point cannot be replaced.
+        // A mount point cannot be replaced, so m3 fails to store its renewed certificate.
         sh(c, "m3", &format!("mount --bind {identity} {identity}"))?;
         c.lab.end_daemon("w2", DaemonSignal::Stop)?;
         faults.made("m1", "node w2 is disconnected: its daemon is not heard|start meshd");

@@ -1,6 +1,6 @@
-//! Frames without sense on encrypted networks, as fast as they go: from a task, and from a node of
-//! the cluster, which has the keys. Each is dropped by its name, none comes to a task, and what is
-//! good passes all the while.
+//! Sends invalid frames on encrypted networks at full speed, from a task and from a cluster node
+//! that has the keys. Each frame must be dropped and counted under the right reason, none may reach
+//! a task, and valid traffic must pass throughout.
 
 use anyhow::{Context, Result, ensure};
 use mesh_esp::checksum::Sum;
@@ -20,14 +20,16 @@ use crate::{
 
 group!("frames": from_a_node_that_has_the_keys, from_a_task, longer_than_the_way_takes);
 
-/// Frames of each kind.
+/// The number of frames sent of each kind.
 const EACH: u64 = 4000;
-/// Of these so many are on their way at once: fewer than a link's queue holds.
+/// The number of frames in one burst, which is less than a link's queue holds.
 const AT_ONCE: u64 = 200;
-/// Frames of this kind come to nobody's socket: good and bad ones are told apart by it.
+/// The marker in every test frame. No socket receives these frames, so a packet capture finds them,
+/// valid or not, by this marker.
 const SECRET: &[u8] = b"no-task-should-see-this";
 
-/// A UDP datagram between two tasks, and what is done to it.
+/// The addresses of a UDP datagram between two tasks, from which valid and invalid frames are
+/// built.
 pub(super) struct Datagram {
     macs: [[u8; 6]; 2],
     addresses: [[u8; 4]; 2],
@@ -64,7 +66,7 @@ impl Datagram {
         frame
     }
 
-    /// What makes no sense, and the counter that says so.
+    /// Returns the invalid variants of the frame, each with the counter that must record its drop.
     fn bad(&self) -> Vec<Bad> {
         let changed = |at: usize, to: &[u8]| {
             let mut frame = self.good();
@@ -93,7 +95,7 @@ impl Datagram {
     }
 }
 
-/// Frames that a task's link brings, if they hold the secret.
+/// Reads all frames queued on `socket`, and counts those that contain [`SECRET`].
 fn secrets(socket: &PacketSocket) -> usize {
     let (mut buffer, mut found) = ([0; 2048], 0);
     while let Ok(length) = socket.receive(&mut buffer) {
@@ -103,21 +105,23 @@ fn secrets(socket: &PacketSocket) -> usize {
     found
 }
 
-/// What a task's link brings, from now on.
+/// Starts capturing the frames that arrive on a task's interface.
 fn listen(c: &Cluster, task: &Task) -> Result<PacketSocket> {
     Lab::inside_netns(&netns(c, task)?, || {
-        // Any EtherType.
+        // Protocol 3 is ETH_P_ALL, which matches any EtherType.
         let socket = PacketSocket::open(if_nametoindex("eth0")?, 3)?;
-        // The good one is sent back within an ICMP error: nobody has its port.
+        // Nothing listens on the valid frame's port, so the task quotes it in an outgoing ICMP
+        // error.
         socket.ignore_outgoing()?;
         Ok(socket)
     })
 }
 
-/// What it is, the frame, and the counter of its drops.
+/// An invalid frame's description, its bytes, and the name of the counter for its drops.
 type Bad = (&'static str, Vec<u8>, &'static str);
 
-/// Sends the frames by a link, and looks for them where they should not come to.
+/// Sends the invalid frames on `link`. Checks that the node `counting` counts their drops and that
+/// none reaches `victim`, while the valid frame arrives both before and after them.
 fn dropped(
     c: &Cluster,
     link: &PacketSocket,
@@ -154,7 +158,7 @@ fn dropped(
     })
 }
 
-/// Does it, with pings between the same tasks all the while.
+/// Runs `work` while the task `from` continuously pings `address`.
 fn beside(
     c: &Cluster,
     from: &Task,
@@ -167,16 +171,18 @@ fn beside(
     Ok(())
 }
 
-/// What it gives to its own sealed link is sealed and sent: the peer opens it and looks.
+/// A node encrypts and sends any frame written to its encrypted link, so the peer must validate the
+/// frame after decrypting it.
 fn from_a_node_that_has_the_keys(c: &Cluster) -> Result<()> {
     let tasks = on_each(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let frames = Datagram::new(c, &from, &to)?;
     let link = c.lab.inside("m1", || {
-        // Nothing is to be received by it.
+        // Protocol 0 makes a socket that only sends.
         Ok(PacketSocket::open(if_nametoindex("mesh-vtep")?, 0)?)
     })?;
-    // In the name of the task itself that it is for, and in nobody's: it is told before.
+    // Forge the source MAC: first the receiving task's own, then one that no endpoint has. The
+    // receiver drops both, because neither belongs to the sending node.
     let lies = [frames.macs[0], [2, 0, 0xff, 0xff, 0xff, 0xff]].map(|mac| {
         let mut frame = frames.good();
         frame[6..12].copy_from_slice(&mac);
@@ -186,7 +192,7 @@ fn from_a_node_that_has_the_keys(c: &Cluster) -> Result<()> {
     beside(c, &from, &address, || dropped(c, &link, &to, "w1", &frames.good(), bad))
 }
 
-/// They do not even leave its node.
+/// Invalid frames from a task are dropped before they leave its node.
 fn from_a_task(c: &Cluster) -> Result<()> {
     let tasks = on_each(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
@@ -197,7 +203,7 @@ fn from_a_task(c: &Cluster) -> Result<()> {
     beside(c, &from, &address, || dropped(c, &link, &to, "m1", &frames.good(), frames.bad()))
 }
 
-/// Whoever sends them makes the link take them first.
+/// To send oversized frames, the sender first raises the MTU of its own link.
 fn longer_than_the_way_takes(c: &Cluster) -> Result<()> {
     const LONG: usize = 3000;
     let tasks = on_each(c, "")?;
@@ -211,17 +217,17 @@ fn longer_than_the_way_takes(c: &Cluster) -> Result<()> {
         Ok(PacketSocket::open(if_nametoindex("eth0")?, 0)?)
     })?;
     let sealed = c.lab.inside("m1", || Ok(PacketSocket::open(if_nametoindex("mesh-vtep")?, 0)?))?;
-    // The kernel counts those that the other end of a link does not take.
+    // The kernel counts the frames that the other end of the veth pair rejects.
     let refused = || -> Result<u64> {
         let said = c.task_sh(&from.id, "cat /sys/class/net/eth0/statistics/tx_dropped")?;
         said.parse().with_context(|| format!("{said:?} is no number"))
     };
     beside(c, &from, &address, || {
-        // The node puts the MTU right again at once, so it is falsified before each frame.
+        // The node restores the MTU immediately, so raise it again before each frame.
         let before = refused()?;
         eventually("a task's frames to be refused", SOON, || {
             c.task_sh(&from.id, "ip link set eth0 mtu 9000")?;
-            // The other end does not take it, which is told here as a queue that is full.
+            // The other end rejects the frame, which the sender sees as a full queue (ENOBUFS).
             let sent = own.send(&long).map_err(|error| error.raw_os_error());
             ensure!(matches!(sent, Ok(()) | Err(Some(libc::ENOBUFS | libc::EMSGSIZE))), "{sent:?}");
             ensure!(refused()? > before + 10, "not yet");
@@ -230,7 +236,7 @@ fn longer_than_the_way_takes(c: &Cluster) -> Result<()> {
         let before = c.counter("m1", "esp_too_big")?;
         eventually("a node's frames to be refused", SOON, || {
             c.on("m1", &["ip", "link", "set", "mesh-vtep", "mtu", "9000"])?.ok()?;
-            // It may be right again by now.
+            // The node may already have restored the MTU.
             let sent = sealed.send(&long).map_err(|error| error.raw_os_error());
             ensure!(matches!(sent, Ok(()) | Err(Some(libc::EMSGSIZE))), "{sent:?}");
             ensure!(c.counter("m1", "esp_too_big")? > before + 10, "not yet");

@@ -1,5 +1,5 @@
-//! Keys that are replaced every other second for a minute, while all that the machine has goes
-//! through them.
+//! Rotates the keys every two seconds for a minute, while encrypted traffic uses all the processor
+//! time that the machine has.
 
 use std::{
     net::SocketAddrV4,
@@ -23,13 +23,13 @@ use crate::{
 
 group!("full_load": nothing_is_lost_while_keys_are_replaced);
 
-/// How long it goes on.
+/// The minimum duration of the load.
 const LASTS: Duration = Duration::from_secs(60);
-/// Keys are replaced every two seconds, 30 times in that. A busy machine may miss some.
+/// A rotation every two seconds makes 30 in [`LASTS`], but a busy machine may miss some.
 const ROTATIONS_MIN: u64 = 25;
-/// And one that is busy with something else has so long for them.
+/// The time that a machine busy with other work gets to reach [`ROTATIONS_MIN`].
 const LASTS_MAX: Duration = Duration::from_secs(150);
-/// Connections at full speed, each way.
+/// The number of full-speed connections in each direction.
 const STREAMS: u16 = 2;
 
 fn nothing_is_lost_while_keys_are_replaced(c: &Cluster) -> Result<()> {
@@ -55,7 +55,7 @@ fn nothing_is_lost_while_keys_are_replaced(c: &Cluster) -> Result<()> {
     let set = |time: &str| c.meshctl("m1", &format!("swarm update --key-rotation {time}"))?.ok();
     set("2s")?;
     let rotated = loop {
-        // It is the load over this time that is tried, not a condition to wait for.
+        // This sleep is deliberate: the case tests sustained load, and waits for no condition.
         thread::sleep(LASTS.saturating_sub(begin.elapsed()).max(Duration::from_millis(500)));
         match rotations(before) {
             Ok(rotated) if rotated.iter().all(|count| *count >= ROTATIONS_MIN) => {
@@ -81,8 +81,8 @@ fn nothing_is_lost_while_keys_are_replaced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// What runs beside this goes before it: packet processes get the time that is left, but all of
-/// it. The streams give way by themselves.
+/// Gives the packet processes the lowest priority, so that other work on the machine runs first and
+/// they use all the remaining time. The streams lower their own priority.
 fn give_way(c: &Cluster) -> Result<()> {
     let mut shell = Command::new("sh");
     let script =

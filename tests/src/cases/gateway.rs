@@ -1,4 +1,4 @@
-//! The way out: `gw0`, masquerading, and networks without it.
+//! Outbound traffic: `gw0`, masquerading, and internal networks, which have no gateway.
 
 use anyhow::{Context, Result, ensure};
 
@@ -41,7 +41,7 @@ fn it_sees_the_node(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Segments that the uplink merged must come out whole on `gw0`.
+/// TCP segments that the uplink merged must arrive intact on `gw0`.
 fn large_from_the_world(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.shell()?;
@@ -67,7 +67,8 @@ fn internal_tasks_do_not(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Published but on no overlay network: requests come and replies go by `gw0`, which is `eth0`.
+/// A service publishes a port but has no overlay network. Requests and replies use `gw0`, which is
+/// then named `eth0`.
 fn replies_without_a_network(c: &Cluster) -> Result<()> {
     c.service("--name lone --replicas 1 --publish 8080:80", WHOAMI)?;
     let answer = eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.13:8080/"))?;
@@ -78,14 +79,15 @@ fn replies_without_a_network(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The client takes an address in the task's overlay network, and one in `ingress`.
+/// The external client uses a source address from the task's overlay subnet, and then one from the
+/// subnet of `ingress`.
 fn clients_in_the_tasks_subnets(c: &Cluster) -> Result<()> {
     c.network("--subnet 10.79.0.0/24 app")?;
     let ports = "--publish 8080:80 --publish mode=host,published=8081,target=80";
     let options = format!("--name web --network app --constraint node.hostname==w1 {ports}");
     c.service(&options, WHOAMI)?;
     let (there, other) = (c.lab.node("w1")?.address, c.lab.node("m2")?.address);
-    // Addresses of `ingress` are leased in turn, so the task may have any of them.
+    // Addresses on `ingress` are leased in rotation, so the task may already have this one.
     let is_taken = c.task_sh("web.1", "ip -o -4 address")?.contains(" 10.0.0.200/");
     for client in ["10.79.0.200", if is_taken { "10.0.0.201" } else { "10.0.0.200" }] {
         let address = |verb: &str| {

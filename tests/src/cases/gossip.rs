@@ -1,5 +1,6 @@
-//! Membership that does not hang on a datagram, and findings of data-path probes that reach nodes
-//! which do not probe. In a lab where only two nodes watch each data path, as in a large cluster.
+//! Gossip membership does not depend on any single datagram, and the results of data-path probes
+//! reach nodes that do not probe. In this lab only two nodes probe each data path, as in a large
+//! cluster.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ group!("gossip": a_joiner_knows_all_at_once, membership_is_whole_after_gossip_wa
 /// Two rounds of anti-entropy.
 const TWO_ROUNDS: Duration = Duration::from_secs(60);
 
-/// A counter of a node of a lab.
+/// Returns the value of a node's counter.
 fn counter(lab: &Lab, node: &str, name: &str) -> Result<u64> {
     let stats = lab.call(node, "GET", "/mesh/node/stats", None)?;
     let of = |counter: &&Value| counter["Name"] == name;
@@ -23,7 +24,7 @@ fn counter(lab: &Lab, node: &str, name: &str) -> Result<u64> {
     counter.and_then(|c| c["Value"].as_u64()).with_context(|| format!("{node} has no {name}"))
 }
 
-/// Waits until each of the nodes has so many others for members. How long it took.
+/// Waits until each of `nodes` sees `count` other members, and returns how long that took.
 fn members(lab: &Lab, within: Duration, nodes: &[String], count: u64) -> Result<Duration> {
     let begin = Instant::now();
     eventually(&format!("{count} members seen by each of {nodes:?}"), within, || {
@@ -36,7 +37,7 @@ fn members(lab: &Lab, within: Duration, nodes: &[String], count: u64) -> Result<
     Ok(begin.elapsed())
 }
 
-/// Notes compared by a node, whoever called.
+/// Returns the number of anti-entropy exchanges that a node has started or answered.
 fn compared(lab: &Lab, node: &str) -> Result<u64> {
     Ok(counter(lab, node, "anti_entropy_calls")? + counter(lab, node, "anti_entropy_answers")?)
 }
@@ -47,7 +48,7 @@ fn names(lab: &Lab) -> Vec<String> {
 
 fn a_joiner_knows_all_at_once(c: &Cluster) -> Result<()> {
     members(&c.lab, SOON, &names(&c.lab), 4)?;
-    // What the command line does too, which opens the lab anew for each command.
+    // Reopen the lab, as the command line does for each command.
     let lab = Lab::open(c.lab.name())?;
     let joined = lab.add_node(Role::Worker, Vec::new())?.name;
     let result = (|| {
@@ -64,7 +65,7 @@ fn a_joiner_knows_all_at_once(c: &Cluster) -> Result<()> {
     members(&c.lab, SOON, &names(&c.lab), 4).map(drop)
 }
 
-/// Gossip's datagrams are dropped in one node for longer than a suspicion lasts; all else passes.
+/// One node drops gossip datagrams for longer than the suspicion timeout. All other traffic passes.
 fn membership_is_whole_after_gossip_was_blocked(c: &Cluster) -> Result<()> {
     const BLOCK: &str = "nft 'add table inet blocked; \
         add chain inet blocked in { type filter hook input priority 0; }; \

@@ -1,4 +1,4 @@
-//! The commands of `tests/guides.txt`, through the stock CLI. In a lab without a cluster.
+//! Runs the commands of `tests/guides.txt` through the stock CLI, in a lab without a cluster.
 
 use std::{env, fs, path::Path};
 
@@ -12,7 +12,7 @@ group!("guides": every_command_works);
 
 const COMMANDS: &str = include_str!("../../guides.txt");
 
-/// Images of the test run, and the names of the guides that they stand in for.
+/// Each test image, with the image names from the guides that it stands in for.
 const IMAGES: [(&str, &str); 3] = [
     ("redis", "redis"),
     ("postgres", "postgres postgres:15"),
@@ -23,8 +23,8 @@ const IMAGES: [(&str, &str); 3] = [
     ),
 ];
 
-/// The stock CLI watches each changed service for five seconds, which makes minutes here. So it is
-/// detached, unless `MESH_TESTS_ATTACHED` is set.
+/// A shell wrapper that adds `--detach`, unless `MESH_TESTS_ATTACHED` is set. Without it the stock
+/// CLI watches each changed service for five seconds, which adds up to minutes.
 const DETACHED: &str = r#"docker() { case "$1 $2" in
     "service create" | "service update" | "service scale" | "service rollback")
         command docker "$1" "$2" --detach "${@:3}";;
@@ -62,7 +62,7 @@ fn every_command_works(c: &Cluster) -> Result<()> {
         };
         if let Err(e) = result {
             failures.push(format!("{line}\n  {e:#}"));
-            // Later commands build on earlier ones, and each would wait in vain.
+            // Stop early: later commands depend on earlier ones, and each would time out.
             if failures.len() == 5 {
                 break;
             }

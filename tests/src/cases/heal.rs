@@ -1,8 +1,10 @@
-//! Kernel state is held level: what is changed by hand comes back, what is not ours stays.
+//! A node reconciles its kernel state: it undoes manual changes to mesh's objects, and leaves other
+//! objects alone.
 //!
-//! [`WAVES`] is the list of what is done to a node: every kind of kernel object of ours, damaged,
-//! removed and copied. A wave's harms are done at once, so they are to different objects; each must
-//! be counted, and the node's state as [`STATE`] prints it must be what it was within [`HEALED`].
+//! [`WAVES`] lists the faults, which damage, remove and duplicate every kind of kernel object that
+//! mesh owns. The faults of one wave are injected together, so they target different objects. The
+//! node must count each repair, and its state, as [`STATE`] prints it, must be restored within
+//! [`HEALED`].
 
 use std::{
     collections::BTreeSet,
@@ -17,11 +19,11 @@ use crate::cluster::{Cluster, SOON, Task, eventually};
 group!("heal": flow_state_may_be_anything, foreign_objects_stay;
     tunnel: every_object_heals, a_restart_changes_nothing);
 
-/// The contract: within this, everything is as it should be. What the daemon's threads waited for
-/// a processor meanwhile, as the kernel counts it, comes on top: that is the machine's load.
+/// The promised time within which everything is repaired. The time that the daemon's threads spent
+/// waiting for a processor is added to it, because that reflects the machine's load.
 const HEALED: Duration = Duration::from_secs(2);
 
-/// A task of `each` on `w1` and its peer on `w2`, with packets passing.
+/// Creates the service `each`, waits until traffic passes, and returns its tasks on `w1` and `w2`.
 fn set_up(c: &Cluster) -> Result<(Task, Task)> {
     c.network("app")?;
     let options = "--name each --mode global --network app --publish 8080:80 --publish 40000:80";
@@ -33,7 +35,7 @@ fn set_up(c: &Cluster) -> Result<(Task, Task)> {
     Ok(pair)
 }
 
-/// Everything that needs kernel state on `w1` passes.
+/// Waits until every kind of traffic that needs kernel state on `w1` passes.
 fn works(c: &Cluster, (from, to): &(Task, Task)) -> Result<()> {
     let address = to.addresses.get("app").context("a task without an address")?;
     eventually("overlay, VIP, mesh and the way out", SOON, || {
@@ -49,12 +51,12 @@ fn sh(c: &Cluster, script: &str) -> Result<String> {
     c.on("w1", &["sh", "-c", script])?.ok()
 }
 
-/// Harms that are done together.
+/// Faults that are injected together.
 struct Wave {
-    /// Whether links are made anew, or services find another slot: then entries that name them by
-    /// number differ, and only how many there are is compared.
+    /// Whether the repair recreates links or moves services to other slots. Map entries that refer
+    /// to these by number then change, so only the number of entries is compared.
     remakes: bool,
-    /// A shell command each; see [`Wounded::prelude`] for its words.
+    /// One shell command per fault. [`Wounded::prelude`] defines the variables and functions.
     harms: &'static [&'static str],
 }
 
@@ -67,7 +69,7 @@ const fn remakes(harms: &'static [&'static str]) -> Wave {
 }
 
 const WAVES: &[Wave] = &[
-    // Links: attributes of both ends and of the tunnel's device.
+    // Links: change attributes of both veth ends and of the tunnel device.
     keeps(&["ip link set $E down", "n ip link set gw0 down", "ip link set mesh-vxlan down"]),
     keeps(&["ip link set $E mtu 1000", "n ip link set gw0 mtu 1000", "n ip link set lo down"]),
     keeps(&["n ip link set eth0 mtu 1000", "ip link set $G mtu 1000"]),
@@ -83,7 +85,7 @@ const WAVES: &[Wave] = &[
         "ip link add bridge0 type bridge; ip link set $E master bridge0",
     ]),
     keeps(&["ip link del bridge0; ip link set $E address 02:11:22:33:44:55 alias ''"]),
-    // Links: gone, renamed, moved, in another's place.
+    // Links: delete, rename, move to another namespace, and replace.
     remakes(&["ip link del $E", "ip link del mesh-vxlan"]),
     remakes(&["n ip link del eth0", "n ip link del gw0"]),
     remakes(&[
@@ -95,14 +97,14 @@ const WAVES: &[Wave] = &[
         "n ip link set gw0 netns $HOST",
         "ip link del mesh-vxlan; ip link add mesh-vxlan type vxlan id 9 dstport 4789",
     ]),
-    // Links: copies.
+    // Links: add duplicates that look like mesh's own.
     keeps(&[
         "ip link add mv00000000ff type veth peer dup1; ip link set mv00000000ff alias mesh",
         "ip link add dup2 type veth peer dup3; \
          ip link set dup2 alias mesh address 02:00:00:00:00:00",
         "ip link add dup4 type vxlan external dstport 4790; ip link set dup4 alias mesh",
     ]),
-    // Addresses, and what the kernel makes for them.
+    // Addresses, and the routes that the kernel creates for them.
     keeps(&["n ip addr flush dev eth0", "n ip addr flush dev gw0", "n ip addr flush dev lo"]),
     keeps(&["ip addr add 10.9.9.9/24 dev $E", "ip addr add 10.9.8.9/24 dev mesh-vxlan"]),
     keeps(&["n ip route del $NET dev eth0", "n ip route del local $GW table local"]),
@@ -127,7 +129,7 @@ const WAVES: &[Wave] = &[
     ]),
     keeps(&["ip neigh replace $GW lladdr 02:11:22:33:44:55 dev $G nud permanent"]),
     keeps(&["ip neigh replace $GW lladdr 02:11:22:33:44:55 dev $G nud stale"]),
-    // Settings.
+    // Sysctls.
     keeps(&[
         "echo > $NET4/ip_local_reserved_ports",
         "echo 0 > $NET4/conf/eth0/forwarding",
@@ -146,7 +148,7 @@ const WAVES: &[Wave] = &[
     keeps(&["nft insert rule ip mesh postrouting accept"]),
     keeps(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
     keeps(&["nft add chain ip mesh more"]),
-    // Maps: entries gone, corrupted, made up.
+    // Maps: delete, corrupt and add entries.
     keeps(&["invent IPVS", "invent FIXED_MACS"]),
     keeps(&["bpftool map update pinned $PINS/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
     remakes(&[
@@ -170,7 +172,7 @@ const WAVES: &[Wave] = &[
         "clobber PUBLISHED",
         "clobber CONFIG",
         "clobber LOCAL_RANGES",
-        // Last comes one that is compared whole.
+        // The last map is compared in full, so the wait cannot end before its repair.
         "clobber LOCAL_ADDRS",
     ]),
     keeps(&[
@@ -183,7 +185,7 @@ const WAVES: &[Wave] = &[
         "invent PUBLISHED",
         "invent LOCAL_ADDRS",
     ]),
-    // Programs: let go of, detached, replaced by another, attached twice.
+    // Programs: unpin, detach, replace, and attach twice.
     keeps(&[
         "tc qdisc del dev $E clsact",
         "tc filter del dev $G ingress",
@@ -224,7 +226,7 @@ const WAVES: &[Wave] = &[
          $PINS/same; n tc filter add dev lo egress pref 7 protocol all bpf da pinned $PINS/same; \
          rm $PINS/same",
     ]),
-    // Pins: gone, another's, all at once.
+    // Pins: remove, point at another map, and remove all at once.
     keeps(&[
         "rm $PINS/maps/ADDRESSES",
         "rm $PINS/maps/ENDPOINTS",
@@ -252,13 +254,13 @@ const WAVES: &[Wave] = &[
     keeps(&["rm -r $PINS/links", "rm -r $ANY/maps"]),
 ];
 
-/// Maps that the programs fill themselves: they are not restored, and nothing in them may keep new
-/// flows from passing. What is counted is no state.
+/// The maps that the eBPF programs fill themselves. They are not restored, and no content of theirs
+/// may block new flows. `COUNTERS` is listed because statistics need no restoring either.
 const FLOW_STATE: [&str; 7] =
     ["TURNS", "LOADS", "EXPIRED", "FLOWS", "FLOWS_NEW", "VIP_CLIENTS", "COUNTERS"];
 
-/// Prints what the kernel holds of ours on `w1` and in its task, without what differs from time to
-/// time: numbers of links, and the VXLAN device's own MAC.
+/// A script that prints mesh's kernel state on `w1` and in its task. It omits values that vary over
+/// time: interface indexes and the VXLAN device's own MAC.
 const STATE: &str = r#"
 links() { sed -E 's/^[0-9]+: //; s/@[a-z0-9]+//; s/link-netns[a-z]* [^ ]+//
     s/ group .*qlen [0-9]+//
@@ -287,7 +289,7 @@ done
 tc filter show dev $E ingress; tc filter show dev $G ingress; n tc filter show dev lo egress
 "#;
 
-/// `w1`, which is harmed.
+/// Injects faults into `w1` and reads its kernel state.
 struct Wounded {
     prelude: String,
 }
@@ -346,13 +348,13 @@ impl Wounded {
     fn state(&self, c: &Cluster, remade: bool) -> Result<String> {
         let remade = if remade { "REMADE=1" } else { "" };
         let said = sh(c, &format!("{} {remade}\n{STATE} exit 0", self.prelude))?;
-        // Links that are made anew come in another order.
+        // Sort the lines, because recreated links are listed in a different order.
         let mut lines: Vec<_> = said.lines().collect();
         lines.sort_unstable();
         Ok(lines.join("\n"))
     }
 
-    /// Does the harms of a wave, and says how long all was not as it should be.
+    /// Injects a wave's faults, and returns how long the repair took.
     fn harm(&self, c: &Cluster, before: &mut [String; 2], wave: &Wave) -> Result<Duration> {
         let [all, masked] = before;
         let before = if wave.remakes { masked } else { &*all };
@@ -363,7 +365,7 @@ impl Wounded {
         let done = Instant::now();
         let took = loop {
             let looked = done.elapsed();
-            // Half-way between, some of it may not be there to be shown.
+            // The script may fail during the repair, while some objects are missing.
             let now = self.state(c, wave.remakes).unwrap_or_default();
             if now == *before {
                 break looked;
@@ -384,14 +386,14 @@ impl Wounded {
     }
 }
 
-/// How long the threads of the daemon of `w1` were ready and had no processor, since they began
-/// (the second number of `schedstat`, in nanoseconds; 0 where the kernel does not count it).
+/// Returns the total time that the threads of `w1`'s daemon have waited for a processor. This is
+/// the second field of `schedstat`, in nanoseconds, or 0 if the kernel does not record it.
 fn waited(c: &Cluster) -> Result<Duration> {
     let row = c.lab.ps().into_iter().find(|row| row.name == "w1").context("no w1")?;
     let pid = row.pid.context("w1 has no daemon")?;
     let mut waited = 0;
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        // One that ended meanwhile has waited for nothing.
+        // A thread that has exited in the meantime counts as zero.
         let counted = std::fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
         let second = counted.split_whitespace().nth(1).and_then(|ns| ns.parse::<u64>().ok());
         waited += second.unwrap_or(0);
@@ -399,7 +401,7 @@ fn waited(c: &Cluster) -> Result<Duration> {
     Ok(Duration::from_nanos(waited))
 }
 
-/// Lines of one that are not in the other.
+/// Returns the lines that only one of the two texts has, as a diff.
 fn difference(before: &str, now: &str) -> String {
     let lines = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
     let (before, now) = (lines(before), lines(now));
@@ -408,7 +410,7 @@ fn difference(before: &str, now: &str) -> String {
     gone.chain(new).collect::<Vec<_>>().join("\n")
 }
 
-/// Every kind of kernel object of ours, in every way.
+/// Damages every kind of kernel object that mesh owns, in every way that [`WAVES`] lists.
 fn every_object_heals(c: &Cluster) -> Result<()> {
     let pair = set_up(c)?;
     let w1 = Wounded::new(c, &pair.0)?;
@@ -421,16 +423,16 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
     let harms: usize = WAVES.iter().map(|wave| wave.harms.len()).sum();
     println!("    {harms} harms, the longest took {longest:?} to heal");
     works(c, &pair)?;
-    // Nothing that is pinned is missing in the table.
+    // Check that `WAVES` covers every pinned map and link.
     let all: Vec<_> = WAVES.iter().flat_map(|wave| wave.harms).copied().collect();
     for map in sh(c, &format!("{} basename -a $ANY/maps/*", w1.prelude))?.lines() {
         let harmed = |what: &str| all.iter().any(|harm| harm.contains(&format!("{what}{map}")));
         ensure!(harmed("/maps/"), "no harm takes away the pin of {map}");
         let contents = ["erase ", "clobber ", "invent "].iter().filter(|way| harmed(way)).count();
-        // Of arrays nothing can be erased, and nothing invented.
+        // These are arrays, whose entries cannot be deleted or added.
         let least = match map {
             "CONFIG" | "MAGLEV" => 0,
-            // Empty on this node: there is nothing to erase or to clobber.
+            // These maps are empty on this node, so there is no entry to delete or corrupt.
             "IPVS" | "FIXED_MACS" => 1,
             // The kernel refuses a key whose prefix is longer than its address.
             "LOCAL_RANGES" => 2,
@@ -452,7 +454,7 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// What the programs keep of flows is theirs: it may be lost or nonsense, and new flows pass.
+/// Flow state belongs to the eBPF programs. New flows pass even if it is lost or corrupted.
 fn flow_state_may_be_anything(c: &Cluster) -> Result<()> {
     let pair = set_up(c)?;
     let w1 = Wounded::new(c, &pair.0)?;
@@ -464,7 +466,7 @@ fn flow_state_may_be_anything(c: &Cluster) -> Result<()> {
         put VIP_CLIENTS '0 0 0 0' '9 9 9 9 9 9 9 9'";
     sh(c, &format!("{}{harms}", w1.prelude))?;
     works(c, &pair)?;
-    // With nonsense for every flow that there is.
+    // Now corrupt an existing entry in each flow table.
     sh(
         c,
         &format!(
@@ -496,7 +498,7 @@ fn foreign_objects_stay(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A new daemon finds all as it should be: it replaces no link and no program.
+/// A restarted daemon finds the kernel state correct, and replaces no link and no program.
 fn a_restart_changes_nothing(c: &Cluster) -> Result<()> {
     let pair = set_up(c)?;
     let state = || sh(c, "ip -br link | sort; bpftool net show dev eth0");

@@ -1,4 +1,4 @@
-//! Containers whose health is tested, as users of the stock CLI set it up.
+//! Health checks of containers, configured with the stock CLI.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,15 +16,15 @@ use crate::{
 group!("health": traffic_waits_for_a_good_test, an_unhealthy_task_is_replaced_unnoticed,
     a_hanging_test_is_killed_whole, health_goes_on_over_a_restart);
 
-/// Long enough for a few tests, and a drain.
+/// Long enough for a few health checks and a drain.
 const REPLACED: Duration = Duration::from_secs(40);
 
-/// A web server in busybox, whose health is what `test` says.
+/// Creates a busybox web server whose health check is the command `test`.
 fn web(c: &Cluster, options: &str, test: &str) -> Result<()> {
     push(c, "busybox")?;
     let mut words = vec!["service", "create", "--detach", "--name", "web", "--publish", "80:80"];
     words.extend(["--health-cmd", test, "--health-interval", "1s"]);
-    // As process 1 the server ignores SIGTERM.
+    // As PID 1 the server ignores SIGTERM, so keep the grace period short.
     words.extend(["--stop-grace-period", "1s"]);
     words.extend(options.split_whitespace());
     let serve = "echo well > /tmp/index.html; exec httpd -f -p 80 -h /tmp";

@@ -1,4 +1,4 @@
-//! Hooks around the attachments of services' tasks.
+//! Hooks that run before and after a task is attached to a network or detached from it.
 
 use std::{fs, path::Path, process::Command};
 
@@ -10,7 +10,8 @@ use crate::cluster::{Cluster, SOON, eventually, run};
 
 group!("hooks": hooks_hear_of_tasks_and_may_refuse_them, hooks_hear_of_a_forced_leave);
 
-/// Notes whether the interface is there, refuses one service, and fails at every detach.
+/// A hook that logs each call and whether the interface exists. It rejects the service `denied`,
+/// and fails at every detach.
 const HOOK: &str = r#"
 [ $CNI_IFNAME = eth0 ] || exit 0
 about=$(grep -o '"name":"app"\|"service":"[a-z]*"' | cut -d'"' -f4 | sort | xargs)
@@ -23,7 +24,8 @@ esac
 "#;
 
 pub(super) fn install_hook(path: &Path, script: &str) -> Result<()> {
-    // A file that this process wrote may be busy while other plans fork.
+    // Let a child process write the file. If this process held it open while another plan forks,
+    // executing it could fail with ETXTBSY.
     let mut install = Command::new("install");
     install.args(["-D", "/dev/stdin"]).arg(path);
     run(install, format!("#!/bin/sh\n{script}\n").as_bytes())?.ok().map(drop)
@@ -69,7 +71,7 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     let log = fs::read_to_string(c.lab.places().log("w1"))?;
     ensure!(log.contains("cannot clean up"), "the failure at a detach is not in the log");
 
-    // A task without a network calls its gateway `eth0`, and hooks still call it `gw0`.
+    // In a task without a network the gateway interface is `eth0`, but hooks still get `gw0`.
     let show = "[ $1 = after-attach ] || exit 0
         echo $CNI_IFNAME $(nsenter --net=$CNI_NETNS ip -br link show $CNI_IFNAME) >${0%/*}/.link";
     install_hook(&dir.join("10-guard"), show)?;
@@ -79,7 +81,7 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Of a node that cannot resume its membership, and so knows no task.
+/// The detach hooks run even on a node that cannot resume its membership, and so knows no tasks.
 fn hooks_hear_of_a_forced_leave(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let node = c.lab.add_node(Role::Worker, Vec::new())?.name;

@@ -1,4 +1,4 @@
-//! What a task has of its own node: host ports, the host's network, the API and the logs.
+//! What a task can use of its own node: host ports, the host's network, the API and the logs.
 
 use anyhow::{Context, Result, ensure};
 
@@ -75,7 +75,7 @@ fn the_network_is_the_nodes(c: &Cluster) -> Result<()> {
     c.wait_running("program", 1)?;
     c.task_sh("program.1", "test -e /sys/class/net/eth1")?;
 
-    // To a host port, that task is a program of the node like any other.
+    // A task on the host's network blocks a host port like any other program on the node.
     let port = "-p mode=host,published=8181,target=8181";
     c.docker("m1", &format!("{create} --name late --restart-delay 1s {port} {server}"))?.ok()?;
     wait_error(c, "late", "port 8181/tcp is already in use by busybox")?;
@@ -94,7 +94,7 @@ fn dockers_paths_are_the_nodes(c: &Cluster) -> Result<()> {
     c.wait_running("agent", 1)?;
     let id = c.docker("w1", "ps -q --no-trunc --filter name=agent")?.ok()?;
     let (id, state) = (id.trim(), c.lab.places().state_dir("w1"));
-    // Before anything is asked: this machine may have an engine of its own.
+    // Verify the mount sources before sending a request: this machine may run a real Docker Engine.
     let source = c.docker("w1", &format!("inspect -f {{{{.Mounts}}}} {id}"))?.ok()?;
     ensure!(source.matches(&*state.to_string_lossy()).count() == 2, "{source}");
     let info = || sh(c, "agent.1", "curl -sfm5 --unix-socket /var/run/docker.sock localhost/info");

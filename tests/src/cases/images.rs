@@ -1,4 +1,4 @@
-//! Images as people handle them on a node, and what becomes of them when nobody does.
+//! The image commands on a node, and the automatic management of images.
 
 use std::{
     fs,
@@ -24,7 +24,8 @@ fn ids(c: &Cluster, node: &str, name: &str) -> Result<String> {
     c.docker(node, &format!("image ls --quiet {name}"))?.ok()
 }
 
-/// Tasks of earlier cases may still be on their way out.
+/// Removes all images from the workers. It retries, because tasks of earlier cases may still be
+/// stopping.
 pub(super) fn no_images(c: &Cluster) -> Result<()> {
     eventually("nodes without images", SOON, || {
         for node in ["w1", "w2"] {
@@ -53,7 +54,7 @@ fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     let table = c.meshctl("w1", "image ls busybox")?.ok()?;
     ensure!(table.contains(&id) && table.starts_with("REPOSITORY"), "{table}");
 
-    // To another node, once by a file and once by the registry.
+    // Copy the image to another node, first through a file and then through the registry.
     let archive = c.lab.places().state.join("busybox.tar");
     let archive = archive.display();
     c.docker("w1", &format!("save --output {archive} busybox"))?.ok()?;
@@ -100,7 +101,8 @@ fn an_image_goes_when_nothing_uses_it(c: &Cluster) -> Result<()> {
     push(c, "nginx")?;
     c.docker("w1", "pull nginx")?.ok()?;
 
-    // The next daemon finds no space that would be enough, and a task that it did not start.
+    // The restarted daemon can never have enough free space, so it collects all images that it may.
+    // It must also protect the image of a task that it did not start itself.
     c.lab.restart_daemon_with("w1", &["--image-free-percent", "100"])?;
     eventually("the unused image to go", SOON, || {
         let left = ids(c, "w1", "redis")?;
@@ -111,23 +113,23 @@ fn an_image_goes_when_nothing_uses_it(c: &Cluster) -> Result<()> {
     ensure!(!ids(c, "w1", "nginx")?.is_empty(), "what somebody pulled by hand is gone");
     c.docker("w1", &format!("rmi --force {used}"))?.refused(&["is being used by task"])?;
     eventually("exec in the task", SOON, || c.in_task("use-busybox.1", &["true"])?.ok().map(drop))?;
-    // Its copies as they were downloaded went first.
+    // Saving must still work, although the downloaded copies of the layers were collected first.
     let archive = c.lab.places().state.join("nginx.tar");
     c.docker("w1", &format!("save --output {} nginx", archive.display()))?.ok()?;
     c.docker("w1", "rmi nginx")?.ok()?;
     c.lab.restart_daemon_with("w1", &[])
 }
 
-/// A second registry, which knows one person.
+/// A second registry, which requires a login and has one user.
 struct Closed {
     process: Child,
     address: String,
-    /// Where command lines keep logins.
+    /// The directory in which the clients store credentials.
     config: PathBuf,
 }
 
 impl Closed {
-    /// With a certificate for this name, it speaks TLS alone.
+    /// Starts the registry. With a `name`, it serves only TLS, with a certificate for that name.
     fn start(c: &Cluster, name: Option<&str>) -> Result<Self> {
         let dir = c.lab.places().state.join("closed");
         fs::create_dir_all(&dir)?;
@@ -135,7 +137,7 @@ impl Closed {
             Some(name) => certify(&dir, name)?,
             None => serde_json::Value::Null,
         };
-        // `open-sesame`
+        // The bcrypt hash of the password `open-sesame`.
         let hash = "$2b$04$abcdefghijklmnopqrstuuXcjcm5avyCiJoD2uS24xa2lb6fjMB3G";
         fs::write(dir.join("people"), format!("me:{hash}\n"))?;
         let config = json!({
@@ -203,7 +205,7 @@ fn a_closed_registry_wants_a_login(c: &Cluster) -> Result<()> {
         })?;
         run("m1", &format!("service update --detach --with-registry-auth {name}"))?.ok()?;
         let tasks = c.wait_running(&name, 1)?;
-        // Who has its image needs no other login.
+        // A task that already has its image keeps running when the credentials change.
         run("m1", &format!("logout {}", closed.address))?.ok()?;
         run("m1", &format!("service update --detach --with-registry-auth {name}"))?.ok()?;
         eventually("the update to end", SOON, || {
@@ -229,7 +231,8 @@ fn a_closed_registry_wants_a_login(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Makes a private CA, `ca.pem`, and a certificate of it. What a registry is told of that.
+/// Creates a private CA, `ca.pem`, and a certificate for `name` that it signs. Returns the
+/// registry's TLS configuration.
 fn certify(dir: &Path, name: &str) -> Result<serde_json::Value> {
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -243,7 +246,7 @@ fn certify(dir: &Path, name: &str) -> Result<serde_json::Value> {
     Ok(json!({ "certificate": certificate, "key": secret }))
 }
 
-/// The system of `m1` trusts this CA while something is done, as after `update-ca-certificates`.
+/// Runs `doing` while the system store of `m1` trusts this CA, as after `update-ca-certificates`.
 fn trusted(c: &Cluster, ca: &Path, doing: impl FnOnce() -> Result<()>) -> Result<()> {
     const ALL: &str = "/etc/ssl/certs/ca-certificates.crt";
     let restarted = |script: &str| {
@@ -258,7 +261,8 @@ fn trusted(c: &Cluster, ca: &Path, doing: impl FnOnce() -> Result<()>) -> Result
     done
 }
 
-/// By its name it must have the right certificate; by its address the nodes take any.
+/// A registry reached by name needs a trusted certificate. By its address, which the lab's nodes
+/// treat as insecure, any certificate is accepted.
 fn a_registry_proves_who_it_is(c: &Cluster) -> Result<()> {
     const NAME: &str = "v4only.example.test";
     const UNKNOWN: &[&str] = &["UnknownIssuer", "registry_certs_dir"];
@@ -297,7 +301,7 @@ fn a_registry_proves_who_it_is(c: &Cluster) -> Result<()> {
     c.lab.restart_daemon_with("w2", &[])
 }
 
-/// What a node has of its images, by directory: how many files, and their bytes.
+/// Returns the number of files and their total size in one directory of a node's image store.
 fn files(c: &Cluster, node: &str, directory: &str) -> (usize, u64) {
     let path = c.lab.places().state_dir(node).join("images").join(directory);
     let files = fs::read_dir(path).into_iter().flatten().flatten();
@@ -306,7 +310,7 @@ fn files(c: &Cluster, node: &str, directory: &str) -> (usize, u64) {
     })
 }
 
-/// The machine dies when a part of a layer is there.
+/// The machine crashes when it has downloaded part of a layer.
 fn a_node_lost_while_it_pulls_goes_on_later(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     no_images(c)?;
@@ -338,11 +342,11 @@ fn a_node_lost_while_it_pulls_goes_on_later(c: &Cluster) -> Result<()> {
     c.docker(lost, "rmi busybox")?.ok().map(drop)
 }
 
-/// Somebody removes it again and again until the task holds it.
+/// The case deletes the image repeatedly, until the starting task holds it and deletion is refused.
 fn an_image_removed_while_its_task_starts_comes_back(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker("w1", "pull busybox")?.ok()?;
-    // By its id: a task brings it back by its digest, without the tag.
+    // Delete by id, because a task pulls the image again by digest, without the tag.
     let id = c.docker("w1", "image inspect --format {{.Id}} busybox")?.ok()?;
     let image = format!("/images/{}?force=1", id.trim());
     let at = "--constraint node.hostname==w1";
@@ -357,7 +361,7 @@ fn an_image_removed_while_its_task_starts_comes_back(c: &Cluster) -> Result<()> 
     c.in_task("race.1", &["true"])?.ok().map(drop)
 }
 
-/// `busybox:foreign`, for one kind of machine, which the lab has none of.
+/// Pushes `busybox:foreign`, whose only platform is one that no node of the lab has.
 pub(super) fn push_foreign(c: &Cluster) -> Result<()> {
     let mut variant = c.api("GET", "/distribution/busybox/json")?["Descriptor"].take();
     variant["platform"] = json!({"architecture": "s390x", "os": "linux"});

@@ -1,4 +1,4 @@
-//! What an operator sees of IPVS with its own tool, on nodes that balance by it.
+//! What `ipvsadm` shows an operator on nodes that use the IPVS balancer.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, SOON, Task, eventually, text};
 
 group!("ipvs": ipvsadm_shows_services_and_backends);
 
-/// The command that a node names for its table; none where eBPF balances.
+/// Returns the command that a node reports for listing its IPVS table, or `None` if it uses eBPF.
 pub(super) fn ipvsadm(c: &Cluster, node: &str) -> Result<Option<String>> {
     Ok(text(&c.lab.call(node, "GET", "/info", None)?["Balancer"]["Command"]))
 }
@@ -23,12 +23,12 @@ fn run(c: &Cluster, node: &str, verb: &str) -> Result<String> {
     c.on(node, &command.split_whitespace().collect::<Vec<_>>())?.ok()
 }
 
-/// The echo port of a node's address, as `ipvsadm -Ln` has it.
+/// The virtual service for a node's published echo port, as `ipvsadm -Ln` lists it.
 #[derive(Debug)]
 struct Shown {
-    /// With its flags.
+    /// The scheduler's name, followed by its flags.
     scheduler: String,
-    /// Weight and active connections, by address and port.
+    /// Each backend's weight and active connections, keyed by its address and port.
     backends: BTreeMap<String, (usize, usize)>,
 }
 
@@ -53,7 +53,7 @@ fn ipvsadm_shows_services_and_backends(c: &Cluster) -> Result<()> {
     let address = |task: &Task| task.addresses.get("ingress").map(|address| format!("{address}:7"));
     let backends: Option<Vec<_>> = c.wait_running("web", 3)?.iter().map(address).collect();
     let backends = backends.context("a task is not on the ingress network")?;
-    // Weights and active connections, in the order of the tasks.
+    // `holds` receives the weights and the active connections, both in task order.
     let shows = |node: &str, scheduler: &str, holds: &dyn Fn(&[usize], &[usize]) -> bool| {
         eventually(&format!("{node} to show {scheduler} and {backends:?}"), SOON, || {
             let shown = shown(c, node)?;

@@ -1,4 +1,4 @@
-//! Jobs, by both command lines.
+//! Jobs, through both clients.
 
 use std::fs;
 
@@ -77,7 +77,7 @@ fn a_failed_job_is_told(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Slot 0 succeeds at once and slot 1 at its third start, while the manager is away.
+/// While the manager is down, slot 0 succeeds at its first start and slot 1 at its third.
 fn a_node_alone_restarts_failures_only(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state_dir("w1").with_file_name("job-marks");
     fs::create_dir_all(&dir)?;

@@ -1,4 +1,4 @@
-//! Init, join and leave by hand, with right and wrong tokens. In a lab without a cluster.
+//! Runs `swarm init`, `join` and `leave` with valid and invalid tokens, in a lab without a cluster.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ group!("join": nothing_works_before_init, wrong_tokens, another_clusters_token, 
     an_address_must_lead_to_the_joiner, a_join_that_fails_late_leaves_nothing,
     a_node_behind_nat_inits_and_joins, a_node_at_home_is_outbound_only);
 
-/// Makes a cluster of `node`, whatever an earlier case left.
+/// Creates a new cluster on `node`, after leaving any cluster that an earlier case left behind.
 pub(super) fn init(c: &Cluster, node: &str) -> Result<()> {
     leave_all(c)?;
     let address = c.lab.member(node)?.address;
@@ -98,12 +98,12 @@ fn join_and_leave(c: &Cluster) -> Result<()> {
     c.meshctl("w1", "swarm leave")?.ok()?;
     ensure!(state(c, "w1")? == "inactive");
     line_of_w1("down")?;
-    // Who left is missed by nobody.
+    // `doctor` does not report a node that has left as unreachable.
     c.meshctl("m1", "doctor network")?.ok()?;
     leave(c, "m1")
 }
 
-/// Two managers: both lead or follow; one that is demoted by leaving takes its vote along.
+/// A second manager joins and takes part in raft. When it leaves, it is also removed as a voter.
 fn a_manager_joins_and_leaves(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
     join(c, "w1", &token(c, "m1", "manager")?)?.ok()?;
@@ -116,12 +116,12 @@ fn a_manager_joins_and_leaves(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network inspect made-there")?.ok()?;
     c.meshctl("w1", "swarm leave")?.refused(&["manager", "--force"])?;
     c.meshctl("w1", "swarm leave --force")?.ok()?;
-    // Alone again, m1 is a majority of itself.
+    // m1 is the only voter again, so it has a quorum by itself.
     eventually("m1 to write alone", SOON, || c.meshctl("m1", "network rm made-there")?.ok())?;
     leave(c, "m1")
 }
 
-/// What the guides say, by the `docker` that they say it with.
+/// Runs the commands from Docker's guides with the stock CLI.
 fn the_stock_client_joins(c: &Cluster) -> Result<()> {
     let docker = |node: &str, line: &str| c.docker(node, line);
     leave_all(c)?;
@@ -145,7 +145,8 @@ fn the_stock_client_joins(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The command names none, and the stock client sends a length of its own.
+/// The configured pools apply if `swarm init` names none, although the stock CLI always sends its
+/// own default mask length.
 fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let file = c.lab.places().state.join("pools.toml");
@@ -153,7 +154,7 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
                  gateway_range = '10.77.0.0/24'\n";
     fs::write(&file, pools)?;
     let meshd = c.lab.meshctl().with_file_name("meshd");
-    // A lab's daemons begin with `--config /dev/null`.
+    // The lab passes `--config /dev/null` as a daemon's first arguments. The wrapper replaces them.
     let configured = c.lab.places().state.join("meshd-with-pools");
     let (real, file) = (meshd.display(), file.display());
     let script = format!("#!/bin/sh\nshift 2\nexec {real} --config {file} \"$@\"\n");
@@ -172,7 +173,8 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The daemons' options say IPv4: what the command says goes before them. Families do not mix.
+/// IPv6 addresses in the command override the IPv4 addresses in the daemons' options. Mixing
+/// address families is refused.
 fn by_addresses_of_ipv6(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let nodes = c.lab.nodes();
@@ -206,7 +208,7 @@ fn by_addresses_of_ipv6(c: &Cluster) -> Result<()> {
     nodes.iter().try_for_each(|node| c.lab.restart_daemon_with(&node.name, &[]))
 }
 
-/// The plan's daemons take what is sealed at port 4600.
+/// This plan's daemons receive encrypted traffic on port 4600.
 fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let init = |port: u16| {
@@ -219,7 +221,7 @@ fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
         init(taken)?.refused(&[&taken.to_string(), "--data-path-port"])?;
     }
     init(5789)?.ok()?;
-    // Its managers find each other there, too.
+    // The managers use that port among themselves too.
     let told = c.meshctl("m1", "swarm join-token manager")?.ok()?;
     ensure!(told.contains(" 192.0.2.11:2399"), "{told}");
     let there = format!("--token {} 192.0.2.11:2399", token(c, "m1", "manager")?);
@@ -281,7 +283,7 @@ fn a_cluster_on_loopback_has_one_node(c: &Cluster) -> Result<()> {
     tried
 }
 
-/// The host names in `node ls`.
+/// Returns the host names that `node ls` lists.
 pub(super) fn names(c: &Cluster, manager: &str) -> Result<Vec<String>> {
     let listed = c.meshctl(manager, "node ls --format {{.Hostname}}")?.ok()?;
     Ok(listed.lines().map(str::to_owned).collect())
@@ -295,7 +297,7 @@ pub(super) fn with_a_node(
 ) -> Result<()> {
     leave_all(c)?;
     c.lab.add_shaped_node(Role::Worker, shape, Vec::new())?;
-    // The node's log goes with the node.
+    // Add the node's log to the error now, because removing the node deletes the log.
     let tried = case().map_err(|error| {
         let log = fs::read_to_string(c.lab.places().log("w2")).unwrap_or_default();
         anyhow::anyhow!("{error:#}\nthe log of w2:\n{log}")
@@ -324,8 +326,8 @@ fn an_address_must_lead_to_the_joiner(c: &Cluster) -> Result<()> {
     leave(c, "m1")
 }
 
-/// The node finds these obstacles only after its admission: another program has the port of gossip,
-/// and the agent, which starts last, cannot read its file.
+/// The node meets two obstacles only after it was admitted: another program holds the gossip port,
+/// or the agent, which starts last, cannot read its state file.
 fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
     let look = "ip -brief link; nft list tables; ss -Hlntux | awk '{print $1, $5}' | sort";

@@ -1,4 +1,4 @@
-//! An underlay with jumbo frames: overlays use all of it.
+//! On an underlay with jumbo frames, overlay networks use the full MTU.
 
 use anyhow::{Context, Result, ensure};
 
@@ -16,7 +16,8 @@ fn tasks_have_the_underlays_mtu(c: &Cluster) -> Result<()> {
     let whole = c.mtu();
     let tasks = c.wait_running("each", c.lab.nodes().len())?;
     for task in &tasks {
-        // Nothing is published: what goes through `gw0` enters no tunnel of an encrypted network.
+        // No port is published, so traffic on `gw0` never enters an encrypted tunnel and needs no
+        // room for its overhead.
         for (link, whole) in [("eth0", whole), ("gw0", c.lab.topology().mtu - 50)] {
             let mtu = c.task_sh(&task.id, &format!("cat /sys/class/net/{link}/mtu"))?;
             ensure!(mtu == whole.to_string(), "{link} of {} has an MTU of {mtu}", task.name);

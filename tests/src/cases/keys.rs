@@ -1,4 +1,4 @@
-//! The cluster's keys are replaced while everything runs on.
+//! Rotates the cluster's root certificate and gossip key while tasks keep running.
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -9,10 +9,10 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually, list};
 group!("keys": another_root_takes_its_place, a_rotation_outlives_its_leader,
     who_was_away_is_shut_out_and_told, the_key_of_gossip_is_replaced);
 
-/// The node that asks a manager to admit it again.
+/// The node that misses a rotation and has to join again.
 const AWAY: &str = "w2";
 
-/// A task on every node that answers over the network; their ids.
+/// Starts a task on every node, all on one network, and returns their ids.
 fn tasks(c: &Cluster) -> Result<Vec<String>> {
     c.network("app")?;
     c.service("--name each --mode global --network app", WHOAMI)?;
@@ -25,7 +25,7 @@ fn ids(c: &Cluster, count: usize) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// Traffic flows between all of them, and none has ended.
+/// Checks that no task was replaced, and that every task can reach every other.
 fn untouched(c: &Cluster, before: &[String]) -> Result<()> {
     let tasks = c.wait_running("each", before.len())?;
     for from in &tasks {
@@ -46,7 +46,7 @@ fn token(c: &Cluster, ask: &str) -> Result<String> {
     c.meshctl(ask, "swarm join-token -q worker")?.ok()
 }
 
-/// All nodes trust the root that the cluster has now, by their own words and by their files.
+/// Waits until `nodes` trust only the current root, according to both their files and `node ls`.
 fn all_trust(c: &Cluster, ask: &str, nodes: &[&str]) -> Result<()> {
     let root = root(c, ask)?;
     for node in nodes {
@@ -74,7 +74,7 @@ fn finished(c: &Cluster, ask: &str) -> Result<()> {
 
 const ALL: [&str; 5] = ["m1", "m2", "m3", "w1", "w2"];
 
-/// The stock client shows the progress, and comes to its end.
+/// The stock CLI shows the rotation's progress, and returns when the rotation is complete.
 fn another_root_takes_its_place(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let (old_root, old_token) = (root(c, "m1")?, token(c, "m1")?);
@@ -88,7 +88,7 @@ fn another_root_takes_its_place(c: &Cluster) -> Result<()> {
         c.wait_node("m1", node, "Ready")?;
     }
     untouched(c, &before)?;
-    // And ours: again, with the operator's own root.
+    // Rotate again with `meshctl`, this time to a root that the operator supplies.
     let file = |name| c.lab.places().state_dir("m3").join(name).display().to_string();
     let (cert, key) = (file("own.crt"), file("own.key"));
     let make = "openssl req -x509 -newkey rsa:2048 -nodes -days 800 -subj /C=NL/CN=Own";
@@ -103,7 +103,7 @@ fn another_root_takes_its_place(c: &Cluster) -> Result<()> {
     untouched(c, &before)
 }
 
-/// Whoever leads next goes on with it.
+/// The next leader continues the rotation.
 fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let old_root = root(c, "m1")?;
@@ -111,7 +111,7 @@ fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     let other = ALL.into_iter().find(|node| *node != leader).context("no other")?;
     c.meshctl(&leader, "swarm ca --rotate --detach")?.ok()?;
     c.lab.end_daemon(&leader, DaemonSignal::Kill)?;
-    // It is waited for: a daemon that is away for a moment takes part when it is back.
+    // The rotation waits for the killed daemon, which takes part once it is back.
     let led = eventually("another leader", SOON, || {
         let now = c.leader(other)?;
         ensure!(now != leader, "it is still {now}");
@@ -125,13 +125,13 @@ fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     untouched(c, &before)
 }
 
-/// A certificate of the old root is good for nothing once that is dropped.
+/// A certificate signed by the old root is rejected once that root is dropped.
 fn who_was_away_is_shut_out_and_told(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let old_token = token(c, "m1")?;
     c.lab.end_daemon(AWAY, DaemonSignal::Kill)?;
     let tried = shut_out(c, &before);
-    // For the next case, whatever became of this one.
+    // Rejoin the node for the next case, whether or not this case passed.
     c.lab.start(AWAY)?;
     c.meshctl(AWAY, "swarm leave --force")?.ok()?;
     let wrong = c.meshctl(AWAY, &format!("swarm join --token {old_token} 192.0.2.11:2377"))?;
@@ -158,7 +158,7 @@ fn shut_out(c: &Cluster, before: &[String]) -> Result<()> {
         ensure!(swarm["RootRotationInProgress"] == true, "nobody waits for {AWAY}");
         Ok(())
     })?;
-    // Waiting has an end, which an operator may bring about.
+    // An operator can end the wait by removing the missing node.
     c.meshctl("m1", &format!("node rm --force {AWAY}"))?.ok()?;
     finished(c, "m1")?;
     all_trust(c, "m1", &ALL[..4])?;
@@ -177,7 +177,7 @@ fn shut_out(c: &Cluster, before: &[String]) -> Result<()> {
     })?;
     let now = refused("m1")? + refused("m2")? + refused("m3")?;
     ensure!(now > counted, "no handshake was counted as refused");
-    // The others are not disturbed.
+    // The other nodes' tasks are not affected.
     let others: Vec<_> = ids(c, 4)?;
     ensure!(others.iter().all(|id| before.contains(id)), "tasks of others have ended");
     untouched(c, &others)

@@ -1,5 +1,5 @@
-//! A node's daemon may die at any step of a container's pull, start or end: once it is back, its
-//! service has what it wants and no more, and when that is removed nothing is left.
+//! Kills a node's daemon at any step of pulling, starting or removing a container. After the
+//! restart the service must have exactly its desired tasks, and its removal must leave nothing.
 
 use std::{
     collections::BTreeSet,
@@ -28,25 +28,26 @@ group!("killed": a_daemon_may_die_at_any_step_of_a_container,
 
 const NODE: &str = "w1";
 const REPLICAS: usize = 2;
-/// Rounds begin for so long. In each, the daemon dies twice: while containers start, and while they
-/// end.
+/// New rounds start for this long. Each round kills the daemon twice: once while containers start,
+/// and once while they are removed.
 const ROUNDS: Duration = Duration::from_secs(20);
-/// The same where it dies once, while the image is pulled.
+/// Like [`ROUNDS`], for the case that kills the daemon once per round, during the image pull.
 const PULLS: Duration = Duration::from_secs(8);
-/// Of a download, so many bytes are a step.
+/// The number of downloaded bytes that count as one step.
 const PIECE: u64 = 128 << 10;
-/// The golden ratio, in thousandths: its multiples are all over a whole, however many there are.
+/// The fractional part of the golden ratio, in thousandths. Its multiples modulo 1000 are spread
+/// evenly, however many rounds there are.
 const GOLDEN: u64 = 618;
 
-/// What is on the node for its containers, besides what they write. A step of their pull, start or
-/// end is one such thing that comes or goes.
+/// The files, cgroups and links that the node has for its containers, excluding what the containers
+/// write. Each item that appears or disappears is one step of a pull, start or removal.
 type Things = BTreeSet<String>;
 
 fn things(c: &Cluster) -> Result<Things> {
     c.lab.inside(NODE, || Ok(look(c)))
 }
 
-/// From inside the node's network namespace.
+/// Lists the node's [`Things`]. Must be called inside the node's network namespace.
 fn look(c: &Cluster) -> Things {
     let (state, cgroup) = (c.lab.places().state_dir(NODE), c.lab.places().cgroup_of(NODE));
     let mut found = Things::new();
@@ -63,7 +64,8 @@ fn look(c: &Cluster) -> Things {
     found
 }
 
-/// Directories and what is in them, so many levels deep. What goes meanwhile is not there.
+/// Adds the entries of `directory` to `found`, `levels` deep. Entries that vanish during the walk
+/// are skipped.
 fn list_below(directory: &Path, levels: u32, found: &mut Things) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
@@ -71,13 +73,13 @@ fn list_below(directory: &Path, levels: u32, found: &mut Things) {
         if levels > 1 && !written && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             list_below(&path, levels - 1, found);
         }
-        // Control files of cgroups come with their directories.
+        // A cgroup's control files appear together with its directory.
         found.insert(path.display().to_string());
     }
 }
 
-/// Has something done, and the daemon killed after so many steps of it, or at its end; says how
-/// many there were.
+/// Runs `done`, and kills and restarts the daemon after `steps` steps, or when `done` returns if
+/// that is earlier. Returns the number of steps observed.
 fn dies_after(c: &Cluster, steps: u64, done: impl FnOnce() -> Result<()> + Send) -> Result<u64> {
     thread::scope(|scope| {
         let mut last = things(c)?;
@@ -98,7 +100,7 @@ fn dies_after(c: &Cluster, steps: u64, done: impl FnOnce() -> Result<()> + Send)
     })
 }
 
-/// The service, with all that a container may have on its node.
+/// Creates the service, with every kind of resource that a container can have on its node.
 fn start(c: &Cluster) -> Result<()> {
     let line = format!(
         "service create --detach --name box --replicas {REPLICAS} --network app --publish 8080:80 \
@@ -109,7 +111,7 @@ fn start(c: &Cluster) -> Result<()> {
     c.wait_running("box", REPLICAS).map(drop)
 }
 
-/// Its tasks are those of the node's containers, and each answers as itself.
+/// Checks that the node runs exactly the service's tasks, and that each answers with its own name.
 fn all_answer(c: &Cluster, from: &Path) -> Result<()> {
     let tasks = c.wait_running("box", REPLICAS)?;
     let wanted: BTreeSet<_> =
@@ -136,12 +138,12 @@ fn all_answer(c: &Cluster, from: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What is there besides the service.
+/// The baseline: everything that exists apart from the service under test.
 struct Rest<'a> {
     c: &'a Cluster,
-    /// On the node.
+    /// What the node holds without the service.
     things: Things,
-    /// The network of a task that asks those of the service.
+    /// The network namespace of a task that sends requests to the service's tasks.
     asker: PathBuf,
 }
 
@@ -162,13 +164,13 @@ impl<'a> Rest<'a> {
         eventually("all tasks to answer", SOON, || all_answer(self.c, &self.asker))
     }
 
-    /// Removes the service.
+    /// Removes the service, and waits until the node is back at the baseline.
     fn end(&self) -> Result<()> {
         self.c.docker("m1", "service rm box")?.ok()?;
         eventually("nothing to be left on the node", SOON, || self.is_alone())
     }
 
-    /// Fails if anything else is on the node.
+    /// Fails if the node differs from the baseline.
     fn is_alone(&self) -> Result<()> {
         let (now, before) = (things(self.c)?, &self.things);
         let (more, gone): (Vec<_>, Vec<_>) =
@@ -184,11 +186,11 @@ fn a_daemon_may_die_at_any_step_of_a_container(c: &Cluster) -> Result<()> {
     c.docker(NODE, "pull nginx")?.ok()?;
     let rest = Rest::new(c)?;
     let before = held(c)?.remove(NODE).unwrap_or_default();
-    // Undisturbed, they tell how many steps there are.
+    // An uninterrupted start and removal measure how many steps each has.
     let starts = dies_after(c, u64::MAX, || start(c))?;
     let ends = dies_after(c, u64::MAX, || rest.end())?;
     println!("    {starts} steps to start, {ends} to end");
-    // The daemon that has just started may not have heard yet that it needs the network no more.
+    // The restarted daemon may not have learned yet that it no longer needs the network.
     let all = eventually("the maps to be as before", SOON, || {
         let all = held(c)?;
         let mut entries = all[NODE].lines().filter(|line| line.starts_with("{\"key\""));
@@ -214,7 +216,7 @@ fn a_daemon_may_die_at_any_step_of_a_container(c: &Cluster) -> Result<()> {
     eventually("nothing to be left", SOON, || same(&all, &held(c)?))
 }
 
-/// It is pulled for the service, whose containers start then.
+/// The service triggers the pull, and its containers start afterwards.
 fn a_daemon_may_die_at_any_moment_of_a_pull(c: &Cluster) -> Result<()> {
     let mut dice = dice()?;
     push(c, "nginx")?;

@@ -1,4 +1,5 @@
-//! The lab itself: what its commands do, and that it leaves nothing. In a lab without a cluster.
+//! Tests the lab itself: what its commands do, and that it leaves nothing behind. These cases run
+//! in a lab without a cluster.
 
 use std::{
     fs,
@@ -32,7 +33,8 @@ fn lab_command(c: &Cluster, line: &str) -> Result<crate::cluster::Ran> {
     c.meshctl("m1", &format!("lab --name {} {line}", c.lab.name()))
 }
 
-/// The name of another lab of this case's own: labs of other runs may be on the machine too.
+/// Returns a name for an extra lab, derived from this lab's name so that it cannot collide with the
+/// labs of other runs on the machine.
 fn beside(c: &Cluster, what: &str) -> String {
     format!("{}-{what}", c.lab.name())
 }
@@ -82,7 +84,7 @@ fn exec_is_the_command(c: &Cluster) -> Result<()> {
     ensure!(c.on("m1", &["no-such-command"])?.status == 127);
     ensure!(c.on("m1", &["sh", "-c", "kill -TERM $$"])?.status == 128 + 15);
     c.on("m9", &["true"])?.refused(&["m9", "m1"])?;
-    // A signal to exec is one to the command.
+    // A signal sent to `lab exec` reaches the command itself.
     let mut sleeper = c.lab.exec("m1", &["sleep", "600"]).stdin(Stdio::null()).spawn()?;
     eventually("exec to have become the command", SOON, || {
         let name = fs::read_to_string(format!("/proc/{}/comm", sleeper.id()))?;
@@ -107,12 +109,12 @@ fn env_points_at_the_node(c: &Cluster) -> Result<()> {
     let line = |name: &str| format!("export {name}=unix://{}", socket.display());
     let hosts = format!("{}\n{}", line("MESH_HOST"), line("DOCKER_HOST"));
     ensure!(said == format!("{hosts}\nexport MESH_LAB={}", c.lab.name()), "{said:?}");
-    // From now on other commands of the shell mean this lab too.
+    // After the `eval`, later commands in the same shell use this lab too.
     let mut chosen = Command::new("sh");
     chosen.args(["-c", r#"eval "$("$0" lab env w1 --name "$1")" && "$0" lab env w1"#]);
     chosen.arg(c.lab.meshctl()).arg(c.lab.name().as_str());
     ensure!(run(chosen, b"")?.ok()? == said, "another lab is chosen");
-    // An empty variable chooses none: then it is the usual lab.
+    // An empty variable selects no lab, so the default lab is used.
     let mut none = Command::new(c.lab.meshctl());
     none.args(["lab", "env", "nosuch"]).env("MESH_LAB", "");
     run(none, b"")?.refused(&["lab lab"])?;
@@ -152,7 +154,7 @@ fn daemons_and_machines_end_and_return(c: &Cluster) -> Result<()> {
         }
     }
     c.on("m1", &["ping", "-c1", "-W2", "192.0.2.21"])?.ok()?;
-    // Else all who know the router would look for it at a card that is gone.
+    // The router's MACs must not change, or its neighbours' ARP entries would become stale.
     let router = c.on("router", &["ip", "-brief", "link", "show", "type", "bridge"])?.ok()?;
     for card in ["ee:00:c0:00:02:01", "ee:00:cb:00:71:01"] {
         ensure!(router.contains(card), "the router has no {card}: {router}");
@@ -181,7 +183,7 @@ fn a_taken_name_is_refused(c: &Cluster) -> Result<()> {
 }
 
 fn without_root_nothing_changes(c: &Cluster) -> Result<()> {
-    // The build directory may not be open to everyone; the binary may be copied.
+    // Run a copy of the binary, because other users may have no access to the build directory.
     let name = beside(c, "nobody");
     let copy = std::env::temp_dir().join(format!("{name}-meshctl"));
     fs::copy(c.lab.meshctl(), &copy).context("copy meshctl")?;
@@ -195,7 +197,7 @@ fn without_root_nothing_changes(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// All that a lab of this name could have left on the host.
+/// Lists everything that a lab of this name has left on the host.
 fn traces(name: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for root in [
@@ -247,12 +249,12 @@ fn nothing_is_left(c: &Cluster) -> Result<()> {
     let lab = |line: &str| c.meshctl("m1", &format!("lab --name {name} {line}"));
     lab("up --managers 1 --workers 1 --shape m1=vpn,w1=home")?.ok()?;
     ensure!(!traces(name)?.is_empty(), "the search finds nothing even of a lab that is up");
-    // A command that outlives its session goes too.
+    // `lab down` must also kill a command that has detached into its own session.
     let mut stray = Command::new(c.lab.meshctl());
     stray.args(["lab", "--name", name, "exec", "w1", "--", "sh", "-c"]);
     stray.arg(format!("setsid sh -c ': {name}; sleep 86399' >/dev/null 2>&1 &"));
     run(stray, b"")?.ok()?;
-    // A task on each node, published: what it takes in programs, maps and links.
+    // Run a task with a published port on each node, so that programs, maps and links exist.
     let manager: LabName = name.parse()?;
     let socket = mesh_lab::Lab::open(&manager)?.places().socket("m1");
     let mut create = Command::new(c.lab.meshctl());
@@ -265,7 +267,7 @@ fn nothing_is_left(c: &Cluster) -> Result<()> {
     lab("down")?.ok()?;
     let left = traces(name)?;
     ensure!(left.is_empty(), "left over: {left:?}");
-    // The kernel frees them after a grace period.
+    // The kernel frees programs and maps only after a grace period.
     eventually("the kernel to have freed programs and maps", SOON, || {
         for (kind, ids) in [("map", &maps), ("prog", &programs)] {
             for id in ids {
@@ -277,23 +279,23 @@ fn nothing_is_left(c: &Cluster) -> Result<()> {
     })?;
     let links_now = run(shell("ip -br link | cut -d' ' -f1"), b"")?.ok()?;
     ensure!(links == links_now, "links before {links:?}, now {links_now:?}");
-    // Safe to repeat.
+    // `lab down` is idempotent.
     lab("down")?.ok().map(drop)
 }
 
-/// `up` is killed at moments that go through all of it.
+/// Kills `lab up` after delays that cover its whole run. `down` must clean up each time.
 fn killed_half_way(c: &Cluster) -> Result<()> {
     let name: LabName = beside(c, "killed").parse()?;
     for milliseconds in [3, 8, 15, 25, 40, 70, 150, 400] {
         let mut up = Command::new(c.lab.meshctl());
         up.args(["lab", "up", "--managers", "1", "--workers", "1", "--name", name.as_str()]);
         let mut up = up.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        // The moment is the point here, not a condition to wait for.
+        // This sleep is deliberate: it chooses the moment of the kill.
         thread::sleep(Duration::from_millis(milliseconds));
         up.kill()?;
         up.wait()?;
         mesh_lab::down(&name)?;
-        // A machine's init that had not joined its cgroup yet ends by itself.
+        // A machine's init process that had not joined its cgroup yet exits by itself.
         eventually("nothing to be left", SOON, || {
             let left = traces(name.as_str())?;
             ensure!(left.is_empty(), "killed after {milliseconds} ms it left {left:?}");
@@ -303,7 +305,7 @@ fn killed_half_way(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// How many of `count` datagrams from `from` come to `to`, by the underlay.
+/// Sends `count` datagrams over the underlay from `from` to `to`, and returns how many arrive.
 fn arriving(c: &Cluster, from: &str, to: &str, count: usize) -> Result<usize> {
     const PORT: u16 = 9999;
     let address = c.lab.member(to)?.address;
@@ -315,7 +317,7 @@ fn arriving(c: &Cluster, from: &str, to: &str, count: usize) -> Result<usize> {
     let receiver = thread::spawn(move || {
         let mut buffer = [0; 64];
         let mut seen = 0;
-        // Silence for half a second is the end.
+        // Stop after half a second without a datagram.
         while seen < count && socket.recv(&mut buffer).is_ok() {
             seen += 1;
         }
@@ -324,9 +326,9 @@ fn arriving(c: &Cluster, from: &str, to: &str, count: usize) -> Result<usize> {
     c.lab.inside(from, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         for _ in 0..count {
-            // A cut neighbour shows as an error at times: the datagram is lost, as it should be.
+            // Sending to an unreachable neighbour may fail, which correctly counts as a loss.
             let _ = socket.send_to(b"datagram", (address, PORT));
-            // Slower than the receiver's queue fills.
+            // Pace the datagrams so that the receiver's queue does not overflow.
             thread::sleep(Duration::from_micros(100));
         }
         Ok(())
@@ -335,7 +337,7 @@ fn arriving(c: &Cluster, from: &str, to: &str, count: usize) -> Result<usize> {
 }
 
 fn partitions_cut_one_way_and_both(c: &Cluster) -> Result<()> {
-    // Neighbours are known, so that what is lost is the datagram and no question for its MAC.
+    // Resolve the neighbours first, so that the partition drops datagrams and not ARP requests.
     let all = |from: &str, to: &str| -> Result<()> {
         eventually(&format!("{to} to hear {from}"), SOON, || {
             let came = arriving(c, from, to, 5)?;
@@ -364,11 +366,11 @@ fn partitions_cut_one_way_and_both(c: &Cluster) -> Result<()> {
         all(node, "client")?;
         all("router", node)?;
     }
-    // A machine that was away is still apart.
+    // The partition still applies after a machine crashes and restarts.
     lab_command(c, "node w1 crash")?.ok()?;
     lab_command(c, "node w1 start")?.ok()?;
     none("m1", "w1")?;
-    // It takes the place of the one before.
+    // A new partition replaces the previous one.
     lab_command(c, "partition client w1")?.ok()?;
     all("m1", "w1")?;
     none("client", "w1")?;
@@ -390,7 +392,7 @@ fn link(c: &Cluster) -> Result<String> {
     c.on("w1", &["sh", "-c", "ip -d link show eth0; tc qdisc show dev eth0"])?.ok()
 }
 
-/// How long a megabyte by TCP takes.
+/// Returns how long it takes to transfer one megabyte over TCP.
 fn megabyte(c: &Cluster, from: &str, to: &str) -> Result<Duration> {
     const BYTES: usize = 1_000_000;
     let address = c.lab.member(from)?.address;
@@ -418,7 +420,7 @@ fn links_lose_and_are_slow(c: &Cluster) -> Result<()> {
     ensure!(impaired.contains("gso_max_segs 1 "), "packets go together: {impaired}");
     for (from, to) in [("m1", "w1"), ("w1", "m1")] {
         let came = arriving(c, from, to, SENT)?;
-        // 1600 ± 18 (one standard deviation); ten of them are never seen.
+        // The mean is 1600 and the standard deviation 18. The range allows ten standard deviations.
         ensure!((1420..=1780).contains(&came), "{came} of {SENT} at 20 % loss, {from} to {to}");
     }
     // 8 Mbit/s: a megabyte takes a second.
@@ -520,11 +522,11 @@ fn nodes_come_and_go(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The client's own servers are all that there is to ask in a lab without a cluster.
+/// In a lab without a cluster, the only servers to send requests to are the client's own.
 fn a_load_is_the_clients_and_tells_what_failed(c: &Cluster) -> Result<()> {
     let for_a_second = |port| -> Result<_> {
         let load = Load::through(c, &[mesh_lab::topology::CLIENT], port, RATE)?;
-        // A second's worth of load is what is measured, not a condition to wait for.
+        // This sleep is deliberate: the case measures one second of load.
         thread::sleep(Duration::from_secs(1));
         load.stop()
     };

@@ -1,4 +1,4 @@
-//! The flags, labels and listing of balancing, from the command lines to the nodes' counts.
+//! The load balancer's flags, labels and listing, from the clients down to the nodes' counters.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;

@@ -1,5 +1,5 @@
-//! What happens to nodes in their life: a disk that fills up, tunnels that a firewall drops,
-//! another address, leaving and coming back.
+//! Events in a node's life: a full disk, a firewall that drops tunnel traffic, a new address, and
+//! leaving and rejoining.
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -14,7 +14,7 @@ group!("life":
     a_worker_waits_for_its_port, a_worker_leaves_without_its_address,
     a_worker_leaves_with_damaged_settings, a_removed_worker_says_so);
 
-/// A node as `m1` shows it. The newest of those that had the name.
+/// Returns a node as `m1` shows it. If several nodes have had the name, returns the newest.
 fn node(c: &Cluster, name: &str) -> Result<Value> {
     c.lab.call("m1", "GET", &format!("/nodes/{name}"), None)
 }
@@ -29,14 +29,15 @@ fn is(c: &Cluster, name: &str, state: &str, words: &[&str]) -> Result<()> {
     })
 }
 
-/// Adds an address to a node's link or deletes it; the way out goes and comes with it.
+/// Adds an address to a node's uplink or deletes it. Deleting the address also removes the default
+/// route, so adding restores the route.
 fn address(c: &Cluster, name: &str, what: &str, address: &str) -> Result<()> {
     let route = if what == "add" { "ip route replace default via 192.0.2.1" } else { "true" };
     let script = format!("ip addr {what} {address}/24 dev eth0; {route}");
     c.on(name, &["sh", "-ec", &script])?.ok().map(drop)
 }
 
-/// Its store is on a small disk for a while, which something else fills.
+/// The manager's store is temporarily on a small disk, which an unrelated file fills.
 fn a_manager_goes_on_once_its_disk_has_room(c: &Cluster) -> Result<()> {
     const NODE: &str = "m3";
     let raft = c.lab.places().state_dir(NODE).join("raft").display().to_string();
@@ -58,7 +59,7 @@ fn a_manager_goes_on_once_its_disk_has_room(c: &Cluster) -> Result<()> {
     votes(c, NODE)
 }
 
-/// It may have come to lead.
+/// Waits until a manager is a reachable voter. It may also have become the leader.
 fn votes(c: &Cluster, node: &str) -> Result<()> {
     eventually(&format!("{node} to vote"), SOON, || {
         let nodes = c.meshctl("m1", "node ls")?.ok()?;
@@ -76,12 +77,12 @@ fn fill_and_free(
 ) -> Result<()> {
     votes(c, node)?;
     on(&format!("cat /dev/zero > {raft}/filler 2> /dev/null || true"))?;
-    // Its log goes on in another file soon.
+    // Write large entries, so that the raft log soon needs a new file.
     let words = "x".repeat(200_000);
     for number in 0..10 {
         let (name, labels) = (format!("large{number}"), json!({ "words": words }));
         let network = json!({ "Name": name, "Driver": "overlay", "Labels": labels });
-        // It may lead: then it refuses, until another one does.
+        // If the full manager is the leader, writes fail until another manager takes over.
         let _ = c.lab.call("m1", "POST", "/networks/create", Some(&network));
     }
     eventually("it to name its disk", SOON, || {
@@ -92,14 +93,14 @@ fn fill_and_free(
     votes(c, node)
 }
 
-/// Its own firewall drops the tunnels. Its daemon is heard all the time.
-/// Clear tunnels end before the firewall, so only the encrypted port falls silent.
+/// The node's own firewall drops tunnel traffic, while its daemon stays reachable. Unencrypted
+/// tunnels are handled before the firewall, so only the encrypted port stops answering.
 fn a_node_that_most_miss_gives_its_tasks_away(c: &Cluster) -> Result<()> {
     let chains = "chain in { type filter hook input priority 0; udp dport { 4500, 4789 } drop; }";
     gives_its_tasks_away(c, ["w1", "inet", chains], "", "UDP port 4500 of")
 }
 
-/// Sealed packets pass all the time, and no task needs those.
+/// Encrypted packets still pass, but no task uses an encrypted network.
 fn a_node_without_clear_packets_gives_its_tasks_away(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network create --driver overlay --opt encrypted=false clear")?.ok()?;
     let chains = "chain both { type filter hook forward priority 1; \
@@ -107,7 +108,8 @@ fn a_node_without_clear_packets_gives_its_tasks_away(c: &Cluster) -> Result<()> 
     gives_its_tasks_away(c, ["router", "bridge", chains], "--network clear", "UDP port 4789")
 }
 
-/// A machine drops packets of `w1` by the chains of a table of this family.
+/// Makes `machine` drop packets of `w1`, with `chains` in an nft table of `family`. The task on
+/// `w1` must then move to `w2`.
 fn gives_its_tasks_away(
     c: &Cluster,
     [machine, family, chains]: [&str; 3],
@@ -144,7 +146,7 @@ fn gives_its_tasks_away(
     c.wait_node("m1", "w1", "Ready")
 }
 
-/// As DHCP may give it one. The daemon starts again by itself.
+/// The node's address changes, as it may with DHCP. The daemon restarts by itself.
 fn a_worker_goes_on_with_another_address(c: &Cluster) -> Result<()> {
     const NODE: &str = "w2";
     const OTHER: &str = "192.0.2.99";
@@ -165,13 +167,13 @@ fn a_worker_goes_on_with_another_address(c: &Cluster) -> Result<()> {
     let back = has(OTHER, &old);
     moved?;
     back?;
-    // What the first program started, the third one can still end and replace.
+    // After two restarts, the daemon can still stop and replace a task that it started before them.
     let before = c.wait_running("before", 1)?.into_iter().map(|task| task.id).collect();
     c.meshctl("m1", "service update --detach --force before")?.ok()?;
     c.wait_replaced("before", 1, &before, SOON)
 }
 
-/// Another program has the port of gossip when the daemon starts, which then is half up.
+/// Another program holds the gossip port when the daemon starts, so it starts only partially.
 fn a_worker_waits_for_its_port(c: &Cluster) -> Result<()> {
     const NODE: &str = "w2";
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
@@ -184,7 +186,7 @@ fn a_worker_waits_for_its_port(c: &Cluster) -> Result<()> {
     c.service(&format!("--name there --constraint node.hostname=={NODE}"), "sleep infinity")
 }
 
-/// Its address is gone when it starts, as that of a VPN may be.
+/// The node's address is missing when the daemon starts, as a VPN address may be.
 fn a_worker_leaves_without_its_address(c: &Cluster) -> Result<()> {
     let own = c.lab.node("w1")?.address.to_string();
     leaves_all_the_same(c, &|| address(c, "w1", "del", &own), &|| address(c, "w1", "add", &own))
@@ -195,7 +197,8 @@ fn a_worker_leaves_with_damaged_settings(c: &Cluster) -> Result<()> {
     leaves_all_the_same(c, &|| Ok(std::fs::write(&settings, "{")?), &|| Ok(()))
 }
 
-/// Something keeps `w1` from its membership when it starts. It can leave, and nothing of it stays.
+/// `harm` prevents `w1` from resuming its membership at startup. The node must still be able to
+/// leave, and leave nothing behind.
 fn leaves_all_the_same(
     c: &Cluster,
     harm: &dyn Fn() -> Result<()>,
@@ -229,7 +232,7 @@ fn leaves_all_the_same(
     c.wait_node("m1", NODE, "Ready")
 }
 
-/// Its address is gone for a while when it starts.
+/// The node first starts while its address is temporarily missing, and is later removed.
 fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
     const NODE: &str = "w1";
     let state = || -> Result<Value> { Ok(c.lab.call(NODE, "GET", "/info", None)?["Swarm"].take()) };
@@ -265,7 +268,7 @@ fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
     c.meshctl(NODE, "swarm leave")?.ok()?;
     c.meshctl(NODE, &join)?.ok()?;
     c.wait_node("m1", NODE, "Ready")?;
-    // One that left stays in the list, and in nobody's way.
+    // A node that has left stays in the list, but does not block a new node of the same name.
     c.meshctl(NODE, "swarm leave")?.ok()?;
     c.wait_node("m1", NODE, "Down")?;
     c.meshctl(NODE, &join)?.ok()?;

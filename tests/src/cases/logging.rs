@@ -1,4 +1,4 @@
-//! The daemons' own log, in the form for machines.
+//! The daemons' own log, in JSON format.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! What tasks write to their output, from all nodes.
+//! The output of tasks, collected from all nodes.
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -16,14 +16,14 @@ group!("logs": both_clients_show_the_output_of_all_nodes, one_task_alone, what_e
     who_follows_gets_successors_too, who_falls_behind_is_told_what_is_missing,
     a_node_that_does_not_answer_is_named);
 
-/// A command line that goes on; ended when dropped.
+/// A client that follows logs. Dropping it kills the process.
 struct Following {
     child: Child,
     lines: Arc<Mutex<Vec<String>>>,
     errors: Arc<Mutex<Vec<String>>>,
 }
 
-/// The lines of a stream, as they come.
+/// Collects the lines of a stream in the background, as they arrive.
 fn collect(stream: impl Read + Send + 'static) -> Arc<Mutex<Vec<String>>> {
     let lines: Arc<Mutex<Vec<String>>> = Arc::default();
     let seen = Arc::clone(&lines);
@@ -81,13 +81,14 @@ impl Drop for Following {
     }
 }
 
-/// Each task says who it is on both streams, and goes on.
+/// Creates a service whose tasks print two lines with their node's name to stdout and one line to
+/// stderr, and then keep running.
 fn talkers(c: &Cluster, options: &[&str]) -> Result<()> {
     let say = "echo one from $MESH_NODE; echo two from $MESH_NODE; echo oops >&2; sleep infinity";
     c.service_args(options, &["sh", "-c", say])
 }
 
-/// Waits until a service's whole output is there.
+/// Waits until the logs of `target` have `count` lines on stdout.
 fn wait_lines(c: &Cluster, target: &str, count: usize) -> Result<()> {
     eventually(&format!("{count} lines of {target}"), SOON, || {
         let raw = c.meshctl("m1", &format!("service logs --raw {target}"))?.ok()?;
@@ -114,7 +115,7 @@ fn both_clients_show_the_output_of_all_nodes(c: &Cluster) -> Result<()> {
             ensure!(line.starts_with("all.") && line.contains(&format!("@{node}")), "{line}");
         }
         ensure!(all.stderr.lines().filter(|line| line.ends_with("| oops")).count() == 5);
-        // Of each task the last line, whichever stream it was on.
+        // `--tail 1` shows each task's last line, whichever stream it was on.
         let last = logs("--tail 1")?;
         let count = last.stdout.lines().count() + last.stderr.lines().count();
         ensure!(count == 5, "{who} --tail 1: {last:?}");
@@ -129,7 +130,7 @@ fn both_clients_show_the_output_of_all_nodes(c: &Cluster) -> Result<()> {
         ensure!(!logs("--since 10m")?.ok()?.is_empty(), "{who} --since 10m");
         let details = logs("--details")?.ok()?;
         let told = details.contains("com.docker.swarm.node.id=");
-        // The stock client takes out what it understands itself.
+        // The stock CLI strips the attributes that it interprets itself.
         ensure!(told == (who == "meshctl"), "{who} --details: {details}");
         logs("--tail some")?.refused(&["tail"])?;
     }
@@ -168,7 +169,7 @@ fn what_ended_is_still_told(c: &Cluster) -> Result<()> {
         ensure!(c.docker("m2", &line)?.ok()? == "last words", "docker {line}");
         ensure!(c.meshctl("m1", &line)?.ok()? == "last words", "meshctl {line}");
     }
-    // Who follows what has ended does not wait for more.
+    // Following a task that has exited returns without waiting for more output.
     let line = format!("service logs --raw --follow {}", task.id);
     let lines = Following::start(c, "meshctl", "m1", &line)?.wait_end()?;
     ensure!(lines == ["last words"], "{lines:?}");
@@ -204,7 +205,7 @@ fn who_follows_gets_successors_too(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The log holds a hundred lines, so every reader is too slow for the burst.
+/// The log holds only about a hundred lines, so every reader falls behind during the burst.
 fn who_falls_behind_is_told_what_is_missing(c: &Cluster) -> Result<()> {
     const LINES: usize = 5000;
     let options = "--name burst --constraint node.hostname==w1 --log-driver json-file \
@@ -251,7 +252,7 @@ fn a_node_that_does_not_answer_is_named(c: &Cluster) -> Result<()> {
     told?;
     said?;
     wait_lines(c, "all", 6)?;
-    // Its stream is taken up where it broke: nothing is missing, and nothing comes twice.
+    // The node's stream resumes where it broke off: no line is missing or repeated.
     follow.wait_for(&["meanwhile"])?;
     let lines = follow.lines();
     ensure!(lines.iter().filter(|line| line.contains("one from w2")).count() == 1, "{lines:?}");

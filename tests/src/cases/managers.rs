@@ -1,4 +1,4 @@
-//! Managers are locked, lose their quorum and come back from backups, while tasks run on.
+//! Managers are locked, lose their quorum and are restored from backups, while tasks keep running.
 
 use std::{fs, process::Command};
 
@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, list, run};
 group!("managers": a_locked_manager_keeps_its_tasks, one_manager_goes_on_and_the_others_follow,
     a_backup_and_a_copied_directory_restore_elsewhere);
 
-/// A service with a task on each node that `options` allow.
+/// Creates a service with a task on each node that `options` allow.
 fn tasks(c: &Cluster, options: &str, count: usize) -> Result<Vec<(String, String)>> {
     c.network("app")?;
     c.service(&format!("--name all --mode global --network app -p 8080:80 {options}"), WHOAMI)?;
@@ -84,7 +84,8 @@ fn one_manager_goes_on_and_the_others_follow(c: &Cluster) -> Result<()> {
     c.docker("m1", &format!("{FORCE} --autolock"))?.refused(&["does not turn autolock on"])?;
     c.docker("m1", FORCE)?.ok()?;
     c.network("after")?;
-    // The others come back while nobody can tell them, and are a quorum of the old cluster.
+    // The other managers restart while m1 is down, so they do not learn of the new cluster and form
+    // a quorum of the old one.
     c.lab.end_daemon("m1", DaemonSignal::Kill)?;
     others.iter().try_for_each(|node| c.lab.start(node))?;
     eventually("the old quorum", SOON, || c.meshctl("m2", "node ls")?.ok())?;
@@ -102,7 +103,7 @@ fn one_manager_goes_on_and_the_others_follow(c: &Cluster) -> Result<()> {
     untouched(c, "m3", &before)
 }
 
-/// Waits until so many tasks run on w1, by its own word.
+/// Waits until w1 itself reports `count` running tasks.
 fn wait_on_worker(c: &Cluster, count: usize) -> Result<()> {
     eventually(&format!("{count} tasks on w1"), SOON, || {
         let all = c.lab.call("w1", "GET", "/containers/json", None)?;
@@ -111,7 +112,7 @@ fn wait_on_worker(c: &Cluster, count: usize) -> Result<()> {
     })
 }
 
-/// The manager moves to the machine w2 by a backup, and back by a copy of its directory.
+/// Moves the manager to w2 by restoring a backup, and then back by copying its state directory.
 fn a_backup_and_a_copied_directory_restore_elsewhere(c: &Cluster) -> Result<()> {
     const ON_WORKER: &str = "--constraint node.hostname==w1";
     let dir = |node| c.lab.places().state_dir(node);
@@ -125,7 +126,7 @@ fn a_backup_and_a_copied_directory_restore_elsewhere(c: &Cluster) -> Result<()> 
     };
     c.meshctl("m1", "node update --availability pause m1")?.ok()?;
     c.meshctl("m1", &format!("swarm backup {file}"))?.ok()?;
-    // The worker gets ahead of the backup.
+    // Give the worker a task that the backup does not contain.
     c.meshctl("m1", &late)?.ok()?;
     wait_on_worker(c, 2)?;
     c.meshctl("w2", "swarm leave")?.ok()?;

@@ -1,5 +1,5 @@
-//! The commands of the manual's pages, as they are written there. `tests/manual.txt` says what
-//! they need and what they must print. `MESH_TESTS_PAGE=ports` runs only pages with that word in
+//! Runs the commands in the manual exactly as they are written. `tests/manual.txt` lists what they
+//! need and what they must print. `MESH_TESTS_PAGE=ports` runs only the pages with that word in
 //! their path.
 
 use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Instant};
@@ -23,10 +23,11 @@ group!("manual": the_commands_of_the_pages_work);
 const HARMLESS: &str =
     "meshctl docker meshd curl dig ping skopeo jq printf echo cat grep head tail sort wc source";
 
-/// Arguments that reach beyond the lab: they install, or choose another daemon or lab.
+/// Arguments whose effect reaches beyond the lab: they install files, or select another daemon or
+/// lab.
 const BEYOND: &[&str] = &["cni install", "cni check", "lab up", "lab down", "lab env", "-H"];
 
-/// Arguments that could leave no cluster for the next page. Only pages with a script may run them.
+/// Arguments that could break the cluster for the next page. Only pages with a script may use them.
 const DISRUPTIVE: &[&str] = &[
     "swarm",
     "node rm",
@@ -38,13 +39,13 @@ const DISRUPTIVE: &[&str] = &[
     "lab rm-node",
 ];
 
-/// Seconds after which a command is interrupted: one that follows a stream, one of a page without
-/// a script, and any other.
+/// Timeouts in seconds: for a command that follows a stream, for a command on a page without a
+/// script, and for any other command.
 const FOLLOWED: u32 = 1;
 const UNSCRIPTED: u32 = 10;
 const HANGS: u32 = 90;
 
-/// The exit status of timeout(1).
+/// The exit status of timeout(1) when the time runs out.
 const INTERRUPTED: i32 = 124;
 
 const CONVERGED: &str = "meshctl service ls -q | xargs -r meshctl wait service --timeout 1m";
@@ -82,7 +83,7 @@ fn the_commands_of_the_pages_work(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Somebody who types what the pages say.
+/// Simulates a reader who types the commands on the pages.
 struct Reader<'a> {
     c: &'a Cluster,
     script: &'a Script,
@@ -90,7 +91,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Runs a page from top to bottom, and says how many commands worked. `cues` is its script.
+    /// Runs a page from top to bottom, and returns how many commands succeeded. `cues` is the
+    /// page's script, if it has one.
     fn follow(&self, page: &Page, cues: Option<&[Cue]>) -> Result<usize> {
         let (mut worked, mut named, plain) = (0, BTreeSet::new(), Cue::default());
         for line in &page.commands {
@@ -110,8 +112,8 @@ impl Reader<'_> {
                 worked += 1;
                 continue;
             }
-            // Its examples may need a fault, or objects that nobody told us of. So a refusal is
-            // fine; a usage error or a crash is not.
+            // The examples on a page without a script may need a fault or objects that do not exist
+            // here. So a refusal is acceptable, but a usage error or a crash is not.
             let Ran { status, stdout, .. } = self.shell(Some("m1"), &text, UNSCRIPTED)?;
             ensure!([0, 1, INTERRUPTED].contains(&status), "{}\n  exit {status}: {stdout}", at());
             match status {
@@ -122,12 +124,13 @@ impl Reader<'_> {
         Ok(worked)
     }
 
-    /// Creates the objects that a command is the first to name, unless it creates them itself.
+    /// Creates each object that this command is the first to mention, unless the command creates
+    /// it.
     fn provide(&self, parsed: &Parsed, named: &mut BTreeSet<String>) -> Result<()> {
         for words in &parsed.calls {
             let line = words.join(" ") + " ";
             for (name, create) in &self.script.objects {
-                // `web`, `web.1`, `web:80`, `web=5`, `tasks.web`; but not a lab's machine.
+                // Match `web`, `web.1`, `web:80`, `web=5` and `tasks.web`, but not a lab machine.
                 let names = |word: &String| {
                     let host = word.trim_start_matches("http://").trim_start_matches("tasks.");
                     host.split(['.', ':', '=', '/']).next() == Some(name)
@@ -159,14 +162,14 @@ impl Reader<'_> {
             Ok(())
         };
         match cue.follows {
-            // On a busy machine it may be interrupted before its first line.
+            // On a busy machine the command may be interrupted before its first line of output.
             true => eventually("its output", SOON, attempt)?,
             false => attempt()?,
         }
         for command in &cue.after {
             eventually("its effect", SOON, || self.prepare(command))?;
         }
-        // What a page creates or changes must come to run.
+        // Every service that a page creates or changes must converge.
         let changes = ["service create", "service update", "service scale", "stack deploy"];
         match changes.iter().any(|verb| text.contains(verb)) {
             true => self.prepare(CONVERGED),
@@ -183,7 +186,8 @@ impl Reader<'_> {
 
     /// Runs a command on a node, or outside the lab against `m1`.
     fn shell(&self, node: Option<&str>, text: &str, seconds: u32) -> Result<Ran> {
-        // `-it` needs a terminal. The shell in the container is then told to exit.
+        // `-it` needs a terminal, which `script` provides. Its input makes the container's shell
+        // exit.
         let (text, typed) = match text.contains(" -it ") {
             true => ("script -qec \"$COMMAND\" /dev/null <<< exit", text),
             false => (text, ""),
@@ -192,7 +196,7 @@ impl Reader<'_> {
         let script =
             format!("exec 2>&1; cd {dir} && . $REPOSITORY/tests/manual.sh || exit\n{text}");
         let words = ["timeout", &seconds.to_string(), "bash", "-c", &script];
-        // A lab cannot be handled from inside.
+        // `meshctl lab` commands must run outside the lab.
         let mut command = match node.filter(|_| !text.contains("meshctl lab ")) {
             Some(node) => self.c.lab.exec(node, &words),
             None => {

@@ -1,4 +1,4 @@
-//! The routing mesh: published ports on every node, for clients outside.
+//! The routing mesh: published ports answer external clients on every node.
 
 use std::{
     collections::BTreeSet,
@@ -39,7 +39,7 @@ fn udp(c: &Cluster, from: &str, node: Ipv4Addr, port: u16) -> Result<Value> {
     c.lab.inside(from, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-        // Connected: an answer from another address than the one asked does not count.
+        // Connect the socket, so that a reply from any other address is ignored.
         socket.connect(SocketAddrV4::new(node, port))?;
         socket.send(b"hello")?;
         let mut buffer = [0; 4096];
@@ -72,7 +72,8 @@ fn spread_over_tasks(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Late DNAT: the task's own address and target port, whichever node was called.
+/// Because DNAT happens late, the task sees its own address and target port as the destination,
+/// whichever node the client called.
 fn the_task_is_addressed_itself(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80")?;
     let answer = eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.12:8080/"))?;
@@ -86,7 +87,7 @@ fn large_both_ways(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80 --publish 8007:7")?;
     let tasks = c.wait_running("web", 1)?;
     let nodes = c.lab.nodes();
-    // A node without the task: both ways take the tunnel.
+    // Call a node without the task, so that both directions use the tunnel.
     let far = nodes.iter().find(|n| n.name != tasks[0].node).context("one node only")?;
     let script = format!("curl -s --max-time 20 'http://{}:8080/?size=20MB' | wc -c", far.address);
     let length =
@@ -116,7 +117,7 @@ fn a_taken_port_is_refused(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80")?;
     let create = "service create --name late --publish 8080:81 --runtime process -- sleep 60";
     c.meshctl("m2", create)?.refused(&["8080", "web"])?;
-    // The same number of another protocol is free.
+    // The same port number is still free for another protocol.
     c.service("--name other --publish 8080:7/udp", crate::cluster::WHOAMI)
 }
 
@@ -140,8 +141,8 @@ fn nodes_reach_it_too(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The client's packets fill its link's MTU, the tunnel behind the port has room for less: the
-/// client hears of it by ICMP "fragmentation needed", and only then is cut down to size.
+/// The client's packets fill its link's MTU, but the tunnel behind the port has a smaller one. The
+/// client must learn the path MTU from an ICMP "fragmentation needed" error, and not before.
 fn too_big_is_said(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80 --publish 8007:7/udp")?;
     let tasks = c.wait_running("web", 1)?;
@@ -155,7 +156,7 @@ fn too_big_is_said(c: &Cluster) -> Result<()> {
     c.lab.inside("client", || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.connect(SocketAddrV4::new(far.address, 8007))?;
-        // 1500 bytes with their headers, DF set as Linux does while it looks for the path's MTU.
+        // The packet has 1500 bytes with its headers. Linux sets DF for path MTU discovery.
         Ok(socket.send(&[0; 1472])?)
     })?;
     eventually("the client to know the path's MTU", SOON, || {
@@ -167,7 +168,7 @@ fn too_big_is_said(c: &Cluster) -> Result<()> {
     c.on("client", &["ip", "route", "flush", "cache"])?.ok().map(drop)
 }
 
-/// Packets of a connection need no daemon on their way: none of a node, nor of all of them.
+/// An open connection keeps working while the daemons on its path are killed and restarted.
 fn a_flow_outlives_the_daemons(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8007:7")?;
     let script = "exec 3<>/dev/tcp/192.0.2.22/8007; read -r -t 3 -u3 who; \
@@ -191,8 +192,8 @@ fn a_flow_outlives_the_daemons(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Every port that the kernel gives to the node's and its task's own questions is published here:
-/// the node stays with its managers all the same, and is answered.
+/// The node's whole ephemeral port range is published. The node must still stay connected to its
+/// managers, and outbound requests of the node and its task must still get their replies.
 fn a_wide_range_leaves_nodes_their_own(c: &Cluster) -> Result<()> {
     const NODE: &str = "w1";
     let range = |of: &str| {
@@ -211,7 +212,7 @@ fn a_wide_range_leaves_nodes_their_own(c: &Cluster) -> Result<()> {
 }
 
 fn ask_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
-    // A daemon that starts opens all its connections anew.
+    // Restart the daemon, so that it reopens all its connections from published ports.
     c.lab.end_daemon(node, mesh_lab::DaemonSignal::Stop)?;
     c.wait_away("m1", node)?;
     c.lab.start(node)?;
@@ -219,14 +220,14 @@ fn ask_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
     let dig = "dig +short +time=2 +tries=1 -b 0.0.0.0#40001 www.example.test @198.51.100.7";
     let address = c.on(node, &dig.split(' ').collect::<Vec<_>>())?.ok()?;
     ensure!(address == CLIENT.to_string(), "www.example.test is at {address:?}");
-    // The kernel happens to choose a published port.
+    // Simulates the kernel choosing a published port as the source port.
     let choose = |port: &str| {
         let range = format!("net.ipv4.ip_local_port_range={port} {port}");
         c.on(node, &["sysctl", "-qw", &range])?.ok()
     };
     let url = format!("http://{CLIENT}/");
     let ask = ["curl", "-s", "--max-time", "5", &url];
-    // One that is not reserved: some are left to the host.
+    // Use a port that is not reserved: mesh leaves some of the range to the host.
     choose("34902")?;
     let own = c.on(node, &ask)?;
     let from = [&ask[..4], &["--local-port", "34903", &url]].concat();

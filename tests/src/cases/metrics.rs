@@ -1,4 +1,4 @@
-//! What nodes count, as Prometheus reads it.
+//! The nodes' metrics, as Prometheus scrapes them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, SOON, eventually};
 group!("metrics": what_happens_is_counted, names_are_those_listed, the_cluster_is_counted,
     scrapers_have_an_address_of_their_own);
 
-/// A node's metrics, by name and labels as they are written.
+/// A node's samples, keyed by the metric name and labels as they appear in the text.
 pub(super) type Samples = BTreeMap<String, f64>;
 
 pub(super) fn scrape(c: &Cluster, node: &str) -> Result<Samples> {
@@ -24,8 +24,8 @@ pub(super) fn scrape(c: &Cluster, node: &str) -> Result<Samples> {
     parse(&String::from_utf8_lossy(&answer.body))
 }
 
-/// Reads the text form strictly: every sample is of a family that was declared before it, of no
-/// other's, and its labels are well-formed.
+/// Parses the text format strictly. Every sample must belong to a family that was declared before
+/// it, with a name that fits the family's type, and its labels must be well-formed.
 fn parse(text: &str) -> Result<Samples> {
     let mut samples = Samples::new();
     let mut declared = BTreeMap::new();
@@ -63,7 +63,7 @@ pub(super) fn value(samples: &Samples, series: &str) -> f64 {
     samples.get(series).copied().unwrap_or_default()
 }
 
-/// Waits until a series of a node has grown by so much since `before`.
+/// Waits until a node's series has grown by at least `by` since `before`.
 fn grown(c: &Cluster, node: &str, before: &Samples, series: &str, by: f64) -> Result<()> {
     eventually(&format!("{series} of {node} to grow"), SOON, || {
         let grown = value(&scrape(c, node)?, series) - value(before, series);
@@ -98,13 +98,13 @@ fn the_cluster_is_counted(c: &Cluster) -> Result<()> {
     ensure!(value(&before, "mesh_raft_members{kind=\"voter\"}") == 3.0);
     let constraint = format!("node.hostname=={leader}");
     let options = ["--name", "bad", "--restart-condition", "none", "--constraint", &constraint];
-    // It may have ended before anybody sees it run.
+    // Do not wait for the task to run: it may exit before it is seen running.
     c.create(&options, &["sh", "-c", "exit 3"])?;
     grown(c, &leader, &before, "mesh_task_exits_total{result=\"failed\"}", 1.0)?;
     grown(c, &leader, &before, "swarm_manager_tasks_total{state=\"failed\"}", 1.0)?;
     grown(c, &leader, &before, "swarm_manager_services_total", 1.0)?;
     grown(c, &leader, &before, "swarm_raft_transaction_latency_seconds_count", 1.0)?;
-    // What a worker does not know is not there, rather than zero.
+    // A worker omits the metrics that only managers know, rather than reporting zero.
     let worker = scrape(c, "w1")?;
     ensure!(value(&worker, "swarm_node_manager") == 0.0 && worker["mesh_gossip_members"] == 4.0);
     let known = worker.keys().find(|s| s.starts_with("swarm_manager_") || s.contains("_raft_term"));
@@ -122,12 +122,12 @@ fn names_are_those_listed(c: &Cluster) -> Result<()> {
         let of = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
         ensure!(listed.contains(name) || of.is_some_and(|n| listed.contains(n)), "{series}");
     }
-    // Labels are of few words: what there is to scrape does not grow with the cluster.
+    // Labels have few distinct values, so the number of series does not grow with the cluster.
     ensure!(samples.len() < 1000, "{} series", samples.len());
     Ok(())
 }
 
-/// The plan's daemons serve there too. Nothing else is there.
+/// This plan's daemons also serve metrics on a TCP port, which must expose no other API route.
 fn scrapers_have_an_address_of_their_own(c: &Cluster) -> Result<()> {
     let ask = |extra: &[&str], path: &str| {
         let url = format!("http://192.0.2.21:9323{path}");

@@ -1,4 +1,4 @@
-//! A cluster with both balancers: in a lab of IPVS nodes, m1 changes to eBPF and stays so.
+//! A cluster with both balancers: in a lab of IPVS nodes, m1 switches to eBPF and keeps it.
 
 use anyhow::{Result, ensure};
 
@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, SOON, eventually};
 group!("mixed": a_change_of_balancer_fails_no_request, flows_are_shown,
     a_roll_out_fails_no_request, draining_fails_no_request, a_lost_node_fails_no_new_request);
 
-/// Does nothing where a case before has done it.
+/// Switches m1 to eBPF, unless an earlier case has done so, and checks every node's balancer.
 fn mixed(c: &Cluster) -> Result<&Cluster> {
     if ipvsadm(c, "m1")?.is_some() {
         c.lab.restart_daemon_with("m1", &["--balancer=ebpf"])?;

@@ -1,4 +1,5 @@
-//! The cases, by what they are about. Each leaves services and networks to be cleared away.
+//! The lab cases, grouped by subject. A case need not remove its services and networks, because
+//! they are cleared after it.
 
 pub mod balance;
 pub mod churn;
@@ -74,8 +75,9 @@ pub mod updates;
 pub mod upgrade;
 pub mod vip;
 
-/// A group of a module's functions: the name of a case is its function's. The cases after `tunnel:`
-/// depend on how packets travel between nodes, so the plans with other kinds of tunnel repeat them.
+/// Declares a group of cases from a module's functions. Each case is named after its function. The
+/// cases after `tunnel:` depend on how packets travel between nodes, so the plans with other kinds
+/// of tunnel repeat them.
 macro_rules! group {
     ($name:literal: $($case:ident),*; tunnel: $($crossing:ident),* $(,)?) => {
         crate::cases::group!($name: $($crossing,)* $($case),*);

@@ -1,4 +1,5 @@
-//! What containers mount: volumes that keep a database's rows, directories of a node, memory.
+//! Container mounts: volumes that persist a database, bind mounts of a node's directories, and
+//! tmpfs.
 
 use anyhow::{Result, ensure};
 
@@ -10,7 +11,7 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 group!("mounts": a_database_keeps_its_rows, volumes_are_dockers, binds_are_the_nodes);
 
-/// Real software: rows that were written over the mesh are there after an update.
+/// Rows written to a real PostgreSQL server over an overlay network survive a service update.
 fn a_database_keeps_its_rows(c: &Cluster) -> Result<()> {
     push(c, "postgres")?;
     c.network("rows")?;
@@ -47,7 +48,7 @@ fn a_database_keeps_its_rows(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// By the stock CLI, on one node.
+/// The stock CLI's volume commands work on a node as they do with Docker.
 fn volumes_are_dockers(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker("w1", "volume create --label tier=cold --opt type=tmpfs --opt device=tmpfs cold")?
@@ -63,7 +64,7 @@ fn volumes_are_dockers(c: &Cluster) -> Result<()> {
     ensure!(mounts.trim() == "1", "{mounts}");
     let listed = c.docker("w1", "volume ls -q --filter label=tier=cold")?.ok()?;
     ensure!(listed.trim() == "cold", "{listed}");
-    // What is mounted there, and who has it, is known to the next daemon too.
+    // A restarted daemon still knows that the volume is mounted, and which task uses it.
     sh(c, "keeper.1", "echo kept >/cold/file")?;
     c.lab.restart_daemon_with("w1", &[])?;
     let kept = eventually("exec in it again", SOON, || sh(c, "keeper.1", "cat /cold/file"))?;

@@ -1,4 +1,5 @@
-//! A link on the way takes smaller packets than the nodes' own: it is found, and senders are told.
+//! A link on the path has a smaller MTU than the nodes' own links. The nodes discover the path MTU
+//! and report it to senders.
 
 use std::net::UdpSocket;
 
@@ -10,9 +11,9 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually, list, row_of, text};
 group!("narrow": senders_are_told_what_fits);
 
 const NODE: &str = "m2";
-/// What the link takes less.
+/// The number of bytes by which the link's MTU is reduced.
 const LESS: u32 = 100;
-/// The kernel lets a frame pass that is larger by a VLAN tag (`is_skb_forwardable`).
+/// The kernel accepts frames that exceed the MTU by the size of a VLAN tag (`is_skb_forwardable`).
 const TAG: u32 = 4;
 
 fn senders_are_told_what_fits(c: &Cluster) -> Result<()> {
@@ -37,7 +38,7 @@ fn senders_are_told_what_fits(c: &Cluster) -> Result<()> {
     let (wide, fits) = (c.lab.topology().mtu, c.mtu() - LESS);
     link(wide - LESS - TAG)?;
     let told = (|| {
-        // Nobody sends anything, and nobody asks the doctor.
+        // The warning must appear without any task traffic, and without running `doctor`.
         eventually("one warning that names the link", SOON, || {
             let said = warnings(c)?;
             let words = format!("the link of {NODE} carries {} bytes", wide - LESS);
@@ -50,12 +51,12 @@ fn senders_are_told_what_fits(c: &Cluster) -> Result<()> {
             ensure!(refused.status != 0 && said.contains(&format!("mtu = {fits}")), "{said}");
             Ok(())
         })?;
-        // From then on its own kernel says so.
+        // From now on the sender's own kernel rejects packets that are too large.
         let local = ping(fits + 1)?;
         let said = format!("{}{}", local.stdout, local.stderr);
         ensure!(local.status != 0 && said.contains(&format!("mtu={fits}")), "{said}");
         eventually("a packet that fits to pass", SOON, || ping(fits)?.ok())?;
-        // Whole streams follow, both ways, and through the VIP from a task that knew nothing.
+        // TCP works in both directions, through the VIP, from a task that has not learned the MTU.
         let echo = "exec 3<>/dev/tcp/far/7; read -r -u3 who; (head -c 2000000 /dev/zero >&3) & \
                     timeout 15 head -c 2000000 <&3 | wc -c";
         let back = c.task_sh("near.1", echo)?;
@@ -84,7 +85,7 @@ fn senders_are_told_what_fits(c: &Cluster) -> Result<()> {
     })
 }
 
-/// What `status` says of sizes.
+/// Returns the warnings of `status` that are about the MTU.
 fn warnings(c: &Cluster) -> Result<Vec<String>> {
     let status = c.meshctl("m1", "status --format json")?.stdout;
     let status: serde_json::Value = serde_json::from_str(&status)?;
@@ -92,7 +93,8 @@ fn warnings(c: &Cluster) -> Result<Vec<String>> {
     Ok(said.filter(|warning| warning.contains("carries")).collect())
 }
 
-/// By the node that it calls, which is not the narrow one.
+/// An external client learns the path MTU from the node that it calls, although the small MTU is on
+/// another node's link.
 fn a_client_is_told(c: &Cluster, fits: u32) -> Result<()> {
     let node = c.lab.node("m1")?.address;
     let told = eventually("the client to know the path's MTU", SOON, || {
@@ -113,7 +115,7 @@ fn the_doctor_names_it(c: &Cluster) -> Result<()> {
     let failed: Vec<_> = all.lines().filter(|row| row.contains(" failed ")).collect();
     let words = format!("the link of {NODE} carries {} bytes", c.lab.topology().mtu - LESS);
     ensure!(matches!(failed[..], [one] if one.contains(&words)), "{all}");
-    // This one is of encrypted networks alone.
+    // `doctor network` reports the path MTU only for encrypted networks.
     if c.is_clear() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! A node behind an address translator: its peers send to where its packets come from.
+//! A node behind NAT: its peers send to the address and port that its packets come from.
 
 use std::thread;
 
@@ -15,8 +15,9 @@ group!("nat": packets_follow_a_translated_node);
 
 const NODE: &str = "m2";
 
-/// Gives the node's ESP port another one outside, and takes the one before away: what is sent there
-/// still, or to the port itself, comes to nobody. Without conntrack, so that it is so at once.
+/// Maps the node's ESP port to the external port `port`, replacing the previous mapping. Packets to
+/// the previous port, or to the ESP port itself, are lost. The rules use no conntrack, so they take
+/// effect at once.
 fn translate(c: &Cluster, port: u16) -> Result<()> {
     let rules = format!(
         "table inet translator
@@ -58,7 +59,7 @@ fn follow(
     answers: &(dyn Fn() -> Result<()> + Sync),
 ) -> Result<()> {
     const PORTS: [u16; 3] = [6000, 6001, 6002];
-    // A connection lasts all the while: 6 s, if nothing is in its way.
+    // One connection stays open throughout. Undisturbed, the download takes 6 s.
     let url = format!("http://{address}/?size=6MB");
     let slow = ["--limit-rate", "1M", "-s", "-o", "/dev/null", "-w", "%{size_download}", &url];
     thread::scope(|scope| {
@@ -74,7 +75,8 @@ fn follow(
             ensure!(to(last) > 0 && to(before) == 0, "{} and {}", to(last), to(before));
             Ok(())
         })?;
-        // Each time until the node's next packet, a probe every 100 ms: 10 pings.
+        // Each change loses pings until the node's next packet arrives. With a probe every 100 ms,
+        // that is about 10 pings.
         ensure!(lost <= 100 * PORTS.len(), "{lost} of 800 pings were lost");
         let fetched = fetched.join().map_err(|_| anyhow::anyhow!("the request panicked"))??;
         ensure!(fetched.parse::<u64>().is_ok_and(|n| n >= 6_000_000), "{fetched} bytes came");

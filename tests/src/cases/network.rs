@@ -1,4 +1,4 @@
-//! Overlay networks: making them, refusing bad ones, and packets between tasks.
+//! Overlay networks: creating them, refusing invalid ones, and traffic between tasks.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -25,7 +25,7 @@ fn create_inspect_remove(c: &Cluster) -> Result<()> {
     ensure!(blue["Attachable"] == true && blue["Labels"]["color"] == "blue", "{blue}");
     ensure!(config["Subnet"] == "10.71.0.0/16" && config["Gateway"] == "10.71.0.254", "{config}");
     ensure!(config["IPRange"] == "10.71.8.0/24", "{config}");
-    // Addresses come from the range.
+    // Task addresses come from `--ip-range`.
     c.service("--name one --replicas 1 --network blue", "sleep infinity")?;
     let tasks = c.wait_running("one", 1)?;
     let address = tasks[0].addresses.get("blue").cloned().unwrap_or_default();
@@ -43,7 +43,7 @@ fn overlaps_are_refused(c: &Cluster) -> Result<()> {
         let line = format!("network create --driver overlay --subnet {subnet} second");
         c.meshctl("m1", &line)?.refused(&["overlap"])?;
     }
-    // What the nodes use outside of the cluster only earns a warning.
+    // An overlap with addresses that the nodes use outside the cluster causes only a warning.
     for (name, subnet, used) in [
         ("under", "192.0.2.128/25", "192.0.2.0/24, a route of m1"),
         ("resolver", "198.51.100.0/24", "198.51.100.7, a DNS server of m1"),
@@ -144,14 +144,14 @@ fn the_mtu_is_the_underlays(c: &Cluster) -> Result<()> {
     let ping = |size: &str| {
         c.in_task(&tasks[0].id, &["ping", "-c1", "-W1", "-M", "do", "-s", size, address])
     };
-    // Less its own IPv4 and ICMP headers.
+    // Subtract the ping's IPv4 and ICMP headers.
     let whole = c.mtu() - 28;
     eventually("a packet that fits to pass", SOON, || ping(&whole.to_string())?.ok())?;
     ensure!(ping(&(whole + 1).to_string())?.status != 0, "a packet that is too large passes");
     Ok(())
 }
 
-/// Peers on one node are as near as on others, and no tunnel is used.
+/// Tasks on the same node reach each other like any others, but without the tunnel.
 fn tasks_on_one_node(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name ten --replicas 10 --network app", crate::cluster::WHOAMI)?;
@@ -191,9 +191,10 @@ fn broadcasts_are_counted_drops(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A task that has to wait says for what; it goes on when there is room.
+/// A task that cannot get an address reports why it is waiting, and the service converges once
+/// there are enough addresses.
 fn no_address_left(c: &Cluster) -> Result<()> {
-    // Six hosts: the gateway, the VIP, and four more.
+    // A /29 has six host addresses: the gateway, the VIP, and four for tasks.
     c.network("--subnet 10.75.0.0/29 small")?;
     let create = "service create --detach --name many --replicas 6 --network small \
                   --runtime process -- sleep infinity";
@@ -211,7 +212,7 @@ fn no_address_left(c: &Cluster) -> Result<()> {
     let stock = c.docker("m1", "service ps --no-trunc many")?.ok()?;
     ensure!(stock.contains(&waiting.error), "docker lacks {:?}:\n{stock}", waiting.error);
     c.wait_running("many", 4)?;
-    // Room again: what waited runs.
+    // Scaling down frees addresses, which new tasks can then use.
     c.scale("many", 2)?;
     c.scale("many", 4).map(drop)
 }

@@ -1,4 +1,4 @@
-//! A node that asks for IPVS, of a kernel that has none.
+//! A node is configured for IPVS, but its kernel has no IPVS.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ group!("no_ipvs": the_node_warns_and_serves);
 const WARNING: &str = "node w1: published ports are balanced by eBPF until IPVS can do it: the \
     kernel has no IPVS: install its module and run `modprobe ip_vs`";
 
-/// Where the kernel has IPVS, the node is seen to use that.
+/// If this machine's kernel does have IPVS, the case checks that the node uses it instead.
 fn the_node_warns_and_serves(c: &Cluster) -> Result<()> {
     c.service("--name web -p 8080:80", "meshctl whoami --http 80")?;
     c.wait_running("web", 1)?;
@@ -26,14 +26,14 @@ fn the_node_warns_and_serves(c: &Cluster) -> Result<()> {
         })
     };
     c.lab.restart_daemon_with("w1", &["--balancer=ipvs"])?;
-    // The node's question loads the module, if there is one.
+    // The node's probe for IPVS loads the kernel module, if there is one.
     let asked = eventually("w1 to have asked the kernel", SOON, || {
         let status = c.meshctl("w1", "status")?.ok()?;
         ensure!(status.contains("ip_vs") || status.contains("ipvsadm"), "{status}");
         Ok(Path::new("/proc/net/ip_vs").exists())
     });
     let seen = asked.and_then(|has| told(!has, has));
-    // Other cases have this lab too.
+    // Restore the default balancer, because other cases share this lab.
     c.lab.restart_daemon_with("w1", &[])?;
     seen?;
     told(false, false)

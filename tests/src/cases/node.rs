@@ -1,5 +1,5 @@
-//! What operators do to nodes: labels, constraints, availability, leaving, removing, joining again;
-//! and workers that have no manager for a while.
+//! Operations on nodes: labels, constraints, availability, leaving, removal and rejoining. Also
+//! covers workers that are temporarily without a manager.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -14,7 +14,7 @@ group!("node": constraints_choose_nodes, a_paused_node_takes_no_more, a_node_lea
     workers_go_on_without_managers, workers_go_on_without_a_majority,
     a_worker_leaves_a_manager_without_a_leader);
 
-/// Where the tasks of a service run, once `count` do.
+/// Waits until `count` tasks of a service run, and returns their nodes.
 fn places(c: &Cluster, service: &str, count: usize) -> Result<BTreeSet<String>> {
     Ok(c.wait_running(service, count)?.into_iter().map(|task| task.node).collect())
 }
@@ -27,7 +27,7 @@ fn moved(c: &Cluster, service: &str, to: &str) -> Result<()> {
     })
 }
 
-/// Every key, by both clients.
+/// Tries each constraint key with both clients.
 fn constraints_choose_nodes(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node update --label-add zone=a --label-add disk=ssd w1")?.ok()?;
     c.docker("m1", "node update --label-add zone=b w2")?.ok()?;
@@ -61,7 +61,7 @@ fn constraints_choose_nodes(c: &Cluster) -> Result<()> {
             ensure!(there == nodes, "{service} ({constraint}) runs on {there:?}");
         }
     }
-    // One that no longer holds moves its tasks, and one that cannot hold is explained.
+    // A task moves when its constraint stops holding. An unsatisfiable constraint is explained.
     c.service(
         "--name picky --replicas 1 --constraint node.labels.zone==b --stop-grace-period 1s",
         WHOAMI,
@@ -126,7 +126,7 @@ fn a_node_leaves_and_comes_back(c: &Cluster) -> Result<()> {
     c.meshctl("w2", &format!("swarm join --token {token} 192.0.2.12:2377"))?.ok()?;
     gone?;
     c.wait_node("m1", "w2", "Ready")?;
-    // It takes tasks, and requests.
+    // The rejoined node gets tasks and serves requests.
     let tasks = c.scale("web", 9)?;
     ensure!(tasks.iter().any(|task| task.node == "w2"), "{tasks:?}");
     eventually("an answer by w2", SOON, || c.fetch("client", "http://192.0.2.22:8080/")).map(drop)
@@ -136,7 +136,7 @@ fn workers_go_on_without_managers(c: &Cluster) -> Result<()> {
     goes_on_without(c, &["m1", "m2", "m3"], || Ok(()))
 }
 
-/// One that is left answers, and decides nothing.
+/// The one remaining manager answers, but cannot commit anything without a quorum.
 fn workers_go_on_without_a_majority(c: &Cluster) -> Result<()> {
     let log = c.lab.places().log("w1");
     let alone = || -> Result<usize> {
@@ -145,7 +145,8 @@ fn workers_go_on_without_a_majority(c: &Cluster) -> Result<()> {
     };
     let before = alone()?;
     goes_on_without(c, &["m2", "m3"], || {
-        // What ends before is told to the one that is left, who may yet have it done.
+        // Wait until w1 knows that there is no quorum. Until then it would report a task's exit to
+        // the remaining manager, and leave the restart to it.
         eventually("w1 to know", SOON, || {
             ensure!(alone()? > before, "it takes the manager for one that decides");
             Ok(())
@@ -153,8 +154,8 @@ fn workers_go_on_without_a_majority(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Names resolve, requests are answered, what fails is started again; and the managers that come
-/// back find all of it as it is.
+/// Kills `managers`. Names must still resolve, requests be answered, and a failed task be
+/// restarted. When the managers return, they must adopt the running task.
 fn goes_on_without(
     c: &Cluster,
     managers: &[&str],
@@ -202,7 +203,8 @@ fn goes_on_without(
     })
 }
 
-/// It is in a session with one that is cut off from the others, and reaches all.
+/// The worker has a session with a manager that is cut off from the other managers. The worker can
+/// still reach all of them, so it must switch to the majority.
 fn a_worker_leaves_a_manager_without_a_leader(c: &Cluster) -> Result<()> {
     three_vote(c)?;
     let log = std::fs::read_to_string(c.lab.places().log("w1")).context("read a log")?;
@@ -219,7 +221,7 @@ fn a_worker_leaves_a_manager_without_a_leader(c: &Cluster) -> Result<()> {
         let made = c.meshctl(&other, create)?;
         ensure!(made.stderr.contains("already exists") || made.ok().is_ok(), "not yet");
         let tasks = c.meshctl(&other, "service ps there")?.ok()?;
-        // What it should be, and what it is.
+        // "Running" appears twice: as the desired state and as the current state.
         ensure!(tasks.matches("Running").count() == 2, "{tasks}");
         Ok(())
     });

@@ -1,5 +1,4 @@
-//! What a node shows of its containers, by the stock CLI on the node's own socket: managers and
-//! workers alike.
+//! The container commands of the stock CLI on a node's own socket, on managers and workers alike.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +16,7 @@ group!("node_containers": ids_and_names_agree_everywhere, inspect_tells_what_it_
     one_attaches_to_a_program, what_is_done_by_hand_is_its_services_to_mend,
     tasks_are_looked_into_from_any_manager, what_nothing_uses_is_pruned);
 
-/// A service of busybox on one node, that runs a line of shell; its container's id.
+/// Creates a busybox service on one node that runs `script`, and returns its container's id.
 fn run_on(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Result<String> {
     push(c, "busybox")?;
     let line = format!(
@@ -52,7 +51,7 @@ fn ids_and_names_agree_everywhere(c: &Cluster) -> Result<()> {
         c.docker("w1", "ps --format {{.Names}}|{{.Image}}|{{.Status}}|{{.Networks}}")?.ok()?;
     ensure!(row.starts_with(&format!("{name}|busybox:latest|Up ")), "{row}");
     ensure!(c.docker("w1", &format!("logs {id}"))?.ok()? == "hello", "its output");
-    // Each node knows its own alone.
+    // Each node knows only its own containers.
     c.docker("w2", &format!("inspect {id}"))?.refused(&["no such"])?;
     ensure!(c.docker("w2", "ps -aq -f name=box")?.ok()?.is_empty(), "it is on w1");
     let (image, user) = ("{{.Image}}", "{{.State.Running}} {{.Config.WorkingDir}}");
@@ -80,8 +79,8 @@ fn inspect_tells_what_it_has(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `script(1)` gives a command a terminal, as a person has one. Each of `keys` is typed once what
-/// is before it was said. All that was said.
+/// Runs a client in a terminal that `script(1)` provides, and returns all its output. For each pair
+/// in `keys`, the second string is typed once the first has appeared in the output.
 fn typed(
     c: &Cluster,
     node: &str,
@@ -147,7 +146,7 @@ fn commands_and_terminals_reach_containers(c: &Cluster) -> Result<()> {
     ] {
         let keys = [
             ("# ", "stty size; tty\n"),
-            // The process that prints must be the one that waits, or Ctrl-C can come between two.
+            // One process must both print and wait, or Ctrl-C could arrive between two processes.
             ("/dev/pts/", "awk 'BEGIN { print 6 * 7 } { }'\n"),
             ("42", "\x03"),
             ("# ", "exit 5\n"),
@@ -169,7 +168,7 @@ fn one_attaches_to_a_program(c: &Cluster) -> Result<()> {
             ensure!(!c.docker("w1", told)?.ok()?.is_empty(), "nobody is");
             Ok(())
         })?;
-        // Detached: whoever is still there at the end of the program is killed.
+        // Detach, because an exec that is still running when the main process exits is killed.
         c.docker("w1", &format!("exec -d {id} touch /end"))?.ok()?;
         attached.join().map_err(|_| anyhow::anyhow!("attach panicked"))?
     })?;
@@ -229,8 +228,8 @@ fn tasks_are_looked_into_from_any_manager(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// As Docker has it: containers that ended and networks; with `--all` images too, and with
-/// `--volumes` the volumes whose names nobody chose.
+/// As in Docker, `system prune` removes stopped containers and unused networks. `--all` adds unused
+/// images, and `--volumes` adds anonymous volumes.
 fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
     eventually("what earlier cases left to go", SOON, || {
         c.docker("m1", "system prune --all --force")?.ok()?;
@@ -261,7 +260,7 @@ fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
     let all = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     let (networks, images) = ("network ls --format {{.Name}}", "image ls --format {{.Repository}}");
 
-    // Nothing is that old.
+    // Nothing is 24 hours old, so nothing is removed.
     let none = c.docker("m1", "system prune --all --force --filter until=24h")?.ok()?;
     ensure!(none == "Total reclaimed space: 0B", "{none}");
     let said = c.docker("m1", "system prune --force")?.ok()?;
@@ -281,7 +280,7 @@ fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
     ensure!(has(images)? == all(&["busybox"]), "{:?}", has(images));
     ensure!(has("volume ls -q")? == all(&["named", "used"]), "{:?}", has("volume ls -q"));
     c.docker("m1", "system df")?.ok()?;
-    // Who is no manager has no networks.
+    // Pruning also works on a worker, which has no networks to prune.
     c.docker("w1", "system prune --all --volumes --force")?.ok()?;
     c.docker("m1", "volume rm named")?.ok()?;
     c.docker("m1", "service rm stays")?.ok()?;

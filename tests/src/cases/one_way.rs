@@ -1,5 +1,5 @@
-//! Packets of a pair of nodes that pass one way and not the other, while everything outside the
-//! tunnel does.
+//! Tunnel packets between two nodes pass in only one direction, while all traffic outside the
+//! tunnel passes in both.
 
 use std::{
     collections::BTreeSet,
@@ -22,26 +22,27 @@ use crate::{
 group!("one_way": a_way_that_is_shut_is_left_out_until_it_is_open,
     keys_that_fail_one_way_are_replaced_at_once);
 
-/// What is sent from here to there does not arrive.
+/// Tunnel packets from this node to [`TO`] are dropped.
 const FROM: &str = "m2";
 const TO: &str = "w1";
-/// From the first lost packet until the last balancer follows the verdict.
+/// The time allowed from the first lost packet until every balancer has stopped using the path.
 const OUT: Duration = Duration::from_secs(1);
-/// What a look at it from here may add: a command is started for it.
+/// Extra time for observing the change, which requires starting a command.
 const SLACK: Duration = Duration::from_secs(1);
-/// From the first lost packet until there are new keys: one try may fail on its way.
+/// The time allowed from the first lost packet until there are new keys. One attempt may fail.
 const REKEYED: Duration = Duration::from_secs(4);
-/// Of load, to see who serves.
+/// How long the load runs to show which nodes serve it.
 const A_WHILE: Duration = Duration::from_secs(1);
-/// Who was silent several times of late has to answer for longer until it is trusted.
+/// A longer timeout, because a peer that was recently silent several times must answer for longer
+/// before it is trusted again.
 const SOON: Duration = Duration::from_secs(20);
 
-/// Loses what ESP sends [`FROM`] here to [`TO`]; of these SPIs alone, if there are some.
+/// Drops ESP packets from [`FROM`] to [`TO`]: those with one of `spis`, or all if `spis` is empty.
 fn shut(c: &Cluster, spis: &[u32]) -> Result<()> {
     let spis: Vec<_> = spis.iter().map(|spi| format!("{spi:#x}")).collect();
     let spis = match spis.is_empty() {
         true => String::new(),
-        // After the ports, length and checksum of UDP.
+        // The SPI follows the 64 bits of the UDP header.
         false => format!("@th,64,32 {{ {} }}", spis.join(", ")),
     };
     let script = format!(
@@ -51,7 +52,7 @@ fn shut(c: &Cluster, spis: &[u32]) -> Result<()> {
     c.on("router", &["nft", &script])?.ok().map(drop)
 }
 
-/// Opens the way again: how many packets were lost there.
+/// Removes the drop rule, and returns how many packets it dropped.
 fn open(c: &Cluster) -> Result<u64> {
     let listed = c.on("router", &["nft", "-j", "list", "table", "bridge", "one-way"])?.ok()?;
     c.on("router", &["nft", "delete", "table", "bridge", "one-way"])?.ok()?;
@@ -62,7 +63,7 @@ fn open(c: &Cluster) -> Result<u64> {
     counters.next().with_context(|| format!("no counter in {listed}"))
 }
 
-/// Loads through [`FROM`], and through those that no rule is about.
+/// One load through [`FROM`], and one through the nodes that the drop rule does not affect.
 struct Loads {
     from: Load,
     others: Load,
@@ -80,12 +81,13 @@ impl Loads {
         };
         let from = of(&|name| name == FROM)?;
         let others = of(&|name| name != FROM && name != TO)?;
-        // Each backend is seen to serve before anything is tried.
+        // Let every backend serve requests before the fault is injected.
         thread::sleep(Duration::from_millis(500));
         Ok(Self { from, others, tasks: ids(c)? })
     }
 
-    /// Both reports; nobody noticed through the others, and no task was replaced.
+    /// Stops both loads and returns the report of the load through [`FROM`]. Checks that no request
+    /// through the other nodes failed, and that no task was replaced.
     fn stop(self, c: &Cluster) -> Result<Report> {
         let (from, others) = (self.from.stop()?, self.others.stop()?);
         println!("    through {FROM}: {from}\n    through others: {others}");
@@ -100,13 +102,14 @@ fn ids(c: &Cluster) -> Result<BTreeSet<String>> {
     Ok(c.running("web")?.into_iter().map(|task| task.id).collect())
 }
 
-/// How many requests that began between these were answered by [`TO`].
+/// Counts the requests that started between `from` and `to` and were answered by [`TO`].
 fn served(report: &Report, from: Duration, to: Duration) -> usize {
     let by_it = report.requests.iter().filter(|request| request.node.as_deref() == Some(TO));
     by_it.filter(|request| (from..to).contains(&request.start)).count()
 }
 
-/// Waits until [`FROM`] calls its path to [`TO`] this; how long that took.
+/// Waits until [`FROM`] reports `state` for its path to [`TO`]. Returns the time taken and the
+/// path.
 fn becomes(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
     let begin = Instant::now();
     let path = eventually(&format!("the path to be {state}"), SOON, || {
@@ -117,8 +120,8 @@ fn becomes(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
     Ok((begin.elapsed(), path))
 }
 
-/// Waits until [`FROM`] has called its path to [`TO`] up for a while. It may yet find it silent for
-/// what was lost before: who made it good may have been the other one.
+/// Waits until [`FROM`] has reported its path to [`TO`] as up for a while. If the peer repaired the
+/// path, earlier losses can still make [`FROM`] mark it silent once more.
 fn stays_up(c: &Cluster) -> Result<()> {
     eventually("the path to stay up", SOON, || {
         becomes(c, "up")?;
@@ -168,10 +171,10 @@ fn a_way_that_is_shut_is_left_out_until_it_is_open(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The epoch of the keys that [`FROM`] sends [`TO`] by, and their SPIs.
+/// Returns the epoch and the SPIs of the keys with which [`FROM`] sends to [`TO`].
 fn keys_in_use(c: &Cluster) -> Result<(u64, Vec<u32>)> {
     let wire = c.wire()?;
-    // What was lost before may still have them replaced.
+    // Retry, because earlier losses may still trigger a key replacement.
     eventually("keys that stay", SOON, || {
         wire.settle(&c.lab)?;
         wire.take_spis(&c.lab, FROM, TO)?;
@@ -187,8 +190,8 @@ fn keys_in_use(c: &Cluster) -> Result<(u64, Vec<u32>)> {
     })
 }
 
-/// The way is open, but for packets by the keys of then: others make it good while the old ones
-/// are still lost.
+/// Only packets encrypted with the current keys are dropped. New keys must restore the path while
+/// the old ones are still blocked.
 fn keys_that_fail_one_way_are_replaced_at_once(c: &Cluster) -> Result<()> {
     let loads = Loads::start(c)?;
     let (before, spis) = keys_in_use(c)?;
@@ -201,7 +204,7 @@ fn keys_that_fail_one_way_are_replaced_at_once(c: &Cluster) -> Result<()> {
             Ok(())
         })?;
         let rekeyed = loads.from.elapsed();
-        // Served by the new keys, while the old ones are lost.
+        // The path must stay up with the new keys, while the old ones are still blocked.
         stays_up(c)?;
         Ok::<_, anyhow::Error>(rekeyed)
     })();

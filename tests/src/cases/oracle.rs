@@ -1,4 +1,4 @@
-//! The API's answers, and what a container sees, against those of Docker's own engine.
+//! Compares the API's responses, and what a container sees, with recordings from Docker Engine.
 
 use std::{fs, path::Path};
 
@@ -15,7 +15,7 @@ group!("oracle": answers_are_those_of_docker, a_container_sees_what_it_sees_in_d
 fn answers_are_those_of_docker(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let engine = serde_json::from_str(&read("engine.json")?).context("engine.json")?;
-    // What earlier cases left would be in the answers.
+    // Remove what earlier cases left, or it would appear in the responses.
     eventually("a node that holds nothing", SOON, || {
         c.docker("m1", "system prune --all --force")?.ok()?;
         c.docker("m1", "volume prune --all --force")?.ok()?;

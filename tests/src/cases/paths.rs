@@ -1,5 +1,5 @@
-//! Ways between nodes that break, come back and flap, as the data-path probes judge them. Daemons
-//! live all the time, and no case lasts as long as `reschedule-after`: tasks stay where they are.
+//! Paths between nodes break, recover and flap, and the data-path probes must detect it. The
+//! daemons keep running, and no fault lasts as long as `reschedule-after`, so no task moves.
 
 use std::{
     collections::BTreeSet,
@@ -21,25 +21,25 @@ group!("paths": a_cut_node_gets_no_requests_until_it_is_back,
     a_node_cut_one_way_gets_no_requests, a_started_daemon_sends_nobody_to_a_dead_peer,
     a_flapping_link_does_not_flap_services);
 
-/// What a probe's verdict may take until the last balancer follows it.
+/// The time allowed from a path's failure until every balancer has stopped using it.
 const SOON: Duration = Duration::from_secs(1);
-/// The same of a first answer: an ARP request that was lost is repeated after a second
-/// (`retrans_time_ms` in the kernel's arp(7)), and probes wait for it.
+/// The time allowed until a recovered path is used again. It is longer because probes wait for a
+/// lost ARP request, which is repeated after a second (`retrans_time_ms` in arp(7)).
 const BACK_SOON: Duration = Duration::from_millis(1500);
 
-/// A task of `web` on each node; the load goes through all nodes but `cut`.
+/// Starts a task of `web` on each node, and a load through all nodes except `cut`.
 fn load_beside(c: &Cluster, cut: &str) -> Result<Load> {
     c.network("app")?;
     c.service("--name web --mode global --network app --publish 8080:80", WHOAMI)?;
     let others: Vec<_> =
         c.lab.nodes().iter().filter(|node| node.name != cut).map(|node| node.address).collect();
     let load = Load::through(c, &others, 8080, RATE)?;
-    // Seen to pass, through the node that is cut, before anything is tried.
+    // Let the node that will be cut off serve requests before the fault is injected.
     thread::sleep(Duration::from_millis(500));
     Ok(load)
 }
 
-/// Cuts a node off from all others; from outside it stays reachable.
+/// Partitions a node from all other nodes. It stays reachable from outside the cluster.
 fn cut(c: &Cluster, name: &str, one_way: bool) -> Result<()> {
     let (alone, others): (Vec<_>, Vec<_>) =
         c.lab.nodes().iter().map(|node| node.name.clone()).partition(|node| node == name);
@@ -50,13 +50,14 @@ fn ids(c: &Cluster) -> Result<BTreeSet<String>> {
     Ok(c.running("web")?.into_iter().map(|task| task.id).collect())
 }
 
-/// When the first request after `since` began that a task on `node` answered.
+/// Returns the start time of the first request after `since` that a task on `node` answered.
 fn first_answer_of(report: &Report, node: &str, since: Duration) -> Option<Duration> {
     let by_it = |request: &&crate::load::Request| request.node.as_deref() == Some(node);
     report.requests.iter().filter(by_it).map(|r| r.start).find(|start| *start > since)
 }
 
-/// Out of every balancer in under a second, and back in at once.
+/// A partitioned node must leave every balancer within a second, and return as soon as it is
+/// reachable again.
 fn cut_and_back(c: &Cluster, node: &str, one_way: bool) -> Result<()> {
     let load = load_beside(c, node)?;
     let before = ids(c)?;
@@ -92,19 +93,22 @@ fn a_cut_node_gets_no_requests_until_it_is_back(c: &Cluster) -> Result<()> {
     cut_and_back(c, "w2", false)
 }
 
-/// Replies do not arrive, or requests do not: either way nobody is served there.
+/// Whether the requests or the replies are lost, the node can serve nobody and must get no
+/// requests.
 fn a_node_cut_one_way_gets_no_requests(c: &Cluster) -> Result<()> {
     cut_and_back(c, "m3", true)
 }
 
-/// A daemon that starts knows nothing of its peers yet: it must ask before it balances.
+/// A daemon that has just started does not know which peers are alive. It must probe them before it
+/// balances to them.
 fn a_started_daemon_sends_nobody_to_a_dead_peer(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name web --mode global --network app --publish 8080:80", WHOAMI)?;
     let m2 = c.lab.node("m2")?.address;
     c.lab.crash("w2")?;
     let load = crate::cluster::eventually("m2 to leave w2 out", SOON * 5, || {
-        // Ten requests alone may miss w2 by chance. Its daemon is missed later than its data path.
+        // Ten requests could miss w2 by chance, so first wait until its daemon is reported missing,
+        // which happens after its data path is.
         c.wait_away("m2", "w2")?;
         for _ in 0..10 {
             let begin = Instant::now();
@@ -122,7 +126,7 @@ fn a_started_daemon_sends_nobody_to_a_dead_peer(c: &Cluster) -> Result<()> {
     let report = report?;
     println!("    {report}");
     report.none_failed()?;
-    // A SYN to a dead peer is sent again after a second.
+    // A SYN sent to the dead peer would be retransmitted after a second, and show as latency.
     ensure!(report.max < SOON, "a request waited {:?}", report.max);
     c.wait_node("m1", "w2", "Ready")
 }
@@ -139,7 +143,7 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
     let end = load.elapsed();
     let report = load.stop()?;
     println!("    {report}");
-    // How often it came back into the balancers, and went on to be missed there.
+    // Count how often w1 returned to the balancers, from the gaps between its answers.
     let mut returns = 0;
     let mut last = Duration::ZERO;
     let starts: Vec<_> = report
@@ -154,12 +158,12 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
     }
     println!("    six times cut, {returns} times back");
     ensure!(returns <= 3, "{returns} times back in the balancers");
-    // Once it is known to flap, nobody is sent there to fail.
+    // Once the link is known to flap, no more requests are sent there, so none fail.
     if let Some(failure) = report.last_failure() {
         ensure!(failure < end / 2, "a request failed at {failure:?} of {end:?}");
     }
     ensure!(ids(c)? == before, "tasks moved");
-    // It is trusted again once it has answered without a gap for long enough.
+    // The node is trusted again once it has answered probes without a gap for long enough.
     let begin = Instant::now();
     crate::cluster::eventually("w1 to serve again", Duration::from_secs(20), || {
         let said = c.fetch("client", "http://192.0.2.22:8080/")?;

@@ -1,5 +1,5 @@
-//! Published ports on the nodes themselves: programs that had one first or come later, and nodes
-//! that call their own.
+//! Published ports on the nodes themselves: conflicts with host programs that bind a port before or
+//! after it is published, and nodes that connect to their own published ports.
 
 use std::{
     fs,
@@ -17,12 +17,12 @@ group!("ports":
     a_program_keeps_its_port, a_host_that_starts_anew_gives_no_port_away, nodes_reach_their_own,
 );
 
-/// The node with the program.
+/// The node that runs the conflicting program.
 const NODE: &str = "w1";
 const PORT: &str = "2222";
 
-/// Runs a server on the node itself, until the case ends. It tries until it has its port: the
-/// kernel lets go of programs a moment after their pins are gone.
+/// Runs a server directly on the node until the case ends. It retries until it can bind its port,
+/// because the kernel detaches eBPF programs only a moment after their pins are removed.
 fn serve(c: &Cluster) -> Result<()> {
     let tries = format!("until meshctl whoami --http {PORT}; do sleep 0.1; done");
     let script = format!("setsid sh -c '{tries}' </dev/null >/dev/null 2>&1 &");
@@ -44,7 +44,8 @@ fn end(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Waits until the node's next daemon will know who has the port, or that it is not published.
+/// Waits until the node has persisted the port's owner for its next daemon or, if `published` is
+/// false, has removed that record.
 fn is_kept(c: &Cluster, published: bool) -> Result<()> {
     let path = c.lab.places().state_dir(NODE).join("ports.json");
     eventually("who has the port to be kept", SOON, || {
@@ -58,13 +59,14 @@ fn url(host: &str) -> String {
     format!("http://{host}:{PORT}/")
 }
 
-/// Which service answers at a node; an empty name: the program.
+/// Returns the service that answers at a node. An empty name means the host program.
 fn answers(c: &Cluster, node: &str) -> Result<String> {
     field(&c.fetch("client", &url(&c.lab.node(node)?.address.to_string()))?, "service")
 }
 
-/// The mesh answers on the other nodes, and everybody who looks is told; until the port is
-/// published anew. A program that comes then is told too.
+/// A program that had the port first keeps it. The service answers on the other nodes, and the
+/// commands warn of the conflict, until the port is published again. A program that tries to bind
+/// the port after that gets an error.
 fn a_program_keeps_its_port(c: &Cluster) -> Result<()> {
     serve(c)?;
     let tried = keeps(c);
@@ -100,7 +102,7 @@ fn keeps(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     is_kept(c, true)?;
-    // The program is away while the daemon starts.
+    // The port stays with the program even if the program is down while the daemon starts.
     end(c)?;
     c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
     c.lab.start(NODE)?;
@@ -128,8 +130,8 @@ fn keeps(c: &Cluster) -> Result<()> {
     c.on(NODE, &["meshctl", "whoami", "--http", PORT])?.refused(&["in use"])
 }
 
-/// A program takes a service's port while the host starts, before the daemon: that stays the
-/// service's, and who looks at the node is told.
+/// During boot a program binds a service's port before the daemon starts. The port must stay with
+/// the service, and the node's `status` must report the conflict.
 fn a_host_that_starts_anew_gives_no_port_away(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 1 --publish {PORT}:80"))?;
     let is_the_service = || {
@@ -140,7 +142,7 @@ fn a_host_that_starts_anew_gives_no_port_away(c: &Cluster) -> Result<()> {
     eventually("the service to answer", SOON, is_the_service)?;
     is_kept(c, true)?;
     c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
-    // All that a host forgets of it.
+    // Simulate a reboot, which removes the pinned eBPF programs and maps.
     fs::remove_dir_all(c.lab.places().pins_of(NODE)).context("remove the pins")?;
     serve(c)?;
     let tried = (|| {
@@ -157,7 +159,7 @@ fn a_host_that_starts_anew_gives_no_port_away(c: &Cluster) -> Result<()> {
     tried
 }
 
-/// Where a task is and where none is, at the node's address and by the name `localhost`.
+/// Nodes with and without a task reach the published port at their own address and at `localhost`.
 fn nodes_reach_their_own(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80 --publish 8007:7/udp")?;
     for node in c.lab.nodes() {

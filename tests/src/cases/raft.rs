@@ -1,4 +1,5 @@
-//! Managers that die, are cut off, come back and lose their disks: five of them, without workers.
+//! Managers die, are partitioned, return and lose their disks. The lab has five managers and no
+//! workers.
 
 use std::{
     fs,
@@ -21,23 +22,23 @@ group!("raft": a_leader_is_cut_off, a_leader_is_heard_but_does_not_hear,
     a_manager_removed_while_cut_off_ends_its_tasks);
 
 const MANAGERS: [&str; 5] = ["m1", "m2", "m3", "m4", "m5"];
-/// The promise after a partition.
+/// The promised time within which writes succeed again after a partition.
 const AFTER_A_CUT: Duration = Duration::from_secs(3);
-/// Several election time-outs.
+/// Several election timeouts.
 const ELECTIONS: Duration = Duration::from_secs(4);
 
 fn but(node: &str) -> Vec<String> {
     MANAGERS.iter().filter(|&&other| other != node).map(|&other| other.to_owned()).collect()
 }
 
-/// Makes a network through one of `nodes`, whichever does it; how long that took.
+/// Creates a network, trying each of `nodes` in turn, and returns how long that took.
 fn written(c: &Cluster, nodes: &[String], name: &str) -> Result<Duration> {
     let begin = Instant::now();
     let mut turn = nodes.iter().cycle();
     eventually("a write", SOON, || {
         let node = turn.next().context("nobody to ask")?;
         let made = c.meshctl(node, &format!("network create --driver overlay {name}"))?;
-        // An earlier try was done, though its answer was lost.
+        // An earlier attempt succeeded, but its response was lost.
         if made.stderr.contains("already exists") { Ok(()) } else { made.ok().map(drop) }
     })?;
     Ok(begin.elapsed())
@@ -54,7 +55,8 @@ fn all_reachable(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Cuts the leader off in some way; the others write again soon, and all is well when it is over.
+/// Partitions the leader as `how` specifies. The other managers must soon accept writes again, and
+/// all must agree after the partition heals.
 fn cut(
     c: &Cluster,
     how: impl Fn(Vec<String>, Vec<String>) -> (Vec<Vec<String>>, bool),
@@ -85,7 +87,7 @@ fn a_leader_hears_but_is_not_heard(c: &Cluster) -> Result<()> {
     cut(c, |leader, others| (vec![leader, others], true))
 }
 
-/// How often a manager began to lead, by the managers' logs: once a term.
+/// Counts how often a manager became the leader. The logs record this once per term.
 fn terms_begun(c: &Cluster) -> Result<usize> {
     let mut begun = 0;
     for manager in MANAGERS {
@@ -95,7 +97,7 @@ fn terms_begun(c: &Cluster) -> Result<usize> {
     Ok(begun)
 }
 
-/// It stood for election all the time that it was away, and nobody heard of it.
+/// A partitioned manager keeps standing for election. Its return must not unseat the leader.
 fn a_manager_that_comes_back_unseats_nobody(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let leader = c.leader("m1")?;
@@ -105,11 +107,11 @@ fn a_manager_that_comes_back_unseats_nobody(c: &Cluster) -> Result<()> {
     c.lab.partition(&[vec![away.to_owned()], but(away)], false)?;
     let noticed =
         eventually("it to notice", SOON, || c.meshctl(away, "network ls")?.refused(&["leader"]));
-    // Several election time-outs more.
+    // Keep the partition for several more election timeouts.
     thread::sleep(Duration::from_secs(4));
     c.lab.heal()?;
     noticed?;
-    // Every tenth of a second, over several election time-outs.
+    // Write every tenth of a second, over several election timeouts.
     let mut longest = Duration::ZERO;
     for write in 0..15 {
         longest = longest.max(written(c, std::slice::from_ref(&leader), &format!("n{write}"))?);
@@ -142,13 +144,14 @@ fn two_of_five_die_at_once(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// One label of one service, which clients read and swap through all managers.
+/// A register for the linearizability check: one label of one service, which clients read and
+/// compare-and-swap through all managers.
 struct Register {
     history: Recorder<u64>,
     name: String,
 }
 
-/// The value of a register and its service's version and spec, as a manager shows them.
+/// Returns a register's value, and its service's version and spec, as one manager reports them.
 fn look(c: &Cluster, manager: &str, name: &str) -> Result<(u64, u64, Value)> {
     let service = c.lab.call(manager, "GET", &format!("/services/{name}"), None)?;
     let value = service["Spec"]["Labels"]["value"].as_str().unwrap_or("0");
@@ -165,7 +168,7 @@ impl Register {
         Some(seen)
     }
 
-    /// Puts a value in the place of what was seen, on some manager: perhaps another.
+    /// Replaces the value in `seen` with `to`, through a manager that may differ from the one read.
     fn swap(&self, c: &Cluster, manager: &str, seen: (u64, u64, Value), to: u64) {
         let (from, version, mut spec) = seen;
         spec["Labels"] = json!({ "value": to.to_string() });
@@ -176,7 +179,7 @@ impl Register {
         match http::send(&socket, "POST", &path, spec.to_string().as_bytes(), SOON) {
             Ok(answer) if answer.status == 200 => self.history.answered(called, swap),
             Ok(answer) if answer.message().contains("update out of sequence") => {}
-            // Perhaps it is done, perhaps it comes yet.
+            // The outcome is unknown: the write may have been applied, or may be applied later.
             _ => self.history.unanswered(called, swap),
         }
     }
@@ -200,7 +203,7 @@ fn client(c: &Cluster, registers: &[Register], number: u64, stop: &AtomicBool) {
     }
 }
 
-/// Leaders are killed and cut off in every way while clients write.
+/// Kills leaders, and partitions them one way and both ways, while the clients write.
 fn trouble(c: &Cluster) -> Result<()> {
     let pause = || thread::sleep(Duration::from_millis(1500));
     let leader = || {
@@ -252,7 +255,7 @@ fn what_clients_see_is_linearizable(c: &Cluster) -> Result<()> {
         stop.store(true, Ordering::Relaxed);
         troubled
     });
-    // Whatever failed: the next case finds the network whole.
+    // Heal the network even after a failure, for the next case.
     c.lab.heal()?;
     troubled?;
     for Register { name, history } in registers {
@@ -270,14 +273,15 @@ fn what_clients_see_is_linearizable(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The ids of the nodes of this name, and what `node ls` says of each.
+/// Returns the id and the state of each node with this host name.
 fn named(c: &Cluster, name: &str) -> Result<Vec<(String, String)>> {
     let nodes = c.lab.call("m1", "GET", "/nodes", None)?;
     let mine = list(&nodes).iter().filter(|node| node["Description"]["Hostname"] == name);
     mine.map(|node| Ok((field(node, "ID")?, field(&node["Status"], "State")?))).collect()
 }
 
-/// A manager whose store is gone refuses to go on; wiped and removed, it joins again and votes.
+/// A manager that has lost its store refuses to resume. After it is wiped and its old entry is
+/// removed, it joins again and votes.
 fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let lost = if c.leader("m1")? == "m5" { "m4" } else { "m5" };
@@ -291,13 +295,13 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
     ensure!(why.contains("raft.redb is gone") && why.contains("leave --force"), "{why}");
     c.meshctl(lost, "node ls")?.refused(&["cannot resume its membership"])?;
     ensure!(!store.exists(), "a store was made in the place of the lost one");
-    // As if the machine was set up anew: nothing of it is left, and it joins under its old name.
+    // Simulate a reinstalled machine, which has no state and joins under its old name.
     c.lab.end_daemon(lost, DaemonSignal::Kill)?;
     fs::remove_dir_all(&state).context("wipe the node")?;
     c.lab.start(lost)?;
     let token = c.meshctl("m1", "swarm join-token -q manager")?.ok()?;
     let before = named(c, lost)?;
-    // Who has the address of a node that is up is taken for an impostor.
+    // Wait first, because a join from the address of a live node is refused as an impostor.
     c.wait_away("m1", lost)?;
     c.meshctl(lost, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;
     let (old, _) = before.first().context("it was never there")?;
@@ -311,7 +315,7 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     all_reachable(c)?;
-    // It votes: with it and two others there is a majority.
+    // Prove that it votes: with two managers dead, the quorum needs it and the two others.
     let mut dead = but(lost);
     dead.truncate(2);
     let rest: Vec<_> =
@@ -330,7 +334,8 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
     c.meshctl(lost, "network inspect with-its-vote")?.ok().map(drop)
 }
 
-/// Its addresses may be others' by now, and its own store never hears of that.
+/// A removed manager must stop its tasks, because their addresses may have been reassigned. Its own
+/// store never receives the removal.
 fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let away = if c.leader("m1")? == "m5" { "m4" } else { "m5" };
@@ -342,14 +347,15 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     let removed = eventually("it to be removed", SOON, || {
         c.meshctl("m1", &format!("node rm --force {away}"))?.ok()
     });
-    // Started anew, it turns to itself first.
+    // After a restart the manager contacts itself first, and finds only its stale store.
     c.lab.end_daemon(away, DaemonSignal::Kill)?;
     c.lab.start(away)?;
     let up = eventually("it to be up", SOON, || c.meshctl(away, "node ls")?.refused(&["leader"]));
     let logged = |words: &str| -> Result<usize> {
         Ok(fs::read_to_string(c.lab.places().log(away))?.matches(words).count())
     };
-    // Raft's words for each vote that it does not get. Unless they come, silence proves nothing.
+    // Raft logs this for each failed vote request. The case must see the message now, or its
+    // absence later would prove nothing.
     let asked = || logged("while requesting");
     let mut last = asked()?;
     let asks = eventually("it to ask for votes", SOON, || {
@@ -367,7 +373,8 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     });
     let (mut since, mut again) = (Instant::now(), 0);
     let silent = eventually("it to stop asking for votes", SOON, || {
-        // Its task stays ended, whomever it asks next: its own store still has it.
+        // The task must stay stopped whichever manager the node asks next, although the node's own
+        // store still lists it.
         let info = c.lab.call(away, "GET", "/info", None)?;
         again = again.max(info["ContainersRunning"].as_u64().context("no count")?);
         let now = asked()?;
@@ -380,7 +387,7 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     let told = logged("this node was removed")?;
     let listed = c.meshctl(away, "node ls")?.refused(&["was removed"]);
     let back = (|| {
-        // It boots where no manager can tell it again.
+        // Restart it in a partition, so that it must remember its removal by itself.
         c.lab.partition(&[vec![away.to_owned()], but(away)], false)?;
         c.lab.end_daemon(away, DaemonSignal::Kill)?;
         let before = asked()?;
@@ -404,7 +411,7 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     all_reachable(c)
 }
 
-/// A file under a directory.
+/// Searches a directory recursively for a file with this name.
 fn find(dir: &std::path::Path, name: &str) -> Result<std::path::PathBuf> {
     for entry in fs::read_dir(dir).with_context(|| format!("read {}", dir.display()))? {
         let path = entry?.path();

@@ -1,5 +1,5 @@
-//! What tasks may take and what is kept for them: limits that the kernel holds them to, room that
-//! the scheduler counts, and what both say.
+//! Resource limits, which the kernel enforces, and reservations, which the scheduler accounts for,
+//! with the messages that both produce.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ group!("resources": what_takes_too_much_memory_is_killed_and_says_so, processes_
     spread_over_labels_and_not_too_many_on_a_node, nonsense_is_refused_before_anything_changes,
     both_clients_show_and_change_them);
 
-/// A shell's way to fill memory.
+/// A shell command that uses 200 MB of memory.
 const HOG: &str = "head -c 200m /dev/zero | tail";
 
 fn what_takes_too_much_memory_is_killed_and_says_so(c: &Cluster) -> Result<()> {
@@ -53,7 +53,7 @@ fn processes_stop_at_their_limit(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// CPU time of a process, by its ticks.
+/// Returns the CPU time of a process, from its user and system clock ticks.
 fn spent(pid: &str) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit(") ").next().context("no fields")?.split(' ').skip(11).take(2);
@@ -77,7 +77,8 @@ fn cpu_time_is_held(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     let took = begin.elapsed();
-    // A fifth of a CPU needs five times as long, but for what is given out in whole periods.
+    // A fifth of a CPU should take five times as long. Require only four, because the quota is
+    // granted in whole periods.
     ensure!(took > 4 * MEASURED, "{MEASURED:?} of CPU time in {took:?}");
     Ok(())
 }
@@ -87,7 +88,7 @@ fn pid_of(c: &Cluster, node: &str, task: &str) -> Result<String> {
     Ok(fs::read_to_string(dir.join("pid"))?.trim().to_owned())
 }
 
-/// The cgroups of a task, on whatever hierarchies.
+/// Returns the cgroups of a task in all hierarchies.
 fn cgroups(c: &Cluster, node: &str, task: &str) -> Vec<String> {
     let below = Path::new("mesh").join(c.lab.name().as_str()).join(node).join(task);
     let root = Path::new("/sys/fs/cgroup");
@@ -157,7 +158,7 @@ fn what_is_reserved_is_kept_and_a_task_waits(c: &Cluster) -> Result<()> {
         let shown = c.client(client, "m3", &["service", "ps", "--no-trunc", "more"])?.ok()?;
         ensure!(shown.contains("insufficient CPUs on 5 nodes"), "{client}: {shown}");
     }
-    // Room is made: one waits no longer, the other still has none.
+    // Scaling down frees CPUs, so `more` starts. `huge` still lacks memory.
     c.meshctl("m1", "service scale --detach full=4")?.ok()?;
     c.wait_running("more", 1)?;
     ensure!(c.running("huge")?.is_empty());
@@ -166,7 +167,7 @@ fn what_is_reserved_is_kept_and_a_task_waits(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// What a node's operator counts, tasks get there, and are told.
+/// A node's operator declares generic resources. Each task gets its own, named in its environment.
 fn each_task_gets_its_own_things(c: &Cluster) -> Result<()> {
     let restart = |options: &[&str]| {
         c.lab.replace_daemon("w2", &c.lab.meshctl().with_file_name("meshd"), options)?;
@@ -268,7 +269,7 @@ fn both_clients_show_and_change_them(c: &Cluster) -> Result<()> {
     let task = c.wait_running("all", 1)?.pop().context("no task")?;
     let resources = &c.api("GET", &format!("/tasks/{}", task.id))?["Spec"]["Resources"];
     ensure!(resources["Limits"]["Pids"] == 20, "{resources}");
-    // The other client changes some, and leaves the rest.
+    // The stock CLI changes some of the values and must leave the others unchanged.
     c.docker("m1", "service update --detach --limit-memory 96m --limit-cpu 1 all")?.ok()?;
     eventually("the new limits", SOON, || {
         let now = c.running("all")?.pop().context("no task")?;

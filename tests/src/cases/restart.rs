@@ -1,5 +1,5 @@
-//! Daemons and resolvers die and come back, and nobody notices: no packet, connection or lookup is
-//! lost, and no task.
+//! Daemons and resolvers are killed and restarted without losing a packet, a connection, a lookup
+//! or a task.
 
 use std::{
     fs,
@@ -28,14 +28,14 @@ group!("restart": a_killed_daemon_is_not_felt, an_upgraded_daemon_is_not_felt,
 
 const NODE: &str = "w1";
 
-/// What was tried, and how long the slowest of it took.
+/// The number of operations completed, and the duration of the slowest.
 #[derive(Debug)]
 struct Tally {
     done: usize,
     longest: Duration,
 }
 
-/// Asks the task's resolver for a service again and again; the first failure ends it.
+/// Queries the task's resolver for a service repeatedly, and stops at the first failure.
 fn lookups(netns: PathBuf) -> Going<Tally> {
     Going::start(move |stop| {
         Lab::inside_netns(&netns, || {
@@ -53,7 +53,8 @@ fn lookups(netns: PathBuf) -> Going<Tally> {
                 );
                 socket.send(&query).with_context(|| format!("lookup {}", tally.done))?;
                 let mut answer = [0; 512];
-                // A resolver that is killed just after an answer leaves it to be sent once more.
+                // If a resolver is killed just after answering, its successor may repeat the
+                // answer.
                 let earlier = u16::try_from((tally.done + 59_999) % 60_000)?.to_be_bytes();
                 let length = loop {
                     let length = socket.recv(&mut answer).with_context(|| {
@@ -74,7 +75,8 @@ fn lookups(netns: PathBuf) -> Going<Tally> {
     })
 }
 
-/// One connection from outside to the node's published echo port, used a hundred times a second.
+/// Opens one connection from the client to the node's published echo port, and exchanges a message
+/// a hundred times a second.
 fn stream(c: &Cluster, to: SocketAddr) -> Going<Tally> {
     let lab = c.lab.clone();
     Going::start(move |stop| {
@@ -105,7 +107,7 @@ fn stream(c: &Cluster, to: SocketAddr) -> Going<Tally> {
     })
 }
 
-/// The processes of all tasks: task, process id, and when that began.
+/// Returns the task id, process id and process start time of every task.
 fn processes(c: &Cluster) -> Result<Vec<(String, String, String)>> {
     let mut found = Vec::new();
     for task in c.tasks("each")? {
@@ -124,13 +126,14 @@ fn task_dir(c: &Cluster, task: &Task) -> PathBuf {
     c.lab.places().state_dir(&task.node).join("tasks").join(&task.id)
 }
 
-/// A task's network namespace: that of its shim, which outlives every daemon.
+/// Returns a task's network namespace through its shim, which outlives every daemon.
 pub(super) fn netns(c: &Cluster, task: &Task) -> Result<PathBuf> {
     let pid = fs::read_to_string(task_dir(c, task).join("shim.pid"))?;
     Ok(format!("/proc/{}/ns/net", pid.trim()).into())
 }
 
-/// All kinds of traffic through `NODE`, with something done to its daemon meanwhile.
+/// Runs `harm` three times while all kinds of traffic pass through `NODE`. No traffic may be lost,
+/// and no task restarted.
 fn not_felt(c: &Cluster, harm: impl Fn() -> Result<()>) -> Result<()> {
     c.network("app")?;
     c.service(
@@ -187,12 +190,13 @@ fn an_upgraded_daemon_is_not_felt(c: &Cluster) -> Result<()> {
     })
 }
 
-/// What the kernel and the resolver hold stays until a manager sends the records anew.
+/// After the node's stored records are corrupted, the kernel and the resolver keep their state
+/// until a manager sends the records again.
 fn lost_records_are_not_felt(c: &Cluster) -> Result<()> {
     const CUT: &str = "add table inet cut; \
         add chain inet cut out { type filter hook output priority 0; }; \
         add rule inet cut out tcp dport 2377 drop";
-    /// Some rounds of the new daemon's.
+    /// Long enough for several reconciliation rounds of the new daemon.
     const ALONE: Duration = Duration::from_secs(4);
     let harmed = std::cell::Cell::new(false);
     not_felt(c, || {
@@ -209,7 +213,8 @@ fn lost_records_are_not_felt(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Its exit status waits in its directory.
+/// A task exits while the daemon is down. The next daemon finds the exit status in the task's
+/// directory.
 fn an_end_without_a_daemon_is_reported(c: &Cluster) -> Result<()> {
     let options =
         ["--name", "brief", "--restart-condition", "none", "--constraint", "node.hostname==w1"];
@@ -239,7 +244,7 @@ fn an_end_without_a_daemon_is_reported(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The process id of the node's resolver: the one that is told to listen on the node's socket.
+/// Returns the process id of the node's resolver, found by the control socket in its arguments.
 pub(super) fn resolver(c: &Cluster) -> Result<String> {
     let socket = c.lab.places().state_dir(NODE).join("dns/control.sock");
     let socket = socket.display().to_string();
@@ -254,7 +259,7 @@ pub(super) fn resolver(c: &Cluster) -> Result<String> {
     bail!("no resolver serves {socket}")
 }
 
-/// Questions wait in the kernel for its successor.
+/// Queries wait in the socket's buffer until the next resolver starts.
 fn a_killed_resolver_fails_no_lookup(c: &Cluster) -> Result<()> {
     let killed = std::cell::Cell::new(0);
     not_felt(c, || {

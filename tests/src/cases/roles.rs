@@ -1,4 +1,4 @@
-//! Nodes become managers and workers again, while their tasks run on.
+//! Nodes are promoted and demoted while their tasks keep running.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::cluster::{Cluster, SOON, eventually, list};
 group!("roles": a_worker_becomes_a_manager_and_back, the_leader_demotes_itself,
     what_would_lose_the_majority_is_refused, roles_outlast_a_restart, certificates_follow_roles);
 
-/// A task on every node, none of which may end.
+/// Starts a task on every node. These tasks must survive the case.
 fn tasks(c: &Cluster) -> Result<Vec<(String, String)>> {
     c.service("--name all --mode global", "sleep infinity")?;
     c.wait_running("all", 5)?;
     running(c, "m1")
 }
 
-/// Ids and nodes of the tasks that run, by the word of a manager.
+/// Returns the id and the node of each running task, as the manager `ask` reports them.
 pub(super) fn running(c: &Cluster, ask: &str) -> Result<Vec<(String, String)>> {
     let filters = "%7B%22service%22:%5B%22all%22%5D,%22desired-state%22:%5B%22running%22%5D%7D";
     let tasks = c.lab.call(ask, "GET", &format!("/tasks?filters={filters}"), None)?;
@@ -28,14 +28,15 @@ pub(super) fn running(c: &Cluster, ask: &str) -> Result<Vec<(String, String)>> {
     Ok(tasks)
 }
 
-/// None of the tasks has ended.
+/// Checks that the same tasks still run.
 pub(super) fn untouched(c: &Cluster, ask: &str, before: &[(String, String)]) -> Result<()> {
     let now = running(c, ask)?;
     ensure!(now == before, "tasks were touched: {before:?} {now:?}");
     Ok(())
 }
 
-/// Waits until a node is a manager that answers, or a worker, by its own word and by that of `ask`.
+/// Waits until a node is a reachable manager, or a worker if `manager` is false, according to both
+/// the node itself and `ask`.
 pub(super) fn wait_role(c: &Cluster, ask: &str, node: &str, manager: bool) -> Result<()> {
     eventually(
         &format!("{node} to be a {}", if manager { "manager" } else { "worker" }),
@@ -71,11 +72,11 @@ fn a_worker_becomes_a_manager_and_back(c: &Cluster) -> Result<()> {
     c.meshctl("w1", "node ls")?.refused(&["not a swarm manager"])?;
     let again = c.docker("m1", "node demote w1")?.ok()?;
     ensure!(again.ends_with("is already a worker."), "{again}");
-    // What managers know does not stay with it.
+    // A demoted manager must not keep the cluster's store.
     let store = c.lab.places().state_dir("w1").join("raft");
     ensure!(!store.exists(), "{} is still there", store.display());
     untouched(c, "m1", &before)?;
-    // It goes on as a worker: tasks come to it and go.
+    // The node still runs new tasks as a worker.
     c.service("--name here --replicas 1 --constraint node.hostname==w1", "sleep infinity")?;
     ensure!(c.wait_running("here", 1)?[0].node == "w1");
     Ok(())
@@ -86,7 +87,7 @@ fn the_leader_demotes_itself(c: &Cluster) -> Result<()> {
     let leader = c.leader("m1")?;
     let other = if leader == "m1" { "m2" } else { "m1" };
     c.docker(&leader, &format!("node demote {leader}"))?.ok()?;
-    // Handed over, not lost: nobody waits for an election time-out.
+    // Leadership is transferred, so writes do not wait for an election timeout.
     let begin = std::time::Instant::now();
     eventually("a write", SOON, || {
         c.meshctl(other, "network create --driver overlay next")?.ok().map(drop)
@@ -108,20 +109,20 @@ fn what_would_lose_the_majority_is_refused(c: &Cluster) -> Result<()> {
     let (up, down) = (others.next().context("no other")?, others.next().context("no third")?);
     c.lab.end_daemon(down, mesh_lab::DaemonSignal::Kill)?;
     let refused = (|| {
-        // At once, while heartbeats still count the dead manager as reachable.
+        // Try immediately, while heartbeats still count the dead manager as reachable.
         let words = [up, "loss of quorum", &format!("Unreachable managers: {down}.")];
         for manager in [up, leader.as_str()] {
             c.meshctl(manager, &format!("node rm --force {up}"))?.refused(&words)?;
         }
         c.meshctl(up, &format!("node update --role worker {up}"))?.refused(&words)?;
         c.docker(&leader, &format!("node demote {up}"))?.refused(&words)?;
-        // The one that is down is not missed.
+        // Demoting the dead manager is allowed, because the quorum does not depend on it.
         c.meshctl(up, &format!("node demote {down}"))?.ok()
     })();
     c.lab.start(down)?;
     refused?;
     wait_role(c, &leader, down, false)?;
-    // Of two, neither can go before it has given up its vote.
+    // With two managers, neither can be removed before it is demoted.
     for node in [leader.as_str(), up] {
         let removed = c.meshctl(&leader, &format!("node rm --force {node}"))?;
         removed.refused(&[node, "loss of quorum", "`node demote`"])?;
@@ -135,7 +136,7 @@ fn what_would_lose_the_majority_is_refused(c: &Cluster) -> Result<()> {
         said.refused(&["last manager of the swarm"]).context(who)?;
     }
     for node in [up, down] {
-        // Of one voter and a second one that just came, neither is a majority for a moment.
+        // Retry, because there is briefly no quorum just after a second voter was added.
         eventually("a promotion", SOON, || {
             c.docker(&leader, &format!("node update --role manager {node}"))?.ok()
         })?;
@@ -151,7 +152,7 @@ fn roles_outlast_a_restart(c: &Cluster) -> Result<()> {
     c.lab.end_daemon("w2", mesh_lab::DaemonSignal::Kill)?;
     c.lab.start("w2")?;
     wait_role(c, "m1", "w2", true)?;
-    // Told while its daemon is dead, it hears of it when it is back.
+    // A node demoted while its daemon is down learns of the demotion when it restarts.
     c.lab.end_daemon("w2", mesh_lab::DaemonSignal::Kill)?;
     let demoted = c.meshctl("m1", "node demote w2")?.ok();
     c.lab.start("w2")?;
@@ -164,7 +165,7 @@ fn roles_outlast_a_restart(c: &Cluster) -> Result<()> {
     untouched(c, "m1", &before)
 }
 
-/// The certificate on disk says the role, and so does the one that others are shown.
+/// A node's role is in its certificate on disk, and in the one that it presents to other nodes.
 fn certificates_follow_roles(c: &Cluster) -> Result<()> {
     let unit = |node: &str| -> Result<String> {
         let file = c.lab.places().state_dir(node).join("identity/cert.pem");
@@ -178,7 +179,7 @@ fn certificates_follow_roles(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node demote w1")?.ok()?;
     wait_role(c, "m1", "w1", false)?;
     ensure!(unit("w1")?.contains("swarm-worker"), "{}", unit("w1")?);
-    // Managers' port is closed.
+    // The demoted node has closed the managers' port.
     let port = c.on("m1", &["bash", "-c", "exec 3<>/dev/tcp/192.0.2.21/2377"])?;
     ensure!(port.status != 0, "w1 still listens on 2377");
     Ok(())

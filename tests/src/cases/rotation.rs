@@ -1,5 +1,5 @@
-//! Keys that are replaced while somebody is away, or whoever leads ends in the middle of it:
-//! between those that are connected nothing is lost, and who was away comes back by itself.
+//! Rotates network keys while a node is unreachable, or while the leader dies. Connected nodes lose
+//! no packets, and the unreachable node recovers by itself.
 
 use std::time::{Duration, Instant};
 
@@ -19,18 +19,18 @@ use crate::{
 group!("rotation": who_was_cut_off_comes_back_by_itself, whose_daemon_was_away_loses_nothing,
     a_leader_ends_half_way);
 
-/// Who is away.
+/// The node that misses the rotation.
 const AWAY: &str = "w2";
-/// Who is not.
+/// Two nodes that stay connected.
 const HERE: [&str; 2] = ["m2", "w1"];
-/// From when it is back until packets pass again, on a machine that is busy.
+/// The time allowed, on a busy machine, from the node's return until packets pass again.
 const BACK: Duration = Duration::from_secs(10);
 
 fn rotate(c: &Cluster, ask: &str) -> Result<()> {
     c.meshctl(ask, "network rotate-keys -d app")?.ok().map(drop)
 }
 
-/// Waits until the keys between two nodes are newer than these, each way.
+/// Waits until the keys between two nodes have an epoch above `than`, in both directions.
 fn replaced(c: &Cluster, ask: &str, pair: [&str; 2], than: u64) -> Result<()> {
     let [one, other] = pair;
     eventually(&format!("new keys of {one} and {other}"), SOON, || {
@@ -47,7 +47,8 @@ fn pings(c: &Cluster, from: &Task, address: &str) -> Result<Asks> {
     Asks::ping(&netns(c, from)?, address)
 }
 
-/// It fails closed: the wire of the whole plan is searched for what is said meanwhile.
+/// Encryption must fail closed. The plan's packet capture checks throughout that no task traffic is
+/// sent unencrypted.
 fn who_was_cut_off_comes_back_by_itself(c: &Cluster) -> Result<()> {
     let tasks = on_each(c, "")?;
     let [one, other] = HERE;
@@ -74,7 +75,7 @@ fn who_was_cut_off_comes_back_by_itself(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Two rotations, while the node with this address is cut off.
+/// Rotates the keys twice while [`AWAY`], whose task has the address `far`, is partitioned.
 fn without(c: &Cluster, from: &Task, far: &str) -> Result<()> {
     eventually(&format!("{AWAY} to be missed"), SOON, || {
         let path = path(c, HERE[0], AWAY)?;
@@ -91,7 +92,8 @@ fn without(c: &Cluster, from: &Task, far: &str) -> Result<()> {
     Ok(())
 }
 
-/// Packets need no daemon: they go on by the old keys, and by new ones when it is back.
+/// Packets keep passing with the old keys while the daemon is down, and with new keys after it
+/// returns.
 fn whose_daemon_was_away_loses_nothing(c: &Cluster) -> Result<()> {
     let tasks = on_each(c, "")?;
     let [one, other] = HERE;
@@ -114,7 +116,8 @@ fn whose_daemon_was_away_loses_nothing(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The demand is in the store: whoever leads next has it, and nodes agree among themselves.
+/// The rotation request is in the store, so the next leader has it. The nodes agree on the new keys
+/// among themselves.
 fn a_leader_ends_half_way(c: &Cluster) -> Result<()> {
     let tasks = on_each(c, "")?;
     let leader = c.leader("m1")?;

@@ -1,4 +1,4 @@
-//! Encrypted networks: what the wire shows, what fails, and what goes on.
+//! Encrypted networks: what is visible on the wire, what is rejected, and what survives faults.
 
 use std::{
     net::UdpSocket,
@@ -24,23 +24,24 @@ group!("sealed": nobody_on_the_way_reads_it, a_clear_packet_gets_nowhere,
     its_link_is_put_right, who_cannot_seal_takes_no_task, networks_may_be_clear,
     people_see_how_paths_fare);
 
-/// Where nodes take what is sealed.
+/// The UDP port on which nodes receive encrypted packets.
 const ESP_PORT: u16 = 4500;
 
-/// Two tasks on different nodes, neither on `m1`, on a network made with these options.
+/// Creates a network with these options. Returns its tasks on `m2` and `w1`, and the address of the
+/// second.
 pub(super) fn pair(c: &Cluster, options: &str) -> Result<(Task, Task, String)> {
     let tasks = on_each(c, options)?;
     connected(c, &tasks, "m2", "w1")
 }
 
-/// A task `each` on every node, on a network made with these options.
+/// Creates the network `app` with these options, and a task of `each` on every node.
 pub(super) fn on_each(c: &Cluster, options: &str) -> Result<Vec<Task>> {
     c.meshctl("m1", &format!("network create --driver overlay {options} app"))?.ok()?;
     c.service("--name each --mode global --network app", WHOAMI)?;
     c.wait_running("each", c.lab.nodes().len())
 }
 
-/// Those of two nodes, and the address of the second, once they reach each other.
+/// Waits until the task on `from` reaches the task on `to`. Returns both, and the second's address.
 pub(super) fn connected(
     c: &Cluster,
     tasks: &[Task],
@@ -56,7 +57,7 @@ pub(super) fn connected(
     Ok((from, to, address))
 }
 
-/// Twenty questions, each with the marker.
+/// Sends twenty HTTP requests, each containing the marker.
 pub(super) fn says(c: &Cluster, from: &Task, address: &str) -> Result<()> {
     for _ in 0..20 {
         c.fetch_in_task(&from.id, &format!("http://{address}/"))?;
@@ -64,7 +65,8 @@ pub(super) fn says(c: &Cluster, from: &Task, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// The same words are on the wire of a clear network, see the next case: so they would be seen.
+/// The next case finds the marker on a clear network, which proves that the capture would detect it
+/// here.
 fn nobody_on_the_way_reads_it(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     let wire = c.wire()?;
@@ -81,13 +83,14 @@ fn nobody_on_the_way_reads_it(c: &Cluster) -> Result<()> {
 fn networks_may_be_clear(c: &Cluster) -> Result<()> {
     let (from, _, address) = pair(c, "--opt encrypted=false")?;
     let seen = c.wire()?.in_the_clear(&c.lab, || says(c, &from, &address))?;
-    // At least the 20 questions.
+    // The marker must be in at least the 20 requests.
     ensure!(seen >= 20, "{MARKER:?} is on the wire in {seen} frames");
     Ok(())
 }
 
-/// VXLAN with the VNI and the MACs of an encrypted network, in the clear, from a member's node and
-/// from a stranger: it is dropped by its name, whatever is done to the node that it comes to.
+/// Sends unencrypted VXLAN with the VNI and MACs of an encrypted network, from a cluster node and
+/// from an outside host. The receiver must drop it and count the reason, whatever happens to its
+/// keys, firewall or daemon.
 fn a_clear_packet_gets_nowhere(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     let node = c.lab.node(&to.node)?;
@@ -149,7 +152,8 @@ fn a_clear_packet_gets_nowhere(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// What it does to the rules of others: its own table is made anew, and those of iptables emptied.
+/// Simulates a firewalld reload, which recreates firewalld's own table and flushes those of
+/// iptables.
 const FIREWALLD_RELOAD: &str = "nft 'add table inet firewalld; delete table inet firewalld; \
     add table inet firewalld; add table ip filter; flush table ip filter; delete table ip filter; \
     add table ip nat; flush table ip nat; delete table ip nat; delete table inet firewalld'";
@@ -160,16 +164,16 @@ fn vni(c: &Cluster, network: &str) -> Result<u32> {
     vni.and_then(|vni| vni.parse().ok()).with_context(|| format!("no VNI in {options}"))
 }
 
-/// How many datagrams came to a task, whether somebody took them or not.
+/// Returns how many UDP datagrams reached a task, whether or not a socket received them.
 fn datagrams(c: &Cluster, task: &Task) -> Result<u64> {
     let said = c.task_sh(&task.id, "grep ^Udp: /proc/net/snmp | tail -1 | cut -d' ' -f2,3")?;
     said.split(' ').map(|count| count.parse::<u64>().context("no number")).sum()
 }
 
-/// Somebody on the way sends it once more: at once, when its keys were replaced, and when the
-/// daemon is another one. People and machines are told of it alike.
+/// Replays a captured packet immediately, after a key rotation, and after a daemon restart. Each
+/// replay must be dropped, and `network stats` and the metrics must agree on the counts.
 fn a_packet_is_taken_once(c: &Cluster) -> Result<()> {
-    // The first node has number 1, by which metrics name it.
+    // Send from m1, because the first node has number 1, which is its label in the metrics.
     let tasks = on_each(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let begin = metrics::scrape(c, &to.node)?;
@@ -224,12 +228,12 @@ fn a_packet_is_taken_once(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A sealed packet between two tasks, as the underlay carried it.
+/// Captures an encrypted packet between two tasks from the underlay, and returns its UDP payload.
 fn caught(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec<u8>> {
     const IPV4: u16 = 0x0800;
-    // Ethernet, IPv4 and UDP.
+    // The length of the Ethernet, IPv4 and UDP headers.
     const HEADERS: usize = 42;
-    // Of this length is no other.
+    // No other packet has this length, which identifies ours.
     const LENGTH: usize = 1000;
     let wire = c.lab.inside(&to.node, || Ok(PacketSocket::open(if_nametoindex("eth0")?, IPV4)?))?;
     c.task_sh(&from.id, &format!("head -c {LENGTH} /dev/zero > /dev/udp/{address}/9"))?;
@@ -245,7 +249,7 @@ fn caught(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec<u8>>
     })
 }
 
-/// Pings while it works, and how many had no answer.
+/// Pings `address` while `work` runs, and returns the number of lost pings.
 pub(super) fn lost(
     c: &Cluster,
     from: &Task,
@@ -259,33 +263,34 @@ pub(super) fn lost(
     worked.map(|()| answers.lost.len())
 }
 
-/// The epoch of the keys that a node sends another by.
+/// Returns the epoch of the keys with which `from` sends to `to`.
 pub(super) fn epoch(c: &Cluster, from: &str, to: &str) -> Result<u64> {
     epoch_by(c, "m1", from, to)
 }
 
-/// The same, as `ask` says.
+/// Like [`epoch`], but asks the node `ask`.
 pub(super) fn epoch_by(c: &Cluster, ask: &str, from: &str, to: &str) -> Result<u64> {
     epoch_in(&paths_by(c, ask)?, from, to)
 }
 
-/// The same, of what [`paths_by`] gave.
+/// Like [`epoch`], but reads a result of [`paths_by`].
 pub(super) fn epoch_in(told: &Value, from: &str, to: &str) -> Result<u64> {
     let path = path_in(told, from, to)?;
     path["Epoch"].as_u64().with_context(|| format!("no epoch in {path}"))
 }
 
-/// What a node says of its path to another.
+/// Returns what `from` reports about its path to `to`.
 pub(super) fn path(c: &Cluster, from: &str, to: &str) -> Result<Value> {
     path_by(c, "m1", from, to)
 }
 
-/// The same, as `ask` tells it.
+/// Like `path`, but asks the node `ask`.
 pub(super) fn path_by(c: &Cluster, ask: &str, from: &str, to: &str) -> Result<Value> {
     path_in(&paths_by(c, ask)?, from, to)
 }
 
-/// What all nodes say of all paths, as `ask` tells it: one that does not answer is waited for.
+/// Asks the node `ask` for every node's report on its paths. The call is slow if a node does not
+/// answer, because it waits for that node.
 pub(super) fn paths_by(c: &Cluster, ask: &str) -> Result<Value> {
     c.lab.call(ask, "GET", "/mesh/network-paths", None)
 }
@@ -336,20 +341,22 @@ fn the_packet_process_is_replaced(c: &Cluster) -> Result<()> {
                 c.in_task(&from.id, &["ping", "-c1", "-W1", &address])?.ok()
             })?;
             ensure!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
-            // Some pings between two kills show whether all is well again.
+            // Let some pings pass between two kills, to show that the path has recovered.
             thread::sleep(Duration::from_millis(300));
         }
         Ok(())
     })?;
-    // 50 ms each are 5 pings; a machine that is busy takes longer to start a program.
+    // An outage of 50 ms loses 5 pings. Allow more, because a busy machine starts programs slowly.
     ensure!(lost <= KILLS * 20, "{lost} pings were lost over {KILLS} kills");
     Ok(())
 }
 
-/// Whoever changes it: packets pass again within the time in which all else heals.
+/// After any change to the encrypted link, packets pass again as soon as other repairs would be
+/// made.
 fn its_link_is_put_right(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
-    // What fits the way may be found to be less meanwhile, and is looked for again much later.
+    // Use small pings: the node may measure a lower path MTU meanwhile, and probes it again only
+    // much later.
     let ping = ["ping", "-c1", "-W1", &address];
     for harm in [
         "set mesh-vtep down",
@@ -370,7 +377,8 @@ fn its_link_is_put_right(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Its port is another's. It says so, and others take its tasks.
+/// Another program holds the node's ESP port. The node reports this, and its tasks go to other
+/// nodes.
 fn who_cannot_seal_takes_no_task(c: &Cluster) -> Result<()> {
     const NODE: &str = "w2";
     c.meshctl("m1", "network create app")?.ok()?;
@@ -386,9 +394,9 @@ fn who_cannot_seal_takes_no_task(c: &Cluster) -> Result<()> {
     let tasks = c.wait_running("web", 5)?;
     ensure!(tasks.iter().all(|task| task.node != NODE), "{tasks:?}");
     let said = c.meshctl("m1", "service ps --no-trunc web")?.ok()?;
-    // An id may contain it, too.
+    // Match whole words, because an id may contain the node's name too.
     let on = |line: &&str| line.split_whitespace().any(|word| word == NODE);
-    // Once its peers miss it, it gets none.
+    // There may be no rejected task: once its peers find it unreachable, the node gets none.
     if let Some(refused) = said.lines().find(on) {
         for word in ["Rejected", "network app is encrypted", "4500"] {
             ensure!(refused.contains(word), "{refused:?} lacks {word:?}");

@@ -1,4 +1,4 @@
-//! Secrets and configs, and the stacks that use them, by both command lines.
+//! Secrets, configs and the stacks that use them, through both clients.
 
 use std::{
     collections::BTreeSet,
@@ -25,7 +25,7 @@ group!("secrets": a_secret_is_where_it_should_be_and_nowhere_else, a_stack_comes
 
 const SECRET: &str = "hunter2-on-no-disk";
 
-/// Runs a command line against `m1`, with a standard input.
+/// Runs a client against `m1`, with `input` on its standard input.
 fn given(c: &Cluster, program: &str, line: &str, input: &str) -> Result<Ran> {
     let meshctl = (program == "meshctl").then(|| c.lab.meshctl().to_owned());
     let mut command = c.host_command(meshctl.unwrap_or_else(|| program.into()), "m1");
@@ -33,7 +33,7 @@ fn given(c: &Cluster, program: &str, line: &str, input: &str) -> Result<Ran> {
     run(command, input.as_bytes())
 }
 
-/// A file that the stock CLI reads; gone when dropped.
+/// A temporary directory of files for the clients to read. Dropping it removes the directory.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -51,21 +51,21 @@ impl Drop for Scratch {
     }
 }
 
-/// The files of a node, its log too, that have a text.
+/// Lists the files of a node, including its log, that contain `text`.
 fn files_with(c: &Cluster, node: &str, text: &str) -> Result<String> {
     let places = c.lab.places();
     eventually("a look at all files", SOON, || {
         let mut grep = std::process::Command::new("grep");
         grep.args(["-rlaF", text]).arg(places.state_dir(node)).arg(places.log(node));
         let found = run(grep, b"")?;
-        // Files come and go while it looks; then it has not seen all.
+        // If a file vanishes during the search, grep fails and the search is repeated.
         ensure!(found.status <= 1, "{}", found.stderr);
         Ok(found.stdout)
     })
 }
 
-/// Whoever has a node's disk or its log has no secret of it: neither a worker's nor, in the clear,
-/// a manager's.
+/// Checks that the secret is in no node's files or log. Workers must not store it, and managers
+/// must store it only encrypted.
 fn nowhere_in_files(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         let found = files_with(c, &node.name, SECRET)?;
@@ -78,7 +78,7 @@ fn nowhere_in_files(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Some manager's log has a line with all of these.
+/// Checks that some node's log has a line with all of these words.
 fn logged(c: &Cluster, words: &[&str]) -> Result<()> {
     let text = |node: &mesh_lab::Member| fs::read_to_string(c.lab.places().log(&node.name));
     let logs = c.lab.nodes().iter().map(text).collect::<Result<String, _>>()?;
@@ -131,7 +131,7 @@ fn a_secret_is_where_it_should_be_and_nowhere_else(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The driver answers with the secret and the request that it got.
+/// The test driver returns the secret, followed by the request that it received.
 fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let answer = format!(r#"printf '{{"Value":"%s"}}' $( (echo {SECRET}; cat) | base64 -w0)"#);
@@ -156,7 +156,8 @@ fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
     c.docker("m1", "secret rm outer lost")?.ok().map(drop)
 }
 
-/// Its containers end while no manager is there, and after the daemon has died.
+/// The daemon dies, and then the container is killed while no manager is running. The node must
+/// restart the container with its secret.
 fn a_task_starts_again_with_them(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     given(c, "docker", "secret create key -", SECRET)?.ok()?;
@@ -193,7 +194,8 @@ fn a_task_starts_again_with_them(c: &Cluster) -> Result<()> {
     c.docker("m1", "secret rm key")?.ok().map(drop)
 }
 
-/// Ends a node's daemon as a fault would, where the kernel would write down its memory.
+/// Aborts a node's daemon with core dumps enabled, and checks that no core file is written, since
+/// it would contain secrets.
 fn dies_without_a_core(c: &Cluster, node: &str) -> Result<()> {
     let daemon = || c.lab.ps().into_iter().find(|row| row.name == node).and_then(|row| row.pid);
     let pid = daemon().context("it has no daemon")?.to_string();
@@ -242,7 +244,7 @@ configs:
   site: {file: ./site.conf}
 ";
 
-/// All verbs of `docker stack`, with a file as people write it.
+/// Runs all `docker stack` commands on a typical stack file.
 fn a_stack_comes_and_goes(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let dir = Scratch::new("stack.yml", STACK)?;
@@ -258,7 +260,7 @@ fn a_stack_comes_and_goes(c: &Cluster) -> Result<()> {
     c.wait_running("app_web", 2)?;
     let seen = sh(c, "app_web.1", "cat /run/secrets/password /etc/site/site.conf")?;
     ensure!(seen == format!("{SECRET}x=1"), "{seen:?}");
-    // Nothing is new, so nothing happens.
+    // Deploying the unchanged file again replaces no task.
     let before = c.wait_running("app_web", 2)?;
     c.docker("m1", &deploy)?.ok()?;
     ensure!(c.wait_running("app_web", 2)?[0].id == before[0].id, "its tasks were replaced");
@@ -282,7 +284,7 @@ fn a_stack_comes_and_goes(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// With what the two might write in other words.
+/// A stack file with the settings that the two clients might translate differently.
 const SHARED: &str = "
 services:
   web:
@@ -317,7 +319,7 @@ configs:
   site: {file: ./site.conf}
 ";
 
-/// Whichever of them deploys first, the other finds nothing to change.
+/// Whichever client deploys the stack first, the other finds nothing to change.
 fn a_stack_is_the_same_to_both_clients(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let dir = Scratch::new("shared.yml", SHARED)?;
@@ -350,7 +352,8 @@ fn a_stack_is_the_same_to_both_clients(c: &Cluster) -> Result<()> {
     goes_on_after_a_failure(c, &dir.0)
 }
 
-/// The port of its second service is taken: what was made is told, stays, and counts later.
+/// The second service's port is taken. The error lists the objects already created, which remain
+/// and are reused by the next deployment.
 fn goes_on_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     let busy = "service create --detach --name busy -p 8182:80 busybox sleep 1d";
     c.meshctl("m1", busy)?.ok()?;
@@ -373,7 +376,8 @@ fn goes_on_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     an_empty_name_switches_no_volume(c)
 }
 
-/// The first deployment mounts what earlier releases made of an empty name.
+/// The first deployment mounts the volume that earlier releases chose for an empty name. A later
+/// deployment must not silently switch to another volume.
 fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     let with_name = |verb: &str, name: &str| {
         let text = format!(
@@ -396,8 +400,8 @@ fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     after_rm?.refused(&["means volume data", "volume old_data on w2"])
 }
 
-/// `diff` tells what would go and what it cannot know, and a refused secret ends a deployment
-/// before anything goes.
+/// `stack diff` shows what would be removed and what it cannot compare. A refused secret stops the
+/// deployment before anything is pruned.
 fn changed_files_prune_nothing(c: &Cluster, dir: &Path) -> Result<()> {
     given(c, "meshctl", "secret create half_key -", "earlier")?.ok()?;
     let file = dir.join("password").display().to_string();
@@ -470,7 +474,7 @@ fn meshctl_has_the_same_verbs(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "config rm site")?.ok().map(drop)
 }
 
-/// 900 kB take 7 s there, and the node stays in touch meanwhile.
+/// A config of 900 kB takes 7 s on the slow link. The node must stay connected meanwhile.
 fn large_ones_come_over_a_slow_link(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     given(c, "docker", "config create large -", &"x".repeat(900_000))?.ok()?;
@@ -489,7 +493,7 @@ fn large_ones_come_over_a_slow_link(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A machine starts again while no manager answers.
+/// A machine reboots while no manager answers. Only the tasks that need secrets wait for one.
 fn tasks_wait_for_their_secrets_alone(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     given(c, "docker", "secret create key -", SECRET)?.ok()?;

@@ -1,4 +1,4 @@
-//! Packets that must not arrive, and the counters that say so.
+//! Packets that must be dropped, and the counters that record the drops.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -14,11 +14,11 @@ group!("security": a_false_source_address, a_false_mac, no_path_around_the_overl
     frames_that_no_task_sends, a_task_in_its_nodes_name, no_path_to_another_network,
     drops_are_shown);
 
-/// Copies sent of each bad packet.
+/// The number of copies sent of each invalid packet.
 const COPIES: u64 = 20;
 const VXLAN_PORT: u16 = 4789;
 
-/// Two tasks on different nodes of network `app`, neither on `m1`, with packets passing.
+/// Returns tasks on `m2` and `w1` on the network `app`, once they reach each other.
 fn pair(c: &Cluster) -> Result<(Task, Task)> {
     c.network("app")?;
     c.service("--name each --mode global --network app", crate::cluster::WHOAMI)?;
@@ -36,11 +36,11 @@ fn address(task: &Task) -> Result<String> {
     task.addresses.get("app").cloned().context("a task without an address")
 }
 
-/// The VXLAN payload of a genuine packet between the pair, as the switch sees it.
+/// Captures a genuine packet between the two tasks at the switch, and returns its VXLAN payload.
 fn genuine(c: &Cluster, from: &Task, to: &Task) -> Result<Vec<u8>> {
     const PCAP_HEADERS: usize = 24 + 16;
     const OUTER_HEADERS: usize = 14 + 20 + 8;
-    // Of a network: the data-path probes have VNI 0.
+    // Skip the data-path probes, which have VNI 0.
     let filter = format!(
         "tcpdump -i {} -c 1 -U -w - 'udp dst port {VXLAN_PORT} and udp[12:2] != 0' 2>/dev/null",
         to.node
@@ -48,7 +48,7 @@ fn genuine(c: &Cluster, from: &Task, to: &Task) -> Result<Vec<u8>> {
     let mut capture = c.lab.exec("router", &["timeout", "10", "sh", "-c", &filter]);
     let capture = capture.stdout(std::process::Stdio::piped()).spawn().context("start tcpdump")?;
     let address = address(to)?;
-    // tcpdump says nothing that could be waited for; so packets flow until it has one.
+    // tcpdump gives no sign that it is ready, so keep pinging until it has captured a packet.
     let output = std::thread::scope(|scope| {
         let done = scope.spawn(move || capture.wait_with_output());
         while !done.is_finished() {
@@ -97,7 +97,7 @@ fn dropped_as(
     Ok(())
 }
 
-/// The client is no node of the cluster: even a copy of a good packet is refused from there.
+/// The client is not a cluster node, so even a copy of a valid packet from it is dropped.
 fn a_strangers_tunnel(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let payload = genuine(c, &from, &to)?;
@@ -117,7 +117,7 @@ fn another_nodes_tunnel(c: &Cluster) -> Result<()> {
 fn a_false_source_address(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let target = address(&to)?;
-    // Another task's address, and one that nobody has.
+    // Send from an address that was not leased to this task.
     let script = format!(
         "ip addr add 172.31.99.99/32 dev eth0; ping -c {COPIES} -i 0.02 -W 1 -I 172.31.99.99 {target}"
     );
@@ -131,8 +131,8 @@ fn a_false_source_address(c: &Cluster) -> Result<()> {
 fn a_false_mac(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let target = address(&to)?;
-    // The node puts the MAC right again at once, so it is falsified before each packet; and the
-    // neighbour is given, since ARP with a false MAC is dropped just so.
+    // The node restores the MAC immediately, so forge it again before each packet. Add a static
+    // neighbour entry, because ARP with a forged MAC would be dropped too.
     let script = format!(
         "ip neigh replace {target} lladdr {} nud permanent dev eth0; for i in $(seq 60); do \
          ip link set eth0 address 02:00:00:00:00:01; ping -c 1 -W 0.02 {target}; done; \
@@ -153,7 +153,7 @@ fn a_tunnel_without_sense(c: &Cluster) -> Result<()> {
     let node = c.lab.node(&to.node)?.address;
     let good = genuine(c, &from, &to)?;
     let sender = from.node.clone();
-    // From the right node, but in pieces: none may crash or pass.
+    // Truncated packets from the right node must neither pass nor crash anything.
     for length in [0, 1, 7, 8, 21, 22, 30, 41] {
         inject(c, &sender, node, good.get(..length).unwrap_or_default())?;
     }
@@ -162,8 +162,8 @@ fn a_tunnel_without_sense(c: &Cluster) -> Result<()> {
     dropped_as(c, &to.node, "tunnel_vni", &to, || inject(c, &sender, node, &foreign_vni))
 }
 
-/// Of the right node and for the right task: with a VLAN tag, or in fragments, a frame is dropped
-/// by its name, and what is good goes on.
+/// A frame from the right node to the right task is still dropped, and counted by reason, if it has
+/// a VLAN tag or is a fragment. Valid traffic continues.
 fn frames_that_no_task_sends(c: &Cluster) -> Result<()> {
     const ETHERTYPE: usize = 8 + 12;
     const FLAGS: usize = 8 + 14 + 6;
@@ -187,8 +187,8 @@ fn frames_that_no_task_sends(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Neither a task's address nor a VIP of a network that it is not on leads anywhere, by any of its
-/// links; with that network's MACs neither.
+/// A task cannot reach a task address or a VIP of a network that it is not on, through any of its
+/// interfaces, even if it uses that network's MACs.
 fn no_path_to_another_network(c: &Cluster) -> Result<()> {
     let (_, to) = pair(c)?;
     let (target, mac) = (address(&to)?, mac_of(c, &to)?);
@@ -204,7 +204,7 @@ fn no_path_to_another_network(c: &Cluster) -> Result<()> {
         let ran = c.in_task(&evil.id, &["ping", "-c2", "-i0.1", "-W1", goal])?;
         ensure!(ran.status != 0, "a task on `other` reaches {goal} on `app`");
     }
-    // As if it were on the same link.
+    // Add a route and a neighbour entry, as if the target were on the same link.
     let script = format!(
         "ip route add {target}/32 dev eth0; ip neigh replace {target} lladdr {mac} nud permanent \
          dev eth0; ping -c {COPIES} -i 0.02 -W 1 {target}"
@@ -216,14 +216,14 @@ fn no_path_to_another_network(c: &Cluster) -> Result<()> {
     })
 }
 
-/// What listens on a node's 127.0.0.1 trusts those on the node.
+/// Programs that listen on a node's 127.0.0.1 trust their callers, so tasks must not reach them.
 fn no_path_to_a_nodes_loopback(c: &Cluster) -> Result<()> {
     let (from, _) = pair(c)?;
     let node = from.node.clone();
     let (listener, port) = c.lab.inside(&node, || {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         let port = listener.local_addr()?.port();
-        // Its own node reaches it.
+        // As a control, the node itself can connect.
         std::net::TcpStream::connect(("127.0.0.1", port))?;
         Ok((listener, port))
     })?;
@@ -245,8 +245,8 @@ fn no_path_to_a_nodes_loopback(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Offers of a DHCP server reach no other task, nor does what is sent to all nodes of a link by
-/// IPv6, as router advertisements are.
+/// A task's DHCP offers reach no other task. Nor do its IPv6 all-nodes multicasts, which router
+/// advertisements use.
 fn what_routers_and_servers_say_is_not_a_tasks_to_say(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let own: Ipv4Addr = address(&from)?.parse()?;
@@ -262,7 +262,7 @@ fn what_routers_and_servers_say_is_not_a_tasks_to_say(c: &Cluster) -> Result<()>
             Ok(())
         })
     })?;
-    // The node takes IPv6 from the link again at once, so it is given before each packet.
+    // The node disables IPv6 on the link again immediately, so enable it before each packet.
     let conf = "/proc/sys/net/ipv6/conf/eth0/disable_ipv6";
     let script = format!(
         "for i in $(seq 60); do echo 0 >{conf}; ip -6 addr replace fe80::1/64 dev eth0 nodad; \
@@ -273,8 +273,9 @@ fn what_routers_and_servers_say_is_not_a_tasks_to_say(c: &Cluster) -> Result<()>
     })
 }
 
-/// What a task sends to another node is masqueraded as its own node: frames that it forges would
-/// pass for those of its neighbours, and it would reach what nodes keep for each other.
+/// A task's packets to another node are masqueraded with its own node's address. Unless they are
+/// dropped, forged tunnel frames would appear to come from other tasks on that node, and the task
+/// could reach the ports reserved for traffic between nodes.
 fn a_task_in_its_nodes_name(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let payload = genuine(c, &from, &to)?;
@@ -304,7 +305,7 @@ fn a_task_in_its_nodes_name(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A host outside that routes the overlay's subnet through a node gets nowhere.
+/// An outside host cannot reach a task by routing the overlay's addresses through a node.
 fn no_path_around_the_overlay(c: &Cluster) -> Result<()> {
     let (_, to) = pair(c)?;
     let target = address(&to)?;
@@ -318,7 +319,7 @@ fn no_path_around_the_overlay(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `meshctl node stats` names the reason and the number.
+/// `meshctl node stats` shows the reason for drops and their count.
 fn drops_are_shown(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let target = address(&to)?;

@@ -1,4 +1,4 @@
-//! Services: their tasks' life, and why one does not run.
+//! Services: the life cycle of their tasks, and the reasons reported when a task cannot run.
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
@@ -39,7 +39,7 @@ fn the_environment_of_a_task(c: &Cluster) -> Result<()> {
         ensure!(env.lines().any(|l| l == line), "no {line} in:\n{env}");
     }
     ensure!(env.contains("MESH_TASK=env.1."), "{env}");
-    // Its own processes alone: an init, `sleep`, and this.
+    // The task sees only its own processes: an init, `sleep`, and this command.
     let processes = c.task_sh("env.1", "cat /proc/[0-9]*/comm")?;
     ensure!(processes.lines().any(|name| name == "sleep"), "{processes}");
     ensure!(processes.lines().count() < 6, "it sees others' processes:\n{processes}");
@@ -47,7 +47,8 @@ fn the_environment_of_a_task(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The bad input of the issue: a reason to read, restarts at their pace, no busy loop.
+/// A missing command gives a readable reason, and restarts follow the restart delay with no busy
+/// loop.
 fn a_missing_command_fails_paced(c: &Cluster) -> Result<()> {
     let create = "service create --detach --name broken --replicas 1 --restart-delay 2s \
                   --runtime process -- no-such-command --at-all";
@@ -61,7 +62,7 @@ fn a_missing_command_fails_paced(c: &Cluster) -> Result<()> {
     })?;
     ensure!(failed.error.contains("no-such-command"), "the reason is {:?}", failed.error);
     let before = c.tasks("broken")?.len();
-    // How often it is tried in a given time is the point here.
+    // This sleep is deliberate: the case counts the attempts in a fixed time.
     thread::sleep(Duration::from_secs(6));
     let tried = c.tasks("broken")?.len().saturating_sub(before);
     ensure!((1..=4).contains(&tried), "{tried} restarts in 6 s with a delay of 2 s");
@@ -70,7 +71,8 @@ fn a_missing_command_fails_paced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A node that cannot even prepare a task, as with a full disk, is no reason to make hundreds.
+/// If a node cannot even prepare a task, as with a full disk, the retries back off and do not
+/// create hundreds of tasks.
 fn what_never_runs_comes_back_ever_later(c: &Cluster) -> Result<()> {
     let node = c.lab.ps().into_iter().find(|row| row.name == "w1").context("no w1")?;
     let tasks = node.state_dir.context("w1 has no state")?.join("tasks");
@@ -95,9 +97,9 @@ fn never_runs_on_w1(c: &Cluster) -> Result<()> {
         ensure!(tasks.iter().any(|task| task.state == "rejected"), "{tasks:?}");
         Ok(())
     })?;
-    // How often it is tried in a given time is the point here.
+    // This sleep is deliberate: the case counts the attempts in a fixed time.
     thread::sleep(Duration::from_secs(6));
-    // The history keeps only a few of them.
+    // Count the attempts from the events, because the task history keeps only a few.
     let events = "events --since 1m --until 0s --filter type=task --format json";
     let said = c.meshctl("m1", events)?.ok()?;
     let made: BTreeSet<_> = said.split('"').filter(|word| word.starts_with("lost.1.")).collect();
@@ -144,7 +146,7 @@ fn restart_conditions(c: &Cluster) -> Result<()> {
 fn a_killed_task_is_replaced(c: &Cluster) -> Result<()> {
     c.service("--name web --replicas 2 --restart-delay 100ms", crate::cluster::WHOAMI)?;
     let before = c.wait_running("web", 2)?;
-    // Signals to the first process of a PID namespace count only from outside it, so from its node.
+    // Kill it from its node: PID 1 of a namespace ignores SIGKILL sent from inside that namespace.
     let id = &before[0].id;
     let pid = pid_of(c, &before[0])?;
     c.on(&before[0].node, &["kill", "-KILL", &pid.to_string()])?.ok()?;
@@ -203,7 +205,7 @@ fn bad_options_are_refused_by_name(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service inspect bad")?.refused(&["bad"])
 }
 
-/// The stop signal comes first, the kill only after the grace period.
+/// A task first gets its stop signal, and is killed only after the grace period.
 fn stopping_is_asked_first(c: &Cluster) -> Result<()> {
     let heard = std::path::Path::new("/tmp/mesh-test-heard");
     let _ = std::fs::remove_file(heard);
@@ -219,7 +221,7 @@ fn stopping_is_asked_first(c: &Cluster) -> Result<()> {
     std::fs::remove_file(heard).context("remove the note")
 }
 
-/// A task that will not hear is killed when the grace period is over, not before.
+/// A task that ignores the stop signal is killed when the grace period ends, and not before.
 fn then_it_is_made(c: &Cluster) -> Result<()> {
     let options = ["--name", "deaf", "--stop-grace-period", "2s"];
     c.service_args(&options, &["bash", "-c", "trap '' TERM; while :; do sleep 0.1; done"])?;
@@ -238,7 +240,7 @@ fn then_it_is_made(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The host's pid of a task's first process.
+/// Returns the process id, on the host, of a task's first process.
 fn pid_of(c: &Cluster, task: &Task) -> Result<u64> {
     let inspect = c.api("GET", &format!("/tasks/{}", task.id))?;
     inspect["Status"]["ContainerStatus"]["PID"].as_u64().context("no pid")
@@ -291,7 +293,7 @@ fn whoami_does_as_it_is_told(c: &Cluster) -> Result<()> {
 fn exec_is_the_command(c: &Cluster) -> Result<()> {
     c.service("--name box --replicas 3", "sleep infinity")?;
     for task in c.wait_running("box", 3)? {
-        // By name and by id, from whichever manager.
+        // Address the task by name and by id, through different managers.
         for (manager, name) in [("m1", &task.name), ("m3", &task.id)] {
             let said = c.meshctl(manager, &format!("task exec {name} -- sh -c env"))?.ok()?;
             ensure!(said.contains(&format!("MESH_NODE={}", task.node)), "{said}");

@@ -1,4 +1,4 @@
-//! A cluster whose nodes know each other by IPv6 alone: tasks and clients do not notice.
+//! A cluster whose nodes communicate only over IPv6. Tasks and clients see no difference.
 
 use std::{
     io::Write,
@@ -23,7 +23,7 @@ use crate::{
 group!("six": nodes_know_each_other, tasks_meet, clients_are_answered, keys_are_replaced,
     a_clear_network_too, a_node_comes_and_goes);
 
-/// A task on each node, on network `app`, which was made with these options.
+/// Creates the network `app` with these options, and a task on each node.
 fn tasks(c: &Cluster, options: &str) -> Result<Vec<Task>> {
     c.meshctl("m1", &format!("network create --driver overlay {options} app"))?.ok()?;
     c.service("--name each --mode global --network app --publish 8080:80", WHOAMI)?;
@@ -34,7 +34,7 @@ fn address(task: &Task) -> Result<&str> {
     task.addresses.get("app").map(String::as_str).context("a task without an address")
 }
 
-/// What a capture wrote so far.
+/// The bytes that a capture has written so far.
 #[derive(Clone, Default)]
 struct Pcap(Arc<Mutex<Vec<u8>>>);
 
@@ -61,7 +61,7 @@ pub(super) fn captured(
     node: &str,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<Vec<Vec<u8>>> {
-    /// Of the file, and of each packet in it.
+    /// The lengths of the pcap file header and of each packet's header.
     const HEADERS: (usize, usize) = (24, 16);
     let pcap = Pcap::default();
     let (stop, end) = std::io::pipe()?;
@@ -90,14 +90,14 @@ pub(super) fn captured(
     Ok(frames)
 }
 
-/// Whether a frame is a datagram over IPv6 to this port.
+/// Returns whether a frame is a UDP datagram over IPv6 to this port.
 pub(super) fn is_udp6(frame: &[u8], port: u16) -> bool {
     frame.get(12..14) == Some(&[0x86, 0xdd])
         && frame.get(20) == Some(&17)
         && frame.get(56..58) == Some(&port.to_be_bytes())
 }
 
-/// The ends of a frame of IPv4.
+/// Returns the source and destination addresses of an IPv4 frame.
 fn ends_v4(frame: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let of = |at: usize| {
         let octets: [u8; 4] = frame.get(at..at + 4)?.try_into().ok()?;
@@ -111,7 +111,7 @@ fn says(frames: &[Vec<u8>], word: &str) -> bool {
     frames.iter().any(says)
 }
 
-/// Every address that anybody is told is one of IPv6.
+/// Every node address that the API and the clients show is an IPv6 address.
 fn nodes_know_each_other(c: &Cluster) -> Result<()> {
     for node in list(&c.api("GET", "/nodes")?) {
         let status = field(&node["Status"], "Addr")?;
@@ -127,8 +127,8 @@ fn nodes_know_each_other(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// By address, by name and VIP, with packets of every size that fits; no packet between the nodes
-/// is one of IPv4, and none says what the tasks say.
+/// Tasks reach each other by address, name and VIP, with packets up to the MTU. No packet between
+/// nodes uses IPv4, and none exposes the tasks' data.
 fn tasks_meet(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "")?;
     for (from, to) in tasks.iter().zip(tasks.iter().cycle().skip(1)) {
@@ -162,7 +162,7 @@ fn tasks_meet(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Published ports are for clients of IPv4, which find any node's address of that family.
+/// Published ports serve IPv4 clients at every node's IPv4 address.
 fn clients_are_answered(c: &Cluster) -> Result<()> {
     tasks(c, "")?;
     for node in c.lab.nodes() {
@@ -182,7 +182,7 @@ fn clients_are_answered(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// What people are told of it, and new keys while packets pass.
+/// The commands report the cipher and the MTU, and a key rotation loses no packet.
 fn keys_are_replaced(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "")?;
     let [from, to, ..] = &tasks[..] else { anyhow::bail!("not two tasks") };
@@ -207,12 +207,12 @@ fn keys_are_replaced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In the clear the wire tells, and more fits.
+/// On a clear network the tasks' data is visible on the wire, and the MTU is larger.
 fn a_clear_network_too(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "--opt encrypted=false")?;
     let [from, to, ..] = &tasks[..] else { anyhow::bail!("not two tasks") };
     let strangers = || c.counter(&to.node, "tunnel_source");
-    // Others probe a node that joins before it knows them.
+    // The counter may be above zero, because peers probe a joining node before it knows them.
     let before = strangers()?;
     let whole = (c.lab.topology().mtu - 70 - 28).to_string();
     let ping = ["ping", "-c1", "-W1", "-M", "do", "-s", &whole, address(to)?];
@@ -229,7 +229,7 @@ fn a_clear_network_too(c: &Cluster) -> Result<()> {
     })?;
     let clear: usize = frames.iter().filter(|f| is_udp6(f, 4789)).map(Vec::len).sum();
     ensure!(clear > 1_000_000 && says(&frames, MARKER), "{clear} bytes in the clear");
-    // Its probes are answered too: nobody is taken for dead.
+    // The node's probes are answered too, so no peer is considered dead.
     let path = path(c, &from.node, &to.node)?;
     ensure!(path["State"] == "up", "{path}");
     let drops = strangers()? - before;
@@ -237,7 +237,7 @@ fn a_clear_network_too(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// One more node joins by an address of IPv6, has a task, and leaves.
+/// Another node joins with an IPv6 address, runs a task, and leaves.
 fn a_node_comes_and_goes(c: &Cluster) -> Result<()> {
     let before = tasks(c, "")?;
     let node = c.lab.add_node(mesh_lab::Role::Worker, Vec::new())?;

@@ -1,4 +1,4 @@
-//! The cluster's own settings.
+//! Cluster-wide settings.
 
 use anyhow::{Context, Result, ensure};
 
@@ -35,7 +35,7 @@ fn settings_change_and_count(c: &Cluster) -> Result<()> {
     let swarm = c.api("GET", "/swarm")?;
     let spec = &swarm["Spec"];
     ensure!(spec["CAConfig"]["NodeCertExpiry"] == 720 * 3600 * 1_000_000_000_u64, "{spec}");
-    // The stock client does not know it, and leaves it as it is.
+    // The stock CLI does not know `--reschedule-after`, and its updates must leave it unchanged.
     c.docker("m1", "swarm update --cert-expiry 2160h")?.ok()?;
     let swarm = c.api("GET", "/swarm")?;
     let after = &swarm["Spec"]["Orchestration"]["RescheduleAfter"];

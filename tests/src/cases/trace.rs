@@ -1,4 +1,4 @@
-//! `meshctl trace`: every way that a packet takes, and every way to lose it.
+//! `meshctl trace`, for every path that a packet can take and every way in which it can be lost.
 
 use std::{
     io::{BufRead as _, BufReader},
@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, SOON, eventually, field, list};
 
 group!("trace": packets_are_followed_to_where_they_end);
 
-/// `front.1` on m1, and `web.1` on w1, which publishes 8080.
+/// Starts `front.1` on m1 and `web.1` on w1. `web` publishes port 8080.
 pub(super) fn services(c: &Cluster) -> Result<()> {
     c.web("--constraint node.hostname==w1 --publish 8080:80")?;
     c.service("--name front --network app --constraint node.hostname==m1", "sleep infinity")?;
@@ -23,11 +23,11 @@ pub(super) fn services(c: &Cluster) -> Result<()> {
     })
 }
 
-/// A trace that waits for its packet; it is killed when this is dropped.
+/// A trace that waits for its packet. Dropping it kills the process.
 pub(super) struct Watch(Option<Child>);
 
 impl Watch {
-    /// Returns once the nodes are ready.
+    /// Starts the trace, and returns once the nodes are ready to record.
     pub(super) fn start(c: &Cluster, node: &str, line: &str) -> Result<Self> {
         let mut command = c.host_command(c.lab.meshctl().to_owned(), node);
         command.args(["trace", "--format", "json"]).args(line.split(' '));
@@ -54,7 +54,7 @@ impl Drop for Watch {
     }
 }
 
-/// Runs a trace, whose exit status must go with its result.
+/// Runs a trace, and checks that its exit status matches its result.
 pub(super) fn trace(c: &Cluster, node: &str, line: &str) -> Result<Value> {
     let ran = c.meshctl(node, &format!("trace --format json {line}"))?;
     let trace: Value = serde_json::from_str(&ran.stdout).with_context(|| format!("{ran:?}"))?;
@@ -63,7 +63,8 @@ pub(super) fn trace(c: &Cluster, node: &str, line: &str) -> Result<Value> {
     Ok(trace)
 }
 
-/// Checks the result, the nodes that were passed (`m1 w1 < w1 m1`), and words of it.
+/// Checks a trace's result, its path, and that it contains `words`. `way` lists the nodes in order,
+/// with `<` where the reply begins: `m1 w1 < w1 m1`.
 pub(super) fn is(trace: &Value, result: &str, way: &str, words: &[&str]) -> Result<()> {
     let mut passed = Vec::new();
     for step in list(&trace["Steps"]) {
@@ -80,7 +81,7 @@ pub(super) fn is(trace: &Value, result: &str, way: &str, words: &[&str]) -> Resu
     Ok(())
 }
 
-/// Does something while a machine has this table.
+/// Runs `work` while a machine has this nft rule.
 fn with_rule<T>(
     c: &Cluster,
     (machine, family, hook): (&str, &str, &str),
@@ -124,7 +125,7 @@ fn ways(c: &Cluster) -> Result<()> {
     let watch = Watch::start(c, "m1", "--watch front.1 web:80")?;
     c.fetch_in_task("front.1", "http://web/")?;
     is(&watch.end()?, "answered", "m1 w1 < w1 m1", &["SYN-ACK"])?;
-    // Why `ttl` counts nothing: the programs are no hop.
+    // A TTL of 1 is enough, because the eBPF programs are not a hop. This is why `ttl` stays zero.
     let web = c.running("web")?.remove(0).addresses.remove("app").context("no address")?;
     c.in_task("front.1", &["ping", "-c1", "-t1", "-W5", &web])?.ok().map(drop)
 }
@@ -143,7 +144,7 @@ fn drops(c: &Cluster) -> Result<()> {
 }
 
 fn losses(c: &Cluster) -> Result<()> {
-    // Of one size alone: the nodes' own probes pass, so nobody is withdrawn.
+    // Drop only packets of one size, so that the nodes' probes pass and no backend is withdrawn.
     let rule = "iifname w1 oifname m1 udp dport { 4500, 4789 } meta length 600-750 drop";
     let lost = with_rule(c, ("router", "bridge", "forward"), rule, || {
         trace(c, "m1", "front.1 web.1 --size 600 --timeout 1s")

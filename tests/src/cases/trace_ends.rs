@@ -1,4 +1,4 @@
-//! A trace leaves nothing behind, whoever dies; and it says what it could not see.
+//! A trace leaves nothing behind, whichever process dies, and it reports what it could not observe.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 group!("trace_ends": a_trace_ends_with_whoever_asked_for_it);
 
-/// The programs at the links of a node's tasks, with their ids.
+/// Lists the eBPF programs on the links of a node's tasks, with their ids.
 fn programs(c: &Cluster, node: &str) -> Result<String> {
     let script = "for link in $(ip -o link | grep -o 'mv[0-9a-f]\\{10\\}'); do \
                   tc filter show dev $link ingress; done";
@@ -41,14 +41,15 @@ fn a_trace_ends_with_whoever_asked_for_it(c: &Cluster) -> Result<()> {
     c.fetch_in_task("front.1", "http://web/")?;
     drop(watch);
     is_over("the trace to end with meshctl")?;
-    // The one way that the plans of `trace` lack: the programs unwrap a clear tunnel themselves.
+    // The plans of `trace` lack this one path, on which the eBPF programs decapsulate a clear
+    // tunnel themselves.
     let next = eventually("m1 to be free", SOON, || trace(c, "m1", "front.1 web:80"))?;
     is(&next, "answered", "m1 w1 < w1 m1", &["leaves in VXLAN", "from the tunnel"])?;
 
     let _watch = Watch::start(c, "m2", "any w1:8080")?;
     c.lab.end_daemon("m2", DaemonSignal::Kill)?;
     let over = is_over("the trace to end with its manager").and_then(|()| {
-        // The programs of m2 go on without their daemon.
+        // The eBPF programs on m2 keep forwarding without their daemon.
         let blind = trace(c, "m1", "front.1 m2:8080")?;
         is(&blind, "answered", "m1 < m1", &["what m2 did was not seen", "\"Node\":\"m2\""])?;
         c.meshctl("m1", "trace m2 web")?.refused(&["node m2 cannot trace"])
@@ -68,7 +69,7 @@ fn the_next_daemon_replaces_the_traced_programs(c: &Cluster, usual: &str) -> Res
     })?;
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     c.lab.start("w1")?;
-    // The usual ones may be loaded anew, under other ids.
+    // The normal programs may be reloaded with new ids, so check that the traced ids are gone.
     eventually("the next meshd to replace the traced programs", SOON, || {
         let now = programs(c, "w1")?;
         ensure!(ids(&now).is_disjoint(&ids(&traced)), "w1 still has some: {now}");

@@ -1,5 +1,5 @@
-//! Nothing that fails, and nothing that is changed, is felt by a user: 300 new connections per
-//! second from outside, through all nodes, while the cluster is worked on.
+//! Users must not notice failures or changes. An external client opens 300 new connections per
+//! second through all nodes, while the cases change and break the cluster.
 
 use std::{
     collections::BTreeSet,
@@ -23,10 +23,10 @@ group!("trust": scaling_fails_no_request, a_roll_out_fails_no_request,
     a_dead_daemon_keeps_its_tasks, a_new_leader_writes_soon, a_minority_refuses_writes);
 
 const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
-/// A roll-out of few tasks, draining and all, on a busy machine.
+/// The timeout for rolling out a few tasks, including their drain, on a busy machine.
 const ROLL_OUT: Duration = Duration::from_secs(60);
 
-/// Runs `change` under load. What went before is answered before it, and something after it too.
+/// Runs `change` under load. The load starts a little before the change and ends a little after it.
 fn under_load(c: &Cluster, change: impl FnOnce() -> Result<()>) -> Result<Report> {
     let load = Load::start(c, 8080, RATE)?;
     pause();
@@ -38,7 +38,7 @@ fn under_load(c: &Cluster, change: impl FnOnce() -> Result<()>) -> Result<Report
     Ok(report)
 }
 
-/// So that the load is seen to pass before and after what is tried.
+/// Lets the load run briefly, to show that requests succeed before and after a change.
 pub(super) fn pause() {
     thread::sleep(Duration::from_millis(500));
 }
@@ -53,7 +53,7 @@ pub(super) fn roll(c: &Cluster, node: &str, options: &str) -> Result<()> {
     c.wait_replaced("web", old.len(), &old, ROLL_OUT)
 }
 
-/// Scales, and waits until what is too many has ended.
+/// Scales `web`, and waits until the surplus tasks have stopped.
 fn scale(c: &Cluster, count: usize) -> Result<()> {
     c.scale("web", count)?;
     c.wait_replaced("web", count, &BTreeSet::new(), ROLL_OUT)
@@ -105,7 +105,8 @@ fn a_drained_node_fails_no_request(c: &Cluster) -> Result<()> {
     report?.none_failed()
 }
 
-/// Complaint 6: draining the node of a single replica takes the service down.
+/// Draining the node of a service's only replica must not take the service down, a common complaint
+/// about Docker Swarm.
 fn one_replica_moves_without_a_gap(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 1 {WEB}"))?;
     let node = c.wait_running("web", 1)?.pop().context("no task")?.node;
@@ -118,9 +119,9 @@ fn one_replica_moves_without_a_gap(c: &Cluster) -> Result<()> {
     report?.none_failed()
 }
 
-/// Its node forwards from frozen tables, also to tasks that are gone.
-/// Kills a node's daemon once all five tasks answer through that node. Managers call a task running
-/// before other nodes balance to it, and a node without a daemon learns nothing more.
+/// Kills a node's daemon once all five tasks answer through that node. The wait is needed because
+/// managers report a task as running before other nodes balance to it, and a node without a daemon
+/// gets no more updates. It forwards from frozen tables, even to tasks that are gone.
 fn kill_daemon_when_it_serves(c: &Cluster, node: &str) -> Result<()> {
     let url = format!("http://{}:8080/", c.lab.node(node)?.address);
     let mut tasks = BTreeSet::new();
@@ -139,12 +140,12 @@ fn a_dead_daemon_fails_no_request(c: &Cluster) -> Result<()> {
     kill_daemon_when_it_serves(c, "w2")?;
     let report = under_load(c, || {
         scale(c, 7)?;
-        // Else its task may be among those that are told to end, and cannot be.
+        // Wait first, or scaling down may choose the task on w2, which cannot be stopped.
         c.wait_away("m1", "w2")?;
         scale(c, 3)?;
         let old = ids(c, "web")?;
         let there = c.running("web")?.iter().filter(|task| task.node == "w2").count();
-        // What runs on the dead daemon's node cannot be told to end, and goes on.
+        // Tasks on the dead daemon's node cannot be stopped, so they keep running.
         let options = "--update-order start-first --update-parallelism 1";
         c.meshctl("m1", &format!("service update --detach --force {options} web"))?.ok()?;
         eventually("new tasks beside the dead daemon's", ROLL_OUT, || {
@@ -168,7 +169,7 @@ fn a_late_node_fails_no_request(c: &Cluster) -> Result<()> {
     c.lab.end_daemon("w2", DaemonSignal::Stop)?;
     c.lab.restart_daemon_with("w2", &["--fault-apply-late", "3000"])?;
     let report = c.web(&format!("--replicas 3 {WEB}")).and_then(|()| {
-        // Its tables hear of the service three seconds late, too.
+        // The node also applies the new service three seconds late.
         eventually("the port on w2", SOON, || c.fetch("client", "http://192.0.2.22:8080/"))?;
         under_load(c, || {
             scale(c, 5)?;
@@ -181,7 +182,8 @@ fn a_late_node_fails_no_request(c: &Cluster) -> Result<()> {
     report?.none_failed()
 }
 
-/// Out of every balancer in under a second, as no other node's requests show.
+/// A crashed worker leaves every balancer within a second, as requests through the other nodes
+/// show.
 fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 5 {WEB}"))?;
     let others: Vec<_> =
@@ -206,14 +208,15 @@ fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     c.wait_node("m1", "w1", "Ready")
 }
 
-/// Disconnected in the list, and still in every balancer: its data path answers.
+/// A node without a daemon is listed as Disconnected, but stays in every balancer because its data
+/// path still answers.
 fn a_dead_daemon_keeps_its_tasks(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 5 {WEB}"))?;
     let before = ids(c, "web")?;
     kill_daemon_when_it_serves(c, "w1")?;
     let report = under_load(c, || {
         c.wait_node("m1", "w1", "Disconnected")?;
-        // Longer than `reschedule-after`, counted from its silence.
+        // Wait until the daemon has been silent for longer than `reschedule-after`.
         thread::sleep(Duration::from_secs(14));
         Ok(())
     });
@@ -229,7 +232,8 @@ fn a_dead_daemon_keeps_its_tasks(c: &Cluster) -> Result<()> {
     c.wait_node("m1", "w1", "Ready")
 }
 
-/// Managers vote a moment after they joined. Only their leader knows who does.
+/// Waits until all three managers are voters, which happens shortly after they join. Only the
+/// leader knows the voters.
 pub(super) fn three_vote(c: &Cluster) -> Result<()> {
     eventually("three voters", SOON, || {
         let nodes = c.meshctl(&c.leader("m1")?, "node ls")?.ok()?;
@@ -261,7 +265,7 @@ fn a_new_leader_writes_soon(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A minority refuses writes with a reason; packets flow.
+/// A minority of managers refuses writes and says why, while packets keep flowing.
 fn a_minority_refuses_writes(c: &Cluster) -> Result<()> {
     three_vote(c)?;
     c.web(&format!("--replicas 5 {WEB}"))?;
@@ -273,7 +277,7 @@ fn a_minority_refuses_writes(c: &Cluster) -> Result<()> {
     });
     let gap = begin.elapsed();
     let refused = eventually("a refusal by the minority", SOON, || {
-        // What it has may be old: it shows nothing either.
+        // The minority refuses reads too, because its data may be stale.
         c.meshctl("m1", "network ls")?.refused(&["leader"])?;
         c.meshctl("m1", "network create --driver overlay minority")?.refused(&["leader"])
     });

@@ -1,4 +1,4 @@
-//! Updates that do not get through.
+//! Service updates that fail.
 
 use anyhow::{Result, ensure};
 

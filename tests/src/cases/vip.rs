@@ -1,4 +1,4 @@
-//! Virtual addresses: requests to one address, spread over a service's tasks.
+//! Virtual IPs: requests to one address are spread over a service's tasks.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ group!("vip": echo_is_answered, scaling_is_followed, a_task_reaches_itself_throu
     dnsrr_has_no_vip;
     tunnel: tcp_is_spread, udp_is_answered, a_large_answer_arrives, a_flow_survives_scaling);
 
-/// Who answered `count` requests of a task, by task name.
+/// Sends `count` requests from a task, and returns how many each backend answered, by task name.
 fn answers(c: &Cluster, task: &str, url: &str, count: usize) -> Result<BTreeMap<String, usize>> {
     let script =
         format!("for i in $(seq {count}); do curl -s --max-time 5 {url} || exit 1; echo; done");
@@ -42,7 +42,7 @@ fn tcp_is_spread(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// One datagram and its answer, by bash's own sockets.
+/// Sends one UDP datagram with bash's `/dev/udp`, and returns the reply.
 fn ask_udp(c: &Cluster, task: &str, host: &str) -> Result<Value> {
     let script = format!(
         "exec 3<>/dev/udp/{host}/7; echo -n hello >&3; timeout 2 dd bs=4096 count=1 status=none <&3"
@@ -123,7 +123,7 @@ fn dnsrr_has_no_vip(c: &Cluster) -> Result<()> {
 fn a_large_answer_arrives(c: &Cluster) -> Result<()> {
     c.web("--replicas 5")?;
     c.shell()?;
-    // Through tasks here and elsewhere: segments merged and split again on the way.
+    // Repeat to reach both local and remote tasks. Segments are merged and split again on the way.
     for _ in 0..10 {
         let length = eventually("20 MB to arrive", SOON, || {
             c.task_sh("shell.1", "curl -s --max-time 10 'http://web/?size=20MB' | wc -c")
@@ -133,7 +133,7 @@ fn a_large_answer_arrives(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A connection keeps its task while others come and go.
+/// A connection stays with its task while the service is scaled up and down.
 fn a_flow_survives_scaling(c: &Cluster) -> Result<()> {
     c.web("--replicas 2")?;
     c.shell()?;
