@@ -1,13 +1,15 @@
-//! Keys and values of the BPF maps: the contract between the programs in `ebpf/prog` and the loader
-//! in `mesh-linux`. Both sides compile this very file.
+//! The keys and values of the BPF maps. The programs in `ebpf/prog` and the loader in `mesh-linux`
+//! both compile this file, so it is the contract between them.
 //!
-//! Final are the *keys*: addresses are 16 bytes wide (IPv4 mapped) and scoped by VNI; endpoints and
-//! nodes go by their cluster-unique numbers. Values may grow at their end, and the map then gets a
-//! new [version](map::version). A new field is zero in entries that were carried over.
+//! Key layouts never change: addresses are 16 bytes wide (IPv4 is mapped) and scoped by VNI, and
+//! endpoints and nodes are identified by cluster-unique numbers. A value may grow at its end, and
+//! its map then gets a new [version](map::version). New fields are zero in migrated entries.
 //!
-//! Byte order: fields named `*_be` are in network order, all others in host order. Every struct is
-//! `repr(C)` without implicit padding (asserted below), so that the kernel's byte-wise compare of
-//! keys is an equality of values.
+//! Fields named `*_be` are in network order, and all others in host order. Every struct is
+//! `repr(C)` without implicit padding (asserted below), because the kernel compares keys bytewise.
+//!
+//! Names with "sealed" refer to encrypted networks. Their traffic uses the *encrypted link*, which
+//! is either the packet process's TAP or a VXLAN device protected by XFRM.
 
 #![no_std]
 #![forbid(unsafe_code)]
@@ -23,9 +25,9 @@ pub const SCHEMA: u32 = 2;
 
 /// VXLAN's UDP port (RFC 7348).
 pub const VXLAN_PORT: u16 = 4789;
-/// VXLAN's UDP port inside ESP. Outside of it nothing of this port passes an underlay link.
+/// VXLAN's UDP port inside ESP. Unencrypted packets to this port are dropped on underlay links.
 pub const SEALED_PORT: u16 = 4790;
-/// The nodes' ports beside the tunnel's, no business of tasks: of managers, and of gossip.
+/// The managers' port and the gossip port. Tasks may not send to them on any node.
 pub const NODE_PORTS: [u16; 2] = [2377, 7946];
 /// Where the resolver listens on 127.0.0.11 in every task; the program on the task's `lo` rewrites
 /// port 53 to it, so that a task may bind 0.0.0.0:53 itself.
@@ -48,7 +50,7 @@ pub struct AddrKey {
     pub addr: Addr,
 }
 
-/// What an address on a network is.
+/// Value of [`map::ADDRESSES`]: what an address on a network belongs to.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddrValue {
@@ -72,10 +74,9 @@ pub const ADDR_GATEWAY: u32 = 3;
 pub struct Endpoint {
     /// Its address.
     pub addr: Addr,
-    /// The clear tunnel's end of its node ([`Node::vtep`] of `node`; this node's own for a local
-    /// one). Copied here so that the packet path saves a look-up, on send and in the owner check.
-    /// Zero on an encrypted network ([`EP_SEALED`]): in the clear it can neither be sent to nor
-    /// send.
+    /// The VTEP of the endpoint's node, copied from [`Node::vtep`] (this node's own for a local
+    /// endpoint) to save a look-up when sending and in the source check. It is zero on an encrypted
+    /// network ([`EP_SEALED`]), so that the endpoint can neither send nor receive in the clear.
     pub vtep: Addr,
     /// The next hop towards `vtep` ([`Node::next_hop`]; unused for a local endpoint). Zero on an
     /// encrypted network.
@@ -84,27 +85,27 @@ pub struct Endpoint {
     pub node: u64,
     /// Its network; 0 on a node-local `gw0`.
     pub vni: u32,
-    /// The host side's link, if it is on this node; else 0.
+    /// The ifindex of the veth's host side, or 0 if the endpoint is not on this node.
     pub ifindex: u32,
     /// `EP_*`.
     pub flags: u32,
-    /// The largest IP packet that reaches its node, in bytes; 0: what the link does.
+    /// The path MTU to the endpoint's node in bytes, or 0 to use the link's MTU.
     pub mtu: u32,
 }
 /// The endpoint is a `gw0` on the ingress network.
 pub const EP_INGRESS: u32 = 1;
-/// No new flows (its task drains, or its record is a tombstone).
+/// The endpoint gets no new flows, because its task is draining or its record is a tombstone.
 pub const EP_DRAINING: u32 = 2;
-/// Its node cannot be reached through the tunnel: flows that saw no reply are decided anew.
+/// The endpoint's node is unreachable through the tunnel, so unanswered flows are balanced again.
 pub const EP_WITHDRAWN: u32 = 4;
-/// Its task is about to end here: flows that it has go on to it, new ones are given to others,
-/// whoever chose it. Of endpoints on this node alone.
+/// The endpoint's task is about to stop. It keeps its existing flows, but new flows go to other
+/// backends even if another node chose this one. Only local endpoints have this flag.
 pub const EP_CLOSED: u32 = 8;
-/// It is on an encrypted network: between nodes its packets go by the sealed link, or not at all.
+/// The endpoint is on an encrypted network. Between nodes its packets use only the encrypted link.
 pub const EP_SEALED: u32 = 16;
 
-/// Value of [`map::PORTS`], keyed by the ifindex (u32) of a task veth's host side: who may send
-/// here.
+/// Value of [`map::PORTS`], keyed by the ifindex (u32) of a task veth's host side: the endpoint
+/// that may send on this link.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port {
@@ -121,7 +122,8 @@ pub struct Port {
     /// Must be zero.
     pub pad: u32,
 }
-/// This is a `gw0`: what is no mesh reply goes on to the host's own routing and masquerade.
+/// The port is a `gw0`. Traffic other than that of published ports is routed and masqueraded by the
+/// host.
 pub const PORT_GATEWAY: u32 = 1;
 /// This is a `gw0` on the ingress network.
 pub const PORT_INGRESS: u32 = 2;
@@ -130,14 +132,14 @@ pub const PORT_INGRESS: u32 = 2;
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Node {
-    /// The tunnel's end; zero where this node has no clear tunnel with it.
+    /// The node's VTEP address, or zero if this node has no clear tunnel to it.
     pub vtep: Addr,
-    /// The next hop towards it on the uplink (equal to `vtep` when on-link); zero where the VXLAN
-    /// device sends, by the host's routes.
+    /// The next hop on the uplink, equal to `vtep` if the node is on-link. If it is zero, the VXLAN
+    /// device sends by the host's routes.
     pub next_hop: Addr,
-    /// The largest IP packet that reaches it on the ingress network; 0: what the link does.
+    /// The path MTU to the node on the ingress network, or 0 to use the link's MTU.
     pub mtu: u32,
-    /// Its private IPv4 address, network order, if another node has the same; else 0.
+    /// The node's private IPv4 address in network order if another node shares it, otherwise 0.
     pub shared_be: u32,
 }
 
@@ -156,45 +158,46 @@ pub struct Service {
     /// `SERVICE_*`.
     pub flags: u32,
 }
-/// It has no tasks, and nobody wants any: who calls it is refused.
+/// The service is scaled to zero, so clients are refused.
 pub const SERVICE_IDLE: u32 = 1;
 /// Its table is empty, but it has draining backends, which may still hold connections.
 pub const SERVICE_DRAINING: u32 = 2;
-/// The bits that say which slot a new flow gets. With none set, its hash names the slot.
+/// The mask of the bits that select the algorithm. With none set, the flow's hash picks the slot.
 pub const SERVICE_ALGORITHM: u32 = 3 << 8;
-/// The hash of the client's address names the slot.
+/// Source hashing: the hash of the client's address picks the slot.
 pub const SERVICE_BY_SOURCE: u32 = 1 << 8;
-/// The slots take turns.
+/// Round-robin over the slots.
 pub const SERVICE_IN_TURN: u32 = 2 << 8;
-/// The slot whose backend has the fewest flows for its weight.
+/// Least connections: picks the slot whose backend has the fewest flows per unit of weight.
 pub const SERVICE_LEAST_LOADED: u32 = 3 << 8;
 
-/// A slot of [`map::MAGLEV`] has an endpoint id. For [`SERVICE_LEAST_LOADED`] it has the weight
-/// too, from this bit on.
+/// A slot of [`map::MAGLEV`] holds an endpoint id. For [`SERVICE_LEAST_LOADED`], the bits from this
+/// position upwards hold the backend's weight.
 pub const SLOT_WEIGHT_SHIFT: u32 = 48;
 /// Entries of [`map::TURNS`].
 pub const TURNS_CAPACITY: u32 = 1 << 15;
 
-/// Value of [`map::LOADS`], keyed by endpoint id (u64): the flows that this node gave to it.
+/// Value of [`map::LOADS`], keyed by endpoint id (u64): the flows that this node assigned to a
+/// backend.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Load {
-    /// Those that became established and did not close. Some may be [`map::EXPIRED`].
+    /// Established flows that have not closed, including those counted in [`map::EXPIRED`].
     pub open: u64,
-    /// All so far.
+    /// All flows assigned so far.
     pub total: u64,
 }
 
 /// Value of [`map::LOCAL_ADDRS`]: published ports answer at this address.
 pub const ADDR_ANSWERS: u32 = 1;
-/// Value of [`map::LOCAL_ADDRS`]: an address of the node, no more.
+/// Value of [`map::LOCAL_ADDRS`]: the address is local, but published ports do not answer at it.
 pub const ADDR_SILENT: u32 = 2;
 
 /// Key of [`map::LOCAL_RANGES`]: `struct bpf_lpm_trie_key`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeKey {
-    /// The bits of `addr` that count: of an IPv4 range, 96 more than its prefix has.
+    /// The prefix length. For an IPv4 range, add 96 for the mapped prefix.
     pub bits: u32,
     /// The range's first address.
     pub addr: Addr,
@@ -223,14 +226,14 @@ pub struct Published {
     /// `PUBLISHED_*`.
     pub flags: u16,
 }
-/// A program of this host had the port first: here it is that program's, not the mesh's. What other
-/// nodes send on to backends here arrives all the same.
+/// A host process bound the port first and keeps it on this node. Packets that other nodes forward
+/// to local backends are still delivered.
 pub const PUBLISHED_HELD: u16 = 1;
-/// A program of this host had the port first at the loopback alone: there it is that program's.
+/// A host process bound the port first, but only on loopback, and keeps it there.
 pub const PUBLISHED_OUTSIDE: u16 = 2;
-/// Its service is [`SERVICE_IDLE`]: this host refuses who calls, as at any port where nobody waits.
+/// The service is [`SERVICE_IDLE`], so the host's stack refuses clients as on any closed port.
 pub const PUBLISHED_IDLE: u16 = 4;
-/// IPVS chooses the backend for clients outside, while [`map::IPVS`] names a link.
+/// IPVS chooses the backend for external clients, provided that [`map::IPVS`] names a link.
 pub const PUBLISHED_IPVS: u16 = 8;
 
 /// The MAC of IPVS's end of its link.
@@ -240,11 +243,11 @@ pub const IPVS_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 0];
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Config {
-    /// This node's tunnel end.
+    /// This node's VTEP address.
     pub vtep: Addr,
     /// This node's number.
     pub node: u64,
-    /// The ingress network's VNI; 0: none, or it is encrypted.
+    /// The ingress network's VNI, or 0 if that network is missing or encrypted.
     pub ingress_vni: u32,
     /// The underlay link.
     pub uplink_ifindex: u32,
@@ -258,21 +261,21 @@ pub struct Config {
     pub uplink_mac: [u8; 6],
     /// `CONFIG_*`.
     pub flags: u32,
-    /// The link that encrypted networks go by; 0: there is none, and they go nowhere.
+    /// The ifindex of the encrypted link. If it is 0, encrypted traffic to other nodes is dropped.
     pub sealed_ifindex: u32,
-    /// The ranges that `gw0` addresses come from: the node-local one and the ingress network's. A
-    /// task's `gw0` reaches no address in them but through a published port.
+    /// The subnets of `gw0` addresses: the node-local one and the ingress network's. A task's `gw0`
+    /// can reach addresses in them only through a published port.
     pub gateway_subnets: [Subnet; 2],
-    /// The VNI of an encrypted ingress network; 0: none, or it is clear.
+    /// The ingress network's VNI if that network is encrypted, otherwise 0.
     pub sealed_ingress_vni: u32,
-    /// The largest IP packet that the sealed link takes, in bytes.
+    /// The MTU of the encrypted link, in bytes.
     pub sealed_mtu: u32,
     /// ESP's UDP port, network order.
     pub esp_port_be: u16,
     /// Must be zero.
     pub pad: u16,
-    /// An IPv4 address of this node, network order: it stands for 127.0.0.1 where this host calls
-    /// published ports there; 0: they do not answer there.
+    /// A local IPv4 address, in network order, that replaces 127.0.0.1 when the host connects to a
+    /// published port on loopback. If it is 0, published ports do not answer on loopback.
     pub own: u32,
 }
 
@@ -288,10 +291,10 @@ pub struct Subnet {
 
 /// Encapsulate and strip through the VXLAN device instead of directly (the fallback).
 pub const CONFIG_VIA_DEVICE: u32 = 1;
-/// `bpf_skb_change_type` before `redirect_peer` (kernels before 6.15).
+/// Call `bpf_skb_change_type` before `redirect_peer`, as kernels before 6.15 require.
 pub const CONFIG_CHANGE_TYPE: u32 = 2;
-/// The sealed link is a VXLAN device, told VNI and peer by the tunnel key of each packet, and
-/// telling them. Else it is a TAP, and who is behind it knows both by the MACs.
+/// The encrypted link is a VXLAN device, and each packet's tunnel key carries the VNI and the peer.
+/// Without this flag the link is a TAP, and the packet process derives both from the MACs.
 pub const CONFIG_SEALED_DEVICE: u32 = 4;
 /// Published ports do not answer on the uplink, which has no Ethernet headers.
 pub const CONFIG_UPLINK_CLOSED: u32 = 8;
@@ -301,7 +304,7 @@ pub const CONFIG_BEHIND_NAT: u32 = 16;
 pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
 
 /// Key of the connection-tracking maps ([`map::FLOWS`], [`map::FLOWS_NEW`]): one direction of a
-/// flow, as seen at one kind of place.
+/// flow, as seen at one kind of hook.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FlowKey {
@@ -330,25 +333,25 @@ pub const FLOW_VIP_REPLY: u8 = 2;
 pub const FLOW_MESH: u8 = 3;
 /// `gw0` to client: the replies of [`FLOW_MESH`], as the backend sends them.
 pub const FLOW_MESH_REPLY: u8 = 4;
-/// `gw0` of a client task to a published port of its own node, or this host itself to one.
+/// From a task's `gw0`, or from the host, to a published port on the same node.
 pub const FLOW_SELF: u8 = 5;
 /// Published port of this node to this node: the replies of [`FLOW_SELF`].
 pub const FLOW_SELF_REPLY: u8 = 6;
 
-/// Others to this host at a published port, since it asked them from there: a program's flow, or a
-/// task's behind the host's address. It is none of the mesh's, so the answers are the host's. One
-/// entry, by the answers' tuple, and no decision in it. Of a question to a group the key has the
-/// ports alone, since anybody may answer.
+/// Replies to a flow that a host process or a masqueraded task opened from a published port's
+/// number. They belong to the host's stack, not to the routing mesh. The flow has one entry, keyed
+/// by the reply tuple and without a translation. For a broadcast or multicast request the key has
+/// ports but no addresses, because any host may reply.
 pub const FLOW_HOST: u8 = 7;
 
 /// Value of the connection-tracking maps.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// All that the packet path reads, so it lies next to the key.
+    /// All fields that the packet path reads. They come first so that they lie next to the key.
     pub base: FlowValue,
-    /// When the flow's first packet passed: CLOCK_MONOTONIC, nanoseconds. 0: not known, as of a
-    /// flow that began before a [migration] ended.
+    /// The time of the flow's first packet (CLOCK_MONOTONIC, nanoseconds). It is 0 if unknown, as
+    /// for a flow that began before a [migration] ended.
     pub started_ns: u64,
     /// Reserved for the packets of this direction. Zero.
     pub packets: u64,
@@ -359,15 +362,15 @@ pub struct Flow {
     pub called: Addr,
 }
 
-/// The start of a [`Flow`], and the whole value in version 2 of its maps: the decision that was
-/// taken for the flow, and its state.
+/// A flow's backend and translation (its *decision*), and its state. This is the start of a
+/// [`Flow`], and the whole value in version 2 of the flow maps.
 ///
-/// The entries of a flow's two directions (*partners*) carry each other's keys: see
-/// `mesh_ebpf_core::flow::partner`.
+/// The entries for a flow's two directions are called *partners*. The key of each can be derived
+/// from the other entry: see `mesh_ebpf_core::flow::partner`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowValue {
-    /// What replaces the destination (forward) or the source (reply).
+    /// The address that replaces the destination (forward entry) or the source (reply entry).
     pub addr: Addr,
     /// Forward: the backend's endpoint. [`FLOW_SELF_REPLY`]: the client's; 0: this host itself.
     pub endpoint: u64,
@@ -376,7 +379,7 @@ pub struct FlowValue {
     pub node: u64,
     /// When the last packet passed, to the second: CLOCK_MONOTONIC, nanoseconds.
     pub last_ns: u64,
-    /// What replaces the destination port (forward) or the source port (reply); network order.
+    /// The port that replaces the destination (forward) or source (reply) port, in network order.
     pub port_be: u16,
     /// The client's port on the other side of the translation; network order.
     pub client_port_be: u16,
@@ -385,7 +388,7 @@ pub struct FlowValue {
     /// Must be zero.
     pub pad: u16,
 }
-/// A reply was seen (on the reply's entry; on the forward one where it has no partner).
+/// A reply was seen. This is set on the reply entry, or on the forward entry if it has no partner.
 pub const FLOW_STATE_REPLIED: u16 = 1;
 /// The client sent FIN.
 pub const FLOW_STATE_FIN: u16 = 2;
@@ -393,17 +396,17 @@ pub const FLOW_STATE_FIN: u16 = 2;
 pub const FLOW_STATE_FIN_REPLY: u16 = 4;
 /// Client and backend are one task: both addresses are translated.
 pub const FLOW_STATE_HAIRPIN: u16 = 8;
-/// The flow has one entry only (the ingress node of a backend elsewhere).
+/// The flow has only one entry, as on an ingress node whose backend is remote.
 pub const FLOW_STATE_ALONE: u16 = 16;
 
-/// Of a hairpin's two entries, the one of the replies.
+/// This is the reply entry of a hairpin flow.
 pub const FLOW_STATE_HAIRPIN_REPLY: u16 = 32;
-/// Somebody reset it, and nobody has gone on since.
+/// A RST was seen, and neither side has continued the connection since.
 pub const FLOW_STATE_RESET: u16 = 64;
 /// This node gave the flow its backend, and counts it in [`map::LOADS`].
 pub const FLOW_STATE_COUNTED: u16 = 128;
-/// A flow with the same addresses and ports came in at another node. So the key of this one's
-/// [`FLOW_MESH`] entry has its ingress node in place of a VNI.
+/// A flow with the same tuple arrived through another ingress node. To tell them apart, the key of
+/// this flow's [`FLOW_MESH`] entry holds its ingress node in place of a VNI.
 pub const FLOW_STATE_SCOPED: u16 = 256;
 
 /// Entries of [`map::VIP_CLIENTS`].
@@ -453,19 +456,18 @@ pub mod map {
     pub const CONFIG: &str = "CONFIG";
     /// per-CPU array: `Counter` -> `u64`.
     pub const COUNTERS: &str = "COUNTERS";
-    /// hash: `FlowKey` -> `Flow`; established flows. The programs' own; user space collects
-    /// what `mesh_ebpf_core::flow::expired` says.
+    /// hash: `FlowKey` -> `Flow`; established flows. The programs write it, and user space removes
+    /// the entries for which `mesh_ebpf_core::flow::expired` is true.
     pub const FLOWS: &str = "FLOWS";
-    /// LRU hash: `FlowKey` -> `Flow`; half-open and closing flows. The programs' own.
+    /// LRU hash: `FlowKey` -> `Flow`; half-open and closing flows. The programs write it.
     pub const FLOWS_NEW: &str = "FLOWS_NEW";
-    /// array: ifindex of a task's veth, modulo its capacity -> `u64`; not zero once that task
-    /// talked to a VIP. The programs' own.
+    /// array: ifindex of a task's veth, modulo the capacity -> `u64`. The programs set it to
+    /// non-zero once the task has sent to a VIP.
     pub const VIP_CLIENTS: &str = "VIP_CLIENTS";
-    /// array: index of a service, modulo its capacity -> `u64`; flows that took turns. The
-    /// programs' own.
+    /// array: service index, modulo the capacity -> `u64`; the programs' round-robin counter.
     pub const TURNS: &str = "TURNS";
-    /// hash: endpoint id `u64` -> `Load`. The programs' own; user space removes an entry with its
-    /// endpoint.
+    /// hash: endpoint id `u64` -> `Load`. The programs write it, and user space removes an entry
+    /// together with its endpoint.
     pub const LOADS: &str = "LOADS";
     /// hash: endpoint id `u64` -> `u64`; how many of its open flows user space collected.
     pub const EXPIRED: &str = "EXPIRED";
@@ -481,12 +483,12 @@ pub mod prog {
     pub const FROM_UPLINK: &str = "from_uplink";
     /// Ingress of the VXLAN device: fallback and mesh returns.
     pub const FROM_VXLAN: &str = "from_vxlan";
-    /// Ingress of the sealed link: what was opened.
+    /// Ingress of the encrypted link: handles decrypted frames.
     pub const FROM_SEALED: &str = "from_sealed";
-    /// Egress of the sealed link, where it is a device: the way of this node's own probes.
+    /// Egress of the encrypted link, if it is a VXLAN device: sets the tunnel key of probes.
     pub const TO_SEALED: &str = "to_sealed";
-    /// Egress of the underlay link: which flows of the host leave from published ports; and, where
-    /// the kernel seals, what should have been sealed.
+    /// Egress of the underlay link: records host flows whose source port is published. With kernel
+    /// encryption it also drops packets that should have been encrypted.
     pub const TO_UPLINK: &str = "to_uplink";
     /// Ingress of a link without Ethernet headers: probes and the routing mesh.
     pub const FROM_BARE: &str = "from_bare";
@@ -498,16 +500,16 @@ pub mod prog {
     pub const TASK_LO: &str = "task_lo";
     /// Ingress of a task's interface that has a fixed MAC.
     pub const TO_FIXED_MAC: &str = "to_fixed_mac";
-    /// Egress of the host's own `lo`: its calls to published ports of its own.
+    /// Egress of the host's `lo`: handles the host's connections to its own published ports.
     pub const HOST_LO: &str = "host_lo";
-    /// `bind(2)` of IPv4 sockets: published ports are in use.
+    /// `bind(2)` of IPv4 sockets: refuses published ports with `EADDRINUSE`.
     pub const BIND4: &str = "bind4";
-    /// The same of IPv6 sockets.
+    /// The same for IPv6 sockets.
     pub const BIND6: &str = "bind6";
 }
 
-/// The variable of the object that says whose sockets [`prog::BIND4`] and [`prog::BIND6`] judge:
-/// the cookie of the node's network namespace (`SO_NETNS_COOKIE`).
+/// The global variable that holds the cookie of the node's network namespace (`SO_NETNS_COOKIE`).
+/// [`prog::BIND4`] and [`prog::BIND6`] restrict only sockets in that namespace.
 pub const NETNS: &str = "NETNS";
 
 macro_rules! counters {
@@ -534,9 +536,9 @@ macro_rules! counters {
 counters! {
     /// Packets from tasks to endpoints on this node.
     ToLocal = 0, "to_local";
-    /// Packets from tasks into a tunnel, clear or sealed.
+    /// Packets from tasks into a tunnel, clear or encrypted.
     ToTunnel = 1, "to_tunnel";
-    /// Packets from a tunnel, clear or sealed, to endpoints here.
+    /// Packets from a tunnel, clear or encrypted, to local endpoints.
     FromTunnel = 2, "from_tunnel";
     /// Packets of published ports that came in here.
     MeshIn = 3, "mesh_in";
@@ -552,22 +554,22 @@ counters! {
     FlowNew = 8, "flow_new";
     /// ICMP "fragmentation needed" sent.
     TooBigSent = 9, "too_big_sent";
-    /// Packets of flows that found the table of established ones full: they go on among the
-    /// half-open ones, where others may push them out.
+    /// Packets whose flow found the established table full. The flow stays in the LRU, where it may
+    /// be evicted.
     FlowTableFull = 10, "flow_table_full";
     /// ICMP errors translated and passed on.
     IcmpRelayed = 11, "icmp_relayed";
     /// Probes of other nodes answered in place.
     ProbeReflected = 12, "probe_reflected";
-    /// Packets of published ports whose backend is gone from here, given to another.
+    /// Packets to published ports that were sent to another backend because theirs left this node.
     MeshRebalanced = 13, "mesh_rebalanced";
-    /// Packets of encrypted networks given to the sealed link.
+    /// Packets sent to the encrypted link.
     ToSealed = 14, "to_sealed";
-    /// Frames that the sealed link brought.
+    /// Frames received from the encrypted link.
     FromSealed = 15, "from_sealed";
-    /// Answers to this host's own flows, and to its tasks' behind its address, at published ports.
+    /// Packets to published ports that were replies to the host or to a masqueraded task.
     HostAnswer = 16, "host_answer";
-    /// Not understood: too short, bad header.
+    /// The packet is truncated or has an invalid header.
     DropMalformed = 32, "malformed";
     /// Source MAC is not the endpoint's.
     DropSourceMac = 33, "source_mac";
@@ -601,23 +603,23 @@ counters! {
     DropMesh = 47, "mesh_unpublished";
     /// A kernel helper failed (out of memory, neighbour missing).
     DropHelper = 48, "helper_failed";
-    /// Never counted: the programs leave the time to live alone. Metrics have had its name.
+    /// Never counted, because the programs do not change the TTL. Existing metrics have this label.
     DropTtl = 49, "ttl";
-    /// From a task's `gw0` to another task's `gw0`: not a path.
+    /// A task's `gw0` sent to another task's `gw0`, which is not allowed.
     DropGatewayPeer = 50, "gateway_peer";
     /// IPv6, which is not carried yet.
     DropIpv6 = 51, "ipv6";
     /// An ARP request for an address that nobody has here, or an ARP reply that nobody asked for.
     DropArp = 52, "arp";
-    /// A probe that is none of ours: bad format, or for or from another node than it says.
+    /// A probe is malformed, or its MACs do not match its sender and this node.
     DropProbe = 53, "probe";
-    /// A task's packet to a node's own ports: the tunnel's, where it would pass for the node's.
+    /// A task sent to a port reserved for nodes, where it could impersonate its node.
     DropNodePort = 54, "node_port";
-    /// Of an encrypted network to another node, while there is no sealed link.
+    /// A packet of an encrypted network is for another node, but there is no encrypted link.
     DropNoSeal = 55, "no_seal";
-    /// Of an encrypted network, but not sealed; or the other way round.
+    /// A packet of an encrypted network used the clear tunnel, or the reverse.
     DropClear = 56, "clear";
-    /// Not sealed, of the port that is used inside ESP alone.
+    /// An unencrypted packet used the port that is reserved for VXLAN inside ESP.
     DropClearPort = 57, "clear_4790";
     /// A TCP segment of a connection that no backend has any more. Its sender gets a reset.
     DropBackendGone = 58, "backend_gone";

@@ -1,7 +1,7 @@
 //! What the programs and the daemon share while flows move to tables of a new version.
 
-/// The read-only variable of the object (`u64`) that makes a copy use the tables of both versions.
-/// While it is 0 the verifier removes all use of the old ones.
+/// The read-only global (`u64`) that makes a copy of the programs use both versions of the tables.
+/// If it is 0, the verifier removes all use of the old tables.
 pub const MIGRATING: &str = "MIGRATING";
 /// The name in the object of the earlier version of [`crate::map::FLOWS`].
 pub const OLD_FLOWS: &str = "OLD_FLOWS";

@@ -1,12 +1,12 @@
-//! What the traced copy of the programs and the daemon tell each other. None of these maps is
-//! pinned: they end with their trace, so they have no version and may change freely.
+//! The interface between the daemon and the traced copy of the programs. These maps are not pinned
+//! and last only for one trace, so they have no version and may change freely.
 //!
 //! All fields are in host order.
 
 use crate::Counter;
 
-/// The read-only variable of the object (`u64`) that makes a copy the traced one. While it is 0 the
-/// verifier removes all that traces.
+/// The read-only global (`u64`) that enables tracing in a copy of the programs. If it is 0, the
+/// verifier removes all tracing code.
 pub const TRACING: &str = "TRACING";
 /// array of one [`Filter`].
 pub const FILTER: &str = "TRACE_FILTER";
@@ -17,27 +17,27 @@ pub const EVENTS: &str = "TRACE_EVENTS";
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Filter {
-    /// None from then on, whatever became of the daemon: CLOCK_MONOTONIC, nanoseconds.
+    /// The deadline (CLOCK_MONOTONIC, nanoseconds). It ends the trace even if the daemon has died.
     pub until_ns: u64,
-    /// Those of either pattern, in both directions.
+    /// A packet is reported if it matches either pattern in either direction.
     pub patterns: [Pattern; 2],
     /// IP protocol number.
     pub protocol: u32,
-    /// And ARP requests for this address; 0: none.
+    /// ARP requests for this address are also reported, unless it is 0.
     pub arp: u32,
 }
 
-/// The two ends of a flow. An address or port that is 0 stands for any.
+/// The two ends of a flow. An address or port of 0 is a wildcard.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pattern {
-    /// Who asks.
+    /// The client's address.
     pub client: u32,
-    /// Who is asked.
+    /// The server's address.
     pub server: u32,
-    /// Of an ICMP echo: its identifier.
+    /// The client's port, or the identifier of an ICMP echo.
     pub client_port: u16,
-    /// Of an ICMP echo: 0.
+    /// The server's port, or 0 for an ICMP echo.
     pub server_port: u16,
 }
 
@@ -45,7 +45,7 @@ pub struct Pattern {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event {
-    /// When it came: CLOCK_MONOTONIC, nanoseconds.
+    /// The packet's arrival time (CLOCK_MONOTONIC, nanoseconds).
     pub at_ns: u64,
     /// The program: `AT_*`.
     pub place: u32,
@@ -55,11 +55,11 @@ pub struct Event {
     pub action: i32,
     /// The frame's length when it came, in bytes.
     pub frame: u32,
-    /// The packet as it came.
+    /// The headers before the program ran.
     pub before: Headers,
-    /// As the program left it.
+    /// The headers after the program ran.
     pub after: Headers,
-    /// By how much each [`Counter`] grew meanwhile: the program's decisions.
+    /// The increase of each [`Counter`] during the run, which shows what the program decided.
     pub counted: [u8; Counter::CAPACITY as usize],
 }
 /// `from_task`.
@@ -83,7 +83,8 @@ pub const AT_HOST_LO: u32 = 9;
 /// `from_ipvs`.
 pub const AT_FROM_IPVS: u32 = 10;
 
-/// What a trace knows of a packet: never its payload. Of a tunnel's packet, the one inside.
+/// The header fields that a trace records, never the payload. For a tunnel packet they describe the
+/// inner packet.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Headers {
@@ -91,7 +92,8 @@ pub struct Headers {
     pub to_mac: u64,
     /// The source MAC.
     pub from_mac: u64,
-    /// The source address. Of an ICMP error, this and the next three are of the packet it quotes.
+    /// The source address. For an ICMP error, this and the next three fields describe the quoted
+    /// packet.
     pub src: u32,
     /// The destination address; of ARP, the one that is asked for.
     pub dst: u32,
@@ -99,7 +101,7 @@ pub struct Headers {
     pub sport: u16,
     /// The destination port; of an echo reply, its identifier.
     pub dport: u16,
-    /// Of an ICMP error: who sent it.
+    /// The sender of an ICMP error.
     pub reporter: u32,
     /// The sequence number of TCP or of an echo; the MTU that an ICMP error names.
     pub sequence: u32,

@@ -7,7 +7,7 @@ use mesh_ebpf_abi::{Addr, Subnet};
 #[inline(always)]
 #[must_use]
 pub const fn wide(v4: u32) -> Addr {
-    // As one number, in memory order: an array of bytes becomes a call to `memset` for its zeros.
+    // Build one integer in memory order. For a byte array, LLVM would call `memset` for the zeros.
     let low = u32::from_be(v4) as u128;
     (0xffff << 32 | low).to_be_bytes()
 }
@@ -25,7 +25,7 @@ pub const fn words(addr: &Addr) -> [u32; 4] {
     ]
 }
 
-/// The third word of an IPv4 address.
+/// The third word of an IPv4-mapped address.
 pub const MAPPED: u32 = 0xffff_u32.to_be();
 
 /// Whether `addr` is this IPv4 address.
@@ -75,8 +75,8 @@ pub const fn low(addr: &Addr) -> u32 {
     d
 }
 
-/// A copy. In BPF, of an IPv4 address: copies of bytes between places that LLVM cannot tell apart
-/// become calls to `memmove`, a loop in the packet path that the verifier walks step by step.
+/// Copies an address. On BPF only IPv4 is supported, because LLVM turns a byte copy that might
+/// overlap into `memmove`, a loop in the packet path that the verifier walks step by step.
 #[inline(always)]
 #[must_use]
 pub const fn copy(addr: &Addr) -> Addr {

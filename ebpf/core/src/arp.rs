@@ -27,8 +27,8 @@ pub const fn is_valid(packet: &ArpPacket) -> bool {
         && packet.protocol_len == 4
 }
 
-/// The address that is asked for; `None` if the packet asks nothing of anyone else: a reply, a
-/// gratuitous request, a probe for its own address (RFC 5227 section 2.1.1).
+/// Returns the address to resolve. Returns `None` for a reply, a gratuitous request, or a probe for
+/// the sender's own address (RFC 5227 section 2.1.1).
 #[inline(always)]
 #[must_use]
 pub const fn wanted(packet: &ArpPacket, own: u32) -> Option<u32> {

@@ -1,4 +1,4 @@
-//! What the balancing algorithms read of a table's slots and of flows.
+//! Helpers for the balancing algorithms: slot decoding, load comparison and flow counting.
 
 use mesh_ebpf_abi::{FLOW_STATE_COUNTED, SLOT_WEIGHT_SHIFT};
 
@@ -7,8 +7,8 @@ use crate::{
     hash::{self, Tuple},
 };
 
-/// The most backends that least-connections compares for one flow. Of a larger service it takes
-/// that many in a row, from another start each time.
+/// The maximum number of backends that least-connections compares per flow. For a larger service it
+/// compares a window of this size, which starts at a different slot each time.
 pub const COMPARED_MAX: u32 = 32;
 
 /// The endpoint in a slot.
@@ -26,8 +26,8 @@ pub const fn weight(slot: u64) -> u64 {
     if weight == 0 { 1 } else { weight }
 }
 
-/// What least-connections compares: flows for each unit of weight. The shift keeps the order of
-/// the exact fractions, which differ by 1 / 1000² or more.
+/// Returns flows per unit of weight, in fixed point, for least-connections. The shift preserves the
+/// order of the exact fractions, which differ by at least 1 / 1000².
 #[inline(always)]
 #[must_use]
 pub const fn pressure(flows: u64, slot: u64) -> u64 {
@@ -37,15 +37,15 @@ pub const fn pressure(flows: u64, slot: u64) -> u64 {
     }
 }
 
-/// The hash of a client's address. Final, as [`hash::flow`].
+/// Hashes a client's address. Like [`hash::flow`], this function must never change.
 #[inline(always)]
 #[must_use]
 pub const fn source_hash(src: u32) -> u32 {
     hash::flow(&Tuple { src, dst: 0, sport_be: 0, dport_be: 0, protocol: 0 })
 }
 
-/// Whether an established entry stands for a flow in its backend's load: of the two entries of a
-/// flow that this node balanced, that of the client's packets does.
+/// Whether an established entry counts towards its backend's load. Only the forward entry of a flow
+/// that this node balanced counts.
 #[inline(always)]
 #[must_use]
 pub const fn is_counted(kind: u8, state: u16) -> bool {

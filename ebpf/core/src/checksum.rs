@@ -8,7 +8,7 @@ use crate::wire::{IcmpHeader, Ipv4Header};
 #[inline(always)]
 #[must_use]
 pub const fn fold(sum: u32) -> u16 {
-    // Twice: the first may carry once more.
+    // Fold twice, because the first fold may carry again.
     let sum = (sum & 0xffff).wrapping_add(sum >> 16);
     (sum & 0xffff).wrapping_add(sum >> 16) as u16
 }

@@ -1,17 +1,19 @@
-//! Connection tracking: keys, partners, states, ages.
+//! Connection tracking: keys, partner entries, state transitions and timeouts.
 //!
-//! A flow has an entry per direction. Both hold the decision that was taken for it; each names the
-//! other ([`partner`]). New flows begin in the LRU table; a flow moves to the table of established
-//! ones when its client sends on after a reply was seen, and back to the LRU when both sides have
-//! closed it, or one has reset it. So the LRU may evict what it likes: established flows need none
-//! of it, and the next packet puts back an evicted half of a new flow ([`Step::CheckPartner`]).
+//! A flow has one entry per direction. Both hold the flow's *decision* (its backend and
+//! translation), and each yields the other's key ([`partner`]). A flow starts in the LRU table. It
+//! moves to the established table when the client sends again after a reply, and moves back when
+//! both sides have closed or one has reset. Eviction is therefore harmless: established flows do
+//! not depend on the LRU, and the next packet restores an evicted half of a new flow
+//! ([`Step::CheckPartner`]).
 //!
-//! A flow that moves leaves a copy in the LRU, which the other table hides. A short flow finds it
-//! still there when it ends, and the next flow from that port does too: writing to it costs far
-//! less than an insertion. The copy is older than the flow, so it is forgotten when that expires.
+//! A promoted flow leaves a copy in the LRU, shadowed by the established table. A short flow reuses
+//! that copy when it ends, as does the next flow from the same port, because an update in place is
+//! much cheaper than an insertion. The copy's timestamp is older than the flow's, so the copy has
+//! timed out by the time the flow expires.
 //!
-//! A reset may be forged, or be refused by the side that it is for (RFC 5961 section 3). So it only
-//! makes the flow end (RFC 7857 section 2.1): whoever goes on finds it as it was.
+//! A RST may be forged, or rejected by its receiver (RFC 5961 section 3). So it only starts a
+//! timeout (RFC 7857 section 2.1), and the flow resumes unchanged if either side keeps sending.
 
 use mesh_ebpf_abi::{
     FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FLOW_STATE_FIN,
@@ -26,22 +28,22 @@ use crate::{
 };
 
 const SECOND: u64 = 1_000_000_000;
-/// How long an established TCP flow may be silent: 2 h 11 min, above the default keepalive (2 h and
+/// The idle timeout of an established TCP flow: 2 h 11 min, to cover the default keepalive (2 h and
 /// 9 probes of 75 s, tcp(7)).
 pub const TCP_ESTABLISHED_NS: u64 = 7860 * SECOND;
-/// How long an established UDP flow may be silent: above the 2 minutes that RFC 4787 REQ-5 asks.
+/// The idle timeout of an established UDP flow. RFC 4787 REQ-5 requires at least 2 minutes.
 pub const UDP_ESTABLISHED_NS: u64 = 180 * SECOND;
-/// How long a new or closing flow's decision holds without a packet.
+/// The idle timeout of a new or closing flow.
 pub const NEW_NS: u64 = 60 * SECOND;
-/// The same after a reset: the 4 minutes of RFC 7857 section 2.1.
+/// The idle timeout after a reset: the 4 minutes of RFC 7857 section 2.1.
 pub const RESET_NS: u64 = 240 * SECOND;
-/// After this an entry without its partner is collected.
+/// The idle timeout of an established entry whose partner is missing.
 pub const ORPHAN_NS: u64 = 10 * SECOND;
 /// Timestamps are refreshed no more often than this.
 const REFRESH_NS: u64 = SECOND;
 
 const CLOSED: u16 = FLOW_STATE_FIN | FLOW_STATE_FIN_REPLY;
-/// After any of these a SYN begins another flow.
+/// If any of these flags is set, a SYN starts a new flow.
 const ENDING: u16 = CLOSED | FLOW_STATE_RESET;
 
 /// The key of a packet's flow.
@@ -60,24 +62,25 @@ pub const fn key(kind: u8, vni: u32, tuple: &Tuple) -> FlowKey {
     }
 }
 
-/// What stands for the VNI in the key of a [`FLOW_STATE_SCOPED`] flow that came in at this node.
+/// Returns the value that replaces the VNI in the key of a [`FLOW_STATE_SCOPED`] flow with this
+/// ingress node.
 #[inline(always)]
 #[must_use]
 pub const fn scope(node: u64) -> u32 {
-    // Never 0, and never the same for two nodes of a cluster that has had fewer than 2^31.
+    // The result is never 0, and is unique while the cluster has had fewer than 2^31 nodes.
     node as u32 | 1 << 31
 }
 
-/// Makes the key of an answer to this host that of all answers to a question to a group: whoever
-/// gives one does so from its own address, and the host may have none yet.
+/// Clears a key's addresses so that it matches all replies to a broadcast or multicast request.
+/// Each responder uses its own address, and the host may not have an address yet.
 #[inline(always)]
 pub const fn to_group(key: &mut FlowKey) {
     key.src = wide(0);
     key.dst = wide(0);
 }
 
-/// Whether a packet to a published port can be an answer to a flow of this host's own: a TCP client
-/// that begins asks, and does not answer.
+/// Whether a segment to a published port can be a reply to one of the host's flows. A plain SYN
+/// cannot, because it opens a connection.
 #[inline(always)]
 #[must_use]
 pub const fn may_answer(flags: u8) -> bool {
@@ -94,7 +97,8 @@ pub const fn partner(key: &FlowKey, value: &FlowValue) -> Option<FlowKey> {
     if write_partner(key, value, &mut out) { Some(out) } else { None }
 }
 
-/// [`partner`] in place, for BPF's small stack; `false`: there is none.
+/// Writes the [`partner`] key into `out`, to save BPF stack. Returns `false` if there is no
+/// partner.
 #[inline(always)]
 #[must_use]
 pub const fn write_partner(key: &FlowKey, value: &FlowValue, out: &mut FlowKey) -> bool {
@@ -142,7 +146,7 @@ pub const fn write_partner_of(
             out.sport_be = value.client_port_be;
             out.dport_be = value.port_be;
         }
-        // A call to one's own node: the node's address stands for the caller's.
+        // For a connection to the client's own node, the node's address replaces the client's.
         FLOW_SELF => {
             out.kind = FLOW_SELF_REPLY;
             out.src = copy(&value.addr);
@@ -162,16 +166,16 @@ pub const fn write_partner_of(
     true
 }
 
-/// The address that a client called, by the entry of the replies to a call to its own node.
+/// Returns the address that the client connected to, given a [`FLOW_SELF_REPLY`] entry.
 #[inline(always)]
 #[must_use]
 pub const fn called(key: &FlowKey, value: &FlowValue) -> u32 {
-    // An earlier release's entries do not say it: there it is the address that answers.
+    // Entries from earlier releases do not store it. There it equals the reply's source.
     if value.node != 0 { value.node as u32 } else { low(&key.src) }
 }
 
-/// The other direction's entry, made from one of them. With [`partner`] it puts back what the LRU
-/// evicted; which also makes the second entry of a new flow.
+/// Derives the value of the other direction's entry. Together with [`partner`], this creates the
+/// second entry of a new flow and restores an entry that the LRU evicted.
 #[inline(always)]
 #[must_use]
 pub const fn partner_value(key: &FlowKey, value: &FlowValue) -> FlowValue {
@@ -205,7 +209,7 @@ pub const fn write_partner_value_of(
     out.endpoint = value.endpoint;
     out.node = value.node;
     out.last_ns = value.last_ns;
-    // Of a hairpin both entries are forward ones, with the ports exchanged.
+    // Both entries of a hairpin flow are forward entries, with the ports swapped.
     if reply || value.state & FLOW_STATE_HAIRPIN != 0 {
         out.port_be = key.sport_be;
         out.client_port_be = key.dport_be;
@@ -232,15 +236,15 @@ pub const fn is_same(a: &FlowValue, b: &FlowValue) -> bool {
         && (a.state & FLOW_STATE_SCOPED == 0 || a.node == b.node)
 }
 
-/// Whether a flow in this state ends: both sides have closed it.
+/// Whether both sides have closed the flow.
 #[inline(always)]
 #[must_use]
 pub const fn is_closed(state: u16) -> bool {
     state & CLOSED == CLOSED
 }
 
-/// Whether this entry tells that the backend answered. Of a flow's two entries that of the client's
-/// packets does not know before the client goes on; but that both know of the backend's FIN.
+/// Whether this entry shows that the backend has replied. The forward entry does not show it until
+/// the client sends again, except that the backend's FIN is recorded in both entries.
 #[inline(always)]
 #[must_use]
 pub const fn is_answered(state: u16) -> bool {
@@ -261,21 +265,21 @@ pub const fn is_reply(kind: u8) -> bool {
     matches!(kind, FLOW_VIP_REPLY | FLOW_MESH_REPLY | FLOW_SELF_REPLY)
 }
 
-/// What a packet does to its flow, beside passing.
+/// The change that a packet makes to its flow's entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing.
+    /// Change nothing.
     Keep,
-    /// The decision is void: decide anew, as for an unknown flow.
+    /// Discard the decision and treat the packet as the start of a new flow.
     Restart,
-    /// See that the partner exists; put it back if not. If it is new, has seen a reply, and the
-    /// packet is no SYN, both become established.
+    /// Restore the partner if it is missing. If the flow is new, has seen a reply, and the packet
+    /// is not a SYN, promote both entries to the established table.
     CheckPartner,
     /// Set this state on this entry.
     Mark(u16),
     /// Set this state on both entries.
     MarkBoth(u16),
-    /// The flow has one entry: it becomes established.
+    /// Promote a single-entry flow to the established table.
     Promote,
     /// Set this state and move both to the LRU: the flow ends.
     Close(u16),
@@ -288,7 +292,7 @@ pub const fn changes_state(flags: u8) -> bool {
     flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0
 }
 
-/// What a packet of a flow does to it.
+/// Returns the change that a packet makes to its flow.
 #[inline(always)]
 #[must_use]
 pub const fn step(is_established: bool, state: u16, reply: bool, flags: u8) -> Step {
@@ -299,7 +303,7 @@ pub const fn step(is_established: bool, state: u16, reply: bool, flags: u8) -> S
     }
 }
 
-/// What a packet of an *established* flow does to it. `flags` are TCP's; 0 for other protocols.
+/// Returns the transition for an *established* flow. `flags` are the TCP flags, or 0 if not TCP.
 #[inline(always)]
 #[must_use]
 pub const fn established(state: u16, reply: bool, flags: u8) -> Step {
@@ -315,8 +319,8 @@ pub const fn established(state: u16, reply: bool, flags: u8) -> Step {
         } else if state & ENDING != 0 {
             Step::Restart
         } else {
-            // The client lost its state, or the packet is late. The backend answers with what it
-            // knows (RFC 9293 section 3.10.7.4), so the answer must find its way.
+            // The client lost its state, or the SYN is delayed. The backend will respond from its
+            // own state (RFC 9293 section 3.10.7.4), so the reply entry must exist.
             Step::CheckPartner
         };
     }
@@ -330,7 +334,7 @@ pub const fn established(state: u16, reply: bool, flags: u8) -> Step {
     }
 }
 
-/// What a packet of a flow in the *LRU* does to it.
+/// Returns the transition for a flow in the *LRU*.
 #[inline(always)]
 #[must_use]
 pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
@@ -377,13 +381,12 @@ pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
     Step::CheckPartner
 }
 
-/// The state of an entry after a client's packet where the replies pass elsewhere: at a node that
-/// gave the flow to a backend on a third one. `None`: the decision is void, as for
-/// [`Step::Restart`].
+/// Returns an entry's next state after a client's packet, on a node that rebalanced the flow to a
+/// third node and so sees no replies. `None` means the same as [`Step::Restart`].
 ///
-/// That the client goes on says that it got a reply. Nobody there sees the backend close its side,
-/// so the client's FIN is taken for both: the decision then holds as long as packets come. Such an
-/// entry stays in the LRU, where nobody has to collect it.
+/// A client that keeps sending must have received a reply. The backend's FIN is not visible here,
+/// so the client's FIN counts for both sides, and the entry then lasts as long as packets arrive.
+/// The entry stays in the LRU, so it needs no garbage collection.
 #[inline(always)]
 #[must_use]
 pub const fn relayed(state: u16, flags: u8) -> Option<u16> {
@@ -407,8 +410,9 @@ pub const fn restarts(state: u16, flags: u8) -> bool {
     flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN && state & ENDING != 0
 }
 
-/// Whether a backend's packet accepts a connection that is not this flow. A SYN to the VIP would
-/// have replaced a flow that ended, so the client has called the backend itself from that port.
+/// Whether a backend's SYN-ACK belongs to a different connection than this ended flow. A SYN to the
+/// VIP would have replaced the flow, so the client must have connected directly to the backend from
+/// the same port.
 #[inline(always)]
 #[must_use]
 pub const fn answers_another(state: u16, flags: u8) -> bool {
@@ -422,8 +426,8 @@ pub const fn is_stale(now_ns: u64, value: &FlowValue) -> bool {
     now_ns.saturating_sub(value.last_ns) >= REFRESH_NS
 }
 
-/// Whether an entry of the LRU is too old for its decision to hold. A flow that both sides use is
-/// there only because the other table is full: it keeps the other table's terms.
+/// Whether an LRU entry has timed out. A flow that both sides use gets the established timeout,
+/// because it is in the LRU only for lack of room in the established table.
 #[inline(always)]
 #[must_use]
 pub const fn is_forgotten(now_ns: u64, protocol: u8, value: &FlowValue) -> bool {
@@ -438,7 +442,7 @@ pub const fn is_forgotten(now_ns: u64, protocol: u8, value: &FlowValue) -> bool 
     now_ns.saturating_sub(value.last_ns) >= limit
 }
 
-/// How long an established flow may be silent.
+/// Returns the idle timeout of an established flow.
 #[inline(always)]
 const fn established_ns(protocol: u8) -> u64 {
     if protocol == PROTOCOL_TCP { TCP_ESTABLISHED_NS } else { UDP_ESTABLISHED_NS }
@@ -458,8 +462,8 @@ pub fn expired(now_ns: u64, key: &FlowKey, value: &FlowValue, other: Option<&Flo
     now_ns.saturating_sub(last) >= established_ns(key.protocol)
 }
 
-/// The client's port that stands for it on the backend's side: its own at first, others when that
-/// one is taken by another of its flows. In the dynamic range.
+/// Returns the client's port as the backend will see it. Attempt 0 keeps the original port. Later
+/// attempts, made after a collision, pick a port in the dynamic range.
 #[inline(always)]
 #[must_use]
 pub const fn client_port(own_be: u16, hash: u32, attempt: u32) -> u16 {

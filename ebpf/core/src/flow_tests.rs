@@ -51,8 +51,7 @@ fn forward() -> impl Strategy<Value = (FlowKey, FlowValue)> {
 }
 
 proptest! {
-    /// Each entry names the other, and can be made from the other: neither can be lost for good
-    /// while one of them is there.
+    /// Each entry can be derived from the other, so a lost entry can be restored from its partner.
     #[test]
     fn partners_are_mutual((key, value) in forward()) {
         let other_key = partner(&key, &value).unwrap();
@@ -104,8 +103,8 @@ proptest! {
         prop_assert_eq!(partner(&key, &value), None);
     }
 
-    /// Whatever came before, no packet but RST, or the second FIN, ends an established flow; and a
-    /// SYN begins a new one only after a FIN.
+    /// In any state, only a RST or the second FIN ends an established flow, and a SYN starts a new
+    /// flow only after a FIN.
     #[test]
     fn established_flows_end_by_their_own_word(state in 0u16..32, reply: bool, flags: u8) {
         match established(state, reply, flags) {
@@ -137,8 +136,8 @@ proptest! {
         }
     }
 
-    /// Ages: an established TCP flow outlives 2 h 11 min of silence of one side, and of both to the
-    /// second; a lone half does not linger.
+    /// A flow expires exactly when both directions have been idle for the timeout (2 h 11 min for
+    /// TCP). An entry without its partner expires early.
     #[test]
     fn ages((key, value) in forward(), now in TCP_ESTABLISHED_NS..u64::MAX / 2,
             idle in 0..2 * TCP_ESTABLISHED_NS, other_idle in 0..2 * TCP_ESTABLISHED_NS) {
@@ -151,7 +150,7 @@ proptest! {
         prop_assert_eq!(expired(now, &key, &value, None), now - value.last_ns >= ORPHAN_NS);
         let alone = FlowValue { state: FLOW_STATE_ALONE, ..value };
         prop_assert_eq!(expired(now, &key, &alone, None), now - value.last_ns >= limit);
-        // A clock that is a tick behind the entry's is no reason.
+        // A clock that lags behind the entry's timestamp does not expire the entry.
         prop_assert!(!expired(0, &key, &other, Some(&value)) || now == 0 || other.last_ns == 0);
         prop_assert_eq!(is_stale(now, &value), now - value.last_ns >= SECOND);
         let protocol = key.protocol;
@@ -234,8 +233,8 @@ fn a_connection_from_syn_to_the_last_ack() {
     assert_eq!(flow.packet(false, SYN), Step::Restart);
 }
 
-/// Whoever sends it, and whatever the flow's state: it begins to end, and is as before once both
-/// sides go on. A new one may begin at once.
+/// A RST from either side, in any state, starts to end the flow. The flow recovers if both sides
+/// keep sending, and a SYN may start a new flow at once.
 #[test]
 fn a_reset_ends_a_flow_unless_it_goes_on() {
     for established in [false, true] {
@@ -260,7 +259,7 @@ fn a_reset_ends_a_flow_unless_it_goes_on() {
     }
 }
 
-/// An exchange of UDP: established by the client's second word.
+/// A UDP flow becomes established when the client sends again after a reply.
 #[test]
 fn udp_is_established_after_a_reply() {
     let mut flow = Model::default();
@@ -274,7 +273,7 @@ fn udp_is_established_after_a_reply() {
     assert!(flow.established);
 }
 
-/// At an ingress node with the backend elsewhere: one entry, replies pass it by.
+/// An ingress node with a remote backend keeps a single entry for both directions.
 #[test]
 fn a_flow_of_one_entry() {
     let alone = FLOW_STATE_ALONE;
@@ -286,7 +285,7 @@ fn a_flow_of_one_entry() {
     assert_eq!(unestablished(replied | CLOSED, false, ACK), Step::Keep);
 }
 
-/// A node that gave a flow to another one sees its client alone.
+/// A node that rebalanced a flow to another node sees only the client's packets.
 #[test]
 fn a_relayed_flow_is_held_while_its_client_goes_on() {
     let open = relayed(FLOW_STATE_ALONE, TCP_SYN).unwrap();
@@ -333,8 +332,8 @@ fn host_state() -> impl Strategy<Value = u16> {
 }
 
 proptest! {
-    /// Whatever comes in for a flow of the host's own, a reset too, the flow stays known: the next
-    /// answer is the host's again. Only the host begins anew, by a SYN where somebody had closed.
+    /// No incoming packet, not even a RST, removes a host flow, so later replies still reach the
+    /// host. Only the host's own SYN after a close restarts the flow.
     #[test]
     fn nobody_outside_ends_a_flow_of_the_host(state in host_state(), held: bool, flags: u8) {
         prop_assert_ne!(step(held, state, true, flags), Step::Restart);
@@ -342,8 +341,8 @@ proptest! {
         prop_assert!(own != Step::Restart || (flags & SYN != 0 && state & ENDING != 0));
     }
 
-    /// Who answers a question to a group is known by the ports alone; who answers another one, by
-    /// its address too.
+    /// A reply to a broadcast or multicast request is matched by ports only. Other replies must
+    /// also match by address.
     #[test]
     fn anybody_answers_a_group(
         [own, asked, other, group]: [u32; 4], [sport_be, dport_be]: [u16; 2],

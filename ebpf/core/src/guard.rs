@@ -1,4 +1,4 @@
-//! Who may send what: the checks on a task's own packets and on those that tunnels bring.
+//! Anti-spoofing and isolation checks for packets from tasks and from tunnels.
 
 use mesh_ebpf_abi::{Addr, Config, Counter, EP_SEALED, Endpoint, Port};
 
@@ -23,8 +23,8 @@ pub const fn source_addr(port: &Port, source: u32) -> Result<(), Counter> {
     if addr::is_v4(&port.addr, source) { Ok(()) } else { Err(Counter::DropSourceAddr) }
 }
 
-/// The destination endpoint must be on the sender's network and have the packet's address: else a
-/// MAC would lead out of the network.
+/// The destination endpoint must be on the sender's network and own the packet's destination
+/// address. Otherwise a task could leave its network by choosing a MAC.
 #[inline(always)]
 pub const fn destination(endpoint: &Endpoint, vni: u32, dst: u32) -> Result<(), Counter> {
     if endpoint.vni == vni && addr::is_v4(&endpoint.addr, dst) {
@@ -45,7 +45,7 @@ pub const fn owner(source: &Endpoint, vni: u32, src: u32, outer: u32) -> Result<
     }
 }
 
-/// The same where the outer source was found to be a node's: over IPv6.
+/// Like [`owner`], for an IPv6 underlay, where the outer source is already resolved to a node.
 #[inline(always)]
 pub const fn owner_by_node(
     source: &Endpoint,
@@ -61,7 +61,8 @@ pub const fn owner_by_node(
     }
 }
 
-/// The same for a sealed packet. `node` is whose keys opened it; 0: that was compared before.
+/// Like [`owner`], for a decrypted packet. `node` is the node whose key decrypted it, or 0 if the
+/// packet process has already checked the sender.
 #[inline(always)]
 pub const fn sealed_owner(source: &Endpoint, vni: u32, src: u32, node: u64) -> Result<(), Counter> {
     let known = source.flags & EP_SEALED != 0 && (node == 0 || source.node == node);
@@ -72,7 +73,7 @@ pub const fn sealed_owner(source: &Endpoint, vni: u32, src: u32, node: u64) -> R
     }
 }
 
-/// The lesser of a network's MTU and a path's; a path of 0 is as good as the network.
+/// Returns the smaller of the network's MTU and the path MTU. A path MTU of 0 sets no limit.
 #[inline(always)]
 #[must_use]
 pub const fn path_mtu(network: u32, path: u32) -> u32 {
@@ -97,7 +98,7 @@ pub const fn fits(len: u32, segment: u32, headers: u32, mtu: u32) -> bool {
     if segment == 0 { len <= mtu } else { segment.saturating_add(headers) <= mtu }
 }
 
-/// Whether two addresses are equal, word by word.
+/// Whether the address is this node's VTEP.
 #[inline(always)]
 #[must_use]
 pub const fn is_vtep(config: &Config, outer_dst: u32) -> bool {
@@ -181,7 +182,7 @@ mod tests {
             prop_assert!(sealed_owner(&clear, vni, a, node).is_err());
             let good = vni == other_vni && a == b && (other == 0 || other == node);
             prop_assert_eq!(sealed_owner(&ep, other_vni, b, other).is_ok(), good);
-            // No outer address of IPv4 is its node's, not even 0.0.0.0.
+            // No outer IPv4 source matches an encrypted endpoint, not even 0.0.0.0.
             for outer in [0, b, 7] {
                 prop_assert!(owner(&ep, vni, a, outer).is_err());
             }

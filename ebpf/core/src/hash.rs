@@ -21,12 +21,13 @@ const K0: u64 = 0x9e37_79b9_7f4a_7c15;
 const K1: u64 = 0xff51_afd7_ed55_8ccd;
 const K2: u64 = 0xc4ce_b9fe_1a85_ec53;
 
-/// The flow's hash. Final: nodes of different versions balance one cluster.
+/// Hashes a flow. This function must never change, because nodes of different versions have to pick
+/// the same backend.
 #[inline(always)]
 #[must_use]
 pub const fn flow(tuple: &Tuple) -> u32 {
     let addresses = (u32::from_be(tuple.src) as u64) << 32 | u32::from_be(tuple.dst) as u64;
-    // What varies most in the lowest bits: a product carries upwards only.
+    // Put the most variable field in the low bits, because multiplication carries only upwards.
     let ports = (tuple.protocol as u64) << 32
         | (u16::from_be(tuple.dport_be) as u64) << 16
         | u16::from_be(tuple.sport_be) as u64;

@@ -16,9 +16,9 @@ pub const ECHO: u8 = 8;
 pub const TIME_EXCEEDED: u8 = 11;
 /// Parameter problem.
 pub const PARAMETER_PROBLEM: u8 = 12;
-/// Of [`UNREACHABLE`]: nobody waits at the port.
+/// A code of [`UNREACHABLE`]: port unreachable.
 pub const PORT_UNREACHABLE: u8 = 3;
-/// Of [`UNREACHABLE`]: fragmentation needed, DF set (RFC 1191 section 4).
+/// A code of [`UNREACHABLE`]: fragmentation needed and DF set (RFC 1191 section 4).
 pub const FRAGMENTATION_NEEDED: u8 = 4;
 
 /// How many bytes of the packet an error quotes: its IP header and 8 more (RFC 792).
@@ -42,8 +42,8 @@ pub const fn echo_reply_checksum(request: &IcmpHeader) -> u16 {
     checksum::update16(request.checksum, from, to)
 }
 
-/// "Destination unreachable" to the sender of a packet, whose first bytes are `quote`. `mtu` is
-/// that of [`FRAGMENTATION_NEEDED`], and else 0.
+/// Builds a "destination unreachable" error for a packet whose first bytes are `quote`. `mtu` is
+/// the next-hop MTU for [`FRAGMENTATION_NEEDED`], and 0 for other codes.
 #[inline(always)]
 #[must_use]
 pub const fn unreachable(

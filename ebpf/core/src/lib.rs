@@ -1,14 +1,14 @@
-//! Packet logic of the data plane, pure: what the BPF programs in `ebpf/prog` decide and write,
-//! as functions over header values. It compiles for `bpfel-unknown-none` and natively, where
-//! property tests hold every function against a plain model.
+//! The data plane's packet logic, as pure functions over header values, for the BPF programs in
+//! `ebpf/prog`. It compiles for `bpfel-unknown-none` and natively, where property tests compare
+//! every function with a simple model.
 //!
 //! Nothing here touches maps, clocks or packet memory, allocates, indexes or panics. Headers are
-//! plain structs in network order ([`wire`]); the programs overlay them on packet memory, tests
+//! plain structs in network order ([`wire`]). The programs overlay them on packet memory, and tests
 //! build them from bytes.
 
 #![no_std]
 #![forbid(unsafe_code)]
-// Tests may: there a panic is a failure, here it would be a program that does not load.
+// Only tests may panic. In BPF code, a possible panic makes the verifier reject the program.
 #![cfg_attr(
     not(test),
     deny(

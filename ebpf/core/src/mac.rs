@@ -8,28 +8,28 @@ pub struct Mac(pub u64);
 const ID_BITS: u32 = 40;
 const ID_MASK: u64 = (1 << ID_BITS) - 1;
 
-/// Kind of an endpoint's address; with id 0, of the gateway's.
+/// The kind of an endpoint's MAC. With id 0 it is the gateway's MAC.
 pub const ENDPOINT: u8 = 0x02;
-/// Kind of mesh forward: ingress node to the backend's `gw0` endpoint.
+/// The kind of a routing mesh frame from the ingress node to the backend's `gw0` endpoint.
 pub const MESH_FORWARD: u8 = 0x06;
-/// Kind of mesh return: the backend's node to the ingress node.
+/// The kind of a routing mesh frame from the backend's node back to the ingress node.
 pub const MESH_RETURN: u8 = 0x0a;
-/// Kind of mesh forward by another node than the ingress node, as the packet process marks it: on
-/// its TAP alone, never on the wire.
+/// The kind of a forward frame whose sender is not the ingress node. The packet process sets it on
+/// its TAP, and it never appears on the wire.
 pub const MESH_RELAYED: u8 = 0x0e;
 
 impl Mac {
-    /// The gateway's, the same everywhere.
+    /// The gateway's MAC, which is the same on every node and network.
     pub const GATEWAY: Self = Self::new(ENDPOINT, 0);
 
-    /// An address of ours; of `id` the low 40 bits count.
+    /// Builds a MAC from a kind and the low 40 bits of `id`.
     #[inline(always)]
     #[must_use]
     pub const fn new(kind: u8, id: u64) -> Self {
         Self((kind as u64) << ID_BITS | id & ID_MASK)
     }
 
-    /// From a header's words.
+    /// Reads a MAC from the three words of an Ethernet header.
     #[inline(always)]
     #[must_use]
     pub const fn from_words(words: [u16; 3]) -> Self {
@@ -41,7 +41,7 @@ impl Mac {
         )
     }
 
-    /// For a header.
+    /// Returns the MAC as the three words of an Ethernet header.
     #[inline(always)]
     #[must_use]
     pub const fn words(self) -> [u16; 3] {

@@ -1,4 +1,4 @@
-//! Probes of the data path (`mesh_dataplane::probe` has the format): which are answered, and how.
+//! Validates and answers data path probes. `mesh_dataplane::probe` defines their format.
 
 use mesh_ebpf_abi::Counter;
 
@@ -8,7 +8,7 @@ use crate::{
     wire::{EthHeader, Ipv4Header, ProbeHeader, UdpHeader, VxlanHeader},
 };
 
-/// Of probes; no network has it.
+/// The VNI of probes, which no network uses.
 pub const VNI: u32 = 0;
 /// IEEE 802 local experimental EtherType 1.
 pub const ETHERTYPE: u16 = 0x88b5;
@@ -21,19 +21,20 @@ const MAGIC: [u16; 2] = [0x6d73_u16.to_be(), 0x6850_u16.to_be()];
 pub const VERSION: u8 = 1;
 /// UDP header and payload: VXLAN, Ethernet, and 32 bytes. Padding may follow.
 const UDP_LEN: u16 = 8 + 8 + 14 + 32;
-/// Of an answer, which is a fresh packet.
+/// The TTL of a reply, which starts afresh.
 pub const TTL: u8 = 64;
 
-/// Bytes of a probe's headers, Ethernet to its own.
+/// The length of a probe's headers, from the outer Ethernet header through the probe header.
 pub const HEADERS: usize = 14 + 20 + 8 + 8 + 14 + 8;
 /// The same over IPv6.
 pub const HEADERS_V6: usize = HEADERS + 20;
 
-/// Whether this node answers: `own` is its number, `sender` the number of the node whose tunnel end
-/// the outer source is.
+/// Checks that this node should answer a probe. `own` is this node's number, and `sender` is the
+/// node whose VTEP is the outer source.
 ///
 /// # Errors
-/// Why not.
+///
+/// Returns the drop reason if the probe must not be answered.
 #[inline(always)]
 pub const fn check(
     vxlan: &VxlanHeader,
@@ -54,11 +55,12 @@ pub const fn check(
     if known && network && to && from && whole { Ok(()) } else { Err(Counter::DropProbe) }
 }
 
-/// The same for a frame on the sealed link, of any length. `vni` and `sender` are whose keys opened
-/// it and for which network; a sender of 0: that was compared before.
+/// Like [`check`], for a frame of any length on the encrypted link. `sender` is the node whose key
+/// decrypted it, or 0 if the packet process has already checked the sender.
 ///
 /// # Errors
-/// Why not.
+///
+/// Returns the drop reason if the probe must not be answered.
 #[inline(always)]
 pub const fn check_sealed(
     inner: &EthHeader,
@@ -127,7 +129,7 @@ mod tests {
             prop_assert_eq!(judge(&good, own, other).is_ok(), other == sender);
             let mut bad = good;
             bad[at] ^= 1 << bit;
-            // Reserved bits of VXLAN and of the probe are not looked at; the EtherType was.
+            // Reserved VXLAN and probe bits are ignored, and the caller checks the EtherType.
             let ignored = (at < 4 && (at, bit) != (0, 3)) || [7, 20, 21, 28, 29].contains(&at);
             prop_assert_eq!(judge(&bad, own, sender).is_ok(), ignored);
         }

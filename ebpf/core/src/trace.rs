@@ -1,4 +1,4 @@
-//! What a trace reads of a packet, and whether it wants it.
+//! Extracts a packet's headers for tracing and matches them against the trace filter.
 
 use mesh_ebpf_abi::trace::{Filter, Headers, IS_ARP, IS_ERROR, IS_FLOW, Pattern};
 
@@ -12,7 +12,7 @@ use crate::{
 
 /// A packet's bytes, wherever they lie.
 pub trait Frame {
-    /// The four at this offset, most significant first; 0 beyond the end.
+    /// Returns the four bytes at this offset as a big-endian word, or 0 beyond the end.
     fn word(&self, at: u32) -> u32;
 }
 
@@ -38,7 +38,7 @@ fn ethertype(frame: &impl Frame, ethernet: u32) -> u16 {
     word(frame, ethernet, 10) as u16
 }
 
-/// Where what follows the IPv4 header at `ip` begins.
+/// Returns the offset of the payload of the IPv4 header at `ip`.
 #[inline(always)]
 fn behind(frame: &impl Frame, ip: u32) -> u32 {
     ip.wrapping_add(frame.word(ip) >> 22 & 0x3c)
@@ -49,7 +49,8 @@ fn protocol(frame: &impl Frame, ip: u32) -> u8 {
     (word(frame, ip, 8) >> 16) as u8
 }
 
-/// Reads a frame. `ethernet`: it begins with that header, not with IP's. `port` is VXLAN's.
+/// Parses a frame into `headers`. `ethernet` is set if the frame starts with an Ethernet header
+/// instead of an IP header. `port` is VXLAN's UDP port.
 #[inline(always)]
 pub fn read(frame: &impl Frame, ethernet: bool, port: u16, headers: &mut Headers) {
     *headers = Headers::default();
@@ -92,7 +93,7 @@ pub fn read(frame: &impl Frame, ethernet: bool, port: u16, headers: &mut Headers
     }
 }
 
-/// Where the Ethernet header inside VXLAN is; 0: this is no tunnel's packet that carries IPv4.
+/// Returns the offset of the inner Ethernet header, or 0 unless this is VXLAN that carries IPv4.
 #[inline(always)]
 fn inner(frame: &impl Frame, ethernet: bool, port: u16) -> u32 {
     let (ip, carried) = if ethernet {
@@ -143,8 +144,8 @@ fn ends(frame: &impl Frame, ip: u32, headers: &mut Headers) {
     headers.kind = IS_FLOW;
 }
 
-/// Whether a packet is reported. Of TCP, only what opens or refuses a connection: later segments
-/// are many, and are merged and split on their way, so that two nodes do not see the same ones.
+/// Whether a packet is reported. For TCP only SYN and RST segments are. Other segments are
+/// numerous, and GRO and GSO merge and split them, so two nodes would not see the same ones.
 #[inline(always)]
 #[must_use]
 pub fn is_wanted(filter: &Filter, packet: &Headers) -> bool {

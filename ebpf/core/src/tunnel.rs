@@ -13,7 +13,7 @@ const TTL: u8 = 64;
 /// What UDP, VXLAN and the inner Ethernet add to an inner IP packet.
 const INNER: u16 = 8 + 8 + 14;
 
-/// What the outer headers need to know.
+/// The parameters for building the outer headers.
 #[derive(Debug, Clone, Copy)]
 pub struct Encap {
     /// Own VTEP, network order.
@@ -84,8 +84,8 @@ pub const fn vni(header: &VxlanHeader) -> Option<u32> {
 const ECN_MASK: u8 = 0b11;
 const ECN_CE: u8 = 0b11;
 
-/// The inner header after decapsulation, where it must change: congestion that the underlay marked
-/// is passed on to a transport that understands it (RFC 6040 section 4.2).
+/// Returns the inner header's new TOS and checksum if decapsulation must change them. A congestion
+/// mark from the underlay is copied to an ECN-capable inner packet (RFC 6040 section 4.2).
 #[inline(always)]
 #[must_use]
 pub const fn congestion(outer_tos: u8, inner: &Ipv4Header) -> Option<(u8, u16)> {

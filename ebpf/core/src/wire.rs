@@ -164,9 +164,9 @@ headers! {
     }
     /// ICMP (RFC 792) and the word that follows its checksum.
     IcmpHeader, 8 {
-        /// `ICMP_*`.
+        /// The message type: see [`crate::icmp`].
         kind: u8,
-        /// What exactly.
+        /// The message's code, which refines its type.
         code: u8,
         /// Over the whole message.
         checksum: u16,
@@ -254,7 +254,7 @@ impl Ipv4Header {
             && u16::from_be(self.total_len_be) >= self.header_len()
     }
 
-    /// Whether it carries options: then what follows is not at a fixed place.
+    /// Whether the header has options, which move the transport header from its usual offset.
     #[inline(always)]
     #[must_use]
     pub const fn has_options(&self) -> bool {
