@@ -14,6 +14,7 @@
 #![no_std]
 #![forbid(unsafe_code)]
 
+pub mod esp;
 pub mod migration;
 pub mod trace;
 

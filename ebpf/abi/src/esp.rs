@@ -1,0 +1,197 @@
+//! The maps of the BPF path, on which the programs encrypt and decrypt single packets.
+//!
+//! Both maps are arrays that the packet process maps into its memory and writes. The programs may
+//! read an entry at any time, so the writer keeps three rules:
+//!
+//! 1. It fills an entry, and then publishes it with one release store ([`Peer::node`],
+//!    [`Peer::active`] or [`Inbound::spi_be`]).
+//! 2. It unpublishes an entry, waits for an RCU grace period, and only then erases the entry. So no
+//!    program pairs one SA's key with another SA's counter, or encrypts with an erased key.
+//! 3. It writes each SA once. An SA whose entry is gone has lost its counter or its replay window,
+//!    and the pair of nodes needs new keys.
+
+use core::mem::size_of;
+
+/// The read-only variable (`u64`) that enables the BPF path. While it is 0, the verifier removes
+/// the cipher from the programs.
+pub const ENABLED: &str = "ESP_ENABLED";
+/// mmapable array of [`PEERS_CAPACITY`] [`Peer`] entries, searched by node number.
+pub const PEERS: &str = "ESP_PEERS";
+/// mmapable array of [`INBOUND_CAPACITY`] [`Inbound`] entries, searched by the SPI's slot.
+pub const INBOUND: &str = "ESP_INBOUND";
+
+/// The number of entries in [`PEERS`].
+pub const PEERS_CAPACITY: u32 = 2048;
+/// The number of entries in [`INBOUND`].
+pub const INBOUND_CAPACITY: u32 = 4096;
+/// How many consecutive entries may hold a key. A peer or an SA that finds them all taken stays
+/// with the packet process.
+pub const PLACES: u32 = 4;
+
+/// The index of the `nth` entry of [`PEERS`] that may hold this node.
+#[must_use]
+pub const fn peer_index(node: u64, nth: u32) -> u32 {
+    (node as u32).wrapping_add(nth) % PEERS_CAPACITY
+}
+
+/// The index of the `nth` entry of [`INBOUND`] that may hold this SPI, which is in host order.
+#[must_use]
+pub const fn inbound_index(spi: u32, nth: u32) -> u32 {
+    ((spi >> 4) + nth) % INBOUND_CAPACITY
+}
+
+/// The highest sequence number of a BPF SA. The high half of the extended number is always 0.
+pub const SEQUENCE_MAX: u64 = u32::MAX as u64;
+
+/// The packet mark (`SO_MARK`) of a probe that tests the BPF path. The programs encrypt such a
+/// probe even without [`Peer::verified`], and drop it if they cannot. All other probes go to the
+/// packet process.
+pub const PROBE_MARK: u32 = 0x6d00_0000;
+
+/// The secret part of an SA, as bytes in the order in which they were derived.
+#[repr(C, align(8))]
+pub struct Secret {
+    /// The ChaCha20 key.
+    pub key: [u8; 32],
+    /// The first four bytes of each nonce.
+    pub salt: [u8; 4],
+    /// Must be zero.
+    pub pad: u32,
+}
+
+/// An outbound SA.
+#[repr(C)]
+pub struct Outbound {
+    /// The id of the keys, or 0 if the entry is erased. Only the packet process reads it.
+    pub id: u64,
+    /// The last sequence number that was taken. The programs increment it atomically.
+    pub sequence: u64,
+    /// The keys.
+    pub secret: Secret,
+    /// The SPI.
+    pub spi_be: u32,
+    /// Must be zero.
+    pub pad: u32,
+}
+
+/// A node to which this node has keys.
+#[repr(C)]
+pub struct Peer {
+    /// The node's number, or 0 if the entry is not published.
+    pub node: u64,
+    /// A [`Destination`], or 0 if only the packet process can reach the peer.
+    pub destination: u64,
+    /// The SA in use: 1 or 2 for an entry of [`Peer::outbound`], or 0 for none.
+    pub active: u32,
+    /// Not 0 while probes show that the peer receives what the programs send. Until then they send
+    /// only those probes.
+    pub verified: u32,
+    /// Packets that the programs encrypted. They add to all counters atomically.
+    pub tx_packets: u64,
+    /// Bytes in the inner frames of those packets.
+    pub tx_bytes: u64,
+    /// Must be zero.
+    pub pad: [u64; 3],
+    /// Packets that the programs decrypted and accepted.
+    pub rx_packets: u64,
+    /// Bytes in the inner frames of those packets.
+    pub rx_bytes: u64,
+    /// Packets that the replay window refused.
+    pub replayed: u64,
+    /// Packets that failed authentication.
+    pub forged: u64,
+    /// Authentic packets that held no valid frame, or one that the peer may not send.
+    pub refused: u64,
+    /// Must be zero.
+    pub more_pad: [u64; 3],
+    /// The SA in use, and room for the next one.
+    pub outbound: [Outbound; 2],
+}
+
+/// Where a peer's ESP packets go, and from where they are expected. It fits in one word, so that
+/// the packet process can change it atomically when it follows a NAT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Destination {
+    /// The peer's IPv4 address.
+    pub address_be: u32,
+    /// The peer's UDP port.
+    pub port_be: u16,
+    /// The UDP port from which this node sends.
+    pub local_port_be: u16,
+}
+
+impl Destination {
+    /// Encodes the value of [`Peer::destination`].
+    #[must_use]
+    pub const fn encode(self) -> u64 {
+        self.address_be as u64 | (self.port_be as u64) << 32 | (self.local_port_be as u64) << 48
+    }
+
+    /// Decodes the value of [`Peer::destination`].
+    #[must_use]
+    pub const fn decode(word: u64) -> Self {
+        Self {
+            address_be: word as u32,
+            port_be: (word >> 32) as u16,
+            local_port_be: (word >> 48) as u16,
+        }
+    }
+}
+
+/// An inbound SA.
+#[repr(C)]
+pub struct Inbound {
+    /// The SPI, or 0 if the entry is not published.
+    pub spi_be: u32,
+    /// The sender's index in [`PEERS`]. That entry stays published for as long as this one.
+    pub peer: u32,
+    /// The id of the keys, or 0 if the entry is erased. Only the packet process reads it.
+    pub id: u64,
+    /// The keys.
+    pub secret: Secret,
+    /// The time (`CLOCK_MONOTONIC`, in nanoseconds) until which the programs leave this SA's
+    /// packets to the packet process, so that they do not overtake a packet that waits there.
+    pub held_until_ns: u64,
+    /// The replay [`window`], which the programs and the packet process share.
+    pub window: [u64; window::WORDS],
+}
+
+/// A replay window that needs no lock (RFC 4303 section 3.4.3, laid out as in RFC 6479).
+///
+/// Sequence numbers form blocks of 32. Each word holds a block's number in its high half, and the
+/// block's bitmap in its low half. A word's block only ever grows, and a receiver changes the word
+/// with one compare-and-swap. So no number is accepted twice, whoever is killed at whichever
+/// instruction. Zeroed memory is an empty window.
+pub mod window {
+    /// The number of words. A packet may lag behind the newest one by 63 blocks at least.
+    pub const WORDS: usize = 64;
+
+    /// The index of the word that records this sequence number.
+    #[must_use]
+    pub const fn index(sequence: u32) -> usize {
+        (sequence >> 5) as usize % WORDS
+    }
+
+    /// Returns the word with `sequence` recorded in it, or 0 if the number must be refused: it was
+    /// received before, it is too old, or it is 0.
+    #[must_use]
+    pub const fn record(word: u64, sequence: u32) -> u64 {
+        let (block, bit) = ((sequence >> 5) as u64, 1_u64 << (sequence & 31));
+        if sequence == 0 || block < word >> 32 {
+            0
+        } else if block > word >> 32 {
+            block << 32 | bit
+        } else if word & bit == 0 {
+            word | bit
+        } else {
+            0
+        }
+    }
+}
+
+const _: () = {
+    assert!(size_of::<Secret>() == 40);
+    assert!(size_of::<Outbound>() == 64);
+    assert!(size_of::<Peer>() == 256);
+    assert!(size_of::<Inbound>() == 576);
+};
