@@ -153,7 +153,15 @@ fn tables(node: u32, kind: Kind) -> Result<Tables> {
             rx.push(RxSa { spi, id, epoch, suite, keys });
         }
         let address = SocketAddr::from(([192, 0, 2, other as u8], 4500));
-        peers.push(Peer { node: number(other)?, address, tx, rx, made: Made::default() });
+        peers.push(Peer {
+            node: number(other)?,
+            address,
+            tx,
+            rx,
+            bpf_tx: None,
+            bpf_rx: Vec::new(),
+            made: Made::default(),
+        });
         if other == RELAY {
             routes.outbound_only = true;
             routes.relays.push(number(other)?);

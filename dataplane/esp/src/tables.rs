@@ -101,6 +101,14 @@ pub struct Peer {
     pub tx: Vec<TxSa>,
     /// The inbound SAs of all generations that are still valid.
     pub rx: Vec<RxSa>,
+    /// The outbound BPF SA, of the same generation as [`Peer::tx`]. Only the BPF programs encrypt
+    /// with it. Its suite is ChaCha20-Poly1305, and no other outbound SA has its slot.
+    #[serde(default)]
+    pub bpf_tx: Option<TxSa>,
+    /// The inbound BPF SAs, at most one for each generation of [`Peer::rx`]. Their suite is
+    /// ChaCha20-Poly1305, and no other inbound SA has their slots.
+    #[serde(default)]
+    pub bpf_rx: Vec<RxSa>,
     /// The keyring's metadata about the outbound keys. Packet processing does not use it.
     pub made: Made,
 }

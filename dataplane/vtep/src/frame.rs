@@ -135,8 +135,15 @@ mod tests {
     fn lookup() -> Lookup {
         let node = |n| NodeNumber::new(n).unwrap_or(NodeNumber::MIN);
         let address = SocketAddr::from(([192, 0, 2, 1], 4500));
-        let peer =
-            |n| Peer { node: node(n), address, tx: vec![], rx: vec![], made: Made::default() };
+        let peer = |n| Peer {
+            node: node(n),
+            address,
+            tx: vec![],
+            rx: vec![],
+            bpf_tx: None,
+            bpf_rx: Vec::new(),
+            made: Made::default(),
+        };
         let endpoint = |(n, offset, vni): (u64, u64, u32)| Endpoint {
             id: EndpointId::new(n * 16 + offset).unwrap_or(EndpointId::MIN),
             vni: Vni::new(vni.into()).unwrap_or(Vni::MIN),

@@ -350,6 +350,8 @@ mod tests {
                 address: ([10, 0, (peer >> 8) as u8, peer as u8], 4500).into(),
                 tx: tx.collect(),
                 rx: rx.collect(),
+                bpf_tx: None,
+                bpf_rx: Vec::new(),
                 made: Made::default(),
             }
         };

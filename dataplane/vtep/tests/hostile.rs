@@ -90,6 +90,8 @@ fn tables(rx: &[&Sa]) -> Tables {
         address: PEER.parse().unwrap(),
         tx: Vec::new(),
         rx: rx.iter().map(|sa| sa.rx.clone()).collect(),
+        bpf_tx: None,
+        bpf_rx: Vec::new(),
         made: Made::default(),
     };
     let endpoints = vec![endpoint(7, 1), endpoint(8, 2)];

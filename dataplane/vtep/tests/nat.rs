@@ -94,6 +94,8 @@ fn tables(peer: SocketAddr) -> Tables {
         address: peer,
         tx: vec![TxSa { spi, id: SaId(1), epoch, suite, keys: keys(1), slot: Slot(40) }],
         rx: vec![RxSa { spi, id: SaId(2), epoch, suite, keys: keys(2) }],
+        bpf_tx: None,
+        bpf_rx: Vec::new(),
         made: Made::default(),
     };
     let endpoints = vec![endpoint(7, 1), endpoint(8, 2)];

@@ -9,7 +9,9 @@ use std::{
 
 use mesh_esp::{
     Peer, SaId, Tables,
-    keys::{Answer, Facts, Failure, Keyring, Output, Request, Settings, Status, Wanted},
+    keys::{
+        Answer, BpfAbility, Facts, Failure, Keyring, Output, Request, Settings, Status, Wanted,
+    },
 };
 use mesh_types::{Encryption, NodeNumber, Revision, whole};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -74,6 +76,9 @@ pub(crate) struct Inputs {
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The cluster's settings.
     pub(crate) settings: watch::Receiver<Arc<persist::Settings>>,
+    /// What this node can do with BPF SAs, or `None` while that is not known. Each change gives
+    /// every pair new keys, so a restarted daemon must not guess.
+    pub(crate) bpf: watch::Receiver<Option<BpfAbility>>,
     /// The tables that an earlier daemon installed, if they are still in use.
     pub(crate) restored: Option<Tables>,
 }
@@ -229,6 +234,9 @@ impl Driver {
         let mut usage_poll = interval(POLL_INTERVAL);
         usage_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            if let Some(ability) = *inputs.bpf.borrow_and_update() {
+                self.keyring.set_bpf(ability);
+            }
             let now = self.clock.now();
             self.keyring.tick(now);
             self.follow(now);
@@ -263,6 +271,7 @@ impl Driver {
                     self.keyring.set_settings(settings(encryption));
                     self.want(inputs.settings.borrow().removed);
                 }
+                Ok(()) = inputs.bpf.changed() => {}
                 _ = usage_poll.tick() => {
                     let install = Arc::clone(&self.install);
                     self.work.spawn(async move { Done::Sent(install.sent().await) });

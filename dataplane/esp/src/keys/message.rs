@@ -31,6 +31,16 @@ impl SealerKind {
     }
 }
 
+/// What a node can do with BPF SAs. A direction of a pair has one if its sender
+/// [`sends`](Self::sends) and its receiver [`receives`](Self::receives).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct BpfAbility {
+    /// The node's BPF programs can encrypt.
+    pub sends: bool,
+    /// The node can decrypt a BPF SA's packets: in its programs, its packet process or XFRM.
+    pub receives: bool,
+}
+
 /// A request from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {

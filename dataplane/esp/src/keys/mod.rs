@@ -38,9 +38,14 @@ use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize;
 
-pub use self::message::{Abilities, Answer, Body, EPOCH_MAX, Request, SealerKind};
+pub use self::message::{Abilities, Answer, Body, BpfAbility, EPOCH_MAX, Request, SealerKind};
 use self::{pair::Pair, slots::Slots};
 use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa};
+
+/// A BPF SA is replaced after this many packets, which is half of its sequence numbers.
+pub const BPF_PACKETS: u64 = 1 << 31;
+/// The packet count that tells [`Keyring::sent`] that an SA has lost its counter or replay window.
+pub const LOST: u64 = u64::MAX;
 
 /// The maximum number of concurrent calls to other nodes. Calls to unreachable peers are slow to
 /// fail, so they have a lower limit of their own.
@@ -172,6 +177,8 @@ pub struct Current {
 struct Own {
     facts: Facts,
     settings: Settings,
+    /// `None` until the caller knows it.
+    bpf: Option<BpfAbility>,
     boot: [u8; 16],
     entropy: Box<dyn Entropy>,
     rx_slots: Slots,
@@ -308,6 +315,7 @@ impl Keyring {
         let own = Own {
             facts,
             settings,
+            bpf: None,
             boot,
             entropy,
             rx_slots: Slots::new(),
@@ -399,6 +407,12 @@ impl Keyring {
         }
     }
 
+    /// Sets what this node can do with BPF SAs. Pairs whose keys were made for another ability get
+    /// new keys. Until the first call, new keys have no BPF SAs and restored keys keep theirs.
+    pub fn set_bpf(&mut self, ability: BpfAbility) {
+        self.own.bpf.replace(ability);
+    }
+
     /// Sets the peers that do not answer over the encrypted path. Their keys are replaced.
     pub fn set_silent(&mut self, now: Duration, silent: &BTreeSet<NodeNumber>) {
         for (node, pair) in &mut self.pairs {
@@ -414,7 +428,9 @@ impl Keyring {
         }
     }
 
-    /// Reports how many packets each SA has sent so far.
+    /// Reports how many packets each SA has carried so far. That covers the outbound SAs, and the
+    /// BPF SAs of both directions. A BPF SA in use leads to new keys once it has reached
+    /// [`BPF_PACKETS`] or is [`LOST`].
     pub fn sent(&mut self, sent: &BTreeMap<SaId, u64>) {
         for pair in self.pairs.values_mut() {
             pair.sent(&self.own, |sa| sent.get(&sa.id).copied().unwrap_or(0));

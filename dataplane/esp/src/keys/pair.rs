@@ -245,6 +245,8 @@ impl Pair {
             address: self.address,
             tx: tx.map(|tx| tx.sas.clone()).unwrap_or_default(),
             rx: self.rx.iter().flat_map(|rx| rx.sas.iter().cloned()).collect(),
+            bpf_tx: None,
+            bpf_rx: Vec::new(),
             made: Made {
                 at_secs: tx.map_or(0, |_| self.since.as_secs()),
                 revision: tx.map_or(Revision::MIN, |tx| tx.revision),

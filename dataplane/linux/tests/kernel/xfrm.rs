@@ -102,6 +102,8 @@ pub(crate) fn tables(
             suite,
             keys: keys(*other, own, *n),
         })),
+        bpf_tx: None,
+        bpf_rx: Vec::new(),
         made: Made::default(),
     };
     let of = |number| Endpoint { id: endpoint(number), vni: vni(VNI), node: node(number) };

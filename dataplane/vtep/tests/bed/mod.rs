@@ -180,6 +180,8 @@ impl Bed {
                         keys: key(1 - node, queue, generation),
                     })
                     .collect(),
+                bpf_tx: None,
+                bpf_rx: Vec::new(),
                 made: Made::default(),
             }],
             endpoints: [0, 1]

@@ -65,6 +65,8 @@ fn tables(own: u8) -> Tables {
             .map(|queue| sa(node, own, queue))
             .map(|TxSa { spi, id, epoch, suite, keys, .. }| RxSa { spi, id, epoch, suite, keys })
             .collect(),
+        bpf_tx: None,
+        bpf_rx: Vec::new(),
         made: Made::default(),
     };
     let endpoint = |node: u8| Endpoint {

@@ -197,7 +197,8 @@ impl Sealed {
             let (how, queues) = sealer.ability();
             let facts = esp::Facts { node: facts.node, queues, backend: how, aes: keys::has_aes() };
             let restored = sealer.tables();
-            let inputs = keys::Inputs { view, silent, reached, settings, restored };
+            let (_, bpf) = watch::channel(None);
+            let inputs = keys::Inputs { view, silent, reached, settings, bpf, restored };
             let installs = Installs { sealer: Arc::clone(sealer), asks: installs };
             has_keys.send_replace(Some(keys::start(facts, inputs, client, Arc::new(installs))));
         };

@@ -49,6 +49,8 @@ fn peer(number: u64, tx: Option<u64>, rx: &[u64]) -> Peer {
             suite,
             keys: keys(number, *n),
         })),
+        bpf_tx: None,
+        bpf_rx: Vec::new(),
         made: Made::default(),
     }
 }
