@@ -175,6 +175,20 @@ pub struct Options {
         value_name = "BACKEND"
     )]
     pub encryption_backend: SealerChoice,
+    /// Encrypt and decrypt single packets in the BPF programs, which shortens requests. If false,
+    /// the packet process takes all packets.
+    #[arg(
+        long,
+        env = "MESH_ENCRYPT_IN_BPF",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = true,
+        value_parser = BoolishValueParser::new(),
+        value_name = "BOOL"
+    )]
+    pub encrypt_in_bpf: bool,
     /// Connection tracking entries for established flows, up to two per flow (1M entries cost about
     /// 200 MiB).
     #[arg(

@@ -78,6 +78,73 @@ pub struct PathReport {
     /// Bytes of those packets, counted as ESP packets.
     #[serde(default)]
     pub forwarded_bytes: u64,
+    /// The share of the BPF path.
+    #[serde(default)]
+    pub bpf: BpfReport,
+}
+
+/// The BPF path from the reporting node to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BpfReport {
+    /// Whether single packets take it.
+    pub state: BpfState,
+    /// Those of the sent packets that the BPF programs encrypted.
+    pub tx_packets: u64,
+    /// Those of the received packets that the BPF programs decrypted.
+    pub rx_packets: u64,
+}
+
+/// Whether single packets to a peer take the BPF path, or else why not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum BpfState {
+    /// They take it.
+    On,
+    /// The node's release has no BPF path.
+    #[default]
+    OldRelease,
+    /// The node has `encrypt_in_bpf = false`.
+    Off,
+    /// The node's kernel refused the programs.
+    Refused,
+    /// The node encrypts with the kernel backend.
+    KernelBackend,
+    /// The underlay is IPv6.
+    Ipv6,
+    /// The cluster's cipher is set to AES.
+    AesNamed,
+    /// The packets go through a relay.
+    Relayed,
+    /// The pair has no keys.
+    NoKeys,
+    /// The peer accepts no BPF SA: its release is older, or its own BPF path is off.
+    Peer,
+    /// The probes of the BPF path get no answer.
+    Unanswered,
+    /// A reason of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl BpfState {
+    /// The name that users see.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::On => "on",
+            Self::OldRelease => "old_release",
+            Self::Off => "off",
+            Self::Refused => "refused",
+            Self::KernelBackend => "kernel_backend",
+            Self::Ipv6 => "ipv6",
+            Self::AesNamed => "aes_named",
+            Self::Relayed => "relayed",
+            Self::NoKeys => "no_keys",
+            Self::Peer => "peer_lacks_it",
+            Self::Unanswered => "unanswered",
+            Self::Other => "other",
+        }
+    }
 }
 
 /// The way that encrypted packets take to a peer.

@@ -26,7 +26,7 @@ metrics! {
     OVERLAY_PACKETS = Counter "mesh_overlay_packets_total" ["path"]
         "Packets that the BPF programs forwarded, by path";
     OVERLAY_DROPS = Counter "mesh_overlay_drops_total" ["reason"]
-        "Dropped packets, by reason: `esp_*` in the packet process, the others in the BPF programs";
+        "Dropped packets, by reason: `esp_*` in encryption, the others in forwarding";
     OVERLAY_EVENTS = Counter "mesh_overlay_events_total" ["event"]
         "Other counters of the BPF programs: local answers, ICMP errors, packets to and from the \
          sealed link";
@@ -52,6 +52,11 @@ metrics! {
         "The largest packet of a task that was seen to pass to that node";
     SEALED_ROUND_TRIP = Gauge "mesh_encrypted_round_trip_seconds" ["peer"]
         "Round-trip time of the last probe to that node";
+    BPF_PATH = Gauge "mesh_encrypted_bpf_path" ["peer", "state"]
+        "Always 1; `state` is `on` while single packets to that node take the BPF path, or else \
+         says why they do not";
+    BPF_PACKETS = Counter "mesh_encrypted_bpf_packets_total" ["peer", "direction"]
+        "Those of `mesh_encrypted_packets_total` that the BPF programs encrypted or decrypted";
     RELAY = Gauge "mesh_encrypted_relay" ["peer"]
         "For a peer that needs a relay: the number of the relay, or 0 if none reaches it";
     RELAY_PACKETS = Counter "mesh_relay_packets_total" ["peer"]

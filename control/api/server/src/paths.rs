@@ -108,6 +108,9 @@ fn path(report: PathReport) -> api::NetworkPath {
         relay,
         forwarded_packets: report.forwarded_packets,
         forwarded_bytes: report.forwarded_bytes,
+        bpf_path: report.bpf.state.name().into(),
+        bpf_sent_packets: report.bpf.tx_packets,
+        bpf_received_packets: report.bpf.rx_packets,
     }
 }
 
@@ -157,7 +160,7 @@ pub(super) fn security_option(info: &api::EncryptionInfo) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::{Epoch, NodeNumber, Suite};
+    use mesh_types::{Epoch, NodeNumber, Suite, path::BpfReport};
 
     use super::*;
 
@@ -183,6 +186,7 @@ mod tests {
             route: PathRoute::Direct,
             forwarded_packets: 0,
             forwarded_bytes: 0,
+            bpf: BpfReport::default(),
         }
     }
 

@@ -182,6 +182,16 @@ pub struct NetworkPath {
     pub forwarded_packets: u64,
     /// Bytes of those packets.
     pub forwarded_bytes: u64,
+    /// `on` if single packets take the BPF path, or else why not, such as `off` or `relayed`; empty
+    /// in the answer of a daemon that knows no BPF path.
+    #[serde(rename = "BPFPath")]
+    pub bpf_path: String,
+    /// Those of the sent packets that took the BPF path.
+    #[serde(rename = "BPFSentPackets")]
+    pub bpf_sent_packets: u64,
+    /// Those of the received packets that took the BPF path.
+    #[serde(rename = "BPFReceivedPackets")]
+    pub bpf_received_packets: u64,
 }
 
 /// How a node encrypts: all its traffic in `GET /info`, one network in `GET /networks/{id}`.

@@ -623,6 +623,7 @@ impl NodeApi for Fake {
             state: PathState::Silent("large packets are lost".into()),
             route: PathRoute::Relayed { number: NodeNumber::MAX, name: "m9".into() },
             forwarded_packets: 4,
+            bpf: mesh_types::path::BpfReport::default(),
             forwarded_bytes: 400,
         };
         let (backend, mtu) = ("user".to_owned(), Mtu::new(1408).ok());

@@ -145,6 +145,7 @@ impl Known<'_> {
             },
             forwarded_packets: usage.forwarded_packets,
             forwarded_bytes: usage.forwarded_bytes,
+            bpf: mesh_types::path::BpfReport::default(),
         })
     }
 
