@@ -189,6 +189,64 @@ pub mod window {
     }
 }
 
+/// The length of the longest inner frame that the programs encrypt or decrypt, in bytes.
+pub const FRAME_MAX: usize = 1514;
+
+/// The packet format of [`prog::CIPHER_TEST`](crate::prog::CIPHER_TEST), which runs
+/// ChaCha20-Poly1305 (RFC 8439) under `BPF_PROG_TEST_RUN`, whatever the value of [`ENABLED`].
+///
+/// | offset | bytes | field |
+/// |---|---|---|
+/// | 0 | 15 | zeros, because the kernel wants an Ethernet header |
+/// | 15 | 1 | [`ENCRYPT`](cipher_test::ENCRYPT) or [`DECRYPT`](cipher_test::DECRYPT) |
+/// | 16 | 32 | the key |
+/// | 48 | 12 | the nonce |
+/// | 60 | 2 | the length of the additional data, in network order |
+/// | 62 | 2 | the length of the text, in network order |
+/// | 64 | 16 | the tag: an output of encryption, and an input of decryption |
+/// | 80 | | the additional data, and directly after it the text |
+///
+/// The program replaces the text in place. Either length may be 0.
+///
+/// It calls the same functions as the attached programs. None of them is inlined, and the symbol of
+/// each contains [`SYMBOL`](cipher_test::SYMBOL). `ebpf/README.md` lists their conditional jumps.
+pub mod cipher_test {
+    /// The offset of the direction.
+    pub const DIRECTION: usize = 15;
+    /// The offset of the key.
+    pub const KEY: usize = 16;
+    /// The offset of the nonce.
+    pub const NONCE: usize = 48;
+    /// The offset of the additional data's length.
+    pub const AAD_LEN: usize = 60;
+    /// The offset of the text's length.
+    pub const TEXT_LEN: usize = 62;
+    /// The offset of the tag.
+    pub const TAG: usize = 64;
+    /// The offset of the additional data.
+    pub const AAD: usize = 80;
+
+    /// The most bytes of additional data.
+    pub const AAD_MAX: usize = 528;
+    /// The most bytes of text.
+    pub const TEXT_MAX: usize = 1536;
+
+    /// Direction: encrypt the text and write the tag.
+    pub const ENCRYPT: u8 = 0;
+    /// Direction: check the tag, and then decrypt the text.
+    pub const DECRYPT: u8 = 1;
+
+    /// Return value: the packet holds the result.
+    pub const DONE: u32 = 0;
+    /// Return value: the tag is wrong, and the packet is unchanged.
+    pub const FORGED: u32 = 1;
+    /// Return value: the direction or a length is invalid, and the packet is unchanged.
+    pub const MALFORMED: u32 = 2;
+
+    /// Part of the mangled symbol of every cipher function, and of no other function.
+    pub const SYMBOL: &str = "aead_";
+}
+
 const _: () = {
     assert!(size_of::<Secret>() == 40);
     assert!(size_of::<Outbound>() == 64);

@@ -488,6 +488,11 @@ pub mod prog {
     pub const FROM_SEALED: &str = "from_sealed";
     /// Egress of the encrypted link, if it is a VXLAN device: sets the tunnel key of probes.
     pub const TO_SEALED: &str = "to_sealed";
+    /// Egress of the encrypted link, if it is a TAP: encrypts single packets (the
+    /// [BPF path](super::esp)), and passes all others to the packet process.
+    pub const TO_TAP: &str = "to_tap";
+    /// Never attached: [tests](super::esp::cipher_test) run the cipher through it.
+    pub const CIPHER_TEST: &str = "cipher_test";
     /// Egress of the underlay link: records host flows whose source port is published. With kernel
     /// encryption it also drops packets that should have been encrypted.
     pub const TO_UPLINK: &str = "to_uplink";
@@ -570,6 +575,13 @@ counters! {
     FromSealed = 15, "from_sealed";
     /// Packets to published ports that were replies to the host or to a masqueraded task.
     HostAnswer = 16, "host_answer";
+    /// Packets that the programs encrypted and sent.
+    BpfEncrypted = 17, "bpf_encrypted";
+    /// Packets that the programs decrypted and accepted. A trace shows it in the event of
+    /// `from_sealed`, because no filter matches a packet while it is encrypted.
+    BpfDecrypted = 18, "bpf_decrypted";
+    /// Frames that [`prog::TO_TAP`] left to the packet process.
+    ToProcess = 19, "to_process";
     /// The packet is truncated or has an invalid header.
     DropMalformed = 32, "malformed";
     /// Source MAC is not the endpoint's.
@@ -624,6 +636,17 @@ counters! {
     DropClearPort = 57, "clear_4790";
     /// A TCP segment of a connection that no backend has any more. Its sender gets a reset.
     DropBackendGone = 58, "backend_gone";
+    /// The replay window refused an ESP packet. The packet process has a counter of the same name
+    /// for this reason and for the next four, and users see the sum.
+    DropEspReplay = 59, "esp_replay";
+    /// An ESP packet failed authentication.
+    DropEspForged = 60, "esp_forged";
+    /// An authentic ESP packet held no VXLAN frame.
+    DropEspInner = 61, "esp_inner";
+    /// An authentic frame came from an endpoint or a network that is not its sender's.
+    DropEspNotPeers = 62, "esp_not_peers";
+    /// An authentic frame was for nobody on this node.
+    DropEspNotHere = 63, "esp_not_here";
 }
 
 impl Counter {

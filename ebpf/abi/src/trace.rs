@@ -82,6 +82,8 @@ pub const AT_TO_BARE: u32 = 8;
 pub const AT_HOST_LO: u32 = 9;
 /// `from_ipvs`.
 pub const AT_FROM_IPVS: u32 = 10;
+/// `to_tap`. If it encrypts the packet, [`Event::after`] describes the ESP packet.
+pub const AT_TO_TAP: u32 = 11;
 
 /// The header fields that a trace records, never the payload. For a tunnel packet they describe the
 /// inner packet.

@@ -90,6 +90,22 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             "use another port; if a node sent it, see who removes that node's XFRM policies",
         ),
         Counter::DropProbe => ("it is a malformed probe, or names the wrong node", STALE),
+        Counter::DropEspReplay => (
+            "it is an encrypted packet that came twice or too late",
+            "look for duplication or heavy reordering in the underlay",
+        ),
+        Counter::DropEspForged => (
+            "it is an encrypted packet that failed authentication",
+            "look for a device in the underlay that changes packets, or for a forger",
+        ),
+        Counter::DropEspInner => (
+            "it is authentic, but holds no VXLAN frame",
+            "see which release the sending node runs: `meshctl node ls`",
+        ),
+        Counter::DropEspNotPeers => {
+            ("it is authentic, but from an endpoint or network that is not its sender's", STALE)
+        }
+        Counter::DropEspNotHere => ("it is authentic, but for nobody on that node", STALE),
         Counter::DropFlowTable => (
             "connection tracking could not take a new flow",
             "raise `conntrack_entries` in that node's meshd.toml",
