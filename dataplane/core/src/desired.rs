@@ -131,6 +131,8 @@ pub struct Options {
     pub esp_port: u16,
     /// Whether packets are encapsulated and decapsulated by the VXLAN device.
     pub via_device: bool,
+    /// Whether the programs encrypt single packets in place of the packet process.
+    pub encrypt_in_bpf: bool,
     /// Whether the kernel needs `bpf_skb_change_type` before `redirect_peer`.
     pub change_type: bool,
     /// Whether the kernel supports routing rules and multiple routing tables.
@@ -320,7 +322,11 @@ impl Builder<'_> {
                 if *mtu >= Mtu::MIN {
                     self.sysctl(Ns::Node, None, path, "1");
                 }
-                LinkRef::Index(*ifindex)
+                let link = LinkRef::Index(*ifindex);
+                if self.input.options.encrypt_in_bpf {
+                    self.hook(Hook::ToTap(*ifindex), link);
+                }
+                link
             }
             SealedKind::Vxlan => {
                 let link = LinkRef::Vxlan(Tunnel::Sealed);

@@ -129,6 +129,9 @@ pub enum Hook {
     FromSealed,
     /// Egress of the encrypted link, if that link is our VXLAN device.
     ToSealed,
+    /// Egress of the encrypted link, by its kernel index, if that link is the TAP and the BPF path
+    /// is on.
+    ToTap(u32),
     /// Ingress of the link to IPVS.
     FromIpvs,
     /// Egress of a task's `lo`.
@@ -718,6 +721,7 @@ impl fmt::Display for Key {
             Self::Hook(Hook::FromVxlan) => write!(f, "program from_vxlan"),
             Self::Hook(Hook::FromSealed) => write!(f, "program from_sealed"),
             Self::Hook(Hook::ToSealed) => write!(f, "program to_sealed"),
+            Self::Hook(Hook::ToTap(index)) => write!(f, "program to_tap on link {index}"),
             Self::Hook(Hook::TaskLo(ns)) => write!(f, "program task_lo in {ns}"),
             Self::Hook(Hook::ToFixedMac(endpoint)) => {
                 write!(f, "program to_fixed_mac of endpoint {endpoint}")

@@ -218,6 +218,7 @@ impl World {
                 vxlan_port: 4789,
                 esp_port: 4500,
                 via_device: false,
+                encrypt_in_bpf: true,
                 change_type: true,
                 policy_routing: true,
                 gateway_range: "172.30.0.1/20".parse().unwrap(),
@@ -713,6 +714,9 @@ proptest! {
             let device = world.sealed == Some(SealedKind::Vxlan);
             if matches!(key, Key::Hook(Hook::ToSealed)) {
                 prop_assert!(device);
+            }
+            if matches!(key, Key::Hook(Hook::ToTap(_))) {
+                prop_assert!(matches!(world.sealed, Some(SealedKind::Tap { .. })));
             }
             prop_assert!(want.objects.contains_key(&Key::Hook(Hook::ToUplink)));
         }

@@ -344,7 +344,9 @@ impl Apply<'_> {
             (Hook::FromVxlan, _) => LinkRef::Vxlan(Tunnel::Clear),
             (Hook::ToSealed, _) => LinkRef::Vxlan(Tunnel::Sealed),
             (Hook::FromLink(index) | Hook::ToLink(index), _) => LinkRef::Index(index),
-            (Hook::FromBare(index) | Hook::ToBare(index), _) => LinkRef::Index(index),
+            (Hook::FromBare(index) | Hook::ToBare(index) | Hook::ToTap(index), _) => {
+                LinkRef::Index(index)
+            }
             (_, Value::Hook(Program::Current(link))) => *link,
             (Hook::TaskLo(_) | Hook::HostLo, _) => LinkRef::Index(LOOPBACK_IFINDEX),
             _ => LinkRef::Index(0),

@@ -6,29 +6,31 @@
 //! tasks use clsact filters instead. A filter is recognised by its priority and handle, and is
 //! replaced in one request.
 
+mod esp_maps;
 mod migration;
+mod object;
 mod pins;
 
 use std::{
     collections::BTreeMap,
     fs, io,
-    os::fd::{AsFd, BorrowedFd},
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
 };
 
-use aya::{
-    Ebpf, EbpfLoader,
-    programs::{CgroupSockAddr, ProgramError, SchedClassifier},
-};
+use aya::Ebpf;
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{
-    Counter, Flow, FlowKey, Load, NETNS, map, prog,
-    trace::{EVENTS, TRACING},
-};
+use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, map, prog};
 
-use self::{migration::Migration, pins::Pins};
+pub use self::esp_maps::BpfPath;
+use self::{
+    esp_maps::EspMaps,
+    migration::Migration,
+    object::{LoadError, ProgramIds, Variant, load_program, with_fallback},
+    pins::Pins,
+};
 pub(crate) use self::{migration::Source, pins::remove_all as remove_pins};
 use crate::{
     bpf_sys::{self, RawMap, SharedArray, TCX_EGRESS, TCX_INGRESS, TcxInfo},
@@ -39,9 +41,6 @@ use crate::{
     rtnl,
     trace::{self, Traced},
 };
-
-/// The programs, prebuilt by `cargo xtask ebpf`.
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../ebpf/mesh.bpf.o");
 
 /// The capacity of each map, in entries. Each one limits what the node can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +72,10 @@ impl Default for MapSizes {
 pub(crate) struct Bpf {
     /// Keeps programs and maps open.
     ebpf: Ebpf,
-    ids: BTreeMap<&'static str, u32>,
+    ids: ProgramIds,
+    path: BpfPath,
+    /// The maps that hold keys, while the BPF path is on.
+    esp: Option<EspMaps>,
     maps: BTreeMap<MapId, Mirrored>,
     pub(crate) maglev: SharedArray,
     /// All versions of `COUNTERS`. Adding an earlier one's values to the current one would race
@@ -94,6 +96,14 @@ pub(crate) struct Bpf {
     traced: Option<Traced>,
     /// Whether another copy of the programs belongs at the hooks, and no round has swapped all yet.
     pub(crate) swapping: bool,
+}
+
+/// A copy of the programs that is about to take the place of the one in use.
+struct Replacement {
+    ebpf: Ebpf,
+    ids: ProgramIds,
+    unguarded: Option<String>,
+    path: BpfPath,
 }
 
 impl std::fmt::Debug for Bpf {
@@ -120,21 +130,10 @@ const NOT_CARRIED: [&str; 3] = [map::COUNTERS, map::FLOWS, map::FLOWS_NEW];
 /// Those of the others that the programs write.
 const WRITTEN_BY_PROGRAMS: [&str; 3] = [map::VIP_CLIENTS, map::TURNS, map::LOADS];
 
-/// The names of all pinned maps.
+/// The names of the pinned maps, apart from [those of the BPF path](esp_maps).
 fn pinned_maps() -> impl Iterator<Item = &'static str> {
     MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS)
 }
-
-/// The programs that every node needs. The others are loaded when a link first needs them, because
-/// they account for a third of the verifier's time.
-const PROGRAMS: [&str; 6] = [
-    prog::FROM_TASK,
-    prog::FROM_UPLINK,
-    prog::TO_UPLINK,
-    prog::FROM_VXLAN,
-    prog::TASK_LO,
-    prog::HOST_LO,
-];
 
 /// The programs that run when a process on this host binds a socket, with their attach types.
 const GUARDS: [(&str, u32); 2] =
@@ -143,20 +142,40 @@ const GUARDS: [(&str, u32); 2] =
 impl Bpf {
     /// Loads the object, reusing any maps that are already pinned. A map of a new version gets the
     /// entries of the earlier one, except that flows [migrate](migration) later.
-    pub(crate) fn load(pin_dir: &Path, sizes: &MapSizes, tcx: bool) -> Result<Self, OpenError> {
+    pub(crate) fn load(
+        pin_dir: &Path,
+        sizes: &MapSizes,
+        tcx: bool,
+        encrypt: bool,
+    ) -> Result<Self, OpenError> {
+        let path = if encrypt { BpfPath::On } else { BpfPath::Off };
+        let mut bpf = with_fallback(path, |path| Self::load_with(pin_dir, sizes, tcx, path))?;
+        bpf.release_unused_keys()?;
+        Ok(bpf)
+    }
+
+    fn load_with(
+        pin_dir: &Path,
+        sizes: &MapSizes,
+        tcx: bool,
+        path: BpfPath,
+    ) -> Result<Self, LoadError> {
         let (links, path_of) = (pins::links(pin_dir), |name| pins::path(pin_dir, name));
         let io = |what: &str, path: &Path| {
             let what = format!("cannot {what} {}", path.display());
             move |source| OpenError::Io { what, source }
         };
-        let directories = pinned_maps().filter_map(|name| Some(path_of(name).parent()?.to_owned()));
+        let names = pinned_maps().chain(esp_maps::NAMES);
+        let directories = names.filter_map(|name| Some(path_of(name).parent()?.to_owned()));
         for path in directories.chain([links.clone()]) {
             fs::create_dir_all(&path).map_err(io("create", &path))?;
         }
         let source = Source::find(pin_dir);
         let flows = source.as_ref().map_or(sizes.flows, |old| old.capacity.max(sizes.flows));
         let sizes = MapSizes { flows, ..*sizes };
-        let mut ebpf = load_object(pin_dir, &sizes, source.as_ref(), false)?;
+        let mut variant = Variant::usual(pin_dir, sizes, &path);
+        variant.migration.clone_from(&source);
+        let mut ebpf = variant.open()?;
         let open = |name, sizes| open_map(&path_of(name), sizes);
         let mut maps = BTreeMap::new();
         for id in MapId::ALL {
@@ -168,6 +187,8 @@ impl Bpf {
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
         let maglev = shared(&path_of(map::MAGLEV))?;
         let mut held: Vec<_> = pinned_maps().map(|name| (name, path_of(name))).collect();
+        let esp = (path == BpfPath::On).then(|| EspMaps::open(pin_dir)).transpose()?;
+        held.extend(esp_maps::pins(pin_dir).filter(|_| esp.is_some()));
         for (version, earlier) in pins::earlier(pin_dir, map::COUNTERS) {
             if earlier.sizes() == counters[0].sizes() {
                 held.push((map::COUNTERS, pins::path_at(pin_dir, map::COUNTERS, version)));
@@ -187,10 +208,12 @@ impl Bpf {
         let migration = migration.map_err(io("open the earlier flow tables in", pin_dir))?;
         // The programs load after the map layouts are checked, because the verifier's message about
         // a mismatch would be less clear.
-        let (ids, unguarded) = load_programs(&mut ebpf)?;
+        let (ids, unguarded) = variant.load_programs(&mut ebpf)?;
         Ok(Self {
             ebpf,
             ids,
+            path,
+            esp,
             maps,
             maglev,
             counters,
@@ -221,39 +244,96 @@ impl Bpf {
     /// Takes the next step of a migration. Returns whether that was the last one, after which the
     /// usual programs belong at the hooks.
     pub(crate) fn migrate(&mut self) -> Result<bool, OpenError> {
-        let failed = |what: &'static str| move |source| OpenError::Io { what: what.into(), source };
         let Some(migration) = &mut self.migration else { return Ok(false) };
         if !migration.advance().map_err(failed("cannot copy them"))? {
             return Ok(false);
         }
-        let mut ebpf = load_object(&self.pins.directory, &self.sizes, None, false)?;
-        // In the place of a missing pin, these programs would have a new, empty map.
-        if !self.pins.restore().map_err(failed("cannot pin the maps"))?.is_empty() {
+        let source = migration.source.clone();
+        let Some(copy) = with_fallback(self.path.clone(), |path| self.load_copy(None, path))?
+        else {
             return Ok(false);
-        }
-        let (ids, unguarded) = load_programs(&mut ebpf)?;
-        for (_, path) in migration.source.pins() {
+        };
+        for (_, path) in source.pins() {
             self.pins.release(path).map_err(failed("cannot unpin those"))?;
         }
-        (self.ebpf, self.ids, self.unguarded) = (ebpf, ids, unguarded);
-        (self.migration, self.swapping) = (None, true);
+        self.migration = None;
+        self.replace_programs(copy)?;
         Ok(true)
     }
 
+    /// Loads another copy of the programs over the maps in use. Returns `None` if a pin was
+    /// missing, because that copy would have a new, empty map in its place.
+    fn load_copy(
+        &self,
+        migration: Option<Source>,
+        path: BpfPath,
+    ) -> Result<Option<Replacement>, LoadError> {
+        let mut variant = Variant::usual(&self.pins.directory, self.sizes, &path);
+        variant.migration = migration;
+        let mut ebpf = variant.open()?;
+        if !self.pins.restore().map_err(failed("cannot pin the maps"))?.is_empty() {
+            return Ok(None);
+        }
+        let (ids, unguarded) = variant.load_programs(&mut ebpf)?;
+        Ok(Some(Replacement { ebpf, ids, unguarded, path }))
+    }
+
+    /// Makes these programs the ones that belong at the hooks.
+    fn replace_programs(&mut self, copy: Replacement) -> Result<(), OpenError> {
+        let Replacement { ebpf, ids, unguarded, path } = copy;
+        (self.ebpf, self.ids, self.unguarded, self.path) = (ebpf, ids, unguarded, path);
+        self.swapping = true;
+        self.release_unused_keys()
+    }
+
+    /// Unpins the maps of the BPF path unless it is on. The kernel frees them once the packet
+    /// process and the programs that are still attached have let go of them.
+    fn release_unused_keys(&mut self) -> Result<(), OpenError> {
+        if self.path == BpfPath::On {
+            return Ok(());
+        }
+        self.esp = None;
+        let pin_dir = self.pins.directory.clone();
+        for (_, path) in esp_maps::pins(&pin_dir) {
+            self.pins.release(&path).map_err(failed("cannot unpin the maps of the BPF path"))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn path(&self) -> &BpfPath {
+        &self.path
+    }
+
+    /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND`, if the BPF path is on.
+    pub(crate) fn esp_maps(&self) -> Option<(OwnedFd, OwnedFd)> {
+        self.esp.as_ref()?.duplicate().ok()
+    }
+
     /// Returns a closure that loads a traced copy of the loaded programs. Any thread may run it.
+    ///
+    /// If the kernel refuses that copy with the cipher, the packet process decrypts everything
+    /// while the trace runs, and the usual `to_tap` stays attached.
     pub(crate) fn load_traced(&self) -> impl FnOnce() -> Result<Traced, OpenError> + Send + use<> {
         let names = trace::PROGRAMS.iter().map(|(_, name, _)| *name);
         let names: Vec<_> = names.filter(|name| self.ids.contains_key(name)).collect();
-        let (pin_dir, sizes) = (self.pins.directory.clone(), self.sizes);
-        let source = self.migration.as_ref().map(|migration| migration.source.clone());
+        let mut variant = Variant::usual(&self.pins.directory, self.sizes, &self.path);
+        (variant.migration, variant.traced) = (self.migration_source(), true);
+        let path = self.path.clone();
         move || {
-            let mut ebpf = load_object(&pin_dir, &sizes, source.as_ref(), true)?;
-            let mut ids = BTreeMap::new();
-            for name in names {
-                ids.insert(name, load_program(&mut ebpf, name)?);
-            }
-            Ok(Traced { ebpf, ids, source })
+            with_fallback(path, |path| {
+                let mut variant = variant.clone();
+                variant.cipher = path == BpfPath::On;
+                let (mut ebpf, mut ids) = (variant.open()?, BTreeMap::new());
+                for name in names.iter().filter(|name| variant.cipher || **name != prog::TO_TAP) {
+                    ids.insert(*name, load_program(&mut ebpf, name)?);
+                }
+                Ok(Traced { ebpf, ids, source: variant.migration })
+            })
         }
+    }
+
+    fn migration_source(&self) -> Option<Source> {
+        self.migration.as_ref().map(|migration| migration.source.clone())
     }
 
     /// Selects the copy of the programs that belongs at the hooks from now on.
@@ -280,17 +360,31 @@ impl Bpf {
     }
 
     /// Returns the copy (normal or traced) that provides this program, and its program ids.
-    fn copy_for(&self, name: &str) -> (&Ebpf, &BTreeMap<&'static str, u32>) {
+    fn copy_for(&self, name: &str) -> (&Ebpf, &ProgramIds) {
         let traced = self.traced.as_ref().filter(|traced| traced.ids.contains_key(name));
         traced.map_or((&self.ebpf, &self.ids), |traced| (&traced.ebpf, &traced.ids))
     }
 
-    /// Loads the hook's program, unless it is already loaded.
+    /// Loads the hook's program, unless it is already loaded. If the kernel refuses the cipher in
+    /// it, all programs are replaced by those without the BPF path.
     pub(crate) fn load_for(&mut self, hook: Hook) -> Result<(), OpenError> {
         let name = program_of(hook);
-        if !self.ids.contains_key(name) {
-            self.ids.insert(name, load_program(&mut self.ebpf, name)?);
+        if self.ids.contains_key(name) {
+            return Ok(());
         }
+        let id = match load_program(&mut self.ebpf, name) {
+            Ok(id) => id,
+            Err(refusal) if self.path == BpfPath::On && name == prog::FROM_BARE => {
+                let copy =
+                    self.load_copy(self.migration_source(), BpfPath::Refused(refusal.summary));
+                let mut copy = copy.map_err(|failure| failure.error)?.ok_or(refusal.error)?;
+                let id = load_program(&mut copy.ebpf, name).map_err(|failure| failure.error)?;
+                self.replace_programs(copy)?;
+                id
+            }
+            Err(failure) => return Err(failure.error),
+        };
+        self.ids.insert(name, id);
         Ok(())
     }
 
@@ -363,15 +457,12 @@ impl Bpf {
     /// Lists the pinned tcx links. The info is all zeros for a pin that is not a tcx link.
     pub(crate) fn pinned(&self) -> io::Result<Vec<(Hook, TcxInfo)>> {
         let mut found = Vec::new();
-        let entries = match fs::read_dir(&self.links) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            let Some(hook) = entry.file_name().to_str().and_then(hook_named) else { continue };
+        let newer = pins::list(&pins::newer_links(&self.pins.directory))?;
+        for path in pins::list(&self.links)?.into_iter().chain(newer) {
+            let hook = path.file_name().and_then(|name| hook_named(name.to_str()?));
+            let Some(hook) = hook.filter(|hook| self.pin_of(*hook) == path) else { continue };
             // A file that is not a BPF object still occupies the name, so it is listed as stale.
-            let Ok(link) = bpf_sys::open_pin(&entry.path()) else {
+            let Ok(link) = bpf_sys::open_pin(&path) else {
                 found.push((hook, TcxInfo::default()));
                 continue;
             };
@@ -397,8 +488,16 @@ impl Bpf {
         self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_) | Hook::ToFixedMac(_))
     }
 
+    /// Where the hook's tcx link is pinned.
+    fn pin_of(&self, hook: Hook) -> PathBuf {
+        match hook {
+            Hook::ToTap(_) => pins::newer_links(&self.pins.directory).join(name_of(hook)),
+            _ => self.links.join(name_of(hook)),
+        }
+    }
+
     fn unpin(&self, hook: Hook) -> io::Result<()> {
-        match fs::remove_file(self.links.join(name_of(hook))) {
+        match fs::remove_file(self.pin_of(hook)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -413,7 +512,7 @@ impl Bpf {
         ifindex: u32,
     ) -> Result<(), OpError> {
         let program = self.program(hook)?;
-        let path = self.links.join(name_of(hook));
+        let path = self.pin_of(hook);
         // An existing tcx link is reused even where this release would use a filter, because
         // removing the link also waits for a grace period.
         if let Ok(link) = bpf_sys::open_pin(&path) {
@@ -483,87 +582,16 @@ impl Bpf {
     }
 }
 
+fn failed(what: &'static str) -> impl FnOnce(io::Error) -> OpenError {
+    move |source| OpenError::Io { what: what.into(), source }
+}
+
 /// Finds the mount point of the cgroup v2 root.
 fn cgroup_root() -> io::Result<PathBuf> {
     let mounts = procfs::process::Process::myself().and_then(|own| own.mountinfo());
     let mounts = mounts.map_err(io::Error::other)?;
     let root = mounts.into_iter().find(|mount| mount.fs_type == "cgroup2" && mount.root == "/");
     root.map(|mount| mount.mount_point).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
-}
-
-fn load_object(
-    pin_dir: &Path,
-    sizes: &MapSizes,
-    migration: Option<&Source>,
-    traced: bool,
-) -> Result<Ebpf, OpenError> {
-    let own = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
-        what: "cannot tell this network namespace from others".to_owned(),
-        source,
-    })?;
-    let mut loader = EbpfLoader::new();
-    loader.override_global(NETNS, &own, true);
-    if traced {
-        loader.override_global(TRACING, &1u64, true).map_max_entries(EVENTS, trace::EVENTS_MAX);
-    }
-    for name in pinned_maps() {
-        loader.map_pin_path(name, pins::path(pin_dir, name));
-    }
-    if let Some(source) = migration {
-        source.configure(&mut loader, sizes);
-    }
-    for (name, size) in [
-        (map::ADDRESSES, sizes.endpoints.saturating_add(sizes.services)),
-        (map::ENDPOINTS, sizes.endpoints),
-        (map::LOADS, sizes.endpoints),
-        (map::EXPIRED, sizes.endpoints),
-        (map::SERVICES, sizes.services),
-        (map::PUBLISHED, sizes.services),
-        (map::MAGLEV, sizes.maglev),
-        (map::FLOWS, sizes.flows),
-        (map::FLOWS_NEW, sizes.flows_new),
-    ] {
-        loader.map_max_entries(name, size.max(1));
-    }
-    loader.load(OBJECT).map_err(|error| OpenError::Load(mesh_types::with_sources(&error)))
-}
-
-/// The ids of loaded programs, by name.
-type ProgramIds = BTreeMap<&'static str, u32>;
-
-/// Loads [`PROGRAMS`] and [`GUARDS`]. Also returns why the kernel rejected a guard, if it did.
-fn load_programs(ebpf: &mut Ebpf) -> Result<(ProgramIds, Option<String>), OpenError> {
-    let (mut ids, mut unguarded) = (BTreeMap::new(), None);
-    for name in PROGRAMS {
-        ids.insert(name, load_program(ebpf, name)?);
-    }
-    for (name, _) in GUARDS {
-        match load_guard(ebpf, name) {
-            Ok(id) => {
-                ids.insert(name, id);
-            }
-            Err(error) => {
-                unguarded = Some(format!("program {name}: {}", mesh_types::with_sources(&error)));
-            }
-        }
-    }
-    Ok((ids, unguarded))
-}
-
-fn load_program(ebpf: &mut Ebpf, name: &'static str) -> Result<u32, OpenError> {
-    let failed = |why: String| OpenError::Load(format!("program {name}: {why}"));
-    let program = ebpf.program_mut(name).ok_or_else(|| failed("not in the object".to_owned()))?;
-    let program: &mut SchedClassifier =
-        program.try_into().map_err(|error| failed(mesh_types::with_sources(&error)))?;
-    program.load().map_err(|error| failed(mesh_types::with_sources(&error)))?;
-    Ok(program.info().map_err(|error| failed(mesh_types::with_sources(&error)))?.id())
-}
-
-fn load_guard(ebpf: &mut Ebpf, name: &'static str) -> Result<u32, ProgramError> {
-    let missing = || ProgramError::InvalidName { name: name.to_owned() };
-    let program: &mut CgroupSockAddr = ebpf.program_mut(name).ok_or_else(missing)?.try_into()?;
-    program.load()?;
-    Ok(program.info()?.id())
 }
 
 fn open_map(path: &Path, expected: (usize, usize)) -> Result<(RawMap, u32), OpenError> {
@@ -598,6 +626,7 @@ fn program_of(hook: Hook) -> &'static str {
         Hook::FromSealed => prog::FROM_SEALED,
         Hook::FromIpvs => prog::FROM_IPVS,
         Hook::ToSealed => prog::TO_SEALED,
+        Hook::ToTap(_) => prog::TO_TAP,
         Hook::TaskLo(_) => prog::TASK_LO,
         Hook::HostLo => prog::HOST_LO,
         Hook::ToFixedMac(_) => prog::TO_FIXED_MAC,
@@ -607,7 +636,7 @@ fn program_of(hook: Hook) -> &'static str {
 /// The side of the link that the hook is on.
 pub(crate) fn parent_of(hook: Hook) -> u32 {
     match hook {
-        Hook::TaskLo(_) | Hook::HostLo => rtnl::EGRESS,
+        Hook::TaskLo(_) | Hook::HostLo | Hook::ToTap(_) => rtnl::EGRESS,
         Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToSealed => rtnl::EGRESS,
         Hook::FromTask(_)
         | Hook::ToFixedMac(_)
@@ -638,6 +667,7 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
         (LinkRef::Index(_), false) if name == prog::FROM_IPVS => Hook::FromIpvs,
         (LinkRef::Index(index), false) if name == prog::FROM_BARE => Hook::FromBare(index),
         (LinkRef::Index(index), true) if name == prog::TO_BARE => Hook::ToBare(index),
+        (LinkRef::Index(index), true) if name == prog::TO_TAP => Hook::ToTap(index),
         (LinkRef::Index(index), false) if index == uplink => Hook::FromUplink,
         (LinkRef::Index(index), true) if index == uplink => Hook::ToUplink,
         (LinkRef::Index(index), false) => Hook::FromLink(index),
@@ -656,6 +686,7 @@ fn name_of(hook: Hook) -> String {
         Hook::ToLink(index) => format!("{TO_LINK}{index}"),
         Hook::FromBare(index) => format!("{FROM_BARE}{index}"),
         Hook::ToBare(index) => format!("{TO_BARE}{index}"),
+        Hook::ToTap(index) => format!("{TO_TAP}{index}"),
         Hook::FromVxlan => "vxlan".to_owned(),
         Hook::FromSealed => "sealed".to_owned(),
         Hook::FromIpvs => "ipvs".to_owned(),
@@ -671,6 +702,7 @@ const FROM_LINK: &str = "from-";
 const TO_LINK: &str = "to-";
 const FROM_BARE: &str = "from-bare-";
 const TO_BARE: &str = "to-bare-";
+const TO_TAP: &str = "to-tap-";
 
 fn hook_named(name: &str) -> Option<Hook> {
     let index = |start: &str| name.strip_prefix(start)?.parse().ok();
@@ -685,6 +717,9 @@ fn hook_named(name: &str) -> Option<Hook> {
     }
     if let Some(index) = index(TO_BARE) {
         return Some(Hook::ToBare(index));
+    }
+    if let Some(index) = index(TO_TAP) {
+        return Some(Hook::ToTap(index));
     }
     match name {
         "uplink" => Some(Hook::FromUplink),

@@ -12,6 +12,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     net::IpAddr,
+    os::fd::OwnedFd,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -26,7 +27,7 @@ use mesh_ebpf_abi::Counter;
 use mesh_types::{ids::NodeNumber, net::Mtu, record::RecordSet};
 
 use crate::{
-    bpf::{Bpf, MapSizes, remove_pins},
+    bpf::{Bpf, BpfPath, MapSizes, remove_pins},
     error::{Failure, OpError, OpenError},
     ipvs::Ipvs,
     netlink::Socket,
@@ -69,6 +70,8 @@ pub struct EngineConfig {
     pub esp_port: u16,
     /// Encapsulate and decapsulate in the kernel's VXLAN device instead of in BPF.
     pub via_device: bool,
+    /// Load the programs that encrypt and decrypt single packets. See [`Engine::bpf_path`].
+    pub encrypt_in_bpf: bool,
     /// Attach with clsact filters even if tcx works, to test the code path for older kernels.
     pub force_clsact: bool,
     /// The range that node-local `gw0` addresses come from.
@@ -144,6 +147,7 @@ struct Inputs {
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     ports: Ports,
     ipvs_link: Option<u32>,
+    encrypt_in_bpf: bool,
 }
 
 /// How long a reading of the node's namespace is reused.
@@ -182,7 +186,7 @@ impl Engine {
         let mut socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
         let policy_routing = rules::are_supported(&mut socket);
         let nft = Nft::open(mesh_dataplane::nft::TABLE).map_err(io("cannot open nfnetlink"))?;
-        let bpf = Bpf::load(&config.pin_dir, &config.maps, features.tcx)?;
+        let bpf = Bpf::load(&config.pin_dir, &config.maps, features.tcx, config.encrypt_in_bpf)?;
         let home = Netns::current().map_err(io("cannot open the node's network namespace"))?;
         let ports = Ports::new(answered(&bpf).map_err(io("cannot read the published ports"))?);
         let reserved = Reserved::open(&config.pin_dir);
@@ -275,6 +279,20 @@ impl Engine {
                 link.ok().flatten().map(|link| link.index)
             }
         }
+    }
+
+    /// Whether the programs encrypt and decrypt single packets. A round may change
+    /// [`BpfPath::On`] to [`BpfPath::Refused`], because some programs are loaded on first use.
+    #[must_use]
+    pub fn bpf_path(&self) -> BpfPath {
+        self.bpf.path().clone()
+    }
+
+    /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND` for the packet process. Returns
+    /// `None` unless the BPF path is [on](BpfPath::On) and this process can open two more files.
+    #[must_use]
+    pub fn esp_maps(&self) -> Option<(OwnedFd, OwnedFd)> {
+        self.bpf.esp_maps()
     }
 
     /// Sets the path MTU to each node for encrypted traffic, as the size of the largest inner IP
@@ -403,6 +421,7 @@ impl Engine {
             clear_path_mtu: self.clear_path_mtu.clone(),
             ports: self.ports.clone(),
             ipvs_link: self.ipvs_link,
+            encrypt_in_bpf: *self.bpf.path() == BpfPath::On,
         };
         // With hundreds of tasks the computation is expensive, and usually nothing has changed.
         if let Some((_, desired)) = self.wanted.as_ref().filter(|(before, _)| *before == inputs) {
@@ -412,6 +431,7 @@ impl Engine {
             vxlan_port: self.config.vxlan_port,
             esp_port: self.config.esp_port,
             via_device: self.config.via_device,
+            encrypt_in_bpf: inputs.encrypt_in_bpf,
             change_type: self.features.change_type,
             policy_routing: self.policy_routing,
             gateway_range: self.config.gateway_range,

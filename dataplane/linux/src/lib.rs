@@ -40,7 +40,7 @@ mod underlay;
 mod unlink;
 mod xfrm;
 
-pub use bpf::MapSizes;
+pub use bpf::{BpfPath, MapSizes};
 pub use bpf_sys::RawMap;
 pub use engine::{
     AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, monotonic_ns,

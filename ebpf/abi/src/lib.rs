@@ -425,7 +425,7 @@ pub mod map {
     #[must_use]
     pub fn version(name: &str) -> u32 {
         match name {
-            FLOWS | FLOWS_NEW | COUNTERS => 3,
+            FLOWS | FLOWS_NEW | COUNTERS | super::esp::PEERS | super::esp::INBOUND => 3,
             _ => super::SCHEMA,
         }
     }

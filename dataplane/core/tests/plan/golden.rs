@@ -157,6 +157,7 @@ const TAP: &str = "\
 create sysctl net/ipv6/conf/tap0/disable_ipv6
 change CONFIG
 create program from_sealed
+create program to_tap on link 9
 ";
 const DEVICE: &str = "\
 create link mesh-esp

@@ -28,6 +28,15 @@ pub(super) fn links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{SCHEMA}/links"))
 }
 
+/// The version in whose directory [`newer_links`] lies.
+const NEWER_LINKS: u32 = 3;
+
+/// The directory of the links that releases 1 and 2 do not know. They remove it after a downgrade,
+/// so that no pinned link keeps `to_tap` and its keys in the kernel.
+pub(super) fn newer_links(pin_dir: &Path) -> PathBuf {
+    pin_dir.join(format!("v{NEWER_LINKS}/links"))
+}
+
 /// Opens the earlier versions of a map that are still pinned, the newest first.
 pub(super) fn earlier(pin_dir: &Path, name: &str) -> impl Iterator<Item = (u32, RawMap)> {
     (1..map::version(name)).rev().filter_map(move |version| {
@@ -67,7 +76,7 @@ fn directories(pin_dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     Ok(list(pin_dir)?.into_iter().filter_map(numbered).collect())
 }
 
-fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
@@ -140,7 +149,8 @@ impl Pins {
     pub(super) fn remove_unused(&self) -> io::Result<Vec<String>> {
         let mut done = Vec::new();
         for (version, directory) in directories(&self.directory)? {
-            if version != SCHEMA && !self.held.iter().any(|pin| pin.path.starts_with(&directory)) {
+            let has_links = [SCHEMA, NEWER_LINKS].contains(&version);
+            if !has_links && !self.held.iter().any(|pin| pin.path.starts_with(&directory)) {
                 fs::remove_dir_all(&directory)?;
                 done.push(format!("v{version}"));
                 continue;

@@ -49,6 +49,7 @@ pub(crate) const PROGRAMS: &[(u32, &str, Place)] = &[
     (abi::AT_FROM_VXLAN, prog::FROM_VXLAN, Place::Device),
     (abi::AT_FROM_SEALED, prog::FROM_SEALED, Place::SealedIn),
     (abi::AT_TO_SEALED, prog::TO_SEALED, Place::SealedOut),
+    (abi::AT_TO_TAP, prog::TO_TAP, Place::SealedOut),
     (abi::AT_FROM_BARE, prog::FROM_BARE, Place::LinkIn),
     (abi::AT_TO_BARE, prog::TO_BARE, Place::LinkOut),
     (abi::AT_HOST_LO, prog::HOST_LO, Place::Loopback),

@@ -315,6 +315,7 @@ impl Cluster {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: mode.via_device,
+            encrypt_in_bpf: true,
             force_clsact: mode.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
             maps: MapSizes {

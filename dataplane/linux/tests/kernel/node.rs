@@ -103,6 +103,7 @@ impl Node {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: false,
+            encrypt_in_bpf: true,
             force_clsact: self.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
             maps: MapSizes {

@@ -1,0 +1,68 @@
+//! The maps of the BPF path, which hold keys.
+//!
+//! The packet process writes them, and no round reads them. They are pinned only while the path is
+//! on. A new version starts empty, because a copy of a counter would use its nonces again.
+
+use std::{
+    io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+};
+
+use mesh_ebpf_abi::esp;
+
+use super::{open_map, pins};
+use crate::{bpf_sys::RawMap, error::OpenError};
+
+/// The maps that are pinned while the BPF path is on.
+pub(super) const NAMES: [&str; 2] = [esp::PEERS, esp::INBOUND];
+
+/// Whether the programs encrypt and decrypt single packets themselves.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BpfPath {
+    /// They do, once the packet process has given them keys.
+    On,
+    /// [`EngineConfig::encrypt_in_bpf`](crate::EngineConfig::encrypt_in_bpf) is off.
+    Off,
+    /// The kernel refused the programs with the cipher, so the node runs those without it. The text
+    /// is one line, and ends with the verifier's verdict if there is one.
+    Refused(String),
+}
+
+/// The open maps that hold keys.
+#[derive(Debug)]
+pub(super) struct EspMaps {
+    peers: RawMap,
+    inbound: RawMap,
+}
+
+impl EspMaps {
+    /// Opens the pinned maps, and checks that the packet process can map all that it expects.
+    pub(super) fn open(pin_dir: &Path) -> Result<Self, OpenError> {
+        let open = |name, value: usize, capacity: u32| {
+            let path = pins::path(pin_dir, name);
+            let (map, entries) = open_map(&path, (size_of::<u32>(), value))?;
+            if entries != capacity {
+                let path = path.display();
+                return Err(OpenError::Load(format!(
+                    "{path} has {entries} entries, not {capacity}"
+                )));
+            }
+            Ok(map)
+        };
+        Ok(Self {
+            peers: open(esp::PEERS, size_of::<esp::Peer>(), esp::PEERS_CAPACITY)?,
+            inbound: open(esp::INBOUND, size_of::<esp::Inbound>(), esp::INBOUND_CAPACITY)?,
+        })
+    }
+
+    /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND`.
+    pub(super) fn duplicate(&self) -> io::Result<(OwnedFd, OwnedFd)> {
+        Ok((self.peers.as_fd().try_clone_to_owned()?, self.inbound.as_fd().try_clone_to_owned()?))
+    }
+}
+
+/// The names and paths of the pins.
+pub(super) fn pins(pin_dir: &Path) -> impl Iterator<Item = (&'static str, PathBuf)> {
+    NAMES.into_iter().map(|name| (name, pins::path(pin_dir, name)))
+}

@@ -1,0 +1,213 @@
+//! Loads copies of the BPF object, and retries without the BPF path if the kernel refuses it.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use aya::{
+    Ebpf, EbpfLoader,
+    programs::{CgroupSockAddr, ProgramError, SchedClassifier},
+};
+use mesh_ebpf_abi::{
+    NETNS, esp, map, prog,
+    trace::{EVENTS, TRACING},
+};
+use mesh_types::with_sources;
+
+use super::{BpfPath, GUARDS, MapSizes, Source, esp_maps, pinned_maps, pins};
+use crate::{bpf_sys, error::OpenError, trace};
+
+/// The programs, prebuilt by `cargo xtask ebpf`.
+static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
+
+/// The programs that every node needs. The others are loaded when a link first needs them, because
+/// they account for a third of the verifier's time.
+const PROGRAMS: [&str; 6] = [
+    prog::FROM_UPLINK,
+    prog::FROM_TASK,
+    prog::TO_UPLINK,
+    prog::FROM_VXLAN,
+    prog::TASK_LO,
+    prog::HOST_LO,
+];
+
+/// The most characters of the verifier's log that a [`BpfPath::Refused`] quotes.
+const QUOTE_MAX: usize = 160;
+
+/// The ids of loaded programs, by name.
+pub(super) type ProgramIds = BTreeMap<&'static str, u32>;
+
+/// Why a copy of the object could not be loaded.
+#[derive(Debug)]
+pub(super) struct LoadError {
+    /// The whole error, which may hold the verifier's log.
+    pub(super) error: OpenError,
+    /// The same in one line.
+    pub(super) summary: String,
+}
+
+impl From<OpenError> for LoadError {
+    fn from(error: OpenError) -> Self {
+        Self { summary: error.to_string(), error }
+    }
+}
+
+impl LoadError {
+    fn of_program(name: &str, error: &ProgramError) -> Self {
+        let whole = format!("program {name}: {}", with_sources(error));
+        let summary = match error {
+            ProgramError::LoadError { io_error, verifier_log } => {
+                let log = verifier_log.to_string();
+                format!("program {name}: {}", verdict(&log).unwrap_or_else(|| io_error.to_string()))
+            }
+            _ => whole.clone(),
+        };
+        Self { error: OpenError::Load(whole), summary }
+    }
+}
+
+/// The last line of a verifier's log before its statistics, which says why it stopped.
+fn verdict(log: &str) -> Option<String> {
+    const STATISTICS: [&str; 3] = ["processed ", "verification time ", "stack depth "];
+    let is_statistic = |line: &str| STATISTICS.iter().any(|start| line.starts_with(start));
+    let line = log.lines().map(str::trim).rfind(|line| !line.is_empty() && !is_statistic(line))?;
+    Some(line.chars().take(QUOTE_MAX).collect())
+}
+
+/// Runs `load` for `path`. If that fails with the BPF path on, runs it again without.
+pub(super) fn with_fallback<T>(
+    path: BpfPath,
+    load: impl Fn(BpfPath) -> Result<T, LoadError>,
+) -> Result<T, OpenError> {
+    let was_on = path == BpfPath::On;
+    match load(path) {
+        Err(refusal) if was_on => load(BpfPath::Refused(refusal.summary)),
+        other => other,
+    }
+    .map_err(|failure| failure.error)
+}
+
+/// Describes one copy of the object.
+#[derive(Debug, Clone)]
+pub(super) struct Variant {
+    pin_dir: PathBuf,
+    sizes: MapSizes,
+    /// The earlier flow tables, if the programs use those too.
+    pub(super) migration: Option<Source>,
+    /// Whether the programs report to a trace.
+    pub(super) traced: bool,
+    /// Whether the copy has the pinned maps of the BPF path, or placeholders of its own.
+    shares_keys: bool,
+    /// Whether the programs contain the cipher.
+    pub(super) cipher: bool,
+}
+
+impl Variant {
+    /// The copy that belongs at the hooks while no flows migrate and no trace runs.
+    pub(super) fn usual(pin_dir: &Path, sizes: MapSizes, path: &BpfPath) -> Self {
+        let on = *path == BpfPath::On;
+        let pin_dir = pin_dir.to_owned();
+        Self { pin_dir, sizes, migration: None, traced: false, shares_keys: on, cipher: on }
+    }
+
+    /// Opens the pinned maps, and creates and pins those that are missing. Loads no program.
+    pub(super) fn open(&self) -> Result<Ebpf, OpenError> {
+        let own = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
+            what: "cannot tell this network namespace from others".to_owned(),
+            source,
+        })?;
+        let Self { pin_dir, sizes, .. } = self;
+        let mut loader = EbpfLoader::new();
+        loader.override_global(NETNS, &own, true);
+        if self.traced {
+            loader.override_global(TRACING, &1u64, true).map_max_entries(EVENTS, trace::EVENTS_MAX);
+        }
+        if self.cipher {
+            loader.override_global(esp::ENABLED, &1u64, true);
+        }
+        for name in pinned_maps() {
+            loader.map_pin_path(name, pins::path(pin_dir, name));
+        }
+        for name in esp_maps::NAMES {
+            if self.shares_keys {
+                loader.map_pin_path(name, pins::path(pin_dir, name));
+            } else {
+                loader.map_max_entries(name, 1);
+            }
+        }
+        if let Some(source) = &self.migration {
+            source.configure(&mut loader, sizes);
+        }
+        for (name, size) in [
+            (map::ADDRESSES, sizes.endpoints.saturating_add(sizes.services)),
+            (map::ENDPOINTS, sizes.endpoints),
+            (map::LOADS, sizes.endpoints),
+            (map::EXPIRED, sizes.endpoints),
+            (map::SERVICES, sizes.services),
+            (map::PUBLISHED, sizes.services),
+            (map::MAGLEV, sizes.maglev),
+            (map::FLOWS, sizes.flows),
+            (map::FLOWS_NEW, sizes.flows_new),
+        ] {
+            loader.map_max_entries(name, size.max(1));
+        }
+        loader.load(OBJECT).map_err(|error| OpenError::Load(with_sources(&error)))
+    }
+
+    /// Loads [`PROGRAMS`] and [`GUARDS`]. Also returns why the kernel rejected a guard, if it did.
+    pub(super) fn load_programs(
+        &self,
+        ebpf: &mut Ebpf,
+    ) -> Result<(ProgramIds, Option<String>), LoadError> {
+        let (mut ids, mut unguarded) = (BTreeMap::new(), None);
+        // The node announces the BPF path before it has a TAP, so it must know the verdict by then.
+        for name in self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS) {
+            ids.insert(name, load_program(ebpf, name)?);
+        }
+        for (name, _) in GUARDS {
+            match load_guard(ebpf, name) {
+                Ok(id) => {
+                    ids.insert(name, id);
+                }
+                Err(error) => unguarded = Some(format!("program {name}: {}", with_sources(&error))),
+            }
+        }
+        Ok((ids, unguarded))
+    }
+}
+
+/// Loads a tc program, and returns its id.
+pub(super) fn load_program(ebpf: &mut Ebpf, name: &str) -> Result<u32, LoadError> {
+    let mut load = || -> Result<u32, ProgramError> {
+        let missing = || ProgramError::InvalidName { name: name.to_owned() };
+        let program = ebpf.program_mut(name).ok_or_else(missing)?;
+        let program: &mut SchedClassifier = program.try_into()?;
+        program.load()?;
+        Ok(program.info()?.id())
+    };
+    load().map_err(|error| LoadError::of_program(name, &error))
+}
+
+fn load_guard(ebpf: &mut Ebpf, name: &str) -> Result<u32, ProgramError> {
+    let missing = || ProgramError::InvalidName { name: name.to_owned() };
+    let program: &mut CgroupSockAddr = ebpf.program_mut(name).ok_or_else(missing)?.try_into()?;
+    program.load()?;
+    Ok(program.info()?.id())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_quotes_the_verdict_and_not_the_statistics() {
+        let log = "12: (85) call pc+40\ncombined stack size of 3 calls is 544. Too large\n\
+                   verification time 912 usec\nstack depth 32+248+264\n\
+                   processed 3100 insns (limit 1000000)\n";
+        let last = "combined stack size of 3 calls is 544. Too large";
+        assert_eq!(verdict(log).as_deref(), Some(last));
+        assert_eq!(verdict("processed 0 insns\n"), None);
+        assert_eq!(verdict(&"x".repeat(4096)).map(|line| line.len()), Some(QUOTE_MAX));
+    }
+}
