@@ -22,16 +22,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_esp::{Queue, SaId, Tables};
+use mesh_esp::{Peer, Queue, SaId, Tables};
 use mesh_types::{NodeNumber, net::Mtu};
 
 use crate::{
+    bpf::{
+        Maps,
+        writer::{Programs, Writer},
+    },
     control::{Reply, Request, Setup, pack, unpack},
     process::SOCKET,
     running::{Running, TIMEOUT, wait},
     socket as udp,
     state::{Drop as Dropped, State},
     tap,
+    usage::{self, PeerStats},
 };
 
 /// A log of more bytes than this is truncated when the next process starts.
@@ -60,32 +65,6 @@ pub struct Config {
     pub exe: PathBuf,
     /// The directory for the control socket and the log. It is created if it is missing.
     pub dir: PathBuf,
-}
-
-/// Counters of the traffic to and from one peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PeerStats {
-    /// Packets encrypted.
-    pub tx_packets: u64,
-    /// Bytes in the inner frames of the encrypted packets.
-    pub tx_bytes: u64,
-    /// Packets decrypted and accepted.
-    pub rx_packets: u64,
-    /// Bytes in the inner frames of the accepted packets.
-    pub rx_bytes: u64,
-    /// Packets dropped because they were duplicates, or older than the replay window.
-    pub replay_drops: u64,
-    /// Packets dropped because they failed authentication.
-    pub auth_drops: u64,
-    /// Authentic packets dropped because they held no valid frame, the peer may not send them, or
-    /// their destination is not on this node.
-    pub refused: u64,
-    /// The relay through which the peer answers, if it needs one and one works.
-    pub relay: Option<NodeNumber>,
-    /// The peer's packets that this node forwarded as a relay.
-    pub forwarded_packets: u64,
-    /// Bytes in the forwarded ESP packets.
-    pub forwarded_bytes: u64,
 }
 
 /// The packet process's counters.
@@ -125,6 +104,9 @@ struct Link {
     /// The process that uses these resources, or that used them last.
     running: Option<Running>,
     tables: Option<(OwnedFd, Arc<Tables>)>,
+    /// The maps of the BPF path. Their entries are published and unpublished only while this lock
+    /// is held, so an entry that is found under the lock stays its peer's.
+    maps: Option<Arc<Maps>>,
     /// `wanted` counts the calls to install tables. `known` is its value when the process last
     /// acknowledged tables.
     wanted: u64,
@@ -150,12 +132,12 @@ impl Vtep {
             Some((found, running)) => (found, Some(running)),
             None => (Resources::create(&config)?, None),
         };
-        let Resources { state, tables, taps, sockets } = found;
+        let Resources { state, tables, maps, taps, sockets } = found;
         tap::heal(&config.link, config.mtu)?;
         let mtu = AtomicU32::new(config.mtu.get());
         let ifindex = nix::net::if_::if_nametoindex(config.link.as_str())?;
         let queues = taps.len();
-        let link = Link { taps, running, tables, ..Link::default() };
+        let link = Link { taps, running, tables, maps, ..Link::default() };
         let inner = Arc::new(Inner {
             config,
             state,
@@ -187,12 +169,12 @@ impl Vtep {
     }
 
     /// Kills the packet process that listens in this directory, if there is one. This frees its
-    /// link and its port.
+    /// link and its port, and erases its keys from the BPF maps.
     ///
     /// # Errors
     /// Fails if the process could not be killed, or does not exit in time.
     pub fn sweep(dir: &Path) -> io::Result<()> {
-        Running::dial(dir).map_or(Ok(()), |running| running.end())
+        Running::dial(dir).map_or(Ok(()), |running| end_and_erase(&running))
     }
 
     /// Returns the TAP's interface index, which changes when the TAP is recreated.
@@ -260,14 +242,51 @@ impl Vtep {
         Ok(())
     }
 
+    /// Sets the maps of the BPF path, `ESP_PEERS` and `ESP_INBOUND`, or turns that path off. The
+    /// maps in use, also those of an earlier meshd, may be passed again at any time. If they are
+    /// replaced, their SAs are erased and lost, which [`Self::sent`] reports.
+    ///
+    /// # Errors
+    /// Fails if the maps cannot be mapped into memory. The previous ones then stay in use.
+    pub fn use_maps(&self, fds: Option<(OwnedFd, OwnedFd)>) -> io::Result<()> {
+        let mut link = self.0.link();
+        let is_unchanged = match (&link.maps, &fds) {
+            (Some(maps), Some(fds)) => maps.are(fds)?,
+            (maps, fds) => maps.is_none() && fds.is_none(),
+        };
+        if is_unchanged || link.ended {
+            return Ok(());
+        }
+        let maps = fds.map(Maps::open).transpose()?.map(Arc::new);
+        // This saves the counters of the previous maps, from which the new ones continue.
+        link.peer_stats(&self.0.state);
+        if let Some(running) = &link.running {
+            let fds: Vec<_> = maps.iter().flat_map(|maps| maps.fds()).collect();
+            match running.execute(&Request::UseMaps, &fds) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
+                // The process died. The supervisor thread passes the maps to its replacement.
+                Err(_) => running.end()?,
+            }
+        }
+        erase(std::mem::replace(&mut link.maps, maps));
+        Ok(())
+    }
+
+    /// Sets whether probes show that a peer receives what the BPF programs send. This needs no
+    /// packet process, and lasts as long as the peer's entry in the map. It does nothing if the
+    /// peer has no entry, and a new entry is not verified.
+    pub fn set_verified(&self, node: NodeNumber, verified: bool) {
+        if let Some(peer) = self.0.link().maps.as_ref().and_then(|maps| maps.peer(node)) {
+            peer.set_verified(verified);
+        }
+    }
+
     /// Returns the tables that were installed last, by this meshd or an earlier one.
     #[must_use]
     pub fn tables(&self) -> Option<Tables> {
-        self.latest().map(|tables| (*tables).clone())
-    }
-
-    fn latest(&self) -> Option<Arc<Tables>> {
-        self.0.link().tables.as_ref().map(|(_, tables)| Arc::clone(tables))
+        let tables = self.0.link().tables.as_ref().map(|(_, tables)| Arc::clone(tables));
+        tables.map(|tables| (*tables).clone())
     }
 
     /// Returns how often the process was restarted.
@@ -301,48 +320,28 @@ impl Vtep {
         }
     }
 
-    /// Returns how many packets each outbound SA of the tables has sent.
+    /// Returns how many packets each outbound SA of the tables has sent. If a peer's BPF SA is
+    /// lost or has sent 2³¹ packets, all its outbound SAs report `u64::MAX`, so that the pair gets
+    /// new keys.
     #[must_use]
     pub fn sent(&self) -> BTreeMap<SaId, u64> {
-        let Some(tables) = self.latest() else { return BTreeMap::new() };
-        let all = tables.peers.iter().flat_map(|peer| &peer.tx);
-        all.filter_map(|sa| Some((sa.id, self.0.state.taken(sa.slot, sa.id)?))).collect()
+        let link = self.0.link();
+        let sent = |peer| usage::sent(&self.0.state, link.maps.as_deref(), peer);
+        link.peers().iter().flat_map(sent).collect()
     }
 
     /// Returns the counters. The TAP's drops are read in the calling thread's network namespace.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let state = &self.0.state;
-        let of = |node: NodeNumber| {
-            let counters = state.peer(node);
-            let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-            let stats = PeerStats {
-                tx_packets: get(&counters.tx_packets),
-                tx_bytes: get(&counters.tx_bytes),
-                rx_packets: get(&counters.rx_packets),
-                rx_bytes: get(&counters.rx_bytes),
-                replay_drops: get(&counters.replayed),
-                auth_drops: get(&counters.forged),
-                refused: get(&counters.refused),
-                relay: counters.working_relay(),
-                forwarded_packets: get(&counters.forwarded_packets),
-                forwarded_bytes: get(&counters.forwarded_bytes),
-            };
-            (node, stats)
-        };
-        let tables = self.latest();
-        let peers = tables.iter().flat_map(|tables| &tables.peers);
+        let peers = self.0.link().peer_stats(state);
         let drops = Dropped::ALL.into_iter().map(|drop| (drop.name(), state.dropped(drop)));
         // Packets that the kernel dropped from full queues because the process fell behind.
         let full = [
             ("esp_tx_full", tap::dropped(self.link()).unwrap_or(0)),
             ("esp_rx_full", self.0.sockets.iter().map(udp::dropped).sum()),
         ];
-        Stats {
-            peers: peers.map(|peer| of(peer.node)).collect(),
-            drops: drops.chain(full).collect(),
-            restarts: self.restarts(),
-        }
+        Stats { peers, drops: drops.chain(full).collect(), restarts: self.restarts() }
     }
 
     /// Returns the shared state, for tests.
@@ -352,8 +351,8 @@ impl Vtep {
         &self.0.state
     }
 
-    /// Kills the process and stops restarting it. The link disappears when this handle is dropped,
-    /// because the handle holds its last descriptors.
+    /// Kills the process, stops restarting it, and erases its keys from the BPF maps. The link
+    /// disappears when this handle is dropped, because the handle holds its last descriptors.
     ///
     /// # Errors
     /// Fails if the process could not be killed.
@@ -363,6 +362,7 @@ impl Vtep {
         if let Some(running) = &link.running {
             running.end()?;
         }
+        erase(link.maps.take());
         drop(link);
         self.0.back.notify_all();
         let _ = fs::remove_file(self.0.config.dir.join(SOCKET));
@@ -370,10 +370,47 @@ impl Vtep {
     }
 }
 
+impl Link {
+    fn peers(&self) -> &[Peer] {
+        self.tables.as_ref().map_or(&[], |(_, tables)| &tables.peers)
+    }
+
+    fn peer_stats(&self, state: &State) -> BTreeMap<NodeNumber, PeerStats> {
+        let of = |peer: &Peer| (peer.node, usage::stats(state, self.maps.as_deref(), peer.node));
+        self.peers().iter().map(of).collect()
+    }
+}
+
+/// Erases BPF maps that no process uses any more.
+fn erase(maps: Option<Arc<Maps>>) {
+    if let Some(maps) = maps {
+        Writer::new(maps, Programs).clear();
+    }
+}
+
+/// Returns the BPF maps of a process that has this configuration.
+fn maps_of(running: &Running, setup: &Setup) -> io::Result<Option<Arc<Maps>>> {
+    let fds = if setup.maps { running.call(&Request::Maps, &[])?.1 } else { Vec::new() };
+    Ok(Maps::received(fds.into_iter())?.map(Arc::new))
+}
+
+/// Kills a process that gets no successor. The BPF programs would go on encrypting without it, so
+/// its maps are erased, unless it does not answer.
+fn end_and_erase(running: &Running) -> io::Result<()> {
+    let maps = match running.call(&Request::Hello, &[]) {
+        Ok((Reply::Hello(Some(setup)), _)) => maps_of(running, &setup).ok().flatten(),
+        _ => None,
+    };
+    running.end()?;
+    erase(maps);
+    Ok(())
+}
+
 /// The shared state and the descriptors that a packet process needs.
 struct Resources {
     state: State,
     tables: Option<(OwnedFd, Arc<Tables>)>,
+    maps: Option<Arc<Maps>>,
     taps: Vec<OwnedFd>,
     sockets: Vec<OwnedFd>,
 }
@@ -387,7 +424,7 @@ impl Resources {
             Ok(found) => Some((found, running)),
             Err(error) => {
                 tracing::warn!(%error, "nothing is taken over from the packet process that runs");
-                if let Err(error) = running.end() {
+                if let Err(error) = end_and_erase(&running) {
                     tracing::warn!(%error, "it could not be ended");
                 }
                 None
@@ -419,7 +456,7 @@ impl Resources {
         let taps: Vec<_> = fds.by_ref().take(setup.queues).collect();
         // A TAP that an earlier version created may lack the steering program.
         tap::steer(&taps)?;
-        Ok(Self { state, tables, taps, sockets: fds.collect() })
+        Ok(Self { state, tables, maps: maps_of(running, &setup)?, taps, sockets: fds.collect() })
     }
 
     fn create(config: &Config) -> io::Result<Self> {
@@ -429,6 +466,7 @@ impl Resources {
         Ok(Self {
             state: State::create()?,
             tables: None,
+            maps: None,
             taps: tap::create(&config.link, config.queues, config.mtu)
                 .map_err(what(format!("cannot make the TAP {}", config.link)))?,
             sockets: udp::create(config.local, config.queues)
@@ -466,11 +504,13 @@ impl Inner {
             local: self.config.local,
             queues: self.queues,
             tables: link.tables.is_some(),
+            maps: link.maps.is_some(),
         };
         let state = self.state.fd();
         let mut fds = vec![state.as_fd()];
         fds.extend(link.tables.iter().map(|(memory, _)| memory.as_fd()));
         fds.extend(link.taps.iter().chain(&self.sockets).map(AsFd::as_fd));
+        fds.extend(link.maps.iter().flat_map(|maps| maps.fds()));
         next.execute(&Request::Adopt(setup), &fds)
     }
 

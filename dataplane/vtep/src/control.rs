@@ -4,7 +4,9 @@
 //! meshd may find a packet process of another version, which it then replaces with its own. So all
 //! versions must understand [`Request::Hello`] and its reply: [`Setup`], the order of the
 //! descriptors, the encoding of [`Tables`] and the layout of the counters. These may only gain
-//! fields that have a default. All other messages pass between processes of the same version.
+//! fields that have a default. Releases 1 and 2 count the descriptors, so the BPF maps are not
+//! among them: a meshd that knows [`Setup::maps`] asks for them with [`Request::Maps`]. All other
+//! messages pass between processes of the same version.
 
 #![allow(unsafe_code, reason = "owning the descriptors that a message brought")]
 
@@ -14,7 +16,7 @@ use std::{
     os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
 };
 
-use mesh_esp::{Queue, Tables};
+use mesh_esp::{Peer, Queue, Tables};
 use nix::sys::{
     memfd::{MFdFlags, memfd_create},
     socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg},
@@ -23,8 +25,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The longest message, in bytes.
 const MESSAGE_MAX: usize = 4096;
-/// The most descriptors in a message: the state, the tables, and a TAP and a socket per queue.
-const FDS_MAX: usize = 2 + 2 * Queue::MAX;
+/// The most descriptors in a message: the state, the tables, two BPF maps, and a TAP and a socket
+/// per queue.
+const FDS_MAX: usize = 4 + 2 * Queue::MAX;
 
 /// A process's configuration. Its descriptors are attached in this order: the state, the tables if
 /// there are any, the TAP of each queue, then the socket of each queue.
@@ -34,6 +37,10 @@ pub(crate) struct Setup {
     pub(crate) local: SocketAddr,
     pub(crate) queues: usize,
     pub(crate) tables: bool,
+    /// Whether the process has BPF maps. A version that changes their layout must rename this
+    /// field, so that no other version takes them over.
+    #[serde(default)]
+    pub(crate) maps: bool,
 }
 
 /// A message from meshd to the packet process.
@@ -41,10 +48,15 @@ pub(crate) struct Setup {
 pub(crate) enum Request {
     /// Asks for the process's configuration and descriptors.
     Hello,
-    /// Starts forwarding with this configuration and the attached descriptors.
+    /// Asks for the BPF maps, which are attached to [`Reply::Done`].
+    Maps,
+    /// Starts forwarding with this configuration and the attached descriptors. The BPF maps follow
+    /// the sockets.
     Adopt(Setup),
     /// Installs the tables in the one attached descriptor.
     Install,
+    /// Changes to the two attached BPF maps, or to none.
+    UseMaps,
 }
 
 /// A message from the packet process to meshd.
@@ -111,8 +123,11 @@ fn receive_one<T: DeserializeOwned>(socket: &impl AsFd) -> io::Result<(T, Vec<Ow
 /// Serializes tables into a new memfd.
 pub(crate) fn pack(tables: &Tables) -> io::Result<OwnedFd> {
     // Reserve enough at once: a reallocation would leave copies of the keys in freed memory.
-    let sas: usize = tables.peers.iter().map(|peer| peer.tx.len() + peer.rx.len()).sum();
-    let room = 1024 + 256 * sas + 320 * tables.peers.len() + 64 * tables.endpoints.len();
+    let sas = |peer: &Peer| {
+        peer.tx.len() + peer.rx.len() + usize::from(peer.bpf_tx.is_some()) + peer.bpf_rx.len()
+    };
+    let sas: usize = tables.peers.iter().map(sas).sum();
+    let room = 1024 + 256 * sas + 384 * tables.peers.len() + 64 * tables.endpoints.len();
     let mut bytes = zeroize::Zeroizing::new(Vec::with_capacity(room));
     rmp_serde::encode::write_named(&mut *bytes, tables).map_err(io::Error::other)?;
     debug_assert!(bytes.len() <= room, "{} bytes in {room}", bytes.len());

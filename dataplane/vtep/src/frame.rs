@@ -158,7 +158,7 @@ mod tests {
             routes: mesh_esp::Routes::default(),
         };
         let state = State::create().expect("memory");
-        Lookup::new(&tables, &Lookup::empty(), &state)
+        Lookup::new(&tables, &Lookup::empty(), &state, None)
     }
 
     fn header(dst: (u8, u8), src: (u8, u8), probe: bool) -> [u8; ETHERNET] {

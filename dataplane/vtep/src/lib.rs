@@ -13,7 +13,11 @@
 //!
 //! On a relay, the receiving threads also forward other nodes' packets (`forward`). On an
 //! outbound-only node, one more thread sends keepalives and chooses relays (`upkeep`).
+//!
+//! The BPF programs encrypt and decrypt single packets without the process. It writes their keys
+//! and addresses, and shares their replay windows (`bpf`).
 
+mod bpf;
 mod client;
 mod control;
 mod forward;
@@ -31,5 +35,7 @@ pub mod state;
 mod tap;
 mod tx;
 mod upkeep;
+mod usage;
 
-pub use client::{Config, PeerStats, Stats, Vtep};
+pub use client::{Config, Stats, Vtep};
+pub use usage::{BpfStats, PeerStats};

@@ -19,7 +19,10 @@ use mesh_esp::{
 };
 use mesh_types::{NodeNumber, Spi};
 
-use crate::state::{PeerCounters, State};
+use crate::{
+    bpf::{self, Maps},
+    state::{Home, PeerCounters, State},
+};
 
 /// A cheap hasher for endpoint ids and node numbers. One multiplication and a rotation spread a
 /// number over the hash's high and low bits.
@@ -80,7 +83,13 @@ impl Address {
 
     /// Returns `None` for an outbound-only peer that has sent nothing yet.
     pub(crate) fn get(&self) -> Option<SocketAddr> {
-        Some(*self.now.lock().unwrap_or_else(PoisonError::into_inner)).filter(|now| *now != UNKNOWN)
+        self.with(|now| now)
+    }
+
+    /// Calls `work` with the address, which does not change meanwhile.
+    pub(crate) fn with<T>(&self, work: impl FnOnce(Option<SocketAddr>) -> T) -> T {
+        let now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
+        work(Some(*now).filter(|now| *now != UNKNOWN))
     }
 
     pub(crate) fn set(&self, to: SocketAddr, counters: &PeerCounters) {
@@ -108,6 +117,8 @@ pub(crate) struct RxEntry {
     pub(crate) slot: Slot,
     /// The peer's index.
     pub(crate) peer: usize,
+    /// The SA's index in the BPF map, if its replay window is there and not in its slot.
+    pub(crate) in_map: Option<u32>,
     id: SaId,
     locked: Arc<AtomicBool>,
 }
@@ -160,7 +171,10 @@ pub(crate) struct PeerEntry {
     /// Whether the peer answers echoes. The kernel does not.
     pub(crate) echoes: bool,
     pub(crate) address: Arc<Address>,
+    /// The bulk SAs. The process never encrypts with a BPF SA.
     pub(crate) tx: Vec<TxEntry>,
+    /// The peer's index in the BPF map.
+    in_map: Option<u32>,
 }
 
 /// The tables, indexed.
@@ -178,6 +192,7 @@ pub(crate) struct Lookup {
     /// For each slot, the index in `rx` plus one, or 0 if the slot is unused.
     slots: Vec<u32>,
     rx: Vec<RxEntry>,
+    maps: Option<Arc<Maps>>,
 }
 
 impl Lookup {
@@ -193,16 +208,23 @@ impl Lookup {
             endpoints: Ids::default(),
             slots: vec![0; Slot::COUNT],
             rx: Vec::new(),
+            maps: None,
         }
     }
 
     /// Indexes the tables. Expanded keys, window locks and learned addresses are carried over from
-    /// `before` for the SAs and peers that remain.
-    pub(crate) fn new(tables: &Tables, before: &Self, state: &State) -> Self {
+    /// `before` for the SAs and peers that remain. The tables must have been applied to `maps`.
+    pub(crate) fn new(
+        tables: &Tables,
+        before: &Self,
+        state: &State,
+        maps: Option<&Arc<Maps>>,
+    ) -> Self {
         let sealing: BTreeMap<SaId, &Arc<SealingKey>> =
             before.peers.iter().flat_map(|peer| &peer.tx).map(|sa| (sa.id, &sa.key)).collect();
         let opening: BTreeMap<SaId, &RxEntry> = before.rx.iter().map(|sa| (sa.id, sa)).collect();
         let mut new = Self::empty();
+        new.maps = maps.cloned();
         new.node = tables.node.get();
         new.ingress = tables.ingress.map_or(0, |vni| vni.get());
         new.outbound_only = tables.routes.outbound_only;
@@ -233,15 +255,31 @@ impl Lookup {
             let tx = tx.collect();
             new.nodes.insert(peer.node.get(), index);
             let echoes = peer.made.peer.is_none_or(|it| it.backend == SealerKind::User);
-            new.peers.push(PeerEntry { node: peer.node, route, echoes, address, tx });
-            for sa in &peer.rx {
+            let in_map = maps.and_then(|maps| maps.find_peer(peer.node));
+            new.peers.push(PeerEntry { node: peer.node, route, echoes, address, tx, in_map });
+            for sa in peer.rx.iter().chain(&peer.bpf_rx) {
                 let slot = Slot::of(sa.spi);
+                let in_map = if state.rx_home(slot, sa.id) == Some(Home::Map) {
+                    // An SA that has lost its window would accept replays, so it is left out.
+                    let Some(at) = maps.and_then(|maps| maps.find_inbound(sa)) else { continue };
+                    Some(at)
+                } else {
+                    state.claim_rx(slot, sa.id);
+                    None
+                };
                 let (key, locked) = opening.get(&sa.id).map_or_else(
                     || (Arc::new(OpeningKey::new(sa.suite, &sa.keys)), Arc::default()),
                     |known| (Arc::clone(&known.key), Arc::clone(&known.locked)),
                 );
-                state.claim_rx(slot, sa.id);
-                new.rx.push(RxEntry { spi: sa.spi, key, slot, peer: index, id: sa.id, locked });
+                new.rx.push(RxEntry {
+                    spi: sa.spi,
+                    key,
+                    slot,
+                    peer: index,
+                    in_map,
+                    id: sa.id,
+                    locked,
+                });
                 if let (Some(at), Ok(one_more)) =
                     (new.slots.get_mut(usize::from(slot.0)), u32::try_from(new.rx.len()))
                 {
@@ -265,6 +303,16 @@ impl Lookup {
         let one_more = *self.slots.get(usize::from(Slot::of(spi).0))?;
         let sa = self.rx.get(usize::try_from(one_more.checked_sub(1)?).ok()?)?;
         (sa.spi == spi).then_some(sa)
+    }
+
+    /// Returns an SA's entry in the BPF map.
+    pub(crate) fn bpf_inbound(&self, sa: &RxEntry) -> Option<&bpf::Inbound> {
+        Some(self.maps.as_ref()?.inbound_at(sa.in_map?))
+    }
+
+    /// Returns a peer's entry in the BPF map.
+    pub(crate) fn bpf_peer(&self, peer: &PeerEntry) -> Option<&bpf::Peer> {
+        Some(self.maps.as_ref()?.peer_at(peer.in_map?))
     }
 
     /// Returns an endpoint's VNI and location.
@@ -373,10 +421,10 @@ mod tests {
     fn only_peers_behind_nat_are_relayed() {
         let (state, mut tables) = (State::create().expect("memory"), tables());
         tables.peers.truncate(4);
-        assert!(!Lookup::new(&tables, &Lookup::empty(), &state).relays_between(0, 1));
+        assert!(!Lookup::new(&tables, &Lookup::empty(), &state, None).relays_between(0, 1));
         tables.routes.outbound_peers = [tables.peers[0].node, tables.peers[1].node].into();
         tables.routes.neighbours = [tables.peers[2].node].into();
-        let lookup = Lookup::new(&tables, &Lookup::empty(), &state);
+        let lookup = Lookup::new(&tables, &Lookup::empty(), &state, None);
         let relays = |(from, to): (usize, usize)| lookup.relays_between(from, to);
         assert_eq!([(0, 1), (0, 2), (2, 1)].map(relays), [true; 3]);
         assert_eq!([(0, 0), (0, 3), (3, 0)].map(relays), [false; 3]);
@@ -388,12 +436,12 @@ mod tests {
         tables.peers.truncate(1);
         let (node, private) = (tables.peers[0].node, tables.peers[0].address);
         let public = SocketAddr::from(([198, 51, 100, 1], 4500));
-        let first = Lookup::new(&tables, &Lookup::empty(), &state);
+        let first = Lookup::new(&tables, &Lookup::empty(), &state, None);
         first.peers[0].address.set(public, state.peer(node));
         // The tables are those of the same process, and those of its successor.
         let addresses = |tables: &Tables| {
             [&first, &Lookup::empty()]
-                .map(|it| Lookup::new(tables, it, &state).peers[0].address.get())
+                .map(|it| Lookup::new(tables, it, &state, None).peers[0].address.get())
         };
         assert_eq!(addresses(&tables), [Some(public); 2]);
         tables.routes.neighbours.insert(node);
@@ -403,9 +451,9 @@ mod tests {
     #[test]
     fn lookups_distinguish_three_hundred_peers() {
         let state = State::create().expect("memory");
-        let first = Lookup::new(&tables(), &Lookup::empty(), &state);
+        let first = Lookup::new(&tables(), &Lookup::empty(), &state, None);
         // Installing the same tables again must give the same results.
-        for lookup in [&first, &Lookup::new(&tables(), &first, &state)] {
+        for lookup in [&first, &Lookup::new(&tables(), &first, &state, None)] {
             for peer in 0..PEERS {
                 let index = lookup.node(number(peer)).expect("a peer");
                 let entry = &lookup.peers[index];

@@ -9,15 +9,20 @@ use std::{
     },
     panic,
     path::Path,
-    sync::{Arc, Mutex, PoisonError, mpsc::Receiver},
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc::Receiver},
     thread,
 };
 
+use mesh_esp::Tables;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, UnixAddr, accept4, bind, listen, socket,
 };
 
 use crate::{
+    bpf::{
+        Maps,
+        writer::{Programs, Readers as _, Writer},
+    },
     control::{Reply, Request, Setup, receive, send, unpack},
     lookup::Lookup,
     rx,
@@ -50,6 +55,8 @@ pub fn run(dir: &Path) -> io::Result<()> {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
     listen(&listener, Backlog::new(8)?)?;
     let process = Arc::new(Process::default());
+    let eraser = Arc::clone(&process);
+    thread::Builder::new().name("eraser".into()).spawn(move || eraser.erase_retired_keys())?;
     loop {
         let fd = match accept4(listener.as_raw_fd(), SockFlag::SOCK_CLOEXEC) {
             Ok(fd) => fd,
@@ -81,23 +88,89 @@ struct Work {
     tables: Option<OwnedFd>,
     taps: Arc<Vec<OwnedFd>>,
     sockets: Arc<Vec<OwnedFd>>,
+    writer: Option<Writer>,
+}
+
+impl Work {
+    /// Brings the BPF maps and then the packet threads to these tables. Without tables, the maps
+    /// must be empty too: what they hold is left from a process whose state is lost.
+    fn apply(&mut self, tables: Option<&Tables>) {
+        let Self { shared, writer, .. } = self;
+        if let Some(writer) = writer {
+            writer.apply(tables.map_or(&[], |tables| &tables.peers), &shared.state);
+        }
+        if let Some(tables) = tables {
+            let maps = writer.as_ref().map(Writer::maps);
+            shared.publish(Lookup::new(tables, &shared.lookup(), &shared.state, maps));
+        }
+    }
+
+    fn install(&mut self, fds: Vec<OwnedFd>) -> io::Result<()> {
+        let memory = fds.into_iter().next().ok_or_else(|| io::Error::other("no tables came"))?;
+        self.apply(Some(&unpack(&memory)?));
+        self.tables = Some(memory);
+        Ok(())
+    }
+
+    /// Changes to the BPF maps in these descriptors, or to none. meshd erases the previous ones.
+    fn use_maps(&mut self, fds: Vec<OwnedFd>) -> io::Result<()> {
+        let tables = self.tables.as_ref().map(unpack).transpose()?;
+        let maps = Maps::received(fds.into_iter())?;
+        self.writer = maps.map(|maps| Writer::new(Arc::new(maps), Programs));
+        self.apply(tables.as_ref());
+        Ok(())
+    }
 }
 
 #[derive(Default)]
 struct Process {
+    /// Locked for the whole of a request. So whoever holds the lock knows that no packet thread
+    /// uses earlier tables.
     work: Mutex<Option<Work>>,
+    /// Signalled after each request, which may have retired entries of the BPF maps.
+    changed: Condvar,
 }
 
 impl Process {
+    fn work(&self) -> MutexGuard<'_, Option<Work>> {
+        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Erases retired entries of the BPF maps, for ever. The grace periods pass on this thread and
+    /// without the lock, so they delay neither packets nor requests.
+    fn erase_retired_keys(&self) {
+        fn writer(work: &mut Option<Work>) -> Option<&mut Writer> {
+            work.as_mut()?.writer.as_mut()
+        }
+        let mut work = self.work();
+        loop {
+            let due = writer(&mut work).and_then(|it| Some((it.retired()?, Arc::clone(it.maps()))));
+            let Some((batch, maps)) = due else {
+                work = self.changed.wait(work).unwrap_or_else(PoisonError::into_inner);
+                continue;
+            };
+            drop(work);
+            Programs.wait();
+            work = self.work();
+            // The batch means nothing to the writer of other maps.
+            if let Some(writer) = writer(&mut work).filter(|it| Arc::ptr_eq(it.maps(), &maps)) {
+                writer.erase(batch);
+            }
+        }
+    }
+
     fn serve(&self, connection: &OwnedFd) -> io::Result<()> {
+        let idle = || io::Error::other("it has nothing to work with");
         loop {
             let (request, fds) = receive::<Request>(connection)?;
-            let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut work = self.work();
             let reply = match request {
                 Request::Hello => {
-                    let setup = work
-                        .as_ref()
-                        .map(|work| Setup { tables: work.tables.is_some(), ..work.setup.clone() });
+                    let setup = work.as_ref().map(|work| Setup {
+                        tables: work.tables.is_some(),
+                        maps: work.writer.is_some(),
+                        ..work.setup.clone()
+                    });
                     let state = work.as_ref().map(|work| work.shared.state.fd());
                     let mut fds = Vec::new();
                     if let (Some(work), Some(state)) = (work.as_ref(), &state) {
@@ -108,13 +181,21 @@ impl Process {
                     send(connection, &Reply::Hello(setup), &fds)?;
                     continue;
                 }
+                Request::Maps => {
+                    let writer = work.iter().flat_map(|work| &work.writer);
+                    let fds: Vec<_> = writer.flat_map(|writer| writer.maps().fds()).collect();
+                    send(connection, &Reply::Done, &fds)?;
+                    continue;
+                }
                 Request::Adopt(_) if work.is_some() => {
                     Err(io::Error::other("it has something to work with"))
                 }
                 Request::Adopt(setup) => adopt(setup, fds).map(|new| *work = Some(new)),
-                Request::Install => install(work.as_mut(), fds),
+                Request::Install => work.as_mut().ok_or_else(idle).and_then(|it| it.install(fds)),
+                Request::UseMaps => work.as_mut().ok_or_else(idle).and_then(|it| it.use_maps(fds)),
             };
             drop(work);
+            self.changed.notify_one();
             let reply = reply.map_or_else(|e| Reply::Failed(e.to_string()), |()| Reply::Done);
             send(connection, &reply, &[])?;
         }
@@ -123,25 +204,23 @@ impl Process {
 
 fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
     let missing = || io::Error::other("descriptors are missing");
-    if fds.len() != 1 + usize::from(setup.tables) + 2 * setup.queues {
+    if fds.len() != 1 + usize::from(setup.tables) + 2 * (setup.queues + usize::from(setup.maps)) {
         return Err(missing());
     }
     let mut fds = fds.into_iter();
     let state = State::open(fds.next().ok_or_else(missing)?)?;
     let tables = if setup.tables { fds.next() } else { None };
     let taps: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
-    let sockets: Arc<Vec<OwnedFd>> = Arc::new(fds.collect());
-    let (shared, events) = Shared::new(state);
-    let shared = Arc::new(shared);
-    if let Some(tables) = &tables {
-        let tables = unpack(tables)?;
-        shared.publish(Lookup::new(&tables, &shared.lookup(), &shared.state));
-    }
+    let sockets: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
+    let (shared, events) = Shared::new(state, setup.local.port());
+    let mut work = Work { setup, shared: Arc::new(shared), tables, taps, sockets, writer: None };
+    work.use_maps(fds.collect())?;
+    let Work { setup, shared, taps, sockets, .. } = &work;
     for queue in 0..setup.queues {
         let spawn_worker =
             |name: String, work: fn(&Shared, &OwnedFd, &OwnedFd, usize) -> io::Error, n| {
                 let (shared, taps, sockets) =
-                    (Arc::clone(&shared), Arc::clone(&taps), Arc::clone(&sockets));
+                    (Arc::clone(shared), Arc::clone(taps), Arc::clone(sockets));
                 thread::Builder::new().name(name.clone()).spawn(move || {
                     if let (Some(tap), Some(socket)) = (taps.get(queue), sockets.get(queue)) {
                         exit(&name, &work(&shared, tap, socket, n));
@@ -151,7 +230,6 @@ fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
         spawn_worker(format!("tx-{queue}"), tx::run, queue)?;
         spawn_worker(format!("rx-{queue}"), rx::run, setup.queues + queue)?;
     }
-    let work = Work { setup, shared, tables, taps, sockets };
     spawn_upkeep(&work, events)?;
     Ok(work)
 }
@@ -160,7 +238,7 @@ fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
 fn spawn_upkeep(work: &Work, events: Receiver<Event>) -> io::Result<()> {
     let (shared, taps, sockets) =
         (Arc::clone(&work.shared), Arc::clone(&work.taps), Arc::clone(&work.sockets));
-    let (local, worker) = (work.setup.local.ip(), 2 * work.setup.queues);
+    let (local, worker) = (work.setup.local, 2 * work.setup.queues);
     let upkeep = move || {
         let (Some(tap), Some(socket)) = (taps.first(), sockets.first()) else { return };
         let shared = &*shared;
@@ -180,14 +258,4 @@ fn spawn_upkeep(work: &Work, events: Receiver<Event>) -> io::Result<()> {
 fn exit(name: &str, error: &io::Error) {
     tracing::error!(%error, "{name} ended, and so does the packet process");
     std::process::exit(1);
-}
-
-fn install(work: Option<&mut Work>, fds: Vec<OwnedFd>) -> io::Result<()> {
-    let work = work.ok_or_else(|| io::Error::other("it has nothing to work with"))?;
-    let memory = fds.into_iter().next().ok_or_else(|| io::Error::other("no tables came"))?;
-    let tables = unpack(&memory)?;
-    let shared = &work.shared;
-    shared.publish(Lookup::new(&tables, &shared.lookup(), &shared.state));
-    work.tables = Some(memory);
-    Ok(())
 }

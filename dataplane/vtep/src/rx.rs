@@ -17,8 +17,8 @@ use mesh_esp::{
 };
 
 use crate::{
-    forward, frame,
-    lookup::{Lookup, RxEntry},
+    bpf, forward, frame,
+    lookup::{Lookup, RxEntry, WindowGuard},
     outbox::Outbox,
     priority::{Priority, SMALL},
     shared::{Shared, View},
@@ -116,6 +116,54 @@ impl Run {
     }
 }
 
+/// An SA's replay window, for the time of a run.
+enum Window<'a> {
+    /// Only the process uses the window.
+    Locked(WindowGuard<'a>),
+    /// The BPF programs use it at the same time.
+    Shared(&'a bpf::Inbound),
+}
+
+/// How an authentic packet relates to those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Arrival {
+    Newest,
+    Late,
+    Again,
+}
+
+impl Window<'_> {
+    /// Returns the full sequence number of a packet, unless the packet is a replay.
+    fn check(&mut self, low: u32) -> Option<u64> {
+        match self {
+            Self::Locked(guard) => {
+                let window = guard.window();
+                Some(window.infer(low)).filter(|sequence| window.check(*sequence))
+            }
+            Self::Shared(entry) => entry.check(low).then_some(low.into()),
+        }
+    }
+
+    /// Records an authentic packet with the number that [`Self::check`] returned.
+    fn accept(&mut self, sequence: u64) -> Arrival {
+        let (is_newest, is_new) = match self {
+            Self::Locked(guard) => {
+                let window = guard.window();
+                (sequence > window.top(), window.accept(sequence))
+            }
+            Self::Shared(entry) => {
+                let is_new = entry.accept(sequence as u32);
+                (entry.is_newest(sequence as u32), is_new)
+            }
+        };
+        match (is_new, is_newest) {
+            (true, true) => Arrival::Newest,
+            (true, false) => Arrival::Late,
+            (false, _) => Arrival::Again,
+        }
+    }
+}
+
 impl Batch<'_> {
     /// Decrypts or forwards all packets in one receive buffer.
     fn open(
@@ -136,7 +184,9 @@ impl Batch<'_> {
                 Err(Reason::Keepalive) => return,
                 Err(_) => (envelope::parse(first).map(|header| header.spi), true),
             };
-            let sa = spi.ok_or(Drop::NotEsp).and_then(|spi| lookup.rx(spi).ok_or(Drop::UnknownSpi));
+            // The programs make no envelopes, and nobody else sends with their SAs.
+            let find = |spi| lookup.rx(spi).filter(|sa| !wrapped || sa.in_map.is_none());
+            let sa = spi.ok_or(Drop::NotEsp).and_then(|spi| find(spi).ok_or(Drop::UnknownSpi));
             match sa {
                 Ok(sa) => {
                     let mut run = Run::default();
@@ -148,7 +198,7 @@ impl Batch<'_> {
                     };
                     self.account(lookup, sa, &run);
                     if let (true, Some(from)) = (run.newest, received.from) {
-                        update_peer_address(self.state, lookup, sa, from, addresses);
+                        update_peer_address(self.shared, lookup, sa, from, addresses);
                     }
                     self.handle_echoes(lookup, sa.peer);
                 }
@@ -187,7 +237,10 @@ impl Batch<'_> {
         mut start: usize,
         run: &mut Run,
     ) -> usize {
-        let mut guard = sa.lock_window(self.state);
+        let mut window = match lookup.bpf_inbound(sa) {
+            Some(entry) => Window::Shared(entry),
+            None => Window::Locked(sa.lock_window(self.state)),
+        };
         while start < received.len {
             let end = received.len.min(start + received.segment);
             let Some(datagram) = buffers.get_mut(at).and_then(|b| b.get_mut(start..end)) else {
@@ -197,25 +250,20 @@ impl Batch<'_> {
                 Ok(header) if header.spi == sa.spi => header,
                 _ => break,
             };
-            let window = guard.window();
-            let sequence = window.infer(header.sequence_low);
-            let opened = if window.check(sequence) {
+            let sequence = window.check(header.sequence_low);
+            let opened = sequence.ok_or(Drop::Replay).and_then(|sequence| {
                 wire::open(&sa.key, sequence, datagram).map_err(|reason| match reason {
                     Reason::Forged => Drop::Forged,
                     Reason::Inner => Drop::Inner,
                     _ => Drop::NotEsp,
                 })
-            } else {
-                Err(Drop::Replay)
-            };
+            });
             // An authentic packet enters the replay window even if its content is then rejected.
             let authentic = !matches!(opened, Err(Drop::Forged | Drop::NotEsp | Drop::Replay));
-            let fresh = authentic && {
-                let relayed = opened.as_ref().is_ok_and(|opened| opened.relayed);
-                run.newest |= sequence > window.top() && !relayed;
-                window.accept(sequence)
-            };
-            let opened = if authentic && !fresh { Err(Drop::Replay) } else { opened };
+            let arrival = sequence.filter(|_| authentic).map(|sequence| window.accept(sequence));
+            let relayed = opened.as_ref().is_ok_and(|opened| opened.relayed);
+            run.newest |= arrival == Some(Arrival::Newest) && !relayed;
+            let opened = if arrival == Some(Arrival::Again) { Err(Drop::Replay) } else { opened };
             let result = opened.and_then(|opened| {
                 let frame = datagram.get_mut(opened.frame.clone()).unwrap_or_default();
                 if opened.vni == echo::VNI
@@ -299,7 +347,7 @@ fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
 
 /// Sets a peer's address to the source of its newest authentic packet.
 fn update_peer_address(
-    state: &State,
+    shared: &Shared,
     lookup: &Lookup,
     sa: &RxEntry,
     from: SocketAddr,
@@ -313,7 +361,8 @@ fn update_peer_address(
         return;
     }
     if peer.route != Route::Neighbour && peer.address.get() != Some(from) {
-        peer.address.set(from, state.peer(peer.node));
+        peer.address.set(from, shared.state.peer(peer.node));
+        shared.update_destination(lookup, peer);
     }
     *known = (peer.address.changes(), Some(from));
 }

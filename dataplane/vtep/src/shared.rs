@@ -3,13 +3,18 @@
 
 use std::sync::{
     Arc, Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicU16, AtomicU64, Ordering},
     mpsc::{Receiver, SyncSender, sync_channel},
 };
 
-use mesh_esp::Queue;
+use mesh_esp::{Queue, Route};
 
-use crate::{lookup::Lookup, spare_port::SparePort, state::State, upkeep::Event};
+use crate::{
+    lookup::{Lookup, PeerEntry},
+    spare_port::SparePort,
+    state::State,
+    upkeep::Event,
+};
 
 /// The most threads that use tables: one per queue and direction, one for the timers, and one for
 /// the spare port.
@@ -24,6 +29,8 @@ const IDLE: u64 = 0;
 pub(crate) struct Shared {
     pub(crate) state: State,
     pub(crate) spare_port: SparePort,
+    /// The port from which the BPF programs send, or 0 while the spare port has no number.
+    source_port: AtomicU16,
     events: SyncSender<Event>,
     generation: AtomicU64,
     lookup: Mutex<Arc<Lookup>>,
@@ -32,11 +39,12 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// Also returns the events for the timers' thread.
-    pub(crate) fn new(state: State) -> (Self, Receiver<Event>) {
+    pub(crate) fn new(state: State, esp_port: u16) -> (Self, Receiver<Event>) {
         let (events, received) = sync_channel(EVENTS_MAX);
         let shared = Self {
             state,
             spare_port: SparePort::default(),
+            source_port: AtomicU16::new(esp_port),
             events,
             generation: AtomicU64::new(1),
             lookup: Mutex::new(Arc::new(Lookup::empty())),
@@ -66,7 +74,30 @@ impl Shared {
                 std::thread::yield_now();
             }
         }
+        // No worker writes a destination from the old tables any more.
+        self.update_destinations(&self.lookup());
         self.notify(Event::Tables);
+    }
+
+    /// Makes the BPF programs send from this port.
+    pub(crate) fn set_source_port(&self, lookup: &Lookup, port: u16) {
+        if self.source_port.swap(port, Ordering::SeqCst) != port {
+            self.update_destinations(lookup);
+        }
+    }
+
+    fn update_destinations(&self, lookup: &Lookup) {
+        lookup.peers.iter().for_each(|peer| self.update_destination(lookup, peer));
+    }
+
+    /// Passes a peer's current address on to the BPF programs.
+    pub(crate) fn update_destination(&self, lookup: &Lookup, peer: &PeerEntry) {
+        let Some(entry) = lookup.bpf_peer(peer) else { return };
+        // The port is read under the address's lock too, so the last store has both newest values.
+        peer.address.with(|address| {
+            let address = address.filter(|_| peer.route != Route::Relayed);
+            entry.set_destination(address, self.source_port.load(Ordering::SeqCst));
+        });
     }
 }
 

@@ -6,12 +6,14 @@
 use std::{
     io,
     net::IpAddr,
-    os::fd::OwnedFd,
+    os::fd::{AsRawFd as _, OwnedFd},
     sync::{
         OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
+
+use nix::sys::socket::{SockaddrIn, getsockname};
 
 use crate::socket;
 
@@ -27,6 +29,13 @@ impl SparePort {
     /// The socket from which all packets are sent, unless they are sent from the ESP port.
     pub(crate) fn in_use(&self) -> Option<&OwnedFd> {
         self.socket.get().filter(|_| self.in_use.load(Ordering::Relaxed))
+    }
+
+    /// The port's number if it is in use. That is 0 between a change and the next send, and for
+    /// IPv6, where nobody needs it.
+    pub(crate) fn number(&self) -> Option<u16> {
+        let name = getsockname::<SockaddrIn>(self.in_use()?.as_raw_fd());
+        Some(name.map_or(0, |name| name.port()))
     }
 
     /// Changes from the ESP port to a new random port, or back. The ESP port gets every second turn

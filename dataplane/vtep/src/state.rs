@@ -29,6 +29,8 @@ use nix::{
     unistd::ftruncate,
 };
 
+use crate::bpf::Counts;
+
 /// The first word of the memory, which identifies its layout. Memory with another layout is not
 /// taken over, and the keys are lost with it. So fields may only be added, at the end or in
 /// padding.
@@ -141,6 +143,25 @@ struct RxSlot {
     window: Window,
 }
 
+/// Where an inbound SA's replay window is. It never moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Home {
+    /// In the SA's slot.
+    State,
+    /// In a BPF map, unless it is lost.
+    Map,
+}
+
+/// The owner of the slot of an SA that was placed in a BPF map. It differs from the SA's id, so the
+/// slot gives that SA no sequence number, and one store both claims the slot and marks it.
+const fn placed(id: SaId) -> u64 {
+    !id.0
+}
+
+/// The highest counts that were read from a peer's entry in a BPF map. They outlive the map.
+#[repr(C)]
+struct SavedCounts([AtomicU64; 7]);
+
 /// The counters of one peer, its learned address and its relay.
 #[repr(C, align(64))]
 #[derive(Debug)]
@@ -233,6 +254,8 @@ struct Memory {
     tx: [TxSlot; Slot::COUNT],
     /// Each window is changed under its SA's lock, while shared references to this struct exist.
     rx: UnsafeCell<[RxSlot; Slot::COUNT]>,
+    /// Indexed like `peers`. The memory of release 2 ends before this field.
+    bpf: [SavedCounts; PEERS],
 }
 
 /// The mapped shared memory. Pages that were never touched use no RAM.
@@ -342,6 +365,16 @@ impl State {
         })
     }
 
+    /// Returns what the BPF programs have counted for a peer, in all maps so far. `now` is what
+    /// its entry holds, if it has one, and is saved.
+    pub(crate) fn bpf_counts(&self, node: NodeNumber, now: Option<Counts>) -> Counts {
+        let memory = self.memory();
+        let offset = (&raw const *self.peer(node)).addr() - memory.peers.as_ptr().addr();
+        let saved = &memory.bpf[offset / size_of::<PeerCounters>()].0;
+        let now = now.unwrap_or_default();
+        std::array::from_fn(|at| saved[at].fetch_max(now[at], Ordering::Relaxed).max(now[at]))
+    }
+
     /// Claims entries for `peers`. Frees the entries of all other nodes except those in `before`,
     /// whose packets may still be counted. Call this from one thread only, before any packet thread
     /// learns of the new peers.
@@ -363,12 +396,13 @@ impl State {
                 ),
             ));
         }
-        for counters in &self.memory().peers {
+        for (counters, saved) in self.memory().peers.iter().zip(&self.memory().bpf) {
             let owner = counters.owner.load(Ordering::Relaxed);
             let kept = NodeNumber::new(owner)
                 .is_ok_and(|node| peers.contains(&node) || before.contains(&node));
             if owner != UNOWNED && owner != TOMBSTONE && !kept {
                 counters.clear();
+                saved.0.iter().for_each(|count| count.store(0, Ordering::Relaxed));
                 counters.owner.store(TOMBSTONE, Ordering::Relaxed);
             }
         }
@@ -408,6 +442,16 @@ impl State {
         (counter.owner.load(Ordering::Acquire) == id.0).then_some(taken)
     }
 
+    /// Records that an outbound SA is about to be published in a BPF map.
+    pub(crate) fn place_tx(&self, slot: Slot, id: SaId) {
+        self.tx(slot).owner.store(placed(id), Ordering::Release);
+    }
+
+    /// Whether [`Self::place_tx`] was called for this SA.
+    pub(crate) fn is_tx_placed(&self, slot: Slot, id: SaId) -> bool {
+        self.tx(slot).owner.load(Ordering::Acquire) == placed(id)
+    }
+
     fn tx(&self, slot: Slot) -> &TxSlot {
         &self.memory().tx[usize::from(slot.0)]
     }
@@ -429,16 +473,32 @@ impl State {
     /// Assigns a slot to an inbound SA and resets its replay window, unless the SA already owns the
     /// slot. Call this from one thread only, before any packet thread learns of the SA.
     pub(crate) fn claim_rx(&self, slot: Slot, id: SaId) {
-        let at = self.rx(slot);
-        // SAFETY: the pointer is within the mapping, and the owner is an atomic. No thread uses the
-        // window, because the slot's previous SA is in no table any more (slots are quarantined).
-        unsafe {
-            let owner = &(*at).owner;
-            if owner.load(Ordering::Acquire) != id.0 {
-                (&raw mut (*at).window).write(Window::new());
-                owner.store(id.0, Ordering::Release);
-            }
+        let owner = self.rx_owner(slot);
+        if owner.load(Ordering::Acquire) != id.0 {
+            // SAFETY: the pointer is within the mapping. No thread uses the window, because the
+            // slot's previous SA is in no table any more (slots are quarantined).
+            unsafe { (&raw mut (*self.rx(slot)).window).write(Window::new()) };
+            owner.store(id.0, Ordering::Release);
         }
+    }
+
+    /// Records that an inbound SA is about to be published in a BPF map.
+    pub(crate) fn place_rx(&self, slot: Slot, id: SaId) {
+        self.rx_owner(slot).store(placed(id), Ordering::Release);
+    }
+
+    /// Returns where an inbound SA's replay window is, or `None` if the SA is new.
+    pub(crate) fn rx_home(&self, slot: Slot, id: SaId) -> Option<Home> {
+        match self.rx_owner(slot).load(Ordering::Acquire) {
+            owner if owner == id.0 => Some(Home::State),
+            owner if owner == placed(id) => Some(Home::Map),
+            _ => None,
+        }
+    }
+
+    fn rx_owner(&self, slot: Slot) -> &AtomicU64 {
+        // SAFETY: the pointer is within the mapping, and the reference covers only the atomic.
+        unsafe { &(*self.rx(slot)).owner }
     }
 
     /// Returns an SA's replay window.

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
     sync::{
         atomic::Ordering,
@@ -23,6 +23,7 @@ use mesh_esp::{
 use mesh_types::NodeNumber;
 
 use crate::{
+    bpf,
     lookup::{Lookup, PeerEntry},
     outbox::Outbox,
     priority::Priority,
@@ -58,7 +59,7 @@ struct Upkeep<'a> {
 pub(crate) fn run<'a>(
     shared: &'a Shared,
     events: &Receiver<Event>,
-    (socket, local): (&'a OwnedFd, IpAddr),
+    (socket, local): (&'a OwnedFd, SocketAddr),
     worker: usize,
     receive: impl Fn(&'a OwnedFd) -> io::Result<()>,
 ) -> io::Error {
@@ -79,13 +80,15 @@ pub(crate) fn run<'a>(
         let pause = if lookup.outbound_only { TICK } else { Duration::MAX };
         if lookup.outbound_only {
             let now = upkeep.time(Instant::now());
-            if let Some(socket) = upkeep.keep_alive(&lookup, now, local)
+            if let Some(socket) = upkeep.keep_alive(&lookup, now, local.ip())
                 && let Err(error) = receive(socket)
             {
                 return error;
             }
             upkeep.probe_relays(&lookup, now);
             upkeep.outbox.flush();
+            // A new spare port gets its number from the first send, so this follows the flush.
+            shared.set_source_port(&lookup, shared.spare_port.number().unwrap_or(local.port()));
         }
         drop(lookup);
         view.end();
@@ -135,14 +138,19 @@ impl<'a> Upkeep<'a> {
         let shared = self.shared;
         let traffic = |peer: &PeerEntry| {
             let counters = shared.state.peer(peer.node);
-            let sent = counters.tx_packets.load(Ordering::Relaxed);
-            let received = counters.rx_packets.load(Ordering::Relaxed);
+            // Packets of the BPF path keep the same mapping open, and may be all that there are.
+            let [bpf_sent, _, bpf_received, ..] =
+                lookup.bpf_peer(peer).map(bpf::Peer::counts).unwrap_or_default();
+            let sent = counters.tx_packets.load(Ordering::Relaxed) + bpf_sent;
+            let received = counters.rx_packets.load(Ordering::Relaxed) + bpf_received;
             Some((peer.node, Traffic { keys: peer.tx.first()?.id, sent, received }))
         };
         let peers = lookup.peers.iter().filter(|it| it.route == Route::Announced && it.echoes);
         let due = self.keepalives.tick(now, &peers.filter_map(traffic).collect());
         let mut created = None;
         if due.new_port {
+            // A packet that the programs sent from the old port would lead the peer back there.
+            shared.set_source_port(lookup, 0);
             match shared.spare_port.change(local) {
                 Ok(socket) => created = socket,
                 Err(error) => tracing::debug!(%error, "cannot open another source port"),

@@ -26,7 +26,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["mesh-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-dataplane", "mesh-esp"],
     ),
     ("mesh-esp", &["mesh-types"]),
-    ("mesh-vtep", &["mesh-types", "mesh-esp"]),
+    ("mesh-vtep", &["mesh-types", "mesh-ebpf-abi", "mesh-esp"]),
     ("mesh-paths", &["mesh-types"]),
     // It needs `mesh-paths` only to re-export that crate's modules under their released paths.
     ("mesh-gossip", &["mesh-types", "mesh-paths"]),

@@ -1,0 +1,192 @@
+//! The entries of the maps as user space sees them. They have the layout of `mesh_ebpf_abi::esp`,
+//! but each field is an atomic, because programs and another process use them at the same time.
+//!
+//! No type here implements `Debug`, since they hold keys.
+
+use std::{
+    mem::offset_of,
+    net::SocketAddr,
+    sync::atomic::{AtomicU32, AtomicU64, Ordering},
+};
+
+use mesh_ebpf_abi::esp::{self, Destination, window};
+
+/// See [`esp::Secret`].
+#[repr(C)]
+pub(super) struct Secret {
+    pub(super) key: [AtomicU64; 4],
+    pub(super) salt: AtomicU32,
+    pad: AtomicU32,
+}
+
+/// See [`esp::Outbound`].
+#[repr(C)]
+pub(super) struct Outbound {
+    pub(super) id: AtomicU64,
+    pub(super) sequence: AtomicU64,
+    pub(super) secret: Secret,
+    pub(super) spi_be: AtomicU32,
+    pad: AtomicU32,
+}
+
+/// See [`esp::Peer`].
+#[repr(C)]
+pub(crate) struct Peer {
+    pub(super) node: AtomicU64,
+    pub(super) destination: AtomicU64,
+    pub(super) active: AtomicU32,
+    pub(super) verified: AtomicU32,
+    tx_packets: AtomicU64,
+    tx_bytes: AtomicU64,
+    pad: [AtomicU64; 3],
+    rx_packets: AtomicU64,
+    rx_bytes: AtomicU64,
+    replayed: AtomicU64,
+    forged: AtomicU64,
+    refused: AtomicU64,
+    more_pad: [AtomicU64; 3],
+    pub(super) outbound: [Outbound; 2],
+}
+
+/// See [`esp::Inbound`].
+#[repr(C)]
+pub(crate) struct Inbound {
+    pub(super) spi_be: AtomicU32,
+    pub(super) peer: AtomicU32,
+    pub(super) id: AtomicU64,
+    pub(super) secret: Secret,
+    pub(super) held_until_ns: AtomicU64,
+    pub(super) window: [AtomicU64; window::WORDS],
+}
+
+macro_rules! same_layout {
+    ($name:ident: $($field:ident),+) => {
+        const _: () = {
+            assert!(size_of::<$name>() == size_of::<esp::$name>());
+            $(assert!(offset_of!($name, $field) == offset_of!(esp::$name, $field));)+
+        };
+    };
+}
+
+same_layout!(Secret: key, salt, pad);
+same_layout!(Outbound: id, sequence, secret, spi_be, pad);
+same_layout!(Peer: node, destination, active, verified, tx_packets, tx_bytes, pad, outbound);
+same_layout!(Peer: rx_packets, rx_bytes, replayed, forged, refused, more_pad);
+same_layout!(Inbound: spi_be, peer, id, secret, held_until_ns, window);
+
+/// What the programs counted for one peer: the packets and bytes sent, the packets and bytes
+/// received, and the packets that were replayed, forged and refused.
+pub(crate) type Counts = [u64; 7];
+
+impl Peer {
+    /// The counters, in the order of [`Counts`].
+    pub(super) fn counters(&self) -> [&AtomicU64; 7] {
+        let Self { tx_packets, tx_bytes, rx_packets, rx_bytes, replayed, forged, refused, .. } =
+            self;
+        [tx_packets, tx_bytes, rx_packets, rx_bytes, replayed, forged, refused]
+    }
+
+    pub(crate) fn counts(&self) -> Counts {
+        self.counters().map(|counter| counter.load(Ordering::Relaxed))
+    }
+
+    /// The index of the outbound SA in use.
+    pub(super) fn side(&self) -> Option<usize> {
+        (self.active.load(Ordering::Acquire) as usize).checked_sub(1)
+    }
+
+    /// The outbound SA in use.
+    pub(super) fn in_use(&self) -> Option<&Outbound> {
+        self.outbound.get(self.side()?)
+    }
+
+    /// Whether the programs encrypt the packets of tasks for this peer.
+    pub(crate) fn is_sending(&self) -> bool {
+        self.in_use().is_some()
+            && self.verified.load(Ordering::Relaxed) != 0
+            && self.destination.load(Ordering::Relaxed) != 0
+    }
+
+    pub(crate) fn set_verified(&self, verified: bool) {
+        self.verified.store(verified.into(), Ordering::Relaxed);
+    }
+
+    /// Makes the programs send to this address from this port. They leave the peer to the process
+    /// if the address is unknown or IPv6, or if the port is 0.
+    pub(crate) fn set_destination(&self, address: Option<SocketAddr>, local_port: u16) {
+        let word = match address {
+            Some(SocketAddr::V4(address)) if local_port != 0 => Destination {
+                address_be: address.ip().to_bits().to_be(),
+                port_be: address.port().to_be(),
+                local_port_be: local_port.to_be(),
+            }
+            .encode(),
+            _ => 0,
+        };
+        // A store would take the cache line from the CPUs that send.
+        if self.destination.load(Ordering::Relaxed) != word {
+            self.destination.store(word, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Inbound {
+    fn word(&self, sequence: u32) -> &AtomicU64 {
+        &self.window[window::index(sequence)]
+    }
+
+    /// Whether a packet with this number is worth authenticating.
+    pub(crate) fn check(&self, sequence: u32) -> bool {
+        window::record(self.word(sequence).load(Ordering::Relaxed), sequence) != 0
+    }
+
+    /// Records an authentic packet. Returns `false` if the number is not new, which it may have
+    /// stopped being since [`Self::check`].
+    pub(crate) fn accept(&self, sequence: u32) -> bool {
+        let record = |word| Some(window::record(word, sequence)).filter(|word| *word != 0);
+        self.word(sequence).fetch_update(Ordering::Relaxed, Ordering::Relaxed, record).is_ok()
+    }
+
+    /// Whether neither the programs nor the process have accepted a higher number.
+    pub(crate) fn is_newest(&self, sequence: u32) -> bool {
+        // The block is a word's high half and later numbers have higher bits, so words compare as
+        // their highest numbers do.
+        let alone = window::record(0, sequence);
+        let with_all_earlier = alone | u64::from((alone as u32).wrapping_sub(1));
+        self.window.iter().all(|word| word.load(Ordering::Relaxed) <= with_all_earlier)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use crate::bpf::Maps;
+
+    #[test]
+    fn racing_receivers_accept_no_number_twice() {
+        let maps = Maps::in_memory();
+        let entry = maps.inbound_at(0);
+        let receive = || (1..=50_000).filter(|number| entry.accept(*number)).collect::<Vec<u32>>();
+        let mut accepted = thread::scope(|scope| {
+            [(); 3].map(|()| scope.spawn(receive)).map(|thread| thread.join().unwrap()).concat()
+        });
+        accepted.sort_unstable();
+        assert!(accepted.into_iter().eq(1..=50_000));
+    }
+
+    #[test]
+    fn only_the_highest_number_is_the_newest() {
+        let maps = Maps::in_memory();
+        let entry = maps.inbound_at(0);
+        // Some late numbers fall into words that were never used, however old they are.
+        let numbers = [1, 3, 2, 31, 32, 30, 100_000, 70, 99_999, 100_001, u32::MAX, 200_000];
+        let mut highest = 0;
+        for number in numbers {
+            assert!(entry.check(number) && entry.accept(number), "{number}");
+            assert!(!entry.check(number) && !entry.accept(number), "{number}");
+            assert_eq!(entry.is_newest(number), number > highest, "{number}");
+            highest = highest.max(number);
+        }
+    }
+}

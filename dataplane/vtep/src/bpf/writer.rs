@@ -1,0 +1,303 @@
+//! Keeps the maps equal to the tables, under the three rules of `mesh_ebpf_abi::esp`.
+//!
+//! ```text
+//!  erased ──fill──► filled ──record, publish──► published ──unpublish──► retired
+//!     ▲                                                                     │
+//!     └────────────────────────── grace period, erase ──────────────────────┘
+//! ```
+//!
+//! The writer may be killed after any store. Its successor keeps what is published, and treats all
+//! else as just retired. An SA is recorded in the shared [`State`] before it is published, so a
+//! recorded SA that is not published is *lost*, and is never written again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use mesh_ebpf_abi::esp::{INBOUND_CAPACITY, PEERS_CAPACITY};
+use mesh_esp::{KeyMaterial, RxSa, Slot, Suite, TxSa};
+use mesh_types::NodeNumber;
+
+use super::{
+    Maps,
+    entries::Secret,
+    maps::{inbound_places, peer_places},
+};
+use crate::state::{Home, State};
+
+/// The only cipher that the programs have.
+const SUITE: Suite = Suite::Chacha20Poly1305;
+/// Stands in for a grace period where the kernel offers none. A program runs for microseconds, and
+/// is not preempted.
+const GRACE_FALLBACK: Duration = Duration::from_secs(1);
+
+/// The programs, which read the maps while the writer changes them. Tests put a model here.
+pub(crate) trait Readers {
+    /// Waits until every run of a program that began before this call has ended.
+    fn wait(&self);
+
+    /// Called after each store.
+    fn stored(&self) {}
+}
+
+/// The programs in the kernel.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Programs;
+
+impl Readers for Programs {
+    /// Programs run under RCU, and a global memory barrier waits for a grace period. Kernels with
+    /// `nohz_full` refuse the call.
+    #[allow(unsafe_code, reason = "nix has no membarrier")]
+    fn wait(&self) {
+        // SAFETY: the call takes only integers.
+        if unsafe { libc::syscall(libc::SYS_membarrier, libc::MEMBARRIER_CMD_GLOBAL, 0, 0) } < 0 {
+            thread::sleep(GRACE_FALLBACK);
+        }
+    }
+}
+
+/// Something that is published, retired and erased as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Entry {
+    /// Sorts before `Peer`, so an SA is unpublished before the peer that it refers to.
+    Inbound(u32),
+    /// One of the two outbound SAs of the peer with this index.
+    Outbound(u32, usize),
+    Peer(u32),
+}
+
+/// The entries that were retired up to some moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Batch(u64);
+
+/// The one writer of a pair of maps.
+#[derive(Debug)]
+pub(crate) struct Writer<R = Programs> {
+    maps: Arc<Maps>,
+    readers: R,
+    published: BTreeSet<Entry>,
+    /// Entries that are not published, but that a program may still be reading.
+    retired: BTreeMap<Entry, Batch>,
+    /// The batch of the entries that were retired last.
+    batch: Batch,
+}
+
+impl<R: Readers> Writer<R> {
+    /// Takes over maps in any state. Their previous writer must have stopped.
+    pub(crate) fn new(maps: Arc<Maps>, readers: R) -> Self {
+        let (mut published, mut retired) = (BTreeSet::new(), BTreeMap::new());
+        let mut note = |entry, is_published, is_erased: bool| {
+            if is_published {
+                published.insert(entry);
+            } else if !is_erased {
+                retired.insert(entry, Batch::default());
+            }
+        };
+        // An SA's id is written first and erased last.
+        let is_zero = |word: &AtomicU64| word.load(Ordering::Acquire) == 0;
+        for at in 0..INBOUND_CAPACITY {
+            let sa = maps.inbound_at(at);
+            note(Entry::Inbound(at), sa.spi_be.load(Ordering::Acquire) != 0, is_zero(&sa.id));
+        }
+        for at in 0..PEERS_CAPACITY {
+            let peer = maps.peer_at(at);
+            // Nothing tells a peer that was just unpublished from an entry that was never used.
+            note(Entry::Peer(at), !is_zero(&peer.node), false);
+            for (side, sa) in peer.outbound.iter().enumerate() {
+                note(Entry::Outbound(at, side), peer.side() == Some(side), is_zero(&sa.id));
+            }
+        }
+        Self { maps, readers, published, retired, batch: Batch::default() }
+    }
+
+    pub(crate) fn maps(&self) -> &Arc<Maps> {
+        &self.maps
+    }
+
+    /// Publishes the BPF SAs of these peers, and unpublishes all others. It writes only what has
+    /// changed, and waits for a grace period only if it needs an entry that is not erased yet.
+    ///
+    /// The packet threads must be done with earlier tables before the next call of any method.
+    pub(crate) fn apply(&mut self, peers: &[mesh_esp::Peer], state: &State) {
+        let mut wanted = BTreeSet::new();
+        for peer in peers {
+            let tx = peer.bpf_tx.as_ref().filter(|sa| sa.suite == SUITE);
+            let rx = peer.bpf_rx.iter().filter(|sa| sa.suite == SUITE);
+            let has_sas = tx.is_some() || rx.clone().next().is_some();
+            let at = match self.maps.find_peer(peer.node) {
+                None if has_sas => self.add_peer(peer.node, state),
+                found => found,
+            };
+            let Some(at) = at else { continue };
+            wanted.insert(Entry::Peer(at));
+            wanted.extend(rx.filter_map(|sa| self.inbound(at, sa, state)));
+            wanted.extend(tx.and_then(|sa| self.outbound(at, sa, state)));
+        }
+        // This comes last, so that no wait above erases an entry that a packet thread still uses.
+        self.retire_all_but(wanted);
+    }
+
+    /// Unpublishes and erases everything. No packet thread may use the maps any more.
+    pub(crate) fn clear(mut self) {
+        self.retire_all_but(BTreeSet::new());
+        self.settle();
+    }
+
+    /// The entries that wait to be erased, if there are any. Pass them to [`Self::erase`] after a
+    /// grace period that begins after this call.
+    pub(crate) fn retired(&self) -> Option<Batch> {
+        (!self.retired.is_empty()).then_some(self.batch)
+    }
+
+    /// Erases the entries of this batch and of all earlier ones.
+    pub(crate) fn erase(&mut self, batch: Batch) {
+        let due: Vec<_> = self.retired.extract_if(.., |_, retired| *retired <= batch).collect();
+        for (entry, _) in due {
+            self.erase_entry(entry);
+        }
+    }
+
+    /// Waits for a grace period, and erases all retired entries.
+    fn settle(&mut self) {
+        if let Some(batch) = self.retired() {
+            self.readers.wait();
+            self.erase(batch);
+        }
+    }
+
+    /// Returns the first of these places that is not published, once it is erased.
+    fn vacancy<P: Copy>(
+        &mut self,
+        mut places: impl Iterator<Item = P>,
+        entry: impl Fn(P) -> Entry,
+    ) -> Option<P> {
+        let place = places.find(|place| !self.published.contains(&entry(*place)))?;
+        if self.retired.contains_key(&entry(place)) {
+            self.settle();
+        }
+        self.published.insert(entry(place));
+        Some(place)
+    }
+
+    fn add_peer(&mut self, node: NodeNumber, state: &State) -> Option<u32> {
+        let at = self.vacancy(peer_places(node), Entry::Peer)?;
+        let peer = self.maps.peer_at(at);
+        // The counters continue from those of the peer's entry in earlier maps.
+        for (counter, count) in peer.counters().into_iter().zip(state.bpf_counts(node, None)) {
+            self.store(counter, count);
+        }
+        self.store(&peer.node, node.get());
+        Some(at)
+    }
+
+    /// Returns an inbound SA's entry, which is written if the SA is new and there is room.
+    fn inbound(&mut self, peer: u32, sa: &RxSa, state: &State) -> Option<Entry> {
+        let slot = Slot::of(sa.spi);
+        match state.rx_home(slot, sa.id) {
+            Some(Home::Map) => return self.maps.find_inbound(sa).map(Entry::Inbound),
+            Some(Home::State) => return None,
+            None => {}
+        }
+        let at = self.vacancy(inbound_places(sa), Entry::Inbound)?;
+        let entry = self.maps.inbound_at(at);
+        self.store(&entry.id, sa.id.0);
+        self.store_half(&entry.peer, peer);
+        self.store_secret(&entry.secret, &sa.keys);
+        state.place_rx(slot, sa.id);
+        self.readers.stored();
+        self.store_half(&entry.spi_be, sa.spi.get().to_be());
+        Some(Entry::Inbound(at))
+    }
+
+    /// Returns an outbound SA's entry. A new SA is written beside the one in use, and replaces it.
+    fn outbound(&mut self, at: u32, sa: &TxSa, state: &State) -> Option<Entry> {
+        if state.is_tx_placed(sa.slot, sa.id) {
+            let peer = self.maps.peer_at(at);
+            let is_in_use = peer.in_use()?.id.load(Ordering::Relaxed) == sa.id.0;
+            return peer.side().filter(|_| is_in_use).map(|side| Entry::Outbound(at, side));
+        }
+        let side = self.vacancy(0..2, |side| Entry::Outbound(at, side))?;
+        let peer = self.maps.peer_at(at);
+        let entry = &peer.outbound[side];
+        self.store(&entry.id, sa.id.0);
+        self.store_half(&entry.spi_be, sa.spi.get().to_be());
+        self.store_secret(&entry.secret, &sa.keys);
+        state.place_tx(sa.slot, sa.id);
+        self.readers.stored();
+        self.store_half(&peer.active, side as u32 + 1);
+        Some(Entry::Outbound(at, side))
+    }
+
+    fn retire_all_but(&mut self, wanted: BTreeSet<Entry>) {
+        let before = std::mem::replace(&mut self.published, wanted);
+        self.batch.0 += 1;
+        for &entry in before.difference(&self.published) {
+            match entry {
+                Entry::Inbound(at) => self.store_half(&self.maps.inbound_at(at).spi_be, 0),
+                Entry::Outbound(at, side) => {
+                    let peer = self.maps.peer_at(at);
+                    // Otherwise its successor has unpublished it.
+                    if peer.side() == Some(side) {
+                        self.store_half(&peer.active, 0);
+                    }
+                }
+                Entry::Peer(at) => self.store(&self.maps.peer_at(at).node, 0),
+            }
+            self.retired.insert(entry, self.batch);
+        }
+    }
+
+    fn erase_entry(&self, entry: Entry) {
+        let no_keys = KeyMaterial { key: [0; 32], salt: [0; 4] };
+        match entry {
+            Entry::Inbound(at) => {
+                let sa = self.maps.inbound_at(at);
+                self.store_secret(&sa.secret, &no_keys);
+                self.store_half(&sa.peer, 0);
+                for word in sa.window.iter().chain([&sa.held_until_ns, &sa.id]) {
+                    self.store(word, 0);
+                }
+            }
+            Entry::Outbound(at, side) => {
+                let sa = &self.maps.peer_at(at).outbound[side];
+                self.store_secret(&sa.secret, &no_keys);
+                self.store_half(&sa.spi_be, 0);
+                self.store(&sa.sequence, 0);
+                self.store(&sa.id, 0);
+            }
+            Entry::Peer(at) => {
+                let peer = self.maps.peer_at(at);
+                self.store_half(&peer.verified, 0);
+                for word in peer.counters().into_iter().chain([&peer.destination]) {
+                    self.store(word, 0);
+                }
+            }
+        }
+    }
+
+    fn store_secret(&self, secret: &Secret, keys: &KeyMaterial) {
+        for (word, bytes) in secret.key.iter().zip(keys.key.as_chunks().0) {
+            self.store(word, u64::from_ne_bytes(*bytes));
+        }
+        self.store_half(&secret.salt, u32::from_ne_bytes(keys.salt));
+    }
+
+    /// Each store is a release, so programs and successors see the stores in their order here.
+    fn store(&self, word: &AtomicU64, value: u64) {
+        if word.swap(value, Ordering::Release) != value {
+            self.readers.stored();
+        }
+    }
+
+    fn store_half(&self, word: &AtomicU32, value: u32) {
+        if word.swap(value, Ordering::Release) != value {
+            self.readers.stored();
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! What meshd reads of a peer's traffic and of the wear of its keys, on both paths.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use mesh_esp::{Peer, SaId, Slot};
+use mesh_types::NodeNumber;
+
+use crate::{
+    bpf::Maps,
+    state::{Home, State},
+};
+
+/// A BPF SA is replaced when it has used half of its sequence numbers.
+const BPF_PACKETS_MAX: u64 = 1 << 31;
+
+/// Counters of the traffic to and from one peer, on the process path and the BPF path together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PeerStats {
+    /// Packets encrypted.
+    pub tx_packets: u64,
+    /// Bytes in the inner frames of the encrypted packets.
+    pub tx_bytes: u64,
+    /// Packets decrypted and accepted.
+    pub rx_packets: u64,
+    /// Bytes in the inner frames of the accepted packets.
+    pub rx_bytes: u64,
+    /// Packets dropped because they were duplicates, or older than the replay window.
+    pub replay_drops: u64,
+    /// Packets dropped because they failed authentication.
+    pub auth_drops: u64,
+    /// Authentic packets dropped because they held no valid frame, the peer may not send them, or
+    /// their destination is not on this node.
+    pub refused: u64,
+    /// The relay through which the peer answers, if it needs one and one works.
+    pub relay: Option<NodeNumber>,
+    /// The peer's packets that this node forwarded as a relay.
+    pub forwarded_packets: u64,
+    /// Bytes in the forwarded ESP packets.
+    pub forwarded_bytes: u64,
+    /// The share of the BPF path.
+    pub bpf: BpfStats,
+}
+
+/// The traffic with one peer that the BPF programs handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BpfStats {
+    /// Packets that the programs encrypted.
+    pub tx_packets: u64,
+    /// Packets that the programs decrypted and accepted.
+    pub rx_packets: u64,
+    /// Whether the programs encrypt for the peer now: they have its keys and its address, and the
+    /// path is verified.
+    pub sending: bool,
+}
+
+/// Reads a peer's counters.
+pub(crate) fn stats(state: &State, maps: Option<&Maps>, node: NodeNumber) -> PeerStats {
+    let counters = state.peer(node);
+    let entry = maps.and_then(|maps| maps.peer(node));
+    let [tx_packets, tx_bytes, rx_packets, rx_bytes, replayed, forged, refused] =
+        state.bpf_counts(node, entry.map(|entry| entry.counts()));
+    let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    PeerStats {
+        tx_packets: get(&counters.tx_packets) + tx_packets,
+        tx_bytes: get(&counters.tx_bytes) + tx_bytes,
+        rx_packets: get(&counters.rx_packets) + rx_packets,
+        rx_bytes: get(&counters.rx_bytes) + rx_bytes,
+        replay_drops: get(&counters.replayed) + replayed,
+        auth_drops: get(&counters.forged) + forged,
+        refused: get(&counters.refused) + refused,
+        relay: counters.working_relay(),
+        forwarded_packets: get(&counters.forwarded_packets),
+        forwarded_bytes: get(&counters.forwarded_bytes),
+        bpf: BpfStats { tx_packets, rx_packets, sending: entry.is_some_and(|it| it.is_sending()) },
+    }
+}
+
+/// Returns how many packets each outbound SA of a peer has sent. All of them count as used up if
+/// the pair needs new keys for the sake of a BPF SA.
+pub(crate) fn sent(state: &State, maps: Option<&Maps>, peer: &Peer) -> Vec<(SaId, u64)> {
+    let bpf = peer.bpf_tx.iter().filter(|sa| state.is_tx_placed(sa.slot, sa.id));
+    let bpf =
+        bpf.map(|sa| (sa.id, maps.and_then(|it| it.taken(peer.node, sa)).unwrap_or(u64::MAX)));
+    let mut sent: Vec<_> = bpf.collect();
+    // A lost SA of an earlier generation has a successor already, and stays only for a minute.
+    let epoch = peer.tx.first().map(|sa| sa.epoch);
+    let is_inbound_lost = peer.bpf_rx.iter().filter(|sa| Some(sa.epoch) == epoch).any(|sa| {
+        state.rx_home(Slot::of(sa.spi), sa.id) == Some(Home::Map)
+            && maps.and_then(|maps| maps.find_inbound(sa)).is_none()
+    });
+    let needs_keys = is_inbound_lost || sent.iter().any(|(_, taken)| *taken >= BPF_PACKETS_MAX);
+    sent.extend(peer.tx.iter().filter_map(|sa| Some((sa.id, state.taken(sa.slot, sa.id)?))));
+    if needs_keys {
+        sent.iter_mut().for_each(|(_, taken)| *taken = u64::MAX);
+    }
+    sent
+}
