@@ -1,6 +1,7 @@
 //! Monitors the paths between this node and its peers, as sans-IO state machines.
 //!
 //! - [`probe`]: whether a peer's data path answers.
+//! - [`proof`]: whether a peer receives what the BPF programs encrypt.
 //! - [`distance`]: how far away a peer is, which the timers between nodes follow.
 //! - [`path_mtu`]: the largest packet that reaches a peer.
 //! - [`blame`]: which link causes a low path MTU.
@@ -13,3 +14,4 @@ pub mod blame;
 pub mod distance;
 pub mod path_mtu;
 pub mod probe;
+pub mod proof;

@@ -1,0 +1,168 @@
+//! Proves the BPF path to each peer before tasks' packets take it.
+//!
+//! The programs bypass the host's firewall, IPsec policies and source NAT, so a path that works for
+//! the packet process may not work for them. A *trial* sends a probe that only the programs may
+//! encrypt, and repeats it a few times. An answer verifies the path. A trial without one returns
+//! the peer to the packet process, and so does a failure of the ordinary [probes](crate::probe).
+//!
+//! Only the answer to an ordinary probe starts a trial. So trials need no rounds of their own, they
+//! follow the slower rate of a large cluster, and none is wasted on a peer that is down.
+//!
+//! There is no verdict until there is evidence. So a restarted daemon leaves the verdicts of the
+//! last one in place.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use mesh_types::{Epoch, NodeNumber};
+
+/// The shortest time between two trials of a verified path.
+const STEADY: Duration = Duration::from_secs(1);
+/// The probes of one trial. With 1 % loss each way, one trial in 10^10 fails wrongly. A trial is
+/// bounded by this count and not by time, so a stall of this node cannot fail it.
+const TRIES: u32 = 6;
+/// How long each probe waits for its answer on a LAN. A far peer gets half its distance more.
+const WAIT: Duration = Duration::from_millis(150);
+/// The initial and the maximum pause after a failed trial. Each failure doubles it.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+
+/// Whether tasks' packets to a peer may take the BPF path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The peer receives what the programs send.
+    Verified,
+    /// The packet process must send everything.
+    Unverified,
+}
+
+#[derive(Debug)]
+struct Peer {
+    /// The generation of the BPF SA.
+    keys: Epoch,
+    verdict: Option<Verdict>,
+    /// The earliest start of the next trial.
+    next: Duration,
+    /// The pause after the last trial, if that failed.
+    backoff: Duration,
+}
+
+#[derive(Debug)]
+struct Trial {
+    /// All probes of a trial have one nonce, so a late answer counts too.
+    nonce: u64,
+    sent: u32,
+    wait: Duration,
+    due: Duration,
+}
+
+/// The proofs of all peers' BPF paths. Time is a [`Duration`] since any fixed moment.
+#[derive(Debug, Default)]
+pub struct Proofs {
+    peers: BTreeMap<NodeNumber, Peer>,
+    trials: BTreeMap<NodeNumber, Trial>,
+    /// The verdicts that the caller has not taken yet.
+    verdicts: BTreeMap<NodeNumber, Verdict>,
+}
+
+impl Proofs {
+    /// Sets the peers to which the programs can send, each with the generation of its keys. Returns
+    /// those that are new or have new keys. The caller sends them an ordinary probe at once, whose
+    /// answer starts a trial.
+    pub fn set_peers(&mut self, peers: &BTreeMap<NodeNumber, Epoch>) -> Vec<NodeNumber> {
+        for (number, _) in self.peers.extract_if(.., |number, _| !peers.contains_key(number)) {
+            self.trials.remove(&number);
+            self.verdicts.insert(number, Verdict::Unverified);
+        }
+        let mut changed = Vec::new();
+        for (number, keys) in peers {
+            let known = self.peers.get(number);
+            if known.is_some_and(|peer| peer.keys == *keys) {
+                continue;
+            }
+            // A rotation does not change the way that packets take, so the verdict stays.
+            let verdict = known.and_then(|peer| peer.verdict);
+            let peer = Peer { keys: *keys, verdict, next: Duration::ZERO, backoff: Duration::ZERO };
+            self.peers.insert(*number, peer);
+            self.trials.remove(number);
+            changed.push(*number);
+        }
+        changed
+    }
+
+    /// Sets the peers whose ordinary probes fail.
+    pub fn set_failing(&mut self, failing: &BTreeSet<NodeNumber>) {
+        for number in failing {
+            let Some(peer) = self.peers.get_mut(number) else { continue };
+            (peer.next, peer.backoff) = (Duration::ZERO, Duration::ZERO);
+            self.trials.remove(number);
+            if peer.verdict.replace(Verdict::Unverified) != Some(Verdict::Unverified) {
+                self.verdicts.insert(*number, Verdict::Unverified);
+            }
+        }
+    }
+
+    /// Records that a peer answered an ordinary probe, and starts a trial if one is due.
+    pub fn reached(
+        &mut self,
+        now: Duration,
+        number: NodeNumber,
+        distance: Duration,
+        nonce: &mut dyn FnMut() -> u64,
+    ) {
+        if self.peers.get(&number).is_some_and(|peer| peer.next <= now) {
+            let trial = || Trial { nonce: nonce(), sent: 0, wait: WAIT + distance / 2, due: now };
+            self.trials.entry(number).or_insert_with(trial);
+        }
+    }
+
+    /// Records an answer. Returns whether it belongs to a trial.
+    pub fn answered(&mut self, now: Duration, number: NodeNumber, nonce: u64) -> bool {
+        if self.trials.get(&number).is_none_or(|trial| trial.nonce != nonce) {
+            return false;
+        }
+        self.trials.remove(&number);
+        if let Some(peer) = self.peers.get_mut(&number) {
+            (peer.next, peer.backoff) = (now + STEADY, Duration::ZERO);
+            peer.verdict = Some(Verdict::Verified);
+            // Each proof is reported, because a map entry that was written anew has lost the last.
+            self.verdicts.insert(number, Verdict::Verified);
+        }
+        true
+    }
+
+    /// When [`Proofs::tick`] is due, or `None` if no trial runs.
+    #[must_use]
+    pub fn wake(&self) -> Option<Duration> {
+        self.trials.values().map(|trial| trial.due).min()
+    }
+
+    /// Ends the trials that have failed. Returns the probes to send now, with their nonces.
+    pub fn tick(&mut self, now: Duration) -> Vec<(NodeNumber, u64)> {
+        let failed = self.trials.extract_if(.., |_, trial| trial.due <= now && trial.sent == TRIES);
+        for (number, _) in failed {
+            let Some(peer) = self.peers.get_mut(&number) else { continue };
+            peer.backoff = (peer.backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
+            peer.next = now + peer.backoff;
+            if peer.verdict.replace(Verdict::Unverified) != Some(Verdict::Unverified) {
+                self.verdicts.insert(number, Verdict::Unverified);
+            }
+        }
+        let mut probes = Vec::new();
+        for (number, trial) in self.trials.iter_mut().filter(|(_, trial)| trial.due <= now) {
+            (trial.sent, trial.due) = (trial.sent + 1, now + trial.wait);
+            probes.push((*number, trial.nonce));
+        }
+        probes
+    }
+
+    /// Takes the verdicts that were reached since the last call.
+    pub fn take_verdicts(&mut self) -> BTreeMap<NodeNumber, Verdict> {
+        std::mem::take(&mut self.verdicts)
+    }
+}
+
+#[cfg(test)]
+#[path = "proof_tests.rs"]
+mod tests;
