@@ -8,6 +8,7 @@ use std::{
 use anyhow::{Result, bail};
 use clap::Args;
 use mesh_api::{Network, NetworkPath, NetworkPaths};
+use mesh_types::path::BpfState;
 use serde_json::json;
 
 use crate::{
@@ -50,6 +51,9 @@ pub(crate) const COLUMNS: &[(&str, &str)] = &[
     ("ROUND TRIP", "RoundTrip"),
     ("ROUTE", "Route"),
     ("RELAY", "Relay"),
+    ("BPF PATH", "BPFPath"),
+    ("BPF OUT", "BPFSentPackets"),
+    ("BPF IN", "BPFReceivedPackets"),
 ];
 pub(crate) const MORE: &[(&str, &str)] = &[
     ("REASON", "Reason"),
@@ -87,6 +91,7 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
     };
     let seconds = began.elapsed().as_secs_f64();
     let then: BTreeMap<Pair, &NetworkPath> = pairs(&before).collect();
+    let unknown = BpfState::OldRelease.name();
     let mut table = Table::with_more(COLUMNS, MORE);
     for node in &now.nodes {
         if !node.error.is_empty() {
@@ -121,6 +126,10 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 // A daemon that knows no relays names no route.
                 json!(if path.route.is_empty() { "direct" } else { path.route.as_str() }),
                 json!(path.relay),
+                // A daemon that knows no BPF path says nothing about it.
+                json!(Some(&*path.bpf_path).filter(|it| !it.is_empty()).unwrap_or(unknown)),
+                json!(path.bpf_sent_packets),
+                json!(path.bpf_received_packets),
                 json!(path.reason),
                 json!(node.backend),
                 json!(path.backend),

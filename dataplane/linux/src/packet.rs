@@ -54,6 +54,18 @@ impl PacketSocket {
         Ok(socket)
     }
 
+    /// Opens a socket that only sends. On the encrypted link, the BPF programs encrypt its probes
+    /// or drop them, but never leave them to the packet process.
+    ///
+    /// # Errors
+    /// Fails if the link does not exist or permission is denied.
+    pub fn for_bpf_probes(ifindex: u32) -> io::Result<Self> {
+        use nix::sys::socket::{setsockopt, sockopt::Mark};
+        let socket = Self::open(ifindex, 0)?;
+        setsockopt(&socket, Mark, &mesh_ebpf_abi::esp::PROBE_MARK)?;
+        Ok(socket)
+    }
+
     /// Ignores outgoing frames, so that a frame that a bridge forwards is seen only once.
     ///
     /// # Errors

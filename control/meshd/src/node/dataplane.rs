@@ -24,7 +24,7 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::driver::start;
+pub(crate) use self::driver::{load, start};
 use self::kept::{LEASES, PORTS, read_persisted};
 use crate::{options::Options, rpc::messages::CounterValue};
 

@@ -231,12 +231,13 @@ impl Handler {
             }),
         );
         if let Some((sealed, _)) = self.sealed.get() {
-            let drops = sealed.drops().await.into_iter();
-            counters.extend(drops.map(|(name, value)| CounterValue {
-                name: name.to_owned(),
-                value,
-                is_drop: true,
-            }));
+            for (name, value) in sealed.drops().await {
+                // The programs and the packet process drop packets for some of the same reasons.
+                match counters.iter_mut().find(|counter| counter.name == name) {
+                    Some(counter) => counter.value = counter.value.wrapping_add(value),
+                    None => counters.push(CounterValue { name: name.into(), value, is_drop: true }),
+                }
+            }
         }
         Ok(counters)
     }

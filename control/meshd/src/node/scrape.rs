@@ -35,6 +35,8 @@ const COLLECTED: &[&Metric] = &[
     &list::SEALED_KEYS_AGE,
     &list::SEALED_MTU,
     &list::SEALED_ROUND_TRIP,
+    &list::BPF_PATH,
+    &list::BPF_PACKETS,
     &list::RELAY,
     &list::RELAY_PACKETS,
     &list::RELAY_BYTES,
@@ -162,6 +164,9 @@ fn collect_path(path: &PathReport) {
     for (metric, label, value) in [
         (&list::SEALED_PACKETS, "out", path.tx_packets),
         (&list::SEALED_PACKETS, "in", path.rx_packets),
+        (&list::BPF_PACKETS, "out", path.bpf.tx_packets),
+        (&list::BPF_PACKETS, "in", path.bpf.rx_packets),
+        (&list::BPF_PATH, path.bpf.state.name(), 1),
         (&list::SEALED_BYTES, "out", path.tx_bytes),
         (&list::SEALED_BYTES, "in", path.rx_bytes),
         (&list::SEALED_DROPS, "replay", path.replay_drops),

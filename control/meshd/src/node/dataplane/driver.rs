@@ -15,6 +15,7 @@ use mesh_metrics::list;
 use mesh_types::{NodeNumber, Revision, TaskId, net::Mtu, record::RecordSet};
 use tokio::{
     sync::{mpsc, oneshot, watch},
+    task::spawn_blocking,
     time::{Instant, MissedTickBehavior, timeout},
 };
 
@@ -42,25 +43,43 @@ const EXPECTED_WITHIN: Duration = Duration::from_millis(10);
 /// The maximum number of consecutive rounds at the [`RETRY`] interval.
 const RETRIES_MAX: u32 = 5;
 
-/// Opens the engine and starts driving it.
+/// An engine whose programs and maps are loaded, but which has attached nothing yet.
+pub(crate) struct Loaded {
+    pub(crate) engine: Engine,
+    ports: KeptPorts,
+    publish_on: PublishOn,
+    inherited_all: bool,
+}
+
+/// Opens the engine.
 ///
 /// # Errors
 /// The machine lacks something that the engine needs. Nothing has been changed then.
-pub(crate) async fn start(
-    options: &Options,
-    facts: Facts,
-    records: watch::Receiver<Arc<RecordSet>>,
-    withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
-    sealed: ForEngine,
-) -> Result<Handle> {
+pub(crate) async fn load(options: &Options, facts: Facts) -> Result<Loaded> {
     let mut config = engine_config(options, facts);
-    let leases_file = options.state_dir.join(LEASES);
-    let ports_file = options.state_dir.join(PORTS);
-    let ports: KeptPorts = read_persisted(&ports_file);
+    let ports: KeptPorts = read_persisted(&options.state_dir.join(PORTS));
     let inherited_all = ports.inherits_all(options.publish_on.as_ref());
     if inherited_all {
         config.publish_on = PublishOn::Assigned;
     }
+    let publish_on = config.publish_on.clone();
+    let engine = spawn_blocking(|| open_engine(config)).await.context("loading the programs")??;
+    Ok(Loaded { engine, ports, publish_on, inherited_all })
+}
+
+/// Starts driving the engine.
+///
+/// # Errors
+/// The engine's thread cannot be started.
+pub(crate) async fn start(
+    options: &Options,
+    Loaded { engine, ports, publish_on, inherited_all }: Loaded,
+    records: watch::Receiver<Arc<RecordSet>>,
+    withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
+    sealed: ForEngine,
+) -> Result<Handle> {
+    let leases_file = options.state_dir.join(LEASES);
+    let ports_file = options.state_dir.join(PORTS);
     let (requests, received) = mpsc::channel(64);
     let (applied, applied_watched) = watch::channel(Revision::MIN);
     let (host_routes, host_routes_watched) = watch::channel(HostRoutes::default());
@@ -69,7 +88,6 @@ pub(crate) async fn start(
     let (limit, clear_path_mtu) = watch::channel(BTreeMap::new());
     let (traffic, traffic_watched) = watch::channel(0);
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
-    let publish_on = config.publish_on.clone();
     let (advice, advice_watched) = watch::channel(Vec::new());
     let (ipvs, ipvs_watched) = watch::channel(None);
     let ipvs_netns = options.ipvs_netns.clone();
@@ -80,7 +98,7 @@ pub(crate) async fn start(
     let expected = watch::Sender::new(());
     let expected_here = expected.clone();
     let (failure, failure_watched) = watch::channel(None);
-    let (opened, open) = oneshot::channel();
+    let (opened, open) = oneshot::channel::<Result<()>>();
     std::thread::Builder::new()
         .name("dataplane".into())
         .spawn(move || {
@@ -89,13 +107,6 @@ pub(crate) async fn start(
                 Ok(runtime) => runtime,
                 Err(error) => {
                     let _ = opened.send(Err(error.into()));
-                    return;
-                }
-            };
-            let engine = match open_engine(config) {
-                Ok(engine) => engine,
-                Err(error) => {
-                    let _ = opened.send(Err(error));
                     return;
                 }
             };
@@ -484,6 +495,7 @@ impl Driver {
         };
         self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
         let converged = self.log_round(report);
+        update(&self.sealed.attached, Some(self.engine.bpf_path()));
         self.publish_held_ports();
         self.publish_balancer();
         list::RECONCILER_SECONDS.observe_since(&["dataplane"], began);

@@ -30,7 +30,7 @@ use crate::{
         plumbing::Plumbing,
         probe,
         role::{self, ManagerParts},
-        sealed::Sealed,
+        sealed::{Sealed, bpf},
         secret_driver::Drivers,
         session::DataPaths,
     },
@@ -130,9 +130,12 @@ impl Network {
             records.clone(),
             gossip.accusations(),
         )?;
+        // The packet process needs the engine's maps before it gets any keys.
+        let loaded = dataplane::load(options, facts).await?;
+        let bpf = bpf::Local::new(options, facts.vtep, &loaded.engine);
         let sealed = Sealed::start(
             options,
-            sealed_facts(options, facts, &settings),
+            (sealed_facts(options, facts, &settings), bpf),
             records.clone(),
             changing.clone(),
             client.clone(),
@@ -159,7 +162,7 @@ impl Network {
         };
         let for_engine = sealed.for_engine();
         let dataplane =
-            dataplane::start(options, facts, applied_from, withdrawn, for_engine).await?;
+            dataplane::start(options, loaded, applied_from, withdrawn, for_engine).await?;
         let _ = handler.dataplane.set(dataplane.clone());
         let inputs = narrow::Inputs {
             own: node,

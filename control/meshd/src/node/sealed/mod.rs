@@ -1,9 +1,11 @@
 //! Encrypted networks on this node: the encryption backend ([`sealer`]), its inputs ([`view`], and
 //! the peers that have keys), and the probes that test the encrypted paths ([`probe`]).
 
+pub(crate) mod bpf;
 mod nat;
 mod paths;
 mod probe;
+mod proof;
 mod sealer;
 
 use std::{
@@ -18,8 +20,9 @@ use async_trait::async_trait;
 use mesh_dataplane::SealedLink;
 pub(crate) use mesh_esp::view::View;
 use mesh_esp::{Peer, SaId, keys as esp};
+use mesh_linux::BpfPath;
 use mesh_paths::{distance::Distances, probe::Limits};
-use mesh_types::{NodeNumber, Revision, net::Mtu, record::RecordSet, whole};
+use mesh_types::{NodeNumber, Revision, net::Mtu, path::BpfState, record::RecordSet, whole};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::AbortHandle,
@@ -54,7 +57,7 @@ const BUSY_BYTES: u64 = 256 << 10;
 /// as large as the probes, and a stalled upload sends too little for [`BUSY_BYTES`].
 const UNANSWERED_BYTES: u64 = 512;
 
-/// The engine's inputs about the encrypted link.
+/// The engine's inputs about the encrypted link, and its one output.
 #[derive(Debug, Clone)]
 pub(crate) struct ForEngine {
     /// The link, or `None` if this node cannot encrypt.
@@ -63,6 +66,8 @@ pub(crate) struct ForEngine {
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The known path MTU to each peer.
     pub(crate) path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
+    /// The engine's driver sets this to the state of the programs after each round.
+    pub(crate) attached: watch::Sender<Option<BpfPath>>,
 }
 
 impl ForEngine {
@@ -124,6 +129,8 @@ pub(crate) type Opened = Result<Arc<PacketSealer>, String>;
 #[derive(Debug)]
 pub(crate) struct Sealed {
     facts: Facts,
+    bpf: Arc<bpf::Local>,
+    settings: watch::Receiver<Arc<persist::Settings>>,
     opens: watch::Sender<Opened>,
     view: watch::Receiver<Arc<View>>,
     installed: watch::Receiver<Revision>,
@@ -148,7 +155,7 @@ impl Sealed {
     /// outside the tunnel.
     pub(crate) async fn start(
         options: &Options,
-        facts: Facts,
+        (facts, bpf): (Facts, bpf::Local),
         records: watch::Receiver<Arc<RecordSet>>,
         settings: watch::Receiver<Arc<persist::Settings>>,
         client: RpcClient,
@@ -156,7 +163,8 @@ impl Sealed {
         reached: watch::Receiver<BTreeSet<NodeNumber>>,
     ) -> Self {
         let mut tasks = Tasks::default();
-        let opened = open(options, facts).await;
+        let bpf = Arc::new(bpf);
+        let opened = open(options, facts, &bpf).await;
         if let Err(reason) = &opened {
             tracing::warn!(reason, "this node cannot seal: no task of an encrypted network");
         }
@@ -189,15 +197,18 @@ impl Sealed {
             view: viewed.clone(),
             keyed: known.clone(),
             accusations,
+            backend: opens.subscribe(),
+            attached: bpf.attached.subscribe(),
         };
         let probes = Arc::new(probe::start(inputs));
         let (has_keys, keys) = watch::channel(None);
         let (view, silent) = (viewed.clone(), probes.silent.clone());
+        let (local, own_settings) = (Arc::clone(&bpf), settings.clone());
         let agree = move |sealer: &Arc<PacketSealer>| {
             let (how, queues) = sealer.ability();
             let facts = esp::Facts { node: facts.node, queues, backend: how, aes: keys::has_aes() };
             let restored = sealer.tables();
-            let (_, bpf) = watch::channel(None);
+            let (_, bpf) = watch::channel(Some(local.ability(how)));
             let inputs = keys::Inputs { view, silent, reached, settings, bpf, restored };
             let installs = Installs { sealer: Arc::clone(sealer), asks: installs };
             has_keys.send_replace(Some(keys::start(facts, inputs, client, Arc::new(installs))));
@@ -207,9 +218,9 @@ impl Sealed {
             agree(&sealer);
             tasks.spawn(supervise(sealer, task_links, task_probes));
         } else {
-            let (options, opens) = (options.clone(), opens.clone());
+            let (options, opens, bpf) = (options.clone(), opens.clone(), Arc::clone(&bpf));
             tasks.spawn(async move {
-                let sealer = retry(&options, facts, &opens).await;
+                let sealer = retry(&options, facts, &bpf, &opens).await;
                 task_links.publish(&sealer);
                 agree(&sealer);
                 supervise(sealer, task_links, task_probes).await;
@@ -217,6 +228,8 @@ impl Sealed {
         }
         Self {
             facts,
+            bpf,
+            settings: own_settings,
             opens,
             view: viewed,
             installed: how_far,
@@ -248,6 +261,7 @@ impl Sealed {
             link: self.links.link.subscribe(),
             withdrawn: self.probes.withdrawn.clone(),
             path_mtu: self.probes.path_mtu.clone(),
+            attached: self.bpf.attached.clone(),
         }
     }
 
@@ -308,6 +322,8 @@ impl Sealed {
             port: self.port(),
             mtu,
             missing: sealer.as_ref().err().map(String::as_str),
+            bpf: self.bpf_state(),
+            named: self.settings.borrow().encryption.suite,
             now: since_boot(),
         };
         PathsResponse {
@@ -317,6 +333,15 @@ impl Sealed {
             paths: known.reports(),
             advice: Vec::new(),
         }
+    }
+
+    fn bpf_state(&self) -> BpfState {
+        self.sealer().map_or(BpfState::NoKeys, |sealer| self.bpf.state(sealer.ability().0))
+    }
+
+    /// The kernel's reason, if only its refusal of the programs keeps this node off the BPF path.
+    pub(crate) fn bpf_refusal(&self) -> Option<String> {
+        self.bpf.refusal().filter(|_| self.bpf_state() == BpfState::Refused)
     }
 
     /// This node's ESP port.
@@ -436,19 +461,20 @@ impl Links {
     }
 }
 
-async fn open(options: &Options, facts: Facts) -> Opened {
-    PacketSealer::open(options, facts).await.map(Arc::new).map_err(|error| whole(&error))
+async fn open(options: &Options, facts: Facts, bpf: &Arc<bpf::Local>) -> Opened {
+    PacketSealer::open(options, facts, bpf).await.map(Arc::new).map_err(|error| whole(&error))
 }
 
 /// Retries until a backend starts.
 async fn retry(
     options: &Options,
     facts: Facts,
+    bpf: &Arc<bpf::Local>,
     opens: &watch::Sender<Opened>,
 ) -> Arc<PacketSealer> {
     loop {
         sleep(RETRY).await;
-        let opened = open(options, facts).await;
+        let opened = open(options, facts, bpf).await;
         let _ = opens.send_replace(opened.clone());
         if let Ok(sealer) = opened {
             tracing::info!("this node can seal now");

@@ -12,11 +12,12 @@ use mesh_esp::{
 use mesh_types::{
     Epoch, NodeNumber,
     net::Mtu,
-    path::PathRoute,
+    path::{BpfReport, BpfState, PathRoute},
     record::{NodeRecord, RecordSet},
 };
+use mesh_vtep::BpfStats;
 
-use super::{Obstacle, View, probe::Found};
+use super::{Obstacle, View, bpf::ToPeer, probe::Found};
 use crate::rpc::messages::{PathReport, PathState};
 
 /// The traffic to and from a peer since it was installed in the backend.
@@ -32,6 +33,8 @@ pub(super) struct Usage {
     pub(crate) relay: Option<NodeNumber>,
     pub(crate) forwarded_packets: u64,
     pub(crate) forwarded_bytes: u64,
+    /// The share of the BPF path in the counters above.
+    pub(crate) bpf: BpfStats,
 }
 
 /// Describes the keys that encrypt packets to a peer.
@@ -41,6 +44,8 @@ pub(super) struct Keyed {
     epoch: Epoch,
     /// When the keys were made, in seconds since boot.
     at_secs: u64,
+    /// The generation of the BPF SA, if there is one.
+    pub(super) bpf: Option<Epoch>,
 }
 
 /// What key negotiation reports about a peer.
@@ -62,7 +67,8 @@ impl From<Status> for Negotiation {
 pub(super) fn keyed(peers: &[Peer]) -> BTreeMap<NodeNumber, Keyed> {
     let keyed = peers.iter().filter_map(|peer| {
         let sa = peer.tx.first()?;
-        let keyed = Keyed { suite: sa.suite, epoch: sa.epoch, at_secs: peer.made.at_secs };
+        let bpf = peer.bpf_tx.as_ref().map(|sa| sa.epoch);
+        let keyed = Keyed { suite: sa.suite, epoch: sa.epoch, at_secs: peer.made.at_secs, bpf };
         Some((peer.node, keyed))
     });
     keyed.collect()
@@ -89,6 +95,10 @@ pub(super) struct Known<'a> {
     pub(super) mtu: Option<Mtu>,
     /// Why this node cannot encrypt.
     pub(super) missing: Option<&'a str>,
+    /// Whether this node can send on the BPF path at all.
+    pub(super) bpf: BpfState,
+    /// The cipher that the cluster's settings name.
+    pub(super) named: Option<Suite>,
     /// The time since boot.
     pub(super) now: Duration,
 }
@@ -118,6 +128,13 @@ impl Known<'_> {
         let found = if state == PathState::Up { found } else { Found::default() };
         let route = self.view.routes.to(number);
         let relay = usage.relay.and_then(|relay| self.records.nodes.get(&relay));
+        let to_peer = ToPeer {
+            local: self.bpf,
+            named: self.named,
+            route,
+            has_sa: keyed.map(|keyed| keyed.bpf.is_some()),
+            sending: usage.bpf.sending,
+        };
         Some(PathReport {
             node: record.id,
             number,
@@ -145,7 +162,11 @@ impl Known<'_> {
             },
             forwarded_packets: usage.forwarded_packets,
             forwarded_bytes: usage.forwarded_bytes,
-            bpf: mesh_types::path::BpfReport::default(),
+            bpf: BpfReport {
+                state: to_peer.state(),
+                tx_packets: usage.bpf.tx_packets,
+                rx_packets: usage.bpf.rx_packets,
+            },
         })
     }
 
@@ -203,7 +224,8 @@ mod tests {
         };
         let view = View { wanted: BTreeMap::from([(PEER, wanted)]), ..View::default() };
         let suite = Suite::Aes256Gcm;
-        let keys = BTreeMap::from([(PEER, Keyed { suite, epoch: Epoch::MIN, at_secs: 40 })]);
+        let keys =
+            BTreeMap::from([(PEER, Keyed { suite, epoch: Epoch::MIN, at_secs: 40, bpf: None })]);
         let (nobody, peer) = (BTreeSet::new(), BTreeSet::from([PEER]));
         let found =
             Found { round_trip: Some(Duration::from_micros(250)), mtu: Mtu::new(1400).ok() };
@@ -223,6 +245,8 @@ mod tests {
             port: 4500,
             mtu: Mtu::new(1408).ok(),
             missing: None,
+            bpf: BpfState::On,
+            named: None,
             now: Duration::from_secs(100),
         };
         let one = |known: Known<'_>| known.reports().pop().unwrap();

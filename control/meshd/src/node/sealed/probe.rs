@@ -11,7 +11,7 @@ use std::{
 
 use mesh_dataplane::probe::{ETHERTYPE, decode_sealed_reply, sealed_request};
 use mesh_esp::Route;
-use mesh_linux::PacketSocket;
+use mesh_linux::{BpfPath, PacketSocket};
 use mesh_paths::{
     distance::Distances,
     path_mtu::PathMtus,
@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{View, paths::Keyed};
+use super::{Opened, View, paths::Keyed, proof::Prover};
 use crate::{
     gossip::{Accusations, update},
     node::{clock, probe::VERDICT_TIMEOUT},
@@ -51,6 +51,10 @@ pub(super) struct Inputs {
     /// The peers that have keys for sending.
     pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, Keyed>>,
     pub(super) accusations: watch::Receiver<Accusations>,
+    pub(super) backend: watch::Receiver<Opened>,
+    /// The state of this daemon's programs, once they are attached. Without them the packet process
+    /// would send the probes of the BPF path, and their answers would prove nothing.
+    pub(super) attached: watch::Receiver<Option<BpfPath>>,
 }
 
 /// The measurements of the path to one peer.
@@ -146,6 +150,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         probes: Probes::new(inputs.own, inputs.limits),
         // ESP pads to four bytes (RFC 4303 section 2.4).
         paths: PathMtus::new(Mtu::MIN).in_steps_of(4),
+        prover: Prover::new(inputs.own, inputs.backend.clone()),
         keyed: BTreeMap::new(),
         ticked: Duration::ZERO,
         inputs,
@@ -181,6 +186,7 @@ struct Shell {
     probes: Probes,
     /// Its sizes include a relay's envelope, so that the full size is the same on every route.
     paths: PathMtus,
+    prover: Prover,
     /// The peers that have keys for sending.
     keyed: BTreeMap<NodeNumber, Keyed>,
     ticked: Duration,
@@ -210,7 +216,10 @@ impl Shell {
                 // Handle received replies before overdue timers.
                 biased;
                 received = receive(self.socket.as_ref()) => match received {
-                    Ok(replies) => replies.into_iter().for_each(|reply| self.answered(reply)),
+                    Ok(replies) => {
+                        replies.into_iter().for_each(|reply| self.answered(reply));
+                        self.prover.act();
+                    }
                     // The link is gone, or has been replaced.
                     Err(_) => self.socket = None,
                 },
@@ -231,11 +240,14 @@ impl Shell {
                     let new = keyed.keys().filter(|peer| !self.keyed.contains_key(peer));
                     self.probes.start_over(new.copied());
                     self.keyed = keyed;
+                    self.choose_bpf_peers();
                     self.publish();
                 }
+                Ok(()) = self.inputs.attached.changed() => self.choose_bpf_peers(),
                 Ok(()) = self.inputs.accusations.changed() => self.apply_inputs(),
                 Some(ask) = asked.recv() => self.asked(ask),
                 () = sleep(due) => self.tick(),
+                () = self.prover.due() => self.prover.act(),
             }
         }
     }
@@ -246,7 +258,23 @@ impl Shell {
         let numbers = view.wanted.keys().copied().chain([self.inputs.own]);
         self.probes.set_nodes(&numbers.map(|number| (number, NOWHERE)).collect());
         self.probes.set_accused(&self.inputs.accusations.borrow_and_update());
+        self.choose_bpf_peers();
         self.publish();
+    }
+
+    /// Sets the peers whose BPF path needs a proof, and probes the new ones at once.
+    fn choose_bpf_peers(&mut self) {
+        let Some(programs) = self.inputs.attached.borrow().clone() else { return };
+        let view = Arc::clone(&self.inputs.view.borrow());
+        let able = self
+            .keyed
+            .iter()
+            .filter(|_| programs == BpfPath::On)
+            .filter(|(peer, _)| view.routes.to(**peer) != Route::Relayed);
+        let able = able.filter_map(|(peer, keyed)| Some((*peer, keyed.bpf?)));
+        self.probes.look(self.prover.proofs.set_peers(&able.collect()));
+        self.prover.act();
+        self.prover.retain(|peer| self.keyed.contains_key(peer));
     }
 
     /// Returns the time of the next tick, unless an event comes first.
@@ -257,13 +285,22 @@ impl Shell {
 
     fn answered(&mut self, (peer, nonce): (NodeNumber, u64)) {
         let now = clock::monotonic();
-        if !self.paths.answered(now, peer, nonce) {
-            self.probes.answered(now, peer, NOWHERE, nonce);
-            if self.reach.borrow().contains(&peer) && !self.withdraw.borrow().contains(&peer) {
-                return;
-            }
+        if self.prover.proofs.answered(now, peer, nonce) {
+            return;
         }
-        self.publish();
+        if self.paths.answered(now, peer, nonce) {
+            return self.publish();
+        }
+        self.probes.answered(now, peer, NOWHERE, nonce);
+        let is_well =
+            || self.reach.borrow().contains(&peer) && !self.withdraw.borrow().contains(&peer);
+        if !is_well() {
+            self.publish();
+        }
+        if is_well() {
+            let distance = self.measure.borrow().get(&peer).copied().unwrap_or_default();
+            self.prover.proofs.reached(now, peer, distance, &mut rand::random);
+        }
     }
 
     fn asked(&mut self, ask: Ask) {
@@ -299,8 +336,10 @@ impl Shell {
         }
         self.opened = Some(now);
         let Some((name, _)) = self.inputs.link.borrow().clone() else { return };
-        let open = || -> io::Result<_> {
-            PacketSocket::open(if_nametoindex(name.as_str())?, ETHERTYPE)?.registered()
+        let mut open = || -> io::Result<_> {
+            let ifindex = if_nametoindex(name.as_str())?;
+            self.prover.open(ifindex)?;
+            PacketSocket::open(ifindex, ETHERTYPE)?.registered()
         };
         match open() {
             Ok(socket) => self.socket = Some(socket),
@@ -337,6 +376,8 @@ impl Shell {
                 Err(_) => {}
             }
         }
+        self.prover.proofs.set_failing(&self.probes.withdrawn());
+        self.prover.act();
         self.publish();
         if !self.searching.is_empty() && !self.paths.in_doubt() {
             let found = self.found();

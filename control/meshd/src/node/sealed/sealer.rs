@@ -17,7 +17,7 @@ use mesh_types::{NodeNumber, net::Mtu, whole};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
-use super::{Facts, paths::Usage};
+use super::{Facts, bpf, paths::Usage};
 use crate::options::{Options, SealerChoice};
 
 /// The TAP's name.
@@ -71,13 +71,17 @@ impl PacketSealer {
     ///
     /// # Errors
     /// The machine lacks a requirement. The error names the remedy.
-    pub(super) async fn open(options: &Options, facts: Facts) -> Result<Self> {
-        let options = options.clone();
+    pub(super) async fn open(
+        options: &Options,
+        facts: Facts,
+        bpf: &Arc<bpf::Local>,
+    ) -> Result<Self> {
+        let (options, bpf) = (options.clone(), Arc::clone(bpf));
         blocking(move || {
             let underlay = mesh_linux::uplink_mtu(options.uplink.as_deref(), facts.esp.ip());
             let underlay = underlay.map_err(anyhow::Error::msg)?;
             let mtu = underlay.inside_esp(facts.esp.is_ipv6());
-            let (user, kernel) = (|| user(&options, facts, mtu), || kernel(&options, facts));
+            let (user, kernel) = (|| user(&options, facts, mtu, &bpf), || kernel(&options, facts));
             let kind = match options.encryption_backend {
                 SealerChoice::User => user()?,
                 SealerChoice::Kernel => kernel()?,
@@ -160,6 +164,13 @@ impl PacketSealer {
         Ok(())
     }
 
+    /// Sets whether tasks' packets to a peer may take the BPF path. This may block.
+    pub(super) fn set_verified(&self, peer: NodeNumber, verified: bool) {
+        if let Kind::User(vtep) = &self.kind {
+            vtep.set_verified(peer, verified);
+        }
+    }
+
     /// Logs each new failure once. A failure affects only some pairs of nodes, so it is no error.
     fn log_failures(&self, installed: Installed) {
         let failures: BTreeSet<String> = installed.failures.into_iter().collect();
@@ -192,6 +203,7 @@ impl PacketSealer {
                     relay: peer.relay,
                     forwarded_packets: peer.forwarded_packets,
                     forwarded_bytes: peer.forwarded_bytes,
+                    bpf: peer.bpf,
                 };
                 let peers = stats.peers.iter().map(|(node, peer)| (*node, of(peer))).collect();
                 Ok((peers, stats.restarts))
@@ -280,7 +292,7 @@ impl PacketSealer {
     }
 }
 
-fn user(options: &Options, facts: Facts, mtu: Mtu) -> Result<Kind> {
+fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<Kind> {
     // Only one backend can own the ESP port.
     KernelSealer::sweep(&dir(options)).context("removing the kernel's encryption state")?;
     let config = mesh_vtep::Config {
@@ -298,7 +310,10 @@ fn user(options: &Options, facts: Facts, mtu: Mtu) -> Result<Kind> {
             facts.esp
         )
     });
-    Ok(Kind::User(Arc::new(opened?)))
+    let vtep = opened?;
+    let maps = bpf.maps().and_then(|maps| vtep.use_maps(maps));
+    maps.context("giving the packet process the maps of the BPF path")?;
+    Ok(Kind::User(Arc::new(vtep)))
 }
 
 fn kernel(options: &Options, facts: Facts) -> Result<Kind> {

@@ -14,7 +14,7 @@ use ipnetwork::IpNetwork;
 use mesh_control::{
     schedule::utc,
     warnings::{
-        Kind,
+        Kind, NodeWarning,
         overlaps::{self, Overlap},
     },
 };
@@ -71,6 +71,7 @@ impl Machine {
             );
             Finding::new(Kind::Kernel, 4, "", &text)
         }));
+        found.extend(member.sealed.bpf_refusal().as_deref().map(bpf_refused));
         found
     }
 
@@ -136,6 +137,17 @@ impl Machine {
         });
         own.into_iter().chain(root).collect()
     }
+}
+
+fn bpf_refused(why: &str) -> Finding {
+    // The verifier's reason may be long, and the remedy must not be cut off.
+    let why: String = why.chars().take(NodeWarning::LENGTH_MAX / 4).collect();
+    let text = format!(
+        "the kernel refused the BPF programs that encrypt single packets ({why}), so requests on \
+         encrypted networks take longer; upgrade the kernel, or set `encrypt_in_bpf = false` in \
+         meshd.toml, and restart meshd"
+    );
+    Finding::new(Kind::BpfPath, 1, "", &text)
 }
 
 /// Checks each file system once, and names it by the first of these directories that is on it.

@@ -1,0 +1,166 @@
+//! What this node can do with the BPF path, and why single packets to a peer do not take it.
+
+use std::{net::IpAddr, os::fd::OwnedFd};
+
+use mesh_esp::{
+    Route, Suite,
+    keys::{BpfAbility, SealerKind},
+};
+use mesh_linux::{BpfPath, Engine};
+use mesh_types::path::BpfState;
+use tokio::sync::watch;
+
+use crate::options::{Options, SealerChoice};
+
+/// Whether the engine should load the cipher, which takes the verifier some time.
+pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
+    options.encrypt_in_bpf && options.encryption_backend != SealerChoice::Kernel && vtep.is_ipv4()
+}
+
+/// This node's end of the BPF path.
+#[derive(Debug)]
+pub(crate) struct Local {
+    enabled: bool,
+    ipv6: bool,
+    /// The state of the programs when they were loaded.
+    loaded: BpfPath,
+    /// Their state after the engine's last round, which may have loaded more of them. It is `None`
+    /// before the first round, while the hooks have no programs or those of an earlier daemon.
+    pub(super) attached: watch::Sender<Option<BpfPath>>,
+    /// The maps of peers and of inbound SAs, if the programs were loaded with the cipher.
+    maps: Option<(OwnedFd, OwnedFd)>,
+}
+
+impl Local {
+    pub(crate) fn new(options: &Options, vtep: IpAddr, engine: &Engine) -> Self {
+        Self {
+            enabled: options.encrypt_in_bpf,
+            ipv6: vtep.is_ipv6(),
+            loaded: engine.bpf_path(),
+            attached: watch::Sender::new(None),
+            maps: engine.esp_maps(),
+        }
+    }
+
+    /// Duplicates the maps for a packet process.
+    pub(super) fn maps(&self) -> std::io::Result<Option<(OwnedFd, OwnedFd)>> {
+        let Some((peers, inbound)) = &self.maps else { return Ok(None) };
+        Ok(Some((peers.try_clone()?, inbound.try_clone()?)))
+    }
+
+    /// The kernel's reason, if it refused the programs.
+    pub(super) fn refusal(&self) -> Option<String> {
+        match self.attached.borrow().as_ref().unwrap_or(&self.loaded) {
+            BpfPath::Refused(why) => Some(why.clone()),
+            BpfPath::On | BpfPath::Off => None,
+        }
+    }
+
+    /// Whether this node can send on the BPF path at all, or else why not.
+    pub(super) fn state(&self, backend: SealerKind) -> BpfState {
+        if backend == SealerKind::Kernel {
+            BpfState::KernelBackend
+        } else if !self.enabled {
+            BpfState::Off
+        } else if self.ipv6 {
+            BpfState::Ipv6
+        } else if self.maps.is_none() || self.refusal().is_some() {
+            BpfState::Refused
+        } else {
+            BpfState::On
+        }
+    }
+
+    /// What the keyring offers to peers. XFRM receives a BPF SA like any other. The packet process
+    /// needs the maps for it, because they hold the replay window.
+    pub(super) fn ability(&self, backend: SealerKind) -> BpfAbility {
+        let sends = self.state(backend) == BpfState::On;
+        let by_kernel = backend == SealerKind::Kernel && self.enabled && !self.ipv6;
+        BpfAbility { sends, receives: sends || by_kernel }
+    }
+}
+
+/// The facts that decide which path single packets take to one peer.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ToPeer {
+    /// See [`Local::state`].
+    pub(super) local: BpfState,
+    /// The cipher that the cluster's settings name.
+    pub(super) named: Option<Suite>,
+    pub(super) route: Route,
+    /// Whether the keys for sending include a BPF SA, or `None` if there are no keys.
+    pub(super) has_sa: Option<bool>,
+    /// Whether the maps let the programs send to the peer.
+    pub(super) sending: bool,
+}
+
+impl ToPeer {
+    /// Of several reasons, returns the one that would have to go first.
+    pub(super) fn state(self) -> BpfState {
+        match self {
+            Self { local, .. } if local != BpfState::On => local,
+            Self { sending: true, .. } => BpfState::On,
+            Self { named: Some(Suite::Aes256Gcm), .. } => BpfState::AesNamed,
+            Self { route: Route::Relayed, .. } => BpfState::Relayed,
+            Self { has_sa: None, .. } => BpfState::NoKeys,
+            Self { has_sa: Some(false), .. } => BpfState::Peer,
+            Self { has_sa: Some(true), .. } => BpfState::Unanswered,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use SealerKind::{Kernel, User};
+
+    use super::*;
+
+    #[test]
+    fn a_node_offers_only_what_it_can_do() {
+        let fd = || OwnedFd::from(std::fs::File::open("/dev/null").unwrap());
+        let on = || Local {
+            enabled: true,
+            ipv6: false,
+            loaded: BpfPath::On,
+            attached: watch::Sender::new(None),
+            maps: Some((fd(), fd())),
+        };
+        let without = || Local { loaded: BpfPath::Off, maps: None, ..on() };
+        let refused = Local { loaded: BpfPath::Refused("too complex".into()), ..without() };
+        assert_eq!((on().refusal(), refused.refusal()), (None, Some("too complex".into())));
+        let refused_later = on();
+        refused_later.attached.send_replace(Some(BpfPath::Refused("too large".into())));
+        for (local, backend, state, sends, receives) in [
+            (on(), User, BpfState::On, true, true),
+            (on(), Kernel, BpfState::KernelBackend, false, true),
+            (refused_later, User, BpfState::Refused, false, false),
+            (refused, User, BpfState::Refused, false, false),
+            (Local { ipv6: true, ..without() }, User, BpfState::Ipv6, false, false),
+            (Local { enabled: false, ..without() }, User, BpfState::Off, false, false),
+            (Local { enabled: false, ..without() }, Kernel, BpfState::KernelBackend, false, false),
+        ] {
+            assert_eq!(local.state(backend), state);
+            assert_eq!(local.ability(backend), BpfAbility { sends, receives }, "{state:?}");
+        }
+    }
+
+    #[test]
+    fn the_reason_is_the_first_obstacle() {
+        let route = Route::Learned;
+        let mut path =
+            ToPeer { local: BpfState::On, named: None, route, has_sa: Some(true), sending: true };
+        assert_eq!(path.state(), BpfState::On);
+        path.sending = false;
+        assert_eq!(path.state(), BpfState::Unanswered);
+        path.has_sa = Some(false);
+        assert_eq!(path.state(), BpfState::Peer);
+        path.has_sa = None;
+        assert_eq!(path.state(), BpfState::NoKeys);
+        path.route = Route::Relayed;
+        assert_eq!(path.state(), BpfState::Relayed);
+        path.named = Some(Suite::Aes256Gcm);
+        assert_eq!(path.state(), BpfState::AesNamed);
+        path.local = BpfState::Off;
+        assert_eq!(path.state(), BpfState::Off);
+    }
+}

@@ -1,0 +1,97 @@
+//! Sends the probes that prove the BPF path, and passes the verdicts to the packet process. This is
+//! the IO shell of [`mesh_paths::proof`]. Replies arrive with those of the [other
+//! probes](super::probe).
+
+use std::{collections::BTreeMap, io};
+
+use mesh_dataplane::probe::sealed_request;
+use mesh_linux::PacketSocket;
+use mesh_paths::proof::{Proofs, Verdict};
+use mesh_types::NodeNumber;
+use tokio::{sync::watch, task::JoinSet, time::sleep};
+
+use super::Opened;
+use crate::node::clock;
+
+pub(super) struct Prover {
+    own: NodeNumber,
+    pub(super) proofs: Proofs,
+    /// Sends with the mark that keeps a probe from the packet process.
+    socket: Option<PacketSocket>,
+    backend: watch::Receiver<Opened>,
+    /// At most one job, so that verdicts are written in order. It waits while the packet process
+    /// hangs or is replaced, which must not delay the probes.
+    writing: JoinSet<()>,
+    /// The verdict on each peer that was logged last.
+    logged: BTreeMap<NodeNumber, Verdict>,
+}
+
+impl Prover {
+    pub(super) fn new(own: NodeNumber, backend: watch::Receiver<Opened>) -> Self {
+        Self {
+            own,
+            proofs: Proofs::default(),
+            socket: None,
+            backend,
+            writing: JoinSet::new(),
+            logged: BTreeMap::new(),
+        }
+    }
+
+    /// Opens the socket on the encrypted link, in place of the earlier one.
+    pub(super) fn open(&mut self, ifindex: u32) -> io::Result<()> {
+        self.socket = Some(PacketSocket::for_bpf_probes(ifindex)?);
+        Ok(())
+    }
+
+    /// Waits until [`Self::act`] is due.
+    pub(super) async fn due(&mut self) {
+        let wake = self.proofs.wake();
+        let delay = wake.unwrap_or_default().saturating_sub(clock::monotonic());
+        tokio::select! {
+            Some(_) = self.writing.join_next() => {}
+            () = sleep(delay), if wake.is_some() => {}
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Sends the probes that are due, and applies new verdicts.
+    pub(super) fn act(&mut self) {
+        for (peer, nonce) in self.proofs.tick(clock::monotonic()) {
+            if let Some(socket) = &self.socket {
+                // A probe that the programs cannot send is a lost probe.
+                let _ = socket.send(&sealed_request(self.own, peer, nonce, 0));
+            }
+        }
+        if !self.writing.is_empty() {
+            return;
+        }
+        let verdicts = self.proofs.take_verdicts();
+        if verdicts.is_empty() {
+            return;
+        }
+        verdicts.iter().for_each(|(peer, verdict)| self.log(*peer, *verdict));
+        let Ok(sealer) = self.backend.borrow().clone() else { return };
+        self.writing.spawn_blocking(move || {
+            for (peer, verdict) in verdicts {
+                sealer.set_verified(peer, verdict == Verdict::Verified);
+            }
+        });
+    }
+
+    fn log(&mut self, peer: NodeNumber, verdict: Verdict) {
+        if self.logged.insert(peer, verdict) == Some(verdict) {
+            return;
+        }
+        let number = peer.get();
+        match verdict {
+            Verdict::Verified => tracing::info!(number, "a peer is on the BPF path"),
+            Verdict::Unverified => tracing::info!(number, "a peer is off the BPF path"),
+        }
+    }
+
+    /// Forgets the peers that this node no longer needs.
+    pub(super) fn retain(&mut self, is_wanted: impl Fn(&NodeNumber) -> bool) {
+        self.logged.retain(|peer, _| is_wanted(peer));
+    }
+}
