@@ -149,6 +149,7 @@ fn main() -> ExitCode {
             alone: false,
             registry: false,
             groups: &[
+                cases::bpf_path::GROUP,
                 cases::frames::GROUP,
                 cases::full_load::GROUP,
                 cases::jobs::GROUP,
@@ -329,6 +330,16 @@ fn main() -> ExitCode {
             alone: true,
             registry: false,
             groups: &[cases::gossip::GROUP, cases::paths::GROUP],
+        },
+        Plan {
+            name: "long-order",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            cluster: true,
+            meshd_args: &[],
+            clear: false,
+            alone: true,
+            registry: false,
+            groups: &[cases::packet_order::GROUP],
         },
         Plan {
             name: "long-distance",

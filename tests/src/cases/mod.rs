@@ -2,6 +2,7 @@
 //! they are cleared after it.
 
 pub mod balance;
+pub mod bpf_path;
 pub mod churn;
 pub mod cli;
 pub mod cluster;
@@ -52,6 +53,7 @@ pub mod node;
 pub mod node_containers;
 pub mod one_way;
 pub mod oracle;
+pub mod packet_order;
 pub mod paths;
 pub mod ports;
 pub mod raft;

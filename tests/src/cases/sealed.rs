@@ -230,12 +230,14 @@ fn a_packet_is_taken_once(c: &Cluster) -> Result<()> {
 
 /// Captures an encrypted packet between two tasks from the underlay, and returns its UDP payload.
 fn caught(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec<u8>> {
-    const IPV4: u16 = 0x0800;
+    // Only a socket for all EtherTypes sees a packet before the programs decrypt it.
+    const ALL: u16 = 3;
     // The length of the Ethernet, IPv4 and UDP headers.
     const HEADERS: usize = 42;
     // No other packet has this length, which identifies ours.
     const LENGTH: usize = 1000;
-    let wire = c.lab.inside(&to.node, || Ok(PacketSocket::open(if_nametoindex("eth0")?, IPV4)?))?;
+    let wire = c.lab.inside(&to.node, || Ok(PacketSocket::open(if_nametoindex("eth0")?, ALL)?))?;
+    wire.ignore_outgoing()?;
     c.task_sh(&from.id, &format!("head -c {LENGTH} /dev/zero > /dev/udp/{address}/9"))?;
     eventually("the packet on the wire", SOON, || {
         let mut frame = [0; 2048];
@@ -321,7 +323,7 @@ fn keys_are_replaced_while_packets_pass(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn packet_process(c: &Cluster, node: &str) -> Result<String> {
+pub(super) fn packet_process(c: &Cluster, node: &str) -> Result<String> {
     let dir = c.lab.places().state_dir(node).join("vtep");
     c.on(node, &["pgrep", "-f", &format!("vtep --dir {}$", dir.display())])?.ok()
 }

@@ -204,6 +204,7 @@ fn keys_are_replaced(c: &Cluster) -> Result<()> {
     ensure!(after > before, "epoch {before} before, {after} after");
     let path = path(c, &from.node, &to.node)?;
     ensure!(path["State"] == "up" && path["MTU"] == c.mtu(), "{path}");
+    ensure!(path["BPFPath"] == "ipv6", "{path}");
     Ok(())
 }
 

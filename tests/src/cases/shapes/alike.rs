@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 use mesh_lab::Shape;
 
-use super::{all_reach_all, is_direct, nothing_is_wrong, reaches, serves, task_on};
+use super::{address_in, all_reach_all, is_direct, nothing_is_wrong, reaches, serves, task_on};
 use crate::{
-    cases::{group, sealed::on_each},
+    cases::{bpf_path, group, sealed::on_each},
     cluster::{Cluster, SOON, WHOAMI, eventually},
 };
 
@@ -16,6 +16,9 @@ fn an_encrypted_network_works(c: &Cluster) -> Result<()> {
     let tasks = on_each(c, "")?;
     all_reach_all(c, &tasks, "app")?;
     is_direct(c, "m1", "w1")?;
+    for to in tasks.iter().filter(|task| task.node != "m1") {
+        bpf_path::is_taken(c, task_on(&tasks, "m1")?, &to.node, address_in(to, "app")?)?;
+    }
     nothing_is_wrong(c)?;
     if !matches!(c.lab.shape("m1")?, Shape::Nat(Some(_))) {
         return Ok(());

@@ -4,10 +4,10 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Result, ensure};
 
-use super::{all_reach_all, is_direct, nothing_is_wrong, relay_of, serves, task_on};
+use super::{address_in, all_reach_all, is_direct, nothing_is_wrong, relay_of, serves, task_on};
 use crate::{
     cases::{
-        group,
+        bpf_path, group,
         trace::trace,
         trust::{ids, pause},
     },
@@ -40,15 +40,19 @@ fn running(c: &Cluster) -> Result<Vec<Task>> {
 }
 
 fn a_stack_is_updated_under_load(c: &Cluster) -> Result<()> {
-    all_reach_all(c, &running(c)?, NETWORK)?;
+    let tasks = running(c)?;
+    all_reach_all(c, &tasks, NETWORK)?;
     let mut addresses = Vec::new();
     for node in REACHABLE {
         serves(c, node, 8080, &NODES)?;
         is_direct(c, node, "w2")?;
+        let address = address_in(task_on(&tasks, node)?, NETWORK)?;
+        bpf_path::is_taken(c, task_on(&tasks, "w2")?, node, address)?;
         addresses.push(c.lab.node(node)?.address);
     }
     let relay = relay_of(c, "w2", "w3")?;
     ensure!(relay.as_deref().is_some_and(|it| REACHABLE.contains(&it)), "relayed by {relay:?}");
+    bpf_path::becomes(c, "w2", "w3", "relayed")?;
 
     let (old, load) = (ids(c, WEB)?, Load::through(c, &addresses, 8080, RATE)?);
     pause();

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     cases::{
+        bpf_path,
         doctor::{doctor, has},
         shutdown::shut_down,
     },
@@ -68,6 +69,11 @@ pub(super) const FEATURES: &[Feature] = &[
     },
     Feature { name: "host-gateway, image ids", check: new_specs_avoid_the_old_worker, ports: &[] },
     Feature { name: "an overlapping --subnet", check: an_overlap_names_the_old_worker, ports: &[] },
+    Feature {
+        name: "the BPF path",
+        check: keys_rotate_under_load_beside_the_old_worker,
+        ports: &[Port::Everywhere(8106)],
+    },
     Feature { name: "a node behind NAT", check: nat_waits_for_the_old_worker, ports: &[] },
 ];
 
@@ -112,6 +118,24 @@ fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network rm lan")?.ok()?;
     ensure!(ran.stderr.contains(&expected), "{ran:?}");
     Ok(())
+}
+
+/// Only the new nodes have BPF SAs, and only with each other.
+fn keys_rotate_under_load_beside_the_old_worker(c: &Cluster) -> Result<()> {
+    c.service("--name each --mode global --publish 8106:80", WHOAMI)?;
+    ports::answer(c, &[Port::Everywhere(8106)])?;
+    let as_expected = || {
+        bpf_path::becomes(c, "m1", "m2", "on")?;
+        bpf_path::becomes(c, "m1", WORKER, "peer_lacks_it")?;
+        bpf_path::becomes(c, WORKER, "m1", "old_release")
+    };
+    as_expected()?;
+    let load = Load::start(c, 8106, RATE)?;
+    for _ in 0..3 {
+        c.meshctl("m1", "network rotate-keys")?.ok()?;
+    }
+    as_expected()?;
+    load.stop()?.none_failed()
 }
 
 /// The old worker would not find such a node at its private address.

@@ -1,0 +1,208 @@
+//! The BPF path: which packets take it, that it needs no process, and each way to fall back.
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+use super::{
+    group, metrics,
+    restart::netns,
+    sealed::{connected, epoch, lost, on_each, packet_process, path, says},
+};
+use crate::{
+    asks::Asks,
+    cluster::{Cluster, SOON, Task, eventually, run},
+};
+
+group!("bpf_path": requests_take_it_and_bulk_does_not, single_packets_need_no_process,
+    the_setting_turns_it_off, a_named_aes_is_used_alone, a_path_that_drops_it_is_given_up);
+
+const NODES: [&str; 2] = ["m1", "w1"];
+/// The number of pings in one sample.
+const PINGS: u64 = 20;
+
+/// Waits until `from` reports this state of its BPF path to `to`.
+pub(super) fn becomes(c: &Cluster, from: &str, to: &str, state: &str) -> Result<()> {
+    eventually(&format!("the BPF path from {from} to {to} to be {state}"), SOON, || {
+        let path = path(c, from, to)?;
+        ensure!(path["State"] == "up" && path["BPFPath"] == state, "{path}");
+        Ok(())
+    })
+}
+
+/// Waits for these states of the path from `m1` to `w1`, and of the way back.
+pub(super) fn both_become(c: &Cluster, there: &str, back: &str) -> Result<()> {
+    becomes(c, "m1", "w1", there)?;
+    becomes(c, "w1", "m1", back)
+}
+
+/// Runs `work`, and returns by how much these counters of the path from `from` to `to` grew.
+fn growth<const N: usize>(
+    c: &Cluster,
+    (from, to): (&str, &str),
+    fields: [&str; N],
+    work: impl FnOnce() -> Result<()>,
+) -> Result<[u64; N]> {
+    let before = path(c, from, to)?;
+    work()?;
+    let after = path(c, from, to)?;
+    let read = |path: &serde_json::Value, field: &str| path[field].as_u64().unwrap_or_default();
+    Ok(fields.map(|field| read(&after, field).saturating_sub(read(&before, field))))
+}
+
+/// Sends [`PINGS`] pings from a task, without the help of a daemon. All must be answered.
+fn ping(netns: &std::path::Path, address: &str) -> Result<()> {
+    let mut ping = std::process::Command::new("nsenter");
+    ping.arg(format!("--net={}", netns.display()));
+    ping.args(["ping", "-q", "-i0.01", "-W2", &format!("-c{PINGS}"), address]);
+    let said = run(ping, b"")?.ok()?;
+    ensure!(said.contains(" 0% packet loss"), "{said}");
+    Ok(())
+}
+
+/// Returns how many packets the programs of a task's node encrypt and decrypt during its pings.
+fn pings_in_bpf(c: &Cluster, from: &Task, to: &str, address: &str) -> Result<[u64; 2]> {
+    let (netns, fields) = (netns(c, from)?, ["BPFSentPackets", "BPFReceivedPackets"]);
+    growth(c, (&from.node, to), fields, || ping(&netns, address))
+}
+
+/// Waits until pings from a task take the BPF path both ways.
+pub(super) fn is_taken(c: &Cluster, from: &Task, to: &str, address: &str) -> Result<()> {
+    becomes(c, &from.node, to, "on")?;
+    becomes(c, to, &from.node, "on")?;
+    eventually("pings to take the BPF path", SOON, || {
+        let counted = pings_in_bpf(c, from, to, address)?;
+        ensure!(counted.iter().all(|count| *count >= PINGS), "{counted:?} of {PINGS} did");
+        Ok(())
+    })
+}
+
+fn is_not_taken(c: &Cluster, from: &Task, address: &str) -> Result<()> {
+    let counted = pings_in_bpf(c, from, "w1", address)?;
+    // Probes may still try the path.
+    ensure!(counted.iter().all(|count| *count < PINGS), "{counted:?} packets took the BPF path");
+    Ok(())
+}
+
+/// Returns a task on `m1`, and the address of one on `w1` that it reaches by the BPF path.
+fn pair(c: &Cluster) -> Result<(Task, String)> {
+    let (from, _, address) = connected(c, &on_each(c, "")?, "m1", "w1")?;
+    is_taken(c, &from, "w1", &address)?;
+    Ok((from, address))
+}
+
+fn requests_take_it_and_bulk_does_not(c: &Cluster) -> Result<()> {
+    let (from, address) = pair(c)?;
+    let wire = c.wire()?;
+    wire.settle(&c.lab)?;
+    let marked = wire.marked();
+    let fields = ["BPFSentPackets", "BPFReceivedPackets"];
+    // Each of the 20 connections has at least a handshake, a message and a FIN each way.
+    let counted = growth(c, ("m1", "w1"), fields, || says(c, &from, &address))?;
+    ensure!(counted.iter().all(|count| *count >= 40), "{counted:?} packets took the BPF path");
+
+    let url = format!("http://{address}/?size=10MB");
+    let pings = Asks::ping(&netns(c, &from)?, &address)?;
+    let [all, in_bpf] = growth(c, ("w1", "m1"), ["SentPackets", "BPFSentPackets"], || {
+        c.in_task(&from.id, &["curl", "-sSf", "-m", "20", "-o", "/dev/null", &url])?.ok().map(drop)
+    })?;
+    pings.stop()?;
+    ensure!(all > 7000 && in_bpf < all / 5, "{in_bpf} of {all} packets took the BPF path");
+    wire.settle(&c.lab)?;
+    ensure!(wire.marked() == marked, "{} frames were readable", wire.marked() - marked);
+
+    let format = "{{.Node}},{{.BPFPath}}";
+    let stats = c.meshctl("m1", &format!("network stats --interval 0s --format {format}"))?.ok()?;
+    ensure!(stats == "m1,on\nw1,on", "{stats}");
+    // The first node has number 1, which is its label in the metrics.
+    let samples = metrics::scrape(c, "w1")?;
+    let value = |series: &str| metrics::value(&samples, &format!("mesh_encrypted_{series}"));
+    ensure!(value("bpf_path{peer=\"1\",state=\"on\"}") == 1.0, "{samples:?}");
+    for labels in ["{peer=\"1\",direction=\"in\"}", "{peer=\"1\",direction=\"out\"}"] {
+        let [share, total] = ["bpf_", ""].map(|of| value(&format!("{of}packets_total{labels}")));
+        ensure!(0.0 < share && share < total, "{labels}: {share} of {total}");
+    }
+    Ok(())
+}
+
+/// The daemons are suspended meanwhile, or they would replace the processes at once.
+fn single_packets_need_no_process(c: &Cluster) -> Result<()> {
+    let (from, address) = pair(c)?;
+    let netns = netns(c, &from)?;
+    let daemons = |signal| -> Result<()> {
+        for row in c.lab.ps().into_iter().filter(|row| NODES.contains(&row.name.as_str())) {
+            kill(Pid::from_raw(row.pid.context("no daemon")?), signal)?;
+        }
+        Ok(())
+    };
+    let processes = [packet_process(c, "m1")?, packet_process(c, "w1")?];
+    let signal = |signal: &str| {
+        let mut all = NODES.iter().zip(&processes);
+        all.try_for_each(|(node, pid)| c.on(node, &["kill", signal, pid])?.ok().map(drop))
+    };
+    let flowed = daemons(Signal::SIGSTOP).and_then(|()| {
+        let stopped = signal("-STOP").and_then(|()| ping(&netns, &address));
+        signal("-KILL")?;
+        stopped.context("while the processes are stopped")?;
+        ping(&netns, &address).context("while the processes are dead")
+    });
+    daemons(Signal::SIGCONT)?;
+    flowed?;
+    is_taken(c, &from, "w1", &address)?;
+
+    // A new daemon keeps the keys and the verdict.
+    let keys = epoch(c, "w1", "m1")?;
+    let pings = Asks::ping(&netns, &address)?;
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    c.lab.start("w1")?;
+    let first = eventually("a report of the new daemon", SOON, || path(c, "w1", "m1"))?;
+    pings.stop()?;
+    ensure!(first["BPFPath"] == "on" && first["Epoch"] == keys, "epoch {keys} before: {first}");
+    Ok(())
+}
+
+fn the_setting_turns_it_off(c: &Cluster) -> Result<()> {
+    let (from, address) = pair(c)?;
+    let off = lost(c, &from, &address, || {
+        c.lab.restart_daemon_with("w1", &["--encrypt-in-bpf=false"])?;
+        both_become(c, "peer_lacks_it", "off")?;
+        is_not_taken(c, &from, &address)
+    });
+    let on = lost(c, &from, &address, || {
+        c.lab.restart_daemon_with("w1", &[])?;
+        both_become(c, "on", "on")
+    });
+    let (off, on) = (off?, on?);
+    ensure!((off, on) == (0, 0), "{off} pings were lost at turning it off, {on} at turning it on");
+    Ok(())
+}
+
+fn a_named_aes_is_used_alone(c: &Cluster) -> Result<()> {
+    let (from, address) = pair(c)?;
+    let set = |cipher| c.meshctl("m1", &format!("swarm update --data-path-cipher {cipher}"))?.ok();
+    let lost = lost(c, &from, &address, || {
+        set("aes-256-gcm")?;
+        let named = both_become(c, "aes_named", "aes_named");
+        let named = named.and_then(|()| is_not_taken(c, &from, &address));
+        set("auto")?;
+        named.and_then(|()| both_become(c, "on", "on"))
+    })?;
+    ensure!(lost == 0, "{lost} pings were lost");
+    Ok(())
+}
+
+/// The programs send without a UDP checksum, and the packet process sends with one.
+fn a_path_that_drops_it_is_given_up(c: &Cluster) -> Result<()> {
+    let (from, address) = pair(c)?;
+    let table = "table bridge unsummed { chain forward { type filter hook forward priority 1; \
+                 iifname m1 udp dport 4500 udp checksum 0 drop; }; }";
+    c.on("router", &["nft", table])?.ok()?;
+    let given_up = both_become(c, "unanswered", "on");
+    let given_up = given_up.and_then(|()| ping(&netns(c, &from)?, &address));
+    c.on("router", &["nft", "delete table bridge unsummed"])?.ok()?;
+    given_up?;
+    is_taken(c, &from, "w1", &address)
+}

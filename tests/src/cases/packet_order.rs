@@ -1,0 +1,113 @@
+//! Small packets on the BPF path must not overtake their flow's GSO frames in the packet process.
+//! TCP's own counters show whether they do.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{Read, Write},
+    net::{SocketAddrV4, TcpListener, TcpStream},
+    path::{Path, PathBuf},
+    thread,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use mesh_lab::Lab;
+
+use super::{
+    bpf_path::both_become,
+    group,
+    restart::netns,
+    sealed::{connected, on_each},
+};
+use crate::{
+    cluster::{Cluster, SOON},
+    wire::MARKER,
+};
+
+group!("packet_order": a_mixed_load_is_no_more_disordered_than_without_the_bpf_path);
+
+const CONNECTIONS: u16 = 4;
+/// The exchanges of each connection.
+const ROUNDS: usize = 1500;
+/// The sizes of the writes of a message. The rounds take these in turn.
+const MESSAGES: [&[usize]; 5] =
+    [&[100], &[60_000, 100], &[100, 8000, 100, 100], &[100, 100], &[200_000, 1000]];
+/// Each counter, and by how much it may exceed its value without the BPF path. A busy machine
+/// causes some retransmissions by itself. Overtaking would show in most rounds.
+const COUNTERS: [(&str, u64); 4] =
+    [("TCPOFOQueue", 12), ("TCPSACKReorder", 12), ("TCPTSReorder", 12), ("RetransSegs", 120)];
+
+fn a_mixed_load_is_no_more_disordered_than_without_the_bpf_path(c: &Cluster) -> Result<()> {
+    let (from, to, address) = connected(c, &on_each(c, "")?, "m1", "w1")?;
+    let ends = [netns(c, &from)?, netns(c, &to)?];
+    c.lab.restart_daemon_with("w1", &["--encrypt-in-bpf=false"])?;
+    let off = both_become(c, "peer_lacks_it", "off").and_then(|()| measure(&ends, &address, 9000));
+    c.lab.restart_daemon_with("w1", &[])?;
+    let off = off?;
+    both_become(c, "on", "on")?;
+    let before = c.counter("m1", "bpf_encrypted")?;
+    let on = measure(&ends, &address, 9100)?;
+    let in_bpf = c.counter("m1", "bpf_encrypted")? - before;
+    println!("    {COUNTERS:?}: {off:?} off, {on:?} on; {in_bpf} packets took the BPF path");
+    ensure!(in_bpf > 100, "only {in_bpf} packets took the BPF path");
+    for ((name, slack), (off, on)) in COUNTERS.into_iter().zip(off.into_iter().zip(on)) {
+        ensure!(on <= off + slack, "{name} grew by {on} with the BPF path, and by {off} without");
+    }
+    Ok(())
+}
+
+/// Runs the load, and returns the growth of [`COUNTERS`], summed over both ends.
+fn measure(ends: &[PathBuf; 2], address: &str, first_port: u16) -> Result<[u64; 4]> {
+    let read = || Ok::<_, anyhow::Error>([counters(&ends[0])?, counters(&ends[1])?]);
+    let before = read()?;
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for port in first_port..first_port + CONNECTIONS {
+            let to = SocketAddrV4::new(address.parse()?, port);
+            let listener = Lab::inside_netns(&ends[1], || Ok(TcpListener::bind(to)?))?;
+            let client = Lab::inside_netns(&ends[0], || Ok(TcpStream::connect(to)?))?;
+            let (server, _) = listener.accept()?;
+            threads.push(scope.spawn(move || exchange(client, true)));
+            threads.push(scope.spawn(move || exchange(server, false)));
+        }
+        threads.into_iter().try_for_each(|it| it.join().map_err(|_| anyhow!("it panicked"))?)
+    })?;
+    let after = read()?;
+    let mut grown = [0; 4];
+    for (sum, (name, _)) in grown.iter_mut().zip(COUNTERS) {
+        for (before, after) in before.iter().zip(&after) {
+            let missing = || format!("the kernel has no counter {name}");
+            *sum += after.get(name).with_context(missing)? - before[name];
+        }
+    }
+    Ok(grown)
+}
+
+/// In each round, the client sends a message and the server answers with one of the same shape.
+fn exchange(mut stream: TcpStream, is_client: bool) -> Result<()> {
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(SOON))?;
+    let text: Vec<u8> = MARKER.bytes().cycle().take(1 << 18).collect();
+    let mut buffer = vec![0; text.len()];
+    for message in MESSAGES.into_iter().cycle().take(ROUNDS) {
+        for sends in [is_client, !is_client] {
+            if sends {
+                message.iter().try_for_each(|size| stream.write_all(&text[..*size]))?;
+            } else {
+                stream.read_exact(&mut buffer[..message.iter().sum()])?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads a namespace's TCP counters. The files have pairs of lines: names, then values.
+fn counters(netns: &Path) -> Result<BTreeMap<String, u64>> {
+    let text = Lab::inside_netns(netns, || {
+        let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+        Ok([read("snmp")?, read("netstat")?].concat())
+    })?;
+    let lines: Vec<_> = text.lines().filter(|line| line.starts_with("Tcp")).collect();
+    let pairs = lines.chunks_exact(2).flat_map(|two| two[0].split(' ').zip(two[1].split(' ')));
+    Ok(pairs.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
+}
