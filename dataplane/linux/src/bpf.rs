@@ -309,6 +309,11 @@ impl Bpf {
         self.esp.as_ref()?.duplicate().ok()
     }
 
+    /// Erases the keys in those maps. Returns whether there were any.
+    pub(crate) fn erase_keys(&self) -> io::Result<bool> {
+        self.esp.as_ref().map_or(Ok(false), EspMaps::erase)
+    }
+
     /// Returns a closure that loads a traced copy of the loaded programs. Any thread may run it.
     ///
     /// If the kernel refuses that copy with the cipher, the packet process decrypts everything

@@ -568,7 +568,7 @@ unsafe impl Send for SharedArray {}
 unsafe impl Sync for SharedArray {}
 
 impl SharedArray {
-    /// Maps a `BPF_F_MMAPABLE` array of `len` values of 8 bytes.
+    /// Maps a `BPF_F_MMAPABLE` array whose values have `len` words of 8 bytes in all.
     pub(crate) fn map(fd: BorrowedFd, len: usize) -> io::Result<Self> {
         // SAFETY: a new mapping; the kernel checks the length against the map's.
         let base = unsafe {
@@ -588,7 +588,7 @@ impl SharedArray {
         Ok(Self { base, len })
     }
 
-    fn slots(&self) -> &[AtomicU64] {
+    pub(crate) fn slots(&self) -> &[AtomicU64] {
         // SAFETY: the mapping is page aligned, `len` values long, and lives as long as `self`.
         unsafe { std::slice::from_raw_parts(self.base.as_ptr(), self.len) }
     }

@@ -2,6 +2,7 @@
 
 mod attach;
 mod balancer;
+mod bpf_path;
 mod flows;
 mod loads;
 mod ports;
@@ -12,7 +13,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     net::IpAddr,
-    os::fd::OwnedFd,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -45,6 +45,7 @@ use self::{attach::alive, ports::answered};
 pub use self::{
     attach::{AttachError, Lease},
     balancer::Balancer,
+    bpf_path::TAP_NAME,
     loads::BackendLoad,
     round::Report,
 };
@@ -98,6 +99,8 @@ pub struct Engine {
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_sealed: BTreeSet<NodeNumber>,
     sealed: Option<SealedLink>,
+    /// Whether the maps of the BPF path were erased since the encrypted link last was a TAP.
+    keys_erased: bool,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     /// The index of the link to IPVS, once IPVS is ready to balance.
     ipvs_link: Option<u32>,
@@ -206,6 +209,7 @@ impl Engine {
             withdrawn: BTreeSet::new(),
             withdrawn_sealed: BTreeSet::new(),
             sealed: None,
+            keys_erased: false,
             path_mtu: BTreeMap::new(),
             ipvs_link: None,
             tables,
@@ -279,20 +283,6 @@ impl Engine {
                 link.ok().flatten().map(|link| link.index)
             }
         }
-    }
-
-    /// Whether the programs encrypt and decrypt single packets. A round may change
-    /// [`BpfPath::On`] to [`BpfPath::Refused`], because some programs are loaded on first use.
-    #[must_use]
-    pub fn bpf_path(&self) -> BpfPath {
-        self.bpf.path().clone()
-    }
-
-    /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND` for the packet process. Returns
-    /// `None` unless the BPF path is [on](BpfPath::On) and this process can open two more files.
-    #[must_use]
-    pub fn esp_maps(&self) -> Option<(OwnedFd, OwnedFd)> {
-        self.bpf.esp_maps()
     }
 
     /// Sets the path MTU to each node for encrypted traffic, as the size of the largest inner IP
@@ -484,8 +474,8 @@ impl Engine {
         self.bpf.test_run(hook, ifindex, frame)
     }
 
-    /// Removes all our links, routes, attachments and pins, and the nft table. Turns forwarding off
-    /// where we turned it on.
+    /// Removes all our links, routes, attachments, keys and pins, and the nft table. Turns
+    /// forwarding off where we turned it on.
     pub async fn teardown(mut self) -> Report {
         blocking(|| self.teardown_now()).unwrap_or_else(Report::broken)
     }
@@ -502,6 +492,8 @@ impl Engine {
                 let _ = self.bpf.detach(&mut self.socket, hook, uplink);
             }
         }
+        // The maps outlive their pins for as long as another process has them open.
+        self.erase_keys(&mut report);
         self.remove_ipvs(&mut report);
         let reserved = match self.unreserved.take() {
             Some(why) => Err(io::Error::other(why)),

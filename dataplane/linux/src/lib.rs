@@ -43,7 +43,7 @@ mod xfrm;
 pub use bpf::{BpfPath, MapSizes};
 pub use bpf_sys::RawMap;
 pub use engine::{
-    AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, monotonic_ns,
+    AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, TAP_NAME, monotonic_ns,
 };
 pub use error::{Failure, Missing, OpError, OpenError};
 pub use firewall::obstacles;

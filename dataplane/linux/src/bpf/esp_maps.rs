@@ -1,18 +1,24 @@
 //! The maps of the BPF path, which hold keys.
 //!
-//! The packet process writes them, and no round reads them. They are pinned only while the path is
-//! on. A new version starts empty, because a copy of a counter would use its nonces again.
+//! The packet process writes them. The engine never compares or copies them, and erases them only
+//! when there is no such process to do it. They are pinned only while the path is on. A new version
+//! starts empty, because a copy of a counter would use its nonces again.
 
 use std::{
     io,
+    mem::offset_of,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
+    sync::atomic::Ordering,
 };
 
 use mesh_ebpf_abi::esp;
 
 use super::{open_map, pins};
-use crate::{bpf_sys::RawMap, error::OpenError};
+use crate::{
+    bpf_sys::{self, RawMap, SharedArray},
+    error::OpenError,
+};
 
 /// The maps that are pinned while the BPF path is on.
 pub(super) const NAMES: [&str; 2] = [esp::PEERS, esp::INBOUND];
@@ -59,6 +65,52 @@ impl EspMaps {
     /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND`.
     pub(super) fn duplicate(&self) -> io::Result<(OwnedFd, OwnedFd)> {
         Ok((self.peers.as_fd().try_clone_to_owned()?, self.inbound.as_fd().try_clone_to_owned()?))
+    }
+
+    /// Erases all entries by the rules of [`esp`]. Returns whether there were any.
+    pub(super) fn erase(&self) -> io::Result<bool> {
+        // Inbound entries come first, because they refer to peers.
+        let maps = [
+            Entries::map(&self.inbound, esp::INBOUND_CAPACITY)?,
+            Entries::map(&self.peers, esp::PEERS_CAPACITY)?,
+        ];
+        if maps.iter().all(Entries::is_empty) {
+            return Ok(false);
+        }
+        maps.iter().for_each(Entries::unpublish);
+        bpf_sys::wait_for_running_programs();
+        maps.iter().for_each(Entries::zero);
+        Ok(true)
+    }
+}
+
+/// One of the maps in this process's memory, so that no key is copied.
+struct Entries {
+    words: SharedArray,
+    words_per_entry: usize,
+}
+
+// The first word of an entry publishes it.
+const _: () = assert!(offset_of!(esp::Peer, node) == 0 && offset_of!(esp::Inbound, spi_be) == 0);
+
+impl Entries {
+    fn map(map: &RawMap, capacity: u32) -> io::Result<Self> {
+        let words_per_entry = map.sizes().1 / size_of::<u64>();
+        let words = SharedArray::map(map.as_fd(), words_per_entry * capacity as usize)?;
+        Ok(Self { words, words_per_entry })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.words.slots().iter().all(|word| word.load(Ordering::Relaxed) == 0)
+    }
+
+    fn unpublish(&self) {
+        let first_words = self.words.slots().iter().step_by(self.words_per_entry);
+        first_words.for_each(|word| word.store(0, Ordering::Release));
+    }
+
+    fn zero(&self) {
+        self.words.slots().iter().for_each(|word| word.store(0, Ordering::Relaxed));
     }
 }
 

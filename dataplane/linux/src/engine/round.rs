@@ -95,6 +95,7 @@ impl Engine {
         if self.balance(&mut report) {
             self.round_again(&mut report);
         }
+        self.erase_orphaned_keys(&mut report);
         report
     }
 

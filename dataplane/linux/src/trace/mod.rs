@@ -165,16 +165,19 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
     let before = packet(&event.before)?;
     let grew = |counter: &Counter| event.counted.get(*counter as usize).is_some_and(|by| *by != 0);
     let counted = || Counter::ALL.iter().copied().filter(grew);
+    // Whoever encrypts it, a packet leaves `to_tap` for the tunnel, and the next node sees the same
+    // inner headers. The counters say which path it took. Managers of release 2 follow it that way.
+    let is_encrypted = grew(&Counter::BpfEncrypted);
     Some(Sighting {
         at_ns: event.at_ns,
         place: *place,
         program: (*program).to_owned(),
         link: link.to_owned(),
         before,
-        after: packet(&event.after).unwrap_or(before),
+        after: packet(&event.after).filter(|_| !is_encrypted).unwrap_or(before),
         action: match event.action {
             SHOT => Action::Drop,
-            REDIRECT => Action::Redirect,
+            REDIRECT if !is_encrypted => Action::Redirect,
             _ => Action::Pass,
         },
         counted: counted().map(|counter| counter.name().to_owned()).collect(),

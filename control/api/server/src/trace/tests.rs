@@ -231,6 +231,38 @@ fn steps_are_joined_despite_clock_skew_and_other_traffic() {
 }
 
 #[test]
+fn encrypted_steps_say_which_path_the_packet_took() {
+    use Action::{Pass, Redirect};
+    let asked = call()[0].it.before;
+    let sent = Packet { tunnelled: false, ..call()[0].it.after };
+    let decisions = |link: &str, out: Option<&[&str]>, counted: &[&str]| {
+        let first = seen((1, 1, Place::Task), (asked, sent), Redirect, &["to_tunnel", "to_sealed"]);
+        let out = out.map(|counted| seen((1, 2, Place::SealedOut), (sent, sent), Pass, counted));
+        let last = seen((2, 1, Place::SealedIn), (sent, sent), Redirect, counted);
+        let mut all: Vec<_> = [Some(first), out, Some(last)].into_iter().flatten().collect();
+        all.iter_mut().for_each(|seen| link.clone_into(&mut seen.it.link));
+        let steps = traced(&all, None, &[1, 2]).steps;
+        let text = steps.into_iter().map(|step| step.decision).collect::<Vec<_>>().join("; ");
+        let (_, path) = text.split_once("encrypted tunnel to n2, for web.1").unwrap();
+        path.strip_suffix(", delivered to web.1").unwrap().to_owned()
+    };
+    assert_eq!(
+        [
+            decisions("mesh-vtep", Some(&["bpf_encrypted"]), &["bpf_decrypted"]),
+            decisions("mesh-vtep", Some(&["to_process"]), &[]),
+            decisions("mesh-vtep", None, &[]),
+            decisions("mesh-esp", Some(&[]), &[]),
+        ],
+        [
+            "; encrypted in BPF; decrypted in BPF",
+            "; encrypted by the packet process; decrypted by the packet process",
+            ", encrypted by the packet process; decrypted by the packet process",
+            "; the kernel encrypts it; decrypted by the kernel",
+        ]
+    );
+}
+
+#[test]
 fn each_place_where_it_ends_has_its_own_verdict() {
     use TraceResult::{Lost, Unanswered, Unseen};
     let ends = [

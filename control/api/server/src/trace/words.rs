@@ -35,6 +35,33 @@ fn verdict(result: TraceResult, summary: impl Into<String>, advice: impl Into<St
     (result, summary.into(), advice.into())
 }
 
+const BY_PROCESS: &str = "encrypted by the packet process";
+
+/// Says who encrypts a packet that leaves by the encrypted link.
+fn encrypted(seen: &Seen) -> &'static str {
+    if seen.counted("bpf_encrypted") {
+        "encrypted in BPF"
+    } else if seen.it.link == KERNEL_LINK {
+        "the kernel encrypts it"
+    } else {
+        BY_PROCESS
+    }
+}
+
+/// Says who decrypted a packet that arrives on the encrypted link.
+fn decrypted(seen: &Seen) -> &'static str {
+    if seen.counted("bpf_decrypted") {
+        "decrypted in BPF"
+    } else if seen.it.link == KERNEL_LINK {
+        "decrypted by the kernel"
+    } else {
+        "decrypted by the packet process"
+    }
+}
+
+/// The encrypted link of the kernel backend. Any other is the packet process's TAP.
+const KERNEL_LINK: &str = "mesh-esp";
+
 impl Facts<'_> {
     pub(super) fn describe(&self) -> Trace {
         let Journey { steps, out } = &self.journey;
@@ -48,10 +75,12 @@ impl Facts<'_> {
         let back = matches!(result, TraceResult::Answered | TraceResult::Refused);
         let ends = steps.first().zip(self.journey.answer().last());
         let ends = ends.filter(|(first, last)| back && first.node == last.node);
+        let hop =
+            |(at, seen): (usize, &&Seen)| self.hop(seen, steps.get(at + 1).copied(), at >= *out);
         Trace {
             from: self.plan.from.clone(),
             to: self.plan.to.clone(),
-            steps: steps.iter().enumerate().map(|(at, seen)| self.hop(seen, at >= *out)).collect(),
+            steps: steps.iter().enumerate().map(hop).collect(),
             result,
             node: steps.last().map(|last| self.all.node_name(last.node)).unwrap_or_default(),
             reason: reason.unwrap_or_default(),
@@ -63,7 +92,7 @@ impl Facts<'_> {
         }
     }
 
-    fn hop(&self, seen: &Seen, answer: bool) -> TraceHop {
+    fn hop(&self, seen: &Seen, next: Option<&Seen>, answer: bool) -> TraceHop {
         let Sighting { place, link, program, before, counted, .. } = &seen.it;
         let at = match (place, before.from_mac.kind()) {
             (Place::Task, Some(MacKind::Endpoint(id))) => self.all.task_name(id),
@@ -80,17 +109,17 @@ impl Facts<'_> {
             destination,
             size: before.length,
             counters: counted.clone(),
-            decision: self.decision(seen),
+            decision: self.decision(seen, next),
         }
     }
 
-    /// Describes a program's actions in their order.
-    fn decision(&self, seen: &Seen) -> String {
+    /// Describes a program's actions in their order. `next` is the following step.
+    fn decision(&self, seen: &Seen, next: Option<&Seen>) -> String {
         let Sighting { place, before, after, reason, .. } = &seen.it;
         let fate = seen.fate();
         let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
         let notes = [
-            (*place == Place::SealedIn, "decrypted"),
+            (*place == Place::SealedIn, decrypted(seen)),
             (unwrapped, "from the tunnel"),
             (seen.counted("mesh_in"), "published port"),
             (seen.counted("mesh_rebalanced"), "its backend is gone"),
@@ -109,7 +138,7 @@ impl Facts<'_> {
         said.extend(match fate {
             Fate::Dropped => None,
             Fate::Turned => Some(format!("answered in place: {}", error(after))),
-            Fate::Tunnel if *place == Place::SealedOut => Some("the kernel encrypts it".to_owned()),
+            Fate::Tunnel if *place == Place::SealedOut => Some(encrypted(seen).to_owned()),
             Fate::Tunnel => {
                 let whom = match after.to_mac.kind() {
                     Some(MacKind::Endpoint(id) | MacKind::MeshForward(id)) => {
@@ -129,6 +158,11 @@ impl Facts<'_> {
             Fate::Out if after.tunnelled => Some("leaves in VXLAN".to_owned()),
             Fate::Out => Some("leaves".to_owned()),
         });
+        // Without the BPF path, no program runs at the TAP's egress.
+        let came_out = next.is_some_and(|next| next.it.place == Place::SealedIn);
+        if came_out && *place != Place::SealedOut && self.watched.contains(&seen.node) {
+            said.push(BY_PROCESS.to_owned());
+        }
         said.join(", ")
     }
 

@@ -21,7 +21,7 @@ use super::{Facts, bpf, paths::Usage};
 use crate::options::{Options, SealerChoice};
 
 /// The TAP's name.
-const LINK: &str = "mesh-vtep";
+const LINK: &str = mesh_linux::TAP_NAME;
 /// In measurements, more queues than this gained nothing.
 const QUEUES_MAX: usize = 4;
 
