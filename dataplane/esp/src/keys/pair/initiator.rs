@@ -1,0 +1,185 @@
+//! The agreement that this node starts: its offer, its confirmation, and the peer's answers.
+
+use super::*;
+
+impl Pair {
+    pub(super) fn offer(
+        &mut self,
+        own: &mut Own,
+        now: Duration,
+        node: NodeNumber,
+        why: RekeyReason,
+    ) {
+        let next = epoch(self.highest.get().saturating_add(1));
+        if next.get() > super::EPOCH_MAX {
+            return self.failed(own, now, "no more generations of keys: let the peer join again");
+        }
+        if self.rx.len() >= GENERATIONS_MAX {
+            return self.failed(own, now, "many generations of keys are kept: rotation waits");
+        }
+        let count = self.peer.map_or(own.facts.queues, |peer| own.facts.queues.min(peer.queues));
+        let spare = std::mem::take(&mut self.spare);
+        let spis = if spare.len() == usize::from(count) {
+            Some(spare)
+        } else {
+            own.forget_spis(now, &spare);
+            own.spis(now, node, count)
+        };
+        let Some(spis) = spis else {
+            return self.failed(own, now, super::NO_SLOTS);
+        };
+        if let (RekeyReason::Silent, Some(silent)) = (why, &mut self.silent) {
+            let pause =
+                SILENCE_BACKOFF.0.saturating_mul(1 << silent.tries.min(10)).min(SILENCE_BACKOFF.1);
+            silent.tries = silent.tries.saturating_add(1);
+            silent.next = now + own.jittered(pause);
+        }
+        let secret = own.secret();
+        let half = own.half(&secret, spis);
+        let offer = Offer {
+            epoch: next,
+            half: half.clone(),
+            suite: own.settings.suite,
+            sends: self.tx.as_ref().map(|tx| tx.epoch),
+        };
+        let call = own.call(node, self.reached, Body::Offer(offer));
+        self.mine = Initiator::Offered(Box::new(Offered { call, epoch: next, secret, half }));
+    }
+
+    /// Handles the result of this node's call. An `Err` holds the reason for the failure, and
+    /// whether the peer may have processed the request.
+    pub(in crate::keys) fn answered(
+        &mut self,
+        own: &mut Own,
+        now: Duration,
+        node: NodeNumber,
+        id: u64,
+        answer: Result<Answer, (String, bool)>,
+    ) {
+        match std::mem::replace(&mut self.mine, Initiator::Idle) {
+            Initiator::Offered(offered) if offered.call == id => {
+                self.offer_answered(own, now, node, *offered, answer);
+            }
+            Initiator::Confirming { call: Some(call), .. } if call == id => {
+                self.confirm_answered(own, now, answer);
+            }
+            // The answer belongs to a call that has since been abandoned.
+            mine => self.mine = mine,
+        }
+    }
+
+    fn offer_answered(
+        &mut self,
+        own: &mut Own,
+        now: Duration,
+        node: NodeNumber,
+        offered: Offered,
+        answer: Result<Answer, (String, bool)>,
+    ) {
+        match answer {
+            Ok(Answer::Accept(accept)) => match self.accept(own, now, node, &offered, *accept) {
+                Ok(()) => return,
+                Err(why) => {
+                    self.highest = self.highest.max(offered.epoch);
+                    self.failed(own, now, why);
+                }
+            },
+            Ok(Answer::Stale(highest)) => {
+                self.highest = self.highest.max(highest);
+                self.failures = self.failures.saturating_add(1);
+                // Retry immediately, but back off if the failures continue.
+                self.next = if self.failures < 4 { now } else { now + self.backoff(own) };
+            }
+            Ok(Answer::Busy) => self.next = now + own.jittered(BUSY_RETRY),
+            Ok(Answer::Unwanted) => {
+                self.failed(own, now, "it knows of no encrypted network that both nodes are on");
+            }
+            Ok(Answer::Refused(why)) => self.failed(own, now, why),
+            Ok(Answer::Confirmed(_) | Answer::Unknown(_)) => {
+                self.failed(own, now, "it does not answer the question");
+            }
+            Err((why, maybe_processed)) => {
+                if maybe_processed {
+                    self.highest = self.highest.max(offered.epoch);
+                }
+                self.failed(own, now, why);
+                if !maybe_processed {
+                    self.spare = offered.half.spis;
+                    return;
+                }
+            }
+        }
+        own.forget_spis(now, &offered.half.spis);
+    }
+
+    fn accept(
+        &mut self,
+        own: &mut Own,
+        now: Duration,
+        node: NodeNumber,
+        offered: &Offered,
+        accept: Accept,
+    ) -> Result<(), &'static str> {
+        if offered.epoch <= self.highest {
+            return Err("other keys were agreed on meanwhile");
+        }
+        let shared = offered.secret.diffie_hellman(&PublicKey::from(accept.half.public));
+        if !shared.was_contributory() {
+            return Err("its public key is of low order");
+        }
+        let agreement = Agreement::new(
+            shared.as_bytes(),
+            side(own.facts.node, &offered.half),
+            side(node, &accept.half),
+            offered.epoch,
+            accept.suite,
+        );
+        let keys = Derived { agreement: &agreement, epoch: offered.epoch, suite: accept.suite };
+        let half = &offered.half;
+        let tx = keys.tx(own, now, Direction::FromInitiator, half, &accept.half);
+        let tx = tx.ok_or(super::NO_SLOTS)?;
+        self.rx.push(keys.rx(Direction::FromResponder, half, false));
+        self.highest = offered.epoch;
+        self.peer = Some(accept.half.abilities());
+        self.switch_tx(own, now, tx);
+        self.mine = Initiator::Installing { generation: own.generation };
+        Ok(())
+    }
+
+    fn confirm_answered(
+        &mut self,
+        own: &mut Own,
+        now: Duration,
+        answer: Result<Answer, (String, bool)>,
+    ) {
+        let again = |next| Initiator::Confirming { call: None, next };
+        let Some(epoch) = self.tx.as_ref().map(|tx| tx.epoch) else { return };
+        match answer {
+            Ok(Answer::Confirmed(sends)) if sends >= epoch => {
+                let known = self.rx.iter().any(|rx| rx.epoch == sends);
+                self.retire_before(now, if known { sends } else { epoch });
+                self.failures = 0;
+                self.next = now;
+                self.error = None;
+            }
+            Ok(Answer::Busy) => self.mine = again(now + own.jittered(BUSY_RETRY)),
+            Ok(Answer::Unknown(highest)) => {
+                self.highest = self.highest.max(highest);
+                self.rekey = Some(RekeyReason::Unknown);
+                self.next = now;
+            }
+            Ok(Answer::Unwanted) => {
+                self.rekey = Some(RekeyReason::Unknown);
+                self.failed(own, now, "it knows of no encrypted network that both nodes are on");
+            }
+            Ok(_) => {
+                self.rekey = Some(RekeyReason::Unknown);
+                self.failed(own, now, "it does not answer the question");
+            }
+            Err((why, _)) => {
+                self.failed(own, now, why);
+                self.mine = again(self.next);
+            }
+        }
+    }
+}

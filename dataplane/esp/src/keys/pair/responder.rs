@@ -1,0 +1,130 @@
+//! The agreement that the peer starts: this node's answers to its offer and its confirmation.
+
+use super::*;
+
+/// The minimum time between two accepted offers from a peer.
+const PACE: Duration = Duration::from_millis(100);
+
+impl Pair {
+    /// Handles the peer's offer. A refusal is sent immediately, and an `Accept` once the new
+    /// inbound SAs are installed.
+    pub(in crate::keys) fn offered(
+        &mut self,
+        own: &mut Own,
+        now: Duration,
+        node: NodeNumber,
+        token: u64,
+        offer: Offer,
+    ) {
+        if let Initiator::Offered(mine) = &self.mine {
+            // Of two concurrent offers the higher epoch wins, and on a tie the lower node number.
+            let peer_wins = (offer.epoch, own.facts.node) > (mine.epoch, node);
+            if !peer_wins {
+                return own.answer(token, Answer::Busy);
+            }
+        }
+        if offer.epoch <= self.highest {
+            return own.answer(token, Answer::Stale(self.highest));
+        }
+        if matches!(self.theirs, Responder::Installing { .. } | Responder::Switching { .. }) {
+            return own.answer(token, Answer::Busy);
+        }
+        if self.accepted.is_some_and(|at| now.saturating_sub(at) < PACE) {
+            return own.answer(token, Answer::Busy);
+        }
+        // The peer will never send with keys that it offered earlier and does not use now.
+        if let Some(sends) = offer.sends {
+            self.retire_before(now, sends);
+        }
+        let left = |rx: &mut Rx| rx.offered && Some(rx.epoch) != offer.sends && rx.retire.is_none();
+        let left: Vec<_> = self.rx.extract_if(.., left).collect();
+        own.forget_rx(now, left.iter().flat_map(|rx| &rx.sas));
+        if let Responder::Waiting { tx, .. } = std::mem::replace(&mut self.theirs, Responder::None)
+        {
+            own.forget_tx(now, &tx.sas);
+        }
+        if self.rx.len() >= GENERATIONS_MAX {
+            return own.answer(token, Answer::Busy);
+        }
+
+        let secret = own.secret();
+        let public = PublicKey::from(offer.half.public);
+        let shared = secret.diffie_hellman(&public);
+        if !shared.was_contributory() {
+            return own.answer(token, Answer::Refused("the public key is of low order".into()));
+        }
+        let count = own.facts.queues.min(offer.half.queues);
+        let Some(spis) = own.spis(now, node, count) else {
+            return own.answer(token, Answer::Refused(super::NO_SLOTS.into()));
+        };
+        let half = own.half(&secret, spis);
+        let aes = own.facts.aes && offer.half.aes;
+        let suite = own.settings.suite.or(offer.suite).unwrap_or_else(|| default_suite(aes));
+        let agreement = Agreement::new(
+            shared.as_bytes(),
+            side(node, &offer.half),
+            side(own.facts.node, &half),
+            offer.epoch,
+            suite,
+        );
+        let keys = Derived { agreement: &agreement, epoch: offer.epoch, suite };
+        let Some(tx) = keys.tx(own, now, Direction::FromResponder, &half, &offer.half) else {
+            own.forget_spis(now, &half.spis);
+            return own.answer(token, Answer::Refused(super::NO_SLOTS.into()));
+        };
+        if let Initiator::Offered(mine) = &self.mine {
+            own.forget_spis(now, &mine.half.spis);
+            self.mine = Initiator::Idle;
+        }
+        self.rx.push(keys.rx(Direction::FromInitiator, &half, true));
+        self.highest = offer.epoch;
+        self.accepted = Some(now);
+        self.failures = 0;
+        self.peer = Some(offer.half.abilities());
+        let accept = Box::new(Accept { half, suite });
+        self.theirs = Responder::Installing { generation: own.change(), token, accept, tx };
+    }
+
+    /// Handles the peer's `Confirm`, which says that the peer sends with new keys.
+    pub(in crate::keys) fn confirmed(
+        &mut self,
+        own: &mut Own,
+        now: Duration,
+        token: u64,
+        confirm: Confirm,
+    ) {
+        let mut known = self.rx.iter().filter(|rx| rx.epoch == confirm.epoch);
+        if !known.any(|rx| rx.sas.iter().any(|sa| sa.id == confirm.id)) {
+            return own.answer(token, Answer::Unknown(self.highest));
+        }
+        self.retire_before(now, confirm.epoch);
+        let current = self.tx.as_ref().map(|tx| tx.epoch);
+        self.theirs = match std::mem::replace(&mut self.theirs, Responder::None) {
+            Responder::Waiting { tx, .. }
+                if tx.epoch == confirm.epoch && Some(tx.epoch) > current =>
+            {
+                self.switch_tx(own, now, tx);
+                // The peer already knows everything that this node's own `Confirm` would say.
+                if matches!(self.mine, Initiator::Installing { .. } | Initiator::Confirming { .. })
+                {
+                    self.mine = Initiator::Idle;
+                }
+                Responder::Switching { generation: own.generation, token }
+            }
+            theirs => {
+                let busy =
+                    matches!(&theirs, Responder::Installing { .. } | Responder::Switching { .. });
+                own.answer(
+                    token,
+                    match current {
+                        // This node sends with the new keys only once its tables are installed.
+                        _ if busy => Answer::Busy,
+                        Some(current) if current >= confirm.epoch => Answer::Confirmed(current),
+                        Some(_) | None => Answer::Unknown(self.highest),
+                    },
+                );
+                theirs
+            }
+        };
+    }
+}
