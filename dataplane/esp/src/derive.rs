@@ -6,10 +6,12 @@ use mesh_types::{Epoch, NodeNumber, Spi};
 use ring::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use zeroize::Zeroizing;
 
-use crate::suite::{KeyMaterial, SaId, Suite};
+use crate::suite::{BPF_SUITE, KeyMaterial, SaId, Suite};
 
-/// The domain separation label, which includes the version of the derivation.
+/// The domain separation labels of bulk SAs and BPF SAs, which include the version of the
+/// derivation. Neither is a prefix of the other.
 const LABEL: &[u8] = b"mesh esp sa 1";
+const BPF_LABEL: &[u8] = b"mesh esp bpf sa 1";
 /// The output length: key, salt and id.
 const LENGTH: usize = 32 + 4 + 8;
 
@@ -35,8 +37,9 @@ pub enum Direction {
 
 /// A completed key agreement, from which the keys of all SAs between two nodes are derived.
 ///
-/// Each key depends on both sides' contributions, the epoch, the suite, the direction and the SPI,
-/// whose low bits are the queue. So two different SAs never have the same keys.
+/// Each key depends on both sides' contributions, the epoch, the kind of SA, its suite, the
+/// direction and the SPI, whose low bits are the queue. So two different SAs never have the same
+/// keys.
 pub struct Agreement {
     prk: Prk,
     initiator: Side,
@@ -61,15 +64,32 @@ impl Agreement {
         Self { prk, initiator, responder, epoch, suite }
     }
 
-    /// The keys of one SA, and their id.
+    /// The keys of one bulk SA, and their id.
     #[must_use]
     pub fn sa(&self, direction: Direction, spi: Spi) -> (KeyMaterial, SaId) {
+        self.expand(LABEL, self.suite, direction, spi)
+    }
+
+    /// The keys of a BPF SA, and their id. They differ from a bulk SA's even if the suite and the
+    /// SPI are the same.
+    #[must_use]
+    pub fn bpf_sa(&self, direction: Direction, spi: Spi) -> (KeyMaterial, SaId) {
+        self.expand(BPF_LABEL, BPF_SUITE, direction, spi)
+    }
+
+    fn expand(
+        &self,
+        label: &[u8],
+        suite: Suite,
+        direction: Direction,
+        spi: Spi,
+    ) -> (KeyMaterial, SaId) {
         let (from, to) = match direction {
             Direction::FromInitiator => (&self.initiator, &self.responder),
             Direction::FromResponder => (&self.responder, &self.initiator),
         };
         let info: [&[u8]; 9] = [
-            LABEL,
+            label,
             &from.node.get().to_be_bytes(),
             &to.node.get().to_be_bytes(),
             &from.boot,
@@ -77,7 +97,7 @@ impl Agreement {
             &[matches!(direction, Direction::FromResponder).into()],
             &self.epoch.get().to_be_bytes(),
             &spi.get().to_be_bytes(),
-            self.suite.name().as_bytes(),
+            suite.name().as_bytes(),
         ];
         let mut okm = Zeroizing::new([0; LENGTH]);
         let expanded = self.prk.expand(&info, Length).and_then(|made| made.fill(&mut *okm));
@@ -139,6 +159,18 @@ mod tests {
     fn sa(of: &Agreement, direction: Direction, spi: u64) -> ([u8; 32], [u8; 4], SaId) {
         let (keys, id) = of.sa(direction, Spi::new(spi).expect("an SPI"));
         (keys.key, keys.salt, id)
+    }
+
+    /// The ids are the last bytes of HKDF's output, as Python's `hmac` computes it. Nodes of all
+    /// releases must derive the same keys.
+    #[test]
+    fn bulk_and_bpf_sas_have_their_own_fixed_derivations() {
+        let both = agreement(1, 1, BPF_SUITE, [side(1), side(2)]);
+        let spi = Spi::new(256).expect("an SPI");
+        let bulk = both.sa(Direction::FromInitiator, spi);
+        let bpf = both.bpf_sa(Direction::FromInitiator, spi);
+        assert_eq!((bulk.1, bpf.1), (SaId(0xc661_0124_767e_3151), SaId(0xc9e5_bab0_17f0_6738)));
+        assert_ne!(bulk.0.key, bpf.0.key);
     }
 
     #[test]

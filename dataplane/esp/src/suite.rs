@@ -6,6 +6,9 @@ pub use mesh_types::Suite;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
+/// The suite of every BPF SA. The programs cannot use the processor's AES instructions.
+pub const BPF_SUITE: Suite = Suite::Chacha20Poly1305;
+
 /// The key material of one SA: a 32-byte key and a salt. It is never printed or logged, and is
 /// zeroed when dropped.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use mesh_types::{EndpointId, Epoch, NodeNumber, Revision, Spi, Vni};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    keys::Abilities,
+    keys::{Abilities, BpfAbility},
     routes::Routes,
     suite::{KeyMaterial, SaId, Suite},
 };
@@ -113,6 +113,18 @@ pub struct Peer {
     pub made: Made,
 }
 
+impl Peer {
+    /// All outbound SAs: the bulk SAs, then the BPF SA.
+    pub fn outbound(&self) -> impl Iterator<Item = &TxSa> {
+        self.tx.iter().chain(&self.bpf_tx)
+    }
+
+    /// All inbound SAs: the bulk SAs, then the BPF SAs.
+    pub fn inbound(&self) -> impl Iterator<Item = &RxSa> {
+        self.rx.iter().chain(&self.bpf_rx)
+    }
+}
+
 /// The metadata that the keyring needs to resume a pair's keys after meshd restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -123,6 +135,8 @@ pub struct Made {
     pub revision: Revision,
     /// The capabilities that the peer announced.
     pub peer: Option<Abilities>,
+    /// What this node announced about BPF SAs.
+    pub bpf: BpfAbility,
 }
 
 /// An endpoint on an encrypted network.

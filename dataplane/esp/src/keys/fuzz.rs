@@ -27,7 +27,7 @@ impl Bytes<'_> {
     fn half(&mut self) -> Half {
         let spi = |byte| Slot(u16::from(byte)).spi(Queue(byte), u16::from(byte) + 1);
         let count = self.byte() % 20;
-        Half {
+        let mut half = Half {
             public: [self.byte(); 32],
             boot: [self.byte(); 16],
             spis: (0..count).filter_map(|_| spi(self.byte())).collect(),
@@ -35,7 +35,13 @@ impl Bytes<'_> {
             backend: SealerKind::User,
             aes: self.byte().is_multiple_of(2),
             revision: Revision::new(self.byte().into()).unwrap_or_default(),
-        }
+            bpf_sends: false,
+            bpf_spi: None,
+        };
+        let bpf = self.byte();
+        half.bpf_sends = bpf & 0x80 != 0;
+        half.bpf_spi = spi(bpf).filter(|_| bpf != 0);
+        half
     }
 }
 
@@ -54,6 +60,7 @@ pub fn keyring(data: &[u8]) {
     };
     let facts = Facts { node: number(2), queues: 2, backend: SealerKind::User, aes: true };
     let mut keyring = Keyring::new(facts, Settings::default(), Box::new(entropy));
+    keyring.set_bpf(BpfAbility { sends: true, receives: true });
     let mut now = Duration::from_secs(1000);
     let wanted = Wanted { address: SocketAddr::from(([10, 0, 0, 1], 4500)), rotated: None };
     keyring.set_wanted(now, Revision::MIN, &[(number(1), wanted)].into());
@@ -69,7 +76,9 @@ pub fn keyring(data: &[u8]) {
                 } else {
                     let id = keyring.peers().first().and_then(|p| p.rx.last().map(|rx| rx.id));
                     let id = id.unwrap_or(SaId(0));
-                    Body::Confirm(Confirm { epoch: bytes.epoch(), id })
+                    let bpf =
+                        keyring.peers().first().and_then(|p| p.bpf_tx.as_ref().map(|tx| tx.id));
+                    Body::Confirm(Confirm { epoch: bytes.epoch(), id, bpf })
                 };
                 token += 1;
                 let request = Request { from: number(1), to: number(2), body };
@@ -101,8 +110,8 @@ pub fn keyring(data: &[u8]) {
             let epoch = peer.tx.first().map(|tx| tx.epoch);
             assert!(epoch >= sends, "sends by keys of before");
             sends = epoch;
-            let slots: BTreeSet<_> = peer.rx.iter().map(|rx| Slot::of(rx.spi)).collect();
-            assert_eq!(slots.len(), peer.rx.len(), "two SAs have one slot");
+            let slots: BTreeSet<_> = peer.inbound().map(|rx| Slot::of(rx.spi)).collect();
+            assert_eq!(slots.len(), peer.inbound().count(), "two SAs have one slot");
         }
     }
 }
@@ -111,7 +120,7 @@ pub fn keyring(data: &[u8]) {
 /// requests.
 #[must_use]
 pub fn examples() -> Vec<Vec<u8>> {
-    let half = [1, 9, 7, 16, 2, 0, 0];
+    let half = [1, 9, 7, 16, 2, 0, 0, 0x80];
     let offer = [&[0, 1, 0, 0][..], &half].concat();
     let accept = [&[2, 0][..], &half].concat();
     vec![

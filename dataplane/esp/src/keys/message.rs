@@ -1,5 +1,8 @@
 //! The messages of the key agreement. They travel over mutual TLS, so the sender is authenticated
 //! and nobody else can read them. Even so, they contain no secrets.
+//!
+//! They are encoded with field names. Earlier releases skip the fields that they do not know, so a
+//! new field must have a default that describes those releases.
 
 use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use serde::{Deserialize, Serialize};
@@ -81,6 +84,12 @@ pub struct Half {
     pub aes: bool,
     /// The latest revision of the records that the node knows ([`Made::revision`](crate::Made)).
     pub revision: Revision,
+    /// Whether the node can send on a BPF SA.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub bpf_sends: bool,
+    /// The SPI of the BPF SA to this node, if it can receive on one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bpf_spi: Option<Spi>,
 }
 
 /// The encryption capabilities that a node announces.
@@ -125,6 +134,10 @@ pub struct Confirm {
     /// The id of one of the sender's outbound SAs. The epoch alone is ambiguous, because a node
     /// that has lost its state may reuse an epoch for different keys.
     pub id: SaId,
+    /// The id of the sender's inbound BPF SA of this epoch, if it has one installed. The recipient
+    /// sends on no other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bpf: Option<SaId>,
 }
 
 /// The answer to a [`Request`].
@@ -159,6 +172,9 @@ pub enum Invalid {
     /// An SPI names a queue that the node does not have, or the same queue as another SPI.
     #[error("SPI {0} is for a queue that is not there or has one already")]
     Queue(Spi),
+    /// The BPF SA's SPI names a queue that the node does not have, or is also a bulk SA's.
+    #[error("SPI {0} of the BPF SA is for a queue that is not there, or belongs to another SA")]
+    BpfSpi(Spi),
     /// An epoch outside the valid range.
     #[error("epoch {0} is out of range")]
     Epoch(Epoch),
@@ -171,6 +187,20 @@ fn check_epoch(epoch: Epoch) -> Result<(), Invalid> {
 impl Half {
     pub(super) fn abilities(&self) -> Abilities {
         Abilities { backend: self.backend, aes: self.aes, queues: self.queues }
+    }
+
+    pub(super) fn bpf_ability(&self) -> BpfAbility {
+        BpfAbility { sends: self.bpf_sends, receives: self.bpf_spi.is_some() }
+    }
+
+    /// The SPI of the BPF SA from this node to `receiver`, if that direction has one.
+    pub(super) fn bpf_spi_to(&self, receiver: &Self) -> Option<Spi> {
+        receiver.bpf_spi.filter(|_| self.bpf_sends)
+    }
+
+    /// All announced SPIs, with the BPF SA's last.
+    pub(super) fn all_spis(&self) -> impl Iterator<Item = Spi> {
+        self.spis.iter().copied().chain(self.bpf_spi)
     }
 
     /// Validates the number of queues and the SPIs.
@@ -193,7 +223,12 @@ impl Half {
             }
             seen |= bit;
         }
-        Ok(())
+        match self.bpf_spi {
+            Some(spi) if Queue::of(spi).0 >= self.queues || self.spis.contains(&spi) => {
+                Err(Invalid::BpfSpi(spi))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 }
 
@@ -255,12 +290,13 @@ mod tests {
 
     fn half() -> impl Strategy<Value = Half> {
         let keys = (any::<[u8; 32]>(), any::<[u8; 16]>());
-        (keys, vec(spi(), 0..20), any::<(u8, bool, bool, u64)>()).prop_map(|(keys, spis, rest)| {
-            let (public, boot) = keys;
+        let bpf = (any::<bool>(), option::of(spi()));
+        let parts = (keys, vec(spi(), 0..20), any::<(u8, bool, bool, u64)>(), bpf);
+        parts.prop_map(|((public, boot), spis, rest, (bpf_sends, bpf_spi))| {
             let (queues, user, aes, revision) = rest;
             let revision = Revision::new(revision).unwrap();
             let backend = if user { SealerKind::User } else { SealerKind::Kernel };
-            Half { public, boot, spis, queues, backend, aes, revision }
+            Half { public, boot, spis, queues, backend, aes, revision, bpf_sends, bpf_spi }
         })
     }
 
@@ -270,8 +306,9 @@ mod tests {
             offer.prop_map(|(epoch, half, suite, sends)| {
                 Body::Offer(Offer { epoch, half, suite, sends })
             }),
-            (epoch(), any::<u64>())
-                .prop_map(|(epoch, id)| Body::Confirm(Confirm { epoch, id: SaId(id) })),
+            (epoch(), any::<(u64, Option<u64>)>()).prop_map(|(epoch, (id, bpf))| {
+                Body::Confirm(Confirm { epoch, id: SaId(id), bpf: bpf.map(SaId) })
+            }),
         ]
     }
 
@@ -302,6 +339,8 @@ mod tests {
             backend: SealerKind::User,
             aes: true,
             revision: Revision::MIN,
+            bpf_sends: false,
+            bpf_spi: None,
         }
     }
 
@@ -316,13 +355,48 @@ mod tests {
         assert!(matches!(absent.check(), Err(Invalid::Queue(_))));
         let twice = Half { spis: vec![good(1).spis[0]; 2], ..good(3) };
         assert!(matches!(twice.check(), Err(Invalid::Queue(_))));
+        for spi in [good(2).spis[1], Slot(8).spi(Queue(2), 9).unwrap()] {
+            assert_eq!(Half { bpf_spi: Some(spi), ..good(2) }.check(), Err(Invalid::BpfSpi(spi)));
+        }
         for wrong in [0, EPOCH_MAX + 1] {
             let epoch = Epoch::new(wrong).unwrap();
-            let body = Body::Confirm(Confirm { epoch, id: SaId(1) });
+            let body = Body::Confirm(Confirm { epoch, id: SaId(1), bpf: None });
             let request = Request { from: node(1), to: node(2), body };
             assert_eq!(request.check(), Err(Invalid::Epoch(epoch)));
             assert_eq!(Answer::Confirmed(epoch).check(), Err(Invalid::Epoch(epoch)));
         }
+    }
+
+    /// [`Half`] as releases 1 and 2 know it.
+    #[derive(Serialize, Deserialize)]
+    struct OldHalf {
+        public: [u8; 32],
+        boot: [u8; 16],
+        spis: Vec<Spi>,
+        queues: u8,
+        backend: SealerKind,
+        aes: bool,
+        revision: Revision,
+    }
+
+    /// [`Confirm`] as releases 1 and 2 know it.
+    #[derive(Serialize, Deserialize)]
+    struct OldConfirm {
+        epoch: Epoch,
+        id: SaId,
+    }
+
+    fn recode<T: serde::de::DeserializeOwned>(message: &impl Serialize) -> T {
+        rmp_serde::from_slice(&rmp_serde::to_vec_named(message).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn earlier_releases_skip_the_bpf_fields_and_announce_nothing() {
+        let half = Half { bpf_sends: true, bpf_spi: Slot(8).spi(Queue(0), 9), ..good(2) };
+        assert_eq!(recode::<Half>(&recode::<OldHalf>(&half)), good(2));
+        let confirm = Confirm { epoch: Epoch::new(1).unwrap(), id: SaId(1), bpf: Some(SaId(2)) };
+        let back: Confirm = recode(&recode::<OldConfirm>(&confirm));
+        assert_eq!(back, Confirm { bpf: None, ..confirm });
     }
 
     proptest! {

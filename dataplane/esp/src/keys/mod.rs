@@ -11,6 +11,8 @@
 //!   sends that message only once its inbound SAs are installed ([`Keyring::installed`]).
 //! - Old inbound keys are kept for packets in flight, until 60 s after the peer is known to send
 //!   with newer keys. As long as that is not known, they are kept.
+//! - A generation has a BPF SA in each direction whose sender can send on one and whose receiver
+//!   announced an SPI for it. It lives and retires with the generation's bulk SAs.
 //! - The outbound epoch only increases. If both sides start an agreement at once, the higher epoch
 //!   wins, and on a tie the lower node number.
 //! - Lost messages only cost time. Calls to a peer that is unreachable or has lost its state are
@@ -40,7 +42,7 @@ use zeroize::Zeroize;
 
 pub use self::message::{Abilities, Answer, Body, BpfAbility, EPOCH_MAX, Request, SealerKind};
 use self::{pair::Pair, slots::Slots};
-use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa};
+use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa, suite::BPF_SUITE};
 
 /// A BPF SA is replaced after this many packets, which is half of its sequence numbers.
 pub const BPF_PACKETS: u64 = 1 << 31;
@@ -86,7 +88,7 @@ pub struct Settings {
     /// Keys are also replaced after one SA has sent this many packets.
     pub packets: u64,
     /// The cipher suite. With `None`, a pair uses AES-256-GCM if both nodes have AES instructions,
-    /// and ChaCha20-Poly1305 otherwise.
+    /// and ChaCha20-Poly1305 otherwise. Naming AES-256-GCM rules out BPF SAs.
     pub suite: Option<Suite>,
 }
 
@@ -116,6 +118,7 @@ enum RekeyReason {
     Silent,
     Unfinished,
     Age,
+    Bpf,
 }
 
 /// An action for the caller. The result of each [`Output::Call`] must be passed to
@@ -216,8 +219,37 @@ impl Own {
         pause.saturating_mul(384 + u32::from(byte)) / 512
     }
 
-    fn half(&self, secret: &StaticSecret, spis: Vec<Spi>) -> message::Half {
-        message::Half {
+    /// What the backend and the settings leave of this node's ability. `None` if that is not known.
+    fn bpf_ability(&self) -> Option<BpfAbility> {
+        if self.settings.suite.is_some_and(|suite| suite != BPF_SUITE) {
+            return Some(BpfAbility::default());
+        }
+        // The programs encrypt at the packet process's TAP, which the kernel backend lacks.
+        let has_tap = self.facts.backend == SealerKind::User;
+        self.bpf.map(|bpf| BpfAbility { sends: bpf.sends && has_tap, ..bpf })
+    }
+
+    /// Builds this node's contribution, with SPIs for `bulk` SAs and, if it can receive on one, for
+    /// a BPF SA. It reuses the `spare` SPIs or frees them. Returns `None` if there are not enough
+    /// slots.
+    fn half(
+        &mut self,
+        now: Duration,
+        peer: NodeNumber,
+        secret: &StaticSecret,
+        bulk: u8,
+        spare: Vec<Spi>,
+    ) -> Option<message::Half> {
+        let bpf = self.bpf_ability().unwrap_or_default();
+        let count = bulk + u8::from(bpf.receives);
+        let mut spis = if spare.len() == usize::from(count) {
+            spare
+        } else {
+            self.forget_spis(now, spare);
+            self.spis(now, peer, count)?
+        };
+        let bpf_spi = spis.pop_if(|_| bpf.receives);
+        Some(message::Half {
             public: PublicKey::from(secret).to_bytes(),
             boot: self.boot,
             spis,
@@ -225,10 +257,12 @@ impl Own {
             backend: self.facts.backend,
             aes: self.facts.aes,
             revision: self.revision,
-        }
+            bpf_sends: bpf.sends,
+            bpf_spi,
+        })
     }
 
-    /// Allocates `count` inbound SPIs, each for a different queue.
+    /// Allocates `count` inbound SPIs, for one queue after the other.
     fn spis(&mut self, now: Duration, peer: NodeNumber, count: u8) -> Option<Vec<Spi>> {
         let queues = u64::from(self.facts.queues);
         let slots = self.rx_slots.take(now, count.into())?;
@@ -254,17 +288,17 @@ impl Own {
         let spis: Vec<_> = sas.map(|sa| sa.spi).collect();
         if !spis.is_empty() {
             self.change();
-            self.forget_spis(now, &spis);
+            self.forget_spis(now, spis);
         }
     }
 
-    fn forget_spis(&mut self, now: Duration, spis: &[Spi]) {
-        self.rx_slots.release(self.generation, spis.iter().map(|spi| Slot::of(*spi)));
+    fn forget_spis(&mut self, now: Duration, spis: impl IntoIterator<Item = Spi>) {
+        self.rx_slots.release(self.generation, spis.into_iter().map(Slot::of));
         self.rx_slots.installed(now, self.installed);
     }
 
-    fn forget_tx(&mut self, now: Duration, sas: &[TxSa]) {
-        self.tx_slots.release(self.generation, sas.iter().map(|sa| sa.slot));
+    fn forget_tx<'a>(&mut self, now: Duration, sas: impl IntoIterator<Item = &'a TxSa>) {
+        self.tx_slots.release(self.generation, sas.into_iter().map(|sa| sa.slot));
         self.tx_slots.installed(now, self.installed);
     }
 
@@ -410,7 +444,7 @@ impl Keyring {
     /// Sets what this node can do with BPF SAs. Pairs whose keys were made for another ability get
     /// new keys. Until the first call, new keys have no BPF SAs and restored keys keep theirs.
     pub fn set_bpf(&mut self, ability: BpfAbility) {
-        self.own.bpf.replace(ability);
+        self.own.bpf = Some(ability);
     }
 
     /// Sets the peers that do not answer over the encrypted path. Their keys are replaced.
@@ -433,7 +467,7 @@ impl Keyring {
     /// [`BPF_PACKETS`] or is [`LOST`].
     pub fn sent(&mut self, sent: &BTreeMap<SaId, u64>) {
         for pair in self.pairs.values_mut() {
-            pair.sent(&self.own, |sa| sent.get(&sa.id).copied().unwrap_or(0));
+            pair.sent(&self.own, |id| sent.get(&id).copied().unwrap_or(0));
         }
     }
 

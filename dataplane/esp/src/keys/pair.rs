@@ -18,7 +18,7 @@
 //! `Accept` and `Confirm` allow the peer to send with new keys. A node sends them only after the
 //! caller has reported that the tables with the matching inbound SAs are in use.
 
-mod derived;
+mod generation;
 mod initiator;
 mod responder;
 mod schedule;
@@ -28,14 +28,18 @@ use std::{net::SocketAddr, time::Duration};
 use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 
-use self::derived::Derived;
+use self::{
+    generation::{Derived, Rx, Tx},
+    schedule::Backoff,
+};
 use super::{
-    Own, RekeyReason,
-    message::{Abilities, Accept, Answer, Body, Confirm, Half, Offer},
+    BPF_PACKETS, NO_SLOTS, Own, RekeyReason,
+    message::{Abilities, Accept, Answer, Body, BpfAbility, Confirm, Half, Offer},
 };
 use crate::{
-    Made, Peer, RxSa, Slot, TxSa,
+    Made, Peer, RxSa, SaId, Slot, TxSa,
     derive::{Agreement, Direction, Side},
+    suite::BPF_SUITE,
 };
 
 /// How long old inbound keys are kept for packets in flight, after the peer has switched to new
@@ -45,39 +49,11 @@ pub(super) const RETAIN: Duration = Duration::from_secs(60);
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Rotation waits while this many generations of inbound keys are retained.
 const GENERATIONS_MAX: usize = 48;
-/// The initial and the maximum backoff after a failure. Each failure doubles it.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// The delay before a retry when the peer is busy.
 const BUSY_RETRY: Duration = Duration::from_millis(200);
 /// If new keys still have a different suite than the settings require, they are replaced after this
 /// time. The peer may not have received the settings yet.
 const SUITE_RETRY: Duration = Duration::from_secs(2);
-/// The initial and the maximum time that new keys get to make a silent peer answer. The time
-/// doubles whenever they fail to.
-const SILENCE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// Error messages, which may come from the peer, are truncated to this many characters for the log.
-const REASON_MAX: usize = 200;
-
-/// The outbound keys of one generation.
-#[derive(Debug)]
-pub(super) struct Tx {
-    pub(super) epoch: Epoch,
-    pub(super) suite: Suite,
-    pub(super) sas: Vec<TxSa>,
-    /// The latest revision of the records that either side knew during the agreement.
-    revision: Revision,
-}
-
-/// The inbound keys of one generation.
-#[derive(Debug)]
-struct Rx {
-    epoch: Epoch,
-    sas: Vec<RxSa>,
-    /// Whether the peer offered these keys, and so knows whether it will ever send with them.
-    offered: bool,
-    /// When to drop the keys. `None` until the peer is known to send with newer keys.
-    retire: Option<Duration>,
-}
 
 /// The state of the agreement that this node started.
 #[derive(Debug)]
@@ -130,12 +106,6 @@ enum Responder {
     },
 }
 
-#[derive(Debug)]
-struct Silent {
-    tries: u32,
-    next: Duration,
-}
-
 /// The key state shared with one peer.
 #[derive(Debug)]
 pub(super) struct Pair {
@@ -162,7 +132,10 @@ pub(super) struct Pair {
     next: Duration,
     failures: u32,
     rekey: Option<RekeyReason>,
-    silent: Option<Silent>,
+    /// Limits how often silence leads to new keys. `None` while the peer answers.
+    silent: Option<Backoff>,
+    /// Limits how often the BPF SAs lead to new keys.
+    bpf_backoff: Backoff,
     /// Why the last attempt failed.
     pub(super) error: Option<String>,
 }
@@ -196,6 +169,7 @@ impl Pair {
             failures: 0,
             rekey: None,
             silent: None,
+            bpf_backoff: Backoff::default(),
             error: None,
         }
     }
@@ -206,33 +180,40 @@ impl Pair {
     pub(super) fn restore(own: &mut Own, now: Duration, peer: Peer) -> Option<Self> {
         let mut pair = Self::new(own, peer.address, None, now);
         pair.peer = peer.made.peer;
-        let slots: Vec<_> = peer.rx.iter().map(|sa| Slot::of(sa.spi)).collect();
-        if !slots.into_iter().all(|slot| own.rx_slots.restore(slot))
-            || !peer.tx.iter().all(|sa| own.tx_slots.restore(sa.slot))
+        let sends = peer.tx.first().map(|sa| sa.epoch);
+        if peer.bpf_tx.as_ref().is_some_and(|sa| Some(sa.epoch) != sends)
+            || !peer.inbound().all(|sa| own.rx_slots.restore(Slot::of(sa.spi)))
+            || !peer.outbound().all(|sa| own.tx_slots.restore(sa.slot))
         {
             return None;
         }
         for sa in peer.rx {
-            pair.highest = pair.highest.max(sa.epoch);
-            match pair.rx.iter_mut().find(|rx| rx.epoch == sa.epoch) {
-                Some(rx) => rx.sas.push(sa),
-                None => {
-                    let epoch = sa.epoch;
-                    pair.rx.push(Rx { epoch, sas: vec![sa], offered: false, retire: None });
-                }
+            Rx::restored(&mut pair.rx, sa.epoch).sas.push(sa);
+        }
+        for sa in peer.bpf_rx {
+            if Rx::restored(&mut pair.rx, sa.epoch).bpf.replace(sa).is_some() {
+                return None;
             }
         }
+        pair.highest = pair.rx.iter().map(|rx| rx.epoch).max().unwrap_or(Epoch::MIN);
         if let Some(first) = peer.tx.first() {
             let (epoch, suite) = (first.epoch, first.suite);
             if peer.tx.iter().any(|sa| (sa.epoch, sa.suite) != (epoch, suite)) {
                 return None;
             }
-            let revision = peer.made.revision;
             // A higher inbound epoch means that the peer made an offer and may have abandoned it.
             pair.rekey = (pair.highest > epoch).then_some(RekeyReason::Unfinished);
             pair.highest = pair.highest.max(epoch);
             pair.since = Duration::from_secs(peer.made.at_secs).min(now);
-            pair.tx = Some(Tx { epoch, suite, sas: peer.tx, revision });
+            pair.tx = Some(Tx {
+                epoch,
+                suite,
+                sas: peer.tx,
+                bpf: peer.bpf_tx,
+                announced: peer.made.bpf,
+                bpf_spent: false,
+                revision: peer.made.revision,
+            });
             pair.mine = Initiator::Confirming { call: None, next: now };
         }
         Some(pair)
@@ -246,21 +227,28 @@ impl Pair {
             address: self.address,
             tx: tx.map(|tx| tx.sas.clone()).unwrap_or_default(),
             rx: self.rx.iter().flat_map(|rx| rx.sas.iter().cloned()).collect(),
-            bpf_tx: None,
-            bpf_rx: Vec::new(),
+            bpf_tx: tx.and_then(|tx| tx.bpf.clone()),
+            bpf_rx: self.rx.iter().filter_map(|rx| rx.bpf.clone()).collect(),
             made: Made {
                 at_secs: tx.map_or(0, |_| self.since.as_secs()),
                 revision: tx.map_or(Revision::MIN, |tx| tx.revision),
                 peer: self.peer,
+                bpf: tx.map(|tx| tx.announced).unwrap_or_default(),
             },
         }
+    }
+
+    /// The inbound BPF SA of the same generation as the outbound keys.
+    fn bpf_rx(&self) -> Option<&RxSa> {
+        let epoch = self.tx.as_ref()?.epoch;
+        self.rx.iter().find(|rx| rx.epoch == epoch)?.bpf.as_ref()
     }
 
     /// Drops the inbound keys whose retention time has ended.
     pub(super) fn retire(&mut self, own: &mut Own, now: Duration) {
         let old = |rx: &mut Rx| rx.retire.is_some_and(|at| at <= now);
         let gone: Vec<_> = self.rx.extract_if(.., old).collect();
-        own.forget_rx(now, gone.iter().flat_map(|rx| &rx.sas));
+        own.forget_rx(now, gone.iter().flat_map(Rx::all));
     }
 
     /// Starts the retention time of all inbound keys older than `epoch`, because the peer now sends
@@ -273,14 +261,15 @@ impl Pair {
 
     /// Replaces the outbound keys with `tx`.
     fn switch_tx(&mut self, own: &mut Own, now: Duration, tx: Tx) {
+        self.back_off_bpf(own, now);
         let before = self.tx.replace(tx);
         own.change();
         if let Some(before) = before {
-            own.forget_tx(now, &before.sas);
+            before.release(own, now);
         }
         // Drop an earlier offer that the peer never confirmed.
         if let Responder::Waiting { tx: left, .. } = &self.theirs {
-            own.forget_tx(now, &left.sas);
+            left.release(own, now);
             self.theirs = Responder::None;
         }
         self.since = now;
@@ -293,8 +282,9 @@ impl Pair {
             self.check_suite(own);
             self.next = now.saturating_add(self.rekey.map_or(Duration::ZERO, |_| SUITE_RETRY));
         }
+        let trusted_until = self.trusted_until();
         if let Some(silent) = &mut self.silent {
-            silent.next = silent.next.max(now.saturating_add(SILENCE_BACKOFF.0));
+            silent.next = silent.next.max(trusted_until);
         }
     }
 
@@ -319,21 +309,21 @@ impl Pair {
 
     /// Releases the pair's slots and answers its pending request, because the nodes no longer share
     /// an encrypted network.
-    pub(super) fn end(mut self, own: &mut Own, now: Duration) {
-        own.forget_rx(now, self.rx.drain(..).flat_map(|rx| rx.sas).collect::<Vec<_>>().iter());
+    pub(super) fn end(self, own: &mut Own, now: Duration) {
+        own.forget_rx(now, self.rx.iter().flat_map(Rx::all));
         if let Some(tx) = &self.tx {
             own.change();
-            own.forget_tx(now, &tx.sas);
+            tx.release(own, now);
         }
         if let Initiator::Offered(mine) = &self.mine {
-            own.forget_spis(now, &mine.half.spis);
+            own.forget_spis(now, mine.half.all_spis());
         }
-        own.forget_spis(now, &self.spare);
+        own.forget_spis(now, self.spare);
         match &self.theirs {
             Responder::None => {}
-            Responder::Waiting { tx, .. } => own.forget_tx(now, &tx.sas),
+            Responder::Waiting { tx, .. } => tx.release(own, now),
             Responder::Installing { token, tx, .. } => {
-                own.forget_tx(now, &tx.sas);
+                tx.release(own, now);
                 own.answer(*token, Answer::Unwanted);
             }
             Responder::Switching { token, .. } => own.answer(*token, Answer::Unwanted),

@@ -1,5 +1,7 @@
 //! Tests that drive two keyrings step by step.
 
+mod bpf;
+
 use super::{
     message::{Accept, Confirm, Half, Offer},
     *,
@@ -103,8 +105,8 @@ fn tables(keyring: &Keyring) -> Peer {
 fn assert_keys_match(a: &Keyring, b: &Keyring) {
     for (from, to) in [(tables(a), tables(b)), (tables(b), tables(a))] {
         assert!(!from.tx.is_empty());
-        for tx in &from.tx {
-            let rx = to.rx.iter().find(|rx| rx.spi == tx.spi).expect("its SPI is known");
+        for tx in from.outbound() {
+            let rx = to.inbound().find(|rx| rx.spi == tx.spi).expect("its SPI is known");
             assert_eq!((rx.id, rx.suite, rx.epoch), (tx.id, tx.suite, tx.epoch));
             assert!(rx.keys == tx.keys);
         }
@@ -252,7 +254,7 @@ fn invalid_messages_are_refused() {
     let accept = Accept { half, suite: Suite::Aes256Gcm };
     a.answered(NOW + SEC, id, Ok(Answer::Accept(Box::new(accept))));
     assert!(tables(&a).tx.is_empty());
-    let confirm = Confirm { epoch: epoch(1), id: SaId(1) };
+    let confirm = Confirm { epoch: epoch(1), id: SaId(1), bpf: None };
     let request = Request { from: number(1), to: number(2), body: Body::Confirm(confirm) };
     assert_eq!(ask(&mut b, NOW, &request), Some(Answer::Unknown(Epoch::MIN)));
 }
@@ -280,6 +282,21 @@ fn keys_are_replaced_once_for_each_demand() {
     demand(&mut b, 1, 13, 13);
     assert_eq!(b.poll(), None);
     assert_eq!(tables(&b).tx[0].epoch, epoch(2));
+}
+
+#[test]
+fn new_keys_are_not_blamed_for_a_peer_that_is_still_starting() {
+    for (reached, trusted) in [(false, 10 * SEC), (true, SEC)] {
+        let (mut a, mut b) = (node(1, 1, 2), node(2, 1, 1));
+        let peer = BTreeSet::from([number(2)]);
+        if reached {
+            a.set_reached(NOW, &peer);
+        }
+        agree(&mut a, &mut b, NOW);
+        a.set_silent(NOW, &peer);
+        assert_eq!(a.wake(NOW), Some(NOW + trusted));
+        agree(&mut a, &mut b, NOW + trusted);
+    }
 }
 
 #[test]

@@ -11,31 +11,21 @@ impl Pair {
         why: RekeyReason,
     ) {
         let next = epoch(self.highest.get().saturating_add(1));
-        if next.get() > super::EPOCH_MAX {
+        if next.get() > crate::keys::EPOCH_MAX {
             return self.failed(own, now, "no more generations of keys: let the peer join again");
         }
         if self.rx.len() >= GENERATIONS_MAX {
             return self.failed(own, now, "many generations of keys are kept: rotation waits");
         }
         let count = self.peer.map_or(own.facts.queues, |peer| own.facts.queues.min(peer.queues));
-        let spare = std::mem::take(&mut self.spare);
-        let spis = if spare.len() == usize::from(count) {
-            Some(spare)
-        } else {
-            own.forget_spis(now, &spare);
-            own.spis(now, node, count)
-        };
-        let Some(spis) = spis else {
-            return self.failed(own, now, super::NO_SLOTS);
-        };
-        if let (RekeyReason::Silent, Some(silent)) = (why, &mut self.silent) {
-            let pause =
-                SILENCE_BACKOFF.0.saturating_mul(1 << silent.tries.min(10)).min(SILENCE_BACKOFF.1);
-            silent.tries = silent.tries.saturating_add(1);
-            silent.next = now + own.jittered(pause);
-        }
         let secret = own.secret();
-        let half = own.half(&secret, spis);
+        let Some(half) = own.half(now, node, &secret, count, std::mem::take(&mut self.spare))
+        else {
+            return self.failed(own, now, NO_SLOTS);
+        };
+        if why == RekeyReason::Silent {
+            self.back_off_silence(own, now);
+        }
         let offer = Offer {
             epoch: next,
             half: half.clone(),
@@ -104,12 +94,12 @@ impl Pair {
                 }
                 self.failed(own, now, why);
                 if !maybe_processed {
-                    self.spare = offered.half.spis;
+                    self.spare = offered.half.all_spis().collect();
                     return;
                 }
             }
         }
-        own.forget_spis(now, &offered.half.spis);
+        own.forget_spis(now, offered.half.all_spis());
     }
 
     fn accept(
@@ -134,11 +124,15 @@ impl Pair {
             offered.epoch,
             accept.suite,
         );
-        let keys = Derived { agreement: &agreement, epoch: offered.epoch, suite: accept.suite };
-        let half = &offered.half;
-        let tx = keys.tx(own, now, Direction::FromInitiator, half, &accept.half);
-        let tx = tx.ok_or(super::NO_SLOTS)?;
-        self.rx.push(keys.rx(Direction::FromResponder, half, false));
+        let keys = Derived {
+            agreement: &agreement,
+            epoch: offered.epoch,
+            suite: accept.suite,
+            half: &offered.half,
+            peer: &accept.half,
+        };
+        let tx = keys.tx(own, now, Direction::FromInitiator).ok_or(NO_SLOTS)?;
+        self.rx.push(keys.rx(own, now, Direction::FromResponder));
         self.highest = offered.epoch;
         self.peer = Some(accept.half.abilities());
         self.switch_tx(own, now, tx);

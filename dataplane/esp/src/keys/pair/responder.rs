@@ -38,10 +38,10 @@ impl Pair {
         }
         let left = |rx: &mut Rx| rx.offered && Some(rx.epoch) != offer.sends && rx.retire.is_none();
         let left: Vec<_> = self.rx.extract_if(.., left).collect();
-        own.forget_rx(now, left.iter().flat_map(|rx| &rx.sas));
+        own.forget_rx(now, left.iter().flat_map(Rx::all));
         if let Responder::Waiting { tx, .. } = std::mem::replace(&mut self.theirs, Responder::None)
         {
-            own.forget_tx(now, &tx.sas);
+            tx.release(own, now);
         }
         if self.rx.len() >= GENERATIONS_MAX {
             return own.answer(token, Answer::Busy);
@@ -54,10 +54,9 @@ impl Pair {
             return own.answer(token, Answer::Refused("the public key is of low order".into()));
         }
         let count = own.facts.queues.min(offer.half.queues);
-        let Some(spis) = own.spis(now, node, count) else {
-            return own.answer(token, Answer::Refused(super::NO_SLOTS.into()));
+        let Some(half) = own.half(now, node, &secret, count, Vec::new()) else {
+            return own.answer(token, Answer::Refused(NO_SLOTS.into()));
         };
-        let half = own.half(&secret, spis);
         let aes = own.facts.aes && offer.half.aes;
         let suite = own.settings.suite.or(offer.suite).unwrap_or_else(|| default_suite(aes));
         let agreement = Agreement::new(
@@ -67,16 +66,22 @@ impl Pair {
             offer.epoch,
             suite,
         );
-        let keys = Derived { agreement: &agreement, epoch: offer.epoch, suite };
-        let Some(tx) = keys.tx(own, now, Direction::FromResponder, &half, &offer.half) else {
-            own.forget_spis(now, &half.spis);
-            return own.answer(token, Answer::Refused(super::NO_SLOTS.into()));
+        let keys = Derived {
+            agreement: &agreement,
+            epoch: offer.epoch,
+            suite,
+            half: &half,
+            peer: &offer.half,
+        };
+        let Some(tx) = keys.tx(own, now, Direction::FromResponder) else {
+            own.forget_spis(now, half.all_spis());
+            return own.answer(token, Answer::Refused(NO_SLOTS.into()));
         };
         if let Initiator::Offered(mine) = &self.mine {
-            own.forget_spis(now, &mine.half.spis);
+            own.forget_spis(now, mine.half.all_spis());
             self.mine = Initiator::Idle;
         }
-        self.rx.push(keys.rx(Direction::FromInitiator, &half, true));
+        self.rx.push(keys.rx(own, now, Direction::FromInitiator));
         self.highest = offer.epoch;
         self.accepted = Some(now);
         self.failures = 0;
@@ -98,11 +103,15 @@ impl Pair {
             return own.answer(token, Answer::Unknown(self.highest));
         }
         self.retire_before(now, confirm.epoch);
+        if let Some(tx) = &mut self.tx {
+            tx.check_bpf(own, now, confirm);
+        }
         let current = self.tx.as_ref().map(|tx| tx.epoch);
         self.theirs = match std::mem::replace(&mut self.theirs, Responder::None) {
-            Responder::Waiting { tx, .. }
+            Responder::Waiting { mut tx, .. }
                 if tx.epoch == confirm.epoch && Some(tx.epoch) > current =>
             {
+                tx.check_bpf(own, now, confirm);
                 self.switch_tx(own, now, tx);
                 // The peer already knows everything that this node's own `Confirm` would say.
                 if matches!(self.mine, Initiator::Installing { .. } | Initiator::Confirming { .. })

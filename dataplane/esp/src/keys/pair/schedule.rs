@@ -2,6 +2,39 @@
 
 use super::*;
 
+/// The initial and the maximum backoff after a failure. Each failure doubles it.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// The initial and the maximum time that new keys get to make a silent peer answer. The time
+/// doubles whenever they fail to.
+const SILENCE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The time that new keys get if the peer does not answer outside the tunnel either. A node that
+/// has just started agrees on keys before its programs answer any probe.
+const STARTING: Duration = Duration::from_secs(10);
+/// The initial and the maximum time between two agreements for the sake of BPF SAs. The packet
+/// process carries the traffic meanwhile, so a lasting fault need not be retried often.
+const BPF_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// Error messages, which may come from the peer, are truncated to this many characters for the log.
+const REASON_MAX: usize = 200;
+
+/// Spaces out the agreements that have one cause.
+#[derive(Debug, Default)]
+pub(super) struct Backoff {
+    tries: u32,
+    /// The earliest time for the next one.
+    pub(super) next: Duration,
+}
+
+impl Backoff {
+    fn extend(&mut self, own: &mut Own, now: Duration, range: (Duration, Duration)) {
+        self.next = now + own.jittered(doubled(range, self.tries));
+        self.tries = self.tries.saturating_add(1);
+    }
+}
+
+fn doubled((initial, max): (Duration, Duration), times: u32) -> Duration {
+    initial.saturating_mul(1 << times.min(10)).min(max)
+}
+
 impl Pair {
     /// Schedules new keys if the current suite is not the expected one. Called when the settings
     /// change, and when the first records arrive.
@@ -18,13 +51,47 @@ impl Pair {
     pub(in crate::keys) fn set_silent(&mut self, now: Duration, silent: bool) {
         match (&self.silent, silent) {
             (None, true) => {
-                // Keys that were just agreed on may not have been used yet, so give them time.
-                let next = now.max(self.since.saturating_add(SILENCE_BACKOFF.0));
-                self.silent = Some(Silent { tries: 0, next });
+                self.silent = Some(Backoff { tries: 0, next: now.max(self.trusted_until()) });
             }
             (Some(_), false) => self.silent = None,
             (None, false) | (Some(_), true) => {}
         }
+    }
+
+    /// Until when the current keys are too new to be blamed for the peer's silence.
+    pub(super) fn trusted_until(&self) -> Duration {
+        self.since.saturating_add(if self.reached { SILENCE_BACKOFF.0 } else { STARTING })
+    }
+
+    pub(super) fn back_off_silence(&mut self, own: &mut Own, now: Duration) {
+        if let Some(silent) = &mut self.silent {
+            silent.extend(own, now, SILENCE_BACKOFF);
+        }
+    }
+
+    /// When the BPF SAs require new keys, if they do.
+    fn bpf_due(&self, own: &Own) -> Option<Duration> {
+        let tx = self.tx.as_ref()?;
+        // A new ability is announced even if the peer lacked its counterpart, because the peer may
+        // have gained that too. A lost ability matters only if an SA relies on it.
+        let differs =
+            |able: bool, announced: bool, used: bool| if able { !announced } else { used };
+        let changed = own.bpf_ability().is_some_and(|able| {
+            differs(able.sends, tx.announced.sends, tx.bpf.is_some())
+                || differs(able.receives, tx.announced.receives, self.bpf_rx().is_some())
+        });
+        (changed || tx.bpf_spent).then_some(self.bpf_backoff.next)
+    }
+
+    /// Delays the next agreement for BPF SAs, if the keys that are about to be replaced needed one.
+    pub(super) fn back_off_bpf(&mut self, own: &mut Own, now: Duration) {
+        if self.bpf_due(own).is_none() {
+            return;
+        }
+        if now.saturating_sub(self.bpf_backoff.next) > BPF_BACKOFF.1 {
+            self.bpf_backoff.tries = 0;
+        }
+        self.bpf_backoff.extend(own, now, BPF_BACKOFF);
     }
 
     pub(in crate::keys) fn set_reached(&mut self, now: Duration, reached: bool) {
@@ -42,17 +109,21 @@ impl Pair {
         }
     }
 
-    /// Schedules new keys if an outbound SA has reached the packet limit. `sent` returns an SA's
+    /// Schedules new keys if an SA in use has reached its packet limit. `count` returns an SA's
     /// packet count.
-    pub(in crate::keys) fn sent(&mut self, own: &Own, mut sent: impl FnMut(&TxSa) -> u64) {
-        let Some(tx) = &self.tx else { return };
-        if tx.sas.iter().any(|sa| sent(sa) >= own.settings.packets) {
+    pub(in crate::keys) fn sent(&mut self, own: &Own, count: impl Fn(SaId) -> u64) {
+        let inbound = self.bpf_rx().map(|sa| sa.id);
+        let Some(tx) = &mut self.tx else { return };
+        if tx.sas.iter().any(|sa| count(sa.id) >= own.settings.packets) {
             self.rekey = self.rekey.or(Some(RekeyReason::Packets));
         }
+        let limit = own.settings.packets.min(BPF_PACKETS);
+        let spent = tx.bpf.iter().map(|sa| sa.id).chain(inbound).any(|id| count(id) >= limit);
+        tx.bpf_spent |= spent;
     }
 
     pub(super) fn backoff(&mut self, own: &mut Own) -> Duration {
-        let pause = BACKOFF.0.saturating_mul(1 << self.failures.min(10)).min(BACKOFF.1);
+        let pause = doubled(BACKOFF, self.failures);
         self.failures = self.failures.saturating_add(1);
         own.jittered(pause)
     }
@@ -89,6 +160,9 @@ impl Pair {
         if self.confirm_deadline().is_some_and(|until| until <= now) {
             return Some(RekeyReason::Unfinished);
         }
+        if self.bpf_due(own).is_some_and(|at| at <= now) {
+            return Some(RekeyReason::Bpf);
+        }
         (self.rotation_due(own, node) <= now).then_some(RekeyReason::Age)
     }
 
@@ -112,11 +186,12 @@ impl Pair {
         if !own.may_call(self.reached) {
             return;
         }
+        let bpf = self.bpf_rx().map(|sa| sa.id);
         match &mut self.mine {
             Initiator::Confirming { call: call @ None, next } if *next <= now => {
                 let Some(tx) = &self.tx else { return };
                 let Some(sa) = tx.sas.first() else { return };
-                let confirm = Confirm { epoch: tx.epoch, id: sa.id };
+                let confirm = Confirm { epoch: tx.epoch, id: sa.id, bpf };
                 *call = Some(own.call(node, self.reached, Body::Confirm(confirm)));
             }
             Initiator::Idle => {
@@ -148,6 +223,7 @@ impl Pair {
                     let silent = self.silent.as_ref().map_or(Duration::MAX, |silent| silent.next);
                     self.rotation_due(own, node)
                         .min(silent)
+                        .min(self.bpf_due(own).unwrap_or(Duration::MAX))
                         .min(self.confirm_deadline().unwrap_or(Duration::MAX))
                 };
                 Some(wanted.max(self.next).max(self.offers_blocked_until()))

@@ -3,6 +3,7 @@
 //!
 //! - The peer can decrypt every packet that a node sends, even after 30 s in flight, and despite
 //!   lost messages and restarts that keep the keys.
+//! - No node sends on a BPF SA that its peer has not installed.
 //! - No sequence number is used twice with one key.
 //! - No two SAs have the same keys.
 //! - No SPI is reused while packets of its previous SA may still arrive.
@@ -11,10 +12,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
+mod bpf;
 mod net;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use mesh_esp::keys::BpfAbility;
 use mesh_types::Suite;
 use rand::RngExt;
 
@@ -72,7 +75,10 @@ fn packets_stay_decryptable_under_random_faults() {
         sim.note(format!("seed {seed}"));
         sim.loss = [0.0, 0.02, 0.1, 0.3][(seed / 3 % 4) as usize];
         sim.duplicates = [0.0, 0.1][(seed % 2) as usize];
-        for _ in 0..8 {
+        if seed % 5 == 0 {
+            sim.restart_as(1, None);
+        }
+        for _ in 0..11 {
             inject_fault(&mut sim, count);
             let time = MS * sim.rng.random_range(100..6000);
             sim.traffic(time);
@@ -90,6 +96,12 @@ fn packets_stay_decryptable_under_random_faults() {
         });
         assert!(took < 30 * SEC, "seed {seed}: whole after {took:?}");
         sim.traffic(2 * SEC);
+        // Faults of BPF SAs are polled for, and new keys for their sake may be minutes away.
+        for _ in 0..2 {
+            (1..=count).for_each(|n| sim.count(n));
+            sim.run(400 * SEC);
+        }
+        assert!(sim.has_its_bpf_sas(), "seed {seed}: {}", sim.describe());
         // Wait for the agreements that were still finishing when all pairs had keys.
         sim.await_within(30 * SEC, &format!("seed {seed}: rest"), Sim::converged);
         sim.run(70 * SEC);
@@ -102,7 +114,7 @@ fn packets_stay_decryptable_under_random_faults() {
 
 fn inject_fault(sim: &mut Sim, count: u64) {
     let (n, m) = (sim.rng.random_range(1..=count), sim.rng.random_range(1..=count));
-    let what = sim.rng.random_range(0..11);
+    let what = sim.rng.random_range(0..15);
     sim.note(format!("mishap {what} of {n} and {m}"));
     match what {
         0 => sim.restart(n, true),
@@ -135,6 +147,13 @@ fn inject_fault(sim: &mut Sim, count: u64) {
                 node.keyring.set_wanted(now, revision_at(now), &node.wanted);
             });
         }
+        11 => {
+            let ability = BpfAbility { sends: sim.rng.random(), receives: sim.rng.random() };
+            sim.change_ability(n, ability);
+        }
+        12 => sim.restart_as(n, None),
+        13 => sim.restart_as(n, Some(bpf::ABLE)),
+        14 => sim.lose_bpf_sas(n, n < m),
         _ => {
             sim.change_settings(n, |settings| settings.packets = 20);
             sim.count(n);

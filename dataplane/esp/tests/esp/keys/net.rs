@@ -9,7 +9,10 @@ use std::{
 
 use mesh_esp::{
     Peer, SaId, Slot, Tables, TxSa,
-    keys::{Answer, Facts, Failure, Keyring, Output, Request, SealerKind, Settings, Wanted},
+    keys::{
+        Answer, BpfAbility, Facts, Failure, Keyring, LOST, Output, Request, SealerKind, Settings,
+        Wanted,
+    },
 };
 use mesh_types::{Epoch, NodeNumber, Revision, Suite};
 use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
@@ -35,6 +38,8 @@ pub(crate) fn revision_at(now: Duration) -> Revision {
 pub(crate) struct Process {
     pub(crate) peers: Vec<Peer>,
     counters: HashMap<Slot, (SaId, u64)>,
+    /// The BPF SAs whose counters or replay windows are gone.
+    pub(crate) lost: BTreeSet<SaId>,
 }
 
 pub(crate) struct Node {
@@ -42,6 +47,8 @@ pub(crate) struct Node {
     pub(crate) process: Process,
     pub(crate) settings: Settings,
     pub(crate) facts: Facts,
+    /// `None` for a release that knows no BPF SAs.
+    pub(crate) bpf: Option<BpfAbility>,
     pub(crate) wanted: BTreeMap<NodeNumber, Wanted>,
     /// How far the node's clock is ahead of the simulation's.
     pub(crate) ahead: Duration,
@@ -50,6 +57,16 @@ pub(crate) struct Node {
     /// Whether tables are being installed. Only one installation runs at a time.
     installing: bool,
     wake: Option<Duration>,
+}
+
+impl Node {
+    /// Gives a new keyring its first inputs.
+    fn start(&mut self, now: Duration) {
+        if let Some(ability) = self.bpf {
+            self.keyring.set_bpf(ability);
+        }
+        self.keyring.set_wanted(now, revision_at(now), &self.wanted);
+    }
 }
 
 #[derive(Debug)]
@@ -100,6 +117,8 @@ pub(crate) struct Sim {
     pub(crate) broken: BTreeMap<(u64, u64), Duration>,
     /// When each node last lost its keys or had a clock jump. Packets in flight then may be lost.
     disrupted: BTreeMap<u64, Duration>,
+    /// The inbound BPF SAs that a downgrade has dropped. Their senders learn of that later.
+    pub(crate) forgotten: BTreeSet<SaId>,
     /// Every key ever installed, with its SA and its last sequence number.
     keys: HashMap<([u8; 32], [u8; 4]), (Identity, u64)>,
     ids: HashMap<(u64, SaId), [u8; 32]>,
@@ -136,6 +155,7 @@ impl Sim {
             returns: HashMap::new(),
             broken: BTreeMap::new(),
             disrupted: BTreeMap::new(),
+            forgotten: BTreeSet::new(),
             keys: HashMap::new(),
             ids: HashMap::new(),
             spis: HashMap::new(),
@@ -160,6 +180,7 @@ impl Sim {
                 process: Process::default(),
                 settings,
                 facts,
+                bpf: Some(super::bpf::ABLE),
                 wanted,
                 ahead: SEC * sim.rng.random_range(0..100_000),
                 life: 0,
@@ -172,7 +193,7 @@ impl Sim {
             }
         }
         for n in 1..=count {
-            sim.with(n, |node, now| node.keyring.set_wanted(now, revision_at(now), &node.wanted));
+            sim.with(n, Node::start);
         }
         sim
     }
@@ -330,7 +351,7 @@ impl Sim {
     fn install(&mut self, n: u64, peers: Vec<Peer>) {
         for peer in &peers {
             let from = peer.node.get();
-            for sa in &peer.rx {
+            for sa in peer.inbound() {
                 self.record_sa((from, n), sa.keys.key, sa.keys.salt, sa.spi.get(), sa.epoch, sa.id);
                 let last = self.spis.insert((n, sa.spi.get()), (self.now, sa.id));
                 if let Some((last, id)) = last {
@@ -343,14 +364,15 @@ impl Sim {
                     );
                 }
             }
-            for sa in &peer.tx {
+            for sa in peer.outbound() {
                 self.record_sa((n, from), sa.keys.key, sa.keys.salt, sa.spi.get(), sa.epoch, sa.id);
             }
         }
-        let slots: Vec<_> = peers.iter().flat_map(|p| &p.tx).map(|sa| sa.slot).collect();
+        let slots: Vec<_> = peers.iter().flat_map(Peer::outbound).map(|sa| sa.slot).collect();
         let distinct: BTreeSet<_> = slots.iter().collect();
         assert_eq!(distinct.len(), slots.len(), "two SAs have one counter");
-        let slots: Vec<_> = peers.iter().flat_map(|p| &p.rx).map(|sa| Slot::of(sa.spi)).collect();
+        let slots: Vec<_> =
+            peers.iter().flat_map(Peer::inbound).map(|sa| Slot::of(sa.spi)).collect();
         let distinct: BTreeSet<_> = slots.iter().collect();
         assert_eq!(distinct.len(), slots.len(), "two SAs have one window");
         self.nodes.get_mut(&n).unwrap().process.peers = peers;
@@ -372,10 +394,11 @@ impl Sim {
         assert_eq!(*other, key, "an id of two SAs");
     }
 
-    /// Sends a packet from one node to another, using the sender's installed tables.
+    /// Sends a packet from one node to another on a bulk SA, and one on the BPF SA if the sender's
+    /// installed tables have one.
     pub(crate) fn send(&mut self, from: u64, to: u64, delay: Duration) {
         let count = self.rng.random::<u32>() as usize;
-        let node = self.nodes.get_mut(&from).unwrap();
+        let node = &self.nodes[&from];
         let Some(peer) = node.process.peers.iter().find(|peer| peer.node == number(to)) else {
             return;
         };
@@ -384,7 +407,22 @@ impl Sim {
             assert!(broken, "at {:?} {from} has no keys for {to}", self.now);
             return;
         }
-        let sa = peer.tx[count % peer.tx.len()].clone();
+        let bulk = peer.tx[count % peer.tx.len()].clone();
+        let bpf = peer.bpf_tx.clone().filter(|sa| !node.process.lost.contains(&sa.id));
+        self.send_on(from, to, bulk, delay);
+        if let Some(sa) = bpf {
+            let excused = self.broken.contains_key(&(from, to)) || self.forgotten.contains(&sa.id);
+            assert!(
+                excused || self.opens(from, to, &sa),
+                "at {:?} {from} sends on a BPF SA that {to} has not installed",
+                self.now
+            );
+            self.send_on(from, to, sa, delay);
+        }
+    }
+
+    fn send_on(&mut self, from: u64, to: u64, sa: TxSa, delay: Duration) {
+        let node = self.nodes.get_mut(&from).unwrap();
         let (owner, counter) = node.process.counters.entry(sa.slot).or_insert((sa.id, 0));
         if *owner != sa.id {
             (*owner, *counter) = (sa.id, 0);
@@ -397,9 +435,9 @@ impl Sim {
         self.at(delay, to, Event::Packet { from, sa, sent: self.now, broken });
     }
 
-    fn opens(&self, from: u64, to: u64, sa: &TxSa) -> bool {
+    pub(crate) fn opens(&self, from: u64, to: u64, sa: &TxSa) -> bool {
         self.nodes[&to].process.peers.iter().filter(|peer| peer.node == number(from)).any(|peer| {
-            peer.rx.iter().any(|rx| {
+            peer.inbound().any(|rx| {
                 (rx.spi, &rx.keys, rx.suite, rx.id) == (sa.spi, &sa.keys, sa.suite, sa.id)
             })
         })
@@ -411,6 +449,7 @@ impl Sim {
             return;
         }
         let excused = broken
+            || self.forgotten.contains(&sa.id)
             || [from, to].iter().any(|n| self.disrupted.get(n).is_some_and(|at| *at >= sent));
         assert!(
             excused,
@@ -497,7 +536,7 @@ impl Sim {
             node.process = Process::default();
             node.keyring = Keyring::new(node.facts, node.settings, entropy);
         }
-        self.with(n, |node, now| node.keyring.set_wanted(now, revision_at(now), &node.wanted));
+        self.with(n, Node::start);
     }
 
     pub(crate) fn demand(&mut self, n: u64, m: u64) {
@@ -582,7 +621,8 @@ impl Sim {
     /// Reports the packet process's counters to the keyring.
     pub(crate) fn count(&mut self, n: u64) {
         self.with(n, |node, _| {
-            let sent = node.process.counters.values().copied().collect();
+            let lost = node.process.lost.iter().map(|id| (*id, LOST));
+            let sent = node.process.counters.values().copied().chain(lost).collect();
             node.keyring.sent(&sent);
         });
     }
