@@ -27,7 +27,7 @@ use mesh_dataplane::{
     desired::LOOPBACK_IFINDEX,
     object::{SEALED_NAME, SEALED_PORT},
 };
-use mesh_esp::{KeyMaterial, SaId, Suite, Tables};
+use mesh_esp::{KeyMaterial, SaId, Suite, Tables, keys::LOST};
 use mesh_types::{NodeNumber, Spi};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
@@ -292,6 +292,16 @@ impl KernelSealer {
         Ok(desired.rx.into_iter().chain(desired.tx).filter_map(usage).collect())
     }
 
+    /// Returns each SA's latest sequence number, or [`LOST`], for the keyring. Probes notice a lost
+    /// bulk SA too, but no probe of this node uses a BPF SA.
+    ///
+    /// # Errors
+    /// Fails if the kernel's state cannot be read.
+    pub fn sent(&mut self) -> Result<BTreeMap<SaId, u64>, KernelError> {
+        let counted = self.stats()?.into_iter().map(|(id, usage)| (id, usage.sequence));
+        Ok(counted.chain(self.lost.iter().map(|id| (*id, LOST))).collect())
+    }
+
     /// Returns the traffic to and from each peer, summed over all keys so far.
     ///
     /// # Errors
@@ -316,8 +326,9 @@ impl KernelSealer {
     fn persist(&self) -> Result<(), KernelError> {
         let State { mut tables, sums } = self.state.clone();
         for peer in tables.iter_mut().flat_map(|tables| &mut tables.peers) {
-            let rx = peer.rx.iter_mut().map(|rx| &mut rx.keys);
-            for keys in rx.chain(peer.tx.iter_mut().map(|tx| &mut tx.keys)) {
+            let rx = peer.rx.iter_mut().chain(&mut peer.bpf_rx).map(|rx| &mut rx.keys);
+            let tx = peer.tx.iter_mut().chain(&mut peer.bpf_tx).map(|tx| &mut tx.keys);
+            for keys in rx.chain(tx) {
                 *keys = KeyMaterial { key: [0; 32], salt: [0; 4] };
             }
         }
@@ -341,7 +352,7 @@ fn remove_if_exists(path: PathBuf) -> Result<(), KernelError> {
 }
 
 fn ids(tables: &Tables) -> BTreeSet<SaId> {
-    let rx = tables.peers.iter().flat_map(|peer| peer.rx.iter().map(|rx| rx.id));
+    let rx = tables.peers.iter().flat_map(|peer| peer.inbound().map(|rx| rx.id));
     let tx = tables.peers.iter().flat_map(|peer| peer.tx.iter().map(|tx| tx.id));
     rx.chain(tx).collect()
 }
@@ -357,6 +368,8 @@ fn with_keys(mut tables: Tables, local: SocketAddr, observed: &Observed) -> Tabl
             found.is_some_and(|(sa, _)| sa.keys.key != [0; 32])
         };
         peer.rx.retain_mut(|rx| find(local.ip(), rx.spi, &mut rx.keys));
+        peer.bpf_rx.retain_mut(|rx| find(local.ip(), rx.spi, &mut rx.keys));
+        peer.bpf_tx = None;
         peer.tx.retain_mut(|tx| find(peer.address.ip(), tx.spi, &mut tx.keys));
     }
     tables
@@ -492,7 +505,8 @@ fn probe_features(v6: bool) -> Vec<Missing> {
     };
     let between = (end(1), end(2));
     let reqid = plan::reqid(node).unwrap_or_default();
-    // Both suites are needed, because each peer chooses the suite that it sends with.
+    // Both suites are needed, because each peer chooses the suite that it sends with. So every
+    // kernel that passes can receive BPF SAs.
     for suite in [Suite::Aes256Gcm, Suite::Chacha20Poly1305] {
         let sa = plan::sa(between, reqid, spi, suite, &keys);
         let made = sa.add().map(|request| socket.change(request));

@@ -139,7 +139,9 @@ pub(crate) fn desired(local: SocketAddr, tables: &Tables, lost: &BTreeSet<SaId>)
             all.left_out.insert(peer.node, "its number does not fit 24 bits");
             continue;
         };
-        for rx in peer.rx.iter().filter(|rx| !lost.contains(&rx.id)) {
+        // A BPF SA is ordinary ESP with the peer's reqid, so the inbound policy covers it. The
+        // kernel never sends on one.
+        for rx in peer.inbound().filter(|rx| !lost.contains(&rx.id)) {
             let sa = sa((remote, local), reqid, rx.spi, rx.suite, &rx.keys);
             all.rx.insert(rx.id, sa);
         }

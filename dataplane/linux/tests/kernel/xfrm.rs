@@ -14,7 +14,8 @@ use std::{
 };
 
 use mesh_esp::{
-    Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::Made,
+    Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, aead::SealingKey,
+    keys::LOST, tables::Made, wire,
 };
 use mesh_linux::{KernelConfig, KernelSealer, Usage, netns};
 use mesh_types::{
@@ -27,7 +28,7 @@ use nix::net::if_::if_nametoindex;
 
 use crate::{
     host::{count, eventually, in_vm, inside, ip, ping, sh, timeout},
-    net::{Connection, Forged, RequestLoop, Server, exchange_udp, send_frame, udp},
+    net::{Connection, Forged, RequestLoop, Server, exchange_udp, receive_within, send_frame, udp},
     node::{endpoint, node, vni},
 };
 
@@ -432,10 +433,10 @@ fn clear_drops(netns: &str, chain: &str) -> u64 {
     words[at + 1].parse().unwrap()
 }
 
-/// Builds a complete cleartext frame, as if node `from` had sent it.
-fn clear_frame(pair: &Pair, from: u64, text: &'static str) -> Vec<u8> {
+/// Builds the VXLAN payload of a datagram from the endpoint of node `from` to the other endpoint.
+fn vxlan_payload(from: u64, text: &'static str) -> Vec<u8> {
     let to = 3 - from;
-    let payload = Forged {
+    Forged {
         vni: VNI as u32,
         from: (2, from as u8),
         to: (2, to as u8),
@@ -443,7 +444,17 @@ fn clear_frame(pair: &Pair, from: u64, text: &'static str) -> Vec<u8> {
         target: (inner(to), SERVER),
         text,
     }
-    .bytes();
+    .bytes()
+}
+
+/// Builds a complete cleartext frame, as if node `from` had sent it.
+fn clear_frame(pair: &Pair, from: u64, text: &'static str) -> Vec<u8> {
+    underlay_frame(pair, from, 4790, &vxlan_payload(from, text))
+}
+
+/// Builds the frame of a UDP datagram without a checksum, from node `from` to the other node.
+fn underlay_frame(pair: &Pair, from: u64, port: u16, payload: &[u8]) -> Vec<u8> {
+    let to = 3 - from;
     let mac = |number: u64| {
         let netns = pair.netns(number);
         let text = ip(&format!("netns exec {netns} cat /sys/class/net/up0/address"));
@@ -463,7 +474,7 @@ fn clear_frame(pair: &Pair, from: u64, text: &'static str) -> Vec<u8> {
     let sum = words.sum::<u32>();
     let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
     frame[24..26].copy_from_slice(&sum.to_be_bytes());
-    for word in [4790, 4790, 8 + payload.len() as u16, 0] {
+    for word in [port, port, 8 + payload.len() as u16, 0] {
         frame.extend(word.to_be_bytes());
     }
     frame.extend(payload);
@@ -550,6 +561,66 @@ fn clear_text_and_other_keys_are_dropped() {
     let mut heard = [0; 64];
     let (len, _) = listener.recv_from(&mut heard).unwrap();
     assert_eq!(String::from_utf8_lossy(&heard[..len]), "without policies");
+}
+
+/// The packets are those of the BPF path: ChaCha20-Poly1305 beside bulk SAs with AES, no outer UDP
+/// checksum, and extended sequence numbers whose high half is 0.
+#[test]
+fn the_kernel_receives_a_bpf_sa() {
+    if !can_encrypt() {
+        return;
+    }
+    let pair = Pair::new("kb", Suite::Aes256Gcm, false);
+    pair.vxlan(2);
+    let (a, b) = (pair.netns(1), pair.netns(2));
+    let sa = RxSa {
+        spi: spi(2, 1, 9),
+        id: id(1, 2, 9),
+        epoch: Epoch::new(1).unwrap(),
+        suite: Suite::Chacha20Poly1305,
+        keys: keys(1, 2, 9),
+    };
+    let mut now = pair.tables(2, Some(1), &[1]);
+    now.peers[0].bpf_rx.push(sa.clone());
+    let send = |sequence: u64, text: &'static str| {
+        let frame = vxlan_payload(1, text).split_off(8);
+        let mut packet = vec![0; wire::sealed_len(frame.len())];
+        packet[wire::HEADROOM..][..frame.len()].copy_from_slice(&frame);
+        let key = SealingKey::new(sa.suite, &sa.keys);
+        wire::seal(&key, sa.spi, sequence, VNI as u32, &mut packet, frame.len()).unwrap();
+        send_frame(&a, "up0", &underlay_frame(&pair, 1, PORT, &packet));
+    };
+    let config = pair.config(2, &["sleep", "100000"]);
+    inside(&b, || {
+        let listener = UdpSocket::bind((inner(2), SERVER)).unwrap();
+        let arrives = |sequence: u64, text: &'static str| {
+            send(sequence, text);
+            assert_eq!(receive_within(&listener, timeout()).as_deref(), Some(text.as_bytes()));
+        };
+        let mut first = KernelSealer::open(config.clone()).unwrap();
+        first.install(&now).unwrap();
+        arrives(1, "the first");
+        send(1, "replayed");
+        eventually("the replay is counted", || first.stats().unwrap()[&sa.id].replay_drops == 1);
+        arrives(1 << 31, "due for new keys");
+        assert_eq!(first.sent().unwrap()[&sa.id], 1 << 31);
+        assert_eq!(first.peers().unwrap()[&node(1)].received.packets, 2);
+        drop(first);
+
+        // The next daemon finds the key in the kernel, and only there.
+        let state = fs::read_to_string(config.directory.join("esp-kernel.json")).unwrap();
+        assert!(state.contains("bpf_rx") && !state.contains("7,7,7,7"), "{state}");
+        let mut second = KernelSealer::open(config.clone()).unwrap();
+        assert_eq!(second.tables(), Some(&now));
+        arrives((1 << 31) + 1, "after a restart");
+
+        // A removed SA is reported, and not recreated with an empty replay window.
+        let (from, to) = (address(1, false), address(2, false));
+        sh(&format!("ip xfrm state delete src {from} dst {to} proto esp spi {}", sa.spi.get()));
+        assert_eq!(second.heal().unwrap().lost, BTreeSet::from([sa.id]));
+        assert_eq!(second.sent().unwrap()[&sa.id], LOST);
+        second.teardown().unwrap();
+    });
 }
 
 /// Encryption keeps working when a daemon exits, and the next daemon adopts its state.

@@ -241,10 +241,7 @@ impl PacketSealer {
         let sent = blocking(move || match kind {
             Kind::User(vtep) => Ok(vtep.sent()),
             Kind::Kernel(sealer) => match &mut *lock(&sealer) {
-                Some(sealer) => {
-                    let used = sealer.stats()?;
-                    Ok(used.into_iter().map(|(id, usage)| (id, usage.sequence)).collect())
-                }
+                Some(sealer) => Ok(sealer.sent()?),
                 None => Ok(BTreeMap::new()),
             },
         });

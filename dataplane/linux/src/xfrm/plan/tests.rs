@@ -204,6 +204,19 @@ fn a_removed_sa_is_not_recreated() {
 }
 
 #[test]
+fn a_bpf_sa_is_received_and_never_sent_on() {
+    let (mut both, other) = (peer(2, Some(1), &[1]), peer(2, Some(9), &[9]));
+    let suite = Suite::Chacha20Poly1305;
+    both.bpf_tx = Some(TxSa { suite, ..other.tx[0].clone() });
+    both.bpf_rx = vec![RxSa { suite, ..other.rx[0].clone() }];
+    let of = |peer| desired(local(), &tables(vec![peer]), &BTreeSet::new());
+    let (mut with, without) = (of(both), of(peer(2, Some(1), &[1])));
+    let sa = with.rx.remove(&id(2, 9, false)).unwrap();
+    assert_eq!((sa.suite, sa.esn, sa.reqid), (Some(suite), true, REQID | 2));
+    assert_eq!(with, without);
+}
+
+#[test]
 fn a_changed_policy_is_repaired() {
     let mut kernel = Observed::default();
     let now = tables(vec![peer(2, Some(1), &[1])]);
