@@ -2,6 +2,7 @@
 //! it installs what the others need to build.
 
 mod apt;
+mod architecture;
 mod bench;
 mod demo;
 mod ebpf;
@@ -21,7 +22,10 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 
-use crate::test::scope::{self, Scope};
+use crate::{
+    architecture::Architecture,
+    test::scope::{self, Scope},
+};
 
 /// Set-up, demo, tests and benchmarks of mesh.
 #[derive(Debug, Parser)]
@@ -65,7 +69,7 @@ enum Command {
     /// The machine has no network and no disk. What the script prints is shown, and its exit status
     /// is this command's. It is ended after an hour.
     Vm {
-        /// Debian's kernel of this series: 6.1 or 6.12
+        /// Debian's kernel of this series: 6.1 or 6.12; or arm64, for 6.1 on that architecture
         kernel: String,
         /// The script
         script: PathBuf,
@@ -113,6 +117,9 @@ enum Command {
         /// Install each into an empty Debian, run a lab from it, and remove it
         #[arg(long)]
         test: bool,
+        /// The architecture to build for; another than this machine's installs a cross-compiler
+        #[arg(long, value_enum, default_value_t = Architecture::HOST)]
+        arch: Architecture,
     },
     /// Make the images that labs run as containers, of Debian's packages
     Images,
@@ -191,7 +198,7 @@ fn main() -> Result<()> {
             fuzz::build()?.run(target.as_deref(), plan)
         }
         Command::Ebpf { check } => ebpf::run(check),
-        Command::Package { test } => package::run(test),
+        Command::Package { test, arch } => package::run(arch, test),
         Command::Images => images::make(),
         Command::Setup => setup::install_all(),
     }

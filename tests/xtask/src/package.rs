@@ -1,28 +1,25 @@
 //! The Debian package and the tarball. Both have the same files and run the same scripts.
 
 use std::{
-    env::consts::ARCH,
     fs,
     os::unix::fs::PermissionsExt as _,
     path::{self, Path, PathBuf},
     process::Command,
 };
 
-use anyhow::{Context, Result};
-use xtask::cargo;
+use anyhow::{Context, Result, ensure};
 
 use crate::{
+    architecture::Architecture,
     setup,
     shell::{output, require_root, visible},
 };
 
 const DIR: &str = "target/dist";
+const PROGRAMS: [&str; 3] = ["meshd", "meshctl", "mesh-cni"];
 const CONFIGURATION: &str = "etc/mesh/meshd.toml";
 /// The packaged files, each as its source and its installed path.
 const FILES: &[(&str, &str)] = &[
-    ("target/release/meshd", "usr/bin/meshd"),
-    ("target/release/meshctl", "usr/bin/meshctl"),
-    ("target/release/mesh-cni", "usr/bin/mesh-cni"),
     ("dist/meshd.toml", CONFIGURATION),
     ("dist/meshd.service", "usr/lib/systemd/system/meshd.service"),
     ("dist/mesh-docker-socket.service", "usr/lib/systemd/system/mesh-docker-socket.service"),
@@ -45,21 +42,43 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 
 /// Builds the package and the tarball, and tests them if `test` is set.
-pub(crate) fn run(test: bool) -> Result<()> {
+pub(crate) fn run(architecture: Architecture, test: bool) -> Result<()> {
     if test {
+        ensure!(
+            architecture == Architecture::HOST,
+            "--test runs the packages, and this machine is not {}: leave it out, or test the \
+             programs with `cargo xtask test --only arm64`",
+            architecture.debian()
+        );
         require_root("testing the packages")?;
         setup::install(&[setup::DEMO, setup::PACKAGES].concat())?;
     }
     let version = version();
-    println!("building {version} (release)");
-    visible(cargo(&["build", "--release"]).env("MESH_BUILD_VERSION", &version))?;
+    architecture.install_toolchain()?;
+    println!("building {version} for {} (release)", architecture.debian());
+    let mut build = architecture.cargo(&["build", "--release"]);
+    build.args(PROGRAMS.iter().flat_map(|program| ["--bin", program]));
+    visible(build.env("MESH_BUILD_VERSION", &version))?;
     let dir = path::absolute(DIR)?;
-    visible(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&dir))?;
-    let made = [debian(&dir, &version)?, tarball(&dir, &version)?];
+    clear(&dir, architecture)?;
+    let made = [debian(&dir, &version, architecture)?, tarball(&dir, &version, architecture)?];
     made.iter().for_each(|file| println!("{}", file.display()));
     if test {
         let script = "tests/xtask/src/package.sh";
         visible(Command::new("bash").arg(script).args(made).arg(dir.join("root")))?;
+    }
+    Ok(())
+}
+
+/// Removes what earlier runs left in `dir`, except the packages of other architectures.
+fn clear(dir: &Path, architecture: Architecture) -> Result<()> {
+    let own =
+        [format!("_{}.deb", architecture.debian()), format!("-{}.tar.gz", architecture.machine())];
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        let path = entry?.path();
+        if path.is_dir() || own.iter().any(|end| path.to_string_lossy().ends_with(end)) {
+            visible(Command::new("rm").args(["-rf", "--one-file-system"]).arg(path))?;
+        }
     }
     Ok(())
 }
@@ -79,34 +98,34 @@ fn commit() -> Result<String> {
     Ok(if clean { commit } else { commit + ".dirty" })
 }
 
-fn debian(dir: &Path, version: &str) -> Result<PathBuf> {
-    let architecture = output("dpkg", &["--print-architecture"])?;
+fn debian(dir: &Path, version: &str, architecture: Architecture) -> Result<PathBuf> {
+    // Debian's C library for cross-compiling has the version of the native one.
     let libc = output("getconf", &["GNU_LIBC_VERSION"])?;
     let root = dir.join("deb");
     fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;
-    lay_out(&root, "DEBIAN")?;
+    lay_out(&root, "DEBIAN", architecture)?;
     // Use apparent sizes, because block counts depend on the builder's file system.
     let used = output("du", &["-sk", "--apparent-size", &root.to_string_lossy()])?;
     let control = fs::read_to_string("dist/package/control")?
         .replace("@KIB@", used.split_whitespace().next().context("du printed no size")?)
         .replace("@VERSION@", version)
-        .replace("@ARCHITECTURE@", &architecture)
+        .replace("@ARCHITECTURE@", architecture.debian())
         .replace("@LIBC@", libc.trim_start_matches("glibc "));
     let path = root.join("DEBIAN/control");
     fs::write(&path, control)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o644))?;
-    let file = dir.join(format!("mesh_{version}_{architecture}.deb"));
+    let file = dir.join(format!("mesh_{version}_{}.deb", architecture.debian()));
     let options = ["--root-owner-group", "-Zgzip", "-z6", "--build"];
     visible(Command::new("dpkg-deb").args(options).arg(&root).arg(&file))?;
     fs::remove_dir_all(root)?;
     Ok(file)
 }
 
-fn tarball(dir: &Path, version: &str) -> Result<PathBuf> {
-    let name = format!("mesh-{version}-{ARCH}");
+fn tarball(dir: &Path, version: &str, architecture: Architecture) -> Result<PathBuf> {
+    let name = format!("mesh-{version}-{}", architecture.machine());
     let (root, file) = (dir.join(&name), dir.join(format!("{name}.tar.gz")));
     copy("dist/package/install.sh", &root, "install.sh")?;
-    lay_out(&root, "scripts")?;
+    lay_out(&root, "scripts", architecture)?;
     let options = ["--owner=0", "--group=0", "--sort=name", "-czf"];
     visible(Command::new("tar").args(options).arg(&file).arg("-C").arg(dir).arg(name))?;
     fs::remove_dir_all(root)?;
@@ -114,7 +133,11 @@ fn tarball(dir: &Path, version: &str) -> Result<PathBuf> {
 }
 
 /// Puts all that is installed below `root`, and the maintainer scripts into `scripts` there.
-fn lay_out(root: &Path, scripts: &str) -> Result<()> {
+fn lay_out(root: &Path, scripts: &str, architecture: Architecture) -> Result<()> {
+    for program in PROGRAMS {
+        let built = architecture.programs("release").join(program);
+        copy(&built.to_string_lossy(), root, &format!("usr/bin/{program}"))?;
+    }
     FILES.iter().try_for_each(|(from, to)| copy(from, root, to))?;
     for path in fs::read_to_string(MANUAL).with_context(|| format!("read {MANUAL}"))?.lines() {
         copy(path, root, &format!("{DOCUMENTS}/{path}"))?;
@@ -122,12 +145,13 @@ fn lay_out(root: &Path, scripts: &str) -> Result<()> {
     for script in ["postinst", "prerm", "postrm"] {
         copy(&format!("dist/package/{script}"), root, &format!("{scripts}/{script}"))?;
     }
-    let meshctl = root.join("usr/bin/meshctl");
+    let meshctl = || architecture.command(root.join("usr/bin/meshctl"));
     for (shell, to) in COMPLETIONS {
-        fs::write(place(root, to)?, output(&meshctl, &["completion", shell])? + "\n")?;
+        let file = fs::File::create(place(root, to)?)?;
+        visible(meshctl().args(["completion", shell]).stdout(file))?;
     }
     let pages = root.join("usr/share/man/man1");
-    visible(Command::new(meshctl).args(["man", "--dir"]).arg(&pages))?;
+    visible(meshctl().args(["man", "--dir"]).arg(&pages))?;
     visible(Command::new("gzip").arg("-9nr").arg(pages))?;
     // Make the permissions independent of the builder's umask.
     visible(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(root))

@@ -77,6 +77,9 @@ const CNI_DAEMONS: &[&str] =
 /// The tool that creates the empty Debian system in which packages are tested.
 pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
 
+/// The emulator of the arm64 machine.
+pub(crate) const ARM64: &[Tool] = &[tool("qemu-system-aarch64", &["qemu-system-arm"])];
+
 /// The compiler that libFuzzer needs.
 pub(crate) const FUZZ: &[Tool] = &[tool("c++", &["g++"])];
 

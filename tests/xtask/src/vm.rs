@@ -19,8 +19,9 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use xtask::notes::{Notes, UNSTABLE_MAX};
 
-use crate::shell::executables;
+use crate::{architecture::Architecture, shell::executables};
 
+pub(crate) mod arm64;
 pub(crate) mod bench;
 pub(crate) mod lab;
 mod systemd;
@@ -118,8 +119,7 @@ const IPVS_ESSENTIAL: &[&str] =
 /// The guest's kernel command line. Without KVM on a busy host the guest's timer may be late, and
 /// without `no_timer_check` the kernel would panic. The last two options save the emulator work
 /// that changes no result.
-const COMMAND_LINE: &str =
-    "console=ttyS0 panic=-1 quiet no_timer_check mitigations=off init_on_alloc=0";
+const COMMAND_LINE: &str = "panic=-1 quiet no_timer_check mitigations=off init_on_alloc=0";
 /// The timeout of a guest. Without KVM, it boots in 10 s and runs these tests within ten minutes.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
@@ -268,6 +268,7 @@ fn has(tests: &[PathBuf], filter: &str) -> Result<bool> {
 
 struct Kernel {
     series: &'static str,
+    architecture: Architecture,
     release: String,
     root: PathBuf,
 }
@@ -316,7 +317,7 @@ impl Kernel {
             quiet(Command::new("depmod").arg("-b").arg(&root).arg(&release))?;
             fs::write(root.join("done"), "")?;
         }
-        Ok(Self { series, release, root })
+        Ok(Self { series, architecture: Architecture::Amd64, release, root })
     }
 
     /// The files of a module and all that it needs, in loading order.
@@ -478,9 +479,14 @@ fn init_script(modules: &[String], work: &str) -> String {
         .collect();
     format!(
         r#"#!/bin/busybox sh
+if [ "$1" != mounted ]; then
+  # Containers call pivot_root(2), which refuses the initramfs but takes a bind mount of it.
+  /bin/busybox mount --bind / /tmp && cd /tmp && /bin/busybox mount --move . /
+  exec /bin/busybox chroot . /init mounted
+fi
 /bin/busybox mount -t proc proc /proc
 /bin/busybox --install -s /bin
-export PATH=/usr/sbin:/bin HOME=/ RUST_BACKTRACE=1 MESH_TEST_VM=1
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/ RUST_BACKTRACE=1 MESH_TEST_VM=1
 mount -t sysfs sysfs /sys
 mount -t devtmpfs devtmpfs /dev
 mount -t tmpfs tmpfs /run
@@ -534,20 +540,26 @@ impl Machine<'_> {
                 ["-accel", "tcg", "-icount", "shift=0,sleep=off"].map(str::to_owned)
             }
         };
-        let mut child = Command::new("qemu-system-x86_64")
-            .args(["-M", "q35", "-cpu", "qemu64"])
+        let qemu = format!("qemu-system-{}", self.kernel.architecture.machine());
+        let (board, processor, console) = match self.kernel.architecture {
+            Architecture::Amd64 => ("q35", "qemu64", "ttyS0"),
+            // The processor of a Raspberry Pi 4.
+            Architecture::Arm64 => ("virt", "cortex-a72", "ttyAMA0"),
+        };
+        let mut child = Command::new(&qemu)
+            .args(["-M", board, "-cpu", processor])
             .args(processors)
             .args(["-m", "3072", "-nographic", "-no-reboot", "-nic", "none"])
             .arg("-kernel")
             .arg(self.kernel.root.join(format!("boot/vmlinuz-{}", self.kernel.release)))
             .arg("-initrd")
             .arg(self.initrd)
-            .args(["-append", COMMAND_LINE])
+            .args(["-append", &format!("console={console} {COMMAND_LINE}")])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
             .spawn()
-            .context("starting qemu-system-x86_64: `cargo xtask setup` installs it")?;
+            .with_context(|| format!("starting {qemu}: `cargo xtask setup` installs it"))?;
         let stdout = child.stdout.take().context("qemu has no standard output")?;
         let (lines, received) = mpsc::channel();
         thread::spawn(move || {

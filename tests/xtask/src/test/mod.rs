@@ -6,7 +6,7 @@
 
 pub(crate) mod changed;
 mod processes;
-mod programs;
+pub(crate) mod programs;
 mod report;
 pub(crate) mod scope;
 
@@ -31,6 +31,7 @@ use self::{
     scope::{Part, Scope},
 };
 use crate::{
+    architecture::Architecture,
     fuzz, images, package, setup,
     shell::{executables, give_way, require_root, visible},
     vm,
@@ -212,7 +213,8 @@ impl Run<'_> {
         });
         self.vms(Part::Ipvs, "IPVS clusters", vm::ipvs_clusters);
         self.part(Part::Fuzz, "fuzzers", || fuzz::build()?.run(None, FUZZING));
-        self.part(Part::Packages, "packages", || package::run(true));
+        self.part(Part::Packages, "packages", || package::run(Architecture::HOST, true));
+        self.part(Part::Arm64, "arm64", vm::arm64::run);
         self.part(Part::Deny, "cargo deny", || {
             // Advisories are left out: they need a database that changes without this repository.
             visible(

@@ -3,7 +3,7 @@
 
 use std::{
     fmt, fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{self, Command, Stdio},
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// A test executable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Program {
+pub(crate) struct Program {
     package: String,
     /// How `cargo test` chooses it: `--lib`, `--bin NAME` or `--test NAME`.
     target: String,
@@ -57,8 +57,14 @@ pub(super) struct Failure {
 
 /// Builds the test programs of some packages. The labs' program is left out of the list.
 pub(super) fn build(packages: &Packages) -> Result<Vec<Program>> {
-    let mut build = cargo(&["test", "--quiet", "--no-run"]);
-    build.arg("--message-format=json-render-diagnostics").args(packages.arguments());
+    let mut build = cargo(&["test"]);
+    build.args(packages.arguments());
+    built_by(build)
+}
+
+/// Builds the test programs that a `cargo test` command would run, except the labs' program.
+pub(crate) fn built_by(mut build: Command) -> Result<Vec<Program>> {
+    build.args(["--quiet", "--no-run", "--message-format=json-render-diagnostics"]);
     let built = build.stderr(Stdio::inherit()).output().context("run cargo")?;
     ensure!(built.status.success(), "{}: {}", shown(&build), built.status);
     let messages = String::from_utf8_lossy(&built.stdout);
@@ -91,6 +97,14 @@ impl Program {
         };
         let executable = message["executable"].as_str()?.into();
         Some(Self { package, target, executable, directory })
+    }
+
+    pub(crate) fn executable(&self) -> &Path {
+        &self.executable
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Whether it can run at idle priority.

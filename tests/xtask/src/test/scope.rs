@@ -27,6 +27,8 @@ pub(crate) enum Part {
     Ipvs,
     /// The package and the tarball in empty Debian systems (--all)
     Packages,
+    /// The unit tests and a lab of one node in an arm64 virtual machine (--all)
+    Arm64,
     /// Licences, bans and sources of the dependencies (--all)
     Deny,
 }
@@ -37,7 +39,10 @@ impl Part {
         [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel, Self::Systemd];
 
     fn boots_a_vm(self) -> bool {
-        matches!(self, Self::OldestKernel | Self::Systemd | Self::Kernels | Self::Ipvs)
+        matches!(
+            self,
+            Self::OldestKernel | Self::Systemd | Self::Kernels | Self::Ipvs | Self::Arm64
+        )
     }
 }
 
@@ -108,11 +113,11 @@ impl Scope {
 
     /// The time after which the run aborts itself. CI kills a job after 90 minutes without
     /// reporting the cause, so the standard run must end well before that. The parts that `--all`
-    /// adds have 90 minutes of their own.
+    /// adds have three hours of their own.
     pub(super) fn timeout(&self) -> Duration {
         let (standard, long): (Vec<&Part>, Vec<_>) =
             self.parts.iter().partition(|part| Part::STANDARD.contains(part));
         let minutes = |parts: &[&Part], minutes| if parts.is_empty() { 0 } else { minutes };
-        Duration::from_secs(60 * (minutes(&standard, 75) + minutes(&long, 90)))
+        Duration::from_secs(60 * (minutes(&standard, 75) + minutes(&long, 180)))
     }
 }

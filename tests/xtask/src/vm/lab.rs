@@ -11,13 +11,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use xtask::{IN_VM, cargo, notes::NOTES};
+use xtask::{IN_VM, notes::NOTES};
 
 use super::{
-    Clock, DEADLINE, Kernel, Machine, copy_with_libraries, directory, init_script, lay_out,
-    load_modules, pack, quiet, which,
+    Clock, DEADLINE, Kernel, Machine, arm64, copy, copy_with_libraries, directory, init_script,
+    lay_out, load_modules, pack, quiet, which,
 };
 use crate::{
+    architecture::Architecture,
     setup,
     shell::{require_root, visible},
     test::lab_programs,
@@ -25,8 +26,8 @@ use crate::{
 
 /// Tools for inspecting a lab, in addition to those that every guest has.
 const TOOLS: &[&str] = &["bash", "curl", "jq", "nsenter", "ss", "tcpdump"];
-/// The kernel modules that these tools need.
-const MODULES: &[&str] = &["inet_diag", "tcp_diag", "udp_diag"];
+/// The kernel modules that these tools and containers need.
+const MODULES: &[&str] = &["inet_diag", "tcp_diag", "udp_diag", "overlay"];
 /// Files that the C library expects, or that a lab mounts a machine's own files over.
 const FILES: &[(&str, &str)] = &[
     ("etc/passwd", "root:x:0:0::/:/bin/sh\ntcpdump:x:1:1::/:/bin/false\n"),
@@ -37,7 +38,7 @@ const FILES: &[(&str, &str)] = &[
 ];
 /// Runs the script without a terminal, so that nothing prompts for input or colours the logs.
 const WORK: &str = r#"ln -s /proc/self/fd /dev/fd
-{ /usr/sbin/bash /script; echo "VM-RESULT $?"; } < /dev/null 2>&1 | while IFS= read -r line; do
+{ bash /script; echo "VM-RESULT $?"; } < /dev/null 2>&1 | while IFS= read -r line; do
   printf '%s\n' "$line"
   # What it left running keeps the pipe open.
   case $line in *VM-RESULT*) break; esac
@@ -79,16 +80,24 @@ impl Script<'_> {
 
     fn image(&self, dir: &Path, name: &str) -> Result<PathBuf> {
         let root = dir.join(name);
-        lay_out(&root)?;
-        let bin = Path::new("usr/sbin");
-        for tool in TOOLS {
-            copy_with_libraries(&which(tool)?, &bin.join(tool), &root)?;
+        let (bin, architecture) = (Path::new("usr/sbin"), self.kernel.architecture);
+        match architecture {
+            Architecture::Amd64 => {
+                lay_out(&root)?;
+                for tool in TOOLS {
+                    copy_with_libraries(&which(tool)?, &bin.join(tool), &root)?;
+                }
+                symlink("bash", root.join(bin).join("sh"))?;
+            }
+            Architecture::Arm64 => arm64::lay_out(self.kernel, &root)?,
         }
-        symlink("bash", root.join(bin).join("sh"))?;
         for program in self.programs {
             let inside = bin.join(program.file_name().unwrap_or_default());
-            copy_with_libraries(program, &inside, &root)?;
-            quiet(Command::new("strip").arg(root.join(inside)))?;
+            match architecture {
+                Architecture::Amd64 => copy_with_libraries(program, &inside, &root)?,
+                Architecture::Arm64 => copy(program, &root.join(&inside))?,
+            }
+            quiet(Command::new(architecture.tool("strip")).arg(root.join(inside)))?;
         }
         for (file, text) in FILES {
             fs::write(root.join(file), text)?;
@@ -132,16 +141,25 @@ pub(super) fn products(dir: &Path) -> Vec<PathBuf> {
     ["meshd", "meshctl"].map(|program| dir.join(program)).into()
 }
 
+/// Builds `meshd` and `meshctl` without optimisation, and returns their paths.
+pub(super) fn build_products(architecture: Architecture) -> Result<Vec<PathBuf>> {
+    let build = ["build", "--workspace", "--bin", "meshd", "--bin", "meshctl"];
+    // With a test among the targets, dependencies get the features that they have in all tests, and
+    // are compiled only once.
+    visible(architecture.cargo(&build).args(["--test", super::KERNEL_TEST]))?;
+    Ok(products(&architecture.programs("debug")))
+}
+
 /// Runs a user's script, and returns its exit status.
 pub(crate) fn script(series: &str, path: &Path) -> Result<i32> {
     let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
     require_root("`cargo xtask vm`")?;
     setup::install(setup::ALL)?;
     let dir = directory()?;
-    let kernel = &Kernel::of(&dir, series)?;
-    visible(&mut cargo(&["build", "--workspace", "--bin", "meshd", "--bin", "meshctl"]))?;
+    let kernel =
+        &if series == arm64::NAME { arm64::fetch(&dir)? } else { Kernel::of(&dir, series)? };
+    let programs = &build_products(kernel.architecture)?;
     println!("vm {series}: booting {}", kernel.release);
-    let programs = &products(Path::new("target/debug"));
     let script = Script { name: "script", kernel, programs, text: &text, within: SCRIPT_MAX };
     script.run(&dir, |line| println!("{line}"))
 }
