@@ -1,11 +1,11 @@
 //! Sets up mesh for a benchmark: a lab with idle tasks, in whose namespaces the workloads run.
 
 use std::{
-    collections::BTreeMap,
+    env,
     io::{Read, Write},
     os::unix::net::UnixStream,
     path::PathBuf,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -13,111 +13,127 @@ use serde_json::Value;
 
 use crate::{
     peers::Path,
-    shell::{Netns, sh},
+    shell::{Netns, retry, sh},
+    work::{CONN_PORT, DOWNLOAD_PORT},
 };
 
-/// The port that the routing mesh publishes for the connection workload.
-pub(crate) const PUBLISHED: u16 = 17_002;
+/// The port of a web server in the server's task.
+pub(crate) const HTTP_PORT: u16 = 7080;
+/// The ports of the server's task that are published.
+pub(crate) const PORTS: [u16; 3] = [CONN_PORT, DOWNLOAD_PORT, HTTP_PORT];
+/// The address of `m1`, at which the client outside calls published ports.
+const INGRESS: &str = "192.0.2.11";
+/// How long a service's task may take to start.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whether and how the lab's network is encrypted.
+/// Returns the port under which a port of the server is published.
+pub(crate) const fn published(port: u16) -> u16 {
+    port + 10_000
+}
+
+/// How a client reaches the server, which is on another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Setup {
-    Clear,
-    /// Encrypted with the cipher that each pair of nodes negotiates.
-    Aes,
-    /// Encrypted with ChaCha20-Poly1305.
-    ChaCha,
+pub(crate) enum Via {
+    /// By the server's own address.
+    Address,
+    /// From a task, by a virtual address.
+    Vip,
+    /// From outside, by a published port.
+    PublishedPort,
 }
 
-impl Setup {
-    /// Returns the lab's name. Each setup has its own, so that several can be up at once.
-    fn lab(self) -> &'static str {
-        match self {
-            Self::Clear => "bench",
-            Self::Aes => "benche",
-            Self::ChaCha => "benchc",
-        }
-    }
-
-    /// Removes the lab, if there is one.
-    pub(crate) fn remove(self) {
-        Cluster::remove(self.lab());
-    }
+/// How a lab is set up.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Setup<'a> {
+    /// The MTU of the underlay.
+    pub(crate) mtu: u32,
+    /// Whether the tasks' network and the ingress network are clear.
+    pub(crate) clear: bool,
+    /// Whether client and server are in two homes, so that the manager relays between them.
+    pub(crate) relayed: bool,
+    pub(crate) meshd_args: &'a [&'a str],
+    /// More flags for `network create`.
+    pub(crate) network: &'a str,
+    /// The directory of `meshd` and `meshctl`, if they are not those beside this program.
+    pub(crate) programs: Option<&'a std::path::Path>,
 }
 
-fn meshctl() -> Result<PathBuf> {
-    Ok(std::env::current_exe()?.with_file_name("meshctl"))
+impl Setup<'_> {
+    /// mesh as it is installed.
+    pub(crate) const DEFAULT: Self = Self {
+        mtu: 1500,
+        clear: false,
+        relayed: false,
+        meshd_args: &[],
+        network: "",
+        programs: None,
+    };
+}
+
+fn own_meshctl() -> Result<PathBuf> {
+    Ok(env::current_exe()?.with_file_name("meshctl"))
 }
 
 /// A running lab, which is removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    lab: &'static str,
+    lab: String,
     meshctl: PathBuf,
-    sockets: BTreeMap<String, PathBuf>,
+    /// The manager's API.
+    socket: PathBuf,
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        Self::remove(self.lab);
+        let _ = self.ctl(&format!("lab down --name {}", self.lab));
     }
 }
 
 impl Cluster {
-    /// Starts a lab with one manager, one worker, a network, an idle task on each node, and one
-    /// server task behind a VIP and a published port.
-    pub(crate) fn up(mtu: u32, via_device: bool, setup: Setup) -> Result<Self> {
-        Self::named(setup.lab(), (mtu, via_device, setup), "")
+    /// Starts a lab with one manager and a network. A client task runs on one node, and a server
+    /// task behind a VIP and published ports on another.
+    pub(crate) fn up(lab: &str, setup: Setup<'_>) -> Result<Self> {
+        Self::remove(lab);
+        let meshctl = setup.programs.map_or_else(own_meshctl, |dir| Ok(dir.join("meshctl")))?;
+        let mut cluster = Self { lab: lab.to_owned(), meshctl, socket: PathBuf::new() };
+        let (workers, client) = match setup.relayed {
+            true => ("2 --shape w1=home,w2=home", "w2"),
+            false => ("1", "m1"),
+        };
+        let args = setup.meshd_args.iter().chain(setup.clear.then_some(&"--clear-ingress"));
+        let args: String = args.map(|arg| format!(" --meshd-arg={arg}")).collect();
+        let mtu = setup.mtu;
+        cluster.ctl(&format!(
+            "lab up --name {lab} --managers 1 --workers {workers} --mtu {mtu}{args}"
+        ))?;
+        let rows: Vec<Value> =
+            serde_json::from_str(&cluster.ctl(&format!("lab ps --name {lab} --format json"))?)?;
+        let manager = rows.iter().find(|row| row["name"] == "m1");
+        cluster.socket =
+            manager.and_then(|row| row["socket"].as_str()).context("the lab has no m1")?.into();
+        let (encrypted, more) = (!setup.clear, setup.network);
+        cluster
+            .on_m1(&format!("network create -d overlay --opt encrypted={encrypted} {more} app"))?;
+        cluster.create_service("client", client, "")?;
+        let ports = PORTS.map(|port| format!("--publish {}:{port}", published(port)));
+        cluster.create_service("server", "w1", &ports.join(" "))?;
+        Ok(cluster)
     }
 
     /// Removes the lab of this name, if there is one.
     pub(crate) fn remove(lab: &str) {
-        if let Ok(meshctl) = meshctl() {
+        if let Ok(meshctl) = own_meshctl() {
             let _ = sh(&format!("{} lab down --name {lab}", meshctl.display()));
         }
     }
 
-    /// Like [`Self::up`], but with a given lab name and extra flags for `network create`.
-    pub(crate) fn named(
-        lab: &'static str,
-        (mtu, via_device, setup): (u32, bool, Setup),
-        network: &str,
-    ) -> Result<Self> {
-        Self::remove(lab);
-        let meshctl = meshctl()?;
-        let ctl = meshctl.display();
-        let mut option = String::new();
-        if via_device {
-            option.push_str(" --meshd-arg=--vxlan-via-device");
-        }
-        if setup == Setup::Clear {
-            option.push_str(" --meshd-arg=--clear-ingress");
-        }
-        sh(&format!("{ctl} lab up --name {lab} --managers 1 --workers 1 --mtu {mtu}{option}"))?;
-        let mut cluster = Self { lab, meshctl, sockets: BTreeMap::new() };
-        let rows: Vec<Value> =
-            serde_json::from_str(&cluster.ctl(&format!("lab ps --name {lab} --format json"))?)?;
-        for row in rows {
-            if let (Some(name), Some(socket)) = (row["name"].as_str(), row["socket"].as_str()) {
-                cluster.sockets.insert(name.to_owned(), socket.into());
-            }
-        }
-        let create = "--runtime process -q";
-        let encrypted = setup != Setup::Clear;
-        if setup == Setup::ChaCha {
-            cluster.on_m1("swarm update --data-path-cipher chacha20-poly1305")?;
-        }
-        cluster.on_m1(&format!(
-            "network create -d overlay --opt encrypted={encrypted} {network} app"
-        ))?;
-        cluster.on_m1(&format!(
-            "service create --name idle --mode global --network app {create} -- sleep infinity"
-        ))?;
-        cluster.on_m1(&format!(
-            "service create --name server --replicas 1 --network app --publish {PUBLISHED}:7002 \
-             {create} -- sleep infinity"
-        ))?;
-        Ok(cluster)
+    /// Creates a service with one idle task on a node.
+    fn create_service(&self, name: &str, node: &str, flags: &str) -> Result<()> {
+        self.on_m1(&format!(
+            "service create --name {name} --constraint node.hostname=={node} --network app \
+             {flags} --runtime process -q -- sleep infinity"
+        ))
+        .map(drop)
     }
 
     /// Returns the PIDs of the packet processes of all its nodes.
@@ -143,16 +159,12 @@ impl Cluster {
     }
 
     fn on_m1(&self, rest: &str) -> Result<String> {
-        self.ctl(&format!("--host unix://{} {rest}", self.socket("m1")?.display()))
-    }
-
-    fn socket(&self, node: &str) -> Result<&PathBuf> {
-        self.sockets.get(node).with_context(|| format!("the lab has no node {node}"))
+        self.ctl(&format!("--host unix://{} {rest}", self.socket.display()))
     }
 
     /// Creates an object through the manager's API.
     pub(crate) fn post(&self, path: &str, body: &Value) -> Result<()> {
-        let (mut stream, body) = (UnixStream::connect(self.socket("m1")?)?, body.to_string());
+        let (mut stream, body) = (UnixStream::connect(&self.socket)?, body.to_string());
         let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
         stream.write_all(format!("POST {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
         let mut answer = String::new();
@@ -163,7 +175,7 @@ impl Cluster {
 
     /// Sends a GET request to the manager's API.
     pub(crate) fn get(&self, path: &str) -> Result<Value> {
-        let mut stream = UnixStream::connect(self.socket("m1")?)?;
+        let mut stream = UnixStream::connect(&self.socket)?;
         write!(stream, "GET {path} HTTP/1.0\r\nHost: mesh\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
@@ -171,128 +183,56 @@ impl Cluster {
         serde_json::from_str(body).with_context(|| format!("GET {path}: {answer}"))
     }
 
-    /// Waits until a service has running tasks, and returns their namespaces, addresses and nodes.
-    fn tasks(&self, service: &str) -> Result<Vec<Task>> {
-        let deadline = Instant::now() + Duration::from_secs(20);
-        loop {
-            let tasks = self.running(service)?;
-            if !tasks.is_empty() {
-                return Ok(tasks);
-            }
-            ensure!(Instant::now() < deadline, "no task of {service} runs after 20 s");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+    /// Waits until a service's task runs, and returns its namespace and address.
+    fn task(&self, service: &str) -> Result<(Netns, String)> {
+        let id = &self.get(&format!("/services/{service}"))?["ID"];
+        retry(START_TIMEOUT, || {
+            let tasks = self.get("/tasks")?;
+            let runs =
+                |task: &&Value| task["ServiceID"] == *id && task["Status"]["State"] == "running";
+            let found = items(&tasks).find(runs).and_then(|task| {
+                let pid = task["Status"]["ContainerStatus"]["PID"].as_u64()?;
+                let attachment = items(&task["NetworksAttachments"])
+                    .find(|attachment| attachment["Network"]["Spec"]["Name"] == "app")?;
+                let netns = Netns(format!("/proc/{pid}/ns/net").into());
+                Some((netns, address(&attachment["Addresses"][0])?))
+            });
+            found.with_context(|| format!("no task of {service} runs"))
+        })
     }
 
-    fn running(&self, service: &str) -> Result<Vec<Task>> {
-        let services = self.get("/services")?;
-        let nodes = self.get("/nodes")?;
-        let id = services
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|s| s["Spec"]["Name"] == service)
-            .map(|s| s["ID"].clone())
-            .with_context(|| format!("no service {service}"))?;
-        let hostname = |id: &Value| {
-            nodes
-                .as_array()
-                .into_iter()
-                .flatten()
-                .find(|n| n["ID"] == *id)
-                .and_then(|n| n["Description"]["Hostname"].as_str().map(str::to_owned))
-        };
-        let all = self.get("/tasks")?;
-        let mut tasks = Vec::new();
-        for task in all.as_array().into_iter().flatten() {
-            if task["ServiceID"] != id || task["Status"]["State"] != "running" {
-                continue;
-            }
-            let pid = task["Status"]["ContainerStatus"]["PID"].as_u64();
-            let address = task["NetworksAttachments"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .find(|a| a["Network"]["Spec"]["Name"] == "app")
-                .and_then(|a| a["Addresses"][0].as_str())
-                .and_then(|a| a.split('/').next())
-                .map(str::to_owned);
-            if let (Some(pid), Some(address), Some(node)) =
-                (pid, address, hostname(&task["NodeID"]))
-            {
-                tasks.push(Task {
-                    netns: Netns(format!("/proc/{pid}/ns/net").into()),
-                    address,
-                    node,
-                });
-            }
-        }
-        Ok(tasks)
+    /// Returns a service's VIP on the tasks' network.
+    pub(crate) fn vip(&self, service: &str) -> Result<String> {
+        let network = &self.get("/networks/app")?["Id"];
+        items(&self.get(&format!("/services/{service}"))?["Endpoint"]["VirtualIPs"])
+            .find(|vip| vip["NetworkID"] == *network)
+            .and_then(|vip| address(&vip["Addr"]))
+            .with_context(|| format!("{service} has no VIP on the network"))
     }
 
-    /// Waits for a task of a global service that is not on the server's node.
-    fn task_apart(&self, service: &str, server: &Task) -> Result<Task> {
-        let deadline = Instant::now() + Duration::from_secs(20);
-        loop {
-            let found = self.tasks(service)?.into_iter().find(|task| task.node != server.node);
-            if let Some(task) = found {
-                return Ok(task);
-            }
-            ensure!(Instant::now() < deadline, "no task of {service} on the other node after 20 s");
-            std::thread::sleep(Duration::from_millis(100));
-        }
-    }
-
-    /// Starts a second client beside that of [`Self::paths`].
+    /// Starts a second client task on the manager.
     pub(crate) fn second_client(&self) -> Result<Netns> {
-        self.on_m1(
-            "service create --name second --mode global --network app --runtime process -q -- \
-             sleep infinity",
-        )?;
-        let server = self.tasks("server")?.pop().context("the server has no task")?;
-        Ok(self.task_apart("second", &server)?.netns)
+        self.create_service("second", "m1", "")?;
+        Ok(self.task("second")?.0)
     }
 
-    /// Returns the paths to measure: direct, by VIP, and from outside through the routing mesh.
-    pub(crate) fn paths(&self) -> Result<[Path; 3]> {
-        let server = self.tasks("server")?.pop().context("the server has no task")?;
-        let client = self.task_apart("idle", &server)?;
-        let services = self.get("/services")?;
-        let vip = services
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|s| s["Spec"]["Name"] == "server")
-            .and_then(|s| s["Endpoint"]["VirtualIPs"].as_array().cloned())
-            .into_iter()
-            .flatten()
-            .filter_map(|v| v["Addr"].as_str().map(str::to_owned))
-            .find_map(|v| same_net(&v, &server.address))
-            .context("the server has no VIP on the network")?;
-        let ingress = if client.node == "m1" { "192.0.2.11" } else { "192.0.2.21" };
-        let path = |name, client: &Netns, to: &str| Path {
-            name,
-            client: client.clone(),
-            server: server.netns.clone(),
-            to: to.to_owned(),
+    /// Returns a path to the server.
+    pub(crate) fn path(&self, name: &'static str, via: Via) -> Result<Path> {
+        let (server, own) = self.task("server")?;
+        let (client, to) = match via {
+            Via::Address => (self.task("client")?.0, own),
+            Via::Vip => (self.task("client")?.0, self.vip("server")?),
+            Via::PublishedPort => (Netns::named(&format!("{}-client", self.lab)), INGRESS.into()),
         };
-        Ok([
-            path("mesh", &client.netns, &server.address),
-            path("mesh, VIP", &client.netns, &vip),
-            path("mesh, published port", &Netns::named(&format!("{}-client", self.lab)), ingress),
-        ])
+        Ok(Path { name, client, server, to })
     }
 }
 
-/// The address of `vip` (`10.0.1.2/24`) if it shares its first three bytes with `address`.
-fn same_net(vip: &str, address: &str) -> Option<String> {
-    let vip = vip.split('/').next()?;
-    (vip.rsplit_once('.')?.0 == address.rsplit_once('.')?.0).then(|| vip.to_owned())
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
 }
 
-#[derive(Debug)]
-struct Task {
-    netns: Netns,
-    address: String,
-    node: String,
+/// Returns the address of a value such as `10.0.1.2/24`.
+fn address(with_prefix: &Value) -> Option<String> {
+    Some(with_prefix.as_str()?.split_once('/')?.0.to_owned())
 }

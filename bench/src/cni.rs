@@ -101,7 +101,13 @@ pub(crate) fn run(options: &Cni) -> Result<()> {
         options.rounds
     );
     let rows = [both, row("ADD", |[add, _]| *add), row("DEL", |[_, del]| *del)];
-    table::write(&options.out, "cni", &heading, "stalled / errors", &rows)
+    let report = table::Report {
+        stem: "cni",
+        heading: &heading,
+        details: &[],
+        failures: "stalled / errors",
+    };
+    report.write(Some(&options.out), rows.into())
 }
 
 fn set_up() -> Result<(Lab, Vec<Path>)> {

@@ -101,7 +101,10 @@ pub(crate) fn run(options: &Dns) -> Result<()> {
          virtual address and a task for each name, the others an A record.\n",
         options.rounds, options.secs, options.names
     );
-    table::write(&options.out, "dns", &heading, "lost / wrong", &rows)
+    let details = &[format!("samples of {} s", options.secs), format!("{} names", options.names)];
+    let report =
+        table::Report { stem: "dns", heading: &heading, details, failures: "lost / wrong" };
+    report.write(Some(&options.out), rows)
 }
 
 /// Calls `measure` for every server in every round, reversing the order in every other round.

@@ -7,16 +7,17 @@ mod containers;
 mod control;
 mod dns;
 mod dns_servers;
+mod docs;
 mod encrypted;
 mod lb;
 mod overlay;
 mod parent;
 mod peers;
+mod selection;
 mod shell;
+mod subject;
 mod table;
 mod trust;
-mod tunnels;
-mod vtep;
 mod work;
 
 use anyhow::Result;
@@ -33,7 +34,7 @@ struct Cli {
 enum Command {
     /// The clear overlay beside raw routing and Docker's path.
     Overlay(overlay::Overlay),
-    /// The encrypted overlay beside wireguard-go, boringtun and nebula.
+    /// The encrypted overlay beside wireguard-go and nebula.
     Encrypted(encrypted::Encrypted),
     /// Balancing beside nftables, iptables and haproxy.
     Lb(lb::Lb),
@@ -61,12 +62,8 @@ enum Command {
     Event(trust::One),
     /// Builds only the reference paths and checks that they carry packets.
     Peers,
-    /// A packet process (used by `encrypted`).
-    #[command(hide = true)]
-    Vtep {
-        #[arg(long)]
-        dir: std::path::PathBuf,
-    },
+    /// Writes the tables of docs/performance.md and README.md from the results.
+    Docs(docs::Docs),
     /// One workload, inside a namespace (used by the benchmarks themselves).
     #[command(hide = true)]
     Work(work::Work),
@@ -96,7 +93,7 @@ fn main() -> Result<()> {
             }
             Ok(())
         }
-        Command::Vtep { dir } => Ok(mesh_vtep::process::run(&dir)?),
+        Command::Docs(options) => docs::run(&options),
         Command::Work(work) => work::run(work),
     }
 }

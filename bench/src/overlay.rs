@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, PUBLISHED, Setup},
+    cluster::{Cluster, Setup, Via},
     peers::{Path, Peers},
     table::{self, Figure, Row, Verdict},
 };
@@ -43,7 +43,6 @@ struct Measure {
     cpus: (usize, usize),
     args: &'static str,
     window: Option<usize>,
-    from_outside: bool,
     /// Each target names a mesh path, the path to compare it with, and the ratio to reach.
     targets: &'static [(&'static str, &'static str, f64)],
 }
@@ -58,7 +57,6 @@ const MEASURES: &[Measure] = &[
         cpus: (0, 1),
         args: "udp",
         window: None,
-        from_outside: false,
         targets: &[("mesh", "docker path", 1.9), ("mesh", "raw routed", 0.95)],
     },
     Measure {
@@ -70,7 +68,6 @@ const MEASURES: &[Measure] = &[
         cpus: (0, 0),
         args: "rr",
         window: None,
-        from_outside: false,
         targets: &[("mesh", "docker path", -0.65), ("mesh", "raw routed", -1.05)],
     },
     Measure {
@@ -82,7 +79,6 @@ const MEASURES: &[Measure] = &[
         cpus: (0, 0),
         args: "bulk --window 262144",
         window: Some(262_144),
-        from_outside: false,
         targets: &[("mesh", "docker path", 1.25)],
     },
     Measure {
@@ -94,7 +90,6 @@ const MEASURES: &[Measure] = &[
         cpus: (0, 1),
         args: "bulk",
         window: None,
-        from_outside: false,
         targets: &[("mesh", "docker path", 1.0)],
     },
     Measure {
@@ -106,7 +101,6 @@ const MEASURES: &[Measure] = &[
         cpus: (0, 1),
         args: "bulk --streams 4",
         window: None,
-        from_outside: false,
         targets: &[("mesh", "docker path", 1.0)],
     },
     Measure {
@@ -118,20 +112,7 @@ const MEASURES: &[Measure] = &[
         cpus: (0, 1),
         args: "conn",
         window: None,
-        from_outside: false,
         targets: &[("mesh, VIP", "raw routed", 0.9)],
-    },
-    Measure {
-        name: "new connections, from outside",
-        unit: "k/s",
-        figure: "per_s",
-        scale: 1e-3,
-        mtu: 1500,
-        cpus: (0, 1),
-        args: "conn",
-        window: None,
-        from_outside: true,
-        targets: &[("mesh, published port", "routed, no balancer", 0.9)],
     },
     Measure {
         name: "TCP x1, 256 KiB window, one core, MTU 9000",
@@ -142,7 +123,6 @@ const MEASURES: &[Measure] = &[
         cpus: (0, 0),
         args: "bulk --window 262144",
         window: Some(262_144),
-        from_outside: false,
         targets: &[("mesh", "docker path", 1.6)],
     },
 ];
@@ -160,19 +140,21 @@ pub(crate) fn run(options: &Overlay) -> Result<()> {
         }
         eprintln!("building a lab and its peers, underlay MTU {mtu} …");
         let peers = Peers::build(mtu)?;
-        let cluster = Cluster::up(mtu, options.via_device, Setup::Clear)?;
-        let [direct, vip, mesh] = cluster.paths()?;
+        let meshd_args: &[&str] = if options.via_device { &["--vxlan-via-device"] } else { &[] };
+        let cluster =
+            Cluster::up("bench", Setup { mtu, clear: true, meshd_args, ..Setup::DEFAULT })?;
+        let [direct, vip] = [("mesh", Via::Address), ("mesh, VIP", Via::Vip)]
+            .map(|(name, via)| cluster.path(name, via));
+        let paths = [peers.raw(), peers.docker(), direct?, vip?];
         for measure in here {
-            let paths = if measure.from_outside {
-                vec![peers.routed_from_outside(), mesh.clone()]
-            } else {
-                vec![peers.raw(), peers.docker(), direct.clone(), vip.clone()]
-            };
             rows.push(row(measure, &paths, options)?);
         }
     }
     let stem = if options.via_device { "overlay-via-device" } else { "overlay" };
-    table::write(&options.out, stem, &heading(options), "stalled / errors", &rows)
+    let details = &[format!("samples of {} s", options.secs)];
+    let report =
+        table::Report { stem, heading: &heading(options), details, failures: "stalled / errors" };
+    report.write(Some(&options.out), rows)
 }
 
 fn row(measure: &Measure, paths: &[Path], options: &Overlay) -> Result<Row> {
@@ -209,15 +191,7 @@ fn row(measure: &Measure, paths: &[Path], options: &Overlay) -> Result<Row> {
 fn once(measure: &Measure, path: &Path, secs: f64) -> Result<Value> {
     let window = measure.window.map(|w| format!(" --window {w}")).unwrap_or_default();
     let _server = path.server.serve(measure.cpus.1, &format!("--bind 0.0.0.0{window}"))?;
-    let port = match (measure.args, measure.from_outside) {
-        ("conn", true) if path.name.starts_with("mesh") => PUBLISHED,
-        ("conn", _) => 7002,
-        _ => 7000,
-    };
-    path.client.work(
-        measure.cpus.0,
-        &format!("{} --to {} --port {port} --secs {secs}", measure.args, path.to),
-    )
+    path.client.work(measure.cpus.0, &format!("{} --to {} --secs {secs}", measure.args, path.to))
 }
 
 /// Returns the text above the table.

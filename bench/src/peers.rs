@@ -5,7 +5,10 @@
 
 use anyhow::Result;
 
-use crate::shell::{Netns, sh};
+use crate::{
+    shell::{Netns, sh},
+    subject::Subject,
+};
 
 /// Prefix of the namespaces.
 const PREFIX: &str = "mbench";
@@ -119,7 +122,7 @@ impl Peers {
 
     /// From a client outside, through one host to a task on another, routed both ways.
     pub(crate) fn routed_from_outside(&self) -> Path {
-        Path { name: "routed, no balancer", client: Netns::named(&ns("c")), ..self.raw() }
+        Path { name: Subject::Routed.name(), client: Netns::named(&ns("c")), ..self.raw() }
     }
 }
 

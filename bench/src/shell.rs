@@ -3,10 +3,16 @@
 use std::{
     path::PathBuf,
     process::{Child, Command, Output, Stdio},
+    thread,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+
+/// The seconds after which a client is stopped, so that a path that loses all packets cannot block
+/// a run.
+const CLIENT_TIMEOUT: u32 = 120;
 
 /// Runs a command line, split at whitespace, and returns its standard output.
 pub(crate) fn sh(line: &str) -> Result<String> {
@@ -28,6 +34,17 @@ fn command(line: &str) -> Result<Command> {
     let mut command = Command::new(program);
     command.args(words);
     Ok(command)
+}
+
+/// Retries `attempt` until it succeeds or `timeout` has passed, and returns its last result.
+pub(crate) fn retry<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(100)),
+            result => return result.with_context(|| format!("tried for {timeout:?}")),
+        }
+    }
 }
 
 /// A network namespace as `nsenter --net=` takes it.
@@ -56,10 +73,22 @@ impl Netns {
         self.sh("sysctl --ignore -qw net.bridge.bridge-nf-call-iptables=0").map(drop)
     }
 
+    /// Runs a load generator in the namespace, on one CPU.
+    pub(crate) fn client(&self, cpu: usize, rest: &str) -> Result<String> {
+        self.sh(&format!("timeout --foreground {CLIENT_TIMEOUT} taskset -c {cpu} {rest}"))
+    }
+
+    /// Starts a server in the namespace, on one CPU, without waiting for it.
+    pub(crate) fn start(&self, cpu: usize, rest: &str) -> Result<Server> {
+        let line = self.line(&format!("taskset -c {cpu} {rest}"));
+        let child = command(&line)?.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
+        Ok(Server(child.with_context(|| format!("starting `{line}`"))?))
+    }
+
     /// Runs `mesh-bench work` in the namespace and parses its JSON output.
     pub(crate) fn work(&self, cpu: usize, args: &str) -> Result<Value> {
         let exe = std::env::current_exe()?;
-        let out = self.sh(&format!("{} work --cpu {cpu} {args}", exe.display()))?;
+        let out = self.client(cpu, &format!("{} work {args}", exe.display()))?;
         serde_json::from_str(&out).with_context(|| format!("output of `{args}`: {out}"))
     }
 

@@ -1,34 +1,24 @@
 //! Writes the result tables: the median of each path, and the ratios between paths.
 
-use std::{fmt::Write as _, fs, path::Path};
+use std::{fmt::Write as _, fs, path::Path, thread};
 
 use anyhow::{Context, Result};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The median, minimum and maximum of one path's rounds.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Figure {
-    path: String,
+    pub(crate) path: String,
     pub(crate) median: f64,
     min: f64,
     max: f64,
-    rounds: Vec<f64>,
+    pub(crate) rounds: Vec<f64>,
     stalled: u64,
     errors: u64,
 }
 
 impl Figure {
-    /// Whether this figure belongs to `path`.
-    pub(crate) fn is_of(&self, path: &str) -> bool {
-        self.path == path
-    }
-
-    /// Whether anything was measured.
-    pub(crate) fn is_there(&self) -> bool {
-        !self.rounds.is_empty()
-    }
-
-    /// Summarises a path's rounds. `rounds` is empty if the path could not be measured.
+    /// Summarises a path's rounds.
     pub(crate) fn new(path: &str, rounds: Vec<f64>, stalled: u64, errors: u64) -> Self {
         let mut sorted = rounds.clone();
         sorted.sort_by(f64::total_cmp);
@@ -45,29 +35,32 @@ impl Figure {
     }
 }
 
+/// Returns the median of a path, if it was measured.
+pub(crate) fn median(figures: &[Figure], path: &str) -> Option<f64> {
+    figures.iter().find(|figure| figure.path == path).map(|figure| figure.median)
+}
+
 /// Whether a path meets its target.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Verdict {
-    path: String,
-    against: String,
-    ratio: f64,
-    target: f64,
-    met: bool,
+    pub(crate) path: String,
+    /// Another path, or the unit of an absolute target.
+    pub(crate) against: String,
+    pub(crate) ratio: f64,
+    pub(crate) target: f64,
+    pub(crate) met: bool,
 }
 
 impl Verdict {
     /// Compares the ratio of two paths' medians with a target. A positive target is a minimum, and
     /// a negative one stands for a maximum. Returns `None` if either path was not measured.
     pub(crate) fn of(figures: &[Figure], path: &str, against: &str, target: f64) -> Option<Self> {
-        let there = |name: &str| figures.iter().find(|f| f.path == name && f.is_there());
-        let median = |name: &str| there(name).map(|f| f.median);
-        Some(Self::new(path, against, median(path)? / median(against)?, target))
+        Some(Self::new(path, against, median(figures, path)? / median(figures, against)?, target))
     }
 
     /// Compares one path's median with an absolute maximum.
     pub(crate) fn below(figures: &[Figure], path: &str, ceiling: f64, unit: &str) -> Option<Self> {
-        let figure = figures.iter().find(|f| f.path == path && f.is_there())?;
-        Some(Self::new(path, unit, figure.median, -ceiling))
+        Some(Self::new(path, unit, median(figures, path)?, -ceiling))
     }
 
     fn new(path: &str, against: &str, ratio: f64, target: f64) -> Self {
@@ -78,7 +71,7 @@ impl Verdict {
 }
 
 /// One measurement, with a figure for each path and the verdicts on them.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) measure: String,
     pub(crate) unit: String,
@@ -86,42 +79,82 @@ pub(crate) struct Row {
     pub(crate) verdicts: Vec<Verdict>,
 }
 
-/// Prints the table, and writes it to `STEM.md` and `STEM.json`. `spoilt` is the heading of the
-/// column with the two failure counts.
-pub(crate) fn write(
-    dir: &Path,
-    stem: &str,
-    heading: &str,
-    spoilt: &str,
-    rows: &[Row],
-) -> Result<()> {
-    let table = format!("{heading}\n{}", render(spoilt, rows));
-    print!("{table}");
-    fs::create_dir_all(dir).with_context(|| format!("making {}", dir.display()))?;
-    fs::write(dir.join(format!("{stem}.md")), table)?;
-    fs::write(dir.join(format!("{stem}.json")), serde_json::to_string_pretty(rows)? + "\n")?;
-    Ok(())
+/// The content of a result file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Results {
+    /// The machine, the length of a sample, and the versions of the peers.
+    pub(crate) conditions: String,
+    pub(crate) rows: Vec<Row>,
 }
 
-fn render(spoilt: &str, rows: &[Row]) -> String {
+/// One run of a benchmark.
+#[derive(Debug)]
+pub(crate) struct Report<'a> {
+    /// The name of its files, without the extension.
+    pub(crate) stem: &'a str,
+    /// The text above the table.
+    pub(crate) heading: &'a str,
+    /// The conditions besides the machine, for the manual.
+    pub(crate) details: &'a [String],
+    /// The heading of the column with the two failure counts.
+    pub(crate) failures: &'a str,
+}
+
+impl Report<'_> {
+    /// Prints the table. If there is a directory, writes `STEM.md` and `STEM.json` there.
+    pub(crate) fn write(&self, dir: Option<&Path>, rows: Vec<Row>) -> Result<()> {
+        let Self { stem, heading, details, failures } = self;
+        let table = format!("{heading}\n{}", render(failures, &rows));
+        print!("{table}");
+        let Some(dir) = dir else { return Ok(()) };
+        let results = Results { conditions: [*details, &[machine()]].concat().join("; "), rows };
+        fs::create_dir_all(dir).with_context(|| format!("making {}", dir.display()))?;
+        fs::write(dir.join(format!("{stem}.md")), table)?;
+        fs::write(
+            dir.join(format!("{stem}.json")),
+            serde_json::to_string_pretty(&results)? + "\n",
+        )?;
+        Ok(())
+    }
+}
+
+/// Describes this machine: `2 cores, Linux 6.18`.
+pub(crate) fn machine() -> String {
+    format!(
+        "{} cores, Linux {}",
+        thread::available_parallelism().map_or(0, usize::from),
+        fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim(),
+    )
+}
+
+/// Formats a figure with three significant digits, but at most two decimals, and with all digits
+/// before the point.
+pub(crate) fn number(value: f64) -> String {
+    match value {
+        ..9.995 => format!("{value:.2}"),
+        ..99.95 => format!("{value:.1}"),
+        ..999.5 => format!("{value:.0}"),
+        _ => {
+            let whole = value.round() as u64;
+            format!("{},{:03}", whole / 1000, whole % 1000)
+        }
+    }
+}
+
+fn render(failures: &str, rows: &[Row]) -> String {
     let mut out =
-        format!("| measure | path | median | range | {spoilt} |\n|---|---|---|---|---|\n");
+        format!("| measure | path | median | range | {failures} |\n|---|---|---|---|---|\n");
     for row in rows {
         for figure in &row.figures {
-            if !figure.is_there() {
-                let (measure, unit, path) = (&row.measure, &row.unit, &figure.path);
-                let _ = writeln!(out, "| {measure} ({unit}) | {path} | not measured | | |");
-                continue;
-            }
             let _ = writeln!(
                 out,
-                "| {} ({}) | {} | {:.1} | {:.1}–{:.1} | {} / {} |",
+                "| {} ({}) | {} | {} | {}–{} | {} / {} |",
                 row.measure,
                 row.unit,
                 figure.path,
-                figure.median,
-                figure.min,
-                figure.max,
+                number(figure.median),
+                number(figure.min),
+                number(figure.max),
                 figure.stalled,
                 figure.errors
             );
@@ -150,12 +183,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_measured_is_named_and_not_compared() {
-        let figures = vec![Figure::new("a", vec![2.0], 0, 0), Figure::new("b", Vec::new(), 0, 0)];
-        assert!(Verdict::of(&figures, "a", "b", 1.0).is_none());
-        assert!(Verdict::below(&figures, "b", 1.0, "s").is_none());
-        let row = Row { measure: "time".into(), unit: "s".into(), figures, verdicts: Vec::new() };
-        let table = render("errors", &[row]);
-        assert!(table.contains("| time (s) | b | not measured | | |"), "{table}");
+    fn a_path_that_was_not_measured_is_not_compared() {
+        let figures = [Figure::new("a", vec![2.0], 0, 0), Figure::new("b", vec![4.0], 0, 0)];
+        assert!(Verdict::of(&figures, "a", "b", -0.5).unwrap().met);
+        assert!(!Verdict::of(&figures, "a", "b", 0.6).unwrap().met);
+        assert!(Verdict::of(&figures, "a", "c", 1.0).is_none());
+        assert!(Verdict::below(&figures, "c", 1.0, "s").is_none());
+    }
+
+    #[test]
+    fn numbers_have_three_digits() {
+        let shown = [0.134, 4.912, 9.996, 131.8, 999.6, 19_010.9].map(number);
+        assert_eq!(shown, ["0.13", "4.91", "10.0", "132", "1,000", "19,011"]);
     }
 }

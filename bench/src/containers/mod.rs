@@ -75,7 +75,14 @@ pub(crate) fn run(options: &Containers) -> Result<()> {
         options.rounds,
         engine::version()?,
     );
-    table::write(&options.out, "containers", &heading, "stalled / errors", &rows)
+    let details = &[format!("Docker {}", engine::version()?)];
+    let report = table::Report {
+        stem: "containers",
+        heading: &heading,
+        details,
+        failures: "stalled / errors",
+    };
+    report.write(Some(&options.out), rows.into())
 }
 
 /// Starts both clusters and measures them alternately. Returns mesh's rounds, then Docker's.

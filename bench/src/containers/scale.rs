@@ -33,7 +33,13 @@ pub(crate) struct Scale {
 pub(crate) fn run(options: &Scale) -> Result<()> {
     let mut rows = in_a_lab(tasks)?;
     rows.push(in_a_lab(services)?);
-    table::write(&options.out, "scale", HEADING, "stalled / errors", &rows)
+    let report = table::Report {
+        stem: "scale",
+        heading: HEADING,
+        details: &[],
+        failures: "stalled / errors",
+    };
+    report.write(Some(&options.out), rows)
 }
 
 fn in_a_lab<T>(measure: fn(&Lab) -> Result<T>) -> Result<T> {

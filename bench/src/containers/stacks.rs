@@ -51,7 +51,14 @@ pub(crate) fn run(options: &Containers) -> Result<()> {
         options.rounds,
         engine::version()?,
     );
-    table::write(&options.out, "stacks", &heading, "stalled / failed requests", &rows)
+    let details = &[format!("Docker {}", engine::version()?)];
+    let report = table::Report {
+        stem: "stacks",
+        heading: &heading,
+        details,
+        failures: "stalled / failed requests",
+    };
+    report.write(Some(&options.out), rows.into())
 }
 
 /// Times a deployment in milliseconds. It sends no requests, so the count of failures is zero.

@@ -157,7 +157,13 @@ pub(crate) fn run(options: &Control) -> Result<()> {
         load::VALUE,
         options.deaths
     );
-    table::write(&options.out, "control", &heading, "- / failed", &rows)
+    let details = &[
+        format!("samples of {} s", options.secs),
+        format!("the leader is killed {} times", options.deaths),
+    ];
+    let report =
+        table::Report { stem: "control", heading: &heading, details, failures: "- / failed" };
+    report.write(Some(&options.out), rows)
 }
 
 fn judged(measure: String, unit: &str, figures: Vec<Figure>, target: f64) -> Row {

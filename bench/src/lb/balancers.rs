@@ -11,20 +11,20 @@ use std::{
 use anyhow::{Context, Result};
 
 use crate::{
-    cluster::PUBLISHED,
+    cluster::published,
     peers::{Path, Peers},
+    subject::Subject,
+    work::CONN_PORT,
 };
 
-/// Their names in the table.
-pub(super) const NFTABLES: &str = "nftables";
-pub(super) const IPTABLES: &str = "iptables";
-pub(super) const HAPROXY: &str = "haproxy";
-/// Their hosts, and the last bytes of their addresses.
-pub(super) const HOSTS: [(&str, u8); 3] = [(NFTABLES, 31), (IPTABLES, 32), (HAPROXY, 33)];
+/// The names of the balancers and their hosts, and the last bytes of their addresses.
+pub(super) const HOSTS: [(&str, u8); 3] =
+    [(Subject::Nftables.name(), 31), (Subject::Iptables.name(), 32), (Subject::Haproxy.name(), 33)];
 
 /// The address and port at which the server of [`Peers::raw`] accepts connections.
 const BACKEND: &str = "10.90.2.2";
-const PORT: u16 = 7002;
+const PORT: u16 = CONN_PORT;
+const PUBLISHED: u16 = published(PORT);
 
 /// The three balancers, which are removed when dropped.
 #[derive(Debug)]

@@ -3,23 +3,22 @@
 
 mod balancers;
 
-use std::{
-    fs,
-    path::PathBuf,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{fs, thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use clap::{Args, value_parser};
+use clap::{Args, ValueEnum, value_parser};
 use serde_json::json;
 
 use crate::{
-    cluster::{Cluster, PUBLISHED, Setup},
+    cluster::{Cluster, Setup, Via, published},
     peers::{self, Path},
-    table::{self, Figure, Row, Verdict},
+    selection::{self, Selection},
+    shell::retry,
+    subject::{AS_BEFORE, Subject},
+    table::{Figure, Report, Row, Verdict},
+    work::CONN_PORT,
 };
-use balancers::{Balancers, HAPROXY, IPTABLES, NFTABLES};
+use balancers::Balancers;
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
@@ -27,32 +26,58 @@ pub(crate) struct Lb {
     /// Rounds; every other one runs the paths in reverse order.
     #[arg(long, default_value_t = 41, value_parser = value_parser!(u16).range(1..=1000))]
     rounds: u16,
-    /// Seconds per measurement. Many short measurements cancel out drift in the machine's speed.
-    #[arg(long, default_value_t = 0.5)]
+    /// Seconds per sample. Many short samples cancel out drift in the machine's speed.
+    #[arg(long, default_value_t = 0.5, value_parser = selection::seconds)]
     secs: f64,
     /// The number of services in the clusters that measure many services.
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u16).range(3..=16_000))]
     services: u16,
-    /// Where the table and the JSON go.
-    #[arg(long, default_value = "bench/results")]
-    out: PathBuf,
+    #[command(flatten)]
+    selection: Selection<Part>,
 }
 
-/// For each kind of network, the names of the lab with one server and the lab with many services.
-const LABS: [(Setup, &str, &str); 2] =
-    [(Setup::Clear, "benchlb", "benchlbn"), (Setup::Aes, "benchlbe", "benchlben")];
+/// The parts of the benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// New connections to a published port
+    Published,
+    /// The CPU time of a connection between tasks
+    Cpu,
+}
+
+/// The paths to a published port, in the order of the table.
+const PUBLISHED: [Subject; 9] = [
+    Subject::Mesh,
+    Subject::Process,
+    Subject::Baseline,
+    Subject::Clear,
+    Subject::BaselineClear,
+    Subject::Nftables,
+    Subject::Iptables,
+    Subject::Haproxy,
+    Subject::Routed,
+];
+/// Each target names one of our paths, the path to compare it with, and the least ratio.
+const TARGETS: [(Subject, Subject, f64); 6] = [
+    (Subject::Mesh, Subject::Nftables, 0.8),
+    (Subject::Mesh, Subject::Baseline, 1.0 - AS_BEFORE),
+    (Subject::Clear, Subject::Routed, 0.92),
+    (Subject::Clear, Subject::Iptables, 1.0),
+    (Subject::Clear, Subject::Haproxy, 1.15),
+    (Subject::Clear, Subject::BaselineClear, 1.0 - AS_BEFORE),
+];
+
+/// The prefix of the labs' names, and the name of the lab with many services.
+const LAB: &str = "benchl";
 /// A subnet that is large enough for all VIPs.
 const NETWORK: &str = "--subnet 10.99.0.0/17";
-/// The base port of the workload's server, and its port for the connection workload.
+/// The base port of the workload's server.
 const SERVER: u16 = 7000;
-const PORT: u16 = SERVER + 2;
 /// The number of clients that create services in parallel, so that their writes share a disk sync.
 const WRITERS: usize = 8;
 /// The timeout for a new path to start working.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-const MESH: &str = "mesh";
-const ENCRYPTED: &str = "mesh, encrypted";
 const OWN: &str = "the task's address";
 const VIP: &str = "VIP";
 /// This path uses a new port in each round, so no flow finds table entries from an earlier one.
@@ -74,67 +99,80 @@ const CPU: Measure = Measure { figure: "cpu_us", scale: 1.0, cpus: (0, 0) };
 
 /// Removes whatever a run may have left.
 pub(crate) fn clean() {
-    for (_, one, crowded) in LABS {
-        [one, crowded].into_iter().for_each(Cluster::remove);
-    }
+    Subject::remove_labs(LAB);
+    Cluster::remove(LAB);
     peers::remove(&balancers::HOSTS.map(|(name, _)| name));
     let _ = fs::remove_dir_all(balancers::directory());
 }
 
 pub(crate) fn run(options: &Lb) -> Result<()> {
-    eprintln!("building two labs and their peers …");
-    let [clear, encrypted] = LABS.map(|(setup, name, _)| up(name, setup));
-    let (clear, encrypted) = (clear?, encrypted?);
-    let mut rows = vec![published(&clear, &encrypted, options)?];
-    rows.push(between_tasks("clear", &clear, LABS[0], options)?);
-    drop(clear);
-    rows.push(between_tasks("encrypted", &encrypted, LABS[1], options)?);
-    table::write(&options.out, "lb", &heading(options), "stalled / errors", &rows)
+    let selection = &options.selection;
+    let mut rows = Vec::new();
+    if selection.has(&Part::Published) {
+        rows.extend(to_published_port(options)?);
+    }
+    if selection.has(&Part::Cpu) {
+        for subject in selection.paths(&[Subject::Mesh, Subject::Clear]) {
+            rows.push(between_tasks(subject, options)?);
+        }
+    }
+    ensure!(!rows.is_empty(), "{}", selection::NOTHING);
+    let details = &[format!("samples of {} s", options.secs)];
+    let report =
+        Report { stem: "lb", heading: &heading(options), details, failures: "stalled / errors" };
+    report.write(selection.out(options.rounds), rows)
 }
 
-fn up(name: &'static str, setup: Setup) -> Result<Cluster> {
-    Cluster::named(name, (1500, false, setup), NETWORK)
+fn setup(subject: Subject, options: &Lb) -> Option<Setup<'_>> {
+    Some(Setup { network: NETWORK, ..subject.setup(options.selection.baseline())? })
 }
 
 /// Measures connections from outside, through one host, to a task on another host.
-fn published(clear: &Cluster, encrypted: &Cluster, options: &Lb) -> Result<Row> {
+fn to_published_port(options: &Lb) -> Result<Option<Row>> {
+    let subjects = options.selection.paths(&PUBLISHED);
+    if subjects.is_empty() {
+        return Ok(None);
+    }
     let balancers = Balancers::build()?;
-    let (routed, others) = balancers.paths.split_first().context("no peers")?;
-    let mut paths = vec![(routed.clone(), PORT)];
-    paths.extend(others.iter().map(|path| (path.clone(), PUBLISHED)));
-    for (name, cluster) in [(MESH, clear), (ENCRYPTED, encrypted)] {
-        let [_, _, path] = cluster.paths()?;
-        paths.push((Path { name, ..path }, PUBLISHED));
+    let (mut clusters, mut paths) = (Vec::new(), Vec::new());
+    for subject in subjects {
+        let name = subject.name();
+        eprintln!("setting up {name} …");
+        let path = if let Some(setup) = setup(subject, options) {
+            let cluster = Cluster::up(&subject.lab(LAB), setup)?;
+            let path = cluster.path(name, Via::PublishedPort)?;
+            clusters.push(cluster);
+            path
+        } else {
+            balancers.paths.iter().find(|path| path.name == name).context("no such peer")?.clone()
+        };
+        let port = if subject == Subject::Routed { CONN_PORT } else { published(CONN_PORT) };
+        paths.push((path, port));
     }
     let figures = interleaved(&RATE, &paths, options)?;
-    // The ratio to iptables is shown for information. Its only target is to be no worse.
-    let targets = [(NFTABLES, 1.2), (IPTABLES, 1.0), (HAPROXY, 1.15)].into_iter();
-    let verdicts = targets.filter_map(|(peer, target)| Verdict::of(&figures, MESH, peer, target));
+    let verdicts = TARGETS
+        .iter()
+        .filter_map(|(path, of, least)| Verdict::of(&figures, path.name(), of.name(), *least));
     let (measure, verdicts) = ("new connections to a published port".into(), verdicts.collect());
-    Ok(Row { measure, unit: "k/s".into(), figures, verdicts })
+    Ok(Some(Row { measure, unit: "k/s".into(), figures, verdicts }))
 }
 
 /// Measures connections from a task to a task on another node.
-fn between_tasks(
-    kind: &str,
-    cluster: &Cluster,
-    (setup, _, lab): (Setup, &str, &'static str),
-    options: &Lb,
-) -> Result<Row> {
-    eprintln!("building a lab with {} services …", options.services);
-    let crowded = up(lab, setup)?;
-    let ([own, vip, _], [_, among_many, _]) = (cluster.paths()?, crowded.paths()?);
+fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
+    eprintln!("setting up {}, also with {} services …", subject.name(), options.services);
+    let setup = setup(subject, options).context("only mesh has tasks")?;
+    let (cluster, crowded) = (Cluster::up(&subject.lab(LAB), setup)?, Cluster::up(LAB, setup)?);
+    let among_many = crowded.path(CROWDED, Via::Vip)?;
     crowd(&crowded, &among_many, options.services.into())?;
-    // The baseline needs its own client: a task that has called a VIP pays for a lookup on every
+    // The direct path needs its own client: a task that has called a VIP pays for a lookup on every
     // packet that it receives.
-    let own = Path { client: cluster.second_client()?, ..own };
-    let paths = [(OWN, own), (VIP, vip.clone()), (FRESH, vip), (CROWDED, among_many)];
-    let paths = paths.map(|(name, path)| (Path { name, ..path }, PORT));
-    let figures = interleaved(&CPU, &paths, options)?;
+    let own = Path { client: cluster.second_client()?, ..cluster.path(OWN, Via::Address)? };
+    let paths = [own, cluster.path(VIP, Via::Vip)?, cluster.path(FRESH, Via::Vip)?, among_many];
+    let figures = interleaved(&CPU, &paths.map(|path| (path, CONN_PORT)), options)?;
     // The targets apply only to clear networks.
-    let targets = [(VIP, OWN, -1.1), (CROWDED, VIP, -1.05)].into_iter();
-    let targets = targets.filter(|_| setup == Setup::Clear);
+    let targets = [(VIP, OWN, -1.1), (CROWDED, VIP, -1.05)].into_iter().filter(|_| setup.clear);
     let verdicts = targets.filter_map(|(path, of, most)| Verdict::of(&figures, path, of, most));
+    let kind = if setup.clear { "clear" } else { "encrypted" };
     let (measure, verdicts) = (format!("CPU time of a connection, {kind}"), verdicts.collect());
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
 }
@@ -162,23 +200,14 @@ fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
             .try_for_each(|it| it.join().map_err(|_| anyhow!("a writer panicked"))?)
     })?;
     create(last)?;
-    let service = cluster.get(&format!("/services/s{last}"))?;
-    let vip = service["Endpoint"]["VirtualIPs"][0]["Addr"].as_str();
-    let (vip, _) = vip.and_then(|vip| vip.split_once('/')).context("a service without a VIP")?;
+    let vip = cluster.vip(&format!("s{last}"))?;
     // A VIP without backends refuses connections only once it is programmed into the kernel.
-    until("the last VIP to be in the kernel", || {
+    retry(TIMEOUT, || {
         let called = path.client.work(0, &format!("rr --to {vip} --secs 0.1"));
-        Ok(called.is_err_and(|error| error.to_string().contains("refused")))
+        let refused = called.is_err_and(|error| error.to_string().contains("refused"));
+        ensure!(refused, "the last VIP is not in the kernel");
+        Ok(())
     })
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-    let begin = Instant::now();
-    while !holds()? {
-        ensure!(begin.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
-        thread::sleep(Duration::from_millis(100));
-    }
-    Ok(())
 }
 
 /// Measures each path at its port in interleaved rounds, and returns one figure per path.
@@ -192,8 +221,10 @@ fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result
     };
     // Warm up, so that no round pays for neighbour resolution, key setup or haproxy's start.
     for path in paths {
-        until(&format!("connections over {}", path.0.name), || {
-            Ok(once(path, options.rounds, 0.2)?["per_s"].as_f64().is_some_and(|rate| rate > 0.0))
+        retry(TIMEOUT, || {
+            let rate = once(path, options.rounds, 0.2)?["per_s"].as_f64();
+            rate.filter(|rate| *rate > 0.0)
+                .with_context(|| format!("no connection over {}", path.0.name))
         })?;
     }
     let mut all = vec![(Vec::new(), 0, 0); paths.len()];

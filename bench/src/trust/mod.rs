@@ -7,7 +7,7 @@ mod failures;
 mod figure;
 mod upkeep;
 
-use std::{fs, path::PathBuf, thread, time::Instant};
+use std::{fs, path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -135,9 +135,8 @@ pub(crate) fn run(options: &Trust) -> Result<()> {
     }
     let minutes = begin.elapsed().as_secs_f64() / 60.0;
     let conditions = format!(
-        "{} cores, Linux {}; load average {before} before the first round, {} after the last",
-        thread::available_parallelism().map_or(0, usize::from),
-        fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim(),
+        "{}; load average {before} before the first round, {} after the last",
+        crate::table::machine(),
         load_average(),
     );
     let text = render(options.rounds, minutes, &conditions, &table, &broken);

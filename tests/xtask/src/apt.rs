@@ -110,13 +110,16 @@ impl Suites {
     }
 
     /// Downloads a package and unpacks it into a directory shared by all packages. Returns that
-    /// directory.
+    /// directory. The package's version goes to `PACKAGE.version` beside it, because some programs
+    /// report an older one.
     pub(crate) fn unpack(&self, package: &str) -> Result<PathBuf> {
         self.apt_get(&["download", "--quiet=2"], &[package])?;
         let file = fs::read_dir(&self.directory)?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .find(|path| path.extension().is_some_and(|extension| extension == "deb"))
             .context("apt-get download left no package")?;
+        let version = output("dpkg-deb", &["--field", &file.to_string_lossy(), "Version"])?;
+        fs::write(self.directory.join(format!("{package}.version")), version)?;
         let to = self.directory.join("package");
         visible(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&to))?;
         fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))?;

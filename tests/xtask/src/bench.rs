@@ -9,8 +9,17 @@ use crate::{
     shell::{build_release, require_root, visible},
 };
 
-/// Builds everything and runs one benchmark.
+/// Builds everything and runs one benchmark, or `docs`, which copies the results to the manual.
 pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
+    if name != "docs" {
+        install_peers(name)?;
+    }
+    build_release()?;
+    // `cargo run` would select a single package, and so rebuild some dependencies.
+    visible(Command::new("target/release/mesh-bench").arg(name).args(arguments))
+}
+
+fn install_peers(name: &str) -> Result<()> {
     require_root("a benchmark")?;
     setup::install(setup::ALL)?;
     let peers = if name == "stacks" { "containers" } else { name };
@@ -18,7 +27,5 @@ pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
     if peers == "containers" {
         images::make()?;
     }
-    build_release()?;
-    // `cargo run` would select a single package, and so rebuild some dependencies.
-    visible(Command::new("target/release/mesh-bench").arg(name).args(arguments))
+    Ok(())
 }

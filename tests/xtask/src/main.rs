@@ -56,7 +56,7 @@ enum Command {
     },
     /// Run a benchmark: `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers`,
     /// `stacks` beside their peers, `trust` while things fail, `scale` with many tasks and
-    /// services, `ipvs` in a virtual machine
+    /// services, `ipvs` in a virtual machine. `docs` copies the results to the manual
     Bench {
         /// The benchmark
         name: String,

@@ -94,20 +94,23 @@ const DNS_PEERS: &[Tool] = &[
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
 /// The peers of `bench lb`, likewise.
 const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
-/// The peers of `bench encrypted` that are recent enough in this Debian release. For the others,
-/// see [`install_tunnels`].
-const ENCRYPTED_PEERS: &[Tool] = &[tool("wg", &["wireguard-tools"]), tool("nebula", &["nebula"])];
-/// The directory of the other peers, which are not installed system-wide. The benchmark looks for
-/// them here.
-const TUNNELS: &str = "target/peers";
-/// The Debian release with the newest available wireguard-go.
-const WIREGUARD_GO_FROM: &str = "trixie";
+/// The programs that `bench encrypted` runs over each tunnel, and WireGuard's configuration tool.
+const ENCRYPTED_PEERS: &[Tool] = &[
+    tool("wg", &["wireguard-tools"]),
+    tool("wrk", &["wrk"]),
+    tool("nginx", &["nginx"]),
+    tool("redis-server", &["redis-server"]),
+    tool("redis-benchmark", &["redis-tools"]),
+];
+/// Where the tunnels that `bench encrypted` compares mesh with are unpacked.
+const TUNNELS: &str = "target/peers/tunnels";
 /// The runtime for Docker's engine. It comes from this Debian release, because the runc of a newer
 /// one needs a newer C library.
 const CONTAINER_PEERS: &[Tool] = &[tool("runc", &["runc"])];
-/// Where Docker's engine is unpacked. It comes from [`ENGINE_FROM`], which has the newest version.
+/// Where Docker's engine is unpacked.
 const ENGINE: &str = "target/peers/docker";
-const ENGINE_FROM: &str = "sid";
+/// The Debian suite with the newest versions of the peers.
+const UNSTABLE: &str = "sid";
 /// The script that decides whether a package may start its daemon (invoke-rc.d(8)).
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 
@@ -127,15 +130,15 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
         "cni" => (CNI, CNI_DAEMONS),
         "control" => (CONTROL_PEERS, &["etcd"]),
         "lb" => (LB_PEERS, &["haproxy"]),
-        "encrypted" => (ENCRYPTED_PEERS, &["nebula"]),
+        "encrypted" => (ENCRYPTED_PEERS, &["nginx", "redis-server"]),
         "containers" => (CONTAINER_PEERS, &[]),
         _ => return Ok(()),
     };
     if benchmark == "encrypted" {
-        install_tunnels()?;
+        unpack_newest(TUNNELS, &["wireguard-go", "nebula"], "nebula")?;
     }
     if benchmark == "containers" {
-        install_engine()?;
+        unpack_newest(ENGINE, &["docker.io", "containerd"], "containerd")?;
     }
     install_idle(peers, daemons)
 }
@@ -162,27 +165,6 @@ pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Fetches the statically linked wireguard-go program from a newer Debian, and builds boringtun
-/// from crates.io.
-fn install_tunnels() -> Result<()> {
-    let root = env::current_dir()?.join(TUNNELS);
-    let bin = root.join("bin");
-    fs::create_dir_all(&bin)?;
-    if !bin.join("boringtun-cli").exists() {
-        println!("set-up: building boringtun");
-        let mut install = cargo(&["install", "--locked", "--quiet", "boringtun-cli", "--root"]);
-        visible(install.arg(&root))?;
-    }
-    if bin.join("wireguard-go").exists() {
-        return Ok(());
-    }
-    println!("set-up: fetching wireguard-go");
-    let newer = apt::Suites::new(root.join("apt"), WIREGUARD_GO_FROM)?;
-    let unpacked = newer.unpack("wireguard-go")?;
-    fs::copy(unpacked.join("usr/bin/wireguard-go"), bin.join("wireguard-go"))?;
-    newer.remove()
-}
-
 /// Builds cargo-deny, which Debian 12 lacks, unless this machine has it. Returns the program.
 pub(crate) fn cargo_deny() -> Result<PathBuf> {
     if on_path("cargo-deny") {
@@ -198,18 +180,15 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Unpacks Docker's engine from a newer Debian without installing it. It needs only a C library.
-fn install_engine() -> Result<()> {
-    let root = env::current_dir()?.join(ENGINE);
-    if root.join("package/usr/bin/containerd").exists() {
+/// Unpacks packages of Debian's unstable suite without installing them, unless `program` of the
+/// last one is already there. Their programs must need only a C library.
+fn unpack_newest(directory: &str, packages: &[&str], program: &str) -> Result<()> {
+    if Path::new(directory).join("package/usr/bin").join(program).exists() {
         return Ok(());
     }
-    println!("set-up: fetching Docker's engine");
-    let newest = apt::Suites::new(&root, ENGINE_FROM)?;
-    for package in ["docker.io", "containerd"] {
-        newest.unpack(package)?;
-    }
-    Ok(())
+    println!("set-up: fetching {}", packages.join(", "));
+    let newest = apt::Suites::new(directory, UNSTABLE)?;
+    packages.iter().try_for_each(|package| newest.unpack(package).map(drop))
 }
 
 /// Installs the packages of tools that are not on this machine; does nothing if all are.

@@ -60,7 +60,9 @@ const VMS: &[(&str, Part)] = &[
 const READERS: &[(&str, &[&str])] = &[
     ("dist/", &["meshd", "mesh-metrics"]),
     ("docs/", &["mesh-control", "mesh-linux"]),
+    ("docs/performance.md", &["mesh-bench"]),
     ("ebpf/", &["mesh-linux"]),
+    ("README.md", &["mesh-bench"]),
     ("tests/surface.txt", &["meshctl"]),
 ];
 

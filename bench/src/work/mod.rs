@@ -4,8 +4,11 @@
 //! - *udp*: a 64-byte payload by `sendmmsg(32)` over 8 flows; counted where it is received.
 //! - *rr*: a 1-byte TCP ping-pong; percentiles of the round trip.
 //! - *bulk*: one or more TCP streams, optionally with a fixed window.
+//! - *download*: a given number of bytes from the server, on one new connection.
 //! - *conn*: connect, 1 byte, 1 byte back, reset; 64 at a time.
 #![allow(unsafe_code, reason = "sendmmsg, recvmmsg and SO_LINGER are system calls of libc")]
+
+mod conn;
 
 use std::{
     ffi::OsString,
@@ -40,8 +43,8 @@ pub(crate) struct Work {
 
 #[derive(Debug, Subcommand)]
 enum Kind {
-    /// Serves rr (port), bulk (port + 1) and conn (port + 2), and counts UDP (port + 3), until
-    /// killed.
+    /// Serves rr (port), bulk (port + 1) and conn (port + 2), counts UDP (port + 3), and sends
+    /// downloads (port + 5), until killed.
     Serve {
         #[arg(long)]
         bind: IpAddr,
@@ -82,17 +85,31 @@ enum Kind {
         #[arg(long)]
         window: Option<usize>,
     },
+    /// One download.
+    Download {
+        #[arg(long)]
+        to: IpAddr,
+        /// The exact port to connect to.
+        #[arg(long, default_value_t = DOWNLOAD_PORT)]
+        port: u16,
+        #[arg(long)]
+        bytes: u64,
+    },
     /// New connections.
     Conn {
         #[arg(long)]
         to: IpAddr,
-        /// The exact port to connect to. Unlike in other workloads, no offset is added.
-        #[arg(long, default_value_t = 7002)]
+        /// The exact port to connect to.
+        #[arg(long, default_value_t = CONN_PORT)]
         port: u16,
         #[arg(long, default_value_t = 2.0)]
         secs: f64,
     },
 }
+
+/// The ports of *conn* and *download* at a server that has the default base port.
+pub(crate) const CONN_PORT: u16 = 7002;
+pub(crate) const DOWNLOAD_PORT: u16 = 7005;
 
 const UDP_PAYLOAD: usize = 64;
 const BATCH: usize = 32;
@@ -113,6 +130,7 @@ pub(crate) fn run(work: Work) -> Result<()> {
         Kind::Bulk { to, port, secs, streams, window } => {
             bulk(to, port, Duration::from_secs_f64(secs), streams, window)?
         }
+        Kind::Download { to, port, bytes } => download(to, port, bytes)?,
         Kind::Conn { to, port, secs } => {
             conn::run(SocketAddr::new(to, port), Duration::from_secs_f64(secs), SLOTS)?
         }
@@ -133,6 +151,7 @@ fn serve(bind: IpAddr, port: u16, window: Option<usize>) -> Result<()> {
     let udp = UdpSocket::bind((bind, port + 3))?;
     setsockopt(&udp, sockopt::RcvBufForce, &(8 << 20))?;
     let counts = UdpSocket::bind((bind, port + 4))?;
+    let downloads = TcpListener::bind((bind, port + 5))?;
     let received = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&received);
     std::thread::spawn(move || count_datagrams(&udp, &counter));
@@ -140,6 +159,11 @@ fn serve(bind: IpAddr, port: u16, window: Option<usize>) -> Result<()> {
     std::thread::spawn(move || {
         for stream in sink.incoming().flatten() {
             std::thread::spawn(move || drain(stream));
+        }
+    });
+    std::thread::spawn(move || {
+        for stream in downloads.incoming().flatten() {
+            std::thread::spawn(move || send_download(stream));
         }
     });
     std::thread::spawn(move || conn::serve(&conns));
@@ -151,9 +175,42 @@ fn serve(bind: IpAddr, port: u16, window: Option<usize>) -> Result<()> {
     Ok(())
 }
 
-fn drain(mut stream: TcpStream) {
-    let mut buffer = vec![0u8; CHUNK];
-    while matches!(stream.read(&mut buffer), Ok(n) if n > 0) {}
+/// Reads until the end of the stream or an error, and returns the number of bytes.
+fn drain(mut stream: TcpStream) -> u64 {
+    let (mut buffer, mut total) = (vec![0u8; CHUNK], 0);
+    while let Ok(n @ 1..) = stream.read(&mut buffer) {
+        total += n as u64;
+    }
+    total
+}
+
+/// Selects Linux's standard congestion control, whatever this machine's default is. Others pace
+/// their packets with timers.
+fn use_cubic(stream: &TcpStream) -> Result<()> {
+    Ok(setsockopt(stream, sockopt::TcpCongestion, &OsString::from("cubic"))?)
+}
+
+/// Sends as many bytes as the client asks for.
+fn send_download(mut stream: TcpStream) -> Result<()> {
+    use_cubic(&stream)?;
+    let mut length = [0u8; 8];
+    stream.read_exact(&mut length)?;
+    let (mut left, chunk) = (u64::from_be_bytes(length), vec![0u8; CHUNK]);
+    while left > 0 {
+        let part = left.min(CHUNK as u64);
+        stream.write_all(&chunk[..part as usize])?;
+        left -= part;
+    }
+    Ok(())
+}
+
+fn download(to: IpAddr, port: u16, bytes: u64) -> Result<Value> {
+    let start = Instant::now();
+    let mut stream = TcpStream::connect((to, port)).with_context(|| format!("{to}:{port}"))?;
+    stream.write_all(&bytes.to_be_bytes())?;
+    let received = drain(stream);
+    ensure!(received == bytes, "the download ended after {received} of {bytes} bytes");
+    Ok(json!({ "secs": start.elapsed().as_secs_f64() }))
 }
 
 fn echo_bytes(mut stream: TcpStream) {
@@ -301,9 +358,7 @@ fn bulk(
     let mut threads = Vec::new();
     for _ in 0..streams {
         let mut stream = TcpStream::connect((to, port + 1))?;
-        // Use Linux's standard algorithm, whatever this machine's default is. Others pace their
-        // packets with timers.
-        setsockopt(&stream, sockopt::TcpCongestion, &OsString::from("cubic"))?;
+        use_cubic(&stream)?;
         if let Some(window) = window {
             setsockopt(&stream, sockopt::SndBuf, &(window / 2))?;
         }
@@ -315,8 +370,8 @@ fn bulk(
             }
         }));
     }
-    // Skip the first half second, which is TCP's slow start.
-    std::thread::sleep(Duration::from_millis(500));
+    // Skip the first quarter of a second, which has TCP's slow start.
+    std::thread::sleep(Duration::from_millis(250));
     let (before, start, busy) = (total.load(Ordering::Relaxed), Instant::now(), busy_secs()?);
     std::thread::sleep(time);
     let bytes = total.load(Ordering::Relaxed) - before;
@@ -340,143 +395,4 @@ fn busy_secs() -> Result<f64> {
     ensure!(ticks.len() >= 7, "/proc/stat has no line of all CPUs");
     // Sum user, nice, system, irq and softirq, and skip idle and iowait.
     Ok((ticks[..3].iter().sum::<f64>() + ticks[5] + ticks[6]) / 100.0)
-}
-
-mod conn {
-    //! Measures new connections per second, with one epoll loop at each end.
-
-    use std::{
-        collections::HashMap,
-        io::ErrorKind,
-        os::fd::{AsFd, OwnedFd, RawFd},
-    };
-
-    use nix::sys::{
-        epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
-        socket::{
-            AddressFamily, MsgFlags, SockFlag, SockType, SockaddrStorage, connect, recv, send,
-            socket,
-        },
-    };
-
-    use super::*;
-
-    /// Accepts connections, echoes one byte on each, and waits for the client to close it.
-    pub(super) fn serve(listener: &TcpListener) {
-        if let Err(error) = serve_loop(listener) {
-            eprintln!("connection server: {error:#}");
-        }
-    }
-
-    fn serve_loop(listener: &TcpListener) -> Result<()> {
-        listener.set_nonblocking(true)?;
-        let epoll = Epoll::new(EpollCreateFlags::empty())?;
-        epoll.add(listener.as_fd(), EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
-        let mut streams: HashMap<RawFd, TcpStream> = HashMap::new();
-        let mut events = [EpollEvent::empty(); 256];
-        loop {
-            let n = epoll.wait(&mut events, EpollTimeout::NONE)?;
-            for event in &events[..n] {
-                if event.data() == 0 {
-                    while let Ok((stream, _)) = listener.accept() {
-                        stream.set_nonblocking(true)?;
-                        let fd = stream.as_raw_fd();
-                        epoll.add(&stream, EpollEvent::new(EpollFlags::EPOLLIN, fd as u64))?;
-                        streams.insert(fd, stream);
-                    }
-                    continue;
-                }
-                let fd = event.data() as RawFd;
-                let Some(stream) = streams.get_mut(&fd) else { continue };
-                let mut byte = [0u8; 1];
-                let alive = match stream.read(&mut byte) {
-                    Ok(1) => stream.write(&byte).is_ok(),
-                    Err(error) if error.kind() == ErrorKind::WouldBlock => true,
-                    _ => false,
-                };
-                if !alive {
-                    streams.remove(&fd);
-                }
-            }
-        }
-    }
-
-    struct Slot {
-        fd: OwnedFd,
-        begun: Instant,
-        sent: bool,
-    }
-
-    fn open(to: SocketAddr, epoll: &Epoll, index: usize) -> Result<Slot> {
-        let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_NONBLOCK, None)?;
-        // Close by reset: no TIME_WAIT, so that ports do not run out.
-        let linger = libc::linger { l_onoff: 1, l_linger: 0 };
-        setsockopt(&fd, sockopt::Linger, &linger)?;
-        match connect(fd.as_raw_fd(), &SockaddrStorage::from(to)) {
-            Ok(()) | Err(nix::errno::Errno::EINPROGRESS) => {}
-            Err(error) => return Err(error).with_context(|| format!("connecting to {to}")),
-        }
-        epoll.add(&fd, EpollEvent::new(EpollFlags::EPOLLOUT, index as u64))?;
-        Ok(Slot { fd, begun: Instant::now(), sent: false })
-    }
-
-    /// Keeps `slots` connections in flight. A connection without an answer within 3 s is *stalled*.
-    /// Stalls are counted separately, since a balancer that loses one direction of a flow causes a
-    /// stall and not an error.
-    pub(super) fn run(to: SocketAddr, time: Duration, slots: usize) -> Result<Value> {
-        const STALL: Duration = Duration::from_secs(3);
-        let epoll = Epoll::new(EpollCreateFlags::empty())?;
-        let mut open_slots = (0..slots).map(|i| open(to, &epoll, i)).collect::<Result<Vec<_>>>()?;
-        let (mut done, mut errors, mut stalled) = (0u64, 0u64, 0u64);
-        let mut times = Vec::with_capacity(1 << 18);
-        let mut events = [EpollEvent::empty(); 128];
-        let (busy, start) = (busy_secs()?, Instant::now());
-        while start.elapsed() < time {
-            let n = epoll.wait(&mut events, EpollTimeout::from(100u16))?;
-            for event in &events[..n] {
-                let index = event.data() as usize;
-                let slot = &mut open_slots[index];
-                if !slot.sent {
-                    if send(slot.fd.as_raw_fd(), b"x", MsgFlags::MSG_NOSIGNAL).is_ok() {
-                        slot.sent = true;
-                        let mut event = EpollEvent::new(EpollFlags::EPOLLIN, index as u64);
-                        epoll.modify(&slot.fd, &mut event)?;
-                        continue;
-                    }
-                    errors += 1;
-                } else {
-                    let mut byte = [0u8; 1];
-                    match recv(slot.fd.as_raw_fd(), &mut byte, MsgFlags::empty()) {
-                        Ok(1) => {
-                            done += 1;
-                            times.push(slot.begun.elapsed().as_nanos() as u64);
-                        }
-                        _ => errors += 1,
-                    }
-                }
-                open_slots[index] = open(to, &epoll, index)?;
-            }
-            for (index, slot) in open_slots.iter_mut().enumerate() {
-                if slot.begun.elapsed() > STALL {
-                    stalled += 1;
-                    *slot = open(to, &epoll, index)?;
-                }
-            }
-        }
-        let (elapsed, busy) = (start.elapsed().as_secs_f64(), busy_secs()? - busy);
-        // A short run ends before `STALL`, so connections older than half the run count too.
-        stalled += open_slots.iter().filter(|slot| slot.begun.elapsed() > time / 2).count() as u64;
-        times.sort_unstable();
-        let at = |q: f64| {
-            times.get(((times.len().max(1) - 1) as f64 * q) as usize).map(|t| *t as f64 / 1e6)
-        };
-        Ok(json!({
-            "per_s": done as f64 / elapsed,
-            "cpu_us": busy * 1e6 / done as f64,
-            "errors": errors,
-            "stalled": stalled,
-            "p50_ms": at(0.5),
-            "p99_ms": at(0.99),
-        }))
-    }
 }

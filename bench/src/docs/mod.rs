@@ -1,0 +1,105 @@
+//! `mesh-bench docs`: writes the manual's tables of figures from the benchmarks' results.
+//!
+//! A page marks the place of each table with `<!-- bench NAME -->` and `<!-- end -->`, each on a
+//! line of its own. The text between the two is replaced.
+
+mod results;
+mod summary;
+mod tables;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+
+use crate::selection::RESULTS;
+
+/// The pages that have tables.
+const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
+const BEGIN: &str = "<!-- bench ";
+const END: &str = "<!-- end -->";
+
+/// Options of the command.
+#[derive(Debug, Args)]
+pub(crate) struct Docs {
+    /// Change nothing, and fail if a table differs from the results.
+    #[arg(long)]
+    check: bool,
+    /// The root of the repository.
+    #[arg(long, default_value = ".", value_name = "DIR")]
+    root: PathBuf,
+}
+
+pub(crate) fn run(Docs { check, root }: &Docs) -> Result<()> {
+    let results = root.join(RESULTS);
+    for page in PAGES {
+        let file = root.join(page);
+        let old = read(&file)?;
+        let new = fill(&old, |name| block(&results, name)).with_context(|| page.to_owned())?;
+        if new != old {
+            ensure!(!check, "{page} differs from {RESULTS}: run `cargo xtask bench docs`");
+            fs::write(&file, new).with_context(|| format!("writing {}", file.display()))?;
+            println!("wrote {page}");
+        }
+    }
+    Ok(())
+}
+
+fn read(file: &Path) -> Result<String> {
+    fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))
+}
+
+/// Returns the text for the marker `name`.
+fn block(results: &Path, name: &str) -> Result<String> {
+    match name {
+        "summary" => summary::table(results),
+        "trust" => tables::trust(&serde_json::from_str(&read(&results.join("trust.json"))?)?),
+        "ipvs" => tables::ipvs(&read(&results.join("ipvs.md"))?),
+        _ => tables::side_by_side(name, &results::load(results, name)?),
+    }
+}
+
+/// Replaces the text between each pair of markers.
+fn fill(page: &str, block: impl Fn(&str) -> Result<String>) -> Result<String> {
+    let (mut out, mut lines) = (String::new(), page.lines());
+    while let Some(line) = lines.next() {
+        out.extend([line, "\n"]);
+        let Some(name) = line.strip_prefix(BEGIN) else { continue };
+        let name = name.trim_end_matches(" -->");
+        let next = lines.find(|line| *line == END || line.starts_with(BEGIN));
+        ensure!(next == Some(END), "the table {name} lacks its `{END}`");
+        let text = block(name).with_context(|| format!("the table {name}"))?;
+        out.push_str(&format!("\n{}\n\n{END}\n", text.trim_end()));
+    }
+    Ok(out)
+}
+
+/// Formats a Markdown table.
+fn markdown(heads: &[&str], rows: &[Vec<String>]) -> String {
+    let rows: String = rows.iter().map(|row| format!("| {} |\n", row.join(" | "))).collect();
+    format!("| {} |\n{}|\n{rows}", heads.join(" | "), "|---".repeat(heads.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_has_the_figures_of_the_results() {
+        run(&Docs { check: true, root: concat!(env!("CARGO_MANIFEST_DIR"), "/..").into() })
+            .unwrap();
+    }
+
+    #[test]
+    fn only_the_text_between_markers_is_replaced() {
+        let filled = |page| fill(page, |name| Ok(name.to_uppercase()));
+        assert_eq!(
+            filled("a\n<!-- bench x -->\nold\n<!-- end -->\nb\n").unwrap(),
+            "a\n<!-- bench x -->\n\nX\n\n<!-- end -->\nb\n"
+        );
+        assert!(filled("<!-- bench x -->\nprose\n<!-- bench y -->\n<!-- end -->\n").is_err());
+    }
+}

@@ -1,0 +1,143 @@
+//! The tables of docs/performance.md.
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+
+use super::{markdown, results::Better};
+use crate::table::{Results, Row, Verdict, median, number};
+
+/// The paths whose columns and targets come first, beginning with mesh's default settings. The
+/// others keep the order of the results.
+const FIRST: [&str; 6] = [
+    "mesh",
+    "mesh, encrypted, worker",
+    "mesh, encrypted, manager",
+    "mesh, clear, worker",
+    "mesh, VIP",
+    "mesh, through a follower",
+];
+
+fn rank(path: &str) -> (usize, bool) {
+    let place = FIRST.iter().position(|first| *first == path);
+    (place.unwrap_or(FIRST.len()), !path.starts_with("mesh"))
+}
+
+/// Returns the line above a benchmark's tables.
+fn source(name: &str, rounds: usize, conditions: &str) -> String {
+    let rounds = if rounds > 1 { format!("{rounds} rounds") } else { "one run".to_owned() };
+    let conditions = if conditions.is_empty() { String::new() } else { format!("; {conditions}") };
+    format!("`cargo xtask bench {name}`: {rounds}{conditions}.\n")
+}
+
+fn verdict(met: bool) -> String {
+    if met { "met" } else { "**missed**" }.to_owned()
+}
+
+/// Returns the medians of a benchmark with a column for each path, and then its targets.
+pub(super) fn side_by_side(name: &str, Results { conditions, rows }: &Results) -> Result<String> {
+    let first = rows.first().and_then(|row| row.figures.first()).context("it has no figures")?;
+    let mut blocks = vec![source(name, first.rounds.len(), conditions)];
+    let share_a_path = |a: &Row, b: &Row| {
+        a.figures.iter().any(|figure| median(&b.figures, &figure.path).is_some())
+    };
+    for rows in rows.chunk_by(share_a_path) {
+        blocks.push(medians(rows)?);
+    }
+    let mut verdicts: Vec<_> =
+        rows.iter().flat_map(|row| row.verdicts.iter().map(move |it| (row, it))).collect();
+    // The comparisons with an earlier release go last.
+    verdicts.sort_by_key(|(_, it)| (it.against.starts_with("earlier"), rank(&it.path)));
+    let targets: Vec<_> =
+        verdicts.iter().map(|(row, it)| target(row, it)).collect::<Result<_>>()?;
+    if !targets.is_empty() {
+        let heads = ["measure", "better is", "compared", "ratio", "target", "verdict"];
+        blocks.push(markdown(&heads, &targets));
+    }
+    Ok(blocks.join("\n"))
+}
+
+fn medians(rows: &[Row]) -> Result<String> {
+    let mut paths = Vec::new();
+    for figure in rows.iter().flat_map(|row| &row.figures) {
+        if !paths.contains(&figure.path.as_str()) {
+            paths.push(figure.path.as_str());
+        }
+    }
+    paths.sort_by_key(|path| rank(path));
+    let line = |row: &Row| {
+        let mut cells =
+            vec![format!("{} ({})", row.measure, row.unit), Better::of(&row.unit)?.word()];
+        let cell = |path: &&str| median(&row.figures, path).map(number).unwrap_or_default();
+        cells.extend(paths.iter().map(cell));
+        Ok(cells)
+    };
+    let lines: Vec<_> = rows.iter().map(line).collect::<Result<_>>()?;
+    Ok(markdown(&[&["measure", "better is"], &paths[..]].concat(), &lines))
+}
+
+fn target(
+    row: &Row,
+    Verdict { path, against, ratio, target, met }: &Verdict,
+) -> Result<Vec<String>> {
+    let better = Better::of(&row.unit)?;
+    let bound = better.bound();
+    let (compared, ratio, target) = if median(&row.figures, against).is_some() {
+        // A ratio that narrowly misses its target must not be rounded to it.
+        let digits = if !met && (ratio - target).abs() < 0.005 { 3 } else { 2 };
+        (format!("{path} / {against}"), format!("{ratio:.digits$}"), format!("{bound} {target:.2}"))
+    } else {
+        (path.clone(), String::new(), format!("{bound} {target} {}", row.unit))
+    };
+    Ok(vec![row.measure.clone(), better.word(), compared, ratio, target, verdict(*met)])
+}
+
+/// Returns the table of `trust`, in which every figure is a time, a cost or a count of failures.
+pub(super) fn trust(results: &Value) -> Result<String> {
+    let line = |row: &Value| {
+        let shown = |value: &Value| {
+            let value = value.as_f64()?;
+            Some(match row["unit"].as_str() {
+                Some("seconds") => format!("{value:.2} s"),
+                Some("mebibytes") => format!("{value:.1} MiB"),
+                Some("percent") => format!("{value:.1} %"),
+                _ => value.to_string(),
+            })
+        };
+        let mut figure = row["figure"].as_str()?.to_owned();
+        if let Some(total) = row["of"].as_f64().filter(|total| *total > 0.0) {
+            figure = format!("{figure}, of {} in all rounds", number(total));
+        }
+        let judged = if row["target"]["judged"] == "by_median" { "median" } else { "worst" };
+        let target = shown(&row["target"]["most"]).map(|most| format!("{judged} ≤ {most}"));
+        Some(vec![
+            row["event"].as_str()?.to_owned(),
+            figure,
+            Better::Less.word(),
+            shown(&row["median"])?,
+            shown(&row["worst"])?,
+            target.unwrap_or_default(),
+            row["met"].as_bool().map(verdict).unwrap_or_default(),
+        ])
+    };
+    let table = || {
+        let rows: Vec<_> =
+            results["rows"]["rows"].as_array()?.iter().map(line).collect::<Option<_>>()?;
+        let heads = ["event", "figure", "better is", "median", "worst", "target", "verdict"];
+        let rounds = results["rounds"].as_u64()? as usize;
+        let mut text = source("trust", rounds, results["conditions"].as_str()?);
+        let broken = results["broken"].as_array()?.len();
+        if broken > 0 {
+            text.push_str(&format!(
+                "Events that ended with an error and have no figures: {broken}.\n"
+            ));
+        }
+        Some(format!("{text}\n{}", markdown(&heads, &rows)))
+    };
+    table().context("trust.json has an unknown format")
+}
+
+/// Returns the conditions and the table of `ipvs`, whose only result is a Markdown file.
+pub(super) fn ipvs(results: &str) -> Result<String> {
+    let (_title, rest) = results.split_once("\n\n").context("ipvs.md has no title")?;
+    Ok(format!("`cargo xtask bench ipvs`. {rest}"))
+}

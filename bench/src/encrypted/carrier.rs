@@ -1,0 +1,82 @@
+//! Sets up what carries a subject's traffic: a lab for mesh, or two hosts for a peer.
+
+use anyhow::{Result, bail};
+
+use super::{hosts::Hosts, nftables, tunnels};
+use crate::{
+    cluster::{Cluster, Setup, Via},
+    peers::Path,
+    subject::Subject,
+};
+
+/// The prefix of the labs' names.
+const LAB: &str = "benche";
+/// The peers, and the short names of their hosts. The balancer has its own WireGuard hosts, so that
+/// plain wireguard-go does not pay for connection tracking.
+const PEERS: [(Subject, &str); 3] =
+    [(Subject::Wireguard, "wg"), (Subject::Nebula, "ne"), (Subject::NftablesWireguard, "nw")];
+
+/// A subject that is up, until it is dropped.
+#[derive(Debug)]
+pub(super) enum Carrier {
+    Lab(Cluster),
+    /// A tunnel from host to host.
+    Tunnel(Hosts),
+    /// A tunnel with tasks and a balancer.
+    Balanced(Hosts),
+}
+
+impl Carrier {
+    /// Sets up a subject over an underlay with this MTU.
+    pub(super) fn up(
+        subject: Subject,
+        mtu: u32,
+        baseline: Option<&std::path::Path>,
+    ) -> Result<Self> {
+        if let Some(setup) = subject.setup(baseline) {
+            return Cluster::up(&subject.lab(LAB), Setup { mtu, ..setup }).map(Self::Lab);
+        }
+        let Some(&(_, short)) = PEERS.iter().find(|(peer, _)| *peer == subject) else {
+            bail!("{} is no tunnel", subject.name());
+        };
+        let mut hosts = Hosts::up(short, mtu)?;
+        match subject {
+            Subject::Nebula => tunnels::nebula(&mut hosts, mtu)?,
+            _ => tunnels::wireguard(&mut hosts, mtu)?,
+        }
+        if subject != Subject::NftablesWireguard {
+            return Ok(Self::Tunnel(hosts));
+        }
+        nftables::add(&hosts, mtu - tunnels::WIREGUARD)?;
+        Ok(Self::Balanced(hosts))
+    }
+
+    /// Returns a path to the server.
+    pub(super) fn path(&self, name: &'static str, via: Via) -> Result<Path> {
+        match (self, via) {
+            (Self::Lab(cluster), _) => cluster.path(name, via),
+            (Self::Balanced(hosts), _) => Ok(nftables::path(hosts, name, via)),
+            (Self::Tunnel(hosts), Via::Address) => Ok(Path {
+                name,
+                client: hosts.host(1),
+                server: hosts.host(2),
+                to: tunnels::SERVER.into(),
+            }),
+            (Self::Tunnel(_), _) => bail!("{name} has no balancer"),
+        }
+    }
+
+    /// Returns the PIDs of the processes that encrypt.
+    pub(super) fn processes(&self) -> Result<Vec<u32>> {
+        match self {
+            Self::Lab(cluster) => cluster.packet_processes(),
+            Self::Tunnel(hosts) | Self::Balanced(hosts) => Ok(hosts.daemons()),
+        }
+    }
+}
+
+/// Removes what a killed run left behind.
+pub(super) fn remove_all() {
+    Subject::remove_labs(LAB);
+    PEERS.into_iter().for_each(|(_, short)| Hosts::remove(short));
+}

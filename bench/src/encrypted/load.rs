@@ -1,0 +1,199 @@
+//! The loads of `encrypted`: each is a server, and a client whose run is one sample.
+
+use std::{
+    fs, thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::carrier::Carrier;
+use crate::{
+    cluster::{HTTP_PORT, Via, published},
+    peers::Path,
+    shell::Server,
+    subject::Subject,
+    work::DOWNLOAD_PORT,
+};
+
+/// The directory of the servers' files.
+pub(super) const DIRECTORY: &str = "/run/mesh-bench-encrypted";
+const CLIENT_CPU: usize = 0;
+const SERVER_CPU: usize = 1;
+/// The size of the page in bytes, which is that of nginx's welcome page.
+const PAGE: usize = 615;
+/// The size of redis's value in bytes.
+const VALUE: usize = 100;
+/// redis-benchmark runs for a number of requests and not for a time. This is the number for each
+/// second that a sample should take.
+const REDIS_REQUESTS: f64 = 30_000.0;
+
+/// What is sent over a path.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Load {
+    /// One of our own workloads, with its arguments, to the server's own address.
+    Work(&'static str),
+    /// wrk against nginx, through a published port.
+    Http { keep_alive: bool },
+    /// redis-benchmark against redis, through a VIP.
+    Redis,
+    /// A download through a published port.
+    Download,
+    /// Nothing is sent. A sample is the CPU use of the processes that encrypt.
+    Idle,
+}
+
+/// The size of a sample.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Size {
+    secs: f64,
+    download_bytes: u64,
+}
+
+impl Size {
+    pub(super) const WARM_UP: Self = Self { secs: 0.1, download_bytes: 10_000_000 };
+
+    pub(super) fn of(secs: f64) -> Self {
+        Self { secs, download_bytes: 1_000_000_000 }
+    }
+}
+
+/// A load on one path. Its server runs until the session is dropped.
+pub(super) struct Session<'a> {
+    load: Load,
+    carrier: &'a Carrier,
+    path: Path,
+    _server: Option<Server>,
+}
+
+impl<'a> Session<'a> {
+    /// Starts the server. It may not be listening yet on return.
+    pub(super) fn start(load: Load, carrier: &'a Carrier, subject: Subject) -> Result<Self> {
+        let via = match load {
+            Load::Work(_) | Load::Idle => Via::Address,
+            Load::Http { .. } | Load::Download => Via::PublishedPort,
+            Load::Redis => Via::Vip,
+        };
+        let path = carrier.path(subject.name(), via)?;
+        let dir = format!("{DIRECTORY}/{subject:?}");
+        fs::create_dir_all(&dir).with_context(|| format!("making {dir}"))?;
+        let server = match load {
+            Load::Work(_) | Load::Download => {
+                Some(path.server.serve(SERVER_CPU, "--bind 0.0.0.0")?)
+            }
+            Load::Http { .. } => Some(path.server.start(SERVER_CPU, &nginx(&dir)?)?),
+            Load::Redis => Some(path.server.start(SERVER_CPU, &redis(&dir)?)?),
+            Load::Idle => None,
+        };
+        Ok(Self { load, carrier, path, _server: server })
+    }
+
+    /// Runs the client once, and returns its figures as a JSON object.
+    pub(super) fn sample(&self, Size { secs, download_bytes }: Size) -> Result<Value> {
+        let Path { client, to, .. } = &self.path;
+        match self.load {
+            Load::Work(args) => client.work(CLIENT_CPU, &format!("{args} --to {to} --secs {secs}")),
+            Load::Download => {
+                let port = published(DOWNLOAD_PORT);
+                let args = format!("download --to {to} --port {port} --bytes {download_bytes}");
+                client.work(CLIENT_CPU, &args)
+            }
+            Load::Http { keep_alive } => {
+                let page = if keep_alive { "page" } else { "close" };
+                let url = format!("http://{to}:{}/{page}", published(HTTP_PORT));
+                let line = format!("wrk --threads 1 --duration {} {url}", secs.ceil());
+                wrk_figures(&client.client(CLIENT_CPU, &line)?)
+            }
+            Load::Redis => {
+                let run = |args: &str| {
+                    client.client(CLIENT_CPU, &format!("redis-benchmark -h {to} --csv {args}"))
+                };
+                // The key must exist, or GET would return no value.
+                run(&format!("-t set -n 1 -c 1 -d {VALUE}"))?;
+                redis_figures(&run(&format!("-t get -n {}", (secs * REDIS_REQUESTS).ceil()))?)
+            }
+            Load::Idle => idle(&self.carrier.processes()?, secs),
+        }
+    }
+}
+
+/// Writes nginx's files, and returns its command line. It runs as a single process.
+fn nginx(dir: &str) -> Result<String> {
+    fs::write(format!("{dir}/page"), [b'x'; PAGE])?;
+    let config = format!(
+        "daemon off; master_process off; pid {dir}/nginx.pid;
+        events {{ worker_connections 1024; }}
+        http {{
+            access_log off;
+            server {{
+                listen {HTTP_PORT} backlog=4096;
+                location = /page {{ alias {dir}/page; }}
+                location = /close {{ alias {dir}/page; keepalive_timeout 0; }}
+            }}
+        }}\n"
+    );
+    fs::write(format!("{dir}/nginx.conf"), config)?;
+    Ok(format!("nginx -e stderr -c {dir}/nginx.conf"))
+}
+
+/// Writes redis's configuration, and returns its command line.
+fn redis(dir: &str) -> Result<String> {
+    fs::write(format!("{dir}/redis.conf"), format!("dir {dir}\nsave \"\"\nprotected-mode no\n"))?;
+    Ok(format!("redis-server {dir}/redis.conf"))
+}
+
+/// Reads the rate and the number of errors from wrk's report.
+fn wrk_figures(report: &str) -> Result<Value> {
+    let after = |label: &str| report.lines().find_map(|line| line.trim().strip_prefix(label));
+    let rate = after("Requests/sec:").and_then(|rate| rate.trim().parse::<f64>().ok());
+    let rate = rate.filter(|rate| *rate > 0.0).with_context(|| format!("no answers: {report}"))?;
+    ensure!(after("Non-2xx").is_none(), "nginx does not serve the page: {report}");
+    let counts = after("Socket errors:").unwrap_or_default().split([' ', ',']);
+    let errors: u64 = counts.filter_map(|word| word.parse::<u64>().ok()).sum();
+    Ok(json!({ "per_s": rate, "errors": errors }))
+}
+
+/// Reads the rate from redis-benchmark's CSV.
+fn redis_figures(report: &str) -> Result<Value> {
+    let row = report.lines().find_map(|line| line.strip_prefix("\"GET\",\""));
+    let rate = row.and_then(|row| row.split('"').next()?.parse::<f64>().ok());
+    Ok(json!({ "per_s": rate.with_context(|| format!("no rate of GET: {report}"))? }))
+}
+
+/// Measures the average CPU use of some processes.
+fn idle(processes: &[u32], secs: f64) -> Result<Value> {
+    ensure!(!processes.is_empty(), "no packet process runs");
+    let (start, before) = (Instant::now(), cpu_secs(processes)?);
+    thread::sleep(Duration::from_secs_f64(secs));
+    let share = (cpu_secs(processes)? - before) / start.elapsed().as_secs_f64();
+    Ok(json!({ "percent": 100.0 * share / processes.len() as f64 }))
+}
+
+/// Returns the CPU time that some processes have used since they started.
+fn cpu_secs(processes: &[u32]) -> Result<f64> {
+    let mut nanos = 0.0;
+    for process in processes {
+        let threads = fs::read_dir(format!("/proc/{process}/task"));
+        for thread in threads.with_context(|| format!("process {process} is gone"))? {
+            // The first field is the CPU time in nanoseconds (the kernel's sched-stats.rst).
+            let stat = fs::read_to_string(thread?.path().join("schedstat"))?;
+            nanos += stat.split_whitespace().next().unwrap_or("0").parse::<f64>()?;
+        }
+    }
+    Ok(nanos / 1e9)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_requests_are_counted_or_refused() {
+        let errors = "  Socket errors: connect 1, read 20, write 0, timeout 3\n";
+        let report = format!("{errors}Requests/sec:   8123.50\nTransfer/sec: 6.59MB\n");
+        assert_eq!(wrk_figures(&report).unwrap(), json!({ "per_s": 8123.5, "errors": 24 }));
+        assert!(wrk_figures(&format!("  Non-2xx or 3xx responses: 9\n{report}")).is_err());
+        assert!(wrk_figures("Requests/sec:      0.00\n").is_err());
+    }
+}

@@ -1,0 +1,228 @@
+//! The measures of `encrypted`: their loads, their paths and their targets.
+
+use clap::ValueEnum;
+
+use super::load::Load;
+use crate::{
+    subject::{
+        AS_BEFORE,
+        Subject::{
+            self, Baseline, BaselineClear, Clear, Mesh, Nebula, NftablesWireguard, Process, Relay,
+            Wireguard,
+        },
+    },
+    table::{Figure, Row, Verdict, median},
+};
+
+/// The name by which `--only` selects a measure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Name {
+    /// Request and response on one connection
+    Rr,
+    /// HTTP through a published port, with keep-alive
+    Http,
+    /// The same with a new connection for each request
+    HttpClose,
+    /// redis GET through a VIP
+    Redis,
+    /// 1 GB through a published port
+    Download,
+    /// UDP datagrams of 64 bytes
+    Udp,
+    /// The CPU use of an idle tunnel
+    Idle,
+    /// One TCP stream
+    Tcp1,
+    /// Four TCP streams
+    Tcp4,
+    /// One TCP stream with MTU 9000
+    Jumbo,
+}
+
+/// A load, the paths that it runs over, and the figures of its output that the table shows.
+pub(super) struct Measure {
+    pub(super) name: Name,
+    pub(super) load: Load,
+    /// The MTU of the underlay.
+    pub(super) mtu: u32,
+    pub(super) subjects: &'static [Subject],
+    pub(super) figures: &'static [Shown],
+}
+
+/// One figure of a load's output, which becomes a row of the table.
+pub(super) struct Shown {
+    pub(super) measure: &'static str,
+    unit: &'static str,
+    /// Its key in the load's output.
+    pub(super) key: &'static str,
+    pub(super) scale: f64,
+    less_is_better: bool,
+    targets: &'static [Target],
+}
+
+/// A bound on a figure: a maximum if less is better, and otherwise a minimum.
+enum Target {
+    /// On the ratio of the first path to the second.
+    Ratio(Subject, Subject, f64),
+    /// On the ratio of mesh to the best competing tunnel.
+    BestPeer(f64),
+    /// On mesh's figure itself, as a maximum.
+    Absolute(f64),
+}
+
+const fn more(
+    measure: &'static str,
+    (unit, key, scale): (&'static str, &'static str, f64),
+    targets: &'static [Target],
+) -> Shown {
+    Shown { measure, unit, key, scale, less_is_better: false, targets }
+}
+
+const fn less(
+    measure: &'static str,
+    (unit, key): (&'static str, &'static str),
+    targets: &'static [Target],
+) -> Shown {
+    Shown { measure, unit, key, scale: 1.0, less_is_better: true, targets }
+}
+
+const GBIT: (&str, &str, f64) = ("Gbit/s", "gbit_s", 1.0);
+const REQUESTS: (&str, &str, f64) = ("k/s", "per_s", 1e-3);
+/// The paths of the measures that need a balancer, and the target of their request rates.
+const BALANCED: &[Subject] = &[Mesh, Process, Baseline, NftablesWireguard];
+const TWICE: &[Target] = &[Target::Ratio(Mesh, NftablesWireguard, 2.0)];
+
+/// All measures, in the order of the table.
+pub(super) const MEASURES: &[Measure] = &[
+    Measure {
+        name: Name::Rr,
+        load: Load::Work("rr"),
+        mtu: 1500,
+        subjects: &[Mesh, Process, Baseline, Clear, BaselineClear, Wireguard, Nebula],
+        figures: &[
+            less(
+                "request/response p50",
+                ("µs", "p50_us"),
+                &[Target::Ratio(Mesh, Clear, 1.35), Target::BestPeer(0.5)],
+            ),
+            less("request/response p99", ("µs", "p99_us"), &[Target::BestPeer(1.0)]),
+        ],
+    },
+    Measure {
+        name: Name::Http,
+        load: Load::Http { keep_alive: true },
+        mtu: 1500,
+        subjects: BALANCED,
+        figures: &[more("HTTP, published port, keep-alive", REQUESTS, TWICE)],
+    },
+    Measure {
+        name: Name::HttpClose,
+        load: Load::Http { keep_alive: false },
+        mtu: 1500,
+        subjects: BALANCED,
+        figures: &[more("HTTP, published port, no keep-alive", REQUESTS, TWICE)],
+    },
+    Measure {
+        name: Name::Redis,
+        load: Load::Redis,
+        mtu: 1500,
+        subjects: BALANCED,
+        figures: &[more("redis GET, VIP", REQUESTS, TWICE)],
+    },
+    Measure {
+        name: Name::Download,
+        load: Load::Download,
+        mtu: 1500,
+        subjects: &[Mesh, Baseline, NftablesWireguard],
+        figures: &[less("1 GB, published port", ("s", "secs"), &[])],
+    },
+    Measure {
+        name: Name::Udp,
+        load: Load::Work("udp"),
+        mtu: 1500,
+        subjects: &[Mesh, Process, Baseline, Wireguard, Nebula],
+        figures: &[more(
+            "UDP, 64 bytes",
+            ("kpps received", "received_pps", 1e-3),
+            &[Target::BestPeer(2.33)],
+        )],
+    },
+    Measure {
+        name: Name::Idle,
+        load: Load::Idle,
+        mtu: 1500,
+        subjects: &[Mesh],
+        figures: &[less("idle, CPU of one end", ("%", "percent"), &[Target::Absolute(0.3)])],
+    },
+    Measure {
+        name: Name::Tcp1,
+        load: Load::Work("bulk"),
+        mtu: 1500,
+        subjects: &[Mesh, Process, Baseline, Relay, Wireguard, Nebula],
+        figures: &[
+            more(
+                "TCP x1",
+                GBIT,
+                &[Target::Ratio(Mesh, Wireguard, 2.5), Target::Ratio(Relay, Mesh, 0.5)],
+            ),
+            less("CPU, both ends, TCP x1", ("s/GB", "cpu_s_per_gb"), &[Target::BestPeer(0.5)]),
+        ],
+    },
+    Measure {
+        name: Name::Tcp4,
+        load: Load::Work("bulk --streams 4"),
+        mtu: 1500,
+        subjects: &[Mesh, Process, Baseline, Wireguard],
+        figures: &[more("TCP x4", GBIT, &[Target::Ratio(Mesh, Wireguard, 3.0)])],
+    },
+    Measure {
+        name: Name::Jumbo,
+        load: Load::Work("bulk"),
+        mtu: 9000,
+        subjects: &[Mesh, Process, Baseline, Wireguard],
+        figures: &[more("TCP x1, MTU 9000", GBIT, &[Target::Ratio(Mesh, Wireguard, 2.3)])],
+    },
+];
+
+impl Shown {
+    /// Builds the row, with a verdict on each target whose paths were measured.
+    pub(super) fn row(&self, figures: Vec<Figure>) -> Row {
+        let sign = if self.less_is_better { -1.0 } else { 1.0 };
+        let ratio = |path: Subject, against: Subject, target: f64| {
+            Verdict::of(&figures, path.name(), against.name(), sign * target)
+        };
+        let best_peer = [Wireguard, Nebula]
+            .into_iter()
+            .filter_map(|peer| Some((sign * median(&figures, peer.name())?, peer)))
+            .max_by(|a, b| a.0.total_cmp(&b.0));
+        // Every figure must also be as good as that of the earlier release.
+        let as_before = [(Mesh, Baseline), (Clear, BaselineClear)]
+            .map(|(now, before)| Target::Ratio(now, before, 1.0 - sign * AS_BEFORE));
+        let verdicts = self.targets.iter().chain(&as_before).filter_map(|target| match *target {
+            Target::Ratio(path, against, target) => ratio(path, against, target),
+            Target::BestPeer(target) => ratio(Mesh, best_peer?.1, target),
+            Target::Absolute(most) => Verdict::below(&figures, Mesh.name(), most, self.unit),
+        });
+        let verdicts = verdicts.collect();
+        Row { measure: self.measure.into(), unit: self.unit.into(), figures, verdicts }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_best_peer_and_the_bounds_depend_on_what_is_better() {
+        const TARGETS: &[Target] = &[Target::BestPeer(0.5)];
+        let medians = [(Mesh, 40.0), (Baseline, 50.0), (Wireguard, 200.0), (Nebula, 100.0)];
+        let verdicts = |shown: Shown| {
+            let figures = medians.map(|(it, value)| Figure::new(it.name(), vec![value], 0, 0));
+            let verdicts = shown.row(figures.into()).verdicts.into_iter();
+            Vec::from_iter(verdicts.map(|it| format!("{} {} {}", it.against, it.target, it.met)))
+        };
+        let (time, rate) = (less("time", ("s", ""), TARGETS), more("rate", GBIT, TARGETS));
+        assert_eq!(verdicts(time), ["nebula 0.5 true", "earlier release 1.1 true"]);
+        assert_eq!(verdicts(rate), ["wireguard-go 0.5 false", "earlier release 0.9 false"]);
+    }
+}

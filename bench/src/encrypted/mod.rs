@@ -1,0 +1,173 @@
+//! `mesh-bench encrypted`: compares mesh's default settings with other encrypting tunnels.
+//!
+//! [`measures`] says what is measured on which path, and has the targets. [`carrier`] sets up the
+//! paths, and [`load`] runs the clients and servers. This file runs the rounds.
+
+mod carrier;
+mod hosts;
+mod load;
+mod measures;
+mod nftables;
+mod tunnels;
+
+use std::{collections::BTreeMap, fs, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, value_parser};
+
+use crate::{
+    selection::{self, Selection},
+    shell::retry,
+    subject::Subject,
+    table::{Figure, Report, Row},
+};
+use carrier::Carrier;
+use load::{Session, Size};
+use measures::{MEASURES, Measure, Name};
+
+/// How long a path that is up may take to carry a first sample.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Options of the benchmark.
+#[derive(Debug, Args)]
+pub(crate) struct Encrypted {
+    /// Rounds; every other one runs the paths in reverse order.
+    #[arg(long, default_value_t = 7, value_parser = value_parser!(u16).range(1..=1000))]
+    rounds: u16,
+    /// Seconds per sample. wrk rounds them up to whole seconds, and a download is always 1 GB.
+    #[arg(long, default_value_t = 1.0, value_parser = selection::seconds)]
+    secs: f64,
+    #[command(flatten)]
+    selection: Selection<Name>,
+}
+
+/// Removes everything that a run creates.
+pub(crate) fn clean() {
+    carrier::remove_all();
+    let _ = fs::remove_dir_all(load::DIRECTORY);
+}
+
+/// What could not be measured, and why: one sentence each.
+#[derive(Default)]
+struct Failed(Vec<String>);
+
+impl Failed {
+    /// Returns the value of a result, or records its error.
+    fn check<T>(&mut self, what: &str, subject: Subject, result: Result<T>) -> Option<T> {
+        let record = |error: anyhow::Error| {
+            let sentence = format!("{what} over {}: {error:#}", subject.name());
+            eprintln!("not measured: {sentence}");
+            self.0.push(sentence);
+        };
+        result.map_err(record).ok()
+    }
+}
+
+pub(crate) fn run(options: &Encrypted) -> Result<()> {
+    let selection = &options.selection;
+    let plan: Vec<_> = MEASURES
+        .iter()
+        .filter(|measure| selection.has(&measure.name))
+        .map(|measure| (measure, selection.paths(measure.subjects)))
+        .filter(|(_, subjects)| !subjects.is_empty())
+        .collect();
+    ensure!(!plan.is_empty(), "{}", selection::NOTHING);
+    let (mut rows, mut failed) = (Vec::new(), Failed::default());
+    // A carrier that could not be set up is `None`, and is not tried again.
+    let mut up: BTreeMap<(Subject, u32), Option<Carrier>> = BTreeMap::new();
+    for (index, (measure, subjects)) in plan.iter().enumerate() {
+        // Even an idle lab uses some CPU, so each is removed after its last measure.
+        up.retain(|(subject, mtu), _| {
+            plan[index..].iter().any(|(later, its)| later.mtu == *mtu && its.contains(subject))
+        });
+        for &subject in subjects {
+            up.entry((subject, measure.mtu)).or_insert_with(|| {
+                eprintln!("setting up {}, underlay MTU {} …", subject.name(), measure.mtu);
+                let carrier = Carrier::up(subject, measure.mtu, selection.baseline());
+                failed.check("anything", subject, carrier)
+            });
+        }
+        let carriers =
+            subjects.iter().filter_map(|&it| Some((it, up.get(&(it, measure.mtu))?.as_ref()?)));
+        rows.extend(interleaved(measure, carriers, options, &mut failed));
+    }
+    let details = [format!("samples of {} s", options.secs), tunnels::versions()];
+    let heading = &heading(options, &failed);
+    let report =
+        Report { stem: "encrypted", heading, details: &details, failures: "stalled / errors" };
+    report.write(selection.out(options.rounds), rows)?;
+    ensure!(failed.0.is_empty(), "not all was measured: {}", failed.0.join("; "));
+    Ok(())
+}
+
+/// One path of a measure, with its samples so far.
+struct Series<'a> {
+    subject: Subject,
+    session: Session<'a>,
+    /// The rounds of each of the measure's figures.
+    rounds: Vec<Vec<f64>>,
+    errors: u64,
+}
+
+impl Series<'_> {
+    fn sample(&mut self, measure: &Measure, size: Size) -> Result<()> {
+        let out = self.session.sample(size)?;
+        for (shown, rounds) in measure.figures.iter().zip(&mut self.rounds) {
+            let value = out[shown.key].as_f64().with_context(|| format!("no {}", shown.key))?;
+            rounds.push(value * shown.scale);
+        }
+        self.errors += out["errors"].as_u64().unwrap_or(0);
+        Ok(())
+    }
+}
+
+/// Takes all samples of a measure and returns its rows. A path that fails is left out.
+fn interleaved<'a>(
+    measure: &Measure,
+    carriers: impl Iterator<Item = (Subject, &'a Carrier)>,
+    options: &Encrypted,
+    failed: &mut Failed,
+) -> Vec<Row> {
+    let what = measure.figures[0].measure;
+    let mut all = Vec::new();
+    for (subject, carrier) in carriers {
+        // Warm up, so that no round pays for a server's start, neighbour resolution or new keys.
+        let session = Session::start(measure.load, carrier, subject).and_then(|session| {
+            retry(WARM_UP_TIMEOUT, || session.sample(Size::WARM_UP))?;
+            Ok(session)
+        });
+        let rounds = vec![Vec::new(); measure.figures.len()];
+        let session = failed.check(what, subject, session);
+        all.extend(session.map(|session| Series { subject, session, rounds, errors: 0 }));
+    }
+    for round in 1..=options.rounds {
+        eprintln!("{what} · round {round}/{}", options.rounds);
+        all.retain_mut(|series| {
+            let sampled = series.sample(measure, Size::of(options.secs));
+            failed.check(what, series.subject, sampled).is_some()
+        });
+        all.reverse();
+    }
+    all.sort_by_key(|series| series.subject);
+    let rows = measure.figures.iter().enumerate().map(|(index, shown)| {
+        let figure = |it: &Series<'_>| {
+            Figure::new(it.subject.name(), it.rounds[index].clone(), 0, it.errors)
+        };
+        shown.row(all.iter().map(figure).collect())
+    });
+    rows.collect()
+}
+
+/// Returns the text above the table.
+fn heading(options: &Encrypted, failed: &Failed) -> String {
+    let failed: String = failed.0.iter().map(|what| format!("\nNot measured: {what}.\n")).collect();
+    format!(
+        "# Encrypted overlay, side by side\n\nMedians (least–greatest) of {} interleaved rounds of \
+         {} s in one run, order reversed every other round. The client runs on one CPU, the server \
+         on the other, and the tunnels wherever the kernel puts them. *mesh* has its default \
+         settings, and *process path* has `encrypt_in_bpf = false`. The peers are {}.\n{failed}",
+        options.rounds,
+        options.secs,
+        tunnels::versions()
+    )
+}

@@ -1,0 +1,76 @@
+//! nftables in front of a tunnel, which gives the same protection as mesh's published ports and
+//! VIPs. Packets cross as many links as in a lab:
+//!
+//! ```text
+//! client ─ router ─┐
+//!                  host 1, DNAT ═══ tunnel ═══ host 2 ─ server task
+//! client task ─────┘
+//! ```
+
+use std::fs;
+
+use anyhow::Result;
+
+use super::hosts::Hosts;
+use crate::{
+    cluster::{PORTS, Via, published},
+    peers::Path,
+};
+
+const SERVER: &str = "10.90.2.2";
+const VIP: &str = "10.96.0.10";
+/// The first host's address, at which the ports are published.
+const INGRESS: &str = "192.0.2.1";
+const ROUTER: &str = "192.0.2.254";
+const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1";
+
+/// Adds the tasks, the client outside and the rules to two hosts that a tunnel connects.
+pub(super) fn add(hosts: &Hosts, tunnel_mtu: u32) -> Result<()> {
+    for (node, other) in [(1, 2), (2, 1)] {
+        let (host, address) = (hosts.host(node), format!("10.90.{node}.2"));
+        let task = hosts.attach(&format!("t{node}"), &address, (&host, "t0"), tunnel_mtu)?;
+        host.sh(&format!("ip addr add 10.90.{node}.1/24 dev t0"))?;
+        host.sh(&format!("ip route add 10.90.{other}.0/24 dev {}", hosts.tunnel_link(node)))?;
+        host.sh(&format!("ip route add default via {ROUTER}"))?;
+        host.sh(FORWARD)?;
+        task.sh(&format!("ip route add default via 10.90.{node}.1"))?;
+    }
+    let router = hosts.netns("sw");
+    let client = hosts.attach("c", "198.51.100.7", (&router, "c0"), 1500)?;
+    router.sh(&format!("ip addr add {ROUTER}/24 dev br0"))?;
+    router.sh("ip addr add 198.51.100.1/24 dev c0")?;
+    router.sh(FORWARD)?;
+    client.sh("ip route add default via 198.51.100.1")?;
+    let file = hosts.dir.join("rules.nft");
+    fs::write(&file, rules())?;
+    hosts.host(1).sh(&format!("nft -f {}", file.display())).map(drop)
+}
+
+/// Returns the ruleset. Only clients outside are masqueraded, so that their replies return through
+/// the tunnel.
+fn rules() -> String {
+    let ports = PORTS.map(|port| format!("{} : {SERVER} . {port}", published(port))).join(", ");
+    format!(
+        "table ip lb {{
+            chain pre {{
+                type nat hook prerouting priority dstnat;
+                ip daddr {VIP} dnat to {SERVER}
+                ip daddr {INGRESS} dnat ip to tcp dport map {{ {ports} }}
+            }}
+            chain post {{
+                type nat hook postrouting priority srcnat;
+                iifname eth0 ct status dnat masquerade
+            }}
+        }}\n"
+    )
+}
+
+/// Returns a path to the server's task.
+pub(super) fn path(hosts: &Hosts, name: &'static str, via: Via) -> Path {
+    let (client, to) = match via {
+        Via::Address => ("t1", SERVER),
+        Via::Vip => ("t1", VIP),
+        Via::PublishedPort => ("c", INGRESS),
+    };
+    Path { name, client: hosts.netns(client), server: hosts.netns("t2"), to: to.into() }
+}
