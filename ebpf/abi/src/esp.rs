@@ -10,6 +10,8 @@
 //! 3. It writes each SA once. An SA whose entry is gone has lost its counter or its replay window,
 //!    and the pair of nodes needs new keys.
 
+#![expect(missing_debug_implementations, reason = "the entries hold keys, which nobody may print")]
+
 use core::mem::size_of;
 
 /// The read-only variable (`u64`) that enables the BPF path. While it is 0, the verifier removes
