@@ -9,6 +9,7 @@
 
 mod balance;
 mod beside;
+mod bpf_path;
 mod cluster;
 mod engine;
 mod host;

@@ -26,9 +26,8 @@ use crate::{
     host::{block_on, eventually, ping},
     net::{Connection, Server, exchange_udp, resets, udp},
     node::Node,
+    stack::OBJECT,
 };
-
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
 /// More entries than one step copies.
 const IDLE_FLOWS: u16 = 1500;
@@ -37,7 +36,7 @@ const IDLE: u8 = 253;
 const PROTOCOL_AT: usize = std::mem::offset_of!(FlowKey, protocol);
 
 /// A loader that allocates no large map.
-fn small_loader() -> EbpfLoader<'static> {
+pub(crate) fn small_loader() -> EbpfLoader<'static> {
     let mut loader = EbpfLoader::new();
     for name in [map::FLOWS, map::FLOWS_NEW, map::MAGLEV] {
         loader.map_max_entries(name, 1);

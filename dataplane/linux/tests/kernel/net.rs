@@ -22,7 +22,7 @@ use nix::sys::{
     socket::{
         AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, bind, connect,
         sendto, setsockopt, socket,
-        sockopt::{ReuseAddr, SendTimeout},
+        sockopt::{Mark, ReuseAddr, SendTimeout},
     },
     time::TimeVal,
 };
@@ -38,10 +38,16 @@ pub(crate) fn send_frame(netns: &str, link: &str, frame: &[u8]) {
 }
 
 /// Like [`send_frame`], in the calling thread's namespace.
-#[allow(unsafe_code, reason = "nix makes no address of a link")]
 pub(crate) fn send_frame_here(link: &str, frame: &[u8]) {
+    send_marked_frame(link, frame, 0);
+}
+
+/// Like [`send_frame_here`], with a packet mark.
+#[allow(unsafe_code, reason = "nix makes no address of a link")]
+pub(crate) fn send_marked_frame(link: &str, frame: &[u8], mark: u32) {
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None);
     let socket = socket.unwrap();
+    setsockopt(&socket, Mark, &mark).unwrap();
     // SAFETY: all zeros is a valid `sockaddr_ll`.
     let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     to.sll_family = libc::AF_PACKET as u16;

@@ -184,7 +184,7 @@ fn number_of(mac: &[u8]) -> u64 {
 }
 
 #[allow(unsafe_code, reason = "nix has no ioctls of TAPs")]
-fn open_tap() -> File {
+pub(crate) fn open_tap() -> File {
     const IFF_TAP: i16 = 2;
     const IFF_NO_PI: i16 = 0x1000;
     const IFF_VNET_HDR: i16 = 0x4000;

@@ -8,7 +8,7 @@ use object::{
     read::elf::ElfFile64,
 };
 
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
+pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
 /// What a chain of calls may use of the kernel's 512 bytes. The rest is kept for wider addresses.
 /// If a change needs more, move its data into `Work`, or make it a step of its own.

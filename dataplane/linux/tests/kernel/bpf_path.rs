@@ -1,0 +1,177 @@
+//! Tests the BPF path, on which the programs encrypt and decrypt single packets. The tests take the
+//! place of the packet process: they write the keys, and check the packets with `mesh_esp::wire`.
+
+mod cipher;
+mod exchange;
+mod loading;
+mod packets;
+mod window;
+
+use std::{
+    mem::offset_of,
+    net::SocketAddrV4,
+    path::{Path, PathBuf},
+};
+
+use mesh_ebpf_abi::{
+    esp::{self, Destination, Inbound, Outbound, Peer, Secret},
+    map,
+};
+use mesh_esp::{
+    KeyMaterial, Suite,
+    aead::{OpeningKey, SealingKey},
+    wire,
+};
+use mesh_linux::RawMap;
+use mesh_types::Spi;
+
+/// The UDP port of ESP on every node.
+const PORT: u16 = 4500;
+
+/// The BPF SA from one node to another.
+struct Sa {
+    spi: Spi,
+    keys: KeyMaterial,
+    sealing: SealingKey,
+    opening: OpeningKey,
+}
+
+impl Sa {
+    fn between(from: u64, to: u64) -> Self {
+        let seed = u8::try_from(from << 4 | to).unwrap();
+        let byte = |at: usize| (at as u8).wrapping_mul(37) ^ seed;
+        let keys = KeyMaterial { key: std::array::from_fn(byte), salt: [seed, 2, 3, 4] };
+        Self {
+            spi: Spi::new(0x5a00_0000 | u64::from(seed) << 4).unwrap(),
+            sealing: SealingKey::new(Suite::Chacha20Poly1305, &keys),
+            opening: OpeningKey::new(Suite::Chacha20Poly1305, &keys),
+            keys,
+        }
+    }
+
+    /// The UDP payload that the packet process would make of a frame.
+    fn encrypt(&self, sequence: u64, vni: u32, frame: &[u8]) -> Vec<u8> {
+        let mut packet = vec![0; wire::sealed_len(frame.len())];
+        packet[wire::HEADROOM..][..frame.len()].copy_from_slice(frame);
+        wire::seal(&self.sealing, self.spi, sequence, vni, &mut packet, frame.len()).unwrap();
+        packet
+    }
+
+    /// The frame in a UDP payload, which must be authentic.
+    fn decrypt(&self, packet: &[u8]) -> Vec<u8> {
+        let mut packet = packet.to_vec();
+        let sequence = wire::parse(&packet).unwrap().sequence_low.into();
+        let opened = wire::open(&self.opening, sequence, &mut packet).unwrap();
+        packet[opened.frame].to_vec()
+    }
+
+    fn write_secret(&self, entry: &Entry, at: usize) {
+        entry.write(at + offset_of!(Secret, key), &self.keys.key);
+        entry.write(at + offset_of!(Secret, salt), &self.keys.salt);
+    }
+}
+
+fn pin(pins: &Path, name: &str) -> PathBuf {
+    pins.join(format!("v{}/maps/{name}", map::version(name)))
+}
+
+/// One entry of a map. A write replaces the whole entry, so no packet may pass meanwhile.
+struct Entry {
+    map: RawMap,
+    index: u32,
+}
+
+impl Entry {
+    fn open(pins: &Path, name: &str, index: u32) -> Self {
+        Self { map: RawMap::open(&pin(pins, name)).unwrap(), index }
+    }
+
+    fn bytes(&self) -> Vec<u8> {
+        self.map.get(&self.index.to_ne_bytes()).unwrap().unwrap()
+    }
+
+    fn word(&self, at: usize) -> u64 {
+        u64::from_ne_bytes(*self.bytes()[at..].first_chunk().unwrap())
+    }
+
+    fn write(&self, at: usize, bytes: &[u8]) {
+        let mut value = self.bytes();
+        value[at..][..bytes.len()].copy_from_slice(bytes);
+        self.map.put(&self.index.to_ne_bytes(), &value).unwrap();
+    }
+
+    fn is_erased(&self) -> bool {
+        self.bytes().iter().all(|byte| *byte == 0)
+    }
+}
+
+/// Where a [`Peer`] has the counter of its first SA.
+const SEQUENCE: usize = offset_of!(Peer, outbound) + offset_of!(Outbound, sequence);
+
+/// A node's entries for one peer.
+struct Keys {
+    peer: Entry,
+    inbound: Entry,
+    tx: Sa,
+    rx: Sa,
+}
+
+impl Keys {
+    /// Gives the node `own` a verified peer.
+    fn install(pins: &Path, own: u64, other: u64, at: SocketAddrV4) -> Self {
+        let (tx, rx) = (Sa::between(own, other), Sa::between(other, own));
+        let peer = Entry::open(pins, esp::PEERS, esp::peer_index(other, 0));
+        // The second place shows that the programs search.
+        let inbound = Entry::open(pins, esp::INBOUND, esp::inbound_index(rx.spi.get(), 1));
+        let outbound = offset_of!(Peer, outbound);
+        tx.write_secret(&peer, outbound + offset_of!(Outbound, secret));
+        peer.write(outbound + offset_of!(Outbound, id), &1u64.to_ne_bytes());
+        peer.write(outbound + offset_of!(Outbound, spi_be), &tx.spi.get().to_be_bytes());
+        peer.write(offset_of!(Peer, active), &1u32.to_ne_bytes());
+        peer.write(offset_of!(Peer, node), &other.to_ne_bytes());
+        rx.write_secret(&inbound, offset_of!(Inbound, secret));
+        inbound.write(offset_of!(Inbound, id), &2u64.to_ne_bytes());
+        inbound.write(offset_of!(Inbound, peer), &peer.index.to_ne_bytes());
+        inbound.write(offset_of!(Inbound, spi_be), &rx.spi.get().to_be_bytes());
+        let keys = Self { peer, inbound, tx, rx };
+        keys.set_destination(at);
+        keys.set_verified(true);
+        keys
+    }
+
+    fn set_destination(&self, at: SocketAddrV4) {
+        let destination = Destination {
+            address_be: at.ip().to_bits().to_be(),
+            port_be: at.port().to_be(),
+            local_port_be: PORT.to_be(),
+        };
+        self.peer.write(offset_of!(Peer, destination), &destination.encode().to_ne_bytes());
+    }
+
+    fn set_verified(&self, verified: bool) {
+        self.peer.write(offset_of!(Peer, verified), &u32::from(verified).to_ne_bytes());
+    }
+
+    fn window(&self) -> Vec<u8> {
+        self.inbound.bytes().split_off(offset_of!(Inbound, window))
+    }
+}
+
+/// The Internet checksum (RFC 1071). It is 0 for bytes that include a correct one.
+fn checksum(bytes: &[u8]) -> u16 {
+    let word = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0));
+    let sum: u32 = bytes.chunks(2).map(word).sum();
+    let sum = (sum & 0xffff) + (sum >> 16);
+    !((sum & 0xffff) + (sum >> 16)) as u16
+}
+
+/// Bytes that look random, and are the same in every run.
+fn noise(seed: usize, len: usize) -> Vec<u8> {
+    let mut state = seed as u64;
+    let next = |_| {
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 56) as u8
+    };
+    (0..len).map(next).collect()
+}

@@ -1,0 +1,217 @@
+//! Tests real traffic on the BPF path. Node 1 has an Ethernet uplink, and node 2 a TUN device.
+
+use std::{
+    net::{Ipv4Addr, SocketAddrV4, UdpSocket},
+    os::fd::{AsRawFd, OwnedFd},
+    path::Path,
+    time::Duration,
+};
+
+use mesh_dataplane::probe;
+use mesh_ebpf_abi::{Counter, esp};
+use mesh_types::trace::{Action, Filter, Kind, Transport};
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket,
+    sockopt::{RcvBufForce, UdpGsoSegment},
+};
+
+use super::{Keys, PORT, checksum};
+use crate::{
+    cluster::{Cluster, Mode, OVERLAY_VNI, ROUTER, Seal, VIP, vtep},
+    host::{eventually, inside, ip, ping, timeout},
+    net::{Connection, Forged, Server, ask_tcp, ask_udp, receive_within, send_marked_frame, udp},
+    node::node,
+    sealed::TAP,
+    uplink::Uplink,
+};
+
+/// Two nodes with keys for each other. The task `a` is on node 1, and the backend `b` on node 2.
+struct Pair {
+    keys: [Keys; 2],
+    _server: Server,
+    cluster: Cluster,
+}
+
+impl Pair {
+    fn new() -> Self {
+        let mode = |clsact| Mode { via_device: false, clsact, seal: Seal::Tap };
+        let uplinks = [Uplink::Ethernet, Uplink::Tun(1500)];
+        let mut cluster = Cluster::over("esp-real", &[mode(false), mode(true)], &uplinks);
+        cluster.add_task("a", 1, 1, false);
+        cluster.add_task("b", 2, 2, true);
+        cluster.settle();
+        let keys = [(1, 2), (2, 1)].map(|(own, other)| {
+            let pins = Path::new("/sys/fs/bpf").join(cluster.netns(&format!("n{own}")));
+            Keys::install(&pins, own, other, SocketAddrV4::new(vtep(other), PORT))
+        });
+        // The nodes' probes keep their neighbours resolved.
+        ping(&cluster.netns("n1"), &vtep(2).to_string());
+        Self { keys, _server: Server::start("b", &cluster.netns("b"), 80), cluster }
+    }
+
+    fn counted(&self, counter: Counter) -> [u64; 2] {
+        [1, 2].map(|number| self.cluster.counted(number, counter))
+    }
+}
+
+/// Captures the IP packets on all links of a namespace.
+struct Capture(OwnedFd);
+
+impl Capture {
+    fn start(netns: &str) -> Self {
+        let (kind, flags) = (SockType::Datagram, SockFlag::SOCK_NONBLOCK);
+        let open = || socket(AddressFamily::Packet, kind, flags, SockProtocol::EthAll).unwrap();
+        let socket = inside(netns, open);
+        setsockopt(&socket, RcvBufForce, &(8 << 20)).unwrap();
+        Self(socket)
+    }
+
+    /// Returns the ESP packets of a node since the last call.
+    fn esp_from(&self, source: Ipv4Addr) -> Vec<Vec<u8>> {
+        let (mut buffer, mut found) = (vec![0; 2048], Vec::new());
+        while let Ok(len) = recv(self.0.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+            let packet = &buffer[..len];
+            let is_udp = len > 28 && packet[0] == 0x45 && packet[9] == 17;
+            if is_udp && packet[12..16] == source.octets() && packet[22..24] == PORT.to_be_bytes() {
+                found.push(packet[28..].to_vec());
+            }
+        }
+        found
+    }
+}
+
+/// Whether a frame's TCP or UDP checksum is complete and right.
+fn has_valid_checksum(frame: &[u8]) -> bool {
+    let (header, segment) = frame[14..].split_at(20);
+    let length = (segment.len() as u16).to_be_bytes();
+    checksum(&[&header[12..], &[0, header[9]], &length, segment].concat()) == 0
+}
+
+#[test]
+fn tasks_talk_over_the_bpf_path() {
+    let mut pair = Pair::new();
+    checksum_offload(&pair);
+    super_frames_that_leave(&pair);
+    marked_probes(&pair);
+    traces(&mut pair);
+    super_frames_that_arrive(&pair);
+}
+
+/// A task leaves its checksums to the link. The programs must finish them before they encrypt, and
+/// must keep the kernel from writing them into the encrypted packet later. A veth verifies nothing,
+/// so the test opens the packets itself.
+fn checksum_offload(pair: &Pair) {
+    let Pair { cluster, keys, .. } = pair;
+    let (a, b) = (cluster.task("a"), cluster.task("b"));
+    let router = cluster.netns("router");
+    let links = [(cluster.netns("n1"), "up0"), (a.netns.clone(), "eth0")];
+    let offload = |(netns, link): &(String, &str), state: &str| {
+        ip(&format!("netns exec {netns} ethtool -K {link} tx {state}"));
+    };
+    for turned_off in [None, Some(&links[0]), Some(&links[1])] {
+        turned_off.into_iter().for_each(|link| offload(link, "off"));
+        let captures = [Capture::start(&router), Capture::start(&router)];
+        let before = pair.counted(Counter::BpfDecrypted);
+        assert_eq!(ask_udp(&a.netns, b.address, 80).client.ip(), a.address);
+        assert_eq!(ask_tcp(&a.netns, VIP, 80).client.ip(), a.address);
+        for (at, capture) in captures.iter().enumerate() {
+            let packets = capture.esp_from(vtep(at as u64 + 1));
+            let frames: Vec<_> = packets.iter().map(|packet| keys[at].tx.decrypt(packet)).collect();
+            for protocol in [6, 17] {
+                assert!(frames.iter().any(|frame| frame[23] == protocol), "{turned_off:?}");
+            }
+            for frame in frames {
+                assert!(has_valid_checksum(&frame), "{turned_off:?}: {frame:02x?}");
+            }
+            assert!(pair.counted(Counter::BpfDecrypted)[at] >= before[at] + 2, "{turned_off:?}");
+        }
+    }
+    links.iter().for_each(|link| offload(link, "on"));
+    assert_eq!(pair.counted(Counter::DropEspForged), [0, 0]);
+}
+
+/// A GSO frame goes to the packet process, and for a moment so does the rest of its flow.
+fn super_frames_that_leave(pair: &Pair) {
+    let Pair { cluster, .. } = pair;
+    let (a, b) = (cluster.task("a"), cluster.task("b"));
+    let sink = inside(&b.netns, || UdpSocket::bind((b.address, 9000)).unwrap());
+    let sender = udp(&a.netns, b.address, 9000);
+    setsockopt(&sender, UdpGsoSegment, &200).unwrap();
+    // Returns how many packets the programs encrypted of these sends.
+    let encrypted_of = |lengths: &[usize]| {
+        let before = pair.counted(Counter::BpfEncrypted)[0];
+        lengths.iter().for_each(|len| assert_eq!(sender.send(&[7; 600][..*len]).unwrap(), *len));
+        for _ in 0..lengths.iter().map(|len| len.div_ceil(200)).sum::<usize>() {
+            assert!(receive_within(&sink, timeout()).is_some());
+        }
+        pair.counted(Counter::BpfEncrypted)[0] - before
+    };
+    eventually("two single packets take the BPF path", || encrypted_of(&[10, 10]) == 2);
+    eventually("a GSO frame does not", || encrypted_of(&[600]) == 0);
+    eventually("the flow returns", || encrypted_of(&[10]) == 1);
+    // On a busy machine, the hold may end between the two sends.
+    eventually("a single packet stays behind a GSO frame", || encrypted_of(&[600, 10]) == 0);
+    Connection::open(&a.netns, b.address, 80).unwrap().exchange(200_000).unwrap();
+}
+
+/// A marked probe takes the BPF path to an unverified peer, and never the packet process.
+fn marked_probes(pair: &Pair) {
+    let Pair { cluster, keys, .. } = pair;
+    let (n1, capture) = (cluster.netns("n1"), Capture::start(&cluster.netns("router")));
+    let send = |nonce, mark| {
+        let request = probe::sealed_request(node(1), node(2), nonce, 0);
+        let before = pair.counted(Counter::ProbeReflected)[1];
+        inside(&n1, || send_marked_frame(TAP, &request, mark));
+        eventually("the peer answers", || pair.counted(Counter::ProbeReflected)[1] == before + 1);
+        capture.esp_from(vtep(1)).iter().any(|packet| keys[0].tx.decrypt(packet) == request)
+    };
+    assert!(!send(1, 0), "an ordinary probe goes to the packet process");
+    keys[0].set_verified(false);
+    assert!(send(2, esp::PROBE_MARK));
+    keys[0].set_verified(true);
+}
+
+fn traces(pair: &mut Pair) {
+    let cluster = &mut pair.cluster;
+    let any = "0.0.0.0:0".parse().unwrap();
+    let filter = Filter { transport: Transport::Echo, flows: [(any, any); 2], arp: None };
+    let mut tap = cluster.drive(1, |engine| {
+        let (traced, tap) = engine.load_traced()().unwrap();
+        engine.set_traced(Some(traced)).unwrap();
+        tap
+    });
+    assert_eq!(cluster.round(1).healed, 0);
+    tap.look(&filter, Duration::from_secs(600)).unwrap();
+    for verified in [true, false] {
+        pair.keys.iter().for_each(|keys| keys.set_verified(verified));
+        ping(&cluster.netns("a"), &cluster.task("b").address.to_string());
+        let (seen, _) = inside(&cluster.netns("n1"), || tap.take().unwrap());
+        let programs: Vec<_> = seen.iter().map(|seen| seen.program.as_str()).collect();
+        let [_, out, back] = &seen[..] else { panic!("{seen:#?}") };
+        assert_eq!(programs, ["from_task", "to_tap", "from_sealed"]);
+        assert_eq!(
+            (out.action, out.after, out.before.kind),
+            (Action::Pass, out.before, Kind::Echo)
+        );
+        assert_eq!(out.counted, [if verified { "bpf_encrypted" } else { "to_process" }]);
+        assert_eq!(back.counted.iter().any(|name| name == "bpf_decrypted"), verified, "{back:?}");
+    }
+}
+
+/// Packets that arrive as one buffer reach the packet process's socket unchanged. The router stands
+/// in for the peer, whose TUN device would segment them.
+fn super_frames_that_arrive(pair: &Pair) {
+    let Pair { cluster, keys: [keys, _], .. } = pair;
+    let process = inside(&cluster.netns("n1"), || UdpSocket::bind((vtep(1), PORT)).unwrap());
+    let peer = inside(&cluster.netns("router"), || UdpSocket::bind((ROUTER, PORT)).unwrap());
+    keys.set_destination(SocketAddrV4::new(ROUTER, PORT));
+    let frame = Forged::direct("merged").bytes().split_off(8);
+    let packets = [100_000, 100_001].map(|sequence| keys.rx.encrypt(sequence, OVERLAY_VNI, &frame));
+    setsockopt(&peer, UdpGsoSegment, &(packets[0].len() as i32)).unwrap();
+    let window = keys.window();
+    peer.send_to(&packets.concat(), (vtep(1), PORT)).unwrap();
+    for packet in packets {
+        assert_eq!(receive_within(&process, timeout()), Some(packet));
+    }
+    assert!(keys.window() == window);
+}

@@ -1,0 +1,188 @@
+//! Tests how the engine loads, attaches and removes the BPF path, and what becomes of its keys.
+
+use std::{
+    ffi::CString,
+    fs, io,
+    net::{Ipv4Addr, SocketAddrV4},
+    os::{
+        fd::{AsRawFd, FromRawFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
+    path::Path,
+};
+
+use mesh_dataplane::{SealedKind, SealedLink};
+use mesh_ebpf_abi::esp;
+use mesh_linux::{BpfPath, Engine, EngineConfig, RawMap};
+use mesh_types::net::Mtu;
+
+use super::{Entry, Keys, PORT, pin};
+use crate::{
+    host::{count, in_vm, ip, ping, sh},
+    node::Node,
+    sealed::{TAP, open_tap},
+};
+
+const PEER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 2), PORT);
+
+/// Flags of `BPF_MAP_CREATE`.
+const READ_ONLY_FOR_PROGRAMS: u32 = 1 << 7;
+const MMAPABLE: u32 = 1 << 10;
+
+/// Pins an array that has the layout of `ESP_PEERS`.
+#[allow(unsafe_code, reason = "aya creates no map with these flags")]
+fn pin_peers(path: &Path, flags: u32) {
+    const MAP_CREATE: i32 = 0;
+    const OBJ_PIN: i32 = 6;
+    const ARRAY: u32 = 2;
+    let bpf = |command: i32, attr: &[u32]| {
+        // SAFETY: the attribute has the stated length, and its only pointer outlives the call.
+        let done = unsafe { libc::syscall(libc::SYS_bpf, command, attr.as_ptr(), attr.len() * 4) };
+        assert!(done >= 0, "{}", io::Error::last_os_error());
+        done as i32
+    };
+    let value = size_of::<esp::Peer>() as u32;
+    let map = bpf(MAP_CREATE, &[ARRAY, 4, value, esp::PEERS_CAPACITY, flags]);
+    // SAFETY: the kernel has just opened this descriptor.
+    let map = unsafe { OwnedFd::from_raw_fd(map) };
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    let path = CString::new(path.as_os_str().as_bytes()).unwrap();
+    let address = path.as_ptr() as u64;
+    bpf(OBJ_PIN, &[address as u32, (address >> 32) as u32, map.as_raw_fd() as u32]);
+}
+
+fn tap_link() -> Option<SealedLink> {
+    let ifindex = nix::net::if_::if_nametoindex(TAP).unwrap();
+    let kind = SealedKind::Tap { ifindex, name: TAP.to_owned() };
+    Some(SealedLink { kind, mtu: Mtu::ETHERNET.inside_esp(false) })
+}
+
+fn start(net: &Node, encrypt_in_bpf: bool) -> Engine {
+    let mut engine = Engine::open(EngineConfig { encrypt_in_bpf, ..net.config() }).unwrap();
+    engine.set_records(net.records());
+    engine.set_sealed(tap_link());
+    engine
+}
+
+/// Runs a round, and returns the verbs of its operations that mention `what`.
+async fn changes(engine: &mut Engine, what: &str) -> Vec<String> {
+    let report = engine.round().await;
+    assert!(report.is_converged(), "{:#?}", report.failures);
+    let about = report.applied.iter().filter(|op| op.contains(what));
+    about.map(|op| op.split(' ').next().unwrap().to_owned()).collect()
+}
+
+/// Lists the pins of the BPF path, relative to the node's directory.
+fn pins_of_the_path(net: &Node) -> Vec<String> {
+    let found = sh(&format!("cd {} && ls -d v*/*/*", net.pins.display()));
+    let ours = found.lines().filter(|path| path.contains("ESP_") || path.contains("to-tap"));
+    ours.map(str::to_owned).collect()
+}
+
+fn has_filter() -> bool {
+    count(&format!("tc filter show dev {TAP} egress"), "to_tap") > 0
+}
+
+#[test]
+fn the_path_follows_the_setting_and_the_backend() {
+    follow_the_setting("esp-load", false);
+}
+
+#[test]
+fn the_path_follows_them_with_clsact() {
+    // The virtual machine with Linux 6.1 uses clsact in the other test.
+    if !in_vm() {
+        follow_the_setting("esp-cls", true);
+    }
+}
+
+fn follow_the_setting(name: &str, clsact: bool) {
+    let mut net = Node::new(name);
+    net.clsact = clsact;
+    net.inside(async |net| {
+        let _tap = open_tap();
+        // Keys in an earlier version of a map are neither copied nor kept.
+        let earlier = net.pins.join("v2/maps").join(esp::PEERS);
+        pin_peers(&earlier, MMAPABLE);
+        RawMap::open(&earlier).unwrap().put(&[0; 4], &[7; size_of::<esp::Peer>()]).unwrap();
+        let mut engine = start(net, true);
+        assert_eq!((engine.bpf_path(), engine.esp_maps().is_some()), (BpfPath::On, true));
+        assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
+        assert!(Entry::open(&net.pins, esp::PEERS, 0).is_erased());
+        // Releases 1 and 2 remove all but `v2`, so a downgrade leaves no keys.
+        let pins = pins_of_the_path(net);
+        assert!(pins.iter().all(|pin| pin.starts_with("v3/")), "{pins:?}");
+
+        let keys = Keys::install(&net.pins, 1, 2, PEER);
+        let written = (keys.peer.bytes(), keys.inbound.bytes());
+        fs::remove_dir_all(net.pins.join("v3")).unwrap();
+        if !engine.features().tcx {
+            sh(&format!("tc filter del dev {TAP} egress"));
+        }
+        let healed = engine.healed();
+        assert!(changes(&mut engine, "to_tap").await.contains(&"create".to_owned()));
+        assert!(engine.healed() >= healed + 3);
+        assert_eq!((pins_of_the_path(net), has_filter()), (pins, !engine.features().tcx));
+
+        drop(engine);
+        let mut engine = start(net, true);
+        assert_eq!(changes(&mut engine, "to_tap").await, ["change"]);
+        assert_eq!(engine.round().await.applied, [""; 0]);
+        // The packet process may still be at work while its TAP exists.
+        engine.set_sealed(None);
+        assert_eq!(changes(&mut engine, "to_tap").await, ["delete"]);
+        let peer = Entry::open(&net.pins, esp::PEERS, keys.peer.index);
+        assert!((peer.bytes(), keys.inbound.bytes()) == written, "the keys have changed");
+        engine.set_sealed(tap_link());
+        assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
+
+        ip(&format!("link del {TAP}"));
+        engine.set_sealed(Some(SealedLink { kind: SealedKind::Vxlan, mtu: Mtu::MIN }));
+        assert_eq!(changes(&mut engine, "keys").await, ["delete"]);
+        assert!(keys.peer.is_erased() && keys.inbound.is_erased());
+        assert_eq!(pins_of_the_path(net).len(), 2, "only the maps are pinned");
+
+        let _tap = open_tap();
+        engine.set_sealed(tap_link());
+        assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
+        drop(engine);
+        let mut engine = start(net, false);
+        assert_eq!((engine.bpf_path(), engine.esp_maps().is_some()), (BpfPath::Off, false));
+        assert_eq!(changes(&mut engine, "to_tap").await, ["delete"]);
+        assert_eq!((pins_of_the_path(net), has_filter()), (Vec::new(), false));
+        assert!(engine.teardown().await.is_converged());
+        net.assert_clean();
+    });
+}
+
+/// The verifier refuses the programs with the cipher, because they write to a read-only map.
+#[test]
+fn a_refused_path_leaves_a_working_node() {
+    Node::new("esp-refused").inside(async |net| {
+        let _tap = open_tap();
+        ip(&format!("link set {TAP} up"));
+        pin_peers(&pin(&net.pins, esp::PEERS), MMAPABLE | READ_ONLY_FOR_PROGRAMS);
+        let mut engine = start(net, true);
+        let BpfPath::Refused(why) = engine.bpf_path() else { panic!("the path is not refused") };
+        assert!(why.starts_with("program to_tap: write into map forbidden"), "{why}");
+        assert!(why.len() < 200 && !why.contains('\n'), "{why}");
+        assert!(engine.esp_maps().is_none());
+        assert_eq!(changes(&mut engine, "to_tap").await, [""; 0]);
+        assert_eq!(pins_of_the_path(net), [""; 0]);
+        let (a, b) = (net.task("a"), net.task("b"));
+        engine.attach(&a, &[net.eth0(1)]).await.unwrap();
+        engine.attach(&b, &[net.eth0(3)]).await.unwrap();
+        ping(&net.name("a"), "10.0.0.3");
+
+        // The next daemon tries again. Its teardown erases the keys, whoever has the maps open.
+        let leases = engine.leases().to_vec();
+        drop(engine);
+        let mut engine = start(net, true);
+        engine.restore(leases);
+        assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
+        let keys = Keys::install(&net.pins, 1, 2, PEER);
+        assert!(engine.teardown().await.is_converged());
+        assert!(keys.peer.is_erased() && keys.inbound.is_erased() && !has_filter());
+        net.assert_clean();
+    });
+}
