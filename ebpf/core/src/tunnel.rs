@@ -60,8 +60,14 @@ pub const fn outer(encap: &Encap) -> (Ipv4Header, UdpHeader, VxlanHeader) {
         len_be: udp_len.to_be(),
         checksum: 0,
     };
-    let vxlan = VxlanHeader { flags_be: FLAG_VNI.to_be(), vni_be: (encap.vni << 8).to_be() };
-    (ip, udp, vxlan)
+    (ip, udp, vxlan(encap.vni))
+}
+
+/// The VXLAN header of a network.
+#[inline(always)]
+#[must_use]
+pub const fn vxlan(vni: u32) -> VxlanHeader {
+    VxlanHeader { flags_be: FLAG_VNI.to_be(), vni_be: (vni << 8).to_be() }
 }
 
 /// The inner Ethernet header of an IPv4 packet.

@@ -3,9 +3,14 @@
 use core::mem::MaybeUninit;
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf};
+use mesh_ebpf_core::wire::{Ipv4Header, UdpHeader};
 
-use crate::packet::AF_INET;
+use crate::packet::{AF_INET, NextHop};
 
+/// A route forwards the packet, and its neighbour is known.
+const FOUND: i32 = 0;
+/// A route forwards the packet, and its neighbour is still to be resolved.
+const NO_NEIGHBOUR: i32 = 7;
 /// No route forwards the packet: it is for this host or a group, or there is no route at all.
 pub const NOT_FORWARDED: i32 = 4;
 /// The link that the packet is taken to come from does not forward, and nothing was looked up.
@@ -24,38 +29,78 @@ pub struct Route {
     pub mtu: u16,
 }
 
-/// `struct bpf_fib_lookup` of include/uapi/linux/bpf.h, in words, and where in it are the length,
-/// the link's index and the addresses.
-type Parameters = [u32; 16];
-const LENGTH: usize = 1;
-const LINK: usize = 2;
-const SRC: usize = 4;
-const DST: usize = 8;
+/// `struct bpf_fib_lookup` of include/uapi/linux/bpf.h.
+#[repr(C)]
+struct Parameters {
+    family: u8,
+    protocol: u8,
+    sport_be: u16,
+    dport_be: u16,
+    /// The helper puts the MTU here.
+    len: u16,
+    link: u32,
+    tos: u32,
+    src: [u32; 4],
+    /// The helper puts the next hop here, and its family into `family`.
+    dst: [u32; 4],
+    link_layer: [u32; 4],
+}
+const _: () = assert!(size_of::<Parameters>() == 64);
+
+impl Parameters {
+    /// Describes a packet as if it came in by the link `from`.
+    #[inline(always)]
+    fn new(room: &mut MaybeUninit<Self>, from: u32, src: u32, dst: u32, len: u16) -> &mut Self {
+        let words = room.as_mut_ptr().cast::<u32>();
+        // SAFETY: all words are written, and any value is valid. Volatile, or LLVM would make a
+        // call to `memset` of the zeros.
+        let this = unsafe {
+            for word in 0..size_of::<Self>() / 4 {
+                words.add(word).write_volatile(0);
+            }
+            room.assume_init_mut()
+        };
+        (this.family, this.len, this.link) = (AF_INET as u8, len, from);
+        (this.src[0], this.dst[0]) = (src, dst);
+        this
+    }
+
+    /// Returns `BPF_FIB_LKUP_RET_*`.
+    #[inline(always)]
+    fn ask(&mut self, skb: *mut __sk_buff) -> i32 {
+        let (at, size) = ((&raw mut *self).cast(), size_of::<Self>() as i32);
+        // SAFETY: the parameters live across the call, and their size is given.
+        unsafe { bpf::bpf_fib_lookup(skb.cast(), at, size, 0) as i32 }
+    }
+}
 
 /// Looks up a packet as if it came in by the link `from`. A `len` of 0 fits every route. Call it
 /// from a function of its own, for the stack.
 #[inline(always)]
 pub fn lookup(skb: *mut __sk_buff, from: u32, src: u32, dst: u32, len: u16) -> Route {
-    let mut parameters = MaybeUninit::<Parameters>::uninit();
-    let at: *mut u32 = parameters.as_mut_ptr().cast();
-    // SAFETY: all 16 words of the parameters are written before the helper reads them. Volatile, or
-    // LLVM would make a call to `memset` of the zeros.
-    unsafe {
-        for word in 0..size_of::<Parameters>() / 4 {
-            at.add(word).write_volatile(0);
-        }
-        // The second half of its word. The helper puts the MTU there.
-        let length = at.add(LENGTH).cast::<u16>().add(1);
-        at.write_volatile(AF_INET);
-        length.write_volatile(len);
-        at.add(LINK).write_volatile(from);
-        at.add(SRC).write_volatile(src);
-        at.add(DST).write_volatile(dst);
-        let result = bpf::bpf_fib_lookup(skb.cast(), at.cast(), size_of::<Parameters>() as i32, 0);
-        Route {
-            result: result as i32,
-            link: at.add(LINK).read_volatile(),
-            mtu: length.read_volatile(),
-        }
+    let mut room = MaybeUninit::uninit();
+    let parameters = Parameters::new(&mut room, from, src, dst, len);
+    let result = parameters.ask(skb);
+    Route { result, link: parameters.link, mtu: parameters.len }
+}
+
+/// Looks up a datagram likewise, and fills in `hop`. Returns the link that it leaves by, or 0 if no
+/// route forwards a packet of its size.
+#[inline(always)]
+pub fn next_hop(
+    skb: *mut __sk_buff,
+    from: u32,
+    ip: &Ipv4Header,
+    udp: &UdpHeader,
+    hop: &mut NextHop,
+) -> u32 {
+    let mut room = MaybeUninit::uninit();
+    let found = Parameters::new(&mut room, from, ip.src, ip.dst, u16::from_be(ip.total_len_be));
+    (found.protocol, found.sport_be, found.dport_be) = (ip.protocol, udp.sport_be, udp.dport_be);
+    if !matches!(found.ask(skb), FOUND | NO_NEIGHBOUR) {
+        return 0;
     }
+    let [addr, rest_low, rest_high, last] = found.dst;
+    *hop = NextHop { family: found.family.into(), addr, rest_low, rest_high, last };
+    found.link
 }

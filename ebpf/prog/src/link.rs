@@ -16,7 +16,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    errors, flows, host, local,
+    errors, esp, flows, host, local,
     maps::{LOCAL_ADDRS, VTEPS, config, get},
     mesh,
     packet::{
@@ -142,12 +142,11 @@ fn from_client<const AT: usize>(
     let closed = AT == BARE
         && config.flags & CONFIG_UPLINK_CLOSED != 0
         && ifindex(ctx) == config.uplink_ifindex;
-    if options || later || closed {
+    if options || later {
         return Ok(PASS);
     }
-    let Some(published) = mesh::port(outer.ip.protocol, outer.udp.dport_be) else {
-        return Ok(PASS);
-    };
+    let published = if closed { None } else { mesh::port(outer.ip.protocol, outer.udp.dport_be) };
+    let Some(published) = published else { return esp::receive::or_pass(config, outer) };
     if datagram && outer.udp.sport_be == config.vxlan_port_be && is_stranger(outer.ip.src) == 0 {
         // A node's answer to a probe, which the daemon may have sent from any port.
         return Ok(PASS);

@@ -5,12 +5,13 @@
 
 #![no_std]
 #![no_main]
-#![feature(core_intrinsics)]
-#![allow(internal_features, reason = "atomic addition; the compiler is pinned")]
+#![feature(asm_experimental_arch, core_intrinsics)]
+#![allow(internal_features, reason = "atomic operations; the compiler is pinned")]
 
 mod balance;
 mod bind;
 mod errors;
+mod esp;
 mod fib;
 mod fixed_mac;
 mod flows;
@@ -44,21 +45,23 @@ use mesh_ebpf_abi::Counter;
 
 use crate::{
     maps::{PACKETS, config, count},
-    packet::{BARE, L3, ROUTE, TUNNEL, Verdict, Way, Work, encapsulate},
+    packet::{BARE, DECRYPT, L3, ROUTE, TUNNEL, Verdict, Way, Work, encapsulate},
     trace::traced,
 };
 
 /// Decides in a call of its own, goes the way that was decided, and counts the drop if it is one.
 /// The steps follow each other, so their frames do not add up on the stack.
+///
+/// A program that may meet ESP gives the offset of its packets' IP header as `esp_at`.
 macro_rules! finish {
-    ($ctx:expr, $decide:path) => {{
+    ($ctx:expr, $decide:path $(, esp_at = $at:expr)?) => {{
         #[inline(never)]
         fn decide(skb: *mut __sk_buff, work: &mut Work) -> i32 {
             encode($decide(&TcContext::new(skb), &mut work.ip, &mut work.way))
         }
         host::unmark(&$ctx);
         let skb = $ctx.skb.skb;
-        act(match scratch::claim(&PACKETS) {
+        let code = match scratch::claim(&PACKETS) {
             Some(mut work) => {
                 let mut code = decide(skb, &mut work);
                 if code == ROUTE {
@@ -67,7 +70,12 @@ macro_rules! finish {
                 if code == TUNNEL { leave(skb, &work.way) } else { code }
             }
             None => encode(Err(Counter::DropHelper)),
-        })
+        };
+        $(let code = match code {
+            DECRYPT if esp::is_enabled() => esp::receive::run(skb, $at),
+            code => code,
+        };)?
+        act(code)
     }};
 }
 
@@ -113,7 +121,7 @@ pub fn from_task(ctx: TcContext) -> i32 {
 /// Ingress of the underlay link.
 #[classifier]
 pub fn from_uplink(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_UPLINK, finish!(ctx, link::from_link::<L3>))
+    traced!(ctx, AT_FROM_UPLINK, finish!(ctx, link::from_link::<L3>, esp_at = L3))
 }
 
 /// Ingress of the VXLAN device.
@@ -134,6 +142,18 @@ pub fn to_sealed(ctx: TcContext) -> i32 {
     traced!(ctx, AT_TO_SEALED, act(encode(tunnel::to_sealed(&ctx))))
 }
 
+/// Egress of the sealed link, where it is a TAP.
+#[classifier]
+pub fn to_tap(ctx: TcContext) -> i32 {
+    traced!(ctx, AT_TO_TAP, act(encode(esp::send::to_tap(&ctx))))
+}
+
+/// Never attached: runs the cipher on a test vector.
+#[classifier]
+pub fn cipher_test(ctx: TcContext) -> i32 {
+    esp::cipher_test::run(ctx.skb.skb) as i32
+}
+
 /// Egress of the underlay link.
 #[classifier]
 pub fn to_uplink(ctx: TcContext) -> i32 {
@@ -143,7 +163,7 @@ pub fn to_uplink(ctx: TcContext) -> i32 {
 /// Ingress of a link without Ethernet headers.
 #[classifier]
 pub fn from_bare(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_BARE, finish!(ctx, link::from_link::<BARE>))
+    traced!(ctx, AT_FROM_BARE, finish!(ctx, link::from_link::<BARE>, esp_at = BARE))
 }
 
 /// Egress of a link without Ethernet headers.

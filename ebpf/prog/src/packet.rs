@@ -47,6 +47,8 @@ pub const TUNNEL: i32 = 0x100;
 /// Out of the cluster by the host's routes, to the destination in [`Work::ip`]. That too is done
 /// once, at the end of a program.
 pub const ROUTE: i32 = 0x101;
+/// The packet may be ESP for the [BPF path](crate::esp), which is the last step of a program.
+pub const DECRYPT: i32 = 0x102;
 /// The place of IP on a link without Ethernet headers.
 pub const BARE: usize = 0;
 /// Length of the Ethernet header, and so the place of IP.
@@ -504,7 +506,7 @@ fn unreachable(ctx: &TcContext, code: u32, mtu: u32) -> u32 {
 }
 
 /// More bytes than lie before a transport header, in whole words.
-const PAST_CHECKSUM: u32 = 36;
+pub const PAST_CHECKSUM: u32 = 36;
 
 #[inline(always)]
 fn write_unreachable(ctx: &TcContext, code: u8, mtu: u16) -> Option<()> {
@@ -621,12 +623,12 @@ fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u3
 
 /// `struct bpf_redir_neigh` of include/uapi/linux/bpf.h.
 #[repr(C)]
-struct NextHop {
-    family: u32,
-    addr: u32,
-    rest_low: u32,
-    rest_high: u32,
-    last: u32,
+pub struct NextHop {
+    pub family: u32,
+    pub addr: u32,
+    pub rest_low: u32,
+    pub rest_high: u32,
+    pub last: u32,
 }
 
 /// `struct bpf_tunnel_key` of include/uapi/linux/bpf.h, with the source address that 6.0 added.

@@ -16,7 +16,7 @@ use aya_ebpf::{
 };
 use mesh_ebpf_abi::{
     Counter,
-    trace::{AT_FROM_BARE, AT_TO_BARE, Event, Filter, Headers},
+    trace::{AT_FROM_BARE, AT_FROM_SEALED, AT_TO_BARE, Event, Filter, Headers},
 };
 use mesh_ebpf_core::trace::{self, Frame};
 
@@ -74,6 +74,24 @@ pub fn before(skb: *mut __sk_buff, place: u32) {
     // SAFETY: the context is valid for the program's run.
     (event.ifindex, event.frame) = unsafe { ((*skb).ifindex, (*skb).len) };
     count(event, 0);
+    // SAFETY: as above.
+    if place == AT_FROM_SEALED && unsafe { (*skb).tc_index } == DECRYPTED {
+        let counted = &mut event.counted[Counter::BpfDecrypted as usize];
+        *counted = counted.wrapping_sub(1);
+    }
+}
+
+/// `tc_index` of a frame that a traced program has decrypted.
+const DECRYPTED: u32 = 0x6d64;
+
+/// Makes the frame's event at `from_sealed` show [`Counter::BpfDecrypted`]. The program that
+/// decrypted it reports nothing, because no filter matches an encrypted packet.
+#[inline(always)]
+pub fn mark_decrypted(skb: *mut __sk_buff) {
+    if TRACING.load() != 0 {
+        // SAFETY: the context is valid for the program's run.
+        unsafe { (*skb).tc_index = DECRYPTED };
+    }
 }
 
 /// Reports the packet that [`before`] noted.

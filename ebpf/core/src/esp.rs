@@ -1,0 +1,251 @@
+//! ESP on the BPF path: its headers, where a frame goes, and what a peer may send.
+//!
+//! The packet process makes the same decisions, in `mesh_esp::wire` and in `frame.rs` of
+//! `mesh-vtep`. A change there needs one here.
+//!
+//! ```text
+//! | IPv4 | UDP | SPI | seq | IV | UDP | VXLAN | frame | 1, 2, … | pad len | 17 | tag |
+//!                               └─────────────────── text ────────────────────┘
+//! ```
+
+use mesh_ebpf_abi::{
+    Config, Counter, EP_SEALED, Endpoint, SEALED_PORT,
+    esp::{Destination, FRAME_MAX},
+};
+
+use crate::{
+    checksum,
+    mac::{self, Mac},
+    probe, tunnel,
+    wire::{EthHeader, IPV4_DF, Ipv4Header, PROTOCOL_UDP, UdpHeader, VxlanHeader},
+};
+
+/// The bytes from the outer IP header to the text: IPv4, UDP, SPI, sequence number and IV.
+pub const HEADERS: usize = Ipv4Header::LEN + UdpHeader::LEN + 16;
+/// The bytes of the text before the frame.
+pub const TUNNEL: usize = UdpHeader::LEN + VxlanHeader::LEN;
+/// The length of the tag.
+pub const TAG: usize = 16;
+/// The length of the fields "pad length" and "next header".
+const TRAILER: usize = 2;
+/// The most padding that a node sends.
+const PADDING_MAX: usize = 3;
+/// Linux's default, which the packet process's sockets have too.
+const TTL: u8 = 64;
+
+/// The length of the text that carries a frame.
+#[inline(always)]
+#[must_use]
+pub const fn text_len(frame_len: usize) -> usize {
+    frame_len.wrapping_add(TUNNEL + TRAILER + PADDING_MAX) & !PADDING_MAX
+}
+
+/// The length of the IP packet that carries a text.
+#[inline(always)]
+#[must_use]
+pub const fn packet_len(text_len: usize) -> usize {
+    text_len.wrapping_add(HEADERS + TAG)
+}
+
+/// The outer headers. As from the packet process, DF is set and the TOS is 0. The UDP checksum is 0
+/// (RFC 3948 section 2.1).
+#[inline(always)]
+#[must_use]
+pub const fn outer(src: u32, to: Destination, text_len: usize) -> (Ipv4Header, UdpHeader) {
+    let len = packet_len(text_len) as u16;
+    let mut ip = Ipv4Header {
+        version_ihl: 0x45,
+        tos: 0,
+        total_len_be: len.to_be(),
+        id_be: 0,
+        frag_be: IPV4_DF.to_be(),
+        ttl: TTL,
+        protocol: PROTOCOL_UDP,
+        checksum: 0,
+        src,
+        dst: to.address_be,
+    };
+    ip.checksum = checksum::ipv4(&ip);
+    let len_be = len.wrapping_sub(Ipv4Header::LEN as u16).to_be();
+    (ip, UdpHeader { sport_be: to.local_port_be, dport_be: to.port_be, len_be, checksum: 0 })
+}
+
+/// The length of a received packet's text, if the programs can decrypt it: the packet comes from
+/// where the peer is known to be, its headers are sound, and its frame is not too long. `present`
+/// is the number of bytes from the IP header on, with any padding of the link.
+///
+/// The UDP checksum is not checked, because the tag covers all that matters of the payload.
+#[inline(always)]
+#[must_use]
+pub const fn received(
+    ip: &Ipv4Header,
+    udp: &UdpHeader,
+    present: usize,
+    peer: Destination,
+) -> Option<usize> {
+    let len = u16::from_be(ip.total_len_be) as usize;
+    let text = len.wrapping_sub(HEADERS + TAG);
+    let sound = text >= text_len(EthHeader::LEN)
+        && text <= text_len(FRAME_MAX)
+        && text & PADDING_MAX == 0
+        && len <= present
+        && u16::from_be(udp.len_be) as usize == len.wrapping_sub(Ipv4Header::LEN)
+        && !ip.has_options()
+        && !ip.is_fragment()
+        && ip.checksum == checksum::ipv4(ip);
+    let known = peer.address_be != 0 && ip.src == peer.address_be && udp.sport_be == peer.port_be;
+    if sound && known { Some(text) } else { None }
+}
+
+/// The headers at the start of the text.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tunnel {
+    /// From port 4790 to port 4790, without a checksum.
+    pub udp: UdpHeader,
+    /// Names the frame's network.
+    pub vxlan: VxlanHeader,
+}
+
+impl Tunnel {
+    /// The headers for a frame.
+    #[inline(always)]
+    #[must_use]
+    pub const fn new(vni: u32, frame_len: usize) -> Self {
+        let port = SEALED_PORT.to_be();
+        let len_be = (frame_len.wrapping_add(TUNNEL) as u16).to_be();
+        let udp = UdpHeader { sport_be: port, dport_be: port, len_be, checksum: 0 };
+        Self { udp, vxlan: tunnel::vxlan(vni) }
+    }
+}
+
+/// The bytes that follow a frame in its text, as a little-endian word that is filled with zeros.
+#[inline(always)]
+#[must_use]
+pub const fn trailer(frame_len: usize) -> u64 {
+    let padding = padding(frame_len);
+    let bits = (padding as u32).wrapping_mul(8);
+    let fields = padding as u64 | (PROTOCOL_UDP as u64) << 8;
+    0x03_0201 & !u64::MAX.wrapping_shl(bits) | fields.wrapping_shl(bits)
+}
+
+#[inline(always)]
+const fn padding(frame_len: usize) -> usize {
+    TRAILER.wrapping_sub(frame_len) & PADDING_MAX
+}
+
+/// What an authentic text holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Content {
+    /// An Ethernet frame, which starts [`TUNNEL`] bytes into the text.
+    Frame {
+        /// Its network.
+        vni: u32,
+        /// Its length.
+        len: usize,
+    },
+    /// More padding than any node sends. RFC 4303 allows it, and the packet process checks it.
+    Padded,
+    /// Nothing valid.
+    Invalid,
+}
+
+/// Parses a text whose length [`received`] gave. `last` is its last eight bytes, as a little-endian
+/// word.
+#[inline(always)]
+#[must_use]
+pub const fn content(head: &Tunnel, last: u64, text_len: usize) -> Content {
+    let len = (u16::from_be(head.udp.len_be) as usize).wrapping_sub(TUNNEL);
+    let padding = (last >> 48) as u8 as usize;
+    let Some(vni) = tunnel::vni(&head.vxlan) else { return Content::Invalid };
+    if head.udp.dport_be != SEALED_PORT.to_be()
+        || len < EthHeader::LEN
+        || len > FRAME_MAX
+        || len.wrapping_add(padding).wrapping_add(TUNNEL + TRAILER) != text_len
+    {
+        Content::Invalid
+    } else if padding > PADDING_MAX {
+        Content::Padded
+    } else if last.wrapping_shr(48_u32.wrapping_sub((padding as u32) << 3)) == trailer(len) {
+        Content::Frame { vni, len }
+    } else {
+        Content::Invalid
+    }
+}
+
+/// Returns an endpoint's network and node, if the network is encrypted.
+#[inline(always)]
+fn place(endpoint: Option<&Endpoint>) -> Option<(u32, u64)> {
+    endpoint.filter(|it| it.flags & EP_SEALED != 0).map(|it| (it.vni, it.node))
+}
+
+#[inline(always)]
+const fn is_probe(eth: &EthHeader) -> bool {
+    eth.ethertype_be == probe::ETHERTYPE.to_be()
+}
+
+/// Returns the VNI of an outgoing frame and the node that it goes to. `endpoint` looks up an id.
+#[inline(always)]
+pub fn route<'a>(
+    config: &Config,
+    eth: &EthHeader,
+    endpoint: impl Fn(u64) -> Option<&'a Endpoint>,
+) -> Option<(u32, u64)> {
+    let dst = Mac::from_words(eth.dst);
+    let (vni, node) = match dst.kind() {
+        mac::ENDPOINT | mac::MESH_FORWARD => place(endpoint(dst.id()))?,
+        mac::MESH_RETURN if is_probe(eth) => (probe::VNI, dst.id()),
+        mac::MESH_RETURN if config.sealed_ingress_vni != 0 => (config.sealed_ingress_vni, dst.id()),
+        _ => return None,
+    };
+    // An unused entry of the peers' map has the number 0.
+    if node == 0 || node == config.node { None } else { Some((vni, node)) }
+}
+
+/// Checks that the node `sender` may send a decrypted frame. A peer may send:
+/// - a frame from one of its endpoints to a local endpoint on the same network;
+/// - a routing mesh frame on the ingress network;
+/// - a probe in its own name.
+///
+/// A forward frame that does not come from its ingress node is marked as relayed.
+#[inline(always)]
+pub fn admit<'a>(
+    config: &Config,
+    sender: u64,
+    vni: u32,
+    eth: &mut EthHeader,
+    endpoint: impl Fn(u64) -> Option<&'a Endpoint>,
+) -> Result<(), Counter> {
+    let (dst, src) = (Mac::from_words(eth.dst), Mac::from_words(eth.src));
+    let ingress = vni != 0 && vni == config.sealed_ingress_vni;
+    let peers = |holds| if holds { Ok(()) } else { Err(Counter::DropEspNotPeers) };
+    let here = |holds| if holds { Ok(()) } else { Err(Counter::DropEspNotHere) };
+    match dst.kind() {
+        mac::ENDPOINT => {
+            peers(src.kind() == mac::ENDPOINT && place(endpoint(src.id())) == Some((vni, sender)))?;
+            here(place(endpoint(dst.id())) == Some((vni, config.node)))
+        }
+        mac::MESH_FORWARD => {
+            peers(ingress && src.kind() == mac::MESH_RETURN)?;
+            if src.id() != sender {
+                eth.dst = Mac::new(mac::MESH_RELAYED, dst.id()).words();
+            }
+            Ok(())
+        }
+        mac::MESH_RETURN if is_probe(eth) => {
+            peers(vni == probe::VNI && src == Mac::new(mac::MESH_RETURN, sender))?;
+            here(dst.id() == config.node)
+        }
+        mac::MESH_RETURN => {
+            peers(ingress && src.kind() == mac::MESH_FORWARD)?;
+            // The backend may be newer than our records. If it is known, it must be on the sender.
+            peers(place(endpoint(src.id())).is_none_or(|place| place == (vni, sender)))?;
+            here(dst.id() == config.node)
+        }
+        _ => here(false),
+    }
+}
+
+#[cfg(test)]
+#[path = "esp_tests.rs"]
+mod tests;

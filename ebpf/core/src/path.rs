@@ -1,0 +1,209 @@
+//! Chooses between the BPF path and the packet process for each packet of an encrypted network.
+//!
+//! The BPF path is quicker for a single packet, and the process is cheaper for many. A packet on
+//! the BPF path would overtake those that wait in the process, so a flow that uses the process is
+//! *held* there for a bounded time.
+//!
+//! CPUs share this state without a lock. A lost update can only misjudge a packet's path.
+
+use mesh_ebpf_abi::esp::FRAME_MAX;
+
+use crate::wire::{Ipv4Header, TCP_FIN, TCP_RST, TCP_SYN, TcpHeader};
+
+/// The number of [`Bucket`]s. Flows whose hashes collide share one, so a bulk flow takes about one
+/// in a thousand other flows to the process. That costs them time, but never their order.
+pub const BUCKETS: u32 = 1024;
+
+/// How long a bulk frame holds its flow. The processes at both ends need about 100 µs for the
+/// largest frame, so this covers a queue of some twenty frames, or a thread that wakes late.
+pub const BULK_HOLD_NS: u64 = 2_000_000;
+/// How long a small packet that joins a hold extends it. This keeps a burst together. It is less
+/// than a round trip through the processes, so a flow of requests and responses leaves the hold.
+pub const SMALL_HOLD_NS: u64 = 50_000;
+/// A packet is dense if it comes this soon after its predecessor was encrypted. A sender's loop is
+/// quicker than this, and a round trip between hosts is slower.
+pub const DENSE_GAP_NS: u64 = 20_000;
+/// This many dense packets in a row make a stream, for which the process's batches are cheaper.
+/// TCP's initial window of ten segments stays below it.
+pub const DENSE_RUN: u32 = 16;
+/// Each packet of a stream lengthens the hold by this much, up to [`BULK_HOLD_NS`], because a
+/// longer stream may have left a longer queue in the process.
+pub const STREAM_HOLD_NS: u64 = 3_000;
+/// What the cipher costs for each byte. The estimate saves a second reading of the clock.
+pub const CIPHER_NS_PER_BYTE: u64 = 5;
+
+/// Who encrypts or decrypts a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Path {
+    /// The programs.
+    Bpf,
+    /// The packet process.
+    Process,
+}
+
+/// Whether only the process can take a frame: it is a GSO frame, or too long for the programs.
+#[inline(always)]
+#[must_use]
+pub const fn is_bulk(frame_len: u32, gso_size: u32) -> bool {
+    gso_size != 0 || frame_len as usize > FRAME_MAX
+}
+
+/// Whether a segment only acknowledges. It takes no sequence number, so it may overtake its flow's
+/// data, and it takes the BPF path without a look at the clock or at its [`Bucket`].
+#[inline(always)]
+#[must_use]
+pub const fn is_pure_ack(ip: &Ipv4Header, tcp: &TcpHeader) -> bool {
+    let headers = ip.header_len().wrapping_add(((tcp.data_offset >> 4) as u16).wrapping_mul(4));
+    tcp.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 && u16::from_be(ip.total_len_be) == headers
+}
+
+/// The end of a hold after a packet at `now` that needs one of `hold` nanoseconds.
+#[inline(always)]
+#[must_use]
+pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
+    let until = now.wrapping_add(hold);
+    if until > held_until { until } else { held_until }
+}
+
+/// What a sender remembers of the flows with one hash. Times are those of `CLOCK_MONOTONIC`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Bucket {
+    /// Until then the flow's packets go to the process.
+    held_until_ns: u64,
+    /// A packet before this time is dense.
+    dense_until_ns: u64,
+    /// The number of dense packets in a row.
+    run: u32,
+    /// The acknowledgement number of the last packet.
+    ack: u32,
+}
+
+impl Bucket {
+    /// Records a frame for which [`is_bulk`] is true.
+    #[inline(always)]
+    pub const fn bulk(&mut self, now: u64) {
+        self.held_until_ns = now.wrapping_add(BULK_HOLD_NS);
+    }
+
+    /// Chooses the path of any other frame, except a pure ACK. `ack` is TCP's acknowledgement
+    /// number, or 0. A segment that acknowledges new data is part of an exchange and not of a
+    /// stream, however short the round trip is.
+    #[inline(always)]
+    pub const fn small(&mut self, now: u64, frame_len: u32, ack: u32) -> Path {
+        let dense = now < self.dense_until_ns && ack == self.ack;
+        let run = if dense { self.run.saturating_add(1) } else { 0 };
+        let cipher = (frame_len as u64).wrapping_mul(CIPHER_NS_PER_BYTE);
+        self.dense_until_ns = now.wrapping_add(cipher).wrapping_add(DENSE_GAP_NS);
+        (self.run, self.ack) = (run, ack);
+        let hold = if run >= DENSE_RUN {
+            let queued = (run.wrapping_sub(DENSE_RUN) as u64).wrapping_mul(STREAM_HOLD_NS);
+            let hold = SMALL_HOLD_NS.wrapping_add(queued);
+            if hold < BULK_HOLD_NS { hold } else { BULK_HOLD_NS }
+        } else if now < self.held_until_ns {
+            SMALL_HOLD_NS
+        } else {
+            return Path::Bpf;
+        };
+        self.held_until_ns = extended(self.held_until_ns, now, hold);
+        Path::Process
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::vec::Vec;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::wire::TCP_ACK;
+
+    const US: u64 = 1_000;
+    const START: u64 = 1_000_000 * US;
+
+    /// The paths of `count` packets of 100 bytes, the first at `from` and the others `gap` apart.
+    fn paths(bucket: &mut Bucket, from: u64, gap: u64, count: u64) -> Vec<Path> {
+        (0..count).map(|nth| bucket.small(from + nth * gap, 100, 0)).collect()
+    }
+
+    fn in_bpf(paths: &[Path]) -> usize {
+        paths.iter().filter(|path| **path == Path::Bpf).count()
+    }
+
+    #[test]
+    fn requests_return_to_the_bpf_path_after_a_bulk_frame() {
+        let mut bucket = Bucket::default();
+        bucket.bulk(START);
+        let paths = paths(&mut bucket, START + 80 * US, 80 * US, 100);
+        assert_eq!((in_bpf(&paths[..24]), in_bpf(&paths[24..])), (0, 76));
+    }
+
+    #[test]
+    fn a_burst_across_the_end_of_a_hold_stays_in_order() {
+        let mut bucket = Bucket::default();
+        bucket.bulk(START);
+        assert_eq!(in_bpf(&paths(&mut bucket, START + BULK_HOLD_NS - US, 30 * US, 10)), 0);
+    }
+
+    #[test]
+    fn a_flood_goes_to_the_process_and_stays_there_across_a_pause() {
+        let mut bucket = Bucket::default();
+        let flood = paths(&mut bucket, START, 5 * US, 1000);
+        assert_eq!((in_bpf(&flood[..16]), in_bpf(&flood[16..])), (16, 0));
+        assert_eq!(in_bpf(&paths(&mut bucket, START + 6000 * US, 5 * US, 100)), 0);
+        assert_eq!(bucket.small(START + 6500 * US + BULK_HOLD_NS, 100, 0), Path::Bpf);
+    }
+
+    #[test]
+    fn the_time_of_the_cipher_does_not_count_as_a_gap() {
+        let mut bucket = Bucket::default();
+        let last = (0..20).map(|nth| bucket.small(START + nth * 25 * US, 1400, 0)).last();
+        assert_eq!(last, Some(Path::Process));
+    }
+
+    #[test]
+    fn an_exchange_is_no_stream_however_quick() {
+        let mut bucket = Bucket::default();
+        for nth in 0..100 {
+            assert_eq!(bucket.small(START + u64::from(nth) * 5 * US, 100, nth), Path::Bpf);
+        }
+    }
+
+    #[test]
+    fn only_an_empty_segment_without_syn_fin_or_rst_is_a_pure_ack() {
+        let pure = |len: u16, flags| {
+            let ip =
+                Ipv4Header { version_ihl: 0x45, total_len_be: len.to_be(), ..Default::default() };
+            is_pure_ack(&ip, &TcpHeader { data_offset: 8 << 4, flags, ..Default::default() })
+        };
+        assert!(pure(52, TCP_ACK) && !pure(53, TCP_ACK));
+        assert!([TCP_SYN, TCP_FIN, TCP_RST].iter().all(|flag| !pure(52, TCP_ACK | flag)));
+    }
+
+    proptest! {
+        /// No packet takes the BPF path soon after one that went to the process, and every flow
+        /// that pauses comes back.
+        #[test]
+        fn holds_keep_the_order_and_end(
+            packets in proptest::collection::vec(
+                (prop_oneof![20 => 0..25 * US, 1 => 0..3000 * US], 0..100_u8, 60..1514_u32),
+                1..300,
+            ),
+        ) {
+            let (mut bucket, mut now, mut busy_until) = (Bucket::default(), START, 0);
+            for (gap, kind, len) in packets {
+                now += gap;
+                if kind == 0 {
+                    bucket.bulk(now);
+                    busy_until = now + BULK_HOLD_NS;
+                } else if bucket.small(now, len, u32::from(kind == 1)) == Path::Process {
+                    prop_assert!(gap < BULK_HOLD_NS);
+                    busy_until = busy_until.max(now + SMALL_HOLD_NS);
+                } else {
+                    prop_assert!(now >= busy_until);
+                }
+            }
+        }
+    }
+}

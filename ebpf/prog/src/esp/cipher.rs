@@ -1,0 +1,269 @@
+//! ChaCha20-Poly1305 (RFC 8439 section 2.8), put together from the crates `chacha20` and
+//! `poly1305`. The crate that combines them needs more stack than BPF has.
+//!
+//! No jump and no address in the functions named `aead_*` may depend on a key or on the text.
+//! `ebpf/README.md` lists their jumps, and a test holds the object to that list.
+
+use core::{arch::asm, mem::MaybeUninit};
+
+use chacha20::{ChaChaCore, KeyIvInit, R20, cipher::StreamCipherCore, variants::Ietf};
+use mesh_ebpf_abi::esp::cipher_test::TEXT_MAX;
+use poly1305::{
+    Poly1305,
+    universal_hash::{KeyInit, UniversalHash},
+};
+
+use super::load;
+
+const CHACHA_BLOCK: usize = 64;
+const POLY_BLOCK: usize = 16;
+/// Bounds an offset or a length for the verifier. Older verifiers lose track of a comparison when
+/// the compiler copies the register, but never of a mask. No valid value is changed by it.
+const MASK: usize = 2047;
+const _: () = assert!(TEXT_MAX + 128 < MASK && TEXT_MAX.is_multiple_of(CHACHA_BLOCK));
+
+/// Returns `value`, of which the compiler then knows nothing.
+#[inline(always)]
+pub fn opaque(mut value: usize) -> usize {
+    // SAFETY: moves a register to itself. An empty template would make invalid line information.
+    unsafe { asm!("{0} = {0}", inout(reg) value, options(nomem, nostack)) };
+    value
+}
+
+/// A length from 1 to 2,048, in the form in which the verifier accepts it as a helper's argument.
+#[inline(always)]
+pub fn helper_len(len: usize) -> u32 {
+    opaque(opaque(opaque(len.wrapping_sub(1)) & MASK) + 1) as u32
+}
+
+/// Room for a text and its tag, and for any access at an offset within [`MASK`].
+#[repr(C)]
+pub struct Text([u64; (MASK + 1 + CHACHA_BLOCK) / 8]);
+
+impl Text {
+    /// The address of a byte. At least 64 bytes of the buffer follow it.
+    #[inline(always)]
+    pub fn at(&mut self, offset: usize) -> *mut u8 {
+        self.start().wrapping_add(opaque(opaque(offset) & MASK))
+    }
+
+    /// The address of the first byte, which is aligned to eight.
+    #[inline(always)]
+    pub fn start(&mut self) -> *mut u8 {
+        self.0.as_mut_ptr().cast()
+    }
+
+    /// Reads the words at any offset.
+    #[inline(always)]
+    pub fn read<const N: usize>(&mut self, offset: usize) -> [u64; N] {
+        let at = self.at(offset).cast::<u64>();
+        // SAFETY: within the buffer for up to eight words. See `packet::read` about alignment.
+        // Volatile, or LLVM would copy byte by byte.
+        core::array::from_fn(|word| unsafe { at.add(word).read_volatile() })
+    }
+
+    /// Writes words at any offset.
+    #[inline(always)]
+    pub fn write<const N: usize>(&mut self, offset: usize, words: [u64; N]) {
+        let at = self.at(offset).cast::<u64>();
+        for (index, word) in words.into_iter().enumerate() {
+            // SAFETY: as above.
+            unsafe { at.add(index).write_volatile(word) };
+        }
+    }
+}
+
+/// The cipher's state for one message.
+#[repr(C)]
+pub struct State {
+    keys: Keys,
+    /// A block for Poly1305 that is not part of the text.
+    block: [u64; 2],
+    /// The tag that [`State::finish`] computed.
+    tag: [u64; 2],
+    /// The length of the text, which is at most [`TEXT_MAX`].
+    pub len: usize,
+    /// The nonce's bytes.
+    pub nonce: [u32; 3],
+}
+
+/// All that is secret. It is erased after each message.
+#[repr(C)]
+struct Keys {
+    /// The latest block of the key stream.
+    stream: [u64; CHACHA_BLOCK / 8],
+    /// The second half of Poly1305's key.
+    s: [u64; 2],
+    chacha: MaybeUninit<ChaChaCore<R20, Ietf>>,
+    poly: MaybeUninit<Poly1305>,
+}
+
+impl State {
+    /// Starts a message with [`State::nonce`]. The additional data must be absorbed next.
+    #[inline(always)]
+    pub fn begin(&mut self, key: &[u8; 32]) {
+        aead_chacha_init(self, key);
+        aead_chacha_block(self);
+        aead_poly_init(self);
+    }
+
+    /// Authenticates one block.
+    #[inline(always)]
+    pub fn absorb_block(&mut self, [a, b, c, d]: [u32; 4]) {
+        let join = |low, high| u64::from(low) | u64::from(high) << 32;
+        self.block = [join(a, b), join(c, d)];
+        let block = &raw const self.block;
+        aead_poly_block(self, block);
+    }
+
+    /// Authenticates [`State::len`] bytes, and overwrites the 16 that follow them.
+    #[inline(always)]
+    pub fn absorb(&mut self, text: &mut Text) {
+        aead_absorb(self, text);
+    }
+
+    /// Encrypts the text, and writes the tag after it.
+    #[inline(always)]
+    pub fn encrypt(&mut self, aad_len: usize, text: &mut Text) {
+        aead_xor(self, text);
+        self.finish(aad_len, text);
+        text.write(load!(self.len), self.tag);
+        aead_erase(self);
+    }
+
+    /// Checks the tag that follows the text. Only if it is right, decrypts and returns true.
+    #[inline(always)]
+    pub fn decrypt(&mut self, aad_len: usize, text: &mut Text) -> bool {
+        let received = text.read(load!(self.len));
+        self.finish(aad_len, text);
+        let [low, high] = received;
+        let authentic = aead_compare(self, low, high) == 0;
+        if authentic {
+            aead_xor(self, text);
+        }
+        aead_erase(self);
+        authentic
+    }
+
+    #[inline(always)]
+    fn finish(&mut self, aad_len: usize, text: &mut Text) {
+        aead_absorb(self, text);
+        self.absorb_block([aad_len as u32, 0, load!(self.len) as u32, 0]);
+        aead_poly_finish(self);
+    }
+}
+
+#[inline(never)]
+fn aead_chacha_init(state: &mut State, key: &[u8; 32]) {
+    // SAFETY: the three words are twelve bytes.
+    let nonce: &[u8; 12] = unsafe { &*state.nonce.as_ptr().cast() };
+    state.keys.chacha.write(ChaChaCore::new(key.into(), nonce.into()));
+}
+
+/// Puts the next block of the key stream into [`Keys::stream`].
+#[inline(never)]
+fn aead_chacha_block(state: &mut State) {
+    let Keys { chacha, stream, .. } = &mut state.keys;
+    // SAFETY: `begin` has set the cipher up, and the eight words are 64 bytes.
+    let (chacha, block): (_, &mut [u8; CHACHA_BLOCK]) =
+        unsafe { (chacha.assume_init_mut(), &mut *stream.as_mut_ptr().cast()) };
+    chacha.write_keystream_block(block.into());
+}
+
+/// Takes Poly1305's key from the key stream.
+///
+/// The crate gets a key whose second half, `s`, is zero. LLVM compiles the first carry of the
+/// crate's `h + s` to a jump, and with zero that jump never depends on a secret.
+/// [`aead_poly_finish`] adds the real `s`.
+#[inline(never)]
+fn aead_poly_init(state: &mut State) {
+    let Keys { stream, s, poly, .. } = &mut state.keys;
+    *s = [stream[2], stream[3]];
+    (stream[2], stream[3]) = (0, 0);
+    // SAFETY: the first four words are 32 bytes.
+    let key: &[u8; 32] = unsafe { &*stream.as_ptr().cast() };
+    poly.write(Poly1305::new(key.into()));
+}
+
+#[inline(never)]
+fn aead_poly_block(state: *mut State, block: *const [u64; 2]) {
+    // SAFETY: `begin` has set Poly1305 up. The block lies in the buffer, apart from the keys, and
+    // its two words are 16 bytes.
+    let (poly, block) = unsafe { ((*state).keys.poly.assume_init_mut(), *block) };
+    // SAFETY: as above.
+    let block: &[u8; POLY_BLOCK] = unsafe { &*block.as_ptr().cast() };
+    poly.update(core::slice::from_ref(block.into()));
+}
+
+/// Computes [`State::tag`].
+#[inline(never)]
+fn aead_poly_finish(state: &mut State) {
+    // SAFETY: `begin` has set Poly1305 up, and nothing uses it after this.
+    let poly = unsafe { state.keys.poly.assume_init_read() };
+    let h = u128::from_le_bytes(poly.finalize().into());
+    let ([s0, s1], h0, h1) = (state.keys.s, h as u64, (h >> 64) as u64);
+    // Words of 32 bits are added in registers of 64. The compiler must not see that a sum's high
+    // half is a carry, or it would make a jump of it.
+    let add = |a: u64, b: u64, below: u64| {
+        opaque(opaque(a as u32 as usize) + b as u32 as usize + (below >> 32) as usize) as u64
+    };
+    let t0 = add(h0, s0, 0);
+    let t1 = add(h0 >> 32, s0 >> 32, t0);
+    let t2 = add(h1, s1, t1);
+    let t3 = add(h1 >> 32, s1 >> 32, t2);
+    state.tag = [t0 & 0xffff_ffff | t1 << 32, t2 & 0xffff_ffff | t3 << 32];
+}
+
+/// Returns 0 if the tag is this one.
+#[inline(never)]
+fn aead_compare(state: &State, low: u64, high: u64) -> usize {
+    opaque((state.tag[0] ^ low) as usize) | opaque((state.tag[1] ^ high) as usize)
+}
+
+/// Calls `each` with the offset of each block of the text. The offset is opaque, so the compiler
+/// neither unrolls the loop nor replaces its constant bound, on which the verifier relies.
+#[inline(always)]
+fn blocks(state: &mut State, size: usize, mut each: impl FnMut(&mut State, usize)) {
+    let mut offset = opaque(0);
+    while offset < TEXT_MAX && offset < load!(state.len) {
+        each(state, offset);
+        offset = opaque(offset + size);
+    }
+}
+
+/// Applies the key stream to the text, up to the end of its last block.
+#[inline(never)]
+fn aead_xor(state: &mut State, text: &mut Text) {
+    blocks(state, CHACHA_BLOCK, |state, offset| {
+        aead_chacha_block(state);
+        let at = text.start().wrapping_add(offset).cast::<u64>();
+        for (index, word) in state.keys.stream.iter().enumerate() {
+            // SAFETY: the block is aligned, and ends within `TEXT_MAX`.
+            unsafe { *at.add(index) ^= word };
+        }
+    });
+}
+
+/// Authenticates the text, padded with zeros to whole blocks.
+#[inline(never)]
+fn aead_absorb(state: &mut State, text: &mut Text) {
+    text.write(load!(state.len), [0; 2]);
+    blocks(state, POLY_BLOCK, |state, offset| {
+        aead_poly_block(state, text.start().wrapping_add(offset).cast());
+    });
+}
+
+/// Erases the keys, and the tag, which is valid for a forged text.
+#[inline(never)]
+fn aead_erase(state: &mut State) {
+    let keys = (&raw mut state.keys).cast::<u64>();
+    // SAFETY: `Keys` is aligned to eight, so it consists of whole words. Volatile, or LLVM would
+    // call `memset`.
+    unsafe {
+        for word in 0..size_of::<Keys>() / 8 {
+            keys.add(word).write_volatile(0);
+        }
+        (&raw mut state.tag[0]).write_volatile(0);
+        (&raw mut state.tag[1]).write_volatile(0);
+    }
+}

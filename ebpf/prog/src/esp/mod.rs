@@ -1,0 +1,134 @@
+//! The BPF path: single packets of encrypted networks are encrypted and decrypted here, and all
+//! others by the packet process. `mesh_ebpf_abi::esp` describes the maps that the two share.
+//!
+//! A packet is copied to a [`Buffer`], worked on there, and stored back.
+//!
+//! The verifier of Linux 6.1 walks every turn of the cipher's loops, and walks them again for each
+//! state in which it reaches them. So each stage is a function of its own that leaves its results
+//! in the buffer, whose content the verifier does not track.
+
+mod cipher;
+pub mod cipher_test;
+mod offload;
+pub mod receive;
+pub mod send;
+
+use core::intrinsics::{AtomicOrdering, atomic_xadd};
+
+use aya_ebpf::{
+    Global,
+    bindings::BPF_F_MMAPABLE,
+    macros::map,
+    maps::{Array, PerCpuArray},
+};
+use mesh_ebpf_abi::esp::{INBOUND_CAPACITY, Inbound, PEERS_CAPACITY, Peer, Secret};
+use mesh_ebpf_core::{
+    path::{BUCKETS, Bucket},
+    wire::{EthHeader, Ipv4Header, UdpHeader},
+};
+
+use self::cipher::{State, Text};
+use crate::{packet::NextHop, scratch::Slots};
+
+/// Not 0 if the BPF path is on; set by the loader.
+#[unsafe(no_mangle)]
+static ESP_ENABLED: Global<u64> = Global::new(0);
+
+#[map]
+static ESP_PEERS: Array<Peer> = Array::with_max_entries(PEERS_CAPACITY, BPF_F_MMAPABLE);
+#[map]
+static ESP_INBOUND: Array<Inbound> = Array::with_max_entries(INBOUND_CAPACITY, BPF_F_MMAPABLE);
+/// Not per CPU, because a flow's packets leave from several.
+#[map]
+static ESP_BUCKETS: Array<Bucket> = Array::with_max_entries(BUCKETS, 0);
+#[map]
+static ESP_SCRATCH: PerCpuArray<Slots<Buffer>> = PerCpuArray::with_max_entries(1, 0);
+
+/// Whether the BPF path is on. The verifier knows the answer, and removes the other branch.
+#[inline(always)]
+pub fn is_enabled() -> bool {
+    ESP_ENABLED.load() != 0
+}
+
+/// One packet, and what the stages hand to each other.
+#[repr(C)]
+struct Buffer {
+    cipher: State,
+    /// The length of the inner frame.
+    frame_len: usize,
+    /// The index in [`ESP_PEERS`].
+    peer: u32,
+    /// The index in [`Peer::outbound`], or in [`ESP_INBOUND`].
+    sa: u32,
+    /// The inner frame's network.
+    vni: u32,
+    /// Sending: the offset in the frame of a checksum that is still to be finished, or 0.
+    checksum_at: u32,
+    /// Sending: the link by which the packet leaves.
+    link: u32,
+    /// Sending: the neighbour on that link.
+    next_hop: NextHop,
+    /// With `text`, which follows without a gap, this is the packet as on the wire.
+    headers: Headers,
+    text: Text,
+}
+
+/// What precedes the text.
+#[repr(C)]
+struct Headers {
+    /// Aligns the fields from `ip` on.
+    unused: [u16; 3],
+    eth: EthHeader,
+    ip: Ipv4Header,
+    udp: UdpHeader,
+    spi_be: u32,
+    sequence_be: u32,
+    iv: [u32; 2],
+}
+const _: () = {
+    assert!(size_of::<Headers>() == 6 + EthHeader::LEN + mesh_ebpf_core::esp::HEADERS);
+    assert!(core::mem::offset_of!(Buffer, text) - core::mem::offset_of!(Buffer, headers) == 64);
+};
+
+impl Buffer {
+    /// Sets up the cipher for the packet in [`Buffer::headers`] (RFC 7634 section 2). The
+    /// additional data are the SPI and the extended sequence number, whose high half is 0.
+    #[inline(always)]
+    fn begin(&mut self, secret: &Secret) {
+        let Headers { spi_be, sequence_be, iv: [high, low], .. } = self.headers;
+        self.cipher.nonce = [u32::from_ne_bytes(secret.salt), high, low];
+        self.cipher.begin(&secret.key);
+        self.cipher.absorb_block([spi_be, 0, sequence_be, 0]);
+    }
+}
+
+/// The length of ESP's additional data.
+const AAD_LEN: usize = 12;
+
+/// Reads a field that others may write at any time, or that the compiler must not keep in a
+/// register.
+macro_rules! load {
+    ($place:expr) => {
+        // SAFETY: the field is an aligned integer in an array's entry, which lives as long as the
+        // map does.
+        unsafe { (&raw const $place).read_volatile() }
+    };
+}
+use load;
+
+/// Adds to a counter of a [`Peer`].
+macro_rules! add {
+    ($place:expr, $amount:expr) => {
+        // SAFETY: as in `load`.
+        unsafe { $crate::esp::add_relaxed(&raw mut $place, $amount) }
+    };
+}
+use add;
+
+/// # Safety
+/// `at` must be valid and aligned.
+#[inline(always)]
+unsafe fn add_relaxed(at: *mut u64, amount: u64) {
+    // SAFETY: the caller's promise.
+    unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(at, amount) };
+}

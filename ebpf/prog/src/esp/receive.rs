@@ -1,0 +1,304 @@
+//! The step of `from_uplink` and `from_bare` that decrypts single packets of BPF SAs.
+//!
+//! It passes a packet to the stack unchanged, and so to the packet process, or drops it, or hands
+//! its frame to the TAP's ingress as the process would.
+
+use core::intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg, atomic_xadd};
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_CSUM_LEVEL_RESET, BPF_F_INGRESS, BPF_F_INVALIDATE_HASH},
+    helpers::generated as bpf,
+    programs::TcContext,
+};
+use mesh_ebpf_abi::{
+    CONFIG_SEALED_DEVICE, Config, Counter,
+    esp::{Destination, Inbound, PLACES, Peer, inbound_index, window},
+};
+use mesh_ebpf_core::{
+    esp::{self, Content, TAG, TUNNEL, Tunnel},
+    guard,
+    path::{self, BULK_HOLD_NS, SMALL_HOLD_NS},
+    wire::{EthHeader, PROTOCOL_UDP},
+};
+
+use super::{
+    AAD_LEN, Buffer, ESP_INBOUND, ESP_PEERS, ESP_SCRATCH, add,
+    cipher::{helper_len, opaque},
+    is_enabled, load, offload,
+};
+use crate::{
+    encode,
+    maps::{ENDPOINTS, config, count, get},
+    packet::{BARE, DECRYPT, Outer, PASS, Verdict, add_ethernet, segment, vlan},
+    scratch, trace,
+};
+
+/// What a stage returns, in place of an encoded verdict, if the next stage is to run.
+const NEXT: i32 = 0;
+/// No index of [`ESP_INBOUND`].
+const NO_SA: u32 = u32::MAX;
+/// How often a packet tries to enter the replay window while others change the same word.
+const ATTEMPTS: usize = 4;
+
+/// The verdict on an IPv4 packet that is not for a published port.
+#[inline(always)]
+pub fn or_pass(config: &Config, outer: &Outer) -> Verdict {
+    let esp = is_enabled()
+        && outer.udp.dport_be == config.esp_port_be
+        && outer.ip.protocol == PROTOCOL_UDP
+        && guard::is_vtep(config, outer.ip.dst);
+    Ok(if esp { DECRYPT } else { PASS })
+}
+
+/// Returns an encoded verdict. `at` is the offset of the IP header.
+#[inline(always)]
+pub fn run(skb: *mut __sk_buff, at: usize) -> i32 {
+    let sa = find(skb, at);
+    if sa == NO_SA {
+        return PASS;
+    }
+    let Some(mut buffer) = scratch::claim(&ESP_SCRATCH) else { return PASS };
+    let buffer = &mut *buffer;
+    buffer.sa = sa;
+    let mut code = copy(skb, at, buffer);
+    if code == NEXT {
+        code = decrypt(buffer);
+    }
+    if code == NEXT {
+        code = accept(buffer);
+    }
+    if code == NEXT { deliver(skb, at, buffer) } else { code }
+}
+
+/// Returns the index of the packet's SA, or [`NO_SA`]. Packets of bulk SAs get no further.
+#[inline(never)]
+fn find(skb: *mut __sk_buff, at: usize) -> u32 {
+    let mut spi_be = 0_u32;
+    let offset = (at + size_of::<Outer>()) as u32;
+    // SAFETY: the helper fills the four bytes, or clears them and fails.
+    unsafe { bpf::bpf_skb_load_bytes(skb.cast(), offset, (&raw mut spi_be).cast(), 4) };
+    // An unused entry has the SPI 0.
+    if spi_be == 0 {
+        return NO_SA;
+    }
+    let holds = |index: &u32| {
+        ESP_INBOUND.get_ptr_mut(*index).is_some_and(|sa| load!((*sa).spi_be) == spi_be)
+    };
+    (0..PLACES).map(|nth| inbound_index(u32::from_be(spi_be), nth)).find(holds).unwrap_or(NO_SA)
+}
+
+/// The packet's SA.
+#[inline(always)]
+fn inbound(buffer: &Buffer) -> Result<*mut Inbound, Counter> {
+    ESP_INBOUND.get_ptr_mut(load!(buffer.sa)).ok_or(Counter::DropHelper)
+}
+
+/// The packet's sender.
+#[inline(always)]
+fn sender(buffer: &Buffer) -> Result<*mut Peer, Counter> {
+    ESP_PEERS.get_ptr_mut(load!(buffer.peer)).ok_or(Counter::DropHelper)
+}
+
+/// The word of the replay window that records the packet, and the packet's sequence number.
+#[inline(always)]
+fn window_of(sa: *mut Inbound, buffer: &Buffer) -> (*mut u64, u32) {
+    let sequence = u32::from_be(load!(buffer.headers.sequence_be));
+    let index = opaque(window::index(sequence)) % window::WORDS;
+    // SAFETY: the entry lives as long as the map, and the index is within its window.
+    (unsafe { (&raw mut (*sa).window).cast::<u64>().add(index) }, sequence)
+}
+
+/// Copies the packet into the buffer, unless it is the process's or a replay.
+#[inline(never)]
+fn copy(skb: *mut __sk_buff, at: usize, buffer: &mut Buffer) -> i32 {
+    encode(try_copy(&TcContext::new(skb), at, buffer))
+}
+
+#[inline(always)]
+fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
+    let (skb, config, sa) = (ctx.skb.skb, config()?, inbound(buffer)?);
+    let to = (&raw mut buffer.headers).cast::<u8>();
+    let to = to.wrapping_add(core::mem::offset_of!(super::Headers, ip)).cast();
+    // SAFETY: these are the fields from `ip` to the end of the headers.
+    if unsafe { bpf::bpf_skb_load_bytes(skb.cast(), at as u32, to, esp::HEADERS as u32) } != 0
+        || config.sealed_ifindex == 0
+        || config.flags & CONFIG_SEALED_DEVICE != 0
+    {
+        return Ok(PASS);
+    }
+    let (word, sequence) = window_of(sa, buffer);
+    // SAFETY: the word is aligned and alive. Adding 0 reads it behind a full barrier, so the rest
+    // of the entry is what was written before its SPI.
+    let seen = unsafe { atomic_xadd::<u64, u64, { SeqCst }>(word, opaque(0) as u64) };
+    let replayed = window::record(seen, sequence) == 0;
+    buffer.peer = load!((*sa).peer);
+    let peer = sender(buffer)?;
+    let from = Destination::decode(load!((*peer).destination));
+    let present = (ctx.len() as usize).wrapping_sub(at);
+    let len = esp::received(&buffer.headers.ip, &buffer.headers.udp, present, from);
+    // `from_sealed` takes no frame with a VLAN tag, even if that gives only a priority.
+    let Some(len) = len.filter(|_| segment(ctx) == 0 && vlan(ctx).is_none()) else {
+        hold(sa, BULK_HOLD_NS);
+        return Ok(PASS);
+    };
+    if replayed {
+        add!((*peer).replayed, 1);
+        return Err(Counter::DropEspReplay);
+    }
+    buffer.cipher.len = len;
+    if is_held(sa) {
+        hold(sa, SMALL_HOLD_NS);
+        return Ok(PASS);
+    }
+    let (offset, len) = ((at + esp::HEADERS) as u32, helper_len(load!(buffer.cipher.len) + TAG));
+    // SAFETY: the text has room for any length that `helper_len` gives. Keeping the packet's length
+    // changes no byte, and shows whether the kernel will let this packet be resized.
+    let copied = unsafe {
+        bpf::bpf_skb_change_tail(skb, ctx.len(), 0) == 0
+            && bpf::bpf_skb_load_bytes(skb.cast(), offset, buffer.text.start().cast(), len) == 0
+    };
+    Ok(if copied { NEXT } else { PASS })
+}
+
+/// Leaves the SA's next packets to the process too, so that they do not overtake this one.
+#[inline(always)]
+fn hold(sa: *mut Inbound, nanoseconds: u64) {
+    let held_until = load!((*sa).held_until_ns);
+    // SAFETY: the clock takes nothing, and the field is aligned and alive.
+    unsafe {
+        let until = path::extended(held_until, bpf::bpf_ktime_get_ns(), nanoseconds);
+        (&raw mut (*sa).held_until_ns).write_volatile(until);
+    }
+}
+
+/// Whether the SA is held. A hold that has ended is cleared, so that later packets need no clock.
+#[inline(always)]
+fn is_held(sa: *mut Inbound) -> bool {
+    let held_until = load!((*sa).held_until_ns);
+    // SAFETY: as above.
+    unsafe {
+        if held_until == 0 {
+            return false;
+        }
+        if bpf::bpf_ktime_get_ns() < held_until {
+            return true;
+        }
+        (&raw mut (*sa).held_until_ns).write_volatile(0);
+    }
+    false
+}
+
+/// Checks the tag, and decrypts the text in the buffer.
+#[inline(never)]
+fn decrypt(buffer: &mut Buffer) -> i32 {
+    encode(inbound(buffer).and_then(|sa| {
+        // SAFETY: the packet process erases an SA only when no program can have found it.
+        buffer.begin(unsafe { &(*sa).secret });
+        if buffer.cipher.decrypt(AAD_LEN, &mut buffer.text) {
+            return Ok(NEXT);
+        }
+        let peer = sender(buffer)?;
+        add!((*peer).forged, 1);
+        Err(Counter::DropEspForged)
+    }))
+}
+
+/// Enters an authentic packet into the replay window, and checks that its peer may send the frame.
+#[inline(never)]
+fn accept(buffer: &mut Buffer) -> i32 {
+    encode(try_accept(buffer))
+}
+
+#[inline(always)]
+fn try_accept(buffer: &mut Buffer) -> Verdict {
+    let len = load!(buffer.cipher.len);
+    let [last] = buffer.text.read(len.wrapping_sub(8));
+    let text = buffer.text.start();
+    // SAFETY: the text is aligned, and longer than these two headers.
+    let (head, eth) =
+        unsafe { (&*text.cast::<Tunnel>(), &mut *text.add(TUNNEL).cast::<EthHeader>()) };
+    (buffer.vni, buffer.frame_len) = match esp::content(head, u64::from_le(last), len) {
+        Content::Frame { vni, len } => (vni, len),
+        Content::Padded => return Ok(PASS),
+        Content::Invalid => (0, 0),
+    };
+    let (config, peer) = (config()?, sender(buffer)?);
+    // An authentic packet enters the window even if its content is then refused.
+    if record(buffer) == 0 {
+        add!((*peer).replayed, 1);
+        return Err(Counter::DropEspReplay);
+    }
+    let admitted = if load!(buffer.frame_len) == 0 {
+        Err(Counter::DropEspInner)
+    } else {
+        esp::admit(config, load!((*peer).node), buffer.vni, eth, |id| get!(ENDPOINTS, &id))
+    };
+    if let Err(reason) = admitted {
+        add!((*peer).refused, 1);
+        return Err(reason);
+    }
+    add!((*peer).rx_packets, 1);
+    add!((*peer).rx_bytes, buffer.frame_len as u64);
+    Ok(NEXT)
+}
+
+/// Records the packet in the replay window. Returns 0 if it is there already, or if other CPUs won
+/// every attempt.
+#[inline(never)]
+fn record(buffer: &Buffer) -> u32 {
+    let Ok(sa) = inbound(buffer) else { return 0 };
+    let (word, sequence) = window_of(sa, buffer);
+    let mut seen = load!(*word);
+    for _ in 0..ATTEMPTS {
+        let recorded = window::record(seen, sequence);
+        if recorded == 0 {
+            break;
+        }
+        // SAFETY: the word is aligned and alive.
+        let (found, swapped) =
+            unsafe { atomic_cxchg::<u64, { SeqCst }, { SeqCst }>(word, seen, recorded) };
+        if swapped {
+            return 1;
+        }
+        seen = found;
+    }
+    0
+}
+
+/// Replaces the packet with its frame, and hands that to `from_sealed`.
+#[inline(never)]
+fn deliver(skb: *mut __sk_buff, at: usize, buffer: &mut Buffer) -> i32 {
+    encode(try_deliver(&TcContext::new(skb), at, buffer))
+}
+
+#[inline(always)]
+fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
+    let skb = ctx.skb.skb;
+    if at == BARE {
+        add_ethernet(ctx)?;
+    }
+    // A virtual link may bring a packet whose outer checksum was never finished.
+    if offload::is_pending(skb) != 0 && offload::cancel(skb) == 0 {
+        return Err(Counter::DropHelper);
+    }
+    let frame = buffer.text.start().wrapping_add(TUNNEL).cast();
+    let len = helper_len(load!(buffer.frame_len));
+    // What a NIC found out about checksums and the hash is true only of the outer packet. Trimming
+    // discards `CHECKSUM_COMPLETE`, and the reset discards `CHECKSUM_UNNECESSARY`. So the stack
+    // that receives the frame verifies its checksum.
+    // SAFETY: the text has room for any length that `helper_len` gives, and the context is this
+    // program's own.
+    unsafe {
+        if bpf::bpf_skb_change_tail(skb, len, 0) != 0
+            || bpf::bpf_skb_store_bytes(skb, 0, frame, len, BPF_F_INVALIDATE_HASH.into()) != 0
+        {
+            return Err(Counter::DropHelper);
+        }
+        bpf::bpf_csum_level(skb, BPF_CSUM_LEVEL_RESET.into());
+        (*skb).mark = 0;
+    }
+    count(Counter::BpfDecrypted);
+    trace::mark_decrypted(skb);
+    // SAFETY: no memory is handed over.
+    Ok(unsafe { bpf::bpf_redirect(config()?.sealed_ifindex, BPF_F_INGRESS.into()) } as i32)
+}

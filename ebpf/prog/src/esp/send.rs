@@ -1,0 +1,295 @@
+//! `to_tap`: encrypts single frames on their way to the packet process's TAP.
+//!
+//! A frame goes on to the process, unchanged, unless all that it needs is at hand. Once it has been
+//! resized, every failure is a drop, because the packet may still hold clear text.
+
+use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
+
+use aya_ebpf::{
+    bindings::{__sk_buff, TC_ACT_SHOT},
+    helpers::generated as bpf,
+    programs::TcContext,
+};
+use mesh_ebpf_abi::{
+    Counter,
+    esp::{Destination, Outbound, PLACES, PROBE_MARK, Peer, SEQUENCE_MAX, peer_index},
+};
+use mesh_ebpf_core::{
+    addr,
+    esp::{self, TUNNEL, Tunnel},
+    mac::Mac,
+    path::{self, BUCKETS, Path},
+    probe, tunnel,
+    wire::{ETHERTYPE_IPV4, EthHeader, Ipv4Header, PROTOCOL_TCP, PROTOCOL_UDP, TcpHeader},
+};
+
+use super::{
+    AAD_LEN, Buffer, ESP_BUCKETS, ESP_PEERS, ESP_SCRATCH, add, cipher::helper_len, is_enabled,
+    load, offload,
+};
+use crate::{
+    fib, host,
+    maps::{ENDPOINTS, config, count, get},
+    packet::{L3, L4, NextHop, PASS, Verdict, header, is_ipv4, read, segment, vlan},
+    scratch,
+};
+
+/// The offsets of the checksums in their headers.
+const TCP_CHECKSUM: usize = 16;
+const UDP_CHECKSUM: usize = 6;
+
+/// Egress of the TAP.
+#[inline(always)]
+pub fn to_tap(ctx: &TcContext) -> Verdict {
+    let skb = ctx.skb.skb;
+    if !is_enabled() || suits(skb) == 0 {
+        return Ok(decline(skb));
+    }
+    let Some(mut buffer) = scratch::claim(&ESP_SCRATCH) else { return Ok(decline(skb)) };
+    let buffer = &mut *buffer;
+    if address(skb, buffer) == 0 || fib_route(skb, buffer) == 0 || copy(skb, buffer) == 0 {
+        return Ok(decline(skb));
+    }
+    // This changes nothing if it fails, as it does for a packet of a task's own tunnel.
+    // SAFETY: takes the context and plain numbers.
+    if unsafe { bpf::bpf_skb_change_tail(skb, wire_len(buffer) as u32, 0) } != 0 {
+        return Ok(decline(skb));
+    }
+    if prepare(skb, buffer) == 0 || encrypt(buffer) == 0 || store(skb, buffer) == 0 {
+        return Err(Counter::DropHelper);
+    }
+    count(Counter::BpfEncrypted);
+    // `to_uplink` has nothing to look up for it.
+    host::mark(ctx);
+    // SAFETY: the context is this program's own. The parameters live across the call, and their
+    // size is given.
+    Ok(unsafe {
+        // The packet process's packets have no mark either.
+        (*skb).mark = 0;
+        let next_hop = (&raw mut buffer.next_hop).cast();
+        bpf::bpf_redirect_neigh(buffer.link, next_hop, size_of::<NextHop>() as i32, 0)
+    } as i32)
+}
+
+/// The action for a frame that is not encrypted here. A probe of the BPF path must not be answered
+/// then. Its sender counts the loss, and it is no drop of anybody's traffic.
+#[inline(never)]
+fn decline(skb: *mut __sk_buff) -> i32 {
+    if tests_path(&TcContext::new(skb)) {
+        return TC_ACT_SHOT;
+    }
+    count(Counter::ToProcess);
+    PASS
+}
+
+/// Whether the frame is a probe that tests the BPF path.
+#[inline(always)]
+fn tests_path(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    let marked = unsafe { (*ctx.skb.skb).mark } == PROBE_MARK;
+    marked && read::<u16>(ctx, L3 - 2) == Some(probe::ETHERTYPE.to_be())
+}
+
+/// Returns 0 if the frame's size, or its flow's order or density, calls for the process.
+#[inline(never)]
+fn suits(skb: *mut __sk_buff) -> u32 {
+    let ctx = &TcContext::new(skb);
+    let bulk = path::is_bulk(ctx.len(), segment(ctx));
+    let mut ack = 0;
+    if !bulk {
+        if vlan(ctx).is_some() {
+            return 0;
+        }
+        if !read::<EthHeader>(ctx, 0).is_some_and(|eth| is_ipv4(&eth)) {
+            return u32::from(tests_path(ctx));
+        }
+        if let Some(at) = header::<Segment>(ctx, L3) {
+            // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
+            let Segment { ip, tcp } = unsafe { &*at };
+            if ip.protocol == PROTOCOL_TCP && !ip.has_options() {
+                if path::is_pure_ack(ip, tcp) {
+                    return 1;
+                }
+                ack = tcp.ack_be;
+            }
+        }
+    }
+    // SAFETY: the context is valid for the program's run. `packet::seal` has set the hash.
+    let Some(bucket) = ESP_BUCKETS.get_ptr_mut(unsafe { (*skb).hash } % BUCKETS) else { return 0 };
+    // SAFETY: the entry lives as long as the map. Other CPUs may write it meanwhile, and any mix of
+    // their values is a valid bucket. The clock takes nothing.
+    let (bucket, now) = unsafe { (&mut *bucket, bpf::bpf_ktime_get_ns()) };
+    if bulk {
+        bucket.bulk(now);
+        return 0;
+    }
+    u32::from(bucket.small(now, ctx.len(), ack) == Path::Bpf)
+}
+
+#[repr(C)]
+struct Segment {
+    ip: Ipv4Header,
+    tcp: TcpHeader,
+}
+
+/// Finds the frame's peer and SA, and writes the outer headers. Returns 0 if there are none.
+#[inline(never)]
+fn address(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
+    u32::from(try_address(&TcContext::new(skb), buffer).is_some())
+}
+
+#[inline(always)]
+fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
+    let config = config().ok().filter(|config| addr::is_mapped(&config.vtep))?;
+    let (vni, node) = esp::route(config, &read(ctx, 0)?, |id| get!(ENDPOINTS, &id))?;
+    buffer.vni = vni;
+    let peer = (0..PLACES).find_map(|nth| {
+        buffer.peer = peer_index(node, nth);
+        ESP_PEERS.get_ptr_mut(buffer.peer).filter(|peer| load!((**peer).node) == node)
+    })?;
+    let (destination, active) = (load!((*peer).destination), load!((*peer).active));
+    if destination == 0 || active == 0 || (load!((*peer).verified) == 0 && !tests_path(ctx)) {
+        return None;
+    }
+    buffer.sa = active - 1;
+    let sa = outbound(peer, buffer);
+    if load!((*sa).sequence) >= SEQUENCE_MAX {
+        return None;
+    }
+    buffer.frame_len = ctx.len() as usize;
+    buffer.cipher.len = esp::text_len(buffer.frame_len);
+    let headers = &mut buffer.headers;
+    (headers.ip, headers.udp) =
+        esp::outer(addr::low(&config.vtep), Destination::decode(destination), buffer.cipher.len);
+    // The kernel replaces this header, or removes it for a link that has none.
+    headers.eth = tunnel::ethernet(Mac(0), Mac(0));
+    Some(())
+}
+
+/// The SA that [`address`] chose. It stays valid for this run even if the peer has moved on.
+#[inline(always)]
+fn outbound(peer: *mut Peer, buffer: &Buffer) -> *mut Outbound {
+    let index = load!(buffer.sa) as usize & 1;
+    // SAFETY: the entry lives as long as the map, and has two SAs.
+    unsafe { (&raw mut (*peer).outbound).cast::<Outbound>().add(index) }
+}
+
+/// Finds the link and the next hop. Returns 0 if no plain route carries the packet.
+#[inline(never)]
+fn fib_route(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
+    let Ok(config) = config() else { return 0 };
+    let Buffer { headers, next_hop, .. } = buffer;
+    buffer.link = fib::next_hop(skb, config.uplink_ifindex, &headers.ip, &headers.udp, next_hop);
+    u32::from(buffer.link != 0)
+}
+
+/// Copies the frame into the text. Returns 0 if it has a checksum that only the process can finish.
+#[inline(never)]
+fn copy(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
+    let frame = buffer.text.start().wrapping_add(TUNNEL);
+    let len = helper_len(load!(buffer.frame_len));
+    // SAFETY: the text has room for any length that `helper_len` gives.
+    if unsafe { bpf::bpf_skb_load_bytes(skb.cast(), 0, frame.cast(), len) } != 0 {
+        return 0;
+    }
+    buffer.checksum_at = 0;
+    if offload::is_pending(skb) == 0 {
+        return 1;
+    }
+    // SAFETY: within the text; see `packet::read` about alignment. If the frame is too short to
+    // hold this header, the last test below fails.
+    let (eth, ip) = unsafe { (&*frame.cast::<EthHeader>(), &*frame.add(L3).cast::<Ipv4Header>()) };
+    let at = match ip.protocol {
+        PROTOCOL_TCP => L4 + TCP_CHECKSUM,
+        PROTOCOL_UDP => L4 + UDP_CHECKSUM,
+        _ => return 0,
+    };
+    buffer.checksum_at = at as u32;
+    u32::from(is_ipv4(eth) && !ip.has_options() && at + 2 <= load!(buffer.frame_len))
+}
+
+/// The length of the encrypted packet with its Ethernet header.
+#[inline(always)]
+fn wire_len(buffer: &Buffer) -> usize {
+    L3 + esp::packet_len(load!(buffer.cipher.len))
+}
+
+/// Completes the text, and makes the kernel treat the packet as plain IPv4. Returns 0 on failure.
+#[inline(never)]
+fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
+    // SAFETY: the context is valid for the program's run.
+    if unsafe { (*skb).protocol } != u32::from(ETHERTYPE_IPV4.to_be()) && retype(skb) == 0 {
+        return 0;
+    }
+    if load!(buffer.checksum_at) != 0 {
+        if offload::cancel(skb) == 0 {
+            return 0;
+        }
+        let len = load!(buffer.frame_len).wrapping_sub(L4);
+        let checksum = offload::finished::<{ TUNNEL + L4 }>(&mut buffer.text, len);
+        let field = buffer.text.at(TUNNEL + load!(buffer.checksum_at) as usize);
+        // SAFETY: within the text, at an even offset.
+        unsafe { field.cast::<u16>().write(checksum) };
+    }
+    let len = load!(buffer.frame_len);
+    // SAFETY: the text is aligned, and longer than these headers.
+    unsafe { buffer.text.start().cast::<Tunnel>().write(Tunnel::new(buffer.vni, len)) };
+    buffer.text.write(TUNNEL + len, [esp::trailer(len).to_le()]);
+    1
+}
+
+/// Makes IPv4 the protocol of a probe, since `bpf_redirect_neigh` sends only IP. Returns 0 on
+/// failure.
+///
+/// Programs cannot write that field. But the kernel reads it from the frame when it removes a VLAN
+/// tag from there, and the first of two tags goes into the frame when the second is added.
+#[inline(never)]
+fn retype(skb: *mut __sk_buff) -> u32 {
+    const VLAN_BE: u16 = 0x8100_u16.to_be();
+    let ipv4 = ETHERTYPE_IPV4.to_be();
+    // SAFETY: the helpers take the context, plain numbers, and two bytes that outlive the call.
+    u32::from(unsafe {
+        bpf::bpf_skb_store_bytes(skb, L3 as u32 - 2, (&raw const ipv4).cast(), 2, 0) == 0
+            && bpf::bpf_skb_vlan_push(skb, VLAN_BE, 0) == 0
+            && bpf::bpf_skb_vlan_push(skb, VLAN_BE, 0) == 0
+            && bpf::bpf_skb_vlan_pop(skb) == 0
+            && bpf::bpf_skb_vlan_pop(skb) == 0
+    })
+}
+
+/// Takes a sequence number and encrypts. Returns 0 if another CPU has taken the SA's last number.
+#[inline(never)]
+fn encrypt(buffer: &mut Buffer) -> u32 {
+    let Some(peer) = ESP_PEERS.get_ptr_mut(load!(buffer.peer)) else { return 0 };
+    let sa = outbound(peer, buffer);
+    // SAFETY: the field is aligned and alive. The addition is a full barrier, so the keys that are
+    // read after it are those that were written before `active` named them.
+    let taken = unsafe { atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*sa).sequence, 1) };
+    if taken >= SEQUENCE_MAX {
+        return 0;
+    }
+    let sequence_be = (taken as u32 + 1).to_be();
+    let headers = &mut buffer.headers;
+    (headers.spi_be, headers.sequence_be) = (load!((*sa).spi_be), sequence_be);
+    headers.iv = [0, sequence_be];
+    // SAFETY: the packet process changes an SA only when no program can have chosen it.
+    buffer.begin(unsafe { &(*sa).secret });
+    buffer.cipher.encrypt(AAD_LEN, &mut buffer.text);
+    1
+}
+
+/// Overwrites the whole packet, and counts it for its peer. Returns 0 on failure.
+#[inline(never)]
+fn store(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
+    let len = helper_len(wire_len(buffer));
+    let from = (&raw const *buffer).cast::<u8>();
+    let from = from.wrapping_add(core::mem::offset_of!(Buffer, headers.eth));
+    // SAFETY: the text follows the headers, and has room for any length that `helper_len` gives.
+    if unsafe { bpf::bpf_skb_store_bytes(skb, 0, from.cast(), len, 0) } != 0 {
+        return 0;
+    }
+    let Some(peer) = ESP_PEERS.get_ptr_mut(load!(buffer.peer)) else { return 0 };
+    add!((*peer).tx_packets, 1);
+    add!((*peer).tx_bytes, buffer.frame_len as u64);
+    1
+}
