@@ -154,3 +154,24 @@ pub(crate) fn unpack(memory: &OwnedFd) -> io::Result<Tables> {
     }
     rmp_serde::from_slice(&bytes).map_err(io::Error::other)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_of_the_releases_has_no_maps() {
+        #[derive(Serialize)]
+        struct Released {
+            link: &'static str,
+            local: SocketAddr,
+            queues: usize,
+            tables: bool,
+        }
+        let local = ([192, 0, 2, 1], 4500).into();
+        let released = Released { link: "mesh-vtep", local, queues: 2, tables: true };
+        let setup: Setup =
+            rmp_serde::from_slice(&rmp_serde::to_vec_named(&released).unwrap()).unwrap();
+        assert!(setup.tables && !setup.maps);
+    }
+}

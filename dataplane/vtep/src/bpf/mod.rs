@@ -11,6 +11,8 @@
 
 mod entries;
 mod maps;
+#[cfg(test)]
+mod tests;
 pub(crate) mod writer;
 
 pub(crate) use entries::{Counts, Inbound, Peer};
