@@ -4,7 +4,10 @@
 //! No jump and no address in the functions named `aead_*` may depend on a key or on the text.
 //! `ebpf/README.md` lists their jumps, and a test holds the object to that list.
 
-use core::{arch::asm, mem::MaybeUninit};
+use core::{
+    arch::asm,
+    mem::{MaybeUninit, transmute},
+};
 
 use chacha20::{ChaChaCore, KeyIvInit, R20, cipher::StreamCipherCore, variants::Ietf};
 use mesh_ebpf_abi::esp::cipher_test::TEXT_MAX;
@@ -73,6 +76,10 @@ impl Text {
     }
 }
 
+/// A key's bytes. They are aligned, or LLVM would read them one by one.
+#[repr(C, align(8))]
+pub struct Key([u8; 32]);
+
 /// The cipher's state for one message.
 #[repr(C)]
 pub struct State {
@@ -101,7 +108,7 @@ struct Keys {
 impl State {
     /// Starts a message with [`State::nonce`]. The additional data must be absorbed next.
     #[inline(always)]
-    pub fn begin(&mut self, key: &[u8; 32]) {
+    pub fn begin(&mut self, key: &Key) {
         aead_chacha_init(self, key);
         aead_chacha_block(self);
         aead_poly_init(self);
@@ -112,8 +119,7 @@ impl State {
     pub fn absorb_block(&mut self, [a, b, c, d]: [u32; 4]) {
         let join = |low, high| u64::from(low) | u64::from(high) << 32;
         self.block = [join(a, b), join(c, d)];
-        let block = &raw const self.block;
-        aead_poly_block(self, block);
+        aead_poly_block(&mut self.keys, &self.block);
     }
 
     /// Authenticates [`State::len`] bytes, and overwrites the 16 that follow them.
@@ -154,7 +160,7 @@ impl State {
 }
 
 #[inline(never)]
-fn aead_chacha_init(state: &mut State, key: &[u8; 32]) {
+fn aead_chacha_init(state: &mut State, Key(key): &Key) {
     // SAFETY: the three words are twelve bytes.
     let nonce: &[u8; 12] = unsafe { &*state.nonce.as_ptr().cast() };
     state.keys.chacha.write(ChaChaCore::new(key.into(), nonce.into()));
@@ -179,19 +185,22 @@ fn aead_chacha_block(state: &mut State) {
 fn aead_poly_init(state: &mut State) {
     let Keys { stream, s, poly, .. } = &mut state.keys;
     *s = [stream[2], stream[3]];
-    (stream[2], stream[3]) = (0, 0);
-    // SAFETY: the first four words are 32 bytes.
-    let key: &[u8; 32] = unsafe { &*stream.as_ptr().cast() };
-    poly.write(Poly1305::new(key.into()));
+    // SAFETY: the four words are 32 bytes, and `Poly1305` is nothing but its 14 words. These are
+    // written one by one and volatile, or LLVM would call `memset` for those that are zero.
+    unsafe {
+        let key: [u8; 32] = transmute([stream[0], stream[1], 0, 0]);
+        let words: [u32; 14] = transmute(Poly1305::new(&key.into()));
+        for (index, word) in words.into_iter().enumerate() {
+            poly.as_mut_ptr().cast::<u32>().add(index).write_volatile(word);
+        }
+    }
 }
 
 #[inline(never)]
-fn aead_poly_block(state: *mut State, block: *const [u64; 2]) {
-    // SAFETY: `begin` has set Poly1305 up. The block lies in the buffer, apart from the keys, and
-    // its two words are 16 bytes.
-    let (poly, block) = unsafe { ((*state).keys.poly.assume_init_mut(), *block) };
-    // SAFETY: as above.
-    let block: &[u8; POLY_BLOCK] = unsafe { &*block.as_ptr().cast() };
+fn aead_poly_block(keys: &mut Keys, block: &[u64; 2]) {
+    // SAFETY: `begin` has set Poly1305 up, and the two words are 16 bytes.
+    let (poly, block): (_, &[u8; POLY_BLOCK]) =
+        unsafe { (keys.poly.assume_init_mut(), &*block.as_ptr().cast()) };
     poly.update(core::slice::from_ref(block.into()));
 }
 
@@ -249,7 +258,8 @@ fn aead_xor(state: &mut State, text: &mut Text) {
 fn aead_absorb(state: &mut State, text: &mut Text) {
     text.write(load!(state.len), [0; 2]);
     blocks(state, POLY_BLOCK, |state, offset| {
-        aead_poly_block(state, text.start().wrapping_add(offset).cast());
+        // SAFETY: the block is aligned, and ends within `TEXT_MAX`.
+        aead_poly_block(&mut state.keys, unsafe { &*text.start().add(offset).cast() });
     });
 }
 

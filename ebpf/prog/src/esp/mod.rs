@@ -97,7 +97,8 @@ impl Buffer {
     fn begin(&mut self, secret: &Secret) {
         let Headers { spi_be, sequence_be, iv: [high, low], .. } = self.headers;
         self.cipher.nonce = [u32::from_ne_bytes(secret.salt), high, low];
-        self.cipher.begin(&secret.key);
+        // SAFETY: the key is the start of the secret, which is aligned as `Key` is.
+        self.cipher.begin(unsafe { &*secret.key.as_ptr().cast() });
         self.cipher.absorb_block([spi_be, 0, sequence_be, 0]);
     }
 }

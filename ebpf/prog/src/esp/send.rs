@@ -162,7 +162,7 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
     (headers.ip, headers.udp) =
         esp::outer(addr::low(&config.vtep), Destination::decode(destination), buffer.cipher.len);
     // The kernel replaces this header, or removes it for a link that has none.
-    headers.eth = tunnel::ethernet(Mac(0), Mac(0));
+    headers.eth = tunnel::ethernet(Mac::GATEWAY, Mac::GATEWAY);
     Some(())
 }
 
