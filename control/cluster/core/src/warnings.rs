@@ -9,6 +9,7 @@ pub mod conflicts;
 pub mod held_ports;
 mod old_resolvers;
 pub mod overlaps;
+pub mod private_only;
 mod remedy;
 mod services;
 
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_types::{Cause, NodeId, ServiceId, plain_text::plain_line};
 use serde::{Deserialize, Serialize};
 
+use self::private_only::PrivateOnly;
 pub use self::{board::Board, services::of_service};
 use crate::{
     model::{Node, NodeState, Silent},
@@ -196,7 +198,8 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     let mut all = conflicts::all(store);
     let rivals: BTreeSet<NodeId> = all.iter().flat_map(|it| &it.nodes).map(|(id, _)| *id).collect();
     let others = nodes.iter().filter(|node| !rivals.contains(&node.id));
-    all.extend(others.filter_map(|node| away(store, node)));
+    let private_only = PrivateOnly::of(store);
+    all.extend(others.filter_map(|node| away(store, &private_only, node)));
     all.extend(rotation(store, &nodes));
     all.extend(old_resolvers::warning(store));
     let seals = store.networks.values().any(|network| network.spec.encrypted);
@@ -227,6 +230,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
         let own = own.unwrap_or(stored);
         said.extend(own.said().filter(is_news).chain(derived).map(|it| (it, node.id, name)));
     }
+    all.extend(private_only.explain(store, &mut said));
     all.extend(joined(said.into_iter()));
     all
 }
@@ -253,18 +257,30 @@ fn is_troubled(node: &Node) -> bool {
     node.is_down() || !node.status.message.is_empty()
 }
 
-fn away(store: &Store, node: &Node) -> Option<Warning> {
+/// The word by which a command finds this node. A machine that has joined again leaves a node of
+/// the same name behind, and that name then means the running one.
+fn in_commands(store: &Store, node: &Node) -> String {
+    let is_namesake = |other: &Node| other.id != node.id && other.name() == node.name();
+    match store.nodes.values().any(is_namesake) {
+        true => node.id.to_string(),
+        false => node.name().to_owned(),
+    }
+}
+
+fn away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<Warning> {
     if !is_troubled(node) {
         return None;
     }
-    let (name, status) = (node.name(), &node.status);
+    let (name, status, word) = (node.name(), &node.status, in_commands(store, node));
     let remedy = conflicts::superseded(store, node).unwrap_or_else(|| match status.silent {
-        _ if status.has_left() => format!("; `meshctl node rm {name}` forgets it"),
+        _ if status.has_left() => format!("; `meshctl node rm {word}` forgets it"),
         _ if status.state == NodeState::Ready => String::new(),
         Silent::Daemon => "; start meshd there, or see `meshctl status` there".to_owned(),
-        Silent::DataPath => "; `meshctl doctor` tries each path".to_owned(),
+        Silent::DataPath => {
+            format!("; {}", private_only.why(node.id).unwrap_or("`meshctl doctor` tries each path"))
+        }
         Silent::Both | Silent::Nothing => {
-            format!("; check the machine and its link, or give it up: `meshctl node rm -f {name}`")
+            format!("; check the machine and its link, or give it up: `meshctl node rm -f {word}`")
         }
     });
     let text = format!("node {name} is {}: {}{remedy}", status.state.name(), status.told());

@@ -7,6 +7,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
+use mesh_control::warnings::private_only::{is_private, remedy};
 use mesh_server::{
     ApiError,
     node_api::{Addresses, NodeAddress},
@@ -147,18 +148,13 @@ pub(super) fn private_only(
     (advertised, nat): (IpAddr, Option<Nat>),
     managers: &[ManagerAddress],
 ) -> Option<String> {
-    let is_private = |ip: IpAddr| match ip {
-        IpAddr::V4(v4) => v4.is_private(),
-        IpAddr::V6(v6) => v6.is_unique_local(),
-    };
     let manager =
         managers.iter().find(|it| it.private.is_some() && !is_private(it.address.ip()))?;
     (nat.is_none() && is_private(advertised)).then(|| {
         format!(
             "nodes outside its private network cannot reach it, since it advertises the private \
-             address {advertised}: if there are any, leave, and join again at {} or with \
-             --advertise-addr and its public address",
-            manager.address
+             address {advertised}: if there are any, {}",
+            remedy(manager.address)
         )
     })
 }

@@ -132,10 +132,8 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     for NodeResponse { name, .. } in answers.values() {
         found.push(finding("node", ("", name), Verdict::Ok, "its daemon answers"));
     }
-    let outbound_only = recall(node_api, |store| {
-        store.nodes.values().filter(|node| node.is_outbound_only()).map(|node| node.id).collect()
-    });
-    found.extend(paths::evaluate(&answers, &away, &outbound_only.unwrap_or_default()));
+    let nat = recall(node_api, paths::NatFacts::of).unwrap_or_default();
+    found.extend(paths::evaluate(&answers, &away, &nat));
     found.extend(machine::evaluate(&answers, &managers));
     Ok(found)
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_api::{Finding, Verdict};
+use mesh_control::{store::Store, warnings::private_only::PrivateOnly};
 use mesh_types::{
     Mtu, NodeId,
     doctor::{NodeFacts, PathFacts, Way, WayState},
@@ -17,12 +18,32 @@ const PADDING: u32 = 3;
 const NO_RELAY: &str = "get no answer. Two outbound-only nodes need a relay unless they share a \
     LAN: let both reach that port of a manager or another reachable node";
 
+/// The causes of silent paths that lie in the nodes' addresses. Only a manager knows them.
+#[derive(Debug, Default)]
+pub(super) struct NatFacts {
+    outbound_only: BTreeSet<NodeId>,
+    private_only: PrivateOnly,
+}
+
+impl NatFacts {
+    pub(super) fn of(store: &Store) -> Self {
+        let outbound_only = store.nodes.values().filter(|node| node.is_outbound_only());
+        let outbound_only = outbound_only.map(|node| node.id).collect();
+        Self { outbound_only, private_only: PrivateOnly::of(store) }
+    }
+
+    /// Why probes between two nodes get no answer, if no firewall is needed to explain it.
+    fn cause(&self, from: NodeId, to: NodeId) -> Option<String> {
+        if self.outbound_only.contains(&from) && self.outbound_only.contains(&to) {
+            return Some(NO_RELAY.to_owned());
+        }
+        let why = self.private_only.why(self.private_only.blamed(from, to)?)?;
+        Some(format!("get no answer: {why}"))
+    }
+}
+
 /// Paths to the nodes in `away` are skipped: the state of those nodes already explains any failure.
-pub(super) fn evaluate(
-    answers: &Answers,
-    away: &BTreeSet<NodeId>,
-    outbound_only: &BTreeSet<NodeId>,
-) -> Vec<Finding> {
+pub(super) fn evaluate(answers: &Answers, away: &BTreeSet<NodeId>, nat: &NatFacts) -> Vec<Finding> {
     let facts = answers.iter().filter_map(|(id, said)| Some((*id, said.answer.node.as_ref()?)));
     let facts: BTreeMap<NodeId, &NodeFacts> = facts.collect();
     let paths = facts.iter().flat_map(|(id, of)| of.paths.iter().map(|it| ((*id, it.peer), it)));
@@ -42,12 +63,8 @@ pub(super) fn evaluate(
             for (kind, way, back) in [clear, sealed] {
                 let Some(way) = way.filter(|way| way.state != WayState::Answered) else { continue };
                 passes = false;
-                let needs_relay = outbound_only.contains(id) && outbound_only.contains(&path.peer);
-                let cause = match way.state {
-                    WayState::Silent if needs_relay => Some(NO_RELAY.to_owned()),
-                    _ => cause(name, way, back),
-                };
-                if let Some(cause) = cause {
+                let by_nat = nat.cause(*id, path.peer).filter(|_| way.state == WayState::Silent);
+                if let Some(cause) = by_nat.or_else(|| cause(name, way, back)) {
                     let detail = format!("{kind} packets (UDP port {}) {cause}", way.port);
                     causes.entry(detail).or_default().push(&path.name);
                 }

@@ -16,7 +16,7 @@ use crate::{
     leader::why,
     model::{NodeDescription, NodeSpec, NodeStatus, Silent},
     stream::RecordLog,
-    warnings,
+    warnings::{self, Kind, NodeWarning},
 };
 
 /// A worker behind NAT at 192.0.2.`public`. All have the same private address.
@@ -194,4 +194,49 @@ fn two_nodes_with_one_address_are_called_so() {
     assert!(text.contains("`meshctl node rm n2`"), "{text}");
     bench.cut_off(2, false);
     conflict(&bench);
+    bench.set_node_status(2, NodeStatus { state: NodeState::Ready, ..NodeStatus::default() });
+    conflict(&bench);
+}
+
+#[test]
+fn a_remedy_never_names_the_node_that_joined_in_its_place() {
+    let mut bench = Bench::with_current_nodes(3);
+    describe(&mut bench, 3, |it| it.hostname = "n2".into());
+    let (state, message) = (NodeState::Down, "not heard".to_owned());
+    let silent = NodeStatus { state, message, silent: Silent::Both, ..NodeStatus::default() };
+    for status in [silent, NodeStatus::left()] {
+        bench.set_node_status(2, status);
+        let text = warnings::of_nodes(&bench.store, None).remove(0).text;
+        assert!(text.contains("node rm") && text.contains(&format!(" {}`", node_id(2))), "{text}");
+    }
+}
+
+#[test]
+fn a_private_address_is_blamed_instead_of_firewalls() {
+    let mut bench = with_a_home();
+    for number in [3, 4] {
+        let mut new = behind(number, number, false);
+        new.vtep = [172, 20, 1, number].into();
+        new.address.set_ip(new.vtep);
+        new.description.nat = None;
+        add(&mut bench, new).unwrap();
+        bench.node_state(number, NodeState::Ready);
+    }
+    for (node, peer) in [(2, 3), (3, 2), (4, 3)] {
+        let mut silent = NodeWarning::new(Kind::PathSilent, "let firewalls pass");
+        silent.peer = Some(node_id(peer));
+        describe(&mut bench, node, |it| it.warnings = vec![silent]);
+    }
+    let texts = |bench: &Bench| -> Vec<String> {
+        warnings::of_nodes(&bench.store, None).into_iter().map(|it| it.text).collect()
+    };
+    assert!(texts(&bench).iter().all(|it| it.contains("firewalls")), "no manager is behind NAT");
+
+    let manager = bench.store.nodes.get_mut(&node_id(1)).unwrap();
+    manager.description.nat = behind(1, 1, false).description.nat;
+    let join_at = format!("join again at {} ", manager.address);
+    let [cause, other] = &texts(&bench)[..] else { panic!("{:?}", texts(&bench)) };
+    assert!(cause.starts_with("node n3 and node n2 do not reach"), "{cause}");
+    assert!(cause.contains("address 172.20.1.3") && cause.contains(&join_at), "{cause}");
+    assert_eq!(other, "node n4: let firewalls pass", "both are in the private network");
 }

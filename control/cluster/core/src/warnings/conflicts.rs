@@ -1,19 +1,29 @@
 //! Warnings about two nodes with the same address. Packets for that address reach either machine,
 //! so both seem to fail in every other way too. Those symptoms would mislead, and are not shown.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use mesh_types::NodeId;
 
-use super::{Kind, Warning, is_troubled};
+use super::{Kind, Warning, in_commands, is_troubled};
 use crate::{model::Node, store::Store};
 
 /// One warning for each pair of running nodes with the same address, and for each node that runs on
 /// two machines.
 #[must_use]
 pub fn all(store: &Store) -> Vec<Warning> {
-    // Two nodes with one address cannot both stay healthy, so healthy nodes need no search.
-    let suspect = |node: &&Node| is_troubled(node) || node.description.conflict.is_some();
+    // Two machines with one address can both stay ready, if each keeps a session with another
+    // manager. This pass finds those without a search for each healthy node.
+    let mut owners = BTreeMap::new();
+    let suspect = |node: &&Node| {
+        let is_taken = |ip| *owners.entry(ip).or_insert(node.id) != node.id;
+        is_troubled(node)
+            || node.description.conflict.is_some()
+            || node.own_addresses().any(is_taken)
+    };
     let pairs = store.nodes.values().filter(suspect).filter_map(|node| {
         let (other, address) = store.running_rival(node)?;
         let mut pair = [node, other].map(|it| (it.name(), it.id));
@@ -59,7 +69,7 @@ pub fn superseded(store: &Store, node: &Node) -> Option<String> {
             "; node {} has the same address {address}. If that is the same machine, `meshctl node \
              rm {}` forgets this node; otherwise give one of them another address",
             other.name(),
-            node.name()
+            in_commands(store, node)
         )
     })
 }

@@ -244,7 +244,7 @@ fn waiting<'a>(
     let filled = places.iter().filter(|tasks| is_filled(tasks)).count() as u64;
     let is_short =
         matches!(service.spec.mode, ServiceMode::Replicated { replicas } if filled < replicas);
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut counts: BTreeMap<_, (&Node, usize)> = BTreeMap::new();
     for tasks in places {
         let node = tasks.iter().find_map(|task| {
             if replacement_deferred(store, task) {
@@ -254,16 +254,17 @@ fn waiting<'a>(
             writer.or_else(|| awaited_node(store, task))
         });
         if let Some(node) = node {
-            *counts.entry(node.name()).or_default() += 1;
+            counts.entry((node.name(), node.id)).or_insert((node, 0)).1 += 1;
         }
     }
-    counts.into_iter().map(|(node, count)| {
+    counts.into_values().map(move |(node, count)| {
+        let (node, word) = (node.name(), super::in_commands(store, node));
         let (tasks, old) =
             if count == 1 { ("task waits", "task") } else { ("tasks wait", "tasks") };
         format!(
             "{count} new {tasks} for node {node} to stop the old {old}, but its daemon does not \
              answer; start meshd there, or if no task runs there any more, `meshctl node rm -f \
-             {node}`"
+             {word}`"
         )
     })
 }

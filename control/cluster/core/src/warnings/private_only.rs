@@ -1,0 +1,109 @@
+//! Nodes that are known only by a private address, in a cluster whose managers have public ones.
+//!
+//! A join at a manager's private address ends so, since the manager then sees the node's private
+//! address and can call it back there. Nodes elsewhere have no route to that address. Even nodes of
+//! the same network drop its clear packets if they are behind NAT, because it sends to their public
+//! addresses and so arrives from its own. All of that looks like a firewall.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use mesh_types::NodeId;
+
+use super::{Kind, NodeWarning, Warning, named_nodes};
+use crate::{
+    model::{Node, Role},
+    store::Store,
+};
+
+/// Whether an address is of a private range (RFC 1918, RFC 4193).
+#[must_use]
+pub fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(v4) => v4.is_private(),
+        IpAddr::V6(v6) => v6.is_unique_local(),
+    }
+}
+
+/// What to do about such a node. `manager` is the public address of a manager.
+#[must_use]
+pub fn remedy(manager: SocketAddr) -> String {
+    format!("leave, and join again at {manager} or with --advertise-addr and its public address")
+}
+
+/// The nodes that are known only by a private address, each with the cause and its remedy.
+#[derive(Debug, Default)]
+pub struct PrivateOnly(BTreeMap<NodeId, String>);
+
+impl PrivateOnly {
+    /// Finds those nodes. There are none unless a manager is behind NAT.
+    #[must_use]
+    pub fn of(store: &Store) -> Self {
+        let nodes = || store.nodes.values().filter(|node| !node.status.has_left());
+        let is_mapped = |node: &&Node| {
+            node.spec.role == Role::Manager
+                && node.description.nat.is_some()
+                && !is_private(node.address.ip())
+        };
+        let Some(manager) = nodes().find(is_mapped) else { return Self::default() };
+        let explain = |node: &Node| {
+            let (name, address) = (node.name(), node.address.ip());
+            let why = format!(
+                "node {name} is known only by its private address {address}, which does not work \
+                 with nodes behind NAT or outside its network; make it {}",
+                remedy(manager.address)
+            );
+            (node.id, why)
+        };
+        let unmapped = nodes().filter(|node| node.description.nat.is_none());
+        Self(unmapped.filter(|node| is_private(node.address.ip())).map(explain).collect())
+    }
+
+    /// The cause and the remedy, if this is such a node.
+    #[must_use]
+    pub fn why(&self, node: NodeId) -> Option<&str> {
+        self.0.get(&node).map(String::as_str)
+    }
+
+    /// The end whose address explains a silent path. Two such nodes should reach each other.
+    #[must_use]
+    pub fn blamed(&self, one: NodeId, other: NodeId) -> Option<NodeId> {
+        match [one, other].map(|node| self.0.contains_key(&node)) {
+            [true, false] => Some(one),
+            [false, true] => Some(other),
+            _ => None,
+        }
+    }
+
+    /// Takes the silent paths that such nodes explain out of `said`, which has each warning with
+    /// the node that reported it. Returns one warning for each of those nodes instead.
+    pub(super) fn explain(
+        &self,
+        store: &Store,
+        said: &mut Vec<(NodeWarning, NodeId, &str)>,
+    ) -> Vec<Warning> {
+        let name = |id: NodeId| store.nodes.get(&id).map_or("", Node::name);
+        let mut cut_off: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
+        said.retain(|(warning, node, _)| {
+            let peer = warning.peer.filter(|_| warning.kind == Kind::PathSilent.name());
+            let Some(peer) = peer else { return true };
+            let Some(blamed) = self.blamed(*node, peer) else { return true };
+            let other = if blamed == peer { *node } else { peer };
+            cut_off.entry(blamed).or_default().insert(name(other));
+            false
+        });
+        let warning = |(id, others): (NodeId, BTreeSet<&str>)| {
+            let text = format!(
+                "node {} and {} do not reach each other's tasks: {}",
+                name(id),
+                named_nodes(&Vec::from_iter(others)),
+                self.why(id).unwrap_or_default()
+            );
+            let nodes = vec![(id, name(id).to_owned())];
+            Warning { nodes, ..Warning::new(Kind::PathSilent, &text) }
+        };
+        cut_off.into_iter().map(warning).collect()
+    }
+}
