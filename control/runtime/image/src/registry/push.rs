@@ -18,7 +18,7 @@ use tokio::{
 use super::{
     Body, RegistryError,
     manifest::Blob,
-    repository::{ApiCall, Repository, blob_call, redirected, same_origin, timeout_error},
+    repository::{ApiCall, Reply, Repository, blob_call, redirected, same_origin, timeout_error},
 };
 
 /// The bytes that are read from disk at a time, and how many such chunks may wait to be sent.
@@ -49,19 +49,29 @@ impl Repository<'_> {
         file: &Path,
         show: impl Fn(u64),
     ) -> Result<(), RegistryError> {
-        // A retry begins a new upload, since a registry may have discarded the failed one.
-        self.retrying(|| self.upload_once(blob, file, &show)).await
+        let path = "blobs/uploads/".to_owned();
+        let begin = ApiCall { method: Method::POST, path, accept: "*/*", ..ApiCall::default() };
+        let mut done = 0;
+        loop {
+            // A retry begins a new upload, since a registry may have discarded the failed one.
+            let answer = self.request(&begin).await?;
+            // The registry has just answered, so even a late failure or a stall is worth a retry.
+            match self.send_blob((&begin, answer), blob, file, &show).await {
+                Err(error) if error.is_transient() => self.retries.wait(done, error).await?,
+                result => return result,
+            }
+            done += 1;
+        }
     }
 
-    async fn upload_once(
+    /// Sends a blob to the place that the registry's answer to `begin` names.
+    async fn send_blob(
         &self,
+        (begin, answer): (&ApiCall, Reply),
         blob: &Blob,
         file: &Path,
         show: &impl Fn(u64),
     ) -> Result<(), RegistryError> {
-        let path = "blobs/uploads/".to_owned();
-        let begin = ApiCall { method: Method::POST, path, accept: "*/*", ..ApiCall::default() };
-        let answer = self.request_once(&begin).await?;
         let location = answer.response.headers().get(LOCATION);
         let at = self.first.load(Ordering::Relaxed);
         let endpoint = &self.endpoints[at];
@@ -98,7 +108,7 @@ impl Repository<'_> {
         };
         match response.status() {
             StatusCode::CREATED | StatusCode::OK | StatusCode::NO_CONTENT => Ok(()),
-            _ => Err(self.response_error(endpoint, &begin, response).await),
+            _ => Err(self.response_error(endpoint, begin, response).await),
         }
     }
 

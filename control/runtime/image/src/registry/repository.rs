@@ -56,7 +56,7 @@ pub(crate) struct Repository<'a> {
     pub(super) first: AtomicUsize,
     /// The `Authorization` header for each endpoint, once it is known.
     authorizations: Mutex<Vec<Option<HeaderValue>>>,
-    retries: Retries,
+    pub(super) retries: Retries,
 }
 
 /// A manifest, both as received and parsed.
@@ -196,7 +196,7 @@ impl<'a> Repository<'a> {
     }
 
     /// Repeats an attempt after transient errors.
-    pub(super) async fn retrying<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
+    async fn retrying<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
     where
         F: Future<Output = Result<T, RegistryError>>,
     {

@@ -123,3 +123,17 @@ async fn a_push_states_its_lengths_and_is_retried() {
         "the layer, the configuration and the manifest are each sent twice"
     );
 }
+
+#[tokio::test]
+async fn an_upload_that_fails_late_is_retried() {
+    let (server, node) = (Server::start(), Node::new());
+    push(&server, "v1", &[Layer::of(&[("a", b"text")])]);
+    node.pull(&server, "a:v1").await.unwrap();
+    let has_stalled = AtomicBool::new(false);
+    server.accept_pushes(move |request| {
+        let stalls = request.method == "PUT" && !has_stalled.swap(true, Ordering::Relaxed);
+        stalls.then(Answer::silence)
+    });
+    let name = named(&server, "a:v1");
+    node.store.push(&node.registry, &name, &node.credentials, &node.progress).await.unwrap();
+}
