@@ -16,8 +16,8 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{
-    Request, StatusCode, Uri,
-    header::{HOST, PROXY_AUTHORIZATION},
+    HeaderMap, Request, StatusCode, Uri,
+    header::{HOST, PROXY_AUTHORIZATION, SERVER},
 };
 use http_body_util::Empty;
 use hyper::{
@@ -123,6 +123,14 @@ async fn tunnel(
     Ok(Ok(hyper::upgrade::on(response).await?))
 }
 
+/// Whether the response to a forwarded request is the proxy's refusal of its login. tinyproxy
+/// answers a wrong password with 401, as a registry would, but is the `Server` of that response.
+pub(super) fn refuses_login(status: StatusCode, headers: &HeaderMap) -> bool {
+    let is_own = headers.get(SERVER).is_some_and(|it| it.as_bytes().starts_with(b"tinyproxy"));
+    status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+        || (status == StatusCode::UNAUTHORIZED && is_own)
+}
+
 /// Explains that a proxy has refused a request for its login.
 pub(super) fn wants_login(proxy: &Proxy) -> String {
     match proxy.authorization {
@@ -163,7 +171,13 @@ pub(super) struct Stream {
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
-        Connected::new().proxy(self.is_forwarded)
+        let connected = Connected::new().proxy(self.is_forwarded);
+        if self.is_forwarded {
+            // tinyproxy closes the connection after each response without announcing that, so a
+            // second request on it would be lost. This keeps the connection out of the pool.
+            connected.poison();
+        }
+        connected
     }
 }
 

@@ -191,11 +191,13 @@ impl RegistryError {
 
     /// Merges the errors of two endpoints into one that names both. `before` comes from the
     /// endpoint that was tried first. An error response takes precedence over a connection failure,
-    /// and the last endpoint's does if it is worth a retry.
+    /// and the last endpoint's does if it is worth a retry. A mirror is also worth a retry if its
+    /// registry is unreachable, as it always is in a closed network.
     pub(super) fn merge(self, before: Self) -> Self {
         let is_busy = self.is_answer() && self.is_transient();
-        let (mut worse, other) =
-            if before.is_answer() && !is_busy { (before, self) } else { (self, before) };
+        let is_only_hope = before.is_transient() && matches!(self, Self::Unreachable { .. });
+        let is_before_worse = (before.is_answer() && !is_busy) || is_only_hope;
+        let (mut worse, other) = if is_before_worse { (before, self) } else { (self, before) };
         match &mut worse {
             Self::Unreachable { reason: why, .. }
             | Self::Broken { reason: why, .. }
@@ -350,6 +352,13 @@ mod tests {
         let (name, host, said) = (String::new(), String::new(), String::new());
         let busy = RegistryError::TooMany { host: host.clone(), said: said.clone(), wait: None };
         assert!(busy.merge(RegistryError::NotFound { name, host, said }).is_transient());
+    }
+
+    #[test]
+    fn a_broken_mirror_is_retried_although_its_registry_is_unreachable() {
+        let (host, reason) = (String::new(), String::new());
+        let dead = RegistryError::Unreachable { host: host.clone(), reason: reason.clone() };
+        assert!(dead.merge(RegistryError::Broken { host, reason }).is_transient());
     }
 
     #[test]

@@ -28,7 +28,7 @@ use tokio::{
 use super::{
     Body, Registry, RegistryError,
     auth::{Challenge, TokenRequest, TokenResponse, basic, bearer},
-    connect::wants_login,
+    connect::{refuses_login, wants_login},
     endpoint::Endpoint,
     error::{cause, error_message},
     full_body,
@@ -348,7 +348,7 @@ impl<'a> Repository<'a> {
         }
         let host = endpoint.host.clone();
         match (self.registry.client(endpoint)?.request(request).await, forwarder) {
-            (Ok(it), Some(proxy)) if it.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
+            (Ok(it), Some(proxy)) if refuses_login(it.status(), it.headers()) => {
                 Err(RegistryError::Unreachable { host, reason: wants_login(proxy) })
             }
             (Ok(response), _) => Ok(response),

@@ -18,6 +18,9 @@ use tokio_rustls::TlsAcceptor;
 /// The login that a proxy wants, as it is in a URL and in a header.
 pub(crate) const LOGIN: &str = "me:hunter2";
 const AUTHORIZATION: &str = "\r\nproxy-authorization: basic bwu6ahvudgvymg==\r\n";
+/// tinyproxy's response to a wrong password.
+const WRONG_LOGIN: &str = "HTTP/1.0 401 Unauthorized\r\nServer: tinyproxy/1.11.1\r\n\
+    WWW-Authenticate: Basic realm=\"Tinyproxy\"\r\nConnection: close\r\n\r\n";
 
 #[derive(Clone)]
 pub(crate) struct Proxy {
@@ -70,6 +73,9 @@ impl Proxy {
         let refusal = |status| format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
         let is_tunnel = head.starts_with("CONNECT ");
         if !head.to_lowercase().contains(AUTHORIZATION) {
+            if head.to_lowercase().contains("proxy-authorization") {
+                return client.write_all(WRONG_LOGIN.as_bytes()).await;
+            }
             return client.write_all(refusal(407).as_bytes()).await;
         }
         if is_tunnel && !head.contains(":443 HTTP/1.1\r\n") {
@@ -82,7 +88,24 @@ impl Proxy {
             copy_bidirectional(&mut client, &mut registry).await.map(drop)
         } else {
             registry.write_all(head.as_bytes()).await?;
-            copy_bidirectional(&mut client, &mut registry).await.map(drop)
+            forward_once(client, registry).await
         }
     }
+}
+
+/// Passes on the rest of a request, and the response. Like tinyproxy, it then drops the next
+/// request, although the response does not announce the end of the connection.
+async fn forward_once(mut client: TcpStream, mut registry: TcpStream) -> std::io::Result<()> {
+    const CLOSE: &[u8] = b"connection: close\r\n";
+    let mut response = Vec::new();
+    let ((mut body, _), (mut answer, mut rest)) = (client.split(), registry.split());
+    tokio::select! {
+        read = answer.read_to_end(&mut response) => read.map(drop)?,
+        copied = tokio::io::copy(&mut body, &mut rest) => return copied.map(drop),
+    }
+    if let Some(at) = response.windows(CLOSE.len()).position(|line| line == CLOSE) {
+        response.drain(at..at + CLOSE.len());
+    }
+    client.write_all(&response).await?;
+    client.read_u8().await.map(drop)
 }
