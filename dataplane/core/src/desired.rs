@@ -491,9 +491,9 @@ impl Builder<'_> {
     fn cluster(&mut self) {
         for node in self.input.records.nodes.values() {
             self.put(Key::Node(node.number), Value::Node(self.peers.entry(node)));
-            if let Some(source) = self.peers.source(node) {
-                self.put(Key::Vtep(source), Value::Vtep(node.number));
-            }
+        }
+        for (source, node) in self.peers.sources() {
+            self.put(Key::Vtep(source), Value::Vtep(node));
         }
         for network in self.input.records.networks.values() {
             let key = Key::MapAddress(network.vni.get(), network.gateway);

@@ -2,16 +2,31 @@
 //! what size fits.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
 };
 
-use mesh_types::{net::Mtu, record::NodeRecord};
+use mesh_types::{NodeNumber, net::Mtu, record::NodeRecord};
 
 use crate::{
     desired::Input,
     object::{NO_ADDRESS, NodeEntry},
 };
+
+/// What supports a node's claim to a tunnel address, from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Claim {
+    /// The node is lost, so another may have its address by now.
+    Stale,
+    /// A neighbour reports the address, and nothing has checked it.
+    Reported,
+    /// The managers give this public address to one ready node only.
+    Stored,
+    /// A neighbour has proved its identity at this private address.
+    Tried,
+    /// It is this node's address.
+    Own,
+}
 
 /// The nodes of the cluster, as seen from this one.
 pub(crate) struct Peers<'a> {
@@ -43,11 +58,29 @@ impl<'a> Peers<'a> {
 
     /// The address that identifies a node as the source of clear packets. The public address of an
     /// outbound-only node does not: every machine behind its router sends from there.
-    pub(crate) fn source(&self, node: &NodeRecord) -> Option<IpAddr> {
+    fn source(&self, node: &NodeRecord) -> Option<IpAddr> {
         if node.number == self.input.node {
             return Some(self.input.underlay.vtep);
         }
         (!node.is_outbound_only()).then_some(node.vtep)
+    }
+
+    /// The node that each source of clear packets stands for. The managers cannot keep private
+    /// addresses apart, so a node could report that of another, whose packets would then be dropped
+    /// as forged. The strongest claim gets the address, and the newest node among equal ones.
+    pub(crate) fn sources(&self) -> BTreeMap<IpAddr, NodeNumber> {
+        let claim = |node: &NodeRecord| match self.input.records.neighbours.get(&node.number) {
+            _ if node.number == self.input.node => Claim::Own,
+            _ if node.lost => Claim::Stale,
+            Some(nat) if nat.vtep == nat.address => Claim::Tried,
+            Some(_) => Claim::Reported,
+            None => Claim::Stored,
+        };
+        let mut nodes: Vec<&NodeRecord> = self.input.records.nodes.values().collect();
+        nodes.sort_by_key(|node| (claim(node), node.number));
+        let mut sources = BTreeMap::new();
+        sources.extend(nodes.into_iter().filter_map(|it| Some((self.source(it)?, it.number))));
+        sources
     }
 
     /// The clear tunnel to a node. There is none if either end is outbound-only.

@@ -88,6 +88,26 @@ fn a_private_address_is_shared_whoever_is_a_neighbour() {
 }
 
 #[test]
+fn a_node_cannot_claim_the_tunnel_address_of_another() {
+    let world = world();
+    // Node 2 is an honest neighbour, and node 4 names another node's address for its tunnels.
+    let owner = |claimed: IpAddr, is_neighbour: bool| {
+        let mut records = world.records();
+        put_behind_nat(&mut records, 2, address(2), false);
+        let liar = records.nodes.get_mut(&number(4)).unwrap();
+        let address = Ipv4Addr::new(192, 168, 1, 6).into();
+        liar.vtep = claimed;
+        liar.nat = is_neighbour.then_some(Nat { address, vtep: claimed, outbound_only: false });
+        records.localize(number(1), &[number(2), number(4)].into());
+        world.desired_of(&records, &[]).objects[&Key::Vtep(claimed)].clone()
+    };
+    assert_eq!(owner(PRIVATE.into(), true), Value::Vtep(number(2)));
+    assert_eq!(owner(PRIVATE.into(), false), Value::Vtep(number(2)));
+    assert_eq!(owner(address(3), true), Value::Vtep(number(3)));
+    assert_eq!(owner(address(1), true), Value::Vtep(number(1)));
+}
+
+#[test]
 fn another_link_limits_the_path_before_any_probe() {
     let detours = [(2, 1280), (3, 9000)].map(|(id, mtu)| (address(id), Mtu::new(mtu).unwrap()));
     let mut world = World { detours: detours.into(), ..world() };
