@@ -12,7 +12,7 @@ use xtask::cargo;
 
 use crate::{
     apt,
-    shell::{on_path, visible},
+    shell::{on_path, output, visible},
 };
 
 /// A program, and the packages that can provide it, in order of preference.
@@ -144,10 +144,42 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
 }
 
 /// Installs tools whose packages include daemons, and keeps those from starting now or at boot.
+/// A daemon that the machine had before is its owner's, and is left as it is.
 pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     if tools.iter().all(|tool| on_path(tool.program)) {
         return Ok(());
     }
+    let added = added_units(daemons, has_unit, || install_without_starting(tools))?;
+    if added.is_empty() {
+        return Ok(());
+    }
+    visible(Command::new("systemctl").args(["disable", "--now", "--quiet"]).args(added))
+}
+
+/// Runs an installation, and returns those of the units that it has added.
+fn added_units<'a>(
+    units: &[&'a str],
+    exists: impl Fn(&str) -> Result<bool>,
+    install: impl FnOnce() -> Result<()>,
+) -> Result<Vec<&'a str>> {
+    let before = units.iter().map(|unit| exists(unit)).collect::<Result<Vec<_>>>()?;
+    install()?;
+    let mut added = Vec::new();
+    for (&unit, existed) in units.iter().zip(before) {
+        if !existed && exists(unit)? {
+            added.push(unit);
+        }
+    }
+    Ok(added)
+}
+
+/// Whether systemd runs this machine, and knows a unit.
+fn has_unit(unit: &str) -> Result<bool> {
+    let state = || output("systemctl", &["show", "--property=LoadState", "--value", unit]);
+    Ok(Path::new("/run/systemd/system").exists() && state()? != "not-found")
+}
+
+fn install_without_starting(tools: &[Tool]) -> Result<()> {
     let policy = Path::new(POLICY);
     let own = !policy.exists();
     if own {
@@ -158,11 +190,7 @@ pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     if own {
         fs::remove_file(policy).with_context(|| format!("remove {POLICY}"))?;
     }
-    installed?;
-    if Path::new("/run/systemd/system").exists() {
-        visible(Command::new("systemctl").args(["disable", "--now", "--quiet"]).args(daemons))?;
-    }
-    Ok(())
+    installed
 }
 
 /// Builds cargo-deny, which Debian 12 lacks, unless this machine has it. Returns the program.
@@ -208,4 +236,22 @@ pub(crate) fn install(tools: &[Tool]) -> Result<()> {
         })
     });
     apt::install(&packages.collect::<Result<Vec<_>>>()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::RefCell, collections::BTreeSet};
+
+    use super::*;
+
+    #[test]
+    fn only_daemons_that_were_just_installed_are_stopped() {
+        let units = RefCell::new(BTreeSet::from(["unbound"]));
+        let exists = |unit: &str| Ok(units.borrow().contains(unit));
+        let install = || {
+            units.borrow_mut().insert("nsd");
+            Ok(())
+        };
+        assert_eq!(added_units(&["unbound", "nsd", "nebula"], exists, install).unwrap(), ["nsd"]);
+    }
 }
