@@ -1,6 +1,6 @@
 //! Turns the daemon's data into a report for the operator. This module does no IO.
 
-use mesh_api::{JobStatus, Node, Service, Task};
+use mesh_api::{JobStatus, NatInfo, Node, Service, Task};
 use serde::Serialize;
 
 use super::Seen;
@@ -13,6 +13,10 @@ use crate::{
 const ROWS_MAX: usize = 12;
 const TOO_OLD: &str =
     "this daemon is too old to tell all that is wrong with nodes and services: upgrade meshd";
+/// Nodes in homes are outbound-only by design, so this is no warning. But a firewall that was
+/// closed during the join has the same effect, and the docker CLI does not say so.
+const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave and join again. \
+    See /usr/share/doc/mesh/docs/hosts.md#the-ports";
 
 /// The output of `meshctl status`.
 #[derive(Debug, Default, Serialize)]
@@ -23,6 +27,9 @@ pub(super) struct Report {
     nodes: Vec<NodeLine>,
     services: Vec<ServiceLine>,
     networks: Vec<NetworkLine>,
+    /// The names of the nodes that accept no connections. A worker knows only of itself.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    outbound_only: Vec<String>,
     warnings: Vec<String>,
 }
 
@@ -110,7 +117,7 @@ pub(super) fn report(seen: &Seen) -> Report {
         state: swarm.local_node_state.clone(),
         balancer: seen.info.balancer.clone(),
     };
-    let mut report = Report { node, ..Report::default() };
+    let mut report = Report { node, outbound_only: outbound_only(seen), ..Report::default() };
     let answering = seen.managers.iter().filter(|manager| manager.answers).count();
     let own_view = Quorum::of(seen.managers.len(), answering, String::new());
     // A lost quorum gets one warning, and the errors that follow from it are suppressed.
@@ -162,6 +169,15 @@ pub(super) fn report(seen: &Seen) -> Report {
     report.networks = networks(seen);
     report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
     report
+}
+
+fn outbound_only(seen: &Seen) -> Vec<String> {
+    let is_so = |nat: Option<&NatInfo>| nat.is_some_and(|nat| nat.outbound_only);
+    let nodes = seen.nodes.iter().filter(|it| it.status.state == "ready" && is_so(it.nat.as_ref()));
+    let mut names: Vec<String> = nodes.map(|node| node.description.hostname.clone()).collect();
+    names.extend(is_so(seen.info.swarm.nat.as_ref()).then(|| seen.info.name.clone()));
+    names.sort_by_key(|name| natural(name));
+    names
 }
 
 /// Derives warnings from the object lists, for a daemon that is too old to report its own.
@@ -370,8 +386,19 @@ impl Report {
             out.push(format!("Networks  {}", self.networks.len()));
             out.extend(self.network_lines(all));
         }
+        out.extend(self.nat_line(all));
         out.extend(self.warnings(colours));
         out.join("\n")
+    }
+
+    fn nat_line(&self, all: bool) -> Option<String> {
+        let who = match &self.outbound_only[..] {
+            [] => return None,
+            [one] => format!("{one} is"),
+            many if !all && many.len() > ROWS_MAX => format!("{} nodes are", many.len()),
+            several => format!("{} are", several.join(", ")),
+        };
+        Some(format!("NAT       {} outbound-only; {OUTBOUND_ONLY}", escaped(&who)))
     }
 
     fn warnings(&self, colours: bool) -> impl Iterator<Item = String> {

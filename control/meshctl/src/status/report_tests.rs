@@ -220,6 +220,22 @@ fn nodes_with_ipvs_are_shown() {
 }
 
 #[test]
+fn outbound_only_nodes_are_named_with_a_remedy_but_no_warning() {
+    let nat = |outbound_only| Some(NatInfo { outbound_only, ..NatInfo::default() });
+    let mut seen = seen();
+    let warnings = report(&seen).warnings;
+    (seen.nodes[0].nat, seen.nodes[3].nat) = (nat(false), nat(true));
+    assert_eq!(report(&seen).warnings, warnings);
+    let mut worker = Seen::default();
+    (worker.info.name, worker.info.swarm.nat) = ("w1".into(), nat(true));
+    for seen in [seen, worker] {
+        let text = report(&seen).text(false, false);
+        assert!(text.contains("\nNAT       w1 is outbound-only; "), "{text}");
+        assert!(text.contains("leave and join again"), "{text}");
+    }
+}
+
+#[test]
 fn a_worker_reports_only_itself() {
     let mut seen = Seen { warnings: Some(Vec::new()), ..Seen::default() };
     seen.info.name = "w1".into();
