@@ -218,7 +218,7 @@ fn engine_config(options: &Options, facts: Facts) -> EngineConfig {
         vxlan_port: facts.vxlan_port,
         esp_port: options.esp_port,
         via_device: options.vxlan_via_device,
-        encrypt_in_bpf: options.encrypt_in_bpf,
+        encrypt_in_bpf: super::sealed::bpf::is_wanted(options, facts.vtep),
         force_clsact: false,
         gateway_range: facts.gateway_range.subnet(),
         maps: MapSizes { flows: options.conntrack_entries, ..MapSizes::default() },
