@@ -716,7 +716,8 @@ proptest! {
                 prop_assert!(device);
             }
             if matches!(key, Key::Hook(Hook::ToTap(_))) {
-                prop_assert!(matches!(world.sealed, Some(SealedKind::Tap { .. })));
+                let has_tap = matches!(world.sealed, Some(SealedKind::Tap { .. }));
+                prop_assert!(has_tap);
             }
             prop_assert!(want.objects.contains_key(&Key::Hook(Hook::ToUplink)));
         }
