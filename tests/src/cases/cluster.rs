@@ -1,23 +1,12 @@
 //! Forming a cluster, and what the nodes report about it.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, list};
 
-group!("cluster": ready_in_time, managers_and_one_leader, a_follower_forwards_writes, daemon_killed,
+group!("cluster": managers_and_one_leader, a_follower_forwards_writes, daemon_killed,
     a_new_leader_after_a_crash);
-
-/// The README promises that five nodes are Ready in under 10 s.
-fn ready_in_time(c: &Cluster) -> Result<()> {
-    ensure!(c.up_took < Duration::from_secs(10), "the lab took {:?}", c.up_took);
-    let nodes = c.api("GET", "/nodes")?;
-    let ready = list(&nodes).iter().filter(|node| node["Status"]["State"] == "ready").count();
-    ensure!(ready == 5, "{ready} of 5 are ready: {nodes}");
-    Ok(())
-}
 
 fn managers_and_one_leader(c: &Cluster) -> Result<()> {
     let nodes = c.api("GET", "/nodes")?;

@@ -12,11 +12,11 @@ use mesh_lab::DaemonSignal;
 
 use super::group;
 use crate::{
-    cluster::{Cluster, SOON, eventually},
+    cluster::{Cluster, SOON, eventually, list},
     load::{Load, RATE, Report},
 };
 
-group!("trust": scaling_fails_no_request, a_roll_out_fails_no_request,
+group!("trust": ready_in_time, scaling_fails_no_request, a_roll_out_fails_no_request,
     a_start_first_roll_out_fails_no_request, a_drained_node_fails_no_request,
     one_replica_moves_without_a_gap, a_dead_daemon_fails_no_request,
     a_late_node_fails_no_request, a_crashed_worker_gets_no_requests,
@@ -25,6 +25,15 @@ group!("trust": scaling_fails_no_request, a_roll_out_fails_no_request,
 const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.
 const ROLL_OUT: Duration = Duration::from_secs(60);
+
+/// Five nodes are Ready in under 10 s. The case is in this group because its lab starts alone.
+fn ready_in_time(c: &Cluster) -> Result<()> {
+    ensure!(c.up_took < Duration::from_secs(10), "the lab took {:?}", c.up_took);
+    let nodes = c.api("GET", "/nodes")?;
+    let ready = list(&nodes).iter().filter(|node| node["Status"]["State"] == "ready").count();
+    ensure!(ready == 5, "{ready} of 5 are ready: {nodes}");
+    Ok(())
+}
 
 /// Runs `change` under load. The load starts a little before the change and ends a little after it.
 fn under_load(c: &Cluster, change: impl FnOnce() -> Result<()>) -> Result<Report> {
