@@ -83,7 +83,7 @@ fn main() -> ExitCode {
             ],
         },
         Plan {
-            name: "fallback",
+            name: "long-fallback",
             topology: FIVE,
             cluster: true,
             meshd_args: &["--vxlan-via-device"],
@@ -322,7 +322,7 @@ fn main() -> ExitCode {
             groups: &[cases::balance::GROUP],
         },
         Plan {
-            name: "few",
+            name: "long-few",
             topology: FIVE,
             cluster: true,
             meshd_args: &["--fault-watchers", "2"],
