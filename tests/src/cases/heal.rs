@@ -193,6 +193,7 @@ const WAVES: &[Wave] = &[
         "rm $PINS/links/to-uplink",
         "rm $PINS/links/from-[0-9]*",
         "rm $PINS/links/to-[0-9]*",
+        "rm $ANY/links/to-tap-[0-9]*",
         "rm $PINS/links/vxlan",
         "rm $PINS/links/lo",
         "rm $PINS/links/bind4",
@@ -205,6 +206,7 @@ const WAVES: &[Wave] = &[
         "bpftool link detach pinned $PINS/links/to-uplink",
         "bpftool link detach pinned $PINS/links/from-[0-9]*",
         "bpftool link detach pinned $PINS/links/to-[0-9]*",
+        "bpftool link detach pinned $ANY/links/to-tap-[0-9]*",
         "bpftool link detach pinned $PINS/links/vxlan",
         "bpftool link detach pinned $PINS/links/lo",
         "bpftool link detach pinned $PINS/links/bind4",
@@ -249,9 +251,11 @@ const WAVES: &[Wave] = &[
         "rm $PINS/maps/EXPIRED",
         "rm $PINS/maps/IPVS",
         "rm $PINS/maps/FIXED_MACS",
+        "rm $ANY/maps/ESP_PEERS",
+        "rm $ANY/maps/ESP_INBOUND",
     ]),
     keeps(&["rm $PINS/maps/VTEPS"]),
-    keeps(&["rm -r $PINS/links", "rm -r $ANY/maps"]),
+    keeps(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
 ];
 
 /// The maps that the eBPF programs fill themselves. They are not restored, and no content of theirs
@@ -283,7 +287,7 @@ for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED; do
 done
 [ "$REMADE" ] || bpftool -j map lookup pinned $PINS/maps/MAGLEV key $(slot)
 for m in $ANY/maps/*; do echo $m $(bpftool -j map show pinned $m | grep -oE '"id":[0-9]+'); done
-for l in $PINS/links/*; do
+for l in $ANY/links/*; do
     echo $l $(bpftool -j link show pinned $l | grep -oE '"prog_id":[0-9]+')
 done
 tc filter show dev $E ingress; tc filter show dev $G ingress; n tc filter show dev lo egress
@@ -432,6 +436,8 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
         // These are arrays, whose entries cannot be deleted or added.
         let least = match map {
             "CONFIG" | "MAGLEV" => 0,
+            // The daemon cannot restore these keys, because an old counter would repeat nonces.
+            "ESP_PEERS" | "ESP_INBOUND" => 0,
             // These maps are empty on this node, so there is no entry to delete or corrupt.
             "IPVS" | "FIXED_MACS" => 1,
             // The kernel refuses a key whose prefix is longer than its address.
@@ -440,15 +446,18 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
         };
         ensure!(FLOW_STATE.contains(&map) || contents >= least, "not all is done to {map}");
     }
-    for link in sh(c, &format!("{} ls $PINS/links", w1.prelude))?.lines() {
+    for link in sh(c, &format!("{} basename -a $ANY/links/*", w1.prelude))?.lines() {
         let name = match link.trim_end_matches(|c: char| c.is_ascii_digit()) {
             "from-" => "from-[0-9]*",
             "to-" => "to-[0-9]*",
+            "to-tap-" => "to-tap-[0-9]*",
             _ if link.starts_with("mv") => "$E",
             _ => link,
         };
-        let harmed =
-            |how: &str| all.iter().any(|h| h.contains(&format!("{how}$PINS/links/{name}")));
+        let harmed = |how: &str| {
+            let pins = ["$PINS", "$ANY"].map(|directory| format!("{how}{directory}/links/{name}"));
+            all.iter().any(|harm| pins.iter().any(|pin| harm.contains(pin)))
+        };
         ensure!(harmed("rm ") && harmed("detach pinned "), "not all is done to program {link}");
     }
     Ok(())
