@@ -1,6 +1,6 @@
 //! The configuration of a node's packet process, as one value that each update replaces whole.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use mesh_types::{EndpointId, Epoch, NodeNumber, Revision, Spi, Vni};
 use serde::{Deserialize, Serialize};
@@ -10,6 +10,10 @@ use crate::{
     routes::Routes,
     suite::{KeyMaterial, SaId, Suite},
 };
+
+/// How long keys stay in the BPF maps after they were unpublished, where the kernel offers no RCU
+/// grace period. A program runs for microseconds, and is not preempted.
+pub const GRACE_FALLBACK: Duration = Duration::from_secs(1);
 
 /// One of a node's queues. Each queue has its own SAs, so that every counter and replay window
 /// belongs to one thread. The low [`Queue::BITS`] bits of an SPI are the receiver's queue.

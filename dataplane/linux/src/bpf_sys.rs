@@ -14,7 +14,10 @@ use std::{
     path::Path,
     ptr::NonNull,
     sync::atomic::{AtomicU64, Ordering},
+    thread,
 };
+
+use mesh_esp::tables::GRACE_FALLBACK;
 
 const BPF_MAP_CREATE: i32 = 0;
 const BPF_MAP_LOOKUP_ELEM: i32 = 1;
@@ -323,10 +326,16 @@ pub(crate) fn map_info(map: BorrowedFd) -> io::Result<(usize, usize, u32)> {
 
 /// Waits until every run of a program that began before this call has ended: programs run under
 /// RCU, and a global memory barrier waits for a grace period. Kernels with `nohz_full` refuse it,
-/// so callers must not depend on more than a run taking microseconds.
+/// and the wait then lasts [`GRACE_FALLBACK`].
 pub(crate) fn wait_for_running_programs() {
+    barrier_or_sleep(libc::MEMBARRIER_CMD_GLOBAL);
+}
+
+fn barrier_or_sleep(command: libc::c_int) {
     // SAFETY: the call takes no pointers.
-    unsafe { libc::syscall(libc::SYS_membarrier, libc::MEMBARRIER_CMD_GLOBAL, 0, 0) };
+    if unsafe { libc::syscall(libc::SYS_membarrier, command, 0, 0) } < 0 {
+        thread::sleep(GRACE_FALLBACK);
+    }
 }
 
 /// Loads a program that does nothing, to test whether the kernel allows loading and attaching.
@@ -620,3 +629,18 @@ impl Drop for SharedArray {
 }
 
 const _: () = assert!(cfg!(target_endian = "little"), "infos are read as words of two fields");
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    /// An unknown command fails with `EINVAL`, as the global barrier does with `nohz_full`.
+    #[test]
+    fn a_refused_barrier_still_waits() {
+        let began = Instant::now();
+        barrier_or_sleep(-1);
+        assert!(began.elapsed() >= GRACE_FALLBACK);
+    }
+}

@@ -17,11 +17,10 @@ use std::{
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
     thread,
-    time::Duration,
 };
 
 use mesh_ebpf_abi::esp::{INBOUND_CAPACITY, PEERS_CAPACITY};
-use mesh_esp::{KeyMaterial, RxSa, Slot, Suite, TxSa};
+use mesh_esp::{KeyMaterial, RxSa, Slot, Suite, TxSa, tables::GRACE_FALLBACK};
 use mesh_types::NodeNumber;
 
 use super::{
@@ -33,9 +32,6 @@ use crate::state::{Home, State};
 
 /// The only cipher that the programs have.
 const SUITE: Suite = Suite::Chacha20Poly1305;
-/// Stands in for a grace period where the kernel offers none. A program runs for microseconds, and
-/// is not preempted.
-const GRACE_FALLBACK: Duration = Duration::from_secs(1);
 
 /// The programs, which read the maps while the writer changes them. Tests put a model here.
 pub(crate) trait Readers {
