@@ -18,7 +18,7 @@ use mesh_esp::{
 
 use crate::{
     bpf, forward, frame,
-    lookup::{Lookup, RxEntry, WindowGuard},
+    lookup::{Lookup, PeerEntry, RxEntry, WindowGuard},
     outbox::Outbox,
     priority::{Priority, SMALL},
     shared::{Shared, View},
@@ -262,9 +262,15 @@ impl Batch<'_> {
             let authentic = !matches!(opened, Err(Drop::Forged | Drop::NotEsp | Drop::Replay));
             let arrival = sequence.filter(|_| authentic).map(|sequence| window.accept(sequence));
             let relayed = opened.as_ref().is_ok_and(|opened| opened.relayed);
-            run.newest |= arrival == Some(Arrival::Newest) && !relayed;
+            let is_stray =
+                opened.as_ref().is_ok_and(|it| is_stray_probe(lookup, sa, it.vni, received.from));
+            run.newest |= arrival == Some(Arrival::Newest) && !relayed && !is_stray;
             let opened = if arrival == Some(Arrival::Again) { Err(Drop::Replay) } else { opened };
             let result = opened.and_then(|opened| {
+                // The sender counts the loss, and it is no drop of anybody's traffic.
+                if is_stray {
+                    return Ok(None);
+                }
                 let frame = datagram.get_mut(opened.frame.clone()).unwrap_or_default();
                 if opened.vni == echo::VNI
                     && let Some(echo) = Echo::parse(frame)
@@ -343,6 +349,16 @@ const PARTS: usize = 2 + 128;
 fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
     let range = place.start as usize..place.end as usize;
     buffers.get(place.buffer as usize).and_then(|b| b.get(range)).unwrap_or_default()
+}
+
+/// Whether a packet is a probe of the BPF path from another source than the peer's process, as when
+/// the peer's host translates only the packets of its sockets. Such a probe must neither be
+/// answered nor followed, or the peer's address would alternate between the two sources.
+fn is_stray_probe(lookup: &Lookup, sa: &RxEntry, vni: u32, from: Option<SocketAddr>) -> bool {
+    let is_elsewhere =
+        |peer: &PeerEntry| peer.route != Route::Neighbour && peer.address.get() != from;
+    // Probes are all that the programs send outside any network.
+    vni == 0 && sa.in_map.is_some() && lookup.peers.get(sa.peer).is_some_and(is_elsewhere)
 }
 
 /// Sets a peer's address to the source of its newest authentic packet.

@@ -25,7 +25,7 @@ use mesh_esp::{
     tables::Made,
     wire::{self, HEADROOM, TAILROOM},
 };
-use mesh_types::{EndpointId, Epoch, NodeNumber, Vni, net::Mtu};
+use mesh_types::{EndpointId, Epoch, NodeNumber, Vni, mac::KIND_MESH_RETURN, net::Mtu};
 use mesh_vtep::{BpfStats, Config, PeerStats, Vtep};
 use nix::{
     sched::{CloneFlags, unshare},
@@ -49,6 +49,7 @@ type Case = (&'static str, fn(Test));
 const CASES: &[Case] = &[
     ("the_window_is_shared", the_window_is_shared),
     ("the_destination_follows_the_peer", the_destination_follows_the_peer),
+    ("a_probe_from_elsewhere_is_ignored", a_probe_from_elsewhere_is_ignored),
     ("the_destination_follows_the_spare_port", the_destination_follows_the_spare_port),
     ("keys_rotate_and_are_erased", keys_rotate_and_are_erased),
     ("new_maps_lose_the_sas", new_maps_lose_the_sas),
@@ -212,11 +213,21 @@ fn tables(sends: u8, receives: &[u8]) -> Tables {
 
 /// Returns the peer's packet on the BPF SA of a generation.
 fn packet(generation: u8, sequence: u64) -> Vec<u8> {
+    seal(generation, sequence, VNI as u32, [2, 0, 0, 0, 0, 7, 2, 0, 0, 0, 0, 8, 0x88, 0xb6])
+}
+
+/// Returns the peer's probe on the first BPF SA.
+fn probe(sequence: u64) -> Vec<u8> {
+    let kind = KIND_MESH_RETURN;
+    seal(1, sequence, 0, [kind, 0, 0, 0, 0, 1, kind, 0, 0, 0, 0, 2, 0x88, 0xb5])
+}
+
+fn seal(generation: u8, sequence: u64, vni: u32, ethernet: [u8; 14]) -> Vec<u8> {
     let mut packet = vec![0; HEADROOM + 60 + TAILROOM];
-    packet[HEADROOM..][..14].copy_from_slice(&[2, 0, 0, 0, 0, 7, 2, 0, 0, 0, 0, 8, 0x88, 0xb6]);
+    packet[HEADROOM..][..14].copy_from_slice(&ethernet);
     let sa = sa(generation, generation);
     let key = SealingKey::new(SUITE, &sa.keys);
-    let length = wire::seal(&key, sa.spi, sequence, VNI as u32, &mut packet, 60).unwrap();
+    let length = wire::seal(&key, sa.spi, sequence, vni, &mut packet, 60).unwrap();
     packet.truncate(length);
     packet
 }
@@ -358,6 +369,14 @@ fn the_destination_follows_the_peer(test: Test) {
     changed.routes.outbound_only = true;
     test.vtep.install(&changed).unwrap();
     assert_eq!(test.maps.destination(), None);
+}
+
+fn a_probe_from_elsewhere_is_ignored(test: Test) {
+    UdpSocket::bind("127.0.0.3:0").unwrap().send_to(&probe(2), NODE).unwrap();
+    wait(|| test.maps.inbound(1).window[0] != 0);
+    // This probe is the older one, so it would not lead the address back.
+    assert_eq!(test.send_from(&test.peer, &probe(1)), "accepted");
+    assert_eq!((test.stats().rx_packets, test.maps.destination()), (1, Some((PEER, 4500))));
 }
 
 fn the_destination_follows_the_spare_port(test: Test) {
