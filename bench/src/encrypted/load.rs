@@ -23,6 +23,8 @@ const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
 /// The size of the page in bytes, which is that of nginx's welcome page.
 const PAGE: usize = 615;
+/// The key that redis-benchmark reads.
+const KEY: &str = "key:__rand_int__";
 /// The size of redis's value in bytes.
 const VALUE: usize = 100;
 /// redis-benchmark runs for a number of requests and not for a time. This is the number for each
@@ -106,12 +108,13 @@ impl<'a> Session<'a> {
                 wrk_figures(&client.client(CLIENT_CPU, &line)?)
             }
             Load::Redis => {
-                let run = |args: &str| {
-                    client.client(CLIENT_CPU, &format!("redis-benchmark -h {to} --csv {args}"))
-                };
-                // The key must exist, or GET would return no value.
-                run(&format!("-t set -n 1 -c 1 -d {VALUE}"))?;
-                redis_figures(&run(&format!("-t get -n {}", (secs * REDIS_REQUESTS).ceil()))?)
+                // The key must exist, or GET would return no value. redis-cli also fails while the
+                // server is starting, whereas redis-benchmark would spin until it is killed.
+                let value = "x".repeat(VALUE);
+                client.client(CLIENT_CPU, &format!("redis-cli -h {to} set {KEY} {value}"))?;
+                let requests = (secs * REDIS_REQUESTS).ceil();
+                let line = format!("redis-benchmark -h {to} --csv -t get -n {requests}");
+                redis_figures(&client.client(CLIENT_CPU, &line)?)
             }
             Load::Idle => idle(&self.carrier.processes()?, secs),
         }
