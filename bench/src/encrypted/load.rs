@@ -78,6 +78,11 @@ impl<'a> Session<'a> {
             Load::Redis => Via::Vip,
         };
         let path = carrier.path(subject.name(), via)?;
+        if matches!(load, Load::Http { keep_alive: false }) {
+            // wrk sometimes closes before nginx does. Its ports would then stay in use for a
+            // minute, and the search for a free one would slow the fastest path the most.
+            path.client.sh("sysctl -qw net.ipv4.tcp_tw_reuse=1")?;
+        }
         let dir = format!("{DIRECTORY}/{subject:?}");
         fs::create_dir_all(&dir).with_context(|| format!("making {dir}"))?;
         let server = match load {
