@@ -117,7 +117,11 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
         }
     }
     ensure!(!rows.is_empty(), "{}", selection::NOTHING);
-    let details = &[format!("samples of {} s", options.secs)];
+    let mut details = vec![format!("samples of {} s", options.secs)];
+    if selection.has(&Part::Cpu) {
+        details.push(format!("*many services* are {}", options.services));
+    }
+    let details = &details;
     let report =
         Report { stem: "lb", heading: &heading(options), details, failures: "stalled / errors" };
     report.write(selection.out(options.rounds), rows)
