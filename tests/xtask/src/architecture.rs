@@ -13,7 +13,7 @@ use xtask::cargo;
 
 use crate::{
     apt,
-    shell::{on_path, visible},
+    shell::{on_path, output, visible},
 };
 
 /// An architecture, by Debian's name.
@@ -68,6 +68,11 @@ impl Architecture {
             let gcc = format!("gcc-{}-linux-gnu", self.machine().replace('_', "-"));
             apt::update()?;
             apt::install(&[&gcc, &format!("libc6-dev-{}-cross", self.debian()), "qemu-user"])?;
+        }
+        // A toolchain that rustup does not manage may have the library already.
+        let library = output("rustc", &["--print", "target-libdir", "--target", &target])?;
+        if Path::new(&library).is_dir() {
+            return Ok(());
         }
         visible(Command::new("rustup").args(["--quiet", "target", "add", &target]))
             .with_context(|| format!("install Rust's standard library for {target}"))
