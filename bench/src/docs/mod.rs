@@ -38,6 +38,7 @@ pub(crate) fn run(Docs { check, root }: &Docs) -> Result<()> {
     for page in PAGES {
         let file = root.join(page);
         let old = read(&file)?;
+        ensure!(old.contains(BEGIN), "{page} has no line that begins with `{BEGIN}`");
         let new = fill(&old, |name| block(&results, name)).with_context(|| page.to_owned())?;
         if new != old {
             ensure!(!check, "{page} differs from {RESULTS}: run `cargo xtask bench docs`");
