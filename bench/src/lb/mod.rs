@@ -5,7 +5,7 @@ mod balancers;
 
 use std::{fs, thread, time::Duration};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use serde_json::json;
 
@@ -111,12 +111,16 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
     if selection.has(&Part::Published) {
         rows.extend(to_published_port(options)?);
     }
+    // The rows so far have taken minutes, so a failure here is returned after they are written.
+    let mut outcome = Ok(());
     if selection.has(&Part::Cpu) {
-        for subject in selection.paths(&[Subject::Mesh, Subject::Clear]) {
-            rows.push(between_tasks(subject, options)?);
-        }
+        let mut subjects = selection.paths(&[Subject::Mesh, Subject::Clear]).into_iter();
+        outcome = subjects.try_for_each(|it| between_tasks(it, options).map(|row| rows.push(row)));
     }
-    ensure!(!rows.is_empty(), "{}", selection::NOTHING);
+    if rows.is_empty() {
+        outcome?;
+        bail!("{}", selection::NOTHING);
+    }
     let mut details = vec![format!("samples of {} s", options.secs)];
     if selection.has(&Part::Cpu) {
         details.push(format!("*many services* are {}", options.services));
@@ -124,7 +128,8 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
     let details = &details;
     let report =
         Report { stem: "lb", heading: &heading(options), details, failures: "stalled / errors" };
-    report.write(selection.out(options.rounds), rows)
+    report.write(selection.out(options.rounds), rows)?;
+    outcome
 }
 
 fn setup(subject: Subject, options: &Lb) -> Option<Setup<'_>> {
