@@ -18,7 +18,7 @@ use mesh_ebpf_core::{
     addr,
     esp::{self, TUNNEL, Tunnel},
     mac::Mac,
-    path::{self, BUCKETS, Path},
+    path::{self, BUCKETS, Bucket, Path},
     probe, tunnel,
     wire::{ETHERTYPE_IPV4, EthHeader, Ipv4Header, PROTOCOL_TCP, PROTOCOL_UDP, TcpHeader},
 };
@@ -47,13 +47,16 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     }
     let Some(mut buffer) = scratch::claim(&ESP_SCRATCH) else { return Ok(decline(skb)) };
     let buffer = &mut *buffer;
-    if address(skb, buffer) == 0 || fib_route(skb, buffer) == 0 || copy(skb, buffer) == 0 {
+    if address(skb, buffer) == 0 {
         return Ok(decline(skb));
+    }
+    if fib_route(skb, buffer) == 0 || copy(skb, buffer) == 0 {
+        return Ok(divert(skb));
     }
     // This changes nothing if it fails, as it does for a packet of a task's own tunnel.
     // SAFETY: takes the context and plain numbers.
     if unsafe { bpf::bpf_skb_change_tail(skb, wire_len(buffer) as u32, 0) } != 0 {
-        return Ok(decline(skb));
+        return Ok(divert(skb));
     }
     if prepare(skb, buffer) == 0 || encrypt(buffer) == 0 || store(skb, buffer) == 0 {
         return Err(Counter::DropHelper);
@@ -80,6 +83,24 @@ fn decline(skb: *mut __sk_buff) -> i32 {
     }
     count(Counter::ToProcess);
     PASS
+}
+
+/// Declines a frame whose successors may well be encrypted here, such as one that exceeds the
+/// route's MTU. It holds its flow as a bulk frame does, or they would overtake it.
+#[inline(never)]
+fn divert(skb: *mut __sk_buff) -> i32 {
+    if let Some(bucket) = bucket(skb) {
+        // SAFETY: as in `suits`.
+        unsafe { (*bucket).bulk(bpf::bpf_ktime_get_ns()) };
+    }
+    decline(skb)
+}
+
+/// The bucket of the frame's flow.
+#[inline(always)]
+fn bucket(skb: *mut __sk_buff) -> Option<*mut Bucket> {
+    // SAFETY: the context is valid for the program's run. `packet::seal` has set the hash.
+    ESP_BUCKETS.get_ptr_mut(unsafe { (*skb).hash } % BUCKETS)
 }
 
 /// Whether the frame is a probe that tests the BPF path.
@@ -114,8 +135,7 @@ fn suits(skb: *mut __sk_buff) -> u32 {
             }
         }
     }
-    // SAFETY: the context is valid for the program's run. `packet::seal` has set the hash.
-    let Some(bucket) = ESP_BUCKETS.get_ptr_mut(unsafe { (*skb).hash } % BUCKETS) else { return 0 };
+    let Some(bucket) = bucket(skb) else { return 0 };
     // SAFETY: the entry lives as long as the map. Other CPUs may write it meanwhile, and any mix of
     // their values is a valid bucket. The clock takes nothing.
     let (bucket, now) = unsafe { (&mut *bucket, bpf::bpf_ktime_get_ns()) };

@@ -248,6 +248,12 @@ fn frames_for_the_process(rig: &Rig) {
     rig.assert_encrypts(&good, OVERLAY_VNI);
     ip("route add 192.0.2.2 dev up0 mtu 1000");
     untouched("a frame that exceeds the route's MTU", &frame(HERE, THERE, 1000));
+    // Test runs have no flow hash, so these are one flow. On a busy machine, its hold may end
+    // between the two frames.
+    let long = frame(HERE, THERE, 1000);
+    eventually("a short frame stays behind one that exceeds the route's MTU", || {
+        rig.send(&long).is_none() && rig.send(&good).is_none()
+    });
     ip("route del 192.0.2.2");
     rig.assert_encrypts(&frame(HERE, THERE, 1000), OVERLAY_VNI);
     untouched("a long frame", &frame(HERE, THERE, esp::FRAME_MAX + 1));
