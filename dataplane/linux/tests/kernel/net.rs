@@ -43,11 +43,31 @@ pub(crate) fn send_frame_here(link: &str, frame: &[u8]) {
 }
 
 /// Like [`send_frame_here`], with a packet mark.
-#[allow(unsafe_code, reason = "nix makes no address of a link")]
 pub(crate) fn send_marked_frame(link: &str, frame: &[u8], mark: u32) {
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None);
     let socket = socket.unwrap();
     setsockopt(&socket, Mark, &mark).unwrap();
+    send_by(&socket, link, frame);
+}
+
+/// Like [`send_frame_here`], and leaves to the link a UDP checksum that starts at this offset.
+#[allow(unsafe_code, reason = "nix lacks this socket option")]
+pub(crate) fn send_unfinished_frame(link: &str, frame: &[u8], start: u16) {
+    const PACKET_VNET_HDR: libc::c_int = 15;
+    const NEEDS_CSUM: u8 = 1;
+    let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None);
+    let (socket, on) = (socket.unwrap(), 1_i32);
+    let (fd, value) = (socket.as_raw_fd(), (&raw const on).cast());
+    // SAFETY: the value has four bytes, and outlives the call.
+    let done = unsafe { libc::setsockopt(fd, libc::SOL_PACKET, PACKET_VNET_HDR, value, 4) };
+    assert_eq!(done, 0, "{}", io::Error::last_os_error());
+    // This is `struct virtio_net_hdr`.
+    let header = [[NEEDS_CSUM, 0], [0; 2], [0; 2], start.to_ne_bytes(), 6_u16.to_ne_bytes()];
+    send_by(&socket, link, &[header.as_flattened(), frame].concat());
+}
+
+#[allow(unsafe_code, reason = "nix makes no address of a link")]
+fn send_by(socket: &impl AsRawFd, link: &str, frame: &[u8]) {
     // SAFETY: all zeros is a valid `sockaddr_ll`.
     let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     to.sll_family = libc::AF_PACKET as u16;

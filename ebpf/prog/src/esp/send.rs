@@ -1,7 +1,7 @@
 //! `to_tap`: encrypts single frames on their way to the packet process's TAP.
 //!
-//! A frame goes on to the process, unchanged, unless all that it needs is at hand. Once it has been
-//! resized, every failure is a drop, because the packet may still hold clear text.
+//! A frame goes on to the process, unchanged, unless all that it needs is at hand. Once its copy
+//! has been changed, every failure is a drop, because the packet may still hold clear text.
 
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
 
@@ -57,6 +57,9 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     // SAFETY: takes the context and plain numbers.
     if unsafe { bpf::bpf_skb_change_tail(skb, wire_len(buffer) as u32, 0) } != 0 {
         return Ok(divert(skb));
+    }
+    if cancel_checksum(skb, buffer) == 0 {
+        return if restore(skb, buffer) == 0 { Err(Counter::DropHelper) } else { Ok(divert(skb)) };
     }
     if prepare(skb, buffer) == 0 || encrypt(buffer) == 0 || store(skb, buffer) == 0 {
         return Err(Counter::DropHelper);
@@ -234,6 +237,26 @@ fn wire_len(buffer: &Buffer) -> usize {
     L3 + esp::packet_len(load!(buffer.cipher.len))
 }
 
+/// Keeps the kernel from finishing the frame's checksum. Returns 0 if that checksum starts beyond
+/// the transport header, as it does in a tunnel's packet that a virtual machine has sent. Only the
+/// process is told where it is.
+#[inline(never)]
+fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
+    u32::from(load!(buffer.checksum_at) == 0 || offload::cancel(skb) != 0)
+}
+
+/// Makes the packet the frame that [`copy`] found. Returns 0 on failure.
+#[inline(never)]
+fn restore(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
+    let frame = buffer.text.start().wrapping_add(TUNNEL);
+    let len = helper_len(load!(buffer.frame_len));
+    // SAFETY: the text has room for any length that `helper_len` gives.
+    u32::from(unsafe {
+        bpf::bpf_skb_change_tail(skb, len, 0) == 0
+            && bpf::bpf_skb_store_bytes(skb, 0, frame.cast_const().cast(), len, 0) == 0
+    })
+}
+
 /// Completes the text, and makes the kernel treat the packet as plain IPv4. Returns 0 on failure.
 #[inline(never)]
 fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
@@ -242,9 +265,6 @@ fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
         return 0;
     }
     if load!(buffer.checksum_at) != 0 {
-        if offload::cancel(skb) == 0 {
-            return 0;
-        }
         let len = load!(buffer.frame_len).wrapping_sub(L4);
         let checksum = offload::finished::<{ TUNNEL + L4 }>(&mut buffer.text, len);
         let field = buffer.text.at(TUNNEL + load!(buffer.checksum_at) as usize);

@@ -19,7 +19,10 @@ use super::{Keys, PORT, checksum};
 use crate::{
     cluster::{Cluster, Mode, OVERLAY_VNI, ROUTER, Seal, VIP, vtep},
     host::{eventually, inside, ip, ping, timeout},
-    net::{Connection, Forged, Server, ask_tcp, ask_udp, receive_within, send_marked_frame, udp},
+    net::{
+        Connection, ENDPOINT, Forged, Server, ask_tcp, ask_udp, receive_within, send_marked_frame,
+        send_unfinished_frame, udp,
+    },
     node::node,
     sealed::TAP,
     uplink::Uplink,
@@ -91,6 +94,7 @@ fn has_valid_checksum(frame: &[u8]) -> bool {
 fn tasks_talk_over_the_bpf_path() {
     let mut pair = Pair::new();
     checksum_offload(&pair);
+    a_checksum_inside_the_payload(&pair);
     super_frames_that_leave(&pair);
     marked_probes(&pair);
     traces(&mut pair);
@@ -128,6 +132,25 @@ fn checksum_offload(pair: &Pair) {
     }
     links.iter().for_each(|link| offload(link, "on"));
     assert_eq!(pair.counted(Counter::DropEspForged), [0, 0]);
+}
+
+/// A virtual machine may leave to its link the checksum of a packet inside its own tunnel. The
+/// programs cannot find that checksum, so the packet process must get the frame as it was.
+fn a_checksum_inside_the_payload(pair: &Pair) {
+    let (a, b) = (pair.cluster.task("a"), pair.cluster.task("b"));
+    let sink = inside(&b.netns, || UdpSocket::bind((b.address, 9001)).unwrap());
+    let forged = Forged {
+        from: (ENDPOINT, 1),
+        to: (ENDPOINT, 2),
+        source: (Ipv4Addr::new(10, 0, 0, 1), 4000),
+        target: (Ipv4Addr::new(10, 0, 0, 2), 9001),
+        ..Forged::direct("a tunnel's header, and then an inner packet")
+    };
+    let frame = forged.bytes().split_off(8);
+    inside(&a.netns, || send_unfinished_frame("eth0", &frame, 60));
+    let received = receive_within(&sink, timeout()).unwrap();
+    assert_eq!(received.len(), forged.text.len());
+    assert!(received.starts_with(b"a tunnel's header"), "{received:02x?}");
 }
 
 /// A GSO frame goes to the packet process, and for a moment so does the rest of its flow.
