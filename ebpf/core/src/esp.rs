@@ -93,8 +93,14 @@ pub const fn received(
         && !ip.has_options()
         && !ip.is_fragment()
         && ip.checksum == checksum::ipv4(ip);
-    let known = peer.address_be != 0 && ip.src == peer.address_be && udp.sport_be == peer.port_be;
-    if sound && known { Some(text) } else { None }
+    if sound && is_from(ip, udp, peer) { Some(text) } else { None }
+}
+
+/// Whether a packet comes from where the peer is known to be.
+#[inline(always)]
+#[must_use]
+pub const fn is_from(ip: &Ipv4Header, udp: &UdpHeader, peer: Destination) -> bool {
+    peer.address_be != 0 && ip.src == peer.address_be && udp.sport_be == peer.port_be
 }
 
 /// The headers at the start of the text.

@@ -134,6 +134,11 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     buffer.peer = load!((*sa).peer);
     let peer = sender(buffer)?;
     let from = Destination::decode(load!((*peer).destination));
+    // The process follows a peer that has moved. Such a packet holds nothing, or whoever has seen
+    // the SPI could keep the SA off this path from anywhere.
+    if !esp::is_from(&buffer.headers.ip, &buffer.headers.udp, from) {
+        return Ok(PASS);
+    }
     let present = (ctx.len() as usize).wrapping_sub(at);
     let len = esp::received(&buffer.headers.ip, &buffer.headers.udp, present, from);
     // `from_sealed` takes no frame with a VLAN tag, even if that gives only a priority.

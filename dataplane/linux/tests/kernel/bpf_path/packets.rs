@@ -269,6 +269,8 @@ fn packets_for_the_process(rig: &mut Rig) {
     let moved = |address, port| arriving(SocketAddrV4::new(address, port), &packet);
     rig.assert_passes("another source port", &moved(*PEER.ip(), PORT));
     rig.assert_passes("another source address", &moved(Ipv4Addr::new(192, 0, 2, 3), PEER.port()));
+    let held_until = offset_of!(Inbound, held_until_ns);
+    assert_eq!(rig.keys.inbound.word(held_until), 0, "a stranger's packet holds the SA");
     let elsewhere = datagram(PEER, SocketAddrV4::new(*OWN.ip(), PORT + 1), &packet);
     rig.assert_passes("another destination port", &ethernet(OWN_MAC, 0x0800, &elsewhere));
     let bulk = rig.keys.tx.encrypt(1, OVERLAY_VNI, &inner);
@@ -276,7 +278,7 @@ fn packets_for_the_process(rig: &mut Rig) {
     rig.assert_passes("a keepalive", &arriving(PEER, &[0xff]));
     let long = rig.packet(OVERLAY_VNI, &frame(THERE, HERE, 2000));
     rig.assert_passes("a long packet", &arriving(PEER, &long));
-    let held_until = offset_of!(Inbound, held_until_ns);
+    assert_ne!(rig.keys.inbound.word(held_until), 0, "the peer's long packet holds nothing");
     rig.keys.inbound.write(held_until, &(monotonic_ns() + 600_000_000_000).to_ne_bytes());
     rig.assert_passes("a packet of a held SA", &arriving(PEER, &packet));
     rig.keys.inbound.write(held_until, &0u64.to_ne_bytes());
