@@ -9,7 +9,10 @@
 //! A slot keeps what its last user left there. It holds no pointers: the verifier would forget what
 //! they point to.
 
-use core::ops::{Deref, DerefMut};
+use core::{
+    intrinsics::{AtomicOrdering::SeqCst, atomic_or},
+    ops::{Deref, DerefMut},
+};
 
 use aya_ebpf::maps::PerCpuArray;
 
@@ -31,10 +34,24 @@ pub struct Claim<T> {
 /// Takes the first free slot of this CPU.
 #[inline(always)]
 pub fn claim<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
+    take::<T, false>(map)
+}
+
+/// Like [`claim`], but two programs never share a slot, however they are preempted. The cipher
+/// needs that, because one program would send the other's clear text.
+#[inline(always)]
+pub fn claim_atomically<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
+    const { assert!(align_of::<T>() >= align_of::<u32>()) };
+    take::<T, true>(map)
+}
+
+#[inline(always)]
+fn take<T, const ATOMIC: bool>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
     let slots = map.get_ptr_mut(0)?;
     // SAFETY: the entry lives as long as the map, no other CPU uses it, and the index is below 4.
-    // Reading the marks and setting one is not atomic, which would cost every packet. A program
-    // that comes in between has freed its slot when this one goes on, unless it is preempted too.
+    // The marks are aligned as `T` is. Unless `ATOMIC`, reading them and setting one is not atomic,
+    // which would cost every packet. A program that comes in between has freed its slot when this
+    // one goes on, unless it is preempted too.
     unsafe {
         let marks = (&raw mut (*slots).taken).cast::<u8>();
         let is_taken = |index| usize::from(marks.add(index).read_volatile());
@@ -47,7 +64,14 @@ pub fn claim<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
         }
         let index = (one + two + three) % 4;
         let taken = marks.add(index);
-        taken.write_volatile(1);
+        if ATOMIC {
+            let mark = 1_u32.wrapping_shl((index as u32) << 3).to_le();
+            if atomic_or::<u32, u32, { SeqCst }>(marks.cast(), mark) & mark != 0 {
+                return None;
+            }
+        } else {
+            taken.write_volatile(1);
+        }
         Some(Claim { value: (&raw mut (*slots).values).cast::<T>().add(index), taken })
     }
 }

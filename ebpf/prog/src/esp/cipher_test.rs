@@ -13,7 +13,7 @@ use crate::scratch;
 /// Returns one of the format's return values.
 #[inline(always)]
 pub fn run(skb: *mut __sk_buff) -> u32 {
-    let Some(mut buffer) = scratch::claim(&ESP_SCRATCH) else { return MALFORMED };
+    let Some(mut buffer) = scratch::claim_atomically(&ESP_SCRATCH) else { return MALFORMED };
     let buffer = &mut *buffer;
     if begin(skb, buffer) == 0 {
         return MALFORMED;

@@ -57,7 +57,7 @@ pub fn run(skb: *mut __sk_buff, at: usize) -> i32 {
     if sa == NO_SA {
         return PASS;
     }
-    let Some(mut buffer) = scratch::claim(&ESP_SCRATCH) else { return PASS };
+    let Some(mut buffer) = scratch::claim_atomically(&ESP_SCRATCH) else { return PASS };
     let buffer = &mut *buffer;
     buffer.sa = sa;
     let mut code = copy(skb, at, buffer);

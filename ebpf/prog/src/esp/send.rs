@@ -45,7 +45,7 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     if !is_enabled() || suits(skb) == 0 {
         return Ok(decline(skb));
     }
-    let Some(mut buffer) = scratch::claim(&ESP_SCRATCH) else { return Ok(decline(skb)) };
+    let Some(mut buffer) = scratch::claim_atomically(&ESP_SCRATCH) else { return Ok(decline(skb)) };
     let buffer = &mut *buffer;
     if address(skb, buffer) == 0 {
         return Ok(decline(skb));
