@@ -3,6 +3,7 @@
 
 mod cipher;
 mod exchange;
+mod jumps;
 mod loading;
 mod packets;
 mod window;
