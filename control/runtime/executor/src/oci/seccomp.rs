@@ -54,18 +54,37 @@ const REFUSED: &str = "\
 /// and which distributions disable.
 const NEWEST: u32 = 466;
 
+/// The calls of 32-bit Arm that lie outside its table. Its C libraries start with `set_tls`.
+const ARM_PRIVATE: [(u32, Option<&str>); 6] = [
+    (0xf_0001, Some("breakpoint")),
+    (0xf_0002, Some("cacheflush")),
+    (0xf_0003, None),
+    (0xf_0005, Some("set_tls")),
+    (0xf_0006, Some("get_tls")),
+    (0xf_0007, None),
+];
+/// `AUDIT_ARCH_ARM`.
+const ARM: u32 = 0x4000_0028;
+
 /// An instruction set, with the names of its calls.
 struct Abi {
     /// `AUDIT_ARCH_*` of linux/audit.h.
     arch: u32,
-    name: Names,
+    /// Looks up the name of a call by its number.
+    name: fn(u32) -> Option<&'static str>,
 }
 
-/// Looks up the name of a call by its number.
-type Names = fn(u32) -> Option<&'static str>;
+impl Abi {
+    /// Divides all numbers into ranges, each with its first number and the name of its call, if any.
+    fn calls(&self) -> impl Iterator<Item = (u32, Option<&'static str>)> {
+        let table = (0..=NEWEST).map(|number| (number, (self.name)(number)));
+        let private = ARM_PRIVATE.into_iter().filter(|_| self.arch == ARM);
+        table.chain([(NEWEST + 1, None)]).chain(private)
+    }
+}
 
 macro_rules! abi {
-    ($arch:literal, $module:ident) => {
+    ($arch:expr, $module:ident) => {
         Abi { arch: $arch, name: |n| Some(syscalls::$module::Sysno::new(n as usize)?.name()) }
     };
 }
@@ -74,7 +93,7 @@ macro_rules! abi {
 #[cfg(target_arch = "x86_64")]
 const ABIS: &[Abi] = &[abi!(0xc000_003e, x86_64), abi!(0x4000_0003, x86)];
 #[cfg(target_arch = "aarch64")]
-const ABIS: &[Abi] = &[abi!(0xc000_00b7, aarch64), abi!(0x4000_0028, arm)];
+const ABIS: &[Abi] = &[abi!(0xc000_00b7, aarch64), abi!(ARM, arm)];
 
 /// The filter's decision on a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,19 +151,19 @@ fn verdict(name: &str, named: &HashMap<&str, bool>) -> Verdict {
 /// The filter for a process with these capabilities.
 pub(crate) fn compile(caps: &CapsHashSet) -> Vec<sock_filter> {
     let named = named(caps);
-    program(|names| ranges(names, &named), &|verdict: &Verdict| decide(*verdict))
+    program(|abi| ranges(abi, &named), &|verdict: &Verdict| decide(*verdict))
 }
 
 /// A filter that looks each call up in a table of its instruction set.
 fn program<V>(
-    ranges: impl Fn(Names) -> Vec<(u32, V)>,
+    ranges: impl Fn(&Abi) -> Vec<(u32, V)>,
     decide: &impl Fn(&V) -> Vec<sock_filter>,
 ) -> Vec<sock_filter> {
     let load = |offset: usize| statement(BPF_LD | BPF_W | BPF_ABS, offset as u32);
     let mut program = vec![load(std::mem::offset_of!(seccomp_data, arch))];
     for abi in ABIS {
         let mut table = vec![load(std::mem::offset_of!(seccomp_data, nr))];
-        table.extend(search(&ranges(abi.name), decide));
+        table.extend(search(&ranges(abi), decide));
         program.push(branch(BPF_JEQ, abi.arch, 1));
         program.push(statement(BPF_JMP | BPF_JA, table.len() as u32));
         program.extend(table);
@@ -154,10 +173,10 @@ fn program<V>(
 }
 
 /// The verdicts as ranges of call numbers. Each entry has the first number of its range.
-fn ranges(names: Names, named: &HashMap<&str, bool>) -> Vec<(u32, Verdict)> {
+fn ranges(abi: &Abi, named: &HashMap<&str, bool>) -> Vec<(u32, Verdict)> {
     let absent = Verdict::Refuse(libc::ENOSYS);
-    let known = (0..=NEWEST).map(|n| (n, names(n).map_or(absent, |name| verdict(name, named))));
-    let mut ranges: Vec<_> = known.chain([(NEWEST + 1, absent)]).collect();
+    let verdict = |name: Option<&str>| name.map_or(absent, |name| verdict(name, named));
+    let mut ranges: Vec<_> = abi.calls().map(|(first, name)| (first, verdict(name))).collect();
     ranges.dedup_by_key(|(_, verdict)| *verdict);
     ranges
 }
@@ -287,6 +306,15 @@ mod tests {
         assert_eq!(named(&admin, "clone", 0x1000_0000), [ALLOW; 2]);
         assert_eq!(named(&admin, "clone3", 0), [ALLOW; 2]);
         assert_eq!(named(&admin, "chroot", 0), [EPERM; 2]);
+    }
+
+    #[test]
+    fn programs_of_32_bit_arm_may_set_their_thread_pointer() {
+        let set_tls = |arch| {
+            let ranges = ranges(&Abi { arch, name: |_| None }, &HashMap::new());
+            ranges.into_iter().rfind(|(first, _)| *first <= 0xf_0005).unwrap().1
+        };
+        assert_eq!([ARM, OLD].map(set_tls), [Verdict::Allow, Verdict::Refuse(libc::ENOSYS)]);
     }
 
     #[test]

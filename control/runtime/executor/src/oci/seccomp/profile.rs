@@ -8,7 +8,7 @@ use libc::{
 };
 use mesh_types::seccomp::{Action, Argument, Comparison, Condition, Profile, Rule};
 
-use super::{NEWEST, program, statement};
+use super::{Abi, program, statement};
 
 /// The kernel's limit on the length of a filter.
 const INSTRUCTIONS_MAX: usize = 4096;
@@ -29,10 +29,9 @@ pub(in crate::oci) fn compile(text: &str, caps: &CapsHashSet) -> Result<Vec<sock
     let rules = profile.syscalls.as_deref().unwrap_or_default();
     let rules: Vec<&Rule> = rules.iter().filter(|rule| fits(rule, caps, kernel)).collect();
     let default = answer(profile.default_action, profile.default_errno_ret);
-    let ranges = |name: fn(u32) -> Option<&'static str>| {
-        let verdict = |n| name(n).map_or_else(Vec::new, |name| verdict(name, &rules));
-        let mut all: Vec<_> = (0..=NEWEST).map(|n| (n, verdict(n))).collect();
-        all.push((NEWEST + 1, Vec::new()));
+    let ranges = |abi: &Abi| {
+        let verdict = |name: Option<_>| name.map_or_else(Vec::new, |name| verdict(name, &rules));
+        let mut all: Vec<_> = abi.calls().map(|(first, name)| (first, verdict(name))).collect();
         all.dedup_by(|(_, next), (_, before)| next == before);
         // Otherwise each refused call could be made through its x32 equivalent.
         all.push((X32, vec![(&[][..], SECCOMP_RET_ERRNO | libc::ENOSYS as u32)]));
@@ -216,7 +215,7 @@ mod tests {
         let program = compile(&profile.to_string(), &chown).unwrap();
         let absent = SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
         assert_eq!(run_filter(&program, X86_64, X32 + 1, 0), absent);
-        for other in [0, 2, 400, NEWEST + 1] {
+        for other in [0, 2, 400, super::super::NEWEST + 1] {
             let refused = SECCOMP_RET_ERRNO | libc::EPERM as u32;
             assert_eq!(run_filter(&program, X86_64, other, 0), refused, "{other}");
         }
