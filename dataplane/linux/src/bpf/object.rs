@@ -69,7 +69,7 @@ impl LoadError {
 
 /// The last line of a verifier's log before its statistics, which says why it stopped.
 fn verdict(log: &str) -> Option<String> {
-    const STATISTICS: [&str; 3] = ["processed ", "verification time ", "stack depth "];
+    const STATISTICS: [&str; 4] = ["processed ", "verification time ", "stack depth ", "subprog "];
     let is_statistic = |line: &str| STATISTICS.iter().any(|start| line.starts_with(start));
     let line = log.lines().map(str::trim).rfind(|line| !line.is_empty() && !is_statistic(line))?;
     Some(line.chars().take(QUOTE_MAX).collect())
@@ -204,6 +204,7 @@ mod tests {
     fn a_refusal_quotes_the_verdict_and_not_the_statistics() {
         let log = "12: (85) call pc+40\ncombined stack size of 3 calls is 544. Too large\n\
                    verification time 912 usec\nstack depth 32+248+264\n\
+                   subprog 2 (after) static insns_self 0 insns_total 0 stack 0\n\
                    processed 3100 insns (limit 1000000)\n";
         let last = "combined stack size of 3 calls is 544. Too large";
         assert_eq!(verdict(log).as_deref(), Some(last));
