@@ -246,7 +246,8 @@ fn frames_for_the_process(rig: &Rig) {
     untouched("a peer without a route", &good);
     rig.keys.set_destination(PEER);
     rig.assert_encrypts(&good, OVERLAY_VNI);
-    ip("route add 192.0.2.2 dev up0 mtu 1000");
+    // The helper looks up a route as for forwarding, which heeds only a locked MTU.
+    ip("route add 192.0.2.2 dev up0 mtu lock 1000");
     untouched("a frame that exceeds the route's MTU", &frame(HERE, THERE, 1000));
     // Test runs have no flow hash, so these are one flow. On a busy machine, its hold may end
     // between the two frames.
