@@ -95,7 +95,8 @@ async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
         let silent = (!node.error.is_empty()).then(|| (NetworkPath::default(), Some(&*node.error)));
         let paths = node.paths.iter().map(|path| (path.clone(), None));
         for (path, error) in silent.into_iter().chain(paths) {
-            let cause = error.map(str::to_owned).or_else(|| cause(&path));
+            let fits = expected_mtu(node, &path, &probed.nodes);
+            let cause = error.map(str::to_owned).or_else(|| cause(&path, fits));
             tried += 1;
             failed += usize::from(cause.is_some());
             let result = if cause.is_some() { "failed" } else { "ok" };
@@ -117,12 +118,24 @@ async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns why full-size packets do not pass, or `None` if they do.
-fn cause(path: &NetworkPath) -> Option<String> {
-    let NetworkPath { mtu, probed_mtu, .. } = *path;
+/// The size that should pass on a path of `node`. The node probes with what fits its own link, but
+/// the link of the peer or of the relay may have a lower MTU, as a VPN's does.
+fn expected_mtu(node: &NodePaths, path: &NetworkPath, all: &[NodePaths]) -> u32 {
+    // The probes of a relayed path leave room for the envelope.
+    let envelope = node.mtu.saturating_sub(path.probed_mtu);
+    let is_relay = |other: &NodePaths| !path.relay.is_empty() && other.name == path.relay;
+    all.iter()
+        .filter(|other| other.mtu > 0 && (other.node_id == path.node_id || is_relay(other)))
+        .map(|other| other.mtu.saturating_sub(envelope))
+        .fold(path.probed_mtu, u32::min)
+}
+
+/// Returns why packets of the `expected` size do not pass, or `None` if they do.
+fn cause(path: &NetworkPath, expected: u32) -> Option<String> {
+    let mtu = path.mtu;
     match &*path.state {
         "up" if mtu == 0 => Some("no packet was seen to pass".to_owned()),
-        "up" if mtu < probed_mtu => Some(format!(
+        "up" if mtu < expected => Some(format!(
             "packets of up to {mtu} bytes pass, larger ones do not: a link on the way has a \
              smaller MTU than this node's"
         )),
@@ -139,17 +152,33 @@ mod tests {
 
     #[test]
     fn a_path_passes_or_has_a_cause() {
-        let path = |state: &str, mtu, probed_mtu| NetworkPath {
+        let path = |state: &str, mtu| NetworkPath {
             state: state.into(),
             reason: "refused".into(),
             mtu,
-            probed_mtu,
             ..NetworkPath::default()
         };
-        assert_eq!(cause(&path("up", 1408, 1408)), None);
-        assert!(cause(&path("up", 0, 1408)).unwrap().contains("no packet"));
-        assert!(cause(&path("up", 1300, 1408)).unwrap().contains("smaller MTU"));
-        assert_eq!(cause(&path("no keys", 0, 0)).unwrap(), "no keys: refused");
-        assert_eq!(cause(&path("silent", 1408, 1408)).unwrap(), "refused");
+        assert_eq!(cause(&path("up", 1408), 1408), None);
+        assert!(cause(&path("up", 0), 1408).unwrap().contains("no packet"));
+        assert!(cause(&path("up", 1300), 1408).unwrap().contains("smaller MTU"));
+        assert_eq!(cause(&path("no keys", 0), 0).unwrap(), "no keys: refused");
+        assert_eq!(cause(&path("silent", 1408), 1408).unwrap(), "refused");
+    }
+
+    #[test]
+    fn a_path_need_not_be_wider_than_the_links_of_its_nodes() {
+        let all = [("own", 1408), ("lan", 1408), ("vpn", 1188), ("away", 0)].map(|(name, mtu)| {
+            NodePaths { node_id: name.into(), name: name.into(), mtu, ..NodePaths::default() }
+        });
+        let expected = |peer: &str, relay: &str, probed_mtu| {
+            let (node_id, relay) = (peer.to_owned(), relay.to_owned());
+            let path = NetworkPath { node_id, relay, probed_mtu, ..NetworkPath::default() };
+            expected_mtu(&all[0], &path, &all)
+        };
+        assert_eq!(expected("lan", "", 1408), 1408);
+        assert_eq!(expected("vpn", "", 1408), 1188);
+        assert_eq!(expected("away", "", 1408), 1408);
+        assert_eq!(expected("vpn", "lan", 1372), 1152);
+        assert_eq!(expected("lan", "vpn", 1372), 1152);
     }
 }
