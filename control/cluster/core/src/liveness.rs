@@ -200,8 +200,12 @@ impl Liveness {
     }
 
     /// Which ports of a node are silent, according to most of the nodes that cannot reach it.
-    fn silent_ports(&self, node: &NodeId, paths: &Paths) -> SilentPorts {
-        let count = |reports: &Missed| reports.values().filter(|it| it.contains(node)).count();
+    /// Outbound-only nodes have no clear paths, so they cannot tell.
+    fn silent_ports(&self, store: &Store, node: &NodeId, paths: &Paths) -> SilentPorts {
+        let has_clear = |by: &NodeId| !store.nodes.get(by).is_some_and(|it| it.is_outbound_only());
+        let count = |reports: &Missed| {
+            reports.iter().filter(|(by, peers)| has_clear(by) && peers.contains(node)).count()
+        };
         if paths.encrypted_only.contains(node) {
             SilentPorts::Clear
         } else if 2 * count(&self.clear_only) > count(&self.missed) {
@@ -239,7 +243,7 @@ impl Liveness {
                 among_most: paths.dead.contains(id),
             };
             let Some(verdict) = seen.evaluate(&node.status, lost_after) else { continue };
-            let ports = || self.silent_ports(id, &paths);
+            let ports = || self.silent_ports(store, id, &paths);
             let mut status = verdict.status(store, node, ports, now_ms).at(store.level);
             // A new leader cannot tell which ports are silent until the nodes have reported.
             let still_cut = [status.silent, node.status.silent] == [Silent::DataPath; 2];

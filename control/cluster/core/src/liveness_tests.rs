@@ -386,6 +386,22 @@ fn an_outbound_only_node_is_judged_by_encrypted_probes_alone() {
 }
 
 #[test]
+fn outbound_only_nodes_have_no_say_in_which_port_is_silent() {
+    let mut liveness = Liveness::default();
+    let (mut store, all) = three_and_three_homes(&mut liveness);
+    for by in &all[1..] {
+        liveness.misses(*by, [NODE].into(), BTreeSet::new());
+    }
+    for by in OTHERS {
+        liveness.reaches_clear_only(by, [NODE].into());
+    }
+    let said = watch(&mut liveness, &mut store, &all, 2..8);
+    assert_eq!(said, [(NODE, NodeState::Disconnected, Silent::DataPath)]);
+    let message = &store.nodes[&NODE].status.message;
+    assert!(message.contains("UDP port 4500 of 192.0.2.7, which encrypted"), "{message}");
+}
+
+#[test]
 fn outbound_only_nodes_do_not_outvote_those_that_miss_a_clear_path() {
     let mut liveness = Liveness::default();
     let (mut store, all) = three_and_three_homes(&mut liveness);
