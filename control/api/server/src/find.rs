@@ -54,6 +54,7 @@ pub(super) fn payload<'a>(
 }
 
 /// A task's name is `<service>.<slot>.<id>`; `<service>.<slot>` finds the slot's newest task.
+/// The node's id stands for the slot of a global service's task, as in `service ps`.
 pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiError> {
     if let Some(task) = needle.parse::<TaskId>().ok().and_then(|id| store.tasks.get(&id)) {
         return Ok(task);
@@ -64,8 +65,10 @@ pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiEr
         let newest = store
             .tasks
             .values()
-            .filter(|task| {
-                task.slot.is_some_and(|slot| format!("{}.{slot}", task.service_name) == needle)
+            .filter(|task| match (task.slot, task.node) {
+                (Some(slot), _) => format!("{}.{slot}", task.service_name) == needle,
+                (None, Some(node)) => format!("{}.{node}", task.service_name) == needle,
+                (None, None) => false,
             })
             .max_by_key(|task| (!task.status.state.is_final(), task.meta.created_ms, task.id));
         return newest.ok_or_else(|| no_task(store, needle));

@@ -625,6 +625,21 @@ async fn nodes_and_tokens_change_by_version() {
 }
 
 #[tokio::test]
+async fn a_global_task_is_found_by_the_name_that_ps_shows() {
+    let server = Server::manager("global-name").await;
+    let mut spec = web("each");
+    spec["Mode"] = json!({"Global": {}});
+    assert_eq!(server.post("/services/create", spec).await.0, 201);
+    let (_, nodes) = server.get("/nodes").await;
+    let path = format!("/tasks/each.{}", nodes[0]["ID"].as_str().unwrap());
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
+    while server.get(&path).await.0 != 200 {
+        assert!(tokio::time::Instant::now() < deadline);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test]
 async fn exec_carries_streams_and_status() {
     let server = Server::manager("exec").await;
     server.post("/services/create", web("web")).await;
