@@ -177,7 +177,10 @@ impl Known<'_> {
             let port = format!("UDP port {} of {}", peer.esp_port, peer.vtep);
             (format!("no answer: can this outbound-only node send to {port}?"), "")
         } else if self.reached.contains(&peer.number) {
-            let port = format!("is UDP port {} open both ways?", peer.esp_port);
+            let port = match (peer.esp_port, self.port) {
+                (its, own) if its == own => format!("is UDP port {its} open both ways?"),
+                (its, own) => format!("are UDP ports {its} there and {own} here open?"),
+            };
             (format!("no answer inside the tunnel, only outside: {port}"), "")
         } else {
             ("no answer, neither inside the tunnel nor outside".to_owned(), ".")
