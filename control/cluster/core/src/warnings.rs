@@ -279,9 +279,11 @@ fn away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<Warnin
         Silent::DataPath => {
             format!("; {}", private_only.why(node.id).unwrap_or("`meshctl doctor` tries each path"))
         }
-        Silent::Both | Silent::Nothing => {
-            format!("; check the machine and its link, or give it up: `meshctl node rm -f {word}`")
-        }
+        // A machine outside the cluster that has taken the address looks like a dead node.
+        Silent::Both | Silent::Nothing => format!(
+            "; check the machine, its link, and that no other machine has its address. If it is \
+             gone for good: `meshctl node rm -f {word}`"
+        ),
     });
     let text = format!("node {name} is {}: {}{remedy}", status.state.name(), status.told());
     Some(Warning { nodes: vec![(node.id, name.to_owned())], ..Warning::new(Kind::NodeAway, &text) })
