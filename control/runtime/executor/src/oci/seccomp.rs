@@ -75,7 +75,7 @@ struct Abi {
 }
 
 impl Abi {
-    /// Divides all numbers into ranges, each with its first number and the name of its call, if any.
+    /// Divides all numbers into ranges, each with its first number and its call's name, if any.
     fn calls(&self) -> impl Iterator<Item = (u32, Option<&'static str>)> {
         let table = (0..=NEWEST).map(|number| (number, (self.name)(number)));
         let private = ARM_PRIVATE.into_iter().filter(|_| self.arch == ARM);

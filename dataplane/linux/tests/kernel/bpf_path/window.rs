@@ -93,7 +93,8 @@ proptest! {
             sequences
         };
         let all: Vec<u32> = thread::scope(|scope| {
-            let threads: [_; THREADS] = std::array::from_fn(|nth| scope.spawn(move || receive(nth)));
+            let spawn = |nth| scope.spawn(move || receive(nth));
+            let threads: [_; THREADS] = std::array::from_fn(spawn);
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
         });
         let accepted: BTreeSet<u32> = all.iter().copied().collect();
