@@ -21,14 +21,20 @@ pub const BULK_HOLD_NS: u64 = 2_000_000;
 /// than a round trip through the processes, so a flow of requests and responses leaves the hold.
 pub const SMALL_HOLD_NS: u64 = 50_000;
 /// A packet is dense if it comes this soon after its predecessor was encrypted. A sender's loop is
-/// quicker than this, and a round trip between hosts is slower.
-pub const DENSE_GAP_NS: u64 = 20_000;
-/// This many dense packets in a row make a stream, for which the process's batches are cheaper.
+/// quicker than this, even if a virtual link delivers each packet on the sender's CPU. A round trip
+/// through the processes is slower.
+pub const DENSE_GAP_NS: u64 = 50_000;
+/// This many dense packets in a row make a burst, for which the process's batches are cheaper.
 /// TCP's initial window of ten segments stays below it.
-pub const DENSE_RUN: u32 = 16;
-/// Each packet of a stream lengthens the hold by this much, up to [`BULK_HOLD_NS`], because a
-/// longer stream may have left a longer queue in the process.
-pub const STREAM_HOLD_NS: u64 = 3_000;
+pub const BURST_RUN: u32 = 16;
+/// How long a burst holds its flow. This covers the wake-up of both processes.
+pub const BURST_HOLD_NS: u64 = 250_000;
+/// A burst that stays dense in the process up to this length is a stream. Requests that wait for
+/// their responses never get this far.
+pub const STREAM_RUN: u32 = 24;
+/// How long a stream holds its flow. Senders serve their flows in turns, or are preempted, and a
+/// flow that returned to the BPF path at each pause would lose most of its batches.
+pub const STREAM_HOLD_NS: u64 = 10_000_000;
 /// What the cipher costs for each byte. The estimate saves a second reading of the clock.
 pub const CIPHER_NS_PER_BYTE: u64 = 5;
 
@@ -83,7 +89,7 @@ impl Bucket {
     /// Records a frame for which [`is_bulk`] is true.
     #[inline(always)]
     pub const fn bulk(&mut self, now: u64) {
-        self.held_until_ns = now.wrapping_add(BULK_HOLD_NS);
+        self.held_until_ns = extended(self.held_until_ns, now, BULK_HOLD_NS);
     }
 
     /// Chooses the path of any other frame, except a pure ACK. `ack` is TCP's acknowledgement
@@ -96,10 +102,10 @@ impl Bucket {
         let cipher = (frame_len as u64).wrapping_mul(CIPHER_NS_PER_BYTE);
         self.dense_until_ns = now.wrapping_add(cipher).wrapping_add(DENSE_GAP_NS);
         (self.run, self.ack) = (run, ack);
-        let hold = if run >= DENSE_RUN {
-            let queued = (run.wrapping_sub(DENSE_RUN) as u64).wrapping_mul(STREAM_HOLD_NS);
-            let hold = SMALL_HOLD_NS.wrapping_add(queued);
-            if hold < BULK_HOLD_NS { hold } else { BULK_HOLD_NS }
+        let hold = if run >= STREAM_RUN {
+            STREAM_HOLD_NS
+        } else if run >= BURST_RUN {
+            BURST_HOLD_NS
         } else if now < self.held_until_ns {
             SMALL_HOLD_NS
         } else {
@@ -152,13 +158,33 @@ mod tests {
         let flood = paths(&mut bucket, START, 5 * US, 1000);
         assert_eq!((in_bpf(&flood[..16]), in_bpf(&flood[16..])), (16, 0));
         assert_eq!(in_bpf(&paths(&mut bucket, START + 6000 * US, 5 * US, 100)), 0);
-        assert_eq!(bucket.small(START + 6500 * US + BULK_HOLD_NS, 100, 0), Path::Bpf);
+        assert_eq!(bucket.small(START + 6500 * US + STREAM_HOLD_NS, 100, 0), Path::Bpf);
+    }
+
+    #[test]
+    fn a_flow_that_sends_in_turns_stays_in_the_process() {
+        let mut bucket = Bucket::default();
+        assert_eq!(in_bpf(&paths(&mut bucket, START, 30 * US, 32)), 16);
+        for turn in 1..10 {
+            assert_eq!(in_bpf(&paths(&mut bucket, START + turn * 3000 * US, 10 * US, 32)), 0);
+        }
+    }
+
+    #[test]
+    fn quick_requests_over_udp_mostly_take_the_bpf_path() {
+        let (mut bucket, mut now) = (Bucket::default(), START);
+        let request = |_| {
+            let path = bucket.small(now, 100, 0);
+            now += if path == Path::Bpf { 30 * US } else { 100 * US };
+            path
+        };
+        assert!(in_bpf(&Vec::from_iter((0..1000).map(request))) > 800);
     }
 
     #[test]
     fn the_time_of_the_cipher_does_not_count_as_a_gap() {
         let mut bucket = Bucket::default();
-        let last = (0..20).map(|nth| bucket.small(START + nth * 25 * US, 1400, 0)).last();
+        let last = (0..20).map(|nth| bucket.small(START + nth * 55 * US, 1400, 0)).last();
         assert_eq!(last, Some(Path::Process));
     }
 
@@ -187,7 +213,7 @@ mod tests {
         #[test]
         fn holds_keep_the_order_and_end(
             packets in proptest::collection::vec(
-                (prop_oneof![20 => 0..25 * US, 1 => 0..3000 * US], 0..100_u8, 60..1514_u32),
+                (prop_oneof![20 => 0..25 * US, 1 => 0..12_000 * US], 0..100_u8, 60..1514_u32),
                 1..300,
             ),
         ) {
@@ -198,7 +224,7 @@ mod tests {
                     bucket.bulk(now);
                     busy_until = now + BULK_HOLD_NS;
                 } else if bucket.small(now, len, u32::from(kind == 1)) == Path::Process {
-                    prop_assert!(gap < BULK_HOLD_NS);
+                    prop_assert!(gap < STREAM_HOLD_NS);
                     busy_until = busy_until.max(now + SMALL_HOLD_NS);
                 } else {
                     prop_assert!(now >= busy_until);
