@@ -51,7 +51,7 @@ fn a_container_is_held_as_its_service_says(c: &Cluster) -> Result<()> {
     }
     let sysctls = sh(c, "held.1", "cat /proc/sys/net/core/somaxconn /proc/sys/kernel/shmmax")?;
     ensure!(sysctls.split_whitespace().eq(["77", "4097"]), "{sysctls}");
-    let hosts = sh(c, "held.1", "grep db /etc/hosts")?;
+    let hosts = sh(c, "held.1", "grep -w db /etc/hosts")?;
     ensure!(hosts.split_whitespace().eq(["10.9.9.9", "db"]), "{hosts}");
     c.in_task("held.1", &["touch", "/here"])?.refused(&["Read-only file system"])
 }
