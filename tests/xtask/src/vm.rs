@@ -83,6 +83,7 @@ const KERNEL_TEST: &str = "kernel";
 const ESSENTIAL: &[&str] = &[
     "wire::mixed",
     "wire::sealed_kernel",
+    "bpf_path::exchange",
     "a_published_port_is_in_use",
     "vpn::a_trace_follows",
     "traced_programs_report",
@@ -93,6 +94,9 @@ const ESSENTIAL: &[&str] = &[
 const THOROUGH: &[&str] = &[
     "wire::via_device",
     "wire::over_tun",
+    "bpf_path::cipher",
+    "bpf_path::loading",
+    "bpf_path::packets",
     "links_without_ethernet",
     "vpn::",
     "places::",

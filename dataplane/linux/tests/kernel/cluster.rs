@@ -315,7 +315,8 @@ impl Cluster {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: mode.via_device,
-            encrypt_in_bpf: true,
+            // The cipher costs the verifier time, and only a node with a TAP can use it.
+            encrypt_in_bpf: matches!(mode.seal, Seal::Tap),
             force_clsact: mode.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
             maps: MapSizes {

@@ -37,7 +37,7 @@ const TOOLING: [&str; 6] =
 /// Leaves out the simulations of clusters. They are plain logic, and take hours in an emulator.
 const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests::distance";
 /// The kernel tests that send packets through the programs, as this kernel compiles them for arm64.
-const KERNEL_TESTS: &str = "wire::mixed";
+const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher bpf_path::exchange";
 /// Runs a lab of one node.
 const LAB: &str = include_str!("arm64.sh");
 const TIMEOUT: Duration = Duration::from_secs(3600);
