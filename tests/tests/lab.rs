@@ -182,7 +182,7 @@ fn main() -> ExitCode {
             groups: &[cases::upgrade::GROUP],
         },
         Plan {
-            name: "guides",
+            name: "long-guides",
             topology: Topology { managers: 2, workers: 1, ..FIVE },
             cluster: false,
             meshd_args: &[],

@@ -43,7 +43,7 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
-    /// Set up, then run the lints, the tests, the labs and two virtual machines
+    /// Set up, then run the lints, the tests, the labs and a virtual machine
     #[command(args_conflicts_with_subcommands = true)]
     Test {
         #[command(flatten)]
@@ -133,7 +133,8 @@ enum Command {
 struct Selection {
     /// Run only tests whose name contains it (no lints then)
     filter: Option<String>,
-    /// Also the long parts: more labs, fuzzing, all kernels, IPVS clusters, packages, cargo deny
+    /// Also the long parts: more labs, systemd, fuzzing, all kernels, arm64, IPVS clusters,
+    /// packages and cargo deny
     #[arg(long)]
     all: bool,
     /// Run only these parts

@@ -15,7 +15,7 @@ pub(crate) enum Part {
     Labs,
     /// Each BPF program and packet path on the oldest supported kernel
     OldestKernel,
-    /// A virtual machine in which systemd runs the daemon
+    /// A virtual machine in which systemd runs the daemon (--all)
     Systemd,
     /// The labs that take long, such as those of each shape of network (--all)
     LongLabs,
@@ -35,8 +35,7 @@ pub(crate) enum Part {
 
 impl Part {
     /// The parts of `cargo xtask test`.
-    const STANDARD: [Self; 5] =
-        [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel, Self::Systemd];
+    const STANDARD: [Self; 4] = [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel];
 
     fn boots_a_vm(self) -> bool {
         matches!(
