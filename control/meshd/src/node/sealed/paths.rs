@@ -259,7 +259,7 @@ mod tests {
         let state = one(Known { withdrawn: &peer, said: &said, ..known }).state;
         let PathState::Silent(why) = state else { panic!("{state:?}") };
         assert!(why.starts_with("no answer inside the tunnel, only outside"), "{why}");
-        assert!(why.contains("UDP port 4501") && why.ends_with("refused"), "{why}");
+        assert!(why.contains("4501 there and 4500 here") && why.ends_with("refused"), "{why}");
         let report = one(Known { withdrawn: &peer, ..known });
         assert_eq!((report.rtt_us, report.mtu), (None, None), "they are of before it failed");
         let silent = Known { withdrawn: &peer, reached: &nobody, ..known };
