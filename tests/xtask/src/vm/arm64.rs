@@ -35,7 +35,9 @@ const UNUSED: [&str; 6] =
 const TOOLING: [&str; 6] =
     ["mesh-bench", "mesh-fuzz", "mesh-history", "mesh-lab", "mesh-tests", "xtask"];
 /// Leaves out the simulations of clusters. They are plain logic, and take hours in an emulator.
-const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests::distance";
+const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests::distance \
+                              --skip tests::cluster:: --skip tests::every_two_nodes \
+                              --skip tests::hours_of";
 /// The kernel tests that send packets through the programs, as this kernel compiles them for arm64.
 const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher bpf_path::exchange";
 /// Runs a lab of one node.
