@@ -161,7 +161,7 @@ fn main() -> ExitCode {
             ],
         },
         Plan {
-            name: "manual",
+            name: "long-manual",
             topology: FIVE,
             cluster: true,
             meshd_args: &["--generic-resources", "gpu=UUID1"],
