@@ -74,7 +74,7 @@ const MODULES: &[&str] = &[
     "ip_vs_mh",
 ];
 /// Tools that the tests call, beside busybox.
-const TOOLS: &[&str] = &["ip", "tc", "nft", "bridge", "ping", "ipvsadm"];
+const TOOLS: &[&str] = &["ip", "tc", "nft", "bridge", "ping", "ipvsadm", "ethtool"];
 /// The integration test of mesh-linux, which also runs on other kernels.
 const KERNEL_TEST: &str = "kernel";
 /// The tests that every run executes on the oldest kernel. Together they pass each program through
@@ -86,7 +86,6 @@ const ESSENTIAL: &[&str] = &[
     "bpf_path::exchange",
     "a_published_port_is_in_use",
     "vpn::a_trace_follows",
-    "traced_programs_report",
     "the_verifier_accepts_the_migrating",
     "ipvs::the_wire_is_the_same",
 ];
@@ -113,6 +112,7 @@ const THOROUGH: &[&str] = &[
     "foreign_objects_are_untouched",
     "no_host_becomes_a_router",
     "the_way_out_is_masqueraded",
+    "traced_programs_report",
     "xfrm::",
     "ipvs::it_balances_heals_and_goes",
 ];

@@ -103,7 +103,8 @@ impl Node {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: false,
-            encrypt_in_bpf: true,
+            // The cipher costs the verifier time, which is a minute in an emulator.
+            encrypt_in_bpf: !crate::host::in_vm(),
             force_clsact: self.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
             maps: MapSizes {

@@ -26,8 +26,8 @@ use crate::{
 /// The machine's name on the command line.
 pub(super) const NAME: &str = "arm64";
 /// The kernel, and the tools that tests and scripts call.
-const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,dash,gzip,iproute2,\
-                        iputils-ping,ipvsadm,jq,libgcc-s1,nftables,tar,tcpdump,util-linux";
+const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,dash,ethtool,gzip,\
+                        iproute2,iputils-ping,ipvsadm,jq,libgcc-s1,nftables,tar,tcpdump,util-linux";
 /// What a guest's image leaves out of the system. It gets only the modules that it loads.
 const UNUSED: [&str; 6] =
     ["boot", "lib/modules", "usr/share/doc", "usr/share/locale", "usr/share/man", "var/cache"];

@@ -14,7 +14,7 @@ use mesh_ebpf_abi::{
     esp::{self, Inbound, Peer},
 };
 use mesh_esp::wire;
-use mesh_linux::{Engine, monotonic_ns};
+use mesh_linux::{Engine, EngineConfig, monotonic_ns};
 use mesh_types::{
     net::Mtu,
     record::{EndpointRecord, NodeRecord, Record},
@@ -105,7 +105,8 @@ impl Rig {
             let record = EndpointRecord { id, network, node, address, ..model.clone() };
             records.insert(Record::Endpoint(record));
         }
-        let mut engine = net.engine();
+        let config = EngineConfig { encrypt_in_bpf: true, ..net.config() };
+        let mut engine = Engine::open(config).unwrap();
         assert_eq!(engine.bpf_path(), mesh_linux::BpfPath::On);
         engine.set_records(Arc::new(records));
         let kind = SealedKind::Tap { ifindex: tap, name: TAP.to_owned() };
