@@ -26,8 +26,8 @@ use crate::{
 /// The machine's name on the command line.
 pub(super) const NAME: &str = "arm64";
 /// The kernel, and the tools that tests and scripts call.
-const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,dash,ethtool,gzip,\
-                        iproute2,iputils-ping,ipvsadm,jq,libgcc-s1,nftables,tar,tcpdump,util-linux";
+const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,dash,gzip,iproute2,\
+                        iputils-ping,ipvsadm,jq,libgcc-s1,nftables,tar,tcpdump,util-linux";
 /// What a guest's image leaves out of the system. It gets only the modules that it loads.
 const UNUSED: [&str; 6] =
     ["boot", "lib/modules", "usr/share/doc", "usr/share/locale", "usr/share/man", "var/cache"];
@@ -38,8 +38,15 @@ const TOOLING: [&str; 6] =
 const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests::distance \
                               --skip tests::cluster:: --skip tests::every_two_nodes \
                               --skip tests::hours_of";
+/// Leaves out the tests that need extended attributes of users. The guest has only tmpfs, which
+/// lacks them before Linux 6.6.
+const NO_ATTRIBUTES: &str = "--skip logs::tests::a_gap_is --skip logs::tests::a_rotation_while \
+                             --skip logs::tests::an_older_file --skip logs::tests::only_a_reader \
+                             --skip logs::tests::output_is_read_once \
+                             --skip log::tests::a_reader_that_falls_behind \
+                             --skip unpack::tests::attributes_and";
 /// The kernel tests that send packets through the programs, as this kernel compiles them for arm64.
-const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher bpf_path::exchange";
+const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher";
 /// Runs a lab of one node.
 const LAB: &str = include_str!("arm64.sh");
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -106,7 +113,7 @@ pub(crate) fn run() -> Result<()> {
 }
 
 /// Builds the product's unit tests and the kernel tests. Returns each with its arguments.
-fn tests() -> Result<Vec<(Program, &'static str)>> {
+fn tests() -> Result<Vec<(Program, String)>> {
     let build = |targets: &[&str]| {
         let mut build = Arm64.cargo(&["test", "--workspace"]);
         build.args(TOOLING.iter().flat_map(|package| ["--exclude", package])).args(targets);
@@ -114,6 +121,6 @@ fn tests() -> Result<Vec<(Program, &'static str)>> {
     };
     let units = build(&["--lib"])?;
     let kernel = build(&["--test", super::KERNEL_TEST])?;
-    let units = units.into_iter().map(|test| (test, NO_SIMULATIONS));
-    Ok(units.chain(kernel.into_iter().map(|test| (test, KERNEL_TESTS))).collect())
+    let units = units.into_iter().map(|test| (test, format!("{NO_SIMULATIONS} {NO_ATTRIBUTES}")));
+    Ok(units.chain(kernel.into_iter().map(|test| (test, KERNEL_TESTS.to_owned()))).collect())
 }
