@@ -105,7 +105,7 @@ pub enum BpfState {
     OldRelease,
     /// The node has `encrypt_in_bpf = false`.
     Off,
-    /// The node's kernel refused the programs.
+    /// The node's kernel refused the programs, or its packet process did not get their maps.
     Refused,
     /// The node encrypts with the kernel backend.
     KernelBackend,

@@ -59,7 +59,7 @@ kinds! {
     Host "host" "The machine's firewall, links or programs are in the way.";
     Kernel "kernel" "The kernel does not take what the node wants of it.";
     Seal "seal" "A node cannot encrypt.";
-    BpfPath "bpf_path" "A node's kernel refused the programs that encrypt single packets.";
+    BpfPath "bpf_path" "A node cannot use the programs that encrypt single packets.";
     SubnetOverlap "subnet_overlap" "A network hides addresses that a host has or routes.";
     Clock "clock" "A node's clock differs from a manager's.";
     Disk "disk" "A node's disk is nearly full.";

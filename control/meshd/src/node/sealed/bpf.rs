@@ -1,6 +1,6 @@
 //! What this node can do with the BPF path, and why single packets to a peer do not take it.
 
-use std::{net::IpAddr, os::fd::OwnedFd};
+use std::{io, net::IpAddr, os::fd::OwnedFd, sync::OnceLock};
 
 use mesh_esp::{
     Route, Suite,
@@ -17,6 +17,15 @@ pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
     options.encrypt_in_bpf && options.encryption_backend != SealerChoice::Kernel && vtep.is_ipv4()
 }
 
+/// Why a node that wants the BPF path does without it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The kernel refused the programs, for this reason.
+    Programs(String),
+    /// The packet process did not get the maps, for this reason.
+    Maps(String),
+}
+
 /// This node's end of the BPF path.
 #[derive(Debug)]
 pub(crate) struct Local {
@@ -29,6 +38,8 @@ pub(crate) struct Local {
     pub(super) attached: watch::Sender<Option<BpfPath>>,
     /// The maps of peers and of inbound SAs, if the programs were loaded with the cipher.
     maps: Option<(OwnedFd, OwnedFd)>,
+    /// Why the packet process did not get the maps.
+    maps_error: OnceLock<String>,
 }
 
 impl Local {
@@ -39,20 +50,30 @@ impl Local {
             loaded: engine.bpf_path(),
             attached: watch::Sender::new(None),
             maps: engine.esp_maps(),
+            maps_error: OnceLock::new(),
         }
     }
 
-    /// Duplicates the maps for a packet process.
-    pub(super) fn maps(&self) -> std::io::Result<Option<(OwnedFd, OwnedFd)>> {
-        let Some((peers, inbound)) = &self.maps else { return Ok(None) };
-        Ok(Some((peers.try_clone()?, inbound.try_clone()?)))
+    /// Calls `give` with duplicates of the maps, if there are any. A failure only turns the BPF
+    /// path off, because the packet process can carry all traffic without the maps.
+    pub(super) fn hand_over(&self, give: impl FnOnce((OwnedFd, OwnedFd)) -> io::Result<()>) {
+        let Some((peers, inbound)) = &self.maps else { return };
+        let given = peers.try_clone().and_then(|peers| give((peers, inbound.try_clone()?)));
+        if let Err(error) = given {
+            tracing::warn!(%error, "the packet process did not get the maps of the BPF path");
+            let _ = self.maps_error.set(error.to_string());
+        }
     }
 
-    /// The kernel's reason, if it refused the programs.
-    pub(super) fn refusal(&self) -> Option<String> {
+    /// What failed, if the programs or their maps cannot be used.
+    pub(super) fn refusal(&self) -> Option<Refusal> {
         match self.attached.borrow().as_ref().unwrap_or(&self.loaded) {
-            BpfPath::Refused(why) => Some(why.clone()),
-            BpfPath::On | BpfPath::Off => None,
+            BpfPath::Refused(why) => Some(Refusal::Programs(why.clone())),
+            BpfPath::On if self.maps.is_none() => {
+                Some(Refusal::Maps("meshd has too many open files".to_owned()))
+            }
+            BpfPath::On => self.maps_error.get().cloned().map(Refusal::Maps),
+            BpfPath::Off => None,
         }
     }
 
@@ -115,19 +136,35 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_node_offers_only_what_it_can_do() {
+    fn on() -> Local {
         let fd = || OwnedFd::from(std::fs::File::open("/dev/null").unwrap());
-        let on = || Local {
+        Local {
             enabled: true,
             ipv6: false,
             loaded: BpfPath::On,
             attached: watch::Sender::new(None),
             maps: Some((fd(), fd())),
-        };
+            maps_error: OnceLock::new(),
+        }
+    }
+
+    #[test]
+    fn maps_that_the_process_rejects_turn_the_path_off() {
+        let local = on();
+        local.hand_over(|_| Ok(()));
+        assert_eq!((local.state(User), local.refusal()), (BpfState::On, None));
+        local.hand_over(|_| Err(io::Error::other("no memory")));
+        assert_eq!(local.refusal(), Some(Refusal::Maps("no memory".into())));
+        assert_eq!(local.state(User), BpfState::Refused);
+        assert_eq!(local.ability(User), BpfAbility::default());
+        assert!(matches!(Local { maps: None, ..on() }.refusal(), Some(Refusal::Maps(_))));
+    }
+
+    #[test]
+    fn a_node_offers_only_what_it_can_do() {
         let without = || Local { loaded: BpfPath::Off, maps: None, ..on() };
         let refused = Local { loaded: BpfPath::Refused("too complex".into()), ..without() };
-        assert_eq!((on().refusal(), refused.refusal()), (None, Some("too complex".into())));
+        assert_eq!(refused.refusal(), Some(Refusal::Programs("too complex".into())));
         let refused_later = on();
         refused_later.attached.send_replace(Some(BpfPath::Refused("too large".into())));
         for (local, backend, state, sends, receives) in [

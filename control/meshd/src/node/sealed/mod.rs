@@ -339,8 +339,8 @@ impl Sealed {
         self.sealer().map_or(BpfState::NoKeys, |sealer| self.bpf.state(sealer.ability().0))
     }
 
-    /// The kernel's reason, if only its refusal of the programs keeps this node off the BPF path.
-    pub(crate) fn bpf_refusal(&self) -> Option<String> {
+    /// What failed, if only that failure keeps this node off the BPF path.
+    pub(crate) fn bpf_refusal(&self) -> Option<bpf::Refusal> {
         self.bpf.refusal().filter(|_| self.bpf_state() == BpfState::Refused)
     }
 

@@ -310,10 +310,7 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
     let vtep = opened?;
     // If the BPF path has just been turned off, the process keeps the earlier daemon's maps. Peers
     // send on those SAs until the pair has new keys, and their replay windows are in the maps.
-    let context = "giving the packet process the maps of the BPF path";
-    if let Some(maps) = bpf.maps().context(context)? {
-        vtep.use_maps(Some(maps)).context(context)?;
-    }
+    bpf.hand_over(|maps| vtep.use_maps(Some(maps)));
     Ok(Kind::User(Arc::new(vtep)))
 }
 

@@ -24,7 +24,11 @@ use nix::sys::statvfs::statvfs;
 use tokio::sync::watch;
 
 use super::Finding;
-use crate::{identity::Identity, node::member::Member, pki};
+use crate::{
+    identity::Identity,
+    node::{member::Member, sealed::bpf::Refusal},
+    pki,
+};
 
 /// Disks and the kernel's tables are read once in this many polls.
 const READ_EVERY: u64 = 3;
@@ -71,7 +75,7 @@ impl Machine {
             );
             Finding::new(Kind::Kernel, 4, "", &text)
         }));
-        found.extend(member.sealed.bpf_refusal().as_deref().map(bpf_refused));
+        found.extend(member.sealed.bpf_refusal().as_ref().map(bpf_refused));
         found
     }
 
@@ -139,13 +143,17 @@ impl Machine {
     }
 }
 
-fn bpf_refused(why: &str) -> Finding {
+fn bpf_refused(refusal: &Refusal) -> Finding {
+    let (what, why, remedy) = match refusal {
+        Refusal::Programs(why) => ("the kernel refused", why, "upgrade the kernel"),
+        Refusal::Maps(why) => ("the packet process lacks the maps of", why, "remove that cause"),
+    };
     // The verifier's reason may be long, and the remedy must not be cut off.
     let why: String = why.chars().take(NodeWarning::LENGTH_MAX / 4).collect();
     let text = format!(
-        "the kernel refused the BPF programs that encrypt single packets ({why}), so requests on \
-         encrypted networks take longer; upgrade the kernel, or set `encrypt_in_bpf = false` in \
-         meshd.toml, and restart meshd"
+        "{what} the BPF programs that encrypt single packets ({why}), so requests on encrypted \
+         networks take longer; {remedy}, or set `encrypt_in_bpf = false` in meshd.toml, and \
+         restart meshd"
     );
     Finding::new(Kind::BpfPath, 1, "", &text)
 }
