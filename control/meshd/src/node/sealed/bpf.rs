@@ -1,6 +1,11 @@
 //! What this node can do with the BPF path, and why single packets to a peer do not take it.
 
-use std::{io, net::IpAddr, os::fd::OwnedFd, sync::OnceLock};
+use std::{
+    io,
+    net::IpAddr,
+    os::fd::OwnedFd,
+    sync::{Arc, OnceLock},
+};
 
 use mesh_esp::{
     Route, Suite,
@@ -10,7 +15,10 @@ use mesh_linux::{BpfPath, Engine};
 use mesh_types::path::BpfState;
 use tokio::sync::watch;
 
-use crate::options::{Options, SealerChoice};
+use crate::{
+    gossip::update,
+    options::{Options, SealerChoice},
+};
 
 /// Whether the engine should load the cipher, which takes the verifier some time.
 pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
@@ -94,10 +102,31 @@ impl Local {
 
     /// What the keyring offers to peers. XFRM receives a BPF SA like any other. The packet process
     /// needs the maps for it, because they hold the replay window.
-    pub(super) fn ability(&self, backend: SealerKind) -> BpfAbility {
+    fn ability(&self, backend: SealerKind) -> BpfAbility {
         let sends = self.state(backend) == BpfState::On;
         let by_kernel = backend == SealerKind::Kernel && self.enabled && !self.ipv6;
         BpfAbility { sends, receives: sends || by_kernel }
+    }
+
+    /// Watches [`Self::ability`], which changes if the kernel refuses a program that is loaded on
+    /// first use. The task that follows it ends with the last receiver.
+    pub(super) fn watch_ability(
+        self: Arc<Self>,
+        backend: SealerKind,
+    ) -> watch::Receiver<Option<BpfAbility>> {
+        let mut attached = self.attached.subscribe();
+        let (sender, receiver) = watch::channel(Some(self.ability(backend)));
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    Ok(()) = attached.changed() => {
+                        update(&sender, Some(self.ability(backend)));
+                    }
+                    () = sender.closed() => return,
+                }
+            }
+        });
+        receiver
     }
 }
 
@@ -158,6 +187,17 @@ mod tests {
         assert_eq!(local.state(User), BpfState::Refused);
         assert_eq!(local.ability(User), BpfAbility::default());
         assert!(matches!(Local { maps: None, ..on() }.refusal(), Some(Refusal::Maps(_))));
+    }
+
+    #[tokio::test]
+    async fn a_late_refusal_withdraws_the_offer() {
+        let local = Arc::new(on());
+        let mut ability = Arc::clone(&local).watch_ability(User);
+        assert_eq!(*ability.borrow(), Some(BpfAbility { sends: true, receives: true }));
+        local.attached.send_replace(Some(BpfPath::Refused("too large".into())));
+        let changed = tokio::time::timeout(std::time::Duration::from_secs(20), ability.changed());
+        changed.await.unwrap().unwrap();
+        assert_eq!(*ability.borrow(), Some(BpfAbility::default()));
     }
 
     #[test]

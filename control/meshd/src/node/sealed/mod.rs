@@ -208,7 +208,7 @@ impl Sealed {
             let (how, queues) = sealer.ability();
             let facts = esp::Facts { node: facts.node, queues, backend: how, aes: keys::has_aes() };
             let restored = sealer.tables();
-            let (_, bpf) = watch::channel(Some(local.ability(how)));
+            let bpf = local.watch_ability(how);
             let inputs = keys::Inputs { view, silent, reached, settings, bpf, restored };
             let installs = Installs { sealer: Arc::clone(sealer), asks: installs };
             has_keys.send_replace(Some(keys::start(facts, inputs, client, Arc::new(installs))));
