@@ -119,6 +119,8 @@ pub enum BpfState {
     NoKeys,
     /// The peer accepts no BPF SA: its release is older, or its own BPF path is off.
     Peer,
+    /// The node's map of peers has no room for this one.
+    NoRoom,
     /// The probes of the BPF path get no answer.
     Unanswered,
     /// A reason of a later release.
@@ -141,6 +143,7 @@ impl BpfState {
             Self::Relayed => "relayed",
             Self::NoKeys => "no_keys",
             Self::Peer => "peer_lacks_it",
+            Self::NoRoom => "no_room",
             Self::Unanswered => "unanswered",
             Self::Other => "other",
         }

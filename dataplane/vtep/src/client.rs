@@ -376,7 +376,7 @@ impl Link {
     }
 
     fn peer_stats(&self, state: &State) -> BTreeMap<NodeNumber, PeerStats> {
-        let of = |peer: &Peer| (peer.node, usage::stats(state, self.maps.as_deref(), peer.node));
+        let of = |peer: &Peer| (peer.node, usage::stats(state, self.maps.as_deref(), peer));
         self.peers().iter().map(of).collect()
     }
 }

@@ -51,10 +51,13 @@ pub struct BpfStats {
     /// Whether the programs encrypt for the peer now: they have its keys and its address, and the
     /// path is verified.
     pub sending: bool,
+    /// Whether the peer has a BPF SA for sending, but other peers hold all its places in the map.
+    pub no_room: bool,
 }
 
 /// Reads a peer's counters.
-pub(crate) fn stats(state: &State, maps: Option<&Maps>, node: NodeNumber) -> PeerStats {
+pub(crate) fn stats(state: &State, maps: Option<&Maps>, peer: &Peer) -> PeerStats {
+    let node = peer.node;
     let counters = state.peer(node);
     let entry = maps.and_then(|maps| maps.peer(node));
     let [tx_packets, tx_bytes, rx_packets, rx_bytes, replayed, forged, refused] =
@@ -71,7 +74,12 @@ pub(crate) fn stats(state: &State, maps: Option<&Maps>, node: NodeNumber) -> Pee
         relay: counters.working_relay(),
         forwarded_packets: get(&counters.forwarded_packets),
         forwarded_bytes: get(&counters.forwarded_bytes),
-        bpf: BpfStats { tx_packets, rx_packets, sending: entry.is_some_and(|it| it.is_sending()) },
+        bpf: BpfStats {
+            tx_packets,
+            rx_packets,
+            sending: entry.is_some_and(|it| it.is_sending()),
+            no_room: maps.is_some() && peer.bpf_tx.is_some() && entry.is_none(),
+        },
     }
 }
 

@@ -446,7 +446,7 @@ fn new_maps_lose_the_sas(mut test: Test) {
     assert_eq!([1, 2].map(|it| test.send(3, it)), ["esp_replay", "accepted"]);
 
     let stats = test.stats();
-    assert_eq!(stats.bpf, BpfStats { tx_packets: 6, rx_packets: 7, sending: false });
+    assert_eq!(stats.bpf, BpfStats { tx_packets: 6, rx_packets: 7, ..BpfStats::default() });
     assert_eq!((stats.tx_packets, stats.rx_packets, stats.auth_drops), (6, 10, 1));
 }
 
@@ -461,7 +461,10 @@ fn restarts_lose_nothing(mut test: Test) {
     let assert_intact = |test: &Test, next| {
         assert_eq!([1, next].map(|it| test.send(1, it)), ["esp_replay", "accepted"]);
         assert_eq!(test.vtep.sent()[&SaId(11)], 9);
-        assert_eq!(test.stats().bpf, BpfStats { tx_packets: 9, rx_packets: 0, sending: true });
+        assert_eq!(
+            test.stats().bpf,
+            BpfStats { tx_packets: 9, sending: true, ..BpfStats::default() }
+        );
     };
     assert_intact(&test, 2);
 

@@ -309,6 +309,8 @@ fn what_finds_no_room_stays_with_the_process() {
     let lookup = install((1..=5).map(|n| peer(n, n, &[n])).collect());
     assert_eq!([4, 5].map(|n| in_map(&lookup, rx(n, n).spi)), [true, false]);
     assert!(maps.peer(node(5)).is_none());
+    let no_room = |n| usage::stats(&state, Some(maps), &peer(n, n, &[n])).bpf.no_room;
+    assert_eq!([4, 5].map(no_room), [false, true]);
 
     // With room, the outbound SA gets a place, since it is unused. The inbound one has a window.
     let [_, lookup] = [(); 2].map(|()| install(vec![peer(5, 5, &[5])]));

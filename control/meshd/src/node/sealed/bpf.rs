@@ -142,6 +142,8 @@ pub(super) struct ToPeer {
     pub(super) has_sa: Option<bool>,
     /// Whether the maps let the programs send to the peer.
     pub(super) sending: bool,
+    /// Whether the map of peers has no room for the peer.
+    pub(super) no_room: bool,
 }
 
 impl ToPeer {
@@ -154,6 +156,7 @@ impl ToPeer {
             Self { route: Route::Relayed, .. } => BpfState::Relayed,
             Self { has_sa: None, .. } => BpfState::NoKeys,
             Self { has_sa: Some(false), .. } => BpfState::Peer,
+            Self { no_room: true, .. } => BpfState::NoRoom,
             Self { has_sa: Some(true), .. } => BpfState::Unanswered,
         }
     }
@@ -224,11 +227,19 @@ mod tests {
     #[test]
     fn the_reason_is_the_first_obstacle() {
         let route = Route::Learned;
-        let mut path =
-            ToPeer { local: BpfState::On, named: None, route, has_sa: Some(true), sending: true };
+        let mut path = ToPeer {
+            local: BpfState::On,
+            named: None,
+            route,
+            has_sa: Some(true),
+            sending: true,
+            no_room: false,
+        };
         assert_eq!(path.state(), BpfState::On);
         path.sending = false;
         assert_eq!(path.state(), BpfState::Unanswered);
+        path.no_room = true;
+        assert_eq!(path.state(), BpfState::NoRoom);
         path.has_sa = Some(false);
         assert_eq!(path.state(), BpfState::Peer);
         path.has_sa = None;

@@ -134,6 +134,7 @@ impl Known<'_> {
             route,
             has_sa: keyed.map(|keyed| keyed.bpf.is_some()),
             sending: usage.bpf.sending,
+            no_room: usage.bpf.no_room,
         };
         Some(PathReport {
             node: record.id,
