@@ -1,12 +1,16 @@
 //! A snapshot of the nodes, tasks, services and networks in the store, as far as a trace needs
 //! them.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use ipnetwork::IpNetwork;
 use mesh_control::{model::Task, store::Store};
 use mesh_types::{
     EndpointId, Mac, MacKind, NetworkId, NodeId, NodeNumber, ServiceId,
+    path::PathRoute,
     spec::PortSpec,
     task::{EndpointLease, InterfaceKind, TaskState},
 };
@@ -23,6 +27,8 @@ pub(super) struct Directory {
     pub(super) services: Vec<ServiceEntry>,
     /// All networks except the ingress network.
     pub(super) networks: Vec<(NetworkId, IpNetwork)>,
+    /// The encrypted routes from one node to another, as far as the senders have been asked.
+    pub(super) routes: BTreeMap<(NodeId, NodeId), PathRoute>,
 }
 
 /// A node.
@@ -32,6 +38,8 @@ pub(super) struct Host {
     pub(super) number: NodeNumber,
     pub(super) name: String,
     pub(super) addresses: Vec<Ipv4Addr>,
+    /// Only such a node may need a relay.
+    pub(super) outbound_only: bool,
     /// Why the node is not called, if it is down.
     pub(super) away: Option<String>,
 }
@@ -96,6 +104,7 @@ impl Directory {
             number: node.number,
             name: node.name().to_owned(),
             addresses: [node.address.ip(), node.vtep].into_iter().filter_map(v4).collect(),
+            outbound_only: node.is_outbound_only(),
             away: (node.is_down() && !node.is_cut_off())
                 .then(|| format!("it is {}: {}", node.status.state.name(), node.status.message)),
         });
@@ -131,6 +140,7 @@ impl Directory {
             parties: parties.collect(),
             services: services.collect(),
             networks: networks.map(|network| (network.id, network.subnet)).collect(),
+            routes: BTreeMap::new(),
         }
     }
 

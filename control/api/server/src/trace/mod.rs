@@ -29,7 +29,9 @@ use futures::{StreamExt as _, future::join_all};
 use mesh_api::{Trace, TraceNews, TraceResult, Unwatched};
 use mesh_types::{
     NodeId,
-    trace::{Heard, Probe, SIZES, TraceRequest, TraceResponse, TraceStep, Transport},
+    trace::{
+        Heard, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep, Transport,
+    },
 };
 use tokio::{
     sync::mpsc,
@@ -263,7 +265,30 @@ impl Tracing {
         if let Ok(now) = directory(&self.nodes.node_api) {
             self.all.parties.extend(now.parties);
         }
+        self.ask_for_routes(&reports).await;
         Ok(self.trace(&reports))
+    }
+
+    /// Asks the nodes that may have used a relay for their routes. The packet process chooses the
+    /// relay, so no program sees it. The relays of a node that does not answer stay unnamed.
+    async fn ask_for_routes(&mut self, reports: &Reports) {
+        let senders: BTreeSet<NodeId> = reports
+            .seen
+            .iter()
+            .filter(|seen| seen.is_encrypted())
+            .map(|seen| seen.node)
+            .filter(|node| self.all.host(*node).is_some_and(|host| host.outbound_only))
+            .collect();
+        let mut calls = Vec::new();
+        for node in &senders {
+            calls.push(timeout(STEP_PATIENCE, self.nodes.node_api.paths(Some(*node), false)));
+        }
+        let answers = join_all(calls).await;
+        for (node, answer) in senders.into_iter().zip(answers) {
+            let Ok(Ok(answer)) = answer else { continue };
+            let routes = answer.paths.into_iter().map(|path| ((node, path.node), path.route));
+            self.all.routes.extend(routes);
+        }
     }
 
     /// Makes the nodes attach their tracing programs. Returns the probe's source port.

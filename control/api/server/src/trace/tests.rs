@@ -1,10 +1,14 @@
 //! Tests plans, journeys and their descriptions on a made-up cluster of three nodes.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddrV4},
+};
 
 use mesh_api::{Trace, TraceResult};
 use mesh_types::{
     EndpointId, Mac, MacKind, NetworkId, NodeId, NodeNumber, Protocol, ServiceId,
+    path::PathRoute,
     spec::PortSpec,
     trace::{Action, Heard, Kind, Packet, Place, Reason, Sighting, Transport},
 };
@@ -32,6 +36,7 @@ fn cluster() -> Directory {
         number: NodeNumber::new(n.into()).unwrap(),
         name: format!("n{n}"),
         addresses: vec![Ipv4Addr::new(192, 0, 2, n)],
+        outbound_only: false,
         away: None,
     };
     let network = |n: u8| NetworkId::from_bits(n.into());
@@ -64,6 +69,7 @@ fn cluster() -> Directory {
         parties: all.map(party).into(),
         services: all.map(service).into(),
         networks: [1, 2].map(|n| (network(n), format!("10.0.{n}.0/24").parse().unwrap())).to_vec(),
+        routes: BTreeMap::new(),
     }
 }
 
@@ -175,12 +181,15 @@ fn call() -> Vec<Seen> {
 }
 
 fn traced(seen: &[Seen], heard: Option<Heard>, watched: &[u8]) -> Trace {
-    let (all, plan) = (cluster(), plan("front.1", "web:80").unwrap());
+    traced_in(&cluster(), seen, heard, watched)
+}
+
+fn traced_in(all: &Directory, seen: &[Seen], heard: Option<Heard>, watched: &[u8]) -> Trace {
+    let plan = plan("front.1", "web:80").unwrap();
     let first = seen.iter().find(|seen| seen.begins(&plan, Some(40_000)));
     let journey = first.map(|first| Journey::starting_at(first, seen)).unwrap_or_default();
     let watched = watched.iter().map(|n| node(*n)).collect();
-    Facts { all: &all, plan: &plan, journey, probed: true, heard: heard.as_ref(), watched }
-        .describe()
+    Facts { all, plan: &plan, journey, probed: true, heard: heard.as_ref(), watched }.describe()
 }
 
 #[test]
@@ -260,6 +269,23 @@ fn encrypted_steps_say_which_path_the_packet_took() {
             "; the kernel encrypts it; decrypted by the kernel",
         ]
     );
+}
+
+#[test]
+fn a_relayed_step_names_the_relay() {
+    let mut all = cluster();
+    let relayed = PathRoute::Relayed { number: all.hosts[2].number, name: "n3".into() };
+    all.routes.insert((node(1), node(2)), relayed);
+    let mut sent = call()[..1].to_vec();
+    let clear = traced_in(&all, &sent, None, &[1, 2]);
+    assert!(clear.steps[0].decision.ends_with("clear tunnel to n2, for web.1"), "{clear:?}");
+    sent[0].it.counted.push("to_sealed".to_owned());
+    let trace = traced_in(&all, &sent, None, &[1, 2]);
+    let step = "encrypted tunnel to n2 through the relay n3, for web.1";
+    assert!(trace.steps[0].decision.ends_with(step), "{trace:?}");
+    assert!(trace.advice.contains("from n1 and n2 to their relay n3"), "{trace:?}");
+    all.routes.insert((node(1), node(2)), PathRoute::NoRelay);
+    assert!(traced_in(&all, &sent, None, &[1, 2]).advice.contains("no relay joins them"));
 }
 
 #[test]

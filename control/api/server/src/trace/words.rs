@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddrV4};
 use mesh_api::{Trace, TraceHop, TraceResult};
 use mesh_types::{
     MacKind, NodeId,
+    path::PathRoute,
     trace::{Heard, Kind, Packet, Place, Sighting, Transport},
 };
 
@@ -147,7 +148,11 @@ impl Facts<'_> {
                     _ => String::new(),
                 };
                 let how = if seen.is_encrypted() { "encrypted" } else { "clear" };
-                Some(format!("{how} tunnel to {}{whom}", self.next_name(seen)))
+                let through = match self.route(seen) {
+                    Some(PathRoute::Relayed { name, .. }) => format!(" through the relay {name}"),
+                    _ => String::new(),
+                };
+                Some(format!("{how} tunnel to {}{through}{whom}", self.next_name(seen)))
             }
             Fate::Task(id) => Some(format!("delivered to {}", self.all.task_name(id))),
             Fate::Own => Some("delivered to the host".to_owned()),
@@ -174,6 +179,12 @@ impl Facts<'_> {
             Fate::Tunnel | Fate::Out => self.all.node_for(after.to_mac),
             _ => None,
         }
+    }
+
+    /// The route of an encrypted packet to the next node, if its sender has reported that.
+    fn route(&self, seen: &Seen) -> Option<&PathRoute> {
+        let next = self.next_node(seen).filter(|_| seen.is_encrypted())?;
+        self.all.routes.get(&(seen.node, next))
     }
 
     fn next_name(&self, seen: &Seen) -> String {
@@ -356,13 +367,24 @@ impl Facts<'_> {
             ),
         };
         let (summary, advice) = if last.is_encrypted() {
+            let way = match self.route(last) {
+                Some(PathRoute::Relayed { name, .. }) => format!(
+                    "from {from} and {to} to their relay {name}, also in the hosts' firewalls"
+                ),
+                Some(PathRoute::NoRelay) => {
+                    format!("from {from} and {to} to a manager, because no relay joins them")
+                }
+                Some(PathRoute::Direct) | None => {
+                    format!("from {from} to {to}, also in the firewalls of both hosts")
+                }
+            };
             (
                 format!(
                     "{what} went into the encrypted tunnel on {from} and never came out on {to}"
                 ),
                 format!(
-                    "let UDP 4500 (or your `esp_port`) pass from {from} to {to}, also in the \
-                     firewalls of both hosts; `meshctl network stats` shows their keys and drops"
+                    "let UDP 4500 (or your `esp_port`) pass {way}; `meshctl network stats` shows \
+                     their keys and drops"
                 ),
             )
         } else if last.fate() == Fate::Tunnel {
