@@ -242,34 +242,30 @@ impl Vtep {
         Ok(())
     }
 
-    /// Sets the maps of the BPF path, `ESP_PEERS` and `ESP_INBOUND`, or turns that path off. The
-    /// maps in use, also those of an earlier meshd, may be passed again at any time. If they are
-    /// replaced, their SAs are erased and lost, which [`Self::sent`] reports.
+    /// Sets the maps of the BPF path, `ESP_PEERS` and `ESP_INBOUND`. The maps in use, also those of
+    /// an earlier meshd, may be passed again at any time. If they are replaced, their SAs are
+    /// erased and lost, which [`Self::sent`] reports.
     ///
     /// # Errors
     /// Fails if the maps cannot be mapped into memory. The previous ones then stay in use.
-    pub fn use_maps(&self, fds: Option<(OwnedFd, OwnedFd)>) -> io::Result<()> {
+    pub fn use_maps(&self, fds: (OwnedFd, OwnedFd)) -> io::Result<()> {
         let mut link = self.0.link();
-        let is_unchanged = match (&link.maps, &fds) {
-            (Some(maps), Some(fds)) => maps.are(fds)?,
-            (maps, fds) => maps.is_none() && fds.is_none(),
-        };
+        let is_unchanged = link.maps.as_ref().map_or(Ok(false), |maps| maps.are(&fds))?;
         if is_unchanged || link.ended {
             return Ok(());
         }
-        let maps = fds.map(Maps::open).transpose()?.map(Arc::new);
+        let maps = Arc::new(Maps::open(fds)?);
         // This saves the counters of the previous maps, from which the new ones continue.
         link.peer_stats(&self.0.state);
         if let Some(running) = &link.running {
-            let fds: Vec<_> = maps.iter().flat_map(|maps| maps.fds()).collect();
-            match running.execute(&Request::UseMaps, &fds) {
+            match running.execute(&Request::UseMaps, &maps.fds()) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
                 // The process died. The supervisor thread passes the maps to its replacement.
                 Err(_) => running.end()?,
             }
         }
-        erase(std::mem::replace(&mut link.maps, maps));
+        erase(link.maps.replace(maps));
         Ok(())
     }
 

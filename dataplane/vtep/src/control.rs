@@ -55,7 +55,7 @@ pub(crate) enum Request {
     Adopt(Setup),
     /// Installs the tables in the one attached descriptor.
     Install,
-    /// Changes to the two attached BPF maps, or to none.
+    /// Changes to the two attached BPF maps.
     UseMaps,
 }
 

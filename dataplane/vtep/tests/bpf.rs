@@ -271,7 +271,7 @@ impl Test {
         };
         let vtep = Vtep::open(config.clone()).unwrap();
         let test = Self { vtep, config, maps: Maps::new(), peer: UdpSocket::bind(PEER).unwrap() };
-        test.vtep.use_maps(Some(test.maps.fds())).unwrap();
+        test.vtep.use_maps(test.maps.fds()).unwrap();
         test.vtep.install(&tables(1, &[1])).unwrap();
         test
     }
@@ -425,29 +425,21 @@ fn keys_rotate_and_are_erased(test: Test) {
 fn new_maps_lose_the_sas(mut test: Test) {
     assert_eq!(test.send(1, 1), "accepted");
     test.maps.peers.change(2, |it| (it.tx_packets, it.rx_packets, it.forged) = (5, 7, 1));
-    test.vtep.use_maps(Some(test.maps.fds())).unwrap();
+    test.vtep.use_maps(test.maps.fds()).unwrap();
     assert!(!test.needs_keys(), "these are the same maps");
 
     let old = std::mem::replace(&mut test.maps, Maps::new());
-    test.vtep.use_maps(Some(test.maps.fds())).unwrap();
+    test.vtep.use_maps(test.maps.fds()).unwrap();
     assert!(test.needs_keys() && old.keys().is_empty() && test.maps.keys().is_empty());
     assert_eq!([1, 2].map(|it| test.send(1, it)), ["esp_unknown_spi"; 2]);
     test.vtep.install(&tables(2, &[1, 2])).unwrap();
     assert_eq!((test.needs_keys(), test.maps.keys()), (false, vec![2, 12]));
     test.maps.peers.change(2, |it| it.tx_packets += 1);
-
-    // Without maps, a new inbound SA is an ordinary one. It stays so when the maps return.
-    test.vtep.use_maps(None).unwrap();
-    assert!(test.needs_keys() && test.maps.keys().is_empty());
-    test.vtep.install(&tables(3, &[2, 3])).unwrap();
-    assert_eq!([2, 3].map(|it| test.send(it, 1)), ["esp_unknown_spi", "accepted"]);
-    test.vtep.use_maps(Some(test.maps.fds())).unwrap();
-    assert_eq!((test.needs_keys(), test.maps.keys()), (false, vec![13]));
-    assert_eq!([1, 2].map(|it| test.send(3, it)), ["esp_replay", "accepted"]);
+    assert_eq!([1, 1].map(|it| test.send(2, it)), ["accepted", "esp_replay"]);
 
     let stats = test.stats();
     assert_eq!(stats.bpf, BpfStats { tx_packets: 6, rx_packets: 7, ..BpfStats::default() });
-    assert_eq!((stats.tx_packets, stats.rx_packets, stats.auth_drops), (6, 10, 1));
+    assert_eq!((stats.tx_packets, stats.rx_packets, stats.auth_drops), (6, 9, 1));
 }
 
 fn restarts_lose_nothing(mut test: Test) {
@@ -474,7 +466,7 @@ fn restarts_lose_nothing(mut test: Test) {
     test.reopen(exe);
     assert_ne!(test.pid(), pid);
     assert_intact(&test, 3);
-    test.vtep.use_maps(Some(test.maps.fds())).unwrap();
+    test.vtep.use_maps(test.maps.fds()).unwrap();
     assert_intact(&test, 4);
 }
 
@@ -492,7 +484,7 @@ fn entries_without_tables_are_erased(mut test: Test) {
     Vtep::sweep(&test.config.dir).unwrap();
     assert!(test.maps.keys().is_empty());
 
-    test.vtep.use_maps(Some(left.fds())).unwrap();
+    test.vtep.use_maps(left.fds()).unwrap();
     assert_eq!((left.peer().node, left.inbound(1).spi_be), (0, 0));
     wait(|| left.keys().is_empty());
 }

@@ -310,7 +310,7 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
     let vtep = opened?;
     // If the BPF path has just been turned off, the process keeps the earlier daemon's maps. Peers
     // send on those SAs until the pair has new keys, and their replay windows are in the maps.
-    bpf.hand_over(|maps| vtep.use_maps(Some(maps)));
+    bpf.hand_over(|maps| vtep.use_maps(maps));
     Ok(Kind::User(Arc::new(vtep)))
 }
 
