@@ -2,6 +2,8 @@
 
 mod checks;
 
+use std::collections::HashMap;
+
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use mesh_api::{NetworkPath, NetworkPaths, NodePaths};
@@ -91,11 +93,12 @@ async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
             json!(cause.unwrap_or_default()),
         ]
     };
+    let links = Links::of(&probed.nodes);
     for node in &probed.nodes {
         let silent = (!node.error.is_empty()).then(|| (NetworkPath::default(), Some(&*node.error)));
         let paths = node.paths.iter().map(|path| (path.clone(), None));
         for (path, error) in silent.into_iter().chain(paths) {
-            let fits = expected_mtu(node, &path, &probed.nodes);
+            let fits = links.expected_mtu(node, &path);
             let cause = error.map(str::to_owned).or_else(|| cause(&path, fits));
             tried += 1;
             failed += usize::from(cause.is_some());
@@ -118,16 +121,35 @@ async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
     Ok(())
 }
 
-/// The size that should pass on a path of `node`. The node probes with what fits its own link, but
-/// the link of the peer or of the relay may have a lower MTU, as a VPN's does.
-fn expected_mtu(node: &NodePaths, path: &NetworkPath, all: &[NodePaths]) -> u32 {
-    // The probes of a relayed path leave room for the envelope.
-    let envelope = node.mtu.saturating_sub(path.probed_mtu);
-    let is_relay = |other: &NodePaths| !path.relay.is_empty() && other.name == path.relay;
-    all.iter()
-        .filter(|other| other.mtu > 0 && (other.node_id == path.node_id || is_relay(other)))
-        .map(|other| other.mtu.saturating_sub(envelope))
-        .fold(path.probed_mtu, u32::min)
+/// The MTUs of the nodes that reported one. A path names its peer by id, and its relay by name.
+#[derive(Default)]
+struct Links<'a> {
+    by_id: HashMap<&'a str, u32>,
+    /// Of several nodes with one name, the lowest MTU counts.
+    by_name: HashMap<&'a str, u32>,
+}
+
+impl<'a> Links<'a> {
+    fn of(nodes: &'a [NodePaths]) -> Self {
+        let mut links = Self::default();
+        for node in nodes.iter().filter(|node| node.mtu > 0) {
+            links.by_id.insert(node.node_id.as_str(), node.mtu);
+            let lowest = links.by_name.entry(node.name.as_str()).or_insert(node.mtu);
+            *lowest = node.mtu.min(*lowest);
+        }
+        links
+    }
+
+    /// The size that should pass on a path of `node`. The node probes with what fits its own link,
+    /// but the link of the peer or of the relay may have a lower MTU, as a VPN's does.
+    fn expected_mtu(&self, node: &NodePaths, path: &NetworkPath) -> u32 {
+        // The probes of a relayed path leave room for the envelope.
+        let envelope = node.mtu.saturating_sub(path.probed_mtu);
+        let peer = self.by_id.get(path.node_id.as_str());
+        let relay = self.by_name.get(path.relay.as_str()).filter(|_| !path.relay.is_empty());
+        let others = peer.into_iter().chain(relay);
+        others.map(|mtu| mtu.saturating_sub(envelope)).fold(path.probed_mtu, u32::min)
+    }
 }
 
 /// Returns why packets of the `expected` size do not pass, or `None` if they do.
@@ -173,7 +195,7 @@ mod tests {
         let expected = |peer: &str, relay: &str, probed_mtu| {
             let (node_id, relay) = (peer.to_owned(), relay.to_owned());
             let path = NetworkPath { node_id, relay, probed_mtu, ..NetworkPath::default() };
-            expected_mtu(&all[0], &path, &all)
+            Links::of(&all).expected_mtu(&all[0], &path)
         };
         assert_eq!(expected("lan", "", 1408), 1408);
         assert_eq!(expected("vpn", "", 1408), 1188);
