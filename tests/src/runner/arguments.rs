@@ -3,11 +3,12 @@
 use anyhow::{Context, Result};
 
 /// The arguments that `cargo test` passes on: name filters, of which a case must match one,
-/// `--list`, and `--test-threads`, which sets how many plans run in parallel. Other options of the
-/// standard harness are accepted and ignored.
+/// `--skip`, whose names it must not match, `--list`, and `--test-threads`, which sets how many
+/// plans run in parallel. Other options of the standard harness are accepted and ignored.
 pub(super) struct Arguments {
     pub(super) list: bool,
     filters: Vec<String>,
+    skipped: Vec<String>,
     exact: bool,
     pub(super) side_by_side: usize,
 }
@@ -17,12 +18,21 @@ const SIDE_BY_SIDE: usize = 2;
 
 impl Arguments {
     pub(super) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self> {
-        let mut parsed =
-            Self { list: false, filters: Vec::new(), exact: false, side_by_side: SIDE_BY_SIDE };
+        let mut parsed = Self {
+            list: false,
+            filters: Vec::new(),
+            skipped: Vec::new(),
+            exact: false,
+            side_by_side: SIDE_BY_SIDE,
+        };
         while let Some(argument) = arguments.next() {
             match argument.as_str() {
                 "--list" => parsed.list = true,
                 "--exact" => parsed.exact = true,
+                "--skip" => parsed.skipped.push(arguments.next().context("--skip takes a name")?),
+                option if option.starts_with("--skip=") => {
+                    parsed.skipped.extend(option.strip_prefix("--skip=").map(str::to_owned));
+                }
                 "--test-threads" => parsed.side_by_side = threads(arguments.next().as_deref())?,
                 option if option.starts_with("--test-threads=") => {
                     parsed.side_by_side = threads(option.split_once('=').map(|(_, n)| n))?;
@@ -37,6 +47,9 @@ impl Arguments {
     /// Whether a case is to run. The cases of long plans run only if a filter names them.
     pub(super) fn wants(&self, name: &str) -> bool {
         let hit = |filter: &String| if self.exact { name == filter } else { name.contains(filter) };
+        if self.skipped.iter().any(hit) {
+            return false;
+        }
         if self.filters.is_empty() {
             return !name.starts_with(xtask::LONG_PLANS);
         }
@@ -67,6 +80,19 @@ mod tests {
         assert!(parse(&["mesh", "names"])?.wants("direct/dns/names"));
         assert!(!parse(&["--exact", "names"])?.wants("direct/dns/names"));
         assert!(parse(&["--list"])?.list);
+        Ok(())
+    }
+
+    #[test]
+    fn a_skipped_name_selects_nothing() -> Result<()> {
+        for skip in [&["--skip", "dns"][..], &["--skip=dns"]] {
+            let skip = parse(skip)?;
+            assert!(!skip.wants("direct/dns/names") && skip.wants("direct/vip/calls"));
+            assert!(!skip.wants("long-nat/vip/calls"));
+        }
+        assert!(!parse(&["direct", "--skip", "dns"])?.wants("direct/dns/names"));
+        assert!(parse(&["--exact", "--skip", "dns"])?.wants("direct/dns/names"));
+        assert!(parse(&["--skip"]).is_err());
         Ok(())
     }
 
