@@ -9,6 +9,7 @@ mod dns;
 mod dns_servers;
 mod docs;
 mod encrypted;
+mod failed;
 mod lb;
 mod overlay;
 mod parent;

@@ -16,6 +16,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 
 use crate::{
+    failed::Failed,
     selection::{self, Selection},
     shell::retry,
     subject::Subject,
@@ -45,22 +46,6 @@ pub(crate) struct Encrypted {
 pub(crate) fn clean() {
     carrier::remove_all();
     let _ = fs::remove_dir_all(load::DIRECTORY);
-}
-
-/// What could not be measured, and why: one sentence each.
-#[derive(Default)]
-struct Failed(Vec<String>);
-
-impl Failed {
-    /// Returns the value of a result, or records its error.
-    fn check<T>(&mut self, what: &str, subject: Subject, result: Result<T>) -> Option<T> {
-        let record = |error: anyhow::Error| {
-            let sentence = format!("{what} over {}: {error:#}", subject.name());
-            eprintln!("not measured: {sentence}");
-            self.0.push(sentence);
-        };
-        result.map_err(record).ok()
-    }
 }
 
 pub(crate) fn run(options: &Encrypted) -> Result<()> {
@@ -96,8 +81,7 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
     let report =
         Report { stem: "encrypted", heading, details: &details, failures: "stalled / errors" };
     report.write(selection.out(options.rounds), rows)?;
-    ensure!(failed.0.is_empty(), "not all was measured: {}", failed.0.join("; "));
-    Ok(())
+    failed.result()
 }
 
 /// One path of a measure, with its samples so far.
@@ -160,7 +144,7 @@ fn interleaved<'a>(
 
 /// Returns the text above the table.
 fn heading(options: &Encrypted, failed: &Failed) -> String {
-    let failed: String = failed.0.iter().map(|what| format!("\nNot measured: {what}.\n")).collect();
+    let failed = failed.paragraphs();
     format!(
         "# Encrypted overlay, side by side\n\nMedians (least–greatest) of {} interleaved rounds of \
          {} s in one run, order reversed every other round. The client runs on one CPU, the server \
