@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::{
     cluster::{Cluster, Setup, Via, published},
+    failed::Failed,
     peers::{self, Path},
     selection::{self, Selection},
     shell::retry,
@@ -112,24 +113,25 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
         rows.extend(to_published_port(options)?);
     }
     // The rows so far have taken minutes, so a failure here is returned after they are written.
-    let mut outcome = Ok(());
+    let mut failed = Failed::default();
     if selection.has(&Part::Cpu) {
-        let mut subjects = selection.paths(&[Subject::Mesh, Subject::Clear]).into_iter();
-        outcome = subjects.try_for_each(|it| between_tasks(it, options).map(|row| rows.push(row)));
+        for subject in selection.paths(&[Subject::Mesh, Subject::Clear]) {
+            let row = between_tasks(subject, options);
+            rows.extend(failed.check("CPU time of a connection", subject, row));
+        }
     }
     if rows.is_empty() {
-        outcome?;
+        failed.result()?;
         bail!("{}", selection::NOTHING);
     }
     let mut details = vec![format!("samples of {} s", options.secs)];
     if selection.has(&Part::Cpu) {
         details.push(format!("*many services* are {}", options.services));
     }
-    let details = &details;
-    let report =
-        Report { stem: "lb", heading: &heading(options), details, failures: "stalled / errors" };
+    let (heading, details) = (&(heading(options) + &failed.paragraphs()), &details);
+    let report = Report { stem: "lb", heading, details, failures: "stalled / errors" };
     report.write(selection.out(options.rounds), rows)?;
-    outcome
+    failed.result()
 }
 
 fn setup(subject: Subject, options: &Lb) -> Option<Setup<'_>> {
