@@ -360,6 +360,7 @@ fn main() -> ExitCode {
             alone: true,
             registry: false,
             groups: &[
+                cases::gossip::SHORT,
                 cases::trust::GROUP,
                 cases::paths::GROUP,
                 cases::one_way::GROUP,

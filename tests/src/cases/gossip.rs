@@ -1,6 +1,4 @@
-//! Gossip membership does not depend on any single datagram, and the results of data-path probes
-//! reach nodes that do not probe. In this lab only two nodes probe each data path, as in a large
-//! cluster.
+//! Gossip membership does not depend on any single datagram.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +7,15 @@ use mesh_lab::{Lab, Role};
 use serde_json::Value;
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually, list};
+use crate::{
+    cluster::{Cluster, SOON, eventually, list},
+    runner::Group,
+};
 
 group!("gossip": a_joiner_knows_all_at_once, membership_is_whole_after_gossip_was_blocked);
+
+/// The first case alone. The second may wait for a minute, so only a long plan has it.
+pub const SHORT: Group = Group { name: GROUP.name, cases: GROUP.cases.split_at(1).0 };
 
 /// Two rounds of anti-entropy.
 const TWO_ROUNDS: Duration = Duration::from_secs(60);
