@@ -7,6 +7,9 @@
 
 #![allow(unsafe_code, reason = "system calls on sockets")]
 
+#[cfg(test)]
+pub(crate) mod fake;
+
 use std::{
     ffi::CStr,
     io,
@@ -323,7 +326,9 @@ impl Socket {
                 }
                 interrupted |= flags & NLM_F_DUMP_INTR != 0;
                 match kind {
-                    NLMSG_DONE if dump => return Ok((replies, interrupted)),
+                    NLMSG_DONE if dump => {
+                        return dump_error_of(body).map_or(Ok((replies, interrupted)), Err);
+                    }
                     NLMSG_ERROR => {
                         return match error_of(body) {
                             None => Ok((replies, interrupted)),
@@ -354,17 +359,28 @@ fn split_message(bytes: &[u8]) -> Option<Parts<'_>> {
     Some((kind, flags, sequence, body, next))
 }
 
+/// The error in an `NLMSG_ERROR`, or `None` for an acknowledgement.
 fn error_of(body: &[u8]) -> Option<NetlinkError> {
+    // `struct nlmsgerr` is the code and the request's header; with CAP_ACK attributes follow.
+    decode_error(body, 4 + HEADER)
+}
+
+/// The error in an `NLMSG_DONE`. A dump that fails reports it there, after an incomplete list.
+fn dump_error_of(body: &[u8]) -> Option<NetlinkError> {
+    decode_error(body, 4)
+}
+
+/// Decodes a negative error number, and the explanation among the attributes at `attrs_at`.
+fn decode_error(body: &[u8], attrs_at: usize) -> Option<NetlinkError> {
     let code = u32_at(body, 0)? as i32;
-    if code == 0 {
+    if code >= 0 {
         return None;
     }
-    // `struct nlmsgerr` is the code and the request's header; with CAP_ACK attributes follow.
-    let message = attrs(body.get(4 + HEADER..).unwrap_or_default())
+    let message = attrs(body.get(attrs_at..).unwrap_or_default())
         .find(|(kind, _)| *kind == NLMSGERR_ATTR_MSG)
         .map(|(_, text)| text_of(text))
         .unwrap_or_default();
-    Some(NetlinkError { source: io::Error::from_raw_os_error(-code), message })
+    Some(NetlinkError { source: io::Error::from_raw_os_error(code.saturating_neg()), message })
 }
 
 /// Iterates over the attributes in `bytes`, stopping at the first malformed one.
@@ -414,6 +430,26 @@ mod tests {
         assert_eq!(attrs(&inner[1].1[4..]).collect::<Vec<_>>(), [(3, &7u32.to_ne_bytes()[..])]);
     }
 
+    fn dump_ending_with(done: Vec<u8>) -> Result<Vec<Reply>, NetlinkError> {
+        let replies = [(16, vec![0; 16]), (NLMSG_DONE, done)];
+        fake::exchange(&replies, |socket| socket.dump(&Request::new(18, 0, &[0; 16]))).0
+    }
+
+    #[test]
+    fn a_dump_that_ends_with_an_error_fails() {
+        let code = (-libc::EMSGSIZE).to_ne_bytes().to_vec();
+        let done = [code, fake::attr(NLMSGERR_ATTR_MSG, b"too long\0")].concat();
+        let error = dump_ending_with(done).unwrap_err();
+        assert!(error.is(libc::EMSGSIZE));
+        assert_eq!(error.message, "too long");
+    }
+
+    #[test]
+    fn a_dump_that_ends_without_an_error_succeeds() {
+        assert_eq!(dump_ending_with(vec![0; 4]).unwrap().len(), 1);
+        assert_eq!(dump_ending_with(Vec::new()).unwrap().len(), 1);
+    }
+
     proptest! {
         #[test]
         fn garbage_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
@@ -422,6 +458,7 @@ mod tests {
             while let Some((_, _, _, body, next)) = split_message(rest) {
                 let _ = attrs(body).count();
                 let _ = error_of(body);
+                let _ = dump_error_of(body);
                 rest = next;
                 budget -= 1;
                 prop_assert!(budget > 0);

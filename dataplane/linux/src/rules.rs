@@ -27,7 +27,7 @@ const HEADER: usize = 12;
 /// Whether the kernel has rules (`CONFIG_IP_MULTIPLE_TABLES`). A kernel without them would put a
 /// route for [`REPLY_TABLE`] into the main table.
 pub(crate) fn are_supported(socket: &mut Socket) -> bool {
-    // A kernel that has rules only for other protocols lists none, not even that of the main table.
+    // A kernel that has rules lists at least that of the main table.
     socket.dump(&listing()).map_or_else(|error| !is_unsupported(&error), |all| !all.is_empty())
 }
 
