@@ -20,8 +20,10 @@ use crate::{
     netns::Netns,
     nft::Nft,
     observe::{Round, TaskNs, sysctl_path, write_sysctl},
-    rtnl::{self, LinkChange, MAIN_TABLE, VethEnd},
-    rules::{self, REPLY_TABLE},
+    rtnl::{
+        self, LinkChange, MAIN_TABLE, VethEnd,
+        rules::{self, REPLY_TABLE},
+    },
     unlink::unlink,
 };
 

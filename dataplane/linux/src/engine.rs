@@ -36,7 +36,7 @@ use crate::{
     preflight::{self, Features},
     publish::PublishOn,
     reserved::Reserved,
-    rtnl, rules,
+    rtnl::{self, rules},
     seen::{Tables, TaskCache},
     underlay::{self, HostRoutes},
 };

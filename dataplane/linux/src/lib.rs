@@ -32,7 +32,6 @@ mod probing;
 mod publish;
 mod reserved;
 mod rtnl;
-mod rules;
 mod seen;
 mod sockets;
 mod trace;

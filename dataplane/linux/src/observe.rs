@@ -23,8 +23,7 @@ use crate::{
     netlink::Socket,
     netns::Netns,
     nft::Nft,
-    rtnl::{self, Filter, Link, Route},
-    rules::REPLY_TABLE,
+    rtnl::{self, Filter, Link, Route, rules::REPLY_TABLE},
     seen::{Tables, TaskCache, TaskTables},
 };
 

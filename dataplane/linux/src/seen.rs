@@ -20,8 +20,7 @@ use crate::{
     netns::Netns,
     notifications::{Notifications, PeerId},
     observe::TaskNs,
-    rtnl::{self, Filter, Link, Route},
-    rules,
+    rtnl::{self, Filter, Link, Route, rules},
 };
 
 /// The kernel sends no notification for some changes (`accept_ra`, `gso_max_size`). So each round

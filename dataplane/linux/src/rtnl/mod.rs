@@ -1,6 +1,8 @@
 //! Reads and changes links, addresses, routes, neighbours and filters through rtnetlink
 //! (`include/uapi/linux/{rtnetlink,if_link,neighbour,pkt_sched,pkt_cls}.h`).
 
+pub(crate) mod rules;
+
 use std::{
     collections::BTreeSet,
     io,
