@@ -1,9 +1,9 @@
-//! A synchronous netlink socket and the few encodings that rtnetlink needs.
+//! A blocking netlink socket, and an encoder for the messages that `netlink-packet-route` lacks:
+//! those of IPVS, XFRM, nftables and netconf.
 //!
-//! We do not use a crate for this, because one message must carry both ends of a veth, the peer's
-//! namespace as a descriptor, or a BPF filter, and because sockets are opened on threads that enter
-//! other namespaces. The formats are in `include/uapi/linux/netlink.h`. Parsing checks every
-//! length.
+//! The socket is our own because it is opened on threads that enter other namespaces, and is used
+//! without an async runtime. The formats are in `include/uapi/linux/netlink.h`. Parsing checks
+//! every length.
 
 #![allow(unsafe_code, reason = "system calls on sockets")]
 
@@ -13,24 +13,18 @@ pub(crate) mod fake;
 use std::{
     ffi::CStr,
     io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
 };
 
+use netlink_packet_core::{
+    NLA_F_NESTED, NLA_TYPE_MASK, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE,
+    NLMSG_ERROR, NetlinkBuffer,
+};
 use nix::sys::socket::{NetlinkAddr, bind};
 use zeroize::Zeroize as _;
 
-pub(crate) const NLM_F_REQUEST: u16 = 0x1;
-pub(crate) const NLM_F_ACK: u16 = 0x4;
-pub(crate) const NLM_F_REPLACE: u16 = 0x100;
-pub(crate) const NLM_F_EXCL: u16 = 0x200;
-pub(crate) const NLM_F_CREATE: u16 = 0x400;
-const NLM_F_DUMP: u16 = 0x300;
-const NLM_F_DUMP_INTR: u16 = 0x10;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const NLMSG_MIN_TYPE: u16 = 0x10;
-const NLA_F_NESTED: u16 = 0x8000;
-const NLA_TYPE_MASK: u16 = 0x3fff;
+const NLMSG_MIN_TYPE: u16 = libc::NLMSG_MIN_TYPE as u16;
 const NLMSGERR_ATTR_MSG: u16 = 1;
 const HEADER: usize = 16;
 /// The kernel returns up to 32 KiB of a dump per read (`netlink_dump`).
@@ -74,8 +68,9 @@ impl Request {
     pub(crate) fn new(kind: u16, flags: u16, fixed: &[u8]) -> Self {
         let mut buffer = Vec::with_capacity(REQUEST_CAPACITY);
         buffer.resize(HEADER, 0);
-        buffer[4..6].copy_from_slice(&kind.to_ne_bytes());
-        buffer[6..8].copy_from_slice(&(flags | NLM_F_REQUEST).to_ne_bytes());
+        let mut header = NetlinkBuffer::new(buffer.as_mut_slice());
+        header.set_message_type(kind);
+        header.set_flags(flags | NLM_F_REQUEST);
         buffer.extend_from_slice(fixed);
         let mut request = Self { buffer };
         request.align();
@@ -95,10 +90,6 @@ impl Request {
     pub(crate) fn attr(mut self, kind: u16, payload: &[u8]) -> Self {
         self.push(kind, payload);
         self
-    }
-
-    pub(crate) fn u8(self, kind: u16, value: u8) -> Self {
-        self.attr(kind, &[value])
     }
 
     pub(crate) fn u16_be(self, kind: u16, value: u16) -> Self {
@@ -136,10 +127,11 @@ impl Request {
 
     fn finish(&mut self, sequence: u32, flags: u16) -> &[u8] {
         let len = self.buffer.len() as u32;
-        let had = u16::from_ne_bytes([self.buffer[6], self.buffer[7]]);
-        self.buffer[0..4].copy_from_slice(&len.to_ne_bytes());
-        self.buffer[6..8].copy_from_slice(&(had | flags).to_ne_bytes());
-        self.buffer[8..12].copy_from_slice(&sequence.to_ne_bytes());
+        let mut header = NetlinkBuffer::new(self.buffer.as_mut_slice());
+        let flags = header.flags() | flags;
+        header.set_length(len);
+        header.set_flags(flags);
+        header.set_sequence_number(sequence);
         &self.buffer
     }
 }
@@ -350,13 +342,15 @@ type Parts<'a> = (u16, u16, u32, &'a [u8], &'a [u8]);
 /// Splits off the first message: its type, flags, sequence number and body, and the remaining
 /// bytes.
 fn split_message(bytes: &[u8]) -> Option<Parts<'_>> {
-    let len = u32_at(bytes, 0)? as usize;
-    let kind = u16_at(bytes, 4)?;
-    let flags = u16_at(bytes, 6)?;
-    let sequence = u32_at(bytes, 8)?;
-    let body = bytes.get(HEADER..len)?;
-    let next = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
-    Some((kind, flags, sequence, body, next))
+    let message = NetlinkBuffer::new_checked(bytes).ok()?;
+    let next = bytes.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
+    Some((
+        message.message_type(),
+        message.flags(),
+        message.sequence_number(),
+        message.payload(),
+        next,
+    ))
 }
 
 /// The error in an `NLMSG_ERROR`, or `None` for an acknowledgement.
@@ -407,6 +401,27 @@ pub(crate) fn text_of(bytes: &[u8]) -> String {
     CStr::from_bytes_until_nul(bytes)
         .map(|text| text.to_string_lossy().into_owned())
         .unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
+}
+
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(v4) => v4.octets().to_vec(),
+        IpAddr::V6(v6) => v6.octets().to_vec(),
+    }
+}
+
+pub(crate) fn family(address: IpAddr) -> u8 {
+    match address {
+        IpAddr::V4(_) => libc::AF_INET as u8,
+        IpAddr::V6(_) => libc::AF_INET6 as u8,
+    }
+}
+
+pub(crate) fn address_of(bytes: &[u8]) -> Option<IpAddr> {
+    if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
+        return Some(Ipv4Addr::from(v4).into());
+    }
+    <[u8; 16]>::try_from(bytes).ok().map(|v6| Ipv6Addr::from(v6).into())
 }
 
 #[cfg(test)]

@@ -229,7 +229,7 @@ impl Round {
     ) -> Result<(), OpError> {
         let Some(mut task) = self.tasks.remove(&id) else { return Ok(()) };
         for link in links {
-            if link.flags & rtnl::IFF_LOOPBACK != 0 {
+            if link.is_loopback() {
                 if link.works() && has_loopback(addresses, routes) {
                     self.put(Key::Loopback(id), Value::Present);
                 }

@@ -12,7 +12,7 @@ use crate::{
     observe::is_ours,
     rtnl::{self, Link, Route},
     seen::Tables,
-    underlay::{is_link_local, is_loopback},
+    underlay::is_link_local,
 };
 
 /// The most ranges in which published ports answer, besides the host's single addresses.
@@ -110,7 +110,7 @@ impl Places {
                 places.withheld.insert(address.ip().into());
             }
         }
-        let is_entrance = |link: &&Link| link.index != uplink.index && !is_loopback(link);
+        let is_entrance = |link: &&Link| link.index != uplink.index && !link.is_loopback();
         places.entrances.retain(|index| links.get(index).is_some_and(is_entrance));
         places
     }

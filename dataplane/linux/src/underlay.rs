@@ -34,7 +34,7 @@ pub(crate) fn read(
     let Tables { links, addresses, routes } = host;
     let uplink = match name {
         Some(name) => links.iter().find(|link| link.name == name),
-        None if vtep.is_loopback() => links.iter().find(|link| is_loopback(link)),
+        None if vtep.is_loopback() => links.iter().find(|link| link.is_loopback()),
         None => {
             let index = addresses.iter().find(|(_, a)| a.ip() == vtep).map(|(index, _)| *index);
             links.iter().find(|link| Some(link.index) == index)
@@ -54,14 +54,14 @@ pub(crate) fn read(
         if let Some(link) = other.and_then(|index| links.iter().find(|link| link.index == index)) {
             detours.insert(peer, Mtu::new(link.mtu).unwrap_or(Mtu::MAX));
             // The peer's probes arrive there.
-            if !publish.is_inherited() && !is_ours(link) && !is_loopback(link) {
+            if !publish.is_inherited() && !is_ours(link) && !link.is_loopback() {
                 places.entrances.insert(link.index);
             }
         }
     }
     let mut unforwarded = unforwarded(links, addresses, routes, uplink.index);
     let mut mtu = Mtu::new(uplink.mtu).unwrap_or(Mtu::MAX);
-    if vtep.is_loopback() && is_loopback(uplink) {
+    if vtep.is_loopback() && uplink.is_loopback() {
         // The tasks' packets leave the machine by other links, whose MTU is far below that of `lo`.
         mtu = mtu.min(Mtu::ETHERNET);
         // The route of a published port's reply is looked up as if it came in by the uplink.
@@ -104,16 +104,12 @@ fn unforwarded(
         let kept = || forwarding(link).is_some_and(|value| value == FORWARDING);
         link.index == uplink || ways.contains(&link.index) || addresses.iter().any(own) || kept()
     };
-    let ours = |link: &&Link| is_ours(link) || is_loopback(link);
+    let ours = |link: &&Link| is_ours(link) || link.is_loopback();
     // Skip names with characters that are special in an nft table. No real link has them.
     let plain = |link: &&Link| !link.name.contains(['"', '\\', '*']);
     let by_us = |link: &&Link| is_ours_to_forward(link);
     let found = links.iter().filter(|link| !ours(link)).filter(plain).filter(used).filter(by_us);
     found.map(|link| link.name.clone()).collect()
-}
-
-pub(crate) fn is_loopback(link: &Link) -> bool {
-    link.flags & rtnl::IFF_LOOPBACK != 0
 }
 
 /// Whether forwarding from a link is off, or on because we turned it on.

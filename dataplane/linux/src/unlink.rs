@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::{
-    netlink::{NetlinkError, Socket, u32_at},
+    netlink::{NetlinkError, Socket},
     rtnl,
 };
 
@@ -56,7 +56,5 @@ fn delete_in_background(index: u32) -> Result<(), NetlinkError> {
         let _ = sender.post(rtnl::deletion(index));
         drop(permit);
     })?;
-    // A bridge sends the same message type when a port leaves it, but with its own address family.
-    let is_it = |body: &[u8]| body.first() == Some(&0) && u32_at(body, 4) == Some(index);
-    receiver.wait_for(|kind, body| kind == libc::RTM_DELLINK && is_it(body))
+    receiver.wait_for(|kind, body| rtnl::is_deletion_of(index, kind, body))
 }

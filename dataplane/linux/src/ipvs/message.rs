@@ -5,10 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use mesh_dataplane::ipvs::{HeldServer, Scheduler, Virtual};
 use mesh_types::net::Protocol;
 
-use crate::{
-    netlink::{Request, attrs, text_of, u16_at, u32_at},
-    rtnl,
-};
+use crate::netlink::{self, Request, attrs, text_of, u16_at, u32_at};
 
 const GENL_ID_CTRL: u16 = 0x10;
 const CTRL_CMD_GETFAMILY: u8 = 3;
@@ -129,12 +126,12 @@ impl Family {
 }
 
 fn family(at: SocketAddr) -> [u8; 2] {
-    u16::from(rtnl::family(at.ip())).to_ne_bytes()
+    u16::from(netlink::family(at.ip())).to_ne_bytes()
 }
 
 /// Encodes an address as `union nf_inet_addr`.
 fn padded(at: SocketAddr) -> Vec<u8> {
-    let mut bytes = rtnl::octets(at.ip());
+    let mut bytes = netlink::octets(at.ip());
     bytes.resize(16, 0);
     bytes
 }
@@ -150,7 +147,7 @@ fn socket_addr(nest: &[u8], [family, address, port]: [u16; 3]) -> Option<SocketA
         libc::AF_INET6 => 16,
         _ => return None,
     };
-    let address: IpAddr = rtnl::address_of(find(nest, address)?.get(..len)?)?;
+    let address: IpAddr = netlink::address_of(find(nest, address)?.get(..len)?)?;
     Some(SocketAddr::new(address, u16::from_be(u16_at(find(nest, port)?, 0)?)))
 }
 

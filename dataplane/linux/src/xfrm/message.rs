@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 
 use mesh_esp::{KeyMaterial, Suite};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
-use crate::{
-    netlink::{NLM_F_CREATE, NLM_F_EXCL, Request, attrs, text_of, u16_at, u32_at},
-    rtnl::{address_of, family, octets},
-};
+use crate::netlink::{Request, address_of, attrs, family, octets, text_of, u16_at, u32_at};
 
 const XFRM_MSG_NEWSA: u16 = 0x10;
 const XFRM_MSG_DELSA: u16 = 0x11;

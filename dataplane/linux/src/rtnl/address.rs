@@ -1,0 +1,70 @@
+//! Reads, adds and deletes the IP addresses of links.
+
+use ipnetwork::IpNetwork;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, Parseable};
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    address::{AddressAttribute, AddressFlags, AddressHeader, AddressMessage, AddressScope},
+};
+
+use super::message::{attributes_after, dump, family_of, request};
+use crate::netlink::{NetlinkError, Socket};
+
+/// All addresses, with the index of their link.
+pub(crate) fn addresses(socket: &mut Socket) -> Result<Vec<(u32, IpNetwork)>, NetlinkError> {
+    dump(socket, &RouteNetlinkMessage::GetAddress(AddressMessage::default()), parse_address)
+}
+
+fn parse_address(body: &[u8]) -> Option<(u32, IpNetwork)> {
+    let header = AddressHeader::parse(body).ok()?;
+    let (mut local, mut address) = (None, None);
+    let needed = attributes_after(&header, body)
+        .filter(|attribute| matches!(attribute.kind(), libc::IFA_LOCAL | libc::IFA_ADDRESS));
+    for attribute in needed {
+        match AddressAttribute::parse(&attribute) {
+            Ok(AddressAttribute::Local(ip)) => local = Some(ip),
+            Ok(AddressAttribute::Address(ip)) => address = Some(ip),
+            _ => {}
+        }
+    }
+    // On a point-to-point link, `IFA_ADDRESS` is the peer's. IPv6 omits `IFA_LOCAL` on other links.
+    Some((header.index, IpNetwork::new(local.or(address)?, header.prefix_len).ok()?))
+}
+
+pub(crate) fn add_address(
+    socket: &mut Socket,
+    index: u32,
+    address: IpNetwork,
+) -> Result<(), NetlinkError> {
+    let mut message = address_message(index, address);
+    message.attributes.push(AddressAttribute::Address(address.ip()));
+    message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+    // Programs and scripts expect an address on an Ethernet link to name its subnet's broadcast.
+    if let IpNetwork::V4(subnet) = address
+        && subnet.prefix() < 31
+        && !subnet.ip().is_loopback()
+    {
+        message.attributes.push(AddressAttribute::Broadcast(subnet.broadcast()));
+    }
+    socket.change(request(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE))
+}
+
+pub(crate) fn delete_address(
+    socket: &mut Socket,
+    index: u32,
+    address: IpNetwork,
+) -> Result<(), NetlinkError> {
+    socket.change(request(&RouteNetlinkMessage::DelAddress(address_message(index, address)), 0))
+}
+
+fn address_message(index: u32, address: IpNetwork) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = family_of(address.ip());
+    message.header.prefix_len = address.prefix();
+    message.header.index = index;
+    if address.ip().is_loopback() {
+        message.header.scope = AddressScope::Host;
+    }
+    message.attributes.push(AddressAttribute::Local(address.ip()));
+    message
+}

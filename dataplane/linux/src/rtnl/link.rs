@@ -1,0 +1,143 @@
+//! Reads links.
+
+use mesh_types::mac::Mac;
+use netlink_packet_core::{Nla, NlaBuffer, Parseable, ParseableParametrized};
+use netlink_packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    link::{InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkMessage},
+};
+
+use super::{
+    message::{attributes, attributes_after, dump, request},
+    sysctl::Sysctls,
+};
+use crate::{
+    netlink::{NetlinkError, Socket, text_of},
+    notifications::PeerId,
+};
+
+/// A link.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Link {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+    pub(crate) altnames: Vec<String>,
+    pub(crate) alias: String,
+    pub(crate) kind: String,
+    pub(crate) mac: Option<Mac>,
+    pub(crate) mtu: u32,
+    /// `gso_max_size`, bytes.
+    pub(crate) gso_max: u32,
+    pub(super) flags: LinkFlags,
+    /// A veth's peer or a macvlan's parent, by index in that link's namespace.
+    pub(crate) peer: Option<u32>,
+    /// The peer's namespace, if it differs from this link's.
+    pub(crate) peer_netns: Option<PeerId>,
+    /// The bridge or other master device that the link is a port of.
+    pub(crate) master: Option<u32>,
+    pub(crate) vxlan_port: Option<u16>,
+    pub(crate) vxlan_metadata: bool,
+    pub(crate) vxlan_learning: bool,
+    pub(super) sysctls: Sysctls,
+}
+
+impl Link {
+    /// Whether the link is configured as ours must be: up, with ARP enabled, and without a master.
+    pub(crate) fn works(&self) -> bool {
+        self.flags.contains(LinkFlags::Up)
+            && !self.flags.contains(LinkFlags::Noarp)
+            && self.master.is_none()
+    }
+
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.flags.contains(LinkFlags::Loopback)
+    }
+
+    /// Returns a sysctl of `/proc/sys/net/ipv{4,6}/conf/LINK`, or `None` if it was not read.
+    pub(crate) fn setting(&self, version: &str, name: &str) -> Option<u32> {
+        self.sysctls.get(version, name)
+    }
+}
+
+/// All links of the socket's namespace.
+pub(crate) fn links(socket: &mut Socket) -> Result<Vec<Link>, NetlinkError> {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    dump(socket, &RouteNetlinkMessage::GetLink(message), parse_link)
+}
+
+/// One link by name.
+pub(crate) fn link_named(socket: &mut Socket, name: &str) -> Result<Option<Link>, NetlinkError> {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::IfName(name.to_owned()));
+    match socket.get(request(&RouteNetlinkMessage::GetLink(message), 0)) {
+        Ok(reply) => Ok(reply.and_then(|reply| parse_link(&reply.body))),
+        Err(error) if error.is(libc::ENODEV) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn parse_link(body: &[u8]) -> Option<Link> {
+    let header = LinkHeader::parse(body).ok()?;
+    let mut link = Link { index: header.index, flags: header.flags, ..Link::default() };
+    for attribute in attributes_after(&header, body) {
+        let value = attribute.value();
+        match attribute.kind() {
+            // The kernel allows names and aliases that are not UTF-8, and the library does not.
+            libc::IFLA_IFNAME => link.name = text_of(value),
+            libc::IFLA_IFALIAS => link.alias = text_of(value),
+            libc::IFLA_PROP_LIST => {
+                let names = attributes(value).filter(|name| name.kind() == libc::IFLA_ALT_IFNAME);
+                link.altnames = names.map(|name| text_of(name.value())).collect();
+            }
+            libc::IFLA_LINKINFO => parse_info(value, &mut link),
+            libc::IFLA_AF_SPEC => link.sysctls = Sysctls::parse(value),
+            libc::IFLA_ADDRESS
+            | libc::IFLA_MTU
+            | libc::IFLA_GSO_MAX_SIZE
+            | libc::IFLA_LINK
+            | libc::IFLA_LINK_NETNSID
+            | libc::IFLA_MASTER => parse_field(&attribute, &mut link),
+            _ => {}
+        }
+    }
+    Some(link)
+}
+
+fn parse_field(attribute: &NlaBuffer<&[u8]>, link: &mut Link) {
+    match LinkAttribute::parse_with_param(attribute, AddressFamily::Unspec) {
+        Ok(LinkAttribute::Address(bytes)) => link.mac = bytes.try_into().ok().map(Mac),
+        Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
+        Ok(LinkAttribute::GsoMaxSize(bytes)) => link.gso_max = bytes,
+        Ok(LinkAttribute::Link(index)) => link.peer = Some(index),
+        Ok(LinkAttribute::LinkNetNsId(id)) => link.peer_netns = Some(PeerId(id)),
+        Ok(LinkAttribute::Controller(index)) if index != 0 => link.master = Some(index),
+        _ => {}
+    }
+}
+
+/// Reads the link's kind, and the options of no kind but VXLAN.
+fn parse_info(info: &[u8], link: &mut Link) {
+    for attribute in attributes(info) {
+        match attribute.kind() {
+            libc::IFLA_INFO_KIND => link.kind = text_of(attribute.value()),
+            libc::IFLA_INFO_DATA if link.kind == "vxlan" => parse_vxlan(attribute.value(), link),
+            _ => {}
+        }
+    }
+}
+
+fn parse_vxlan(options: &[u8], link: &mut Link) {
+    for option in attributes(options) {
+        match InfoVxlan::parse(&option) {
+            Ok(InfoVxlan::Port(port)) => link.vxlan_port = Some(port),
+            Ok(InfoVxlan::Learning(on)) => link.vxlan_learning = on,
+            Ok(InfoVxlan::CollectMetadata(on)) => link.vxlan_metadata = on,
+            // The library accepts this option only as a byte. As a flag it has no value.
+            Err(_) if option.kind() == InfoVxlan::CollectMetadata(true).kind() => {
+                link.vxlan_metadata = option.value().is_empty();
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Creates, changes and deletes links.
+
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use mesh_types::mac::Mac;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    link::{
+        InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkHeader, LinkInfo,
+        LinkMessage, Prop,
+    },
+};
+
+use super::message::request;
+use crate::netlink::{NetlinkError, Request, Socket};
+
+/// The configuration of one end of a veth pair.
+#[derive(Debug)]
+pub(crate) struct VethEnd<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) mac: Mac,
+    pub(crate) mtu: u32,
+    /// `gso_max_size`, or `None` for the kernel's default.
+    pub(crate) gso_max: Option<u32>,
+}
+
+impl VethEnd<'_> {
+    fn message(&self) -> LinkMessage {
+        let mut message = named(self.name);
+        message.attributes.push(LinkAttribute::Address(self.mac.0.to_vec()));
+        message.attributes.push(LinkAttribute::Mtu(self.mtu));
+        message.attributes.extend(self.gso_max.map(LinkAttribute::GsoMaxSize));
+        message
+    }
+}
+
+/// Creates a veth pair in one message, with the host end up and the peer in another namespace. That
+/// message cannot bring the peer up, because `veth_open` (drivers/net/veth.c) finds no partner yet.
+pub(crate) fn add_veth(
+    socket: &mut Socket,
+    host: &VethEnd,
+    task: &VethEnd,
+    netns: BorrowedFd,
+) -> Result<(), NetlinkError> {
+    let mut peer = task.message();
+    peer.attributes.push(LinkAttribute::NetNsFd(netns.as_raw_fd()));
+    create(socket, brought_up(host.message()), InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer)))
+}
+
+/// Creates a veth pair with both ends in the socket's namespace, to probe for veth support.
+pub(crate) fn add_veth_here(socket: &mut Socket, a: &str, b: &str) -> Result<(), NetlinkError> {
+    create(socket, named(a), InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(named(b))))
+}
+
+/// Creates a VXLAN device that takes the VNI and the remote address from each packet's metadata.
+pub(crate) fn add_vxlan(
+    socket: &mut Socket,
+    name: &str,
+    port: u16,
+    mtu: u32,
+) -> Result<(), NetlinkError> {
+    let mut message = brought_up(named(name));
+    message.attributes.push(LinkAttribute::Mtu(mtu));
+    let options = vec![
+        InfoVxlan::CollectMetadata(true),
+        InfoVxlan::Learning(false),
+        InfoVxlan::Port(port),
+        InfoVxlan::UDPCsum(false),
+        InfoVxlan::UDPZeroCsumRX(true),
+    ];
+    create(socket, message, InfoKind::Vxlan, InfoData::Vxlan(options))
+}
+
+fn create(
+    socket: &mut Socket,
+    mut message: LinkMessage,
+    kind: InfoKind,
+    data: InfoData,
+) -> Result<(), NetlinkError> {
+    let info = vec![LinkInfo::Kind(kind), LinkInfo::Data(data)];
+    message.attributes.push(LinkAttribute::LinkInfo(info));
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL))
+}
+
+/// What to change on a link.
+#[derive(Debug, Default)]
+pub(crate) struct LinkChange<'a> {
+    /// Brings the link up or down. Either also enables ARP and clears the master: see
+    /// [`super::Link::works`].
+    pub(crate) up: Option<bool>,
+    pub(crate) mtu: Option<u32>,
+    pub(crate) mac: Option<Mac>,
+    pub(crate) alias: Option<&'a str>,
+    pub(crate) gso_max: Option<u32>,
+}
+
+pub(crate) fn set_link(
+    socket: &mut Socket,
+    index: u32,
+    change: &LinkChange,
+) -> Result<(), NetlinkError> {
+    let mut message = with_index(index);
+    if let Some(up) = change.up {
+        message.header.flags.set(LinkFlags::Up, up);
+        message.header.change_mask = LinkFlags::Up | LinkFlags::Noarp;
+        message.attributes.push(LinkAttribute::Controller(0));
+    }
+    let attributes = &mut message.attributes;
+    attributes.extend(change.mtu.map(LinkAttribute::Mtu));
+    attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
+    attributes.extend(change.alias.map(|alias| LinkAttribute::IfAlias(alias.to_owned())));
+    attributes.extend(change.gso_max.map(LinkAttribute::GsoMaxSize));
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
+}
+
+/// Adds an alternative name to a link.
+pub(crate) fn add_altname(socket: &mut Socket, index: u32, name: &str) -> Result<(), NetlinkError> {
+    let mut message = with_index(index);
+    message.attributes.push(LinkAttribute::PropList(vec![Prop::AltIfName(name.to_owned())]));
+    socket.change(request(&RouteNetlinkMessage::NewLinkProp(message), NLM_F_CREATE | NLM_F_EXCL))
+}
+
+pub(crate) fn delete_link(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
+    socket.change(deletion(index))
+}
+
+/// The request that removes a link.
+pub(crate) fn deletion(index: u32) -> Request {
+    request(&RouteNetlinkMessage::DelLink(with_index(index)), 0)
+}
+
+/// Whether a notification with this type and body reports that the link has left its namespace.
+pub(crate) fn is_deletion_of(index: u32, kind: u16, body: &[u8]) -> bool {
+    // A bridge sends the same message type when a port leaves it, but with its own address family.
+    kind == libc::RTM_DELLINK
+        && LinkHeader::parse(body)
+            .is_ok_and(|link| link.interface_family == AddressFamily::Unspec && link.index == index)
+}
+
+fn named(name: &str) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::IfName(name.to_owned()));
+    message
+}
+
+fn with_index(index: u32) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message
+}
+
+fn brought_up(mut message: LinkMessage) -> LinkMessage {
+    message.header.flags = LinkFlags::Up;
+    message.header.change_mask = LinkFlags::Up;
+    message
+}

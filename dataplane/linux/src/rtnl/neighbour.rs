@@ -1,0 +1,93 @@
+//! Reads, adds and deletes permanent neighbour entries, and tunes ARP.
+
+use std::net::IpAddr;
+
+use mesh_types::mac::Mac;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, ParseableParametrized};
+use netlink_packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    neighbour::{
+        NeighbourAddress, NeighbourAttribute, NeighbourHeader, NeighbourMessage, NeighbourState,
+    },
+    neighbour_table::{NeighbourTableAttribute, NeighbourTableMessage, NeighbourTableParameter},
+};
+
+use super::message::{attributes_after, dump, family_of, request};
+use crate::netlink::{NetlinkError, Socket};
+
+/// The ARP retransmission interval in milliseconds. The kernel defaults to 3 probes, 1000 ms apart,
+/// so a task would wait a second if it called another just before the node learned of that task.
+/// Our programs answer ARP requests on the node, so extra probes cost nothing.
+const ARP_INTERVAL: u64 = 100;
+/// The probes take three seconds in total, as by default.
+const ARP_PROBES: u32 = 30;
+
+/// Permanent neighbour entries: link, address, MAC.
+pub(crate) fn neighbours(socket: &mut Socket) -> Result<Vec<(u32, IpAddr, Mac)>, NetlinkError> {
+    dump(socket, &RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), parse_permanent)
+}
+
+fn parse_permanent(body: &[u8]) -> Option<(u32, IpAddr, Mac)> {
+    let header = NeighbourHeader::parse(body).ok()?;
+    if u16::from(header.state) & libc::NUD_PERMANENT == 0 {
+        return None;
+    }
+    let (mut address, mut mac) = (None, None);
+    for attribute in attributes_after(&header, body) {
+        match NeighbourAttribute::parse_with_param(&attribute, header.family) {
+            Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet(v4))) => {
+                address = Some(IpAddr::V4(v4));
+            }
+            Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6))) => {
+                address = Some(IpAddr::V6(v6));
+            }
+            Ok(NeighbourAttribute::LinkLayerAddress(bytes)) => mac = bytes.try_into().ok().map(Mac),
+            _ => {}
+        }
+    }
+    Some((header.ifindex, address?, mac?))
+}
+
+pub(crate) fn add_neighbour(
+    socket: &mut Socket,
+    index: u32,
+    address: IpAddr,
+    mac: Mac,
+) -> Result<(), NetlinkError> {
+    let mut message = neighbour_message(index, address);
+    message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
+    let flags = NLM_F_CREATE | NLM_F_REPLACE;
+    socket.change(request(&RouteNetlinkMessage::NewNeighbour(message), flags))
+}
+
+pub(crate) fn delete_neighbour(
+    socket: &mut Socket,
+    index: u32,
+    address: IpAddr,
+) -> Result<(), NetlinkError> {
+    socket.change(request(&RouteNetlinkMessage::DelNeighbour(neighbour_message(index, address)), 0))
+}
+
+fn neighbour_message(index: u32, address: IpAddr) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family_of(address);
+    message.header.ifindex = index;
+    message.header.state = NeighbourState::Permanent;
+    message.attributes.push(NeighbourAttribute::Destination(address.into()));
+    message
+}
+
+/// Makes a link retry ARP requests more often.
+pub(crate) fn quick_arp(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
+    let mut message = NeighbourTableMessage::default();
+    message.header.family = AddressFamily::Inet;
+    message.attributes = vec![
+        NeighbourTableAttribute::Name("arp_cache".to_owned()),
+        NeighbourTableAttribute::Parms(vec![
+            NeighbourTableParameter::Ifindex(index),
+            NeighbourTableParameter::RetransTime(ARP_INTERVAL),
+            NeighbourTableParameter::McastProbes(ARP_PROBES),
+        ]),
+    ];
+    socket.change(request(&RouteNetlinkMessage::SetNeighbourTable(message), 0))
+}

@@ -1,0 +1,189 @@
+//! Reads, adds and deletes routes.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, ParseableParametrized};
+use netlink_packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    route::{
+        RouteAddress, RouteAttribute, RouteHeader, RouteLwEnCapType, RouteMessage, RouteProtocol,
+        RouteScope, RouteType,
+    },
+};
+
+use super::message::{attributes_after, dump, family_of, host_prefix, request};
+use crate::netlink::{NetlinkError, Socket};
+
+/// The `rtm_protocol` that identifies our routes. It is unassigned in `rtnetlink.h` and in
+/// iproute2's `rt_protos`.
+pub(crate) const ROUTE_PROTOCOL: u8 = 109;
+pub(crate) const MAIN_TABLE: u32 = libc::RT_TABLE_MAIN as u32;
+const LOCAL_TABLE: u32 = libc::RT_TABLE_LOCAL as u32;
+
+/// The attributes that a [`Route`] is made from.
+const NEEDED: [u16; 5] =
+    [libc::RTA_DST, libc::RTA_OIF, libc::RTA_GATEWAY, libc::RTA_PRIORITY, libc::RTA_TABLE];
+
+/// An IPv4 or IPv6 route. A multipath route has neither `oif` nor `gateway`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Route {
+    pub(crate) table: u32,
+    kind: RouteType,
+    /// `None`: the default route.
+    pub(crate) to: Option<IpNetwork>,
+    pub(crate) oif: Option<u32>,
+    pub(crate) gateway: Option<IpAddr>,
+    pub(crate) protocol: u8,
+    pub(crate) metric: u32,
+    pub(crate) v4: bool,
+}
+
+impl Route {
+    /// Whether it is a unicast route of the main table.
+    pub(crate) fn is_main(&self) -> bool {
+        self.is_in(MAIN_TABLE)
+    }
+
+    /// Whether it is a unicast route of that table.
+    pub(crate) fn is_in(&self, table: u32) -> bool {
+        self.table == table && self.is_unicast()
+    }
+
+    pub(crate) fn is_unicast(&self) -> bool {
+        self.kind == RouteType::Unicast
+    }
+
+    /// Whether it is a `local` route of the local table: its addresses are this host's own.
+    pub(crate) fn is_own(&self) -> bool {
+        (self.table, self.kind) == (LOCAL_TABLE, RouteType::Local)
+    }
+
+    pub(crate) fn is_broadcast(&self) -> bool {
+        self.kind == RouteType::Broadcast
+    }
+
+    /// Whether this is the route that makes the link's address local to this host.
+    pub(crate) fn is_local(&self, index: u32, address: IpAddr) -> bool {
+        let to = self.to.is_some_and(|to| to.ip() == address);
+        self.is_own() && self.oif == Some(index) && to
+    }
+
+    /// Whether this is the on-link route that the kernel created for the link's address.
+    pub(crate) fn is_on_link(&self, index: u32, address: IpNetwork) -> bool {
+        let network = (address.network(), address.prefix());
+        self.is_main()
+            && (self.protocol, self.oif) == (u8::from(RouteProtocol::Kernel), Some(index))
+            && self.to.is_some_and(|to| (to.ip(), to.prefix()) == network)
+    }
+}
+
+/// The routes of all tables.
+pub(crate) fn routes(socket: &mut Socket) -> Result<Vec<Route>, NetlinkError> {
+    dump(socket, &RouteNetlinkMessage::GetRoute(RouteMessage::default()), parse_route)
+}
+
+/// The route that the kernel would take from one of the host's addresses to another address.
+pub(crate) fn route_to(
+    socket: &mut Socket,
+    from: IpAddr,
+    to: IpAddr,
+) -> Result<Option<Route>, NetlinkError> {
+    let mut message = RouteMessage::default();
+    message.header.address_family = family_of(to);
+    message.header.destination_prefix_length = host_prefix(to);
+    message.header.source_prefix_length = host_prefix(to);
+    message.attributes.push(RouteAttribute::Destination(to.into()));
+    message.attributes.push(RouteAttribute::Source(from.into()));
+    let reply = socket.get(request(&RouteNetlinkMessage::GetRoute(message), 0))?;
+    Ok(reply.and_then(|reply| parse_route(&reply.body)).filter(Route::is_unicast))
+}
+
+fn parse_route(body: &[u8]) -> Option<Route> {
+    let header = RouteHeader::parse(body).ok()?;
+    let (family, prefix) = (header.address_family, header.destination_prefix_length);
+    // A dump also has the routes of MPLS and of multicast routing.
+    if !matches!(family, AddressFamily::Inet | AddressFamily::Inet6) {
+        return None;
+    }
+    let mut route = Route {
+        table: header.table.into(),
+        kind: header.kind,
+        to: None,
+        oif: None,
+        gateway: None,
+        protocol: header.protocol.into(),
+        metric: 0,
+        v4: family == AddressFamily::Inet,
+    };
+    let context = (family, header.kind, RouteLwEnCapType::None);
+    let needed = attributes_after(&header, body).filter(|found| NEEDED.contains(&found.kind()));
+    for attribute in needed {
+        match RouteAttribute::parse_with_param(&attribute, context) {
+            Ok(RouteAttribute::Destination(to)) => {
+                route.to = ip_of(&to).and_then(|ip| IpNetwork::new(ip, prefix).ok());
+            }
+            Ok(RouteAttribute::Oif(index)) => route.oif = Some(index),
+            Ok(RouteAttribute::Gateway(gateway)) => route.gateway = ip_of(&gateway),
+            Ok(RouteAttribute::Priority(metric)) => route.metric = metric,
+            Ok(RouteAttribute::Table(table)) => route.table = table,
+            _ => {}
+        }
+    }
+    // A route whose destination is unreadable must not pass for a default route.
+    (route.to.is_some() || prefix == 0).then_some(route)
+}
+
+fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
+        RouteAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
+        _ => None,
+    }
+}
+
+/// Adds one of our routes. With `replace`, it overwrites an existing route to the same destination.
+pub(crate) fn add_route(
+    socket: &mut Socket,
+    table: u32,
+    to: Option<IpNetwork>,
+    gateway: Option<IpAddr>,
+    oif: u32,
+    replace: bool,
+) -> Result<(), NetlinkError> {
+    let flags = NLM_F_CREATE | if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
+    let message = route_message(table, to, gateway, oif);
+    socket.change(request(&RouteNetlinkMessage::NewRoute(message), flags))
+}
+
+pub(crate) fn delete_route(
+    socket: &mut Socket,
+    table: u32,
+    to: Option<IpNetwork>,
+    gateway: Option<IpAddr>,
+    oif: u32,
+    metric: u32,
+) -> Result<(), NetlinkError> {
+    let mut message = route_message(table, to, gateway, oif);
+    message.attributes.push(RouteAttribute::Priority(metric));
+    socket.change(request(&RouteNetlinkMessage::DelRoute(message), 0))
+}
+
+fn route_message(
+    table: u32,
+    to: Option<IpNetwork>,
+    gateway: Option<IpAddr>,
+    oif: u32,
+) -> RouteMessage {
+    let destination = to.map(|to| to.ip());
+    let mut message = RouteMessage::default();
+    message.header.address_family = destination.or(gateway).map_or(AddressFamily::Inet, family_of);
+    message.header.destination_prefix_length = to.map_or(0, |to| to.prefix());
+    message.header.protocol = ROUTE_PROTOCOL.into();
+    message.header.scope = if gateway.is_some() { RouteScope::Universe } else { RouteScope::Link };
+    message.header.kind = RouteType::Unicast;
+    message.attributes.extend([RouteAttribute::Table(table), RouteAttribute::Oif(oif)]);
+    message.attributes.extend(destination.map(|ip| RouteAttribute::Destination(ip.into())));
+    message.attributes.extend(gateway.map(|ip| RouteAttribute::Gateway(ip.into())));
+    message
+}
