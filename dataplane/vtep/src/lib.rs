@@ -26,6 +26,7 @@ mod lookup;
 mod outbox;
 mod priority;
 pub mod process;
+mod rtnl;
 mod running;
 mod rx;
 mod shared;

@@ -13,12 +13,10 @@ use mesh_esp::vnet::VnetHdr;
 use mesh_types::net::Mtu;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
+use crate::rtnl;
+
 /// The longest name of a link (`IFNAMSIZ` of netdevice(7), with its NUL).
 const NAME_MAX: usize = libc::IFNAMSIZ - 1;
-const IFLA_GSO_MAX_SIZE: u16 = 41;
-const IFLA_STATS64: u16 = 23;
-/// The offset of `tx_dropped` in `struct rtnl_link_stats64`.
-const TX_DROPPED: usize = 7 * 8;
 
 nix::ioctl_write_int!(tun_set_iff, b'T', 202);
 nix::ioctl_write_int!(tun_set_offload, b'T', 208);
@@ -61,7 +59,7 @@ fn first_queue(name: &str) -> io::Result<OwnedFd> {
             tracing::warn!(
                 "a packet process that nobody finds has the link {name}: it is made anew"
             );
-            rtnetlink(libc::RTM_DELLINK, name, &[])?;
+            rtnl::delete_link(name)?;
             queue(name, libc::IFF_TUN_EXCL)
         }
         made => made,
@@ -179,10 +177,7 @@ pub(crate) fn set_mtu(name: &str, mtu: Mtu) -> io::Result<()> {
     // SAFETY: the request outlives the call.
     unsafe { libc_ok(libc::ioctl(control()?.as_raw_fd(), libc::SIOCSIFMTU, &raw const request))? };
     // No ioctl sets the GSO size limit, so this uses netlink.
-    let mut attribute = 8_u16.to_ne_bytes().to_vec();
-    attribute.extend(IFLA_GSO_MAX_SIZE.to_ne_bytes());
-    attribute.extend(mtu.gso_inside_esp().to_ne_bytes());
-    rtnetlink(libc::RTM_NEWLINK, name, &attribute).map(drop)
+    rtnl::set_gso_max_size(name, mtu.gso_inside_esp())
 }
 
 /// Brings the link up and sets its MTU, where needed. Returns whether anything was changed.
@@ -222,52 +217,7 @@ fn up(name: &str) -> io::Result<()> {
 
 /// Returns how many frames were dropped because their queue was full.
 pub(crate) fn dropped(name: &str) -> Option<u64> {
-    let answer = rtnetlink(libc::RTM_GETLINK, name, &[]).ok()?;
-    let mut attributes = answer.get(32..)?;
-    loop {
-        let (length, rest) = attributes.split_first_chunk()?;
-        let (kind, _) = rest.split_first_chunk()?;
-        let length = usize::from(u16::from_ne_bytes(*length));
-        if u16::from_ne_bytes(*kind) == IFLA_STATS64 {
-            let (dropped, _) = attributes.get(4 + TX_DROPPED..length)?.split_first_chunk()?;
-            return Some(u64::from_ne_bytes(*dropped));
-        }
-        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
-    }
-}
-
-/// Sends an rtnetlink request about a link, and returns the reply.
-fn rtnetlink(what: u16, name: &str, attributes: &[u8]) -> io::Result<Vec<u8>> {
-    let index = nix::net::if_::if_nametoindex(name)?;
-    let rtnl = socket(
-        AddressFamily::Netlink,
-        SockType::Raw,
-        SockFlag::SOCK_CLOEXEC,
-        nix::sys::socket::SockProtocol::NetlinkRoute,
-    )?;
-    let flags = (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
-    let length = 32 + attributes.len() as u32;
-    let mut message = Vec::with_capacity(40);
-    message.extend(length.to_ne_bytes());
-    message.extend(what.to_ne_bytes());
-    message.extend(flags.to_ne_bytes());
-    message.extend([0; 8]);
-    // struct ifinfomsg.
-    message.extend([0; 4]);
-    message.extend(index.to_ne_bytes());
-    message.extend([0; 8]);
-    message.extend(attributes);
-    nix::unistd::write(&rtnl, &message)?;
-    let mut answer = vec![0; 8192];
-    let read = nix::unistd::read(&rtnl, &mut answer)?;
-    answer.truncate(read);
-    let code = answer.get(16..20).and_then(|code| code.try_into().ok()).map(i32::from_ne_bytes);
-    let is_code = answer.get(4..6) == Some(&(libc::NLMSG_ERROR as u16).to_ne_bytes()[..]);
-    match code {
-        None => Err(io::Error::other("rtnetlink gave no answer")),
-        Some(code) if is_code && code != 0 => Err(io::Error::from_raw_os_error(-code)),
-        Some(_) => Ok(answer),
-    }
+    rtnl::tx_dropped(name)
 }
 
 /// One queue of the TAP, borrowed by a packet thread.
