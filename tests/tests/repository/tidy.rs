@@ -45,6 +45,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     // Replaces a dependency of libcontainer.
     ("rust-criu", &[]),
     ("mesh-api", &["mesh-types"]),
+    ("mesh-http", &[]),
     ("mesh-dns", &["mesh-types"]),
     ("mesh-metrics", &[]),
     // The agent runs a node's tasks and the server serves its API. Neither depends on the other or
@@ -81,7 +82,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("meshctl", &["mesh-api", "mesh-types", "mesh-lab"]),
     ("mesh-cni", &["mesh-api", "mesh-types"]),
-    ("mesh-lab", &["mesh-types", "mesh-api", "mesh-linux"]),
+    ("mesh-lab", &["mesh-types", "mesh-api", "mesh-http", "mesh-linux"]),
     ("mesh-history", &[]),
     // It installs what the other crates need to compile, so it cannot depend on them.
     ("xtask", &[]),

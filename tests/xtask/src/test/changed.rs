@@ -18,6 +18,7 @@ use crate::shell::output;
 
 /// The lab cases that test the code below each path. The longest matching path wins.
 const LABS: &[(&str, &[&str])] = &[
+    ("control/api/http/", &["direct/cluster/", "load/cni/"]),
     ("control/api/metrics/", &["direct/metrics/"]),
     ("control/api/", &["direct/cli/", "direct/service/", "images/node_containers/"]),
     ("control/cluster/core/", &["direct/service/", "load/updates/", "load/jobs/"]),
