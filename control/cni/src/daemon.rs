@@ -1,15 +1,10 @@
 //! A client for the node's `meshd`. It sends one blocking request at a time: the plugin is started
 //! for each call, and starting an async runtime would take longer than the call itself.
 
-use std::{
-    fs,
-    io::{self, Read, Write},
-    os::unix::{fs::DirBuilderExt, net::UnixStream},
-    path::PathBuf,
-    time::Duration,
-};
+use std::{fs, io, os::unix::fs::DirBuilderExt, path::PathBuf, time::Duration};
 
 use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, kept_detaches};
+use mesh_http::Client;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::failure::{Code, Failure};
@@ -118,7 +113,7 @@ impl Daemon {
         })
     }
 
-    /// Uses HTTP/1.0, in which a response is not chunked and ends when the connection closes.
+    /// Sends a request, and returns the status and the body of the response.
     fn exchange(
         &self,
         method: &str,
@@ -126,20 +121,9 @@ impl Daemon {
         body: Option<&impl Serialize>,
     ) -> io::Result<(u16, String)> {
         let body = body.map(serde_json::to_string).transpose()?.unwrap_or_default();
-        let mut stream = UnixStream::connect(&self.0)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
-        let request = format!(
-            "{method} /mesh/attachments{path} HTTP/1.0\r\nHost: mesh\r\nContent-Type: \
-             application/json\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        stream.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        stream.take(RESPONSE_MAX).read_to_string(&mut answer)?;
-        let read = answer.split_once("\r\n\r\n").and_then(|(head, body)| {
-            Some((head.split(' ').nth(1)?.parse().ok()?, body.trim().to_owned()))
-        });
-        read.ok_or_else(|| io::Error::other("it hung up"))
+        let client = Client { socket: &self.0, timeout: TIMEOUT, response_max: RESPONSE_MAX };
+        let path = format!("/mesh/attachments{path}");
+        let response = client.send(method, &path, body.as_bytes()).map_err(io::Error::other)?;
+        Ok((response.status, String::from_utf8_lossy(&response.body).trim().to_owned()))
     }
 }

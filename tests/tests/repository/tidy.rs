@@ -81,7 +81,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("meshctl", &["mesh-api", "mesh-types", "mesh-lab"]),
-    ("mesh-cni", &["mesh-api", "mesh-types"]),
+    ("mesh-cni", &["mesh-api", "mesh-http", "mesh-types"]),
     ("mesh-lab", &["mesh-types", "mesh-api", "mesh-http", "mesh-linux"]),
     ("mesh-history", &[]),
     // It installs what the other crates need to compile, so it cannot depend on them.
