@@ -1,14 +1,9 @@
 //! Sets up mesh for a benchmark: a lab with idle tasks, in whose namespaces the workloads run.
 
-use std::{
-    env,
-    io::{Read, Write},
-    os::unix::net::UnixStream,
-    path::PathBuf,
-    time::Duration,
-};
+use std::{env, path::PathBuf, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use mesh_lab::http;
 use serde_json::Value;
 
 use crate::{
@@ -164,23 +159,12 @@ impl Cluster {
 
     /// Creates an object through the manager's API.
     pub(crate) fn post(&self, path: &str, body: &Value) -> Result<()> {
-        let (mut stream, body) = (UnixStream::connect(&self.socket)?, body.to_string());
-        let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
-        stream.write_all(format!("POST {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        ensure!(answer.split(' ').nth(1) == Some("201"), "POST {path}: {answer}");
-        Ok(())
+        http::call(&self.socket, "POST", path, Some(body)).map(drop)
     }
 
     /// Sends a GET request to the manager's API.
     pub(crate) fn get(&self, path: &str) -> Result<Value> {
-        let mut stream = UnixStream::connect(&self.socket)?;
-        write!(stream, "GET {path} HTTP/1.0\r\nHost: mesh\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (_, body) = answer.split_once("\r\n\r\n").context("an answer without a body")?;
-        serde_json::from_str(body).with_context(|| format!("GET {path}: {answer}"))
+        http::call(&self.socket, "GET", path, None)
     }
 
     /// Waits until a service's task runs, and returns its namespace and address.
