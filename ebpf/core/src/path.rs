@@ -2,7 +2,8 @@
 //!
 //! The BPF path is quicker for a single packet, and the process is cheaper for many. A packet on
 //! the BPF path would overtake those that wait in the process, so a flow that uses the process is
-//! *held* there for a bounded time.
+//! *held* there for a bounded time. That time suits a process that keeps up. A busy machine can
+//! delay it for much longer, so a TCP flow also stays until its data has arrived.
 //!
 //! CPUs share this state without a lock. A lost update can only misjudge a packet's path.
 
@@ -11,7 +12,8 @@ use mesh_ebpf_abi::esp::FRAME_MAX;
 use crate::wire::{Ipv4Header, TCP_FIN, TCP_RST, TCP_SYN, TcpHeader};
 
 /// The number of [`Bucket`]s. Flows whose hashes collide share one, so a bulk flow takes about one
-/// in a thousand other flows to the process. That costs them time, but never their order.
+/// in a thousand other flows to the process. That costs them time. It never shortens a timed
+/// hold, but can end the wait for an acknowledgement.
 pub const BUCKETS: u32 = 1024;
 
 /// How long a bulk frame holds its flow. The processes at both ends need about 100 µs for the
@@ -35,6 +37,9 @@ pub const STREAM_RUN: u32 = 24;
 /// How long a stream holds its flow. Senders serve their flows in turns, or are preempted, and a
 /// flow that returned to the BPF path at each pause would lose most of its batches.
 pub const STREAM_HOLD_NS: u64 = 10_000_000;
+/// How long a hold lasts beyond its end for a flow whose earlier segments may still be on their
+/// way. This is TCP's shortest retransmission timeout, after which their order no longer matters.
+pub const IN_FLIGHT_HOLD_NS: u64 = 200_000_000;
 /// What the cipher costs for each byte. The estimate saves a second reading of the clock.
 pub const CIPHER_NS_PER_BYTE: u64 = 5;
 
@@ -45,6 +50,20 @@ pub enum Path {
     Bpf,
     /// The packet process.
     Process,
+}
+
+/// What is known of the frames that a flow has sent before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Earlier {
+    /// The sender's TCP socket has an acknowledgement for all of them.
+    Acknowledged,
+    /// The sender's TCP socket still waits for an acknowledgement.
+    InFlight,
+    /// The flow is TCP, but its socket is on another host. A segment that acknowledges new data is
+    /// taken to answer a peer that has received them.
+    Forwarded,
+    /// The flow is not TCP, so only time tells.
+    Unknown,
 }
 
 /// Whether only the process can take a frame: it is a GSO frame, or too long for the programs.
@@ -75,7 +94,7 @@ pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bucket {
-    /// Until then the flow's packets go to the process.
+    /// Until then the flow's packets go to the process. It is 0 once one has taken the BPF path.
     held_until_ns: u64,
     /// A packet before this time is dense.
     dense_until_ns: u64,
@@ -86,18 +105,38 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Records a frame for which [`is_bulk`] is true.
+    /// Records a frame for which [`is_bulk`] is true. `ack` is as in [`Self::small`].
     #[inline(always)]
-    pub const fn bulk(&mut self, now: u64) {
+    pub const fn bulk(&mut self, now: u64, ack: u32) {
+        self.ack = ack;
+        self.hold(now);
+    }
+
+    /// Holds the flow as a bulk frame does.
+    #[inline(always)]
+    pub const fn hold(&mut self, now: u64) {
         self.held_until_ns = extended(self.held_until_ns, now, BULK_HOLD_NS);
     }
 
     /// Chooses the path of any other frame, except a pure ACK. `ack` is TCP's acknowledgement
     /// number, or 0. A segment that acknowledges new data is part of an exchange and not of a
-    /// stream, however short the round trip is.
+    /// stream, however short the round trip is. `earlier` is called only for a flow whose last
+    /// frame went to the process.
     #[inline(always)]
-    pub const fn small(&mut self, now: u64, frame_len: u32, ack: u32) -> Path {
-        let dense = now < self.dense_until_ns && ack == self.ack;
+    pub fn small(
+        &mut self,
+        now: u64,
+        frame_len: u32,
+        ack: u32,
+        earlier: impl FnOnce() -> Earlier,
+    ) -> Path {
+        let same_ack = ack == self.ack;
+        let may_overtake = || match earlier() {
+            Earlier::InFlight => true,
+            Earlier::Forwarded => same_ack,
+            Earlier::Acknowledged | Earlier::Unknown => false,
+        };
+        let dense = now < self.dense_until_ns && same_ack;
         let run = if dense { self.run.saturating_add(1) } else { 0 };
         let cipher = (frame_len as u64).wrapping_mul(CIPHER_NS_PER_BYTE);
         self.dense_until_ns = now.wrapping_add(cipher).wrapping_add(DENSE_GAP_NS);
@@ -106,9 +145,12 @@ impl Bucket {
             STREAM_HOLD_NS
         } else if run >= BURST_RUN {
             BURST_HOLD_NS
-        } else if now < self.held_until_ns {
+        } else if now < self.held_until_ns
+            || now < self.held_until_ns.wrapping_add(IN_FLIGHT_HOLD_NS) && may_overtake()
+        {
             SMALL_HOLD_NS
         } else {
+            self.held_until_ns = 0;
             return Path::Bpf;
         };
         self.held_until_ns = extended(self.held_until_ns, now, hold);
@@ -128,9 +170,14 @@ mod tests {
     const US: u64 = 1_000;
     const START: u64 = 1_000_000 * US;
 
+    /// The path of a frame for which only the time decides.
+    fn small(bucket: &mut Bucket, now: u64, frame_len: u32, ack: u32) -> Path {
+        bucket.small(now, frame_len, ack, || Earlier::Unknown)
+    }
+
     /// The paths of `count` packets of 100 bytes, the first at `from` and the others `gap` apart.
     fn paths(bucket: &mut Bucket, from: u64, gap: u64, count: u64) -> Vec<Path> {
-        (0..count).map(|nth| bucket.small(from + nth * gap, 100, 0)).collect()
+        (0..count).map(|nth| small(bucket, from + nth * gap, 100, 0)).collect()
     }
 
     fn in_bpf(paths: &[Path]) -> usize {
@@ -140,15 +187,35 @@ mod tests {
     #[test]
     fn requests_return_to_the_bpf_path_after_a_bulk_frame() {
         let mut bucket = Bucket::default();
-        bucket.bulk(START);
+        bucket.bulk(START, 0);
         let paths = paths(&mut bucket, START + 80 * US, 80 * US, 100);
         assert_eq!((in_bpf(&paths[..24]), in_bpf(&paths[24..])), (0, 76));
     }
 
     #[test]
+    fn a_tcp_flow_stays_in_the_process_until_its_data_is_acknowledged() {
+        use {Earlier::*, Path::*};
+        let mut bucket = Bucket::default();
+        bucket.bulk(START, 0);
+        let mut send = |ms: u64, earlier| bucket.small(START + ms * 1000 * US, 100, 0, || earlier);
+        assert_eq!([send(150, InFlight), send(300, InFlight)], [Process; 2]);
+        // What is in flight after that has taken the BPF path itself.
+        assert_eq!([send(301, Acknowledged), send(302, InFlight)], [Bpf; 2]);
+    }
+
+    #[test]
+    fn a_forwarded_flow_stays_until_its_peer_answers_or_it_pauses() {
+        for (ms, ack, path) in [(50, 7, Path::Process), (50, 8, Path::Bpf), (203, 7, Path::Bpf)] {
+            let mut bucket = Bucket::default();
+            bucket.bulk(START, 7);
+            assert_eq!(bucket.small(START + ms * 1000 * US, 100, ack, || Earlier::Forwarded), path);
+        }
+    }
+
+    #[test]
     fn a_burst_across_the_end_of_a_hold_stays_in_order() {
         let mut bucket = Bucket::default();
-        bucket.bulk(START);
+        bucket.bulk(START, 0);
         assert_eq!(in_bpf(&paths(&mut bucket, START + BULK_HOLD_NS - US, 30 * US, 10)), 0);
     }
 
@@ -158,7 +225,7 @@ mod tests {
         let flood = paths(&mut bucket, START, 5 * US, 1000);
         assert_eq!((in_bpf(&flood[..16]), in_bpf(&flood[16..])), (16, 0));
         assert_eq!(in_bpf(&paths(&mut bucket, START + 6000 * US, 5 * US, 100)), 0);
-        assert_eq!(bucket.small(START + 6500 * US + STREAM_HOLD_NS, 100, 0), Path::Bpf);
+        assert_eq!(small(&mut bucket, START + 6500 * US + STREAM_HOLD_NS, 100, 0), Path::Bpf);
     }
 
     #[test]
@@ -174,7 +241,7 @@ mod tests {
     fn quick_requests_over_udp_mostly_take_the_bpf_path() {
         let (mut bucket, mut now) = (Bucket::default(), START);
         let request = |_| {
-            let path = bucket.small(now, 100, 0);
+            let path = small(&mut bucket, now, 100, 0);
             now += if path == Path::Bpf { 30 * US } else { 100 * US };
             path
         };
@@ -184,7 +251,7 @@ mod tests {
     #[test]
     fn the_time_of_the_cipher_does_not_count_as_a_gap() {
         let mut bucket = Bucket::default();
-        let last = (0..20).map(|nth| bucket.small(START + nth * 55 * US, 1400, 0)).last();
+        let last = (0..20).map(|nth| small(&mut bucket, START + nth * 55 * US, 1400, 0)).last();
         assert_eq!(last, Some(Path::Process));
     }
 
@@ -192,7 +259,7 @@ mod tests {
     fn an_exchange_is_no_stream_however_quick() {
         let mut bucket = Bucket::default();
         for nth in 0..100 {
-            assert_eq!(bucket.small(START + u64::from(nth) * 5 * US, 100, nth), Path::Bpf);
+            assert_eq!(small(&mut bucket, START + u64::from(nth) * 5 * US, 100, nth), Path::Bpf);
         }
     }
 
@@ -221,9 +288,9 @@ mod tests {
             for (gap, kind, len) in packets {
                 now += gap;
                 if kind == 0 {
-                    bucket.bulk(now);
+                    bucket.bulk(now, 0);
                     busy_until = now + BULK_HOLD_NS;
-                } else if bucket.small(now, len, u32::from(kind == 1)) == Path::Process {
+                } else if small(&mut bucket, now, len, u32::from(kind == 1)) == Path::Process {
                     prop_assert!(gap < STREAM_HOLD_NS);
                     busy_until = busy_until.max(now + SMALL_HOLD_NS);
                 } else {

@@ -8,6 +8,7 @@ use std::{
     net::{SocketAddrV4, TcpListener, TcpStream},
     path::{Path, PathBuf},
     thread,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -17,14 +18,15 @@ use super::{
     bpf_path::both_become,
     group,
     restart::netns,
-    sealed::{connected, on_each},
+    sealed::{connected, on_each, packet_process},
 };
 use crate::{
     cluster::{Cluster, SOON},
     wire::MARKER,
 };
 
-group!("packet_order": a_mixed_load_is_no_more_disordered_than_without_the_bpf_path);
+group!("packet_order": a_small_write_waits_for_a_stalled_process,
+    a_mixed_load_is_no_more_disordered_than_without_the_bpf_path);
 
 const CONNECTIONS: u16 = 4;
 /// The exchanges of each connection.
@@ -36,6 +38,54 @@ const MESSAGES: [&[usize]; 5] =
 /// causes some retransmissions by itself. Overtaking would show in most rounds.
 const COUNTERS: [(&str, u64); 4] =
     [("TCPOFOQueue", 12), ("TCPSACKReorder", 12), ("TCPTSReorder", 12), ("RetransSegs", 120)];
+
+/// Longer than a GSO frame holds its flow, and too short for the probes to fail.
+const PAUSE: Duration = Duration::from_millis(20);
+
+fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
+    let (from, to, address) = connected(c, &on_each(c, "")?, "m1", "w1")?;
+    both_become(c, "on", "on")?;
+    let ends = [netns(c, &from)?, netns(c, &to)?];
+    let (mut client, mut server) = connect(&ends, &address, 8999)?;
+    let process = packet_process(c, "w1")?;
+    let while_stalled = |work: &mut dyn FnMut() -> std::io::Result<()>| {
+        c.on("w1", &["kill", "-STOP", &process])?.ok()?;
+        let done = work();
+        c.on("w1", &["kill", "-CONT", &process])?.ok()?;
+        Ok::<_, anyhow::Error>(done?)
+    };
+    let out_of_order = || Ok::<_, anyhow::Error>(counters(&ends[1])?["TCPOFOQueue"]);
+    let before = out_of_order()?;
+    while_stalled(&mut || {
+        client.write_all(&[1; 5000])?;
+        thread::sleep(PAUSE);
+        client.write_all(&[2; 100])
+    })?;
+    server.read_exact(&mut [0; 5100])?;
+    ensure!(out_of_order()? == before, "the small write overtook the large one");
+
+    // All is acknowledged now, so the flow needs no process any more.
+    thread::sleep(PAUSE);
+    server.set_read_timeout(Some(10 * PAUSE))?;
+    while_stalled(&mut || {
+        client.write_all(&[3; 100])?;
+        server.read_exact(&mut [0; 100])
+    })
+    .context("the flow did not return to the BPF path")
+}
+
+/// Opens a connection from the first namespace to the second, on which each write leaves at once.
+fn connect(ends: &[PathBuf; 2], address: &str, port: u16) -> Result<(TcpStream, TcpStream)> {
+    let to = SocketAddrV4::new(address.parse()?, port);
+    let listener = Lab::inside_netns(&ends[1], || Ok(TcpListener::bind(to)?))?;
+    let client = Lab::inside_netns(&ends[0], || Ok(TcpStream::connect(to)?))?;
+    let (server, _) = listener.accept()?;
+    for stream in [&client, &server] {
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(SOON))?;
+    }
+    Ok((client, server))
+}
 
 fn a_mixed_load_is_no_more_disordered_than_without_the_bpf_path(c: &Cluster) -> Result<()> {
     let (from, to, address) = connected(c, &on_each(c, "")?, "m1", "w1")?;
@@ -63,10 +113,7 @@ fn measure(ends: &[PathBuf; 2], address: &str, first_port: u16) -> Result<[u64; 
     thread::scope(|scope| {
         let mut threads = Vec::new();
         for port in first_port..first_port + CONNECTIONS {
-            let to = SocketAddrV4::new(address.parse()?, port);
-            let listener = Lab::inside_netns(&ends[1], || Ok(TcpListener::bind(to)?))?;
-            let client = Lab::inside_netns(&ends[0], || Ok(TcpStream::connect(to)?))?;
-            let (server, _) = listener.accept()?;
+            let (client, server) = connect(ends, address, port)?;
             threads.push(scope.spawn(move || exchange(client, true)));
             threads.push(scope.spawn(move || exchange(server, false)));
         }
@@ -85,8 +132,6 @@ fn measure(ends: &[PathBuf; 2], address: &str, first_port: u16) -> Result<[u64; 
 
 /// In each round, the client sends a message and the server answers with one of the same shape.
 fn exchange(mut stream: TcpStream, is_client: bool) -> Result<()> {
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(SOON))?;
     let text: Vec<u8> = MARKER.bytes().cycle().take(1 << 18).collect();
     let mut buffer = vec![0; text.len()];
     for message in MESSAGES.into_iter().cycle().take(ROUNDS) {

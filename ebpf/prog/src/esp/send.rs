@@ -18,7 +18,7 @@ use mesh_ebpf_core::{
     addr,
     esp::{self, TUNNEL, Tunnel},
     mac::Mac,
-    path::{self, BUCKETS, Bucket, Path},
+    path::{self, BUCKETS, Bucket, Earlier, Path},
     probe, tunnel,
     wire::{ETHERTYPE_IPV4, EthHeader, Ipv4Header, PROTOCOL_TCP, PROTOCOL_UDP, TcpHeader},
 };
@@ -37,6 +37,8 @@ use crate::{
 /// The offsets of the checksums in their headers.
 const TCP_CHECKSUM: usize = 16;
 const UDP_CHECKSUM: usize = 6;
+/// The type of TCP's sockets.
+const SOCK_STREAM: u32 = 1;
 
 /// Egress of the TAP.
 #[inline(always)]
@@ -94,7 +96,7 @@ fn decline(skb: *mut __sk_buff) -> i32 {
 fn divert(skb: *mut __sk_buff) -> i32 {
     if let Some(bucket) = bucket(skb) {
         // SAFETY: as in `suits`.
-        unsafe { (*bucket).bulk(bpf::bpf_ktime_get_ns()) };
+        unsafe { (*bucket).hold(bpf::bpf_ktime_get_ns()) };
     }
     decline(skb)
 }
@@ -119,23 +121,22 @@ fn tests_path(ctx: &TcContext) -> bool {
 fn suits(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
     let bulk = path::is_bulk(ctx.len(), segment(ctx));
-    let mut ack = 0;
-    if !bulk {
-        if vlan(ctx).is_some() {
-            return 0;
-        }
-        if !read::<EthHeader>(ctx, 0).is_some_and(|eth| is_ipv4(&eth)) {
-            return u32::from(tests_path(ctx));
-        }
-        if let Some(at) = header::<Segment>(ctx, L3) {
-            // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
-            let Segment { ip, tcp } = unsafe { &*at };
-            if ip.protocol == PROTOCOL_TCP && !ip.has_options() {
-                if path::is_pure_ack(ip, tcp) {
-                    return 1;
-                }
-                ack = tcp.ack_be;
+    let is_ipv4 = read::<EthHeader>(ctx, 0).is_some_and(|eth| is_ipv4(&eth));
+    if !bulk && vlan(ctx).is_some() {
+        return 0;
+    }
+    if !bulk && !is_ipv4 {
+        return u32::from(tests_path(ctx));
+    }
+    let (mut ack, mut seq_be) = (0, None);
+    if let Some(at) = header::<Segment>(ctx, L3).filter(|_| is_ipv4) {
+        // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
+        let Segment { ip, tcp } = unsafe { &*at };
+        if ip.protocol == PROTOCOL_TCP && !ip.has_options() {
+            if !bulk && path::is_pure_ack(ip, tcp) {
+                return 1;
             }
+            (ack, seq_be) = (tcp.ack_be, Some(tcp.seq_be));
         }
     }
     let Some(bucket) = bucket(skb) else { return 0 };
@@ -143,10 +144,38 @@ fn suits(skb: *mut __sk_buff) -> u32 {
     // their values is a valid bucket. The clock takes nothing.
     let (bucket, now) = unsafe { (&mut *bucket, bpf::bpf_ktime_get_ns()) };
     if bulk {
-        bucket.bulk(now);
+        bucket.bulk(now, ack);
         return 0;
     }
-    u32::from(bucket.small(now, ctx.len(), ack) == Path::Bpf)
+    let earlier = || seq_be.map_or(Earlier::Unknown, |seq_be| earlier_segments(skb, seq_be));
+    u32::from(bucket.small(now, ctx.len(), ack, earlier) == Path::Bpf)
+}
+
+/// Asks a segment's socket about the data before it. A packet keeps its socket when it leaves a
+/// task's namespace.
+#[inline(always)]
+fn earlier_segments(skb: *mut __sk_buff, seq_be: u32) -> Earlier {
+    // SAFETY: the context is valid for the program's run, and the packet keeps its socket alive.
+    // Each pointer is checked before it is used.
+    unsafe {
+        let socket = (*skb).__bindgen_anon_2.sk;
+        if socket.is_null() {
+            return Earlier::Forwarded;
+        }
+        // Many kernels' `bpf_tcp_sock` also accepts a raw socket, which lacks TCP's fields.
+        let socket = bpf::bpf_sk_fullsock(socket);
+        if socket.is_null() || (*socket).type_ != SOCK_STREAM {
+            return Earlier::Forwarded;
+        }
+        let Some(tcp) = bpf::bpf_tcp_sock(socket).as_ref() else { return Earlier::Forwarded };
+        // A retransmission also starts at `snd_una`, but has more data behind it than it holds.
+        let in_flight = tcp.snd_nxt.wrapping_sub(tcp.snd_una);
+        if tcp.snd_una == u32::from_be(seq_be) && in_flight <= (*skb).len {
+            Earlier::Acknowledged
+        } else {
+            Earlier::InFlight
+        }
+    }
 }
 
 #[repr(C)]
