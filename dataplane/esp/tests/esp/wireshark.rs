@@ -2,7 +2,7 @@
 //!
 //! Debian 12's tshark (4.0) supports AES-GCM but not extended sequence numbers, so it decrypts
 //! without checking the tag. It lacks the ChaCha20-Poly1305 of RFC 7634, so it sees only the header
-//! of such packets. (Later versions have only the variant of RFC 8750, which has no IV.)
+//! of such packets. Version 4.6 has both: see docs/design/encryption.md.
 //! `properties.rs` compares the tags and that suite with another implementation.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
