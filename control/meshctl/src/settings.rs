@@ -69,7 +69,8 @@ pub(crate) struct EncryptionArgs {
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     key_rotation: Option<u64>,
     /// The cipher of encrypted networks. `auto`, as in a new cluster: AES-256-GCM between nodes
-    /// whose CPUs both have instructions for AES, else ChaCha20-Poly1305
+    /// whose CPUs both have instructions for AES, else ChaCha20-Poly1305. Single packets use
+    /// ChaCha20-Poly1305 in BPF, which is quicker for them; naming `aes-256-gcm` turns that off
     #[arg(long, value_name = "CIPHER", value_parser = ["auto", "aes-256-gcm", "chacha20-poly1305"])]
     data_path_cipher: Option<String>,
 }
