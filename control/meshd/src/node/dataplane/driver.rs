@@ -218,6 +218,8 @@ impl Driver {
         // Whether anything happened since the last tick. Rounds between ticks rely on the kernel's
         // notifications, and do not read its state again.
         let mut busy = false;
+        // Loading the programs leaves some 17 MiB free in the middle of the heap.
+        let mut trimmed = false;
         loop {
             let (was_busy, undone) = (std::mem::replace(&mut busy, true), self.undone);
             let request = async {
@@ -278,6 +280,9 @@ impl Driver {
                         self.observe_host();
                     }
                     self.collect();
+                    if !std::mem::replace(&mut trimmed, true) {
+                        crate::memory::trim();
+                    }
                 }
             }
             // Reset the timer only after a round, so that a stream of requests cannot postpone it.
