@@ -95,7 +95,9 @@ const WAVES: &[Wave] = &[
     remakes(&[
         "n ip link set eth0 down; n ip link set eth0 name lost0",
         "n ip link set gw0 netns $HOST",
-        "ip link del mesh-vxlan; ip link add mesh-vxlan type vxlan id 9 dstport 4789",
+        // The daemon may repair the deletion before the second command runs.
+        "swap() { ip link del mesh-vxlan; ip link add mesh-vxlan type vxlan id 9 dstport 4789; }; \
+         swap || swap",
     ]),
     // Links: add duplicates that look like mesh's own.
     keeps(&[
