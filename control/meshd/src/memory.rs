@@ -1,6 +1,6 @@
 //! Settings that let the daemon's memory shrink again after a burst of work.
 
-#![allow(unsafe_code, reason = "mallopt(3) and malloc_trim(3)")]
+#![allow(unsafe_code, reason = "mallopt(3)")]
 
 use std::time::Duration;
 
@@ -25,15 +25,6 @@ pub fn configure_allocator() {
         unsafe {
             nix::libc::mallopt(setting, value);
         }
-    }
-}
-
-/// Returns free memory to the kernel. By itself, glibc returns only what lies at a heap's end.
-pub(crate) fn trim() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: malloc_trim(3) may be called at any time, from any thread.
-    unsafe {
-        nix::libc::malloc_trim(0);
     }
 }
 

@@ -69,6 +69,7 @@ pub use self::{
     runtimes::{ExecutorConfig, Runtimes},
     signal::{SIGTERM, parse_signal},
 };
+pub use sys::trim_heap;
 
 /// Runs the tasks of one runtime. Every call is idempotent.
 #[async_trait]

@@ -427,7 +427,7 @@ pub(crate) fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
 }
 
 /// Returns free heap memory to the kernel, which glibc does not do by itself after a burst.
-pub(crate) fn trim_heap() {
+pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim(3) may be called at any time, from any thread.
     unsafe {

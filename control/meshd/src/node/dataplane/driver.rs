@@ -281,7 +281,7 @@ impl Driver {
                     }
                     self.collect();
                     if !std::mem::replace(&mut trimmed, true) {
-                        crate::memory::trim();
+                        mesh_executor::trim_heap();
                     }
                 }
             }
