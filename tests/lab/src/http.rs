@@ -42,22 +42,22 @@ impl Answer {
 /// Sends one request with a raw body and waits for the whole response.
 ///
 /// # Errors
-/// When the daemon is unreachable, is silent for the timeout `patience`, or does not speak HTTP.
+/// When the daemon is unreachable, is silent for `timeout`, or does not speak HTTP.
 pub fn send(
     socket: &Path,
     method: &str,
     path: &str,
     body: &[u8],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Answer> {
-    let client = Client { socket, timeout: patience, response_max: ANSWER_MAX };
+    let client = Client { socket, timeout, response_max: ANSWER_MAX };
     match client.send(method, path, body) {
         Ok(Response { status, body }) => Ok(Answer { status, body }),
         Err(Error::Connect(error)) => {
             Err(error).with_context(|| format!("connect to the daemon at {}", socket.display()))
         }
         Err(Error::Timeout(_)) => {
-            bail!("{method} {path}: no answer from {} within {patience:?}", socket.display())
+            bail!("{method} {path}: no answer from {} within {timeout:?}", socket.display())
         }
         Err(error) => Err(error).with_context(|| format!("{method} {path}")),
     }
