@@ -90,6 +90,8 @@ impl World {
                 esp_port: NodeRecord::ESP_PORT,
                 lost: false,
                 nat: None,
+                ipv6: true,
+                labels: Default::default(),
             }));
         }
         for (id, vni, net, ingress) in [(OVERLAY, 5000, 0, false), (INGRESS, 4096, 255, true)] {
@@ -99,6 +101,8 @@ impl World {
                 vni: Vni::new(vni).unwrap(),
                 subnet: format!("10.{net}.0.0/16").parse().unwrap(),
                 gateway: format!("10.{net}.255.254").parse().unwrap(),
+                more_subnets: Vec::new(),
+                publish_ipv6: false,
                 mtu: None,
                 internal: false,
                 ingress,
@@ -115,6 +119,8 @@ impl World {
                     aliases: Vec::new(),
                     mode: EndpointMode::Vip,
                     vip: (!ingress).then(|| format!("10.0.200.{service}").parse().unwrap()),
+                    vip6: None,
+                    bindings: Default::default(),
                     ports: if ingress { vec![port] } else { Vec::new() },
                     idle: self.idle.contains(service),
                     balancing: self.balancing.clone(),
@@ -129,6 +135,8 @@ impl World {
                 network: if ingress { INGRESS } else { OVERLAY },
                 node: number(*node),
                 address: self.address(*id).parse().unwrap(),
+                address6: None,
+                bindings: Default::default(),
                 task: TaskId::from_bits((*id).into()),
                 task_name: format!("t{id}"),
                 service: ServiceId::from_bits((*service).into()),
@@ -156,6 +164,7 @@ impl World {
                 endpoint: endpoint(*id),
                 ifname: if ingress { "gw0".to_owned() } else { format!("eth{}", id % 3) },
                 address: format!("{}/16", self.address(*id)).parse().unwrap(),
+                address6: None,
                 vni: Some(Vni::new(if ingress { 4096 } else { 5000 }).unwrap()),
                 gateway: if ingress { "10.255.255.254" } else { "10.0.255.254" }.parse().unwrap(),
                 default_route: ingress,

@@ -157,6 +157,8 @@ mod tests {
             vni: Vni::new(4096 + n as u64).unwrap(),
             subnet: "10.0.0.0/24".parse().unwrap(),
             gateway: IpAddr::from([10, 0, 0, 1]),
+            more_subnets: Vec::new(),
+            publish_ipv6: false,
             mtu: None,
             internal: false,
             ingress,
@@ -176,6 +178,8 @@ mod tests {
             esp_port: 4500 + u16::from(n),
             lost: false,
             nat: None,
+            ipv6: true,
+            labels: Default::default(),
         }
     }
 
@@ -185,6 +189,8 @@ mod tests {
             network: NetworkId::from_bits(network),
             node: number(node),
             address: IpAddr::from([10, 0, 0, id as u8]),
+            address6: None,
+            bindings: Default::default(),
             task: TaskId::from_bits(id.into()),
             task_name: String::new(),
             service: ServiceId::from_bits(1),

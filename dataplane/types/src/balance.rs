@@ -1,18 +1,24 @@
 //! How a service's new flows are spread over its backends.
 //!
-//! The settings are stored in two service labels and nowhere else. So every client that can set a
+//! The settings are stored in service labels and nowhere else. So every client that can set a
 //! label can change them, and managers of every release preserve them.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::Labels;
+use crate::{duration, spec::Labels};
 
 /// The service label that names the [`Algorithm`].
 pub const ALGORITHM_LABEL: &str = "mesh.lb";
 /// The service label that holds the [`Weights`].
 pub const WEIGHT_LABEL: &str = "mesh.lb-weight";
+/// The service label that turns [`Affinity`] on (`client-ip`) or off (`none`).
+pub const AFFINITY_LABEL: &str = "mesh.lb-affinity";
+/// The service label that holds [`Affinity::timeout`].
+pub const AFFINITY_TIMEOUT_LABEL: &str = "mesh.lb-affinity-timeout";
+/// The service label that holds the [`Preference`].
+pub const PREFER_LABEL: &str = "mesh.lb-prefer";
 
 /// Why the value of a balancing label is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +38,15 @@ pub enum BalanceError {
     /// The list has too many names.
     #[error("more than {max} weights are named: give weights by node", max = Weights::NAMED_MAX)]
     TooMany,
+    /// The kind of affinity is unknown.
+    #[error("{0:?} is no kind of affinity: use client-ip or none")]
+    Affinity(String),
+    /// The timeout of affinity is not a duration, or is out of range.
+    #[error("{0:?} is no timeout of affinity: use a duration from 1s to 168h, like 30m")]
+    AffinityTimeout(String),
+    /// The preference is unknown.
+    #[error("{0:?} is no preference for backends: use node, label:KEY or none")]
+    Preference(String),
 }
 
 /// How the backend of a new flow is chosen.
@@ -205,6 +220,79 @@ impl fmt::Display for Weights {
     }
 }
 
+/// Sends all connections from one client address to the same backend, for as long as that backend
+/// takes new connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Affinity {
+    /// A node forgets a client that has opened no connection for this long.
+    pub timeout: Duration,
+}
+
+impl Affinity {
+    /// The timeout if none is given. Kubernetes has the same.
+    pub const TIMEOUT: Duration = Duration::from_secs(3 * 3600);
+    /// The longest timeout.
+    pub const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
+    fn from_labels(labels: &Labels) -> Result<Option<Self>, BalanceError> {
+        let parse = |text: &String| {
+            let timeout = duration::parse_nanos(text).ok().map(Duration::from_nanos);
+            let fits = |it: &Duration| (Duration::from_secs(1)..=Self::TIMEOUT_MAX).contains(it);
+            timeout.filter(fits).ok_or_else(|| BalanceError::AffinityTimeout(text.clone()))
+        };
+        let timeout = labels.get(AFFINITY_TIMEOUT_LABEL).map_or(Ok(Self::TIMEOUT), parse)?;
+        match labels.get(AFFINITY_LABEL).map(String::as_str) {
+            None | Some("none") => Ok(None),
+            Some("client-ip") => Ok(Some(Self { timeout })),
+            Some(other) => Err(BalanceError::Affinity(other.to_owned())),
+        }
+    }
+}
+
+/// Which backends get a node's new flows. The others get them only while none of these is ready.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Preference {
+    /// All backends.
+    #[default]
+    None,
+    /// The backends on the node itself.
+    Node,
+    /// The backends on nodes that have the same value for the node label with this key.
+    Label(String),
+}
+
+impl Preference {
+    /// Whether all backends are equal.
+    #[must_use]
+    pub fn is_none(&self) -> bool {
+        *self == Self::None
+    }
+}
+
+impl FromStr for Preference {
+    type Err = BalanceError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match (text, text.strip_prefix("label:")) {
+            ("none", _) => Ok(Self::None),
+            ("node", _) => Ok(Self::Node),
+            (_, Some(key)) if !key.is_empty() && !key.contains('=') => Ok(Self::Label(key.into())),
+            _ => Err(BalanceError::Preference(text.to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for Preference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::None => f.write_str("none"),
+            Self::Node => f.write_str("node"),
+            Self::Label(key) => write!(f, "label:{key}"),
+        }
+    }
+}
+
 /// A service's load balancing settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Balancing {
@@ -212,17 +300,25 @@ pub struct Balancing {
     pub algorithm: Algorithm,
     /// The backends' weights.
     pub weights: Weights,
+    /// Whether clients keep their backends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<Affinity>,
+    /// Which backends are tried first.
+    #[serde(default, skip_serializing_if = "Preference::is_none")]
+    pub prefer: Preference,
 }
 
 impl Balancing {
     /// Parses the settings from a service's labels.
     ///
     /// # Errors
-    /// One of the two labels has an invalid value.
+    /// One of the labels has an invalid value.
     pub fn from_labels(labels: &Labels) -> Result<Self, BalanceError> {
         Ok(Self {
             algorithm: label(labels, ALGORITHM_LABEL)?,
             weights: label(labels, WEIGHT_LABEL)?,
+            affinity: Affinity::from_labels(labels)?,
+            prefer: label(labels, PREFER_LABEL)?,
         })
     }
 
@@ -233,6 +329,8 @@ impl Balancing {
         Self {
             algorithm: label(labels, ALGORITHM_LABEL).unwrap_or_default(),
             weights: label(labels, WEIGHT_LABEL).unwrap_or_default(),
+            affinity: Affinity::from_labels(labels).unwrap_or_default(),
+            prefer: label(labels, PREFER_LABEL).unwrap_or_default(),
         }
     }
 
@@ -279,6 +377,33 @@ mod tests {
     fn bad_weights_are_refused() {
         for text in ["", "0", "1001", "-1", "1.5", "=3", "w1=", "w1", "1,2", "a=1,a=2", "1,"] {
             assert!(text.parse::<Weights>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn affinity_and_preference_come_from_labels() {
+        let of = |labels: &[(&str, &str)]| {
+            Balancing::from_labels(
+                &labels.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
+            )
+        };
+        let timeout = |labels| of(labels).unwrap().affinity.map(|it| it.timeout.as_secs());
+        assert_eq!(timeout(&[(AFFINITY_LABEL, "client-ip")]), Some(10_800));
+        assert_eq!(
+            timeout(&[(AFFINITY_LABEL, "client-ip"), (AFFINITY_TIMEOUT_LABEL, "1m")]),
+            Some(60)
+        );
+        assert_eq!(timeout(&[(AFFINITY_LABEL, "none"), (AFFINITY_TIMEOUT_LABEL, "1m")]), None);
+        let prefer = of(&[(PREFER_LABEL, "label:zone")]).unwrap().prefer;
+        assert_eq!(prefer, Preference::Label("zone".into()));
+        for bad in [
+            (AFFINITY_LABEL, "cookie"),
+            (AFFINITY_TIMEOUT_LABEL, "500ms"),
+            (AFFINITY_TIMEOUT_LABEL, "169h"),
+            (PREFER_LABEL, "label:"),
+            (PREFER_LABEL, "zone"),
+        ] {
+            assert!(of(&[bad]).is_err(), "{bad:?}");
         }
     }
 

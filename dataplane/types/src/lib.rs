@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 pub mod balance;
+pub mod binding;
 pub mod cause;
 pub mod container;
 pub mod doctor;
@@ -19,6 +20,7 @@ pub mod fixtures;
 pub mod generic;
 pub mod ids;
 pub mod image_id;
+pub mod ipv6;
 pub mod load;
 pub mod logging;
 pub mod mac;

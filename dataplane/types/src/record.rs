@@ -16,10 +16,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     balance::Balancing,
+    binding::Bindings,
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId, Vni},
     nat::Nat,
     net::Mtu,
-    spec::{EndpointMode, PortSpec},
+    spec::{EndpointMode, Labels, PortSpec},
 };
 
 /// An address with the prefix length of its subnet (`10.0.0.5/24`).
@@ -109,6 +110,12 @@ pub struct NodeRecord {
     /// The node's private addresses, if it is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat: Option<Nat>,
+    /// Whether the node's release and kernel give IPv6 addresses to tasks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv6: bool,
+    /// The node's labels, by which services prefer backends near the caller.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl NodeRecord {
@@ -131,10 +138,17 @@ pub struct NetworkRecord {
     pub name: String,
     /// The network's VNI.
     pub vni: Vni,
-    /// The network's subnet.
+    /// The network's first subnet, which is IPv4 unless the network has no IPv4.
     pub subnet: IpNetwork,
-    /// The gateway's address.
+    /// The gateway's address in that subnet.
     pub gateway: IpAddr,
+    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network has grown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_subnets: Vec<Subnet>,
+    /// Whether published ports answer on the nodes' IPv6 addresses. Only the ingress network has
+    /// this set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub publish_ipv6: bool,
     /// The MTU that the user set, if any.
     pub mtu: Option<Mtu>,
     /// Whether the network has no external connectivity.
@@ -148,6 +162,23 @@ pub struct NetworkRecord {
     /// older keys.
     #[serde(default)]
     pub rotated: Option<Revision>,
+}
+
+impl NetworkRecord {
+    /// All subnets of the network, beginning with [`Self::subnet`].
+    pub fn subnets(&self) -> impl Iterator<Item = Subnet> + '_ {
+        let first = Subnet { range: self.subnet, gateway: self.gateway };
+        std::iter::once(first).chain(self.more_subnets.iter().copied())
+    }
+}
+
+/// One subnet of a network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subnet {
+    /// The subnet's addresses.
+    pub range: IpNetwork,
+    /// The gateway's address in the subnet.
+    pub gateway: IpAddr,
 }
 
 /// A service as seen on one network.
@@ -165,8 +196,14 @@ pub struct ServiceRecord {
     pub mode: EndpointMode,
     /// The service's VIP on this network. `None` with dnsrr and on the ingress network.
     pub vip: Option<IpAddr>,
+    /// The service's second VIP, on a dual-stack network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vip6: Option<Ipv6Addr>,
     /// The service's published ports. They are set only on the ingress network.
     pub ports: Vec<PortSpec>,
+    /// Where those ports answer.
+    #[serde(default, skip_serializing_if = "Bindings::is_empty")]
+    pub bindings: Bindings,
     /// Whether the service is meant to have no tasks. Once its last task is gone, connections to it
     /// are refused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -179,6 +216,13 @@ pub struct ServiceRecord {
     pub stack: Option<String>,
 }
 
+impl ServiceRecord {
+    /// The service's VIPs on this network: none, one, or one of each family.
+    pub fn vips(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        self.vip.into_iter().chain(self.vip6.map(IpAddr::V6))
+    }
+}
+
 /// An endpoint: one interface of one task, or of one attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRecord {
@@ -188,8 +232,12 @@ pub struct EndpointRecord {
     pub network: NetworkId,
     /// The node that the endpoint is on.
     pub node: NodeNumber,
-    /// The endpoint's address.
+    /// The endpoint's [primary address](crate::ipv6).
     pub address: IpAddr,
+    /// The endpoint's second address, on a dual-stack network. A `gw0` has one only if its task is
+    /// on a routed network, and it is then the task's address on that network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address6: Option<Ipv6Addr>,
     /// The task that owns the endpoint.
     pub task: TaskId,
     /// The task's name.
@@ -202,6 +250,9 @@ pub struct EndpointRecord {
     /// the ingress network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
+    /// Where those ports answer.
+    #[serde(default, skip_serializing_if = "Bindings::is_empty")]
+    pub bindings: Bindings,
     /// All names of an attachment. They need not be unique. Empty for a task.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
@@ -209,6 +260,13 @@ pub struct EndpointRecord {
     /// released resolvers treat an endpoint with aliases as an attachment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
+}
+
+impl EndpointRecord {
+    /// The endpoint's leased addresses: one, or one of each family.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        std::iter::once(self.address).chain(self.address6.map(IpAddr::V6))
+    }
 }
 
 /// The [`EndpointRecord::service`] of an attachment that is not a backend of any service. Nodes of

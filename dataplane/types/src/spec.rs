@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     container::Container,
     ids::NetworkId,
+    ipv6::Ipv6Spec,
     net::{Mtu, Protocol},
     resources::Resources,
     task::TaskState,
@@ -24,13 +25,16 @@ pub struct NetworkSpec {
     pub name: String,
     /// User labels.
     pub labels: Labels,
-    /// The subnet, or `None` to lease one from the cluster's pool.
+    /// The IPv4 subnet, or `None` to lease one from the cluster's pool.
     pub subnet: Option<IpNetwork>,
     /// The gateway address inside the subnet, or `None` for the first host.
     pub gateway: Option<IpAddr>,
     /// Addresses are leased from this part of the subnet only.
     pub ip_range: Option<IpNetwork>,
-    /// Addresses of the subnet that are never leased, by the names that the user gave them.
+    /// The IPv6 settings, if the network has IPv6 addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6: Option<Ipv6Spec>,
+    /// Addresses of the subnets that are never leased, by the names that the user gave them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux_addresses: BTreeMap<String, IpAddr>,
     /// MTU of the tasks' interfaces, or `None` to derive it from the underlay.
@@ -148,7 +152,7 @@ pub enum EndpointMode {
 /// A published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortSpec {
-    /// TCP or UDP.
+    /// The transport protocol.
     pub protocol: Protocol,
     /// The port that the task listens on.
     pub target: u16,

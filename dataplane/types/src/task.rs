@@ -3,6 +3,7 @@
 use core::time::Duration;
 use std::{collections::BTreeSet, net::IpAddr};
 
+use ipnetwork::Ipv6Network;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -149,8 +150,12 @@ pub struct EndpointLease {
     pub endpoint: EndpointId,
     /// The interface's purpose, which determines its default name.
     pub kind: InterfaceKind,
-    /// The address with its prefix length.
+    /// The [primary address](crate::ipv6) with its prefix length.
     pub address: Address,
+    /// The second address, as in [`EndpointRecord`](crate::record::EndpointRecord::address6). On a
+    /// `gw0` its prefix length is 128.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address6: Option<Ipv6Network>,
     /// The interface's name, if it differs from the default: either a runtime chose the name, or
     /// this is a `gw0` that is called `eth0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -161,6 +166,11 @@ pub struct EndpointLease {
 }
 
 impl EndpointLease {
+    /// The interface's leased addresses: one, or one of each family.
+    pub fn addresses(&self) -> impl Iterator<Item = Address> + use<> {
+        std::iter::once(self.address).chain(self.address6.map(Address::V6))
+    }
+
     /// The interface's name inside the namespace.
     #[must_use]
     pub fn ifname(&self) -> String {
@@ -275,8 +285,12 @@ pub struct InterfaceSpec {
     pub endpoint: EndpointId,
     /// Name inside the namespace.
     pub ifname: String,
-    /// Address and prefix length.
+    /// The [primary address](crate::ipv6) with its prefix length.
     pub address: Address,
+    /// The second address, as in [`EndpointRecord`](crate::record::EndpointRecord::address6). On a
+    /// `gw0` its prefix length is 128.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address6: Option<Ipv6Network>,
     /// Overlay or ingress VNI; `None` on a node-local `gw0`.
     pub vni: Option<Vni>,
     /// The gateway's address on this interface.
@@ -292,6 +306,11 @@ pub struct InterfaceSpec {
 }
 
 impl InterfaceSpec {
+    /// The interface's leased addresses: one, or one of each family.
+    pub fn addresses(&self) -> impl Iterator<Item = Address> + use<> {
+        std::iter::once(self.address).chain(self.address6.map(Address::V6))
+    }
+
     /// The interface's alternative name in the kernel: `gw0`, for a gateway interface that has
     /// another name.
     #[must_use]

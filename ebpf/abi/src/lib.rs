@@ -38,6 +38,12 @@ pub const ENCAP_LEN_V4: u32 = 20 + 8 + 8 + 14;
 /// The same over IPv6, whose header has 40 bytes.
 pub const ENCAP_LEN_V6: u32 = ENCAP_LEN_V4 + 20;
 
+/// The first 64 bits of the IPv6 addresses of all `gw0`s, except those of routed networks.
+pub const GATEWAY_PREFIX: u64 = 0xfd7c_91e3_5b26_0000;
+/// The bit that makes a node's number the last 64 bits of its own address in [`GATEWAY_PREFIX`].
+/// That address replaces `::1` when the host connects to a published port on loopback.
+pub const GATEWAY_NODE: u64 = 1 << 48;
+
 /// An address, IPv4 mapped into IPv6.
 pub type Addr = [u8; 16];
 
@@ -73,7 +79,7 @@ pub const ADDR_GATEWAY: u32 = 3;
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Its address.
+    /// Its IPv4 address, or zero.
     pub addr: Addr,
     /// The VTEP of the endpoint's node, copied from [`Node::vtep`] (this node's own for a local
     /// endpoint) to save a look-up when sending and in the source check. It is zero on an encrypted
@@ -92,6 +98,8 @@ pub struct Endpoint {
     pub flags: u32,
     /// The path MTU to the endpoint's node in bytes, or 0 to use the link's MTU.
     pub mtu: u32,
+    /// Its IPv6 address, or zero.
+    pub addr6: Addr,
 }
 /// The endpoint is a `gw0` on the ingress network.
 pub const EP_INGRESS: u32 = 1;
@@ -110,24 +118,32 @@ pub const EP_SEALED: u32 = 16;
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port {
-    /// The only source address that may be used.
+    /// The only IPv4 source address that may be used, or zero.
     pub addr: Addr,
     /// The endpoint, and so the only source MAC that may be used.
     pub endpoint: u64,
     /// Its network; 0 on a node-local `gw0`.
     pub vni: u32,
-    /// The largest IP packet on this network, in bytes.
+    /// The largest IP packet that fits this network's tunnel, in bytes. An interface with IPv6 has
+    /// an MTU of at least 1,280 all the same.
     pub mtu: u32,
     /// `PORT_*`.
     pub flags: u32,
     /// Must be zero.
     pub pad: u32,
+    /// The only IPv6 source address that may be used, or zero.
+    pub addr6: Addr,
 }
 /// The port is a `gw0`. Traffic other than that of published ports is routed and masqueraded by the
 /// host.
 pub const PORT_GATEWAY: u32 = 1;
 /// This is a `gw0` on the ingress network.
 pub const PORT_INGRESS: u32 = 2;
+/// The host routes and masquerades this `gw0`'s IPv6 packets too. Without this flag or
+/// [`PORT_ROUTED`], only published ports use IPv6, and other packets get an ICMPv6 error.
+pub const PORT_MASQUERADED6: u32 = 4;
+/// This `gw0`'s IPv6 address is used outside the cluster. [`map::ADDRESSES`] has it under VNI 0.
+pub const PORT_ROUTED: u32 = 8;
 
 /// Value of [`map::NODES`], keyed by node number (u64).
 #[repr(C)]
@@ -152,12 +168,19 @@ pub struct Service {
     pub maglev_offset: u32,
     /// The length of its table; 0: no backend.
     pub maglev_len: u32,
-    /// Its virtual address (unused for a published port).
+    /// Its first virtual address (unused for a published port).
     pub vip: Addr,
     /// The network of its backends.
     pub vni: u32,
     /// `SERVICE_*`.
     pub flags: u32,
+    /// Identifies the service on this network in [`map::AFFINITY`], because its index is reused.
+    /// Zero without affinity.
+    pub affinity_id: u64,
+    /// How long a client keeps its backend after its last new flow, in seconds. Zero: no affinity.
+    pub affinity_secs: u32,
+    /// Must be zero.
+    pub pad: u32,
 }
 /// The service is scaled to zero, so clients are refused.
 pub const SERVICE_IDLE: u32 = 1;
@@ -177,6 +200,26 @@ pub const SERVICE_LEAST_LOADED: u32 = 3 << 8;
 pub const SLOT_WEIGHT_SHIFT: u32 = 48;
 /// Entries of [`map::TURNS`].
 pub const TURNS_CAPACITY: u32 = 1 << 15;
+
+/// Key of [`map::AFFINITY`]: a client of a service.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AffinityKey {
+    /// [`Service::affinity_id`].
+    pub service: u64,
+    /// The client's address.
+    pub client: Addr,
+}
+
+/// Value of [`map::AFFINITY`].
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Affinity {
+    /// The client's backend.
+    pub endpoint: u64,
+    /// When the client's last flow began: CLOCK_MONOTONIC, nanoseconds.
+    pub last_ns: u64,
+}
 
 /// Value of [`map::LOADS`], keyed by endpoint id (u64): the flows that this node assigned to a
 /// backend.
@@ -234,8 +277,24 @@ pub const PUBLISHED_HELD: u16 = 1;
 pub const PUBLISHED_OUTSIDE: u16 = 2;
 /// The service is [`SERVICE_IDLE`], so the host's stack refuses clients as on any closed port.
 pub const PUBLISHED_IDLE: u16 = 4;
-/// IPVS chooses the backend for external clients, provided that [`map::IPVS`] names a link.
+/// IPVS chooses the backend for external IPv4 clients, provided that [`map::IPVS`] names a link.
 pub const PUBLISHED_IPVS: u16 = 8;
+/// The port answers on IPv6 too.
+pub const PUBLISHED_IPV6: u16 = 16;
+/// On IPv4 the port answers only at its addresses in [`map::BINDINGS`].
+pub const PUBLISHED_BOUND4: u16 = 32;
+/// On IPv6 the port answers only at its addresses in [`map::BINDINGS`].
+pub const PUBLISHED_BOUND6: u16 = 64;
+
+/// Key of [`map::BINDINGS`]: a published port at one address, which may be a loopback address.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BindingKey {
+    /// The address.
+    pub addr: Addr,
+    /// The port.
+    pub port: PublishedKey,
+}
 
 /// The MAC of IPVS's end of its link.
 pub const IPVS_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 0];
@@ -303,6 +362,8 @@ pub const CONFIG_UPLINK_CLOSED: u32 = 8;
 pub const CONFIG_BEHIND_NAT: u32 = 16;
 /// Some node has a [`Node::shared_be`].
 pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
+/// Some task has a routed address: see [`PORT_ROUTED`].
+pub const CONFIG_ROUTED: u32 = 64;
 
 /// Key of the connection-tracking maps ([`map::FLOWS`], [`map::FLOWS_NEW`]): one direction of a
 /// flow, as seen at one kind of hook.
@@ -358,9 +419,6 @@ pub struct Flow {
     pub packets: u64,
     /// Reserved for the bytes of this direction. Zero.
     pub bytes: u64,
-    /// Reserved for the IPv6 address that a client called, which does not fit [`FlowValue::node`].
-    /// Zero. An IPv4 address stays there, where the programs of earlier releases read it.
-    pub called: Addr,
 }
 
 /// A flow's backend and translation (its *decision*), and its state. This is the start of a
@@ -376,7 +434,7 @@ pub struct FlowValue {
     /// Forward: the backend's endpoint. [`FLOW_SELF_REPLY`]: the client's; 0: this host itself.
     pub endpoint: u64,
     /// [`FLOW_MESH_REPLY`]: the number of the ingress node. [`FLOW_SELF`], [`FLOW_SELF_REPLY`]: the
-    /// address that the client called, network order.
+    /// IPv4 address that the client called, in network order, or 1 if the client called `::1`.
     pub node: u64,
     /// When the last packet passed, to the second: CLOCK_MONOTONIC, nanoseconds.
     pub last_ns: u64,
@@ -410,6 +468,10 @@ pub const FLOW_STATE_COUNTED: u16 = 128;
 /// this flow's [`FLOW_MESH`] entry holds its ingress node in place of a VNI.
 pub const FLOW_STATE_SCOPED: u16 = 256;
 
+/// Entries of [`map::ENDPOINTS`] and [`map::ADDRESSES`].
+pub const ENDPOINTS_CAPACITY: u32 = 1 << 18;
+/// Entries of [`map::AFFINITY`].
+pub const AFFINITY_CAPACITY: u32 = 1 << 15;
 /// Entries of [`map::VIP_CLIENTS`].
 pub const VIP_CLIENTS_CAPACITY: u32 = 8192;
 
@@ -425,7 +487,9 @@ pub mod map {
     #[must_use]
     pub fn version(name: &str) -> u32 {
         match name {
-            FLOWS | FLOWS_NEW | COUNTERS | super::esp::PEERS | super::esp::INBOUND => 3,
+            ADDRESSES | ENDPOINTS | PORTS | SERVICES | LOADS | EXPIRED => 3,
+            FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS => 3,
+            super::esp::PEERS | super::esp::INBOUND => 3,
             _ => super::SCHEMA,
         }
     }
@@ -444,6 +508,10 @@ pub mod map {
     pub const SERVICES: &str = "SERVICES";
     /// hash: `PublishedKey` -> `Published`.
     pub const PUBLISHED: &str = "PUBLISHED";
+    /// hash: `BindingKey` -> the ifindex `u32` by which clients must arrive, or 0 for any link.
+    pub const BINDINGS: &str = "BINDINGS";
+    /// LRU hash: `AffinityKey` -> `Affinity`. The programs write it.
+    pub const AFFINITY: &str = "AFFINITY";
     /// array, mmapable: the tables of all algorithms, in slices of `u64` that `SERVICES` names.
     pub const MAGLEV: &str = "MAGLEV";
     /// hash: the node's own addresses `Addr` -> `u32` ([`super::ADDR_ANSWERS`] or not).
@@ -582,6 +650,15 @@ counters! {
     BpfDecrypted = 18, "bpf_decrypted";
     /// Frames that [`prog::TO_TAP`] left to the packet process.
     ToProcess = 19, "to_process";
+    /// Fragments that waited for the first fragment of their datagram.
+    FragmentHeld = 20, "fragment_held";
+    /// Packets that were larger than the tunnel's MTU, so that the tunnel's packet was fragmented.
+    TunnelFragmented = 21, "tunnel_fragmented";
+    /// IPv6 neighbour solicitations answered in place.
+    NeighbourAnswered = 22, "neighbour_answered";
+    /// Messages that every IPv6 interface sends by itself and that need no answer here, such as
+    /// multicast listener reports.
+    NeighbourIgnored = 23, "neighbour_ignored";
     /// The packet is truncated or has an invalid header.
     DropMalformed = 32, "malformed";
     /// Source MAC is not the endpoint's.
@@ -604,9 +681,9 @@ counters! {
     DropTunnelOwner = 41, "tunnel_owner";
     /// The VXLAN header is not one of ours, or names another network than the endpoint's.
     DropTunnelVni = 42, "tunnel_vni";
-    /// Larger than the path, with DF unset (with DF the sender gets an ICMP error).
+    /// The packet is larger than the path, and can be neither fragmented nor answered with ICMP.
     DropTooBig = 43, "too_big";
-    /// An IP fragment.
+    /// A fragment whose first fragment was dropped, or that could not wait for it.
     DropFragment = 44, "fragment";
     /// Connection tracking could not take a new flow.
     DropFlowTable = 45, "flow_insert";
@@ -620,7 +697,7 @@ counters! {
     DropTtl = 49, "ttl";
     /// A task's `gw0` sent to another task's `gw0`, which is not allowed.
     DropGatewayPeer = 50, "gateway_peer";
-    /// IPv6, which is not carried yet.
+    /// An IPv6 packet is from or for an interface that has no IPv6 address, or no IPv6 route out.
     DropIpv6 = 51, "ipv6";
     /// An ARP request for an address that nobody has here, or an ARP reply that nobody asked for.
     DropArp = 52, "arp";
@@ -647,6 +724,8 @@ counters! {
     DropEspNotPeers = 62, "esp_not_peers";
     /// An authentic frame was for nobody on this node.
     DropEspNotHere = 63, "esp_not_here";
+    /// A neighbour solicitation for an address that nobody has here.
+    DropNeighbour = 64, "neighbour";
 }
 
 impl Counter {
@@ -674,17 +753,19 @@ impl Counter {
 const _: () = {
     assert!(size_of::<AddrKey>() == 20);
     assert!(size_of::<AddrValue>() == 16);
-    assert!(size_of::<Endpoint>() == 72);
-    assert!(size_of::<Port>() == 40);
+    assert!(size_of::<Endpoint>() == 88);
+    assert!(size_of::<Port>() == 56);
     assert!(size_of::<Node>() == 40);
-    assert!(size_of::<Service>() == 32);
+    assert!(size_of::<Service>() == 48);
     assert!(size_of::<Load>() == 16);
     assert!(size_of::<RangeKey>() == 20);
     assert!(size_of::<PublishedKey>() == 4);
     assert!(size_of::<Published>() == 8);
+    assert!(size_of::<BindingKey>() == 20);
+    assert!(size_of::<AffinityKey>() == 24);
     assert!(size_of::<Config>() == 136);
     assert!(size_of::<FlowKey>() == 44);
     assert!(size_of::<FlowValue>() == 48);
-    assert!(size_of::<Flow>() == 88);
+    assert!(size_of::<Flow>() == 72);
     assert!(Counter::CAPACITY <= COUNTERS_CAPACITY);
 };

@@ -60,6 +60,7 @@ pub(crate) fn network(name: &str, subnet: Option<&str>) -> NetworkSpec {
         subnet: subnet.map(|text| text.parse().unwrap()),
         gateway: None,
         ip_range: None,
+        ipv6: None,
         aux_addresses: BTreeMap::new(),
         mtu: None,
         attachable: false,

@@ -230,6 +230,7 @@ fn use_a_clear_network(store: &mut Store) {
         subnet: None,
         gateway: None,
         ip_range: None,
+        ipv6: None,
         aux_addresses: Default::default(),
         mtu: None,
         attachable: false,

@@ -10,6 +10,7 @@ use mesh_types::{
     ClusterId, Encryption, EndpointId, Epoch, NetworkId, NodeId, NodeNumber, Revision, ServiceId,
     TaskId, Vni,
     generic::Generic,
+    record::Subnet,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, ServiceSpec, TaskSpec, UpdatePolicy},
     task::{EndpointLease, TaskState, TaskStatus},
 };
@@ -256,6 +257,10 @@ pub struct ClusterSpec {
     /// the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_range: Option<GatewayRange>,
+    /// Whether published ports answer on the nodes' IPv6 addresses. A cluster of an earlier release
+    /// has this off, so that an upgrade exposes nothing new.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub publish_ipv6: bool,
 }
 
 impl ClusterSpec {
@@ -304,6 +309,7 @@ impl Default for ClusterSpec {
             external_cas: Vec::new(),
             inert: InertSettings::default(),
             gateway_range: None,
+            publish_ipv6: false,
         }
     }
 }
@@ -320,6 +326,9 @@ pub struct Network {
     pub subnet: IpNetwork,
     /// Chosen by the user, or the subnet's first host address.
     pub gateway: IpAddr,
+    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network has grown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_subnets: Vec<Subnet>,
     /// The holder of each leased address. The map guarantees that an address has only one.
     pub leases: BTreeMap<IpAddr, Holder>,
     /// Where the next search for a free address begins, so that addresses are reused late.
@@ -327,6 +336,14 @@ pub struct Network {
     /// The revision at which a key rotation was last requested.
     #[serde(default)]
     pub rotated: Option<Revision>,
+}
+
+impl Network {
+    /// All subnets of the network, beginning with [`Self::subnet`].
+    pub fn subnets(&self) -> impl Iterator<Item = Subnet> + '_ {
+        let first = Subnet { range: self.subnet, gateway: self.gateway };
+        std::iter::once(first).chain(self.more_subnets.iter().copied())
+    }
 }
 
 /// The holder of an address.
@@ -353,7 +370,8 @@ pub struct Service {
     pub spec_version: Revision,
     /// The spec before the last update.
     pub previous_spec: Option<Box<ServiceSpec>>,
-    /// VIPs, in the order of `spec.networks` (and the ingress network when ports are published).
+    /// VIPs, in the order of `spec.networks` (and the ingress network when ports are published). A
+    /// dual-stack network has two entries, of which the first is IPv4.
     pub vips: Vec<(NetworkId, IpAddr)>,
     /// Published ports with the leased ones filled in.
     pub ports: Vec<PortSpec>,

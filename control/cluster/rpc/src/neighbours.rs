@@ -196,6 +196,8 @@ mod tests {
                 esp_port: NodeRecord::ESP_PORT,
                 lost: false,
                 nat: Some(Nat { address, vtep: address, outbound_only: true }),
+                ipv6: true,
+                labels: Default::default(),
             };
             (number(n), record)
         };

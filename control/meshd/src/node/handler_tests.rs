@@ -106,6 +106,8 @@ impl Bench {
                     esp_port: NodeRecord::ESP_PORT,
                     lost: false,
                     nat: None,
+                    ipv6: true,
+                    labels: Default::default(),
                 };
                 records.nodes.insert(node.number, record);
             }

@@ -270,6 +270,8 @@ mod tests {
                 vni: mesh_types::Vni::MIN,
                 subnet: "10.9.0.0/24".parse().unwrap(),
                 gateway: "10.9.0.1".parse().unwrap(),
+                more_subnets: Vec::new(),
+                publish_ipv6: false,
                 mtu: None,
                 internal: false,
                 ingress: false,

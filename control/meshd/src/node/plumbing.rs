@@ -292,6 +292,7 @@ fn interfaces(
                 endpoint: lease.endpoint,
                 ifname: lease.ifname(),
                 address: lease.address,
+                address6: None,
                 vni: network.map(|n| n.vni),
                 gateway: network.map_or(GatewayRange::gateway_of(lease.address), |n| n.gateway),
                 default_route: is_gateway,

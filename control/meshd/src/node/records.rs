@@ -241,6 +241,8 @@ mod tests {
             esp_port: NodeRecord::ESP_PORT,
             lost: false,
             nat: Some(Nat { address, vtep: address, outbound_only: true }),
+            ipv6: true,
+            labels: Default::default(),
         };
         let (scopes, upserts) = ([Scope::Cluster].into(), vec![Record::Node(node)]);
         Delta { scopes, upserts, ..Delta::default() }

@@ -451,6 +451,7 @@ fn a_task_without_ports_gets_a_short_time_to_listen() {
         endpoint: mesh_types::EndpointId::MIN,
         kind: InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 },
         address: "10.0.1.5/24".parse().unwrap(),
+        address6: None,
         name: None,
         fixed_mac: None,
     }];

@@ -227,6 +227,7 @@ impl Fixture {
             endpoint: mesh_types::EndpointId::new(5).unwrap(),
             kind: InterfaceKind::LocalGateway,
             address: "10.0.0.5/24".parse().unwrap(),
+            address6: None,
             name: None,
             fixed_mac: None,
         };
@@ -316,6 +317,7 @@ fn the_host_name_prefers_overlay_addresses_to_the_gateway() {
         endpoint,
         kind,
         address,
+        address6: None,
         name: None,
         fixed_mac: None,
     });

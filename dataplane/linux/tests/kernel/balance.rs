@@ -257,6 +257,8 @@ impl Run {
                     network,
                     node: node(if task == CLIENT { 1 } else { 2 }),
                     address: address(id).into(),
+                    address6: None,
+                    bindings: Default::default(),
                     task: TaskId::from_bits(task.into()),
                     task_name: format!("web.{task}.id"),
                     service: WEB,

@@ -224,6 +224,7 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
         subnet: subnet("subnet", &config.subnet)?,
         gateway: gateway(&config.gateway)?,
         ip_range: subnet("ip-range", &config.ip_range)?,
+        ipv6: None,
         aux_addresses: config
             .auxiliary_addresses
             .into_iter()

@@ -1,6 +1,9 @@
 //! Attachments: network namespaces that join the cluster's networks but are not tasks of a service.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use mesh_types::{NodeId, ServiceId, TaskId, mac::Mac, spec::PortSpec, task::EndpointLease};
 use serde::{Deserialize, Serialize};
@@ -43,6 +46,9 @@ pub struct Interface {
     pub network: String,
     /// `None` requests any free address.
     pub address: Option<IpAddr>,
+    /// The second address on a dual-stack network. `None` requests any free address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address6: Option<Ipv6Addr>,
     /// `None` uses the MAC derived from the endpoint id.
     #[serde(default)]
     pub mac: Option<Mac>,

@@ -275,6 +275,9 @@ pub struct NodeDescription {
     /// The node's private addresses, if it is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat: Option<Nat>,
+    /// Whether the node's release and kernel can give IPv6 addresses to tasks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv6: bool,
     /// Set by the manager that admits the node. The node's first session replaces the description,
     /// which completes the join.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

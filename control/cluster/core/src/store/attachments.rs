@@ -175,6 +175,7 @@ impl Store {
                 endpoint,
                 kind,
                 address,
+                address6: None,
                 name: Some(interface.ifname.clone()),
                 fixed_mac: interface.mac,
             });
@@ -197,6 +198,7 @@ impl Store {
                         endpoint: endpoint()?,
                         kind,
                         address,
+                        address6: None,
                         name: None,
                         fixed_mac: None,
                     }

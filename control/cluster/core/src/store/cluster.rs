@@ -139,6 +139,7 @@ fn ingress_spec(encrypted: bool) -> NetworkSpec {
         subnet: None,
         gateway: None,
         ip_range: None,
+        ipv6: None,
         aux_addresses: Default::default(),
         mtu: None,
         attachable: false,

@@ -113,7 +113,14 @@ impl Store {
             let id = endpoint.ok_or(NO_ENDPOINT)?;
             endpoint = id.next().filter(|next| *next < EndpointId::MAX);
             let address = network.with_prefix(address)?;
-            leases.push(EndpointLease { endpoint: id, kind, address, name: None, fixed_mac: None });
+            leases.push(EndpointLease {
+                endpoint: id,
+                kind,
+                address,
+                address6: None,
+                name: None,
+                fixed_mac: None,
+            });
         }
         Ok(leases)
     }
@@ -159,6 +166,7 @@ impl Store {
             endpoint,
             kind: InterfaceKind::LocalGateway,
             address,
+            address6: None,
             name: None,
             fixed_mac: None,
         })

@@ -56,6 +56,7 @@ impl Bench {
                 endpoint: EndpointId::new(1).unwrap(),
                 ifname: (*ifname).into(),
                 address: "10.0.1.5/24".parse().unwrap(),
+                address6: None,
                 vni: None,
                 gateway: "10.0.1.1".parse().unwrap(),
                 default_route: *ifname == "gw0",

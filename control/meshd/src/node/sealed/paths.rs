@@ -218,6 +218,8 @@ mod tests {
             esp_port: 4501,
             lost: false,
             nat: None,
+            ipv6: true,
+            labels: Default::default(),
         };
         records.nodes.insert(PEER, node);
         let wanted = Wanted {

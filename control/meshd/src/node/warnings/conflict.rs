@@ -51,6 +51,8 @@ mod tests {
             esp_port: NodeRecord::ESP_PORT,
             lost,
             nat: None,
+            ipv6: true,
+            labels: Default::default(),
         }
     }
 
