@@ -283,7 +283,8 @@ pub const PUBLISHED_IPVS: u16 = 8;
 pub const PUBLISHED_IPV6: u16 = 16;
 /// On IPv4 the port answers only at its addresses in [`map::BINDINGS`].
 pub const PUBLISHED_BOUND4: u16 = 32;
-/// On IPv6 the port answers only at its addresses in [`map::BINDINGS`].
+/// On IPv6 the port answers only at its addresses in [`map::BINDINGS`]. Without [`PUBLISHED_IPV6`]
+/// this flag says that a host process holds the port on IPv6.
 pub const PUBLISHED_BOUND6: u16 = 64;
 
 /// Key of [`map::BINDINGS`]: a published port at one address, which may be a loopback address.
@@ -487,7 +488,7 @@ pub mod map {
     #[must_use]
     pub fn version(name: &str) -> u32 {
         match name {
-            ADDRESSES | ENDPOINTS | PORTS | SERVICES | LOADS | EXPIRED => 3,
+            ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
             FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS => 3,
             super::esp::PEERS | super::esp::INBOUND => 3,
             _ => super::SCHEMA,

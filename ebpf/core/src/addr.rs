@@ -75,12 +75,12 @@ pub const fn low(addr: &Addr) -> u32 {
     d
 }
 
-/// Copies an address. On BPF only IPv4 is supported, because LLVM turns a byte copy that might
-/// overlap into `memmove`, a loop in the packet path that the verifier walks step by step.
+/// Copies an address as one integer. LLVM would turn a copy of bytes that might overlap into
+/// `memmove`, a loop in the packet path that the verifier walks step by step.
 #[inline(always)]
 #[must_use]
 pub const fn copy(addr: &Addr) -> Addr {
-    if cfg!(target_arch = "bpf") { wide(low(addr)) } else { *addr }
+    u128::from_be_bytes(*addr).to_be_bytes()
 }
 
 /// Whether an IPv4 address is in a range.

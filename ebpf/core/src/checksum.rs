@@ -2,7 +2,10 @@
 //!
 //! Sums are of 16-bit words as they lie in memory: one's complement sums do not mind byte order.
 
-use crate::wire::{IcmpHeader, Ipv4Header};
+use crate::{
+    family::Address,
+    wire::{IcmpHeader, Ipv4Header},
+};
 
 /// Folds a sum to 16 bits.
 #[inline(always)]
@@ -18,6 +21,28 @@ pub const fn fold(sum: u32) -> u16 {
 #[must_use]
 pub const fn sum32(word: u32) -> u32 {
     (word & 0xffff).wrapping_add(word >> 16)
+}
+
+/// The sum of a 64-bit word's quarters.
+#[inline(always)]
+#[must_use]
+pub const fn sum64(word: u64) -> u32 {
+    sum32(word as u32).wrapping_add(sum32((word >> 32) as u32))
+}
+
+/// The sum of the pseudo-header of a transport message of `len` bytes.
+#[inline(always)]
+#[must_use]
+pub fn pseudo<A: Address>(src: A, dst: A, protocol: u8, len: u16) -> u32 {
+    let rest = u32::from(u16::from(protocol).to_be()).wrapping_add(len.to_be().into());
+    src.sum().wrapping_add(dst.sum()).wrapping_add(rest)
+}
+
+/// What must be added to a sum when one address replaces another.
+#[inline(always)]
+#[must_use]
+pub fn difference<A: Address>(from: A, to: A) -> u16 {
+    fold(u32::from(!fold(from.sum())).wrapping_add(to.sum()))
 }
 
 /// The checksum after one 32-bit word changed: `HC' = ~(~HC + ~m + m')` (RFC 1624, equation 3).

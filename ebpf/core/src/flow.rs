@@ -16,13 +16,14 @@
 //! timeout (RFC 7857 section 2.1), and the flow resumes unchanged if either side keeps sending.
 
 use mesh_ebpf_abi::{
-    FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FLOW_STATE_FIN,
+    Addr, FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FLOW_STATE_FIN,
     FLOW_STATE_FIN_REPLY, FLOW_STATE_HAIRPIN, FLOW_STATE_HAIRPIN_REPLY, FLOW_STATE_REPLIED,
     FLOW_STATE_RESET, FLOW_STATE_SCOPED, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue,
 };
 
 use crate::{
-    addr::{copy, low, wide},
+    addr::{low, wide},
+    family::{Address, V6},
     hash::Tuple,
     wire::{PROTOCOL_TCP, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN},
 };
@@ -46,13 +47,24 @@ const CLOSED: u16 = FLOW_STATE_FIN | FLOW_STATE_FIN_REPLY;
 /// If any of these flags is set, a SYN starts a new flow.
 const ENDING: u16 = CLOSED | FLOW_STATE_RESET;
 
+/// Like [`crate::addr::copy`], but by value, so that the compiler knows the field's alignment.
+#[inline(always)]
+const fn copy(addr: Addr) -> Addr {
+    bits(addr).swap_bytes().to_be_bytes()
+}
+
+#[inline(always)]
+const fn bits(addr: Addr) -> u128 {
+    u128::from_le_bytes(addr)
+}
+
 /// The key of a packet's flow.
 #[inline(always)]
 #[must_use]
-pub const fn key(kind: u8, vni: u32, tuple: &Tuple) -> FlowKey {
+pub fn key<A: Address>(kind: u8, vni: u32, tuple: &Tuple<A>) -> FlowKey {
     FlowKey {
-        src: wide(tuple.src),
-        dst: wide(tuple.dst),
+        src: tuple.src.wide(),
+        dst: tuple.dst.wide(),
         vni,
         sport_be: tuple.sport_be,
         dport_be: tuple.dport_be,
@@ -127,37 +139,37 @@ pub const fn write_partner_of(
     match kind {
         FLOW_VIP if value.state & FLOW_STATE_HAIRPIN != 0 => {
             out.kind = FLOW_VIP;
-            out.src = copy(&key.src);
-            out.dst = copy(&key.dst);
+            out.src = copy(key.src);
+            out.dst = copy(key.dst);
             out.sport_be = key.dport_be;
             out.dport_be = key.sport_be;
         }
         FLOW_VIP | FLOW_MESH => {
             out.kind = if kind == FLOW_VIP { FLOW_VIP_REPLY } else { FLOW_MESH_REPLY };
-            out.src = copy(&value.addr);
-            out.dst = copy(&key.src);
+            out.src = copy(value.addr);
+            out.dst = copy(key.src);
             out.sport_be = value.port_be;
             out.dport_be = value.client_port_be;
         }
         FLOW_VIP_REPLY | FLOW_MESH_REPLY => {
             out.kind = if kind == FLOW_VIP_REPLY { FLOW_VIP } else { FLOW_MESH };
-            out.src = copy(&key.dst);
-            out.dst = copy(&value.addr);
+            out.src = copy(key.dst);
+            out.dst = copy(value.addr);
             out.sport_be = value.client_port_be;
             out.dport_be = value.port_be;
         }
         // For a connection to the client's own node, the node's address replaces the client's.
         FLOW_SELF => {
             out.kind = FLOW_SELF_REPLY;
-            out.src = copy(&value.addr);
-            out.dst = copy(&value.addr);
+            out.src = copy(value.addr);
+            out.dst = copy(value.addr);
             out.sport_be = key.dport_be;
             out.dport_be = value.client_port_be;
         }
         FLOW_SELF_REPLY => {
             out.kind = FLOW_SELF;
-            out.src = copy(&value.addr);
-            out.dst = wide(called(key, value));
+            out.src = copy(value.addr);
+            out.dst = called_address(key, value);
             out.sport_be = value.client_port_be;
             out.dport_be = key.sport_be;
         }
@@ -166,7 +178,29 @@ pub const fn write_partner_of(
     true
 }
 
+/// Returns [`FlowValue::node`] for a [`FLOW_SELF`] entry whose client connected to this address.
+/// An IPv6 address does not fit, but it is either `::1` or the address that replaces it.
+#[inline(always)]
+#[must_use]
+pub fn remember_called<A: Address>(called: A) -> u64 {
+    if A::IS_V6 { called.is_loopback().into() } else { called.digest().into() }
+}
+
 /// Returns the address that the client connected to, given a [`FLOW_SELF_REPLY`] entry.
+#[inline(always)]
+#[must_use]
+pub const fn called_address(key: &FlowKey, value: &FlowValue) -> Addr {
+    let src = bits(key.src);
+    if value.node == 0 {
+        src.to_le_bytes()
+    } else if src << 32 == bits(wide(0)) << 32 {
+        wide(value.node as u32)
+    } else {
+        ((V6::LOOPBACK.interface_be as u128) << 64).to_le_bytes()
+    }
+}
+
+/// Like [`called_address`], for an IPv4 flow.
 #[inline(always)]
 #[must_use]
 pub const fn called(key: &FlowKey, value: &FlowValue) -> u32 {
@@ -200,11 +234,11 @@ pub const fn write_partner_value_of(
 ) {
     let reply = is_reply(kind);
     if value.state & FLOW_STATE_HAIRPIN != 0 {
-        out.addr = copy(&value.addr);
+        out.addr = copy(value.addr);
     } else if reply || kind == FLOW_SELF {
-        out.addr = copy(&key.src);
+        out.addr = copy(key.src);
     } else {
-        out.addr = copy(&key.dst);
+        out.addr = copy(key.dst);
     }
     out.endpoint = value.endpoint;
     out.node = value.node;
@@ -228,7 +262,7 @@ pub const fn write_partner_value_of(
 #[inline(always)]
 #[must_use]
 pub const fn is_same(a: &FlowValue, b: &FlowValue) -> bool {
-    low(&a.addr) == low(&b.addr)
+    bits(a.addr) == bits(b.addr)
         && a.port_be == b.port_be
         && a.client_port_be == b.client_port_be
         && a.endpoint == b.endpoint

@@ -1,9 +1,10 @@
 //! Anti-spoofing and isolation checks for packets from tasks and from tunnels.
 
-use mesh_ebpf_abi::{Addr, Config, Counter, EP_SEALED, Endpoint, Port};
+use mesh_ebpf_abi::{Config, Counter, EP_SEALED, Endpoint, Port};
 
 use crate::{
     addr,
+    family::{Address, V6},
     mac::{self, Mac},
 };
 
@@ -17,28 +18,37 @@ pub const fn source_mac(port: &Port, source: Mac) -> Result<(), Counter> {
     }
 }
 
+/// Whether a packet's address is this own address. An interface without an address of the family
+/// has the unspecified one in the maps, which must match nothing.
+#[inline(always)]
+fn is_own<A: Address>(own: A, found: A) -> bool {
+    own == found && own != A::NONE
+}
+
+/// Whether an endpoint has this address on this network.
+#[inline(always)]
+fn has<A: Address>(endpoint: &Endpoint, vni: u32, address: A) -> bool {
+    endpoint.vni == vni && is_own(A::of_endpoint(endpoint), address)
+}
+
 /// A task may send from its endpoint's address only.
 #[inline(always)]
-pub const fn source_addr(port: &Port, source: u32) -> Result<(), Counter> {
-    if addr::is_v4(&port.addr, source) { Ok(()) } else { Err(Counter::DropSourceAddr) }
+pub fn source_addr<A: Address>(port: &Port, source: A) -> Result<(), Counter> {
+    if is_own(A::of_port(port), source) { Ok(()) } else { Err(Counter::DropSourceAddr) }
 }
 
 /// The destination endpoint must be on the sender's network and own the packet's destination
 /// address. Otherwise a task could leave its network by choosing a MAC.
 #[inline(always)]
-pub const fn destination(endpoint: &Endpoint, vni: u32, dst: u32) -> Result<(), Counter> {
-    if endpoint.vni == vni && addr::is_v4(&endpoint.addr, dst) {
-        Ok(())
-    } else {
-        Err(Counter::DropNoEndpoint)
-    }
+pub fn destination<A: Address>(endpoint: &Endpoint, vni: u32, dst: A) -> Result<(), Counter> {
+    if has(endpoint, vni, dst) { Ok(()) } else { Err(Counter::DropNoEndpoint) }
 }
 
 /// The tunnel's outer source must be the node of the inner source, which must be an endpoint of
 /// this network with this address.
 #[inline(always)]
-pub const fn owner(source: &Endpoint, vni: u32, src: u32, outer: u32) -> Result<(), Counter> {
-    if source.vni == vni && addr::is_v4(&source.addr, src) && addr::is_v4(&source.vtep, outer) {
+pub fn owner<A: Address>(source: &Endpoint, vni: u32, src: A, outer: u32) -> Result<(), Counter> {
+    if has(source, vni, src) && V6::narrow(source.vtep) == V6::narrow(outer.wide()) {
         Ok(())
     } else {
         Err(Counter::DropTunnelOwner)
@@ -47,14 +57,14 @@ pub const fn owner(source: &Endpoint, vni: u32, src: u32, outer: u32) -> Result<
 
 /// Like [`owner`], for an IPv6 underlay, where the outer source is already resolved to a node.
 #[inline(always)]
-pub const fn owner_by_node(
+pub fn owner_by_node<A: Address>(
     source: &Endpoint,
     vni: u32,
-    src: u32,
+    src: A,
     node: u64,
 ) -> Result<(), Counter> {
     let clear = source.flags & EP_SEALED == 0;
-    if clear && source.node == node && source.vni == vni && addr::is_v4(&source.addr, src) {
+    if clear && source.node == node && has(source, vni, src) {
         Ok(())
     } else {
         Err(Counter::DropTunnelOwner)
@@ -64,13 +74,14 @@ pub const fn owner_by_node(
 /// Like [`owner`], for a decrypted packet. `node` is the node whose key decrypted it, or 0 if the
 /// packet process has already checked the sender.
 #[inline(always)]
-pub const fn sealed_owner(source: &Endpoint, vni: u32, src: u32, node: u64) -> Result<(), Counter> {
+pub fn sealed_owner<A: Address>(
+    source: &Endpoint,
+    vni: u32,
+    src: A,
+    node: u64,
+) -> Result<(), Counter> {
     let known = source.flags & EP_SEALED != 0 && (node == 0 || source.node == node);
-    if known && source.vni == vni && addr::is_v4(&source.addr, src) {
-        Ok(())
-    } else {
-        Err(Counter::DropTunnelOwner)
-    }
+    if known && has(source, vni, src) { Ok(()) } else { Err(Counter::DropTunnelOwner) }
 }
 
 /// Returns the smaller of the network's MTU and the path MTU. A path MTU of 0 sets no limit.
@@ -83,8 +94,11 @@ pub const fn path_mtu(network: u32, path: u32) -> u32 {
 /// Whether an address is one that only `gw0` links have.
 #[inline(always)]
 #[must_use]
-pub const fn is_gateway_peer(config: &Config, dst: u32) -> bool {
-    let [local, ingress] = &config.gateway_subnets;
+pub fn is_gateway_peer<A: Address>(config: &Config, dst: A) -> bool {
+    if A::IS_V6 {
+        return V6::narrow(dst.wide()).is_gateway();
+    }
+    let ([local, ingress], dst) = (&config.gateway_subnets, dst.digest());
     addr::contains(local, dst) || addr::contains(ingress, dst)
 }
 
@@ -101,9 +115,16 @@ pub const fn fits(len: u32, segment: u32, headers: u32, mtu: u32) -> bool {
 /// Whether the address is this node's VTEP.
 #[inline(always)]
 #[must_use]
-pub const fn is_vtep(config: &Config, outer_dst: u32) -> bool {
-    let vtep: &Addr = &config.vtep;
-    addr::is_v4(vtep, outer_dst)
+pub fn is_vtep<A: Address>(config: &Config, outer_dst: A) -> bool {
+    V6::narrow(config.vtep) == V6::narrow(outer_dst.wide())
+}
+
+/// Whether the node's underlay is IPv6.
+#[inline(always)]
+#[must_use]
+pub fn is_over_v6(config: &Config) -> bool {
+    let vtep = V6::narrow(config.vtep);
+    vtep.prefix_be != 0 || vtep.interface_be as u32 != addr::MAPPED
 }
 
 #[cfg(test)]
@@ -124,15 +145,16 @@ mod tests {
             ifindex: 0,
             flags: 0,
             mtu: 0,
+            addr6: [0; 16],
         }
     }
 
     proptest! {
         /// Only the endpoint's own pair passes; every other single change is refused.
         #[test]
-        fn a_task_is_held_to_its_own(id in 1u64..1 << 40, address: u32, other_id: u64, other: u32) {
+        fn a_task_is_held_to_its_own(id in 1u64..1 << 40, address in 1u32.., other_id: u64, other: u32) {
             let addr = wide(address);
-            let port = Port { addr, endpoint: id, vni: 1, mtu: 1450, flags: 0, pad: 0 };
+            let port = Port { addr, endpoint: id, vni: 1, mtu: 1450, flags: 0, pad: 0, addr6: [0; 16] };
             let other_mac = Mac(other_id & 0xffff_ffff_ffff);
             prop_assert_eq!(source_mac(&port, Mac::new(mac::ENDPOINT, id)), Ok(()));
             prop_assert_eq!(
@@ -147,7 +169,7 @@ mod tests {
         fn endpoints_are_found_on_their_network_only(
             vni: u32,
             other_vni: u32,
-            a: u32,
+            a in 1u32..,
             b: u32,
             v: u32,
             w: u32,
@@ -162,7 +184,7 @@ mod tests {
 
         /// Over IPv6 the node is compared, and nothing clear comes from an encrypted network.
         #[test]
-        fn owners_by_node(vni: u32, other_vni: u32, a: u32, b: u32, node in 1u64..9,
+        fn owners_by_node(vni: u32, other_vni: u32, a in 1u32.., b: u32, node in 1u64..9,
                           other in 0u64..9) {
             let ep = Endpoint { node, ..endpoint(vni, a, 7) };
             prop_assert_eq!(owner_by_node(&ep, vni, a, node), Ok(()));
@@ -174,7 +196,7 @@ mod tests {
 
         /// Neither kind of tunnel brings packets of the other's endpoints.
         #[test]
-        fn sealed_senders(vni: u32, other_vni: u32, a: u32, b: u32, node in 1u64..9,
+        fn sealed_senders(vni: u32, other_vni: u32, a in 1u32.., b: u32, node in 1u64..9,
                           other in 0u64..9) {
             let clear = Endpoint { node, ..endpoint(vni, a, 7) };
             let mut ep = Endpoint { flags: EP_SEALED, vtep: [0; 16], next_hop: [0; 16], ..clear };
@@ -200,6 +222,16 @@ mod tests {
             let largest = if segment == 0 { len } else { segment + headers };
             prop_assert_eq!(fits(len, segment, headers, mtu), largest <= mtu);
         }
+    }
+
+    #[test]
+    fn an_interface_without_an_address_of_a_family_owns_none() {
+        let only_v4 = endpoint(1, 5, 7);
+        assert!(destination(&only_v4, 1, V6::NONE).is_err());
+        assert!(destination(&only_v4, 1, V6::narrow(wide(5))).is_err());
+        let only_v6 = Endpoint { addr: [0; 16], addr6: [9; 16], ..only_v4 };
+        assert_eq!(destination(&only_v6, 1, V6::narrow([9; 16])), Ok(()));
+        assert!(destination(&only_v6, 1, 0).is_err());
     }
 
     #[test]

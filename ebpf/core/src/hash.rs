@@ -1,19 +1,31 @@
 //! The hash of a flow: the same on every node, so that a client whose packets move to another
 //! ingress node keeps its backend.
 
-/// Addresses and ports of a packet; IPv4 for now.
+use crate::family::Address;
+
+/// Addresses and ports of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tuple {
+pub struct Tuple<A = u32> {
     /// Source, network order.
-    pub src: u32,
+    pub src: A,
     /// Destination, network order.
-    pub dst: u32,
+    pub dst: A,
     /// Network order; 0 without ports.
     pub sport_be: u16,
     /// Network order; 0 without ports.
     pub dport_be: u16,
     /// IP protocol number.
     pub protocol: u8,
+}
+
+impl<A: Address> Tuple<A> {
+    /// The [`flow`] hash, for either family.
+    #[inline(always)]
+    #[must_use]
+    pub fn hash(&self) -> u32 {
+        let Self { src, dst, sport_be, dport_be, protocol } = *self;
+        flow(&Tuple { src: src.digest(), dst: dst.digest(), sport_be, dport_be, protocol })
+    }
 }
 
 // 2^64 / golden ratio for the first round; then the finaliser of MurmurHash3 (fmix64).

@@ -83,7 +83,7 @@ pub const fn quoted(ip: &Ipv4Header, sport_be: u16, dport_be: u16) -> Tuple {
 /// The tuple of the packet that would answer this one.
 #[inline(always)]
 #[must_use]
-pub const fn reversed(tuple: &Tuple) -> Tuple {
+pub const fn reversed<A: Copy>(tuple: &Tuple<A>) -> Tuple<A> {
     Tuple {
         src: tuple.dst,
         dst: tuple.src,

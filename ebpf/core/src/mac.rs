@@ -17,6 +17,11 @@ pub const MESH_RETURN: u8 = 0x0a;
 /// The kind of a forward frame whose sender is not the ingress node. The packet process sets it on
 /// its TAP, and it never appears on the wire.
 pub const MESH_RELAYED: u8 = 0x0e;
+/// The kind of a frame that a program sends to its own node, to be replaced by the held fragment
+/// that the other bits name. It never appears on the wire.
+pub const REPLAY: u8 = 0x12;
+/// Likewise, the kind of a tunnel packet whose first fragment has been sent.
+pub const REMAINDER: u8 = 0x16;
 
 impl Mac {
     /// The gateway's MAC, which is the same on every node and network.

@@ -78,8 +78,15 @@ pub const fn is_bulk(frame_len: u32, gso_size: u32) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn is_pure_ack(ip: &Ipv4Header, tcp: &TcpHeader) -> bool {
-    let headers = ip.header_len().wrapping_add(((tcp.data_offset >> 4) as u16).wrapping_mul(4));
-    tcp.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 && u16::from_be(ip.total_len_be) == headers
+    is_empty_ack(u16::from_be(ip.total_len_be).wrapping_sub(ip.header_len()), tcp)
+}
+
+/// [`is_pure_ack`] for a segment of `len` bytes in either family.
+#[inline(always)]
+#[must_use]
+pub const fn is_empty_ack(len: u16, tcp: &TcpHeader) -> bool {
+    let header = ((tcp.data_offset >> 4) as u16).wrapping_mul(4);
+    tcp.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 && len == header
 }
 
 /// The end of a hold after a packet at `now` that needs one of `hold` nanoseconds.

@@ -1,7 +1,8 @@
-//! The TCP reset that answers a segment of a connection which no backend has any more.
+//! The TCP reset that refuses a connection, or ends one which no backend has any more.
 
 use crate::{
     checksum::{self, fold, sum32},
+    family::Address,
     wire::{Ipv4Header, PROTOCOL_TCP, TCP_ACK, TCP_RST, TCP_SYN, TcpHeader},
 };
 
@@ -55,20 +56,33 @@ pub const fn tcp_header(segment: &TcpHeader) -> TcpHeader {
     }
 }
 
+/// The reset for a SYN, which acknowledges it (RFC 9293 section 3.10.7.1).
+#[inline(always)]
+#[must_use]
+pub const fn refusal(syn: &TcpHeader) -> TcpHeader {
+    let ack_be = u32::from_be(syn.seq_be).wrapping_add(1).to_be();
+    TcpHeader { seq_be: 0, ack_be, flags: TCP_RST | TCP_ACK, ..tcp_header(syn) }
+}
+
 /// The two sums that make a reset's TCP checksum: of the pseudo-header, and of the TCP header. They
 /// stay apart because a packet whose checksum is offloaded carries only the first.
 #[inline(always)]
 #[must_use]
-pub const fn sums(ip: &Ipv4Header, reset: &TcpHeader) -> (u16, u16) {
-    let pseudo = sum32(ip.src)
-        .wrapping_add(sum32(ip.dst))
-        .wrapping_add((PROTOCOL_TCP as u16).to_be() as u32)
-        .wrapping_add((TcpHeader::LEN as u16).to_be() as u32);
+pub fn sums_between<A: Address>(src: A, dst: A, reset: &TcpHeader) -> (u16, u16) {
+    let pseudo = checksum::pseudo(src, dst, PROTOCOL_TCP, TcpHeader::LEN as u16);
     let header = sum32(reset.seq_be)
+        .wrapping_add(sum32(reset.ack_be))
         .wrapping_add(reset.sport_be as u32)
         .wrapping_add(reset.dport_be as u32)
         .wrapping_add(u16::from_ne_bytes([reset.data_offset, reset.flags]) as u32);
     (fold(pseudo), fold(header))
+}
+
+/// [`sums_between`] the addresses of an IPv4 header.
+#[inline(always)]
+#[must_use]
+pub fn sums(ip: &Ipv4Header, reset: &TcpHeader) -> (u16, u16) {
+    sums_between(ip.src, ip.dst, reset)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::{
 /// The I flag: the VNI is valid. All other bits are reserved: sent as zero, ignored on receipt.
 const FLAG_VNI: u32 = 0x0800_0000;
 /// The outer time to live: that of a fresh packet, as the kernel's VXLAN device sets it.
-const TTL: u8 = 64;
+pub const TTL: u8 = 64;
 /// What UDP, VXLAN and the inner Ethernet add to an inner IP packet.
 const INNER: u16 = 8 + 8 + 14;
 
@@ -54,13 +54,26 @@ pub const fn outer(encap: &Encap) -> (Ipv4Header, UdpHeader, VxlanHeader) {
         dst: encap.dst,
     };
     ip.checksum = checksum::ipv4(&ip);
-    let udp = UdpHeader {
-        sport_be: hash::source_port(encap.hash).to_be(),
-        dport_be: encap.port_be,
-        len_be: udp_len.to_be(),
+    (ip, udp(encap.hash, encap.port_be, encap.inner_len), vxlan(encap.vni))
+}
+
+/// The outer UDP header. Its checksum is 0 over IPv6 too, as RFC 6935 allows for tunnels.
+#[inline(always)]
+#[must_use]
+pub const fn udp(hash: u32, port_be: u16, inner_len: u16) -> UdpHeader {
+    UdpHeader {
+        sport_be: hash::source_port(hash).to_be(),
+        dport_be: port_be,
+        len_be: inner_len.saturating_add(INNER).to_be(),
         checksum: 0,
-    };
-    (ip, udp, vxlan(encap.vni))
+    }
+}
+
+/// The first word of an outer IPv6 header: the inner ECN, and a flow label for ECMP (RFC 6438).
+#[inline(always)]
+#[must_use]
+pub const fn class_and_label_be(hash: u32, inner_tos: u8) -> u32 {
+    (6 << 28 | ((inner_tos & ECN_MASK) as u32) << 20 | hash >> 12).to_be()
 }
 
 /// The VXLAN header of a network.
@@ -90,13 +103,19 @@ pub const fn vni(header: &VxlanHeader) -> Option<u32> {
 const ECN_MASK: u8 = 0b11;
 const ECN_CE: u8 = 0b11;
 
+/// Whether the outer header has a congestion mark that the inner header can take and lacks.
+#[inline(always)]
+#[must_use]
+pub const fn passes_congestion(outer_tos: u8, inner_tos: u8) -> bool {
+    outer_tos & ECN_MASK == ECN_CE && matches!(inner_tos & ECN_MASK, 1 | 2)
+}
+
 /// Returns the inner header's new TOS and checksum if decapsulation must change them. A congestion
 /// mark from the underlay is copied to an ECN-capable inner packet (RFC 6040 section 4.2).
 #[inline(always)]
 #[must_use]
 pub const fn congestion(outer_tos: u8, inner: &Ipv4Header) -> Option<(u8, u16)> {
-    let ecn = inner.tos & ECN_MASK;
-    if outer_tos & ECN_MASK != ECN_CE || ecn == 0 || ecn == ECN_CE {
+    if !passes_congestion(outer_tos, inner.tos) {
         return None;
     }
     let tos = inner.tos | ECN_CE;

@@ -123,6 +123,17 @@ headers! {
         /// Destination.
         dst: [u16; 8],
     }
+    /// IPv6's fragment header (RFC 8200 section 4.5).
+    FragmentHeader, 8 {
+        /// What the datagram carries.
+        next_header: u8,
+        /// Sent as zero.
+        reserved: u8,
+        /// The offset in bytes, which is a multiple of 8, and [`IPV6_MORE`].
+        offset_be: u16,
+        /// Identifies the datagram.
+        id: u32,
+    }
     /// The ports that begin TCP, UDP and SCTP.
     Ports, 4 {
         /// Source.
@@ -229,6 +240,29 @@ pub const PROTOCOL_ICMP: u8 = 1;
 pub const PROTOCOL_TCP: u8 = 6;
 /// IP protocol number of UDP.
 pub const PROTOCOL_UDP: u8 = 17;
+/// IP protocol number of ICMPv6.
+pub const PROTOCOL_ICMPV6: u8 = 58;
+/// IP protocol number of SCTP.
+pub const PROTOCOL_SCTP: u8 = 132;
+/// The number of IPv6's hop-by-hop options header.
+pub const PROTOCOL_HOP_BY_HOP: u8 = 0;
+/// The number of IPv6's fragment header.
+pub const PROTOCOL_FRAGMENT: u8 = 44;
+
+/// Whether a protocol's header begins with [`Ports`], so that it can be balanced.
+#[inline(always)]
+#[must_use]
+pub const fn has_ports(protocol: u8) -> bool {
+    matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_SCTP)
+}
+
+/// Whether a protocol number is that of an IPv6 extension header that may hide a transport header:
+/// hop-by-hop options, routing, fragment, authentication or destination options.
+#[inline(always)]
+#[must_use]
+pub const fn is_extension(protocol: u8) -> bool {
+    matches!(protocol, PROTOCOL_HOP_BY_HOP | 43 | PROTOCOL_FRAGMENT | 51 | 60)
+}
 
 /// TCP flag: no more data from the sender.
 pub const TCP_FIN: u8 = 0x01;
@@ -243,6 +277,10 @@ pub const TCP_ACK: u8 = 0x10;
 pub const IPV4_DF: u16 = 0x4000;
 /// IPv4: more fragments, or the offset.
 const IPV4_FRAGMENT: u16 = 0x3fff;
+/// IPv4: more fragments follow.
+pub const IPV4_MORE: u16 = 0x2000;
+/// IPv6: more fragments follow.
+pub const IPV6_MORE: u16 = 1;
 
 impl Ipv4Header {
     /// Whether version, header length and total length make sense together.
@@ -276,11 +314,27 @@ impl Ipv4Header {
         self.frag_be & IPV4_FRAGMENT.to_be() != 0
     }
 
+    /// The offset of this fragment's payload in its datagram, in bytes.
+    #[inline(always)]
+    #[must_use]
+    pub const fn offset(&self) -> u16 {
+        u16::from_be(self.frag_be) << 3
+    }
+
     /// Whether the sender wants an error instead of fragmentation.
     #[inline(always)]
     #[must_use]
     pub const fn dont_fragment(&self) -> bool {
         self.frag_be & IPV4_DF.to_be() != 0
+    }
+}
+
+impl FragmentHeader {
+    /// The offset of this fragment's payload in its datagram, in bytes.
+    #[inline(always)]
+    #[must_use]
+    pub const fn offset(&self) -> u16 {
+        u16::from_be(self.offset_be) & !7
     }
 }
 
@@ -312,7 +366,7 @@ mod tests {
                 )*};
             }
             check!(EthHeader, Ipv4Header, Ipv6Header, Ports, UdpHeader, TcpHeader, IcmpHeader,
-                VxlanHeader, ProbeHeader, ArpPacket);
+                VxlanHeader, ProbeHeader, ArpPacket, FragmentHeader);
         }
 
         #[test]

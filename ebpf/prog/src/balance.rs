@@ -3,29 +3,42 @@
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
 
 use mesh_ebpf_abi::{
-    Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_DRAINING, SERVICE_IN_TURN,
+    FlowKey, Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_DRAINING, SERVICE_IN_TURN,
     SERVICE_LEAST_LOADED, Service, TURNS_CAPACITY,
 };
-use mesh_ebpf_core::{balance, hash};
+use mesh_ebpf_core::{balance, family::Address, hash};
 
-use crate::maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, get};
+use crate::{
+    affinity,
+    maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, get},
+};
 
-/// The backend of a service for a flow with this hash, from the client `src`.
+/// The backend of a service for the new flow with this hash and key.
 #[inline(always)]
-pub fn pick(index: u32, hash: u32, src: u32) -> Option<u64> {
+pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
     let service = get!(SERVICES, &index)?;
     let len = service.maglev_len;
     if len == 0 {
         return None;
     }
+    if service.affinity_secs != 0 {
+        let id = affinity::recall(service, key);
+        if id != 0 {
+            return Some(id);
+        }
+    }
     let slot = match service.flags & SERVICE_ALGORITHM {
-        SERVICE_BY_SOURCE => hash::slot(balance::source_hash(src), len),
+        SERVICE_BY_SOURCE => hash::slot(balance::source_hash(A::narrow(key.src).digest()), len),
         SERVICE_IN_TURN => turn(index, len),
         SERVICE_LEAST_LOADED => least_loaded(service, turn(index, len)),
         _ => hash::slot(hash, len),
     };
     let slot = MAGLEV.get(service.maglev_offset.wrapping_add(slot))?;
-    Some(balance::endpoint(*slot)).filter(|id| *id != 0)
+    let id = Some(balance::endpoint(*slot)).filter(|id| *id != 0)?;
+    if service.affinity_secs != 0 {
+        affinity::remember(service, key, id);
+    }
+    Some(id)
 }
 
 /// Whether a service has no backend, not even a draining one. A missing entry does not count: it is

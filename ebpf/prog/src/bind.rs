@@ -2,15 +2,21 @@
 //! As with a port of any other program: a socket that would never hear from its clients is worse
 //! than none.
 //!
-//! What is bound to the loopback alone is in nobody's way, nor is an address where published ports
-//! do not answer. A port of the kernel's choice comes without a call of `bind` for that port: who
+//! What is bound to the loopback alone is in nobody's way, unless the port is published there.
+//! Nor is an address where the port does not answer.
+//!
+//! A port of the kernel's choice comes without a call of `bind` for that port: who
 //! asks from there is answered (`host`). So is a UDP socket that offers to share its port, as
 //! clients with a fixed one do: those of DHCP and NTP, and `dig -b`.
 
 use aya_ebpf::{Global, helpers::generated as bpf, programs::SockAddrContext};
-use mesh_ebpf_core::addr;
+use mesh_ebpf_abi::{PUBLISHED_BOUND6, PUBLISHED_IPV6, PublishedKey};
+use mesh_ebpf_core::{
+    addr,
+    family::{Address, V6},
+};
 
-use crate::{local, mesh};
+use crate::{local, published};
 
 /// The cookie of the node's network namespace; set by the loader.
 #[unsafe(no_mangle)]
@@ -38,27 +44,32 @@ pub fn v6(ctx: &SockAddrContext) -> i32 {
     let [a, b, c, d] = unsafe { (*ctx.sock_addr).user_ip6 };
     // All addresses, which are those of IPv4 too; or one of IPv4.
     let any = a | b | c | d == 0;
-    if any || (a | b == 0 && c == addr::MAPPED) { judge(ctx, d) } else { ALLOWED }
-}
-
-/// `address` is 0 for all.
-#[inline(always)]
-fn judge(ctx: &SockAddrContext, address: u32) -> i32 {
-    // SAFETY: as above.
-    let (port, protocol) = unsafe {
-        (
-            (&raw const (*ctx.sock_addr).user_port).read_volatile(),
-            (&raw const (*ctx.sock_addr).protocol).read_volatile(),
-        )
-    };
-    // Of MPTCP's number the low byte is TCP's.
-    let (port_be, protocol) = (port as u16, protocol as u8);
-    if port_be == 0 || mesh::reserved(protocol, port_be).is_none() {
+    if any && is_hosts_on_v6(ctx) {
         return ALLOWED;
     }
+    if any || (a | b == 0 && c == addr::MAPPED) {
+        return judge(ctx, d);
+    }
+    let pair = |low, high| u64::from(high) << 32 | u64::from(low);
+    judge(ctx, V6 { prefix_be: pair(a, b), interface_be: pair(c, d) })
+}
+
+/// The unspecified `address` stands for all.
+#[inline(always)]
+fn judge<A: Address>(ctx: &SockAddrContext, address: A) -> i32 {
+    let (protocol, port_be) = port_of(ctx);
+    let Some(found) = published::reserved::<A>(protocol, port_be) else { return ALLOWED };
     // SAFETY: the helper takes the context.
     let here = unsafe { bpf::bpf_get_netns_cookie(ctx.sock_addr.cast()) } == NETNS.load();
-    if !here || (address != 0 && !local::is_listed(address)) {
+    let answers = || {
+        let port = PublishedKey { port_be, protocol, pad: 0 };
+        if published::is_bound::<A>(found) {
+            published::is_bound_to(port, address, 0)
+        } else {
+            local::is_listed(address)
+        }
+    };
+    if !here || (address != A::NONE && !answers()) {
         return ALLOWED;
     }
     if protocol == UDP && (is_set(ctx, SO_REUSEADDR) || is_set(ctx, SO_REUSEPORT)) {
@@ -78,4 +89,26 @@ fn is_set(ctx: &SockAddrContext, option: i32) -> bool {
         bpf::bpf_getsockopt(ctx.sock_addr.cast(), SOL_SOCKET, option, (&raw mut value).cast(), 4);
     }
     value != 0
+}
+
+/// The protocol and the port that a socket asks for.
+#[inline(always)]
+fn port_of(ctx: &SockAddrContext) -> (u8, u16) {
+    // SAFETY: as in `v4`.
+    let (port, protocol) = unsafe {
+        (
+            (&raw const (*ctx.sock_addr).user_port).read_volatile(),
+            (&raw const (*ctx.sock_addr).protocol).read_volatile(),
+        )
+    };
+    // Of MPTCP's number the low byte is TCP's.
+    (protocol as u8, port as u16)
+}
+
+/// Whether a host program had the port first on IPv6, and so may bind it again after a restart.
+#[inline(always)]
+fn is_hosts_on_v6(ctx: &SockAddrContext) -> bool {
+    let (protocol, port_be) = port_of(ctx);
+    published::reserved::<u32>(protocol, port_be)
+        .is_some_and(|it| it.flags & (PUBLISHED_BOUND6 | PUBLISHED_IPV6) == PUBLISHED_BOUND6)
 }

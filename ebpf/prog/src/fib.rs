@@ -3,9 +3,12 @@
 use core::mem::MaybeUninit;
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf};
-use mesh_ebpf_core::wire::{Ipv4Header, UdpHeader};
+use mesh_ebpf_core::{
+    family::{Address, V6},
+    wire::{Ipv4Header, UdpHeader},
+};
 
-use crate::packet::{AF_INET, NextHop};
+use crate::{ip::Family, packet::LOOPBACK};
 
 /// A route forwards the packet, and its neighbour is known.
 const FOUND: i32 = 0;
@@ -17,6 +20,32 @@ pub const NOT_FORWARDED: i32 = 4;
 pub const FORWARDING_OFF: i32 = 5;
 /// The packet is larger than [`Route::mtu`].
 pub const TOO_BIG: i32 = 8;
+
+/// `struct bpf_redir_neigh` of include/uapi/linux/bpf.h.
+#[repr(C)]
+pub struct NextHop {
+    family: u32,
+    addr: [u32; 4],
+}
+
+impl NextHop {
+    #[inline(always)]
+    pub fn new<A: Family>(addr: A) -> Self {
+        Self { family: A::NUMBER, addr: words(addr) }
+    }
+}
+
+/// An address as the kernel's unions of both families hold it.
+#[inline(always)]
+pub fn words<A: Family>(addr: A) -> [u32; 4] {
+    let V6 { prefix_be: prefix, interface_be: interface } = V6::narrow(addr.wide());
+    let last = (interface >> 32) as u32;
+    if A::IS_V6 {
+        [prefix as u32, (prefix >> 32) as u32, interface as u32, last]
+    } else {
+        [last, 0, 0, 0]
+    }
+}
 
 /// What the tables say of a packet.
 pub struct Route {
@@ -50,18 +79,24 @@ const _: () = assert!(size_of::<Parameters>() == 64);
 impl Parameters {
     /// Describes a packet as if it came in by the link `from`.
     #[inline(always)]
-    fn new(room: &mut MaybeUninit<Self>, from: u32, src: u32, dst: u32, len: u16) -> &mut Self {
-        let words = room.as_mut_ptr().cast::<u32>();
+    fn new<A: Family>(
+        room: &mut MaybeUninit<Self>,
+        from: u32,
+        src: A,
+        dst: A,
+        len: u16,
+    ) -> &mut Self {
+        let all = room.as_mut_ptr().cast::<u32>();
         // SAFETY: all words are written, and any value is valid. Volatile, or LLVM would make a
         // call to `memset` of the zeros.
         let this = unsafe {
             for word in 0..size_of::<Self>() / 4 {
-                words.add(word).write_volatile(0);
+                all.add(word).write_volatile(0);
             }
             room.assume_init_mut()
         };
-        (this.family, this.len, this.link) = (AF_INET as u8, len, from);
-        (this.src[0], this.dst[0]) = (src, dst);
+        (this.family, this.len, this.link) = (A::NUMBER as u8, len, from);
+        (this.src, this.dst) = (words(src), words(dst));
         this
     }
 
@@ -76,12 +111,17 @@ impl Parameters {
 
 /// Looks up a packet as if it came in by the link `from`. A `len` of 0 fits every route. Call it
 /// from a function of its own, for the stack.
+///
+/// The kernel answers only for a link that forwards. An IPv6 link that forwards ignores router
+/// advertisements, so IPv6 packets are taken to come from `lo`.
 #[inline(always)]
-pub fn lookup(skb: *mut __sk_buff, from: u32, src: u32, dst: u32, len: u16) -> Route {
+pub fn lookup<A: Family>(skb: *mut __sk_buff, from: u32, src: A, dst: A, len: u16) -> Route {
     let mut room = MaybeUninit::uninit();
-    let parameters = Parameters::new(&mut room, from, src, dst, len);
+    let parameters =
+        Parameters::new(&mut room, if A::IS_V6 { LOOPBACK } else { from }, src, dst, len);
     let result = parameters.ask(skb);
-    Route { result, link: parameters.link, mtu: parameters.len }
+    let link = if A::IS_V6 && parameters.link == LOOPBACK { from } else { parameters.link };
+    Route { result, link, mtu: parameters.len }
 }
 
 /// Looks up a datagram likewise, and fills in `hop`. Returns the link that it leaves by, or 0 if no
@@ -100,7 +140,7 @@ pub fn next_hop(
     if !matches!(found.ask(skb), FOUND | NO_NEIGHBOUR) {
         return 0;
     }
-    let [addr, rest_low, rest_high, last] = found.dst;
-    *hop = NextHop { family: found.family.into(), addr, rest_low, rest_high, last };
+    let [a, b, c, d] = found.dst;
+    *hop = NextHop { family: found.family.into(), addr: [a, b, c, d] };
     found.link
 }

@@ -5,12 +5,12 @@ use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::Port;
 use mesh_ebpf_core::{
     mac::{self, Mac},
-    wire::EthHeader,
+    wire::{ETHERTYPE_ARP, EthHeader},
 };
 
 use crate::{
     maps::{FIXED_MACS, get},
-    packet::{L3, PACKET_HOST, PASS, header, is_ipv4, pull, read},
+    packet::{L3, PACKET_HOST, PASS, header, pull, read},
 };
 
 /// Gives a frame from the port's fixed MAC the endpoint's own. Gives 0 if it is from another.
@@ -31,12 +31,13 @@ pub fn outward(ctx: &TcContext, port: &Port) -> u32 {
 /// question.
 #[inline(always)]
 pub fn inward(ctx: &TcContext) -> i32 {
+    let is_ip = |eth: &EthHeader| eth.ethertype_be != ETHERTYPE_ARP.to_be();
     pull(ctx, L3);
-    let Some(eth) = read::<EthHeader>(ctx, 0).filter(is_ipv4) else { return PASS };
+    let Some(eth) = read::<EthHeader>(ctx, 0).filter(is_ip) else { return PASS };
     let Some(fixed) = get!(FIXED_MACS, &Mac::from_words(eth.dst).id()) else { return PASS };
     let Some(eth) = header::<EthHeader>(ctx, 0) else { return PASS };
     // SAFETY: within the packet, as just checked.
-    unsafe { (*eth).dst = *fixed };
+    unsafe { (*eth).dst = Mac::from_words(*fixed).words() };
     // What came through the pair, and not by `redirect_peer`, was taken for another host's.
     let _ = ctx.change_type(PACKET_HOST);
     PASS

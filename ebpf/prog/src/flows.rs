@@ -6,14 +6,15 @@ use mesh_ebpf_abi::{
     FLOW_STATE_REPLIED, FLOW_STATE_RESET, Flow, FlowKey, FlowValue, Load,
 };
 use mesh_ebpf_core::{
-    addr,
     balance::is_counted,
+    family::{Address, V6},
     flow::{self, Step},
     wire::{TCP_ACK, TCP_SYN},
 };
 
 use crate::{
     balance,
+    global::{self, argument},
     maps::{
         NO_EXIST, SCRATCH, count,
         flow_tables::{established, lru, whole},
@@ -72,7 +73,7 @@ impl Entry {
         if self.established && !flow::changes_state(flags) {
             return true;
         }
-        transition(key, self, u32::from(reply), u32::from(flags)) != 0
+        self.transition(key, u32::from(flags) | if reply { REPLY } else { 0 }) != 0
     }
 
     /// As [`Entry::advance`] for a client's packet, where the replies pass elsewhere.
@@ -103,14 +104,22 @@ impl Entry {
     #[inline(always)]
     pub fn comes_by(&self, key: &FlowKey, node: u64) {
         if self.value().node != node {
-            reroute(key, self, node);
+            flow_reroute(core::ptr::from_ref(key).cast_mut(), self.at, node);
         }
     }
 
     /// Removes the flow.
     #[inline(always)]
     pub fn forget(&self, key: &FlowKey) {
-        transition(key, self, 0, FORGET);
+        self.transition(key, FORGET);
+    }
+
+    #[inline(always)]
+    fn transition(&self, key: &FlowKey, event: u32) -> u32 {
+        // SAFETY: as in `value`.
+        let started_ns = whole(self.at).map_or(0, |at| unsafe { (*at).started_ns });
+        let event = event | if self.established { ESTABLISHED } else { 0 };
+        flow_transition(core::ptr::from_ref(key).cast_mut(), self.at, event, started_ns)
     }
 
     #[inline(always)]
@@ -122,25 +131,43 @@ impl Entry {
 
 /// Writes another ingress node into both entries of a flow to a published port.
 #[inline(never)]
-fn reroute(key: &FlowKey, entry: &Entry, node: u64) {
-    // SAFETY: as in `Entry::value`.
-    unsafe { (*entry.at).node = node };
-    let Some(mut claim) = scratch::claim(&SCRATCH) else { return };
+#[unsafe(no_mangle)]
+extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) -> u32 {
+    // SAFETY: the key is only read, and the value is as in `Entry::value`.
+    let (Some(key), Some(value)) = (unsafe { (argument(key), argument(value)) }) else { return 0 };
+    value.node = node;
+    let Some(mut claim) = scratch::claim(&SCRATCH) else { return 0 };
     let partner = &mut claim.partner;
-    if flow::write_partner_of(FLOW_MESH, key, entry.value(), partner)
+    if flow::write_partner_of(FLOW_MESH, key, value, partner)
         && let Some(at) = established::get(partner).or_else(|| lru::get(partner))
     {
-        // SAFETY: as above.
+        // SAFETY: as in `Entry::value`.
         unsafe { (*at).node = node };
     }
+    1
 }
 
-/// In place of TCP's flags, which have 8 bits: the flow is to go.
+/// The bits of an event beside TCP's flags: the flow is to go,
 const FORGET: u32 = 1 << 8;
+/// the packet is a reply,
+const REPLY: u32 = 1 << 9;
+/// and the entry is in the established table.
+const ESTABLISHED: u32 = 1 << 10;
 
-/// The steps that few packets of a flow take. Gives 0 if the decision is void.
+/// The steps that few packets of a flow take, as a [global](crate::global) function. Returns 0 if
+/// the decision is void.
 #[inline(never)]
-fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn flow_transition(
+    key: *mut FlowKey,
+    at: *mut FlowValue,
+    event: u32,
+    started_ns: u64,
+) -> u32 {
+    // SAFETY: the key is only read, and the value is as in `Entry::value`.
+    let (Some(key), Some(at)) = (unsafe { (argument(key), argument(at)) }) else { return 1 };
+    let entry = &Entry { at, established: event & ESTABLISHED != 0 };
+    let (flags, reply) = (event & !(REPLY | ESTABLISHED), event & REPLY);
     let value = entry.value();
     let step = if flags == FORGET {
         Step::Restart
@@ -157,9 +184,8 @@ fn transition(key: &FlowKey, entry: &Entry, reply: u32, flags: u32) -> u32 {
     }
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return 1 };
     let scratch = &mut *claim;
+    let key = &global::copy(key);
     let paired = flow::write_partner(key, value, &mut scratch.partner);
-    // SAFETY: as in `Entry::value`.
-    let started_ns = whole(entry.at).map_or(0, |at| unsafe { (*at).started_ns });
     (scratch.own.started_ns, scratch.value.started_ns) = (started_ns, started_ns);
     match step {
         Step::Keep | Step::Mark(_) => {}
@@ -376,7 +402,7 @@ pub fn note(key: &FlowKey, now_ns: u64) {
     let none = u64::from(key.pad);
     own.started_ns = now_ns;
     own.base = FlowValue {
-        addr: addr::copy(&key.src),
+        addr: V6::narrow(key.src).wide(),
         endpoint: none,
         node: none,
         last_ns: now_ns,
@@ -404,9 +430,8 @@ fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64, attempt: u32) -> bool 
 /// A copy that LLVM knows not to overlap: else it calls `memmove`.
 #[inline(always)]
 fn copy(from: &FlowValue, to: &mut FlowValue) {
-    let FlowValue { ref addr, endpoint, node, last_ns, port_be, client_port_be, state, pad } =
-        *from;
-    let addr = addr::copy(addr);
+    let FlowValue { endpoint, node, last_ns, port_be, client_port_be, state, pad, .. } = *from;
+    let addr = V6::narrow(from.addr).wide();
     *to = FlowValue { addr, endpoint, node, last_ns, port_be, client_port_be, state, pad };
 }
 

@@ -1,34 +1,36 @@
 //! `from_task`: what tasks send.
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Config, Counter, Endpoint, PORT_GATEWAY, Port};
+use mesh_ebpf_abi::{Config, Counter, EP_SEALED, Endpoint, PORT_GATEWAY, Port};
 use mesh_ebpf_core::{
-    addr, arp, guard,
+    guard,
     mac::{self, Mac},
-    wire::{ArpPacket, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, EthHeader},
+    wire::{ETHERTYPE_ARP, EthHeader},
 };
 
 use crate::{
+    encap::Way,
     fixed_mac,
-    maps::{ADDRESSES, ENDPOINTS, PORTS, config, count, get},
-    mesh,
-    packet::{
-        self, Ip, L3, Verdict, Way, header, ifindex, oversize, parse, parse_len, pull, read,
-        to_link, to_peer, vlan, write,
-    },
+    fragments::{self, Origin, role},
+    gateway,
+    ip::{Family, Ip, Work},
+    maps::{ENDPOINTS, PORTS, config, count, get},
+    neighbours,
+    packet::{L3, Verdict, carries, header, ifindex, pull, read, to_peer, vlan},
+    refuse::oversize,
     vip,
 };
 
 #[inline(always)]
-pub fn run(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
+pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work<A>) -> Verdict {
     let port = get!(PORTS, &ifindex(ctx)).ok_or(Counter::DropNoEndpoint)?;
     // Out of the underlay link the tag would choose a VLAN there.
     if vlan(ctx).is_some() {
         return Err(Counter::DropEtherType);
     }
     // An ARP packet has 42 bytes, and so has the shortest datagram: fewer headers are nothing.
-    if header::<[u8; 42]>(ctx, 0).is_none() {
-        pull(ctx, parse_len(L3));
+    if A::IS_V6 || header::<[u8; 42]>(ctx, 0).is_none() {
+        pull(ctx, L3 + A::PARSED);
     }
     let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
     if let Err(reason) = guard::source_mac(port, Mac::from_words(eth.src))
@@ -36,22 +38,34 @@ pub fn run(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
     {
         return Err(reason);
     }
-    if eth.ethertype_be == ETHERTYPE_ARP.to_be() {
-        return answer_arp(ctx, port);
+    if !A::IS_V6 && eth.ethertype_be == ETHERTYPE_ARP.to_be() {
+        return neighbours::answer_arp(ctx, port);
+    }
+    if A::IS_V6 && neighbours::is_discovery(ctx) {
+        return Ok(neighbours::answer_discovery(ctx, port));
     }
     let dst = Mac::from_words(eth.dst);
     if dst.is_group() {
         return Err(Counter::DropMulticast);
     }
-    if eth.ethertype_be != ETHERTYPE_IPV4.to_be() {
-        let ipv6 = eth.ethertype_be == ETHERTYPE_IPV6.to_be();
-        return Err(if ipv6 { Counter::DropIpv6 } else { Counter::DropEtherType });
+    if !carries::<A>(&eth) {
+        return Err(Counter::DropEtherType);
     }
-    *ip = parse(ctx, L3)?;
+    if A::IS_V6 && A::of_port(port) == A::NONE {
+        return Err(Counter::DropIpv6);
+    }
+    ip.parse(ctx, L3)?;
     guard::source_addr(port, ip.tuple.src)?;
+    if ip.is_fragment() {
+        let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
+        let later = if port.flags & PORT_GATEWAY != 0 { role::LATER_OR_HOSTS } else { role::LATER };
+        if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, later) {
+            return verdict;
+        }
+    }
     let config = config()?;
     if port.flags & PORT_GATEWAY != 0 {
-        return mesh::from_gateway(ctx, config, port, ip, way);
+        return gateway::from_gateway(ctx, config, port, ip, way);
     }
     if dst == Mac::GATEWAY {
         return vip::from_client(ctx, config, port, ip, way);
@@ -64,11 +78,11 @@ pub fn run(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
 
 /// To an endpoint of the sender's network.
 #[inline(always)]
-fn unicast(
+fn unicast<A: Family>(
     ctx: &TcContext,
     config: &Config,
     port: &Port,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     way: &mut Way,
     dst: Mac,
 ) -> Verdict {
@@ -77,57 +91,25 @@ fn unicast(
     if endpoint.ifindex != 0 {
         return to_local(ctx, config, port, ip, endpoint);
     }
-    if let Some(verdict) = oversize(ctx, ip, guard::path_mtu(port.mtu, endpoint.mtu)) {
+    let mtu = guard::path_mtu(port.mtu, endpoint.mtu);
+    if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_SEALED != 0) {
         return verdict;
     }
     count(Counter::ToTunnel);
     let src = Mac::new(mac::ENDPOINT, port.endpoint);
-    way.lead(port.vni, dst, src, endpoint, ip)
+    way.lead(port.vni, dst, src, endpoint, ip, mtu)
 }
 
 /// To an endpoint on this node.
 #[inline(always)]
-pub fn to_local(
+pub fn to_local<A: Family>(
     ctx: &TcContext,
     config: &Config,
     port: &Port,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     endpoint: &Endpoint,
 ) -> Verdict {
     count(Counter::ToLocal);
     vip::to_client(ctx, endpoint.ifindex, port.vni, ip)?;
     to_peer(ctx, config, endpoint.ifindex)
-}
-
-/// ARP is answered here, or not at all.
-#[inline(always)]
-fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
-    let request: ArpPacket = read(ctx, L3).ok_or(Counter::DropMalformed)?;
-    if !arp::is_valid(&request) {
-        return Err(Counter::DropMalformed);
-    }
-    // A probe (RFC 5227) has no sender address yet; it claims nothing.
-    let sender = arp::addr(request.sender_addr);
-    if sender != 0 {
-        guard::source_addr(port, sender)?;
-    }
-    let own = addr::low(&port.addr);
-    let wanted = arp::wanted(&request, own).ok_or(Counter::DropArp)?;
-    let mac = if port.flags & PORT_GATEWAY != 0 {
-        // Everything that this link leads to is behind the gateway.
-        Mac::GATEWAY
-    } else {
-        let key = AddrKey { vni: port.vni, addr: addr::wide(wanted) };
-        let found = get!(ADDRESSES, &key).ok_or(Counter::DropArp)?;
-        if found.kind == ADDR_ENDPOINT {
-            Mac::new(mac::ENDPOINT, found.endpoint)
-        } else {
-            Mac::GATEWAY
-        }
-    };
-    let (eth, reply) = arp::reply(&request, mac);
-    write(ctx, 0, eth)?;
-    write(ctx, packet::L3, reply)?;
-    count(Counter::ArpAnswered);
-    to_link(ifindex(ctx))
 }

@@ -4,26 +4,22 @@
 //! They are noted where they leave. All else that comes to a published port is the mesh's, also in
 //! mid-stream: clients' flows move between ingress nodes.
 
-use core::mem::MaybeUninit;
-
-use aya_ebpf::{
-    bindings::{__sk_buff, bpf_sock_tuple},
-    helpers::generated as bpf,
-    programs::TcContext,
-};
+use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter, FLOW_HOST, FLOW_MESH, FlowKey};
 use mesh_ebpf_core::{
-    addr, flow,
+    flow,
     hash::Tuple,
     icmp,
-    wire::{Ipv4Header, PROTOCOL_TCP, PROTOCOL_UDP, TCP_RST, TcpHeader},
+    wire::{PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, TCP_RST, TcpHeader},
 };
 
 use crate::{
-    flows, local,
+    fib, flows,
+    ip::{Family, Ip},
+    local,
     maps::count,
-    mesh,
-    packet::{Ip, Outer, PASS, Verdict, read},
+    packet::{PASS, Verdict, read},
+    published,
 };
 
 /// `tc_index` of what the mesh itself sends out. It stays on the packet at egress, because a VLAN
@@ -55,28 +51,29 @@ pub fn is_marked(ctx: &TcContext) -> bool {
 }
 
 /// Notes the flow of a packet that leaves by a link, if its answers will come to a published port.
-/// There are no options, and this is no later fragment. Its IP header is at `AT`; `group`: it goes
-/// to more than one host.
+/// Its IP header is at `AT`; `group`: it goes to more than one host.
 #[inline(always)]
-pub fn leaves<const AT: usize>(ctx: &TcContext, config: &Config, group: bool, outer: &Outer) {
-    let (protocol, sport_be) = (outer.ip.protocol, outer.udp.sport_be);
-    if mesh::reserved(protocol, sport_be).is_none() {
+pub fn leaves<A: Family, const AT: usize>(
+    ctx: &TcContext,
+    config: &Config,
+    group: bool,
+    tuple: &Tuple<A>,
+) {
+    if published::reserved::<A>(tuple.protocol, tuple.sport_be).is_none() {
         return;
     }
     // Who asks for an address has none yet (RFC 2131).
-    let own = outer.ip.src == 0 || local::answers(ctx, outer.ip.src);
-    let tunnel = protocol == PROTOCOL_UDP && outer.udp.dport_be == config.vxlan_port_be;
+    let own = tuple.src == A::NONE || local::answers(ctx, tuple.src);
+    let tunnel = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == config.vxlan_port_be;
     if !own || tunnel {
         return;
     }
-    let flags = if protocol == PROTOCOL_TCP {
-        read::<TcpHeader>(ctx, AT + Ipv4Header::LEN).map_or(0, |tcp| tcp.flags)
+    let flags = if tuple.protocol == PROTOCOL_TCP {
+        read::<TcpHeader>(ctx, AT + A::HEADER).map_or(0, |tcp| tcp.flags)
     } else {
         0
     };
-    let (src, dst, dport_be) = (outer.ip.src, outer.ip.dst, outer.udp.dport_be);
-    let answer = icmp::reversed(&Tuple { src, dst, sport_be, dport_be, protocol });
-    let mut key = flow::key(FLOW_HOST, 0, &answer);
+    let mut key = flow::key(FLOW_HOST, 0, &icmp::reversed(tuple));
     if group {
         flow::to_group(&mut key);
     }
@@ -112,9 +109,9 @@ fn note(key: &mut FlowKey, group: u32, flags: u32) {
 /// The verdict on a packet to a published port that answers this host, or a task behind its
 /// address.
 #[inline(always)]
-pub fn answered(ctx: &TcContext, ip: &mut Ip) -> Option<Verdict> {
+pub fn answered<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Option<Verdict> {
     let flags = ip.tcp_flags;
-    if is_answer(ctx.skb.skb, ip.key(FLOW_HOST, 0), flags.into()) == 0 {
+    if is_answer::<A>(ctx.skb.skb, ip.key(FLOW_HOST, 0), flags.into()) == 0 {
         return None;
     }
     count(Counter::HostAnswer);
@@ -124,7 +121,7 @@ pub fn answered(ctx: &TcContext, ip: &mut Ip) -> Option<Verdict> {
 /// Whether the host asked for a packet with this key, which is no longer good then. `flags` are
 /// TCP's.
 #[inline(never)]
-fn is_answer(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u32 {
+fn is_answer<A: Family>(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u32 {
     let flags = flags as u8;
     let tcp = key.protocol == PROTOCOL_TCP;
     if tcp && !flow::may_answer(flags) {
@@ -137,7 +134,7 @@ fn is_answer(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u32 {
     }
     if tcp {
         // Connected before the port was published, or before the programs were here.
-        let state = socket(skb, key);
+        let state = socket::<A>(skb, key);
         return u32::from(state < 32 && CONNECTED >> state & 1 != 0);
     }
     flow::to_group(key);
@@ -153,17 +150,19 @@ const UNCONNECTED: u32 = 7;
 
 /// The state of the host's socket that a packet with this key is for; 0: there is none.
 #[inline(never)]
-pub fn socket(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
-    let mut pair = MaybeUninit::<bpf_sock_tuple>::uninit();
-    let at: *mut u32 = pair.as_mut_ptr().cast();
-    let size = 12;
+pub fn socket<A: Family>(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
+    if key.protocol == PROTOCOL_SCTP {
+        return 0;
+    }
+    // `struct bpf_sock_tuple`, whose size tells the family.
+    let ([a, b, c, d], [e, f, g, h]) =
+        (fib::words(A::narrow(key.src)), fib::words(A::narrow(key.dst)));
     let ports = u32::from(key.dport_be) << 16 | u32::from(key.sport_be);
-    // SAFETY: the three words of the tuple's IPv4 form, which lives across the call. The socket is
-    // given back before its reference is gone.
+    let (mut long, mut short) = ([a, b, c, d, e, f, g, h, ports], [a, e, ports]);
+    let (at, size) = if A::IS_V6 { (long.as_mut_ptr(), 36) } else { (short.as_mut_ptr(), 12) };
+    // SAFETY: the tuple lives across the call. The socket is given back before its reference is
+    // gone.
     unsafe {
-        at.write_volatile(addr::low(&key.src));
-        at.add(1).write_volatile(addr::low(&key.dst));
-        at.add(2).write_volatile(ports);
         if key.protocol != PROTOCOL_TCP {
             let socket = bpf::bpf_sk_lookup_udp(skb.cast(), at.cast(), size, CURRENT_NETNS, 0);
             if socket.is_null() {

@@ -11,18 +11,23 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
+    ip::{Family, Ip, Work},
     local,
     maps::{IPVS, config, get},
     mesh,
-    packet::{Ip, L3, Verdict, Way, is_ipv4, parse, parse_len, pull, read, to_peer},
-    translate,
+    packet::{L3, Verdict, carries, pull, read, to_peer},
+    published, translate,
 };
 
-/// The link to IPVS, if that balances this port. It knows only the addresses that the daemon has
-/// listed.
+/// The link to IPVS, if that balances this port. It knows only the IPv4 addresses that the daemon
+/// has listed, and it would wait for the other fragments of a datagram.
 #[inline(always)]
-pub fn link(published: &Published, address: u32) -> Option<u32> {
-    if published.flags & PUBLISHED_IPVS == 0 || !local::is_listed(address) {
+pub fn link<A: Family>(published: &Published, ip: &Ip<A>) -> Option<u32> {
+    if A::IS_V6
+        || published.flags & PUBLISHED_IPVS == 0
+        || ip.is_fragment()
+        || !local::is_listed(ip.tuple.dst)
+    {
         return None;
     }
     get!(IPVS, &0).copied()
@@ -37,10 +42,13 @@ pub fn divert(ctx: &TcContext, config: &Config, link: u32) -> Verdict {
 }
 
 #[inline(always)]
-pub fn from_ipvs(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
-    pull(ctx, parse_len(L3));
+pub fn from_ipvs<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>) -> Verdict {
+    if A::IS_V6 {
+        return Err(Counter::DropEtherType);
+    }
+    pull(ctx, L3 + A::PARSED);
     let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
-    if !is_ipv4(&eth) {
+    if !carries::<A>(&eth) {
         return Err(Counter::DropEtherType);
     }
     let dst = Mac::from_words(eth.dst);
@@ -49,8 +57,9 @@ pub fn from_ipvs(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
         // connections that go on once the table is there again.
         return Err(Counter::DropNoBackend);
     }
-    *ip = parse(ctx, L3)?;
-    let published = mesh::published(ctx, ip.tuple.protocol, ip.tuple.dport_be, ip.tuple.dst);
+    ip.parse(ctx, L3)?;
+    let published = published::called(&ip.tuple, 0)
+        .filter(|_| ip.has_ports() && local::answers(ctx, ip.tuple.dst));
     let published = published.ok_or(Counter::DropMesh)?;
-    mesh::ingress::<{ mesh::FROM_IPVS }>(ctx, config()?, ip, way, published, dst.id())
+    mesh::ingress::<A, { mesh::FROM_IPVS }>(ctx, config()?, ip, way, published, dst.id())
 }

@@ -9,68 +9,83 @@ use mesh_ebpf_abi::{
     SEALED_PORT,
 };
 use mesh_ebpf_core::{
-    addr, guard, icmp,
+    family::{Address, V6},
+    guard,
     mac::Mac,
     probe, tunnel,
-    wire::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, EthHeader, PROTOCOL_ICMP, PROTOCOL_UDP},
+    wire::{EthHeader, PROTOCOL_UDP, UdpHeader, VxlanHeader},
 };
 
 use crate::{
-    errors, esp, flows, host, local,
-    maps::{LOCAL_ADDRS, VTEPS, config, get},
+    errors, esp, flows,
+    fragments::{self, Origin, role},
+    host,
+    ip::{Family, Head, Work, shape},
+    ipv6, local,
+    maps::{VTEPS, config, get},
     mesh,
     packet::{
-        BARE, ENCAP, ENCAP_V6, Ip, L3, Outer, OuterV6, PASS, Verdict, Way, add_ethernet, header,
-        ifindex, is_to_host, parse, parse_len, parse_part, pull, read, skb, vlan,
+        BARE, L3, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_to_host, pull,
+        pull_for_head, read, skb, vlan, zero,
     },
-    tunnel::{DIRECT, Frame, is_stranger, receive},
+    published, routed,
+    tunnel::Frame,
 };
 
-/// The first byte from which on addresses are those of groups (RFC 1112 section 4) or of all.
-const GROUPS: u8 = 224;
+/// What [`sort`] returns in place of an action: the packet is for [`from_client`].
+pub const CLIENT: i32 = 0x110;
+/// Likewise: the packet is a clear tunnel's, and the frame describes it.
+pub const UNDERLAY: i32 = 0x111;
 
-/// What the packet carries, in network order; 0: it is too short to say.
+/// Whether the packet is of this family.
 #[inline(always)]
-fn ethertype<const AT: usize>(ctx: &TcContext) -> u16 {
+fn is_of<A: Family, const AT: usize>(ctx: &TcContext) -> bool {
     if AT == BARE {
         // SAFETY: the context is valid for the program's run.
-        return unsafe { (*skb(ctx)).protocol } as u16;
+        return unsafe { (*skb(ctx)).protocol } == u32::from(A::ETHERTYPE.to_be());
     }
-    read::<EthHeader>(ctx, 0).map_or(0, |eth| eth.ethertype_be)
+    read::<EthHeader>(ctx, 0).is_some_and(|eth| carries::<A>(&eth))
 }
 
-/// Ingress.
+/// The first step at ingress. It answers probes, and tells tunnels' packets from all others.
 #[inline(always)]
-pub fn from_link<const AT: usize>(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
-    // Nothing here is for us unless it is IP that was sent to this host.
-    let config = config()?;
-    // What has a tag is for another link than this one; 0 is a priority alone (IEEE 802.1Q).
+pub fn sort<const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Verdict {
+    // Nothing here is for us unless it is IP that was sent to this host. What has a tag is for
+    // another link than this one; 0 is a priority alone (IEEE 802.1Q).
     if !is_to_host(ctx) || vlan(ctx).is_some_and(|id| id != 0) {
         return Ok(PASS);
     }
-    if header::<Outer>(ctx, AT).is_none() {
-        pull(ctx, parse_len(AT + ENCAP));
+    if is_ipv6(ctx) { sort_as::<V6, AT>(ctx, frame) } else { sort_as::<u32, AT>(ctx, frame) }
+}
+
+/// `A` is the family of the outer header.
+#[inline(always)]
+fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Verdict {
+    let config = config()?;
+    pull_for_head::<A>(ctx, AT);
+    let head = A::head(ctx, AT).filter(|_| is_of::<A, AT>(ctx));
+    let Some(Head { tuple, shape }) = head else { return Ok(PASS) };
+    // An atomic fragment has no bit in its shape, but its UDP header lies further in.
+    let is_plain =
+        !A::IS_V6 || ipv6::ip_header(ctx, AT).is_some_and(|ip| ip.next_header == PROTOCOL_UDP);
+    let is_tunnel = tuple.protocol == PROTOCOL_UDP
+        && tuple.dport_be == config.vxlan_port_be
+        && shape == shape::TRANSPORT
+        && is_plain
+        && guard::is_vtep(config, tuple.dst);
+    if !is_tunnel {
+        return Ok(CLIENT);
     }
-    let carried = ethertype::<AT>(ctx);
-    if carried != ETHERTYPE_IPV4.to_be() {
-        return match udp_v6::<AT>(ctx, carried) {
-            Some(outer) => from_link_v6::<AT>(ctx, config, outer),
-            None => Ok(PASS),
+    let vxlan_at = AT + A::HEADER + UdpHeader::LEN;
+    let inner_at = vxlan_at + VxlanHeader::LEN;
+    pull(ctx, inner_at + L3 + u32::PARSED);
+    frame.eth = read(ctx, inner_at).ok_or(Counter::DropMalformed)?;
+    if frame.eth.ethertype_be == probe::ETHERTYPE.to_be() {
+        return if A::IS_V6 {
+            crate::probe::reflect_v6::<AT>(ctx, config)
+        } else {
+            crate::probe::reflect::<AT>(ctx, config)
         };
-    }
-    let Some(outer) = read::<Outer>(ctx, AT) else { return Ok(PASS) };
-    let ours = outer.ip.protocol == PROTOCOL_UDP
-        && outer.udp.dport_be == config.vxlan_port_be
-        && !outer.ip.has_options()
-        && !outer.ip.is_fragment()
-        && guard::is_vtep(config, outer.ip.dst);
-    if !ours {
-        return from_client::<AT>(ctx, config, &outer, ip, way);
-    }
-    pull(ctx, parse_len(AT + ENCAP));
-    let eth: EthHeader = read(ctx, AT + ENCAP - L3).ok_or(Counter::DropMalformed)?;
-    if eth.ethertype_be == probe::ETHERTYPE.to_be() {
-        return crate::probe::reflect::<AT>(ctx, config);
     }
     // The VXLAN device takes the rest. What comes by another link than the uplink then has the
     // host's own guards before it: its reverse path filter, its firewall. And a VPN may have joined
@@ -79,90 +94,82 @@ pub fn from_link<const AT: usize>(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -
     {
         return Ok(PASS);
     }
-    let vxlan = read(ctx, AT + size_of::<Outer>()).ok_or(Counter::DropMalformed)?;
-    let vni = tunnel::vni(&vxlan).ok_or(Counter::DropTunnelVni)?;
-    let frame = Frame { eth, vni, vtep: outer.ip.src, node: 0, tos: outer.ip.tos };
-    receive::<DIRECT>(ctx, config, &frame, ip, way)
-}
-
-/// Over IPv6 the VXLAN device takes what tunnels bring: here are probes, and what must not come to
-/// that device.
-#[inline(always)]
-fn from_link_v6<const AT: usize>(ctx: &TcContext, config: &Config, outer: &OuterV6) -> Verdict {
-    let sealed = outer.udp.dport_be == SEALED_PORT.to_be();
-    let tunnel = outer.udp.dport_be == config.vxlan_port_be && !addr::is_mapped(&config.vtep);
-    if !sealed && !tunnel {
-        return Ok(PASS);
-    }
-    if sealed || !addr::equal(&outer.dst, &config.vtep) {
-        // Of another host: no business of ours.
-        get!(LOCAL_ADDRS, &outer.dst).map_or(Ok(PASS), |_| {
-            Err(if sealed { Counter::DropClearPort } else { Counter::DropMalformed })
-        })
+    let vxlan = read(ctx, vxlan_at).ok_or(Counter::DropMalformed)?;
+    frame.vni = tunnel::vni(&vxlan).ok_or(Counter::DropTunnelVni)?;
+    (frame.vtep, frame.node, frame.tos) = if A::IS_V6 {
+        let class = ipv6::ip_header(ctx, AT).map_or(0, |ip| ip.class());
+        let node = get!(VTEPS, &tuple.src.wide()).filter(|node| **node != 0);
+        (0, *node.ok_or(Counter::DropTunnelSource)?, class)
     } else {
-        pull(ctx, AT + probe::HEADERS_V6 - L3);
-        let inner: EthHeader = read(ctx, AT + ENCAP_V6 - L3).ok_or(Counter::DropMalformed)?;
-        if inner.ethertype_be == probe::ETHERTYPE.to_be() {
-            return crate::probe::reflect_v6::<AT>(ctx, config);
-        }
-        Ok(PASS)
-    }
+        // The TOS is the header's second byte.
+        (tuple.src.digest(), 0, read(ctx, AT + 1).unwrap_or(0))
+    };
+    Ok(UNDERLAY)
 }
 
-/// What is no tunnel packet: published ports, else the host's own.
+/// What is no tunnel packet: published ports and routed addresses, else the host's own.
 #[inline(always)]
-fn from_client<const AT: usize>(
+pub fn from_client<A: Family, const AT: usize>(
     ctx: &TcContext,
-    config: &Config,
-    outer: &Outer,
-    ip: &mut Ip,
-    way: &mut Way,
+    Work { ip, way, datagram, .. }: &mut Work<A>,
 ) -> Verdict {
-    if outer.ip.protocol == PROTOCOL_ICMP {
-        let Ok(parsed) = parse(ctx, AT) else { return Ok(PASS) };
-        *ip = parsed;
-        if ip.has_l4 && icmp::is_error(ip.icmp[0]) {
-            return errors::from_client::<AT>(ctx, config, ip, way).unwrap_or(Ok(PASS));
-        }
-        return Ok(PASS);
-    }
-    // Later fragments have no ports to look at: the stack drops them, as it never gets the first.
-    let later = outer.ip.frag_be & 0x1fff_u16.to_be() != 0;
-    let options = outer.ip.has_options();
-    let datagram = outer.ip.protocol == PROTOCOL_UDP;
-    if datagram && !options && !later && outer.udp.dport_be == SEALED_PORT.to_be() {
-        // What ESP brought does not pass here again, and nothing else is of this port.
-        let ours = get!(LOCAL_ADDRS, &addr::wide(outer.ip.dst)).is_some();
-        return if ours { Err(Counter::DropClearPort) } else { Ok(PASS) };
-    }
-    let tunnel = datagram && (options || (!later && outer.udp.dport_be == config.vxlan_port_be));
-    if tunnel && is_odd_tunnel(outer.ip.src, outer.ip.dst, u32::from(options)) != 0 {
-        return Err(Counter::DropMalformed);
-    }
+    let config = config()?;
+    let Some(head) = A::head(ctx, AT) else { return Ok(PASS) };
     let closed = AT == BARE
         && config.flags & CONFIG_UPLINK_CLOSED != 0
         && ifindex(ctx) == config.uplink_ifindex;
-    if options || later {
+    if let Some(id) = routed::owner(config, head.tuple.dst) {
+        pull(ctx, AT + A::PARSED);
+        ip.parse(ctx, AT)?;
+        if AT == BARE {
+            add_ethernet::<A>(ctx)?;
+        }
+        return routed::deliver(ctx, config, ip, way, id);
+    }
+    let is_fragment = head.shape & (shape::MORE | shape::LATER) != 0;
+    let is_icmp = head.tuple.protocol == A::ICMP;
+    let published = match head.shape & shape::TRANSPORT {
+        0 => None,
+        _ => published::called(&head.tuple, ifindex(ctx)).filter(|_| !closed),
+    };
+    check_tunnel_ports(config, &head)?;
+    if published.is_none() && !is_fragment && !is_icmp {
+        return esp::receive::or_pass(config, &head);
+    }
+    pull(ctx, AT + A::PARSED);
+    let parsed = ip.parse(ctx, AT);
+    if is_icmp {
+        let is_error = parsed.is_ok() && ip.is_error();
+        return is_error
+            .then(|| errors::from_client::<A, AT>(ctx, config, ip, way))
+            .flatten()
+            .unwrap_or(Ok(PASS));
+    }
+    // A task could not answer a link-local client through its `gw0`.
+    let is_stranded = A::IS_V6 && V6::narrow(ip.tuple.src.wide()).is_link_local();
+    if parsed.is_err()
+        || is_stranded
+        || !local::answers_client(ctx, config, ip.tuple.src, ip.tuple.dst)
+    {
         return Ok(PASS);
     }
-    let published = if closed { None } else { mesh::port(outer.ip.protocol, outer.udp.dport_be) };
-    let Some(published) = published else { return esp::receive::or_pass(config, outer) };
-    if datagram && outer.udp.sport_be == config.vxlan_port_be && is_stranger(outer.ip.src) == 0 {
+    let origin = Origin { node: 0, mac: zero() };
+    if is_fragment
+        && let Some(verdict) =
+            fragments::arrive(ctx, AT, ip, datagram, origin, role::LATER_OR_HOSTS)
+    {
+        return verdict;
+    }
+    let Some(published) = published else { return Ok(PASS) };
+    if ip.tuple.protocol == PROTOCOL_UDP
+        && ip.tuple.sport_be == config.vxlan_port_be
+        && is_node(ip.tuple.src)
+    {
         // A node's answer to a probe, which the daemon may have sent from any port.
         return Ok(PASS);
     }
-    let whole = !outer.ip.is_fragment();
-    if !local::answers_client(ctx, config, outer.ip.src, outer.ip.dst) {
-        return Ok(PASS);
-    }
-    pull(ctx, parse_len(AT));
-    *ip = parse_part::<false>(ctx, AT)?;
-    if !whole {
-        // The first of a long answer has its ports; the host joins the others to it.
-        return host::answered(ctx, ip).unwrap_or(Err(Counter::DropFragment));
-    }
     if AT != BARE {
-        return mesh::ingress::<{ mesh::FROM_LINK }>(ctx, config, ip, way, published, 0);
+        return mesh::ingress::<A, { mesh::FROM_LINK }>(ctx, config, ip, way, published, 0);
     }
     // What stays the host's is told apart first, so that it goes on as it came.
     if flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none()
@@ -170,30 +177,37 @@ fn from_client<const AT: usize>(
     {
         return verdict;
     }
-    add_ethernet(ctx)?;
-    mesh::ingress::<{ mesh::FROM_BARE }>(ctx, config, ip, way, published, 0)
+    add_ethernet::<A>(ctx)?;
+    mesh::ingress::<A, { mesh::FROM_BARE }>(ctx, config, ip, way, published, 0)
 }
 
-/// The headers of a datagram over IPv6.
 #[inline(always)]
-fn udp_v6<const AT: usize>(ctx: &TcContext, ethertype_be: u16) -> Option<&'static OuterV6> {
-    if ethertype_be != ETHERTYPE_IPV6.to_be() {
-        return None;
-    }
-    pull(ctx, AT + size_of::<OuterV6>());
-    // SAFETY: within the packet, as just checked, and read before anything changes it; see
-    // `packet::read` about alignment.
-    let outer = unsafe { &*header::<OuterV6>(ctx, AT)? };
-    if outer.next_header == PROTOCOL_UDP { Some(outer) } else { None }
+fn is_node<A: Family>(address: A) -> bool {
+    get!(VTEPS, &address.wide()).is_some()
 }
 
-/// Whether what may be a tunnel's packet has a form that no node sends: to another of our addresses
-/// than the tunnel's end, in fragments, or with options, behind which its port is not looked for.
-/// The stack would hand it to the VXLAN device.
-#[inline(never)]
-fn is_odd_tunnel(src: u32, dst: u32, options: u32) -> u32 {
-    let from_node = options == 0 || get!(VTEPS, &addr::wide(src)).is_some();
-    u32::from(from_node && get!(LOCAL_ADDRS, &addr::wide(dst)).is_some())
+/// Drops what the stack would hand to a VXLAN device although no node sends it.
+#[inline(always)]
+fn check_tunnel_ports<A: Family>(
+    config: &Config,
+    Head { tuple, shape }: &Head<A>,
+) -> Result<(), Counter> {
+    if tuple.protocol != PROTOCOL_UDP || shape & shape::LATER != 0 {
+        return Ok(());
+    }
+    let reason = if shape & shape::TRANSPORT == 0 {
+        // Options hide the port.
+        is_node(tuple.src).then_some(Counter::DropMalformed)
+    } else if tuple.dport_be == SEALED_PORT.to_be() {
+        // What ESP brought does not pass here again, and nothing else is of this port.
+        Some(Counter::DropClearPort)
+    } else {
+        let is_stray = tuple.dport_be == config.vxlan_port_be
+            && (!A::IS_V6 || guard::is_over_v6(config))
+            && !guard::is_vtep(config, tuple.dst);
+        is_stray.then_some(Counter::DropMalformed)
+    };
+    reason.filter(|_| local::is_own(tuple.dst)).map_or(Ok(()), Err)
 }
 
 /// Egress. Where the kernel seals, what its policies did not seal stays here. Of the rest the
@@ -203,35 +217,25 @@ pub fn to_link<const AT: usize>(ctx: &TcContext) -> Verdict {
     if host::is_marked(ctx) {
         return Ok(PASS);
     }
-    if header::<Outer>(ctx, AT).is_none() {
-        pull(ctx, parse_len(AT));
-    }
+    if is_ipv6(ctx) { leaves::<V6, AT>(ctx) } else { leaves::<u32, AT>(ctx) }
+}
+
+#[inline(always)]
+fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
+    pull_for_head::<A>(ctx, AT);
+    let head =
+        A::head(ctx, AT).filter(|it| is_of::<A, AT>(ctx) && it.shape & shape::TRANSPORT != 0);
+    let Some(Head { tuple, .. }) = head else { return Ok(PASS) };
     let config = config()?;
-    let seals = config.flags & CONFIG_SEALED_DEVICE != 0;
-    let carried = ethertype::<AT>(ctx);
-    if carried != ETHERTYPE_IPV4.to_be() {
-        if !seals {
-            return Ok(PASS);
-        }
-        let clear = udp_v6::<AT>(ctx, carried).is_some_and(|outer| {
-            outer.udp.dport_be == SEALED_PORT.to_be() && addr::equal(&outer.src, &config.vtep)
-        });
-        return if clear { Err(Counter::DropClearPort) } else { Ok(PASS) };
-    }
-    let Some(outer) = read::<Outer>(ctx, AT) else { return Ok(PASS) };
-    let later = outer.ip.frag_be & 0x1fff_u16.to_be() != 0;
-    if outer.ip.has_options() || later {
-        return Ok(PASS);
-    }
-    let sealed = outer.ip.protocol == PROTOCOL_UDP && outer.udp.dport_be == SEALED_PORT.to_be();
-    if seals && sealed && guard::is_vtep(config, outer.ip.src) {
+    let sealed = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == SEALED_PORT.to_be();
+    if config.flags & CONFIG_SEALED_DEVICE != 0 && sealed && guard::is_vtep(config, tuple.src) {
         return Err(Counter::DropClearPort);
     }
     let group = if AT == BARE {
-        outer.ip.dst.to_ne_bytes()[0] >= GROUPS
+        tuple.dst.is_group()
     } else {
         read::<EthHeader>(ctx, 0).is_some_and(|eth| Mac::from_words(eth.dst).is_group())
     };
-    host::leaves::<AT>(ctx, config, group, &outer);
+    host::leaves::<A, AT>(ctx, config, group, &tuple);
     Ok(PASS)
 }

@@ -5,43 +5,56 @@
 //! forwards it. The kernel says the same of a broadcast address and of one without any route, so it
 //! is asked about an unlisted address only where neither can be (`LOCAL_RANGES`).
 
-use aya_ebpf::{bindings::__sk_buff, maps::lpm_trie::Key, programs::TcContext};
+use aya_ebpf::{maps::lpm_trie::Key, programs::TcContext};
 use mesh_ebpf_abi::{ADDR_ANSWERS, Addr, Config};
-use mesh_ebpf_core::{addr, guard};
+use mesh_ebpf_core::{family::Address, guard};
 
 use crate::{
     fib::{self, FORWARDING_OFF, NOT_FORWARDED},
+    global::global,
+    ip::Family,
     maps::{LOCAL_ADDRS, LOCAL_RANGES, config, get},
     packet::{ifindex, skb},
 };
 
+/// Whether the daemon has listed this address as one of the host's.
+#[inline(always)]
+pub fn is_own<A: Address>(address: A) -> bool {
+    get!(LOCAL_ADDRS, &address.wide()).is_some()
+}
+
 /// Whether the daemon has listed this address as one where published ports answer.
 #[inline(always)]
-pub fn is_listed(address: u32) -> bool {
-    get!(LOCAL_ADDRS, &addr::wide(address)).is_some_and(|at| *at == ADDR_ANSWERS)
+pub fn is_listed<A: Address>(address: A) -> bool {
+    get!(LOCAL_ADDRS, &address.wide()).is_some_and(|at| *at == ADDR_ANSWERS)
 }
 
 /// Whether published ports answer at this address, for a packet of the cluster or of this host. An
 /// address that has just gone still counts: the service is the same wherever it is now.
 #[inline(always)]
-pub fn answers(ctx: &TcContext, address: u32) -> bool {
-    ask(skb(ctx), 0, 0, address) != 0
+pub fn answers<A: Family>(ctx: &TcContext, address: A) -> bool {
+    ask::<A>(ctx, &mut [address; 2], 0) != 0
 }
 
 /// Whether a client's packet that came in by a link is for published ports. What the host would
 /// forward never is, whatever the daemon saw last.
 #[inline(always)]
-pub fn answers_client(ctx: &TcContext, config: &Config, src: u32, dst: u32) -> bool {
+pub fn answers_client<A: Family>(ctx: &TcContext, config: &Config, src: A, dst: A) -> bool {
     // The tunnel's end does not move to another host.
     let link = if guard::is_vtep(config, dst) { 0 } else { ifindex(ctx) };
-    ask(skb(ctx), link, src, dst) != 0
+    ask::<A>(ctx, &mut [src, dst], link) != 0
 }
 
-/// Gives 0 if published ports do not answer at `dst`. With a `link` of 0 the daemon's list is
-/// believed.
-#[inline(never)]
-fn ask(skb: *mut __sk_buff, link: u32, src: u32, dst: u32) -> u32 {
-    let key = Key::new(8 * size_of::<Addr>() as u32, addr::wide(dst));
+global! {
+    /// Returns 0 if published ports do not answer at a packet's destination, which is the second of
+    /// its `ends`. With a `link` of 0 the daemon's list is believed.
+    fn ask(ctx, ends: &mut [A; 2]; link: u32) = try_ask as is_answering4, is_answering6
+}
+
+#[inline(always)]
+fn try_ask<A: Family>(ctx: &TcContext, &mut [src, dst]: &mut [A; 2], link: u32) -> u32 {
+    let skb = skb(ctx);
+    let key = Key::new(8 * size_of::<Addr>() as u32, dst.wide());
     let listed = match get!(LOCAL_ADDRS, &key.data) {
         Some(at) if *at != ADDR_ANSWERS => return 0,
         Some(_) if link == 0 => return 1,

@@ -2,34 +2,48 @@
 //! each does with a packet, look-up by look-up.
 //!
 //! They keep to what Linux 6.1 has: no kfuncs, no later helpers. Loops are bounded, calls are few.
+//! Each step is compiled once for each address family, and a program chooses between the two.
 
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch, core_intrinsics)]
 #![allow(internal_features, reason = "atomic operations; the compiler is pinned")]
 
+mod affinity;
 mod balance;
 mod bind;
+mod device;
+mod encap;
 mod errors;
 mod esp;
 mod fib;
 mod fixed_mac;
 mod flows;
+mod fragments;
 mod from_task;
+mod gateway;
+mod global;
 mod host;
 mod host_lo;
+mod ip;
+mod ipv4;
+mod ipv6;
 mod ipvs;
 mod link;
 mod local;
 mod maps;
 mod mesh;
+mod neighbours;
 mod packet;
 mod probe;
+mod published;
 mod quote;
-mod reset;
+mod refuse;
 mod route;
+mod routed;
 mod scope;
 mod scratch;
+mod split;
 mod task_lo;
 mod trace;
 mod translate;
@@ -42,46 +56,125 @@ use aya_ebpf::{
     programs::{SockAddrContext, TcContext},
 };
 use mesh_ebpf_abi::Counter;
+use mesh_ebpf_core::family::V6;
 
 use crate::{
+    encap::{Way, encapsulate},
+    fragments::role,
+    ip::{Family, Work},
+    link::{CLIENT, UNDERLAY},
     maps::{PACKETS, config, count},
-    packet::{BARE, DECRYPT, L3, ROUTE, TUNNEL, Verdict, Way, Work, encapsulate},
+    packet::{
+        BARE, DECRYPT, FOLLOW, L3, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL, Verdict, carries,
+        is_ipv6,
+    },
     trace::traced,
+    tunnel::Frame,
 };
 
-/// Decides in a call of its own, goes the way that was decided, and counts the drop if it is one.
-/// The steps follow each other, so their frames do not add up on the stack.
-///
-/// A program that may meet ESP gives the offset of its packets' IP header as `esp_at`.
-macro_rules! finish {
-    ($ctx:expr, $decide:path $(, esp_at = $at:expr)?) => {{
+/// A step that is a function of its own for each family, and returns an encoded verdict.
+macro_rules! step {
+    ($name:ident = $decide:expr) => {
         #[inline(never)]
-        fn decide(skb: *mut __sk_buff, work: &mut Work) -> i32 {
-            encode($decide(&TcContext::new(skb), &mut work.ip, &mut work.way))
+        fn $name<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>) -> i32 {
+            encode($decide(&TcContext::new(skb), work))
         }
-        host::unmark(&$ctx);
-        let skb = $ctx.skb.skb;
-        let code = match scratch::claim(&PACKETS) {
-            Some(mut work) => {
-                let mut code = decide(skb, &mut work);
-                if code == ROUTE {
-                    code = route(skb, &mut work);
+    };
+}
+
+/// The action of a program that decides in one step.
+macro_rules! decided_by {
+    ($ctx:expr, $decide:expr) => {{
+        step!(decide = $decide);
+        act(with_work(
+            &$ctx,
+            #[inline(always)]
+            |skb, work| {
+                if is_ipv6(&$ctx) {
+                    let code = decide(skb, work);
+                    proceed(skb, work, code)
+                } else {
+                    let code = decide(skb, work.of::<u32>());
+                    proceed(skb, work.of::<u32>(), code)
                 }
-                if code == TUNNEL { leave(skb, &work.way) } else { code }
-            }
-            None => encode(Err(Counter::DropHelper)),
-        };
-        $(let code = match code {
-            DECRYPT if esp::is_enabled() => esp::receive::run(skb, $at),
-            code => code,
-        };)?
-        act(code)
+            },
+        ))
     }};
+}
+
+/// The action of the ingress program of a link whose packets have their IP header at `$at`.
+macro_rules! from_link {
+    ($ctx:expr, $at:ident) => {{
+        #[inline(never)]
+        fn sort(skb: *mut __sk_buff, frame: &mut Frame) -> i32 {
+            encode(link::sort::<$at>(&TcContext::new(skb), frame))
+        }
+        step!(client = link::from_client::<A, $at>);
+        #[inline(always)]
+        fn decide<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, tunnelled: bool) -> i32 {
+            let code = if tunnelled { underlay(skb, work) } else { client(skb, work) };
+            proceed(skb, work, code)
+        }
+        let code = with_work(
+            &$ctx,
+            #[inline(always)]
+            |skb, work| {
+                let (v6, tunnelled) = match sort(skb, &mut work.frame) {
+                    UNDERLAY if $at != BARE => (carries::<V6>(&work.frame.eth), true),
+                    CLIENT => (is_ipv6(&$ctx), false),
+                    code => return code,
+                };
+                if v6 {
+                    decide(skb, work, tunnelled)
+                } else {
+                    decide(skb, work.of::<u32>(), tunnelled)
+                }
+            },
+        );
+        act(match code {
+            DECRYPT if esp::is_enabled() => esp::receive::run($ctx.skb.skb, $at),
+            code => code,
+        })
+    }};
+}
+
+step!(underlay = tunnel::from_underlay);
+
+/// Runs a program's first steps in scratch space, and then those that are the same for both
+/// families. The steps follow each other, so their frames do not add up on the stack.
+#[inline(always)]
+fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) -> i32) -> i32 {
+    host::unmark(ctx);
+    let skb = ctx.skb.skb;
+    let Some(mut work) = scratch::claim(&PACKETS) else { return encode(Err(Counter::DropHelper)) };
+    work.datagram.role = role::NONE;
+    match steps(skb, &mut work) {
+        TUNNEL => match leave(skb, &work.way) {
+            SPLIT => split::begin(skb, &work.way),
+            code => code,
+        },
+        REMAINDER => split::resume(skb),
+        code => code,
+    }
+}
+
+/// The steps after a decision that depend on the family.
+#[inline(always)]
+fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32) -> i32 {
+    if code == REPLAY {
+        code = fragments::replay(skb, work);
+    }
+    if code == FOLLOW {
+        code = fragments::follow(skb, work);
+    } else if work.datagram.role == role::FIRST {
+        fragments::decided(skb, work, code);
+    }
+    if code == ROUTE { route(skb, work) } else { code }
 }
 
 /// Out of the cluster.
 #[inline(never)]
-fn route(skb: *mut __sk_buff, Work { ip, way }: &mut Work) -> i32 {
+fn route<A: Family>(skb: *mut __sk_buff, Work { ip, way, .. }: &mut Work<A>) -> i32 {
     encode(config().and_then(|config| route::to_client(&TcContext::new(skb), config, ip, way)))
 }
 
@@ -115,25 +208,25 @@ fn act(code: i32) -> i32 {
 /// Ingress of a task veth's host side.
 #[classifier]
 pub fn from_task(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_TASK, finish!(ctx, from_task::run))
+    traced!(ctx, AT_FROM_TASK, decided_by!(ctx, from_task::run))
 }
 
 /// Ingress of the underlay link.
 #[classifier]
 pub fn from_uplink(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_UPLINK, finish!(ctx, link::from_link::<L3>, esp_at = L3))
+    traced!(ctx, AT_FROM_UPLINK, from_link!(ctx, L3))
 }
 
 /// Ingress of the VXLAN device.
 #[classifier]
 pub fn from_vxlan(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_VXLAN, finish!(ctx, tunnel::from_vxlan))
+    traced!(ctx, AT_FROM_VXLAN, decided_by!(ctx, tunnel::from_vxlan))
 }
 
 /// Ingress of the sealed link.
 #[classifier]
 pub fn from_sealed(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_SEALED, finish!(ctx, tunnel::from_sealed))
+    traced!(ctx, AT_FROM_SEALED, decided_by!(ctx, tunnel::from_sealed))
 }
 
 /// Egress of the sealed link, where it is a device.
@@ -163,7 +256,7 @@ pub fn to_uplink(ctx: TcContext) -> i32 {
 /// Ingress of a link without Ethernet headers.
 #[classifier]
 pub fn from_bare(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_BARE, finish!(ctx, link::from_link::<BARE>, esp_at = BARE))
+    traced!(ctx, AT_FROM_BARE, from_link!(ctx, BARE))
 }
 
 /// Egress of a link without Ethernet headers.
@@ -175,7 +268,7 @@ pub fn to_bare(ctx: TcContext) -> i32 {
 /// Ingress of the link to IPVS.
 #[classifier]
 pub fn from_ipvs(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_IPVS, finish!(ctx, ipvs::from_ipvs))
+    traced!(ctx, AT_FROM_IPVS, decided_by!(ctx, ipvs::from_ipvs))
 }
 
 /// Egress of a task's `lo`.
@@ -193,7 +286,7 @@ pub fn to_fixed_mac(ctx: TcContext) -> i32 {
 /// Egress of the host's own `lo`.
 #[classifier]
 pub fn host_lo(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_HOST_LO, finish!(ctx, host_lo::run))
+    traced!(ctx, AT_HOST_LO, decided_by!(ctx, host_lo::run))
 }
 
 /// A socket of IPv4 is bound.

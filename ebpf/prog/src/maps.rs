@@ -7,17 +7,21 @@ pub mod flow_tables;
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
     macros::map,
-    maps::{Array, HashMap, LpmTrie, PerCpuArray},
+    maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray},
 };
 use mesh_ebpf_abi::{
-    Addr, AddrKey, AddrValue, COUNTERS_CAPACITY, Config, Counter, Endpoint, Load, Node, Port,
-    Published, PublishedKey, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
+    AFFINITY_CAPACITY, Addr, AddrKey, AddrValue, Affinity, AffinityKey, BindingKey,
+    COUNTERS_CAPACITY, Config, Counter, ENDPOINTS_CAPACITY, Endpoint, Load, Node, Port, Published,
+    PublishedKey, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
 };
+use mesh_ebpf_core::family::V6;
 
-use crate::{flows::Scratch, packet::Work, scratch::Slots};
+use crate::{flows::Scratch, ip::Work, scratch::Slots};
 
 /// Entries of the maps that user space fills. They are allocated as they are needed.
 const RECORDS: u32 = 1 << 16;
+/// Backends whose flows a node counts.
+const BACKENDS: u32 = 1 << 17;
 /// Interfaces that runtimes can have on a node.
 const ATTACHED: u32 = 1 << 14;
 /// Slots of all tables together.
@@ -25,10 +29,10 @@ const MAGLEV_SLOTS: u32 = 1 << 20;
 
 #[map]
 pub static ADDRESSES: HashMap<AddrKey, AddrValue> =
-    HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+    HashMap::with_max_entries(ENDPOINTS_CAPACITY, BPF_F_NO_PREALLOC);
 #[map]
 pub static ENDPOINTS: HashMap<u64, Endpoint> =
-    HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+    HashMap::with_max_entries(ENDPOINTS_CAPACITY, BPF_F_NO_PREALLOC);
 #[map]
 pub static PORTS: HashMap<u32, Port> = HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
 #[map]
@@ -40,6 +44,12 @@ pub static SERVICES: HashMap<u32, Service> = HashMap::with_max_entries(RECORDS, 
 #[map]
 pub static PUBLISHED: HashMap<PublishedKey, Published> =
     HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+#[map]
+pub static BINDINGS: HashMap<BindingKey, u32> =
+    HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+#[map]
+pub static AFFINITY: LruHashMap<AffinityKey, Affinity> =
+    LruHashMap::with_max_entries(AFFINITY_CAPACITY, 0);
 #[map]
 pub static MAGLEV: Array<u64> = Array::with_max_entries(MAGLEV_SLOTS, BPF_F_MMAPABLE);
 #[map]
@@ -58,13 +68,13 @@ pub static VIP_CLIENTS: Array<u64> = Array::with_max_entries(VIP_CLIENTS_CAPACIT
 #[map]
 pub static TURNS: Array<u64> = Array::with_max_entries(TURNS_CAPACITY, 0);
 #[map]
-pub static LOADS: HashMap<u64, Load> = HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+pub static LOADS: HashMap<u64, Load> = HashMap::with_max_entries(BACKENDS, BPF_F_NO_PREALLOC);
 #[map]
-pub static EXPIRED: HashMap<u64, u64> = HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+pub static EXPIRED: HashMap<u64, u64> = HashMap::with_max_entries(BACKENDS, BPF_F_NO_PREALLOC);
 #[map]
 pub static IPVS: HashMap<u32, u32> = HashMap::with_max_entries(1, BPF_F_NO_PREALLOC);
 #[map]
-pub static PACKETS: PerCpuArray<Slots<Work>> = PerCpuArray::with_max_entries(1, 0);
+pub static PACKETS: PerCpuArray<Slots<Work<V6>>> = PerCpuArray::with_max_entries(1, 0);
 #[map]
 pub static SCRATCH: PerCpuArray<Slots<Scratch>> = PerCpuArray::with_max_entries(1, 0);
 
@@ -81,6 +91,17 @@ macro_rules! get {
     };
 }
 pub(crate) use get;
+
+/// Reads a field that others may write at any time, or that the compiler must not keep in a
+/// register.
+macro_rules! load {
+    ($place:expr) => {
+        // SAFETY: the field is an aligned integer in a map's entry, whose memory lives at least
+        // as long as the program runs.
+        unsafe { (&raw const $place).read_volatile() }
+    };
+}
+pub(crate) use load;
 
 /// An index of [`COUNTERS`].
 pub struct Index(u32);

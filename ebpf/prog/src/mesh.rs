@@ -6,31 +6,38 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    CONFIG_BEHIND_NAT, Config, Counter, EP_CLOSED, EP_INGRESS, EP_SEALED, EP_WITHDRAWN, Endpoint,
-    FLOW_MESH, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FLOW_STATE_ALONE, FLOW_STATE_COUNTED,
-    FLOW_STATE_SCOPED, FlowKey, FlowValue, NODE_PORTS, PORT_INGRESS, PUBLISHED_HELD,
-    PUBLISHED_IDLE, Port, Published, PublishedKey, SEALED_PORT,
+    Config, Counter, EP_CLOSED, EP_INGRESS, EP_SEALED, EP_WITHDRAWN, Endpoint, FLOW_MESH,
+    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FlowKey, FlowValue, Published,
+    PublishedKey,
 };
 use mesh_ebpf_core::{
-    addr, flow, guard, hash,
+    flow,
     hash::Tuple,
-    icmp,
     mac::{self, Mac},
     reset::is_midstream,
-    wire::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, TCP_FIN, TCP_RST, TCP_SYN},
+    wire::{PROTOCOL_TCP, TCP_FIN, TCP_RST, TCP_SYN},
 };
 
 use crate::{
     balance::{is_empty, pick},
-    errors, flows, host, host_lo, ipvs, local,
-    maps::{ENDPOINTS, LOCAL_ADDRS, NODES, PUBLISHED, VTEPS, count, get},
-    packet::{self, ENCAP, ENCAP_V6, Ip, L3, PASS, ROUTE, TUNNEL, Verdict, Way, oversize, to_peer},
-    quote, reset, scope,
+    encap::{self, Way, strip},
+    errors, flows,
+    gateway::leave,
+    global::{self, global},
+    host, host_lo,
+    ip::{Family, Ip},
+    ipvs, local,
+    maps::{ENDPOINTS, NODES, PUBLISHED, count, get},
+    packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
+    published, quote,
+    refuse::{self, Refusal, oversize},
+    routed, scope,
     translate::{self, End},
     tunnel::{DIRECT, Frame, SEALED, sender},
 };
 
 /// Where a flow goes.
+#[repr(C)]
 pub struct Target {
     /// The backend; 0: none.
     endpoint: u64,
@@ -42,46 +49,19 @@ pub struct Target {
     error: Counter,
 }
 
-/// What a new flow is judged by.
+/// What a new flow is judged by. It has no padding, because the verifier of Linux 6.1 wants all
+/// bytes of a global function's argument written.
+#[repr(C)]
 struct Arrival {
     published: Published,
-    hash: u32,
+    hash: u64,
     now: u64,
     /// The ingress node.
     node: u64,
     /// The backend that the ingress node or IPVS chose; 0: we choose.
     endpoint: u64,
     /// What the flow's state begins with.
-    state: u16,
-}
-
-/// Whether this port of this node is published.
-#[inline(always)]
-pub fn published(
-    ctx: &TcContext,
-    protocol: u8,
-    port_be: u16,
-    node: u32,
-) -> Option<&'static Published> {
-    let found = port(protocol, port_be)?;
-    if local::answers(ctx, node) { Some(found) } else { None }
-}
-
-/// What a port is published for, unless it is this host's own for now: nobody is there to serve it.
-#[inline(always)]
-pub fn port(protocol: u8, port_be: u16) -> Option<&'static Published> {
-    let found = reserved(protocol, port_be)?;
-    if found.flags & PUBLISHED_IDLE == 0 { Some(found) } else { None }
-}
-
-/// What a port is published for, unless a program of this host had it first.
-#[inline(always)]
-pub fn reserved(protocol: u8, port_be: u16) -> Option<&'static Published> {
-    if !matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
-        return None;
-    }
-    let found = get!(PUBLISHED, &PublishedKey { port_be, protocol, pad: 0 })?;
-    if found.flags & PUBLISHED_HELD == 0 { Some(found) } else { None }
+    state: u64,
 }
 
 /// Where a client's packet comes from: a link, where answers to this host come in too.
@@ -89,22 +69,22 @@ pub const FROM_LINK: u8 = 0;
 /// A link without Ethernet headers, whose program has looked for such answers.
 pub const FROM_BARE: u8 = 1;
 /// This host, or one of its tasks. IPVS takes no packets from the node's own addresses.
-const FROM_HERE: u8 = 2;
+pub const FROM_HERE: u8 = 2;
 /// IPVS, which has `chosen` a backend.
 pub const FROM_IPVS: u8 = 3;
 
 /// From a client to a published port of this node.
 #[inline(always)]
-pub fn ingress<const FROM: u8>(
+pub fn ingress<A: Family, const FROM: u8>(
     ctx: &TcContext,
     config: &Config,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     way: &mut Way,
     published: &Published,
     chosen: u64,
 ) -> Verdict {
     if matches!(FROM, FROM_LINK | FROM_BARE)
-        && let Some(link) = ipvs::link(published, ip.tuple.dst)
+        && let Some(link) = ipvs::link(published, ip)
     {
         if FROM == FROM_LINK
             && flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none()
@@ -131,13 +111,22 @@ pub fn ingress<const FROM: u8>(
         let serves = |it: &Endpoint| it.flags & (EP_WITHDRAWN | EP_CLOSED) == 0;
         let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
         let mut arrival = asked.arrival(published, config.node, if holds { chosen } else { 0 });
-        arrival.state = FLOW_STATE_COUNTED;
-        admit(scope::apply(config, ip.key(FLOW_MESH, 0), config.node), &arrival, &mut target);
+        arrival.state = FLOW_STATE_COUNTED.into();
+        admit::<A>(
+            ctx,
+            scope::apply(config, ip.key(FLOW_MESH, 0), config.node),
+            &mut arrival,
+            &mut target,
+        );
         if target.endpoint == 0 {
-            if !is_midstream(ip.tcp_flags) || !is_empty(arrival.published.service) {
+            if A::IS_V6 && target.error == Counter::DropIpv6 {
+                // The client may have an IPv4 address to fall back to.
+                refuse::at_once(ctx, ip, Refusal::Closed, Counter::DropIpv6)?;
+            } else if is_midstream(ip.tcp_flags) && is_empty(arrival.published.service) {
+                refuse::reset(ctx, ip, Counter::DropBackendGone)?;
+            } else {
                 return Err(target.error);
             }
-            reset::answer(ctx, ip)?;
             return match FROM {
                 FROM_HERE => leave(ctx, config, ip),
                 _ => Ok(ROUTE),
@@ -148,26 +137,18 @@ pub fn ingress<const FROM: u8>(
     if endpoint.ifindex != 0 {
         return deliver(ctx, config, ip, &target, endpoint);
     }
-    let mtu = if endpoint.flags & EP_SEALED != 0 {
-        if config.sealed_ifindex == 0 {
-            return Err(Counter::DropNoSeal);
-        }
-        guard::path_mtu(config.sealed_mtu, endpoint.mtu)
-    } else {
-        let headers = if addr::is_mapped(&config.vtep) { ENCAP } else { ENCAP_V6 };
-        guard::path_mtu(config.uplink_mtu.saturating_sub(headers as u32), endpoint.mtu)
-    };
-    if let Some(verdict) = oversize(ctx, ip, mtu) {
+    let (sealed, mtu) = (endpoint.flags & EP_SEALED != 0, encap::mesh_mtu(config, endpoint));
+    if sealed && config.sealed_ifindex == 0 {
+        return Err(Counter::DropNoSeal);
+    }
+    if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
         if FROM == FROM_IPVS && verdict.is_ok() {
             // The error is for the client, who is not behind this link.
-            ip.tuple = icmp::reversed(&ip.tuple);
             return Ok(ROUTE);
         }
         return verdict;
     }
-    let dst = Mac::new(mac::MESH_FORWARD, target.endpoint);
-    let src = Mac::new(mac::MESH_RETURN, config.node);
-    way.lead_mesh(config, dst, src, endpoint, ip)
+    way.forward(config, target.endpoint, config.node, endpoint, ip)
 }
 
 /// What a packet to a published port says of its flow, beside the key.
@@ -182,17 +163,24 @@ struct Asked {
 impl Asked {
     /// `node` is the packet's ingress node.
     #[inline(always)]
-    fn of<'a>(config: &Config, ip: &'a mut Ip, node: u64) -> (Self, &'a FlowKey) {
+    fn of<'a, A: Family>(config: &Config, ip: &'a mut Ip<A>, node: u64) -> (Self, &'a mut FlowKey) {
         let Tuple { dport_be: port_be, protocol, .. } = ip.tuple;
         let port = PublishedKey { port_be, protocol, pad: 0 };
-        let (now, hash) = (flows::now(), hash::flow(&ip.tuple));
+        let (now, hash) = (flows::now(), ip.tuple.hash());
         let asked = Self { now, flags: ip.tcp_flags, hash, port };
         (asked, scope::apply(config, ip.key(FLOW_MESH, 0), node))
     }
 
     #[inline(always)]
     fn arrival(&self, published: &Published, node: u64, endpoint: u64) -> Arrival {
-        Arrival { published: *published, hash: self.hash, now: self.now, node, endpoint, state: 0 }
+        Arrival {
+            published: *published,
+            hash: self.hash.into(),
+            now: self.now,
+            node,
+            endpoint,
+            state: zero(),
+        }
     }
 }
 
@@ -201,14 +189,14 @@ impl Asked {
 /// `node` is the packet's ingress node.
 #[inline(always)]
 fn follow<const RELAYED: bool>(asked: &Asked, key: &FlowKey, node: u64, gone: u64) -> Target {
-    let Some(entry) = flows::find(key, asked.now) else { return Target::NONE };
+    let Some(entry) = flows::find(key, asked.now) else { return Target::none() };
     let value = entry.value();
     let target = Target::of(value);
     let alone = RELAYED && value.state & FLOW_STATE_ALONE != 0;
     let backend = get!(ENDPOINTS, &target.endpoint).map_or(u32::MAX, |found| found.flags);
     if backend == u32::MAX || (RELAYED && target.endpoint == gone) {
         entry.forget(key);
-        return Target::NONE;
+        return Target::none();
     }
     entry.comes_by(key, node);
     let holds = if alone {
@@ -217,18 +205,25 @@ fn follow<const RELAYED: bool>(asked: &Asked, key: &FlowKey, node: u64, gone: u6
         entry.advance(key, false, asked.flags, asked.now)
     };
     if !holds {
-        return Target::NONE;
+        return Target::none();
     }
     if backend & EP_WITHDRAWN != 0 && entry.is_half_open(key) {
         entry.forget(key);
-        return Target::NONE;
+        return Target::none();
     }
     target
 }
 
 impl Target {
-    const NONE: Self =
-        Self { endpoint: 0, port_be: 0, client_port_be: 0, error: Counter::DropNoBackend };
+    #[inline(always)]
+    fn none() -> Self {
+        Self {
+            endpoint: 0,
+            port_be: zero() as u16,
+            client_port_be: 0,
+            error: Counter::DropNoBackend,
+        }
+    }
 
     #[inline(always)]
     fn of(value: &FlowValue) -> Self {
@@ -241,30 +236,44 @@ impl Target {
     }
 }
 
-/// Decides a new flow, and enters it.
-#[inline(never)]
-fn admit(key: &FlowKey, arrival: &Arrival, target: &mut Target) {
+global! {
+    /// Decides a new flow, and enters it.
+    fn admit(ctx, key: &mut FlowKey, arrival: &mut Arrival, target: &mut Target) = try_admit as mesh_admit4, mesh_admit6
+}
+
+#[inline(always)]
+fn try_admit<A: Family>(
+    _: &TcContext,
+    key: &FlowKey,
+    arrival: &Arrival,
+    target: &mut Target,
+) -> u32 {
+    let key = &global::copy(key);
     target.endpoint = 0;
     let id = if arrival.endpoint != 0 {
         arrival.endpoint
     } else {
-        match pick(arrival.published.service, arrival.hash, addr::low(&key.src)) {
+        match pick::<A>(arrival.published.service, arrival.hash as u32, key) {
             Some(id) => id,
-            None => return,
+            None => return 0,
         }
     };
-    let Some(endpoint) = get!(ENDPOINTS, &id) else { return };
+    let Some(endpoint) = get!(ENDPOINTS, &id) else { return 0 };
+    if A::IS_V6 && A::of_endpoint(endpoint) == A::NONE {
+        target.error = Counter::DropIpv6;
+        return 0;
+    }
     let alone = if endpoint.ifindex == 0 { FLOW_STATE_ALONE } else { 0 };
     let scoped = if key.vni != 0 { FLOW_STATE_SCOPED } else { 0 };
-    let created = flows::create::<FLOW_MESH>(key, true, arrival.hash, |value| {
+    let created = flows::create::<FLOW_MESH>(key, true, arrival.hash as u32, |value| {
         *value = FlowValue {
-            addr: addr::copy(&endpoint.addr),
+            addr: A::of_endpoint(endpoint).wide(),
             endpoint: id,
             node: arrival.node,
             last_ns: arrival.now,
             port_be: arrival.published.target_be,
             client_port_be: key.sport_be,
-            state: arrival.state | alone | scoped,
+            state: arrival.state as u16 | alone | scoped,
             pad: 0,
         };
     });
@@ -275,18 +284,19 @@ fn admit(key: &FlowKey, arrival: &Arrival, target: &mut Target) {
         }
         Err(error) => target.error = error,
     }
+    1
 }
 
 /// Late DNAT, and on to the task.
 #[inline(always)]
-fn deliver(
+fn deliver<A: Family>(
     ctx: &TcContext,
     config: &Config,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     target: &Target,
     endpoint: &Endpoint,
 ) -> Verdict {
-    translate::end(ctx, ip, End::Destination, addr::low(&endpoint.addr), target.port_be)?;
+    translate::end(ctx, ip, End::Destination, A::of_endpoint(endpoint), target.port_be)?;
     translate::port(ctx, ip, End::Source, target.client_port_be)?;
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, target.endpoint), Mac::GATEWAY)?;
     to_peer(ctx, config, endpoint.ifindex)
@@ -301,11 +311,11 @@ const fn is_ingress<const VIA: u8>(config: &Config, vni: u32) -> bool {
 
 /// From an ingress node to a backend here: a frame of kind `06`.
 #[inline(always)]
-pub fn forwarded<const VIA: u8>(
+pub fn forwarded<A: Family, const VIA: u8>(
     ctx: &TcContext,
     config: &Config,
     frame: &Frame,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     way: &mut Way,
     dst: Mac,
 ) -> Verdict {
@@ -323,6 +333,13 @@ pub fn forwarded<const VIA: u8>(
     let id = dst.id();
     let here = get!(ENDPOINTS, &id)
         .filter(|endpoint| endpoint.ifindex != 0 && endpoint.flags & EP_INGRESS != 0);
+    if let Some(endpoint) = here.filter(|it| routed::is_of(config, it, ip.tuple.dst)) {
+        if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+            return Ok(PASS);
+        }
+        count(Counter::FromTunnel);
+        return routed::to_local(ctx, config, id, endpoint);
+    }
     let endpoint = match here {
         Some(endpoint)
             if endpoint.flags & EP_CLOSED == 0 || !first || keeps(config, ip, node, id) =>
@@ -340,21 +357,17 @@ pub fn forwarded<const VIA: u8>(
             None => here.ok_or(Counter::DropMesh)?,
         },
     };
-    if !ip.has_l4 {
-        return Err(Counter::DropProtocol);
-    }
-    match ip.tuple.protocol {
-        PROTOCOL_TCP | PROTOCOL_UDP => {}
-        PROTOCOL_ICMP if icmp::is_error(ip.icmp[0]) => {
-            if VIA == DIRECT {
-                packet::strip(ctx, frame.eth)?;
-            }
-            return errors::to_backend(ctx, config, node);
+    if !ip.has_ports() {
+        if !ip.is_error() {
+            return Err(Counter::DropProtocol);
         }
-        _ => return Err(Counter::DropProtocol),
+        if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+            return Ok(PASS);
+        }
+        return errors::to_backend::<A>(ctx, config, node);
     }
     let (asked, key) = Asked::of(config, ip, node);
-    let mut target = Target::NONE;
+    let mut target = Target::none();
     if let Some(entry) = flows::find(key, asked.now) {
         target = Target::of(entry.value());
         if target.endpoint != id {
@@ -370,14 +383,13 @@ pub fn forwarded<const VIA: u8>(
     }
     if target.endpoint == 0 {
         let published = get!(PUBLISHED, &asked.port).ok_or(Counter::DropMesh)?;
-        admit(key, &asked.arrival(published, node, id), &mut target);
+        admit::<A>(ctx, key, &mut asked.arrival(published, node, id), &mut target);
         if target.endpoint == 0 {
             return Err(target.error);
         }
     }
-    if VIA == DIRECT {
-        packet::strip(ctx, frame.eth)?;
-        crate::tunnel::mark_congestion(ctx, frame.tos)?;
+    if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+        return Ok(PASS);
     }
     count(Counter::FromTunnel);
     deliver(ctx, config, ip, &target, endpoint)
@@ -386,8 +398,8 @@ pub fn forwarded<const VIA: u8>(
 /// Whether a closed backend goes on with a packet: one of a flow that it has, or an error, which is
 /// about such a flow.
 #[inline(always)]
-fn keeps(config: &Config, ip: &mut Ip, node: u64, id: u64) -> bool {
-    if !ip.has_l4 || !matches!(ip.tuple.protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
+fn keeps<A: Family>(config: &Config, ip: &mut Ip<A>, node: u64, id: u64) -> bool {
+    if !ip.has_ports() {
         return true;
     }
     let flags = ip.tcp_flags;
@@ -403,261 +415,43 @@ fn keeps(config: &Config, ip: &mut Ip, node: u64, id: u64) -> bool {
 /// table, and by its memory from then on, since the table may change while the flow lives. `None`:
 /// there is no other.
 #[inline(always)]
-fn relay(
+fn relay<A: Family>(
     ctx: &TcContext,
     config: &Config,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     way: &mut Way,
     ingress: Mac,
     gone: u64,
 ) -> Option<Verdict> {
-    if !ip.has_l4 || !matches!(ip.tuple.protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
+    if !ip.has_ports() {
         return None;
     }
     let (asked, key) = Asked::of(config, ip, ingress.id());
     let mut target = follow::<true>(&asked, key, ingress.id(), gone);
     if target.endpoint == 0 {
-        let published = get!(PUBLISHED, &asked.port)?;
-        admit(key, &asked.arrival(published, ingress.id(), 0), &mut target);
+        // The packet may be for the routed address of a task that is gone, and no binding of the
+        // port has been checked for it then.
+        let published =
+            get!(PUBLISHED, &asked.port).filter(|it| !A::IS_V6 || !published::is_bound::<A>(it))?;
+        admit::<A>(ctx, key, &mut asked.arrival(published, ingress.id(), 0), &mut target);
     }
     let endpoint = get!(ENDPOINTS, &target.endpoint)?;
     count(Counter::MeshRebalanced);
     if endpoint.ifindex != 0 {
         return Some(deliver(ctx, config, ip, &target, endpoint));
     }
-    let dst = Mac::new(mac::MESH_FORWARD, target.endpoint);
-    Some(way.lead_mesh(config, dst, ingress, endpoint, ip))
-}
-
-/// What a task sends through its `gw0`: replies of published ports, calls to them, and what goes to
-/// the world outside.
-#[inline(always)]
-pub fn from_gateway(
-    ctx: &TcContext,
-    config: &Config,
-    port: &Port,
-    ip: &mut Ip,
-    way: &mut Way,
-) -> Verdict {
-    let with_ports = ip.has_l4 && matches!(ip.tuple.protocol, PROTOCOL_TCP | PROTOCOL_UDP);
-    if with_ports {
-        if port.flags & PORT_INGRESS != 0 {
-            let now = flows::now();
-            let flags = ip.tcp_flags;
-            let key = ip.key(FLOW_MESH_REPLY, 0);
-            if let Some(entry) = flows::find(key, now) {
-                let value = entry.value();
-                let reply = Reply {
-                    addr: addr::low(&value.addr),
-                    port_be: value.port_be,
-                    client_port_be: value.client_port_be,
-                    node: value.node,
-                };
-                entry.advance(key, true, flags, now);
-                return reply_out(ctx, config, port, ip, way, &reply);
-            }
-        }
-        if let Some(found) = published(ctx, ip.tuple.protocol, ip.tuple.dport_be, ip.tuple.dst) {
-            // The task calls its own node.
-            let node = ip.tuple.dst;
-            return from_here(ctx, config, ip, way, found, port.endpoint, node);
-        }
-    } else if port.flags & PORT_INGRESS != 0
-        && ip.has_l4
-        && icmp::is_error(ip.icmp[0])
-        && ip.tuple.protocol == PROTOCOL_ICMP
-    {
-        let mut node = u64::MAX;
-        errors::from_backend(ctx, &mut node);
-        if node != u64::MAX {
-            ip.tuple = packet::parse(ctx, L3)?.tuple;
-            return send_out(ctx, config, port, ip, way, node);
-        }
-    }
-    if guard::is_gateway_peer(config, ip.tuple.dst) {
-        return Err(Counter::DropGatewayPeer);
-    }
-    if is_node_port(config, ip) {
-        return Err(Counter::DropNodePort);
-    }
-    count(Counter::ToHost);
-    if !packet::is_to_host(ctx) {
-        ctx.change_type(0).map_err(|_| Counter::DropHelper)?;
-    }
-    Ok(PASS)
-}
-
-/// Whether a packet is for a port that nodes keep for each other. Masqueraded as this node it would
-/// pass for the node's own: a task could forge any frame of its neighbours.
-#[inline(always)]
-fn is_node_port(config: &Config, ip: &Ip) -> bool {
-    let port = ip.tuple.dport_be;
-    // Behind NAT the tunnel reaches a node at addresses that the maps do not have.
-    let tunnel = ip.tuple.protocol == PROTOCOL_UDP && (!ip.has_l4 || port == config.vxlan_port_be);
-    if tunnel && config.flags & CONFIG_BEHIND_NAT != 0 {
-        return true;
-    }
-    let suspect = match ip.tuple.protocol {
-        // With options the ports are not where we look; no honest packet to a node has any.
-        PROTOCOL_TCP | PROTOCOL_UDP if !ip.has_l4 => true,
-        PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
-        PROTOCOL_UDP if port == SEALED_PORT.to_be() => true,
-        PROTOCOL_TCP | PROTOCOL_UDP => NODE_PORTS.iter().any(|of| of.to_be() == port),
-        _ => false,
-    };
-    let node = addr::wide(ip.tuple.dst);
-    suspect && (get!(VTEPS, &node).is_some() || get!(LOCAL_ADDRS, &node).is_some())
-}
-
-struct Reply {
-    addr: u32,
-    port_be: u16,
-    client_port_be: u16,
-    node: u64,
-}
-
-/// A backend's reply: from the published port again, and to the client by the ingress node.
-#[inline(always)]
-fn reply_out(
-    ctx: &TcContext,
-    config: &Config,
-    port: &Port,
-    ip: &mut Ip,
-    way: &mut Way,
-    reply: &Reply,
-) -> Verdict {
-    if reply.node != config.node {
-        let path = get!(NODES, &reply.node).map_or(0, |node| node.mtu);
-        if let Some(verdict) = oversize(ctx, ip, guard::path_mtu(port.mtu, path)) {
-            return verdict;
-        }
-    }
-    translate::end(ctx, ip, End::Source, reply.addr, reply.port_be)?;
-    translate::port(ctx, ip, End::Destination, reply.client_port_be)?;
-    send_out(ctx, config, port, ip, way, reply.node)
-}
-
-/// To the client by an ingress node.
-#[inline(always)]
-fn send_out(
-    ctx: &TcContext,
-    config: &Config,
-    port: &Port,
-    ip: &mut Ip,
-    way: &mut Way,
-    node: u64,
-) -> Verdict {
-    if node == config.node {
-        return leave(ctx, config, ip);
-    }
-    let ingress = get!(NODES, &node).ok_or(Counter::DropNoNode)?;
-    let dst = Mac::new(mac::MESH_RETURN, node);
-    let src = Mac::new(mac::MESH_FORWARD, port.endpoint);
-    let (vtep, next_hop) = (addr::v4(&ingress.vtep), addr::low(&ingress.next_hop));
-    count(Counter::ToTunnel);
-    let sealed = config.sealed_ingress_vni;
-    let (vni, sealed) = if sealed != 0 { (sealed, node) } else { (config.ingress_vni, 0) };
-    let hash = hash::flow(&ip.tuple);
-    *way = Way { vni, dst, src, vtep, next_hop, hash, sealed, tos: ip.tos };
-    Ok(TUNNEL)
-}
-
-/// A reply leaves the cluster here, or is for who called its own node: a task, or this host.
-#[inline(always)]
-fn leave(ctx: &TcContext, config: &Config, ip: &mut Ip) -> Verdict {
-    count(Counter::MeshOut);
-    if ip.tuple.src != ip.tuple.dst {
-        return Ok(ROUTE);
-    }
-    let now = flows::now();
-    let flags = ip.tcp_flags;
-    let key = ip.key(FLOW_SELF_REPLY, 0);
-    let entry = flows::find(key, now).ok_or(Counter::DropMesh)?;
-    let value = entry.value();
-    let (client, port_be, id) = (addr::low(&value.addr), value.client_port_be, value.endpoint);
-    let called = flow::called(key, value);
-    entry.advance(key, true, flags, now);
-    if id == 0 {
-        return host_lo::deliver(ctx, ip, called, client, port_be);
-    }
-    let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropNoEndpoint)?;
-    if endpoint.ifindex == 0 {
-        return Err(Counter::DropNoEndpoint);
-    }
-    translate::end(ctx, ip, End::Destination, client, port_be)?;
-    translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
-    to_peer(ctx, config, endpoint.ifindex)
-}
-
-/// From a task of this node, or from this host (`endpoint` 0), to a published port of the node
-/// itself, at its address `node`.
-#[inline(always)]
-pub fn from_here(
-    ctx: &TcContext,
-    config: &Config,
-    ip: &mut Ip,
-    way: &mut Way,
-    published: &Published,
-    endpoint: u64,
-    node: u32,
-) -> Verdict {
-    let client_port_be = match known_self_call(ip) {
-        0 => call_self(ip, endpoint, node),
-        known => known,
-    } as u16;
-    if client_port_be == 0 {
-        return Err(Counter::DropFlowTable);
-    }
-    if ip.tuple.dst != node {
-        let port_be = ip.tuple.dport_be;
-        translate::end(ctx, ip, End::Destination, node, port_be)?;
-    }
-    translate::end(ctx, ip, End::Source, node, client_port_be)?;
-    ingress::<FROM_HERE>(ctx, config, ip, way, published, 0)
-}
-
-/// The port that stands for the caller's in a known call to its own node; 0: the flow is new.
-#[inline(never)]
-fn known_self_call(ip: &mut Ip) -> u32 {
-    let (now, flags) = (flows::now(), ip.tcp_flags);
-    let key = &*ip.key(FLOW_SELF, 0);
-    let Some(entry) = flows::find(key, now) else { return 0 };
-    let port_be = entry.value().client_port_be;
-    if entry.advance(key, false, flags, now) { port_be.into() } else { 0 }
-}
-
-/// Somebody calls a published port of its own node: the node's address and a free port stand for
-/// the caller's, so that answers come back here, even if the backend is the caller itself. Gives
-/// that port, in network order; 0: there is none.
-#[inline(never)]
-fn call_self(ip: &mut Ip, endpoint: u64, node: u32) -> u32 {
-    let now = flows::now();
-    let hash = hash::flow(&ip.tuple);
-    let key = &*ip.key(FLOW_SELF, 0);
-    let created = flows::create::<FLOW_SELF>(key, true, hash, |value| {
-        *value = FlowValue {
-            addr: addr::wide(node),
-            endpoint,
-            node: addr::low(&key.dst).into(),
-            last_ns: now,
-            port_be: key.dport_be,
-            client_port_be: key.sport_be,
-            state: 0,
-            pad: 0,
-        };
-    });
-    created.map_or(0, u32::from)
+    Some(way.forward(config, target.endpoint, ingress.id(), endpoint, ip))
 }
 
 /// From a backend's node to this ingress node: a frame of kind `0a`. What is still to be segmented
 /// comes through the VXLAN device (its receive path clears the tunnel's marks on the packet, as
 /// forwarding needs); so do ICMP errors, which are few.
 #[inline(always)]
-pub fn returned<const VIA: u8>(
+pub fn returned<A: Family, const VIA: u8>(
     ctx: &TcContext,
     config: &Config,
     frame: &Frame,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     dst: Mac,
 ) -> Verdict {
     let node = sender::<VIA>(frame)?;
@@ -675,27 +469,22 @@ pub fn returned<const VIA: u8>(
     {
         return Err(Counter::DropTunnelOwner);
     }
-    if !ip.has_l4 {
-        return Err(Counter::DropProtocol);
-    }
-    match ip.tuple.protocol {
-        PROTOCOL_ICMP if icmp::is_error(ip.icmp[0]) => {
-            if VIA == DIRECT {
-                return Ok(PASS);
-            }
-            let quoted = quote::read(ctx, L3).ok_or(Counter::DropMesh)?;
-            published(ctx, quoted.protocol, quoted.dport_be, ip.tuple.src)
-                .ok_or(Counter::DropMesh)?;
-            count(Counter::IcmpRelayed);
-            return leave(ctx, config, ip);
+    if !ip.has_ports() {
+        if !ip.is_error() {
+            return Err(Counter::DropProtocol);
         }
-        PROTOCOL_TCP | PROTOCOL_UDP => {}
-        _ => return Err(Counter::DropProtocol),
+        if VIA == DIRECT {
+            return Ok(PASS);
+        }
+        let quoted = quote::read::<A>(ctx, L3).ok_or(Counter::DropMesh)?;
+        check_source(ctx, config, ip.tuple.src, quoted.protocol, quoted.dport_be)?;
+        count(Counter::IcmpRelayed);
+        return leave(ctx, config, ip);
     }
-    published(ctx, ip.tuple.protocol, ip.tuple.sport_be, ip.tuple.src).ok_or(Counter::DropMesh)?;
+    check_source(ctx, config, ip.tuple.src, ip.tuple.protocol, ip.tuple.sport_be)?;
     // Of TCP only what changes the flow's state is worth a look-up.
     let handshake = ip.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0;
-    if handshake || ip.tuple.protocol == PROTOCOL_UDP {
+    if handshake || ip.tuple.protocol != PROTOCOL_TCP {
         let now = flows::now();
         let flags = ip.tcp_flags;
         let key = scope::apply(config, ip.reversed_key(FLOW_MESH, 0), config.node);
@@ -703,9 +492,22 @@ pub fn returned<const VIA: u8>(
             entry.advance(key, true, flags, now);
         }
     }
-    if VIA == DIRECT {
-        packet::strip(ctx, frame.eth)?;
-        crate::tunnel::mark_congestion(ctx, frame.tos)?;
+    if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+        return Ok(PASS);
     }
     leave(ctx, config, ip)
+}
+
+/// A backend's node may send only from this node's published ports.
+#[inline(always)]
+fn check_source<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    src: A,
+    protocol: u8,
+    port_be: u16,
+) -> Result<(), Counter> {
+    published::port::<A>(protocol, port_be).ok_or(Counter::DropMesh)?;
+    let is_own = A::IS_V6 && src == host_lo::own(config) || local::answers(ctx, src);
+    if is_own { Ok(()) } else { Err(Counter::DropMesh) }
 }

@@ -4,13 +4,17 @@
 use aya_ebpf::{bindings::BPF_F_MARK_MANGLED_0, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter};
 use mesh_ebpf_core::{
-    addr, probe,
+    addr,
+    family::Address,
+    probe,
     wire::{EthHeader, Ipv4Header, Ipv6Header, ProbeHeader, UdpHeader, VxlanHeader},
 };
 
 use crate::{
+    encap::{ENCAP, ENCAP_V6},
+    ipv6::Header,
     maps::{VTEPS, count, get},
-    packet::{BARE, ENCAP, ENCAP_V6, L3, Outer, OuterV6, PASS, Verdict, header, ifindex, to_link},
+    packet::{BARE, L3, Outer, PASS, Verdict, header, ifindex, to_link},
 };
 
 /// Sends a probe back where it came from. The link that it came in by is the way, since the other
@@ -99,6 +103,13 @@ fn answer<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> {
     sum_reply(ctx, AT + Ipv4Header::LEN + CHECKSUM)
 }
 
+/// The first headers of a tunnel's packet over IPv6.
+#[repr(C)]
+struct OuterV6 {
+    ip: Header,
+    udp: UdpHeader,
+}
+
 /// [`turn`], of a request over IPv6.
 #[inline(never)]
 fn turn_v6<const AT: usize>(ctx: &TcContext, own: u64, reason: &mut Counter) -> u32 {
@@ -124,21 +135,12 @@ fn answer_v6<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> 
             &mut *start.add(ENCAP_V6).cast::<ProbeHeader>(),
         )
     };
-    let sender = *get!(VTEPS, &outer.src).ok_or(Counter::DropTunnelSource)?;
+    let sender = *get!(VTEPS, &outer.ip.src.wide()).ok_or(Counter::DropTunnelSource)?;
     probe::check(vxlan, inner, &outer.udp, head, own, sender)?;
     (inner.dst, inner.src) = (inner.src, inner.dst);
     (outer.udp.sport_be, outer.udp.dport_be) = (outer.udp.dport_be, outer.udp.sport_be);
-    // SAFETY: both addresses are of 16 bytes, as four words are. As words, since LLVM makes a call
-    // to `memmove` of arrays of bytes.
-    let (src, dst) = unsafe {
-        (
-            &mut *(&raw mut outer.src).cast::<[u32; 4]>(),
-            &mut *(&raw mut outer.dst).cast::<[u32; 4]>(),
-        )
-    };
-    let ([a, b, c, d], [e, f, g, h]) = (*src, *dst);
-    (*src, *dst) = ([e, f, g, h], [a, b, c, d]);
-    outer.hop_limit = probe::TTL;
+    (outer.ip.src, outer.ip.dst) = (outer.ip.dst, outer.ip.src);
+    outer.ip.hop_limit = probe::TTL;
     head.kind = probe::REPLY;
     turn_ethernet::<AT>(ctx)?;
     sum_reply(ctx, AT + Ipv6Header::LEN + CHECKSUM)

@@ -5,34 +5,36 @@
 //! same port. At a backend's node the flow that comes second then has its ingress node in its key.
 
 use mesh_ebpf_abi::{CONFIG_SHARED_ADDRESSES, Config, FlowKey};
-use mesh_ebpf_core::{addr, flow};
+use mesh_ebpf_core::{family::Address, flow};
 
 use crate::{
-    flows,
+    flows, global,
     maps::{NODES, get},
 };
 
 /// Makes the key of a client's flow that of the flow which came in at `node`.
 #[inline(always)]
-pub fn apply<'a>(config: &Config, key: &'a mut FlowKey, node: u64) -> &'a FlowKey {
+pub fn apply<'a>(config: &Config, key: &'a mut FlowKey, node: u64) -> &'a mut FlowKey {
     if config.flags & CONFIG_SHARED_ADDRESSES != 0 {
-        separate(key, node);
+        key.vni = flow_scope(key, node);
     }
     key
 }
 
+/// Returns the VNI for the flow's key, as a [global](crate::global) function.
 #[inline(never)]
-fn separate(key: &mut FlowKey, node: u64) {
-    if get!(NODES, &node).is_none_or(|found| found.shared_be != addr::low(&key.dst)) {
-        return;
+#[unsafe(no_mangle)]
+extern "C" fn flow_scope(key: *mut FlowKey, node: u64) -> u32 {
+    // SAFETY: the only caller has made the pointer from an exclusive reference.
+    let Some(key) = (unsafe { global::argument(key) }) else { return 0 };
+    if get!(NODES, &node).is_none_or(|found| found.shared_be != u32::narrow(key.dst)) {
+        return key.vni;
     }
-    let now = flows::now();
-    key.vni = flow::scope(node);
-    if flows::find(key, now).is_some() {
-        return;
+    let (now, mut key) = (flows::now(), FlowKey { vni: flow::scope(node), ..global::copy(key) });
+    if flows::find(&key, now).is_some() {
+        return key.vni;
     }
     key.vni = 0;
-    if flows::find(key, now).is_some_and(|entry| entry.value().node != node) {
-        key.vni = flow::scope(node);
-    }
+    let is_taken = flows::find(&key, now).is_some_and(|entry| entry.value().node != node);
+    if is_taken { flow::scope(node) } else { 0 }
 }

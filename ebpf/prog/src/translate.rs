@@ -6,12 +6,18 @@ use aya_ebpf::{
 };
 use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::{
-    checksum,
     mac::Mac,
-    wire::{EthHeader, Ipv4Header, PROTOCOL_TCP, Ports},
+    wire::{EthHeader, PROTOCOL_SCTP, PROTOCOL_TCP},
 };
 
-use crate::packet::{Ip, L3, L4, header};
+use crate::{
+    ip::{Family, Ip},
+    packet::{header, settle},
+};
+
+/// The offsets of the checksums in their headers.
+pub const TCP_CHECKSUM: usize = 16;
+pub const UDP_CHECKSUM: usize = 6;
 
 /// Which end of a packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -20,29 +26,31 @@ pub enum End {
     Destination,
 }
 
-/// Rewrites one end of a TCP or UDP packet without options.
+/// Rewrites one end of a packet that [has ports](Ip::has_ports).
 #[inline(always)]
-pub fn end(ctx: &TcContext, ip: &mut Ip, end: End, addr: u32, port_be: u16) -> Result<(), Counter> {
-    let source = u32::from(end == End::Source);
-    if rewrite(ctx, source, addr, u32::from(port_be)) == 0 {
-        return Err(Counter::DropHelper);
-    }
+pub fn end<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    end: End,
+    addr: A,
+    port_be: u16,
+) -> Result<(), Counter> {
     match end {
-        End::Source => {
-            ip.tuple.src = addr;
-            ip.tuple.sport_be = port_be;
-        }
-        End::Destination => {
-            ip.tuple.dst = addr;
-            ip.tuple.dport_be = port_be;
-        }
+        End::Source => (ip.tuple.src, ip.tuple.sport_be) = (addr, port_be),
+        End::Destination => (ip.tuple.dst, ip.tuple.dport_be) = (addr, port_be),
     }
-    Ok(())
+    settle(ip);
+    if A::translate(ctx, end, addr, port_be) == 0 { Err(Counter::DropHelper) } else { Ok(()) }
 }
 
-/// Rewrites one port of a TCP or UDP packet, if it differs.
+/// Rewrites one port of such a packet, if it differs.
 #[inline(always)]
-pub fn port(ctx: &TcContext, ip: &mut Ip, which: End, port_be: u16) -> Result<(), Counter> {
+pub fn port<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    which: End,
+    port_be: u16,
+) -> Result<(), Counter> {
     let (from, addr) = match which {
         End::Source => (ip.tuple.sport_be, ip.tuple.src),
         End::Destination => (ip.tuple.dport_be, ip.tuple.dst),
@@ -50,50 +58,43 @@ pub fn port(ctx: &TcContext, ip: &mut Ip, which: End, port_be: u16) -> Result<()
     if from == port_be { Ok(()) } else { end(ctx, ip, which, addr, port_be) }
 }
 
-/// Gives 0 if it fails.
-#[inline(never)]
-fn rewrite(ctx: &TcContext, source: u32, addr: u32, port_be: u32) -> u32 {
-    let port_be = port_be as u16;
-    let Some(at) = header::<(Ipv4Header, Ports)>(ctx, L3) else { return 0 };
-    // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
-    let (l3, l4) = unsafe { &mut *at };
-    let tcp = l3.protocol == PROTOCOL_TCP;
-    let (from, from_port);
-    if source != 0 {
-        (from, from_port) = (l3.src, l4.sport_be);
-        l3.src = addr;
-        l4.sport_be = port_be;
-    } else {
-        (from, from_port) = (l3.dst, l4.dport_be);
-        l3.dst = addr;
-        l4.dport_be = port_be;
+/// Updates the checksum of the transport header at `at`, after an address has changed by
+/// `difference` and a port has changed. Returns 0 on failure.
+#[inline(always)]
+pub fn update_checksum(
+    ctx: &TcContext,
+    at: usize,
+    protocol: u8,
+    difference: u16,
+    from_port: u16,
+    port_be: u16,
+) -> u32 {
+    // SCTP's CRC has no pseudo-header, but a new port would need it computed again.
+    if protocol == PROTOCOL_SCTP {
+        return u32::from(from_port == port_be);
     }
-    l3.checksum = checksum::update32(l3.checksum, from, addr);
+    let (offset, flags) = match protocol {
+        PROTOCOL_TCP => (at + TCP_CHECKSUM, 0),
+        _ => (at + UDP_CHECKSUM, u64::from(BPF_F_MARK_MANGLED_0)),
+    };
     // Only the kernel knows whether the packet's checksum is whole or still to be completed. The
     // address is part of the pseudo-header, the port is not: with that flag on a port, a received
     // packet's checksum state would be spoilt.
-    let (offset, flags) =
-        if tcp { (L4 + 16, 0) } else { (L4 + 6, u64::from(BPF_F_MARK_MANGLED_0)) };
-    if from != addr {
-        let flags = flags | u64::from(BPF_F_PSEUDO_HDR) | 4;
-        if ctx.l4_csum_replace(offset, u64::from(from), u64::from(addr), flags).is_err() {
-            return 0;
-        }
+    let pseudo = flags | u64::from(BPF_F_PSEUDO_HDR) | 4;
+    if ctx.l4_csum_replace(offset, 0, difference.into(), pseudo).is_err() {
+        return 0;
     }
-    if from_port != port_be {
-        let (from, to) = (u64::from(from_port), u64::from(port_be));
-        if ctx.l4_csum_replace(offset, from, to, flags | 2).is_err() {
-            return 0;
-        }
-    }
-    1
+    u32::from(
+        from_port == port_be
+            || ctx.l4_csum_replace(offset, from_port.into(), port_be.into(), flags | 2).is_ok(),
+    )
 }
 
 /// Rewrites the Ethernet addresses.
 #[inline(always)]
 pub fn ethernet(ctx: &TcContext, dst: Mac, src: Mac) -> Result<(), Counter> {
     let at = header::<EthHeader>(ctx, 0).ok_or(Counter::DropHelper)?;
-    // SAFETY: as above.
+    // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
     let eth = unsafe { &mut *at };
     eth.dst = dst.words();
     eth.src = src.words();

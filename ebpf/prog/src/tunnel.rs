@@ -6,16 +6,19 @@ use mesh_ebpf_abi::{CONFIG_SEALED_DEVICE, Config, Counter, EP_SEALED, Endpoint};
 use mesh_ebpf_core::{
     addr, guard,
     mac::{self, Mac},
-    probe, tunnel,
-    wire::{EthHeader, Ipv4Header},
+    probe,
+    wire::EthHeader,
 };
 
 use crate::{
+    device::{self, Source},
+    encap::{ENCAP, ENCAP_V6, strip, to_node},
+    fragments::{self, Origin, role},
+    ip::{Family, Ip, Work},
     maps::{ENDPOINTS, VTEPS, config, count, get},
     mesh,
     packet::{
-        ENCAP, Ip, L3, PASS, Verdict, Way, from_node, is_ipv4, parse, parse_len, pull, read,
-        segment, strip, to_node, to_peer, tunnel_source, vlan, write,
+        L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, vlan, zero,
     },
     vip,
 };
@@ -28,6 +31,7 @@ pub const DEVICE: u8 = 1;
 pub const SEALED: u8 = 2;
 
 /// A frame that a tunnel brought.
+#[repr(C)]
 pub struct Frame {
     pub eth: EthHeader,
     /// From a TAP: the ingress network's, which `06` and `0a` frames were held to; 0 if that is
@@ -42,42 +46,57 @@ pub struct Frame {
     pub tos: u8,
 }
 
-#[inline(always)]
-pub fn from_vxlan(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
-    let config = config()?;
-    let (vtep, node, vni) = if addr::is_mapped(&config.vtep) {
-        let (vtep, vni) = tunnel_source(ctx)?;
-        (vtep, 0, vni)
-    } else {
-        let (node, vni) = from_node(ctx, config)?;
-        (0, node, vni)
-    };
-    if vlan(ctx).is_some() {
-        return Err(Counter::DropEtherType);
+impl Frame {
+    /// Whether a frame that still has its outer headers came over IPv6.
+    #[inline(always)]
+    pub fn is_over_v6(&self) -> bool {
+        self.node != 0
     }
-    pull(ctx, parse_len(L3));
-    let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
-    receive::<DEVICE>(ctx, config, &Frame { eth, vni, vtep, node, tos: 0 }, ip, way)
 }
 
 #[inline(always)]
-pub fn from_sealed(ctx: &TcContext, ip: &mut Ip, way: &mut Way) -> Verdict {
+pub fn from_vxlan<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     let config = config()?;
-    let (node, vni) = if config.flags & CONFIG_SEALED_DEVICE != 0 {
-        from_node(ctx, config)?
-    } else {
-        (0, config.sealed_ingress_vni)
-    };
+    let source = device::source(ctx, config, &mut work.frame, 0);
+    pull(ctx, L3 + A::PARSED);
+    work.frame.eth = read(ctx, 0).ok_or(Counter::DropMalformed)?;
+    if source != Source::Known {
+        return match Mac::from_words(work.frame.eth.dst).kind() {
+            mac::REPLAY if source == Source::Program => Ok(REPLAY),
+            mac::REMAINDER if source == Source::Program && A::IS_V6 => Ok(REMAINDER),
+            _ => Err(Counter::DropTunnelSource),
+        };
+    }
     if vlan(ctx).is_some() {
         return Err(Counter::DropEtherType);
     }
-    pull(ctx, parse_len(L3));
-    let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
-    if eth.ethertype_be == probe::ETHERTYPE.to_be() {
-        return crate::probe::reflect_sealed(ctx, config, vni, node);
+    receive::<A, DEVICE>(ctx, config, work)
+}
+
+#[inline(always)]
+pub fn from_sealed<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
+    let (config, frame) = (config()?, &mut work.frame);
+    if config.flags & CONFIG_SEALED_DEVICE == 0 {
+        (frame.vni, frame.vtep, frame.node, frame.tos) = (config.sealed_ingress_vni, 0, zero(), 0);
+    } else if device::source(ctx, config, frame, 1) != Source::Known {
+        return Err(Counter::DropTunnelSource);
+    }
+    if vlan(ctx).is_some() {
+        return Err(Counter::DropEtherType);
+    }
+    pull(ctx, L3 + A::PARSED);
+    frame.eth = read(ctx, 0).ok_or(Counter::DropMalformed)?;
+    if !A::IS_V6 && frame.eth.ethertype_be == probe::ETHERTYPE.to_be() {
+        return crate::probe::reflect_sealed(ctx, config, frame.vni, frame.node);
     }
     count(Counter::FromSealed);
-    receive::<SEALED>(ctx, config, &Frame { eth, vni, vtep: 0, node, tos: 0 }, ip, way)
+    receive::<A, SEALED>(ctx, config, work)
+}
+
+/// What [`crate::link::sort`] has found to be a clear tunnel's packet.
+#[inline(always)]
+pub fn from_underlay<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
+    receive::<A, DIRECT>(ctx, config()?, work)
 }
 
 /// The node that sent a frame; 0: see [`Frame::node`].
@@ -91,14 +110,12 @@ pub fn sender<const VIA: u8>(frame: &Frame) -> Result<u64, Counter> {
 
 /// A frame with its outer headers still on (`DIRECT`), or without.
 #[inline(always)]
-pub fn receive<const VIA: u8>(
+fn receive<A: Family, const VIA: u8>(
     ctx: &TcContext,
     config: &Config,
-    frame: &Frame,
-    ip: &mut Ip,
-    way: &mut Way,
+    Work { frame, way, datagram, ip }: &mut Work<A>,
 ) -> Verdict {
-    if !is_ipv4(&frame.eth) {
+    if !carries::<A>(&frame.eth) {
         return Err(unknown::<VIA>(frame, Counter::DropEtherType));
     }
     let dst = Mac::from_words(frame.eth.dst);
@@ -107,33 +124,55 @@ pub fn receive<const VIA: u8>(
         // is still to be segmented, and this packet is forwarded again.
         return Ok(PASS);
     }
-    *ip = parse(ctx, if VIA == DIRECT { L3 + ENCAP } else { L3 })?;
+    match VIA {
+        DIRECT if frame.is_over_v6() => parse_at(ctx, L3 + ENCAP_V6, ip)?,
+        DIRECT => parse_at(ctx, L3 + ENCAP, ip)?,
+        _ => ip.parse(ctx, L3)?,
+    }
+    if ip.is_fragment() {
+        // A fragment may have to be held, which is done without its outer headers.
+        if VIA == DIRECT {
+            return Ok(PASS);
+        }
+        // Only one of `node` and `vtep` is set. The last term keeps clear frames apart from all
+        // others, whose MAC has been verified.
+        let node = frame.node | u64::from(frame.vtep) | u64::from(VIA == DEVICE) << 63;
+        let origin = Origin { node, mac: Mac::from_words(frame.eth.src).0 };
+        if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, role::LATER) {
+            return verdict;
+        }
+    }
     match dst.kind() {
-        mac::ENDPOINT => unicast::<VIA>(ctx, config, frame, ip, dst),
-        mac::MESH_FORWARD => mesh::forwarded::<VIA>(ctx, config, frame, ip, way, dst),
-        mac::MESH_RETURN => mesh::returned::<VIA>(ctx, config, frame, ip, dst),
+        mac::ENDPOINT => unicast::<A, VIA>(ctx, config, frame, ip, dst),
+        mac::MESH_FORWARD => mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst),
+        mac::MESH_RETURN => mesh::returned::<A, VIA>(ctx, config, frame, ip, dst),
         // Only who is behind a TAP says so.
         mac::MESH_RELAYED if VIA == SEALED && frame.node == 0 => {
-            mesh::forwarded::<VIA>(ctx, config, frame, ip, way, dst)
+            mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst)
         }
         _ => Err(unknown::<VIA>(frame, Counter::DropNoEndpoint)),
     }
 }
 
+#[inline(always)]
+fn parse_at<A: Family>(ctx: &TcContext, offset: usize, ip: &mut Ip<A>) -> Result<(), Counter> {
+    pull(ctx, offset + A::PARSED);
+    ip.parse(ctx, offset)
+}
+
 /// From an endpoint elsewhere to one here.
 #[inline(always)]
-fn unicast<const VIA: u8>(
+fn unicast<A: Family, const VIA: u8>(
     ctx: &TcContext,
     config: &Config,
     frame: &Frame,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     dst: Mac,
 ) -> Verdict {
     let endpoint =
-        allowed::<VIA>(frame, ip, dst).map_err(|reason| unknown::<VIA>(frame, reason))?;
-    if VIA == DIRECT {
-        strip(ctx, frame.eth)?;
-        mark_congestion(ctx, frame.tos)?;
+        allowed::<A, VIA>(frame, ip, dst).map_err(|reason| unknown::<VIA>(frame, reason))?;
+    if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+        return Ok(PASS);
     }
     count(Counter::FromTunnel);
     vip::to_client(ctx, endpoint.ifindex, endpoint.vni, ip)?;
@@ -142,7 +181,11 @@ fn unicast<const VIA: u8>(
 
 /// The endpoint here that the packet is for, if its sender may send to it.
 #[inline(always)]
-fn allowed<const VIA: u8>(frame: &Frame, ip: &Ip, dst: Mac) -> Result<&'static Endpoint, Counter> {
+fn allowed<A: Family, const VIA: u8>(
+    frame: &Frame,
+    ip: &Ip<A>,
+    dst: Mac,
+) -> Result<&'static Endpoint, Counter> {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
     let by_mac = VIA == SEALED && frame.node == 0;
     if endpoint.vni != frame.vni && !by_mac {
@@ -182,7 +225,7 @@ fn unknown<const VIA: u8>(frame: &Frame, reason: Counter) -> Counter {
 
 /// Whether no node has this tunnel end.
 #[inline(never)]
-pub fn is_stranger(vtep: u32) -> u32 {
+fn is_stranger(vtep: u32) -> u32 {
     u32::from(get!(VTEPS, &addr::wide(vtep)).is_none())
 }
 
@@ -199,21 +242,6 @@ pub fn to_sealed(ctx: &TcContext) -> Verdict {
     if config.flags & CONFIG_SEALED_DEVICE == 0 || dst.kind() != mac::MESH_RETURN {
         return Err(Counter::DropProbe);
     }
-    to_node(ctx, config, probe::VNI, dst.id())?;
+    to_node(ctx, config, probe::VNI, dst.id(), false)?;
     Ok(PASS)
-}
-
-/// Passes congestion that the underlay marked on to the inner packet.
-#[inline(always)]
-pub fn mark_congestion(ctx: &TcContext, outer_tos: u8) -> Result<(), Counter> {
-    if outer_tos & 3 != 3 {
-        return Ok(());
-    }
-    let mut ip: Ipv4Header = read(ctx, L3).ok_or(Counter::DropHelper)?;
-    if let Some((tos, checksum)) = tunnel::congestion(outer_tos, &ip) {
-        ip.tos = tos;
-        ip.checksum = checksum;
-        write(ctx, L3, ip)?;
-    }
-    Ok(())
 }

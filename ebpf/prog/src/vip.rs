@@ -3,45 +3,45 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_WITHDRAWN, Endpoint, FLOW_STATE_COUNTED,
-    FLOW_STATE_HAIRPIN, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port, SERVICE_IDLE,
-    VIP_CLIENTS_CAPACITY,
+    ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_SEALED, EP_WITHDRAWN, Endpoint,
+    FLOW_STATE_COUNTED, FLOW_STATE_HAIRPIN, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port,
+    SERVICE_IDLE, VIP_CLIENTS_CAPACITY,
 };
 use mesh_ebpf_core::{
-    addr, flow, guard, hash, icmp,
+    flow, guard, icmp,
     mac::{self, Mac},
     reset::is_midstream,
-    wire::{EthHeader, IcmpHeader, Ipv4Header, PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP},
+    wire::EthHeader,
 };
 
 use crate::{
     balance::{is_empty, pick},
+    encap::Way,
     flows,
+    global::{self, global},
+    ip::{Family, Ip},
     maps::{ADDRESSES, ENDPOINTS, SERVICES, VIP_CLIENTS, count, get},
-    packet::{Ip, L3, L4, Verdict, Way, header, ifindex, oversize, read, refuse, to_link, to_peer},
-    quote, reset,
+    packet::{L3, Verdict, header, ifindex, to_link, to_peer, zero},
+    quote,
+    refuse::{self, Refusal, oversize},
     translate::{self, End},
 };
 
 /// A packet to the gateway's MAC: to a VIP, or to nobody.
 #[inline(always)]
-pub fn from_client(
+pub fn from_client<A: Family>(
     ctx: &TcContext,
     config: &Config,
     port: &Port,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     way: &mut Way,
 ) -> Verdict {
-    if !ip.has_l4 {
-        return Err(Counter::DropProtocol);
-    }
-    match ip.tuple.protocol {
-        PROTOCOL_TCP | PROTOCOL_UDP => {}
-        PROTOCOL_ICMP if ip.icmp == [icmp::ECHO, 0] => return answer_echo(ctx, port, ip),
-        _ => return Err(Counter::DropProtocol),
+    if !ip.has_ports() {
+        let is_echo = ip.tuple.protocol == A::ICMP && ip.icmp == [A::ECHO, 0];
+        return if is_echo { answer_echo(ctx, port, ip) } else { Err(Counter::DropProtocol) };
     }
     let now = flows::now();
-    let (flags, hash) = (ip.tcp_flags, hash::flow(&ip.tuple));
+    let (flags, hash) = (ip.tcp_flags, ip.tuple.hash());
     let key = ip.key(FLOW_VIP, port.vni);
     if let Some(entry) = flows::find(key, now) {
         let value = entry.value();
@@ -62,20 +62,26 @@ pub fn from_client(
         }
     }
     let error = Counter::DropNoBackend;
-    let mut chosen = Choice { endpoint: 0, hairpin: false, empty: false, idle: false, error };
-    let client = Client { endpoint: port.endpoint, ifindex: ifindex(ctx), hash, now };
-    balance(key, &client, &mut chosen);
+    let mut chosen =
+        Choice { endpoint: zero(), hairpin: false, empty: false, idle: false, unused: true, error };
+    let mut client = Client { endpoint: port.endpoint, ifindex: ifindex(ctx), hash, now };
+    balance::<A>(ctx, key, &mut client, &mut chosen);
     if chosen.endpoint == 0 {
         if chosen.empty && is_midstream(flags) {
-            reset::answer(ctx, ip)?;
-            return to_link(ifindex(ctx));
+            refuse::reset(ctx, ip, Counter::DropBackendGone)?;
+        } else if chosen.idle {
+            refuse::error(ctx, ip, Refusal::Closed, 0)?;
+            count(Counter::DropNoBackend);
+        } else {
+            return Err(chosen.error);
         }
-        return if chosen.idle { refuse(ctx) } else { Err(chosen.error) };
+        return to_link(ifindex(ctx));
     }
     let endpoint = get!(ENDPOINTS, &chosen.endpoint).ok_or(Counter::DropNoBackend)?;
     forward(ctx, config, port, ip, way, chosen.endpoint, endpoint, chosen.hairpin)
 }
 
+#[repr(C)]
 struct Client {
     endpoint: u64,
     ifindex: u32,
@@ -83,6 +89,7 @@ struct Client {
     now: u64,
 }
 
+#[repr(C)]
 struct Choice {
     /// 0: none.
     endpoint: u64,
@@ -91,29 +98,41 @@ struct Choice {
     empty: bool,
     /// There is none, and none to come.
     idle: bool,
+    /// The verifier of Linux 6.1 wants all bytes of a global function's argument written.
+    unused: bool,
     error: Counter,
 }
 
-/// Chooses the backend of a new flow, and enters the flow.
-#[inline(never)]
-fn balance(key: &FlowKey, client: &Client, choice: &mut Choice) {
-    let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: key.dst });
+global! {
+    /// Chooses the backend of a new flow, and enters the flow.
+    fn balance(ctx, key: &mut FlowKey, client: &mut Client, choice: &mut Choice) = try_balance as vip_balance4, vip_balance6
+}
+
+#[inline(always)]
+fn try_balance<A: Family>(
+    _: &TcContext,
+    key: &FlowKey,
+    client: &Client,
+    choice: &mut Choice,
+) -> u32 {
+    let key = &global::copy(key);
+    let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
     let Some(found) = found.filter(|found| found.kind == ADDR_VIP) else {
         // The service was removed, or has another VIP now.
         choice.empty = true;
         choice.error = Counter::DropNoEndpoint;
-        return;
+        return 0;
     };
-    let Some(id) = pick(found.service, client.hash, addr::low(&key.src)) else {
+    let Some(id) = pick::<A>(found.service, client.hash, key) else {
         choice.empty = is_empty(found.service);
         choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
-        return;
+        return 0;
     };
-    let Some(endpoint) = get!(ENDPOINTS, &id) else { return };
+    let Some(endpoint) = get!(ENDPOINTS, &id) else { return 0 };
     let hairpin = id == client.endpoint;
     let created = flows::create::<FLOW_VIP>(key, false, client.hash, |value| {
         *value = FlowValue {
-            addr: addr::copy(&endpoint.addr),
+            addr: A::of_endpoint(endpoint).wide(),
             endpoint: id,
             node: 0,
             last_ns: client.now,
@@ -125,7 +144,7 @@ fn balance(key: &FlowKey, client: &Client, choice: &mut Choice) {
     });
     if let Err(error) = created {
         choice.error = error;
-        return;
+        return 0;
     }
     if let Some(seen) = VIP_CLIENTS.get_ptr_mut(client.ifindex % VIP_CLIENTS_CAPACITY) {
         // SAFETY: the entry lives as long as the map; all write the same.
@@ -133,15 +152,16 @@ fn balance(key: &FlowKey, client: &Client, choice: &mut Choice) {
     }
     choice.endpoint = id;
     choice.hairpin = hairpin;
+    1
 }
 
 /// Translates and sends a packet to its backend.
 #[inline(always)]
-fn forward(
+fn forward<A: Family>(
     ctx: &TcContext,
     config: &Config,
     port: &Port,
-    ip: &mut Ip,
+    ip: &mut Ip<A>,
     way: &mut Way,
     id: u64,
     endpoint: &Endpoint,
@@ -150,10 +170,13 @@ fn forward(
     let vip = ip.tuple.dst;
     let (sport, dport) = (ip.tuple.sport_be, ip.tuple.dport_be);
     let backend = Mac::new(mac::ENDPOINT, id);
-    if let Some(verdict) = oversize(ctx, ip, guard::path_mtu(port.mtu, endpoint.mtu)) {
+    let mtu = guard::path_mtu(port.mtu, endpoint.mtu);
+    if endpoint.ifindex == 0
+        && let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_SEALED != 0)
+    {
         return verdict;
     }
-    translate::end(ctx, ip, End::Destination, addr::low(&endpoint.addr), dport)?;
+    translate::end(ctx, ip, End::Destination, A::of_endpoint(endpoint), dport)?;
     if hairpin {
         // The task must not see itself as the client: the answer would not come back here.
         translate::end(ctx, ip, End::Source, vip, sport)?;
@@ -167,24 +190,27 @@ fn forward(
         return crate::from_task::to_local(ctx, config, port, ip, endpoint);
     }
     count(Counter::ToTunnel);
-    way.lead(port.vni, backend, client, endpoint, ip)
+    way.lead(port.vni, backend, client, endpoint, ip, mtu)
 }
 
 /// Gives a reply to a VIP's client the VIP as its source. For a packet with Ethernet at 0, about to
 /// be delivered to the link `client`.
 #[inline(always)]
-pub fn to_client(ctx: &TcContext, client: u32, vni: u32, ip: &mut Ip) -> Result<(), Counter> {
+pub fn to_client<A: Family>(
+    ctx: &TcContext,
+    client: u32,
+    vni: u32,
+    ip: &mut Ip<A>,
+) -> Result<(), Counter> {
     // Endpoints that never called a VIP pay no look-up in the tables of flows.
-    if VIP_CLIENTS.get(client % VIP_CLIENTS_CAPACITY).is_none_or(|seen| *seen == 0) || !ip.has_l4 {
+    if VIP_CLIENTS.get(client % VIP_CLIENTS_CAPACITY).is_none_or(|seen| *seen == 0) {
         return Ok(());
     }
-    match ip.tuple.protocol {
-        PROTOCOL_TCP | PROTOCOL_UDP => {}
-        PROTOCOL_ICMP if icmp::is_error(ip.icmp[0]) => {
-            error_to_client(ctx, vni);
-            return Ok(());
+    if !ip.has_ports() {
+        if ip.is_error() {
+            error_to_client::<A>(ctx, vni);
         }
-        _ => return Ok(()),
+        return Ok(());
     }
     let now = flows::now();
     let (flags, sport) = (ip.tcp_flags, ip.tuple.sport_be);
@@ -194,7 +220,7 @@ pub fn to_client(ctx: &TcContext, client: u32, vni: u32, ip: &mut Ip) -> Result<
         entry.forget(key);
         return Ok(());
     }
-    let vip = addr::low(&entry.value().addr);
+    let vip = A::narrow(entry.value().addr);
     entry.advance(key, true, flags, now);
     translate::end(ctx, ip, End::Source, vip, sport)?;
     gateway_source(ctx)
@@ -208,45 +234,35 @@ fn gateway_source(ctx: &TcContext) -> Result<(), Counter> {
     Ok(())
 }
 
-/// An ICMP error of a backend about a packet that the client sent to the VIP.
-#[inline(never)]
-fn error_to_client(ctx: &TcContext, vni: u32) {
-    let Some(quoted) = quote::read(ctx, L3) else { return };
+global! {
+    /// Translates a backend's ICMP error about a packet that the client sent to the VIP.
+    fn error_to_client(ctx; vni: u32) = try_error_to_client as error_to_client4, error_to_client6
+}
+
+#[inline(always)]
+fn try_error_to_client<A: Family>(ctx: &TcContext, vni: u32) -> u32 {
+    let Some(quoted) = quote::read::<A>(ctx, L3) else { return 0 };
     let key = flow::key(FLOW_VIP_REPLY, vni, &icmp::reversed(&quoted));
-    let Some(entry) = flows::find(&key, flows::now()) else { return };
-    let value = entry.value();
-    let (vip, port_be) = (addr::low(&value.addr), value.port_be);
-    let change = quote::Change {
-        outer: End::Source,
-        outer_addr: vip,
-        quoted: End::Destination,
-        quoted_addr: vip,
-        quoted_port_be: port_be,
-        client_port_be: value.client_port_be,
-    };
-    if quote::rewrite(ctx, &change).is_some() {
-        let _ = gateway_source(ctx);
-        count(Counter::IcmpRelayed);
+    let Some(entry) = flows::find(&key, flows::now()) else { return 0 };
+    if A::translate_error(ctx, &quote::Change::of(End::Source, entry.value())).is_none() {
+        return 0;
     }
+    count(Counter::IcmpRelayed);
+    u32::from(gateway_source(ctx).is_ok())
 }
 
 /// A VIP, and the gateway, answer ICMP echo.
 #[inline(always)]
-fn answer_echo(ctx: &TcContext, port: &Port, ip: &Ip) -> Verdict {
-    let key = AddrKey { vni: port.vni, addr: addr::wide(ip.tuple.dst) };
+fn answer_echo<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdict {
+    let key = AddrKey { vni: port.vni, addr: ip.tuple.dst.wide() };
     let known = get!(ADDRESSES, &key)
         .is_some_and(|found| found.kind == ADDR_VIP || found.kind == ADDR_GATEWAY);
     if !known {
         return Err(Counter::DropNoEndpoint);
     }
-    let mut message: IcmpHeader = read(ctx, L4).ok_or(Counter::DropMalformed)?;
-    message.checksum = icmp::echo_reply_checksum(&message);
-    message.kind = icmp::ECHO_REPLY;
-    let mut l3: Ipv4Header = read(ctx, L3).ok_or(Counter::DropMalformed)?;
-    // Swapping the addresses leaves the header's sum as it is.
-    (l3.src, l3.dst) = (l3.dst, l3.src);
-    crate::packet::write(ctx, L4, message)?;
-    crate::packet::write(ctx, L3, l3)?;
+    ip.reverse();
+    A::write_echo_reply(ctx).ok_or(Counter::DropMalformed)?;
+    A::readdress(ctx, ip.tuple.src, ip.tuple.dst).ok_or(Counter::DropMalformed)?;
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, port.endpoint), Mac::GATEWAY)?;
     count(Counter::EchoAnswered);
     to_link(ifindex(ctx))

@@ -4,10 +4,7 @@
 //! No jump and no address in the functions named `aead_*` may depend on a key or on the text.
 //! `ebpf/README.md` lists their jumps, and a test holds the object to that list.
 
-use core::{
-    arch::asm,
-    mem::{MaybeUninit, transmute},
-};
+use core::mem::{MaybeUninit, transmute};
 
 use chacha20::{ChaChaCore, KeyIvInit, R20, cipher::StreamCipherCore, variants::Ietf};
 use mesh_ebpf_abi::esp::cipher_test::TEXT_MAX;
@@ -17,6 +14,7 @@ use poly1305::{
 };
 
 use super::load;
+use crate::packet::opaque;
 
 const CHACHA_BLOCK: usize = 64;
 const POLY_BLOCK: usize = 16;
@@ -24,14 +22,6 @@ const POLY_BLOCK: usize = 16;
 /// the compiler copies the register, but never of a mask. No valid value is changed by it.
 const MASK: usize = 2047;
 const _: () = assert!(TEXT_MAX + 128 < MASK && TEXT_MAX.is_multiple_of(CHACHA_BLOCK));
-
-/// Returns `value`, of which the compiler then knows nothing.
-#[inline(always)]
-pub fn opaque(mut value: usize) -> usize {
-    // SAFETY: moves a register to itself. An empty template would make invalid line information.
-    unsafe { asm!("{0} = {0}", inout(reg) value, options(nomem, nostack)) };
-    value
-}
 
 /// A length from 1 to 2,048, in the form in which the verifier accepts it as a helper's argument.
 #[inline(always)]

@@ -9,7 +9,7 @@
 
 mod cipher;
 pub mod cipher_test;
-mod offload;
+pub mod offload;
 pub mod receive;
 pub mod send;
 
@@ -28,7 +28,7 @@ use mesh_ebpf_core::{
 };
 
 use self::cipher::{State, Text};
-use crate::{packet::NextHop, scratch::Slots};
+use crate::{fib::NextHop, maps::load, scratch::Slots};
 
 /// Not 0 if the BPF path is on; set by the loader.
 #[unsafe(no_mangle)]
@@ -64,6 +64,10 @@ struct Buffer {
     vni: u32,
     /// Sending: the offset in the frame of a checksum that is still to be finished, or 0.
     checksum_at: u32,
+    /// Sending: the offset in the frame at which that checksum's sum begins.
+    transport_at: u32,
+    /// Keeps the headers aligned to eight.
+    unused: u32,
     /// Sending: the link by which the packet leaves.
     link: u32,
     /// Sending: the neighbour on that link.
@@ -105,17 +109,6 @@ impl Buffer {
 
 /// The length of ESP's additional data.
 const AAD_LEN: usize = 12;
-
-/// Reads a field that others may write at any time, or that the compiler must not keep in a
-/// register.
-macro_rules! load {
-    ($place:expr) => {
-        // SAFETY: the field is an aligned integer in an array's entry, which lives as long as the
-        // map does.
-        unsafe { (&raw const $place).read_volatile() }
-    };
-}
-use load;
 
 /// Adds to a counter of a [`Peer`].
 macro_rules! add {

@@ -11,8 +11,8 @@ use aya_ebpf::{
 };
 use mesh_ebpf_core::checksum;
 
-use super::cipher::{Text, opaque};
-use crate::packet::{L3, PAST_CHECKSUM, read};
+use super::cipher::Text;
+use crate::packet::{L3, opaque, read};
 
 /// The offset of the EtherType.
 const ETHERTYPE: usize = L3 - 2;
@@ -35,29 +35,30 @@ pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     u32::from(before == after || ctx.l4_csum_replace(ETHERTYPE, 1, 0, 2).is_err())
 }
 
-/// Withdraws the request to finish a checksum, and spoils the packet's first bytes. Returns 0 if
-/// the request remains, as it does if the checksum starts further in than a transport header.
+/// Withdraws the request to finish a checksum, and spoils `past` bytes from the IP header on.
+/// Returns 0 if the request remains, as it does if the checksum starts further into the frame.
 ///
 /// The kernel forgets the request when the bytes at which the checksum starts are removed. Putting
 /// as many back leaves the offset of the transport header where drivers and helpers expect it.
 #[inline(never)]
-pub fn cancel(skb: *mut __sk_buff) -> u32 {
+pub fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     let ctx = TcContext::new(skb);
     let resize = |by| ctx.adjust_room(by, BPF_ADJ_ROOM_MAC, 0).is_ok();
-    let past = PAST_CHECKSUM as i32;
+    let past = past as i32;
     u32::from(resize(-past) && resize(past) && is_pending(skb) == 0)
 }
 
-/// The checksum of the `len` bytes of the text at `START`, as a device would finish it: the
+/// The checksum of the `len` bytes of the text at `start`, which is below 128, as a device would finish it: the
 /// checksum's field holds the sum of the pseudo-header. Overwrites the eight bytes after them.
 #[inline(always)]
-pub fn finished<const START: usize>(text: &mut Text, len: usize) -> u16 {
-    text.write(START + len, [0]);
+pub fn finished(text: &mut Text, start: usize, len: usize) -> u16 {
+    text.write(start + len, [0]);
+    let start = opaque(opaque(start) & 127);
     let (mut rest, mut sum) = (len.next_multiple_of(4), 0);
     for chunk in 0..3 {
         let size = rest.min(CHUNK);
-        let from = text.start().wrapping_add(START + chunk * CHUNK).cast();
-        let bounded = opaque(opaque(size) & (2 * CHUNK - 1)) as u32;
+        let from = text.start().wrapping_add(start + chunk * CHUNK).cast();
+        let bounded = opaque(opaque(size) & (2 * CHUNK - 4)) as u32;
         // SAFETY: the text is longer than any of these chunks can reach.
         sum = unsafe { bpf::bpf_csum_diff(core::ptr::null_mut(), 0, from, bounded, sum) } as u32;
         rest -= size;

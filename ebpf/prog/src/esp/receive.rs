@@ -22,14 +22,14 @@ use mesh_ebpf_core::{
 };
 
 use super::{
-    AAD_LEN, Buffer, ESP_INBOUND, ESP_PEERS, ESP_SCRATCH, add,
-    cipher::{helper_len, opaque},
-    is_enabled, load, offload,
+    AAD_LEN, Buffer, ESP_INBOUND, ESP_PEERS, ESP_SCRATCH, add, cipher::helper_len, is_enabled,
+    load, offload,
 };
 use crate::{
     encode,
+    ip::{Family, Head, shape},
     maps::{ENDPOINTS, config, count, get},
-    packet::{BARE, DECRYPT, Outer, PASS, Verdict, add_ethernet, segment, vlan},
+    packet::{BARE, DECRYPT, Outer, PASS, REDIRECT, Verdict, add_ethernet, opaque, segment, vlan},
     scratch, trace,
 };
 
@@ -40,13 +40,15 @@ const NO_SA: u32 = u32::MAX;
 /// How often a packet tries to enter the replay window while others change the same word.
 const ATTEMPTS: usize = 4;
 
-/// The verdict on an IPv4 packet that is not for a published port.
+/// The verdict on a packet that is not for a published port.
 #[inline(always)]
-pub fn or_pass(config: &Config, outer: &Outer) -> Verdict {
-    let esp = is_enabled()
-        && outer.udp.dport_be == config.esp_port_be
-        && outer.ip.protocol == PROTOCOL_UDP
-        && guard::is_vtep(config, outer.ip.dst);
+pub fn or_pass<A: Family>(config: &Config, Head { tuple, shape }: &Head<A>) -> Verdict {
+    let esp = !A::IS_V6
+        && is_enabled()
+        && tuple.dport_be == config.esp_port_be
+        && tuple.protocol == PROTOCOL_UDP
+        && *shape == shape::TRANSPORT
+        && guard::is_vtep(config, tuple.dst);
     Ok(if esp { DECRYPT } else { PASS })
 }
 
@@ -280,10 +282,10 @@ fn deliver(skb: *mut __sk_buff, at: usize, buffer: &mut Buffer) -> i32 {
 fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     let skb = ctx.skb.skb;
     if at == BARE {
-        add_ethernet(ctx)?;
+        add_ethernet::<u32>(ctx)?;
     }
     // A virtual link may bring a packet whose outer checksum was never finished.
-    if offload::is_pending(skb) != 0 && offload::cancel(skb) == 0 {
+    if offload::is_pending(skb) != 0 && offload::cancel(skb, u32::PAST_CHECKSUM) == 0 {
         return Err(Counter::DropHelper);
     }
     let frame = buffer.text.start().wrapping_add(TUNNEL).cast();
@@ -305,5 +307,6 @@ fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     count(Counter::BpfDecrypted);
     trace::mark_decrypted(skb);
     // SAFETY: no memory is handed over.
-    Ok(unsafe { bpf::bpf_redirect(config()?.sealed_ifindex, BPF_F_INGRESS.into()) } as i32)
+    unsafe { bpf::bpf_redirect(config()?.sealed_ifindex, BPF_F_INGRESS.into()) };
+    Ok(REDIRECT)
 }

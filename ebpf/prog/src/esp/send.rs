@@ -17,6 +17,7 @@ use mesh_ebpf_abi::{
 use mesh_ebpf_core::{
     addr,
     esp::{self, TUNNEL, Tunnel},
+    family::V6,
     mac::Mac,
     path::{self, BUCKETS, Bucket, Earlier, Path},
     probe, tunnel,
@@ -28,15 +29,17 @@ use super::{
     load, offload,
 };
 use crate::{
-    fib, host,
+    encap::OVERSIZED,
+    fib::{self, NextHop},
+    host,
+    ip::Family,
+    ipv6,
     maps::{ENDPOINTS, config, count, get},
-    packet::{L3, L4, NextHop, PASS, Verdict, header, is_ipv4, read, segment, vlan},
+    packet::{L3, L4, L4_V6, PASS, Verdict, carries, header, read, retype, segment, vlan},
     scratch,
+    translate::{TCP_CHECKSUM, UDP_CHECKSUM},
 };
 
-/// The offsets of the checksums in their headers.
-const TCP_CHECKSUM: usize = 16;
-const UDP_CHECKSUM: usize = 6;
 /// The type of TCP's sockets.
 const SOCK_STREAM: u32 = 1;
 
@@ -120,24 +123,29 @@ fn tests_path(ctx: &TcContext) -> bool {
 #[inline(never)]
 fn suits(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
-    let bulk = path::is_bulk(ctx.len(), segment(ctx));
-    let is_ipv4 = read::<EthHeader>(ctx, 0).is_some_and(|eth| is_ipv4(&eth));
+    // SAFETY: the context is valid for the program's run.
+    let oversized = unsafe { (*skb).tc_index } == OVERSIZED;
+    let bulk = path::is_bulk(ctx.len(), segment(ctx)) || oversized;
     if !bulk && vlan(ctx).is_some() {
         return 0;
     }
-    if !bulk && !is_ipv4 {
-        return u32::from(tests_path(ctx));
-    }
-    let (mut ack, mut seq_be) = (0, None);
-    if let Some(at) = header::<Segment>(ctx, L3).filter(|_| is_ipv4) {
-        // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
-        let Segment { ip, tcp } = unsafe { &*at };
-        if ip.protocol == PROTOCOL_TCP && !ip.has_options() {
-            if !bulk && path::is_pure_ack(ip, tcp) {
-                return 1;
-            }
-            (ack, seq_be) = (tcp.ack_be, Some(tcp.seq_be));
+    // No `Option`s: LLVM would save the undefined half of a `None`, which the verifier refuses.
+    let (mut ack, mut seq_be, mut is_tcp) = (0, 0, false);
+    let mut is_pure_ack = |(tcp, len): (&TcpHeader, u16)| {
+        (ack, seq_be, is_tcp) = (tcp.ack_be, tcp.seq_be, true);
+        !bulk && path::is_empty_ack(len, tcp)
+    };
+    let eth = read::<EthHeader>(ctx, 0).unwrap_or_default();
+    if carries::<u32>(&eth) {
+        if tcp_over_v4(ctx).is_some_and(&mut is_pure_ack) {
+            return 1;
         }
+    } else if carries::<V6>(&eth) {
+        if tcp_over_v6(ctx).is_some_and(&mut is_pure_ack) {
+            return 1;
+        }
+    } else if !bulk {
+        return u32::from(tests_path(ctx));
     }
     let Some(bucket) = bucket(skb) else { return 0 };
     // SAFETY: the entry lives as long as the map. Other CPUs may write it meanwhile, and any mix of
@@ -147,7 +155,7 @@ fn suits(skb: *mut __sk_buff) -> u32 {
         bucket.bulk(now, ack);
         return 0;
     }
-    let earlier = || seq_be.map_or(Earlier::Unknown, |seq_be| earlier_segments(skb, seq_be));
+    let earlier = || if is_tcp { earlier_segments(skb, seq_be) } else { Earlier::Unknown };
     u32::from(bucket.small(now, ctx.len(), ack, earlier) == Path::Bpf)
 }
 
@@ -178,10 +186,20 @@ fn earlier_segments(skb: *mut __sk_buff, seq_be: u32) -> Earlier {
     }
 }
 
-#[repr(C)]
-struct Segment {
-    ip: Ipv4Header,
-    tcp: TcpHeader,
+/// The frame's TCP header, and the length of its segment.
+#[inline(always)]
+fn tcp_over_v4(ctx: &TcContext) -> Option<(&'static TcpHeader, u16)> {
+    // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
+    let (ip, tcp) = unsafe { (&*header::<Ipv4Header>(ctx, L3)?, &*header::<TcpHeader>(ctx, L4)?) };
+    let len = u16::from_be(ip.total_len_be).wrapping_sub(Ipv4Header::LEN as u16);
+    (ip.protocol == PROTOCOL_TCP && !ip.has_options() && !ip.is_fragment()).then_some((tcp, len))
+}
+
+#[inline(always)]
+fn tcp_over_v6(ctx: &TcContext) -> Option<(&'static TcpHeader, u16)> {
+    let ip = ipv6::ip_header(ctx, L3).filter(|ip| ip.next_header == PROTOCOL_TCP)?;
+    // SAFETY: as above.
+    Some((unsafe { &*header(ctx, L4_V6)? }, u16::from_be(ip.payload_len_be)))
 }
 
 /// Finds the frame's peer and SA, and writes the outer headers. Returns 0 if there are none.
@@ -249,15 +267,25 @@ fn copy(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
         return 1;
     }
     // SAFETY: within the text; see `packet::read` about alignment. If the frame is too short to
-    // hold this header, the last test below fails.
-    let (eth, ip) = unsafe { (&*frame.cast::<EthHeader>(), &*frame.add(L3).cast::<Ipv4Header>()) };
-    let at = match ip.protocol {
-        PROTOCOL_TCP => L4 + TCP_CHECKSUM,
-        PROTOCOL_UDP => L4 + UDP_CHECKSUM,
+    // hold these headers, the last test below fails.
+    let (eth, v4, v6) = unsafe {
+        let ip = frame.add(L3);
+        (&*frame.cast::<EthHeader>(), &*ip.cast::<Ipv4Header>(), &*ip.cast::<ipv6::Header>())
+    };
+    let (start, protocol) = if carries::<u32>(eth) && !v4.has_options() {
+        (L4, v4.protocol)
+    } else if carries::<V6>(eth) {
+        (L4_V6, v6.next_header)
+    } else {
+        return 0;
+    };
+    let at = match protocol {
+        PROTOCOL_TCP => start + TCP_CHECKSUM,
+        PROTOCOL_UDP => start + UDP_CHECKSUM,
         _ => return 0,
     };
-    buffer.checksum_at = at as u32;
-    u32::from(is_ipv4(eth) && !ip.has_options() && at + 2 <= load!(buffer.frame_len))
+    (buffer.transport_at, buffer.checksum_at) = (start as u32, at as u32);
+    u32::from(at + 2 <= load!(buffer.frame_len))
 }
 
 /// The length of the encrypted packet with its Ethernet header.
@@ -271,7 +299,12 @@ fn wire_len(buffer: &Buffer) -> usize {
 /// process is told where it is.
 #[inline(never)]
 fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
-    u32::from(load!(buffer.checksum_at) == 0 || offload::cancel(skb) != 0)
+    let past = if load!(buffer.transport_at) == L4 as u32 {
+        u32::PAST_CHECKSUM
+    } else {
+        V6::PAST_CHECKSUM
+    };
+    u32::from(load!(buffer.checksum_at) == 0 || offload::cancel(skb, past) != 0)
 }
 
 /// Makes the packet the frame that [`copy`] found. Returns 0 on failure.
@@ -289,13 +322,15 @@ fn restore(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
 /// Completes the text, and makes the kernel treat the packet as plain IPv4. Returns 0 on failure.
 #[inline(never)]
 fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
+    let ipv4 = u32::from(ETHERTYPE_IPV4.to_be());
     // SAFETY: the context is valid for the program's run.
-    if unsafe { (*skb).protocol } != u32::from(ETHERTYPE_IPV4.to_be()) && retype(skb) == 0 {
+    if unsafe { (*skb).protocol } != ipv4 && retype(skb, ipv4) == 0 {
         return 0;
     }
     if load!(buffer.checksum_at) != 0 {
-        let len = load!(buffer.frame_len).wrapping_sub(L4);
-        let checksum = offload::finished::<{ TUNNEL + L4 }>(&mut buffer.text, len);
+        let start = load!(buffer.transport_at) as usize;
+        let len = load!(buffer.frame_len).wrapping_sub(start);
+        let checksum = offload::finished(&mut buffer.text, TUNNEL + start, len);
         let field = buffer.text.at(TUNNEL + load!(buffer.checksum_at) as usize);
         // SAFETY: within the text, at an even offset.
         unsafe { field.cast::<u16>().write(checksum) };
@@ -305,25 +340,6 @@ fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     unsafe { buffer.text.start().cast::<Tunnel>().write(Tunnel::new(buffer.vni, len)) };
     buffer.text.write(TUNNEL + len, [esp::trailer(len).to_le()]);
     1
-}
-
-/// Makes IPv4 the protocol of a probe, since `bpf_redirect_neigh` sends only IP. Returns 0 on
-/// failure.
-///
-/// Programs cannot write that field. But the kernel reads it from the frame when it removes a VLAN
-/// tag from there, and the first of two tags goes into the frame when the second is added.
-#[inline(never)]
-fn retype(skb: *mut __sk_buff) -> u32 {
-    const VLAN_BE: u16 = 0x8100_u16.to_be();
-    let ipv4 = ETHERTYPE_IPV4.to_be();
-    // SAFETY: the helpers take the context, plain numbers, and two bytes that outlive the call.
-    u32::from(unsafe {
-        bpf::bpf_skb_store_bytes(skb, L3 as u32 - 2, (&raw const ipv4).cast(), 2, 0) == 0
-            && bpf::bpf_skb_vlan_push(skb, VLAN_BE, 0) == 0
-            && bpf::bpf_skb_vlan_push(skb, VLAN_BE, 0) == 0
-            && bpf::bpf_skb_vlan_pop(skb) == 0
-            && bpf::bpf_skb_vlan_pop(skb) == 0
-    })
 }
 
 /// Takes a sequence number and encrypts. Returns 0 if another CPU has taken the SA's last number.

@@ -1,0 +1,42 @@
+//! Affinity: a client's new flows go to the backend that its last one got.
+
+use mesh_ebpf_abi::{
+    Affinity, AffinityKey, EP_CLOSED, EP_DRAINING, EP_WITHDRAWN, FlowKey, Service,
+};
+use mesh_ebpf_core::family::{Address, V6};
+
+use crate::{
+    flows,
+    maps::{AFFINITY, ENDPOINTS, get},
+};
+
+const SECOND: u64 = 1_000_000_000;
+
+#[inline(always)]
+fn key_of(service: &Service, flow: &FlowKey) -> AffinityKey {
+    AffinityKey { service: service.affinity_id, client: V6::narrow(flow.src).wide() }
+}
+
+/// The client's backend, or 0 if it has none that takes new flows.
+#[inline(always)]
+pub fn recall(service: &Service, flow: &FlowKey) -> u64 {
+    let Some(entry) = AFFINITY.get_ptr_mut(key_of(service, flow)) else { return 0 };
+    // SAFETY: RCU keeps the entry's memory alive for the program's run, and it holds only integers.
+    let Affinity { endpoint, last_ns } = unsafe { entry.read() };
+    let now = flows::now();
+    let serves = get!(ENDPOINTS, &endpoint).is_some_and(|it| {
+        it.vni == service.vni && it.flags & (EP_DRAINING | EP_WITHDRAWN | EP_CLOSED) == 0
+    });
+    if !serves || now.saturating_sub(last_ns) >= u64::from(service.affinity_secs) * SECOND {
+        return 0;
+    }
+    // SAFETY: as above.
+    unsafe { (*entry).last_ns = now };
+    endpoint
+}
+
+/// Records the client's backend. If the map is full, the least recent client is forgotten.
+#[inline(always)]
+pub fn remember(service: &Service, flow: &FlowKey, endpoint: u64) {
+    let _ = AFFINITY.insert(key_of(service, flow), Affinity { endpoint, last_ns: flows::now() }, 0);
+}

@@ -1,0 +1,157 @@
+//! The tunnel keys by which programs and the kernel's VXLAN devices tell each other of a packet.
+
+use core::mem::MaybeUninit;
+
+use aya_ebpf::{bindings::BPF_F_ZERO_CSUM_TX, helpers::generated as bpf, programs::TcContext};
+use mesh_ebpf_abi::{Addr, Config, Counter};
+use mesh_ebpf_core::{addr, family::Address, guard};
+
+use crate::{
+    maps::{VTEPS, get},
+    packet::skb,
+    tunnel::Frame,
+};
+
+const BPF_F_DONT_FRAGMENT: u64 = 4;
+/// `BPF_F_TUNINFO_IPV6`.
+const TUNNEL_V6: u64 = 1;
+/// `-EINVAL`, which a packet without a key gives. A key of the other family gives `-EPROTO`.
+const NO_KEY: i64 = -22;
+
+/// Tells a device to send the packet to this VTEP. Over IPv4 an `oversized` packet is fragmented.
+#[inline(always)]
+pub fn send_to(
+    ctx: &TcContext,
+    config: &Config,
+    vni: u32,
+    vtep: &Addr,
+    oversized: bool,
+) -> Result<(), Counter> {
+    let over_v6 = guard::is_over_v6(config);
+    if addr::is_none(vtep) || addr::is_mapped(vtep) == over_v6 {
+        return Err(Counter::DropNoNode);
+    }
+    let done = if over_v6 {
+        set_tunnel_key_v6(ctx, vni, vtep, &config.vtep)
+    } else {
+        set_tunnel_key(ctx, vni, addr::low(vtep), u32::narrow(config.vtep), flags(oversized))
+    };
+    if done == 0 { Err(Counter::DropHelper) } else { Ok(()) }
+}
+
+/// The flags of [`set_tunnel_key`].
+#[inline(always)]
+pub fn flags(oversized: bool) -> u64 {
+    if oversized { 0 } else { BPF_F_DONT_FRAGMENT }
+}
+
+/// Who sent a packet that came in by a device.
+#[derive(PartialEq, Eq)]
+#[repr(u32)]
+pub enum Source {
+    /// Somebody whom the frame now names.
+    Known,
+    /// Somebody who is no node, or who used the other family.
+    Stranger,
+    /// A program of this node: the packet has no key, so it came from no tunnel.
+    Program,
+}
+
+/// Fills in a frame's network and sender. Over IPv6, or if `resolve` is not 0, the sender is a node
+/// number, and otherwise a VTEP.
+#[inline(never)]
+pub fn source(ctx: &TcContext, config: &Config, frame: &mut Frame, resolve: u32) -> Source {
+    let over_v6 = guard::is_over_v6(config);
+    let mut key = MaybeUninit::<TunnelKey>::uninit();
+    let (at, size) = (key.as_mut_ptr().cast(), size_of::<TunnelKey>() as u32);
+    // SAFETY: the helper fills the key, whose size is given, or clears it and fails.
+    let (result, key) = unsafe {
+        let flags = if over_v6 { TUNNEL_V6 } else { 0 };
+        (bpf::bpf_skb_get_tunnel_key(skb(ctx), at, size, flags), key.assume_init_mut())
+    };
+    if result != 0 {
+        return if result == NO_KEY { Source::Program } else { Source::Stranger };
+    }
+    (frame.vni, frame.vtep, frame.node, frame.tos) = (key.id, 0, 0, 0);
+    if !over_v6 {
+        // An IPv4 address is the first word, in host order.
+        let vtep = u32::from_be_bytes([key.remote[0], key.remote[1], key.remote[2], key.remote[3]]);
+        if resolve == 0 {
+            frame.vtep = vtep;
+            return Source::Known;
+        }
+        key.remote = vtep.wide();
+    }
+    let Some(node) = get!(VTEPS, &key.remote) else { return Source::Stranger };
+    frame.node = *node;
+    Source::Known
+}
+
+/// Tells the VXLAN device, our fallback, where to. Returns 0 on failure.
+#[inline(never)]
+pub fn set_tunnel_key(ctx: &TcContext, vni: u32, vtep: u32, local: u32, flags: u64) -> u32 {
+    let mut key = MaybeUninit::<TunnelKey>::uninit();
+    let at: *mut u32 = key.as_mut_ptr().cast();
+    let ttl = u32::from_ne_bytes([0, 64, 0, 0]);
+    // SAFETY: these are the key's eleven words. Volatile, since LLVM would clear those that are
+    // zero with a call to `memset`. The key lives across the call, and its size is given.
+    let result = unsafe {
+        at.write_volatile(vni);
+        at.add(1).write_volatile(u32::from_be(vtep));
+        at.add(2).write_volatile(0);
+        at.add(3).write_volatile(0);
+        at.add(4).write_volatile(0);
+        at.add(5).write_volatile(ttl);
+        at.add(6).write_volatile(0);
+        at.add(7).write_volatile(u32::from_be(local));
+        at.add(8).write_volatile(0);
+        at.add(9).write_volatile(0);
+        at.add(10).write_volatile(0);
+        bpf::bpf_skb_set_tunnel_key(
+            skb(ctx),
+            at.cast(),
+            size_of::<TunnelKey>() as u32,
+            u64::from(BPF_F_ZERO_CSUM_TX) | flags,
+        )
+    };
+    u32::from(result == 0)
+}
+
+/// [`set_tunnel_key`] over IPv6.
+#[inline(never)]
+fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u32 {
+    let mut key = MaybeUninit::<TunnelKey>::uninit();
+    let at: *mut u32 = key.as_mut_ptr().cast();
+    let ttl = u32::from_ne_bytes([0, 64, 0, 0]);
+    // SAFETY: both lie in values of maps, at multiples of eight bytes. Read as bytes, each would
+    // take a word of the stack.
+    let [[a, b, c, d], [e, f, g, h]] =
+        [vtep, local].map(|addr| unsafe { *addr.as_ptr().cast::<[u32; 4]>() });
+    // SAFETY: as in `set_tunnel_key`; addresses are in network order here.
+    let result = unsafe {
+        at.write_volatile(vni);
+        at.add(1).write_volatile(a);
+        at.add(2).write_volatile(b);
+        at.add(3).write_volatile(c);
+        at.add(4).write_volatile(d);
+        at.add(5).write_volatile(ttl);
+        at.add(6).write_volatile(0);
+        at.add(7).write_volatile(e);
+        at.add(8).write_volatile(f);
+        at.add(9).write_volatile(g);
+        at.add(10).write_volatile(h);
+        let flags = u64::from(BPF_F_ZERO_CSUM_TX) | BPF_F_DONT_FRAGMENT | TUNNEL_V6;
+        bpf::bpf_skb_set_tunnel_key(skb(ctx), at.cast(), size_of::<TunnelKey>() as u32, flags)
+    };
+    u32::from(result == 0)
+}
+
+/// `struct bpf_tunnel_key` of include/uapi/linux/bpf.h, with the source address that 6.0 added.
+#[repr(C)]
+struct TunnelKey {
+    id: u32,
+    remote: Addr,
+    /// TOS, TTL and flags; the label; the source.
+    others: [u32; 6],
+}
+const _: () = assert!(size_of::<TunnelKey>() == 44);

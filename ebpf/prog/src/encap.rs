@@ -1,0 +1,393 @@
+//! Into a tunnel and out of it: the outer headers, and the choice of the link.
+
+use aya_ebpf::{
+    bindings::{
+        BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
+        BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
+    },
+    bpf_f_adj_room_encap_l2,
+    helpers::generated as bpf,
+    programs::TcContext,
+};
+use mesh_ebpf_abi::{
+    Addr, CONFIG_SEALED_DEVICE, CONFIG_VIA_DEVICE, Config, Counter, ENCAP_LEN_V4, ENCAP_LEN_V6,
+    EP_SEALED, Endpoint, Node,
+};
+use mesh_ebpf_core::{
+    addr,
+    family::{Address, V6},
+    guard,
+    mac::{self, Mac},
+    tunnel::{self, Encap},
+    wire::{EthHeader, PROTOCOL_SCTP, PROTOCOL_UDP, UdpHeader},
+};
+
+use crate::{
+    device,
+    fib::NextHop,
+    host,
+    ip::{Family, Ip},
+    ipv6::Header,
+    maps::{ENDPOINTS, NODES, count, get},
+    packet::{L3, L4, L4_V6, REDIRECT, SPLIT, TUNNEL, Verdict, ethernet, segment, to_link, write},
+    tunnel::Frame,
+};
+
+/// From the outer IP header to the inner one.
+pub const ENCAP: usize = ENCAP_LEN_V4 as usize;
+/// The same over IPv6.
+pub const ENCAP_V6: usize = ENCAP_LEN_V6 as usize;
+/// `tc_index` of a frame that is larger than its tunnel, so that only the packet process can send it.
+pub const OVERSIZED: u32 = 0x6d66;
+
+/// The largest frame that fits one outer packet, with the headers of ESP and of a relay.
+const FRAME_MAX: u32 = 65_535 - 160;
+/// The `gso_size` of an SCTP packet whose parts the sender has cut to its path (`GSO_BY_FRAGS`).
+const BY_FRAGMENTS: u32 = 0xffff;
+/// The flags of `bpf_skb_adjust_room` for all outer headers but IP.
+const UDP_TUNNEL: u64 = BPF_F_ADJ_ROOM_ENCAP_L4_UDP as u64
+    | BPF_F_ADJ_ROOM_ENCAP_L2_ETH as u64
+    | BPF_F_ADJ_ROOM_FIXED_GSO as u64
+    | bpf_f_adj_room_encap_l2(EthHeader::LEN as u64);
+/// `BPF_F_ADJ_ROOM_DECAP_L3_IPV4` and `_IPV6`, which Linux 6.3 added.
+const INNER_V4: u64 = 1 << 7;
+const INNER_V6: u64 = 1 << 8;
+
+/// The way to another node.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub struct Way {
+    /// Of the inner Ethernet header.
+    pub dst: Mac,
+    /// Of the inner Ethernet header.
+    pub src: Mac,
+    /// The number of the node that it goes to sealed; 0: in the clear.
+    pub sealed: u64,
+    pub vni: u32,
+    /// Over IPv4, the other node's VTEP. Over IPv6 it is looked up when it is needed.
+    pub vtep: u32,
+    /// Over IPv4, the neighbour on the uplink; 0: the VXLAN device sends by the host's routes.
+    pub next_hop: u32,
+    /// The inner flow's hash.
+    pub hash: u32,
+    /// The largest inner packet that needs no fragmenting.
+    pub mtu: u32,
+    /// [`Ip::headers`].
+    pub headers: u16,
+    /// Of the inner packet.
+    pub ethertype_be: u16,
+    /// The inner DSCP and ECN.
+    pub tos: u8,
+    /// Not 0 if only the VXLAN device can encapsulate the packet.
+    pub by_device: u8,
+}
+
+impl Way {
+    /// To an endpoint's node.
+    #[inline(always)]
+    pub fn lead<A: Family>(
+        &mut self,
+        vni: u32,
+        dst: Mac,
+        src: Mac,
+        endpoint: &Endpoint,
+        ip: &Ip<A>,
+        mtu: u32,
+    ) -> Verdict {
+        self.sealed = if endpoint.flags & EP_SEALED != 0 { endpoint.node } else { 0 };
+        (self.vtep, self.next_hop) = (v4(endpoint.vtep), u32::narrow(endpoint.next_hop));
+        self.describe(vni, dst, src, ip, mtu)
+    }
+
+    /// To a backend's node, with a frame of the routing mesh that came in at the node `ingress`.
+    #[inline(always)]
+    pub fn forward<A: Family>(
+        &mut self,
+        config: &Config,
+        id: u64,
+        ingress: u64,
+        endpoint: &Endpoint,
+        ip: &Ip<A>,
+    ) -> Verdict {
+        let sealed = endpoint.flags & EP_SEALED != 0;
+        let vni = if sealed { config.sealed_ingress_vni } else { config.ingress_vni };
+        let (dst, src) = (Mac::new(mac::MESH_FORWARD, id), Mac::new(mac::MESH_RETURN, ingress));
+        self.lead(vni, dst, src, endpoint, ip, mesh_mtu(config, endpoint))
+    }
+
+    /// Back to the ingress node `number`, from the `gw0` with this id.
+    #[inline(always)]
+    pub fn back<A: Family>(
+        &mut self,
+        config: &Config,
+        number: u64,
+        node: &Node,
+        id: u64,
+        ip: &Ip<A>,
+        mtu: u32,
+    ) -> Verdict {
+        let sealed = config.sealed_ingress_vni;
+        let vni;
+        (vni, self.sealed) = if sealed != 0 { (sealed, number) } else { (config.ingress_vni, 0) };
+        (self.vtep, self.next_hop) = (v4(node.vtep), u32::narrow(node.next_hop));
+        self.describe(
+            vni,
+            Mac::new(mac::MESH_RETURN, number),
+            Mac::new(mac::MESH_FORWARD, id),
+            ip,
+            mtu,
+        )
+    }
+
+    #[inline(always)]
+    fn describe<A: Family>(
+        &mut self,
+        vni: u32,
+        dst: Mac,
+        src: Mac,
+        ip: &Ip<A>,
+        mtu: u32,
+    ) -> Verdict {
+        (self.vni, self.dst, self.src, self.mtu) = (vni, dst, src, mtu);
+        (self.hash, self.headers, self.tos) = (ip.tuple.hash(), ip.headers, ip.tos);
+        self.ethertype_be = A::ETHERTYPE.to_be();
+        // The device has the kernel cut an SCTP packet and finish its CRC first.
+        self.by_device = u8::from(ip.tuple.protocol == PROTOCOL_SCTP);
+        Ok(TUNNEL)
+    }
+
+    /// Copies another way word by word, since LLVM would call `memmove` for an assignment.
+    #[inline(always)]
+    pub fn copy_from(&mut self, other: &Self) {
+        let (to, from) = ((&raw mut *self).cast::<u64>(), (&raw const *other).cast::<u64>());
+        for word in 0..size_of::<Self>() / 8 {
+            // SAFETY: both are aligned to eight, and lie in maps, where padding is initialised.
+            unsafe { to.add(word).write_volatile(from.add(word).read_volatile()) };
+        }
+    }
+
+    /// The inner Ethernet header.
+    #[inline(always)]
+    fn ethernet(&self) -> EthHeader {
+        ethernet(self.dst, self.src, self.ethertype_be)
+    }
+}
+
+/// The IPv4 address in a map's field; 0 if it is IPv6, or none.
+#[inline(always)]
+fn v4(field: Addr) -> u32 {
+    let bits = V6::narrow(field);
+    if bits.prefix_be == 0 && bits.interface_be as u32 == addr::MAPPED {
+        u32::narrow(field)
+    } else {
+        0
+    }
+}
+
+/// The largest packet that the routing mesh forwards to an endpoint's node unfragmented.
+#[inline(always)]
+pub fn mesh_mtu(config: &Config, endpoint: &Endpoint) -> u32 {
+    let link = if endpoint.flags & EP_SEALED != 0 {
+        config.sealed_mtu
+    } else {
+        let headers = if guard::is_over_v6(config) { ENCAP_LEN_V6 } else { ENCAP_LEN_V4 };
+        config.uplink_mtu.saturating_sub(headers)
+    };
+    guard::path_mtu(link, endpoint.mtu)
+}
+
+/// Whether the packet, or each of its segments, fits an MTU.
+#[inline(always)]
+pub fn fits(ctx: &TcContext, headers: u16, mtu: u32) -> bool {
+    let segment = segment(ctx);
+    guard::fits(ctx.len().saturating_sub(L3 as u32), segment, headers.into(), mtu)
+        || segment == BY_FRAGMENTS
+}
+
+/// Into the tunnel to another node.
+#[inline(always)]
+pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
+    if way.sealed != 0 && config.sealed_ifindex == 0 {
+        return Err(Counter::DropNoSeal);
+    }
+    let oversized = !fits(ctx, way.headers, way.mtu);
+    if oversized {
+        if !fits(ctx, way.headers, FRAME_MAX) {
+            return Err(Counter::DropTooBig);
+        }
+        count(Counter::TunnelFragmented);
+    }
+    if way.sealed != 0 {
+        return seal(ctx, config, way, oversized);
+    }
+    if guard::is_over_v6(config) {
+        return encapsulate_v6(ctx, config, way, oversized);
+    }
+    let local = u32::narrow(config.vtep);
+    if way.vtep == local {
+        // An endpoint of ours whose link is not there (yet, or any more).
+        return Err(Counter::DropNoEndpoint);
+    }
+    if way.vtep == 0 {
+        return Err(Counter::DropNoNode);
+    }
+    if way.vni == 0 {
+        // A mesh frame of an ingress network that is not clear.
+        return Err(Counter::DropClear);
+    }
+    if oversized || way.next_hop == 0 || needs_device(config, way) {
+        write(ctx, 0, way.ethernet())?;
+        if device::set_tunnel_key(ctx, way.vni, way.vtep, local, device::flags(oversized)) == 0 {
+            return Err(Counter::DropHelper);
+        }
+        return to_link(config.vxlan_ifindex);
+    }
+    let (outer, udp, vxlan) = tunnel::outer(&Encap {
+        src: local,
+        dst: way.vtep,
+        vni: way.vni,
+        port_be: config.vxlan_port_be,
+        hash: way.hash,
+        inner_len: (ctx.len() as u16).wrapping_sub(L3 as u16),
+        inner_tos: way.tos,
+    });
+    let flags = BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 as u64 | UDP_TUNNEL;
+    ctx.adjust_room(ENCAP as i32, BPF_ADJ_ROOM_MAC, flags).map_err(|_| Counter::DropHelper)?;
+    write(ctx, ENCAP, way.ethernet())?;
+    write(ctx, L3, outer)?;
+    write(ctx, L4, udp)?;
+    write(ctx, L4 + UdpHeader::LEN, vxlan)?;
+    to_neighbour(ctx, config, way.next_hop)
+}
+
+#[inline(always)]
+fn needs_device(config: &Config, way: &Way) -> bool {
+    config.flags & CONFIG_VIA_DEVICE != 0 || way.by_device != 0
+}
+
+/// Sends an encapsulated packet by the uplink.
+#[inline(always)]
+fn to_neighbour<A: Family>(ctx: &TcContext, config: &Config, next_hop: A) -> Verdict {
+    // `to_uplink` has nothing to look up for it.
+    host::mark(ctx);
+    let mut parameters = NextHop::new(next_hop);
+    let (at, size) = ((&raw mut parameters).cast(), size_of::<NextHop>() as i32);
+    // SAFETY: the parameters live across the call, and their size is given.
+    unsafe { bpf::bpf_redirect_neigh(config.uplink_ifindex, at, size, 0) };
+    Ok(REDIRECT)
+}
+
+/// Over IPv6, the VTEP and the next hop of the frame's receiver. An endpoint on an encrypted
+/// network has neither.
+#[inline(always)]
+pub fn receiver_v6(config: &Config, way: &Way) -> Result<(&'static Addr, V6, V6), Counter> {
+    let (field, vtep, next_hop) = if way.dst.kind() == mac::MESH_RETURN {
+        let node = get!(NODES, &way.dst.id()).ok_or(Counter::DropNoNode)?;
+        (&node.vtep, V6::narrow(node.vtep), V6::narrow(node.next_hop))
+    } else {
+        let endpoint = get!(ENDPOINTS, &way.dst.id()).ok_or(Counter::DropNoEndpoint)?;
+        (&endpoint.vtep, V6::narrow(endpoint.vtep), V6::narrow(endpoint.next_hop))
+    };
+    if vtep == V6::narrow(config.vtep) {
+        return Err(Counter::DropNoEndpoint);
+    }
+    if vtep.is_reserved() {
+        return Err(Counter::DropNoNode);
+    }
+    if way.vni == 0 { Err(Counter::DropClear) } else { Ok((field, vtep, next_hop)) }
+}
+
+#[inline(always)]
+fn encapsulate_v6(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict {
+    if oversized {
+        return Ok(SPLIT);
+    }
+    let (field, vtep, next_hop) = receiver_v6(config, way)?;
+    if next_hop == V6::NONE || needs_device(config, way) {
+        write(ctx, 0, way.ethernet())?;
+        device::send_to(ctx, config, way.vni, field, false)?;
+        return to_link(config.vxlan_ifindex);
+    }
+    let flags = BPF_F_ADJ_ROOM_ENCAP_L3_IPV6 as u64 | UDP_TUNNEL;
+    ctx.adjust_room(ENCAP_V6 as i32, BPF_ADJ_ROOM_MAC, flags).map_err(|_| Counter::DropHelper)?;
+    write_v6(ctx, config, way, vtep, L4_V6)?;
+    to_neighbour(ctx, config, next_hop)
+}
+
+/// Writes the outer IPv6 header, and from `at` on the headers of UDP, VXLAN and the inner frame.
+#[inline(always)]
+pub fn write_v6(
+    ctx: &TcContext,
+    config: &Config,
+    way: &Way,
+    vtep: V6,
+    at: usize,
+) -> Result<(), Counter> {
+    const INNER: usize = ENCAP_V6 - V6::HEADER;
+    let udp = tunnel::udp(
+        way.hash,
+        config.vxlan_port_be,
+        ctx.len().wrapping_sub((at + INNER) as u32) as u16,
+    );
+    write(ctx, at + INNER - L3, way.ethernet())?;
+    write(ctx, at + UdpHeader::LEN, tunnel::vxlan(way.vni))?;
+    write(ctx, at, udp)?;
+    let class_and_label_be = tunnel::class_and_label_be(way.hash, way.tos);
+    let ip = Header::new(V6::narrow(config.vtep), vtep, PROTOCOL_UDP, u16::from_be(udp.len_be));
+    write(ctx, L3, Header { class_and_label_be, ..ip })
+}
+
+/// To another node by the sealed link.
+#[inline(always)]
+fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict {
+    if way.sealed == config.node {
+        // An endpoint of ours whose link is not there (yet, or any more).
+        return Err(Counter::DropNoEndpoint);
+    }
+    write(ctx, 0, way.ethernet())?;
+    // By it the link chooses the queue, or the outer port: not every sender gives one.
+    // SAFETY: the context is this program's own.
+    unsafe { bpf::bpf_set_hash(ctx.skb.skb, way.hash) };
+    if config.flags & CONFIG_SEALED_DEVICE != 0 {
+        to_node(ctx, config, way.vni, way.sealed, oversized)?;
+    } else if oversized {
+        // SAFETY: as above.
+        unsafe { (*ctx.skb.skb).tc_index = OVERSIZED };
+    }
+    count(Counter::ToSealed);
+    to_link(config.sealed_ifindex)
+}
+
+/// Tells the device of the sealed link where to.
+#[inline(always)]
+pub fn to_node(
+    ctx: &TcContext,
+    config: &Config,
+    vni: u32,
+    node: u64,
+    oversized: bool,
+) -> Result<(), Counter> {
+    let node = get!(NODES, &node).ok_or(Counter::DropNoNode)?;
+    device::send_to(ctx, config, vni, &node.vtep, oversized)
+}
+
+/// Removes the outer headers, and passes on their congestion mark. Returns `false`, with the packet
+/// unchanged, if the kernel is too old to change its family. The VXLAN device takes it then.
+#[inline(always)]
+pub fn strip<A: Family>(ctx: &TcContext, frame: &Frame) -> Result<bool, Counter> {
+    let over_v6 = frame.is_over_v6();
+    let len = if over_v6 { ENCAP_V6 } else { ENCAP } as i32;
+    let family = match (over_v6, A::IS_V6) {
+        (true, false) => INNER_V4,
+        (false, true) => INNER_V6,
+        _ => 0,
+    };
+    if ctx.adjust_room(-len, BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO as u64 | family).is_err() {
+        return if family != 0 { Ok(false) } else { Err(Counter::DropHelper) };
+    }
+    write(ctx, 0, frame.eth)?;
+    if frame.tos & 3 == 3 {
+        A::mark_congestion(ctx, frame.tos).ok_or(Counter::DropHelper)?;
+    }
+    Ok(true)
+}

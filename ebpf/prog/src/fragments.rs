@@ -1,0 +1,386 @@
+//! Fragments: the later ones of a datagram follow the first, which has the ports.
+//!
+//! The first fragment passes a program like any packet. Its addresses afterwards and its way out
+//! are recorded in `FRAGMENTS`, and later fragments get the same without a look at flows or guards.
+//! Nothing is reassembled.
+//!
+//! A fragment that arrives before the first is copied to the ring `HELD_FRAGMENTS`, where a
+//! datagram's fragments form a list. The first fragment then sends a copy of itself to its own
+//! node, and the program on the VXLAN device replaces that copy with a held fragment. Each of those
+//! does the same for the next.
+//!
+//! Both maps have a fixed size and overwrite their oldest entries, and neither holds flows.
+
+use core::intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg, atomic_xadd, atomic_xchg};
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_RECOMPUTE_CSUM, TC_ACT_SHOT},
+    helpers::generated as bpf,
+    macros::map,
+    maps::{Array, LruHashMap},
+    programs::TcContext,
+};
+use mesh_ebpf_abi::{Addr, Counter};
+use mesh_ebpf_core::{
+    mac::{self, Mac},
+    wire::EthHeader,
+};
+
+use crate::{
+    encap::Way,
+    encode, flows,
+    ip::{Family, Ip, Work, shape},
+    maps::{ENDPOINTS, NO_EXIST, config, count, get, load},
+    packet::{
+        FOLLOW, L3, LOOPBACK, PASS, REDIRECT, ROUTE, TUNNEL, Verdict, add_ethernet, opaque, read,
+        resize, send_to_self, settle, to_ingress, to_peer, write,
+    },
+};
+
+/// How long a datagram's fragments may be apart.
+const TIMEOUT_NS: u64 = 10_000_000_000;
+/// The datagrams whose fragments can be on their way at once.
+const DATAGRAMS: u32 = 4096;
+/// The size of the ring. It holds 15 datagrams of the largest size.
+const RING: usize = 1 << 20;
+/// The largest fragment that can be held. The kernel lets no program make a much larger packet.
+const HELD_MAX: usize = 1 << 14;
+/// Positions in the ring count units of this many bytes.
+const UNIT: usize = 8;
+
+#[map]
+static FRAGMENTS: LruHashMap<Key, Entry> = LruHashMap::with_max_entries(DATAGRAMS, 0);
+#[map]
+static HELD_FRAGMENTS: Array<Ring> = Array::with_max_entries(1, 0);
+
+/// Identifies a datagram as it arrives. A later fragment passes no guard, so the key also holds
+/// all that the guards know of a sender.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Key {
+    src: Addr,
+    dst: Addr,
+    origin: Origin,
+    id: u32,
+    protocol: u32,
+}
+
+/// Where a fragment came from. All fields are zero for a client outside.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub struct Origin {
+    /// The node that sent it through a tunnel, or that node's IPv4 VTEP.
+    pub node: u64,
+    /// The source of the frame.
+    pub mac: u64,
+}
+
+/// What is known of a datagram.
+#[repr(C)]
+struct Entry {
+    /// When its first fragment passed, or before that when any arrived.
+    since_ns: u64,
+    /// The position of the fragment that was held last, or 0.
+    held: u64,
+    /// The bytes of its payload that have passed.
+    passed: u64,
+    /// The length of its payload once the last fragment has passed, and 0 before.
+    len: u32,
+    /// Where the first fragment went: a constant of [`exit`]. The other fields say how.
+    exit: u32,
+    src: Addr,
+    dst: Addr,
+    way: Way,
+    eth: EthHeader,
+}
+
+/// The values of [`Entry::exit`].
+mod exit {
+    pub const UNKNOWN: u32 = 0;
+    pub const DROP: u32 = 1;
+    pub const STACK: u32 = 2;
+    /// To the local endpoint or the host that the destination MAC names.
+    pub const LOCAL: u32 = 3;
+    pub const ROUTE: u32 = 4;
+    pub const TUNNEL: u32 = 5;
+}
+
+#[repr(C)]
+struct Ring {
+    /// The units that have been handed out so far.
+    used: u64,
+    /// A record that begins near the end goes on into the extra room.
+    bytes: [u8; RING + size_of::<Held>() + HELD_MAX],
+}
+
+/// What precedes the IP packet of a held fragment.
+#[repr(C)]
+struct Held {
+    origin: Origin,
+    /// The position of the fragment that was held before, or 0.
+    next: u32,
+    len: u32,
+}
+
+/// What the steps of a program know of the fragment at hand.
+#[repr(C)]
+pub struct Datagram {
+    key: Key,
+    /// The length of the fragment's payload.
+    len: u32,
+    /// For the last fragment, the length of the datagram's payload. Otherwise 0.
+    end: u32,
+    /// The offset of the IP header.
+    at: u32,
+    /// A constant of [`role`].
+    pub role: u32,
+    /// The [`exit`] of a first fragment.
+    exit: u32,
+    /// The value of a new entry. Only its time is ever written.
+    blank: Entry,
+}
+
+/// The values of [`Datagram::role`].
+pub mod role {
+    /// The packet is no fragment, or one that is not tracked.
+    pub const NONE: u32 = 0;
+    pub const FIRST: u32 = 1;
+    /// A later fragment that is the mesh's in any case.
+    pub const LATER: u32 = 2;
+    /// A later fragment that may be the host's. It goes on to the stack even if a copy is held, so
+    /// the host's own traffic never depends on the ring.
+    pub const LATER_OR_HOSTS: u32 = 3;
+    pub const REPLAYED: u32 = 4;
+}
+
+/// Begins to track the parsed fragment whose IP header is at `at`. Returns the verdict on a later
+/// fragment, which gets the role `later`.
+#[inline(always)]
+pub fn arrive<A: Family>(
+    ctx: &TcContext,
+    at: usize,
+    ip: &Ip<A>,
+    datagram: &mut Datagram,
+    origin: Origin,
+    later: u32,
+) -> Option<Verdict> {
+    let Some(piece) = A::piece(ctx, at) else { return Some(Err(Counter::DropMalformed)) };
+    let key = &mut datagram.key;
+    (key.src, key.dst) = (ip.tuple.src.wide(), ip.tuple.dst.wide());
+    (key.origin, key.id, key.protocol) = (origin, piece.id, ip.tuple.protocol.into());
+    (datagram.len, datagram.at) = (piece.len, at as u32);
+    datagram.end = if ip.is(shape::MORE) { 0 } else { piece.offset + piece.len };
+    datagram.role = if piece.offset == 0 { role::FIRST } else { later };
+    settle(datagram);
+    (piece.offset != 0).then_some(Ok(FOLLOW))
+}
+
+/// The datagram's entry, which is made if there is none or if it has timed out.
+#[inline(always)]
+fn entry(datagram: &mut Datagram) -> Option<*mut Entry> {
+    let now = flows::now();
+    if let Some(entry) = FRAGMENTS.get_ptr_mut(&datagram.key) {
+        if now.saturating_sub(load!((*entry).since_ns)) < TIMEOUT_NS {
+            return Some(entry);
+        }
+        let _ = FRAGMENTS.remove(&datagram.key);
+    }
+    datagram.blank.since_ns = now;
+    // Another CPU may have been first, and then its entry counts.
+    let _ = FRAGMENTS.insert(&datagram.key, &datagram.blank, NO_EXIST);
+    FRAGMENTS.get_ptr_mut(&datagram.key)
+}
+
+/// Records what a program has decided about a first fragment, and starts to replay held fragments.
+#[inline(always)]
+pub fn decided<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, code: i32) {
+    work.datagram.exit = match code {
+        PASS => exit::STACK,
+        ROUTE => exit::ROUTE,
+        TUNNEL => exit::TUNNEL,
+        REDIRECT => exit::LOCAL,
+        _ => exit::DROP,
+    };
+    record(skb, work);
+}
+
+#[inline(never)]
+fn record<A: Family>(skb: *mut __sk_buff, Work { way, datagram, ip, .. }: &mut Work<A>) {
+    let ctx = &TcContext::new(skb);
+    let Some(entry) = entry(datagram) else { return };
+    // A fragment that has become an ICMP error leads nobody.
+    let exit = if ip.is_fragment() { datagram.exit } else { exit::DROP };
+    let eth = read(ctx, 0).unwrap_or_default();
+    // SAFETY: RCU keeps the entry's memory alive for the program's run, and all its fields are
+    // integers. The exchanges are barriers: whoever sees the exit sees the fields before it, and
+    // whoever holds a fragment after the list was taken sees the exit.
+    let held = unsafe {
+        ((*entry).src, (*entry).dst) = (ip.tuple.src.wide(), ip.tuple.dst.wide());
+        (*entry).way.copy_from(way);
+        ((*entry).eth, (*entry).since_ns) = (eth, flows::now());
+        ((*entry).passed, (*entry).len) = (datagram.len.into(), 0);
+        atomic_xchg::<u32, { SeqCst }>(&raw mut (*entry).exit, exit);
+        atomic_xchg::<u64, { SeqCst }>(&raw mut (*entry).held, 0)
+    };
+    if held != 0
+        && exit > exit::STACK
+        && let Ok(config) = config()
+    {
+        send_to_self(ctx, config, Mac::new(mac::REPLAY, held));
+    }
+}
+
+/// Sends a later fragment after the first one, or holds it. Returns an encoded verdict.
+#[inline(never)]
+pub fn follow<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>) -> i32 {
+    encode(try_follow(&TcContext::new(skb), work))
+}
+
+#[inline(always)]
+fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut Work<A>) -> Verdict {
+    let may_be_hosts = datagram.role == role::LATER_OR_HOSTS;
+    let lost = if may_be_hosts { Ok(PASS) } else { Err(Counter::DropFragment) };
+    let Some(entry) = entry(datagram) else { return lost };
+    if load!((*entry).exit) == exit::UNKNOWN {
+        if datagram.role == role::REPLAYED || hold(ctx.skb.skb, datagram, entry) == 0 {
+            return lost;
+        }
+        // If the first fragment has just passed on another CPU, it may have missed this one.
+        if load!((*entry).exit) == exit::UNKNOWN {
+            count(Counter::FragmentHeld);
+            return Ok(if may_be_hosts { PASS } else { TC_ACT_SHOT as i32 });
+        }
+    }
+    // SAFETY: as in `record`.
+    let (exit, eth, complete) = unsafe {
+        (ip.tuple.src, ip.tuple.dst) = (A::narrow((*entry).src), A::narrow((*entry).dst));
+        way.copy_from(&(*entry).way);
+        if datagram.end != 0 {
+            (*entry).len = datagram.end;
+        }
+        let len = u64::from(datagram.len);
+        let (exit, eth) = ((*entry).exit, (*entry).eth);
+        let passed = atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*entry).passed, len) + len;
+        (exit, eth, passed == u64::from((&raw const (*entry).len).read_volatile()))
+    };
+    // The sender may use the identifier again, for a datagram with other ports.
+    if complete {
+        let _ = FRAGMENTS.remove(&datagram.key);
+    }
+    match exit {
+        exit::STACK => return Ok(PASS),
+        exit::DROP => return Err(Counter::DropFragment),
+        _ if datagram.at == 0 => add_ethernet::<A>(ctx)?,
+        _ => {}
+    }
+    write(ctx, 0, eth)?;
+    A::readdress(ctx, ip.tuple.src, ip.tuple.dst).ok_or(Counter::DropHelper)?;
+    let id = Mac::from_words(eth.dst).id();
+    match exit {
+        exit::ROUTE => Ok(ROUTE),
+        exit::TUNNEL => Ok(TUNNEL),
+        _ if id == 0 => to_ingress(LOOPBACK),
+        _ => match get!(ENDPOINTS, &id) {
+            Some(endpoint) if endpoint.ifindex != 0 => to_peer(ctx, config()?, endpoint.ifindex),
+            _ => Err(Counter::DropNoEndpoint),
+        },
+    }
+}
+
+/// The record at a position. The first position is 1, so that 0 can mean "none".
+#[inline(always)]
+fn held_at(ring: *mut Ring, position: u32) -> *mut Held {
+    let offset = opaque(opaque(position.wrapping_sub(1) as usize * UNIT) & (RING - UNIT));
+    // SAFETY: the ring has room for a whole record at any such offset.
+    unsafe { (&raw mut (*ring).bytes).cast::<u8>().add(offset).cast() }
+}
+
+/// Whether the record at a position has not been overwritten yet.
+#[inline(always)]
+fn is_intact(ring: *mut Ring, position: u32) -> bool {
+    // SAFETY: the ring lives as long as the map. Adding 0 reads the field behind a barrier.
+    let used =
+        unsafe { atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*ring).used, opaque(0) as u64) };
+    (used as u32).wrapping_sub(position) < (RING / UNIT) as u32
+}
+
+/// A length from 1 to [`HELD_MAX`], in the form in which the verifier accepts it for a helper.
+#[inline(always)]
+fn bounded(len: u32) -> u32 {
+    opaque(opaque(opaque(len.wrapping_sub(1) as usize) & (HELD_MAX - 1)) + 1) as u32
+}
+
+/// Copies the fragment to the ring, and puts it at the head of its datagram's list. Returns 0 on
+/// failure.
+#[inline(never)]
+fn hold(skb: *mut __sk_buff, datagram: &Datagram, entry: *mut Entry) -> u32 {
+    let Some(ring) = HELD_FRAGMENTS.get_ptr_mut(0) else { return 0 };
+    let len = TcContext::new(skb).len().wrapping_sub(datagram.at);
+    if len as usize > HELD_MAX {
+        return 0;
+    }
+    let units = (size_of::<Held>() + len as usize).div_ceil(UNIT) as u64;
+    // SAFETY: the ring lives as long as the map, and the entry as in `record`. The record has room
+    // for any length that `bounded` gives, and the addition makes it this program's own.
+    unsafe {
+        let position = (atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*ring).used, units) as u32)
+            .wrapping_add(1);
+        let held = held_at(ring, position);
+        (*held).origin = datagram.key.origin;
+        (*held).len = len;
+        if bpf::bpf_skb_load_bytes(skb.cast(), datagram.at, held.add(1).cast(), bounded(len)) != 0 {
+            return 0;
+        }
+        for _ in 0..3 {
+            let next = (&raw const (*entry).held).read_volatile();
+            (*held).next = next as u32;
+            if atomic_cxchg::<u64, { SeqCst }, { SeqCst }>(
+                &raw mut (*entry).held,
+                next,
+                position.into(),
+            )
+            .1
+            {
+                return 1;
+            }
+        }
+    }
+    0
+}
+
+/// Replaces the packet with the held fragment that its destination MAC names. Returns an encoded
+/// verdict.
+#[inline(never)]
+pub fn replay<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>) -> i32 {
+    encode(try_replay(&TcContext::new(skb), work).ok_or(Counter::DropFragment))
+}
+
+#[inline(always)]
+fn try_replay<A: Family>(ctx: &TcContext, Work { datagram, ip, .. }: &mut Work<A>) -> Option<i32> {
+    let position = Mac::from_words(read(ctx, 0)?).id() as u32;
+    let ring = HELD_FRAGMENTS.get_ptr_mut(0)?;
+    let held = held_at(ring, position);
+    let (next, len) = (load!((*held).next), load!((*held).len));
+    if !is_intact(ring, position) {
+        return None;
+    }
+    if next != 0 {
+        send_to_self(ctx, config().ok()?, Mac::new(mac::REPLAY, next.into()));
+    }
+    resize(ctx, L3 as u32 + bounded(len)).ok()?;
+    let flags = BPF_F_RECOMPUTE_CSUM.into();
+    // SAFETY: the record has room for any length that `bounded` gives.
+    if unsafe {
+        bpf::bpf_skb_store_bytes(ctx.skb.skb, L3 as u32, held.add(1).cast(), bounded(len), flags)
+    } != 0
+    {
+        return None;
+    }
+    let origin = Origin { node: load!((*held).origin.node), mac: load!((*held).origin.mac) };
+    // What was read counts only if nobody has begun to overwrite it meanwhile.
+    if !is_intact(ring, position) {
+        return None;
+    }
+    ip.parse(ctx, L3).ok()?;
+    arrive(ctx, L3, ip, datagram, origin, role::REPLAYED)?.ok()
+}

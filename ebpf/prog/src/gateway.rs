@@ -1,0 +1,254 @@
+//! What tasks send through their `gw0`, and connections to a published port of the same node.
+
+use aya_ebpf::programs::TcContext;
+use mesh_ebpf_abi::{
+    CONFIG_BEHIND_NAT, Config, Counter, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FlowKey,
+    FlowValue, NODE_PORTS, PORT_INGRESS, PORT_MASQUERADED6, PORT_ROUTED, Port, Published,
+    SEALED_PORT,
+};
+use mesh_ebpf_core::{
+    family::{Address, V6},
+    flow, guard,
+    mac::{self, Mac},
+    wire::{PROTOCOL_TCP, PROTOCOL_UDP, is_extension},
+};
+
+use crate::{
+    encap::Way,
+    errors, flows,
+    global::{self, global},
+    host_lo,
+    ip::{Family, Ip, shape},
+    local,
+    maps::{ENDPOINTS, NODES, VTEPS, count, get},
+    mesh::{FROM_HERE, ingress},
+    packet::{self, L3, PASS, ROUTE, Verdict, ifindex, to_link, to_peer, zero},
+    published,
+    refuse::{self, Refusal, oversize},
+    translate::{self, End},
+};
+
+/// What a task sends through its `gw0`: replies of published ports, calls to them, and what goes to
+/// the world outside.
+#[inline(always)]
+pub fn from_gateway<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    port: &Port,
+    ip: &mut Ip<A>,
+    way: &mut Way,
+) -> Verdict {
+    if ip.has_ports() {
+        if port.flags & PORT_INGRESS != 0 {
+            let now = flows::now();
+            let flags = ip.tcp_flags;
+            let key = ip.key(FLOW_MESH_REPLY, 0);
+            if let Some(entry) = flows::find(key, now) {
+                let value = entry.value();
+                let reply = Reply {
+                    addr: A::narrow(value.addr),
+                    port_be: value.port_be,
+                    client_port_be: value.client_port_be,
+                    node: value.node,
+                };
+                entry.advance(key, true, flags, now);
+                return reply_out(ctx, config, port, ip, way, &reply);
+            }
+        }
+        if let Some(found) = published::called(&ip.tuple, 0)
+            && local::answers(ctx, ip.tuple.dst)
+        {
+            // The task calls its own node.
+            let node = ip.tuple.dst;
+            return from_here(ctx, config, ip, way, found, port.endpoint, node);
+        }
+    } else if port.flags & PORT_INGRESS != 0 && ip.is_error() {
+        let mut node = 0;
+        if errors::from_backend::<A>(ctx, &mut node) != 0 {
+            ip.parse(ctx, L3)?;
+            return send_out(ctx, config, port, ip, way, node);
+        }
+    }
+    if guard::is_gateway_peer(config, ip.tuple.dst) {
+        return Err(Counter::DropGatewayPeer);
+    }
+    if is_node_port(config, ip) {
+        return Err(Counter::DropNodePort);
+    }
+    if A::IS_V6 && port.flags & PORT_ROUTED != 0 && !local::is_own(ip.tuple.dst) {
+        count(Counter::MeshOut);
+        return Ok(ROUTE);
+    }
+    if A::IS_V6 && port.flags & (PORT_MASQUERADED6 | PORT_ROUTED) == 0 {
+        refuse::at_once(ctx, ip, Refusal::NoRoute, Counter::DropIpv6)?;
+        return to_link(ifindex(ctx));
+    }
+    count(Counter::ToHost);
+    if !packet::is_to_host(ctx) {
+        ctx.change_type(0).map_err(|_| Counter::DropHelper)?;
+    }
+    Ok(PASS)
+}
+
+/// Whether a packet is for a port that nodes keep for each other. Masqueraded as this node it would
+/// pass for the node's own: a task could forge any frame of its neighbours.
+#[inline(always)]
+fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
+    let (port, hidden) = (ip.tuple.dport_be, !ip.is(shape::TRANSPORT));
+    // Behind NAT the tunnel reaches a node at addresses that the maps do not have.
+    let tunnel = ip.tuple.protocol == PROTOCOL_UDP && (hidden || port == config.vxlan_port_be);
+    if tunnel && config.flags & CONFIG_BEHIND_NAT != 0 {
+        return true;
+    }
+    let suspect = match ip.tuple.protocol {
+        // With options the ports are not where we look; no honest packet to a node has any.
+        PROTOCOL_TCP | PROTOCOL_UDP if hidden => true,
+        PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
+        PROTOCOL_UDP if port == SEALED_PORT.to_be() => true,
+        PROTOCOL_TCP | PROTOCOL_UDP => NODE_PORTS.iter().any(|of| of.to_be() == port),
+        protocol => A::IS_V6 && is_extension(protocol),
+    };
+    suspect && (get!(VTEPS, &ip.tuple.dst.wide()).is_some() || local::is_own(ip.tuple.dst))
+}
+
+struct Reply<A> {
+    addr: A,
+    port_be: u16,
+    client_port_be: u16,
+    node: u64,
+}
+
+/// A backend's reply: from the published port again, and to the client by the ingress node.
+#[inline(always)]
+fn reply_out<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    port: &Port,
+    ip: &mut Ip<A>,
+    way: &mut Way,
+    reply: &Reply<A>,
+) -> Verdict {
+    if reply.node != config.node {
+        let path = get!(NODES, &reply.node).map_or(0, |node| node.mtu);
+        let (mtu, sealed) = (guard::path_mtu(port.mtu, path), config.sealed_ingress_vni != 0);
+        if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
+            return verdict;
+        }
+    }
+    translate::end(ctx, ip, End::Source, reply.addr, reply.port_be)?;
+    translate::port(ctx, ip, End::Destination, reply.client_port_be)?;
+    send_out(ctx, config, port, ip, way, reply.node)
+}
+
+/// To the client by an ingress node.
+#[inline(always)]
+fn send_out<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    port: &Port,
+    ip: &mut Ip<A>,
+    way: &mut Way,
+    node: u64,
+) -> Verdict {
+    if node == config.node {
+        return leave(ctx, config, ip);
+    }
+    let ingress = get!(NODES, &node).ok_or(Counter::DropNoNode)?;
+    count(Counter::ToTunnel);
+    way.back(config, node, ingress, port.endpoint, ip, guard::path_mtu(port.mtu, ingress.mtu))
+}
+
+/// A reply leaves the cluster here, or is for who called its own node: a task, or this host.
+#[inline(always)]
+pub fn leave<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) -> Verdict {
+    count(Counter::MeshOut);
+    if ip.tuple.src != ip.tuple.dst {
+        return Ok(ROUTE);
+    }
+    let now = flows::now();
+    let flags = ip.tcp_flags;
+    let key = ip.key(FLOW_SELF_REPLY, 0);
+    let entry = flows::find(key, now).ok_or(Counter::DropMesh)?;
+    let value = entry.value();
+    let (client, port_be, id) = (A::narrow(value.addr), value.client_port_be, value.endpoint);
+    let called = A::narrow(flow::called_address(key, value));
+    entry.advance(key, true, flags, now);
+    if id == 0 {
+        return host_lo::deliver(ctx, ip, called, client, port_be);
+    }
+    let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropNoEndpoint)?;
+    if endpoint.ifindex == 0 {
+        return Err(Counter::DropNoEndpoint);
+    }
+    translate::end(ctx, ip, End::Destination, client, port_be)?;
+    translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
+    to_peer(ctx, config, endpoint.ifindex)
+}
+
+/// From a task of this node, or from this host (`endpoint` 0), to a published port of the node
+/// itself, at its address `node`.
+#[inline(always)]
+pub fn from_here<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    ip: &mut Ip<A>,
+    way: &mut Way,
+    published: &Published,
+    endpoint: u64,
+    node: A,
+) -> Verdict {
+    let (now, flags, hash) = (flows::now(), ip.tcp_flags, ip.tuple.hash());
+    let key = ip.key(FLOW_SELF, 0);
+    let mut client_port_be = 0;
+    if let Some(entry) = flows::find(key, now) {
+        let port_be = entry.value().client_port_be;
+        client_port_be = if entry.advance(key, false, flags, now) { port_be } else { 0 };
+    }
+    if client_port_be == 0 {
+        // The host's endpoint is a constant 0, which would join the zeros of a mapped address.
+        let mut caller = Caller { endpoint: endpoint | zero(), node: V6::narrow(node.wide()) };
+        client_port_be = call_self::<A>(ctx, key, &mut caller, hash) as u16;
+    }
+    if client_port_be == 0 {
+        return Err(Counter::DropFlowTable);
+    }
+    if ip.tuple.dst != node {
+        let port_be = ip.tuple.dport_be;
+        translate::end(ctx, ip, End::Destination, node, port_be)?;
+    }
+    translate::end(ctx, ip, End::Source, node, client_port_be)?;
+    ingress::<A, FROM_HERE>(ctx, config, ip, way, published, 0)
+}
+
+/// Who connects to a published port of its own node.
+#[repr(C)]
+struct Caller {
+    /// The caller's `gw0`, or 0 for the host.
+    endpoint: u64,
+    /// The node's address, in the form that maps hold.
+    node: V6,
+}
+
+global! {
+    /// The node's address and a free port stand for the caller's, so that replies come back here,
+    /// even if the backend is the caller itself. Returns that port in network order, or 0.
+    fn call_self(ctx, key: &mut FlowKey, caller: &mut Caller; hash: u32) = try_call_self as call_self4, call_self6
+}
+
+#[inline(always)]
+fn try_call_self<A: Family>(_: &TcContext, key: &FlowKey, caller: &Caller, hash: u32) -> u32 {
+    let (now, key, endpoint) = (flows::now(), &global::copy(key), caller.endpoint);
+    let created = flows::create::<FLOW_SELF>(key, true, hash, |value| {
+        *value = FlowValue {
+            addr: caller.node.wide(),
+            endpoint,
+            node: flow::remember_called(A::narrow(key.dst)),
+            last_ns: now,
+            port_be: key.dport_be,
+            client_port_be: key.sport_be,
+            state: 0,
+            pad: 0,
+        };
+    });
+    created.map_or(0, u32::from)
+}

@@ -1,0 +1,75 @@
+//! Functions that the verifier checks once for each program, and not again at every call.
+//!
+//! An exported function is *global* in the object's BTF. The verifier then checks it for any
+//! arguments, and takes its result for any number. That spares most of its work on the long
+//! functions which many paths call. The arguments must be numbers, the context, or pointers to
+//! plain memory, and such a pointer may be null as far as the verifier knows.
+//!
+//! Linux 6.1 takes no map key from such a pointer, so these functions copy their keys first. Nor
+//! does it notice that one of them has resized the packet, so callers read headers anew after it.
+
+use mesh_ebpf_abi::FlowKey;
+use mesh_ebpf_core::family::{Address, V6};
+
+use crate::packet::opaque;
+
+/// The memory behind an argument.
+///
+/// # Safety
+/// `at` must be null, or valid and not used otherwise during the call.
+#[inline(always)]
+pub unsafe fn argument<'a, T>(at: *mut T) -> Option<&'a mut T> {
+    // The compiler sees every caller, and would remove a plain test.
+    // SAFETY: the caller's promise.
+    unsafe { (opaque(at as usize) as *mut T).as_mut() }
+}
+
+/// A copy of a key, made without `memmove`.
+#[inline(always)]
+pub fn copy(key: &FlowKey) -> FlowKey {
+    FlowKey { src: V6::narrow(key.src).wide(), dst: V6::narrow(key.dst).wide(), ..*key }
+}
+
+/// Defines a global function for each family, and a generic function that calls the right one.
+/// `$body` is a generic function with the same arguments: the context, references that may name the
+/// family as `A`, and numbers. It must return 0 on failure.
+macro_rules! global {
+    (
+        $(#[$doc:meta])*
+        $vis:vis fn $name:ident(ctx $(, $reference:ident: &mut $ty:ty)* $(; $($number:ident: $int:ty),*)?)
+        = $body:ident as $v4:ident, $v6:ident
+    ) => {
+        $(#[$doc])*
+        #[inline(always)]
+        $vis fn $name<A: $crate::ip::Family>(ctx: &TcContext, $($reference: &mut $ty,)* $($($number: $int),*)?) -> u32 {
+            let skb = ctx.skb.skb;
+            if A::IS_V6 {
+                $v6::$v6(skb, $((&raw mut *$reference).cast(),)* $($($number),*)?)
+            } else {
+                $v4::$v4(skb, $((&raw mut *$reference).cast(),)* $($($number),*)?)
+            }
+        }
+        global!(@one $v4, u32, $body, ($($reference: $ty),*), ($($($number: $int),*)?));
+        global!(@one $v6, mesh_ebpf_core::family::V6, $body, ($($reference: $ty),*), ($($($number: $int),*)?));
+    };
+    (@one $name:ident, $family:ty, $body:ident, ($($reference:ident: $ty:ty),*), ($($number:ident: $int:ty),*)) => {
+        mod $name {
+            use aya_ebpf::bindings::__sk_buff;
+
+            use super::*;
+
+            type A = $family;
+
+            #[inline(never)]
+            #[unsafe(no_mangle)]
+            pub extern "C" fn $name(skb: *mut __sk_buff, $($reference: *mut $ty,)* $($number: $int),*) -> u32 {
+                // SAFETY: the only caller has made the pointers from exclusive references.
+                $(let Some($reference) = (unsafe { $crate::global::argument($reference) }) else { return 0 };)*
+                // The compiler would pass garbage for an argument that is not used.
+                let skb = $crate::packet::opaque(skb as usize) as *mut __sk_buff;
+                $body::<A>(&TcContext::new(skb), $($reference,)* $($number),*)
+            }
+        }
+    };
+}
+pub(crate) use global;

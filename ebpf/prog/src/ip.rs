@@ -1,0 +1,221 @@
+//! The parsed packet, and the operations on packet memory that differ between the families.
+
+use core::mem::MaybeUninit;
+
+use aya_ebpf::programs::TcContext;
+use mesh_ebpf_abi::{Counter, FlowKey};
+use mesh_ebpf_core::{
+    family::{Address, V6},
+    flow,
+    hash::Tuple,
+    icmp,
+    wire::{FragmentHeader, PROTOCOL_TCP, PROTOCOL_UDP, Ports, TcpHeader, UdpHeader, has_ports},
+};
+
+use crate::{
+    encap::Way,
+    fragments::Datagram,
+    packet::{read, settle, zero},
+    quote::Change,
+    refuse::Refusal,
+    translate::End,
+    tunnel::Frame,
+};
+
+/// What a program knows of its packet. It lies in [scratch](crate::scratch), and may grow freely.
+#[repr(C)]
+pub struct Work<A> {
+    /// Valid for a packet that a tunnel brought.
+    pub frame: Frame,
+    /// Valid once the verdict is [`TUNNEL`](crate::packet::TUNNEL).
+    pub way: Way,
+    /// Valid for a fragment.
+    pub datagram: Datagram,
+    /// Valid once the packet is parsed. It comes last because its size depends on the family.
+    pub ip: Ip<A>,
+}
+
+impl Work<V6> {
+    /// The same memory, for a packet of this family.
+    #[inline(always)]
+    pub fn of<A: Family>(&mut self) -> &mut Work<A> {
+        const { assert!(size_of::<Work<A>>() <= size_of::<Self>()) };
+        // SAFETY: the result is no larger and no more aligned, and it holds only integers.
+        unsafe { &mut *(&raw mut *self).cast() }
+    }
+}
+
+/// What the programs need of an IP packet. Its flags are integers, because the memory is shared
+/// with the other family and may hold anything.
+#[repr(C)]
+pub struct Ip<A> {
+    pub tuple: Tuple<A>,
+    /// DSCP and ECN.
+    pub tos: u8,
+    /// TCP's flags; 0 for other protocols.
+    pub tcp_flags: u8,
+    /// ICMP's type and code; 0 for other protocols.
+    pub icmp: [u8; 2],
+    /// The constants of [`shape`].
+    pub shape: u16,
+    /// Bytes of IP and transport headers.
+    pub headers: u16,
+    /// Room for the key of the look-up at hand.
+    slot: MaybeUninit<FlowKey>,
+}
+
+/// The bits of [`Ip::shape`].
+pub mod shape {
+    /// Ports, flags and type were read. Otherwise the protocol is unknown, or options or extension
+    /// headers are in the way, or the packet is a later fragment.
+    pub const TRANSPORT: u16 = 1;
+    /// The sender wants an error instead of fragmentation.
+    pub const DONT_FRAGMENT: u16 = 2;
+    /// The packet is a fragment, and more follow.
+    pub const MORE: u16 = 4;
+    /// The packet is a fragment other than the first.
+    pub const LATER: u16 = 8;
+}
+
+impl<A: Family> Ip<A> {
+    /// Parses the packet at `offset`.
+    #[inline(always)]
+    pub fn parse(&mut self, ctx: &TcContext, offset: usize) -> Result<(), Counter> {
+        A::parse(ctx, offset, self)?;
+        settle(self);
+        Ok(())
+    }
+
+    /// The key of the packet's flow.
+    #[inline(always)]
+    pub fn key(&mut self, kind: u8, vni: u32) -> &mut FlowKey {
+        self.slot.write(flow::key(kind, vni, &self.tuple))
+    }
+
+    /// The key of the flow that this packet answers.
+    #[inline(always)]
+    pub fn reversed_key(&mut self, kind: u8, vni: u32) -> &mut FlowKey {
+        self.slot.write(flow::key(kind, vni, &icmp::reversed(&self.tuple)))
+    }
+
+    /// Records that the packet now goes back to its sender.
+    #[inline(always)]
+    pub fn reverse(&mut self) {
+        let Tuple { src, dst, sport_be, dport_be, .. } = self.tuple;
+        (self.tuple.src, self.tuple.dst) = (dst, src);
+        (self.tuple.sport_be, self.tuple.dport_be) = (dport_be, sport_be);
+    }
+
+    #[inline(always)]
+    pub fn is(&self, shape: u16) -> bool {
+        self.shape & shape != 0
+    }
+
+    #[inline(always)]
+    pub fn is_fragment(&self) -> bool {
+        self.is(shape::MORE | shape::LATER)
+    }
+
+    /// Whether the packet has ports, so that it can belong to a flow.
+    #[inline(always)]
+    pub fn has_ports(&self) -> bool {
+        self.is(shape::TRANSPORT) && has_ports(self.tuple.protocol)
+    }
+
+    /// Whether the packet is an unfragmented ICMP error.
+    #[inline(always)]
+    pub fn is_error(&self) -> bool {
+        self.tuple.protocol == A::ICMP && A::is_error(self.icmp[0]) && !self.is_fragment()
+    }
+
+    /// Records the IP header of a packet that has `headers` bytes before its transport header.
+    #[inline(always)]
+    pub fn begin(&mut self, src: A, dst: A, protocol: u8, tos: u8, shape: u16, headers: u16) {
+        let none = zero();
+        self.tuple = Tuple { src, dst, sport_be: none as u16, dport_be: none as u16, protocol };
+        (self.tos, self.tcp_flags, self.icmp) = (tos, none as u8, [none as u8; 2]);
+        (self.shape, self.headers) = (shape, headers);
+    }
+
+    /// Reads the transport header at `offset`.
+    #[inline(always)]
+    pub fn read_transport(&mut self, ctx: &TcContext, offset: usize) -> Result<(), Counter> {
+        let protocol = self.tuple.protocol;
+        if protocol == PROTOCOL_TCP {
+            let tcp: TcpHeader = read(ctx, offset).ok_or(Counter::DropMalformed)?;
+            (self.tuple.sport_be, self.tuple.dport_be) = (tcp.sport_be, tcp.dport_be);
+            self.tcp_flags = tcp.flags;
+            self.headers += u16::from(tcp.data_offset >> 4) * 4;
+        } else if has_ports(protocol) {
+            let (ports, _): (Ports, [u16; 2]) = read(ctx, offset).ok_or(Counter::DropMalformed)?;
+            (self.tuple.sport_be, self.tuple.dport_be) = (ports.sport_be, ports.dport_be);
+            self.headers += if protocol == PROTOCOL_UDP { UdpHeader::LEN as u16 } else { 0 };
+        } else if protocol == A::ICMP {
+            [self.icmp, ..] = read::<[[u8; 2]; 4]>(ctx, offset).ok_or(Counter::DropMalformed)?;
+        } else {
+            return Ok(());
+        }
+        self.shape |= shape::TRANSPORT;
+        Ok(())
+    }
+}
+
+/// The addresses and ports of a packet that may be none of the mesh's business.
+pub struct Head<A> {
+    /// The ports are the first four bytes after the IP header, whatever the protocol.
+    pub tuple: Tuple<A>,
+    /// [`shape::MORE`] and [`shape::LATER`], and [`shape::TRANSPORT`] if the ports were read.
+    pub shape: u16,
+}
+
+/// A fragment's place in its datagram.
+pub struct Piece {
+    /// Identifies the datagram.
+    pub id: u32,
+    /// The offset of the fragment's payload, in bytes.
+    pub offset: u32,
+    /// The length of the fragment's payload, in bytes.
+    pub len: u32,
+}
+
+/// An address family, with its operations on packets. Unless an offset is given, the packet begins
+/// with an Ethernet header, and has been parsed.
+pub trait Family: Address {
+    /// The most bytes that parsing needs linear, counted from the IP header.
+    const PARSED: usize =
+        Self::HEADER + TcpHeader::LEN + FragmentHeader::LEN * Self::IS_V6 as usize;
+    /// More bytes than lie before a transport header without options, in whole words.
+    const PAST_CHECKSUM: u32 = (crate::packet::L3 + Self::HEADER).next_multiple_of(4) as u32;
+    /// `AF_INET` or `AF_INET6`.
+    const NUMBER: u32;
+
+    /// Does the work of [`Ip::parse`].
+    fn parse(ctx: &TcContext, offset: usize, ip: &mut Ip<Self>) -> Result<(), Counter>;
+
+    /// Reads the addresses and ports of the packet at `offset`.
+    fn head(ctx: &TcContext, offset: usize) -> Option<Head<Self>>;
+
+    /// Reads the place of the fragment at `offset`.
+    fn piece(ctx: &TcContext, offset: usize) -> Option<Piece>;
+
+    /// Rewrites an address and a port, with the checksums. Returns 0 on failure.
+    fn translate(ctx: &TcContext, end: End, addr: Self, port_be: u16) -> u32;
+
+    /// Rewrites the addresses of a packet, but nothing behind its IP header.
+    fn readdress(ctx: &TcContext, src: Self, dst: Self) -> Option<()>;
+
+    /// Translates an ICMP error and the packet that it quotes.
+    fn translate_error(ctx: &TcContext, change: &Change<Self>) -> Option<()>;
+
+    /// Turns the packet into the ICMP error about it, from its destination to its source.
+    fn write_error(ctx: &TcContext, refusal: Refusal, mtu: u16) -> Option<()>;
+
+    /// Writes the IP header of a packet that carries only a TCP header.
+    fn write_reset_header(ctx: &TcContext, src: Self, dst: Self) -> Option<()>;
+
+    /// Turns an echo request into a reply, except for its addresses.
+    fn write_echo_reply(ctx: &TcContext) -> Option<()>;
+
+    /// Copies a congestion mark of the tunnel's outer header, if the packet can take one.
+    fn mark_congestion(ctx: &TcContext, outer_tos: u8) -> Option<()>;
+}

@@ -1,0 +1,120 @@
+//! ARP and IPv6 neighbour discovery, answered in place.
+
+use aya_ebpf::{bindings::TC_ACT_SHOT, programs::TcContext};
+use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Counter, PORT_GATEWAY, Port};
+use mesh_ebpf_core::{
+    arp,
+    family::{Address, V6},
+    guard, icmp6,
+    mac::{self, Mac},
+    wire::{ArpPacket, IcmpHeader, PROTOCOL_HOP_BY_HOP, PROTOCOL_ICMPV6},
+};
+
+use crate::{
+    encode,
+    ipv6::{Header, ip_header},
+    maps::{ADDRESSES, count, get},
+    packet::{L3, L4_V6, Verdict, header, ifindex, read, resize, to_link, write},
+    translate,
+};
+
+/// The MAC to which a task must send what is for this address.
+#[inline(always)]
+fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
+    if port.flags & PORT_GATEWAY != 0 {
+        // Everything that this link leads to is behind the gateway.
+        return Some(Mac::GATEWAY);
+    }
+    let found = get!(ADDRESSES, &AddrKey { vni: port.vni, addr: wanted.wide() })?;
+    Some(if found.kind == ADDR_ENDPOINT {
+        Mac::new(mac::ENDPOINT, found.endpoint)
+    } else {
+        Mac::GATEWAY
+    })
+}
+
+/// ARP is answered here, or not at all.
+#[inline(always)]
+pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
+    let request: ArpPacket = read(ctx, L3).ok_or(Counter::DropMalformed)?;
+    if !arp::is_valid(&request) {
+        return Err(Counter::DropMalformed);
+    }
+    // A probe (RFC 5227) has no sender address yet; it claims nothing.
+    let sender = arp::addr(request.sender_addr);
+    if sender != 0 {
+        guard::source_addr(port, sender)?;
+    }
+    let wanted = arp::wanted(&request, u32::of_port(port)).ok_or(Counter::DropArp)?;
+    let (eth, reply) = arp::reply(&request, resolve(port, wanted).ok_or(Counter::DropArp)?);
+    write(ctx, 0, eth)?;
+    write(ctx, L3, reply)?;
+    count(Counter::ArpAnswered);
+    to_link(ifindex(ctx))
+}
+
+/// Whether an IPv6 packet is a neighbour solicitation, or a message that an interface sends to a
+/// group by itself, from no address or from its link-local one.
+#[inline(always)]
+pub fn is_discovery(ctx: &TcContext) -> bool {
+    let Some(ip) = ip_header(ctx, L3) else { return false };
+    match ip.next_header {
+        PROTOCOL_ICMPV6 if read(ctx, L4_V6) == Some(icmp6::SOLICITATION) => true,
+        PROTOCOL_ICMPV6 | PROTOCOL_HOP_BY_HOP => {
+            ip.dst.is_group() && (ip.src == V6::NONE || ip.src.is_link_local())
+        }
+        _ => false,
+    }
+}
+
+/// Handles a packet for which [`is_discovery`] is true. Returns an encoded verdict.
+#[inline(never)]
+pub fn answer_discovery(ctx: &TcContext, port: &Port) -> i32 {
+    encode(try_answer(ctx, port))
+}
+
+/// A solicitation, or an advertisement without its option.
+#[repr(C)]
+struct Message {
+    ip: Header,
+    icmp: IcmpHeader,
+    target: V6,
+}
+
+#[inline(always)]
+fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
+    let ip = ip_header(ctx, L3).ok_or(Counter::DropMalformed)?;
+    let asker = ip.src;
+    // Without a source, a solicitation looks for a duplicate address, and there is none.
+    if ip.next_header != PROTOCOL_ICMPV6
+        || read(ctx, L4_V6) != Some(icmp6::SOLICITATION)
+        || asker == V6::NONE
+    {
+        count(Counter::NeighbourIgnored);
+        return Ok(TC_ACT_SHOT as i32);
+    }
+    let target: V6 = read(ctx, L4_V6 + IcmpHeader::LEN).ok_or(Counter::DropMalformed)?;
+    let own = V6::of_port(port);
+    if own == V6::NONE {
+        return Err(Counter::DropIpv6);
+    }
+    // Linux checks that a neighbour is still there from its link-local address.
+    if !asker.is_link_local() {
+        guard::source_addr(port, asker)?;
+    }
+    if target == own || target.is_reserved() {
+        return Err(Counter::DropNeighbour);
+    }
+    let mac = resolve(port, target).ok_or(Counter::DropNeighbour)?;
+    resize(ctx, L4_V6 as u32 + u32::from(icmp6::ADVERTISEMENT_LEN))?;
+    let (icmp, option) = icmp6::advertisement(target, asker, mac);
+    write(ctx, L3 + size_of::<Message>(), option)?;
+    // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
+    let message = unsafe { &mut *header::<Message>(ctx, L3).ok_or(Counter::DropHelper)? };
+    message.icmp = icmp;
+    message.ip = Header::new(target, asker, PROTOCOL_ICMPV6, icmp6::ADVERTISEMENT_LEN);
+    message.ip.hop_limit = icmp6::NEIGHBOUR_HOPS;
+    translate::ethernet(ctx, Mac::new(mac::ENDPOINT, port.endpoint), mac)?;
+    count(Counter::NeighbourAnswered);
+    to_link(ifindex(ctx))
+}

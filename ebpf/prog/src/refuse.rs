@@ -1,0 +1,163 @@
+//! Turning a packet into the ICMP error or the TCP reset that answers it.
+
+use aya_ebpf::{bindings::BPF_F_PSEUDO_HDR, programs::TcContext};
+use mesh_ebpf_abi::{CONFIG_SEALED_DEVICE, Config, Counter};
+use mesh_ebpf_core::{
+    guard, icmp6, reset,
+    wire::{PROTOCOL_TCP, TCP_ACK, TCP_RST, TcpHeader},
+};
+
+use crate::{
+    encap,
+    global::global,
+    ip::{Family, Ip, shape},
+    maps::count,
+    packet::{L3, LOOPBACK, Verdict, header, ifindex, resize, to_link, turn_ethernet},
+    translate::TCP_CHECKSUM,
+};
+
+/// Why a packet is refused.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Refusal {
+    /// It is larger than the path.
+    TooBig = 0,
+    /// Nobody listens on its port.
+    Closed = 1,
+    /// No route leads to its destination.
+    NoRoute = 2,
+}
+
+/// The verdict on a packet that a tunnel with this MTU must not carry. `None` if the packet fits,
+/// or if the tunnel is to fragment its own packet.
+#[inline(always)]
+pub fn oversize<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    ip: &mut Ip<A>,
+    mtu: u32,
+    sealed: bool,
+) -> Option<Verdict> {
+    if encap::fits(ctx, ip.headers, mtu) {
+        return None;
+    }
+    // No error helps an IPv6 packet of the minimum MTU. By `lo` the host would take an error for
+    // one about all that it sends to itself.
+    let must_carry =
+        ifindex(ctx) == LOOPBACK || A::IS_V6 && encap::fits(ctx, ip.headers, icmp6::MTU_MIN);
+    // Linux does not fragment a VXLAN device's packets over IPv6.
+    let can_carry =
+        !(sealed && config.flags & CONFIG_SEALED_DEVICE != 0 && guard::is_over_v6(config));
+    if can_carry && (must_carry || !ip.is(shape::DONT_FRAGMENT)) {
+        return None;
+    }
+    if must_carry {
+        return Some(Err(Counter::DropTooBig));
+    }
+    Some(too_big(ctx, ip, mtu).and_then(|()| to_link(ifindex(ctx))))
+}
+
+/// Turns a packet into the error that names the size which fits. The caller sends it.
+#[inline(always)]
+pub fn too_big<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, mtu: u32) -> Result<(), Counter> {
+    if ip.is(shape::LATER) || ip.is_error() {
+        return Err(Counter::DropTooBig);
+    }
+    let mtu = if A::IS_V6 { mtu.max(icmp6::MTU_MIN) } else { mtu };
+    error(ctx, ip, Refusal::TooBig, mtu)?;
+    count(Counter::TooBigSent);
+    Ok(())
+}
+
+/// Turns a packet into the ICMP error about it. The caller sends it.
+#[inline(always)]
+pub fn error<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    refusal: Refusal,
+    mtu: u32,
+) -> Result<(), Counter> {
+    if write_error::<A>(ctx, refusal as u32, mtu) == 0 {
+        return Err(Counter::DropHelper);
+    }
+    ip.reverse();
+    (ip.tuple.protocol, ip.tcp_flags, ip.shape) = (A::ICMP, 0, 0);
+    Ok(())
+}
+
+global! {
+    fn write_error(ctx; refusal: u32, mtu: u32) = try_write_error as write_error4, write_error6
+}
+
+#[inline(always)]
+fn try_write_error<A: Family>(ctx: &TcContext, refusal: u32, mtu: u32) -> u32 {
+    let refusal = match refusal {
+        0 => Refusal::TooBig,
+        1 => Refusal::Closed,
+        _ => Refusal::NoRoute,
+    };
+    u32::from(A::write_error(ctx, refusal, mtu as u16).and_then(|()| turn_ethernet(ctx)).is_some())
+}
+
+/// Refuses a packet so that its sender tries another address at once, and counts it as `reason`.
+/// The caller sends the answer. TCP gets a reset, because Linux ignores an ICMP error that arrives
+/// while `connect` still runs.
+#[inline(always)]
+pub fn at_once<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    refusal: Refusal,
+    reason: Counter,
+) -> Result<(), Counter> {
+    if ip.is_error() || ip.tcp_flags & TCP_RST != 0 || ip.tuple.dst.is_group() {
+        return Err(reason);
+    }
+    if ip.tuple.protocol == PROTOCOL_TCP {
+        return reset(ctx, ip, reason);
+    }
+    error(ctx, ip, refusal, 0)?;
+    count(reason);
+    Ok(())
+}
+
+/// Turns a segment into the reset that answers it, and counts it as `reason`. The caller sends it.
+#[inline(always)]
+pub fn reset<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, reason: Counter) -> Result<(), Counter> {
+    // A fragment header would be in the way.
+    if ip.is_fragment() || A::IS_V6 && !ip.is(shape::DONT_FRAGMENT) {
+        return Err(reason);
+    }
+    ip.reverse();
+    ip.tcp_flags = TCP_RST;
+    if rewrite(ctx, ip) == 0 {
+        return Err(Counter::DropHelper);
+    }
+    count(reason);
+    Ok(())
+}
+
+global! {
+    fn rewrite(ctx, ip: &mut Ip<A>) = try_rewrite as write_reset4, write_reset6
+}
+
+#[inline(always)]
+fn try_rewrite<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> u32 {
+    u32::from(write_reset(ctx, ip).is_some())
+}
+
+#[inline(always)]
+fn write_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> Option<()> {
+    let at = L3 + A::HEADER;
+    resize(ctx, (at + TcpHeader::LEN) as u32).ok()?;
+    A::write_reset_header(ctx, ip.tuple.src, ip.tuple.dst)?;
+    // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
+    let tcp = unsafe { &mut *header::<TcpHeader>(ctx, at)? };
+    *tcp = if tcp.flags & TCP_ACK != 0 { reset::tcp_header(tcp) } else { reset::refusal(tcp) };
+    let (pseudo, own) = reset::sums_between(ip.tuple.src, ip.tuple.dst, tcp);
+    turn_ethernet(ctx)?;
+    // The segment's checksum may be one that a device is still to complete, and so is the reset's
+    // then. Only the kernel knows: it adds the second sum only to a checksum that is complete.
+    let at = at + TCP_CHECKSUM;
+    ctx.l4_csum_replace(at, 0, pseudo.into(), u64::from(BPF_F_PSEUDO_HDR) | 2).ok()?;
+    ctx.l4_csum_replace(at, 0, own.into(), 2).ok()
+}

@@ -1,0 +1,64 @@
+//! Routed networks, whose tasks use their own IPv6 addresses outside the cluster.
+//!
+//! Such an address also belongs to its task's `gw0`, which is on the ingress network. So any node
+//! can deliver a packet for it as the routing mesh would, but without flows or translation.
+
+use aya_ebpf::programs::TcContext;
+use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, CONFIG_ROUTED, Config, Counter, EP_SEALED, Endpoint};
+use mesh_ebpf_core::{
+    guard,
+    mac::{self, Mac},
+};
+
+use crate::{
+    encap::{self, Way},
+    ip::{Family, Ip},
+    maps::{ADDRESSES, ENDPOINTS, count, get},
+    packet::{Verdict, to_peer},
+    refuse::oversize,
+    translate,
+};
+
+/// The `gw0` that has this routed address.
+#[inline(always)]
+pub fn owner<A: Family>(config: &Config, address: A) -> Option<u64> {
+    if !A::IS_V6 || config.flags & CONFIG_ROUTED == 0 {
+        return None;
+    }
+    let found = get!(ADDRESSES, &AddrKey { vni: 0, addr: address.wide() })?;
+    (found.kind == ADDR_ENDPOINT).then_some(found.endpoint)
+}
+
+/// Whether this is the routed address of a `gw0`.
+#[inline(always)]
+pub fn is_of<A: Family>(config: &Config, endpoint: &Endpoint, address: A) -> bool {
+    A::IS_V6 && A::of_endpoint(endpoint) == address && !guard::is_gateway_peer(config, address)
+}
+
+/// Sends a packet to the `gw0` with this id, on any node.
+#[inline(always)]
+pub fn deliver<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    ip: &mut Ip<A>,
+    way: &mut Way,
+    id: u64,
+) -> Verdict {
+    let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropNoEndpoint)?;
+    count(Counter::MeshIn);
+    if endpoint.ifindex != 0 {
+        return to_local(ctx, config, id, endpoint);
+    }
+    let mtu = encap::mesh_mtu(config, endpoint);
+    if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_SEALED != 0) {
+        return verdict;
+    }
+    way.forward(config, id, config.node, endpoint, ip)
+}
+
+/// Sends a packet to a `gw0` on this node.
+#[inline(always)]
+pub fn to_local(ctx: &TcContext, config: &Config, id: u64, endpoint: &Endpoint) -> Verdict {
+    translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
+    to_peer(ctx, config, endpoint.ifindex)
+}
