@@ -1,5 +1,7 @@
 //! Computes the kernel state that this node should have from records, attachments and the underlay.
 
+mod task;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
@@ -8,6 +10,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_types::{
     ids::{EndpointId, NodeNumber},
+    ipv6,
     mac::Mac,
     net::Mtu,
     record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet},
@@ -15,14 +18,15 @@ use mesh_types::{
 };
 
 use crate::{
+    family::Family,
     nft,
     object::{
-        AddressUse, Config, EndpointEntry, GSO_MAX, Hook, Key, LinkRef, NetnsId, NodeEntry, Ns,
-        PortEntry, Program, SEALED_PORT, Tunnel, Value, Veth, Vxlan, host_name,
+        AddressUse, Config, EndpointEntry, Forwarding6, Hook, Key, LinkRef, NetnsId, Ns, Program,
+        SEALED_PORT, Tunnel, Value, Vxlan,
     },
     peers::Peers,
     ports::Ports,
-    service::{self, Service},
+    service::{self, Service, SlotKey},
 };
 
 /// A network namespace and the interfaces that are attached to it.
@@ -52,6 +56,9 @@ pub struct Underlay {
     /// All addresses of the node on links that are not ours, except loopback. The value says
     /// whether published ports answer at the address.
     pub addresses: BTreeMap<IpAddr, bool>,
+    /// The links that have such addresses, by each of their names: the kernel index, and the
+    /// addresses.
+    pub links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
     /// Ranges of addresses that the host may have without `addresses` listing them. The value says
     /// whether published ports answer at those that the kernel finds to be local. The narrowest
     /// range counts.
@@ -74,6 +81,22 @@ pub struct Underlay {
     /// Foreign links on which replies to tasks may arrive, but on which the host itself has not
     /// enabled forwarding.
     pub unforwarded: BTreeSet<String>,
+    /// The host's IPv6 settings, or `None` if the kernel has no IPv6.
+    pub ipv6: Option<HostIpv6>,
+}
+
+/// The host's IPv6 settings.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct HostIpv6 {
+    /// The forwarding that the host has enabled itself.
+    pub forwarding: BTreeSet<Forwarding6>,
+    /// The links from which the host forwards regardless (`force_forwarding`).
+    pub forced: BTreeSet<String>,
+    /// The host's bridges.
+    pub bridges: BTreeSet<String>,
+    /// Like [`Underlay::entrances`], for IPv6 clients. These links get programs only while the
+    /// cluster accepts such clients.
+    pub entrances: BTreeSet<u32>,
 }
 
 impl Underlay {
@@ -135,8 +158,8 @@ pub struct Options {
     pub encrypt_in_bpf: bool,
     /// Whether the kernel needs `bpf_skb_change_type` before `redirect_peer`.
     pub change_type: bool,
-    /// Whether the kernel supports routing rules and multiple routing tables.
-    pub policy_routing: bool,
+    /// The families in which the kernel supports routing rules and multiple routing tables.
+    pub policy_routing: BTreeSet<Family>,
     /// The range that node-local `gw0` addresses come from.
     pub gateway_range: IpNetwork,
 }
@@ -193,14 +216,17 @@ pub struct Desired {
 /// entries to be left out.
 #[must_use]
 pub fn desired(input: &Input) -> Desired {
+    let peers = Peers::new(input);
     let mut out = Builder {
         input,
-        peers: Peers::new(input),
+        has_narrow_path: peers.has_narrow_path(),
+        peers,
         ingress_vni: input.records.ingress().map_or(0, |network| network.vni.get()),
         objects: BTreeMap::new(),
         local: BTreeSet::new(),
+        has_masquerade6: false,
+        has_routed: false,
     };
-    out.node();
     for attachment in input.attachments {
         out.namespace(attachment);
     }
@@ -208,17 +234,33 @@ pub fn desired(input: &Input) -> Desired {
     for endpoint in input.records.endpoints.values() {
         out.endpoint(endpoint);
     }
+    out.node();
     let services = service::services(input, &out.objects);
+    out.bindings(&services);
     Desired { objects: out.objects, services }
+}
+
+/// The IPv4 ranges that `gw0` addresses come from: the node-local range, and all subnets of the
+/// ingress network.
+#[must_use]
+pub fn gateway_ranges(local: IpNetwork, records: &RecordSet) -> Vec<IpNetwork> {
+    let ingress = records.ingress().into_iter().flat_map(|network| network.subnets());
+    std::iter::once(local).chain(ingress.map(|subnet| subnet.range)).collect()
 }
 
 struct Builder<'a> {
     input: &'a Input<'a>,
     peers: Peers<'a>,
+    /// See [`Peers::has_narrow_path`].
+    has_narrow_path: bool,
     ingress_vni: u32,
     objects: BTreeMap<Key, Value>,
     /// Endpoints that are attached on this node.
     local: BTreeSet<EndpointId>,
+    /// Whether the host masquerades the IPv6 packets of a task that was added so far.
+    has_masquerade6: bool,
+    /// Whether an endpoint that was added so far has a routed address.
+    has_routed: bool,
 }
 
 impl Builder<'_> {
@@ -230,21 +272,35 @@ impl Builder<'_> {
         self.put(Key::Sysctl { ns, veth, path }, Value::Sysctl(value.to_owned()));
     }
 
-    /// Adds the node's own objects.
+    fn publishes_ipv6(&self) -> bool {
+        self.input.records.ingress().is_some_and(|network| network.publish_ipv6)
+    }
+
+    /// Adds the node's own objects. They depend on the endpoints, which must be added first.
     fn node(&mut self) {
         let Input { underlay, options, records, .. } = self.input;
         let ingress = records.ingress().map(|network| network.subnet);
-        let ranges: Vec<IpNetwork> =
-            [Some(options.gateway_range), ingress].into_iter().flatten().collect();
         for link in &underlay.unforwarded {
             let path = format!("net/ipv4/conf/{link}/forwarding");
             self.sysctl(Ns::Node, None, path, FORWARDING);
         }
         self.vxlan(Tunnel::Clear, options.vxlan_port, self.clear_mtu());
         let sealed = self.encrypted_link();
+        let ranges = gateway_ranges(options.gateway_range, records);
         let table = nft::table(&ranges, &underlay.unforwarded);
         if !table.is_empty() {
-            self.put(Key::Nft, Value::Nft(table));
+            self.put(Key::Nft(Family::V4), Value::Nft(table));
+        }
+        let mut entrances = underlay.entrances.clone();
+        if let Some(host) = &underlay.ipv6 {
+            if self.has_masquerade6 {
+                self.put(Key::Nft(Family::V6), Value::Nft(nft::table6(host)));
+                self.forwarding6(host, Forwarding6::All);
+            }
+            if self.has_routed || self.publishes_ipv6() {
+                self.forwarding6(host, Forwarding6::Loopback);
+                entrances.extend(&host.entrances);
+            }
         }
         self.put(
             Key::Config,
@@ -260,8 +316,7 @@ impl Builder<'_> {
                 vxlan_port: options.vxlan_port,
                 esp_port: options.esp_port,
                 uplink_mac: underlay.mac,
-                // The BPF programs can only write IPv4 outer headers.
-                via_device: options.via_device || underlay.vtep.is_ipv6(),
+                via_device: options.via_device,
                 change_type: options.change_type,
                 gateway_ranges: [Some(options.gateway_range), ingress]
                     .map(|range| range.map(canonical)),
@@ -269,6 +324,7 @@ impl Builder<'_> {
                 uplink_closed: underlay.uplink_closed,
                 behind_nat: self.peers.is_behind_nat(),
                 shared_addresses: self.peers.share_addresses(),
+                routed: self.has_routed && underlay.ipv6.is_some(),
             })),
         );
         for setting in LOOPBACK_SETTINGS {
@@ -278,12 +334,12 @@ impl Builder<'_> {
         for (address, answers) in &underlay.addresses {
             self.put(Key::LocalAddr(*address), Value::LocalAddr { answers: *answers });
         }
-        for (range, answers) in &underlay.ranges {
+        for (range, answers) in underlay.ranges.iter().filter(|(range, _)| !aliases_ipv4(**range)) {
             self.put(Key::LocalRange(*range), Value::LocalAddr { answers: *answers });
         }
         // A cluster on loopback has no tunnels, and `HostLo` serves published ports on that link.
         let on_loopback = underlay.vtep.is_loopback() && underlay.ifindex == LOOPBACK_IFINDEX;
-        for &index in underlay.entrances.iter().chain((!on_loopback).then_some(&underlay.ifindex)) {
+        for index in entrances.into_iter().chain((!on_loopback).then_some(underlay.ifindex)) {
             let (from, to) = if underlay.bare.contains(&index) {
                 (Hook::FromBare(index), Hook::ToBare(index))
             } else if index == underlay.ifindex {
@@ -303,6 +359,12 @@ impl Builder<'_> {
         }
     }
 
+    fn forwarding6(&mut self, host: &HostIpv6, setting: Forwarding6) {
+        if !host.forwarding.contains(&setting) {
+            self.put(Key::Forwarding6(setting), Value::Present);
+        }
+    }
+
     fn hook(&mut self, hook: Hook, link: LinkRef) {
         self.put(Key::Hook(hook), Value::Hook(Program::Current(link)));
     }
@@ -319,7 +381,7 @@ impl Builder<'_> {
             SealedKind::Tap { ifindex, name } => {
                 // With IPv6 enabled, the kernel would send packets of its own on the link.
                 let path = format!("net/ipv6/conf/{name}/disable_ipv6");
-                if *mtu >= Mtu::MIN {
+                if self.input.underlay.ipv6.is_some() && *mtu >= Mtu::MIN {
                     self.sysctl(Ns::Node, None, path, "1");
                 }
                 let link = LinkRef::Index(*ifindex);
@@ -339,152 +401,10 @@ impl Builder<'_> {
         Some((link, mtu.get()))
     }
 
-    /// Adds the objects of one task's namespace.
-    fn namespace(&mut self, attachment: &Attachment) {
-        let netns = attachment.netns;
-        let ns = Ns::Task(netns);
-        self.put(Key::Loopback(netns), Value::Present);
-        // The kernel uses the larger of `all` and the interface's own value.
-        self.sysctl(ns, None, "net/ipv4/conf/all/rp_filter".to_owned(), "0");
-        // The index of `lo` is 1 in every namespace (net/core/dev.c, `dev_new_index`).
-        self.hook(Hook::TaskLo(netns), LinkRef::Index(LOOPBACK_IFINDEX));
-        for interface in &attachment.interfaces {
-            self.interface(attachment, interface);
-        }
-    }
-
-    fn interface(&mut self, attachment: &Attachment, spec: &InterfaceSpec) {
-        let (id, netns, closed) = (spec.endpoint, attachment.netns, attachment.closed);
-        if !self.local.insert(id) {
-            return;
-        }
-        let network = self.network(spec);
-        let encrypted = network.is_some_and(|network| network.encrypted);
-        // A network whose record has not arrived yet may be encrypted, so it does not count as
-        // clear.
-        let is_clear = spec.vni.is_none() || (network.is_some() && !encrypted);
-        let mtu = self.mtu(spec, network);
-        let gso_max = if encrypted { mtu.gso_inside_esp() } else { GSO_MAX };
-        let mtu = mtu.get();
-        self.put(
-            Key::Veth(id),
-            Value::Veth(Veth {
-                netns: Some(netns),
-                ifname: spec.ifname.clone(),
-                mac: spec.mac(),
-                host_mac: Mac::GATEWAY,
-                mtu,
-                host_mtu: mtu,
-                up: true,
-                host_up: true,
-                alias: true,
-                gso_max: Some(gso_max),
-            }),
-        );
-        if let Some(name) = spec.altname() {
-            self.put(Key::AltName(id, name), Value::Present);
-        }
-        let host = host_name(id);
-        let (node, task) = (Ns::Node, Ns::Task(netns));
-        // A link whose MTU is too small for IPv6 has no IPv6 sysctls.
-        let has_ipv6 = mtu >= Mtu::MIN.get();
-        if has_ipv6 {
-            self.sysctl(node, Some(id), format!("net/ipv6/conf/{host}/disable_ipv6"), "1");
-        }
-        self.sysctl(node, Some(id), format!("net/ipv4/conf/{host}/rp_filter"), "0");
-        let conf = |family: u8, name: &str| format!("net/ipv{family}/conf/{}/{name}", spec.ifname);
-        self.sysctl(task, Some(id), conf(4, "rp_filter"), "0");
-        if has_ipv6 {
-            self.sysctl(task, Some(id), conf(6, "accept_ra"), "0");
-        }
-        if has_ipv6 && spec.address.is_ipv4() {
-            self.sysctl(task, Some(id), conf(6, "disable_ipv6"), "1");
-        }
-        self.put(Key::Address(id, spec.address), Value::Present);
-        let ingress = spec.default_route && spec.vni.map_or(0, |vni| vni.get()) == self.ingress_vni;
-        let ingress = ingress && spec.vni.is_some();
-        if spec.default_route {
-            let route = Value::DefaultRoute { endpoint: id, gateway: spec.gateway };
-            if ingress && self.input.options.policy_routing {
-                // A client of a published port may have an address in one of the task's subnets,
-                // where the main table would look for it. Other destinations are left to the main
-                // table, which may have the task's own routes to a VPN or to nested containers.
-                self.put(Key::ReplyRoute(netns), route.clone());
-                let from = spec.address.ip();
-                let subnets = attachment.interfaces.iter().map(|it| canonical(it.address));
-                for to in subnets.filter(|to| to.is_ipv4() == from.is_ipv4()) {
-                    self.put(Key::ReplyRule(netns, from, to), Value::Present);
-                }
-            }
-            self.put(Key::DefaultRoute(netns), route);
-            self.put(Key::HostRoute(spec.address.ip()), Value::HostRoute(LinkRef::Veth(id)));
-            self.put(Key::Neighbour(id, spec.address.ip()), Value::Neighbour(id.into()));
-            self.sysctl(node, Some(id), format!("net/ipv4/conf/{host}/forwarding"), "1");
-        }
-        let vni = spec.vni.map_or(0, |vni| vni.get());
-        self.put(
-            Key::Port(LinkRef::Veth(id)),
-            Value::Port(PortEntry {
-                address: spec.address.ip(),
-                endpoint: id,
-                vni,
-                mtu,
-                gateway: spec.default_route,
-                ingress,
-            }),
-        );
-        let vtep = self.input.underlay.vtep;
-        let clear = NodeEntry { vtep, next_hop: vtep, mtu: 0, shared: None };
-        self.put(
-            Key::Endpoint(id),
-            Value::Endpoint(EndpointEntry {
-                address: spec.address.ip(),
-                node: self.input.node,
-                clear: is_clear.then_some(clear),
-                vni,
-                link: Some(LinkRef::Veth(id)),
-                ingress,
-                draining: false,
-                withdrawn: false,
-                closed,
-                mtu: 0,
-            }),
-        );
-        self.put(Key::MapAddress(vni, spec.gateway), Value::MapAddress(AddressUse::Gateway));
-        if spec.vni.is_some() {
-            let used = Value::MapAddress(AddressUse::Endpoint(id));
-            self.put(Key::MapAddress(vni, spec.address.ip()), used);
-        }
-        self.hook(Hook::FromTask(id), LinkRef::Veth(id));
-        if let Some(mac) = spec.fixed_mac {
-            self.put(Key::FixedMac(id), Value::FixedMac(mac));
-            self.hook(Hook::ToFixedMac(id), LinkRef::Veth(id));
-        }
-    }
-
-    /// An interface's MTU: the minimum of its spec's MTU, the tunnel's MTU and the MTU that the
-    /// user set for the network. The tunnel limits `gw0` too, because replies from published ports
-    /// return through the ingress node.
-    fn mtu(&self, spec: &InterfaceSpec, network: Option<&NetworkRecord>) -> Mtu {
-        let limits = [Some(spec.mtu), network.and_then(|network| network.mtu)];
-        let Input { underlay, sealed, .. } = self.input;
-        let tunnel = match sealed {
-            _ if network.is_none_or(|network| !network.encrypted) => self.clear_mtu(),
-            Some(link) => link.mtu,
-            None => underlay.mtu.inside_esp(underlay.vtep.is_ipv6()),
-        };
-        limits.into_iter().flatten().fold(tunnel, Mtu::min)
-    }
-
     /// The largest inner IP packet of a clear network.
     fn clear_mtu(&self) -> Mtu {
         let Underlay { mtu, vtep, .. } = self.input.underlay;
         mtu.inside_vxlan(vtep.is_ipv6())
-    }
-
-    /// The network of an interface, once the network's record has arrived.
-    fn network(&self, spec: &InterfaceSpec) -> Option<&NetworkRecord> {
-        self.input.records.networks.values().find(|network| Some(network.vni) == spec.vni)
     }
 
     /// Adds the map entries for all nodes and gateways.
@@ -496,8 +416,10 @@ impl Builder<'_> {
             self.put(Key::Vtep(source), Value::Vtep(node));
         }
         for network in self.input.records.networks.values() {
-            let key = Key::MapAddress(network.vni.get(), network.gateway);
-            self.put(key, Value::MapAddress(AddressUse::Gateway));
+            for subnet in network.subnets() {
+                let key = Key::MapAddress(network.vni.get(), subnet.gateway);
+                self.put(key, Value::MapAddress(AddressUse::Gateway));
+            }
         }
     }
 
@@ -527,10 +449,13 @@ impl Builder<'_> {
         if clear.is_none() && !network.encrypted {
             return;
         }
+        // A routed address takes precedence, because it comes first.
+        let derived = (network.ingress && network.publish_ipv6 && node.ipv6)
+            .then(|| IpAddr::V6(ipv6::gateway_address(record.id)));
         self.put(
             Key::Endpoint(record.id),
             Value::Endpoint(EndpointEntry {
-                address: record.address,
+                addresses: record.addresses().chain(derived).collect(),
                 node: record.node,
                 clear,
                 vni: network.vni.get(),
@@ -542,9 +467,36 @@ impl Builder<'_> {
                 mtu: self.peers.path_mtu(node, network.encrypted),
             }),
         );
-        let key = Key::MapAddress(network.vni.get(), record.address);
-        self.put(key, Value::MapAddress(AddressUse::Endpoint(record.id)));
+        for address in record.addresses() {
+            self.leased_address(record.id, network.vni.get(), network.ingress, address);
+        }
     }
+
+    /// Adds an endpoint's address to `ADDRESSES`. The leased IPv6 address of a `gw0` is a routed
+    /// one. Its packets come from outside the cluster, so it has no VNI.
+    fn leased_address(&mut self, id: EndpointId, vni: u32, is_gateway: bool, address: IpAddr) {
+        let is_routed = is_gateway && address.is_ipv6();
+        self.has_routed |= is_routed;
+        let key = Key::MapAddress(if is_routed { 0 } else { vni }, address);
+        self.put(key, Value::MapAddress(AddressUse::Endpoint(id)));
+    }
+
+    /// Adds the addresses of the ports that do not answer everywhere.
+    fn bindings(&mut self, services: &[Service]) {
+        for key in services.iter().flat_map(|service| service.keys.keys()) {
+            let SlotKey::Published(protocol, port) = *key else { continue };
+            let (_, reach) = self.input.ports.opening((protocol, port));
+            for (address, link) in reach.addresses {
+                self.put(Key::Binding(protocol, port, address), Value::Binding(link));
+            }
+        }
+    }
+}
+
+/// Whether an IPv6 range overlaps the IPv4-mapped addresses, which are the maps' keys for IPv4.
+fn aliases_ipv4(range: IpNetwork) -> bool {
+    let IpNetwork::V6(range) = range else { return false };
+    range.contains(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()) || range.ip().to_ipv4_mapped().is_some()
 }
 
 /// An IPv4 address at which published ports answer. The tunnel endpoint is preferred.

@@ -135,7 +135,7 @@ pub enum TooLarge {
     Servers(String),
 }
 
-/// Builds the table for the published ports that the mesh balances.
+/// Builds the table for the published ports that IPVS balances. It has only IPv4 addresses.
 ///
 /// # Errors
 /// [`TooLarge`].
@@ -146,21 +146,25 @@ pub fn table(desired: &Desired) -> Result<Table, TooLarge> {
     });
     let addresses: BTreeSet<IpAddr> = answering.filter(IpAddr::is_ipv4).collect();
     let mut ports = Vec::new();
-    for service in desired.services.iter().filter(|service| !service.host_mode && !service.idle) {
+    for service in desired.services.iter().filter(|service| !service.idle) {
         for (key, target) in &service.keys {
-            if let SlotKey::Published(protocol, port) = *key
-                && target.answers != Answers::Nowhere
-            {
+            let SlotKey::Published(protocol, port) = *key else { continue };
+            let answers = |address: &IpAddr| {
+                !target.exposure.bound4
+                    || desired.objects.contains_key(&Key::Binding(protocol, port, *address))
+            };
+            if service.suits_ipvs(protocol) && target.answers != Answers::Nowhere {
+                let own: Vec<IpAddr> = addresses.iter().copied().filter(answers).collect();
                 let target = if target.port == 0 { port } else { target.port };
-                ports.push((service, protocol, port, target));
+                ports.push((service, protocol, port, target, own));
             }
         }
     }
-    if ports.len() * addresses.len() > SERVICES_MAX {
+    if ports.iter().map(|(.., own)| own.len()).sum::<usize>() > SERVICES_MAX {
         return Err(TooLarge::Services { ports: ports.len(), addresses: addresses.len() });
     }
     let (mut backends, mut services) = (BTreeMap::new(), BTreeMap::new());
-    for (service, protocol, port, target) in ports {
+    for (service, protocol, port, target, own) in ports {
         if service.backends.len() > SERVERS_MAX {
             return Err(TooLarge::Servers(service.name.clone()));
         }
@@ -171,8 +175,8 @@ pub fn table(desired: &Desired) -> Result<Table, TooLarge> {
             scheduler: Scheduler::of(service.algorithm),
             servers: servers(&service.backends, service.algorithm, target),
         };
-        for address in &addresses {
-            let at = SocketAddr::new(*address, port);
+        for address in own {
+            let at = SocketAddr::new(address, port);
             services.insert(Virtual { protocol, at }, wanted.clone());
         }
     }

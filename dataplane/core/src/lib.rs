@@ -8,6 +8,7 @@
 //! - [`service`]: the services to balance. [`tables`] and [`maglev`] build the eBPF balancer's
 //!   tables for them.
 //! - [`ipvs`]: the IPVS table for the same services, and the steps that lead to it.
+//! - [`reach`]: the addresses at which a published port answers on this node.
 //! - [`ports`]: published ports that a host program already had.
 //! - [`probe`]: probes that a peer's BPF programs answer even if its daemon is down.
 //!
@@ -15,6 +16,7 @@
 //! applies. Everything is ordered (`BTreeMap`), so equal inputs give equal bytes.
 
 pub mod desired;
+mod family;
 mod host_ports;
 pub mod ipvs;
 pub mod maglev;
@@ -24,16 +26,22 @@ mod peers;
 pub mod plan;
 pub mod ports;
 pub mod probe;
+pub mod reach;
 pub mod service;
 mod slots;
 pub mod tables;
 
-pub use desired::{Attachment, Desired, Input, Options, SealedKind, SealedLink, Underlay, desired};
+pub use desired::{
+    Attachment, Desired, HostIpv6, Input, Options, SealedKind, SealedLink, Underlay, desired,
+};
+pub use family::{Addresses, Family};
 pub use object::{
-    AddressUse, Choice, Config, EndpointEntry, Hook, Key, LinkRef, MapId, NetnsId, NodeEntry, Ns,
-    PortEntry, Program, ServiceEntry, Stray, Tunnel, Value, Veth, host_name,
+    AddressUse, Choice, Config, Egress6, EndpointEntry, Forwarding6, Hook, Key, LinkRef, MapId,
+    NetnsId, NodeEntry, Ns, PortEntry, Program, RouteTable, ServiceEntry, Stray, TaskRoute, Tunnel,
+    Value, Veth, host_name,
 };
 pub use plan::{Observed, Op, Plan, Refusal, plan};
 pub use ports::{Answers, PortKey, Ports, Programs, PublishedPort};
+pub use reach::{Exposure, Reach};
 pub use service::{Backend, BackendState, Service, SlotKey, Target};
 pub use tables::{Slot, Tables};

@@ -1,26 +1,74 @@
-//! Our nft table, as text for `nft -f`.
+//! Our nft tables, as text for `nft -f`.
+//!
+//! Both families have the same rules:
+//!
+//! - Traffic from a `gw0` to the outside is masqueraded as the node.
+//! - `gw0`s cannot reach each other through the host's routing.
+//! - From outside, only replies are forwarded to a `gw0`. Published ports take the BPF path, and no
+//!   other traffic should come in.
+//! - Where only we have enabled forwarding, only those replies are forwarded, so the host does not
+//!   become a router between its links.
 
 use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
+use mesh_types::ipv6::GATEWAY_RANGE;
 
-/// The table's family and name. Only we use this table, and we never change another one.
-pub const TABLE: (&str, &str) = ("ip", "mesh");
+use crate::{desired::HostIpv6, family::Family, object::Forwarding6};
 
-/// Builds the body of the table for the ranges that `gw0` addresses come from. Without an IPv4
-/// range the body is empty, and no table should exist.
-///
-/// - Traffic from a `gw0` to the outside is masqueraded as the node.
-/// - `gw0`s cannot reach each other through the host's routing.
-/// - From outside, only replies are forwarded to a `gw0`. Published ports take the BPF path, and no
-///   other traffic should come in.
-/// - From `unforwarded` links, only those replies are forwarded, so the host does not become a
-///   router between these links.
+/// A table's family and name. Only we use these tables, and we never change another one.
+#[must_use]
+pub const fn table_of(family: Family) -> (&'static str, &'static str) {
+    match family {
+        Family::V4 => ("ip", "mesh"),
+        Family::V6 => ("ip6", "mesh"),
+    }
+}
+
+/// Builds the body of the IPv4 table for the ranges that `gw0` addresses come from. Without an IPv4
+/// range the body is empty, and no table should exist. We have enabled forwarding on the
+/// `unforwarded` links.
 #[must_use]
 pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> String {
+    let strangers = if unforwarded.is_empty() {
+        String::new()
+    } else {
+        drop_unless_bridged(&format!("iifname {}", set_of(unforwarded)), unforwarded)
+    };
+    body(Family::V4, gateway_ranges, &strangers)
+}
+
+/// Builds the body of the IPv6 table. One setting enables forwarding from all links, including
+/// those that appear later, so the rule names the exceptions.
+#[must_use]
+pub fn table6(host: &HostIpv6) -> String {
+    let mut from = "iifname != \"mv*\"".to_owned();
+    if !host.forced.is_empty() {
+        from += &format!(" iifname != {}", set_of(&host.forced));
+    }
+    let is_router = host.forwarding.contains(&Forwarding6::All);
+    let strangers =
+        if is_router { String::new() } else { drop_unless_bridged(&from, &host.bridges) };
+    body(Family::V6, &[GATEWAY_RANGE.into()], &strangers)
+}
+
+fn set_of(links: &BTreeSet<String>) -> String {
+    let links: Vec<String> = links.iter().map(|link| format!("\"{link}\"")).collect();
+    format!("{{ {} }}", links.join(", "))
+}
+
+/// The rules that drop the packets that match `from`, unless they are for a task. With
+/// br_netfilter, bridged packets also pass the chain, with the bridge as both the input and the
+/// output interface.
+fn drop_unless_bridged(from: &str, bridges: &BTreeSet<String>) -> String {
+    let accept = |link: &String| format!("\t\tiifname \"{link}\" oifname \"{link}\" accept\n");
+    bridges.iter().map(accept).chain([format!("\t\t{from} oifname != \"mv*\" drop\n")]).collect()
+}
+
+fn body(family: Family, gateway_ranges: &[IpNetwork], strangers: &str) -> String {
     let mut ranges: Vec<String> = gateway_ranges
         .iter()
-        .filter(|range| range.is_ipv4())
+        .filter(|range| Family::of(range.ip()) == family)
         .map(|range| format!("{}/{}", range.network(), range.prefix()))
         .collect();
     ranges.sort();
@@ -28,22 +76,11 @@ pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> St
     if ranges.is_empty() {
         return String::new();
     }
-    let ranges = ranges.join(", ");
-    let links: Vec<String> = unforwarded.iter().map(|link| format!("\"{link}\"")).collect();
-    let strangers = if links.is_empty() {
-        String::new()
-    } else {
-        // With br_netfilter, bridged packets also pass this chain, with the bridge as both the
-        // input and the output interface.
-        let switched =
-            links.iter().map(|link| format!("\t\tiifname {link} oifname {link} accept\n"));
-        let drop = format!("\t\tiifname {{ {} }} oifname != \"mv*\" drop\n", links.join(", "));
-        switched.chain([drop]).collect()
-    };
+    let (ranges, (ip, _)) = (ranges.join(", "), table_of(family));
     format!(
         "\tchain postrouting {{
 \t\ttype nat hook postrouting priority srcnat; policy accept;
-\t\tip saddr {{ {ranges} }} oifname != \"mv*\" masquerade
+\t\t{ip} saddr {{ {ranges} }} oifname != \"mv*\" masquerade
 \t}}
 \tchain forward {{
 \t\ttype filter hook forward priority filter; policy accept;
@@ -80,5 +117,18 @@ mod tests {
         );
         assert!(!table(&ranges, &BTreeSet::new()).contains("eth"));
         assert_eq!(table(&[], &links), "");
+    }
+
+    #[test]
+    fn only_a_host_that_routed_ipv6_before_routes_it_now() {
+        let mut host = HostIpv6 { bridges: ["br0".to_owned()].into(), ..HostIpv6::default() };
+        let guard = "\t\tiifname \"br0\" oifname \"br0\" accept
+\t\tiifname != \"mv*\" oifname != \"mv*\" drop\n";
+        assert!(table6(&host).contains(guard));
+        assert!(table6(&host).contains("ip6 saddr { fd7c:91e3:5b26::/64 } oifname"));
+        host.forced.insert("eth1".to_owned());
+        assert!(table6(&host).contains("iifname != { \"eth1\" } oifname != \"mv*\" drop"));
+        host.forwarding.insert(Forwarding6::All);
+        assert!(!table6(&host).contains("iifname !="));
     }
 }

@@ -7,6 +7,7 @@
 use std::{
     fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::RangeInclusive,
     sync::Arc,
 };
 
@@ -18,7 +19,13 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{ports::Answers, tables::Slot};
+use crate::{
+    family::{Addresses, Family},
+    nft,
+    ports::Answers,
+    reach::Exposure,
+    tables::Slot,
+};
 
 /// The identity of a network namespace: the device and inode of its `nsfs` file. It is unique while
 /// the namespace exists.
@@ -163,6 +170,7 @@ pub enum MapId {
     Vteps,
     Services,
     Published,
+    Bindings,
     LocalAddrs,
     LocalRanges,
     FixedMacs,
@@ -172,7 +180,7 @@ pub enum MapId {
 
 impl MapId {
     /// All these maps.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Addresses,
         Self::Endpoints,
         Self::Ports,
@@ -180,6 +188,7 @@ impl MapId {
         Self::Vteps,
         Self::Services,
         Self::Published,
+        Self::Bindings,
         Self::LocalAddrs,
         Self::LocalRanges,
         Self::FixedMacs,
@@ -198,6 +207,7 @@ impl MapId {
             Self::Vteps => "VTEPS",
             Self::Services => "SERVICES",
             Self::Published => "PUBLISHED",
+            Self::Bindings => "BINDINGS",
             Self::LocalAddrs => "LOCAL_ADDRS",
             Self::LocalRanges => "LOCAL_RANGES",
             Self::FixedMacs => "FIXED_MACS",
@@ -260,6 +270,38 @@ pub enum Stray {
     },
 }
 
+/// A routing table of a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum RouteTable {
+    /// The main table.
+    Main,
+    /// The table that [`Key::ReplyRule`] selects.
+    Reply,
+}
+
+/// A sysctl `net.ipv6.conf.*.forwarding` of the host that we enable while it is needed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Forwarding6 {
+    /// The kernel forwards IPv6 packets only with this setting, and then from every link.
+    All,
+    /// The programs look IPv6 routes up as if the packet came from `lo`.
+    Loopback,
+}
+
+impl Forwarding6 {
+    /// Both settings.
+    pub const BOTH: [Self; 2] = [Self::All, Self::Loopback];
+
+    /// The setting's directory in `/proc/sys/net/ipv6/conf`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::All => "all",
+            Self::Loopback => "lo",
+        }
+    }
+}
+
 /// Identifies an object. Each key names exactly one object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
@@ -282,18 +324,18 @@ pub enum Key {
     Address(EndpointId, IpNetwork),
     /// An alternative name of a task's interface.
     AltName(EndpointId, &'static str),
-    /// A task's default route.
-    DefaultRoute(NetnsId),
-    /// A task's second default route, in the table that [`Key::ReplyRule`] selects.
-    ReplyRoute(NetnsId),
-    /// A task's rule that routes packets from this address to this subnet by [`Key::ReplyRoute`].
+    /// A task's route to this destination.
+    Route(NetnsId, RouteTable, IpNetwork),
+    /// A task's rule that routes packets from this address to this subnet by [`RouteTable::Reply`].
     ReplyRule(NetnsId, IpAddr, IpNetwork),
     /// The node's route to a `gw0`.
     HostRoute(IpAddr),
     /// The node's permanent neighbour entry for a `gw0`.
     Neighbour(EndpointId, IpAddr),
-    /// Our nft table.
-    Nft,
+    /// Our nft table of this family.
+    Nft(Family),
+    /// IPv6 forwarding that we have enabled. If the host enabled it, the object does not exist.
+    Forwarding6(Forwarding6),
     /// `NODES`.
     Node(NodeNumber),
     /// `VTEPS`.
@@ -314,10 +356,12 @@ pub enum Key {
     Table(u32),
     /// `SERVICES`.
     Service(u32),
-    /// `ADDRESSES`; VNI 0 is the node-local `gw0` range.
+    /// `ADDRESSES`; VNI 0 has the node-local `gw0` range and the routed addresses.
     MapAddress(u32, IpAddr),
     /// `PUBLISHED`.
     Published(Protocol, u16),
+    /// `BINDINGS`.
+    Binding(Protocol, u16, IpAddr),
     /// `IPVS`.
     IpvsLink,
     /// A map entry with a key that we would never write.
@@ -332,7 +376,7 @@ pub enum Key {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     /// The object exists and has no other state ([`Key::Loopback`], [`Key::Address`],
-    /// [`Key::AltName`], [`Key::ReplyRule`], [`Key::Stray`]).
+    /// [`Key::AltName`], [`Key::ReplyRule`], [`Key::Forwarding6`], [`Key::Stray`]).
     Present,
     /// [`Key::LocalAddr`], [`Key::LocalRange`].
     LocalAddr {
@@ -345,13 +389,8 @@ pub enum Value {
     Vxlan(Vxlan),
     /// [`Key::Veth`].
     Veth(Veth),
-    /// [`Key::DefaultRoute`], [`Key::ReplyRoute`].
-    DefaultRoute {
-        /// The `gw0` that the route uses.
-        endpoint: EndpointId,
-        /// The next hop.
-        gateway: IpAddr,
-    },
+    /// [`Key::Route`].
+    Route(TaskRoute),
     /// [`Key::HostRoute`].
     HostRoute(LinkRef),
     /// [`Key::Neighbour`].
@@ -385,17 +424,35 @@ pub enum Value {
         target: u16,
         /// Where the mesh answers.
         answers: Answers,
+        /// The port's families, and which of them are bound.
+        exposure: Exposure,
         /// See [`Service::idle`](crate::Service::idle).
         idle: bool,
         /// Whether IPVS chooses the backend for external clients.
         ipvs: bool,
     },
+    /// [`Key::Binding`]: the kernel index of the link by which clients must arrive, or
+    /// [`ANY_LINK`](crate::reach::ANY_LINK).
+    Binding(u32),
     /// [`Key::IpvsLink`]: the link's kernel index.
     IpvsLink(u32),
     /// A map value that we would never write, as raw bytes.
     Unknown(Vec<u8>),
     /// [`Key::Hook`].
     Hook(Program),
+}
+
+/// A route in a task's namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TaskRoute {
+    /// The interface that the route uses.
+    pub endpoint: EndpointId,
+    /// The next hop, or `None` if the destination is on-link.
+    pub gateway: Option<IpAddr>,
+    /// The route's MTU, or 0 if that of the interface applies.
+    pub mtu: u32,
+    /// The MSS that TCP announces, or 0 if it follows from the MTU.
+    pub advmss: u32,
 }
 
 /// A VXLAN device with `collect_md`, no learning and no outer UDP checksum.
@@ -438,10 +495,14 @@ pub struct Veth {
     /// The `gso_max_size` of both sides: the largest packet before segmentation, in bytes. In
     /// observed state only, `None` means that the two sides differ.
     pub gso_max: Option<u32>,
+    /// The task side's `gso_max_segs`. With 1, the task sends no GSO packets.
+    pub gso_segments: u32,
 }
 
 /// Linux's default `gso_max_size` (`GSO_LEGACY_MAX_SIZE`, include/linux/netdevice.h).
 pub const GSO_MAX: u32 = 65_536;
+/// Linux's default `gso_max_segs` (`GSO_MAX_SEGS`).
+pub const GSO_SEGMENTS_MAX: u32 = 65_535;
 
 impl Veth {
     /// Whether the observed `self` can be changed into `other` without recreating the pair.
@@ -471,8 +532,8 @@ pub const NO_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 /// A value of `ENDPOINTS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndpointEntry {
-    /// The endpoint's address.
-    pub address: IpAddr,
+    /// The endpoint's addresses.
+    pub addresses: Addresses,
     /// The endpoint's node.
     pub node: NodeNumber,
     /// That node's clear tunnel endpoint. `None` if the network is encrypted, or is not known yet.
@@ -498,18 +559,31 @@ pub struct EndpointEntry {
 /// A value of `PORTS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortEntry {
-    /// The only source address that the task may use.
-    pub address: IpAddr,
+    /// The only source addresses that the task may use.
+    pub addresses: Addresses,
     /// The endpoint, which determines the only source MAC that the task may use.
     pub endpoint: EndpointId,
     /// The endpoint's VNI, or 0 on a node-local `gw0`.
     pub vni: u32,
-    /// The largest IP packet.
+    /// The largest IP packet that fits the tunnel.
     pub mtu: u32,
     /// Whether the interface is a `gw0`.
     pub gateway: bool,
     /// Whether the interface is a `gw0` on the ingress network.
     pub ingress: bool,
+    /// How IPv6 packets leave the cluster through this interface.
+    pub egress6: Egress6,
+}
+
+/// How an interface's IPv6 packets leave the cluster, apart from the replies of published ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Egress6 {
+    /// They do not leave it.
+    Refused,
+    /// The host routes and masquerades them.
+    Masqueraded,
+    /// The programs send them with the task's own address.
+    Routed,
 }
 
 /// A value of `SERVICES`.
@@ -519,7 +593,7 @@ pub struct ServiceEntry {
     pub offset: u32,
     /// The slice's length. 0 means that no backend is active.
     pub len: u32,
-    /// The service's VIP, if it has one.
+    /// The service's first VIP, if it has one.
     pub vip: Option<IpAddr>,
     /// The VNI of the service's backends.
     pub vni: u32,
@@ -529,6 +603,10 @@ pub struct ServiceEntry {
     pub draining: bool,
     /// How the slot for a new flow is chosen.
     pub choice: Choice,
+    /// Identifies the service on this network in `AFFINITY`. 0 without affinity.
+    pub affinity_id: u64,
+    /// How long a client keeps its backend after its last new flow, in seconds. 0 without affinity.
+    pub affinity_secs: u32,
 }
 
 /// How the programs choose a slot of a service's table.
@@ -595,9 +673,17 @@ pub struct Config {
     pub behind_nat: bool,
     /// Whether any node has a [`NodeEntry::shared`] address.
     pub shared_addresses: bool,
+    /// Whether any task has a routed address.
+    pub routed: bool,
 }
 
 impl Key {
+    /// The keys of all bindings of a published port.
+    pub(crate) fn bindings_of(protocol: Protocol, port: u16) -> RangeInclusive<Self> {
+        let (first, last) = (Ipv4Addr::UNSPECIFIED, Ipv6Addr::from_bits(u128::MAX));
+        Self::Binding(protocol, port, first.into())..=Self::Binding(protocol, port, last.into())
+    }
+
     /// The veth that this object is tied to. The object is removed together with that veth.
     #[must_use]
     pub fn veth(&self) -> Option<EndpointId> {
@@ -627,13 +713,13 @@ impl Key {
         match self {
             // The nft table restricts forwarding, so it must exist before the sysctls that enable
             // forwarding.
-            Self::Nft => 0,
-            Self::Sysctl { veth: None, .. } | Self::Vxlan(_) => 1,
+            Self::Nft(_) => 0,
+            Self::Sysctl { veth: None, .. } | Self::Forwarding6(_) | Self::Vxlan(_) => 1,
             Self::Veth(_) => 2,
             Self::Loopback(_) | Self::AltName(..) => 3,
             Self::Sysctl { .. } => 4,
             Self::Address(..) => 5,
-            Self::DefaultRoute(_) | Self::ReplyRoute(_) => 6,
+            Self::Route(..) => 6,
             Self::ReplyRule(..) | Self::HostRoute(_) => 7,
             Self::Neighbour(..) => 8,
             Self::Node(_) => 9,
@@ -648,7 +734,8 @@ impl Key {
             Self::Service(_) => 16,
             Self::MapAddress(..) => 17,
             Self::Published(..) => 18,
-            Self::Unknown(..) => 19,
+            // A new binding opens an address, so the port must lead to its service by then.
+            Self::Binding(..) | Self::Unknown(..) => 19,
             // The egress program treats packets without the mesh's mark as the host's own. The
             // other programs of an earlier release do not set that mark, so they must be replaced
             // first.
@@ -684,14 +771,25 @@ impl fmt::Display for Key {
                 write!(f, "address {address} of endpoint {endpoint}")
             }
             Self::AltName(endpoint, name) => write!(f, "altname {name} of endpoint {endpoint}"),
-            Self::DefaultRoute(ns) => write!(f, "default route in {ns}"),
-            Self::ReplyRoute(ns) => write!(f, "reply route in {ns}"),
+            Self::Route(ns, table, to) => {
+                let family = if to.is_ipv4() { "" } else { "IPv6 " };
+                match (table, to.prefix()) {
+                    (RouteTable::Main, 0) => write!(f, "{family}default route in {ns}"),
+                    (RouteTable::Main, _) => write!(f, "route to {to} in {ns}"),
+                    (RouteTable::Reply, 0) => write!(f, "{family}reply route in {ns}"),
+                    (RouteTable::Reply, _) => write!(f, "reply route to {to} in {ns}"),
+                }
+            }
             Self::ReplyRule(ns, from, to) => write!(f, "rule from {from} to {to} in {ns}"),
             Self::HostRoute(to) => write!(f, "route to {to}"),
             Self::Neighbour(endpoint, to) => {
                 write!(f, "neighbour {to} on {}", host_name(*endpoint))
             }
-            Self::Nft => write!(f, "nft table {} {}", crate::nft::TABLE.0, crate::nft::TABLE.1),
+            Self::Nft(family) => {
+                let (family, name) = nft::table_of(*family);
+                write!(f, "nft table {family} {name}")
+            }
+            Self::Forwarding6(of) => write!(f, "IPv6 forwarding of {}", of.name()),
             Self::Node(node) => write!(f, "NODES[{node}]"),
             Self::Vtep(vtep) => write!(f, "VTEPS[{vtep}]"),
             Self::LocalAddr(address) => write!(f, "LOCAL_ADDRS[{address}]"),
@@ -706,6 +804,7 @@ impl fmt::Display for Key {
             Self::Service(index) => write!(f, "SERVICES[{index}]"),
             Self::MapAddress(vni, address) => write!(f, "ADDRESSES[{vni}, {address}]"),
             Self::Published(protocol, port) => write!(f, "PUBLISHED[{port}/{protocol}]"),
+            Self::Binding(protocol, port, at) => write!(f, "BINDINGS[{at}, {port}/{protocol}]"),
             Self::IpvsLink => write!(f, "IPVS"),
             Self::Hook(Hook::FromIpvs) => write!(f, "program from_ipvs"),
             Self::Unknown(map, key) => write!(f, "{}[{key:02x?}]", map.name()),

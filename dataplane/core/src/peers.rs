@@ -122,6 +122,12 @@ impl<'a> Peers<'a> {
         let link = underlay.detours.get(&node.vtep).filter(|mtu| **mtu < underlay.mtu);
         probed.into_iter().chain(link.map(inside)).min().map_or(0, Mtu::get)
     }
+
+    /// Whether the clear tunnel to some node is too narrow for IPv6's minimum MTU.
+    pub(crate) fn has_narrow_path(&self) -> bool {
+        let mut nodes = self.input.records.nodes.values();
+        nodes.any(|node| (1..Mtu::MIN.get()).contains(&self.path_mtu(node, false)))
+    }
 }
 
 /// The IPv4 address that a node has on its own link. It is the same whether or not the node is a

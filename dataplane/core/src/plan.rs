@@ -9,7 +9,9 @@ use mesh_types::ids::EndpointId;
 
 use crate::{
     desired::Desired,
+    family::Family,
     object::{Hook, Key, LinkRef, NetnsId, Program, Tunnel, Value, Veth},
+    reach::ANY_LINK,
     slots,
     tables::Tables,
 };
@@ -104,7 +106,8 @@ pub struct Plan {
 ///
 /// 1. Remove strays, which may occupy a name or a port that is needed. Remove entries that refer to
 ///    a deleted link, before a new link can get its index. Remove veth pairs that must be
-///    recreated, or whose name in the task is needed, with the entries that refer to them.
+///    recreated, or whose name in the task is needed, with the entries that refer to them. Close
+///    published ports wherever they are to stop answering.
 /// 2. Create and update objects, each after the objects that it refers to: endpoints, then tables,
 ///    services and addresses, and programs last.
 /// 3. Remove the objects that are no longer desired, in reverse order.
@@ -131,6 +134,9 @@ pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan
             ops.push(Op::Delete { key: key.clone(), old: old.clone() });
         }
     }
+    for (key, value) in &want {
+        narrow_port(key, value, &want, &mut seen, &mut ops);
+    }
 
     let mut puts: Vec<Op> =
         want.iter().filter_map(|(key, value)| put(key, value, &seen, &observed.maglev)).collect();
@@ -154,6 +160,51 @@ pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan
     gone.sort_by_key(|op| op.key().delete_rank());
     ops.append(&mut gone);
     Plan { ops, refusals }
+}
+
+/// If the object is a published port, closes it at the addresses that it is about to lose, and at
+/// no others. The port may be passing to another service. So it is closed before its table changes,
+/// and opened at new addresses afterwards: neither service ever answers at the other's addresses.
+fn narrow_port<'a>(
+    key: &Key,
+    value: &Value,
+    want: &BTreeMap<&'a Key, &'a Value>,
+    seen: &mut BTreeMap<&'a Key, &'a Value>,
+    ops: &mut Vec<Op>,
+) {
+    let (Key::Published(protocol, port), Value::Published { exposure: wanted, .. }) = (key, value)
+    else {
+        return;
+    };
+    let bindings = Key::bindings_of(*protocol, *port);
+    let family_of = |binding: &Key| match binding {
+        Key::Binding(_, _, address) => Family::of(*address),
+        _ => Family::V4,
+    };
+    // In a family that is to be open, a binding keeps its address answering until then.
+    let is_lost =
+        |binding: &Key| !want.contains_key(binding) && wanted.is_bound(family_of(binding));
+    let present = seen.range::<Key, _>(bindings.clone()).map(|(binding, _)| *binding);
+    let lost: Vec<&Key> = present.filter(|binding| is_lost(binding)).collect();
+    for binding in lost {
+        if let Some(old) = seen.remove(binding) {
+            ops.push(Op::Delete { key: binding.clone(), old: old.clone() });
+        }
+    }
+    let Some(old) = seen.get(key).copied() else { return };
+    let mut narrowed = old.clone();
+    let Value::Published { exposure, .. } = &mut narrowed else { return };
+    for (&binding, &link) in want.range::<Key, _>(bindings) {
+        let restricts = seen.contains_key(binding) && *link != Value::Binding(ANY_LINK);
+        if restricts || !exposure.is_bound(family_of(binding)) {
+            ops.extend(put(binding, link, seen, &[]));
+            seen.insert(binding, link);
+        }
+    }
+    *exposure = exposure.narrowed_to(*wanted);
+    if narrowed != *old {
+        ops.push(Op::Put { key: key.clone(), value: narrowed, old: Some(old.clone()) });
+    }
 }
 
 fn put(key: &Key, value: &Value, seen: &BTreeMap<&Key, &Value>, maglev: &[u64]) -> Option<Op> {
@@ -183,8 +234,7 @@ fn is_removed_with_link(key: &Key) -> bool {
         Key::Sysctl { .. }
             | Key::Address(..)
             | Key::AltName(..)
-            | Key::DefaultRoute(_)
-            | Key::ReplyRoute(_)
+            | Key::Route(..)
             | Key::HostRoute(_)
             | Key::Neighbour(..)
     )
@@ -239,7 +289,7 @@ fn is_doomed(key: &Key, value: &Value, doomed: &Doomed) -> bool {
             (Key::Vxlan(tunnel), _) => device(*tunnel),
             (Key::Hook(Hook::FromVxlan), _) => device(Tunnel::Clear),
             (Key::Hook(Hook::ToSealed), _) => device(Tunnel::Sealed),
-            (_, Value::DefaultRoute { endpoint, .. }) => goes_with(endpoint),
+            (_, Value::Route(route)) => goes_with(&route.endpoint),
             (_, Value::HostRoute(LinkRef::Veth(endpoint))) => goes_with(endpoint),
             // The recreated link gets another index, so the entry must be written again.
             (_, Value::Endpoint(entry)) => {

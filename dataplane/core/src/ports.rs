@@ -4,7 +4,11 @@
 //! As with any port, the first owner keeps it, and a later `bind` fails because the port is in use.
 //! If a program had the port when the service was published, the program keeps it for as long as
 //! the service publishes it, even while the program restarts. The mesh still answers on that port
-//! on other nodes. If the program listened only on loopback, it keeps only loopback.
+//! on other nodes. If the program listened only on loopback, it keeps only loopback. If it listened
+//! only on IPv6, it keeps IPv6.
+//!
+//! A program is in the way only where the port would answer. So a port is checked again before it
+//! answers at more addresses, and its owner is decided anew when the service names other places.
 //!
 //! This module is pure. The caller looks up which programs hold sockets, and only for the ports in
 //! [`Ports::unsure`].
@@ -15,13 +19,15 @@ use std::{
 };
 
 use mesh_types::{
+    binding::{Bindings, Place},
     ids::{NodeNumber, ServiceId},
     net::Protocol,
     record::{RecordSet, ServiceRecord},
+    spec::PortSpec,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::host_ports;
+use crate::{desired::Underlay, family::Family, host_ports, reach::Reach};
 
 /// A protocol and a port number.
 pub type PortKey = (Protocol, u16);
@@ -42,7 +48,7 @@ pub enum Answers {
 /// A published port, and its owner on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedPort {
-    /// TCP or UDP.
+    /// The transport protocol.
     pub protocol: Protocol,
     /// The port.
     pub port: u16,
@@ -53,19 +59,39 @@ pub struct PublishedPort {
     /// The name of the host program that had the port first, wherever the mesh does not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<String>,
+    /// The name of the host program that had the port first on IPv6, and keeps it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program6: Option<String>,
+    /// The places that the service names for the port.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub places: BTreeSet<Place>,
+    /// The addresses that were checked for host programs. The port answers at no others.
+    #[serde(default)]
+    pub reach: Reach,
 }
 
-/// For each port that a host program listens on: where the mesh may still answer, and the program's
-/// name.
-pub type Programs = BTreeMap<PortKey, (Answers, String)>;
+/// For each port and family that a host program listens on: where the mesh may still answer in that
+/// family, and the program's name.
+pub type Programs = BTreeMap<(PortKey, Family), (Answers, String)>;
+
+/// A service's request for a port on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    service: ServiceId,
+    places: BTreeSet<Place>,
+    /// Where the port is to answer.
+    pub reach: Reach,
+    /// The families in which a host program may still take the port.
+    unchecked: BTreeSet<Family>,
+}
 
 /// The published ports of a node, with their owners.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ports {
     known: BTreeMap<PortKey, PublishedPort>,
-    /// Ports to check for host programs: new ports, and ports that the mesh has taken but that are
-    /// not yet protected against `bind`.
-    unsure: BTreeMap<PortKey, ServiceId>,
+    /// Ports to check for host programs: new ports, ports that are to answer at more addresses, and
+    /// ports that the mesh has taken but that are not yet protected against `bind`.
+    unsure: BTreeMap<PortKey, Claim>,
     /// Ports at which the kernel's maps say that the mesh answers. This applies to ports that are
     /// missing from `known`.
     answered: BTreeSet<PortKey>,
@@ -93,68 +119,106 @@ impl Ports {
     }
 
     /// Forgets ports that are no longer published or that another service now publishes, and marks
-    /// new ports to be checked.
-    pub fn follow(&mut self, node: NodeNumber, records: &RecordSet) {
+    /// new ports to be checked. A port stops answering at an address at once, and starts only after
+    /// a check.
+    pub fn follow(&mut self, node: NodeNumber, records: &RecordSet, underlay: &Underlay) {
         // No records have arrived yet, so the absence of a port does not mean that it is
         // unpublished.
-        if records.ingress().is_none() {
-            return;
-        }
-        let mut published = BTreeMap::new();
+        let Some(ingress) = records.ingress() else { return };
+        let mut claims = BTreeMap::new();
+        let mut add = |service: ServiceId, bindings: &Bindings, port: PortSpec| {
+            claims.entry(port.key()).or_insert_with(|| {
+                let places: BTreeSet<Place> = bindings.of(port).cloned().collect();
+                let reach = Reach::of(&places, underlay, ingress.publish_ipv6);
+                Claim { service, places, reach, unchecked: BTreeSet::new() }
+            });
+        };
         for service in records.services.values().filter(|service| is_ingress(records, service)) {
             for port in &service.ports {
-                published.entry((port.protocol, port.published)).or_insert(service.id);
+                add(service.id, &service.bindings, *port);
             }
         }
-        for (port, (endpoint, _)) in host_ports::of_node(records, node, |_| true) {
-            published.entry(port).or_insert(endpoint.service);
+        for ((protocol, published), (endpoint, target)) in
+            host_ports::of_node(records, node, |_| true)
+        {
+            add(endpoint.service, &endpoint.bindings, PortSpec { protocol, target, published });
         }
-        self.known.retain(|port, known| published.get(port) == Some(&known.service));
-        self.unsure.retain(|port, service| published.get(port) == Some(service));
+        self.known
+            .retain(|port, known| claims.get(port).is_some_and(|it| it.service == known.service));
         for port in std::mem::take(&mut self.answered) {
-            if let Some(service) = published.get(&port) {
-                let ours = || PublishedPort::new(port, *service, None);
-                self.known.entry(port).or_insert_with(ours);
+            if let Some(claim) = claims.get(&port) {
+                self.known.entry(port).or_insert_with(|| PublishedPort::new(port, claim.service));
             }
         }
+        self.known.retain(|port, known| {
+            let is_shared = known.answers != Answers::Everywhere || known.program6.is_some();
+            !is_shared || claims.get(port).is_some_and(|claim| claim.places == known.places)
+        });
         let recheck = std::mem::take(&mut self.recheck);
-        let is_sure = |known: &PublishedPort| !recheck || known.answers == Answers::Nowhere;
-        published.retain(|port, _| !self.known.get(port).is_some_and(is_sure));
-        self.unsure.extend(published);
+        let pending = std::mem::take(&mut self.unsure);
+        for (port, mut claim) in claims {
+            let known = self.known.get_mut(&port);
+            if known.as_ref().is_some_and(|known| known.answers == Answers::Nowhere) {
+                continue;
+            }
+            let is_unchecked = |family: &Family| {
+                recheck
+                    || pending.get(&port).is_some_and(|claim| claim.unchecked.contains(family))
+                    || known.as_ref().is_none_or(|known| claim.reach.exceeds(&known.reach, *family))
+            };
+            let unchecked: BTreeSet<Family> =
+                Family::ALL.into_iter().filter(is_unchecked).collect();
+            if let Some(known) = known {
+                known.places.clone_from(&claim.places);
+                let grows = Family::ALL.iter().any(|it| claim.reach.exceeds(&known.reach, *it));
+                known.reach =
+                    if grows { known.reach.narrowed_to(&claim.reach) } else { claim.reach.clone() };
+            }
+            if !unchecked.is_empty() {
+                claim.unchecked = unchecked;
+                self.unsure.insert(port, claim);
+            }
+        }
     }
 
     /// The published ports whose host programs the caller must look up for [`Ports::settle`]. Until
     /// then the mesh does not answer at a new port.
     #[must_use]
-    pub fn unsure(&self) -> &BTreeMap<PortKey, ServiceId> {
+    pub fn unsure(&self) -> &BTreeMap<PortKey, Claim> {
         &self.unsure
     }
 
     /// Gives each unsure port to the host program that has it, or otherwise to the mesh. Returns
-    /// whether any owner changed.
+    /// whether any port's owner or addresses changed.
     ///
     /// `told` holds the ports at which a program's `bind` already fails. A port that the mesh takes
     /// stays unsure until it is in `told`, because a program may bind it before then.
     pub fn settle(&mut self, mut programs: Programs, told: &BTreeSet<PortKey>) -> bool {
         let mut changed = false;
-        for (key, service) in std::mem::take(&mut self.unsure) {
-            let before = self.known.get(&key).map(|known| known.answers);
-            let program = programs.remove(&key);
-            let takes = |(answers, _): &(Answers, String)| Some(*answers) < before;
-            if before.is_some() && !program.as_ref().is_some_and(takes) {
-                if !told.contains(&key) {
-                    self.unsure.insert(key, service);
+        for (key, claim) in std::mem::take(&mut self.unsure) {
+            let before = self.known.get(&key);
+            let mut port =
+                before.cloned().unwrap_or_else(|| PublishedPort::new(key, claim.service));
+            (port.places, port.reach) = (claim.places.clone(), claim.reach.clone());
+            for &family in &claim.unchecked {
+                if let Some((left, program)) = programs.remove(&(key, family)) {
+                    port.yield_to(program, family, left);
                 }
-                continue;
             }
-            let port = PublishedPort::new(key, service, program);
-            if port.answers != Answers::Nowhere {
-                self.unsure.insert(key, service);
+            let is_new = before != Some(&port);
+            if port.opening().0 != Answers::Nowhere && (is_new || !told.contains(&key)) {
+                self.unsure.insert(key, claim);
             }
             self.known.insert(key, port);
-            changed = true;
+            changed |= is_new;
         }
         changed
+    }
+
+    /// See [`PublishedPort::opening`]. A port whose owner is not known answers nowhere.
+    pub(crate) fn opening(&self, port: PortKey) -> (Answers, Reach) {
+        let closed = || (Answers::Nowhere, Reach::default());
+        self.known.get(&port).map_or_else(closed, PublishedPort::opening)
     }
 
     /// Where the mesh answers a published port.
@@ -170,13 +234,42 @@ impl Ports {
 }
 
 impl PublishedPort {
-    fn new(
-        (protocol, port): PortKey,
-        service: ServiceId,
-        program: Option<(Answers, String)>,
-    ) -> Self {
-        let (answers, program) = program.unzip();
-        Self { protocol, port, service, answers: answers.unwrap_or_default(), program }
+    /// A port that the mesh owns, at all IPv4 addresses.
+    fn new((protocol, port): PortKey, service: ServiceId) -> Self {
+        Self {
+            protocol,
+            port,
+            service,
+            answers: Answers::Everywhere,
+            program: None,
+            program6: None,
+            places: BTreeSet::new(),
+            reach: Reach::default(),
+        }
+    }
+
+    /// Gives a program its part of the port. A program that has the port on IPv4 outside loopback
+    /// gets IPv6 too, so that a node's name does not lead to two different servers.
+    fn yield_to(&mut self, program: String, family: Family, left: Answers) {
+        if family == Family::V6 {
+            self.program6.get_or_insert(program);
+        } else if left < self.answers {
+            self.answers = if self.reach.is_ipv4_loopback() { Answers::Nowhere } else { left };
+            self.program = Some(program);
+        }
+    }
+
+    /// Where the port answers, without the parts that host programs have. A port that has no
+    /// address on this node answers nowhere, so host programs may bind it.
+    #[must_use]
+    pub fn opening(&self) -> (Answers, Reach) {
+        let mut reach = self.reach.clone();
+        if self.program6.is_some() {
+            (reach.exposure.ipv6, reach.exposure.bound6) = (false, true);
+            reach.addresses.retain(|address, _| address.is_ipv4());
+        }
+        let has_address = Family::ALL.iter().any(|family| reach.has(*family));
+        (if has_address { self.answers } else { Answers::Nowhere }, reach)
     }
 }
 
@@ -184,194 +277,26 @@ fn is_ingress(records: &RecordSet, service: &ServiceRecord) -> bool {
     records.networks.get(&service.network).is_some_and(|network| network.ingress)
 }
 
-/// Where the mesh may still answer a published port if a host socket is bound to it at `bound`.
+/// Where the mesh may still answer a published port in the family of `bound`, if a host socket is
+/// bound to the port there. A dual-stack socket counts as one on `0.0.0.0` and one on `::`.
+///
 /// `addresses` holds the node's addresses, and whether published ports answer at each. An address
 /// that the node lacks counts as a conflict, because it may be added later, as on a standby node.
 #[must_use]
-pub fn left_by(bound: IpAddr, addresses: &BTreeMap<IpAddr, bool>) -> Answers {
+pub fn left_by(bound: IpAddr, reach: &Reach, addresses: &BTreeMap<IpAddr, bool>) -> Answers {
     match bound.to_canonical() {
-        IpAddr::V4(v4) if v4.is_loopback() => Answers::Outside,
-        IpAddr::V4(v4) if v4.is_multicast() || v4.is_broadcast() => Answers::Everywhere,
-        IpAddr::V6(v6) if !v6.is_unspecified() => Answers::Everywhere,
+        // This holds even if the port does not answer on IPv6. The guard at `bind` cannot tell such
+        // a socket from a dual-stack one, and would refuse the program when it restarts.
+        IpAddr::V6(v6) if v6.is_unspecified() => Answers::Nowhere,
+        any if any.is_unspecified() && reach.has(Family::V4) => Answers::Nowhere,
+        IpAddr::V4(v4) if v4.is_broadcast() => Answers::Everywhere,
+        IpAddr::V6(v6) if v6.is_unicast_link_local() => Answers::Everywhere,
+        bound if bound.is_multicast() || !reach.covers(bound) => Answers::Everywhere,
+        bound if bound.is_loopback() => Answers::Outside,
         bound if addresses.get(&bound) == Some(&false) => Answers::Everywhere,
         _ => Answers::Nowhere,
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use mesh_types::{
-        ids::{NetworkId, Vni},
-        record::{NetworkRecord, Record},
-        spec::{EndpointMode, PortSpec},
-    };
-
-    use super::*;
-
-    const SSH: PortKey = (Protocol::Tcp, 22);
-    const WEB: PortKey = (Protocol::Tcp, 80);
-
-    /// Records for these services, each with the ports that it publishes.
-    fn records(services: &[(u128, &[PortKey])]) -> RecordSet {
-        let mut set = RecordSet::default();
-        let network = NetworkId::from_bits(1);
-        set.insert(Record::Network(NetworkRecord {
-            id: network,
-            name: "ingress".to_owned(),
-            vni: Vni::new(4096).unwrap(),
-            subnet: "10.255.0.0/16".parse().unwrap(),
-            gateway: "10.255.0.1".parse().unwrap(),
-            more_subnets: Vec::new(),
-            publish_ipv6: false,
-            mtu: None,
-            internal: false,
-            ingress: true,
-            encrypted: false,
-            rotated: None,
-        }));
-        for (id, ports) in services {
-            let port = |(protocol, published): &PortKey| PortSpec {
-                protocol: *protocol,
-                target: 1,
-                published: *published,
-            };
-            set.insert(Record::Service(ServiceRecord {
-                network,
-                id: ServiceId::from_bits(*id),
-                name: format!("s{id}"),
-                aliases: Vec::new(),
-                mode: EndpointMode::Vip,
-                vip: None,
-                vip6: None,
-                bindings: Default::default(),
-                ports: ports.iter().map(port).collect(),
-                idle: false,
-                balancing: Default::default(),
-                stack: None,
-            }));
-        }
-        set
-    }
-
-    fn program(port: PortKey, leaves: Answers) -> Programs {
-        BTreeMap::from([(port, (leaves, "program".to_owned()))])
-    }
-
-    /// Settles the ports against `found` until no port is unsure.
-    fn settle_all(ports: &mut Ports, found: &Programs) {
-        let told = BTreeSet::from([SSH, WEB]);
-        while !ports.unsure().is_empty() {
-            ports.settle(found.clone(), &told);
-        }
-    }
-
-    #[test]
-    fn the_first_owner_keeps_a_port_until_it_is_published_again() {
-        let published = records(&[(1, &[SSH, WEB])]);
-        for (leaves, after) in [(Answers::Nowhere, WEB), (Answers::Outside, SSH)] {
-            let mut ports = Ports::default();
-            ports.follow(NodeNumber::MIN, &published);
-            assert!(ports.unsure().keys().eq(&[SSH, WEB]));
-            settle_all(&mut ports, &program(SSH, leaves));
-            assert_eq!((ports.answers(SSH), ports.answers(WEB)), (leaves, Answers::Everywhere));
-            // The ownership survives if the program, the daemon, the host or the records are away
-            // for a while.
-            let kept: Vec<_> = ports.iter().cloned().collect();
-            let mut ports = Ports::new([after].into());
-            ports.restore(kept);
-            ports.follow(NodeNumber::MIN, &RecordSet::default());
-            ports.follow(NodeNumber::MIN, &published);
-            assert!(ports.unsure().is_empty());
-            assert_eq!((ports.answers(SSH), ports.answers(WEB)), (leaves, Answers::Everywhere));
-            // Ownership is reset if another service publishes the port, or the service drops it for
-            // a while.
-            for between in [records(&[(2, &[SSH])]), records(&[(1, &[WEB])])] {
-                let mut ports = ports.clone();
-                for records in [&between, &published] {
-                    ports.follow(NodeNumber::MIN, records);
-                    settle_all(&mut ports, &Programs::new());
-                }
-                assert_eq!(ports.answers(SSH), Answers::Everywhere);
-            }
-        }
-    }
-
-    /// A program that later gets one of the mesh's ports changes nothing, whether an older daemon
-    /// let it bind or it started before the daemon after a reboot. Ownership is decided again for
-    /// another service.
-    #[test]
-    fn a_port_of_the_mesh_stays_its_own() {
-        let published = records(&[(1, &[SSH])]);
-        let mut upgraded = Ports::new([SSH].into());
-        upgraded.follow(NodeNumber::MIN, &published);
-        let mut rebooted = Ports::default();
-        rebooted.restore(upgraded.iter().cloned());
-        for mut ports in [upgraded, rebooted] {
-            ports.follow(NodeNumber::MIN, &published);
-            settle_all(&mut ports, &program(SSH, Answers::Nowhere));
-            assert_eq!(ports.answers(SSH), Answers::Everywhere);
-            ports.follow(NodeNumber::MIN, &records(&[(2, &[SSH])]));
-            settle_all(&mut ports, &program(SSH, Answers::Nowhere));
-            assert_eq!(ports.answers(SSH), Answers::Nowhere);
-        }
-    }
-
-    #[test]
-    fn a_program_keeps_a_port_that_is_to_answer_in_more_places() {
-        let mut ports = Ports::new([SSH, WEB].into());
-        ports.look_again();
-        ports.follow(NodeNumber::MIN, &RecordSet::default());
-        ports.follow(NodeNumber::MIN, &records(&[(1, &[SSH, WEB])]));
-        assert_eq!(ports.answers(WEB), Answers::Everywhere, "it answers meanwhile");
-        settle_all(&mut ports, &program(SSH, Answers::Nowhere));
-        assert_eq!(
-            [SSH, WEB].map(|port| ports.answers(port)),
-            [Answers::Nowhere, Answers::Everywhere]
-        );
-    }
-
-    #[test]
-    fn the_mesh_takes_no_port_before_checking_its_owner() {
-        let mut ports = Ports::default();
-        ports.follow(NodeNumber::MIN, &records(&[(1, &[SSH])]));
-        assert_eq!(ports.answers(SSH), Answers::Nowhere);
-        let (nobody, told) = (BTreeSet::new(), BTreeSet::from([SSH]));
-        assert!(ports.settle(Programs::new(), &nobody));
-        assert_eq!(ports.answers(SSH), Answers::Everywhere);
-        // The port stays unsure until it is protected against `bind`.
-        assert!(!ports.settle(Programs::new(), &nobody));
-        let mut alone = ports.clone();
-        assert!(!alone.settle(Programs::new(), &told) && alone.unsure().is_empty());
-        // A program bound the port before it was protected.
-        assert!(ports.settle(program(SSH, Answers::Nowhere), &told));
-        assert_eq!(ports.answers(SSH), Answers::Nowhere);
-        assert!(ports.unsure().is_empty() && !ports.settle(Programs::new(), &told));
-        assert_eq!(ports.answers(SSH), Answers::Nowhere);
-    }
-
-    #[test]
-    fn the_mesh_answers_where_a_socket_does_not_listen() {
-        let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        let addresses = BTreeMap::from([
-            (address("192.0.2.1"), true),
-            (address("203.0.113.1"), false),
-            (address("2001:db8::1"), true),
-        ]);
-        for (bound, left) in [
-            ("0.0.0.0", Answers::Nowhere),
-            ("::", Answers::Nowhere),
-            ("192.0.2.1", Answers::Nowhere),
-            ("::ffff:192.0.2.1", Answers::Nowhere),
-            ("192.0.2.99", Answers::Nowhere),
-            ("203.0.113.1", Answers::Everywhere),
-            ("127.0.0.1", Answers::Outside),
-            ("127.0.0.53", Answers::Outside),
-            ("::ffff:127.0.0.1", Answers::Outside),
-            ("::1", Answers::Everywhere),
-            ("2001:db8::1", Answers::Everywhere),
-            ("224.0.0.251", Answers::Everywhere),
-        ] {
-            assert_eq!(left_by(address(bound), &addresses), left, "{bound}");
-        }
-    }
-}
+mod tests;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use mesh_types::{
-    balance::{Algorithm, Weight},
+    balance::{Affinity, Algorithm, Preference, Weight},
     ids::{EndpointId, NetworkId, NodeNumber, ServiceId},
     net::Protocol,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
@@ -20,7 +20,8 @@ use crate::{
     desired::Input,
     host_ports,
     object::{Key, Value},
-    ports::Answers,
+    ports::{Answers, PortKey},
+    reach::Exposure,
 };
 
 /// A destination at which clients reach a service.
@@ -39,6 +40,8 @@ pub struct Target {
     pub port: u16,
     /// Where the mesh answers the published port.
     pub answers: Answers,
+    /// The published port's families, and which of them are bound.
+    pub exposure: Exposure,
 }
 
 /// A service to balance, on one network.
@@ -48,7 +51,7 @@ pub struct Service {
     pub id: ServiceId,
     /// The service's name, for messages.
     pub name: String,
-    /// The service's VIP or its published ports, with each port's target.
+    /// The service's VIPs or its published ports, with each port's target.
     pub keys: BTreeMap<SlotKey, Target>,
     /// The network of the service's backends.
     pub network: NetworkId,
@@ -56,6 +59,8 @@ pub struct Service {
     pub vni: u32,
     /// How the backend of a new flow is chosen.
     pub algorithm: Algorithm,
+    /// Whether clients keep their backends.
+    pub affinity: Option<Affinity>,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
     /// Whether the service has no tasks and is meant to have none. Connections are then refused at
@@ -71,6 +76,16 @@ impl Service {
     pub fn active(&self) -> impl Iterator<Item = &Backend> {
         self.backends.iter().filter(|backend| backend.state == BackendState::Active)
     }
+
+    /// The service's id, folded to 64 bits.
+    pub(crate) fn seed(&self) -> u64 {
+        (self.id.bits() >> 64) as u64 ^ self.id.bits() as u64
+    }
+
+    /// Whether IPVS may balance the IPv4 clients of this service's ports with this protocol.
+    pub(crate) fn suits_ipvs(&self, protocol: Protocol) -> bool {
+        !self.host_mode && self.affinity.is_none() && protocol != Protocol::Sctp
+    }
 }
 
 /// An endpoint that serves a service's flows.
@@ -78,7 +93,7 @@ impl Service {
 pub struct Backend {
     /// The endpoint.
     pub endpoint: EndpointId,
-    /// The endpoint's address.
+    /// The endpoint's primary address.
     pub address: IpAddr,
     /// The backend's share of new flows.
     pub weight: Weight,
@@ -91,8 +106,8 @@ pub struct Backend {
 pub enum BackendState {
     /// The backend gets new flows.
     Active,
-    /// The backend only keeps its existing flows: its task is stopping or unhealthy, or its node is
-    /// withdrawn.
+    /// The backend only keeps its existing flows: its task is stopping or unhealthy, its node is
+    /// withdrawn, or the service prefers nearer backends.
     Draining,
 }
 
@@ -127,14 +142,20 @@ impl ServiceBuilder<'_> {
     fn keys(&self, record: &ServiceRecord, network: &NetworkRecord) -> BTreeMap<SlotKey, Target> {
         if !network.ingress {
             let vip = |vip| (SlotKey::Vip(network.vni.get(), vip), Target::default());
-            return record.vip.map(vip).into_iter().collect();
+            return record.vips().map(vip).collect();
         }
         let port = |port: &PortSpec| {
-            let answers = self.input.ports.answers(port.key());
-            let target = Target { port: port.target, answers };
-            (SlotKey::Published(port.protocol, port.published), target)
+            (
+                SlotKey::Published(port.protocol, port.published),
+                self.target(port.key(), port.target),
+            )
         };
         record.ports.iter().map(port).collect()
+    }
+
+    fn target(&self, published: PortKey, port: u16) -> Target {
+        let (answers, reach) = self.input.ports.opening(published);
+        Target { port, answers, exposure: reach.exposure }
     }
 
     fn service(
@@ -149,9 +170,12 @@ impl ServiceBuilder<'_> {
         // If no endpoint seems reachable, the probes may be wrong, and refusing clients cannot
         // help. So withdrawal is ignored.
         let nobody = !endpoints.iter().any(|endpoint| reachable(endpoint));
+        let is_ready = |it: &EndpointRecord| if nobody { self.serves(it) } else { reachable(it) };
+        let is_near = |it: &EndpointRecord| self.is_near(&record.balancing.prefer, it.node);
+        let has_near = endpoints.iter().any(|endpoint| is_near(endpoint) && is_ready(endpoint));
         let backend = |it: &&EndpointRecord| {
             let weight = record.balancing.weights.of(&it.task_name, self.node_name(it.node));
-            self.backend(it, weight, if nobody { self.serves(it) } else { reachable(it) })
+            self.backend(it, weight, is_ready(it) && (!has_near || is_near(it)))
         };
         Service {
             id: record.id,
@@ -160,6 +184,7 @@ impl ServiceBuilder<'_> {
             network: network.id,
             vni: network.vni.get(),
             algorithm: record.balancing.algorithm,
+            affinity: record.balancing.affinity,
             backends: endpoints.iter().filter_map(backend).collect(),
             idle: record.idle && endpoints.is_empty(),
             host_mode: false,
@@ -169,14 +194,14 @@ impl ServiceBuilder<'_> {
     /// One service for each local endpoint that has host ports. Ports in `taken` stay with the
     /// routing mesh, because other nodes send their clients here.
     fn host_ports(&self, taken: &BTreeSet<SlotKey>) -> Vec<Service> {
-        let Input { records, node, ports, .. } = *self.input;
+        let Input { records, node, .. } = *self.input;
         let mut by_endpoint = BTreeMap::new();
         for (port, (endpoint, target)) in host_ports::of_node(records, node, |e| self.serves(e)) {
             let key = SlotKey::Published(port.0, port.1);
             if !taken.contains(&key) {
                 let (_, keys) =
                     by_endpoint.entry(endpoint.id).or_insert((endpoint, BTreeMap::new()));
-                keys.insert(key, Target { port: target, answers: ports.answers(port) });
+                keys.insert(key, self.target(port, target));
             }
         }
         let service = |(endpoint, keys): (&EndpointRecord, _)| Service {
@@ -186,6 +211,7 @@ impl ServiceBuilder<'_> {
             network: endpoint.network,
             vni: records.ingress().map_or(0, |network| network.vni.get()),
             algorithm: Algorithm::default(),
+            affinity: None,
             backends: Vec::from_iter(self.backend(endpoint, Weight::ONE, self.serves(endpoint))),
             idle: false,
             host_mode: true,
@@ -208,6 +234,19 @@ impl ServiceBuilder<'_> {
         let entry = self.objects.get(&Key::Endpoint(endpoint.id));
         endpoint.state == EndpointState::Ready
             && matches!(entry, Some(Value::Endpoint(entry)) if !entry.closed)
+    }
+
+    /// Whether this node prefers the backends on a node. Without the label it prefers none.
+    fn is_near(&self, preference: &Preference, node: NodeNumber) -> bool {
+        match preference {
+            Preference::None => false,
+            Preference::Node => node == self.input.node,
+            Preference::Label(key) => {
+                let nodes = &self.input.records.nodes;
+                let label = |node: NodeNumber| nodes.get(&node).and_then(|it| it.labels.get(key));
+                label(self.input.node).is_some_and(|own| label(node) == Some(own))
+            }
+        }
     }
 
     fn node_name(&self, node: NodeNumber) -> &str {

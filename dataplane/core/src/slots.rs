@@ -53,7 +53,7 @@ pub(crate) fn place(
         };
         // Without an active backend, IPVS would drop flows that it has forgotten but that the BPF
         // programs still track.
-        let by_ipvs = ipvs && !service.host_mode && len > 0;
+        let by_ipvs = ipvs && len > 0;
         write(&mut objects, service, index, (offset, table), by_ipvs);
     }
     (objects, refusals)
@@ -71,19 +71,22 @@ fn write(
     for (key, target) in &service.keys {
         match *key {
             SlotKey::Vip(vni, address) => {
-                vip = Some(address);
+                vip = vip.or(Some(address));
                 let used = Value::MapAddress(AddressUse::Vip(index));
                 objects.insert(Key::MapAddress(vni, address), used);
             }
             SlotKey::Published(protocol, port) => {
-                let Target { port: target, answers } = *target;
-                let idle = service.idle;
-                let value = Value::Published { service: index, target, answers, idle, ipvs };
+                let Target { port: target, answers, exposure } = *target;
+                let (idle, ipvs) = (service.idle, ipvs && service.suits_ipvs(protocol));
+                let value =
+                    Value::Published { service: index, target, answers, exposure, idle, ipvs };
                 objects.insert(Key::Published(protocol, port), value);
             }
         }
     }
     let choice = match service.algorithm {
+        // Each node remembers its own clients, so all nodes must make the same first choice.
+        Algorithm::Maglev if service.affinity.is_some() => Choice::BySource,
         Algorithm::Maglev => Choice::ByFlow,
         Algorithm::SourceHash => Choice::BySource,
         Algorithm::RoundRobin | Algorithm::Weighted => Choice::InTurn,
@@ -91,11 +94,22 @@ fn write(
     };
     let (vni, idle) = (service.vni, service.idle);
     let draining = len == 0 && !service.backends.is_empty();
-    let entry = ServiceEntry { offset, len, vip, vni, idle, draining, choice };
+    let (affinity_id, affinity_secs) = service.affinity.map_or((0, 0), |affinity| {
+        (affinity_id(service), affinity.timeout.as_secs().try_into().unwrap_or(u32::MAX))
+    });
+    let entry =
+        ServiceEntry { offset, len, vip, vni, idle, draining, choice, affinity_id, affinity_secs };
     objects.insert(Key::Service(index), Value::Service(entry));
     if len > 0 {
         objects.insert(Key::Table(offset), Value::Table(table));
     }
+}
+
+/// A number other than 0 that differs for each service and network. It does not depend on the
+/// service's index, so a later service with that index inherits no clients.
+fn affinity_id(service: &Service) -> u64 {
+    // The multiplication keeps close ids from colliding on networks with close VNIs.
+    service.seed().wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(service.vni.into()).max(1)
 }
 
 struct Slots {

@@ -57,7 +57,7 @@ struct TableInputs {
 impl TableInputs {
     fn of(service: &Service) -> Self {
         Self {
-            seed: (service.id.bits() >> 64) as u64 ^ service.id.bits() as u64,
+            seed: service.seed(),
             algorithm: service.algorithm,
             backends: service.active().map(|backend| (backend.endpoint, backend.weight)).collect(),
         }

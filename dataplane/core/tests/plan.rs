@@ -8,23 +8,29 @@
 
 #[path = "plan/golden.rs"]
 mod golden;
+#[path = "plan/ipv6.rs"]
+mod ipv6;
 #[path = "plan/peers.rs"]
 mod peers;
+#[path = "plan/publishing.rs"]
+mod publishing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_dataplane::{
-    AddressUse, Attachment, Desired, Hook, Input, Key, LinkRef, MapId, NetnsId, Ns, Observed, Op,
-    Options, Plan, Ports, Program, Programs, SealedKind, SealedLink, Service, Slot, SlotKey, Stray,
-    Tables, Underlay, Value, desired,
+    AddressUse, Attachment, Desired, Family, Hook, HostIpv6, Input, Key, LinkRef, MapId, NetnsId,
+    Ns, Observed, Op, Options, Plan, Ports, Program, Programs, SealedKind, SealedLink, Service,
+    Slot, SlotKey, Stray, Tables, Underlay, Value, desired,
 };
 use mesh_types::{
     balance::{Algorithm, Balancing},
+    binding::Bindings,
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, ServiceId, TaskId, Vni},
     mac::Mac,
     net::{Mtu, Protocol},
     record::{
         EndpointRecord, EndpointState, NetworkRecord, NodeRecord, Record, RecordSet, ServiceRecord,
+        Subnet,
     },
     spec::{EndpointMode, PortSpec},
     task::InterfaceSpec,
@@ -73,6 +79,10 @@ struct World {
     programs: Programs,
     balancing: Balancing,
     ipvs: Option<u32>,
+    /// Whether the overlay network is dual-stack.
+    dual_stack: bool,
+    publish_ipv6: bool,
+    bindings: Bindings,
 }
 
 impl World {
@@ -101,8 +111,11 @@ impl World {
                 vni: Vni::new(vni).unwrap(),
                 subnet: format!("10.{net}.0.0/16").parse().unwrap(),
                 gateway: format!("10.{net}.255.254").parse().unwrap(),
-                more_subnets: Vec::new(),
-                publish_ipv6: false,
+                more_subnets: Vec::from_iter((self.dual_stack && !ingress).then(|| Subnet {
+                    range: "fd00::/64".parse().unwrap(),
+                    gateway: "fd00::fffe".parse().unwrap(),
+                })),
+                publish_ipv6: self.publish_ipv6 && ingress,
                 mtu: None,
                 internal: false,
                 ingress,
@@ -119,8 +132,9 @@ impl World {
                     aliases: Vec::new(),
                     mode: EndpointMode::Vip,
                     vip: (!ingress).then(|| format!("10.0.200.{service}").parse().unwrap()),
-                    vip6: None,
-                    bindings: Default::default(),
+                    vip6: (self.dual_stack && !ingress)
+                        .then(|| format!("fd00::200:{service}").parse().unwrap()),
+                    bindings: self.bindings.clone(),
                     ports: if ingress { vec![port] } else { Vec::new() },
                     idle: self.idle.contains(service),
                     balancing: self.balancing.clone(),
@@ -135,7 +149,7 @@ impl World {
                 network: if ingress { INGRESS } else { OVERLAY },
                 node: number(*node),
                 address: self.address(*id).parse().unwrap(),
-                address6: None,
+                address6: self.address6(*id).map(|address| address.parse().unwrap()),
                 bindings: Default::default(),
                 task: TaskId::from_bits((*id).into()),
                 task_name: format!("t{id}"),
@@ -157,6 +171,33 @@ impl World {
         format!("10.{}.0.{id}", if id.is_multiple_of(2) { 255 } else { 0 })
     }
 
+    fn address6(&self, id: u64) -> Option<String> {
+        (self.dual_stack && !id.is_multiple_of(2)).then(|| format!("fd00::{id}"))
+    }
+
+    fn underlay(&self) -> Underlay {
+        let own: [std::net::IpAddr; 2] = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse().unwrap());
+        let own = &own[..if self.dual_stack || self.publish_ipv6 { 2 } else { 1 }];
+        Underlay {
+            ifindex: 2,
+            name: "eth0".to_owned(),
+            mtu: Mtu::new(self.mtu).unwrap(),
+            mac: Mac([2, 0, 0, 0, 0, 9]),
+            vtep: own[0],
+            addresses: own.iter().map(|address| (*address, true)).collect(),
+            links: [("eth0".to_owned(), (2, own.iter().copied().collect()))].into(),
+            ranges: BTreeMap::new(),
+            uplink_closed: false,
+            entrances: BTreeSet::from([3, 4]),
+            bare: BTreeSet::from([4]),
+            next_hops: BTreeMap::new(),
+            detours: self.detours.clone(),
+            one_way: BTreeSet::new(),
+            unforwarded: BTreeSet::from(["eth0".to_owned()]),
+            ipv6: Some(HostIpv6 { entrances: [5].into(), ..HostIpv6::default() }),
+        }
+    }
+
     fn attachments(&self) -> Vec<Attachment> {
         let interface = |id: &u64| {
             let ingress = id.is_multiple_of(2);
@@ -164,7 +205,7 @@ impl World {
                 endpoint: endpoint(*id),
                 ifname: if ingress { "gw0".to_owned() } else { format!("eth{}", id % 3) },
                 address: format!("{}/16", self.address(*id)).parse().unwrap(),
-                address6: None,
+                address6: self.address6(*id).map(|it| format!("{it}/64").parse().unwrap()),
                 vni: Some(Vni::new(if ingress { 4096 } else { 5000 }).unwrap()),
                 gateway: if ingress { "10.255.255.254" } else { "10.0.255.254" }.parse().unwrap(),
                 default_route: ingress,
@@ -188,31 +229,25 @@ impl World {
     }
 
     fn desired_of(&self, records: &RecordSet, attachments: &[Attachment]) -> Desired {
+        self.desired_on(&self.underlay(), records, attachments)
+    }
+
+    fn desired_on(
+        &self,
+        underlay: &Underlay,
+        records: &RecordSet,
+        attachments: &[Attachment],
+    ) -> Desired {
         let tunnel = Mtu::new(self.mtu).unwrap().inside_esp(false);
         let path_mtu =
             self.path_mtu.iter().map(|(node, mtu)| (number(*node), Mtu::new(*mtu).unwrap()));
         let mut ports = Ports::default();
-        ports.follow(number(1), records);
+        ports.follow(number(1), records, underlay);
         ports.settle(self.programs.clone(), &BTreeSet::new());
         desired(&Input {
             node: number(1),
             records,
-            underlay: &Underlay {
-                ifindex: 2,
-                name: "eth0".to_owned(),
-                mtu: Mtu::new(self.mtu).unwrap(),
-                mac: Mac([2, 0, 0, 0, 0, 9]),
-                vtep: "192.0.2.1".parse().unwrap(),
-                addresses: BTreeMap::from([("192.0.2.1".parse().unwrap(), true)]),
-                ranges: BTreeMap::new(),
-                uplink_closed: false,
-                entrances: BTreeSet::from([3, 4]),
-                bare: BTreeSet::from([4]),
-                next_hops: BTreeMap::new(),
-                detours: self.detours.clone(),
-                one_way: BTreeSet::new(),
-                unforwarded: BTreeSet::from(["eth0".to_owned()]),
-            },
+            underlay,
             attachments,
             withdrawn: &self.withdrawn.iter().map(|id| number(*id)).collect(),
             withdrawn_sealed: &self.withdrawn_sealed.iter().map(|id| number(*id)).collect(),
@@ -229,7 +264,7 @@ impl World {
                 via_device: false,
                 encrypt_in_bpf: true,
                 change_type: true,
-                policy_routing: true,
+                policy_routing: Family::ALL.into(),
                 gateway_range: "172.30.0.1/20".parse().unwrap(),
             },
             ipvs: self.ipvs,
@@ -293,7 +328,7 @@ impl Model {
                 key => key,
             };
             match &mut value {
-                Value::DefaultRoute { endpoint, .. } if *endpoint == id => continue,
+                Value::Route(route) if route.endpoint == id => continue,
                 Value::HostRoute(LinkRef::Veth(of)) if *of == id => continue,
                 Value::Endpoint(entry) if entry.link == Some(LinkRef::Veth(id)) => {
                     entry.link = Some(stale);
@@ -555,7 +590,9 @@ fn worlds() -> impl Strategy<Value = World> {
     let path_mtu = prop::collection::btree_map(1u64..4, 1300u32..1302, 0..2);
     let seal = (any::<(bool, bool)>(), links, withdrawn_sealed, path_mtu);
     let weights = prop::sample::select(&["1", "t1=3,t2=5"][..]);
-    let lb = (prop::sample::select(&Algorithm::ALL[..]), weights, prop::option::of(20u32..22));
+    let places = prop::sample::select(&["0.0.0.0,[::]", "lo", "eth0", "192.0.2.1,[::]"][..]);
+    let algorithm = prop::sample::select(&Algorithm::ALL[..]);
+    let lb = (algorithm, weights, prop::option::of(20u32..22), any::<(bool, bool)>(), places);
     (nodes, endpoints, services, attached, 1400u32..1402, withdrawn, closed, seal, lb).prop_map(
         |(
             nodes,
@@ -566,7 +603,7 @@ fn worlds() -> impl Strategy<Value = World> {
             withdrawn,
             closed,
             seal,
-            (algorithm, weights, ipvs),
+            (algorithm, weights, ipvs, (dual_stack, publish_ipv6), places),
         )| {
             let mut by_netns: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
             for (id, ino) in attached {
@@ -588,8 +625,15 @@ fn worlds() -> impl Strategy<Value = World> {
                 path_mtu,
                 detours: BTreeMap::new(),
                 programs: Programs::new(),
-                balancing: Balancing { algorithm, weights: weights.parse().unwrap() },
+                balancing: Balancing {
+                    algorithm,
+                    weights: weights.parse().unwrap(),
+                    ..Balancing::default()
+                },
                 ipvs,
+                dual_stack,
+                publish_ipv6,
+                bindings: places.parse().unwrap(),
             }
         },
     )
@@ -743,9 +787,9 @@ proptest! {
         let before = model.clone();
         model.bring_to(&two);
         for old in &one.services {
-            let same = two.services.iter().find(|new| new.keys == old.keys);
-            let new = same.expect("the service is still there");
             let key = *old.keys.keys().next().unwrap();
+            let same = two.services.iter().find(|new| new.keys.contains_key(&key));
+            let new = same.expect("the service is still there");
             prop_assert_eq!(before.index(key), model.index(key));
             if table(new).len() == table(old).len() {
                 let slice = Key::Service(model.index(key));

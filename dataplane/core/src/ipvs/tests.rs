@@ -1,7 +1,7 @@
 //! Tests the steps against a model of the kernel, which rejects the same steps as the kernel.
 
 use mesh_types::{
-    balance::Weight,
+    balance::{Affinity, Weight},
     ids::{EndpointId, NetworkId, ServiceId},
 };
 use proptest::prelude::*;
@@ -103,7 +103,7 @@ fn desired_state(
     ports: &[u16],
     node: &[&str],
 ) -> Desired {
-    let target = Target { port: 80, answers: Answers::Everywhere };
+    let target = Target { port: 80, ..Target::default() };
     let service = crate::Service {
         id: ServiceId::from_bits(1),
         name: "web".to_owned(),
@@ -111,6 +111,7 @@ fn desired_state(
         network: NetworkId::from_bits(1),
         vni: 4096,
         algorithm,
+        affinity: None,
         backends,
         idle: false,
         host_mode: false,
@@ -219,6 +220,22 @@ fn the_table_has_balanced_ports_at_addresses_that_answer() {
         *it.objects.values_mut().next().unwrap() = Value::LocalAddr { answers: false };
     };
     assert_eq!(count(silent), Ok(1));
+    let affinity = |it: &mut Desired| {
+        it.services[0].affinity = Some(Affinity { timeout: Affinity::TIMEOUT });
+    };
+    assert_eq!(count(affinity), Ok(0));
+    let sctp = |it: &mut Desired| {
+        it.services[0].keys = [(SlotKey::Published(Protocol::Sctp, 80), Target::default())].into();
+    };
+    assert_eq!(count(sctp), Ok(0));
+    let bound = |it: &mut Desired| {
+        it.services[0].keys.values_mut().for_each(|target| target.exposure.bound4 = true);
+        for at in ["127.0.0.1", "203.0.113.1"] {
+            let key = Key::Binding(Protocol::Tcp, 8080, at.parse().unwrap());
+            it.objects.insert(key, Value::Binding(0));
+        }
+    };
+    assert_eq!(count(bound), Ok(1));
     let many = |it: &mut Desired| {
         let port = |port| (SlotKey::Published(Protocol::Udp, port), Target::default());
         it.services[0].keys.extend((1..=2048).map(port));

@@ -65,7 +65,7 @@ fn golden_changes() {
     assert_eq!(
         diff(&|world| {
             let sshd = (Answers::Nowhere, "sshd".to_owned());
-            world.programs.insert((Protocol::Tcp, 8001), sshd);
+            world.programs.insert(((Protocol::Tcp, 8001), Family::V4), sshd);
         }),
         "change PUBLISHED[8001/tcp]\n"
     );

@@ -1,0 +1,297 @@
+//! The objects of a task's namespace and of its interfaces.
+
+use std::collections::BTreeSet;
+
+use ipnetwork::IpNetwork;
+use mesh_types::{ipv6, mac::Mac, net::Mtu, record::NetworkRecord, task::InterfaceSpec};
+
+use super::{Attachment, Builder, Input, LOOPBACK_IFINDEX, canonical};
+use crate::{
+    family::{Addresses, Family},
+    object::{
+        AddressUse, Egress6, EndpointEntry, GSO_MAX, GSO_SEGMENTS_MAX, Hook, Key, LinkRef,
+        NodeEntry, Ns, PortEntry, RouteTable, TaskRoute, Value, Veth, host_name,
+    },
+};
+
+/// The length of the IPv6 and TCP headers, which an MSS excludes.
+const TCP_HEADERS_V6: u32 = 40 + 20;
+
+/// An interface, with the settings that follow from the records.
+struct Interface<'a> {
+    attachment: &'a Attachment,
+    spec: &'a InterfaceSpec,
+    network: Option<&'a NetworkRecord>,
+    /// Whether the interface is a `gw0` on the ingress network.
+    ingress: bool,
+    /// The leased addresses, and the derived address of a `gw0`.
+    addresses: Vec<IpNetwork>,
+    egress6: Egress6,
+    /// The largest IP packet that fits the tunnel.
+    tunnel_mtu: Mtu,
+}
+
+impl Interface<'_> {
+    fn has_ipv6(&self) -> bool {
+        self.addresses.iter().any(IpNetwork::is_ipv6)
+    }
+
+    fn is_encrypted(&self) -> bool {
+        self.network.is_some_and(|network| network.encrypted)
+    }
+
+    /// The MTU of the veth pair. IPv6 needs 1,280 bytes, whatever the tunnel carries.
+    fn mtu(&self) -> Mtu {
+        if self.has_ipv6() { self.tunnel_mtu.max(Mtu::MIN) } else { self.tunnel_mtu }
+    }
+
+    /// The default route of a `gw0`. Its metrics keep TCP segments within the tunnel's MTU. An IPv6
+    /// route cannot have an MTU below 1,280, so it only asks the peer for smaller segments.
+    fn default_route(&self, family: Family) -> TaskRoute {
+        let narrow = if self.tunnel_mtu < self.mtu() { self.tunnel_mtu.get() } else { 0 };
+        let (gateway, mtu, advmss) = match family {
+            Family::V4 => (self.spec.gateway, narrow, 0),
+            Family::V6 => (ipv6::GATEWAY.into(), 0, narrow.saturating_sub(TCP_HEADERS_V6)),
+        };
+        TaskRoute { endpoint: self.spec.endpoint, gateway: Some(gateway), mtu, advmss }
+    }
+}
+
+impl<'a> Builder<'a> {
+    /// Adds the objects of one task's namespace.
+    pub(super) fn namespace(&mut self, attachment: &'a Attachment) {
+        let netns = attachment.netns;
+        self.put(Key::Loopback(netns), Value::Present);
+        // The kernel uses the larger of `all` and the interface's own value.
+        self.sysctl(Ns::Task(netns), None, "net/ipv4/conf/all/rp_filter".to_owned(), "0");
+        // The index of `lo` is 1 in every namespace (net/core/dev.c, `dev_new_index`).
+        self.hook(Hook::TaskLo(netns), LinkRef::Index(LOOPBACK_IFINDEX));
+        for spec in &attachment.interfaces {
+            if self.local.insert(spec.endpoint) {
+                let interface = self.interface(attachment, spec);
+                self.veth(&interface);
+                self.settings(&interface);
+                self.addressing(&interface);
+                self.entries(&interface);
+            }
+        }
+    }
+
+    fn interface(&self, attachment: &'a Attachment, spec: &'a InterfaceSpec) -> Interface<'a> {
+        let Input { underlay, .. } = self.input;
+        let network = self.network(spec);
+        let ingress =
+            spec.default_route && spec.vni.is_some_and(|vni| vni.get() == self.ingress_vni);
+        let mut addresses: Vec<IpNetwork> = spec.addresses().collect();
+        let mut egress6 = Egress6::Refused;
+        if spec.default_route && spec.address6.is_some() {
+            egress6 = Egress6::Routed;
+        } else if spec.default_route && underlay.ipv6.is_some() {
+            let leads_out = attachment.interfaces.iter().any(|it| {
+                it.addresses().any(|address| address.is_ipv6())
+                    && self.network(it).is_some_and(|network| !network.internal)
+            });
+            if leads_out || (ingress && self.publishes_ipv6()) {
+                addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
+            }
+            // A host without an IPv6 address can neither masquerade nor send the error that makes
+            // the task fall back to IPv4. The programs send that error instead.
+            if leads_out && underlay.addresses.keys().any(|address| address.is_ipv6()) {
+                egress6 = Egress6::Masqueraded;
+            }
+        }
+        let tunnel_mtu = self.tunnel_mtu(spec, network);
+        Interface { attachment, spec, network, ingress, addresses, egress6, tunnel_mtu }
+    }
+
+    /// The network of an interface, once the network's record has arrived.
+    fn network(&self, spec: &InterfaceSpec) -> Option<&'a NetworkRecord> {
+        self.input.records.networks.values().find(|network| Some(network.vni) == spec.vni)
+    }
+
+    /// The minimum of the spec's MTU, the tunnel's MTU and the MTU that the user set for the
+    /// network. The tunnel limits `gw0` too, because replies from published ports return through
+    /// the ingress node.
+    fn tunnel_mtu(&self, spec: &InterfaceSpec, network: Option<&NetworkRecord>) -> Mtu {
+        let limits = [Some(spec.mtu), network.and_then(|network| network.mtu)];
+        let Input { underlay, sealed, .. } = self.input;
+        let tunnel = match sealed {
+            _ if network.is_none_or(|network| !network.encrypted) => self.clear_mtu(),
+            Some(link) => link.mtu,
+            None => underlay.mtu.inside_esp(underlay.vtep.is_ipv6()),
+        };
+        limits.into_iter().flatten().fold(tunnel, Mtu::min)
+    }
+
+    fn veth(&mut self, interface: &Interface) {
+        let Interface { attachment, spec, tunnel_mtu, .. } = *interface;
+        let (mtu, encrypted) = (interface.mtu(), interface.is_encrypted());
+        // Over an IPv6 underlay the programs fragment the tunnel's packets, but only single ones.
+        let is_fragmented = interface.has_ipv6()
+            && !encrypted
+            && self.input.underlay.vtep.is_ipv6()
+            && (tunnel_mtu < Mtu::MIN || self.has_narrow_path);
+        self.put(
+            Key::Veth(spec.endpoint),
+            Value::Veth(Veth {
+                netns: Some(attachment.netns),
+                ifname: spec.ifname.clone(),
+                mac: spec.mac(),
+                host_mac: Mac::GATEWAY,
+                mtu: mtu.get(),
+                host_mtu: mtu.get(),
+                up: true,
+                host_up: true,
+                alias: true,
+                gso_max: Some(if encrypted { mtu.gso_inside_esp() } else { GSO_MAX }),
+                gso_segments: if is_fragmented { 1 } else { GSO_SEGMENTS_MAX },
+            }),
+        );
+        if let Some(name) = spec.altname() {
+            self.put(Key::AltName(spec.endpoint, name), Value::Present);
+        }
+    }
+
+    /// Adds the sysctls of both ends. A link's sysctls are written in the order of their names, so
+    /// `disable_ipv6` enables IPv6 only after the others have taken effect.
+    fn settings(&mut self, interface: &Interface) {
+        let Interface { attachment, spec, egress6, .. } = *interface;
+        let host_name = host_name(spec.endpoint);
+        let (host, task) =
+            ((Ns::Node, host_name.as_str()), (Ns::Task(attachment.netns), spec.ifname.as_str()));
+        // A link whose MTU is too small for IPv6 has no IPv6 sysctls.
+        let has_ipv6_settings = self.input.underlay.ipv6.is_some() && interface.mtu() >= Mtu::MIN;
+        let mut set = |(ns, link): (Ns, &str), version: u8, name: &str, value: &str| {
+            let path = format!("net/ipv{version}/conf/{link}/{name}");
+            self.sysctl(ns, Some(spec.endpoint), path, value);
+        };
+        set(host, 4, "rp_filter", "0");
+        set(task, 4, "rp_filter", "0");
+        if spec.default_route {
+            set(host, 4, "forwarding", "1");
+        }
+        if !has_ipv6_settings {
+            return;
+        }
+        // This also stops router solicitations.
+        set(task, 6, "accept_ra", "0");
+        if interface.has_ipv6() {
+            set(task, 6, "accept_dad", "0");
+            set(task, 6, "disable_ipv6", "0");
+        } else {
+            set(task, 6, "disable_ipv6", "1");
+        }
+        if egress6 == Egress6::Refused {
+            set(host, 6, "disable_ipv6", "1");
+        } else {
+            set(host, 6, "accept_ra", "0");
+            // The host's end gets no link-local address. Its neighbour entry is permanent.
+            set(host, 6, "addr_gen_mode", "1");
+            set(host, 6, "disable_ipv6", "0");
+        }
+    }
+
+    /// Adds the interface's addresses, and the routes that use the interface.
+    fn addressing(&mut self, interface: &Interface) {
+        let Interface { attachment, spec, .. } = *interface;
+        for address in &interface.addresses {
+            self.put(Key::Address(spec.endpoint, *address), Value::Present);
+            if spec.default_route {
+                self.gateway_routes(interface, *address);
+            }
+        }
+        for subnet in self.other_subnets(spec) {
+            let route = TaskRoute { endpoint: spec.endpoint, gateway: None, mtu: 0, advmss: 0 };
+            self.put(Key::Route(attachment.netns, RouteTable::Main, subnet), Value::Route(route));
+        }
+    }
+
+    /// The subnets of an interface's network that none of its addresses is in.
+    fn other_subnets(&self, spec: &InterfaceSpec) -> Vec<IpNetwork> {
+        let is_other = |range: &IpNetwork| {
+            spec.addresses()
+                .any(|own| own.is_ipv4() == range.is_ipv4() && !range.contains(own.ip()))
+        };
+        let subnets = self.network(spec).into_iter().flat_map(|network| network.subnets());
+        subnets.map(|subnet| canonical(subnet.range)).filter(is_other).collect()
+    }
+
+    /// Adds the routes of one address of a `gw0`, in the task and on the host.
+    fn gateway_routes(&mut self, interface: &Interface, address: IpNetwork) {
+        let Interface { attachment, spec, ingress, egress6, .. } = *interface;
+        let (netns, id, own) = (attachment.netns, spec.endpoint, address.ip());
+        let family = Family::of(own);
+        let route = Value::Route(interface.default_route(family));
+        // A routed address is also on another interface, whose peers must get their replies there.
+        let is_routed = family == Family::V6 && egress6 == Egress6::Routed;
+        if ingress && !is_routed && self.input.options.policy_routing.contains(&family) {
+            // A client of a published port may have an address in one of the task's subnets, where
+            // the main table would look for it. Other destinations are left to the main table,
+            // which may have the task's own routes to a VPN or to nested containers.
+            let mut subnets = BTreeSet::new();
+            for spec in &attachment.interfaces {
+                subnets.extend(spec.addresses().map(canonical).chain(self.other_subnets(spec)));
+            }
+            for to in subnets.into_iter().filter(|to| to.is_ipv4() == own.is_ipv4()) {
+                self.put(Key::Route(netns, RouteTable::Reply, family.everything()), route.clone());
+                self.put(Key::ReplyRule(netns, own, to), Value::Present);
+            }
+        }
+        self.put(Key::Route(netns, RouteTable::Main, family.everything()), route);
+        if family == Family::V4 || egress6 != Egress6::Refused {
+            self.put(Key::HostRoute(own), Value::HostRoute(LinkRef::Veth(id)));
+            self.put(Key::Neighbour(id, own), Value::Neighbour(id.into()));
+        }
+    }
+
+    /// Adds the interface's map entries and programs.
+    fn entries(&mut self, interface: &Interface) {
+        let Interface { attachment, spec, network, ingress, egress6, tunnel_mtu, .. } = *interface;
+        let (id, vni) = (spec.endpoint, spec.vni.map_or(0, |vni| vni.get()));
+        let addresses: Addresses = interface.addresses.iter().map(IpNetwork::ip).collect();
+        self.has_masquerade6 |= egress6 == Egress6::Masqueraded;
+        self.put(
+            Key::Port(LinkRef::Veth(id)),
+            Value::Port(PortEntry {
+                addresses,
+                endpoint: id,
+                vni,
+                mtu: tunnel_mtu.get(),
+                gateway: spec.default_route,
+                ingress,
+                egress6,
+            }),
+        );
+        // A network whose record has not arrived yet may be encrypted, so it does not count as
+        // clear.
+        let is_clear = spec.vni.is_none() || network.is_some_and(|network| !network.encrypted);
+        let vtep = self.input.underlay.vtep;
+        let clear = NodeEntry { vtep, next_hop: vtep, mtu: 0, shared: None };
+        self.put(
+            Key::Endpoint(id),
+            Value::Endpoint(EndpointEntry {
+                addresses,
+                node: self.input.node,
+                clear: is_clear.then_some(clear),
+                vni,
+                link: Some(LinkRef::Veth(id)),
+                ingress,
+                draining: false,
+                withdrawn: false,
+                closed: attachment.closed,
+                mtu: 0,
+            }),
+        );
+        self.put(Key::MapAddress(vni, spec.gateway), Value::MapAddress(AddressUse::Gateway));
+        if spec.vni.is_some() {
+            for address in spec.addresses() {
+                self.leased_address(id, vni, spec.default_route, address.ip());
+            }
+        }
+        self.hook(Hook::FromTask(id), LinkRef::Veth(id));
+        if let Some(mac) = spec.fixed_mac {
+            self.put(Key::FixedMac(id), Value::FixedMac(mac));
+            self.hook(Hook::ToFixedMac(id), LinkRef::Veth(id));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Resolves the places of a published port to the addresses at which it answers on this node.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use mesh_types::binding::Place;
+use serde::{Deserialize, Serialize};
+
+use crate::{desired::Underlay, family::Family};
+
+/// The link of a binding that accepts clients from every link.
+pub const ANY_LINK: u32 = 0;
+
+/// In which families a port answers, and whether only at its addresses in `BINDINGS`. The default
+/// is what releases 1 and 2 do: the port answers at all IPv4 addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Exposure {
+    /// Whether the port answers on IPv6.
+    pub ipv6: bool,
+    /// Whether the port answers on IPv4 only at its bindings.
+    pub bound4: bool,
+    /// The same for IPv6. Without `ipv6` it means that a host program has the port on IPv6, and
+    /// must be able to bind it again.
+    pub bound6: bool,
+}
+
+impl Exposure {
+    /// Whether the port answers in this family only at its bindings.
+    #[must_use]
+    pub fn is_bound(self, family: Family) -> bool {
+        match family {
+            Family::V4 => self.bound4,
+            Family::V6 => self.bound6,
+        }
+    }
+
+    /// Whether the port answers at all addresses of this family.
+    fn is_open(self, family: Family) -> bool {
+        (family == Family::V4 || self.ipv6) && !self.is_bound(family)
+    }
+
+    /// Closes what `other` does not open.
+    pub(crate) fn narrowed_to(self, other: Self) -> Self {
+        Self {
+            ipv6: self.ipv6 && other.ipv6,
+            bound4: self.bound4 || other.bound4,
+            bound6: self.bound6 || (self.ipv6 && other.bound6),
+        }
+    }
+}
+
+/// Where a published port answers on this node, if no host program has it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Reach {
+    /// The port's families.
+    pub exposure: Exposure,
+    /// The addresses in the bound families, each with the kernel index of the link by which clients
+    /// must arrive, or [`ANY_LINK`].
+    pub addresses: BTreeMap<IpAddr, u32>,
+}
+
+impl Reach {
+    /// Resolves a port's places. A place opens no address that the node's `publish_on` closes.
+    #[must_use]
+    pub fn of(places: &BTreeSet<Place>, underlay: &Underlay, publish_ipv6: bool) -> Self {
+        let ipv6 = publish_ipv6 && underlay.ipv6.is_some();
+        let is_bound = |family: Family| {
+            !places.is_empty() && !places.contains(&Place::Address(family.unspecified()))
+        };
+        let exposure =
+            Exposure { ipv6, bound4: is_bound(Family::V4), bound6: ipv6 && is_bound(Family::V6) };
+        let mut addresses = BTreeMap::new();
+        for place in places {
+            match place {
+                Place::Address(address) => {
+                    addresses.insert(*address, ANY_LINK);
+                }
+                Place::Link(name) if name == "lo" => {
+                    addresses.extend(Family::ALL.map(|family| (family.localhost(), ANY_LINK)));
+                }
+                Place::Link(name) => {
+                    let Some((index, assigned)) = underlay.links.get(name) else { continue };
+                    for address in assigned {
+                        addresses.entry(*address).or_insert(*index);
+                    }
+                }
+            }
+        }
+        addresses.retain(|address, _| {
+            let answers = address.is_loopback() || underlay.addresses.get(address) == Some(&true);
+            answers && exposure.is_bound(Family::of(*address))
+        });
+        Self { exposure, addresses }
+    }
+
+    fn bound_in(&self, family: Family) -> impl Iterator<Item = IpAddr> {
+        self.addresses.keys().copied().filter(move |address| Family::of(*address) == family)
+    }
+
+    /// Whether the port answers anywhere in this family.
+    #[must_use]
+    pub fn has(&self, family: Family) -> bool {
+        self.exposure.is_open(family) || self.bound_in(family).next().is_some()
+    }
+
+    /// Whether the port answers at this address, provided that the node has it.
+    pub(crate) fn covers(&self, address: IpAddr) -> bool {
+        self.exposure.is_open(Family::of(address)) || self.addresses.contains_key(&address)
+    }
+
+    /// Whether the port answers at no other address than those of IPv4's loopback.
+    pub(crate) fn is_ipv4_loopback(&self) -> bool {
+        !self.has(Family::V6)
+            && self.exposure.bound4
+            && self.addresses.keys().all(IpAddr::is_loopback)
+    }
+
+    /// Whether the port answers in this family at an address that `other` lacks.
+    pub(crate) fn exceeds(&self, other: &Self, family: Family) -> bool {
+        (self.exposure.is_open(family) && !other.exposure.is_open(family))
+            || self.bound_in(family).any(|address| !other.covers(address))
+    }
+
+    /// The part that `other` has too.
+    pub(crate) fn narrowed_to(&self, other: &Self) -> Self {
+        let mut addresses = self.addresses.clone();
+        addresses.extend(&other.addresses);
+        addresses.retain(|address, _| self.covers(*address) && other.covers(*address));
+        Self { exposure: self.exposure.narrowed_to(other.exposure), addresses }
+    }
+}

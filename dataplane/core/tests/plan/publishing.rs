@@ -1,0 +1,109 @@
+//! Tests where ports answer while their bindings change, and which backends get new flows.
+
+use mesh_dataplane::{Choice, ServiceEntry};
+use mesh_types::balance::{Affinity, Preference};
+
+use super::*;
+
+/// The addresses and links at which the programs would accept a client of the first service.
+fn open_to(model: &Model) -> BTreeSet<(&'static str, u32)> {
+    let objects = &model.0.objects;
+    let Value::Published { exposure, .. } = objects[&Key::Published(Protocol::Tcp, 8001)] else {
+        panic!("the port is not published")
+    };
+    let answers = |(at, link): &(&str, u32)| {
+        let address = at.parse().unwrap();
+        let binding = objects.get(&Key::Binding(Protocol::Tcp, 8001, address));
+        let family = Family::of(address);
+        let is_listed = matches!(binding, Some(Value::Binding(only)) if [0, *link].contains(only));
+        (family == Family::V4 || exposure.ipv6) && (is_listed || !exposure.is_bound(family))
+    };
+    let addresses = ["127.0.0.1", "192.0.2.1", "::1", "2001:db8::1"];
+    addresses.into_iter().flat_map(|at| [(at, 2), (at, 3)]).filter(answers).collect()
+}
+
+/// The port passes to other backends in the same plan, as if another service had published it.
+#[test]
+fn a_port_answers_only_where_its_current_service_asks() {
+    let places = ["0.0.0.0,[::]", "0.0.0.0", "lo", "eth0", "192.0.2.1,[::]", "192.0.2.9"];
+    let cases: Vec<_> = places.iter().flat_map(|it| [(*it, false), (*it, true)]).collect();
+    let world = |(places, publish_ipv6): (&str, bool)| World {
+        bindings: places.parse().unwrap(),
+        publish_ipv6,
+        ..small()
+    };
+    for first in &cases {
+        let mut start = Model::default();
+        start.bring_to(&world(*first).desired());
+        for second in &cases {
+            let want = World { withdrawn: [2].into(), ..world(*second) }.desired();
+            let (mut model, mut end) = (start.clone(), start.clone());
+            end.bring_to(&want);
+            let (before, after) = (open_to(&start), open_to(&end));
+            let mut has_passed = false;
+            for op in &plan(&want, &start.0).ops {
+                model.apply(op);
+                has_passed |= matches!(op.key(), Key::Table(_) | Key::Service(_));
+                let now = open_to(&model);
+                let allowed = if has_passed { &after } else { &before };
+                assert!(now.is_subset(allowed), "{first:?} to {second:?}: {op} opens {now:?}");
+                assert!(now.is_superset(&(&before & &after)), "{first:?} to {second:?}: {op}");
+            }
+            assert!(has_passed && plan(&want, &model.0).ops.is_empty());
+        }
+    }
+}
+
+#[test]
+fn a_host_port_has_its_endpoint_s_bindings() {
+    let world = small();
+    let mut records = world.records();
+    let record = records.endpoints.get_mut(&(INGRESS, endpoint(2))).unwrap();
+    record.host_ports.push(PortSpec { protocol: Protocol::Sctp, target: 81, published: 81 });
+    record.bindings = "eth0".parse().unwrap();
+    let want = world.desired_of(&records, &world.attachments());
+    let key = Key::Binding(Protocol::Sctp, 81, "192.0.2.1".parse().unwrap());
+    assert_eq!(want.objects[&key], Value::Binding(2));
+}
+
+#[test]
+fn near_backends_get_all_flows_while_one_is_ready() {
+    let mut world = small();
+    world.nodes.insert(3);
+    world.endpoints.insert(5, (3, 1, 2));
+    let chosen = |world: &World, prefer: &Preference, zones: &[(u64, &str)]| {
+        let mut records = world.records();
+        records.services.values_mut().for_each(|it| it.balancing.prefer = prefer.clone());
+        for (node, zone) in zones {
+            let labels = &mut records.nodes.get_mut(&number(*node)).unwrap().labels;
+            labels.insert("zone".to_owned(), (*zone).to_owned());
+        }
+        let want = world.desired_of(&records, &world.attachments());
+        assert_eq!(want.objects, world.desired().objects, "no endpoint is marked as draining");
+        active(&want.services[0]).iter().map(|id| id.get()).collect::<Vec<_>>()
+    };
+    let zone = Preference::Label("zone".to_owned());
+    assert_eq!(chosen(&world, &Preference::Node, &[]), [1]);
+    assert_eq!(chosen(&world, &zone, &[(1, "a"), (2, "b"), (3, "a")]), [1, 5]);
+    assert_eq!(chosen(&world, &zone, &[(2, "b")]), [1, 3, 5]);
+    world.closed.insert(100);
+    world.withdrawn.insert(3);
+    assert_eq!(chosen(&world, &Preference::Node, &[]), [3]);
+    assert_eq!(chosen(&world, &zone, &[(1, "a"), (3, "a")]), [3]);
+}
+
+#[test]
+fn affinity_is_per_network_and_stays_with_the_programs() {
+    let mut world = World { ipvs: Some(20), ..small() };
+    world.balancing.affinity = Some(Affinity { timeout: Affinity::TIMEOUT });
+    let mut model = Model::default();
+    model.bring_to(&world.desired());
+    let entries: [ServiceEntry; 2] = [0, 1].map(|index| {
+        let Value::Service(entry) = model.0.objects[&Key::Service(index)] else { panic!() };
+        entry
+    });
+    assert_eq!(entries.map(|it| (it.choice, it.affinity_secs)), [(Choice::BySource, 10_800); 2]);
+    assert_ne!(entries[0].affinity_id, entries[1].affinity_id);
+    let published = &model.0.objects[&Key::Published(Protocol::Tcp, 8001)];
+    assert!(matches!(published, Value::Published { ipvs: false, .. }));
+}
