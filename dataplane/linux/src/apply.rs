@@ -4,10 +4,11 @@ use std::{collections::BTreeSet, net::Ipv4Addr, os::fd::AsFd};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 use mesh_dataplane::{
-    Hook, Key, LinkRef, NetnsId, Ns, Op, Program, Stray, Tunnel, Value, Veth,
+    Family, Forwarding6, Hook, Key, LinkRef, NetnsId, Ns, Op, Program, RouteTable, Stray,
+    TaskRoute, Tunnel, Value, Veth,
     desired::{FORWARDING, LOOPBACK_IFINDEX},
     host_name,
-    object::{LINK_ALIAS, Vxlan},
+    object::{GSO_SEGMENTS_MAX, LINK_ALIAS, Vxlan},
 };
 use mesh_types::{ids::EndpointId, mac::Mac};
 
@@ -16,12 +17,13 @@ use crate::{
     bpf_sys::{self, TCX_EGRESS, TCX_INGRESS},
     codec,
     error::{Failure, OpError},
+    forwarding6,
     netlink::{NetlinkError, Socket},
     netns::Netns,
-    nft::Nft,
+    nft::NftTables,
     observe::{Round, TaskNs, sysctl_path, write_sysctl},
     rtnl::{
-        self, LinkChange, MAIN_TABLE, VethEnd,
+        self, LinkChange, MAIN_TABLE, Metrics, VethEnd,
         rules::{self, REPLY_TABLE},
     },
     unlink::unlink,
@@ -33,7 +35,7 @@ pub(crate) struct Apply<'a> {
     pub(crate) home: &'a Netns,
     pub(crate) socket: &'a mut Socket,
     pub(crate) bpf: &'a Bpf,
-    pub(crate) nft: &'a mut Nft,
+    pub(crate) nft: &'a mut NftTables,
     pub(crate) round: &'a mut Round,
 }
 
@@ -42,25 +44,68 @@ impl Apply<'_> {
     pub(crate) fn all(&mut self, ops: &[Op], failures: &mut Vec<Failure>) -> Vec<Key> {
         let mut done = Vec::new();
         let mut broken: BTreeSet<EndpointId> = BTreeSet::new();
+        // The new veth pairs whose task end is still down.
+        let mut created = Vec::new();
+        let mut is_forwarding_stuck = false;
         for op in ops {
             let key = op.key();
-            if key.veth().is_some_and(|veth| broken.contains(&veth)) {
-                // The veth pair's own failure is already reported.
+            if !matches!(
+                key,
+                Key::Veth(_) | Key::Loopback(_) | Key::AltName(..) | Key::Sysctl { .. }
+            ) {
+                self.bring_up(&mut created, &mut broken, failures);
+            }
+            // IPv6 forwarding must never be on without the table that restricts it.
+            let is_forwarding =
+                matches!(key, Key::Nft(Family::V6) | Key::Forwarding6(Forwarding6::All));
+            if key.veth().is_some_and(|veth| broken.contains(&veth))
+                || (is_forwarding && is_forwarding_stuck)
+            {
+                // The failure that this operation depends on is already reported.
                 continue;
             }
             match self.one(op) {
-                Ok(()) => done.push(key.clone()),
+                Ok(()) => {
+                    if let Op::Put { key: Key::Veth(endpoint), old: None, .. } = op {
+                        created.push(*endpoint);
+                    }
+                    done.push(key.clone());
+                }
                 Err(OpError::NoLink) if !broken.is_empty() => {}
                 Err(error) => {
                     if let Key::Veth(endpoint) = key {
                         broken.insert(*endpoint);
                     }
+                    is_forwarding_stuck |= is_forwarding;
                     let message = format!("cannot {op}: {error}");
                     failures.push(Failure { key: Some(key.clone()), message });
                 }
             }
         }
+        self.bring_up(&mut created, &mut broken, failures);
         done
+    }
+
+    /// Brings the task ends of new veth pairs up. That must wait for their sysctls. With the
+    /// defaults, the kernel would start duplicate address detection and solicit routers.
+    fn bring_up(
+        &mut self,
+        created: &mut Vec<EndpointId>,
+        broken: &mut BTreeSet<EndpointId>,
+        failures: &mut Vec<Failure>,
+    ) {
+        let up = LinkChange { up: Some(true), ..LinkChange::default() };
+        for endpoint in created.drain(..) {
+            let result = self.task_link(endpoint).and_then(|(socket, index)| {
+                rtnl::set_link(socket, index, &up).map_err(OpError::from)
+            });
+            if let Err(error) = result {
+                broken.insert(endpoint);
+                let key = Key::Veth(endpoint);
+                let message = format!("cannot bring {key} up: {error}");
+                failures.push(Failure { key: Some(key), message });
+            }
+        }
     }
 
     fn one(&mut self, op: &Op) -> Result<(), OpError> {
@@ -87,15 +132,17 @@ impl Apply<'_> {
             }
             (Key::Address(endpoint, address), _) => {
                 let (socket, index) = self.task_link(*endpoint)?;
+                // IPv6 may have been enabled on the link since it was created.
+                if address.is_ipv6() {
+                    rtnl::quick_resolution(socket, index, Family::V6)?;
+                }
                 recreate_address(socket, index, *address)
             }
-            (
-                Key::DefaultRoute(netns) | Key::ReplyRoute(netns),
-                Value::DefaultRoute { endpoint, gateway },
-            ) => {
-                let index = *self.task(*netns)?.index_of.get(endpoint).ok_or(OpError::NoLink)?;
-                let socket = self.task_socket(*netns)?;
-                Ok(rtnl::add_route(socket, table_of(key), None, Some(*gateway), index, true)?)
+            (Key::Route(netns, table, to), Value::Route(route)) => {
+                let TaskRoute { endpoint, gateway, mtu, advmss } = *route;
+                let index = *self.task(*netns)?.index_of.get(&endpoint).ok_or(OpError::NoLink)?;
+                let (socket, metrics) = (self.task_socket(*netns)?, Metrics { mtu, advmss });
+                Ok(rtnl::add_route(socket, number_of(*table), Some(*to), gateway, index, metrics)?)
             }
             (Key::ReplyRule(netns, from, to), _) => {
                 Ok(rules::add(self.task_socket(*netns)?, *from, *to)?)
@@ -105,13 +152,14 @@ impl Apply<'_> {
                 let to = Some(IpNetwork::from(*to));
                 // This replaces any route to exactly this address, whoever added it: the address
                 // belongs to a task on this node.
-                Ok(rtnl::add_route(self.socket, MAIN_TABLE, to, None, index, true)?)
+                Ok(rtnl::add_route(self.socket, MAIN_TABLE, to, None, index, Metrics::default())?)
             }
             (Key::Neighbour(endpoint, address), Value::Neighbour(mac)) => {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 Ok(rtnl::add_neighbour(self.socket, index, *address, *mac)?)
             }
-            (Key::Nft, Value::Nft(body)) => self.nft.set(Some(body)),
+            (Key::Nft(family), Value::Nft(body)) => self.nft.of(*family).set(Some(body)),
+            (Key::Forwarding6(setting), _) => Ok(forwarding6::set(*setting, true)?),
             (Key::Table(offset), Value::Table(table)) => {
                 let fits =
                     self.bpf.maglev.write(*offset as usize, table.iter().map(|it| it.bits()));
@@ -151,12 +199,12 @@ impl Apply<'_> {
                 let (socket, index) = self.task_link(*endpoint)?;
                 ignore_missing(rtnl::delete_address(socket, index, *address))
             }
-            Key::DefaultRoute(netns) | Key::ReplyRoute(netns) => {
-                let Value::DefaultRoute { endpoint, gateway } = old else { return Ok(()) };
+            Key::Route(netns, table, to) => {
+                let Value::Route(TaskRoute { endpoint, gateway, .. }) = *old else { return Ok(()) };
                 let index_of = &self.task(*netns)?.index_of;
-                let Some(index) = index_of.get(endpoint).copied() else { return Ok(()) };
-                let (socket, gateway) = (self.task_socket(*netns)?, Some(*gateway));
-                ignore_missing(rtnl::delete_route(socket, table_of(key), None, gateway, index, 0))
+                let Some(index) = index_of.get(&endpoint).copied() else { return Ok(()) };
+                let (socket, table) = (self.task_socket(*netns)?, number_of(*table));
+                ignore_missing(rtnl::delete_route(socket, table, Some(*to), gateway, index, 0))
             }
             Key::ReplyRule(netns, from, to) => {
                 ignore_missing(rules::delete(self.task_socket(*netns)?, *from, *to))
@@ -171,7 +219,8 @@ impl Apply<'_> {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 ignore_missing(rtnl::delete_neighbour(self.socket, index, *address))
             }
-            Key::Nft => self.nft.set(None),
+            Key::Nft(family) => self.nft.of(*family).set(None),
+            Key::Forwarding6(setting) => Ok(forwarding6::set(*setting, false)?),
             Key::Hook(hook) => self.detach(*hook, old),
             Key::Config => self.clear_config(),
             Key::Stray(ns, stray) => self.delete_stray(*ns, stray),
@@ -279,22 +328,28 @@ impl Apply<'_> {
         }
     }
 
+    /// Creates a veth pair. Its task end stays down until [`Self::bring_up`].
     fn add_veth(&mut self, endpoint: EndpointId, veth: &Veth) -> Result<(), OpError> {
         let netns = veth.netns.ok_or(OpError::NoNetns)?;
         let name = host_name(endpoint);
         let task = self.round.tasks.get_mut(&netns).ok_or(OpError::NoNetns)?;
         let gso_max = veth.gso_max;
-        let host = VethEnd { name: &name, mac: veth.host_mac, mtu: veth.host_mtu, gso_max };
-        let peer = VethEnd { name: &veth.ifname, mac: veth.mac, mtu: veth.mtu, gso_max };
+        let host = VethEnd {
+            name: &name,
+            mac: veth.host_mac,
+            mtu: veth.host_mtu,
+            gso_max,
+            gso_segments: None,
+        };
+        let gso_segments = (veth.gso_segments != GSO_SEGMENTS_MAX).then_some(veth.gso_segments);
+        let peer =
+            VethEnd { name: &veth.ifname, mac: veth.mac, mtu: veth.mtu, gso_max, gso_segments };
         rtnl::add_veth(self.socket, &host, &peer, task.netns.file().as_fd())?;
         let link = rtnl::link_named(self.socket, &name)?.ok_or(OpError::NoLink)?;
         self.round.links.insert(LinkRef::Veth(endpoint), link.index);
         let peer = link.peer.ok_or(OpError::NoLink)?;
         task.index_of.insert(endpoint, peer);
-        let socket = task.socket(self.home)?;
-        rtnl::quick_arp(socket, peer)?;
-        let up = LinkChange { up: Some(true), ..LinkChange::default() };
-        rtnl::set_link(socket, peer, &up)?;
+        rtnl::quick_resolution(task.socket(self.home)?, peer, Family::V4)?;
         let change = LinkChange { alias: Some(LINK_ALIAS), ..LinkChange::default() };
         Ok(rtnl::set_link(self.socket, link.index, &change)?)
     }
@@ -312,6 +367,7 @@ impl Apply<'_> {
             mac: changed(old.host_mac, veth.host_mac),
             alias: (!old.alias).then_some(LINK_ALIAS),
             gso_max,
+            gso_segments: None,
         };
         let index = self.index(LinkRef::Veth(endpoint))?;
         rtnl::set_link(self.socket, index, &host)?;
@@ -321,6 +377,7 @@ impl Apply<'_> {
             mac: changed(old.mac, veth.mac),
             alias: None,
             gso_max,
+            gso_segments: (old.gso_segments != veth.gso_segments).then_some(veth.gso_segments),
         };
         let (socket, index) = self.task_link(endpoint)?;
         rtnl::set_link(socket, index, &task)?;
@@ -365,9 +422,12 @@ impl Apply<'_> {
     }
 }
 
-/// The routing table of a task's default route.
-fn table_of(route: &Key) -> u32 {
-    if matches!(route, Key::ReplyRoute(_)) { REPLY_TABLE } else { MAIN_TABLE }
+/// The kernel's number for a task's routing table.
+fn number_of(table: RouteTable) -> u32 {
+    match table {
+        RouteTable::Main => MAIN_TABLE,
+        RouteTable::Reply => REPLY_TABLE,
+    }
 }
 
 fn is_on(path: &str) -> bool {
@@ -392,11 +452,12 @@ fn changed(old: Mac, new: Mac) -> Option<Mac> {
     (old != new).then_some(new)
 }
 
-/// Treats the deletion of an object that no longer exists as a success.
+/// Treats the deletion of an object that no longer exists as a success. `ENXIO` means that the link
+/// has lost IPv6, and all its IPv6 addresses.
 pub(crate) fn ignore_missing(result: Result<(), NetlinkError>) -> Result<(), OpError> {
     match result {
         Err(error)
-            if [libc::ENODEV, libc::ESRCH, libc::ENOENT, libc::EADDRNOTAVAIL]
+            if [libc::ENODEV, libc::ESRCH, libc::ENOENT, libc::EADDRNOTAVAIL, libc::ENXIO]
                 .iter()
                 .any(|errno| error.is(*errno)) =>
         {

@@ -22,7 +22,7 @@ use aya::Ebpf;
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, map, prog};
+use mesh_ebpf_abi::{Counter, ENDPOINTS_CAPACITY, Flow, FlowKey, Load, map, prog};
 
 pub use self::esp_maps::BpfPath;
 use self::{
@@ -45,7 +45,8 @@ use crate::{
 /// The capacity of each map, in entries. Each one limits what the node can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MapSizes {
-    /// Addresses and endpoints of all networks that have tasks on this node.
+    /// Endpoints of all networks that have tasks on this node, and likewise their addresses and
+    /// VIPs. Flows are counted for half as many backends.
     pub endpoints: u32,
     /// Virtual addresses and services with published ports.
     pub services: u32,
@@ -60,7 +61,7 @@ pub struct MapSizes {
 impl Default for MapSizes {
     fn default() -> Self {
         Self {
-            endpoints: 65_536,
+            endpoints: ENDPOINTS_CAPACITY,
             services: 16_384,
             maglev: 1 << 20,
             flows: 1 << 20,
@@ -113,7 +114,7 @@ impl std::fmt::Debug for Bpf {
 }
 
 /// The maps that are pinned in addition to those of [`MapId`].
-const OWN_MAPS: [&str; 8] = [
+const OWN_MAPS: [&str; 9] = [
     map::MAGLEV,
     map::COUNTERS,
     map::FLOWS,
@@ -122,13 +123,15 @@ const OWN_MAPS: [&str; 8] = [
     map::TURNS,
     map::LOADS,
     map::EXPIRED,
+    map::AFFINITY,
 ];
 
-/// The maps whose earlier versions are not simply [carried over](pins::carry_over).
-const NOT_CARRIED: [&str; 3] = [map::COUNTERS, map::FLOWS, map::FLOWS_NEW];
+/// The maps whose earlier versions are not simply [carried over](pins::carry_over). The first round
+/// writes all tables of `MAGLEV` before it attaches a program.
+const NOT_CARRIED: [&str; 4] = [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV];
 
 /// Those of the others that the programs write.
-const WRITTEN_BY_PROGRAMS: [&str; 3] = [map::VIP_CLIENTS, map::TURNS, map::LOADS];
+const WRITTEN_BY_PROGRAMS: [&str; 4] = [map::VIP_CLIENTS, map::TURNS, map::LOADS, map::AFFINITY];
 
 /// The names of the pinned maps, apart from [those of the BPF path](esp_maps).
 fn pinned_maps() -> impl Iterator<Item = &'static str> {
@@ -570,6 +573,11 @@ impl Bpf {
             pins::carry_over(&self.pins.directory, name)?;
         }
         self.pins.remove_unused()
+    }
+
+    /// Opens the earlier version of `LOADS`, while its entries are still being carried over.
+    pub(crate) fn earlier_loads(&self) -> Option<RawMap> {
+        pins::earlier(&self.pins.directory, map::LOADS).next().map(|(_, loads)| loads)
     }
 
     /// Sums each counter over all CPUs, and over the versions of the map.

@@ -6,12 +6,12 @@
 
 #![allow(unsafe_code, reason = "structs of the BPF contract as bytes")]
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    AddressUse, Answers, Choice, Config, EndpointEntry, Key, LinkRef, MapId, NodeEntry, PortEntry,
-    ServiceEntry, Slot, Tunnel, Value, object::SEALED_PORT,
+    AddressUse, Addresses, Answers, Choice, Config, Egress6, EndpointEntry, Exposure, Key, LinkRef,
+    MapId, NodeEntry, PortEntry, ServiceEntry, Slot, Tunnel, Value, object::SEALED_PORT,
 };
 use mesh_ebpf_abi as abi;
 use mesh_types::{
@@ -86,6 +86,7 @@ plain!(
     abi::RangeKey,
     abi::PublishedKey,
     abi::Published,
+    abi::BindingKey,
     abi::Config,
     abi::FlowKey,
     abi::Flow
@@ -117,6 +118,7 @@ pub(crate) fn sizes(map: MapId) -> (usize, usize) {
         MapId::Vteps => (16, 8),
         MapId::Services => (4, size_of::<abi::Service>()),
         MapId::Published => (size_of::<abi::PublishedKey>(), size_of::<abi::Published>()),
+        MapId::Bindings => (size_of::<abi::BindingKey>(), 4),
         MapId::LocalAddrs => (16, 4),
         MapId::LocalRanges => (size_of::<abi::RangeKey>(), 4),
         MapId::FixedMacs => (8, 6),
@@ -137,10 +139,10 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
         Key::Node(number) => (MapId::Nodes, bytes(&number.get())),
         Key::Vtep(vtep) => (MapId::Vteps, bytes(&wide(*vtep))),
         Key::Service(index) => (MapId::Services, bytes(index)),
-        Key::Published(protocol, port) => {
-            let key =
-                abi::PublishedKey { port_be: port.to_be(), protocol: protocol.number(), pad: 0 };
-            (MapId::Published, bytes(&key))
+        Key::Published(protocol, port) => (MapId::Published, bytes(&port_key(*protocol, *port))),
+        Key::Binding(protocol, port, address) => {
+            let key = abi::BindingKey { addr: wide(*address), port: port_key(*protocol, *port) };
+            (MapId::Bindings, bytes(&key))
         }
         Key::LocalAddr(address) => (MapId::LocalAddrs, bytes(&wide(*address))),
         Key::LocalRange(range) => {
@@ -155,8 +157,26 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
     })
 }
 
-fn flag(on: bool, bit: u32) -> u32 {
-    if on { bit } else { 0 }
+fn port_key(protocol: Protocol, port: u16) -> abi::PublishedKey {
+    abi::PublishedKey { port_be: port.to_be(), protocol: protocol.number(), pad: 0 }
+}
+
+fn flag<T: Default>(on: bool, bit: T) -> T {
+    if on { bit } else { T::default() }
+}
+
+/// The IPv4 address as the maps have it. All zeros stand for none.
+fn addr4(addresses: Addresses) -> abi::Addr {
+    addresses.v4.map_or([0; 16], |v4| wide(v4.into()))
+}
+
+fn addr6(addresses: Addresses) -> abi::Addr {
+    addresses.v6.map_or([0; 16], |v6| v6.octets())
+}
+
+fn addresses_of(addr: abi::Addr, addr6: abi::Addr) -> Addresses {
+    let v6 = Some(Ipv6Addr::from(addr6)).filter(|v6| !v6.is_unspecified());
+    Addresses { v4: Ipv6Addr::from(addr).to_ipv4_mapped(), v6 }
 }
 
 /// Returns a value's bytes, or `None` in the same cases as [`encode_key`].
@@ -172,7 +192,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             bytes(&abi::AddrValue { kind, service, endpoint })
         }
         Value::Endpoint(entry) => bytes(&abi::Endpoint {
-            addr: wide(entry.address),
+            addr: addr4(entry.addresses),
             vtep: entry.clear.map_or([0; 16], |clear| wide(clear.vtep)),
             next_hop: entry.clear.map_or([0; 16], |clear| wide(clear.next_hop)),
             node: entry.node.get(),
@@ -184,14 +204,19 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                 | flag(entry.closed, abi::EP_CLOSED)
                 | flag(entry.clear.is_none(), abi::EP_SEALED),
             mtu: entry.mtu,
+            addr6: addr6(entry.addresses),
         }),
         Value::Port(port) => bytes(&abi::Port {
-            addr: wide(port.address),
+            addr: addr4(port.addresses),
             endpoint: port.endpoint.get(),
             vni: port.vni,
             mtu: port.mtu,
-            flags: flag(port.gateway, abi::PORT_GATEWAY) | flag(port.ingress, abi::PORT_INGRESS),
+            flags: flag(port.gateway, abi::PORT_GATEWAY)
+                | flag(port.ingress, abi::PORT_INGRESS)
+                | flag(port.egress6 == Egress6::Masqueraded, abi::PORT_MASQUERADED6)
+                | flag(port.egress6 == Egress6::Routed, abi::PORT_ROUTED),
             pad: 0,
+            addr6: addr6(port.addresses),
         }),
         Value::Node(node) => bytes(&abi::Node {
             vtep: wide(node.vtep),
@@ -213,18 +238,24 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                     Choice::InTurn => abi::SERVICE_IN_TURN,
                     Choice::LeastLoaded => abi::SERVICE_LEAST_LOADED,
                 },
+            affinity_id: entry.affinity_id,
+            affinity_secs: entry.affinity_secs,
+            pad: 0,
         }),
-        Value::Published { service, target, answers, idle, ipvs } => bytes(&abi::Published {
-            service: *service,
-            target_be: target.to_be(),
-            flags: match answers {
-                Answers::Nowhere => abi::PUBLISHED_HELD,
-                Answers::Outside => abi::PUBLISHED_OUTSIDE,
-                Answers::Everywhere => 0,
-            } | if *idle { abi::PUBLISHED_IDLE } else { 0 }
-                | if *ipvs { abi::PUBLISHED_IPVS } else { 0 },
-        }),
-        Value::IpvsLink(index) => bytes(index),
+        Value::Published { service, target, answers, exposure, idle, ipvs } => {
+            bytes(&abi::Published {
+                service: *service,
+                target_be: target.to_be(),
+                flags: flag(*answers == Answers::Nowhere, abi::PUBLISHED_HELD)
+                    | flag(*answers == Answers::Outside, abi::PUBLISHED_OUTSIDE)
+                    | flag(*idle, abi::PUBLISHED_IDLE)
+                    | flag(*ipvs, abi::PUBLISHED_IPVS)
+                    | flag(exposure.ipv6, abi::PUBLISHED_IPV6)
+                    | flag(exposure.bound4, abi::PUBLISHED_BOUND4)
+                    | flag(exposure.bound6, abi::PUBLISHED_BOUND6),
+            })
+        }
+        Value::Binding(index) | Value::IpvsLink(index) => bytes(index),
         Value::LocalAddr { answers } => {
             bytes(if *answers { &abi::ADDR_ANSWERS } else { &abi::ADDR_SILENT })
         }
@@ -257,7 +288,8 @@ fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
             | flag(device, abi::CONFIG_SEALED_DEVICE)
             | flag(config.uplink_closed, abi::CONFIG_UPLINK_CLOSED)
             | flag(config.behind_nat, abi::CONFIG_BEHIND_NAT)
-            | flag(config.shared_addresses, abi::CONFIG_SHARED_ADDRESSES),
+            | flag(config.shared_addresses, abi::CONFIG_SHARED_ADDRESSES)
+            | flag(config.routed, abi::CONFIG_ROUTED),
         sealed_ifindex: sealed.map_or(0, |(_, index, _)| index),
         gateway_subnets: config.gateway_ranges.map(|range| range.map(subnet).unwrap_or_default()),
         sealed_ingress_vni: vni(true),
@@ -298,7 +330,8 @@ pub(crate) fn decode(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) ->
 }
 
 fn protocol_of(number: u8) -> Option<Protocol> {
-    [Protocol::Tcp, Protocol::Udp].into_iter().find(|protocol| protocol.number() == number)
+    let all = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+    all.into_iter().find(|protocol| protocol.number() == number)
 }
 
 fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
@@ -315,6 +348,10 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
         MapId::Published => {
             let key: abi::PublishedKey = parse(key)?;
             Key::Published(protocol_of(key.protocol)?, u16::from_be(key.port_be))
+        }
+        MapId::Bindings => {
+            let abi::BindingKey { addr, port } = parse(key)?;
+            Key::Binding(protocol_of(port.protocol)?, u16::from_be(port.port_be), narrow(addr))
         }
         MapId::LocalAddrs => Key::LocalAddr(narrow(parse(key)?)),
         MapId::LocalRanges => {
@@ -343,7 +380,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
         MapId::Endpoints => {
             let value: abi::Endpoint = parse(value)?;
             Value::Endpoint(EndpointEntry {
-                address: narrow(value.addr),
+                addresses: addresses_of(value.addr, value.addr6),
                 node: NodeNumber::new(value.node).ok()?,
                 clear: (value.flags & abi::EP_SEALED == 0).then(|| NodeEntry {
                     vtep: narrow(value.vtep),
@@ -363,12 +400,17 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
         MapId::Ports => {
             let value: abi::Port = parse(value)?;
             Value::Port(PortEntry {
-                address: narrow(value.addr),
+                addresses: addresses_of(value.addr, value.addr6),
                 endpoint: EndpointId::new(value.endpoint).ok()?,
                 vni: value.vni,
                 mtu: value.mtu,
                 gateway: value.flags & abi::PORT_GATEWAY != 0,
                 ingress: value.flags & abi::PORT_INGRESS != 0,
+                egress6: match value.flags & (abi::PORT_MASQUERADED6 | abi::PORT_ROUTED) {
+                    abi::PORT_MASQUERADED6 => Egress6::Masqueraded,
+                    abi::PORT_ROUTED => Egress6::Routed,
+                    _ => Egress6::Refused,
+                },
             })
         }
         MapId::Nodes => {
@@ -393,6 +435,8 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                     abi::SERVICE_LEAST_LOADED => Choice::LeastLoaded,
                     _ => Choice::ByFlow,
                 },
+                affinity_id: value.affinity_id,
+                affinity_secs: value.affinity_secs,
             })
         }
         MapId::Published => {
@@ -402,7 +446,12 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 target: u16::from_be(value.target_be),
                 idle: value.flags & abi::PUBLISHED_IDLE != 0,
                 ipvs: value.flags & abi::PUBLISHED_IPVS != 0,
-                answers: match value.flags & !(abi::PUBLISHED_IDLE | abi::PUBLISHED_IPVS) {
+                exposure: Exposure {
+                    ipv6: value.flags & abi::PUBLISHED_IPV6 != 0,
+                    bound4: value.flags & abi::PUBLISHED_BOUND4 != 0,
+                    bound6: value.flags & abi::PUBLISHED_BOUND6 != 0,
+                },
+                answers: match value.flags & (abi::PUBLISHED_HELD | abi::PUBLISHED_OUTSIDE) {
                     abi::PUBLISHED_HELD => Answers::Nowhere,
                     abi::PUBLISHED_OUTSIDE => Answers::Outside,
                     0 => Answers::Everywhere,
@@ -410,6 +459,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 },
             }
         }
+        MapId::Bindings => Value::Binding(parse(value)?),
         MapId::Ipvs => Value::IpvsLink(parse(value)?),
         MapId::FixedMacs => Value::FixedMac(Mac(value.try_into().ok()?)),
         MapId::LocalAddrs | MapId::LocalRanges => match parse::<u32>(value)? {
@@ -442,6 +492,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 uplink_closed: value.flags & abi::CONFIG_UPLINK_CLOSED != 0,
                 behind_nat: value.flags & abi::CONFIG_BEHIND_NAT != 0,
                 shared_addresses: value.flags & abi::CONFIG_SHARED_ADDRESSES != 0,
+                routed: value.flags & abi::CONFIG_ROUTED != 0,
             }))
         }
     })
@@ -498,7 +549,7 @@ mod tests {
             shared: None,
         };
         let entry = EndpointEntry {
-            address: "10.0.0.5".parse().unwrap(),
+            addresses: Addresses { v4: "10.0.0.5".parse().ok(), v6: Some([0xfd_u8; 16].into()) },
             node: NodeNumber::new(3).unwrap(),
             clear: Some(clear),
             vni: 0x1388,
@@ -516,12 +567,13 @@ mod tests {
             want.extend(address);
         }
         want.extend([3, 0, 0, 0, 0, 0, 0, 0, 0x88, 0x13, 0, 0, 9, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
+        want.extend([0xfd; 16]);
         assert_eq!(encode_value(&Value::Endpoint(entry), &links()), Some(want.clone()));
         // An endpoint on an encrypted network has no VTEP for unencrypted traffic.
         let sealed = Value::Endpoint(EndpointEntry { clear: None, mtu: 1400, ..entry });
         want[16..48].fill(0);
         want[64] |= 16;
-        want[68..].copy_from_slice(&1400_u32.to_le_bytes());
+        want[68..72].copy_from_slice(&1400_u32.to_le_bytes());
         assert_eq!(encode_value(&sealed, &links()), Some(want));
     }
 
@@ -529,6 +581,28 @@ mod tests {
     fn ports_are_in_network_order() {
         let (map, key) = encode_key(&Key::Published(Protocol::Udp, 0x1f90), &links()).unwrap();
         assert_eq!((map, key), (MapId::Published, vec![0x1f, 0x90, 17, 0]));
+    }
+
+    #[test]
+    fn a_bound_port_round_trips() {
+        let exposure = Exposure { ipv6: true, bound4: false, bound6: true };
+        let answers = Answers::Outside;
+        let port =
+            Value::Published { service: 1, target: 9, answers, exposure, idle: false, ipvs: false };
+        assert_eq!(encode_value(&port, &links()).unwrap()[6..], (2_u16 | 16 | 64).to_ne_bytes());
+        let binding = Key::Binding(Protocol::Sctp, 9, "::1".parse().unwrap());
+        for entry in [(Key::Published(Protocol::Sctp, 9), port), (binding, Value::Binding(3))] {
+            let (map, key) = encode_key(&entry.0, &links()).unwrap();
+            let value = encode_value(&entry.1, &links()).unwrap();
+            assert_eq!((key.len(), value.len()), sizes(map));
+            assert_eq!(decode(map, &key, &value, &links()), entry);
+        }
+    }
+
+    #[test]
+    fn the_programs_know_the_prefix_of_derived_addresses() {
+        let prefix = mesh_types::ipv6::GATEWAY_RANGE.network().to_bits() >> 64;
+        assert_eq!(prefix, u128::from(abi::GATEWAY_PREFIX));
     }
 
     #[test]
@@ -557,6 +631,7 @@ mod tests {
             uplink_closed: true,
             behind_nat: false,
             shared_addresses: true,
+            routed: true,
             gateway_ranges: [Some("172.30.0.0/20".parse().unwrap()), None],
         };
         let device = LinkRef::Vxlan(Tunnel::Sealed);

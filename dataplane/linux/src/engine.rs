@@ -20,11 +20,13 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Attachment, Desired, Hook, Input, NetnsId, Options, Ports, SealedKind, SealedLink, Underlay,
-    desired, object::SEALED_NAME,
+    Attachment, Desired, Family, Hook, Input, Key, NetnsId, Options, Ports, SealedKind, SealedLink,
+    Underlay,
+    desired::{desired, gateway_ranges},
+    object::SEALED_NAME,
 };
 use mesh_ebpf_abi::Counter;
-use mesh_types::{ids::NodeNumber, net::Mtu, record::RecordSet};
+use mesh_types::{ids::NodeNumber, ipv6::GATEWAY_RANGE, net::Mtu, record::RecordSet};
 
 use crate::{
     bpf::{Bpf, BpfPath, MapSizes, remove_pins},
@@ -32,7 +34,7 @@ use crate::{
     ipvs::Ipvs,
     netlink::Socket,
     netns::{Netns, on_thread},
-    nft::Nft,
+    nft::NftTables,
     preflight::{self, Features},
     publish::PublishOn,
     reserved::Reserved,
@@ -88,9 +90,9 @@ pub struct Engine {
     config: EngineConfig,
     features: Features,
     /// See [`Options::policy_routing`].
-    policy_routing: bool,
+    policy_routing: BTreeSet<Family>,
     socket: Socket,
-    nft: Nft,
+    nft: NftTables,
     bpf: Bpf,
     /// The configured balancer for published ports.
     balancer: Balancer,
@@ -151,6 +153,7 @@ struct Inputs {
     ports: Ports,
     ipvs_link: Option<u32>,
     encrypt_in_bpf: bool,
+    via_device: bool,
 }
 
 /// How long a reading of the node's namespace is reused.
@@ -187,8 +190,9 @@ impl Engine {
             preflight::probe().map_err(|missing| OpenError::Missing(vec![missing]))?;
         features.tcx &= !config.force_clsact;
         let mut socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
-        let policy_routing = rules::are_supported(&mut socket);
-        let nft = Nft::open(mesh_dataplane::nft::TABLE).map_err(io("cannot open nfnetlink"))?;
+        let policy_routing =
+            Family::ALL.into_iter().filter(|it| rules::are_supported(&mut socket, *it)).collect();
+        let nft = NftTables::open().map_err(io("cannot open nfnetlink"))?;
         let bpf = Bpf::load(&config.pin_dir, &config.maps, features.tcx, config.encrypt_in_bpf)?;
         let home = Netns::current().map_err(io("cannot open the node's network namespace"))?;
         let ports = Ports::new(answered(&bpf).map_err(io("cannot read the published ports"))?);
@@ -347,16 +351,20 @@ impl Engine {
         Ok(underlay::host_routes(&*self.host()?))
     }
 
-    /// The address ranges that tasks use for traffic to the outside.
+    /// The address ranges that tasks use for traffic to the outside. The IPv6 range is among them
+    /// while the host masquerades it.
     #[must_use]
     pub fn gateway_ranges(&self) -> Vec<IpNetwork> {
-        let ingress = self.records.ingress().map(|network| network.subnet);
-        [Some(self.config.gateway_range), ingress].into_iter().flatten().collect()
+        let mut ranges = gateway_ranges(self.config.gateway_range, &self.records);
+        if self.last.as_ref().is_some_and(|last| last.objects.contains_key(&Key::Nft(Family::V6))) {
+            ranges.push(GATEWAY_RANGE.into());
+        }
+        ranges
     }
 
     /// A number that changes whenever the host's nftables rules do, including by `iptables-nft`.
     pub fn rules_generation(&mut self) -> Option<u32> {
-        self.nft.generation()
+        self.nft.of(Family::V4).generation()
     }
 
     /// Whether published ports would answer on more links if the operator chose them all.
@@ -387,7 +395,7 @@ impl Engine {
 
     fn desired_with(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Arc<Desired>, String> {
         let underlay = self.underlay()?;
-        self.ports.follow(self.config.node, &self.records);
+        self.ports.follow(self.config.node, &self.records, &underlay);
         self.check_port_owners(&underlay);
         let live = |lease: &&Lease| tasks.contains_key(&lease.netns);
         let attachments: Vec<Attachment> = self
@@ -412,6 +420,10 @@ impl Engine {
             ports: self.ports.clone(),
             ipvs_link: self.ipvs_link,
             encrypt_in_bpf: *self.bpf.path() == BpfPath::On,
+            // The programs of releases 1 and 2 share `CONFIG` until they are replaced. Without this
+            // flag they would write IPv4 outer headers for an IPv6 underlay.
+            via_device: self.config.via_device
+                || (self.config.vtep.is_ipv6() && self.is_migrating()),
         };
         // With hundreds of tasks the computation is expensive, and usually nothing has changed.
         if let Some((_, desired)) = self.wanted.as_ref().filter(|(before, _)| *before == inputs) {
@@ -420,10 +432,10 @@ impl Engine {
         let options = Options {
             vxlan_port: self.config.vxlan_port,
             esp_port: self.config.esp_port,
-            via_device: self.config.via_device,
+            via_device: inputs.via_device,
             encrypt_in_bpf: inputs.encrypt_in_bpf,
             change_type: self.features.change_type,
-            policy_routing: self.policy_routing,
+            policy_routing: self.policy_routing.clone(),
             gateway_range: self.config.gateway_range,
         };
         let desired = Arc::new(desired(&Input {
@@ -474,7 +486,7 @@ impl Engine {
         self.bpf.test_run(hook, ifindex, frame)
     }
 
-    /// Removes all our links, routes, attachments, keys and pins, and the nft table. Turns
+    /// Removes all our links, routes, attachments, keys and pins, and the nft tables. Turns
     /// forwarding off where we turned it on.
     pub async fn teardown(mut self) -> Report {
         blocking(|| self.teardown_now()).unwrap_or_else(Report::broken)

@@ -12,7 +12,8 @@ use std::{
     process::Command,
 };
 
-use ipnetwork::{IpNetwork, Ipv4Network};
+use ipnetwork::IpNetwork;
+use mesh_dataplane::{Family, nft::table_of};
 
 use crate::error::Missing;
 
@@ -21,27 +22,45 @@ use crate::error::Missing;
 /// Each comes with a remedy. This reads all rules, which may be slow.
 #[must_use]
 pub fn obstacles(ranges: &[IpNetwork]) -> Vec<Missing> {
+    Family::ALL.into_iter().flat_map(|family| obstacles_of(family, ranges)).collect()
+}
+
+fn obstacles_of(family: Family, ranges: &[IpNetwork]) -> Vec<Missing> {
     let ranges: Vec<String> = ranges
         .iter()
-        .filter(|range| range.is_ipv4())
+        .filter(|range| Family::of(range.ip()) == family)
         .map(|range| format!("{}/{}", range.network(), range.prefix()))
         .collect();
+    if ranges.is_empty() {
+        return Vec::new();
+    }
+    let ((ip, _), iptables) = (table_of(family), iptables_of(family));
     let mut found = Vec::new();
     let mut check = |name: &str, table: &str| {
         found.extend(check_table(name, table, &ranges));
         found.extend(by_source::check_table(name, table, &ranges));
     };
-    for family in ["ip", "inet"] {
-        let listing = said("nft", &["-s", "-t", "list", "ruleset", family]);
+    for kind in [ip, "inet"] {
+        let listing = said("nft", &["-s", "-t", "list", "ruleset", kind]);
         tables(&listing).for_each(|(name, table)| check(name, table));
     }
     // Running the legacy tool would load the legacy tables on a host that has none.
-    let old = fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
+    let old =
+        fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names")).unwrap_or_default();
     if old.lines().any(|name| name == "filter") {
-        let table = said("iptables-legacy-save", &["-t", "filter"]);
-        check("filter of iptables-legacy", &table);
+        let table = said(&format!("{iptables}-legacy-save"), &["-t", "filter"]);
+        check(&format!("filter of {iptables}-legacy"), &table);
     }
     found
+}
+
+fn iptables_of(family: Family) -> &'static str {
+    if family == Family::V4 { "iptables" } else { "ip6tables" }
+}
+
+/// The family of a range in its written form.
+fn family_of(range: &str) -> Family {
+    if range.contains(':') { Family::V6 } else { Family::V4 }
 }
 
 /// Returns a program's standard output, or an empty string if it cannot be run.
@@ -58,6 +77,7 @@ fn tables(listing: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
+/// Checks one table. The ranges must be of one family.
 fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
     let chains = Chains::read(table);
     // firewalld works by zones, so its verdict on a packet cannot be derived here.
@@ -65,9 +85,8 @@ fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
     let is_dropped =
         |range: &&str| if zones { !table.contains(range) } else { chains.block(range) };
     let unknown: Vec<&str> = ranges.iter().map(String::as_str).filter(is_dropped).collect();
-    if unknown.is_empty() {
-        return None;
-    }
+    let family = family_of(unknown.first()?);
+    let iptables = iptables_of(family);
     let each = |remedy: &dyn Fn(&str) -> String| {
         let remedies: Vec<String> = unknown.iter().map(|range| remedy(range)).collect();
         remedies.join("; ")
@@ -83,7 +102,7 @@ fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
     {
         each(&|range| {
             format!(
-                "iptables -I {chain} -s {range} -j ACCEPT; iptables -I {chain} -d {range} \
+                "{iptables} -I {chain} -s {range} -j ACCEPT; {iptables} -I {chain} -d {range} \
                  -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
             )
         })
@@ -94,8 +113,10 @@ fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
              drops the rest"
         )
     };
+    let over = if family == Family::V4 { "" } else { " over IPv6" };
     let what = format!(
-        "tasks do not reach the world: this host's firewall drops what it forwards (table {name})"
+        "tasks do not reach the world{over}: this host's firewall drops what it forwards \
+         (table {name})"
     );
     Some(Missing { what, remedy })
 }
@@ -208,7 +229,7 @@ impl<'a> Chains<'a> {
             match word {
                 "-m" if words.next() != Some("comment") => return Fate::Open,
                 "saddr" | "-s" if words.next().is_some_and(|source| covers(source, range)) => {}
-                "ip" | "counter" | "log" | "-m" | "-j" | "jump" | "xt" | "target" => {}
+                "ip" | "ip6" | "counter" | "log" | "-m" | "-j" | "jump" | "xt" | "target" => {}
                 "prefix" | "level" | "flags" | "group" | "--comment" => {
                     words.next();
                 }
@@ -235,8 +256,10 @@ fn words(rule: &str) -> impl Iterator<Item = &str> {
 }
 
 fn covers(outer: &str, inner: &str) -> bool {
-    let both = outer.parse::<Ipv4Network>().ok().zip(inner.parse().ok());
-    both.is_some_and(|(outer, inner)| outer.is_supernet_of(inner))
+    let both = outer.parse::<IpNetwork>().ok().zip(inner.parse::<IpNetwork>().ok());
+    both.is_some_and(|(outer, inner)| {
+        outer.prefix() <= inner.prefix() && outer.contains(inner.ip())
+    })
 }
 
 #[cfg(test)]
@@ -283,6 +306,19 @@ mod tests {
         assert!(remedies(zones)[0].contains("--add-source=172.30.0.0/20; firewall-cmd --reload"));
         let old = "*filter\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\nCOMMIT\n";
         assert!(check_table("old", old, &[RANGE.to_owned()]).is_some());
+    }
+
+    #[test]
+    fn an_exception_for_ipv4_does_not_let_ipv6_pass() {
+        let ranges = ["fd7c:91e3:5b26::/64".to_owned()];
+        let check = |rule: &str| {
+            let table = filter(&format!("drop;\n\t\t{rule} counter"), "");
+            check_table("inet filter", &table, &ranges)
+        };
+        let found = check("ip saddr 0.0.0.0/0 accept").unwrap();
+        assert!(found.what.starts_with("tasks do not reach the world over IPv6"), "{found:?}");
+        assert!(found.remedy.starts_with("ip6tables -I FORWARD -s fd7c:"), "{found:?}");
+        assert_eq!(check("ip6 saddr fc00::/7 accept"), None);
     }
 
     /// Checks the verdict on unmatched packets, in the formats of `nft` and `iptables-save`.

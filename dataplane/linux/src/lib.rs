@@ -8,9 +8,9 @@
 //! The kernel is accessed through rtnetlink ([`mod@netlink`], `rtnl`), `/proc/sys`, the `nft`
 //! program, and bpf(2) by way of `aya` (`bpf`, `bpf_sys`). Foreign objects are never changed. We
 //! own the links named `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>` that carry our alias, the
-//! routes of protocol 109, the table `ip mesh`, the pins in our directory, and the reserved ports
-//! that a map in that directory lists. With the IPVS balancer, we also own its namespace and the
-//! link `mesh-lb`.
+//! routes of protocol 109, the tables `ip mesh` and `ip6 mesh`, the pins in our directory, and the
+//! reserved ports that a map in that directory lists. With the IPVS balancer, we also own its
+//! namespace and the link `mesh-lb`.
 
 mod apply;
 mod bpf;
@@ -19,6 +19,7 @@ mod codec;
 mod engine;
 mod error;
 mod firewall;
+mod forwarding6;
 mod ipvs;
 mod mirror;
 mod netlink;
@@ -46,6 +47,7 @@ pub use engine::{
 };
 pub use error::{Failure, Missing, OpError, OpenError};
 pub use firewall::obstacles;
+pub use forwarding6::has_ipv6;
 pub use netlink::NetlinkError;
 pub use packet::PacketSocket;
 pub use preflight::{Features, ensure_bpffs, preflight};

@@ -9,20 +9,43 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
+use mesh_dataplane::{Family, nft::table_of};
+
 use crate::{
     error::OpError,
     netlink::{Request, Socket, attrs},
 };
 
+const GETTABLE: u16 = 10 << 8 | 1;
+const NFTA_TABLE_NAME: u16 = 1;
 const GETGEN: u16 = 10 << 8 | 16;
 const NFTA_GEN_ID: u16 = 1;
+
+/// Our table of each family.
+#[derive(Debug)]
+pub(crate) struct NftTables {
+    v4: Nft,
+    v6: Nft,
+}
+
+impl NftTables {
+    pub(crate) fn open() -> io::Result<Self> {
+        Ok(Self { v4: Nft::open(Family::V4)?, v6: Nft::open(Family::V6)? })
+    }
+
+    pub(crate) fn of(&mut self, family: Family) -> &mut Nft {
+        match family {
+            Family::V4 => &mut self.v4,
+            Family::V6 => &mut self.v6,
+        }
+    }
+}
 
 /// One of our tables. All calls must come from the namespace that it was opened in, because `nft`
 /// works in its caller's namespace.
 #[derive(Debug)]
 pub(crate) struct Nft {
-    /// The table's family and name.
-    table: (&'static str, &'static str),
+    family: Family,
     socket: Socket,
     /// The body that we set last, and how `nft` printed it.
     set: Option<(String, String)>,
@@ -31,9 +54,9 @@ pub(crate) struct Nft {
 }
 
 impl Nft {
-    pub(crate) fn open(table: (&'static str, &'static str)) -> io::Result<Self> {
+    fn open(family: Family) -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
-        Ok(Self { table, socket, set: None, good_at: None })
+        Ok(Self { family, socket, set: None, good_at: None })
     }
 
     /// Returns a number that changes whenever any table in the namespace does.
@@ -53,6 +76,9 @@ impl Nft {
             return Ok(Some(body.clone()));
         }
         self.good_at = None;
+        if self.is_absent() {
+            return Ok(None);
+        }
         let Some(listing) = self.list()? else { return Ok(None) };
         match &self.set {
             Some((body, printed)) if *printed == listing => {
@@ -63,8 +89,19 @@ impl Nft {
         }
     }
 
+    /// Whether the kernel says that there is no such table. Most nodes have no IPv6 table, and
+    /// running `nft` in every round to learn that would be slow.
+    fn is_absent(&mut self) -> bool {
+        let family =
+            if self.family == Family::V4 { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 };
+        let (_, name) = table_of(self.family);
+        let request =
+            Request::new(GETTABLE, 0, &[family as u8, 0, 0, 0]).text(NFTA_TABLE_NAME, name);
+        self.socket.get(request).is_err_and(|error| error.is(libc::ENOENT))
+    }
+
     fn list(&self) -> Result<Option<String>, OpError> {
-        let (family, name) = self.table;
+        let (family, name) = table_of(self.family);
         // `-s` omits the counters' values, which keep changing.
         let output = Command::new("nft").args(["-s", "list", "table", family, name]).output()?;
         if output.status.success() {
@@ -78,7 +115,7 @@ impl Nft {
 
     /// Replaces the table in one transaction, or removes it if `body` is `None`.
     pub(crate) fn set(&mut self, body: Option<&str>) -> Result<(), OpError> {
-        let (family, name) = self.table;
+        let (family, name) = table_of(self.family);
         // Declaring the table first lets the deletion succeed even if it did not exist.
         let mut script = format!("table {family} {name}\ndelete table {family} {name}\n");
         if let Some(body) = body {

@@ -19,7 +19,7 @@ use crate::netlink::Socket;
 /// `NETLINK_LISTEN_ALL_NSID`, which is both a socket option and a control message type.
 const LISTEN_ALL: i32 = 8;
 /// Links, filters, addresses, routes, rules and settings (`enum rtnetlink_groups`).
-const GROUPS: [i32; 9] = [1, 4, 5, 7, 8, 9, 11, 24, 25];
+const GROUPS: [i32; 10] = [1, 4, 5, 7, 8, 9, 11, 19, 24, 25];
 /// The receive buffer's size. Starting a few hundred tasks at once produces this much.
 const RECEIVE_BUFFER: i32 = 8 << 20;
 

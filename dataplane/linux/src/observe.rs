@@ -9,7 +9,8 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Desired, Hook, Key, LinkRef, MapId, NetnsId, Ns, Observed, Program, Stray, Tunnel, Value, Veth,
+    Desired, Family, Hook, Key, LinkRef, MapId, NetnsId, Ns, Observed, Program, RouteTable, Stray,
+    TaskRoute, Tunnel, Value, Veth,
     desired::{LOOPBACK_IFINDEX, LOOPBACK_ON},
     object::{LINK_ALIAS, Vxlan, endpoint_of},
 };
@@ -20,10 +21,11 @@ use crate::{
     bpf_sys::{self, TCX_EGRESS, TCX_INGRESS, TcxInfo},
     codec::{self, LinkTable},
     error::OpError,
+    forwarding6::{self, has_ipv6},
     netlink::Socket,
     netns::Netns,
-    nft::Nft,
-    rtnl::{self, Filter, Link, Route, rules::REPLY_TABLE},
+    nft::NftTables,
+    rtnl::{self, Filter, Link, Metrics, Route, rules::REPLY_TABLE},
     seen::{Tables, TaskCache, TaskTables},
 };
 
@@ -67,7 +69,7 @@ pub(crate) struct Kernel<'a> {
     /// A socket in the node's namespace.
     pub(crate) socket: &'a mut Socket,
     pub(crate) bpf: &'a Bpf,
-    pub(crate) nft: &'a mut Nft,
+    pub(crate) nft: &'a mut NftTables,
     pub(crate) seen: &'a mut TaskCache,
 }
 
@@ -81,6 +83,8 @@ pub(crate) fn observe(
 ) -> Result<Round, OpError> {
     let mut round = Round::default();
     let veths = round.node_links(&host.links, desired);
+    // The maps come first, because `PORTS` tells which addresses of a task are ours.
+    round.maps(bpf)?;
     round.tasks = tasks.into_iter().map(|(id, netns)| (id, TaskNs::new(netns))).collect();
     let fixed = with_fixed_macs(desired);
     seen.update(home, socket, &mut round.tasks, &fixed.values().copied().collect())?;
@@ -104,7 +108,6 @@ pub(crate) fn observe(
     }
     round.node_objects(socket, nft, host, desired)?;
     round.hooks(socket, bpf, &host.links, desired)?;
-    round.maps(bpf)?;
     Ok(round)
 }
 
@@ -133,6 +136,7 @@ fn unplugged(link: &Link) -> Veth {
         host_up: link.works(),
         alias: link.alias == LINK_ALIAS,
         gso_max: Some(link.gso_max),
+        gso_segments: 0,
     }
 }
 
@@ -170,8 +174,9 @@ fn tunnel(link: &Link) -> Option<Tunnel> {
 fn has_routes(routes: &[Route], index: u32, address: IpNetwork) -> bool {
     let local = |route: &Route| route.is_local(index, address.ip());
     let on_link = |route: &Route| route.is_on_link(index, address);
-    address.is_ipv6()
-        || routes.iter().any(local) && (is_host(address) || routes.iter().any(on_link))
+    // A work queue adds the local route of an IPv6 address, so a new address may still lack it.
+    (address.is_ipv6() || routes.iter().any(local))
+        && (is_host(address) || routes.iter().any(on_link))
 }
 
 /// Whether `lo` has 127.0.0.1/8, with the routes that make the whole subnet local.
@@ -223,7 +228,7 @@ impl Round {
         &mut self,
         home: &Netns,
         id: NetnsId,
-        TaskTables { tables: Tables { links, addresses, routes }, all, rules, .. }: &TaskTables,
+        TaskTables { tables: Tables { links, addresses, routes, .. }, all, rules, .. }: &TaskTables,
         host_ends: &BTreeMap<u32, (EndpointId, &Link)>,
         desired: &Desired,
     ) -> Result<(), OpError> {
@@ -250,6 +255,7 @@ impl Round {
                 mtu: link.mtu,
                 up: link.works(),
                 gso_max: (link.gso_max == host.gso_max).then_some(link.gso_max),
+                gso_segments: link.gso_segments,
                 ..unplugged(host)
             };
             self.put(Key::Veth(*endpoint), Value::Veth(veth));
@@ -267,8 +273,9 @@ impl Round {
         for &(index, address) in addresses {
             // Addresses that the task added itself are left alone. The source guard drops their
             // packets.
-            let key = endpoint_at.get(&index).map(|endpoint| Key::Address(*endpoint, address));
-            if let Some(key) = key.filter(|key| desired.objects.contains_key(key)) {
+            let Some(&endpoint) = endpoint_at.get(&index) else { continue };
+            let key = Key::Address(endpoint, address);
+            if desired.objects.contains_key(&key) || self.was_assigned(endpoint, address) {
                 if has_routes(routes, index, address) {
                     self.put(key, Value::Present);
                 } else {
@@ -277,24 +284,29 @@ impl Round {
             }
         }
         for route in routes.iter().filter(|route| route.protocol == rtnl::ROUTE_PROTOCOL) {
-            let key = if route.is_main() {
-                Key::DefaultRoute(id)
+            let table = if route.is_main() {
+                RouteTable::Main
             } else if route.is_in(REPLY_TABLE) {
-                Key::ReplyRoute(id)
+                RouteTable::Reply
             } else {
                 continue;
             };
-            let endpoint = route.oif.and_then(|oif| endpoint_at.get(&oif));
-            if let Some((endpoint, gateway)) = endpoint.zip(route.gateway)
-                && is_default(route)
-            {
+            // Our default routes have a gateway, and our other routes are on-link.
+            let is_usual =
+                route.has_usual_priority() && route.to.is_none() == route.gateway.is_some();
+            match route.oif.and_then(|oif| Some((oif, *endpoint_at.get(&oif)?))) {
                 // Recreating a broken address also deletes this route, so the route counts as
                 // missing.
-                if route.oif.is_none_or(|oif| !broken.contains(&oif)) {
-                    self.put(key, Value::DefaultRoute { endpoint: *endpoint, gateway });
+                Some((oif, _)) if is_usual && broken.contains(&oif) => {}
+                Some((_, endpoint)) if is_usual => {
+                    let Metrics { mtu, advmss } = route.metrics;
+                    let value = TaskRoute { endpoint, gateway: route.gateway, mtu, advmss };
+                    self.put(Key::Route(id, table, route.destination()), Value::Route(value));
                 }
-            } else if route.is_main() {
-                self.put(Key::Stray(Ns::Task(id), stray_route(route)), Value::Present);
+                _ if table == RouteTable::Main => {
+                    self.put(Key::Stray(Ns::Task(id), stray_route(route)), Value::Present);
+                }
+                _ => {}
             }
         }
         for (from, to) in rules {
@@ -310,10 +322,18 @@ impl Round {
         Ok(())
     }
 
+    /// Whether an earlier round gave this IPv6 address to a `gw0`. That address can change while
+    /// the interface stays.
+    fn was_assigned(&self, endpoint: EndpointId, address: IpNetwork) -> bool {
+        let port = self.observed.objects.get(&Key::Port(LinkRef::Veth(endpoint)));
+        let Some(Value::Port(port)) = port else { return false };
+        port.gateway && port.addresses.v6.is_some_and(|own| address == IpNetwork::V6(own.into()))
+    }
+
     fn node_objects(
         &mut self,
         socket: &mut Socket,
-        nft: &mut Nft,
+        nft: &mut NftTables,
         host: &Tables,
         desired: &Desired,
     ) -> Result<(), OpError> {
@@ -331,7 +351,7 @@ impl Round {
             }
             match (route.to, route.oif) {
                 (Some(to), Some(oif))
-                    if is_host(to) && route.metric == 0 && route.gateway.is_none() =>
+                    if is_host(to) && route.has_usual_priority() && route.gateway.is_none() =>
                 {
                     let link = self.links.link(oif);
                     self.put(Key::HostRoute(to.ip()), Value::HostRoute(link));
@@ -354,8 +374,13 @@ impl Round {
                 self.put(Key::Neighbour(endpoint, address), Value::Neighbour(mac));
             }
         }
-        if let Some(table) = nft.observe()? {
-            self.put(Key::Nft, Value::Nft(table));
+        for setting in forwarding6::ours(socket, &host.links)? {
+            self.put(Key::Forwarding6(setting), Value::Present);
+        }
+        for family in Family::ALL {
+            if let Some(table) = nft.of(family).observe()? {
+                self.put(Key::Nft(family), Value::Nft(table));
+            }
         }
         Ok(())
     }
@@ -452,12 +477,10 @@ impl Round {
     }
 }
 
-fn is_default(route: &Route) -> bool {
-    route.to.is_none() && route.v4 && route.metric == 0
-}
-
 fn stray_route(route: &Route) -> Stray {
-    let Route { to, gateway, oif, metric, .. } = *route;
+    let Route { to, gateway, oif, metric, v4, .. } = *route;
+    // The destination tells the deletion which family the route has.
+    let to = if v4 { to } else { Some(route.destination()) };
     Stray::Route { to, gateway, oif, metric }
 }
 
@@ -528,7 +551,7 @@ pub(crate) fn write_sysctl(path: &str, value: &str) -> io::Result<()> {
         Err(error)
             if error.kind() == io::ErrorKind::NotFound
                 && path.starts_with("net/ipv6")
-                && !Path::new("/proc/sys/net/ipv6").exists() =>
+                && !has_ipv6() =>
         {
             Ok(())
         }

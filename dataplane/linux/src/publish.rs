@@ -67,8 +67,12 @@ impl PublishOn {
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     pub(crate) addresses: BTreeMap<IpAddr, bool>,
+    pub(crate) links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
+    /// Only IPv4 ranges. An IPv6 address answers once a round has seen it.
     pub(crate) ranges: BTreeMap<IpNetwork, bool>,
     pub(crate) entrances: BTreeSet<u32>,
+    /// The entrances for IPv6 clients.
+    pub(crate) entrances6: BTreeSet<u32>,
     pub(crate) uplink_closed: bool,
     /// The addresses at which the operator may expect published ports, but where they stay closed
     /// until `publish_on` asks for them.
@@ -85,18 +89,25 @@ impl Places {
         let assigned: Vec<(&Link, IpNetwork)> = host
             .addresses
             .iter()
-            .filter(|(_, address)| !address.ip().is_loopback() && !is_link_local(address.ip()))
+            .filter(|(_, address)| is_for_clients(address.ip()))
             .filter_map(|(index, address)| Some((*links.get(index)?, *address)))
             .collect();
         for &(link, address) in &assigned {
             let ip = address.ip();
             let answers = publish.names_link(link) || named.iter().any(|range| range.contains(ip));
+            let is_usable = !host.tentative.contains(&(link.index, address));
             // Some hosts have one address on several links.
-            *places.addresses.entry(ip).or_insert(false) |= answers;
+            *places.addresses.entry(ip).or_insert(false) |= answers && is_usable;
+            for name in link.altnames.iter().chain([&link.name]) {
+                let empty = (link.index, BTreeSet::new());
+                places.links.entry(name.clone()).or_insert(empty).1.insert(ip);
+            }
             // A floating address appears on the link that has its subnet.
             let awaited = named.iter().any(|range| overlap(*range, address).is_some());
-            if ip.is_ipv4() && (answers || awaited) && *publish != PublishOn::Uplink {
-                places.entrances.insert(link.index);
+            if (answers || awaited) && *publish != PublishOn::Uplink {
+                let entrances =
+                    if ip.is_ipv4() { &mut places.entrances } else { &mut places.entrances6 };
+                entrances.insert(link.index);
             }
         }
         places.local_routes(host, &links, publish, &named);
@@ -111,7 +122,9 @@ impl Places {
             }
         }
         let is_entrance = |link: &&Link| link.index != uplink.index && !link.is_loopback();
-        places.entrances.retain(|index| links.get(index).is_some_and(is_entrance));
+        for entrances in [&mut places.entrances, &mut places.entrances6] {
+            entrances.retain(|index| links.get(index).is_some_and(is_entrance));
+        }
         places
     }
 
@@ -176,6 +189,12 @@ impl Places {
     }
 }
 
+/// Whether published ports may answer at a link's address. An IPv4-mapped address would have the
+/// key of an IPv4 address in the maps.
+fn is_for_clients(ip: IpAddr) -> bool {
+    !ip.is_loopback() && !is_link_local(ip) && ip.to_canonical() == ip
+}
+
 /// The kinds of links that share the wire of another link, without a tag.
 const STACKED: [&str; 2] = ["macvlan", "ipvlan"];
 
@@ -206,4 +225,40 @@ fn is_special(range: IpNetwork) -> bool {
 fn overlap(one: IpNetwork, other: IpNetwork) -> Option<IpNetwork> {
     let (wide, narrow) = if one.prefix() <= other.prefix() { (one, other) } else { (other, one) };
     wide.contains(narrow.ip()).then_some(narrow)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipv6_answers_at_the_usable_addresses_that_publish_on_names() {
+        let link = |index: u32| {
+            let mut link = Link::default();
+            (link.index, link.name) = (index, format!("eth{index}"));
+            link
+        };
+        let all = [(2, "2001:db8::1"), (2, "2001:db8::2"), (2, "fe80::1"), (3, "fd00::1")];
+        let all = all.map(|(index, ip)| (index, format!("{ip}/64").parse::<IpNetwork>().unwrap()));
+        let host = Tables {
+            links: vec![link(2), link(3)],
+            addresses: all.to_vec(),
+            tentative: [all[1]].into(),
+            routes: Vec::new(),
+        };
+        let only = |place: &str| PublishOn::Only([place.to_owned()].into());
+        for (publish, first, last) in [
+            (PublishOn::All, true, true),
+            (only("eth2"), true, false),
+            (only("fd00::/8"), false, true),
+            (only("::/0"), true, true),
+            (only("0.0.0.0/0"), false, false),
+        ] {
+            let places = Places::find(&host, &publish, &host.links[0]);
+            let answers = all.map(|(_, address)| places.addresses.get(&address.ip()).copied());
+            assert_eq!(answers, [Some(first), Some(false), None, Some(last)], "{publish:?}");
+            assert_eq!(places.entrances6.contains(&3), last, "{publish:?}");
+            assert!(places.entrances.is_empty() && places.ranges.is_empty(), "{publish:?}");
+        }
+    }
 }

@@ -34,16 +34,20 @@ const ROTATION_PERIOD: Duration = Duration::from_secs(30);
 pub(crate) struct Tables {
     pub(crate) links: Vec<Link>,
     pub(crate) addresses: Vec<(u32, IpNetwork)>,
+    /// Those of the addresses that cannot be used yet, or are another host's too.
+    pub(crate) tentative: BTreeSet<(u32, IpNetwork)>,
     pub(crate) routes: Vec<Route>,
 }
 
 impl Tables {
     pub(crate) fn read(socket: &mut Socket) -> Result<Self, NetlinkError> {
-        Ok(Self {
-            links: rtnl::links(socket)?,
-            addresses: rtnl::addresses(socket)?,
-            routes: rtnl::routes(socket)?,
-        })
+        let mut tables = Self { links: rtnl::links(socket)?, ..Self::default() };
+        for (index, address, is_tentative) in rtnl::addresses_with_state(socket)? {
+            tables.addresses.push((index, address));
+            tables.tentative.extend(is_tentative.then_some((index, address)));
+        }
+        tables.routes = rtnl::routes(socket)?;
+        Ok(tables)
     }
 }
 

@@ -3,14 +3,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fs, io,
     net::{IpAddr, SocketAddr},
     path::Path,
     thread,
     time::Duration,
 };
 
-use mesh_dataplane::{Answers, PortKey, Programs, ports::left_by};
+use mesh_dataplane::{Answers, Family, PortKey, Programs, Reach, ports::left_by};
 use mesh_types::net::Protocol;
 use procfs::{
     ProcError, current_system_info,
@@ -18,6 +18,8 @@ use procfs::{
     prelude::FromReadSI,
     process::{FDTarget, all_processes},
 };
+
+use crate::netlink::{NetlinkError, Request, Socket, attrs, u32_at};
 
 /// The socket tables of the calling thread's namespace.
 const TABLES: &str = "/proc/thread-self/net";
@@ -33,36 +35,84 @@ const KERNEL: &str = "the kernel";
 ///
 /// # Errors
 /// Fails if the kernel's socket tables cannot be read.
-pub(crate) fn programs_at<T>(
-    ports: &BTreeMap<PortKey, T>,
+pub(crate) fn programs_at(
+    ports: &BTreeMap<PortKey, Reach>,
     addresses: &BTreeMap<IpAddr, bool>,
 ) -> io::Result<Programs> {
     if ports.is_empty() {
         return Ok(Programs::new());
     }
-    let scan = || -> io::Result<BTreeSet<(PortKey, Answers, u64)>> {
-        let all = listening_sockets(Path::new(TABLES))?.into_iter();
-        let here = all.filter(|(port, ..)| ports.contains_key(port));
-        let all = here.map(|(port, at, inode)| (port, left_by(at, addresses), inode));
-        Ok(all.filter(|(_, left, _)| *left != Answers::Everywhere).collect())
-    };
-    let mut found = scan()?;
-    if found.iter().any(|((protocol, _), ..)| *protocol == Protocol::Udp) {
+    let mut found = conflicts(ports, addresses)?;
+    let is_udp = |conflict: &Conflict| conflict.port.0 == Protocol::Udp;
+    if found.iter().any(is_udp) {
         thread::sleep(UDP_CLIENT_GRACE);
-        let still = scan()?;
-        found.retain(|socket| socket.0.0 == Protocol::Tcp || still.contains(socket));
+        let still = conflicts(ports, addresses)?;
+        found.retain(|conflict| !is_udp(conflict) || still.contains(conflict));
     }
     if found.is_empty() {
         return Ok(Programs::new());
     }
-    let names = names(&found.iter().map(|(.., inode)| *inode).collect());
+    let names = names(&found.iter().map(|conflict| conflict.inode).collect());
     let mut programs = Programs::new();
     // Among several sockets on one port, the first in sort order leaves the least to the mesh.
-    for (port, left, inode) in found {
+    for Conflict { port, family, left, inode } in found {
         let name = || names.get(&inode).map_or(KERNEL, String::as_str).to_owned();
-        programs.entry(port).or_insert_with(|| (left, name()));
+        programs.entry((port, family)).or_insert_with(|| (left, name()));
     }
     Ok(programs)
+}
+
+/// A socket that listens in one family where a published port would answer.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Conflict {
+    port: PortKey,
+    family: Family,
+    left: Answers,
+    inode: u64,
+}
+
+fn conflicts(
+    ports: &BTreeMap<PortKey, Reach>,
+    addresses: &BTreeMap<IpAddr, bool>,
+) -> io::Result<BTreeSet<Conflict>> {
+    let mut found = BTreeSet::new();
+    let mut ipv6_only: BTreeMap<Protocol, BTreeSet<u64>> = BTreeMap::new();
+    for (port, at, inode) in listening_sockets(Path::new(TABLES))? {
+        let Some(reach) = ports.get(&port) else { continue };
+        // Without the kernel's module for that protocol, every socket counts as dual-stack.
+        let list = || ipv6_only_sockets(port.0).unwrap_or_default();
+        let is_dual_stack = at == Family::V6.unspecified()
+            && !ipv6_only.entry(port.0).or_insert_with(list).contains(&inode);
+        for at in is_dual_stack.then_some(Family::V4.unspecified()).into_iter().chain([at]) {
+            let (family, left) = (Family::of(at.to_canonical()), left_by(at, reach, addresses));
+            if left != Answers::Everywhere {
+                found.insert(Conflict { port, family, left, inode });
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Lists the inodes of the listening sockets that have `IPV6_V6ONLY`, which `/proc` does not show.
+/// The formats are in `include/uapi/linux/inet_diag.h`.
+fn ipv6_only_sockets(protocol: Protocol) -> Result<BTreeSet<u64>, NetlinkError> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const INET_DIAG_SKV6ONLY: u16 = 11;
+    /// `TCP_LISTEN`, and `TCP_CLOSE`, which is the state of an unconnected UDP socket.
+    const STATES: u32 = 1 << 10 | 1 << 7;
+    /// The offset of the inode in `struct inet_diag_msg`. The attributes follow it.
+    const INODE_AT: usize = 68;
+    // `struct inet_diag_req_v2`.
+    let mut query = [0; 56];
+    (query[0], query[1]) = (libc::AF_INET6 as u8, protocol.number());
+    query[4..8].copy_from_slice(&STATES.to_ne_bytes());
+    let request = Request::new(SOCK_DIAG_BY_FAMILY, 0, &query);
+    let replies = Socket::open(libc::NETLINK_SOCK_DIAG)?.dump(&request)?;
+    let inode = |body: &[u8]| {
+        let (_, only) = attrs(body.get(INODE_AT + 4..)?).find(|it| it.0 == INET_DIAG_SKV6ONLY)?;
+        u32_at(body, INODE_AT).filter(|_| only.first() == Some(&1)).map(u64::from)
+    };
+    Ok(replies.iter().filter_map(|reply| inode(&reply.body)).collect())
 }
 
 /// Lists the listening sockets in the calling thread's namespace.
@@ -74,7 +124,7 @@ pub fn listeners() -> io::Result<Vec<(Protocol, SocketAddr)>> {
     Ok(all.map(|((protocol, port), at, _)| (protocol, SocketAddr::new(at, port))).collect())
 }
 
-/// Lists the port, address and inode of each listening TCP socket and unconnected UDP socket.
+/// Lists the port, address and inode of each listening socket and unconnected UDP socket.
 fn listening_sockets(tables: &Path) -> io::Result<Vec<(PortKey, IpAddr, u64)>> {
     let mut found = Vec::new();
     let mut add = |protocol, at: SocketAddr, inode| {
@@ -95,7 +145,23 @@ fn listening_sockets(tables: &Path) -> io::Result<Vec<(PortKey, IpAddr, u64)>> {
             }
         }
     }
+    // The table exists only while the kernel's SCTP module is loaded.
+    let sctp = match fs::read_to_string(tables.join("sctp/eps")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        other => other?,
+    };
+    found.extend(sctp.lines().filter_map(sctp_endpoint).flatten());
     Ok(found)
+}
+
+/// Parses a line of `sctp/eps`: `ENDPT SOCK STY SST HBKT LPORT UID INODE LADDRS`. An SCTP socket
+/// may be bound to several addresses.
+fn sctp_endpoint(line: &str) -> Option<Vec<(PortKey, IpAddr, u64)>> {
+    let mut words = line.split_whitespace();
+    let port: u16 = words.nth(5)?.parse().ok()?;
+    let inode: u64 = words.nth(1)?.parse().ok()?;
+    let addresses = words.filter_map(|word| word.parse::<IpAddr>().ok());
+    Some(addresses.map(|at| ((Protocol::Sctp, port), at, inode)).collect())
 }
 
 /// Reads a socket table. Returns `None` for an IPv6 table on a kernel without IPv6.
@@ -130,7 +196,7 @@ fn names(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::net::{Ipv6Addr, TcpListener};
 
     use super::*;
 
@@ -151,5 +217,36 @@ mod tests {
         fs::write(dir.join("tcp6"), format!("{HEADER}half a line")).unwrap();
         assert!(listening_sockets(&dir).unwrap_err().to_string().contains("tcp6"));
         fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn an_sctp_socket_is_listed_at_each_address() {
+        assert_eq!(sctp_endpoint(" ENDPT     SOCK   STY SST HBKT LPORT   UID INODE LADDRS"), None);
+        let line = "0 0 2   10  29   3868      0 4711 192.0.2.1 \
+                    0000:0000:0000:0000:0000:0000:0000:0001 ";
+        let at = |ip: &str| ((Protocol::Sctp, 3868), ip.parse::<IpAddr>().unwrap(), 4711);
+        assert_eq!(sctp_endpoint(line), Some(vec![at("192.0.2.1"), at("::1")]));
+    }
+
+    /// Needs root, like the tests of the kernel.
+    #[test]
+    fn an_ipv6_only_socket_leaves_ipv4_to_the_mesh() {
+        let test = || {
+            // A kernel without IPv6, or without the module `tcp_diag`, has nothing to test.
+            if !crate::has_ipv6() || ipv6_only_sockets(Protocol::Tcp).is_err() {
+                return Ok(());
+            }
+            for (port, only, families) in
+                [(80, "1", &[Family::V6][..]), (81, "0", &Family::ALL[..])]
+            {
+                fs::write("/proc/sys/net/ipv6/bindv6only", only)?;
+                let _listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?;
+                let ports = BTreeMap::from([((Protocol::Tcp, port), Reach::default())]);
+                let found = conflicts(&ports, &BTreeMap::new())?;
+                assert_eq!(found.iter().map(|it| it.family).collect::<Vec<_>>(), families);
+            }
+            Ok(())
+        };
+        crate::netns::scratch(test).unwrap();
     }
 }

@@ -14,6 +14,7 @@ use mesh_dataplane::{
 use mesh_types::{mac::Mac, net::Mtu};
 
 use crate::{
+    forwarding6,
     netlink::{NetlinkError, Socket},
     observe::{is_ours, sysctl_path},
     publish::{Places, PublishOn},
@@ -31,7 +32,7 @@ pub(crate) fn read(
     vtep: IpAddr,
     vteps: impl Iterator<Item = IpAddr>,
 ) -> Result<Underlay, String> {
-    let Tables { links, addresses, routes } = host;
+    let Tables { links, addresses, routes, .. } = host;
     let uplink = match name {
         Some(name) => links.iter().find(|link| link.name == name),
         None if vtep.is_loopback() => links.iter().find(|link| link.is_loopback()),
@@ -69,6 +70,8 @@ pub(crate) fn read(
             unforwarded.insert(uplink.name.clone());
         }
     }
+    let ipv6 = forwarding6::of_host(socket, links, places.entrances6)
+        .map_err(|error| format!("cannot read the host's IPv6 settings: {error}"))?;
     Ok(Underlay {
         ifindex: uplink.index,
         name: uplink.name.clone(),
@@ -76,6 +79,7 @@ pub(crate) fn read(
         mac: uplink.mac.unwrap_or(Mac([0; 6])),
         vtep,
         addresses: places.addresses,
+        links: places.links,
         ranges: places.ranges,
         uplink_closed: places.uplink_closed,
         entrances: places.entrances,
@@ -84,6 +88,7 @@ pub(crate) fn read(
         detours,
         one_way: BTreeSet::new(),
         unforwarded,
+        ipv6,
     })
 }
 
@@ -105,11 +110,15 @@ fn unforwarded(
         link.index == uplink || ways.contains(&link.index) || addresses.iter().any(own) || kept()
     };
     let ours = |link: &&Link| is_ours(link) || link.is_loopback();
-    // Skip names with characters that are special in an nft table. No real link has them.
-    let plain = |link: &&Link| !link.name.contains(['"', '\\', '*']);
+    let plain = |link: &&Link| has_plain_name(link);
     let by_us = |link: &&Link| is_ours_to_forward(link);
     let found = links.iter().filter(|link| !ours(link)).filter(plain).filter(used).filter(by_us);
     found.map(|link| link.name.clone()).collect()
+}
+
+/// Whether a link's name can be written in an nft table. Every real link's name can.
+pub(crate) fn has_plain_name(link: &Link) -> bool {
+    !link.name.contains(['"', '\\', '*'])
 }
 
 /// Whether forwarding from a link is off, or on because we turned it on.
@@ -190,11 +199,11 @@ pub fn read_host_routes() -> Result<HostRoutes, NetlinkError> {
     Ok(host_routes(&Tables::read(&mut Socket::route()?)?))
 }
 
-pub(crate) fn host_routes(Tables { links, addresses, routes }: &Tables) -> HostRoutes {
+pub(crate) fn host_routes(Tables { links, addresses, routes, .. }: &Tables) -> HostRoutes {
     let ours: BTreeSet<u32> =
         links.iter().filter(|link| is_ours(link)).map(|link| link.index).collect();
-    // Single addresses still count where a whole pool is routed. Networks have IPv4 subnets, and a
-    // host's IPv6 addresses change often.
+    // Single addresses still count where a whole pool is routed. The pools are IPv4, and a host's
+    // IPv6 addresses change often.
     let single = |ip: IpAddr| (ip.is_ipv4() && !is_link_local(ip)).then(|| IpNetwork::from(ip));
     let mut found = HostRoutes::default();
     for (index, address) in addresses {

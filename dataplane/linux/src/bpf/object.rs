@@ -140,10 +140,10 @@ impl Variant {
             source.configure(&mut loader, sizes);
         }
         for (name, size) in [
-            (map::ADDRESSES, sizes.endpoints.saturating_add(sizes.services)),
+            (map::ADDRESSES, sizes.endpoints),
             (map::ENDPOINTS, sizes.endpoints),
-            (map::LOADS, sizes.endpoints),
-            (map::EXPIRED, sizes.endpoints),
+            (map::LOADS, sizes.endpoints / 2),
+            (map::EXPIRED, sizes.endpoints / 2),
             (map::SERVICES, sizes.services),
             (map::PUBLISHED, sizes.services),
             (map::MAGLEV, sizes.maglev),

@@ -261,8 +261,7 @@ fn task_of(key: &Key) -> Option<NetnsId> {
     match key {
         Key::Sysctl { ns: Ns::Task(of), .. }
         | Key::Loopback(of)
-        | Key::DefaultRoute(of)
-        | Key::ReplyRoute(of)
+        | Key::Route(of, ..)
         | Key::ReplyRule(of, ..)
         | Key::Hook(Hook::TaskLo(of)) => Some(*of),
         _ => None,

@@ -3,7 +3,7 @@
 //! The programs count in `LOADS`. User space cannot subtract from that map without losing their
 //! concurrent updates, so it counts the flows that its collector removes in `EXPIRED`.
 
-use std::collections::BTreeMap;
+use std::{cell::LazyCell, collections::BTreeMap};
 
 use mesh_dataplane::{BackendState, Key, Op};
 use mesh_types::{
@@ -83,9 +83,11 @@ impl Bpf {
 
     /// Removes the counts of the endpoints that a plan removes.
     pub(super) fn forget_loads(&self, ops: &[Op]) {
+        // An entry that stayed in the earlier version would be carried over again, for good.
+        let earlier = LazyCell::new(|| self.earlier_loads());
         for op in ops {
             if let Op::Delete { key: Key::Endpoint(endpoint), .. } = op {
-                for map in [&self.loads, &self.expired] {
+                for map in [&self.loads, &self.expired].into_iter().chain(earlier.iter()) {
                     // Most endpoints have no entry.
                     let _ = map.delete(&endpoint.get().to_ne_bytes());
                 }

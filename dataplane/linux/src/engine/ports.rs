@@ -8,7 +8,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Answers, Desired, Key, MapId, PortKey, PublishedPort, SlotKey, Underlay, Value,
+    Answers, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay, Value,
 };
 use mesh_types::net::Protocol;
 
@@ -77,22 +77,35 @@ impl Engine {
         let ours = |port: &&PublishedPort| {
             port.protocol == Protocol::Tcp && port.answers != Answers::Nowhere
         };
-        let ours = self.ports.iter().filter(ours).map(|port| ((port.protocol, port.port), ()));
-        let ours: BTreeMap<PortKey, ()> = ours.collect();
+        let reach = |port: &PublishedPort| {
+            let (_, mut reach) = port.opening();
+            // On loopback a host socket gets its connections in any case.
+            reach.addresses.retain(|address, _| !address.is_loopback());
+            ((port.protocol, port.port), reach)
+        };
+        let ours: BTreeMap<PortKey, Reach> = self.ports.iter().filter(ours).map(reach).collect();
         let addresses = self.underlay().map(|underlay| underlay.addresses);
         move || {
             // Without the node's addresses, we cannot tell which traffic a process receives.
             let programs = addresses.ok().and_then(|at| sockets::programs_at(&ours, &at).ok());
             let unheard = programs.into_iter().flatten();
-            let unheard = unheard.filter(|(_, (left, _))| *left == Answers::Nowhere);
-            let said = |((protocol, port), (_, program))| Missing {
+            let is_reached =
+                |port: PortKey, family: Family| ours.get(&port).is_some_and(|it| it.has(family));
+            // A process that listens in both families is named once.
+            let unheard: BTreeMap<PortKey, String> = unheard
+                .filter(|((port, family), (left, _))| {
+                    *left == Answers::Nowhere && is_reached(*port, *family)
+                })
+                .map(|((port, _), (_, program))| (port, program))
+                .collect();
+            let said = |((protocol, port), program)| Missing {
                 what: format!(
                     "{program} waits at port {port}/{protocol}, which is published: who calls it \
                      reaches the service"
                 ),
                 remedy: format!("give {program} another port, or publish another one"),
             };
-            unheard.map(said).collect()
+            unheard.into_iter().map(said).collect()
         }
     }
 
@@ -102,7 +115,8 @@ impl Engine {
         if self.ports.unsure().is_empty() {
             return false;
         }
-        let programs = sockets::programs_at(self.ports.unsure(), &underlay.addresses);
+        let unsure = self.ports.unsure().iter().map(|(port, claim)| (*port, claim.reach.clone()));
+        let programs = sockets::programs_at(&unsure.collect(), &underlay.addresses);
         // A process that binds a port listed in the maps gets "address in use".
         match programs.and_then(|programs| Ok((programs, answered(&self.bpf)?))) {
             Ok((programs, told)) => self.ports.settle(programs, &told),

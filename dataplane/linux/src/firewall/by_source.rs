@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Chains, covers, words};
+use mesh_dataplane::{Family, nft::table_of};
+
+use super::{Chains, covers, family_of, words};
 use crate::error::Missing;
 
 /// A name like that of every task's link on the host.
@@ -22,14 +24,18 @@ pub(super) fn check_table(name: &str, table: &str, ranges: &[String]) -> Vec<Mis
                 continue;
             };
             let whose = if chain.starts_with("ts-") { "Tailscale's" } else { "the firewall's" };
+            // The IPv6 range is the same in every cluster.
+            let or_else = match family_of(range) {
+                Family::V4 => ", or create the cluster again with other ranges",
+                Family::V6 => "",
+            };
             found.push(Missing {
                 what: format!(
                     "tasks do not reach {lost}: {whose} rule `{rule}` (table {name}, chain \
                      {chain}) drops their addresses, {range}"
                 ),
                 remedy: format!(
-                    "accept what comes from {range} on the links mv* before that rule, or create \
-                     the cluster again with other ranges. \
+                    "accept what comes from {range} on the links mv* before that rule{or_else}. \
                      See /usr/share/doc/mesh/docs/networks.md#the-gateway-range"
                 ),
             });
@@ -126,8 +132,9 @@ impl<'a> Rule<'a> {
                         names_range |= is_source && !is_negated;
                     }
                 }
-                "!" | "ip" | "counter" | "log" | "-m" | "-j" | "-g" | "jump" | "goto" | "xt"
-                | "target" | "comment" => {}
+                "ip" | "ip6" if word != table_of(family_of(range)).0 => return None,
+                "!" | "ip" | "ip6" | "counter" | "log" | "-m" | "-j" | "-g" | "jump" | "goto"
+                | "xt" | "target" | "comment" => {}
                 "prefix" | "level" | "packets" | "bytes" | "--comment" => {
                     words.next();
                 }

@@ -202,7 +202,7 @@ impl Namespace {
                 // Setting the MAC flushes the link's neighbours, even if the MAC is unchanged.
                 let mac = Some(mac).filter(|mac| end.mac != Some(*mac));
                 let (up, mtu, alias) = (Some(true), Some(MTU), Some(LINK_ALIAS));
-                let change = LinkChange { up, mtu, mac, alias, gso_max: None };
+                let change = LinkChange { up, mtu, mac, alias, ..LinkChange::default() };
                 rtnl::set_link(socket, end.index, &change)?;
                 done.own(format!("change link {}", end.name));
             }
@@ -216,7 +216,7 @@ impl Namespace {
     }
 
     fn add_pair(&mut self, home: &Netns, node: &mut Socket) -> Result<(Link, Link), OpError> {
-        let end = |name, mac| VethEnd { name, mac, mtu: MTU, gso_max: None };
+        let end = |name, mac| VethEnd { name, mac, mtu: MTU, gso_max: None, gso_segments: None };
         let (outer, inner) = (end(OUTER, OUTER_MAC), end(INNER, Mac(IPVS_MAC)));
         rtnl::add_veth(node, &outer, &inner, self.netns.file().as_fd())?;
         // Otherwise the kernel would send its own IPv6 packets on the link.

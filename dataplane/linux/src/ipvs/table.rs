@@ -146,7 +146,7 @@ impl Kernel {
                     Some(host(to)),
                     None,
                     link,
-                    true,
+                    rtnl::Metrics::default(),
                 )?);
             }
             Step::DeleteRoute(to) => {

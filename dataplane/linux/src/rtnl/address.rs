@@ -4,7 +4,10 @@ use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, Parseable};
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    address::{AddressAttribute, AddressFlags, AddressHeader, AddressMessage, AddressScope},
+    address::{
+        AddressAttribute, AddressFlags, AddressHeader, AddressHeaderFlags, AddressMessage,
+        AddressScope,
+    },
 };
 
 use super::message::{attributes_after, dump, family_of, request};
@@ -12,10 +15,19 @@ use crate::netlink::{NetlinkError, Socket};
 
 /// All addresses, with the index of their link.
 pub(crate) fn addresses(socket: &mut Socket) -> Result<Vec<(u32, IpNetwork)>, NetlinkError> {
+    let all = addresses_with_state(socket)?.into_iter();
+    Ok(all.map(|(index, address, _)| (index, address)).collect())
+}
+
+/// Like [`addresses`], and whether each is tentative: duplicate address detection has not ended, or
+/// has found a duplicate.
+pub(crate) fn addresses_with_state(
+    socket: &mut Socket,
+) -> Result<Vec<(u32, IpNetwork, bool)>, NetlinkError> {
     dump(socket, &RouteNetlinkMessage::GetAddress(AddressMessage::default()), parse_address)
 }
 
-fn parse_address(body: &[u8]) -> Option<(u32, IpNetwork)> {
+fn parse_address(body: &[u8]) -> Option<(u32, IpNetwork, bool)> {
     let header = AddressHeader::parse(body).ok()?;
     let (mut local, mut address) = (None, None);
     let needed = attributes_after(&header, body)
@@ -28,7 +40,9 @@ fn parse_address(body: &[u8]) -> Option<(u32, IpNetwork)> {
         }
     }
     // On a point-to-point link, `IFA_ADDRESS` is the peer's. IPv6 omits `IFA_LOCAL` on other links.
-    Some((header.index, IpNetwork::new(local.or(address)?, header.prefix_len).ok()?))
+    let address = IpNetwork::new(local.or(address)?, header.prefix_len).ok()?;
+    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
+    Some((header.index, address, header.flags.intersects(unusable)))
 }
 
 pub(crate) fn add_address(

@@ -28,6 +28,8 @@ pub(crate) struct Link {
     pub(crate) mtu: u32,
     /// `gso_max_size`, bytes.
     pub(crate) gso_max: u32,
+    /// `gso_max_segs`.
+    pub(crate) gso_segments: u32,
     pub(super) flags: LinkFlags,
     /// A veth's peer or a macvlan's parent, by index in that link's namespace.
     pub(crate) peer: Option<u32>,
@@ -95,6 +97,7 @@ fn parse_link(body: &[u8]) -> Option<Link> {
             libc::IFLA_ADDRESS
             | libc::IFLA_MTU
             | libc::IFLA_GSO_MAX_SIZE
+            | libc::IFLA_GSO_MAX_SEGS
             | libc::IFLA_LINK
             | libc::IFLA_LINK_NETNSID
             | libc::IFLA_MASTER => parse_field(&attribute, &mut link),
@@ -109,6 +112,7 @@ fn parse_field(attribute: &NlaBuffer<&[u8]>, link: &mut Link) {
         Ok(LinkAttribute::Address(bytes)) => link.mac = bytes.try_into().ok().map(Mac),
         Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
         Ok(LinkAttribute::GsoMaxSize(bytes)) => link.gso_max = bytes,
+        Ok(LinkAttribute::GsoMaxSegs(count)) => link.gso_segments = count,
         Ok(LinkAttribute::Link(index)) => link.peer = Some(index),
         Ok(LinkAttribute::LinkNetNsId(id)) => link.peer_netns = Some(PeerId(id)),
         Ok(LinkAttribute::Controller(index)) if index != 0 => link.master = Some(index),

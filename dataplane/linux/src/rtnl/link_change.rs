@@ -23,6 +23,8 @@ pub(crate) struct VethEnd<'a> {
     pub(crate) mtu: u32,
     /// `gso_max_size`, or `None` for the kernel's default.
     pub(crate) gso_max: Option<u32>,
+    /// `gso_max_segs`, or `None` for the kernel's default.
+    pub(crate) gso_segments: Option<u32>,
 }
 
 impl VethEnd<'_> {
@@ -31,6 +33,7 @@ impl VethEnd<'_> {
         message.attributes.push(LinkAttribute::Address(self.mac.0.to_vec()));
         message.attributes.push(LinkAttribute::Mtu(self.mtu));
         message.attributes.extend(self.gso_max.map(LinkAttribute::GsoMaxSize));
+        message.attributes.extend(self.gso_segments.map(LinkAttribute::GsoMaxSegs));
         message
     }
 }
@@ -67,6 +70,7 @@ pub(crate) fn add_vxlan(
         InfoVxlan::Learning(false),
         InfoVxlan::Port(port),
         InfoVxlan::UDPCsum(false),
+        // The programs compute no outer checksum over IPv6 either (RFC 6935).
         InfoVxlan::UDPZeroCsumRX(true),
     ];
     create(socket, message, InfoKind::Vxlan, InfoData::Vxlan(options))
@@ -93,6 +97,7 @@ pub(crate) struct LinkChange<'a> {
     pub(crate) mac: Option<Mac>,
     pub(crate) alias: Option<&'a str>,
     pub(crate) gso_max: Option<u32>,
+    pub(crate) gso_segments: Option<u32>,
 }
 
 pub(crate) fn set_link(
@@ -111,6 +116,7 @@ pub(crate) fn set_link(
     attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     attributes.extend(change.alias.map(|alias| LinkAttribute::IfAlias(alias.to_owned())));
     attributes.extend(change.gso_max.map(LinkAttribute::GsoMaxSize));
+    attributes.extend(change.gso_segments.map(LinkAttribute::GsoMaxSegs));
     socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
 }
 

@@ -19,18 +19,18 @@ mod tc;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use address::{add_address, addresses, delete_address};
+pub(crate) use address::{add_address, addresses, addresses_with_state, delete_address};
 pub(crate) use link::{Link, link_named, links};
 pub(crate) use link_change::{
     LinkChange, VethEnd, add_altname, add_veth, add_veth_here, add_vxlan, delete_link, deletion,
     is_deletion_of, set_link,
 };
-pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, quick_arp};
+pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, quick_resolution};
 pub(crate) use nsid::peer_id;
 pub(crate) use route::{
-    MAIN_TABLE, ROUTE_PROTOCOL, Route, add_route, delete_route, route_to, routes,
+    MAIN_TABLE, Metrics, ROUTE_PROTOCOL, Route, add_route, delete_route, route_to, routes,
 };
-pub(crate) use sysctl::all_links;
+pub(crate) use sysctl::{all_links, ipv6_forwarding};
 pub(crate) use tc::{
     EGRESS, Filter, INGRESS, add_clsact, delete_filter, delete_filter_at, filters, ingress_only,
     set_filter,

@@ -1,11 +1,12 @@
-//! Reads, adds and deletes permanent neighbour entries, and tunes ARP.
+//! Reads, adds and deletes permanent neighbour entries, and tunes address resolution.
 
 use std::net::IpAddr;
 
+use mesh_dataplane::Family;
 use mesh_types::mac::Mac;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, ParseableParametrized};
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage,
+    RouteNetlinkMessage,
     neighbour::{
         NeighbourAddress, NeighbourAttribute, NeighbourHeader, NeighbourMessage, NeighbourState,
     },
@@ -15,12 +16,12 @@ use netlink_packet_route::{
 use super::message::{attributes_after, dump, family_of, request};
 use crate::netlink::{NetlinkError, Socket};
 
-/// The ARP retransmission interval in milliseconds. The kernel defaults to 3 probes, 1000 ms apart,
-/// so a task would wait a second if it called another just before the node learned of that task.
-/// Our programs answer ARP requests on the node, so extra probes cost nothing.
-const ARP_INTERVAL: u64 = 100;
+/// The interval between a link's requests for an address, in milliseconds. The kernel defaults to 3
+/// probes, 1000 ms apart, so a task would wait a second if it called another just before the node
+/// learned of that task. Our programs answer the requests on the node, so more probes cost little.
+const PROBE_INTERVAL: u64 = 100;
 /// The probes take three seconds in total, as by default.
-const ARP_PROBES: u32 = 30;
+const PROBES: u32 = 30;
 
 /// Permanent neighbour entries: link, address, MAC.
 pub(crate) fn neighbours(socket: &mut Socket) -> Result<Vec<(u32, IpAddr, Mac)>, NetlinkError> {
@@ -77,16 +78,21 @@ fn neighbour_message(index: u32, address: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// Makes a link retry ARP requests more often.
-pub(crate) fn quick_arp(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
+/// Makes a link retry ARP requests, or neighbour solicitations, more often.
+pub(crate) fn quick_resolution(
+    socket: &mut Socket,
+    index: u32,
+    family: Family,
+) -> Result<(), NetlinkError> {
+    let table = if family == Family::V4 { "arp_cache" } else { "ndisc_cache" };
     let mut message = NeighbourTableMessage::default();
-    message.header.family = AddressFamily::Inet;
+    message.header.family = family_of(family.unspecified());
     message.attributes = vec![
-        NeighbourTableAttribute::Name("arp_cache".to_owned()),
+        NeighbourTableAttribute::Name(table.to_owned()),
         NeighbourTableAttribute::Parms(vec![
             NeighbourTableParameter::Ifindex(index),
-            NeighbourTableParameter::RetransTime(ARP_INTERVAL),
-            NeighbourTableParameter::McastProbes(ARP_PROBES),
+            NeighbourTableParameter::RetransTime(PROBE_INTERVAL),
+            NeighbourTableParameter::McastProbes(PROBES),
         ]),
     ];
     socket.change(request(&RouteNetlinkMessage::SetNeighbourTable(message), 0))

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, ParseableParametrized};
+use mesh_dataplane::Family;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, ParseableParametrized};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
-        RouteAddress, RouteAttribute, RouteHeader, RouteLwEnCapType, RouteMessage, RouteProtocol,
-        RouteScope, RouteType,
+        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteLwEnCapType, RouteMessage,
+        RouteMetric, RouteProtocol, RouteScope, RouteType,
     },
 };
 
@@ -21,9 +22,46 @@ pub(crate) const ROUTE_PROTOCOL: u8 = 109;
 pub(crate) const MAIN_TABLE: u32 = libc::RT_TABLE_MAIN as u32;
 const LOCAL_TABLE: u32 = libc::RT_TABLE_LOCAL as u32;
 
+/// The priority that the kernel gives an IPv6 route that has none (`IP6_RT_PRIO_USER`).
+const IPV6_PRIORITY: u32 = 1024;
+
 /// The attributes that a [`Route`] is made from.
-const NEEDED: [u16; 5] =
-    [libc::RTA_DST, libc::RTA_OIF, libc::RTA_GATEWAY, libc::RTA_PRIORITY, libc::RTA_TABLE];
+const NEEDED: [u16; 6] = [
+    libc::RTA_DST,
+    libc::RTA_OIF,
+    libc::RTA_GATEWAY,
+    libc::RTA_PRIORITY,
+    libc::RTA_METRICS,
+    libc::RTA_TABLE,
+];
+
+/// The sizes that a route sets. 0 means that it does not set that size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Metrics {
+    pub(crate) mtu: u32,
+    pub(crate) advmss: u32,
+}
+
+impl Metrics {
+    fn among(metrics: &[RouteMetric]) -> Self {
+        let mut found = Self::default();
+        for metric in metrics {
+            match metric {
+                RouteMetric::Mtu(mtu) => found.mtu = *mtu,
+                RouteMetric::Advmss(mss) => found.advmss = *mss,
+                _ => {}
+            }
+        }
+        found
+    }
+
+    fn attribute(self) -> Option<RouteAttribute> {
+        let mtu = (self.mtu != 0).then_some(RouteMetric::Mtu(self.mtu));
+        let advmss = (self.advmss != 0).then_some(RouteMetric::Advmss(self.advmss));
+        let set: Vec<RouteMetric> = mtu.into_iter().chain(advmss).collect();
+        (!set.is_empty()).then_some(RouteAttribute::Metrics(set))
+    }
+}
 
 /// An IPv4 or IPv6 route. A multipath route has neither `oif` nor `gateway`.
 #[derive(Debug, Clone, Copy)]
@@ -36,10 +74,24 @@ pub(crate) struct Route {
     pub(crate) gateway: Option<IpAddr>,
     pub(crate) protocol: u8,
     pub(crate) metric: u32,
+    pub(crate) metrics: Metrics,
     pub(crate) v4: bool,
+    /// Whether this is the result of a look-up, such as a path MTU that the kernel has learnt.
+    is_cached: bool,
 }
 
 impl Route {
+    /// The destination, which is the whole family for a default route.
+    pub(crate) fn destination(&self) -> IpNetwork {
+        let family = if self.v4 { Family::V4 } else { Family::V6 };
+        self.to.unwrap_or_else(|| family.everything())
+    }
+
+    /// Whether the route has the priority that [`add_route`] results in.
+    pub(crate) fn has_usual_priority(&self) -> bool {
+        self.metric == if self.v4 { 0 } else { IPV6_PRIORITY }
+    }
+
     /// Whether it is a unicast route of the main table.
     pub(crate) fn is_main(&self) -> bool {
         self.is_in(MAIN_TABLE)
@@ -80,7 +132,9 @@ impl Route {
 
 /// The routes of all tables.
 pub(crate) fn routes(socket: &mut Socket) -> Result<Vec<Route>, NetlinkError> {
-    dump(socket, &RouteNetlinkMessage::GetRoute(RouteMessage::default()), parse_route)
+    // A cached IPv6 entry has the protocol of its route, so it would pass for one of our routes.
+    let parse = |body: &[u8]| parse_route(body).filter(|route| !route.is_cached);
+    dump(socket, &RouteNetlinkMessage::GetRoute(RouteMessage::default()), parse)
 }
 
 /// The route that the kernel would take from one of the host's addresses to another address.
@@ -114,7 +168,9 @@ fn parse_route(body: &[u8]) -> Option<Route> {
         gateway: None,
         protocol: header.protocol.into(),
         metric: 0,
+        metrics: Metrics::default(),
         v4: family == AddressFamily::Inet,
+        is_cached: header.flags.contains(RouteFlags::Cloned),
     };
     let context = (family, header.kind, RouteLwEnCapType::None);
     let needed = attributes_after(&header, body).filter(|found| NEEDED.contains(&found.kind()));
@@ -126,6 +182,7 @@ fn parse_route(body: &[u8]) -> Option<Route> {
             Ok(RouteAttribute::Oif(index)) => route.oif = Some(index),
             Ok(RouteAttribute::Gateway(gateway)) => route.gateway = ip_of(&gateway),
             Ok(RouteAttribute::Priority(metric)) => route.metric = metric,
+            Ok(RouteAttribute::Metrics(metrics)) => route.metrics = Metrics::among(&metrics),
             Ok(RouteAttribute::Table(table)) => route.table = table,
             _ => {}
         }
@@ -142,18 +199,18 @@ fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// Adds one of our routes. With `replace`, it overwrites an existing route to the same destination.
+/// Adds one of our routes. It overwrites an existing route to the same destination.
 pub(crate) fn add_route(
     socket: &mut Socket,
     table: u32,
     to: Option<IpNetwork>,
     gateway: Option<IpAddr>,
     oif: u32,
-    replace: bool,
+    metrics: Metrics,
 ) -> Result<(), NetlinkError> {
-    let flags = NLM_F_CREATE | if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
-    let message = route_message(table, to, gateway, oif);
-    socket.change(request(&RouteNetlinkMessage::NewRoute(message), flags))
+    let mut message = route_message(table, to, gateway, oif);
+    message.attributes.extend(metrics.attribute());
+    socket.change(request(&RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE))
 }
 
 pub(crate) fn delete_route(

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use mesh_dataplane::Family;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, Parseable};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -20,17 +21,17 @@ pub(crate) const REPLY_TABLE: u32 = 28_005;
 /// The last priority before the main table's rule. Rules that a task adds itself come first.
 const PRIORITY: u32 = 32_765;
 
-/// Whether the kernel has rules (`CONFIG_IP_MULTIPLE_TABLES`). A kernel without them would put a
-/// route for [`REPLY_TABLE`] into the main table.
-pub(crate) fn are_supported(socket: &mut Socket) -> bool {
+/// Whether the kernel has rules in a family (`CONFIG_IP_MULTIPLE_TABLES`, and its IPv6 equivalent).
+/// A kernel without them would put a route for [`REPLY_TABLE`] into the main table.
+pub(crate) fn are_supported(socket: &mut Socket, family: Family) -> bool {
     // A kernel that has rules lists at least that of the main table.
-    let listed = socket.dump(&request(&listing(), 0));
+    let listed = socket.dump(&request(&listing(family_of(family.unspecified())), 0));
     listed.map_or_else(|error| !is_unsupported(&error), |all| !all.is_empty())
 }
 
-/// The source and the destination of each rule of ours.
+/// The source and the destination of each rule of ours, in both families.
 pub(crate) fn list(socket: &mut Socket) -> Result<Vec<(IpAddr, IpNetwork)>, NetlinkError> {
-    match dump(socket, &listing(), our_rule) {
+    match dump(socket, &listing(AddressFamily::Unspec), our_rule) {
         Err(error) if is_unsupported(&error) => Ok(Vec::new()),
         other => other,
     }
@@ -49,9 +50,9 @@ fn is_unsupported(error: &NetlinkError) -> bool {
     error.is(libc::EOPNOTSUPP) || error.is(libc::EAFNOSUPPORT)
 }
 
-fn listing() -> RouteNetlinkMessage {
+fn listing(family: AddressFamily) -> RouteNetlinkMessage {
     let mut message = RuleMessage::default();
-    message.header.family = AddressFamily::Inet;
+    message.header.family = family;
     RouteNetlinkMessage::GetRule(message)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mesh_dataplane::Family;
 use proptest::prelude::*;
 
 use super::*;
@@ -98,6 +99,33 @@ fn an_address_is_the_local_one() {
 }
 
 #[test]
+fn an_address_is_tentative_until_it_has_proved_unique() {
+    for (flags, tentative) in [(0x80, false), (0x40, true), (0x08, true)] {
+        let mut header = ifaddr(INET6, 64, 0, 7);
+        header[2] = flags;
+        let body = [header, attr(1, &[0x20; 16])].concat();
+        assert_eq!(listed(&[body], rtnl::addresses_with_state)[0].2, tentative);
+    }
+}
+
+#[test]
+fn a_learnt_path_mtu_is_no_route() {
+    let route = |flags: u32| {
+        let header = [vec![INET6, 0, 0, 0, 254, 109, 0, 1], words(&[flags])].concat();
+        [header, number(6, 1024), nest(8, &[number(8, 1170)])].concat()
+    };
+    let routes = listed(&[route(0x200), route(0)], rtnl::routes);
+    assert!(routes.len() == 1 && routes[0].has_usual_priority());
+    assert_eq!((routes[0].destination(), routes[0].metrics.advmss), (net("::/0"), 1170));
+}
+
+#[test]
+fn a_kernel_may_lack_ipv6() {
+    let refusal = [(-libc::EOPNOTSUPP).to_ne_bytes().to_vec(), vec![0; 16]].concat();
+    assert_eq!(exchange(&[(2, refusal)], rtnl::ipv6_forwarding).0.unwrap(), None);
+}
+
+#[test]
 fn a_route_survives_odd_next_hops_and_metrics() {
     let header = rtmsg([INET, 16, 0, 0, 254, 186, 0, 1]);
     let body = [header, odd_attributes(&[]), attr(1, &[10, 1, 0, 0]), number(6, 20)];
@@ -128,7 +156,7 @@ fn only_our_rules_are_listed() {
 #[test]
 fn a_kernel_may_lack_rules() {
     let replies = [(3, (-libc::EAFNOSUPPORT).to_ne_bytes().to_vec())];
-    assert!(!exchange(&replies, rules::are_supported).0);
+    assert!(!exchange(&replies, |s| rules::are_supported(s, Family::V4)).0);
     assert!(exchange(&replies, rules::list).0.unwrap().is_empty());
 }
 

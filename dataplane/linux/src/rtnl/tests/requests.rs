@@ -6,10 +6,12 @@ use std::{
     os::fd::{AsFd, AsRawFd},
 };
 
+use mesh_dataplane::Family;
+
 use super::*;
 use crate::{
     netlink::{Socket, fake::exchange},
-    rtnl::{self, LinkChange, VethEnd, rules},
+    rtnl::{self, LinkChange, Metrics, VethEnd, rules},
 };
 
 /// `NLM_F_REQUEST` and `NLM_F_ACK`.
@@ -32,7 +34,14 @@ fn dumps_and_queries() {
     check(rtnl::addresses, 22, DUMP, &[vec![0; 8]]);
     check(rtnl::routes, 26, DUMP, &[vec![0; 12]]);
     check(rtnl::neighbours, 30, DUMP, &[vec![0; 12]]);
-    check(rules::list, 34, DUMP, &[rtmsg([INET, 0, 0, 0, 0, 0, 0, 0])]);
+    check(rules::list, 34, DUMP, &[vec![0; 12]]);
+    check(
+        |s| rules::are_supported(s, Family::V6),
+        34,
+        DUMP,
+        &[rtmsg([INET6, 0, 0, 0, 0, 0, 0, 0])],
+    );
+    check(rtnl::ipv6_forwarding, 82, PLAIN, &[vec![INET6, 0, 0, 0], number(1, u32::MAX)]);
     check(rtnl::ingress_only, 38, DUMP, &[vec![0; 20]]);
     check(|s| rtnl::filters(s, 7, rtnl::EGRESS), 46, DUMP, &[tcmsg(7, 0, 0xffff_fff3, 0)]);
     check(rtnl::all_links, 82, PLAIN, &[vec![INET, 0, 0, 0], number(1, u32::MAX)]);
@@ -44,14 +53,16 @@ fn dumps_and_queries() {
 #[test]
 fn a_veth_pair_is_one_message() {
     let file = io::stdin();
-    let host = VethEnd { name: "mv1", mac: MAC, mtu: 1450, gso_max: None };
-    let task = VethEnd { name: "eth0", mac: MAC, mtu: 1400, gso_max: Some(60_000) };
+    let host = VethEnd { name: "mv1", mac: MAC, mtu: 1450, gso_max: None, gso_segments: None };
+    let task =
+        VethEnd { name: "eth0", mac: MAC, mtu: 1400, gso_max: Some(60_000), gso_segments: Some(1) };
     let peer = [
         ifinfo(0, 0, 0),
         text(3, "eth0"),
         attr(1, &MAC.0),
         number(4, 1400),
         number(41, 60_000),
+        number(40, 1),
         number(28, file.as_raw_fd().cast_unsigned()),
     ];
     let info = nest(18, &[text(1, "veth"), nest(2, &[nest(1, &peer)])]);
@@ -71,7 +82,7 @@ fn a_vxlan_device_collects_metadata() {
 #[test]
 fn link_changes() {
     let (mtu, mac, alias, gso_max) = (Some(1400), Some(MAC), Some("mesh"), Some(9));
-    let all = LinkChange { up: Some(true), mtu, mac, alias, gso_max };
+    let all = LinkChange { up: Some(true), mtu, mac, alias, gso_max, gso_segments: Some(1) };
     let body = [
         ifinfo(7, 1, 0x81),
         number(10, 0),
@@ -79,6 +90,7 @@ fn link_changes() {
         attr(1, &MAC.0),
         text(20, "mesh"),
         number(41, 9),
+        number(40, 1),
     ];
     check(|s| rtnl::set_link(s, 7, &all), 16, PLAIN, &body);
     let down = LinkChange { up: Some(false), ..LinkChange::default() };
@@ -108,10 +120,13 @@ fn route_and_rule_changes() {
     let (to, gateway) = (Some(net("10.1.0.0/16")), Some(ip("10.0.0.1")));
     let header = rtmsg([INET, 0, 0, 0, 0, 109, 0, 1]);
     let body = [header, number(15, 28_005), number(4, 7), attr(5, &[10, 0, 0, 1])];
-    check(|s| rtnl::add_route(s, 28_005, None, gateway, 7, true), 24, REPLACE, &body);
+    let (none, sizes) = (Metrics::default(), Metrics { mtu: 1230, advmss: 1170 });
+    check(|s| rtnl::add_route(s, 28_005, None, gateway, 7, none), 24, REPLACE, &body);
+    let body = [body.concat(), nest(8, &[number(2, 1230), number(8, 1170)])];
+    check(|s| rtnl::add_route(s, 28_005, None, gateway, 7, sizes), 24, REPLACE, &body);
     let header = rtmsg([INET, 16, 0, 0, 0, 109, 253, 1]);
     let body = [header, number(15, 254), number(4, 7), attr(1, &[10, 1, 0, 0]), number(6, 5)];
-    check(|s| rtnl::add_route(s, rtnl::MAIN_TABLE, to, None, 7, false), 24, CREATE, &body[..4]);
+    check(|s| rtnl::add_route(s, rtnl::MAIN_TABLE, to, None, 7, none), 24, REPLACE, &body[..4]);
     check(|s| rtnl::delete_route(s, rtnl::MAIN_TABLE, to, None, 7, 5), 25, PLAIN, &body);
     let header = rtmsg([INET, 32, 32, 0, 0, 0, 0, 0]);
     let body = [header, attr(1, &[10, 0, 0, 1]), attr(2, &[10, 0, 0, 2])];
@@ -127,7 +142,7 @@ fn neighbour_changes() {
     check(|s| rtnl::delete_neighbour(s, 7, ip("10.0.0.1")), 29, PLAIN, &body[..2]);
     let parameters = nest(6, &[number(1, 7), attr(5, &100_u64.to_ne_bytes()), number(11, 30)]);
     let body = [vec![INET, 0, 0, 0], text(1, "arp_cache"), parameters];
-    check(|s| rtnl::quick_arp(s, 7), 67, PLAIN, &body);
+    check(|s| rtnl::quick_resolution(s, 7, Family::V4), 67, PLAIN, &body);
 }
 
 #[test]
