@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use ipnetwork::IpNetwork;
+use mesh_dataplane::{Answers, Family, PublishedPort};
 use mesh_linux::{Engine, Missing, PublishOn, obstacles};
 use tokio::{
     sync::{oneshot, watch},
@@ -22,7 +23,7 @@ const AS_BEFORE: &str = "as before this node's upgrade: set `publish_on` in mesh
     or to links and addresses. If it is `all` already, set it to `0.0.0.0/0`";
 const NOT_NAMED: &str = "since a link's name does not cover `local` routes: add the addresses to \
     `publish_on` in meshd.toml";
-/// The most addresses that one piece of advice names.
+/// The most addresses or ports that the advice names.
 const NAMED_MAX: usize = 8;
 /// The advice when the kernel does not consult mesh before a program binds a port.
 const UNGUARDED: &str = "programs that bind a published port are not told that it is in use, and \
@@ -46,11 +47,20 @@ pub(super) struct Adviser {
     last: Option<(Instant, Option<u32>)>,
     /// Why IPVS does not balance, as of the last round.
     without_ipvs: Option<String>,
+    /// The advice about ports that a program has on IPv6, as of the last round.
+    without_ipv6: Vec<String>,
 }
 
 impl Adviser {
     pub(super) fn new(publish_on: PublishOn, published: watch::Sender<Vec<String>>) -> Self {
-        Self { publish_on, published, running: None, last: None, without_ipvs: None }
+        Self {
+            publish_on,
+            published,
+            running: None,
+            last: None,
+            without_ipvs: None,
+            without_ipv6: Vec::new(),
+        }
     }
 
     /// Starts a check if one is due.
@@ -58,6 +68,10 @@ impl Adviser {
         let why = engine.without_ipvs();
         if why != self.without_ipvs {
             (self.without_ipvs, self.last) = (why, None);
+        }
+        let held: Vec<String> = engine.ports().filter_map(held_on_ipv6).take(NAMED_MAX).collect();
+        if held != self.without_ipv6 {
+            (self.without_ipv6, self.last) = (held, None);
         }
         let rules = engine.rules_generation();
         let is_fresh = |(at, seen): (Instant, _)| {
@@ -97,12 +111,24 @@ impl Adviser {
         let unreserved = engine.unreserved().map(|why| format!("{UNRESERVED}: {why}"));
         let no_ipvs = self.without_ipvs.iter().map(|why| format!("{NO_IPVS}: {why}"));
         let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
-        let advice: Vec<_> = own.chain(found).collect();
+        let advice: Vec<_> = own.chain(self.without_ipv6.iter().cloned()).chain(found).collect();
         for reason in advice.iter().filter(|what| !self.published.borrow().contains(what)) {
             tracing::warn!(reason, "this machine needs a look");
         }
         self.published.send_replace(advice);
     }
+}
+
+/// The advice about a port that a program keeps on IPv6 alone, if the port would answer there.
+fn held_on_ipv6(held: &PublishedPort) -> Option<String> {
+    let PublishedPort { protocol, port, answers, reach, .. } = held;
+    let program = held.program6.as_ref()?;
+    (*answers != Answers::Nowhere && reach.has(Family::V6)).then(|| {
+        format!(
+            "published port {port}/{protocol} does not answer on this node's IPv6 addresses, since \
+             {program} had it first: give {program} another port and publish the port again"
+        )
+    })
 }
 
 /// The advice about local addresses at which published ports stay closed, if there are any.

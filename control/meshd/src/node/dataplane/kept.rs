@@ -103,6 +103,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_port_of_release_2_answers_on_ipv4_alone() {
+        let service = serde_json::to_string(&mesh_types::ids::ServiceId::from_bits(1)).unwrap();
+        let port =
+            format!(r#"{{"protocol":"tcp","port":80,"service":{service},"answers":"outside"}}"#);
+        let port: PublishedPort = serde_json::from_str(&port).unwrap();
+        assert_eq!(port.opening(), (mesh_dataplane::Answers::Outside, Default::default()));
+    }
+
+    #[test]
     fn only_an_all_that_was_set_before_the_upgrade_keeps_its_old_meaning() {
         let all = Some(&PublishOn::All);
         let old: KeptPorts = serde_json::from_str(r#"{"publish_on":"all","ports":[]}"#).unwrap();
