@@ -275,7 +275,9 @@ impl<'a> Candidate<'a> {
                     && frame[ETHERNET + 10..ETHERNET + 12] != [0xff; 2]
                     && Sum::of(&frame[ETHERNET..l4]).is_valid()
             }
-            Ip::V6 => usize::from(get16(frame, ETHERNET + 4)) == len - 40,
+            Ip::V6 => {
+                !headers.has_extensions() && usize::from(get16(frame, ETHERNET + 4)) == len - 40
+            }
         };
         if !ip_is_mergeable || size == 0 {
             return None;

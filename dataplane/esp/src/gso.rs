@@ -147,7 +147,16 @@ impl Plan {
         let parts =
             if tcp { [&l4[..4], &l4[8..12], &l4[14..16], &l4[18..]] } else { [&l4[..4]; 4] };
         let parts = if tcp { &parts[..] } else { &parts[..1] };
-        let pseudo = checksum::pseudo(headers.addresses(frame), headers.protocol, 0);
+        let pseudo = if !headers.has_extensions() {
+            checksum::pseudo(headers.addresses(frame), headers.protocol, 0)
+        } else if hdr.needs_csum {
+            // A routing header or an option may hold the pseudo-header's addresses. So its sum is
+            // taken from the checksum field, less the length of the unsegmented packet.
+            let field = &l4[headers.checksum_offset()..][..2];
+            Sum::of(field).plus(Sum::of_u16(!((frame.len() - headers.l4) as u16)))
+        } else {
+            return Err(Malformed);
+        };
         let l4 = parts.iter().fold(pseudo, |sum, part| sum.plus(Sum::of(part)));
         let ip = match ip {
             Ip::V4 => {

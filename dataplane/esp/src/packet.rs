@@ -4,6 +4,12 @@
 pub(crate) const ETHERNET: usize = 14;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
+/// IPv6's fragment header.
+pub(crate) const FRAGMENT: u8 = 44;
+/// The other extension headers of IPv6 that may precede TCP or UDP in clear text (RFC 8200).
+const HOP_BY_HOP: u8 = 0;
+const ROUTING: u8 = 43;
+const DESTINATION: u8 = 60;
 /// TCP's flags, as in byte 13 of its header.
 pub(crate) mod flag {
     pub(crate) const FIN: u8 = 0x01;
@@ -37,14 +43,14 @@ pub(crate) struct Headers {
 pub(crate) enum Kind {
     /// A TCP or UDP packet.
     Flow(Headers),
-    /// An IPv4 fragment. Its flow is unknown, because a fragment need not contain the ports.
+    /// An IP fragment. Its flow is unknown, because a fragment need not contain the ports.
     Fragment,
     /// Any other frame, or a truncated one.
     Other,
 }
 
 impl Headers {
-    /// Classifies a frame. Packets with IPv6 extension headers count as `Other`.
+    /// Classifies a frame. IPv6 extension headers are skipped, as IPv4 options are.
     pub(crate) fn find(frame: &[u8]) -> Kind {
         let (ip, protocol, l4) = match frame {
             [_, _, _, _, _, _, _, _, _, _, _, _, 0x08, 0x00, packet @ ..] if packet.len() >= 20 => {
@@ -61,7 +67,15 @@ impl Headers {
                 if packet[0] >> 4 != 6 {
                     return Kind::Other;
                 }
-                (Ip::V6, packet[6], ETHERNET + 40)
+                let (mut protocol, mut l4) = (packet[6], ETHERNET + 40);
+                while matches!(protocol, HOP_BY_HOP | ROUTING | DESTINATION) {
+                    let Some(&[next, words]) = frame.get(l4..l4 + 2) else { return Kind::Other };
+                    (protocol, l4) = (next, l4 + 8 + 8 * usize::from(words));
+                }
+                if protocol == FRAGMENT {
+                    return Kind::Fragment;
+                }
+                (Ip::V6, protocol, l4)
             }
             _ => return Kind::Other,
         };
@@ -79,7 +93,13 @@ impl Headers {
         Kind::Flow(Self { ip, protocol, l4, payload })
     }
 
-    /// The source and destination addresses, as they appear in the pseudo-header.
+    /// Whether the packet has IPv6 extension headers.
+    pub(crate) fn has_extensions(&self) -> bool {
+        self.ip == Ip::V6 && self.l4 != ETHERNET + 40
+    }
+
+    /// The source and destination addresses. Without extension headers, they are those of the
+    /// pseudo-header.
     pub(crate) fn addresses<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
         match self.ip {
             Ip::V4 => &frame[ETHERNET + 12..ETHERNET + 20],

@@ -234,6 +234,20 @@ mod tests {
     }
 
     #[test]
+    fn addresses_make_no_difference() {
+        let mut networks = [network(1, true, true), network(2, true, false)];
+        let mut endpoints = [endpoint(9, 2, 2), endpoint(10, 1, 2)];
+        let with_ipv4 = View::new(number(1), &records(&networks, &endpoints));
+        // The task's network has only IPv6 and is routed, so its `gw0` has the same address.
+        networks[1].subnet = "2001:db8::/64".parse().unwrap();
+        networks[1].gateway = "2001:db8::1".parse().unwrap();
+        endpoints[0].address = "2001:db8::9".parse().unwrap();
+        endpoints[1].address6 = "2001:db8::9".parse().ok();
+        assert_eq!(View::new(number(1), &records(&networks, &endpoints)), with_ipv4);
+        assert_eq!(with_ipv4.endpoints.len(), 2);
+    }
+
+    #[test]
     fn an_encrypted_ingress_is_shared_by_all() {
         let view = View::new(number(2), &records(&[network(5, true, true)], &[]));
         assert_eq!(view.ingress.map(Vni::get), Some(4101));

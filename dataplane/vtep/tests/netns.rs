@@ -13,6 +13,7 @@ type Case = (&'static str, fn());
 
 const CASES: &[Case] = &[
     ("packets_pass_both_ways", packets_pass_both_ways),
+    ("ipv6_is_segmented_and_coalesced", ipv6_is_segmented_and_coalesced),
     ("a_flow_keeps_its_queue", a_flow_keeps_its_queue),
     ("a_link_that_does_not_sum", a_link_that_does_not_sum),
     ("a_killed_process_is_replaced", a_killed_process_is_replaced),
@@ -61,6 +62,26 @@ fn packets_pass_both_ways() {
             bed.assert_no_drops();
         }
     }
+}
+
+/// Both TAPs pass far fewer frames than the tunnel has packets, as the speed of bulk transfers
+/// requires.
+fn ipv6_is_segmented_and_coalesced() {
+    let mut bed = Bed::new(Family::V4);
+    bed.install(1, Suite::Aes256Gcm);
+    bed.use_inner_ipv6();
+    // The endpoints fragment this request and its reply.
+    bed.ping(0, &["-c", "1", "-W", "2", "-s", "5000"]);
+    bed.iperf(&["-n", "20M"]);
+    let packets: u64 = bed.nodes[1].vtep.stats().peers.values().map(|it| it.rx_packets).sum();
+    for (node, counter) in [(0, "tx_packets"), (1, "rx_packets")] {
+        let frames = bed.sh(node, &format!("cat /sys/class/net/mesh-vtep/statistics/{counter}"));
+        let frames: u64 = frames.trim().parse().unwrap();
+        assert!(packets > 4 * frames, "{counter}: {frames} frames for {packets} packets");
+    }
+    bed.assert_no_drops();
+    // The process cannot finish a CRC, so the kernel must.
+    assert!(bed.sh(0, "ethtool -k mesh-vtep").contains("tx-checksum-sctp: off [fixed]"));
 }
 
 /// A flow stays on its queue wherever its replies arrive, also on a link that an earlier version

@@ -63,6 +63,8 @@ enum Change {
     BadIpSum,
     Padding,
     Fragment,
+    /// IPv6 extension headers. They make no difference to IPv4.
+    Extensions,
     Mac,
 }
 
@@ -84,6 +86,7 @@ const CHANGES: &[Change] = &[
     Change::BadIpSum,
     Change::Padding,
     Change::Fragment,
+    Change::Extensions,
     Change::Mac,
 ];
 
@@ -180,10 +183,20 @@ impl Flow {
         let tos = if is(Change::Tos) { 3 } else { 2 };
         let ttl = if is(Change::Ttl) { 63 } else { 64 };
         if self.v6 {
+            let (next, extensions) = match change {
+                Change::Fragment => (44, vec![protocol, 0, 0, 1, 0, 0, 0, 7]),
+                // Hop-by-hop options, and a routing header of 16 bytes.
+                Change::Extensions => (
+                    0,
+                    [[43, 0, 1, 4, 0, 0, 0, 0], [protocol, 1, 253, 1, 0, 0, 0, 0], [9; 8]].concat(),
+                ),
+                _ => (protocol, Vec::new()),
+            };
             frame.extend([0x86, 0xdd, 0x60, tos << 4, 1, 2]);
-            frame.extend((l4.len() as u16).to_be_bytes());
-            frame.extend([protocol, ttl]);
+            frame.extend(((extensions.len() + l4.len()) as u16).to_be_bytes());
+            frame.extend([next, ttl]);
             frame.extend(addresses);
+            frame.extend(extensions);
         } else {
             frame.extend([0x08, 0x00]);
             let mut ip = vec![0x45, tos];
@@ -377,6 +390,38 @@ proptest! {
     }
 
     #[test]
+    fn segments_keep_their_extension_headers(
+        flow in flow(),
+        size in 1usize..1461,
+        count in 2usize..8,
+    ) {
+        const L4: usize = 54 + 24;
+        let mut flow = Flow { v6: true, ..flow };
+        let packet = Packet { flow: 1, size: size * count, change: Change::Extensions };
+        let mut frame = flow.frame(1, &packet);
+        let (gso, protocol, at) = if flow.tcp { (Gso::Tcp6, 6, 16) } else { (Gso::Udp, 17, 6) };
+        // The pseudo-header has the final destination, which is not the IPv6 header's.
+        let addresses = [&frame[22..38], &[9_u8; 16][..]].concat();
+        let pseudo = |frame: &[u8]| {
+            sum(&[&addresses, &((frame.len() - L4) as u32).to_be_bytes(), &[0, protocol]])
+        };
+        let partial = pseudo(&frame).to_be_bytes();
+        frame[L4 + at..][..2].copy_from_slice(&partial);
+        let vnet = VnetHdr { needs_csum: true, gso, gso_size: size as u16, ..VnetHdr::default() };
+        let segments = segment_frame(&vnet, &frame);
+        let payload = frame.len() - packet.size;
+        prop_assert_eq!(segments.len(), count);
+        for (segment, part) in segments.iter().zip(frame[payload..].chunks(size)) {
+            prop_assert_eq!(get16(segment, 18), segment.len() - 54);
+            prop_assert_eq!(&segment[20..L4], &frame[20..L4]);
+            prop_assert_eq!(&segment[payload..], part);
+            prop_assert_eq!(sum(&[&pseudo(segment).to_be_bytes(), &segment[L4..]]), 0xffff);
+        }
+        let passed = coalesce(&segments, Limits::default()).into_iter().map(|(_, frame, _)| frame);
+        prop_assert_eq!(passed.collect::<Vec<_>>(), segments);
+    }
+
+    #[test]
     fn a_partial_checksum_is_completed(mut flow in flow(), size in 0usize..1461) {
         let frame = flow.frame(1, &Packet { flow: 1, size, change: Change::None });
         let (start, offset) = (if flow.v6 { 54 } else { 34 }, if flow.tcp { 16 } else { 6 });
@@ -436,9 +481,9 @@ proptest! {
 
 /// Guards against a coalescer that passes the property tests by merging nothing.
 #[test]
-fn bulk_of_two_flows_becomes_two_frames() {
-    let flow = |port, tcp| Flow {
-        v6: false,
+fn the_bulk_of_each_flow_becomes_one_frame() {
+    let flow = |port, tcp, v6| Flow {
+        v6,
         tcp,
         df: true,
         fixed_id: !tcp,
@@ -447,16 +492,21 @@ fn bulk_of_two_flows_becomes_two_frames() {
         id: 0xfff0,
         seq: u32::MAX - 5000,
     };
-    let mut flows = [flow(1000, true), flow(2000, false)];
-    let frames: Vec<_> = (0..80)
+    let mut flows = [
+        flow(1000, true, false),
+        flow(2000, false, false),
+        flow(3000, true, true),
+        flow(4000, false, true),
+    ];
+    let frames: Vec<_> = (0..160)
         .map(|number| {
-            let flow = number % 2;
+            let flow = number % 4;
             flows[flow].frame(flow, &Packet { flow, size: 1348, change: Change::None })
         })
         .collect();
     let outputs = coalesce(&frames, Limits::default());
     let kinds: Vec<_> = outputs.iter().map(|(vnet, _, joined)| (vnet.gso, *joined)).collect();
-    assert_eq!(kinds, [(Gso::Tcp4, 40), (Gso::Udp, 40)]);
+    assert_eq!(kinds, [(Gso::Tcp4, 40), (Gso::Udp, 40), (Gso::Tcp6, 40), (Gso::Udp, 40)]);
 }
 
 /// Later frames do not overtake a frame that cannot be merged.
@@ -472,12 +522,15 @@ fn order_is_kept_around_an_unmergeable_frame() {
         id: 1,
         seq: 1,
     };
-    for alone in [Change::BadSum, Change::Fragment, Change::Syn, Change::Padding] {
+    let both = [Change::BadSum, Change::Fragment, Change::Syn, Change::Padding];
+    let both = both.into_iter().flat_map(|change| [(false, change), (true, change)]);
+    for (v6, alone) in both.chain([(true, Change::Extensions)]) {
+        flow.v6 = v6;
         let mut frame = |change| flow.frame(0, &Packet { flow: 0, size: 100, change });
         let (none, odd) = (Change::None, alone);
         let frames = [none, none, odd, none, none].map(&mut frame);
         let counts: Vec<_> =
             coalesce(&frames, Limits::default()).iter().map(|(.., joined)| *joined).collect();
-        assert_eq!(counts, [2, 1, 2], "{alone:?}");
+        assert_eq!(counts, [2, 1, 2], "{alone:?}, IPv6: {v6}");
     }
 }

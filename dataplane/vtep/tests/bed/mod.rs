@@ -18,7 +18,7 @@ use mesh_vtep::{Config, Vtep};
 
 const QUEUES: usize = 2;
 
-/// The underlay's address family.
+/// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Family {
     V4,
@@ -34,6 +34,8 @@ pub(crate) struct Node {
 
 pub(crate) struct Bed {
     pub(crate) nodes: Vec<Node>,
+    /// The family of the packets that [`Bed::ping`] and [`Bed::iperf`] send through the tunnel.
+    inner: Family,
 }
 
 fn run(program: &str, args: &[&str]) -> String {
@@ -45,8 +47,11 @@ fn run(program: &str, args: &[&str]) -> String {
 }
 
 /// Returns the IP address of a node's endpoint.
-fn inner(node: usize) -> String {
-    format!("10.77.0.{}", node + 1)
+fn inner(family: Family, node: usize) -> String {
+    match family {
+        Family::V4 => format!("10.77.0.{}", node + 1),
+        Family::V6 => format!("fd77::{}", node + 1),
+    }
 }
 
 /// Runs `work` on a separate thread in a network namespace.
@@ -97,7 +102,7 @@ impl Bed {
             let vtep = Self::open(node, &netns, local, dir.clone(), env::current_exe().unwrap());
             Node { netns, vtep, local, dir }
         });
-        let bed = Self { nodes: nodes.into() };
+        let bed = Self { nodes: nodes.into(), inner: Family::V4 };
         bed.address(0);
         bed.address(1);
         bed
@@ -108,10 +113,29 @@ impl Bed {
         let (netns, tap) = (&self.nodes[node].netns, "mesh-vtep");
         let mac = |node: usize| format!("02:00:00:00:01:{:02x}", node + 1);
         run("ip", &["-n", netns, "link", "set", tap, "address", &mac(node)]);
-        let own = format!("{}/24", inner(node));
-        run("ip", &["-n", netns, "addr", "add", &own, "dev", tap]);
-        let peer = (inner(1 - node), mac(1 - node));
+        let own = inner(self.inner, node);
+        match self.inner {
+            Family::V4 => self.sh(node, &format!("ip addr add {own}/24 dev {tap}")),
+            Family::V6 => self.sh(node, &format!("ip addr add {own}/64 dev {tap} nodad")),
+        };
+        let peer = (inner(self.inner, 1 - node), mac(1 - node));
         run("ip", &["-n", netns, "neigh", "add", &peer.0, "lladdr", &peer.1, "dev", tap]);
+    }
+
+    /// Changes the endpoints to IPv6. On a real node the TAP has no IPv6, and only the BPF programs
+    /// use it. Here it also sends multicast, which is dropped as `esp_no_peer`.
+    pub(crate) fn use_inner_ipv6(&mut self) {
+        self.inner = Family::V6;
+        for node in 0..2 {
+            let setting = "/proc/sys/net/ipv6/conf/mesh-vtep/disable_ipv6";
+            assert_eq!(self.sh(node, &format!("cat {setting}; echo 0 > {setting}")), "1\n");
+            self.address(node);
+        }
+    }
+
+    /// Runs a script in a node's namespace, and returns its output.
+    pub(crate) fn sh(&self, node: usize, script: &str) -> String {
+        run("ip", &["netns", "exec", &self.nodes[node].netns, "sh", "-ec", script])
     }
 
     /// Does what a restarted meshd does, with `exe` as the program of the packet process.
@@ -239,7 +263,8 @@ impl Bed {
     }
 
     pub(crate) fn ping(&self, from: usize, args: &[&str]) {
-        let output = self.inside(from, "ping").args(args).arg(inner(1 - from)).output().unwrap();
+        let output =
+            self.inside(from, "ping").args(args).arg(inner(self.inner, 1 - from)).output().unwrap();
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
         let stats = [0, 1].map(|node| self.nodes[node].vtep.stats());
         assert!(said.contains(" 0% packet loss"), "{said}\n{stats:#?}");
@@ -247,14 +272,16 @@ impl Bed {
 
     pub(crate) fn ping_in_background(&self, from: usize, args: &[&str]) -> Pings {
         let mut ping = self.inside(from, "ping");
-        ping.arg("-q").args(args).arg(inner(1 - from)).stdout(Stdio::piped());
+        ping.arg("-q").args(args).arg(inner(self.inner, 1 - from)).stdout(Stdio::piped());
         Pings(ping.spawn().unwrap())
     }
 
     /// Asserts that neither node dropped a packet.
     pub(crate) fn assert_no_drops(&self) {
         let drops = self.nodes.iter().flat_map(|node| node.vtep.stats().drops);
-        let drops: Vec<_> = drops.filter(|(_, count)| *count > 0).collect();
+        let is_multicast = |reason: &str| self.inner == Family::V6 && reason == "esp_no_peer";
+        let drops = drops.filter(|(reason, count)| *count > 0 && !is_multicast(reason));
+        let drops: Vec<_> = drops.collect();
         assert!(drops.is_empty(), "{drops:?}");
     }
 
@@ -269,7 +296,7 @@ impl Bed {
         let _ = lines.nth(1);
         let output = self
             .inside(0, "iperf3")
-            .args(["-c", &inner(1), "-f", "k"])
+            .args(["-c", &inner(self.inner, 1), "-f", "k"])
             .args(args)
             .output()
             .unwrap();
