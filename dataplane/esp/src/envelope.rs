@@ -30,6 +30,8 @@ const HEAD: usize = 20;
 /// The first word, without the queue in its low bits. ESP reserves this range of SPIs (RFC 4303
 /// section 2.1), and sockets are chosen by these low bits as by those of an SPI.
 const MARKER: u32 = 0x10;
+/// Added to the first word for [`Header::oversized`].
+const OVERSIZED: u32 = 0x20;
 /// The length of an ESP packet's SPI, sequence number and IV.
 const ESP_HEADER: usize = 16;
 /// The length of the additional data: the head, the high half of the sequence number, and the ESP
@@ -45,6 +47,9 @@ pub struct Header {
     pub sequence_low: u32,
     /// The node for which the ESP packet is.
     pub destination: NodeNumber,
+    /// Whether the relay may fragment the packet. It cannot see for itself whether the packet is a
+    /// probe of the path MTU.
+    pub oversized: bool,
 }
 
 fn marker(spi: Spi) -> u32 {
@@ -66,11 +71,36 @@ pub fn wrap(
     destination: NodeNumber,
     datagram: &mut [u8],
 ) -> Result<(), SealError> {
+    write(key, (marker(spi), spi), sequence, destination, datagram)
+}
+
+/// Like [`wrap`], for a packet that exceeds the path MTU, and that the relay may fragment.
+///
+/// # Errors
+/// As for [`wrap`].
+pub fn wrap_oversized(
+    key: &SealingKey,
+    spi: Spi,
+    sequence: u64,
+    destination: NodeNumber,
+    datagram: &mut [u8],
+) -> Result<(), SealError> {
+    write(key, (marker(spi) | OVERSIZED, spi), sequence, destination, datagram)
+}
+
+/// `first` is the envelope's first word.
+fn write(
+    key: &SealingKey,
+    (first, spi): (u32, Spi),
+    sequence: u64,
+    destination: NodeNumber,
+    datagram: &mut [u8],
+) -> Result<(), SealError> {
     if sequence == 0 || sequence > SEQUENCE_MAX {
         return Err(SealError::Exhausted);
     }
     let head = datagram.first_chunk_mut::<HEAD>().ok_or(SealError::Length)?;
-    head[..4].copy_from_slice(&marker(spi).to_be_bytes());
+    head[..4].copy_from_slice(&first.to_be_bytes());
     head[4..8].copy_from_slice(&spi.get().to_be_bytes());
     head[8..12].copy_from_slice(&(sequence as u32).to_be_bytes());
     head[12..].copy_from_slice(&destination.get().to_be_bytes());
@@ -90,9 +120,9 @@ pub fn parse(datagram: &[u8]) -> Option<Header> {
     let (destination, rest) = rest.split_first_chunk()?;
     let spi = Spi::new(u32::from_be_bytes(*spi).into()).ok()?;
     let destination = NodeNumber::new(u64::from_be_bytes(*destination)).ok()?;
-    let valid =
-        u32::from_be_bytes(*first) == marker(spi) && wire::parse(rest.get(TAG_LEN..)?).is_ok();
-    valid.then_some(Header { spi, sequence_low: u32::from_be_bytes(*sequence), destination })
+    let (first, sequence_low) = (u32::from_be_bytes(*first), u32::from_be_bytes(*sequence));
+    let valid = first & !OVERSIZED == marker(spi) && wire::parse(rest.get(TAG_LEN..)?).is_ok();
+    valid.then_some(Header { spi, sequence_low, destination, oversized: first & OVERSIZED != 0 })
 }
 
 /// Authenticates an envelope, and returns the ESP packet in it. `sequence` is the full sequence

@@ -11,6 +11,7 @@
 //! - [`wire`]: the packet format; [`replay`]: replay protection.
 //! - [`derive`]: key derivation for the security associations (SAs) between two nodes.
 //! - [`vnet`], [`gso`], [`gro`], [`checksum`]: segmentation and coalescing of a TAP's frames.
+//! - [`fragment`]: the IP fragments of a packet that exceeds the path MTU.
 //! - [`keys`]: key agreement and rotation for each pair of nodes.
 //! - [`routes`]: the way to each peer behind NAT; [`keepalive`]: keeping NAT mappings open.
 //! - [`envelope`]: what a relay forwards; [`relay`]: the choice of a relay; [`echo`]: their probes.
@@ -26,6 +27,7 @@ pub mod checksum;
 pub mod derive;
 pub mod echo;
 pub mod envelope;
+pub mod fragment;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod gro;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mesh_types::{Mtu, NodeNumber};
 use serde::{Deserialize, Serialize};
 
-use crate::envelope;
+use crate::{envelope, packet::ETHERNET, wire};
 
 /// The most relays among which a node chooses.
 pub const RELAYS_MAX: usize = 16;
@@ -35,6 +35,13 @@ impl Route {
                 Mtu::new(direct.get().saturating_sub(envelope::LEN as u32)).unwrap_or(direct)
             }
         }
+    }
+
+    /// The length of the UDP payload that carries an inner packet of `mtu` bytes on this route.
+    #[must_use]
+    pub fn datagram_len(self, mtu: Mtu) -> usize {
+        let wrapping = if self == Self::Relayed { envelope::LEN } else { 0 };
+        wrapping + wire::sealed_len(ETHERNET + mtu.get() as usize)
     }
 }
 

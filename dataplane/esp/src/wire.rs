@@ -36,7 +36,7 @@ pub const SEQUENCE_MAX: u64 = 1 << 44;
 pub const SEQUENCE_REPLACE: u64 = 1 << 40;
 
 /// The longest payload of a UDP datagram over IPv4.
-const DATAGRAM_MAX: usize = 65_507;
+pub const DATAGRAM_MAX: usize = 65_507;
 /// Where the IV begins.
 const IV: usize = 8;
 /// Where the encrypted part begins.

@@ -107,6 +107,8 @@ struct Link {
     /// The maps of the BPF path. Their entries are published and unpublished only while this lock
     /// is held, so an entry that is found under the lock stays its peer's.
     maps: Option<Arc<Maps>>,
+    /// The path MTUs that probes have found.
+    path_mtus: BTreeMap<NodeNumber, Mtu>,
     /// `wanted` counts the calls to install tables. `known` is its value when the process last
     /// acknowledged tables.
     wanted: u64,
@@ -150,6 +152,7 @@ impl Vtep {
             restarts: AtomicU64::new(0),
         });
         let mut link = inner.link();
+        inner.share_mtus(&link);
         // A process that runs another binary keeps forwarding until its replacement is ready.
         if !link.running.as_ref().is_some_and(|running| running.runs(&inner.config.exe)) {
             inner.start(&mut link)?;
@@ -207,6 +210,7 @@ impl Vtep {
         let before = link.tables.as_ref().map(|(_, tables)| nodes(tables)).unwrap_or_default();
         self.0.state.set_peers(&nodes(tables), &before)?;
         link.tables = Some((memory, Arc::new(tables.clone())));
+        self.0.share_mtus(&link);
         link.wanted += 1;
         let wanted = link.wanted;
         let result = match (&link.running, &link.tables) {
@@ -291,13 +295,22 @@ impl Vtep {
         self.0.restarts.load(Ordering::Relaxed)
     }
 
-    /// Sets the size of the largest inner IP packet that the TAP accepts.
+    /// Sets the TAP's MTU, which is the largest inner IP packet that the underlay's link carries.
     ///
     /// # Errors
     /// Fails if the link is gone.
     pub fn set_mtu(&self, mtu: Mtu) -> io::Result<()> {
         self.0.mtu.store(mtu.get(), Ordering::Relaxed);
+        self.0.share_mtus(&self.0.link());
         tap::set_mtu(&self.0.config.link, mtu)
+    }
+
+    /// Sets the largest inner IP packet that reaches each peer, through its relay if it needs one.
+    /// For other peers the TAP's MTU applies. The datagrams of larger packets are fragmented.
+    pub fn set_path_mtus(&self, mtus: BTreeMap<NodeNumber, Mtu>) {
+        let mut link = self.0.link();
+        link.path_mtus = mtus;
+        self.0.share_mtus(&link);
     }
 
     /// Restores the TAP's settings if they were changed, and recreates the TAP if it was removed.
@@ -474,6 +487,19 @@ impl Resources {
 impl Inner {
     fn link(&self) -> MutexGuard<'_, Link> {
         self.link.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes each peer's path MTU to the shared memory. That needs no request, so it works while
+    /// no process runs, and a process of release 1 or 2 ignores it.
+    fn share_mtus(&self, link: &Link) {
+        let Some((_, tables)) = &link.tables else { return };
+        let Ok(direct) = Mtu::new(self.mtu.load(Ordering::Relaxed)) else { return };
+        for peer in &tables.peers {
+            let route = tables.routes.to(peer.node);
+            let widest = route.mtu(direct);
+            let mtu = link.path_mtus.get(&peer.node).map_or(widest, |found| widest.min(*found));
+            self.state.peer(peer.node).set_datagram_max(route.datagram_len(mtu));
+        }
     }
 
     /// Starts a process that replaces the previous one, and hands it all resources. Meanwhile

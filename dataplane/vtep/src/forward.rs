@@ -6,7 +6,7 @@ use mesh_esp::envelope;
 
 use crate::{
     lookup::{Lookup, RxEntry},
-    outbox::Outbox,
+    outbox::{Outbox, WHOLE},
     rx::Run,
     state::{Drop, State},
 };
@@ -40,7 +40,13 @@ pub(crate) fn run(
             }
             let to = lookup.node(header.destination.get());
             let to = to.filter(|to| lookup.relays_between(sa.peer, *to));
-            outbox.forward(lookup, to.ok_or(Drop::NotRelayed)?, packet).map(|()| packet.len())
+            let to = to.ok_or(Drop::NotRelayed)?;
+            let limit = if header.oversized {
+                state.peer(header.destination).datagram_max()
+            } else {
+                WHOLE
+            };
+            outbox.forward(lookup, to, packet, limit).map(|()| packet.len())
         };
         match forward() {
             Ok(length) => (packets, bytes) = (packets + 1, bytes + length as u64),

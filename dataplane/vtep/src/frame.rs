@@ -57,6 +57,13 @@ pub(crate) fn route(lookup: &Lookup, header: &[u8; ETHERNET]) -> Result<(u32, us
     }
 }
 
+/// Whether the packet that carries a frame may be fragmented if it exceeds the path MTU. The BPF
+/// programs have already answered the IP packets that forbid that. A probe must arrive whole or
+/// not at all.
+pub(crate) fn may_fragment(header: &[u8; ETHERNET]) -> bool {
+    matches!(header, [.., 0x08, 0x00] | [.., 0x86, 0xdd])
+}
+
 /// Checks that a peer may send a decrypted frame. A peer may send:
 /// - a frame from one of its endpoints to a local endpoint on the same network;
 /// - a routing mesh frame on the ingress network;
@@ -180,6 +187,12 @@ mod tests {
         for dst in [(0x02, 16), (0x02, 99), (0x0a, 9), (0xff, 0xff)] {
             assert_eq!(to(dst, false), Err(Drop::NoPeer), "{dst:?}");
         }
+    }
+
+    #[test]
+    fn probes_are_never_fragmented() {
+        let may = |probe| may_fragment(&header((0x0a, 2), (0x0a, 1), probe));
+        assert!(may(false) && !may(true));
     }
 
     #[test]

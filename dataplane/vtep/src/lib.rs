@@ -11,6 +11,8 @@
 //! windows are in shared memory that outlives the process ([`state`]). In the steady state, no
 //! packet causes an allocation or waits for a lock.
 //!
+//! A packet that exceeds the path MTU leaves in IP fragments (`oversized`).
+//!
 //! On a relay, the receiving threads also forward other nodes' packets (`forward`). On an
 //! outbound-only node, one more thread sends keepalives and chooses relays (`upkeep`).
 //!
@@ -24,6 +26,7 @@ mod forward;
 mod frame;
 mod lookup;
 mod outbox;
+mod oversized;
 mod priority;
 pub mod process;
 mod rtnl;

@@ -13,6 +13,7 @@ use mesh_esp::{
 
 use crate::{
     lookup::{Lookup, PeerEntry, TxEntry},
+    oversized::Oversized,
     shared::Shared,
     socket::{BYTES_MAX, SEGMENTS_MAX, Send, Sender, WhenFull, to_sockaddr},
     state::Drop,
@@ -25,6 +26,8 @@ const BATCH_SENDS: usize = 64;
 /// The size of the packet buffer. It holds a batch and the GSO frame that overflows it: 64 KiB in
 /// segments of 500 bytes, plus the overhead of each segment.
 const ROOM: usize = BATCH_BYTES + (256 << 10);
+/// The limit for a datagram that must not be fragmented.
+pub(crate) const WHOLE: usize = usize::MAX;
 
 /// The packets that a thread has yet to send. They name peers by their index, so the outbox must be
 /// flushed before the tables change, and told of new ones.
@@ -32,6 +35,7 @@ pub(crate) struct Outbox<'a> {
     shared: &'a Shared,
     socket: &'a OwnedFd,
     sender: Sender,
+    oversized: Oversized,
     /// Selects among a peer's outbound SAs.
     queue: usize,
     packets: Vec<u8>,
@@ -52,6 +56,7 @@ impl<'a> Outbox<'a> {
             shared,
             socket,
             sender: Sender::new(when_full),
+            oversized: Oversized::default(),
             queue,
             packets: vec![0; ROOM],
             used: 0,
@@ -69,14 +74,15 @@ impl<'a> Outbox<'a> {
         self.used >= BATCH_BYTES || self.sends.len() >= BATCH_SENDS
     }
 
-    /// Encrypts each segment of a frame for `peer`, in an envelope if there is a `relay`. Returns
-    /// the bytes of the inner frames.
+    /// Encrypts each segment of a frame for `peer`, in an envelope if there is a `relay`. A
+    /// datagram of more than `limit` bytes is fragmented. Returns the bytes of the inner frames.
     pub(crate) fn encrypt(
         &mut self,
         lookup: &Lookup,
         (peer, relay): (usize, Option<usize>),
         vni: u32,
         segments: &Segmenter<'_>,
+        limit: usize,
     ) -> Result<u64, Drop> {
         let entry = lookup.peers.get(peer).ok_or(Drop::NoPeer)?;
         let (hop, start) = relay.map_or((peer, 0), |relay| (relay, envelope::LEN));
@@ -98,12 +104,14 @@ impl<'a> Outbox<'a> {
                     length.and_then(|length| {
                         let datagram = datagram.get_mut(..start + length).unwrap_or_default();
                         let sequence = first + index as u64;
-                        envelope::wrap(&outer.key, outer.spi, sequence, entry.node, datagram)?;
+                        let fits = datagram.len() <= limit;
+                        let wrap = if fits { envelope::wrap } else { envelope::wrap_oversized };
+                        wrap(&outer.key, outer.spi, sequence, entry.node, datagram)?;
                         Ok(datagram.len())
                     })
                 }
             };
-            self.append(hop, length.map_err(|_| Drop::TooBig)?);
+            self.add((hop, hop_entry), length.map_err(|_| Drop::TooBig)?, limit);
             bytes += inner as u64;
         }
         Ok(bytes)
@@ -118,28 +126,30 @@ impl<'a> Outbox<'a> {
         };
         let frame = echo.encode();
         if let Ok(segments) = Segmenter::new(&VnetHdr::default(), &frame) {
-            let _ = self.encrypt(lookup, (peer, relay), echo::VNI, &segments);
+            let _ = self.encrypt(lookup, (peer, relay), echo::VNI, &segments, WHOLE);
         }
         if self.is_full() {
             self.flush();
         }
     }
 
-    /// Adds another node's ESP packet for `peer`, unchanged.
+    /// Adds another node's ESP packet for `peer`, unchanged. A packet of more than `limit` bytes is
+    /// fragmented.
     pub(crate) fn forward(
         &mut self,
         lookup: &Lookup,
         peer: usize,
         packet: &[u8],
+        limit: usize,
     ) -> Result<(), Drop> {
         if self.sends.len() >= BATCH_SENDS {
             self.flush();
         }
-        self.resolve(lookup, peer)?;
+        let entry = self.resolve(lookup, peer)?;
         self.reserve(packet.len())?;
         let room = self.packets.get_mut(self.used..self.used + packet.len());
         room.ok_or(Drop::TooBig)?.copy_from_slice(packet);
-        self.append(peer, packet.len());
+        self.add((peer, entry), packet.len(), limit);
         Ok(())
     }
 
@@ -181,6 +191,33 @@ impl<'a> Outbox<'a> {
         Ok((sa, first))
     }
 
+    /// Adds the packet that was just written.
+    fn add(&mut self, (peer, entry): (usize, &PeerEntry), len: usize, limit: usize) {
+        if len <= limit {
+            self.append(peer, len);
+        } else if let Err(drop) = self.send_in_fragments(entry, len, limit) {
+            self.shared.state.count(drop, 1);
+        }
+    }
+
+    /// Sends the packet that was just written at once, and the earlier packets before it. Its bytes
+    /// still count towards the batch, which bounds how long the thread keeps its tables.
+    #[cold]
+    fn send_in_fragments(
+        &mut self,
+        peer: &PeerEntry,
+        len: usize,
+        limit: usize,
+    ) -> Result<(), Drop> {
+        self.send_pending();
+        let start = self.used;
+        self.used += len;
+        let socket = self.shared.spare_port.in_use().unwrap_or(self.socket);
+        let to = peer.address.get().ok_or(Drop::NoAddress)?;
+        let datagram = self.packets.get(start..start + len).ok_or(Drop::TooBig)?;
+        self.oversized.send(&mut self.sender, (socket, to), datagram, limit)
+    }
+
     /// Adds the packet that was just written to the previous send, if UDP GSO can split them again.
     /// Otherwise starts a new send.
     fn append(&mut self, peer: usize, len: usize) {
@@ -201,8 +238,13 @@ impl<'a> Outbox<'a> {
         }
     }
 
-    /// Sends all packets.
+    /// Sends all packets, and starts a new batch.
     pub(crate) fn flush(&mut self) {
+        self.send_pending();
+        self.used = 0;
+    }
+
+    fn send_pending(&mut self) {
         let Self { shared, socket, sender, packets, sends, addresses, .. } = self;
         if sends.is_empty() {
             return;
@@ -212,13 +254,8 @@ impl<'a> Outbox<'a> {
         let to =
             |peer: usize| addresses.get(peer).and_then(|(_, a)| a.as_ref()).unwrap_or(&unspecified);
         sender.send(socket, packets, sends, to, |send, error| {
-            let drop = match error.raw_os_error() {
-                Some(libc::EMSGSIZE) => Drop::TooBig,
-                _ => Drop::NotSent,
-            };
-            shared.state.count(drop, send.count as u64);
+            shared.state.count(Drop::of_send(&error), send.count as u64);
         });
         sends.clear();
-        self.used = 0;
     }
 }

@@ -63,34 +63,59 @@ pub(crate) fn create(local: SocketAddr, queues: usize) -> io::Result<Vec<OwnedFd
 
 /// Creates one socket. With port 0 the kernel chooses a port that no other socket has.
 pub(crate) fn bind(local: SocketAddr) -> io::Result<OwnedFd> {
-    let v6 = local.is_ipv6();
+    // The UDP checksum stays on, although ESP needs none. Without it the kernel refuses UDP_SEGMENT
+    // (EINVAL in `udp_send_skb`), and each packet would need its own send.
+    let fd = open(local.is_ipv6(), libc::SOCK_DGRAM, 0)?;
+    set(&fd, libc::SOL_SOCKET, libc::SO_REUSEPORT, &libc::c_int::from(local.port() != 0))?;
+    set(&fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &BUFFER)?;
+    if local.is_ipv6() {
+        set(&fd, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, &1)?;
+    }
+    set(&fd, libc::IPPROTO_UDP, UDP_GRO, &1)?;
+    bound(fd, local)
+}
+
+/// Creates a socket that sends whole IP packets, by the routes for this source address.
+pub(crate) fn raw(local: IpAddr) -> io::Result<OwnedFd> {
+    bound(open(local.is_ipv6(), libc::SOCK_RAW, libc::IPPROTO_RAW)?, (local, 0).into())
+}
+
+fn open(v6: bool, kind: libc::c_int, protocol: libc::c_int) -> io::Result<OwnedFd> {
     let family = if v6 { libc::AF_INET6 } else { libc::AF_INET };
     // SAFETY: the call takes only integers; the descriptor is new, and nothing else owns it.
     let fd = unsafe {
-        let fd = libc::socket(family, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0);
+        let fd = libc::socket(family, kind | libc::SOCK_CLOEXEC, protocol);
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
         OwnedFd::from_raw_fd(fd)
     };
-    set(&fd, libc::SOL_SOCKET, libc::SO_REUSEPORT, &libc::c_int::from(local.port() != 0))?;
-    for option in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
-        set(&fd, libc::SOL_SOCKET, option, &BUFFER)?;
-    }
-    // Our probes find the path MTU, so the kernel's cached value is ignored. Nothing is fragmented.
+    set(&fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &BUFFER)?;
+    // Our probes find the path MTU, so the kernel ignores its cached value, and fragments nothing.
     if v6 {
         set(&fd, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &libc::IPV6_PMTUDISC_PROBE)?;
-        set(&fd, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, &1)?;
     } else {
         set(&fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &libc::IP_PMTUDISC_PROBE)?;
-        // The UDP checksum stays on, although ESP needs none. Without it the kernel refuses
-        // UDP_SEGMENT (EINVAL in `udp_send_skb`), and each packet would need its own send.
     }
-    set(&fd, libc::IPPROTO_UDP, UDP_GRO, &1)?;
+    Ok(fd)
+}
+
+fn bound(fd: OwnedFd, local: SocketAddr) -> io::Result<OwnedFd> {
     let (address, length) = to_sockaddr(local);
     // SAFETY: the address has this length, and is borrowed for the call.
-    let bound = unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) };
-    if bound < 0 { Err(io::Error::last_os_error()) } else { Ok(fd) }
+    let done = unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) };
+    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(fd) }
+}
+
+/// Returns the address and the port from which a socket sends.
+pub(crate) fn local_address(socket: &OwnedFd) -> Option<SocketAddr> {
+    // SAFETY: all zeros are a valid address with an unspecified family.
+    let mut name: libc::sockaddr_storage = unsafe { std::mem::zeroed() };
+    let mut length = size_of_val(&name) as libc::socklen_t;
+    let (fd, to) = (socket.as_raw_fd(), (&raw mut name).cast());
+    // SAFETY: the kernel writes at most `length` bytes into `name`, which is borrowed for the call.
+    let got = unsafe { libc::getsockname(fd, to, &raw mut length) };
+    from_sockaddr(&name).filter(|_| got == 0)
 }
 
 /// Makes a socket that was bound to port 0 give up its port. Its next send gets a new random port,
@@ -216,7 +241,7 @@ pub(crate) struct Send {
 
 impl Send {
     /// Splits this send into single datagrams.
-    fn pieces(self) -> impl Iterator<Item = Self> {
+    pub(crate) fn pieces(self) -> impl Iterator<Item = Self> {
         let end = self.start + self.len;
         (self.start..end).step_by(self.segment.max(1)).map(move |start| {
             let len = self.segment.min(end - start);

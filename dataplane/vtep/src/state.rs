@@ -54,7 +54,7 @@ pub enum Drop {
     NoKeys,
     /// The SA's sequence numbers are used up.
     Exhausted,
-    /// The packet is larger than the path MTU or the process's buffer.
+    /// The packet fits no UDP datagram, or it exceeds the link's MTU and was not fragmented.
     TooBig,
     /// The kernel refused to send the packet.
     NotSent,
@@ -103,6 +103,11 @@ impl Drop {
         Self::NoRelay,
         Self::NotRelayed,
     ];
+
+    /// The reason for a packet whose send failed with this error.
+    pub(crate) fn of_send(error: &io::Error) -> Self {
+        if error.raw_os_error() == Some(libc::EMSGSIZE) { Self::TooBig } else { Self::NotSent }
+    }
 
     /// The label in metrics and statistics.
     #[must_use]
@@ -162,7 +167,7 @@ const fn placed(id: SaId) -> u64 {
 #[repr(C)]
 struct SavedCounts([AtomicU64; 7]);
 
-/// The counters of one peer, its learned address and its relay.
+/// The counters of one peer, its learned address, its relay and its path MTU.
 #[repr(C, align(64))]
 #[derive(Debug)]
 pub(crate) struct PeerCounters {
@@ -181,6 +186,8 @@ pub(crate) struct PeerCounters {
     /// The peer's packets that this node forwarded as a relay.
     pub(crate) forwarded_packets: AtomicU64,
     pub(crate) forwarded_bytes: AtomicU64,
+    /// The longest UDP payload that the path to the peer carries, or 0. Only meshd writes it.
+    datagram_max: AtomicU64,
 }
 
 // In the memory of release 2, the fields after `learned` are padding, and so zeros.
@@ -198,6 +205,20 @@ impl PeerCounters {
         let relayed = [&self.relay, &self.forwarded_packets, &self.forwarded_bytes];
         let counters = sent.into_iter().chain(got).chain(relayed).chain(&self.learned);
         counters.for_each(|counter| counter.store(0, Ordering::Relaxed));
+        self.set_datagram_max(0);
+    }
+
+    /// The longest UDP payload that reaches the peer unfragmented, or `usize::MAX` if meshd has not
+    /// set it.
+    pub(crate) fn datagram_max(&self) -> usize {
+        match self.datagram_max.load(Ordering::Relaxed) {
+            0 => usize::MAX,
+            bytes => bytes as usize,
+        }
+    }
+
+    pub(crate) fn set_datagram_max(&self, bytes: usize) {
+        self.datagram_max.store(bytes as u64, Ordering::Relaxed);
     }
 
     /// The relay through which packets go to the peer, whether or not it answers.

@@ -4,16 +4,24 @@
 
 mod bed;
 
-use std::time::{Duration, Instant};
+use std::{
+    net::UdpSocket,
+    time::{Duration, Instant},
+};
 
-use bed::{Bed, Family};
-use mesh_esp::{Suite, wire::SEQUENCE_MAX};
+use bed::{Bed, Family, inside, number};
+use mesh_esp::{
+    Suite,
+    wire::{INNER_MAX, SEQUENCE_MAX},
+};
+use mesh_types::net::Mtu;
 
 type Case = (&'static str, fn());
 
 const CASES: &[Case] = &[
     ("packets_pass_both_ways", packets_pass_both_ways),
     ("ipv6_is_segmented_and_coalesced", ipv6_is_segmented_and_coalesced),
+    ("oversized_packets_cross_a_narrow_path", oversized_packets_cross_a_narrow_path),
     ("a_flow_keeps_its_queue", a_flow_keeps_its_queue),
     ("a_link_that_does_not_sum", a_link_that_does_not_sum),
     ("a_killed_process_is_replaced", a_killed_process_is_replaced),
@@ -82,6 +90,52 @@ fn ipv6_is_segmented_and_coalesced() {
     bed.assert_no_drops();
     // The process cannot finish a CRC, so the kernel must.
     assert!(bed.sh(0, "ethtool -k mesh-vtep").contains("tx-checksum-sctp: off [fixed]"));
+}
+
+/// The path carries 1,320 bytes. It drops node 0's larger packets silently, so that node's kernel
+/// does not know its MTU.
+fn oversized_packets_cross_a_narrow_path() {
+    for family in [Family::V4, Family::V6] {
+        let mut bed = Bed::new(family);
+        bed.install(1, Suite::Aes256Gcm);
+        bed.sh(1, "ip link set up0 mtu 1320");
+        let path = Mtu::new(1320).unwrap().inside_esp(family == Family::V6);
+        for node in 0..2 {
+            bed.nodes[node].vtep.set_path_mtus([(number(1 - node), path)].into());
+            // On a real node the BPF programs pass frames to the TAP whatever its MTU.
+            bed.sh(node, "ip link set mesh-vtep mtu 65500");
+        }
+        let ping = |size: usize| {
+            bed.ping(0, &["-c", "1", "-W", "2", "-M", "do", "-s", &(size - 28).to_string()]);
+        };
+        let reassembled = |bed: &Bed| {
+            let counters = bed.sh(1, "nstat -asz IpReasmOKs Ip6ReasmOKs");
+            counters.split_whitespace().filter_map(|it| it.parse::<u64>().ok()).sum::<u64>()
+        };
+        ping(path.get() as usize);
+        assert_eq!(reassembled(&bed), 0);
+        ping(path.get() as usize + 1);
+        ping(INNER_MAX - 14);
+        assert_eq!(reassembled(&bed), 2);
+
+        let receiver = inside(&bed.nodes[1].netns, || UdpSocket::bind("10.77.0.2:9")).unwrap();
+        receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        let sender = inside(&bed.nodes[0].netns, || UdpSocket::bind("10.77.0.1:0")).unwrap();
+        let (sizes, mut buffer) = ([100_usize, 101, 3000, 102, 1300, 1301, 103], [0_u8; 3000]);
+        // The frames wait in the TAP meanwhile, and so form one batch.
+        bed.signal(0, "-STOP");
+        for size in sizes {
+            sender.send_to(&buffer[..size], "10.77.0.2:9").unwrap();
+        }
+        bed.signal(0, "-CONT");
+        assert_eq!(sizes.map(|_| receiver.recv(&mut buffer).unwrap()), sizes);
+
+        // Each full segment of these GSO frames is oversized.
+        bed.use_inner_ipv6();
+        bed.iperf(&["-n", "2M", "-M", "1220"]);
+        assert!(reassembled(&bed) > 100);
+        bed.assert_no_drops();
+    }
 }
 
 /// A flow stays on its queue wherever its replies arrive, also on a link that an earlier version

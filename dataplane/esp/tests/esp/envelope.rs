@@ -79,6 +79,19 @@ fn a_changed_bit_is_refused_by_the_relay_or_by_the_destination() {
 }
 
 #[test]
+fn an_envelope_says_whether_its_packet_is_oversized() {
+    let suite = Suite::Aes256Gcm;
+    let mut datagram = wrapped(suite, SEQUENCE, NodeNumber::MIN, 3000);
+    let key = SealingKey::new(suite, &TO_RELAY);
+    envelope::wrap_oversized(&key, spi(), SEQUENCE + 1, NodeNumber::MIN, &mut datagram)
+        .expect("room");
+    assert_eq!(datagram[..4], [0, 0, 0, 0x38]);
+    assert_eq!(wire::parse(&datagram), Err(Reason::Reserved));
+    assert!(envelope::parse(&datagram).is_some_and(|header| header.oversized));
+    assert_eq!(forwarded(suite, &datagram).as_deref(), Some(&datagram[LEN..]));
+}
+
+#[test]
 fn an_envelope_in_an_envelope_is_refused() {
     let suite = Suite::Aes256Gcm;
     let mut twice = [vec![0; LEN], wrapped(suite, SEQUENCE, NodeNumber::MIN, 60)].concat();
@@ -97,7 +110,8 @@ proptest! {
     ) {
         let destination = NodeNumber::new(to).expect("a number");
         let datagram = wrapped(suite, sequence, destination, frame);
-        let header = Header { spi: spi(), sequence_low: sequence as u32, destination };
+        let sequence_low = sequence as u32;
+        let header = Header { spi: spi(), sequence_low, destination, oversized: false };
         prop_assert_eq!(envelope::parse(&datagram), Some(header));
         let key = OpeningKey::new(suite, &TO_RELAY);
         let other = envelope::verify(&key, sequence + (1 << 32), &datagram);

@@ -55,7 +55,7 @@ fn inner(family: Family, node: usize) -> String {
 }
 
 /// Runs `work` on a separate thread in a network namespace.
-fn inside<T: Send>(netns: &str, work: impl FnOnce() -> T + Send) -> T {
+pub(crate) fn inside<T: Send>(netns: &str, work: impl FnOnce() -> T + Send) -> T {
     let netns = fs::File::open(format!("/run/netns/{netns}")).unwrap();
     let work = || {
         nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
@@ -68,7 +68,7 @@ fn endpoint(node: usize) -> EndpointId {
     EndpointId::new(node as u64 + 0x101).unwrap()
 }
 
-fn number(node: usize) -> NodeNumber {
+pub(crate) fn number(node: usize) -> NodeNumber {
     NodeNumber::new(node as u64 + 1).unwrap()
 }
 

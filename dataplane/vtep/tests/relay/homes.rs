@@ -214,6 +214,13 @@ impl Homes {
         self.command(from, &script).output().unwrap().status.success()
     }
 
+    /// How many datagrams have reached a node in fragments.
+    pub(crate) fn reassembled(&self, node: u8) -> u64 {
+        let output = self.command(node, "nstat -asz IpReasmOKs").output().unwrap();
+        let said = String::from_utf8(output.stdout).unwrap();
+        said.split_whitespace().find_map(|word| word.parse().ok()).unwrap()
+    }
+
     pub(crate) fn stats(&self, node: u8, peer: u8) -> PeerStats {
         self.vtep(node).stats().peers[&number(peer)]
     }

@@ -21,9 +21,11 @@ use mesh_esp::{
     envelope,
     wire::{self, HEADROOM},
 };
+use mesh_types::net::Mtu;
 
 const CASES: &[(&str, fn())] = &[
     ("two_homes_talk_through_a_relay", two_homes_talk_through_a_relay),
+    ("oversized_packets_pass_a_relay", oversized_packets_pass_a_relay),
     ("another_relay_takes_over", another_relay_takes_over),
     ("no_number_is_used_twice", no_number_is_used_twice),
     ("a_home_returns_at_a_new_address", a_home_returns_at_a_new_address),
@@ -93,9 +95,42 @@ fn two_homes_talk_through_a_relay() {
     assert_eq!(RELAYS.map(|relay| homes.stats(relay, B).rx_packets), opened);
 
     // The envelope takes exactly what the MTU allows for it.
+    let reassembled = || RELAYS.map(|relay| homes.reassembled(relay)).iter().sum::<u64>();
+    assert_eq!(reassembled(), 0);
     homes.sh(A, "ip route del 10.77.0.4");
-    assert!(!homes.ping(A, B, 1373));
-    assert_eq!(homes.dropped(A, "esp_too_big"), 1);
+    assert!(homes.ping(A, B, 1373));
+    assert_eq!(reassembled(), 1);
+}
+
+/// The link of `B` carries 1,300 bytes, and drops larger packets silently.
+fn oversized_packets_pass_a_relay() {
+    let homes = Homes::new();
+    homes.sh(B, "ip link set up0 mtu 1300");
+    let set_path = |node: u8, peer: u8, mtu: u32| {
+        homes.vtep(node).set_path_mtus([(number(peer), Mtu::new(mtu).unwrap())].into());
+    };
+    for relay in RELAYS {
+        set_path(relay, B, 1208);
+    }
+    for (node, peer) in [(A, B), (B, A)] {
+        set_path(node, peer, 1172);
+        // On a real node the BPF programs pass frames to the TAP whatever its MTU.
+        homes.sh(node, &format!("ip route del 10.77.0.{peer}; ip link set tap mtu 65500"));
+    }
+    for size in [1172, 1173, 1280, 65_404] {
+        assert!(homes.ping(A, B, size), "{size}");
+    }
+    // With its envelope, this packet fits no UDP datagram.
+    let socket = homes.inside(A, || UdpSocket::bind("10.77.0.3:0")).unwrap();
+    socket.send_to(&vec![0; 65_405 - 28], "10.77.0.4:9").unwrap();
+    until("the packet is dropped", || homes.dropped(A, "esp_too_big") == 1);
+
+    // An ordinary envelope may hold a probe, so the relay does not fragment its packet.
+    let relay = RELAYS[0];
+    assert!(homes.ping(relay, B, 100));
+    let socket = homes.inside(ROUTER, || UdpSocket::bind("0.0.0.0:0")).unwrap();
+    socket.send_to(&wrap(relay, 1, B, &packet_of(1, 2000)), address(relay)).unwrap();
+    until("the relay drops the packet", || homes.dropped(relay, "esp_too_big") == 1);
 }
 
 fn another_relay_takes_over() {
@@ -181,11 +216,16 @@ fn wrap(via: u8, sequence: u64, to: u8, inner: &[u8]) -> Vec<u8> {
 
 /// Builds a packet from the actor's endpoint to that of `B`.
 fn packet(sequence: u64) -> Vec<u8> {
+    packet_of(sequence, 60)
+}
+
+/// The same, with an inner frame of this length.
+fn packet_of(sequence: u64, length: usize) -> Vec<u8> {
     let sa = sa(ACTOR, B, 0);
-    let mut packet = vec![0; wire::sealed_len(60)];
+    let mut packet = vec![0; wire::sealed_len(length)];
     packet[HEADROOM..][..14].copy_from_slice(&[2, 0, 0, 0, 0, B, 2, 0, 0, 0, 0, ACTOR, 0x88, 0xb7]);
     let key = SealingKey::new(sa.suite, &sa.keys);
-    wire::seal_relayed(&key, sa.spi, sequence, 4097, &mut packet, 60).unwrap();
+    wire::seal_relayed(&key, sa.spi, sequence, 4097, &mut packet, length).unwrap();
     packet
 }
 

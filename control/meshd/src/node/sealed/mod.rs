@@ -483,9 +483,22 @@ async fn retry(
     }
 }
 
-/// Repairs the backend when needed, and monitors its traffic.
+/// Repairs the backend when needed, gives it the path MTUs, and monitors its traffic.
 async fn supervise(sealer: Arc<PacketSealer>, links: Links, probes: Arc<probe::Handle>) {
-    tokio::join!(heal_link(Arc::clone(&sealer), links), poll_usage(sealer, probes));
+    let follows = follow_path_mtus(Arc::clone(&sealer), probes.path_mtu.clone());
+    tokio::join!(heal_link(Arc::clone(&sealer), links), follows, poll_usage(sealer, probes));
+}
+
+/// Gives the backend the same path MTUs as the BPF programs, which leave oversized frames to it.
+async fn follow_path_mtus(
+    sealer: Arc<PacketSealer>,
+    mut mtus: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
+) {
+    mtus.mark_changed();
+    while mtus.changed().await.is_ok() {
+        let found = mtus.borrow_and_update().clone();
+        sealer.set_path_mtus(found).await;
+    }
 }
 
 /// Periodically checks the backend and its link, and repairs them.

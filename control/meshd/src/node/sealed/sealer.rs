@@ -258,6 +258,13 @@ impl PacketSealer {
         Ok(())
     }
 
+    /// Sets the path MTUs at which the packet process fragments. XFRM goes by its routes alone.
+    pub(super) async fn set_path_mtus(&self, mtus: BTreeMap<NodeNumber, Mtu>) {
+        if let Kind::User(vtep) = self.kind.clone() {
+            let _ = spawn_blocking(move || vtep.set_path_mtus(mtus)).await;
+        }
+    }
+
     /// Repairs outside changes to the packet process's link, or to the kernel's SAs and policies.
     /// Returns whether there were any. The engine repairs the kernel's device, which it created.
     pub(super) async fn heal(&self) -> Result<bool> {
