@@ -1,5 +1,7 @@
 //! Decides how to handle one query: reply, forward, search or drop.
 
+#[cfg(test)]
+mod family_tests;
 pub(crate) mod search;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

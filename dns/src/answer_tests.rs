@@ -12,7 +12,7 @@ use super::*;
 use crate::forward::Failure;
 use crate::snapshot::{Policy, Snapshot, TaskView};
 
-fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
+pub(super) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
     NetworkRecord {
         id: NetworkId::from_bits(n),
         name: name.to_owned(),
@@ -123,6 +123,7 @@ pub(crate) fn snapshot() -> Snapshot {
             },
         ],
         all_services: vec!["db".to_owned(), "web".to_owned()],
+        sctp_ports: Vec::new(),
         upstreams: Vec::new(),
         policy: Policy::default(),
     }

@@ -20,14 +20,23 @@ pub enum Said {
 /// resolver knows and which reveals nothing. Returns `None` if the name is invalid.
 #[must_use]
 pub fn question(id: u16, name: Option<&str>) -> Option<Vec<u8>> {
-    let query = match name {
-        Some(name) => Query::query(Name::from_ascii(format!("{name}.")).ok()?, RecordType::A),
-        None => Query::query(Name::root(), RecordType::NS),
-    };
+    match name {
+        Some(name) => encode(id, &format!("{name}."), RecordType::A),
+        None => encode(id, ".", RecordType::NS),
+    }
+}
+
+/// Builds an AAAA query for `name`. Returns `None` if the name is invalid.
+#[must_use]
+pub fn question6(id: u16, name: &str) -> Option<Vec<u8>> {
+    encode(id, &format!("{name}."), RecordType::AAAA)
+}
+
+fn encode(id: u16, name: &str, kind: RecordType) -> Option<Vec<u8>> {
     let mut message = Message::query();
     message.metadata.id = id;
     message.metadata.recursion_desired = true;
-    message.add_query(query);
+    message.add_query(Query::query(Name::from_ascii(name).ok()?, kind));
     message.to_vec().ok()
 }
 
@@ -40,6 +49,7 @@ pub fn said(id: u16, datagram: &[u8]) -> Option<Said> {
     }
     let addresses = message.answers.iter().filter_map(|record| match &record.data {
         RData::A(address) => Some(IpAddr::V4(address.0)),
+        RData::AAAA(address) => Some(IpAddr::V6(address.0)),
         _ => None,
     });
     Some(match message.metadata.response_code {
@@ -65,5 +75,15 @@ mod tests {
         (bytes[3], bytes[7]) = (0, 1);
         bytes.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 10, 0, 0, 2]);
         assert_eq!(said(7, &bytes), Some(Said::Addresses(vec![[10, 0, 0, 2].into()])));
+    }
+
+    #[test]
+    fn ipv6_addresses_are_asked_for_and_read() {
+        let mut bytes = question6(7, "web").unwrap();
+        assert!(bytes.ends_with(&[0, 28, 0, 1]));
+        (bytes[2], bytes[7]) = (0x81, 1);
+        bytes.extend([0xc0, 12, 0, 28, 0, 1, 0, 0, 0, 5, 0, 16]);
+        bytes.extend([0xfd_u8; 16]);
+        assert_eq!(said(7, &bytes), Some(Said::Addresses(vec![[0xfd_u8; 16].into()])));
     }
 }

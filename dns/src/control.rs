@@ -12,8 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{handover::SocketsOf, snapshot::Snapshot};
 
-/// The largest frame, in bytes. It holds about 100,000 endpoints.
-pub(crate) const MAX_FRAME: usize = 64 << 20;
+/// The largest frame, in bytes. It holds 100,000 tasks that each have several dual-stack endpoints.
+/// Releases 1 and 2 accept a quarter of this.
+pub(crate) const MAX_FRAME: usize = 256 << 20;
 
 /// A message from meshd to the resolver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +89,7 @@ pub struct Counts {
 /// Writes one frame.
 ///
 /// # Errors
-/// Those of the stream; `InvalidData` for a frame larger than 64 MiB.
+/// Those of the stream; `InvalidData` for a frame larger than 256 MiB.
 pub async fn write_frame(
     stream: &mut (impl AsyncWrite + Unpin),
     value: &impl Serialize,

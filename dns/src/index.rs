@@ -15,9 +15,9 @@
 //! | another name without a dot | does not exist | does not exist |
 //! | a mere suffix of other names, such as `network` | has no address | does not exist |
 //!
-//! `_PORT._tcp` or `_PORT._udp` before a service's name gives SRV records for its ready tasks, if
-//! the service publishes that target port. Some ports also have names (`_http`). An alias `*.x`
-//! matches all names below `x` that are not otherwise defined.
+//! `_PORT._tcp`, `_PORT._udp` or `_PORT._sctp` before a service's name gives SRV records for its
+//! ready tasks, if the service publishes that target port. Some ports also have names (`_http`). An
+//! alias `*.x` matches all names below `x` that are not otherwise defined.
 //!
 //! A missing name without a dot is then tried with the task's search list (`answer::search`).
 //!
@@ -33,6 +33,10 @@
 //!
 //! Each step has one table per network. Within a table, a service's name takes precedence over an
 //! alias, and an alias that several services share resolves to all their addresses.
+//!
+//! The first match decides what a name stands for. If its network lacks an address family, that
+//! family comes from the first other network of the task on which the name stands for the same
+//! services or tasks.
 
 mod build;
 #[cfg(test)]
@@ -44,7 +48,10 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{NetworkId, Protocol, Revision, TaskId, record::wide};
+use mesh_types::{
+    NetworkId, Protocol, Revision, TaskId,
+    record::{NetworkRecord, wide},
+};
 
 use self::build::Builder;
 use crate::{
@@ -94,6 +101,9 @@ struct Table {
 struct Zone {
     /// The network's name as a [`Key`], or empty if it is not a valid DNS name.
     name: Box<[u8]>,
+    has_ipv4: bool,
+    has_ipv6: bool,
+    encrypted: bool,
     addresses: HashMap<IpAddr, NameIndex>,
     /// Whether there are aliases that begin with `*`.
     has_wildcards: bool,
@@ -104,6 +114,28 @@ struct Zone {
 }
 
 impl Zone {
+    /// A zone that has no names yet.
+    fn new(network: &NetworkRecord) -> Self {
+        let name = Key::from_text(&network.name);
+        Self {
+            name: name.as_ref().map_or(&[][..], Key::as_bytes).into(),
+            has_ipv4: network.subnets().any(|subnet| subnet.range.is_ipv4()),
+            has_ipv6: network.subnets().any(|subnet| subnet.range.is_ipv6()),
+            encrypted: network.encrypted,
+            addresses: HashMap::new(),
+            has_wildcards: false,
+            above: HashSet::new(),
+            hosts: None,
+        }
+    }
+
+    /// Whether this network may supply an address family that the network `first` lacks. A client's
+    /// choice of family must not move its traffic from an encrypted network to a clear one.
+    fn complements(&self, first: &Self) -> bool {
+        let adds_family = (self.has_ipv4 && !first.has_ipv4) || (self.has_ipv6 && !first.has_ipv6);
+        adds_family && (self.encrypted || !first.encrypted)
+    }
+
     /// Removes this network's name from the end of a name. Returns `None` if it is not there.
     fn strip<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
         key.strip_suffix(&*self.name).filter(|_| !self.name.is_empty())
@@ -187,12 +219,11 @@ impl Index {
         let mut numbers: HashMap<NetworkId, ZoneIndex> = HashMap::new();
         let mut subnets = BTreeMap::new();
         for (network, number) in snapshot.networks.iter().zip(0..) {
-            let name = Key::from_text(&network.name);
-            let name = name.as_ref().map_or(&[][..], Key::as_bytes).into();
-            let (addresses, above) = (HashMap::new(), HashSet::new());
-            zones.push(Zone { name, addresses, has_wildcards: false, above, hosts: None });
+            zones.push(Zone::new(network));
             numbers.insert(network.id, number);
-            subnets.insert(wide(network.subnet.network()), (network.subnet, number));
+            for subnet in network.subnets() {
+                subnets.insert(wide(subnet.range.network()), (subnet.range, number));
+            }
         }
         let ttl = snapshot.policy.ttl;
         let mut builder = Builder::new(snapshot, &mut zones, &numbers);
@@ -260,7 +291,9 @@ impl Index {
     /// Looks up a name for a task.
     pub(crate) fn lookup(&self, client: &Client, key: &[u8]) -> Lookup<'_> {
         match self.place(client, key) {
-            Place::Name(_, name) => return Lookup::Addresses(self.names.records(name)),
+            Place::Name(zone, name) => {
+                return Lookup::Addresses(self.records(client, key, zone, name));
+            }
             // The name of an SRV record exists, and has no address.
             Place::Missing | Place::Unknown if self.srv_entry(client, key).is_some() => {
                 return Lookup::Addresses(Records::default());
@@ -279,6 +312,29 @@ impl Index {
             return Lookup::NoSuchName;
         }
         Lookup::Outside
+    }
+
+    /// The addresses of `name`, which is what `key` matched on the network `zone`. The task's other
+    /// networks supply a family that this network lacks. A key that ends in the network's name
+    /// matches nothing there.
+    fn records(
+        &self,
+        client: &Client,
+        key: &[u8],
+        zone: ZoneIndex,
+        name: NameIndex,
+    ) -> Records<'_> {
+        let mut records = self.names.records(name);
+        let Some(first) = self.zones.get(zone as usize) else { return records };
+        for &other in &client.zones {
+            if self.zones.get(other as usize).is_some_and(|it| it.complements(first))
+                && let Some(Place::Name(_, there)) = self.search(client, &[other], key)
+                && self.names.have_same_owners(name, there)
+            {
+                records = records.or(self.names.records(there));
+            }
+        }
+        records
     }
 
     fn place(&self, client: &Client, key: &[u8]) -> Place {
@@ -366,6 +422,7 @@ impl Index {
         let protocol = match protocol {
             b"_tcp" => Protocol::Tcp,
             b"_udp" => Protocol::Udp,
+            b"_sctp" => Protocol::Sctp,
             _ => return None,
         };
         let port = port_of(port.strip_prefix(b"_")?)?;

@@ -14,7 +14,7 @@ use crate::wire::{CLASS_IN, TYPE_A, TYPE_AAAA};
 pub(crate) const A_LEN: usize = 16;
 /// The length of an AAAA record whose name points to the question.
 pub(crate) const AAAA_LEN: usize = 28;
-/// The most addresses in one answer. No client needs more, and this many fit in a TCP message.
+/// The most addresses in one answer, and of each family in a set. No client needs more.
 pub(crate) const MAX_ADDRESSES: usize = 2048;
 
 /// The number of a table of names. The same name may be in several tables.
@@ -30,6 +30,14 @@ pub struct Records<'a> {
 }
 
 impl Records<'_> {
+    /// Takes each family that these records lack from `other`.
+    pub(crate) fn or(self, other: Self) -> Self {
+        Self {
+            a: if self.a.is_empty() { other.a } else { self.a },
+            aaaa: if self.aaaa.is_empty() { other.aaaa } else { self.aaaa },
+        }
+    }
+
     /// The addresses, IPv4 first.
     pub(crate) fn addresses(self) -> impl Iterator<Item = IpAddr> {
         let v4 = self.a.as_chunks::<A_LEN>().0.iter();
@@ -44,6 +52,8 @@ impl Records<'_> {
 pub(crate) struct Set {
     a: (u32, u16),
     aaaa: (u32, u16),
+    /// A hash of the ids of the services or tasks that have these addresses.
+    owners: u64,
 }
 
 /// The number of a name, unique over all tables.
@@ -95,25 +105,32 @@ impl Names {
     }
 
     /// Encodes a set of addresses and returns its number, or `None` if that number or an offset
-    /// overflows 32 bits.
-    pub(crate) fn add_set(&mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Option<u32> {
-        let (a, aaaa) = (self.a.len(), self.aaaa.len());
-        let (mut v4, mut v6) = (0, 0);
-        for address in addresses.into_iter().take(MAX_ADDRESSES) {
+    /// overflows 32 bits. `owners` are the ids of the services or tasks that have the addresses, in
+    /// any order.
+    pub(crate) fn add_set(
+        &mut self,
+        owners: impl IntoIterator<Item = u128>,
+        addresses: impl IntoIterator<Item = IpAddr>,
+    ) -> Option<u32> {
+        let owners = owners.into_iter().map(|id| self.hasher.hash_one(id));
+        let owners = owners.fold(0, u64::wrapping_add);
+        let (a, aaaa) = (u32::try_from(self.a.len()).ok()?, u32::try_from(self.aaaa.len()).ok()?);
+        let (mut v4, mut v6) = (0_u16, 0_u16);
+        for address in addresses {
             match address {
-                IpAddr::V4(address) => {
+                IpAddr::V4(address) if usize::from(v4) < MAX_ADDRESSES => {
                     encode(&mut self.a, TYPE_A, self.ttl, &address.octets());
                     v4 += 1;
                 }
-                IpAddr::V6(address) => {
+                IpAddr::V6(address) if usize::from(v6) < MAX_ADDRESSES => {
                     encode(&mut self.aaaa, TYPE_AAAA, self.ttl, &address.octets());
                     v6 += 1;
                 }
+                IpAddr::V4(_) | IpAddr::V6(_) => {}
             }
         }
         let number = u32::try_from(self.sets.len()).ok()?;
-        let set = Set { a: (u32::try_from(a).ok()?, v4), aaaa: (u32::try_from(aaaa).ok()?, v6) };
-        self.sets.push(set);
+        self.sets.push(Set { a: (a, v4), aaaa: (aaaa, v6), owners });
         Some(number)
     }
 
@@ -143,11 +160,19 @@ impl Names {
 
     /// The addresses of a name.
     pub(crate) fn records(&self, name: NameIndex) -> Records<'_> {
-        let set = self.entries.get(name as usize).and_then(|e| self.sets.get(e.set as usize));
-        set.map_or(Records::default(), |Set { a, aaaa }| Records {
+        self.set(name).map_or(Records::default(), |Set { a, aaaa, .. }| Records {
             a: part(&self.a, *a, A_LEN),
             aaaa: part(&self.aaaa, *aaaa, AAAA_LEN),
         })
+    }
+
+    /// Whether two names stand for the same services or tasks.
+    pub(crate) fn have_same_owners(&self, one: NameIndex, other: NameIndex) -> bool {
+        self.set(one).zip(self.set(other)).is_some_and(|(one, other)| one.owners == other.owners)
+    }
+
+    fn set(&self, name: NameIndex) -> Option<&Set> {
+        self.sets.get(self.entries.get(name as usize)?.set as usize)
     }
 
     /// The key of a name.

@@ -1,12 +1,13 @@
 //! The state that meshd sends to the resolver. It is always sent whole.
 
 use std::{
+    collections::HashMap,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
 };
 
 use mesh_types::{
-    NetworkId, Revision, TaskId,
+    NetworkId, Protocol, Revision, ServiceId, TaskId,
     record::{EndpointRecord, NetworkRecord, RecordSet, ServiceRecord},
 };
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,9 @@ pub struct Snapshot {
     pub endpoints: Vec<EndpointRecord>,
     /// The names of all services of the cluster, also of those on none of this node's networks.
     pub all_services: Vec<String>,
+    /// The target ports of the services' published SCTP ports. They are not in the records, because
+    /// a resolver of release 1 or 2 would reject the whole snapshot for the unknown protocol.
+    pub sctp_ports: Vec<(ServiceId, u16)>,
     /// The tasks on this node, which are the resolver's clients.
     pub tasks: Vec<TaskView>,
     /// The node's upstream DNS servers, in the order in which they are tried.
@@ -88,15 +92,41 @@ impl Snapshot {
         upstreams: Vec<SocketAddr>,
         policy: Policy,
     ) -> Self {
+        let mut services: Vec<_> = records.services.values().cloned().collect();
+        let mut sctp_ports = Vec::new();
+        for ServiceRecord { id, ports, .. } in &mut services {
+            let sctp = ports.extract_if(.., |port| port.protocol == Protocol::Sctp);
+            sctp_ports.extend(sctp.map(|port| (*id, port.target)));
+        }
+        let mut endpoints: Vec<_> = records.endpoints.values().cloned().collect();
+        for endpoint in &mut endpoints {
+            endpoint.host_ports.retain(|port| port.protocol != Protocol::Sctp);
+        }
         Self {
             revision: records.revision,
             networks: records.networks.values().cloned().collect(),
-            services: records.services.values().cloned().collect(),
-            endpoints: records.endpoints.values().cloned().collect(),
+            services,
+            endpoints,
             all_services: Vec::new(),
+            sctp_ports,
             tasks,
             upstreams,
             policy,
         }
+    }
+
+    /// The target ports of each service's published ports. Only a service's record for the ingress
+    /// network lists its ports.
+    pub(crate) fn target_ports(&self) -> HashMap<ServiceId, Vec<(Protocol, u16)>> {
+        let mut ports: HashMap<_, Vec<_>> = HashMap::new();
+        for service in &self.services {
+            for port in &service.ports {
+                ports.entry(service.id).or_default().push((port.protocol, port.target));
+            }
+        }
+        for &(service, port) in &self.sctp_ports {
+            ports.entry(service).or_default().push((Protocol::Sctp, port));
+        }
+        ports
     }
 }

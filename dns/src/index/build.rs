@@ -7,9 +7,9 @@ use std::{
 };
 
 use mesh_types::{
-    NetworkId, ServiceId,
+    NetworkId, Protocol, ServiceId,
     record::{EndpointRecord, EndpointState, ServiceRecord},
-    spec::{EndpointMode, PortSpec},
+    spec::EndpointMode,
 };
 
 use super::{SrvEntry, Table, Zone, ZoneIndex};
@@ -43,8 +43,7 @@ pub(super) struct Builder<'a> {
     targets: PerService<Vec<NameIndex>>,
     /// The endpoints that have a host name.
     hosts: PerService<Vec<&'a EndpointRecord>>,
-    /// Only a service's record for the ingress network lists its ports.
-    ports: HashMap<ServiceId, &'a [PortSpec]>,
+    ports: HashMap<ServiceId, Vec<(Protocol, u16)>>,
     /// The full names of all services, in lower case.
     service_names: HashSet<String>,
     stack_services: HashMap<(ZoneIndex, &'a str), Vec<&'a ServiceRecord>>,
@@ -58,7 +57,6 @@ impl<'a> Builder<'a> {
         zones: &'a mut [Zone],
         numbers: &'a HashMap<NetworkId, ZoneIndex>,
     ) -> Self {
-        let published = snapshot.services.iter().filter(|service| !service.ports.is_empty());
         let mut builder = Self {
             names: Names::new(snapshot.policy.ttl),
             next_table: zones.len() as TableIndex,
@@ -68,7 +66,7 @@ impl<'a> Builder<'a> {
             backends: HashMap::new(),
             targets: HashMap::new(),
             hosts: HashMap::new(),
-            ports: published.map(|service| (service.id, &service.ports[..])).collect(),
+            ports: snapshot.target_ports(),
             service_names: snapshot
                 .services
                 .iter()
@@ -98,7 +96,7 @@ impl<'a> Builder<'a> {
         for endpoint in &snapshot.endpoints {
             let service = (endpoint.network, endpoint.service);
             if endpoint.state == EndpointState::Ready {
-                self.backends.entry(service).or_default().push(endpoint.address);
+                self.backends.entry(service).or_default().extend(endpoint.addresses());
             }
             if endpoint.hostname.is_some()
                 && let Some(&zone) = self.numbers.get(&endpoint.network)
@@ -174,22 +172,22 @@ impl<'a> Builder<'a> {
 
     fn add_service(&mut self, table: Table, service: &ServiceRecord) {
         let tasks = tasks_of(service, &self.backends);
-        let Some(set) = self.names.add_set(tasks.iter().copied()) else { return };
+        let owner = [service.id.bits()];
+        let Some(set) = self.names.add_set(owner, tasks.iter().copied()) else { return };
         self.name(table.number, &format!("tasks.{}", service.name), set);
         let set = match service.mode {
-            EndpointMode::Vip => self.names.add_set(service.vip),
+            EndpointMode::Vip => self.names.add_set(owner, service.vips()),
             EndpointMode::Dnsrr => Some(set),
         };
-        let name = set.and_then(|set| self.name(table.number, &service.name, set));
-        if let (Some(name), Some(vip)) = (name, service.vip) {
-            self.address(table.zone, vip, name);
+        if let Some(name) = set.and_then(|set| self.name(table.number, &service.name, set)) {
+            self.add_pointers(table.zone, service.vips(), name);
         }
     }
 
     fn add_alias(&mut self, table: Table, alias: &str, services: &[&ServiceRecord]) {
         let tasks = |service: &&ServiceRecord| tasks_of(service, &self.backends).to_vec();
         let addresses = |service: &&ServiceRecord| match service.mode {
-            EndpointMode::Vip => service.vip.into_iter().collect(),
+            EndpointMode::Vip => service.vips().collect(),
             EndpointMode::Dnsrr => tasks(service),
         };
         let all = [
@@ -197,7 +195,8 @@ impl<'a> Builder<'a> {
             (alias.to_owned(), merged(services.iter().flat_map(addresses))),
         ];
         for (name, addresses) in all {
-            if let Some(set) = self.names.add_set(addresses) {
+            let owners = services.iter().map(|service| service.id.bits());
+            if let Some(set) = self.names.add_set(owners, addresses) {
                 self.name(table.number, &name, set);
             }
         }
@@ -222,7 +221,7 @@ impl<'a> Builder<'a> {
             for name in own.iter().chain(&service.aliases) {
                 let name = Key::from_text(name);
                 let name = name.and_then(|name| self.names.find(table, name.as_bytes()));
-                let ports = ports.iter().map(|port| (port.protocol, port.target)).collect();
+                let ports = ports.as_slice().into();
                 let tasks = self.targets.get(&(service.network, service.id));
                 let tasks = tasks.map_or(&[][..], Vec::as_slice).into();
                 // If several services share an alias, the first service's SRV records are used.
@@ -250,10 +249,10 @@ impl<'a> Builder<'a> {
             EndpointState::Starting => 1,
             EndpointState::Draining => 2,
         };
-        for (name, endpoints) in hosts {
+        for (name, mut endpoints) in hosts {
             let best = endpoints.iter().map(|endpoint| rank(endpoint)).min();
-            let chosen = endpoints.iter().filter(|endpoint| Some(rank(endpoint)) == best);
-            if let Some(set) = self.names.add_set(merged(chosen.map(|it| it.address))) {
+            endpoints.retain(|endpoint| Some(rank(endpoint)) == best);
+            if let Some(set) = self.add_set_of(&endpoints) {
                 self.name(table.number, &name, set);
             }
         }
@@ -275,10 +274,10 @@ impl<'a> Builder<'a> {
 
     fn add_task(&mut self, endpoint: &EndpointRecord) -> Option<NameIndex> {
         let &zone = self.numbers.get(&endpoint.network)?;
-        let set = self.names.add_set([endpoint.address])?;
+        let set = self.names.add_set([endpoint.task.bits()], endpoint.addresses())?;
         let name = self.name(zone, &endpoint.task_name, set);
         if let Some(name) = name {
-            self.address(zone, endpoint.address, name);
+            self.add_pointers(zone, endpoint.addresses(), name);
         }
         let task = endpoint.task;
         for other in [task.to_string(), task.short(), task.hostname()] {
@@ -293,26 +292,32 @@ impl<'a> Builder<'a> {
         &mut self,
         attached: &[&'e EndpointRecord],
     ) -> Vec<(&'e EndpointRecord, Option<NameIndex>)> {
-        let mut addresses: BTreeMap<(ZoneIndex, String), Vec<IpAddr>> = BTreeMap::new();
+        let mut holders: BTreeMap<(ZoneIndex, String), Vec<&EndpointRecord>> = BTreeMap::new();
         for endpoint in attached.iter().filter(|it| it.state != EndpointState::Draining) {
             let Some(&zone) = self.numbers.get(&endpoint.network) else { continue };
             for alias in &endpoint.aliases {
                 let alias = (zone, alias.to_ascii_lowercase());
-                addresses.entry(alias).or_default().push(endpoint.address);
+                holders.entry(alias).or_default().push(*endpoint);
             }
         }
         let mut given = BTreeMap::new();
-        for (alias, addresses) in addresses {
-            let set = self.names.add_set(merged(addresses.into_iter()));
+        for (alias, endpoints) in holders {
+            let set = self.add_set_of(&endpoints);
             given.extend(set.and_then(|set| self.name(alias.0, &alias.1, set)).map(|n| (alias, n)));
         }
         let mut first = |endpoint: &EndpointRecord| {
             let &zone = self.numbers.get(&endpoint.network)?;
             let &name = given.get(&(zone, endpoint.task_name.to_ascii_lowercase()))?;
-            self.address(zone, endpoint.address, name);
+            self.add_pointers(zone, endpoint.addresses(), name);
             Some(name)
         };
         attached.iter().map(|endpoint| (*endpoint, first(endpoint))).collect()
+    }
+
+    /// Adds the set of all addresses of these endpoints.
+    fn add_set_of(&mut self, endpoints: &[&EndpointRecord]) -> Option<u32> {
+        let owners = endpoints.iter().map(|endpoint| endpoint.task.bits());
+        self.names.add_set(owners, merged(endpoints.iter().flat_map(|it| it.addresses())))
     }
 
     fn name(&mut self, table: TableIndex, name: &str, set: u32) -> Option<NameIndex> {
@@ -320,8 +325,15 @@ impl<'a> Builder<'a> {
         self.names.add(table, Key::from_text(name)?.as_bytes(), set)
     }
 
-    fn address(&mut self, zone: ZoneIndex, address: IpAddr, name: NameIndex) {
-        if let Some(zone) = self.zones.get_mut(zone as usize) {
+    /// Makes a name the answer to reverse lookups of these addresses.
+    fn add_pointers(
+        &mut self,
+        zone: ZoneIndex,
+        addresses: impl Iterator<Item = IpAddr>,
+        name: NameIndex,
+    ) {
+        let Some(zone) = self.zones.get_mut(zone as usize) else { return };
+        for address in addresses {
             zone.addresses.entry(address).or_insert(name);
         }
     }

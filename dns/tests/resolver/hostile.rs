@@ -204,6 +204,7 @@ fn snapshot(names: &[String]) -> Snapshot {
             })
             .collect(),
         all_services: Vec::new(),
+        sctp_ports: Vec::new(),
         upstreams: vec![UPSTREAM.parse().unwrap()],
         policy: Policy::default(),
     }

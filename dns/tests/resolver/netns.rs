@@ -207,6 +207,7 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
         tasks,
         // The first upstream server does not answer.
         all_services: Vec::new(),
+        sctp_ports: Vec::new(),
         upstreams: vec!["192.0.2.2:54".parse().unwrap(), "192.0.2.2:53".parse().unwrap()],
         policy: Policy::default(),
     }
