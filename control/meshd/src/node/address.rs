@@ -42,13 +42,19 @@ fn link_of(own: &Own, ip: IpAddr) -> Option<&String> {
     own.iter().find(|(_, there)| *there == ip).map(|(link, _)| link)
 }
 
-/// Returns the address at which tasks, which have only IPv4, reach this machine: the advertised
-/// address if they can use it, otherwise any IPv4 address.
-pub(super) fn for_tasks(advertised: IpAddr) -> Option<IpAddr> {
+/// Returns the address at which a task reaches this machine. Every task with a way out has IPv4, so
+/// an IPv6 address is chosen only on a machine without IPv4, and if the task has `ipv6`.
+pub(super) fn for_tasks(advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
     if advertised.is_ipv4() && !advertised.is_loopback() {
         return Some(advertised);
     }
-    own().into_iter().map(|(_, ip)| ip).find(IpAddr::is_ipv4)
+    for_tasks_among(&own(), advertised, ipv6)
+}
+
+fn for_tasks_among(own: &Own, advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
+    let all = || std::iter::once(advertised).chain(own.iter().map(|(_, ip)| *ip));
+    let first = |v6: bool| all().find(|ip| ip.is_ipv6() == v6 && !ip.is_loopback());
+    first(false).or(first(true).filter(|_| ipv6))
 }
 
 /// Records in the settings which link each of their addresses is on.
@@ -321,6 +327,16 @@ mod tests {
             let new = new.map(|new| [new.address.ip(), new.vtep]);
             assert_eq!(new, expected.map(|new| new.map(ip)), "{given:?} {address} {vtep}");
         }
+    }
+
+    #[test]
+    fn tasks_reach_the_node_by_ipv6_only_if_it_has_no_ipv4() {
+        let (v4, v6) = (("eth1", "192.0.2.9"), ("eth0", "2001:db8::1"));
+        let advertised = ip("2001:db8::9");
+        assert_eq!(for_tasks_among(&machine(&[v6, v4]), advertised, true), Some(ip(v4.1)));
+        assert_eq!(for_tasks_among(&machine(&[v6]), advertised, true), Some(advertised));
+        assert_eq!(for_tasks_among(&machine(&[v6]), ip("127.0.0.1"), true), Some(ip(v6.1)));
+        assert_eq!(for_tasks_among(&machine(&[v6]), advertised, false), None);
     }
 
     #[test]

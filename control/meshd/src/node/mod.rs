@@ -37,6 +37,7 @@ mod handler;
 mod hooks;
 mod host_networks;
 mod images;
+mod interfaces;
 mod keys;
 mod loads;
 mod logs;

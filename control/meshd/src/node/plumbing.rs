@@ -1,5 +1,5 @@
-//! Plugs tasks in: converts leases to interface specs, hands them to the data plane, updates the
-//! resolver, and waits until both serve the task. The hooks are called before and after.
+//! Plugs tasks in: hands their interfaces to the data plane, updates the resolver, and waits until
+//! both serve the task. The hooks are called before and after.
 
 use std::{
     collections::BTreeMap,
@@ -12,20 +12,19 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use mesh_agent::{Plumber, Sockets};
-use mesh_control::model::GatewayRange;
 use mesh_dns::snapshot::{Policy, Snapshot, TaskView};
 use mesh_linux::netns::Netns;
 use mesh_types::{
-    NetworkId, Revision, ServiceId, TaskId,
-    net::Mtu,
+    Revision, ServiceId, TaskId,
     record::{NetworkRecord, RecordSet},
-    task::{EndpointLease, InterfaceKind, InterfaceSpec, TaskAssignment},
+    task::{EndpointLease, InterfaceKind, TaskAssignment},
 };
 use tokio::sync::watch;
 
 use super::{
     address, dataplane,
     hooks::{Attachment, Hooks},
+    interfaces,
     sealed::Sealed,
     search_list,
 };
@@ -152,11 +151,11 @@ impl Plumbing {
         Ok(())
     }
 
-    /// Waits for the records of all the task's networks.
+    /// Waits for the records of all the task's networks. The record of a network that has grown
+    /// must have the subnet of the task's lease.
     async fn records_for(&self, task: &TaskAssignment) -> Result<Arc<RecordSet>> {
-        let wanted: Vec<NetworkId> = task.leases.iter().filter_map(|l| l.kind.network()).collect();
         let mut records = self.records.clone();
-        let complete = records.wait_for(|set| wanted.iter().all(|n| set.networks.contains_key(n)));
+        let complete = records.wait_for(|set| interfaces::are_known(task, set));
         match tokio::time::timeout(RECORDS_TIMEOUT, complete).await {
             Ok(Ok(set)) => Ok(Arc::clone(&set)),
             _ => anyhow::bail!(
@@ -169,10 +168,13 @@ impl Plumbing {
 
 #[async_trait]
 impl Plumber for Plumbing {
-    fn node_address(&self) -> Result<IpAddr> {
-        address::for_tasks(self.advertised).context(
-            "--host NAME:host-gateway: this node has no IPv4 address besides loopback, and tasks \
-             reach it by no other. Give one of its links an address",
+    fn node_address(&self, task: &TaskAssignment) -> Result<IpAddr> {
+        let ipv6 =
+            task.spec.host_network || interfaces::lead_out_by_ipv6(task, &self.records.borrow());
+        address::for_tasks(self.advertised, ipv6).context(
+            "--host NAME:host-gateway: this node has no IPv4 address besides loopback, and the \
+             task cannot reach it by IPv6. Give one of its links an IPv4 address, or attach the \
+             service to a network with IPv6 that is not internal",
         )
     }
 
@@ -190,7 +192,7 @@ impl Plumber for Plumbing {
                 network.name
             );
         }
-        let interfaces = interfaces(task, &records, self.dataplane.underlay_mtu())?;
+        let interfaces = interfaces::specs(task, &records, self.dataplane.underlay_mtu())?;
         let attachment = Attachment::new(task, netns, &records, &interfaces);
         let plugged = async {
             self.dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
@@ -268,37 +270,4 @@ fn task_view(task: &TaskAssignment, netns: PathBuf, tasks_dir: &Path) -> TaskVie
 fn encrypted<'a>(task: &TaskAssignment, records: &'a RecordSet) -> Option<&'a NetworkRecord> {
     let networks = task.leases.iter().filter_map(|lease| lease.kind.network());
     networks.filter_map(|id| records.networks.get(&id)).find(|network| network.encrypted)
-}
-
-/// Converts the task's leases to interface specs for the data plane.
-fn interfaces(
-    task: &TaskAssignment,
-    records: &RecordSet,
-    underlay: Mtu,
-) -> Result<Vec<InterfaceSpec>> {
-    // This is the upper bound for any tunnel. The data plane knows each tunnel's own overhead.
-    let inside = underlay.inside_vxlan(false);
-    task.leases
-        .iter()
-        .map(|lease| {
-            let network = match lease.kind.network() {
-                Some(id) => Some(
-                    records.networks.get(&id).with_context(|| format!("no network {id} here"))?,
-                ),
-                None => None,
-            };
-            let is_gateway = !matches!(lease.kind, InterfaceKind::Overlay { .. });
-            Ok(InterfaceSpec {
-                endpoint: lease.endpoint,
-                ifname: lease.ifname(),
-                address: lease.address,
-                address6: None,
-                vni: network.map(|n| n.vni),
-                gateway: network.map_or(GatewayRange::gateway_of(lease.address), |n| n.gateway),
-                default_route: is_gateway,
-                mtu: network.and_then(|n| n.mtu).map_or(inside, |mtu| mtu.min(inside)),
-                fixed_mac: lease.fixed_mac,
-            })
-        })
-        .collect()
 }

@@ -366,6 +366,7 @@ fn saw(listening: &[(Protocol, u16)], connections: usize) -> Outcome {
     let sockets = Sockets {
         listening: listening.iter().copied().collect(),
         connections: vec![80; connections],
+        ..Sockets::default()
     };
     Outcome::Polled(sockets, Duration::from_millis(100))
 }
@@ -428,6 +429,28 @@ fn a_server_that_never_listens_runs_all_the_same_and_says_so() {
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert!(steps(&mut core).is_empty());
+}
+
+#[test]
+fn a_port_that_refuses_ipv4_is_waited_for_and_named() {
+    let (listening, ipv6_only) = ([TCP, UDP].into(), [TCP].into());
+    let sockets = Sockets { listening, ipv6_only, ..Sockets::default() };
+    let mut single = started_server();
+    single.core.handle_outcome(3, single.id, Outcome::Polled(sockets.clone(), POLL_OPENING_MAX));
+    single.assert_status(TaskState::Starting, "started; it does not listen yet", "");
+    single.step("look", Outcome::Polled(sockets.clone(), LISTEN_TIMEOUT));
+    single.assert_status(TaskState::Running, "started; port 80/tcp accepts only IPv6", "");
+
+    let mut without_ipv4 = server(TaskState::Running, 0);
+    without_ipv4.leases = vec![mesh_types::task::EndpointLease {
+        endpoint: mesh_types::EndpointId::MIN,
+        kind: InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 },
+        address: "fd00::5/64".parse().unwrap(),
+        address6: None,
+        name: None,
+        fixed_mac: None,
+    }];
+    assert!(sockets.serves(&without_ipv4, TCP));
 }
 
 #[test]

@@ -88,11 +88,11 @@ pub trait Plumber: Send + Sync {
     /// The agent retries after an error.
     async fn detach(&self, task: TaskId) -> anyhow::Result<()>;
 
-    /// The address at which tasks reach the programs of their node, for `--host NAME:host-gateway`.
+    /// The address at which a task reaches its node, for `--host NAME:host-gateway`.
     ///
     /// # Errors
     /// The node has none; the task is rejected with the reason.
-    fn node_address(&self) -> anyhow::Result<std::net::IpAddr> {
+    fn node_address(&self, _task: &TaskAssignment) -> anyhow::Result<std::net::IpAddr> {
         anyhow::bail!("this node does not know its own address")
     }
 
@@ -632,12 +632,11 @@ impl StepRunner {
                     let node = &self.config.node_name;
                     host_network::adapt(&mut context, &assignment.spec, node).await?;
                 }
-                let container = &mut assignment.spec.container;
-                if !container.node_names.is_empty() {
+                if !assignment.spec.container.node_names.is_empty() {
+                    let address = self.plumber.node_address(&assignment)?;
+                    let container = &mut assignment.spec.container;
                     let names = std::mem::take(&mut container.node_names);
-                    container
-                        .hosts
-                        .push(HostEntry { address: self.plumber.node_address()?, names });
+                    container.hosts.push(HostEntry { address, names });
                 }
                 let files = self.payloads.files(&assignment);
                 context.files = files.map_err(anyhow::Error::msg)?;
@@ -706,8 +705,9 @@ fn context(config: &AgentConfig, task: &TaskAssignment, node_resolv_conf: &str) 
     let is_own = |lease: &&EndpointLease| matches!(lease.kind, InterfaceKind::Overlay { .. });
     let has_own = task.leases.iter().any(|lease| is_own(&lease));
     let leases = task.leases.iter().filter(|lease| !has_own || is_own(lease));
+    let addresses = leases.flat_map(EndpointLease::addresses);
     TaskContext {
-        hosts: leases.map(|lease| (lease.address.ip(), hostname.clone())).collect(),
+        hosts: addresses.map(|address| (address.ip(), hostname.clone())).collect(),
         hostname,
         resolv_conf: resolv::resolv_conf(&config.resolv_conf, node_resolv_conf, &task.spec.dns),
         env: vec![

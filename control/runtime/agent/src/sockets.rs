@@ -2,7 +2,10 @@
 //!
 //! The kernel is queried through `sock_diag`. A query for listeners visits only those few sockets,
 //! whereas a query for connections, like a read of `/proc`, walks the whole machine's table.
-//! `/proc` is the fallback for kernels without `sock_diag`.
+//! `/proc` is the fallback for kernels without `sock_diag`. SCTP is always read from `/proc`,
+//! because a query would make the kernel load SCTP's modules on nodes that have no use for them.
+
+mod sctp;
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +15,10 @@ use std::{
     path::Path,
 };
 
-use mesh_types::Protocol;
+use mesh_types::{
+    Protocol,
+    task::{InterfaceKind, TaskAssignment},
+};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
 };
@@ -32,9 +38,29 @@ pub struct Sockets {
     /// The listening ports. Sockets bound to a loopback address are excluded, because the node's
     /// resolver listens there in every task.
     pub listening: BTreeSet<(Protocol, u16)>,
+    /// The listening ports that accept no IPv4 client. `/proc` does not show `IPV6_V6ONLY`, so a
+    /// socket on `[::]` that is read from there counts as accepting both families.
+    pub ipv6_only: BTreeSet<(Protocol, u16)>,
     /// The local port of each TCP connection that is opening, open, or not yet closed by both
     /// sides. This includes connections that wait to be accepted.
     pub connections: Vec<u16>,
+    /// The local port of each SCTP association that is established or shutting down.
+    pub associations: Vec<u16>,
+}
+
+/// The local end of a socket.
+#[derive(Debug, Clone, Copy)]
+struct Local {
+    address: IpAddr,
+    port: u16,
+    /// Whether `IPV6_V6ONLY` is known to be set.
+    v6only: bool,
+}
+
+impl Local {
+    fn accepts_ipv4(self) -> bool {
+        self.address.is_ipv4() || (self.address.is_unspecified() && !self.v6only)
+    }
 }
 
 impl Sockets {
@@ -47,11 +73,12 @@ impl Sockets {
         let mut sockets = Self::default();
         for (protocol, states) in [(Protocol::Tcp, tcp), (Protocol::Udp, CLOSE)] {
             for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-                dump(family, protocol, states, |state, address, port| {
-                    sockets.count(protocol, state, address, port);
+                dump(family, protocol, states, |state, local| {
+                    sockets.count(protocol, state, local);
                 })?;
             }
         }
+        sockets.read_sctp(Path::new("/proc/thread-self"), connections)?;
         Ok(sockets)
     }
 
@@ -69,21 +96,35 @@ impl Sockets {
             ("udp", Protocol::Udp),
             ("udp6", Protocol::Udp),
         ] {
-            match std::fs::read_to_string(process.join("net").join(name)) {
-                Ok(table) => sockets.add(&table, protocol),
-                // A machine without IPv6 has no such files.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && name.ends_with('6') => {}
-                Err(error) => return Err(error),
+            // A machine without IPv6 has no such files.
+            match read_table(process, name)? {
+                Some(table) => sockets.add(&table, protocol),
+                None if name.ends_with('6') => {}
+                None => return Err(io::ErrorKind::NotFound.into()),
             }
         }
+        sockets.read_sctp(process, true)?;
         Ok(sockets)
     }
 
     /// The number of connections to listening ports. Outgoing connections do not count.
     #[must_use]
     pub fn open(&self) -> usize {
-        let served = |port: &&u16| self.listening.contains(&(Protocol::Tcp, **port));
-        self.connections.iter().filter(served).count()
+        let served = |protocol: Protocol, ports: &[u16]| {
+            ports.iter().filter(|port| self.listening.contains(&(protocol, **port))).count()
+        };
+        served(Protocol::Tcp, &self.connections) + served(Protocol::Sctp, &self.associations)
+    }
+
+    /// Whether the task's clients are accepted at this port. Many servers open one socket for each
+    /// family, one after the other. So IPv6 alone is enough only for a task on a network without
+    /// IPv4.
+    #[must_use]
+    pub fn serves(&self, task: &TaskAssignment, port: (Protocol, u16)) -> bool {
+        let mut overlays =
+            task.leases.iter().filter(|lease| matches!(lease.kind, InterfaceKind::Overlay { .. }));
+        self.listening.contains(&port)
+            && (!self.ipv6_only.contains(&port) || overlays.any(|lease| lease.address.is_ipv6()))
     }
 
     fn add(&mut self, table: &str, protocol: Protocol) {
@@ -95,29 +136,48 @@ impl Sockets {
             };
             let state =
                 u32::from_str_radix(state, 16).ok().and_then(|state| 1_u32.checked_shl(state));
-            let (Some((address, port)), Some(state)) = (parse(local), state) else { continue };
-            self.count(protocol, state, address, port);
+            let (Some(local), Some(state)) = (parse(local), state) else { continue };
+            self.count(protocol, state, local);
         }
     }
 
-    fn count(&mut self, protocol: Protocol, state: u32, address: IpAddr, port: u16) {
+    fn count(&mut self, protocol: Protocol, state: u32, local: Local) {
         match (protocol, state) {
-            (Protocol::Tcp, LISTEN) | (Protocol::Udp, CLOSE) if !address.is_loopback() => {
-                self.listening.insert((protocol, port));
-            }
-            (Protocol::Tcp, state) if state & CONNECTED != 0 => self.connections.push(port),
+            (Protocol::Tcp, LISTEN) | (Protocol::Udp, CLOSE) => self.listen(protocol, local),
+            (Protocol::Tcp, state) if state & CONNECTED != 0 => self.connections.push(local.port),
             _ => {}
+        }
+    }
+
+    fn listen(&mut self, protocol: Protocol, local: Local) {
+        if local.address.is_loopback() {
+            return;
+        }
+        let port = (protocol, local.port);
+        let is_first = self.listening.insert(port);
+        if local.accepts_ipv4() {
+            self.ipv6_only.remove(&port);
+        } else if is_first {
+            self.ipv6_only.insert(port);
         }
     }
 }
 
-/// Dumps the sockets in the given states, and calls `each` with the state, local address and port
-/// of each. The structs are defined in include/uapi/linux/inet_diag.h.
+/// Reads a file in `net` of a process's directory in `/proc`. Returns `None` if it is missing.
+fn read_table(process: &Path, name: &str) -> io::Result<Option<String>> {
+    match std::fs::read_to_string(process.join("net").join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Dumps the sockets in the given states, and calls `each` with the state and the local end of
+/// each. The structs are defined in include/uapi/linux/inet_diag.h.
 fn dump(
     family: AddressFamily,
     protocol: Protocol,
     states: u32,
-    mut each: impl FnMut(u32, IpAddr, u16),
+    mut each: impl FnMut(u32, Local),
 ) -> io::Result<()> {
     const BY_FAMILY: u16 = 20;
     const REQUEST_DUMP: u16 = 0x301;
@@ -155,8 +215,9 @@ fn dump(
                     return Err(io::Error::from_raw_os_error(-code));
                 }
                 _ => {
-                    let socket = parse_diag_message(message).ok_or(io::ErrorKind::InvalidData)?;
-                    each(socket.0, socket.1, socket.2);
+                    let (state, local) =
+                        parse_diag_message(message).ok_or(io::ErrorKind::InvalidData)?;
+                    each(state, local);
                 }
             }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -164,7 +225,10 @@ fn dump(
     }
 }
 
-fn parse_diag_message(message: &[u8]) -> Option<(u32, IpAddr, u16)> {
+fn parse_diag_message(message: &[u8]) -> Option<(u32, Local)> {
+    /// The size of `struct inet_diag_msg`, which attributes follow.
+    const FIXED: usize = 72;
+    const INET_DIAG_SKV6ONLY: u16 = 11;
     let [family, state, _, _, port @ ..] = message.first_chunk::<6>()?;
     let address = message.get(8..24)?;
     let address = if i32::from(*family) == AddressFamily::Inet as i32 {
@@ -172,12 +236,27 @@ fn parse_diag_message(message: &[u8]) -> Option<(u32, IpAddr, u16)> {
     } else {
         Ipv6Addr::from(*address.first_chunk::<16>()?).to_canonical()
     };
-    Some((1_u32.checked_shl((*state).into())?, address, u16::from_be_bytes(*port)))
+    let v6only = matches!(attribute(message.get(FIXED..)?, INET_DIAG_SKV6ONLY), Some([1]));
+    let local = Local { address, port: u16::from_be_bytes(*port), v6only };
+    Some((1_u32.checked_shl((*state).into())?, local))
+}
+
+/// Finds the value of a netlink attribute.
+fn attribute(mut rest: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let [a, b, kind @ ..] = *rest.first_chunk::<4>()?;
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        let value = rest.get(4..length)?;
+        if u16::from_ne_bytes(kind) == wanted {
+            return Some(value);
+        }
+        rest = rest.get(length.next_multiple_of(4)..)?;
+    }
 }
 
 /// Parses text like `0100007F:0050`: the address as 32-bit words in native byte order, then the
 /// port.
-fn parse(text: &str) -> Option<(IpAddr, u16)> {
+fn parse(text: &str) -> Option<Local> {
     let (address, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
     let word = |at: usize| {
@@ -194,7 +273,7 @@ fn parse(text: &str) -> Option<(IpAddr, u16)> {
         }
         _ => return None,
     };
-    Some((address, port))
+    Some(Local { address, port, v6only: false })
 }
 
 #[cfg(test)]
@@ -229,6 +308,37 @@ mod tests {
         assert_eq!(sockets.listening, BTreeSet::from(listening));
         assert_eq!(sockets.connections, [80, 80, 0xC001, 443]);
         assert_eq!(sockets.open(), 3, "its own connection to port 80 elsewhere is none");
+    }
+
+    #[test]
+    fn a_port_accepts_ipv4_if_any_of_its_sockets_does() {
+        let ipv6_only = |addresses: &[&str]| {
+            let mut sockets = Sockets::default();
+            for address in addresses {
+                let local = Local { address: address.parse().unwrap(), port: 80, v6only: false };
+                sockets.listen(Protocol::Tcp, local);
+            }
+            !sockets.ipv6_only.is_empty()
+        };
+        assert!(ipv6_only(&["fd00::5"]) && ipv6_only(&["fd00::5", "127.0.0.1"]));
+        assert!(!ipv6_only(&["fd00::5", "0.0.0.0"]) && !ipv6_only(&["0.0.0.0", "fd00::5"]));
+        assert!(!ipv6_only(&["::"]));
+    }
+
+    #[test]
+    fn the_kernel_reports_whether_a_socket_refuses_ipv4() {
+        use nix::sys::socket::{SockaddrIn6, bind, setsockopt, sockopt::Ipv6V6Only};
+        for v6only in [true, false] {
+            let flags = SockFlag::SOCK_CLOEXEC;
+            let udp = socket(AddressFamily::Inet6, SockType::Datagram, flags, None).unwrap();
+            setsockopt(&udp, Ipv6V6Only, &v6only).unwrap();
+            bind(udp.as_raw_fd(), &"[::]:0".parse::<SockaddrIn6>().unwrap()).unwrap();
+            let udp = std::net::UdpSocket::from(udp);
+            let (port, mut seen) = (udp.local_addr().unwrap().port(), Vec::new());
+            dump(AddressFamily::Inet6, Protocol::Udp, CLOSE, |_, local| seen.push(local)).unwrap();
+            seen.retain(|local| local.port == port && local.address.is_unspecified());
+            assert!(matches!(seen[..], [local] if local.accepts_ipv4() != v6only), "{seen:?}");
+        }
     }
 
     #[test]

@@ -184,7 +184,7 @@ impl Plumber for Fake {
         self.note("detach");
         Ok(())
     }
-    fn node_address(&self) -> anyhow::Result<std::net::IpAddr> {
+    fn node_address(&self, _: &TaskAssignment) -> anyhow::Result<std::net::IpAddr> {
         Ok([192, 0, 2, 11].into())
     }
     fn sockets(&self, _: &Path, _: bool) -> std::io::Result<Sockets> {
@@ -283,6 +283,20 @@ async fn names_of_the_node_are_ordinary_host_entries() {
     handle.stop_all(DEADLINE).await.unwrap();
 }
 
+#[test]
+fn the_host_name_has_both_addresses_of_a_dual_stack_network() {
+    let mut fixture = Fixture::new("dual-stack");
+    fixture.task.leases.push(EndpointLease {
+        kind: InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 },
+        address: "10.0.1.5/24".parse().unwrap(),
+        address6: "fd00::5/64".parse().ok(),
+        ..fixture.task.leases[0].clone()
+    });
+    let hosts = context(&fixture.config, &fixture.task, "").hosts;
+    let addresses: Vec<_> = hosts.iter().map(|(address, _)| address.to_string()).collect();
+    assert_eq!(addresses, ["10.0.1.5", "fd00::5"]);
+}
+
 #[tokio::test]
 async fn a_task_is_run_reported_and_removed() {
     let mut fixture = Fixture::new("run");
@@ -341,7 +355,7 @@ async fn a_server_is_waited_for_at_both_ends() {
     let set = |listening: &[(Protocol, u16)], connections: &[u16]| {
         let listening = listening.iter().copied().collect();
         *fixture.fake.sockets.lock().unwrap() =
-            Sockets { listening, connections: connections.to_vec() };
+            Sockets { listening, connections: connections.to_vec(), ..Sockets::default() };
     };
     set(&[(Protocol::Tcp, 80)], &[80]);
     let status = fixture.until(&handle, TaskState::Running).await;

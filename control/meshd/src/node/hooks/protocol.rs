@@ -9,13 +9,15 @@ use std::{
 };
 
 use mesh_types::{
-    TaskId,
+    TaskId, ipv6,
     record::RecordSet,
     spec::Labels,
     task::{InterfaceKind, InterfaceSpec, TaskAssignment},
 };
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
+
+use crate::node::interfaces::gateway_in;
 
 const CNI_VERSION: &str = "1.1.0";
 
@@ -68,6 +70,9 @@ pub(super) struct Interface {
     pub(super) network: String,
     pub(super) kind: String,
     pub(super) spec: InterfaceSpec,
+    /// The gateway of the spec's `address6`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) gateway6: Option<IpAddr>,
     /// False from just before the first hook is called until the last hook has succeeded.
     pub(super) accepted: bool,
 }
@@ -76,6 +81,20 @@ impl Interface {
     /// Whether `spec` describes this interface. A change of the MTU does not make a new interface.
     pub(super) fn is(&self, spec: &InterfaceSpec) -> bool {
         self.spec.endpoint == spec.endpoint && self.spec.ifname == spec.ifname
+    }
+
+    /// The `ips` and the `routes` of a CNI result. The primary address comes first.
+    fn ips_and_routes(&self) -> (Vec<Value>, Vec<Value>) {
+        let gateways = std::iter::once(self.spec.gateway).chain(self.gateway6);
+        let (mut ips, mut routes) = (Vec::new(), Vec::new());
+        for (address, gateway) in self.spec.addresses().zip(gateways) {
+            ips.push(json!({"address": address.to_string(), "gateway": gateway, "interface": 0}));
+            if self.spec.default_route {
+                let everywhere = if gateway.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+                routes.push(json!({"dst": everywhere, "gw": gateway}));
+            }
+        }
+        (ips, routes)
     }
 }
 
@@ -106,8 +125,18 @@ impl Attachment {
                 InterfaceKind::LocalGateway => "gateway",
             };
             let network = lease.kind.network().and_then(|id| records.networks.get(&id));
+            let gateway6 = spec.address6.and_then(|address| match spec.default_route {
+                true => Some(IpAddr::V6(ipv6::GATEWAY)),
+                false => gateway_in(network?, address.ip().into()),
+            });
             let network = network.map_or(kind, |network| &network.name).to_owned();
-            Interface { network, kind: kind.to_owned(), spec: spec.clone(), accepted: true }
+            Interface {
+                network,
+                kind: kind.to_owned(),
+                spec: spec.clone(),
+                gateway6,
+                accepted: true,
+            }
         });
         Self {
             task: task.id,
@@ -144,11 +173,7 @@ impl Attachment {
         let ifname = spec.altname().unwrap_or(&spec.ifname);
         let lives = self.inode.is_some() && inode(&self.netns) == self.inode;
         let netns = if lives { &self.netns } else { Path::new("") };
-        let everywhere = match spec.gateway {
-            IpAddr::V4(_) => "0.0.0.0/0",
-            IpAddr::V6(_) => "::/0",
-        };
-        let route = spec.default_route.then(|| json!({"dst": everywhere, "gw": spec.gateway}));
+        let (ips, routes) = interface.ips_and_routes();
         let json = json!({
             "cniVersion": CNI_VERSION,
             "name": network,
@@ -169,12 +194,8 @@ impl Attachment {
                     "mtu": spec.mtu.get(),
                     "sandbox": netns.to_string_lossy(),
                 }],
-                "ips": [{
-                    "address": spec.address.to_string(),
-                    "gateway": spec.gateway,
-                    "interface": 0,
-                }],
-                "routes": route.as_slice(),
+                "ips": ips,
+                "routes": routes,
             },
         });
         let args = format!("IgnoreUnknown=1;MESH_SERVICE={};MESH_TASK={}", self.service, self.name);

@@ -2,12 +2,13 @@
 
 use std::{future::pending, io::Write, process::Command};
 
-use mesh_types::{EndpointId, net::Mtu};
+use mesh_types::{EndpointId, net::Mtu, task::InterfaceKind};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 use super::*;
+use crate::node::interfaces;
 
 const TASK: TaskId = TaskId::from_bits(7);
 const NOTE: &str = "echo ${0##*/} $1 >>notes";
@@ -52,6 +53,7 @@ impl Bench {
             network: "app".into(),
             kind: "overlay".into(),
             accepted: true,
+            gateway6: None,
             spec: InterfaceSpec {
                 endpoint: EndpointId::new(1).unwrap(),
                 ifname: (*ifname).into(),
@@ -144,6 +146,28 @@ async fn a_hook_gets_the_variables_and_the_json_of_cni() {
     bench.detach(&hooks).await;
     let variables = read("before-detach.eth0.env");
     assert!(variables.contains("CNI_COMMAND=DEL") && variables.contains("CNI_NETNS=\n"));
+}
+
+#[test]
+fn an_ipv6_address_follows_the_ipv4_address() {
+    let subnets = [("10.0.1.0/24", "10.0.1.1"), ("fd00::/64", "fd00::9")];
+    let records = interfaces::tests::records(&subnets);
+    let mut task = interfaces::tests::task("10.0.1.5/24", Some("fd00::5/64"));
+    let mut routed = interfaces::tests::task("10.0.1.6/24", Some("fd00::5/128")).leases.remove(0);
+    routed.kind = InterfaceKind::IngressGateway { network: interfaces::tests::NETWORK };
+    task.leases.push(routed);
+    let specs = interfaces::specs(&task, &records, Mtu::ETHERNET).unwrap();
+    let attachment = Attachment::new(&task, Path::new(""), &records, &specs);
+    let requests = attachment.requests(Stage::AfterAttach);
+    let given: Vec<Value> = requests.map(|it| serde_json::from_str(&it.json).unwrap()).collect();
+    let [overlay, gateway] = [0, 1].map(|at: usize| &given[at]["prevResult"]);
+    let ips = json!([
+        {"address": "10.0.1.5/24", "gateway": "10.0.1.1", "interface": 0},
+        {"address": "fd00::5/64", "gateway": "fd00::9", "interface": 0},
+    ]);
+    assert_eq!((&overlay["ips"], &overlay["routes"]), (&ips, &json!([])));
+    let routes = json!([{"dst": "0.0.0.0/0", "gw": "10.0.1.1"}, {"dst": "::/0", "gw": "fe80::1"}]);
+    assert_eq!(gateway["routes"], routes);
 }
 
 #[tokio::test]

@@ -126,7 +126,7 @@ pub(super) async fn run(member: Weak<Member>, outlets: Outlets) {
             found.extend(managers.poll(&member, &records, poll));
             found.extend(paths::poll(&member, &records));
             found.extend(machine.poll(&member, &records, poll).await);
-            found.extend(tasks.poll(&member, poll).await);
+            found.extend(tasks.poll(&member, &records, poll).await);
             if let Some((finding, address)) = conflict::poll(&member, &records) {
                 // The conflict explains why peers do not answer.
                 found.retain(|it| it.warning.peer.is_none());

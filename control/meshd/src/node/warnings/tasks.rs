@@ -1,11 +1,18 @@
 //! Warnings about running tasks: closed ports, process limits, and DNS.
 
-use std::{collections::BTreeMap, path::Path, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, path::Path, sync::Arc};
 
 use mesh_agent::{AgentView, Sockets, TaskView};
 use mesh_control::warnings::Kind;
 use mesh_linux::netns::Netns;
-use mesh_types::{ServiceId, TaskId, task::TaskState, usage::UsageRequest};
+use mesh_types::{
+    Protocol, ServiceId, TaskId,
+    binding::{Bindings, Place},
+    record::RecordSet,
+    spec::PortSpec,
+    task::{InterfaceKind, TaskAssignment, TaskState},
+    usage::UsageRequest,
+};
 
 use super::Finding;
 use crate::node::{containers::usage_of, member::Member};
@@ -34,7 +41,12 @@ fn service(task: &TaskView) -> (ServiceId, String) {
 }
 
 impl Tasks {
-    pub(super) async fn poll(&mut self, member: &Member, poll: u64) -> Vec<Finding> {
+    pub(super) async fn poll(
+        &mut self,
+        member: &Member,
+        records: &RecordSet,
+        poll: u64,
+    ) -> Vec<Finding> {
         let view = member.agent.snapshot();
         let watched = |task: &Arc<TaskView>| {
             let it = &task.assignment;
@@ -56,7 +68,7 @@ impl Tasks {
         well.truncate(VISITS.0);
         others.truncate(VISITS.1);
         for (_, task) in [well, others].concat() {
-            self.visited.insert(task.assignment.id, (poll, visit(member, task).await));
+            self.visited.insert(task.assignment.id, (poll, visit(member, records, task).await));
         }
         let mut found = self.names(member, &view, poll);
         found.extend(self.visited.values().flat_map(|(_, found)| found.iter().cloned()));
@@ -112,7 +124,7 @@ impl Tasks {
 }
 
 /// Inspects a task. A task that ends meanwhile has no findings.
-async fn visit(member: &Member, task: &TaskView) -> Vec<Finding> {
+async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Finding> {
     let (it, mut found) = (&task.assignment, Vec::new());
     if let Some(netns) = task.netns.clone().filter(|_| !it.ports.is_empty())
         && let Ok(Some(sockets)) = tokio::task::spawn_blocking(move || sockets(&netns)).await
@@ -135,6 +147,7 @@ async fn visit(member: &Member, task: &TaskView) -> Vec<Finding> {
             );
             found.push(Finding::new(Kind::PortClosed, 2, ports, &text));
         }
+        found.extend(refuses_ipv4(it, &sockets, records));
     }
     let most = it.spec.resources.limits.pids;
     if most > 0 {
@@ -150,7 +163,76 @@ async fn visit(member: &Member, task: &TaskView) -> Vec<Finding> {
     found.into_iter().map(|finding| finding.of(Some(service(task)))).collect()
 }
 
+/// Finds a port on which the task accepts only IPv6, although it is published for IPv4 clients too.
+fn refuses_ipv4(task: &TaskAssignment, sockets: &Sockets, records: &RecordSet) -> Option<Finding> {
+    let (network, endpoint) = task.leases.iter().find_map(|lease| match lease.kind {
+        InterfaceKind::IngressGateway { network } => Some((network, lease.endpoint)),
+        InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => None,
+    })?;
+    let refused = |ports: &[PortSpec], bindings: &Bindings| -> Option<(Protocol, u16)> {
+        let for_ipv4 = ports.iter().filter(|port| answers_ipv4(bindings, **port));
+        let mut targets = for_ipv4.map(|port| (port.protocol, port.target));
+        targets.find(|port| sockets.listening.contains(port) && !sockets.serves(task, *port))
+    };
+    let service = records.services.get(&(network, task.service));
+    let endpoint = records.endpoints.get(&(network, endpoint));
+    let on_mesh = service.and_then(|it| refused(&it.ports, &it.bindings));
+    let (protocol, port) =
+        on_mesh.or_else(|| endpoint.and_then(|it| refused(&it.host_ports, &it.bindings)))?;
+    let text = format!(
+        "a task accepts only IPv6 on port {port}/{protocol}, so IPv4 callers of the published port \
+         are refused; have its program listen at 0.0.0.0 too, or publish the port on [::] alone"
+    );
+    Some(Finding::new(Kind::PortClosed, 2, "IPv4", &text))
+}
+
+fn answers_ipv4(bindings: &Bindings, port: PortSpec) -> bool {
+    let mut places = bindings.of(port).peekable();
+    places.peek().is_none() || places.any(|place| !matches!(place, Place::Address(IpAddr::V6(_))))
+}
+
 fn sockets(netns: &Path) -> Option<Sockets> {
     let looked = Netns::open(netns).ok()?.run(|| Sockets::here(false));
     looked.or_else(|_| Sockets::of(netns)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::{
+        record::{Record, ServiceRecord},
+        spec::EndpointMode,
+    };
+
+    use super::*;
+    use crate::node::interfaces::tests::{NETWORK, task};
+
+    #[test]
+    fn a_listener_without_ipv4_is_reported_unless_the_port_is_published_on_ipv6_alone() {
+        let mut task = task("10.0.0.5/24", None);
+        task.leases[0].kind = InterfaceKind::IngressGateway { network: NETWORK };
+        let is_reported = |bindings: Bindings, ipv6_only: bool| {
+            let mut records = RecordSet::default();
+            records.insert(Record::Service(ServiceRecord {
+                network: NETWORK,
+                id: task.service,
+                name: "web".into(),
+                aliases: Vec::new(),
+                mode: EndpointMode::Vip,
+                vip: None,
+                vip6: None,
+                ports: vec![PortSpec { protocol: Protocol::Tcp, target: 80, published: 8080 }],
+                bindings,
+                idle: false,
+                balancing: Default::default(),
+                stack: None,
+            }));
+            let mut sockets = Sockets::default();
+            sockets.listening.insert((Protocol::Tcp, 80));
+            sockets.ipv6_only.extend(ipv6_only.then_some((Protocol::Tcp, 80)));
+            refuses_ipv4(&task, &sockets, &records).is_some()
+        };
+        assert!(is_reported(Bindings::default(), true) && !is_reported(Bindings::default(), false));
+        assert!(is_reported("[::1],eth1".parse().unwrap(), true));
+        assert!(!is_reported("[::]:8080".parse().unwrap(), true));
+    }
 }

@@ -112,27 +112,31 @@ impl Task {
 
     fn polled_opening(&mut self, now_ms: u64, sockets: &Sockets) {
         let waited = self.opening.as_ref().map_or(Duration::ZERO, |polls| polls.waited);
+        let serves = |port: &(Protocol, u16)| {
+            self.assignment.as_ref().is_some_and(|assignment| sockets.serves(assignment, *port))
+        };
         let ports = self.assignment.as_ref().map(|assignment| assignment.ports.as_slice());
         let ports = ports.unwrap_or_default();
-        let missing: Vec<String> = ports
-            .iter()
-            .filter(|port| !sockets.listening.contains(port))
-            .map(|(protocol, port)| match protocol {
-                Protocol::Tcp => format!("{port}/tcp"),
-                Protocol::Udp => format!("{port}/udp"),
-            })
-            .collect();
-        let open = missing.is_empty() && !(ports.is_empty() && sockets.listening.is_empty());
+        let open = match ports {
+            [] => sockets.listening.iter().any(serves),
+            _ => ports.iter().all(serves),
+        };
         if !open && waited < self.listen_timeout() {
             return;
         }
+        let (mut closed, mut ipv6_only) = (Vec::new(), Vec::new());
+        for port in ports.iter().filter(|port| !serves(port)) {
+            let list = if sockets.listening.contains(port) { &mut ipv6_only } else { &mut closed };
+            list.push(format!("{}/{}", port.1, port.0));
+        }
+        let mut message = self.restarts.message();
+        if !closed.is_empty() {
+            message.push_str(&format!("; nothing listens on port {} yet", closed.join(", ")));
+        }
+        if !ipv6_only.is_empty() {
+            message.push_str(&format!("; port {} accepts only IPv6", ipv6_only.join(", ")));
+        }
         self.opening = None;
-        let message = if missing.is_empty() {
-            self.restarts.message()
-        } else {
-            let ports = missing.join(", ");
-            format!("{}; nothing listens on port {ports} yet", self.restarts.message())
-        };
         self.serve(now_ms, &message);
     }
 }

@@ -1,0 +1,144 @@
+//! Converts a task's leases to interface specs, with the records of their networks.
+
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+use mesh_control::model::GatewayRange;
+use mesh_types::{
+    net::Mtu,
+    record::{NetworkRecord, RecordSet},
+    task::{EndpointLease, InterfaceKind, InterfaceSpec, TaskAssignment},
+};
+
+/// The gateway of the network's subnet that has this address.
+pub(super) fn gateway_in(network: &NetworkRecord, address: IpAddr) -> Option<IpAddr> {
+    network.subnets().find(|subnet| subnet.range.contains(address)).map(|subnet| subnet.gateway)
+}
+
+fn network_of<'a>(lease: &EndpointLease, records: &'a RecordSet) -> Option<&'a NetworkRecord> {
+    records.networks.get(&lease.kind.network()?)
+}
+
+/// The gateway of a lease's primary address. Returns `None` while the records lack its subnet.
+fn gateway(lease: &EndpointLease, records: &RecordSet) -> Option<IpAddr> {
+    match lease.kind {
+        InterfaceKind::LocalGateway => Some(GatewayRange::gateway_of(lease.address)),
+        InterfaceKind::Overlay { .. } | InterfaceKind::IngressGateway { .. } => {
+            gateway_in(network_of(lease, records)?, lease.address.ip())
+        }
+    }
+}
+
+/// Whether the records have all that [`specs`] needs.
+pub(super) fn are_known(task: &TaskAssignment, records: &RecordSet) -> bool {
+    task.leases.iter().all(|lease| gateway(lease, records).is_some())
+}
+
+/// Whether the task can send IPv6 packets out of the cluster's networks.
+pub(super) fn lead_out_by_ipv6(task: &TaskAssignment, records: &RecordSet) -> bool {
+    task.leases.iter().any(|lease| {
+        lease.addresses().any(|address| address.is_ipv6())
+            && network_of(lease, records).is_some_and(|network| !network.internal)
+    })
+}
+
+/// Returns one spec for each of the task's leases, in the same order.
+pub(super) fn specs(
+    task: &TaskAssignment,
+    records: &RecordSet,
+    underlay: Mtu,
+) -> Result<Vec<InterfaceSpec>> {
+    // This is the upper bound for any tunnel. The data plane knows each tunnel's own overhead.
+    let inside = underlay.inside_vxlan(false);
+    let spec = |lease: &EndpointLease| -> Result<InterfaceSpec> {
+        let network = network_of(lease, records);
+        let unknown = || format!("this node knows no network with the address {}", lease.address);
+        Ok(InterfaceSpec {
+            endpoint: lease.endpoint,
+            ifname: lease.ifname(),
+            address: lease.address,
+            address6: lease.address6,
+            vni: network.map(|n| n.vni),
+            gateway: gateway(lease, records).with_context(unknown)?,
+            default_route: !matches!(lease.kind, InterfaceKind::Overlay { .. }),
+            mtu: network.and_then(|n| n.mtu).map_or(inside, |mtu| mtu.min(inside)),
+            fixed_mac: lease.fixed_mac,
+        })
+    };
+    task.leases.iter().map(spec).collect()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use mesh_types::{
+        EndpointId, NetworkId, Vni,
+        fixtures::assignment,
+        record::{Record, Subnet},
+        spec::TaskSpec,
+    };
+
+    use super::*;
+
+    pub(in crate::node) const NETWORK: NetworkId = NetworkId::from_bits(1);
+
+    /// Records with one network that has these subnets, each with its gateway.
+    pub(in crate::node) fn records(subnets: &[(&str, &str)]) -> RecordSet {
+        let mut subnets = subnets.iter().map(|(range, gateway)| Subnet {
+            range: range.parse().unwrap(),
+            gateway: gateway.parse().unwrap(),
+        });
+        let first = subnets.next().unwrap();
+        let mut records = RecordSet::default();
+        records.insert(Record::Network(NetworkRecord {
+            id: NETWORK,
+            name: "app".into(),
+            vni: Vni::MIN,
+            subnet: first.range,
+            gateway: first.gateway,
+            more_subnets: subnets.collect(),
+            publish_ipv6: false,
+            mtu: None,
+            internal: false,
+            ingress: false,
+            encrypted: false,
+            rotated: None,
+        }));
+        records
+    }
+
+    /// A task with one lease on that network.
+    pub(in crate::node) fn task(address: &str, address6: Option<&str>) -> TaskAssignment {
+        let lease = EndpointLease {
+            endpoint: EndpointId::MIN,
+            kind: InterfaceKind::Overlay { network: NETWORK, index: 0 },
+            address: address.parse().unwrap(),
+            address6: address6.map(|address| address.parse().unwrap()),
+            name: None,
+            fixed_mac: None,
+        };
+        TaskAssignment { leases: vec![lease], ..assignment(1, TaskSpec::default()) }
+    }
+
+    #[test]
+    fn a_lease_in_a_grown_subnet_waits_for_it_and_gets_its_gateway() {
+        let subnets =
+            [("10.0.1.0/24", "10.0.1.254"), ("fd00::/64", "fd00::1"), ("10.0.7.0/24", "10.0.7.1")];
+        let task = task("10.0.7.5/24", Some("fd00::5/64"));
+        assert!(!are_known(&task, &RecordSet::default()));
+        assert!(!are_known(&task, &records(&subnets[..2])));
+        assert!(are_known(&task, &records(&subnets)));
+        let spec = specs(&task, &records(&subnets), Mtu::ETHERNET).unwrap().remove(0);
+        assert_eq!(spec.gateway.to_string(), "10.0.7.1");
+        assert_eq!(spec.address6, task.leases[0].address6);
+    }
+
+    #[test]
+    fn an_ipv6_only_network_has_an_ipv6_gateway_and_leads_out_unless_it_is_internal() {
+        let (task, mut records) = (task("fd00::5/64", None), records(&[("fd00::/64", "fd00::9")]));
+        let spec = specs(&task, &records, Mtu::ETHERNET).unwrap().remove(0);
+        assert_eq!(spec.gateway.to_string(), "fd00::9");
+        assert!(lead_out_by_ipv6(&task, &records));
+        records.networks.get_mut(&NETWORK).unwrap().internal = true;
+        assert!(!lead_out_by_ipv6(&task, &records));
+    }
+}
