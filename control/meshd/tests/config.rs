@@ -109,6 +109,13 @@ fn proxies_come_from_the_usual_variables_last_and_show_no_password() {
 }
 
 #[test]
+fn ports_can_be_published_on_prefixes_of_both_families() {
+    let args = ["config", "check", "/dev/null", "--publish-on", "192.0.2.0/24,2001:db8::/64"];
+    let (status, _, err) = meshd(&args, &[]);
+    assert_eq!(status, Some(0), "{err}");
+}
+
+#[test]
 fn an_empty_proxy_overrides_the_usual_variable() {
     let file = File::new("no-proxy", "https_proxy = ''\n");
     let args = ["config", "check", file.0.to_str().unwrap(), "--format", "json"];

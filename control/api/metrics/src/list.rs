@@ -28,8 +28,8 @@ metrics! {
     OVERLAY_DROPS = Counter "mesh_overlay_drops_total" ["reason"]
         "Dropped packets, by reason: `esp_*` in encryption, the others in forwarding";
     OVERLAY_EVENTS = Counter "mesh_overlay_events_total" ["event"]
-        "Other counters of the BPF programs: local answers, ICMP errors, packets to and from the \
-         sealed link";
+        "Other counters of the BPF programs: local answers, ICMP errors, fragments, packets to and \
+         from the sealed link";
     OVERLAY_REVISION = Gauge "mesh_overlay_revision" ["of"]
         "The revision of the records that this node received (`told`) and applied (`kernel`)";
     OVERLAY_RECORDS = Gauge "mesh_overlay_records" ["kind"]

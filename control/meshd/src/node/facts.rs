@@ -59,6 +59,7 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
         dns_servers: host_networks::dns_servers(),
         esp_port: Some(options.esp_port),
         level: Level::OWN,
+        ipv6: mesh_linux::has_ipv6(),
         runtimes: [Runtime::Process, Runtime::Oci].map(|runtime| runtime.name().to_owned()).into(),
         engine_labels: facts.labels.clone(),
         generic: options.generic_resources.clone(),

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
 };
 
 use mesh_control::{
@@ -10,7 +10,10 @@ use mesh_control::{
     routes::{Backoff, condensed},
 };
 use mesh_linux::HostRoutes;
+use nix::net::if_::if_nametoindex;
 use tokio::{sync::watch, time::Instant};
+
+const DNS_PORT: u16 = 53;
 
 /// The stub address of systemd-resolved, and the file that lists its upstream servers.
 const RESOLVED_STUB: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
@@ -23,20 +26,35 @@ pub(super) fn dns_servers() -> BTreeSet<IpAddr> {
 
 fn remote_servers(read: impl Fn(&str) -> String) -> BTreeSet<IpAddr> {
     let mut servers = nameservers(&read("/etc/resolv.conf"));
-    if servers.contains(&RESOLVED_STUB) {
+    if servers.iter().any(|server| server.ip() == RESOLVED_STUB) {
         servers.extend(nameservers(&read(RESOLVED_FILE)));
     }
-    let remote = servers.into_iter().filter(|ip| ip.is_ipv4() && !ip.is_loopback());
+    let is_remote = |ip: &IpAddr| match ip {
+        IpAddr::V4(v4) => !v4.is_loopback(),
+        IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),
+    };
+    let remote = servers.iter().map(SocketAddr::ip).filter(is_remote);
     remote.take(NodeDescription::DNS_SERVERS_MAX).collect()
 }
 
-fn nameservers(resolv_conf: &str) -> Vec<IpAddr> {
+/// The servers that a resolv.conf(5) names.
+pub(super) fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
     let server = |line: &str| {
         let mut words = line.split_whitespace();
         words.next().filter(|key| *key == "nameserver")?;
-        words.next()?.parse().ok()
+        nameserver(words.next()?)
     };
     resolv_conf.lines().filter_map(server).collect()
+}
+
+/// Parses a server's address. A router that advertises itself as the DNS server is often known only
+/// by a link-local address with its link's name or index, as in `fe80::1%eth0`.
+fn nameserver(text: &str) -> Option<SocketAddr> {
+    let Some((address, link)) = text.split_once('%') else {
+        return Some(SocketAddr::new(text.parse().ok()?, DNS_PORT));
+    };
+    let index = if_nametoindex(link).ok().or_else(|| link.parse().ok())?;
+    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, index).into())
 }
 
 /// Adds the host's routes to a description. `swarm init` leases `ingress` before the data plane can
@@ -83,17 +101,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_remote_ipv4_servers_count() {
+    fn only_remote_servers_count() {
         let servers = |own: &str| {
             remote_servers(|path| {
                 (if path == RESOLVED_FILE { "nameserver 10.0.0.9" } else { own }).to_owned()
             })
         };
         let text = "nameserver 127.0.0.1\n#nameserver 10.0.0.1\nnameserver\t10.0.0.2 # ours\n\
-                    nameserver fd00::1\nnameserver\nsearch 10.0.0.3\n";
-        assert_eq!(servers(text), BTreeSet::from([IpAddr::from([10, 0, 0, 2])]));
+                    nameserver fd00::1\nnameserver ::1\nnameserver fe80::1%lo\nnameserver\n\
+                    search 10.0.0.3\n";
+        let remote = ["10.0.0.2", "fd00::1"].map(|ip| ip.parse::<IpAddr>().unwrap());
+        assert_eq!(servers(text), BTreeSet::from(remote));
         assert_eq!(servers("nameserver 127.0.0.53"), BTreeSet::from([IpAddr::from([10, 0, 0, 9])]));
         let many: Vec<_> = (1..100).map(|last| format!("nameserver 10.0.0.{last}")).collect();
         assert_eq!(servers(&many.join("\n")).len(), NodeDescription::DNS_SERVERS_MAX);
+    }
+
+    #[test]
+    fn a_link_local_server_keeps_its_link() {
+        let text = "nameserver fe80::1%lo\nnameserver fe80::2%7\nnameserver fe80::3%no-such-link\n";
+        let servers: Vec<_> = nameservers(text).iter().map(ToString::to_string).collect();
+        assert_eq!(servers, ["[fe80::1%1]:53", "[fe80::2%7]:53"]);
     }
 }

@@ -816,11 +816,5 @@ async fn describe(
 
 /// The node's DNS servers (resolv.conf(5)), for names outside the cluster.
 pub(super) fn upstreams() -> Vec<SocketAddr> {
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    text.lines()
-        .filter_map(|line| line.split_once(char::is_whitespace))
-        .filter(|(key, _)| *key == "nameserver")
-        .filter_map(|(_, value)| value.trim().parse::<IpAddr>().ok())
-        .map(|ip| SocketAddr::new(ip, 53))
-        .collect()
+    host_networks::nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
 }

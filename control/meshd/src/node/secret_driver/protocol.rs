@@ -46,10 +46,15 @@ impl Question {
         task: &Task,
         node: NodeId,
     ) -> Self {
-        // Swarm's numbers: tcp, vip and ingress are 0; udp, dnsrr and host 1.
+        // Swarm's numbers: tcp, vip and ingress are 0; udp, dnsrr and host 1; sctp is 2.
         let port = |port: &PortSpec, mode: u8| {
+            let protocol: u8 = match port.protocol {
+                Protocol::Tcp => 0,
+                Protocol::Udp => 1,
+                Protocol::Sctp => 2,
+            };
             json!({
-                "Protocol": u8::from(port.protocol == Protocol::Udp),
+                "Protocol": protocol,
                 "TargetPort": port.target,
                 "PublishedPort": port.published,
                 "PublishMode": mode,

@@ -42,7 +42,8 @@ const ROOT_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 pub(super) struct Machine {
     read: Vec<Finding>,
     routes: Option<watch::Receiver<HostRoutes>>,
-    /// This node's networks, and whether each is `ingress`. `hidden` has the routes they overlap.
+    /// The subnets of this node's networks, each with its network's name and whether that is
+    /// `ingress`. `hidden` has the routes they overlap.
     networks: Vec<(String, IpNetwork, bool)>,
     hidden: Vec<Finding>,
     /// An identity, with the expiry times of its certificate and of its last root.
@@ -86,7 +87,10 @@ impl Machine {
             Scope::Network(id) => records.networks.get(id),
             Scope::Cluster => None,
         });
-        let networks: Vec<_> = own.map(|it| (it.name.clone(), it.subnet, it.ingress)).collect();
+        let subnets = own.flat_map(|it| {
+            it.subnets().map(move |subnet| (it.name.clone(), subnet.range, it.ingress))
+        });
+        let networks: Vec<_> = subnets.collect();
         if networks == self.networks && !routes.has_changed().unwrap_or_default() {
             return;
         }
