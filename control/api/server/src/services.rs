@@ -21,7 +21,7 @@ use mesh_types::{
 use super::{
     ApiError, Shared,
     balancing::advice,
-    convert::{self, spec::service_spec},
+    convert::{self, places, spec::service_spec},
     distribution::credentials,
     find, held_ports, keys, names, read,
     request::{Body, Filters, Params, typed},
@@ -204,7 +204,7 @@ pub(super) async fn update(
     };
     // With `rollback` the body is ignored.
     let sent = if rollback { None } else { Some(body.value()?) };
-    let (id, before, joined, command) = read(&node_api, |store| {
+    let (id, before, restricted, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         let id = service.id;
         let command = match sent {
@@ -222,16 +222,20 @@ pub(super) async fn update(
             }
         };
         let joined = Vec::from_iter(service.spec.networks.iter().map(|it| it.network));
-        Ok::<_, ApiError>((id, service.ports.clone(), joined, command))
+        Ok::<_, ApiError>((id, service.ports.clone(), places::restricted(service), joined, command))
     })??;
     let known = standing_warnings(&node_api, id, &joined);
     let outcome = node_api.propose(command).await?;
     // The update is committed, so a store that cannot be read only means no warnings.
-    let ports = read(&node_api, |store| store.services.get(&id).map(|now| now.ports.clone()));
-    let mut held = match ports {
-        Ok(Some(ports)) if ports != before => held_ports::ask(&node_api, id).await,
-        _ => Vec::new(),
-    };
+    let updated = read(&node_api, |store| {
+        let now = store.services.get(&id)?;
+        Some((now.ports != before, places::widened(&restricted, now)))
+    });
+    let (has_other_ports, widened) = updated.ok().flatten().unwrap_or_default();
+    let mut held = Vec::from_iter(widened);
+    if has_other_ports {
+        held.extend(held_ports::ask(&node_api, id).await);
+    }
     let now = standing_warnings(&node_api, id, &joined);
     held.extend(now.into_iter().filter(|said| !known.contains(said)));
     Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, held) })))

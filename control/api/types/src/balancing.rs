@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::is_default;
+
 /// A service's backends, with flow counts summed over all nodes that answered.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -13,6 +15,15 @@ pub struct ServiceBalancing {
     pub name: String,
     /// The long name of the algorithm that chooses a new flow's backend.
     pub algorithm: String,
+    /// `client-ip` if clients keep their backends, otherwise empty.
+    #[serde(skip_serializing_if = "is_default")]
+    pub affinity: String,
+    /// How long a client without new connections keeps its backend, in nanoseconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub affinity_timeout: u64,
+    /// The backends that a node tries first: `node` or `label:KEY`. Empty if all are equal.
+    #[serde(skip_serializing_if = "is_default")]
+    pub prefer: String,
     /// The service's tasks by slot, then its attachments.
     pub backends: Vec<Backend>,
     /// The nodes whose flows are not counted.

@@ -77,6 +77,12 @@ pub struct EndpointSettings {
     pub ip_address: String,
     #[serde(rename = "IPPrefixLen")]
     pub ip_prefix_len: u8,
+    #[serde(rename = "IPv6Gateway", skip_serializing_if = "is_default")]
+    pub ipv6_gateway: String,
+    #[serde(rename = "GlobalIPv6Address", skip_serializing_if = "is_default")]
+    pub global_ipv6_address: String,
+    #[serde(rename = "GlobalIPv6PrefixLen")]
+    pub global_ipv6_prefix_len: u8,
     #[serde(skip_serializing_if = "is_default")]
     pub mac_address: String,
 }

@@ -57,8 +57,9 @@ pub use limits::{
     API_VERSION, BACKUP_BYTES_MAX, BACKUP_STALE, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION,
 };
 pub use network::{
-    AttachedContainer, ConfigFrom, HOST_NETWORK, Ipam, IpamConfig, Network, NetworkCreate,
-    NetworkCreated, NetworkPeer, NetworkService, NetworkTask, NetworksPruned,
+    AttachedContainer, ConfigFrom, HOST_NETWORK, Ipam, IpamConfig, IpamStatus, Network,
+    NetworkCreate, NetworkCreated, NetworkPeer, NetworkService, NetworkStatus, NetworkTask,
+    NetworksPruned, SubnetStatus,
 };
 pub use node::{
     BalancerInfo, EngineDescription, ManagerStatus, NatInfo, Node, NodeDescription, NodeSpec,

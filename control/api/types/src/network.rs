@@ -40,6 +40,38 @@ pub struct Network {
     /// Only with `verbose=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub services: Option<BTreeMap<String, NetworkService>>,
+    /// Only in `GET /networks/{id}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<NetworkStatus>,
+}
+
+/// The state of a network, in the form of version 1.52 of the Engine API.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct NetworkStatus {
+    #[serde(rename = "IPAM")]
+    pub ipam: IpamStatus,
+}
+
+/// See [`NetworkStatus`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IpamStatus {
+    /// Keyed by subnet, such as `10.0.1.0/24`.
+    pub subnets: BTreeMap<String, SubnetStatus>,
+}
+
+/// How full a subnet is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SubnetStatus {
+    /// The addresses that are leased or reserved.
+    #[serde(rename = "IPsInUse")]
+    pub ips_in_use: u64,
+    /// The addresses that can still be leased, or the largest value if there are more.
+    #[serde(rename = "DynamicIPsAvailable")]
+    pub dynamic_ips_available: u64,
 }
 
 /// Addresses of a network.
@@ -110,6 +142,9 @@ pub struct NetworkPeer {
 pub struct NetworkService {
     #[serde(rename = "VIP")]
     pub vip: String,
+    /// A mesh extension: the second VIP, on a dual-stack network.
+    #[serde(rename = "VIP6", skip_serializing_if = "is_default")]
+    pub vip6: String,
     pub ports: Vec<String>,
     #[serde(rename = "LocalLBIndex")]
     pub local_lb_index: u64,
@@ -126,6 +161,9 @@ pub struct NetworkTask {
     pub endpoint_id: String,
     #[serde(rename = "EndpointIP")]
     pub endpoint_ip: String,
+    /// A mesh extension: the second address, on a dual-stack network.
+    #[serde(rename = "EndpointIP6", skip_serializing_if = "is_default")]
+    pub endpoint_ip6: String,
     pub info: Map,
 }
 

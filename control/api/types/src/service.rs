@@ -110,7 +110,7 @@ pub struct Port {
     /// A human-readable name.
     #[serde(skip_serializing_if = "is_default")]
     pub name: String,
-    /// `tcp` or `udp`; empty: `tcp`.
+    /// `tcp`, `udp` or `sctp`; empty: `tcp`.
     #[serde(skip_serializing_if = "is_default")]
     pub protocol: String,
     /// The port that the task listens on.
@@ -122,6 +122,10 @@ pub struct Port {
     /// `ingress` or `host`; empty: `ingress`.
     #[serde(skip_serializing_if = "is_default")]
     pub publish_mode: String,
+    /// A mesh extension: the addresses and links at which the port answers, if not at all of them.
+    /// It is only shown. A spec says the same with the label `mesh.publish-on`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publish_on: Vec<String>,
 }
 
 /// The desired state of a service.

@@ -52,6 +52,10 @@ pub struct ClusterSpec {
     pub ca_config: CaConfig,
     pub task_defaults: Map,
     pub encryption_config: EncryptionConfig,
+    /// A mesh extension: whether published ports answer on the nodes' IPv6 addresses. If it is left
+    /// out, a new cluster has it on, and an update keeps it as it is.
+    #[serde(rename = "PublishIPv6", skip_serializing_if = "Option::is_none")]
+    pub publish_ipv6: Option<bool>,
 }
 
 /// See [`ClusterSpec`].

@@ -113,6 +113,8 @@ pub struct NetworkRefSpec {
     pub labels: Map,
     /// `{"Name":"overlay"}`.
     pub driver_configuration: Map,
+    #[serde(rename = "IPv6Enabled", skip_serializing_if = "is_default")]
+    pub ipv6_enabled: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub internal: bool,
     #[serde(skip_serializing_if = "is_default")]

@@ -2,7 +2,14 @@
 
 mod events;
 
-use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use mesh_agent::{AgentHandle, HealthResult, TaskView};
@@ -20,15 +27,17 @@ use mesh_server::{
 };
 use mesh_types::{
     TaskId,
+    binding::Place,
     output::{LogsOutput, LogsRequest},
     record::RecordSet,
-    spec::Runtime,
+    spec::{PortSpec, Runtime},
+    task::{InterfaceKind, TaskAssignment},
     usage::{Usage, UsageRequest, UsageResponse},
 };
 use tokio::{sync::mpsc, time::timeout};
 
 pub(super) use self::events::watch;
-use super::{exec, images::NodeImages, logs, member::Member};
+use super::{exec, images::NodeImages, logs, member::Member, reached};
 
 /// How long a removal waits for an exited task to be unplugged.
 const UNPLUG_TIMEOUT: Duration = Duration::from_secs(10);
@@ -198,15 +207,21 @@ fn container(
     let interfaces = assignment.leases.iter().filter_map(|lease| {
         let network = lease.kind.network()?;
         let record = records.networks.get(&network);
+        let gateway = |address: IpAddr| {
+            let mut subnets = record?.subnets();
+            subnets.find(|subnet| subnet.range.contains(address)).map(|subnet| subnet.gateway)
+        };
         Some(Interface {
             lease: lease.clone(),
             network,
             name: record.map(|record| record.name.clone()).unwrap_or_default(),
-            gateway: record.map(|record| record.gateway),
+            gateway: gateway(lease.address.ip()),
+            gateway6: lease.address6.and_then(|address| gateway(address.ip().into())),
         })
     });
     Container {
         interfaces: interfaces.collect(),
+        host_addresses: host_addresses(&assignment, records).unwrap_or_default(),
         created_ms,
         started_ms,
         end: exit.map(|exit| End {
@@ -236,6 +251,49 @@ fn container(
         assignment,
         status,
     }
+}
+
+/// The addresses at which each host port of a task answers. A link is shown by its addresses,
+/// because Docker's typed clients reject anything else.
+fn host_addresses(
+    task: &TaskAssignment,
+    records: &RecordSet,
+) -> Option<BTreeMap<PortSpec, Vec<IpAddr>>> {
+    let endpoint = task.leases.iter().find_map(|lease| match lease.kind {
+        InterfaceKind::IngressGateway { network } => {
+            records.endpoints.get(&(network, lease.endpoint))
+        }
+        InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => None,
+    })?;
+    let has_ipv6 = records.networks.get(&endpoint.network)?.publish_ipv6
+        && records.nodes.get(&endpoint.node)?.ipv6;
+    let answers = |address: &IpAddr| match address {
+        IpAddr::V4(_) => true,
+        IpAddr::V6(address) => has_ipv6 && !address.is_unicast_link_local(),
+    };
+    let is_link = |place: &Place| matches!(place, Place::Link(_));
+    let own = match endpoint.bindings.0.iter().any(|binding| is_link(&binding.place)) {
+        true => reached::host_addresses().unwrap_or_default(),
+        false => BTreeSet::new(),
+    };
+    let at = |place: &Place| match place {
+        Place::Address(address) => vec![*address],
+        Place::Link(name) if name == "lo" => {
+            vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
+        }
+        Place::Link(name) => {
+            own.iter().filter(|(link, _)| link == name).map(|(_, address)| *address).collect()
+        }
+    };
+    let of = |port: &PortSpec| {
+        let mut places = endpoint.bindings.of(*port).peekable();
+        let all: BTreeSet<IpAddr> = match places.peek() {
+            Some(_) => places.flat_map(at).collect(),
+            None => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].into(),
+        };
+        (*port, all.into_iter().filter(answers).collect())
+    };
+    Some(task.spec.host_ports.iter().map(of).collect())
 }
 
 fn mount(mount: ContainerMount) -> MountPoint {

@@ -11,7 +11,10 @@ use mesh_control::{
 };
 use mesh_types::{
     NodeId,
-    balance::{ALGORITHM_LABEL, Algorithm, Balancing, WEIGHT_LABEL, Weights},
+    balance::{
+        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Algorithm, Balancing,
+        PREFER_LABEL, Preference, WEIGHT_LABEL, Weights,
+    },
     spec::{EndpointMode, ServiceMode},
 };
 
@@ -19,12 +22,26 @@ use mesh_types::{
 pub(crate) fn of(store: &Store, service: &Service) -> Vec<String> {
     let (spec, name) = (&service.spec, &service.spec.name);
     let balancing = match Balancing::from_labels(&spec.labels) {
-        Ok(balancing) if balancing.is_default() => return Vec::new(),
         Ok(balancing) => balancing,
         Err(error) => return vec![format!("a label of {name} is ignored: {error}")],
     };
+    let mut said = Vec::new();
+    if balancing.affinity.is_none() && spec.labels.contains_key(AFFINITY_TIMEOUT_LABEL) {
+        said.push(format!(
+            "{AFFINITY_TIMEOUT_LABEL} has no effect on {name}: add --lb-affinity client-ip"
+        ));
+    }
+    if balancing.is_default() {
+        return said;
+    }
+    let has_algorithm =
+        balancing.algorithm != Algorithm::default() || balancing.weights != Weights::default();
     let unused = |why: &str| {
-        vec![format!("{ALGORITHM_LABEL} and {WEIGHT_LABEL} have no effect on {name}: {why}")]
+        let (one, other) = match has_algorithm {
+            true => (ALGORITHM_LABEL, WEIGHT_LABEL),
+            false => (AFFINITY_LABEL, PREFER_LABEL),
+        };
+        vec![format!("{one} and {other} have no effect on {name}: {why}")]
     };
     if spec.endpoint_mode == EndpointMode::Dnsrr {
         return unused("with dnsrr its clients choose a task themselves. Use --endpoint-mode vip");
@@ -32,7 +49,6 @@ pub(crate) fn of(store: &Store, service: &Service) -> Vec<String> {
     if spec.networks.is_empty() && service.ports.is_empty() {
         return unused("nothing is balanced to it. Give it a network, or a port with mode=ingress");
     }
-    let mut said = Vec::new();
     let weights = &balancing.weights;
     if balancing.algorithm == Algorithm::RoundRobin && !weights.named.is_empty() {
         said.push(format!("round-robin ignores the weights of {name}: use --lb weighted"));
@@ -45,7 +61,21 @@ pub(crate) fn of(store: &Store, service: &Service) -> Vec<String> {
             listed(&unknown)
         ));
     }
-    said.extend(older(store, name));
+    if let Preference::Label(key) = &balancing.prefer
+        && !store.nodes.values().any(|node| node.spec.labels.contains_key(key))
+    {
+        said.push(format!(
+            "{name} prefers no backend, since no node has the label {key}: use `meshctl node \
+             update --label-add {key}=VALUE NODE`"
+        ));
+    }
+    if has_algorithm {
+        said.extend(older(store, Level::FIRST, &format!("{name} by maglev without weights")));
+    }
+    if balancing.affinity.is_some() || !balancing.prefer.is_none() {
+        let how = format!("{name} without affinity or preference");
+        said.extend(older(store, Level::from(2), &how));
+    }
     said
 }
 
@@ -70,22 +100,21 @@ fn unknown<'a>(store: &Store, service: &Service, weights: &'a Weights) -> Vec<&'
     named.filter(|who| !names.contains(who) && !is_task(who)).collect()
 }
 
-/// Warns about nodes of an older release, which keep using Maglev.
-fn older(store: &Store, name: &str) -> Option<String> {
-    // At this level the store shows every node as old, so no node can be named.
+/// Warns about nodes up to `level`, which ignore a label. `how` says what they balance, and how.
+fn older(store: &Store, level: Level, how: &str) -> Option<String> {
+    // At the first level the store shows every node as old, so no node can be named.
     if store.level <= Level::FIRST {
         return Some(format!(
             "a manager runs an older version of meshd: until all managers are upgraded, nodes may \
-             go on to balance {name} by maglev without weights"
+             go on to balance {how}"
         ));
     }
-    let older = store.nodes.values().filter(|node| node.description.level <= Level::FIRST);
+    let older = store.nodes.values().filter(|node| node.description.level <= level);
     let mut older: Vec<&str> = older.filter(|node| !node.is_down()).map(Node::name).collect();
     older.sort_unstable();
     (!older.is_empty()).then(|| {
         format!(
-            "an older version of meshd runs on {}, and goes on to balance {name} by maglev without \
-             weights: upgrade it",
+            "an older version of meshd runs on {}, and goes on to balance {how}: upgrade it",
             listed(&older)
         )
     })

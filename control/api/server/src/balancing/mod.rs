@@ -78,10 +78,15 @@ pub(super) async fn show(
     let (shown, stored_backends) = read(&node_api, |store| {
         let service = store.services.get(&id)?;
         let balancing = Balancing::in_effect(&service.spec.labels);
+        let timeout = balancing.affinity.map(|affinity| affinity.timeout.as_nanos());
+        let prefer = Some(&balancing.prefer).filter(|prefer| !prefer.is_none());
         let shown = api::ServiceBalancing {
             service_id: id.to_string(),
             name: service.spec.name.clone(),
             algorithm: balancing.algorithm.to_string(),
+            affinity: if timeout.is_some() { "client-ip" } else { "" }.into(),
+            affinity_timeout: timeout.and_then(|it| u64::try_from(it).ok()).unwrap_or(0),
+            prefer: prefer.map(ToString::to_string).unwrap_or_default(),
             warnings: advice::of(store, service),
             ..api::ServiceBalancing::default()
         };
@@ -145,6 +150,9 @@ fn stored_backends(store: &Store, service: &Service, balancing: &Balancing) -> V
         let name = first.task_name.strip_suffix(&format!(".{id}")).unwrap_or(&first.task_name);
         let listed =
             endpoints.iter().filter(|it| endpoints.len() == 1 || Some(it.network) != ingress);
+        // The second address of a `gw0` is one of another network, and is listed there.
+        let addresses = listed
+            .flat_map(|it| it.addresses().take(if Some(it.network) == ingress { 1 } else { 2 }));
         let any = |state| endpoints.iter().any(|it| it.state == state);
         let state = match () {
             () if is_away(node) => "unreachable",
@@ -161,7 +169,7 @@ fn stored_backends(store: &Store, service: &Service, balancing: &Balancing) -> V
             name: name.to_owned(),
             kind: if is_task { "task" } else { "attachment" }.into(),
             node: node.name().to_owned(),
-            addresses: listed.map(|it| it.address.to_string()).collect(),
+            addresses: addresses.map(|address| address.to_string()).collect(),
             state: state.into(),
             weight,
             ..api::Backend::default()

@@ -14,7 +14,13 @@ mod stats;
 mod stream;
 mod top;
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use axum::{
@@ -27,6 +33,7 @@ use mesh_types::{
     NetworkId, TaskId,
     container::LogDriver,
     output::{LogsOutput, LogsRequest},
+    spec::PortSpec,
     task::{EndpointLease, TaskAssignment, TaskStatus},
     usage::Usage,
 };
@@ -151,6 +158,9 @@ pub struct Container {
     pub log: Option<LogDriver>,
     /// Its interfaces.
     pub interfaces: Vec<Interface>,
+    /// The node's addresses at which each of its host ports answers. A port without an entry
+    /// answers at all IPv4 addresses.
+    pub host_addresses: BTreeMap<PortSpec, Vec<IpAddr>>,
     /// Its health, if it has a health check.
     pub health: Option<api::ContainerHealth>,
     /// Its network namespace, while it has one.
@@ -192,14 +202,16 @@ pub struct Program {
 /// An interface of a container, and the network that it is on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
-    /// Its address.
+    /// Its addresses.
     pub lease: EndpointLease,
     /// The network's id.
     pub network: NetworkId,
     /// The network's name, if the node knows it.
     pub name: String,
-    /// The network's gateway, if the node knows it.
-    pub gateway: Option<std::net::IpAddr>,
+    /// The gateway in the subnet of the primary address, if the node knows it.
+    pub gateway: Option<IpAddr>,
+    /// The gateway in the subnet of the second address, on a dual-stack network.
+    pub gateway6: Option<IpAddr>,
 }
 
 impl Container {

@@ -3,13 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use mesh_api as api;
 use mesh_types::{
-    Protocol,
     container::{HOST_GATEWAY, LogDriver, Privileges},
     spec::{Labels, Runtime, TaskSpec},
     task::TaskAssignment,
@@ -18,15 +18,12 @@ use mesh_types::{
 use super::{Container, Interface};
 use crate::{
     ApiError,
-    convert::{self, health, time},
+    convert::{self, health, ipam, time},
     usage::bytes,
 };
 
 /// The storage driver that is reported: Docker's name for overlayfs.
 pub(crate) const DRIVER: &str = "overlay2";
-
-/// The address that host ports are bound to.
-const ANY_ADDRESS: &str = "0.0.0.0";
 
 /// A container's own labels, and those that Swarm adds to the containers of tasks.
 pub(super) fn labels(task: &TaskAssignment) -> Labels {
@@ -105,28 +102,33 @@ fn command(container: &Container) -> String {
     first.cloned().into_iter().chain(rest).collect::<Vec<_>>().join(" ")
 }
 
-fn protocol(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
+fn endpoint_settings(interface: &Interface) -> api::EndpointSettings {
+    let lease = &interface.lease;
+    let mut settings = api::EndpointSettings {
+        network_id: interface.network.to_string(),
+        endpoint_id: lease.endpoint.to_string(),
+        mac_address: lease.mac().to_string(),
+        ..api::EndpointSettings::default()
+    };
+    for (address, gateway) in ipam::leased(lease).zip([interface.gateway, interface.gateway6]) {
+        let gateway = gateway.map(|gateway| gateway.to_string()).unwrap_or_default();
+        let (ip, prefix) = (address.ip().to_string(), address.prefix());
+        if address.is_ipv4() {
+            (settings.ip_address, settings.ip_prefix_len) = (ip, prefix);
+            settings.gateway = gateway;
+        } else {
+            (settings.global_ipv6_address, settings.global_ipv6_prefix_len) = (ip, prefix);
+            settings.ipv6_gateway = gateway;
+        }
     }
+    settings
 }
 
 fn networks(container: &Container) -> BTreeMap<String, api::EndpointSettings> {
     let of = |interface: &Interface| {
-        let lease = &interface.lease;
-        let settings = api::EndpointSettings {
-            aliases: Vec::new(),
-            network_id: interface.network.to_string(),
-            endpoint_id: lease.endpoint.to_string(),
-            gateway: interface.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),
-            ip_address: lease.address.ip().to_string(),
-            ip_prefix_len: lease.address.prefix(),
-            mac_address: lease.mac().to_string(),
-        };
         let name = &interface.name;
         let name = if name.is_empty() { interface.network.to_string() } else { name.clone() };
-        (name, settings)
+        (name, endpoint_settings(interface))
     };
     let host = container.assignment.spec.host_network.then(|| {
         let network_id = api::HOST_NETWORK.to_owned();
@@ -143,7 +145,7 @@ fn image_id(container: &Container) -> String {
 /// The ports that the container's image exposes or its service publishes.
 fn ports(container: &Container) -> BTreeSet<(u16, String)> {
     let published = container.assignment.ports.iter();
-    let published = published.map(|(kind, port)| (*port, protocol(*kind).to_owned()));
+    let published = published.map(|(kind, port)| (*port, kind.to_string()));
     let config = container.image.as_ref().and_then(|image| image.config.oci.config().as_ref());
     let exposed = config.and_then(|config| config.exposed_ports().as_ref()).into_iter().flatten();
     let exposed = exposed.filter_map(|port| {
@@ -153,19 +155,24 @@ fn ports(container: &Container) -> BTreeSet<(u16, String)> {
     published.chain(exposed).collect()
 }
 
-/// The host ports that are mapped to a port of the container.
-fn host_ports(container: &Container, (target, kind): &(u16, String)) -> Vec<u16> {
+/// The node's addresses and ports that are mapped to a port of the container.
+fn host_ports(container: &Container, (target, kind): &(u16, String)) -> Vec<SocketAddr> {
+    const ANY: &[IpAddr] = &[IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
     let ports = container.assignment.spec.host_ports.iter().filter(|_| container.runs());
-    let ports = ports.filter(|port| port.target == *target && protocol(port.protocol) == kind);
-    ports.map(|port| port.published).collect()
+    let ports = ports.filter(|port| port.target == *target && port.protocol.to_string() == *kind);
+    let mapped = ports.flat_map(|port| {
+        let addresses = container.host_addresses.get(port).map_or(ANY, Vec::as_slice);
+        addresses.iter().map(move |address| SocketAddr::new(*address, port.published))
+    });
+    mapped.collect()
 }
 
-/// The list entries for a port: one for each of its host ports, or a single one if it has none.
+/// The list entries for a port: one for each of its mappings, or a single one if it has none.
 fn listed_port(container: &Container, port: &(u16, String)) -> Vec<api::ContainerPort> {
-    let listed = |public_port: Option<u16>| api::ContainerPort {
-        ip: public_port.map(|_| ANY_ADDRESS.to_owned()),
+    let listed = |public: Option<SocketAddr>| api::ContainerPort {
+        ip: public.map(|at| at.ip().to_string()),
         private_port: port.0,
-        public_port,
+        public_port: public.map(|at| at.port()),
         protocol: port.1.clone(),
     };
     let public = host_ports(container, port);
@@ -174,8 +181,8 @@ fn listed_port(container: &Container, port: &(u16, String)) -> Vec<api::Containe
 }
 
 fn bindings(container: &Container) -> BTreeMap<String, Option<Vec<api::Map>>> {
-    let binding = |port: u16| {
-        [("HostIp".into(), ANY_ADDRESS.into()), ("HostPort".into(), port.to_string())].into()
+    let binding = |at: SocketAddr| {
+        [("HostIp".into(), at.ip().to_string()), ("HostPort".into(), at.port().to_string())].into()
     };
     let of = |port: (u16, String)| {
         let bound: Vec<api::Map> = host_ports(container, &port).into_iter().map(binding).collect();
@@ -420,6 +427,29 @@ mod tests {
             assert_eq!(shown[key], value, "{key}");
         }
         assert_eq!(host_config(&TaskSpec::default(), None).log_config.kind, "json-file");
+    }
+
+    #[test]
+    fn each_family_has_its_own_fields() {
+        let shown = |address: &str, address6: Option<&str>, gateway: &str| {
+            let network = mesh_types::NetworkId::from_bits(1);
+            let lease = mesh_types::task::EndpointLease {
+                endpoint: mesh_types::EndpointId::MIN,
+                kind: mesh_types::task::InterfaceKind::Overlay { network, index: 0 },
+                address: address.parse().unwrap(),
+                address6: address6.map(|it| it.parse().unwrap()),
+                name: None,
+                fixed_mac: None,
+            };
+            let (gateway, gateway6) = (gateway.parse().ok(), "fd00::1".parse().ok());
+            let interface = Interface { lease, network, name: String::new(), gateway, gateway6 };
+            let shown = json!(endpoint_settings(&interface));
+            let keys = ["IPAddress", "Gateway", "GlobalIPv6Address", "IPv6Gateway"];
+            json!(keys.map(|key| shown[key].clone()))
+        };
+        let both = shown("10.0.1.5/24", Some("fd00::5/64"), "10.0.1.1");
+        assert_eq!(both, json!(["10.0.1.5", "10.0.1.1", "fd00::5", "fd00::1"]));
+        assert_eq!(shown("fd00::5/64", None, "fd00::9"), json!([null, null, "fd00::5", "fd00::9"]));
     }
 
     #[test]

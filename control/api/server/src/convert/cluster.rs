@@ -88,6 +88,7 @@ pub(crate) fn spec(spec: &ClusterSpec) -> api::ClusterSpec {
             data_path_cipher: Some(cipher_name(spec.encryption.suite).to_owned()),
             ..EncryptionConfig::default()
         },
+        publish_ipv6: Some(spec.publish_ipv6),
         ..api::ClusterSpec::default()
     }
 }
@@ -117,6 +118,8 @@ pub(crate) fn init(
     if request.spec.ca_config.force_rotate != 0 {
         return Err(ApiError::not_implemented("ForceRotate in a cluster that is being made"));
     }
+    // A stored spec without this setting is of an earlier release, so only a new cluster has it on.
+    let defaults = ClusterSpec { publish_ipv6: true, ..defaults };
     let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..defaults.clone() };
     // Clients always send a subnet length, and send this one unless the user gave another.
     let usual = ClusterSpec::default().subnet_len;
@@ -156,7 +159,8 @@ pub(crate) fn init(
     set(&mut spec, &request.spec)?;
     spec.external_cas = ca::external(&request.spec.ca_config)?;
     let root = ca::first_root(&request.spec.ca_config)?;
-    if request.force_new_cluster && (spec != defaults || root.is_some()) {
+    let has_settings = spec != defaults || root.is_some() || request.spec.publish_ipv6.is_some();
+    if request.force_new_cluster && has_settings {
         return Err(ApiError::bad_request(
             "--force-new-cluster keeps the cluster's settings: give only addresses and \
              --availability, and use `swarm update` afterwards",
@@ -203,6 +207,7 @@ fn set(spec: &mut ClusterSpec, sent: &api::ClusterSpec) -> Result<(), ApiError> 
         }
         spec.certificate_secs = seconds;
     }
+    spec.publish_ipv6 = sent.publish_ipv6.unwrap_or(spec.publish_ipv6);
     let EncryptionConfig { key_rotation, data_path_cipher, .. } = &sent.encryption_config;
     if let Some(nanos) = *key_rotation {
         if nanos < NANOS {
@@ -400,8 +405,28 @@ mod tests {
     #[test]
     fn zero_values_are_defaults() {
         let request = init(api::SwarmInit::default()).unwrap();
-        assert_eq!(request.spec, ClusterSpec::default());
+        assert_eq!(request.spec, ClusterSpec { publish_ipv6: true, ..ClusterSpec::default() });
         assert_eq!(request.addresses.advertise, None);
+    }
+
+    #[test]
+    fn only_a_client_that_names_publish_ipv6_changes_it() {
+        let sent = |publish_ipv6| api::ClusterSpec { publish_ipv6, ..Default::default() };
+        let request = |publish_ipv6, force_new_cluster| {
+            init(api::SwarmInit {
+                spec: sent(publish_ipv6),
+                force_new_cluster,
+                ..Default::default()
+            })
+        };
+        assert!(!request(Some(false), false).unwrap().spec.publish_ipv6);
+        assert!(request(None, true).is_ok() && request(Some(true), true).is_err());
+        for before in [false, true] {
+            let old = ClusterSpec { publish_ipv6: before, ..ClusterSpec::default() };
+            assert_eq!(spec(&old).publish_ipv6, Some(before));
+            assert_eq!(update(sent(None), &old).unwrap(), old);
+            assert_eq!(update(sent(Some(!before)), &old).unwrap().publish_ipv6, !before);
+        }
     }
 
     #[test]
@@ -479,7 +504,7 @@ mod tests {
         assert_eq!(update(shown, &stored).unwrap(), stored);
         assert_eq!(update(api::ClusterSpec::default(), &stored).unwrap(), stored);
         let request = api::SwarmInit { spec: sent, ..api::SwarmInit::default() };
-        assert_eq!(init(request).unwrap().spec, stored);
+        assert_eq!(init(request).unwrap().spec, ClusterSpec { publish_ipv6: true, ..stored });
     }
 
     #[test]

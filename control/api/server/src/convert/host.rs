@@ -2,7 +2,10 @@
 //! ports. The store has them in the task's spec, since a change of either needs new tasks.
 
 use mesh_api::{self as api, HOST_NETWORK};
-use mesh_types::spec::{PortSpec, TaskSpec};
+use mesh_types::{
+    binding::Bindings,
+    spec::{PortSpec, TaskSpec},
+};
 
 use super::{service, spec, time};
 use crate::ApiError;
@@ -36,8 +39,10 @@ pub(super) fn take(
 }
 
 /// Host ports as clients see them.
-pub(super) fn ports(ports: &[PortSpec]) -> impl Iterator<Item = api::Port> {
-    ports.iter().map(|port| api::Port { publish_mode: MODE.into(), ..service::port(port) })
+pub(super) fn ports(ports: &[PortSpec], bindings: &Bindings) -> impl Iterator<Item = api::Port> {
+    ports
+        .iter()
+        .map(move |port| api::Port { publish_mode: MODE.into(), ..service::port(port, bindings) })
 }
 
 /// The host network's entry in a task's list of networks, if the task uses it.

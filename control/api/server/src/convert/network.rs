@@ -1,6 +1,6 @@
 //! Converts networks between the API's form and the store's.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use axum::http::StatusCode;
 use ipnetwork::IpNetwork;
@@ -11,12 +11,12 @@ use mesh_control::{
     store::Store,
 };
 use mesh_types::{
-    Mtu, NodeId,
+    Mtu, NodeId, ServiceId,
     spec::{Labels, NetworkSpec},
     task::EndpointLease,
 };
 
-use super::time;
+use super::{ipam, time};
 use crate::ApiError;
 
 /// The driver option that sets the tasks' MTU.
@@ -58,30 +58,15 @@ pub(crate) fn network(network: &Network) -> api::Network {
         created: time(network.meta.created_ms),
         scope: "swarm".into(),
         driver: "overlay".into(),
-        enable_ipv4: true,
-        enable_ipv6: network.subnet.is_ipv6(),
-        ipam: api::Ipam {
-            driver: "default".into(),
-            options: None,
-            config: vec![ipam_config(network)],
-        },
+        enable_ipv4: network.subnet.is_ipv4(),
+        enable_ipv6: network.subnets().any(|subnet| subnet.range.is_ipv6()),
+        ipam: api::Ipam { driver: "default".into(), options: None, config: ipam::configs(network) },
         internal: network.spec.internal,
         attachable: network.spec.attachable,
         ingress: network.spec.ingress,
         options,
         labels: network.spec.labels.clone(),
         ..api::Network::default()
-    }
-}
-
-pub(crate) fn ipam_config(network: &Network) -> api::IpamConfig {
-    api::IpamConfig {
-        subnet: network.subnet.to_string(),
-        ip_range: network.spec.ip_range.map(|range| range.to_string()).unwrap_or_default(),
-        gateway: network.gateway.to_string(),
-        auxiliary_addresses: (network.spec.aux_addresses.iter())
-            .map(|(name, address)| (name.clone(), address.to_string()))
-            .collect(),
     }
 }
 
@@ -93,7 +78,7 @@ pub(crate) fn inspected(
     here: Option<NodeId>,
     verbose: bool,
 ) -> api::Network {
-    let mut shown = network(found);
+    let mut shown = api::Network { status: Some(ipam::status(found)), ..network(found) };
     let attached: Vec<_> = store
         .tasks
         .values()
@@ -131,12 +116,15 @@ pub(crate) fn inspected(
 }
 
 fn container(name: String, lease: &EndpointLease) -> api::AttachedContainer {
+    let address = |is_of_family: fn(&IpNetwork) -> bool| {
+        ipam::leased(lease).find(is_of_family).map(|it| it.to_string()).unwrap_or_default()
+    };
     api::AttachedContainer {
         name,
         endpoint_id: lease.endpoint.to_string(),
         mac_address: lease.mac().to_string(),
-        ipv4_address: lease.address.to_string(),
-        ipv6_address: String::new(),
+        ipv4_address: address(IpNetwork::is_ipv4),
+        ipv6_address: address(IpNetwork::is_ipv6),
     }
 }
 
@@ -144,8 +132,15 @@ fn services(
     store: &Store,
     network: &Network,
     attached: &[(&Task, &EndpointLease)],
-) -> std::collections::BTreeMap<String, api::NetworkService> {
-    let mut services = std::collections::BTreeMap::new();
+) -> BTreeMap<String, api::NetworkService> {
+    let mut services = BTreeMap::new();
+    // The leases are sorted, so a service's IPv4 VIP comes first.
+    let mut vips: BTreeMap<ServiceId, Vec<IpAddr>> = BTreeMap::new();
+    for (address, holder) in &network.leases {
+        if let Holder::Vip(service) = holder {
+            vips.entry(*service).or_default().push(*address);
+        }
+    }
     let others: Vec<_> = store.attached_to(network.id).collect();
     for service in store.services.values() {
         let others = others
@@ -158,10 +153,8 @@ fn services(
             .map(|(task, lease)| network_task(store, task.name(), task.node, lease))
             .chain(others)
             .collect();
-        let vip = network.leases.iter().find_map(|(address, holder)| {
-            (*holder == Holder::Vip(service.id)).then(|| address.to_string())
-        });
-        if tasks.is_empty() && vip.is_none() {
+        let vips = vips.remove(&service.id).unwrap_or_default();
+        if tasks.is_empty() && vips.is_empty() {
             continue;
         }
         let ports = if network.spec.ingress {
@@ -172,9 +165,10 @@ fn services(
         } else {
             Vec::new()
         };
+        let vip = |at: usize| vips.get(at).map(IpAddr::to_string).unwrap_or_default();
         services.insert(
             service.spec.name.clone(),
-            api::NetworkService { vip: vip.unwrap_or_default(), ports, local_lb_index: 0, tasks },
+            api::NetworkService { vip: vip(0), vip6: vip(1), ports, local_lb_index: 0, tasks },
         );
     }
     services
@@ -191,6 +185,7 @@ fn network_task(
         name,
         endpoint_id: lease.endpoint.to_string(),
         endpoint_ip: lease.address.ip().to_string(),
+        endpoint_ip6: ipam::leased(lease).nth(1).map(|it| it.ip().to_string()).unwrap_or_default(),
         info: api::Map::from([("Host IP".to_owned(), host.unwrap_or_default())]),
     }
 }
@@ -204,32 +199,26 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
             request.config_from.as_ref().is_some_and(|from| !from.network.is_empty()),
             "--config-from (ConfigFrom)",
         ),
-        (request.enable_ipv6 == Some(true), "--ipv6 (EnableIPv6)"),
-        (request.enable_ipv4 == Some(false), "--ipv4=false (EnableIPv4)"),
         (request.ipam.options.as_ref().is_some_and(|o| !o.is_empty()), "--ipam-opt (IPAM.Options)"),
         (
             !["", "default"].contains(&request.ipam.driver.as_str()),
             "--ipam-driver other than default (IPAM.Driver)",
         ),
-        (request.ipam.config.len() > 1, "more than one --subnet (IPAM.Config)"),
     ];
     if let Some((_, what)) = refused.iter().find(|(set, _)| *set) {
         return Err(ApiError::not_implemented(what));
     }
-    let config = request.ipam.config.into_iter().next().unwrap_or_default();
+    let ipam::Addressing { subnet, gateway, ip_range, ipv6, aux_addresses } =
+        ipam::addressing(&request)?;
     let (mtu, encrypted) = driver_options(&request.options)?;
     let spec = NetworkSpec {
         name: request.name,
         labels: request.labels,
-        subnet: subnet("subnet", &config.subnet)?,
-        gateway: gateway(&config.gateway)?,
-        ip_range: subnet("ip-range", &config.ip_range)?,
-        ipv6: None,
-        aux_addresses: config
-            .auxiliary_addresses
-            .into_iter()
-            .map(aux_address)
-            .collect::<Result<_, _>>()?,
+        subnet,
+        gateway,
+        ip_range,
+        ipv6,
+        aux_addresses,
         mtu,
         attachable: request.attachable,
         internal: request.internal,
@@ -240,6 +229,12 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
     if spec.ingress && (spec.internal || spec.attachable) {
         return Err(ApiError::bad_request(
             "an ingress network can be neither --internal nor --attachable",
+        ));
+    }
+    if spec.ingress && spec.ipv6.is_some() {
+        return Err(ApiError::bad_request(
+            "an ingress network has only IPv4: leave IPv6 out, and use `meshctl swarm update \
+             --publish-ipv6`",
         ));
     }
     Ok(spec)
@@ -278,7 +273,7 @@ fn check_driver(request: &api::NetworkCreate) -> Result<(), ApiError> {
 /// Reads the MTU and encryption from the driver options. Unknown options are refused, because an
 /// option that is silently ignored misleads the user.
 fn driver_options(options: &Labels) -> Result<(Option<Mtu>, bool), ApiError> {
-    let (mut mtu, mut encrypted) = (None, ENCRYPTED_BY_DEFAULT);
+    let mut mtu = None;
     for (key, value) in options {
         match key.as_str() {
             MTU_OPTION => {
@@ -287,65 +282,14 @@ fn driver_options(options: &Labels) -> Result<(Option<Mtu>, bool), ApiError> {
                     ApiError::bad_request(format!("invalid value `{value}` of option {key}: {err}"))
                 })?);
             }
-            ENCRYPTED_OPTION => {
-                // Docker accepts the option without a value.
-                encrypted = match value.as_str() {
-                    "" | "true" => true,
-                    "false" => false,
-                    _ => {
-                        return Err(ApiError::bad_request(format!(
-                            "invalid value `{value}` of option {key}: use true or false"
-                        )));
-                    }
-                };
-            }
+            ENCRYPTED_OPTION => {}
+            other if ipam::OPTIONS.contains(&other) => {}
             other => {
                 return Err(ApiError::not_implemented(format!("the driver option --opt {other}")));
             }
         }
     }
-    Ok((mtu, encrypted))
-}
-
-fn subnet(what: &str, text: &str) -> Result<Option<IpNetwork>, ApiError> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    let invalid = |why: String| {
-        ApiError::bad_request(format!("invalid network config: invalid {what} {text}: {why}"))
-    };
-    if !text.contains('/') {
-        return Err(invalid("it needs a prefix length, like 10.1.0.0/24".into()));
-    }
-    let parsed: IpNetwork =
-        text.parse().map_err(|err: ipnetwork::IpNetworkError| invalid(err.to_string()))?;
-    if parsed.ip() != parsed.network() {
-        return Err(invalid(format!("it should be {}/{}", parsed.network(), parsed.prefix())));
-    }
-    if parsed.is_ipv6() {
-        return Err(ApiError::not_implemented(format!("an IPv6 --{what} ({text})")));
-    }
-    Ok(Some(parsed))
-}
-
-fn aux_address((name, text): (String, String)) -> Result<(String, IpAddr), ApiError> {
-    match text.parse() {
-        Ok(address) => Ok((name, address)),
-        Err(_) => Err(ApiError::bad_request(format!(
-            "invalid network config: invalid auxiliary address `{name}={text}`: write NAME=IP"
-        ))),
-    }
-}
-
-fn gateway(text: &str) -> Result<Option<IpAddr>, ApiError> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    text.parse().map(Some).map_err(|_| {
-        ApiError::bad_request(format!(
-            "invalid network config: invalid gateway {text}: it is not an IP address"
-        ))
-    })
+    Ok((mtu, ipam::switch(options, ENCRYPTED_OPTION)?.unwrap_or(ENCRYPTED_BY_DEFAULT)))
 }
 
 #[cfg(test)]
@@ -363,14 +307,11 @@ mod tests {
     #[test]
     fn what_is_not_implemented_is_named() {
         type Change = fn(&mut api::NetworkCreate);
-        let refusals: [(&str, Change); 7] = [
+        let refusals: [(&str, Change); 4] = [
             ("--opt x", |n| drop(n.options.insert("x".into(), String::new()))),
-            ("--ipv6", |n| n.enable_ipv6 = Some(true)),
-            ("--ipv4=false", |n| n.enable_ipv4 = Some(false)),
             ("--config-only", |n| n.config_only = true),
             ("--ipam-driver", |n| n.ipam.driver = "dhcp".into()),
             ("network driver bridge", |n| n.driver = "bridge".into()),
-            ("--subnet", |n| n.ipam.config = vec![api::IpamConfig::default(); 2]),
         ];
         for (word, change) in refusals {
             let mut request = overlay();
@@ -414,11 +355,11 @@ mod tests {
     }
 
     #[test]
-    fn subnets_are_checked() {
-        assert!(subnet("subnet", "10.1.0.0/24").unwrap().is_some());
-        for bad in ["10.1.0.1/24", "10.1.0.0", "10.1.0.0/33", "x/8"] {
-            assert_eq!(subnet("subnet", bad).unwrap_err().status, 400, "{bad}");
-        }
-        assert_eq!(subnet("subnet", "fd00::/64").unwrap_err().status, 501);
+    fn ipv6_is_for_every_network_but_ingress() {
+        let mut request = api::NetworkCreate { enable_ipv6: Some(true), ..overlay() };
+        request.options.insert("routed".into(), String::new());
+        assert!(spec(request.clone()).unwrap().ipv6.is_some_and(|ipv6| ipv6.routed));
+        let refusal = spec(api::NetworkCreate { ingress: true, ..request }).unwrap_err();
+        assert!(refusal.message.contains("--publish-ipv6"), "{}", refusal.message);
     }
 }

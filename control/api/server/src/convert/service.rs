@@ -10,6 +10,7 @@ use mesh_control::{
 };
 use mesh_types::{
     NetworkId,
+    binding::Bindings,
     spec::{EndpointMode, PortSpec, ServiceMode, ServiceSpec},
     task::TaskState,
     template,
@@ -17,7 +18,7 @@ use mesh_types::{
 use serde_json::{Map, Value, json};
 
 use super::{
-    host, mode,
+    host, mode, places,
     task::{desired, task_template},
     time, update, version,
 };
@@ -120,29 +121,36 @@ fn endpoint_spec(spec: &ServiceSpec) -> api::EndpointSpec {
         EndpointMode::Vip => "vip",
         EndpointMode::Dnsrr => "dnsrr",
     };
-    let ports = spec.ports.iter().map(port).chain(host::ports(&spec.task.host_ports));
-    api::EndpointSpec { mode: mode.into(), ports: ports.collect() }
+    // Clients send a spec back, so its ports show no places.
+    api::EndpointSpec { mode: mode.into(), ports: ports(&spec.ports, spec, &Bindings::default()) }
 }
 
-pub(super) fn port(port: &PortSpec) -> api::Port {
+/// The given ports of the routing mesh, followed by the spec's host ports.
+fn ports(of_mesh: &[PortSpec], spec: &ServiceSpec, bindings: &Bindings) -> Vec<api::Port> {
+    let of_hosts = host::ports(&spec.task.host_ports, bindings);
+    of_mesh.iter().map(|it| port(it, bindings)).chain(of_hosts).collect()
+}
+
+pub(super) fn port(port: &PortSpec, bindings: &Bindings) -> api::Port {
     api::Port {
         name: String::new(),
         protocol: port.protocol.to_string(),
         target_port: port.target.into(),
         published_port: port.published.into(),
         publish_mode: "ingress".into(),
+        publish_on: places::of(bindings, *port),
     }
 }
 
 /// `{"Spec":{}}` for a service with neither network nor port, as Docker does.
 fn endpoint(store: &Store, service: &Service) -> api::Endpoint {
-    let of_hosts = host::ports(&service.spec.task.host_ports);
-    let ports: Vec<_> = service.ports.iter().map(port).chain(of_hosts).collect();
+    let ports = ports(&service.ports, &service.spec, &places::bindings(service));
     if service.vips.is_empty() && ports.is_empty() && service.spec.networks.is_empty() {
         return api::Endpoint::default();
     }
     let virtual_ip = |(network, address): &(NetworkId, IpAddr)| {
-        let prefix = store.networks.get(network)?.subnet.prefix();
+        let mut subnets = store.networks.get(network)?.subnets();
+        let prefix = subnets.find(|subnet| subnet.range.contains(*address))?.range.prefix();
         Some(api::VirtualIp {
             network_id: network.to_string(),
             addr: format!("{address}/{prefix}"),

@@ -10,6 +10,7 @@ use mesh_control::store::Store;
 use mesh_image::{Reference, ReferenceError};
 use mesh_types::{
     Protocol,
+    binding::BINDINGS_LABEL,
     container::Container,
     spec::{
         Constraint, EndpointMode, NetworkAttachment, Platform, PortSpec, RestartCondition,
@@ -262,17 +263,19 @@ pub(super) fn port(sent: &api::Port) -> Result<PortSpec, ApiError> {
             sent.publish_mode
         )));
     }
+    if !sent.publish_on.is_empty() {
+        return Err(ApiError::bad_request(format!(
+            "EndpointSpec: PublishOn is only shown: leave it out, and set the label \
+             {BINDINGS_LABEL}"
+        )));
+    }
     let protocol = match sent.protocol.as_str() {
         "" | "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
-        "sctp" => {
-            return Err(ApiError::not_implemented(
-                "--publish protocol=sctp (EndpointSpec.Ports.Protocol)",
-            ));
-        }
+        "sctp" => Protocol::Sctp,
         other => {
             return Err(ApiError::bad_request(format!(
-                "EndpointSpec: unknown protocol `{other}`: use tcp or udp"
+                "EndpointSpec: unknown protocol `{other}`: use tcp, udp or sctp"
             )));
         }
     };
@@ -393,7 +396,8 @@ mod tests {
                 400,
                 "ingress or host",
             ),
-            ("/EndpointSpec/Ports", json!([{"TargetPort": 80, "Protocol": "sctp"}]), 501, "sctp"),
+            ("/EndpointSpec/Ports", json!([{"TargetPort": 80, "Protocol": "dccp"}]), 400, "sctp"),
+            ("/EndpointSpec/Ports", json!([{"PublishOn": ["lo"]}]), 400, "mesh.publish-on"),
             ("/EndpointSpec/Ports", json!([{"TargetPort": 70000}]), 400, "70000"),
             (
                 "/TaskTemplate/Networks",

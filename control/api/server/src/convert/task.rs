@@ -10,7 +10,7 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{container, health, host, log_driver, network::ipam_config, resources, time, version};
+use super::{container, health, host, ipam, log_driver, places, resources, time, version};
 
 /// Whether a task matches its service's current spec. Clients that wait for an update count only
 /// such tasks, and a rollback keeps the tasks that were never replaced.
@@ -70,6 +70,8 @@ fn status(store: &Store, task: &Task) -> api::TaskStatus {
             pid: status.pid.unwrap_or_default(),
             exit_code: status.exit_code.unwrap_or_default(),
         });
+    let service = store.services.get(&task.service).filter(|_| !task.host_ports.is_empty());
+    let bindings = service.map(places::bindings).unwrap_or_default();
     api::TaskStatus {
         timestamp: time(status.since_ms),
         state: status.state.name().into(),
@@ -78,7 +80,7 @@ fn status(store: &Store, task: &Task) -> api::TaskStatus {
         cause: status.cause,
         container_status: container,
         attempts_spent: mesh_control::leader::attempts_spent(task),
-        port_status: api::PortStatus { ports: host::ports(&task.host_ports).collect() },
+        port_status: api::PortStatus { ports: host::ports(&task.host_ports, &bindings).collect() },
     }
 }
 
@@ -122,7 +124,7 @@ fn attachments(store: &Store, task: &Task) -> Vec<api::NetworkAttachment> {
             let network = store.networks.get(&lease.kind.network()?)?;
             Some(api::NetworkAttachment {
                 network: network_ref(network),
-                addresses: vec![lease.address.to_string()],
+                addresses: ipam::leased(lease).map(|address| address.to_string()).collect(),
             })
         })
         .collect()
@@ -138,12 +140,13 @@ fn network_ref(network: &Network) -> api::NetworkRef {
             name: network.spec.name.clone(),
             labels: network.spec.labels.clone(),
             driver_configuration: api::Map::from([("Name".to_owned(), "overlay".to_owned())]),
+            ipv6_enabled: network.spec.ipv6.is_some(),
             internal: network.spec.internal,
             attachable: network.spec.attachable,
             ingress: network.spec.ingress,
             scope: "swarm".into(),
         },
-        ipam_options: api::IpamOptions { configs: vec![ipam_config(network)] },
+        ipam_options: api::IpamOptions { configs: ipam::configs(network) },
     }
 }
 

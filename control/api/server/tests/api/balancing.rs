@@ -182,3 +182,44 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     assert_eq!((rows, &told["Uncounted"]), (expected, &uncounted));
     assert_eq!(server.get("/mesh/service/nobody/lb").await.0, 404);
 }
+
+#[tokio::test]
+async fn places_are_shown_and_their_loss_is_warned_of() {
+    let (server, _) = manager("places").await;
+    let mut spec = web("web");
+    spec["Labels"] = json!({"mesh.publish-on": "[::1]:8080,127.0.0.1:8080"});
+    spec["EndpointSpec"]["Ports"] = json!([{"TargetPort": 80, "PublishedPort": 8080},
+        {"TargetPort": 9, "PublishedPort": 9, "Protocol": "sctp"}]);
+    let (status, said) = server.post("/services/create", spec.clone()).await;
+    assert_eq!(status, 201, "{said}");
+    let endpoint = server.get("/services/web").await.1["Endpoint"].take();
+    let (bound, other) = (&endpoint["Ports"][0], &endpoint["Ports"][1]);
+    assert_eq!(bound["PublishOn"], json!(["127.0.0.1", "[::1]"]));
+    assert_eq!((&other["Protocol"], &other["PublishOn"]), (&json!("sctp"), &Value::Null));
+    assert_eq!(endpoint["Spec"]["Ports"][0]["PublishOn"], Value::Null);
+    spec["Labels"] = json!({});
+    let (_, said) = update(&server, "", spec).await;
+    assert!(said["Warnings"].to_string().contains("8080:80/tcp on all addresses"), "{said}");
+}
+
+#[tokio::test]
+async fn affinity_and_preference_are_shown_and_checked() {
+    let (server, m1) = manager("lb-affinity").await;
+    server.fake.set_load_answers(m1, &[None]);
+    let labelled = |labels: Value| {
+        let mut spec = balanced("web", "", "");
+        spec["Labels"] = labels;
+        spec
+    };
+    let spec = labelled(json!({"mesh.lb-affinity": "client-ip", "mesh.lb-prefer": "label:zone"}));
+    let (_, said) = server.post("/services/create", spec).await;
+    assert!(said["Warnings"].to_string().contains("no node has the label zone"), "{said}");
+    let (_, shown) = server.get("/mesh/service/web/lb").await;
+    let shown = json!([shown["Affinity"], shown["AffinityTimeout"], shown["Prefer"]]);
+    assert_eq!(shown, json!(["client-ip", 10_800_000_000_000_u64, "label:zone"]));
+    let (_, said) = update(&server, "", labelled(json!({"mesh.lb-affinity-timeout": "1m"}))).await;
+    assert!(said["Warnings"].to_string().contains("--lb-affinity client-ip"), "{said}");
+    worker(&server, 1, NodeState::Ready, Level::from(2)).await;
+    let (_, said) = update(&server, "", labelled(json!({"mesh.lb-prefer": "node"}))).await;
+    assert!(said["Warnings"].to_string().contains("meshd runs on w1"), "{said}");
+}

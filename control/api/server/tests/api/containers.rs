@@ -62,6 +62,7 @@ impl Containers for OfStore {
                 }],
                 log: None,
                 interfaces: Vec::new(),
+                host_addresses: Default::default(),
                 health: None,
                 netns: None,
                 dir: "/nowhere".into(),

@@ -1,4 +1,5 @@
-//! The removal of networks that tasks still hold, and subnets that overlap those of the nodes.
+//! The removal of networks that tasks still hold, subnets that overlap those of the nodes, and the
+//! addresses of dual-stack networks.
 
 use std::time::Duration;
 
@@ -115,4 +116,53 @@ async fn an_overlap_of_ingress_names_the_pool() {
         text.contains("overlaps 10.0.0.0/24") && text.contains("--default-addr-pool"),
         "{text}"
     );
+}
+
+#[tokio::test]
+async fn both_families_are_shown() {
+    let server = Server::manager("dual-stack").await;
+    server.tasks[1].abort();
+    server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
+    let id = server.get("/nodes").await.1[0]["ID"].as_str().unwrap().parse().unwrap();
+    let description = NodeDescription { level: Level::OWN, ipv6: true, ..Default::default() };
+    let report = NodeReport { id, status: None, description: Some(description) };
+    server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
+    let configs = json!([
+        {"Subnet": "10.8.0.0/24", "Gateway": "10.8.0.1"},
+        {"Subnet": "fd00::/64", "IPRange": "fd00::/120", "Gateway": "fd00::1",
+            "AuxiliaryAddresses": {"a": "fd00::5"}},
+    ]);
+    let network = json!({"Name": "app", "Driver": "overlay", "IPAM": {"Config": configs}});
+    let (status, created) = server.post("/networks/create", network).await;
+    assert_eq!(status, 201, "{created}");
+    let (_, empty) = server.get("/networks/app").await;
+    assert_eq!((&empty["IPAM"]["Config"], &empty["EnableIPv6"]), (&configs, &json!(true)));
+    let usage = json!({
+        "10.8.0.0/24": {"IPsInUse": 3, "DynamicIPsAvailable": 253},
+        "fd00::/64": {"IPsInUse": 3, "DynamicIPsAvailable": 253},
+    });
+    assert_eq!(empty["Status"]["IPAM"]["Subnets"], usage);
+
+    let mut spec = web("web");
+    spec["TaskTemplate"]["Networks"] = json!([{"Target": "app"}]);
+    assert_eq!(server.post("/services/create", spec).await.0, 201);
+    (0..5).for_each(|_| server.fake.tick());
+    let (_, service) = server.get("/services/web").await;
+    let (_, tasks) = server.get("/tasks").await;
+    let (_, app) = server.get("/networks/app?verbose=true").await;
+    let vips = &service["Endpoint"]["VirtualIPs"];
+    let addresses = &tasks[0]["NetworksAttachments"][0]["Addresses"];
+    let container = app["Containers"].as_object().unwrap().values().next().unwrap();
+    let verbose = &app["Services"]["web"];
+    for (ipv4, ipv6, ends) in [
+        (&vips[0]["Addr"], &vips[1]["Addr"], "/64"),
+        (&addresses[0], &addresses[1], "/64"),
+        (&container["IPv4Address"], &container["IPv6Address"], "/64"),
+        (&verbose["VIP"], &verbose["VIP6"], ""),
+        (&verbose["Tasks"][0]["EndpointIP"], &verbose["Tasks"][0]["EndpointIP6"], ""),
+    ] {
+        let (ipv4, ipv6) = (ipv4.as_str().unwrap(), ipv6.as_str().unwrap());
+        assert!(ipv4.starts_with("10.8.0.") && ipv6.starts_with("fd00::"), "{ipv4} {ipv6}");
+        assert!(ipv6.ends_with(ends), "{ipv6}");
+    }
 }
