@@ -76,16 +76,25 @@ pub(crate) struct CreateArgs {
     /// Only overlay exists
     #[arg(short, long, default_value = "overlay")]
     driver: String,
-    /// The subnet; leased from the cluster's pool if not given
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "CIDR")]
-    subnet: String,
-    /// The gateway inside the subnet; its first address if not given
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "IP")]
-    gateway: String,
-    /// Lease addresses from this part of the subnet only
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "CIDR")]
-    ip_range: String,
-    /// Never lease this address of the subnet (may be repeated)
+    /// Give its tasks IPv4 addresses; with `false` they have only IPv6
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
+    ipv4: Option<bool>,
+    /// Give its tasks IPv6 addresses too; an IPv6 --subnet says the same
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
+    ipv6: Option<bool>,
+    /// A subnet, one of each family. Without one, IPv4 is leased from the cluster's pool and grows,
+    /// and IPv6 is a unique local /64
+    #[arg(long, value_delimiter = ',', value_name = "CIDR")]
+    subnet: Vec<String>,
+    /// The gateway inside a subnet, one of each family; its first address if not given
+    #[arg(long, value_delimiter = ',', value_name = "IP")]
+    gateway: Vec<String>,
+    /// Lease addresses from this part of a subnet only; one of each family
+    #[arg(long, value_delimiter = ',', value_name = "CIDR")]
+    ip_range: Vec<String>,
+    /// Never lease this address of a subnet (may be repeated)
     #[arg(long, value_name = "NAME=IP")]
     aux_address: Vec<String>,
     /// Encrypt packets between nodes; they are encrypted unless this is `false`
@@ -97,8 +106,9 @@ pub(crate) struct CreateArgs {
         default_missing_value = "true"
     )]
     encrypt: Option<bool>,
-    /// A driver option: `com.docker.network.driver.mtu=BYTES`, or `encrypted` in place of --encrypt
-    /// (may be repeated)
+    /// A driver option: `com.docker.network.driver.mtu=BYTES`; `encrypted` in place of --encrypt;
+    /// or `routed`, which makes all ports of its tasks reachable at their IPv6 addresses and turns
+    /// IPv6 masquerading off (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     opt: Vec<String>,
     /// Let containers of other runtimes attach, through CNI
@@ -122,6 +132,7 @@ const MORE: &[(&str, &str)] = &[
     ("IPV4", "IPv4"),
     ("IPV6", "IPv6"),
     ("LABELS", "Labels"),
+    ("SUBNETS", "Subnets"),
 ];
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 
@@ -164,18 +175,39 @@ fn options(args: &CreateArgs) -> Result<Map> {
     Ok(options)
 }
 
+/// Sorts the flags about addresses into one entry for each family. The daemon validates the values.
+fn ipam_configs(args: &CreateArgs) -> Result<Vec<IpamConfig>> {
+    let mut configs = Vec::new();
+    for (family, is_ipv6) in [("IPv4", false), ("IPv6", true)] {
+        let is_of_family = |text: &str| text.contains(':') == is_ipv6;
+        let one = |flag: &str, values: &[String]| {
+            let mut values = values.iter().filter(|value| !value.is_empty() && is_of_family(value));
+            match (values.next(), values.next()) {
+                (first, None) => Ok(first.cloned().unwrap_or_default()),
+                _ => {
+                    Err(Usage(format!("--{flag} has two {family} values: give one of each family")))
+                }
+            }
+        };
+        let aux_addresses = key_values(&args.aux_address).filter(|(_, ip)| is_of_family(ip));
+        configs.push(IpamConfig {
+            subnet: one("subnet", &args.subnet)?,
+            ip_range: one("ip-range", &args.ip_range)?,
+            gateway: one("gateway", &args.gateway)?,
+            auxiliary_addresses: aux_addresses.collect(),
+        });
+    }
+    configs.retain(|config| *config != IpamConfig::default());
+    Ok(configs)
+}
+
 async fn create(client: &Client, args: CreateArgs) -> Result<()> {
-    let options = options(&args)?;
-    let config = IpamConfig {
-        subnet: args.subnet,
-        ip_range: args.ip_range,
-        gateway: args.gateway,
-        auxiliary_addresses: key_values(&args.aux_address).collect(),
-    };
-    let config = if config == IpamConfig::default() { Vec::new() } else { vec![config] };
+    let (options, config) = (options(&args)?, ipam_configs(&args)?);
     let request = NetworkCreate {
         name: args.name,
         driver: args.driver,
+        enable_ipv4: args.ipv4,
+        enable_ipv6: args.ipv6,
         ipam: Ipam { driver: "default".into(), options: None, config },
         internal: args.internal,
         attachable: args.attachable,
@@ -225,6 +257,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     let mut table = Table::with_more(COLUMNS, MORE);
     for network in &networks {
         let labels: Vec<_> = network.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
+        let subnets: Vec<_> = network.ipam.config.iter().map(|it| it.subnet.as_str()).collect();
         // The stock CLI gives all of these fields as strings.
         let cells = [
             id(network),
@@ -236,8 +269,38 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
             network.enable_ipv4.to_string(),
             network.enable_ipv6.to_string(),
             labels.join(","),
+            subnets.join(","),
         ];
         table.labelled(cells.map(Into::into).into(), &network.labels);
     }
     table.print(&args.format)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+    use serde_json::json;
+
+    use super::*;
+
+    fn configs(flags: &str) -> Result<Vec<IpamConfig>> {
+        let line = format!("meshctl network create {flags} app");
+        let cli = crate::Cli::try_parse_from(line.split_whitespace())?;
+        let crate::Command::Network(Command::Create(args)) = cli.command else {
+            panic!("not a create: {flags}")
+        };
+        ipam_configs(&args)
+    }
+
+    #[test]
+    fn addresses_are_sorted_by_family() {
+        let flags = "--subnet fd00::/64,10.1.0.0/24 --gateway fd00::9 --aux-address a=10.1.0.5";
+        let expected = json!([
+            {"Subnet": "10.1.0.0/24", "AuxiliaryAddresses": {"a": "10.1.0.5"}},
+            {"Subnet": "fd00::/64", "Gateway": "fd00::9"},
+        ]);
+        assert_eq!(json!(configs(flags).unwrap()), expected);
+        assert!(configs("--ipv6 --ipv4=false --subnet=").unwrap().is_empty());
+        assert!(configs("--subnet fd00::/64 --subnet fd01::/64").unwrap_err().is::<Usage>());
+    }
 }

@@ -39,6 +39,10 @@ pub(crate) struct UpdateArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     autolock: Option<bool>,
+    /// Let published ports answer on the nodes' IPv6 addresses, global ones included
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
+    publish_ipv6: Option<bool>,
     /// A server that signs the nodes' certificates: protocol=cfssl,url=URL (may be repeated)
     #[arg(long, value_parser = external_ca, value_name = "SPEC")]
     external_ca: Vec<ExternalCa>,
@@ -86,10 +90,15 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let mut swarm: Value = client.get("/swarm").await?;
     let mut spec = swarm["Spec"].take();
     let locked = spec["EncryptionConfig"]["AutoLockManagers"] == true;
+    // An older daemon would ignore the setting.
+    ensure!(
+        args.publish_ipv6.is_none() || spec["PublishIPv6"].is_boolean(),
+        "this daemon is too old for --publish-ipv6: upgrade meshd"
+    );
     if !edit(&mut spec, &args) {
         bail!(crate::Usage(
             "nothing to change: give --task-history-limit, --reschedule-after, --cert-expiry, \
-             --autolock, --external-ca, --key-rotation or --data-path-cipher"
+             --autolock, --publish-ipv6, --external-ca, --key-rotation or --data-path-cipher"
                 .into()
         ));
     }
@@ -125,6 +134,10 @@ fn edit(spec: &mut Value, args: &UpdateArgs) -> bool {
         ),
     ];
     let mut changed = false;
+    if let Some(on) = args.publish_ipv6 {
+        spec["PublishIPv6"] = json!(on);
+        changed = true;
+    }
     for (part, key, value) in changes {
         if let Some(value) = value {
             spec[part][key] = value;
@@ -331,6 +344,7 @@ mod tests {
             reschedule_after: None,
             cert_expiry: None,
             autolock: None,
+            publish_ipv6: None,
             external_ca: Vec::new(),
             encryption: EncryptionArgs::default(),
             inert: InertArgs::default(),
@@ -338,7 +352,11 @@ mod tests {
         let mut spec =
             json!({"Name": "default", "Orchestration": {"TaskHistoryRetentionLimit": 5}});
         assert!(!edit(&mut spec, &none));
-        assert!(edit(&mut spec, &UpdateArgs { cert_expiry: Some(7), ..none }));
+        assert!(edit(
+            &mut spec,
+            &UpdateArgs { cert_expiry: Some(7), publish_ipv6: Some(false), ..none }
+        ));
+        assert_eq!(spec["PublishIPv6"], false);
         assert_eq!(spec["CAConfig"]["NodeCertExpiry"], 7);
         assert_eq!(spec["EncryptionConfig"], Value::Null);
         assert_eq!(spec["Orchestration"]["TaskHistoryRetentionLimit"], 5);

@@ -143,6 +143,10 @@ pub(crate) struct InitArgs {
     /// `gateway_range`, or 10.59.0.0/16
     #[arg(long, value_name = "SUBNET")]
     gateway_range: Option<String>,
+    /// Let published ports answer on the nodes' IPv6 addresses; they do unless this is `false`
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
+    publish_ipv6: Option<bool>,
     /// Ended tasks kept per slot
     #[arg(long, default_value_t = 5, value_name = "N")]
     task_history_limit: i64,
@@ -227,6 +231,7 @@ async fn init(client: &Client, args: InitArgs) -> Result<()> {
                 external_cas: args.external_ca,
                 ..CaConfig::default()
             },
+            publish_ipv6: args.publish_ipv6,
             ..ClusterSpec::default()
         },
         force_new_cluster: args.force_new_cluster,

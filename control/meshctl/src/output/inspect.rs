@@ -99,7 +99,7 @@ const KNOWN: &str = "
     TaskTemplate Mode Replicated Replicas Global ReplicatedJob GlobalJob MaxConcurrent
     TotalCompletions UpdateConfig RollbackConfig Parallelism Delay FailureAction Monitor
     MaxFailureRatio Order Networks EndpointSpec Ports Protocol TargetPort PublishedPort
-    PublishMode VirtualIPs NetworkID Addr
+    PublishMode PublishOn VirtualIPs NetworkID Addr
     ContainerSpec Image Command Args Hostname Env Dir User Groups Privileges TTY OpenStdin
     ReadOnly Mounts StopSignal StopGracePeriod Healthcheck Test Interval Timeout Retries
     StartPeriod StartInterval Hosts DNSConfig Nameservers Search Options Secrets Configs
@@ -114,16 +114,17 @@ const KNOWN: &str = "
     Scope Driver EnableIPv4 EnableIPv6 IPAM Config Subnet IPRange Gateway AuxiliaryAddresses
     AuxAddress Internal Attachable Ingress ConfigFrom Network ConfigOnly Containers Peers IP
     Services VIP LocalLBIndex Tasks EndpointID EndpointIP Info MacAddress IPv4Address
-    IPv6Address
+    IPv6Address VIP6 EndpointIP6 Subnets IPsInUse DynamicIPsAvailable
     JoinTokens Worker Manager Orchestration TaskHistoryRetentionLimit RescheduleAfter Raft
     SnapshotInterval KeepOldSnapshots LogEntriesForSlowFollowers ElectionTick HeartbeatTick
     Dispatcher HeartbeatPeriod CAConfig NodeCertExpiry ExternalCAs SigningCACert SigningCAKey
     ForceRotate TaskDefaults EncryptionConfig AutoLockManagers KeyRotation DataPathCipher Encryption
     Backend Cipher Epoch MTU RootRotationInProgress
-    DefaultAddrPool SubnetSize DataPathPort GatewayRange
+    DefaultAddrPool SubnetSize DataPathPort GatewayRange PublishIPv6
     Swarm NodeID NodeAddr LocalNodeState ControlAvailable Error RemoteManagers Nodes Managers
     Cluster HttpProxy HttpsProxy NoProxy Warnings Action Actor Attributes From Time TimeNano
     NAT PrivateAddr OutboundOnly
+    Affinity AffinityTimeout Prefer
     Client Server Context Components Details
 ";
 

@@ -220,6 +220,12 @@ Endpoint Mode:  {{with .Endpoint.Spec.Mode}}{{.}}{{else}}vip{{end}}
 Load Balancing: {{.Algorithm}}
 {{- with .Weights}}
  Weights:       {{.}}
+{{- end}}
+{{- with .Affinity}}
+ Affinity:      {{.}}
+{{- end}}
+{{- with .Prefer}}
+ Prefer:        {{.}}
 {{- end}}{{end}}
 {{- if .Endpoint.Ports}}
 Ports:
@@ -228,6 +234,9 @@ Ports:
   Protocol = {{.Protocol}}
   TargetPort = {{.TargetPort}}
   PublishMode = {{.PublishMode}}
+{{- with .PublishOn}}
+  PublishOn = {{join . \", \"}}
+{{- end}}
 {{- end}}{{end}}
 ";
 
@@ -367,7 +376,7 @@ mod tests {
                     "Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}}},
             "Balancing": {"Algorithm": "weighted", "Weights": "w1=3"},
             "Endpoint": {"Spec": {}, "Ports": [{"PublishedPort": 8080, "TargetPort": 80,
-                "Protocol": "tcp", "PublishMode": "ingress"}]}});
+                "Protocol": "tcp", "PublishMode": "ingress", "PublishOn": ["[::1]", "eth1"]}]}});
         let text = shown(&service, SERVICE);
         for line in [
             "ID:             s1\n",
@@ -382,6 +391,7 @@ mod tests {
             " Limits:\n  CPU:          0.5\n",
             "  Memory:       64MiB\nEndpoint Mode:  vip\n",
             "\nPorts:\n PublishedPort = 8080\n",
+            "  PublishMode = ingress\n  PublishOn = [::1], eth1",
         ] {
             assert!(text.contains(line), "{line:?} is not in\n{text}");
         }

@@ -1,9 +1,14 @@
-//! `--lb` and `--lb-weight`: flags for the two labels that configure a service's load balancing.
+//! `--lb` and `--lb-…`: flags for the labels that configure a service's load balancing.
+
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
 use mesh_api::Map;
-use mesh_types::balance::{ALGORITHM_LABEL, Algorithm, Balancing, WEIGHT_LABEL, Weights};
+use mesh_types::balance::{
+    AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Algorithm, Balancing, PREFER_LABEL,
+    Preference, WEIGHT_LABEL, Weights,
+};
 use serde_json::{Value, json};
 
 use super::spec::object;
@@ -19,6 +24,19 @@ pub(super) struct BalanceArgs {
     /// others (2). Sets the label mesh.lb-weight (may be repeated)
     #[arg(long, value_parser = weight, allow_negative_numbers = true, value_name = "[WHO=]N")]
     lb_weight: Vec<String>,
+    /// With client-ip, a client address keeps its task for as long as that task takes connections.
+    /// Sets the label mesh.lb-affinity
+    #[arg(long, value_parser = ["client-ip", "none"], value_name = "KIND")]
+    lb_affinity: Option<String>,
+    /// How long a client without new connections keeps its task: 1s to 168h; 3h if not given. Sets
+    /// the label mesh.lb-affinity-timeout
+    #[arg(long, value_parser = affinity_timeout, value_name = "DURATION")]
+    lb_affinity_timeout: Option<String>,
+    /// Which tasks get a node's connections while any of them is ready: its own (node), those on
+    /// nodes with the same value of a label (label:KEY), or all (none). Sets the label
+    /// mesh.lb-prefer
+    #[arg(long, value_name = "WHICH")]
+    lb_prefer: Option<Preference>,
 }
 
 #[derive(Debug, Default, Args)]
@@ -32,6 +50,11 @@ pub(super) struct BalanceChangeArgs {
 
 fn weight(text: &str) -> Result<String, String> {
     text.parse::<Weights>().map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
+fn affinity_timeout(text: &str) -> Result<String, String> {
+    let labels = Map::from([(AFFINITY_TIMEOUT_LABEL.to_owned(), text.to_owned())]);
+    Balancing::from_labels(&labels).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
 fn entries(list: &str) -> impl Iterator<Item = &str> {
@@ -50,6 +73,22 @@ impl BalanceArgs {
     pub(super) fn label(&self, labels: &mut Map, remove: &[String]) -> Result<()> {
         if let Some(algorithm) = self.lb {
             labels.insert(ALGORITHM_LABEL.into(), algorithm.to_string());
+        }
+        if let Some(kind) = self.lb_affinity.as_deref() {
+            if kind == "none" {
+                labels.remove(AFFINITY_LABEL);
+                labels.remove(AFFINITY_TIMEOUT_LABEL);
+            } else {
+                labels.insert(AFFINITY_LABEL.into(), kind.into());
+            }
+        }
+        if let Some(timeout) = &self.lb_affinity_timeout {
+            labels.insert(AFFINITY_TIMEOUT_LABEL.into(), timeout.clone());
+        }
+        match &self.lb_prefer {
+            Some(Preference::None) => drop(labels.remove(PREFER_LABEL)),
+            Some(prefer) => drop(labels.insert(PREFER_LABEL.into(), prefer.to_string())),
+            None => {}
         }
         if self.lb_weight.is_empty() && remove.is_empty() {
             return Ok(());
@@ -99,15 +138,28 @@ fn labels_of(spec: &Value) -> Map {
     labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().into())).collect()
 }
 
-/// Adds the `Balancing` field for `inspect --pretty`, if the service has one of the two labels.
+/// Adds the `Balancing` field for `inspect --pretty`, if the service has one of the labels.
 pub(super) fn describe(service: &mut Value) {
     let labels = labels_of(&service["Spec"]);
-    if !labels.contains_key(ALGORITHM_LABEL) && !labels.contains_key(WEIGHT_LABEL) {
+    let keys = [ALGORITHM_LABEL, WEIGHT_LABEL, AFFINITY_LABEL, PREFER_LABEL];
+    if !keys.iter().any(|key| labels.contains_key(*key)) {
         return;
     }
-    let Balancing { algorithm, weights } = Balancing::in_effect(&labels);
+    let Balancing { algorithm, weights, affinity, prefer } = Balancing::in_effect(&labels);
     let weights = (weights != Weights::default()).then(|| weights.to_string());
-    service["Balancing"] = json!({"Algorithm": algorithm.to_string(), "Weights": weights});
+    let mut shown = json!({"Algorithm": algorithm.to_string(), "Weights": weights});
+    if let Some(affinity) = affinity {
+        shown["Affinity"] = json!(shown_affinity("client-ip", affinity.timeout));
+    }
+    if !prefer.is_none() {
+        shown["Prefer"] = json!(prefer.to_string());
+    }
+    service["Balancing"] = shown;
+}
+
+/// Formats a kind of affinity with its timeout: `client-ip, timeout 1800s`.
+pub(super) fn shown_affinity(kind: &str, timeout: Duration) -> String {
+    format!("{kind}, timeout {}s", timeout.as_secs_f64())
 }
 
 #[cfg(test)]
@@ -144,6 +196,23 @@ mod tests {
         let last = changed("--lb wlc --lb-weight-rm w1", json!({"mesh.lb-weight": "w1=4"}));
         assert_eq!(last.unwrap(), json!({"mesh.lb": "least-connections"}));
         assert_eq!(changed("", Value::Null).unwrap(), Value::Null);
+    }
+
+    #[test]
+    fn affinity_and_preference_come_and_go() {
+        let flags = "--lb-affinity client-ip --lb-affinity-timeout 30m --lb-prefer label:zone";
+        let labels = changed(flags, Value::Null).unwrap();
+        let expected = json!({"mesh.lb-affinity": "client-ip", "mesh.lb-affinity-timeout": "30m",
+            "mesh.lb-prefer": "label:zone"});
+        assert_eq!(labels, expected);
+        let mut service = json!({"Spec": {"Labels": labels}});
+        describe(&mut service);
+        assert_eq!(service["Balancing"]["Affinity"], "client-ip, timeout 1800s");
+        assert_eq!(service["Balancing"]["Prefer"], "label:zone");
+        assert_eq!(changed("--lb-affinity none --lb-prefer none", labels).unwrap(), json!({}));
+        for flags in ["--lb-affinity cookie", "--lb-affinity-timeout 0", "--lb-prefer zone"] {
+            assert!(changed(flags, Value::Null).is_err(), "{flags}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use mesh_api::{NetworkTarget, Platform, Port};
+use mesh_api::{NetworkTarget, Platform};
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -13,6 +13,7 @@ use super::{
     health::HealthArgs,
     image::resolved,
     log_driver::LogArgs,
+    ports::PortChangeArgs,
     publish::{self, EndpointMode},
     restart::RestartArgs,
     spec::{RUNTIME_LABEL, list, object},
@@ -20,7 +21,6 @@ use super::{
 use crate::{
     client::{Client, escape},
     flags::{key_values, words},
-    output::warning,
 };
 
 #[derive(Debug, Default, Args)]
@@ -62,13 +62,8 @@ pub(super) struct ChangeArgs {
     /// Leave a network (may be repeated)
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
-    /// Publish a port, as `service create --publish` (may be repeated)
-    #[arg(long, value_parser = publish::parse, value_name = "PORT")]
-    publish_add: Vec<Vec<Port>>,
-    /// Remove a published port, or all with a target port: [PUBLISHED:]TARGET[/PROTOCOL] (may be
-    /// repeated)
-    #[arg(long, value_parser = publish::parse, value_name = "PORT")]
-    publish_rm: Vec<Vec<Port>>,
+    #[command(flatten)]
+    pub(super) ports: PortChangeArgs,
     /// How its name resolves
     #[arg(long, value_enum)]
     endpoint_mode: Option<EndpointMode>,
@@ -113,9 +108,7 @@ impl ChangeArgs {
         if let Some(mode) = self.endpoint_mode {
             object(spec, &["EndpointSpec"])?.insert("Mode".into(), json!(mode.word()));
         }
-        if !self.publish_add.is_empty() || !self.publish_rm.is_empty() {
-            self.publish(list(object(spec, &["EndpointSpec"])?, "Ports")?)?;
-        }
+        self.ports.apply(spec)?;
         self.restart(spec)
     }
 
@@ -187,43 +180,6 @@ impl ChangeArgs {
             }
             have.push(network);
         }
-    }
-
-    fn publish(&self, have: &mut Vec<Value>) -> Result<()> {
-        // The default protocol is tcp.
-        let protocol = |port: &Value| port["Protocol"].as_str().unwrap_or("tcp").to_owned();
-        for rm in self.publish_rm.iter().flatten() {
-            let removed = |port: &Value| {
-                port["TargetPort"] == rm.target_port
-                    && protocol(port) == rm.protocol
-                    && (rm.published_port == 0 || port["PublishedPort"] == rm.published_port)
-            };
-            let before = have.len();
-            have.retain(|port| !removed(port));
-            if have.len() == before {
-                let (target, protocol) = (rm.target_port, &rm.protocol);
-                let published = match rm.published_port {
-                    0 => String::new(),
-                    port => format!("{port}:"),
-                };
-                // This is only a warning, so that repeating the command succeeds.
-                warning(format!("the service does not publish {published}{target}/{protocol}"));
-            }
-        }
-        for port in self.publish_add.iter().flatten() {
-            let port = serde_json::to_value(port).context("cannot write a port")?;
-            let same = |other: &Value| {
-                let keys = ["TargetPort", "PublishedPort"];
-                keys.iter().all(|key| other[key] == port[key]) && protocol(other) == protocol(&port)
-            };
-            let on_host = |port: &Value| port["PublishMode"] == "host";
-            match have.iter_mut().find(|other| same(other)) {
-                Some(other) if on_host(other) != on_host(&port) => *other = port,
-                Some(_) => {}
-                None => have.push(port),
-            }
-        }
-        Ok(())
     }
 
     fn restart(&self, spec: &mut Value) -> Result<()> {

@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use mesh_api::{
     ContainerSpec, DnsConfig, EndpointSpec, GenericResource, GlobalMode, Mount, NetworkTarget,
-    Placement, PlacementPreference, Port, ReplicatedJob, ReplicatedMode, ServiceCreated,
-    ServiceMode, ServiceSpec, TaskTemplate, UpdateConfig,
+    Placement, PlacementPreference, ReplicatedJob, ReplicatedMode, ServiceCreated, ServiceMode,
+    ServiceSpec, TaskTemplate, UpdateConfig,
 };
 
 use super::{
@@ -19,9 +19,10 @@ use super::{
     log_driver::LogArgs,
     mount,
     payload::PayloadArgs,
+    places,
     policy::PolicyArgs,
     progress::{self, WaitArgs},
-    publish::{self, EndpointMode},
+    publish::{self, EndpointMode, Published},
     resources::{ResourceArgs, preference},
     restart::RestartArgs,
     spec::RUNTIME_LABEL,
@@ -73,10 +74,11 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_parser = publish::network, value_name = "NETWORK")]
     network: Vec<NetworkTarget>,
     /// Publish a port on every node: PUBLISHED:TARGET[/PROTOCOL], or
-    /// published=…,target=…,protocol=tcp|udp; with mode=host only on the node of each task (may be
-    /// repeated)
+    /// published=…,target=…,protocol=tcp|udp|sctp; with mode=host only on the node of each task.
+    /// With an address or link in front (`127.0.0.1:8080:80`, `[::1]:8080:80`, `eth1::80`) or in
+    /// host_ip=… only there, which sets the label mesh.publish-on (may be repeated)
     #[arg(short, long, value_parser = publish::parse, value_name = "PORT")]
-    publish: Vec<Vec<Port>>,
+    publish: Vec<Vec<Published>>,
     /// Set a variable; without a value, that of this environment (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     env: Vec<String>,
@@ -169,6 +171,9 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
     notes.iter().for_each(warning);
     env.append(&mut args.env);
     args.env = env;
+    if args.publish.iter().flatten().any(|port| port.place.is_some()) {
+        places::check_daemon(client).await?;
+    }
     let payloads = args.payloads.references(client).await?;
     let (wait, with_registry_auth) = (args.wait, args.with_registry_auth);
     let mut spec = spec(args, raw, |name| std::env::var(name).ok())?;
@@ -238,6 +243,7 @@ fn spec(
     let mut service_labels = labels(&args.label);
     args.balance.label(&mut service_labels, &[])?;
     service_labels.extend(args.restart.drain_label());
+    let ports = places::gather(args.publish.concat(), &mut service_labels).map_err(Usage)?;
     Ok(ServiceSpec {
         name: if args.name.is_empty() { random_name() } else { args.name },
         labels: service_labels,
@@ -269,10 +275,7 @@ fn spec(
         update_config: with_parallelism(args.policy.update()),
         rollback_config: with_parallelism(args.policy.rollback()),
         networks: Vec::new(),
-        endpoint_spec: Some(EndpointSpec {
-            mode: args.endpoint_mode.word().into(),
-            ports: args.publish.into_iter().flatten().collect(),
-        }),
+        endpoint_spec: Some(EndpointSpec { mode: args.endpoint_mode.word().into(), ports }),
     })
 }
 
@@ -434,6 +437,13 @@ mod tests {
         let line = "meshctl service create -l mesh.lb-weight=2 --lb wrr --lb-weight w1=3 nginx";
         let labels = serde_json::json!({"mesh.lb": "weighted", "mesh.lb-weight": "2,w1=3"});
         assert_eq!(serde_json::json!(parsed(line).unwrap().labels), labels);
+    }
+
+    #[test]
+    fn a_port_on_two_addresses_is_one_port() {
+        let spec = parsed("meshctl service create -p 127.0.0.1:81:80 -p [::1]:81:80 a").unwrap();
+        assert_eq!(spec.labels["mesh.publish-on"], "127.0.0.1:81/tcp,[::1]:81/tcp");
+        assert_eq!(spec.endpoint_spec.unwrap().ports.len(), 1);
     }
 
     #[test]

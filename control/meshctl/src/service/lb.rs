@@ -1,12 +1,16 @@
 //! `meshctl service lb`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use anyhow::Result;
 use clap::Args;
 use mesh_api::ServiceBalancing;
 use serde_json::json;
 
+use super::balance::shown_affinity;
 use crate::{
     client::{Client, escape},
     output::{Format, ObjectFormat, Table, fields, object, print_lines, warning},
@@ -39,7 +43,7 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     let balancing: ServiceBalancing = client.get(&path).await?;
     match args.format {
         Format::Json => return object(&balancing, &ObjectFormat::Json),
-        Format::Table => print_lines([&format!("Algorithm: {}", balancing.algorithm), ""])?,
+        Format::Table => print_lines(heading(&balancing))?,
         Format::Rows(_) | Format::TableOf(_) => {}
     }
     let mut table = Table::with_more(COLUMNS, MORE);
@@ -61,6 +65,20 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     table.print(&args.format)?;
     warnings(&balancing).iter().for_each(warning);
     Ok(())
+}
+
+/// The lines above the table.
+fn heading(balancing: &ServiceBalancing) -> Vec<String> {
+    let mut lines = vec![format!("Algorithm: {}", balancing.algorithm)];
+    if !balancing.affinity.is_empty() {
+        let timeout = Duration::from_nanos(balancing.affinity_timeout);
+        lines.push(format!("Affinity:  {}", shown_affinity(&balancing.affinity, timeout)));
+    }
+    if !balancing.prefer.is_empty() {
+        lines.push(format!("Prefer:    {}", balancing.prefer));
+    }
+    lines.push(String::new());
+    lines
 }
 
 /// Returns warnings for the facts that the table cannot show.

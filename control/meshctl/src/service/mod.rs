@@ -14,7 +14,9 @@ pub(crate) mod logs;
 mod mount;
 mod names;
 mod payload;
+mod places;
 mod policy;
+mod ports;
 pub(crate) mod progress;
 pub(crate) mod ps;
 mod publish;
@@ -27,13 +29,15 @@ mod why;
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
-use mesh_api::{Network, Port, Service};
+use mesh_api::{Network, Service};
 use serde_json::Value;
 
 pub(crate) use container::{ContainerArgs, ContainerListArgs, host, new as container};
 pub(crate) use image::{resolved, same_image};
+pub(crate) use places::{check_daemon, gather};
+pub(crate) use ports::listed as ports;
 use progress::{WaitArgs, warn};
-pub(crate) use publish::parse as published;
+pub(crate) use publish::{Published, parse as published, place};
 pub(crate) use resources::{bytes, cpus};
 use spec::{image_name, set_replicas};
 pub(crate) use spec::{mode_name, spec_of};
@@ -185,28 +189,6 @@ pub(crate) async fn list(
     table.print(&args.format)
 }
 
-/// Formats published ports: `*:8080->80/tcp`. Consecutive ports become a range:
-/// `*:8000-8010->80-90/tcp`.
-pub(crate) fn ports(ports: &[Port]) -> String {
-    let place = |port: &Port, on: u32| {
-        (port.protocol.clone(), port.published_port + on, port.target_port + on)
-    };
-    // Host ports are shown with their tasks.
-    let mut sorted: Vec<&Port> = ports.iter().filter(|port| port.publish_mode != "host").collect();
-    sorted.sort_by_key(|port| place(port, 0));
-    let range = |ports: &[&Port], of: fn(&Port) -> u32| match ports {
-        [one] => of(one).to_string(),
-        [first, .., last] => format!("{}-{}", of(first), of(last)),
-        [] => String::new(),
-    };
-    let ranges = sorted.chunk_by(|one, next| place(one, 1) == place(next, 0)).map(|ports| {
-        let published = range(ports, |port| port.published_port);
-        let target = range(ports, |port| port.target_port);
-        format!("*:{published}->{target}/{}", ports[0].protocol)
-    });
-    ranges.collect::<Vec<_>>().join(", ")
-}
-
 /// Replaces the network ids in the services' specs with the networks' names.
 fn name_networks(services: &mut [Value], networks: &[Network]) {
     let joined = services.iter_mut().filter_map(|service| {
@@ -272,20 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_printed_like_docker() {
-        let port = |published_port, target_port, protocol: &str| Port {
-            protocol: protocol.into(),
-            target_port,
-            published_port,
-            ..Port::default()
-        };
-        let same = [port(8081, 80, "tcp"), port(8080, 80, "tcp")];
-        assert_eq!(ports(&same), "*:8080->80/tcp, *:8081->80/tcp");
-        let mut range: Vec<Port> = (0..=10).map(|at| port(8010 - at, 90 - at, "tcp")).collect();
-        range.extend([port(8011, 91, "udp"), port(7, 7, "tcp"), port(8012, 92, "tcp")]);
-        let folded = "*:7->7/tcp, *:8000-8010->80-90/tcp, *:8012->92/tcp, *:8011->91/udp";
-        assert_eq!(ports(&range), folded);
-        assert_eq!(ports(&[]), "");
+    fn images_are_printed_without_digest() {
         assert_eq!(image_name("a:v1@sha256:00"), "a:v1");
     }
 }

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use mesh_api::{Node, Port, Service, Task};
 
 use super::{
+    ports::shown_places,
     spec::{image_name, spec_of},
     task_state::preparation,
 };
@@ -142,11 +143,15 @@ async fn print(
     table.print(&args.list.format)
 }
 
-/// Formats a task's host ports: `*:8080->80/tcp,*:53->53/udp`.
+/// Formats a task's host ports: `*:8080->80/tcp,127.0.0.1:53->53/udp`.
 fn host_ports(task: &Task) -> String {
-    let text =
-        |port: &Port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol);
-    task.status.port_status.ports.iter().map(text).collect::<Vec<_>>().join(",")
+    let mut shown = Vec::new();
+    for port in &task.status.port_status.ports {
+        let Port { published_port, target_port, protocol, .. } = port;
+        let text = |place: &str| format!("{place}:{published_port}->{target_port}/{protocol}");
+        shown.extend(shown_places(port).map(text));
+    }
+    shown.join(",")
 }
 
 /// Returns a name for each task whose desired state is running: `web.1`, or the full name if the

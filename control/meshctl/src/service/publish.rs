@@ -3,6 +3,11 @@
 
 use clap::ValueEnum;
 use mesh_api::{NetworkTarget, Port};
+use mesh_types::{
+    Protocol,
+    binding::{BindingError, Place},
+    spec::PortSpec,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum EndpointMode {
@@ -21,15 +26,50 @@ impl EndpointMode {
     }
 }
 
-/// Parses `[PUBLISHED:]TARGET[/PROTOCOL]`, where ports may be ranges, or
-/// `published=…,target=…,protocol=…,mode=…`.
-pub(crate) fn parse(text: &str) -> Result<Vec<Port>, String> {
+/// A port as a flag or a Compose file gives it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Published {
+    pub(crate) port: Port,
+    /// The address or link at which the port answers, if one is given.
+    pub(crate) place: Option<Place>,
+}
+
+impl Published {
+    /// The port's protocol and numbers. The parser or the daemon has checked them, and the default
+    /// protocol is TCP.
+    pub(crate) fn key(&self) -> PortSpec {
+        let number = |port: u32| u16::try_from(port).unwrap_or(0);
+        PortSpec {
+            protocol: self.port.protocol.parse().unwrap_or(Protocol::Tcp),
+            target: number(self.port.target_port),
+            published: number(self.port.published_port),
+        }
+    }
+}
+
+/// Parses `[[PLACE:]PUBLISHED:]TARGET[/PROTOCOL]`, where ports may be ranges, or
+/// `published=…,target=…,protocol=…,mode=…,host_ip=…`. After a place, `PUBLISHED` may be empty.
+pub(crate) fn parse(text: &str) -> Result<Vec<Published>, String> {
     if text.contains('=') { long(text).map(|port| vec![port]) } else { short(text) }
 }
 
-fn long(text: &str) -> Result<Port, String> {
+/// Parses an address or the name of a link. An empty text is refused, because an unset variable
+/// must not publish a port everywhere.
+pub(crate) fn place(text: &str) -> Result<Place, String> {
+    if text.is_empty() {
+        return Err("the address is empty: give one, or leave it out to publish everywhere".into());
+    }
+    match Place::split(text) {
+        Ok((place, "")) => Ok(place),
+        Ok(_) => Err(BindingError::Place(text.to_owned()).to_string()),
+        Err(why) => Err(why.to_string()),
+    }
+}
+
+fn long(text: &str) -> Result<Published, String> {
     let mut port =
         Port { protocol: "tcp".into(), publish_mode: "ingress".into(), ..Port::default() };
+    let mut at = None;
     for field in text.split(',') {
         let (key, value) = field
             .split_once('=')
@@ -38,11 +78,12 @@ fn long(text: &str) -> Result<Port, String> {
             "published" | "publish" => port.published_port = number(value)?.into(),
             "target" => port.target_port = number(value)?.into(),
             "protocol" => port.protocol = protocol(value)?,
+            "host_ip" => at = Some(place(value)?),
             "mode" if ["ingress", "host"].contains(&value) => port.publish_mode = value.into(),
             other => {
                 return Err(format!(
-                    "invalid field `{other}={value}`: use published, target, protocol and \
-                     mode=ingress or mode=host"
+                    "invalid field `{other}={value}`: use published, target, protocol, host_ip \
+                     and mode=ingress or mode=host"
                 ));
             }
         }
@@ -50,40 +91,46 @@ fn long(text: &str) -> Result<Port, String> {
     if port.target_port == 0 {
         return Err("the target port is missing: add target=PORT".into());
     }
-    Ok(port)
+    Ok(Published { port, place: at })
 }
 
-fn short(text: &str) -> Result<Vec<Port>, String> {
+fn short(text: &str) -> Result<Vec<Published>, String> {
     let (ports, protocol_name) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol(protocol_name)?;
-    let (published, target) = match ports.rsplit_once(':') {
-        Some((published, _)) if published.contains(':') => {
-            return Err(
-                "publishing on one address is not implemented yet by mesh: leave the address out"
-                    .into(),
-            );
-        }
-        Some((published, target)) => (Some(range(published)?), range(target)?),
-        None => (None, range(ports)?),
-    };
+    if let Ok((address @ Place::Address(_), rest)) = Place::split(ports)
+        && rest.matches(':').count() == 1
+    {
+        return Err(format!(
+            "an address needs two ports: write {address}:PUBLISHED:TARGET, or {address}::TARGET to \
+             let the cluster choose"
+        ));
+    }
+    // Split from the end, because Compose files may have an IPv6 address without brackets.
+    let mut parts = ports.rsplitn(3, ':');
+    let (target, published) = (parts.next().unwrap_or_default(), parts.next());
+    let at = parts.next().map(place).transpose()?;
+    let published = published.filter(|published| at.is_none() || !published.is_empty());
+    let (published, target) = (published.map(range).transpose()?, range(target)?);
     if published.is_some_and(|published| published.1 - published.0 != target.1 - target.0) {
         return Err("the two ranges of ports have different lengths".into());
     }
-    let port = |at: u16| Port {
-        name: String::new(),
-        protocol: protocol.clone(),
-        target_port: u32::from(target.0 + at),
-        published_port: published.map_or(0, |published| u32::from(published.0 + at)),
-        publish_mode: "ingress".into(),
+    let one = |offset: u16| {
+        let port = Port {
+            protocol: protocol.clone(),
+            target_port: u32::from(target.0 + offset),
+            published_port: published.map_or(0, |published| u32::from(published.0 + offset)),
+            publish_mode: "ingress".into(),
+            ..Port::default()
+        };
+        Published { port, place: at.clone() }
     };
-    Ok((0..=target.1 - target.0).map(port).collect())
+    Ok((0..=target.1 - target.0).map(one).collect())
 }
 
 fn protocol(text: &str) -> Result<String, String> {
-    match text {
-        "tcp" | "udp" => Ok(text.to_owned()),
-        "sctp" => Err("protocol sctp is not implemented yet by mesh: use tcp or udp".into()),
-        _ => Err(format!("unknown protocol `{text}`: use tcp or udp")),
+    match text.parse::<Protocol>() {
+        Ok(protocol) => Ok(protocol.to_string()),
+        Err(_) => Err(format!("unknown protocol `{text}`: use tcp, udp or sctp")),
     }
 }
 
@@ -124,7 +171,7 @@ mod tests {
     use super::*;
 
     fn pairs(text: &str) -> Vec<(u32, u32)> {
-        parse(text).unwrap().iter().map(|p| (p.published_port, p.target_port)).collect()
+        parse(text).unwrap().iter().map(|p| (p.port.published_port, p.port.target_port)).collect()
     }
 
     #[test]
@@ -133,16 +180,42 @@ mod tests {
         assert_eq!(pairs("80"), [(0, 80)]);
         assert_eq!(pairs("8080-8081:80-81/udp"), [(8080, 80), (8081, 81)]);
         assert_eq!(pairs("published=8080,target=80,protocol=udp,mode=ingress"), [(8080, 80)]);
-        assert_eq!(parse("53:53/udp").unwrap()[0].protocol, "udp");
-        assert_eq!(parse("mode=host,target=80").unwrap()[0].publish_mode, "host");
+        assert_eq!(parse("53:53/udp").unwrap()[0].port.protocol, "udp");
+        assert_eq!(parse("9:9/sctp").unwrap()[0].port.protocol, "sctp");
+        assert_eq!(parse("mode=host,target=80").unwrap()[0].port.publish_mode, "host");
+    }
+
+    #[test]
+    fn a_place_comes_before_the_ports() {
+        for (text, place, published) in [
+            ("127.0.0.1:8080:80", "127.0.0.1", 8080),
+            ("127.0.0.1::80", "127.0.0.1", 0),
+            ("[::1]:8080-8081:80-81/udp", "[::1]", 8080),
+            ("::1:8080:80", "[::1]", 8080),
+            ("[::]::80", "[::]", 0),
+            ("eth1.5:8080:80", "eth1.5", 8080),
+            ("host_ip=::1,target=80", "[::1]", 0),
+            ("target=80,published=1,host_ip=[::1]", "[::1]", 1),
+        ] {
+            let first = parse(text).unwrap().remove(0);
+            assert_eq!(first.place.unwrap().to_string(), place, "{text}");
+            assert_eq!((first.port.published_port, first.port.target_port), (published, 80));
+        }
     }
 
     #[test]
     fn invalid_ports_are_named_in_the_error() {
         for (text, word) in [
             ("mode=node,target=80", "mode=node"),
-            ("80:80/sctp", "sctp"),
-            ("127.0.0.1:80:80", "one address"),
+            ("80:80/dccp", "dccp"),
+            ("127.0.0.1:80", "127.0.0.1::TARGET"),
+            ("[::1]:80", "[::1]::TARGET"),
+            (":8080:80", "is empty"),
+            (":80", "not a port"),
+            ("target=80,host_ip=", "is empty"),
+            ("localhost:80:80", "neither an address"),
+            ("eth1:1:2:3", "neither an address"),
+            ("[fe80::1]:80:80", "link-local"),
             ("0:80", "`0`"),
             ("70000:80", "70000"),
             ("82-80:80-82", "upside down"),

@@ -1,7 +1,7 @@
-//! Compares a deployed service with the spec from the Compose files.
+//! Compares a deployed service or network with the spec from the Compose files.
 
 use anyhow::{Context, Result};
-use mesh_api::{Network, ServiceSpec, UpdateConfig};
+use mesh_api::{Network, NetworkCreate, ServiceSpec, UpdateConfig};
 use serde_json::Value;
 
 /// A field that would change, with its path and both values. Null means that the field is absent.
@@ -21,6 +21,21 @@ pub(super) fn differences(
     let mut found = Vec::new();
     collect("", normalized(old, networks)?, normalized(new, networks)?, &mut found);
     Ok(found)
+}
+
+/// Says which setting of a network the files cannot change. Subnets are not compared, because the
+/// cluster chooses and adds them.
+pub(super) fn fixed_setting(there: &Network, wanted: &NetworkCreate) -> Option<String> {
+    let settings = [
+        ("internal", Some(wanted.internal), there.internal),
+        ("enable_ipv4", wanted.enable_ipv4, there.enable_ipv4),
+        ("enable_ipv6", wanted.enable_ipv6, there.enable_ipv6),
+    ];
+    let (key, ..) = settings.into_iter().find(|(_, wanted, is)| *wanted == Some(!is))?;
+    Some(format!(
+        "network {}: `{key}` is another one, and stays: remove the stack first",
+        there.name
+    ))
 }
 
 fn collect(path: &str, old: Value, new: Value, found: &mut Vec<Difference>) {
@@ -142,6 +157,16 @@ mod tests {
         });
         assert_eq!(between(short.clone(), long.clone()), []);
         assert_eq!(between(long, short), []);
+    }
+
+    #[test]
+    fn a_network_differs_by_its_families_and_not_by_its_subnets() {
+        let subnets = json!([{"Subnet": "10.0.1.0/24"}, {"Subnet": "10.0.2.0/24"}]);
+        let grown = json!({"EnableIPv4": true, "IPAM": {"Config": subnets}});
+        let grown: Network = serde_json::from_value(grown).unwrap();
+        assert_eq!(fixed_setting(&grown, &NetworkCreate::default()), None);
+        let wanted = NetworkCreate { enable_ipv6: Some(true), ..NetworkCreate::default() };
+        assert!(fixed_setting(&grown, &wanted).unwrap().contains("`enable_ipv6`"));
     }
 
     #[test]

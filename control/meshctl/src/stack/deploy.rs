@@ -9,12 +9,12 @@ use mesh_api::{
     ConfigReference, Network, NetworkCreated, Payload, PayloadCreated, PayloadSpec,
     SecretReference, Service, ServiceCreated, ServiceSpec,
 };
-use mesh_types::whole;
+use mesh_types::{binding::BINDINGS_LABEL, whole};
 use serde_json::Value;
 
 use super::{
     FileArgs, IMAGE,
-    compare::differences,
+    compare::{differences, fixed_setting},
     name, of_stack,
     order::{Dependency, Step, order},
     prune::prune,
@@ -29,6 +29,7 @@ use crate::{
     output::{print_line, warning},
     payload::Kind,
     service::{
+        check_daemon,
         progress::{self, Goal, fetch_view},
         resolved, same_image, spec_of,
     },
@@ -85,6 +86,9 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
     if !switches.is_empty() {
         bail!("stack {} was not deployed: {}", args.stack, switches.join("; "));
+    }
+    if wanted.services.iter().any(|spec| spec.labels.contains_key(BINDINGS_LABEL)) {
+        check_daemon(client).await?;
     }
     for network in &wanted.external {
         external(client, network).await?;
@@ -168,7 +172,8 @@ async fn apply_all(
     // The daemon repeats a network's warning for each service that joins it.
     let mut warnings = Printer::default();
     for network in &wanted.networks {
-        if networks.iter().any(|there| there.name == network.name) {
+        if let Some(there) = networks.iter().find(|there| there.name == network.name) {
+            fixed_setting(there, network).into_iter().for_each(warning);
             continue;
         }
         print_line(format!("Creating network {}", network.name))?;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     FileArgs,
-    compare::differences,
+    compare::{differences, fixed_setting},
     deploy::{ImageArgs, fill_in_ids, pin},
     name, of_stack, services_of,
     spec::stack,
@@ -41,11 +41,9 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     for network in &wanted.networks {
         match there.iter().find(|there| there.name == network.name) {
             None => lines.push(format!("+ network {}", network.name)),
-            Some(there) if there.internal != network.internal => lines.push(format!(
-                "! network {}: `internal` is another one, and stays: remove the stack first",
-                network.name
-            )),
-            Some(_) => {}
+            Some(there) => {
+                lines.extend(fixed_setting(there, network).map(|why| format!("! {why}")))
+            }
         }
     }
     for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {

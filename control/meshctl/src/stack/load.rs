@@ -251,10 +251,12 @@ fn normalize_external(
         }
         Some(_) => None,
     };
-    const MADE_WITH: [&str; 8] = [
+    const MADE_WITH: [&str; 10] = [
         "attachable",
         "driver",
         "driver_opts",
+        "enable_ipv4",
+        "enable_ipv6",
         "file",
         "internal",
         "ipam",

@@ -1,6 +1,8 @@
 //! Merges one Compose file into another. The kind of each key decides how its two values are
 //! combined.
 
+use std::collections::BTreeSet;
+
 use super::{
     schema::Kind,
     yaml::{Node, Value},
@@ -38,12 +40,13 @@ pub(super) fn merge(base: &mut Node, over: Node, kind: Kind) {
         // The later file's aliases replace the earlier ones.
         Kind::Joined | Kind::Dependencies => each(base, over, |_| Kind::Labels),
         Kind::Texts | Kind::Hosts | Kind::List(_) => items(base).extend(list(over)),
-        Kind::Ports => keyed(base, over, |port| {
-            let port_of = |key| port.int(key).filter(|port| *port != 0);
-            // Ports without a fixed published port are distinguished by their target port.
-            let target = if port_of("published").is_none() { port_of("target") } else { None };
-            format!("{:?} {target:?} {}", port_of("published"), protocol(port))
-        }),
+        Kind::Ports => {
+            // The later file's entries for a port replace all earlier ones, whatever their places.
+            let new = list(over.clone());
+            let replaced: BTreeSet<String> = new.iter().map(port_key).collect();
+            items(base).retain(|port| !replaced.contains(&port_key(port)));
+            keyed(base, over, |port| format!("{} {:?}", port_key(port), port.text("host_ip")));
+        }
         Kind::Mounts => keyed(base, over, |mount| mount.text("target").unwrap_or_default()),
         Kind::Files => keyed(base, over, |used| used.text("source").unwrap_or_default()),
         Kind::Words | Kind::Test if matches!(&over.value, Value::List(all) if all.is_empty()) => {}
@@ -51,8 +54,12 @@ pub(super) fn merge(base: &mut Node, over: Node, kind: Kind) {
     }
 }
 
-fn protocol(port: &Node) -> String {
-    port.text("protocol").unwrap_or_else(|| "tcp".to_owned())
+fn port_key(port: &Node) -> String {
+    let port_of = |key| port.int(key).filter(|port| *port != 0);
+    // Ports without a fixed published port are distinguished by their target port.
+    let target = if port_of("published").is_none() { port_of("target") } else { None };
+    let protocol = port.text("protocol").unwrap_or_else(|| "tcp".to_owned());
+    format!("{:?} {target:?} {protocol}", port_of("published"))
 }
 
 /// Sorts the lists of a service that is in two files as the stock CLI does, so that switching

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use mesh_types::binding::BINDINGS_LABEL;
+
 use super::{
     load::below,
-    print,
+    print, spec,
     yaml::{Node, Value},
 };
 use crate::service::bytes;
@@ -25,7 +27,9 @@ const LATER_KEYS: [(&[&str], u8); 3] = [
 /// Changes the form of a file, and never its meaning.
 pub(super) fn make_portable(file: &mut Node) {
     raise_version(file);
-    for (_, service) in below(file, "services") {
+    below(file, "networks").for_each(|(_, network)| families_to_options(network));
+    for (name, service) in below(file, "services") {
+        places_to_label(name, service);
         for key in ["cap_add", "cap_drop", "dns", "dns_search", "extra_hosts", "ports"] {
             remove_repeats(service, key);
         }
@@ -55,6 +59,50 @@ fn raise_version(file: &mut Node) {
     let needed = LATER_KEYS.iter().filter(|(path, _)| is_used(path)).map(|(_, minor)| *minor);
     let minor = needed.fold(written.max(LONG_FORMS), u8::max);
     file.set("version", Value::Text(format!("3.{minor}")));
+}
+
+/// Docker's schema has no `host_ip`, so the label takes its place. Ports that a deployment would
+/// refuse stay as they are.
+fn places_to_label(name: &str, service: &mut Node) {
+    if service.items("ports").iter().all(|port| port.get("host_ip").is_none()) {
+        return;
+    }
+    let labels = service.get("deploy").map(|deploy| spec::texts(deploy, "labels"));
+    let mut labels = labels.unwrap_or_default();
+    let converted = spec::ports(name, service, &mut labels);
+    let (Ok(_), Some(label)) = (converted, labels.remove(BINDINGS_LABEL)) else { return };
+    set_below(service, &["deploy", "labels"], BINDINGS_LABEL, label);
+    if let Some(Node { value: Value::List(ports), .. }) = service.get_mut("ports") {
+        let mut seen = BTreeSet::new();
+        ports.retain_mut(|port| {
+            port.take("host_ip").is_none() || seen.insert(spec::port(port).ok().map(|it| it.key()))
+        });
+    }
+}
+
+/// Docker's schema has no `enable_ipv4` or `enable_ipv6`, so driver options take their place.
+fn families_to_options(network: &mut Node) {
+    for key in ["enable_ipv4", "enable_ipv6"] {
+        let option = format!("com.docker.network.{key}");
+        let has_option = network.get("driver_opts").is_some_and(|all| all.get(&option).is_some());
+        if let Some(on) = network.flag(key).filter(|_| !has_option) {
+            network.take(key);
+            set_below(network, &["driver_opts"], &option, on.to_string());
+        }
+    }
+}
+
+/// Sets a text in the mapping at `path`, and creates the mappings that are missing.
+fn set_below(node: &mut Node, path: &[&str], key: &str, text: String) {
+    let Some((first, rest)) = path.split_first() else {
+        return node.set(key, Value::Text(text));
+    };
+    if node.get(first).is_none() {
+        node.set(first, Value::Map(Vec::new()));
+    }
+    if let Some(inner) = node.get_mut(first) {
+        set_below(inner, rest, key, text);
+    }
 }
 
 fn remove_repeats(node: &mut Node, key: &str) {

@@ -2,7 +2,7 @@
 
 use crate::{
     flags::duration,
-    service::{bytes, cpus},
+    service::{bytes, cpus, place},
 };
 
 /// The kind of a key's value. A kind covers all forms in which the value may be written.
@@ -65,6 +65,7 @@ use Kind::{
 
 const DURATION: Kind = Checked(|text| duration(text).map(drop));
 const SIZE: Kind = Checked(|text| bytes(text).map(drop));
+const PLACE: Kind = Checked(|text| place(text).map(drop));
 const CPUS: Kind = Checked(|text| cpus(text).map(drop));
 
 /// The top-level keys of a file.
@@ -225,7 +226,7 @@ const LOGGING: Fields = &[("driver", Text), ("options", Labels)];
 
 /// A port in its long form.
 pub(super) const PORT: Fields =
-    &[("mode", Text), ("protocol", Text), ("published", Int), ("target", Int)];
+    &[("host_ip", PLACE), ("mode", Text), ("protocol", Text), ("published", Int), ("target", Int)];
 
 /// A mount in its long form.
 pub(super) const MOUNT: Fields = &[
@@ -270,15 +271,17 @@ const NETWORK: Fields = &[
     ("attachable", Flag),
     ("driver", Text),
     ("driver_opts", Labels),
+    ("enable_ipv4", Flag),
+    ("enable_ipv6", Flag),
     ("external", External),
     ("internal", Flag),
-    (
-        "ipam",
-        Kind::Fields(&[("config", List(&Kind::Fields(&[("subnet", Text)]))), ("driver", Text)]),
-    ),
+    ("ipam", Kind::Fields(&[("config", List(&Kind::Fields(SUBNET))), ("driver", Text)])),
     ("labels", Labels),
     ("name", Text),
 ];
+
+const SUBNET: Fields =
+    &[("aux_addresses", Labels), ("gateway", Text), ("ip_range", Text), ("subnet", Text)];
 
 const VOLUME: Fields = &[
     ("driver", Text),

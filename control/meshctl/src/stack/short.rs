@@ -6,7 +6,7 @@ use super::{
     scalar,
     yaml::{Node, Value},
 };
-use crate::service::published;
+use crate::service::{Published, published};
 
 /// The mount propagation modes.
 const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
@@ -24,7 +24,7 @@ fn long(like: &Node, fields: impl IntoIterator<Item = (&'static str, Value)>) ->
     Node { at: like.at.clone(), value: Value::Map(given.map(field).collect()) }
 }
 
-/// Expands `8080:80`, `8000-8001:80-81/udp` or `80` to one long form per port.
+/// Expands `8080:80`, `[::1]:8000-8001:80-81/udp` or `80` to one long form per port.
 pub(super) fn ports(item: Node, path: &str) -> Result<Vec<Node>> {
     let text = match &item.value {
         Value::Plain(text) => scalar::int(text).map_or(text.clone(), |port| port.to_string()),
@@ -35,10 +35,11 @@ pub(super) fn ports(item: Node, path: &str) -> Result<Vec<Node>> {
         Ok(ports) => ports,
         Err(why) => bail!("{}: {path}: `{text}`: {why}", item.at),
     };
-    let port = |port: mesh_api::Port| {
+    let port = |Published { port, place }: Published| {
         let published = i64::from(port.published_port);
         let fields = [
             ("mode", Value::Text(port.publish_mode)),
+            ("host_ip", place.map_or(Value::Null, |place| Value::Text(place.to_string()))),
             ("target", Value::Int(port.target_port.into())),
             ("published", if published == 0 { Value::Null } else { Value::Int(published) }),
             ("protocol", Value::Text(port.protocol)),

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     flags::duration,
-    service::{self, ContainerArgs, ContainerListArgs, bytes, cpus, host},
+    service::{self, ContainerArgs, ContainerListArgs, Published, bytes, cpus, host},
 };
 
 /// The API objects of a stack.
@@ -103,11 +103,15 @@ impl Convert<'_> {
         let ipam = node.and_then(|node| node.get("ipam"));
         let subnet = |pool: &Node| IpamConfig {
             subnet: pool.text("subnet").unwrap_or_default(),
-            ..IpamConfig::default()
+            ip_range: pool.text("ip_range").unwrap_or_default(),
+            gateway: pool.text("gateway").unwrap_or_default(),
+            auxiliary_addresses: texts(pool, "aux_addresses"),
         };
         NetworkCreate {
             name: self.name_of("networks", name),
             driver: text(node, "driver").unwrap_or_else(|| "overlay".to_owned()),
+            enable_ipv4: node.and_then(|node| node.flag("enable_ipv4")),
+            enable_ipv6: node.and_then(|node| node.flag("enable_ipv6")),
             ipam: Ipam {
                 driver: text(ipam, "driver").unwrap_or_else(|| "default".to_owned()),
                 options: None,
@@ -154,6 +158,7 @@ impl Convert<'_> {
         let image = node.text("image").unwrap_or_default();
         let mut labels = self.labels(Some(deploy));
         labels.insert(IMAGE.to_owned(), image);
+        let ports = ports(name, node, &mut labels)?;
         let network = |(network, joined): (&str, Option<&Node>)| {
             let mut aliases = joined.map(|joined| joined.texts("aliases")).unwrap_or_default();
             let target = self.name_of("networks", network);
@@ -194,7 +199,7 @@ impl Convert<'_> {
             networks: Vec::new(),
             endpoint_spec: Some(EndpointSpec {
                 mode: deploy.text("endpoint_mode").unwrap_or_default().to_lowercase(),
-                ports: ports(node)?,
+                ports,
             }),
         })
     }
@@ -360,7 +365,7 @@ impl Convert<'_> {
 }
 
 /// Returns the mapping of strings at `key`.
-fn texts(node: &Node, key: &str) -> Map {
+pub(super) fn texts(node: &Node, key: &str) -> Map {
     let all = node.get(key).map(Node::fields).unwrap_or_default();
     let text = |node: &Node| node.as_text().unwrap_or_default().to_owned();
     all.iter().map(|(key, node)| (key.clone(), text(node))).collect()
@@ -542,17 +547,26 @@ fn mode(deploy: &Node) -> Result<ServiceMode> {
     Ok(mode)
 }
 
-fn ports(service: &Node) -> Result<Vec<Port>> {
-    let port = |node: &Node| -> Result<Port> {
-        Ok(Port {
-            name: String::new(),
-            protocol: node.text("protocol").unwrap_or_default(),
-            target_port: number(node, "target")?.unwrap_or(0),
-            published_port: number(node, "published")?.unwrap_or(0),
-            publish_mode: node.text("mode").unwrap_or_default(),
-        })
+/// Reads a port in its long form.
+pub(super) fn port(node: &Node) -> Result<Published> {
+    let port = Port {
+        protocol: node.text("protocol").unwrap_or_default(),
+        target_port: number(node, "target")?.unwrap_or(0),
+        published_port: number(node, "published")?.unwrap_or(0),
+        publish_mode: node.text("mode").unwrap_or_default(),
+        ..Port::default()
     };
-    let mut ports = service.items("ports").iter().map(port).collect::<Result<Vec<_>>>()?;
-    ports.sort_by_key(|port| (port.published_port, port.target_port, port.protocol.clone()));
-    Ok(ports)
+    let place = node.text("host_ip").map(|text| parsed(node, service::place(&text)));
+    Ok(Published { port, place: place.transpose()? })
+}
+
+/// Returns a service's ports, and adds their places to its labels. The ports are sorted first, so
+/// that reordering them in the file changes neither.
+pub(super) fn ports(name: &str, node: &Node, labels: &mut Map) -> Result<Vec<Port>> {
+    let mut ports = node.items("ports").iter().map(port).collect::<Result<Vec<_>>>()?;
+    ports.sort_by_key(|Published { port, place }| {
+        (port.published_port, port.target_port, port.protocol.clone(), place.clone())
+    });
+    let at = &node.get("ports").unwrap_or(node).at;
+    service::gather(ports, labels).map_err(|why| anyhow!("{at}: services.{name}.ports: {why}"))
 }

@@ -343,6 +343,49 @@ fn ports_in_other_bases_are_numbers_or_named_as_faults() {
 }
 
 #[test]
+fn places_of_ports_become_the_label() {
+    let made = |files: &[&str]| {
+        let made = service(files);
+        let ports = made["EndpointSpec"]["Ports"].as_array().unwrap().len();
+        (ports, made["Labels"]["mesh.publish-on"].as_str().unwrap_or_default().to_owned())
+    };
+    let both = (1, "127.0.0.1:81/tcp,[::1]:81/tcp".to_owned());
+    for ports in [
+        "['127.0.0.1:81:80', '[::1]:81:80']",
+        "['::1:81:80', 127.0.0.1:81:80/tcp]",
+        "['127.0.0.1:81:80', {target: 80, published: '81', host_ip: '[::1]', protocol: tcp}]",
+        "\n    - {target: 80, published: 81, host_ip: 127.0.0.1}\n    - target: 80\n      \
+         published: 81\n      host_ip: ::1",
+    ] {
+        let file = with(&format!("ports: {ports}"));
+        assert_eq!(made(&[&file]), both, "{ports}");
+        assert_eq!(made(&[&with("ports: ['eth1:81:80']"), &file]), both, "{ports} in a later file");
+        let printed = config(&[&file]);
+        assert!(!printed.contains("host_ip"), "{printed}");
+        assert_eq!(made(&[&printed]), both, "{printed}");
+    }
+    assert_eq!(made(&[&with("ports: [{target: 80, host_ip: null}]")]), (1, String::new()));
+}
+
+#[test]
+fn networks_have_both_families() {
+    let ipam = "{config: [{subnet: 10.9.0.0/24, gateway: ''}, {subnet: 'fd00::/64', gateway: \
+                'fd00::9', ip_range: 'fd00::/80', aux_addresses: {a: 'fd00::5'}}]}";
+    let network = format!("{{enable_ipv6: 'true', driver_opts: {{routed: ''}}, ipam: {ipam}}}");
+    let file = with("") + &format!("networks: {{default: {network}}}");
+    let made = json!(made_in("/srv", &[&file]).unwrap().networks[0]);
+    let configs = json!([{"Subnet": "10.9.0.0/24"}, {"Subnet": "fd00::/64", "Gateway": "fd00::9",
+        "IPRange": "fd00::/80", "AuxiliaryAddresses": {"a": "fd00::5"}}]);
+    assert_eq!(made["IPAM"]["Config"], configs);
+    assert_eq!((&made["EnableIPv6"], &made["EnableIPv4"]), (&json!(true), &Value::Null));
+    let portable = json!(made_in("/srv", &[&config(&[&file])]).unwrap().networks[0]);
+    assert_eq!(
+        portable["Options"],
+        json!({"routed": "", "com.docker.network.enable_ipv6": "true"})
+    );
+}
+
+#[test]
 fn an_empty_file_is_no_secret_or_config() {
     let dir = Dir::new("empty", &[("nothing", "")]);
     for kind in ["secrets", "configs"] {
@@ -424,7 +467,11 @@ fn errors_have_a_line_and_a_remedy() {
         ("environment: [{A: 1}]", "leave out the `-`"),
         ("environment: 5", "wants a mapping or a list, not `5`"),
         ("env_file: nosuch.env", "cannot read /srv/nosuch.env"),
-        ("ports: ['127.0.0.1:80:80']", "one address"),
+        ("ports: ['127.0.0.1:80']", "needs two ports"),
+        ("ports: ['${UNSET}:80:80']", "the address is empty"),
+        ("ports: [{target: 80, host_ip: '${UNSET}'}]", "ports.host_ip: the address is empty"),
+        ("ports: [{target: 80, host_ip: localhost}]", "neither an address"),
+        ("ports: ['80:80', 'lo:80:80']", "services.web.ports: port 80:80/tcp is given twice"),
         ("ports: [{target: 80, mode: node}]", "mode=node"),
         ("ports: [99999]", "is not a port"),
         ("ports: 80", "wants a list, not `80`"),

@@ -17,6 +17,9 @@ const TOO_OLD: &str =
 /// closed during the join has the same effect, and the docker CLI does not say so.
 const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave and join again. \
     See /usr/share/doc/mesh/docs/hosts.md#the-ports";
+/// An operator may have chosen this, so it is no warning.
+const IPV4_ONLY: &str = "published ports do not answer on IPv6; `meshctl swarm update \
+    --publish-ipv6` opens them on the nodes' IPv6 addresses, global ones included";
 
 /// The output of `meshctl status`.
 #[derive(Debug, Default, Serialize)]
@@ -30,6 +33,9 @@ pub(super) struct Report {
     /// The names of the nodes that accept no connections. A worker knows only of itself.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     outbound_only: Vec<String>,
+    /// Settings that the operator may want to change.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    hints: Vec<&'static str>,
     warnings: Vec<String>,
 }
 
@@ -167,6 +173,9 @@ pub(super) fn report(seen: &Seen) -> Report {
     report.nodes = nodes(seen);
     report.services = services(seen);
     report.networks = networks(seen);
+    let publish_ipv6 = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.publish_ipv6);
+    let publishes = seen.services.iter().any(|service| !service.endpoint.ports.is_empty());
+    report.hints.extend((publish_ipv6 == Some(false) && publishes).then_some(IPV4_ONLY));
     report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
     report
 }
@@ -387,6 +396,7 @@ impl Report {
             out.extend(self.network_lines(all));
         }
         out.extend(self.nat_line(all));
+        out.extend(self.hints.iter().map(|hint| format!("Hint      {hint}")));
         out.extend(self.warnings(colours));
         out.join("\n")
     }

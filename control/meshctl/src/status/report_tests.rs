@@ -94,6 +94,21 @@ Networks  1
 }
 
 #[test]
+fn ipv6_is_suggested_for_ports_that_lack_it() {
+    let is_suggested = |publish_ipv6: Option<bool>, ports: usize| {
+        let mut seen = seen();
+        seen.info.swarm.cluster.get_or_insert_default().spec.publish_ipv6 = publish_ipv6;
+        seen.services[0].endpoint.ports = vec![mesh_api::Port::default(); ports];
+        let report = report(&seen);
+        assert_eq!(report.warnings, [""; 0]);
+        report.text(false, false).contains("meshctl swarm update --publish-ipv6")
+    };
+    assert!(is_suggested(Some(false), 1));
+    assert!(!is_suggested(Some(false), 0) && !is_suggested(Some(true), 1));
+    assert!(!is_suggested(None, 1), "an older daemon has no such setting");
+}
+
+#[test]
 fn managers_are_counted() {
     let reported = |reachable: usize, managers: usize, leader: bool| {
         let reach = |n| if n < reachable { "reachable" } else { "unreachable" };

@@ -28,8 +28,8 @@ use tokio::{
 /// How long requests in progress may take to finish after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(2);
 
-/// A small server that says who answered, and to whom. Without options: HTTP on port 80, TCP and
-/// UDP on port 7; with options, what they name alone.
+/// A small server that says who answered, and to whom. Without ports: HTTP on port 80, TCP and
+/// UDP on port 7; with ports, what they name alone.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct WhoamiArgs {
     /// Serve HTTP: `/`, `/?delay=2s`, `/?size=1MB`, `/env`, `/health` (`POST /health?ok=false`
@@ -42,6 +42,9 @@ pub(crate) struct WhoamiArgs {
     /// Serve UDP: each datagram is answered with the JSON. May be repeated.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub udp: Vec<u16>,
+    /// Listen on IPv4 only. Otherwise it also listens on IPv6, where the kernel has that.
+    #[arg(long)]
+    pub ipv4_only: bool,
 }
 
 /// Serves until SIGTERM or SIGINT.
@@ -51,7 +54,7 @@ pub(crate) struct WhoamiArgs {
 /// Fails if a port cannot be bound.
 pub(crate) fn run(mut args: WhoamiArgs) -> anyhow::Result<()> {
     if args.http.is_empty() && args.tcp.is_empty() && args.udp.is_empty() {
-        args = WhoamiArgs { http: vec![80], tcp: vec![7], udp: vec![7] };
+        args = WhoamiArgs { http: vec![80], tcp: vec![7], udp: vec![7], ..args };
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -73,7 +76,7 @@ async fn serve(args: &WhoamiArgs) -> anyhow::Result<()> {
     for (kind, ports) in [(Kind::Http, &args.http), (Kind::Tcp, &args.tcp), (Kind::Udp, &args.udp)]
     {
         for port in ports {
-            for address in wildcards(*port) {
+            for address in wildcards(*port, args.ipv4_only) {
                 start(kind, address, &shared, &health)?;
             }
         }
@@ -182,9 +185,11 @@ impl Identity {
 
 /// Returns the wildcard address of each family. Each gets its own socket, so that an IPv4 client
 /// never appears as an IPv4-mapped address.
-fn wildcards(port: u16) -> [SocketAddr; 2] {
+fn wildcards(port: u16, ipv4_only: bool) -> impl Iterator<Item = SocketAddr> {
     [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)]
-        .map(|address| SocketAddr::new(address, port))
+        .into_iter()
+        .filter(move |address| address.is_ipv4() || !ipv4_only)
+        .map(move |address| SocketAddr::new(address, port))
 }
 
 /// Creates a bound, non-blocking socket.

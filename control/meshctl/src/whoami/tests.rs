@@ -32,7 +32,7 @@ impl Server {
                 let shared = Shared { identity: Arc::new(identity()), stopped, busy };
                 for kind in kinds {
                     let port = free_port(*kind);
-                    for address in wildcards(port) {
+                    for address in wildcards(port, false) {
                         start(*kind, address, &shared, &http::Health::default()).unwrap();
                     }
                     port_sender.send(port).unwrap();
@@ -149,12 +149,14 @@ fn tcp_says_who_it_is_and_echoes() {
 #[test]
 fn udp_answers_from_the_address_that_was_asked() {
     let mut server = Server::start(&[Kind::Udp]);
-    for (ours, target) in [("127.0.0.1", "127.0.0.9"), ("::1", "::1")] {
+    let cases =
+        [("127.0.0.1", "127.0.0.9", 0), ("127.0.0.1", "127.0.0.1", 65_507), ("::1", "::1", 65_527)];
+    for (ours, target, size) in cases {
         let Ok(socket) = UdpSocket::bind((ours, 0)) else { continue };
         // A connected socket does not receive a reply that comes from another address.
         socket.connect((target, server.ports[0])).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-        socket.send(b"").unwrap();
+        socket.send(&vec![0; size]).unwrap();
         let mut buffer = [0; 1000];
         let length = socket.recv(&mut buffer).unwrap();
         let json: serde_json::Value = serde_json::from_slice(&buffer[..length]).unwrap();
@@ -184,6 +186,11 @@ fn a_request_in_progress_finishes_on_shutdown() {
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     drop(idle);
+}
+
+#[test]
+fn ipv6_can_be_left_out() {
+    assert!(wildcards(7, true).eq([SocketAddr::from((Ipv4Addr::UNSPECIFIED, 7))]));
 }
 
 #[test]

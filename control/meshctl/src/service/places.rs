@@ -1,0 +1,268 @@
+//! Keeps the label that says where published ports answer in step with a service's ports.
+//!
+//! The label is edited and not rewritten, so entries that the user wrote keep their meaning. An
+//! entry names a port by its published number, or by its target if the cluster chooses the number.
+//! Such an entry also matches other ports with that target, so the result is checked: each port
+//! must answer at exactly the places that were asked for.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use anyhow::{Result, ensure};
+use mesh_api::{Map, Port, Swarm};
+use mesh_types::{
+    binding::{BINDINGS_LABEL, Binding, Bindings, Place},
+    spec::PortSpec,
+};
+
+use super::publish::Published;
+use crate::client::Client;
+
+/// A service's label while its ports change.
+#[derive(Debug)]
+pub(super) struct Places {
+    original: Option<String>,
+    bindings: Bindings,
+    is_changed: bool,
+    /// Each port, with the places that are meant for it by number.
+    ports: BTreeMap<PortSpec, BTreeSet<Place>>,
+}
+
+impl Places {
+    pub(super) fn new(
+        label: Option<&str>,
+        ports: impl Iterator<Item = PortSpec>,
+    ) -> Result<Self, String> {
+        let bindings = label.map(str::parse::<Bindings>).transpose();
+        let bindings = bindings.map_err(|why| format!("label {BINDINGS_LABEL}: {why}"))?;
+        let bindings = bindings.unwrap_or_default();
+        let ports = ports.map(|port| (port, places(&bindings, port, Binding::names_ports)));
+        let ports = ports.collect();
+        Ok(Self { original: label.map(str::to_owned), bindings, is_changed: false, ports })
+    }
+
+    /// The places that are meant for a port by number.
+    pub(super) fn named(&self, port: PortSpec) -> BTreeSet<Place> {
+        self.ports.get(&port).cloned().unwrap_or_default()
+    }
+
+    /// The places at which a port of the service answers. Empty if it answers everywhere.
+    fn of(&self, port: PortSpec) -> BTreeSet<Place> {
+        let named = Some(self.named(port)).filter(|named| !named.is_empty());
+        named.unwrap_or_else(|| places(&self.bindings, port, |binding| !binding.names_ports()))
+    }
+
+    /// Adds a port, or a place to a port. A port that answered everywhere then answers only there.
+    pub(super) fn add(&mut self, port: PortSpec, place: Option<&Place>) {
+        let before = if self.ports.contains_key(&port) {
+            self.of(port)
+        } else {
+            // An entry that stands for a port without a number is not meant for the new port.
+            let is_taken = |binding: &Binding| {
+                binding.published.is_none()
+                    && self.ports.keys().any(|other| other.published == 0 && binding.matches(other))
+            };
+            let given = places(&self.bindings, port, |it| it.names_ports() && !is_taken(it));
+            self.ports.insert(port, given);
+            BTreeSet::new()
+        };
+        if let Some(place) = place {
+            self.want(port, before.into_iter().chain([place.clone()]));
+        }
+    }
+
+    /// Whether a port is limited to places that include this one.
+    pub(super) fn has(&self, port: PortSpec, place: &Place) -> bool {
+        self.of(port).contains(place)
+    }
+
+    /// Removes one place of a port, or all. Returns whether the port goes too: without its last
+    /// place it would answer everywhere.
+    pub(super) fn remove(&mut self, port: PortSpec, place: Option<&Place>) -> bool {
+        let mut rest = self.of(port);
+        rest.retain(|other| place.is_some_and(|place| place != other));
+        self.ports.remove(&port);
+        let names_it = |binding: &mut Binding| binding.names_ports() && binding.matches(&port);
+        for binding in Vec::from_iter(self.bindings.0.extract_if(.., names_it)) {
+            self.keep_others(&binding, port);
+        }
+        let is_last = rest.is_empty();
+        self.want(port, rest.into_iter());
+        is_last
+    }
+
+    /// Puts back all that a removed entry said about ports other than `port`.
+    fn keep_others(&mut self, binding: &Binding, port: PortSpec) {
+        self.is_changed = true;
+        let by_published = binding.published.is_some();
+        let number = |port: &PortSpec| if by_published { port.published } else { port.target };
+        let Some(range) = binding.published.as_ref().or(binding.target.as_ref()) else { return };
+        let below = number(&port).checked_sub(1).map(|last| *range.start()..=last);
+        let above = number(&port).checked_add(1).map(|first| first..=*range.end());
+        for part in below.into_iter().chain(above).filter(|part| !part.is_empty()) {
+            let mut rest = binding.clone();
+            *(if by_published { &mut rest.published } else { &mut rest.target }) = Some(part);
+            // The cluster may have chosen a number in this range.
+            let is_for =
+                |other: &PortSpec| rest.matches(other) || (by_published && other.published == 0);
+            if self.ports.keys().any(is_for) {
+                self.bindings.0.push(rest);
+            }
+        }
+        let shares = |other: &PortSpec| number(other) == number(&port) && binding.matches(other);
+        for other in Vec::from_iter(self.ports.keys().copied().filter(shares)) {
+            self.bind(other, binding.place.clone());
+        }
+    }
+
+    fn want(&mut self, port: PortSpec, places: impl Iterator<Item = Place>) {
+        for place in places {
+            if self.ports.entry(port).or_default().insert(place.clone()) {
+                self.bind(port, place);
+            }
+        }
+    }
+
+    /// Adds an entry for one port. Consecutive ports share a range.
+    fn bind(&mut self, port: PortSpec, place: Place) {
+        self.is_changed = true;
+        let number = if port.published == 0 { port.target } else { port.published };
+        let entry = |ports: RangeInclusive<u16>| {
+            let (published, target) =
+                if port.published == 0 { (None, Some(ports)) } else { (Some(ports), None) };
+            Binding { place: place.clone(), published, target, protocol: Some(port.protocol) }
+        };
+        for binding in &mut self.bindings.0 {
+            let Some(range) = binding.published.clone().or(binding.target.clone()) else {
+                continue;
+            };
+            if range.end().checked_add(1) == Some(number) && *binding == entry(range.clone()) {
+                *binding = entry(*range.start()..=number);
+                return;
+            }
+        }
+        self.bindings.0.push(entry(number..=number));
+    }
+
+    /// Returns the label's new value, or `None` if the service needs no label.
+    pub(super) fn label(self) -> Result<Option<String>, String> {
+        for (port, wanted) in &self.ports {
+            let given = places(&self.bindings, *port, Binding::names_ports);
+            if let Some(place) = given.symmetric_difference(wanted).next() {
+                return Err(format!(
+                    "port {} would answer at {place} too, because the label {BINDINGS_LABEL} \
+                     cannot tell it from a port with the same target or number: give each of them \
+                     a published number of its own",
+                    name(*port)
+                ));
+            }
+        }
+        if !self.is_changed {
+            return Ok(self.original);
+        }
+        if self.bindings.0.len() > Bindings::MAX {
+            return Err(mesh_types::binding::BindingError::TooMany.to_string());
+        }
+        Ok((!self.bindings.is_empty()).then(|| self.bindings.to_string()))
+    }
+}
+
+/// The places of the entries that match a port and pass `filter`.
+fn places(
+    bindings: &Bindings,
+    port: PortSpec,
+    filter: impl Fn(&Binding) -> bool,
+) -> BTreeSet<Place> {
+    let matching = bindings.0.iter().filter(|binding| binding.matches(&port) && filter(binding));
+    matching.map(|binding| binding.place.clone()).collect()
+}
+
+/// A port as `--publish` writes it.
+pub(super) fn name(port: PortSpec) -> String {
+    match port.published {
+        0 => format!("{}/{}", port.target, port.protocol),
+        published => format!("{published}:{}/{}", port.target, port.protocol),
+    }
+}
+
+/// Returns the ports of a new spec, and adds their places to its labels. A port that is given with
+/// several places is one port.
+pub(crate) fn gather(given: Vec<Published>, labels: &mut Map) -> Result<Vec<Port>, String> {
+    if given.iter().all(|one| one.place.is_none()) {
+        return Ok(given.into_iter().map(|one| one.port).collect());
+    }
+    let label = labels.get(BINDINGS_LABEL).map(String::as_str);
+    let mut places = Places::new(label, std::iter::empty())?;
+    let (mut ports, mut seen) = (Vec::new(), BTreeMap::new());
+    for one in given {
+        let (key, form) = (one.key(), (one.place.is_some(), one.port.publish_mode == "host"));
+        match seen.insert(key, form) {
+            Some(first) if first != form => {
+                return Err(format!(
+                    "port {} is given twice: give each entry an address and the same mode, or \
+                     remove one entry",
+                    name(key)
+                ));
+            }
+            Some((true, _)) => {}
+            Some((false, _)) | None => ports.push(one.port),
+        }
+        places.add(key, one.place.as_ref());
+    }
+    labels.extend(places.label()?.map(|label| (BINDINGS_LABEL.to_owned(), label)));
+    Ok(ports)
+}
+
+/// Fails if the daemon is of a release that would store the label and publish everywhere.
+pub(crate) async fn check_daemon(client: &Client) -> Result<()> {
+    let swarm: Swarm = client.get("/swarm").await?;
+    // This setting and the label came with the same release.
+    ensure!(
+        swarm.spec.publish_ipv6.is_some(),
+        "this daemon is too old to publish a port on one address or link: upgrade meshd"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::publish, *};
+
+    fn gathered(label: Option<&str>, flags: &str) -> Result<(usize, String), String> {
+        let given = flags.split(' ').flat_map(|flag| publish::parse(flag).unwrap()).collect();
+        let mut labels = Map::from_iter(label.map(|it| (BINDINGS_LABEL.to_owned(), it.to_owned())));
+        let ports = gather(given, &mut labels)?;
+        Ok((ports.len(), labels.remove(BINDINGS_LABEL).unwrap_or_default()))
+    }
+
+    #[test]
+    fn places_become_the_label() {
+        for (label, flags, ports, expected) in [
+            (None, "8080:80", 1, ""),
+            (None, "127.0.0.1:8080:80 [::1]:8080:80", 1, "127.0.0.1:8080/tcp,[::1]:8080/tcp"),
+            (None, "eth1:8000-8999:7000-7999/udp 53:53", 1001, "eth1:8000-8999/udp"),
+            (None, "lo::80 eth1::80 8081:81", 2, "lo::80/tcp,eth1::80/tcp"),
+            (None, "lo::80 lo:8080:80", 2, "lo::80/tcp,lo:8080/tcp"),
+            (None, "0.0.0.0:9:9/sctp", 1, "0.0.0.0:9/sctp"),
+            (Some("eth1"), "lo:8080:80 443:443", 2, "eth1,lo:8080/tcp"),
+            (Some("lo:8080"), "lo:8080:80", 1, "lo:8080"),
+        ] {
+            assert_eq!(gathered(label, flags), Ok((ports, expected.to_owned())), "{flags}");
+        }
+    }
+
+    #[test]
+    fn no_port_gets_the_place_of_another() {
+        for (flags, words) in [
+            ("eth1::80 lo:8080:80", "port 8080:80/tcp would answer at eth1"),
+            ("8080:80 lo::80", "port 8080:80/tcp would answer at lo"),
+            ("8080:80 lo:8080:80", "given twice"),
+            ("lo:8080:80 published=8080,target=80,mode=host,host_ip=eth1", "given twice"),
+        ] {
+            let refusal = gathered(None, flags).unwrap_err();
+            assert!(refusal.contains(words), "{flags}: {refusal}");
+        }
+    }
+}
