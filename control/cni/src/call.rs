@@ -247,11 +247,9 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
     let (mut args, runtime) = (args(env)?, &config["runtimeConfig"]);
     let ips = field(runtime, "ips")?.filter(|ips: &Vec<String>| !ips.is_empty());
     let of_args = args.get("IP").map(|all| all.split(',').map(str::to_owned).collect());
-    let mut ips = ips.or(field(&config["args"]["cni"], "ips")?).or(of_args).unwrap_or_default();
-    if ips.len() > 1 {
-        return Err(Code::Unsupported
-            .with(format!("\"ips\": {ips:?} is not supported: an interface has one address")));
-    }
+    let ips: Vec<String> =
+        ips.or(field(&config["args"]["cni"], "ips")?).or(of_args).unwrap_or_default();
+    let (address, address6) = addresses(&ips)?;
     let mut aliases: BTreeMap<String, Option<Vec<String>>> =
         field(runtime, "aliases")?.unwrap_or_default();
     let mappings: Vec<Mapping> = field(runtime, "portMappings")?.unwrap_or_default();
@@ -265,7 +263,8 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
         // Runtimes allow dots in names, but the cluster requires a single DNS label.
         name: name.unwrap_or_else(|| short(&key.container)).replace('.', "-"),
         aliases: aliases.remove(&key.network).flatten().unwrap_or_default(),
-        address: ips.pop(),
+        address,
+        address6,
         mac: mac(config, args.remove("MAC"))?,
         service: args.remove("MESH_SERVICE").or(service),
         ports: mappings.iter().map(port).collect::<Result<_, _>>()?,
@@ -273,6 +272,18 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
         key,
     };
     Ok((request, dns))
+}
+
+/// Sorts the requested addresses by family. The daemon parses them.
+fn addresses(ips: &[String]) -> Result<(Option<String>, Option<String>), Failure> {
+    let (ipv6, ipv4): (Vec<_>, Vec<_>) = ips.iter().cloned().partition(|ip| ip.contains(':'));
+    if ipv4.len() > 1 || ipv6.len() > 1 {
+        return Err(Code::Unsupported.with(format!(
+            "\"ips\": {ips:?} is not supported: an interface has one address of each family"
+        )));
+    }
+    let mut sorted = ipv4.into_iter().chain(ipv6);
+    Ok((sorted.next(), sorted.next()))
 }
 
 /// Picks the requested MAC address. As for IP addresses, the capability takes precedence.
@@ -304,7 +315,8 @@ fn port(mapping: &Mapping) -> Result<PortSpec, Failure> {
     let protocol = match mapping.protocol.to_ascii_lowercase().as_str() {
         "" | "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
-        other => return refused("protocol", other, "use tcp or udp"),
+        "sctp" => Protocol::Sctp,
+        other => return refused("protocol", other, "use tcp, udp or sctp"),
     };
     if !["", "0.0.0.0"].contains(&mapping.host_ip.as_str()) {
         let instead = "leave it out; the node's `publish_on` says where ports answer";

@@ -11,8 +11,8 @@ use crate::{
 /// The address of the node's resolver in every namespace.
 const RESOLVER: &str = "127.0.0.11";
 
-/// Builds the result of ADD. It omits `gw0`, which belongs to no single network: runtimes would
-/// mistake its address for the container's.
+/// Builds the result of ADD. It has the default routes of `gw0`, but omits that interface, which
+/// belongs to no single network: runtimes would mistake its addresses for the container's.
 pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, dns: &Dns) -> Value {
     let mut result = Value::Object(earlier);
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
@@ -22,12 +22,27 @@ pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, d
     if version >= "1.1.0" && of.mtu > 0 {
         interface["mtu"] = of.mtu.into();
     }
-    let mut ip = json!({"address": of.address, "interface": interfaces.len()});
-    if version < "1.0.0" {
-        ip["version"] = if of.address.contains(':') { "6" } else { "4" }.into();
+    for address in addresses(of) {
+        let is_ipv6 = address.contains(':');
+        let mut ip = json!({"address": address, "interface": interfaces.len()});
+        if let Some(gateway) = of.gateways.iter().find(|gateway| gateway.is_ipv6() == is_ipv6) {
+            ip["gateway"] = json!(gateway);
+        }
+        if version < "1.0.0" {
+            ip["version"] = if is_ipv6 { "6" } else { "4" }.into();
+        }
+        ips.push(ip);
     }
     interfaces.push(interface);
-    ips.push(ip);
+    let mut routes = list(&result["routes"]);
+    for next_hop in &of.default_routes {
+        let everywhere = if next_hop.is_ipv6() { "::/0" } else { "0.0.0.0/0" };
+        let route = json!({"dst": everywhere, "gw": next_hop});
+        // An earlier call in the same chain reports the same `gw0`.
+        if !routes.contains(&route) {
+            routes.push(route);
+        }
+    }
     let joined = |key: &str, own: Vec<String>| {
         let mut all: Vec<Value> = own.into_iter().map(Value::from).collect();
         let earlier = list(&result["dns"][key]).into_iter();
@@ -50,18 +65,24 @@ pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, d
     result["cniVersion"] = version.into();
     result["interfaces"] = interfaces.into();
     result["ips"] = ips.into();
+    if !routes.is_empty() {
+        result["routes"] = routes.into();
+    }
     result["dns"] = names;
     result
 }
 
-/// Checks that the runtime's `prevResult` contains the address that the daemon reports.
+fn addresses(of: &Attached) -> impl Iterator<Item = &str> {
+    std::iter::once(of.address.as_str()).chain(of.address6.as_deref())
+}
+
+/// Checks that the runtime's `prevResult` contains the addresses that the daemon reports.
 pub(crate) fn check(earlier: &Map<String, Value>, of: &Attached) -> Result<(), Failure> {
-    let mut ips = earlier.get("ips").and_then(Value::as_array).into_iter().flatten();
-    if ips.any(|ip| ip["address"] == of.address.as_str()) {
-        return Ok(());
-    }
+    let ips = earlier.get("ips").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+    let is_missing = |address: &&str| ips.iter().all(|ip| ip["address"] != *address);
+    let Some(missing) = addresses(of).find(is_missing) else { return Ok(()) };
     Err(Code::Conflict.with(format!(
-        "{} of container {} has {}, which prevResult lacks: detach it, and attach it again",
-        of.key.interface, of.key.container, of.address
+        "{} of container {} has {missing}, which prevResult lacks: detach it, and attach it again",
+        of.key.interface, of.key.container
     )))
 }

@@ -40,7 +40,8 @@ fn an_error_has_its_code_and_names_the_bad_input() {
         (add, json!({"runtimeConfig": {"mac": "03:00:00:00:00:01"}}), 7, "first byte"),
         (add, json!({"runtimeConfig": {"bandwidth": {"egressRate": 1}}}), 2, "bandwidth"),
         (add, json!({"runtimeConfig": {"ips": ["10.0.0.2", "10.0.0.3"]}}), 2, "one address"),
-        (add, mapping("protocol", "sctp"), 2, "sctp"),
+        (add, mapping("protocol", "dccp"), 2, "dccp"),
+        (add, mapping("protocol", "SCTP"), 11, "meshd does not answer"),
         (add, mapping("hostIP", "127.0.0.1"), 2, "publish_on"),
         (("CNI_ARGS", "MAC=02:00:00:00:00"), json!({}), 4, "MAC in CNI_ARGS"),
         (("CNI_ARGS", "COLOUR=red"), json!({}), 4, "COLOUR"),
@@ -73,7 +74,7 @@ fn an_error_has_its_code_and_names_the_bad_input() {
 fn capabilities_and_arguments_make_the_request() {
     let dir = TempDir::new().unwrap();
     let more = json!({"service": "other", "dns": {"nameservers": ["192.0.2.1"]}, "runtimeConfig": {
-        "ips": ["10.0.1.9/24"],
+        "ips": ["fd00::9", "10.0.1.9/24"],
         "mac": "AA:00:00:00:00:01",
         "aliases": {"app": ["a"], "db": ["b"]},
         "dns": {"Servers": ["192.0.2.53"], "Searches": null, "Options": null},
@@ -88,6 +89,7 @@ fn capabilities_and_arguments_make_the_request() {
         name: "pod".into(),
         aliases: vec!["a".into()],
         address: Some("10.0.1.9/24".into()),
+        address6: Some("fd00::9".into()),
         mac: Some("aa:00:00:00:00:01".into()),
         service: Some("web".into()),
         ports: vec![PortSpec { protocol: Protocol::Udp, target: 5353, published: 53 }],
@@ -116,6 +118,30 @@ fn a_result_has_the_form_of_its_version_and_keeps_what_came_before() {
         assert_eq!(said["dns"], dns);
         assert_eq!(result::check(said.as_object().unwrap(), &attached), Ok(()));
     }
+}
+
+#[test]
+fn a_result_has_both_families() {
+    let ips = |all: [&str; 2]| all.map(|ip| ip.parse::<std::net::IpAddr>().unwrap()).to_vec();
+    let attached = Attached {
+        address: "10.0.1.9/24".into(),
+        address6: Some("fd00::9/64".into()),
+        gateways: ips(["10.0.1.1", "fd00::1"]),
+        default_routes: ips(["10.59.0.1", "fe80::1"]),
+        ..Attached::default()
+    };
+    let mut said = result::added("0.4.0", Default::default(), &attached, &call::Dns::default());
+    let expected = json!([
+        {"version": "4", "address": "10.0.1.9/24", "gateway": "10.0.1.1", "interface": 0},
+        {"version": "6", "address": "fd00::9/64", "gateway": "fd00::1", "interface": 0},
+    ]);
+    assert_eq!(said["ips"], expected);
+    let routes = json!([{"dst": "0.0.0.0/0", "gw": "10.59.0.1"}, {"dst": "::/0", "gw": "fe80::1"}]);
+    assert_eq!(said["routes"], routes);
+    assert_eq!(result::check(said.as_object().unwrap(), &attached), Ok(()));
+    said["ips"].as_array_mut().unwrap().pop();
+    let failure = result::check(said.as_object().unwrap(), &attached).unwrap_err();
+    assert!(failure.message.contains("fd00::9/64"), "{failure:?}");
 }
 
 #[test]

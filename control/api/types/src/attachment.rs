@@ -52,8 +52,12 @@ pub struct Attach {
     pub name: String,
     /// Additional DNS names on this network.
     pub aliases: Vec<String>,
-    /// The address, with or without the subnet's prefix length. With `None`, the cluster chooses.
+    /// An address of either family, with or without the subnet's prefix length. The cluster chooses
+    /// the addresses that are not given.
     pub address: Option<String>,
+    /// The IPv6 address, if `address` is IPv4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address6: Option<String>,
     /// The MAC address, like `02:42:0a:00:01:05`. With `None`, the cluster chooses.
     pub mac: Option<String>,
     /// The service that the container joins as a backend of the VIP.
@@ -72,8 +76,17 @@ pub struct Attached {
     pub key: AttachmentKey,
     /// The path of the network namespace.
     pub netns: PathBuf,
-    /// The address with its prefix length.
+    /// The address with its prefix length. It is IPv4 unless the network has no IPv4.
     pub address: String,
+    /// The second address, on a dual-stack network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address6: Option<String>,
+    /// The gateways in the subnets of the addresses; empty in lists.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<IpAddr>,
+    /// The next hops of the namespace's default routes through `gw0`; empty in lists.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub default_routes: Vec<IpAddr>,
     /// The MAC address.
     pub mac: String,
     /// The MTU; 0 in lists.

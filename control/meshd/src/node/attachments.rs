@@ -6,6 +6,7 @@
 //! then released. If either sequence is interrupted, [`Attached::run`] makes the store match the
 //! node.
 
+mod addresses;
 pub(super) mod kept;
 pub(super) mod managers;
 mod namespace;
@@ -30,8 +31,8 @@ use mesh_control::model::{Attachment, AttachmentSpec, Interface};
 use mesh_server::{ApiError, attachments::Attachments};
 use mesh_types::{
     TaskId,
-    record::RecordSet,
-    task::{EndpointLease, TaskAssignment},
+    record::{RecordSet, Subnet},
+    task::{EndpointLease, InterfaceKind, TaskAssignment},
     whole,
 };
 use tokio::{
@@ -337,7 +338,7 @@ impl Attached {
 
     async fn add(&self, request: Attach) -> Result<api::Attached, ApiError> {
         let key = request.key.clone();
-        let address = self.address(&request)?;
+        let (address, address6) = addresses::requested(&request, &self.subnets(&key.network))?;
         let mac = request.mac.as_deref().map(str::parse).transpose();
         let mac = mac.map_err(ApiError::bad_request)?;
         if request.dns_servers.len() > DNS_SERVERS_MAX {
@@ -371,6 +372,7 @@ impl Attached {
             ifname: key.interface.clone(),
             network: key.network.clone(),
             address,
+            address6,
             mac,
             aliases: request.aliases.clone(),
             service: request.service.clone(),
@@ -430,21 +432,11 @@ impl Attached {
         self.save(&Kept { unfinished: None, ..kept })
     }
 
-    /// Parses the requested address. A prefix length, if given, must match the subnet's.
-    fn address(&self, request: &Attach) -> Result<Option<IpAddr>, ApiError> {
-        let Some(text) = &request.address else { return Ok(None) };
-        let asked: ipnetwork::IpNetwork = text.parse().map_err(|_| {
-            ApiError::bad_request(format!("`{text}` is no address: write it like 10.0.1.5"))
-        })?;
-        let (records, name) = (self.records.borrow(), &request.key.network);
+    /// The subnets of a network, or none if this node has not heard of the network.
+    fn subnets(&self, name: &str) -> Vec<Subnet> {
+        let records = self.records.borrow();
         let network = records.networks.values().find(|it| it.name.eq_ignore_ascii_case(name));
-        match network.filter(|it| text.contains('/') && it.subnet.prefix() != asked.prefix()) {
-            None => Ok(Some(asked.ip())),
-            Some(network) => Err(ApiError::bad_request(format!(
-                "{text} has another prefix length than network {name} ({}): leave it out",
-                network.subnet
-            ))),
-        }
+        network.map(|network| network.subnets().collect()).unwrap_or_default()
     }
 
     /// Returns the attachment of the request's container, or creates one without interfaces. A
@@ -487,7 +479,7 @@ impl Attached {
                     container: container.clone(),
                     name: request.name.clone(),
                     // If another plugin has already set a default route, that route stays.
-                    way_out: !inside.has_default_route,
+                    way_out: !inside.has_default_route(),
                     interfaces: Vec::new(),
                 },
                 leases: Vec::new(),
@@ -512,21 +504,30 @@ impl Attached {
             ))
         })?;
         let inside = namespace::inspect(&kept.path, interface).await?;
-        let mut leases = kept.attachment.leases.iter();
-        let lacks = |it: &&EndpointLease| {
-            !inside.addresses.contains(&(it.ifname(), it.address.ip()))
-                || inside.links.get(&it.ifname()) != Some(&Some(it.mac()))
-        };
-        match leases.find(lacks) {
-            None => Ok(api::Attached { mtu: inside.mtu, ..shown }),
-            Some(lease) => Err(ApiError::conflict(format!(
-                "{} of container {container} is not up with {} and {}: somebody changed it, and \
-                 meshd puts it back within seconds",
-                lease.ifname(),
-                lease.address,
-                lease.mac()
-            ))),
+        let (records, leases) = (Arc::clone(&self.records.borrow()), &kept.attachment.leases);
+        let (subnets, mut gateways, mut default_routes) = (self.subnets(network), vec![], vec![]);
+        for lease in leases {
+            let (ifname, expected) = (lease.ifname(), addresses::expected(lease, leases, &records));
+            let has = |address: IpAddr| inside.addresses.contains(&(ifname.clone(), address));
+            if !expected.iter().all(|address| has(address.ip()))
+                || inside.links.get(&ifname) != Some(&Some(lease.mac()))
+            {
+                return Err(ApiError::conflict(format!(
+                    "{ifname} of container {container} is not up with {} and {}: somebody changed \
+                     it, and meshd puts it back within seconds",
+                    Vec::from_iter(expected.iter().map(ToString::to_string)).join(", "),
+                    lease.mac()
+                )));
+            }
+            if !matches!(lease.kind, InterfaceKind::Overlay { .. }) {
+                let own = inside.default_routes.iter().filter(|(link, _)| *link == ifname);
+                default_routes.extend(own.map(|(_, next_hop)| *next_hop));
+            } else if ifname == *interface {
+                let of_subnet = |address: IpAddr| addresses::gateway(&subnets, address);
+                gateways.extend(lease.addresses().filter_map(|address| of_subnet(address.ip())));
+            }
         }
+        Ok(api::Attached { mtu: inside.mtu, gateways, default_routes, ..shown })
     }
 
     async fn remove(&self, key: AttachmentKey) -> Result<(), ApiError> {

@@ -1,0 +1,113 @@
+//! The addresses that a runtime asks for, and those that an attachment's interfaces must have.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use mesh_api::Attach;
+use mesh_server::ApiError;
+use mesh_types::{
+    ipv6,
+    record::{RecordSet, Subnet},
+    task::{EndpointLease, InterfaceKind},
+};
+
+/// Parses the requested addresses into the primary address and the second one. A prefix length, if
+/// given, must match the subnet's. The store checks all else, also for a network that this node has
+/// not heard of yet.
+pub(super) fn requested(
+    request: &Attach,
+    subnets: &[Subnet],
+) -> Result<(Option<IpAddr>, Option<Ipv6Addr>), ApiError> {
+    let name = &request.key.network;
+    let (mut ipv4, mut ipv6) = (None, None);
+    for text in request.address.iter().chain(&request.address6) {
+        let asked: IpNetwork = text.parse().map_err(|_| {
+            ApiError::bad_request(format!(
+                "`{text}` is no address: write it like 10.0.1.5 or fd00::5"
+            ))
+        })?;
+        let (ranges, ip) = (subnets.iter().map(|subnet| subnet.range), asked.ip());
+        let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
+        let is_second = match ip {
+            IpAddr::V4(_) => ipv4.replace(ip).is_some(),
+            IpAddr::V6(address) => ipv6.replace(address).is_some(),
+        };
+        let other_prefix = |range: &IpNetwork| {
+            range.contains(ip) && text.contains('/') && range.prefix() != asked.prefix()
+        };
+        let why = if is_second {
+            format!("{text} is a second {family} address: give one of each family")
+        } else if let Some(range) = ranges.clone().find(other_prefix) {
+            format!("{text} has another prefix length than network {name} ({range}): leave it out")
+        } else if !subnets.is_empty() && ranges.clone().all(|it| it.is_ipv4() != ip.is_ipv4()) {
+            format!("network {name} has no {family} addresses: leave {text} out")
+        } else {
+            continue;
+        };
+        return Err(ApiError::bad_request(why));
+    }
+    match subnets.first().is_some_and(|first| first.range.is_ipv6()) {
+        true => Ok((ipv6.map(IpAddr::V6), None)),
+        false => Ok((ipv4, ipv6)),
+    }
+}
+
+/// The gateway of the subnet that has this address.
+pub(super) fn gateway(subnets: &[Subnet], address: IpAddr) -> Option<IpAddr> {
+    subnets.iter().find(|subnet| subnet.range.contains(address)).map(|subnet| subnet.gateway)
+}
+
+/// The addresses that the interface of `lease` must have. If one of the attachment's `leases` has
+/// IPv6 and leads outside, `gw0` needs an IPv6 address too, which is derived unless it is leased.
+pub(super) fn expected(
+    lease: &EndpointLease,
+    leases: &[EndpointLease],
+    records: &RecordSet,
+) -> Vec<IpNetwork> {
+    let leads_out = |other: &EndpointLease| {
+        let network = other.kind.network().and_then(|id| records.networks.get(&id));
+        other.addresses().any(|address| address.is_ipv6()) && network.is_some_and(|it| !it.internal)
+    };
+    let is_gateway = !matches!(lease.kind, InterfaceKind::Overlay { .. });
+    let is_derived = is_gateway && lease.address6.is_none() && leases.iter().any(leads_out);
+    let derived = is_derived.then(|| IpAddr::V6(ipv6::gateway_address(lease.endpoint)).into());
+    lease.addresses().chain(derived).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The primary and the second address, or the error.
+    fn asked(ranges: &[&str], address: &str, address6: Option<&str>) -> String {
+        let subnet = |range: &&str| {
+            let range: IpNetwork = range.parse().unwrap();
+            Subnet { range, gateway: range.ip() }
+        };
+        let (address, address6) = (Some(address.to_owned()), address6.map(str::to_owned));
+        let request = Attach { address, address6, ..Attach::default() };
+        match requested(&request, &Vec::from_iter(ranges.iter().map(subnet))) {
+            Ok(addresses) => format!("{addresses:?}"),
+            Err(refusal) => refusal.message,
+        }
+    }
+
+    #[test]
+    fn the_network_decides_which_address_is_primary() {
+        let dual = ["10.0.1.0/24", "fd00::/64", "10.0.2.0/23"];
+        for (ranges, address, address6, expected) in [
+            (&dual[..], "10.0.3.5/23", Some("fd00::5/64"), "(Some(10.0.3.5), Some(fd00::5))"),
+            (&dual[..], "fd00::5", None, "(None, Some(fd00::5))"),
+            (&dual[1..2], "fd00::5", None, "(Some(fd00::5), None)"),
+            (&dual[..0], "10.0.1.5/8", None, "(Some(10.0.1.5), None)"),
+            (&dual[1..2], "10.0.1.5", None, "has no IPv4"),
+            (&dual[..1], "10.0.1.5", Some("fd00::5"), "has no IPv6"),
+            (&dual[..], "fd00::5/80", None, "another prefix length"),
+            (&dual[..], "fd00::5", Some("fd00::6"), "a second IPv6"),
+            (&dual[..], "[fd00::5]", None, "is no address"),
+        ] {
+            let said = asked(ranges, address, address6);
+            assert!(said.contains(expected), "{address}: {said}");
+        }
+    }
+}
