@@ -1,10 +1,19 @@
 //! Parses a runtime's call from the environment and the configuration. Unsupported settings are
 //! errors, except in DEL, which runtimes also call after a rejected ADD.
 
-use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+};
 
 use mesh_api::{Attach, AttachmentKey, DEFAULT_SOCKET};
-use mesh_types::{Protocol, mac::Mac, spec::PortSpec};
+use mesh_types::{
+    Protocol,
+    binding::{Binding, Bindings, Place},
+    mac::Mac,
+    spec::PortSpec,
+};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
@@ -258,6 +267,7 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
     // podman passes the container's name as the pod name.
     let name = args.remove("MESH_NAME").or_else(|| args.remove("K8S_POD_NAME"));
     let service = service(config)?;
+    let ports = mappings.iter().map(port).collect::<Result<Vec<_>, _>>()?;
     let request = Attach {
         netns,
         // Runtimes allow dots in names, but the cluster requires a single DNS label.
@@ -267,7 +277,8 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
         address6,
         mac: mac(config, args.remove("MAC"))?,
         service: args.remove("MESH_SERVICE").or(service),
-        ports: mappings.iter().map(port).collect::<Result<_, _>>()?,
+        bindings: Bindings(mappings.iter().zip(&ports).filter_map(binding).collect()),
+        ports,
         dns_servers: dns.nameservers.take().unwrap_or_default(),
         key,
     };
@@ -323,6 +334,16 @@ fn port(mapping: &Mapping) -> Result<PortSpec, Failure> {
         return refused("hostIP", &mapping.host_ip, instead);
     }
     Ok(PortSpec { protocol, target: mapping.container_port, published: mapping.host_port })
+}
+
+/// The only `hostIP` that [`port`] accepts is `0.0.0.0`. Such a port must not answer on IPv6.
+fn binding((mapping, port): (&Mapping, &PortSpec)) -> Option<Binding> {
+    (!mapping.host_ip.is_empty()).then(|| Binding {
+        place: Place::Address(Ipv4Addr::UNSPECIFIED.into()),
+        published: Some(port.published..=port.published),
+        target: None,
+        protocol: Some(port.protocol),
+    })
 }
 
 fn gc(config: &Value) -> Result<Verb, Failure> {

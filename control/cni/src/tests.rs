@@ -78,7 +78,8 @@ fn capabilities_and_arguments_make_the_request() {
         "mac": "AA:00:00:00:00:01",
         "aliases": {"app": ["a"], "db": ["b"]},
         "dns": {"Servers": ["192.0.2.53"], "Searches": null, "Options": null},
-        "portMappings": [{"HostPort": 53, "ContainerPort": 5353, "Protocol": "UDP", "HostIP": ""}],
+        "portMappings": [{"HostPort": 53, "ContainerPort": 5353, "Protocol": "UDP", "HostIP": ""},
+            {"hostPort": 81, "containerPort": 80, "hostIP": "0.0.0.0"}],
     }});
     let args = ("CNI_ARGS", "IgnoreUnknown=1;X=y;K8S_POD_NAME=pod;MESH_SERVICE=web;IP=10.0.1.8");
     let call = Call::read(&env(&[args]), &config(&dir, more)).unwrap();
@@ -92,7 +93,11 @@ fn capabilities_and_arguments_make_the_request() {
         address6: Some("fd00::9".into()),
         mac: Some("aa:00:00:00:00:01".into()),
         service: Some("web".into()),
-        ports: vec![PortSpec { protocol: Protocol::Udp, target: 5353, published: 53 }],
+        ports: vec![
+            PortSpec { protocol: Protocol::Udp, target: 5353, published: 53 },
+            PortSpec { protocol: Protocol::Tcp, target: 80, published: 81 },
+        ],
+        bindings: "0.0.0.0:81/tcp".parse().unwrap(),
         dns_servers: vec!["192.0.2.53".parse().unwrap()],
     };
     assert_eq!(*request, expected);

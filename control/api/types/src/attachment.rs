@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh_types::spec::PortSpec;
+use mesh_types::{binding::Bindings, spec::PortSpec};
 use serde::{Deserialize, Serialize};
 
 /// One interface of one container. The body of `POST /mesh/attachments/detach` and `…/check`.
@@ -64,6 +64,9 @@ pub struct Attach {
     pub service: Option<String>,
     /// The ports of this node that are forwarded to the container.
     pub ports: Vec<PortSpec>,
+    /// Where those ports answer.
+    #[serde(skip_serializing_if = "Bindings::is_empty")]
+    pub bindings: Bindings,
     /// The DNS servers for names outside the cluster. They replace the node's servers.
     pub dns_servers: Vec<IpAddr>,
 }

@@ -357,7 +357,10 @@ impl Attached {
         }
         let before = self.claim(&request, &inside)?;
         if let Some(asked) = before.asked.iter().find(|it| it.key.interface == key.interface) {
-            if *asked != (Attach { netns: asked.netns.clone(), ..request }) {
+            // The plugin of an earlier release sent no bindings for the same call.
+            let bindings =
+                if asked.bindings.is_empty() { Default::default() } else { request.bindings };
+            if *asked != (Attach { netns: asked.netns.clone(), bindings, ..request }) {
                 return Err(ApiError::conflict(format!(
                     "container {} has {} on network {} already, with other settings: detach it \
                      first",
@@ -377,6 +380,7 @@ impl Attached {
             aliases: request.aliases.clone(),
             service: request.service.clone(),
             ports: request.ports.clone(),
+            bindings: request.bindings.clone(),
             starting: request.service.is_some(),
         });
         wanted.asked.push(request);
