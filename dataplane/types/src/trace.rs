@@ -1,8 +1,13 @@
 //! The messages that a manager and the nodes exchange while a packet is traced.
+//!
+//! Release 2 traces only IPv4 without SCTP. Its nodes are not asked for anything else, and a node
+//! reports only packets of the filter's family and transport, so its managers can read the reports.
+
+mod untagged;
 
 use std::{
     fmt,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
@@ -15,7 +20,7 @@ use crate::{EndpointId, Mac, Protocol};
 pub const BEGIN_PATIENCE: Duration = Duration::from_secs(30);
 /// A manager's timeout for every other step.
 pub const STEP_PATIENCE: Duration = Duration::from_secs(3);
-/// The valid sizes of a probe's IP packet, in bytes.
+/// The valid sizes of a probe's IP packet, in bytes. The headers of IPv6 need 20 bytes more.
 pub const SIZES: std::ops::RangeInclusive<u16> = 28..=65_000;
 
 /// One step of a trace, for one node.
@@ -81,6 +86,16 @@ pub enum Transport {
     Udp,
     /// An ICMP echo.
     Echo,
+    /// The handshake of an SCTP association.
+    Sctp,
+}
+
+impl Transport {
+    /// Whether a probe opens a connection, instead of sending a packet with a payload.
+    #[must_use]
+    pub const fn connects(self) -> bool {
+        matches!(self, Self::Tcp | Self::Sctp)
+    }
 }
 
 impl From<Protocol> for Transport {
@@ -88,6 +103,7 @@ impl From<Protocol> for Transport {
         match protocol {
             Protocol::Tcp => Self::Tcp,
             Protocol::Udp => Self::Udp,
+            Protocol::Sctp => Self::Sctp,
         }
     }
 }
@@ -100,7 +116,8 @@ pub struct Probe {
     /// The kind of packet.
     pub transport: Transport,
     /// The destination.
-    pub to: SocketAddrV4,
+    #[serde(with = "untagged")]
+    pub to: SocketAddr,
     /// The size of the IP packet, within [`SIZES`]. `None` sends a small packet.
     pub size: Option<u16>,
 }
@@ -124,10 +141,21 @@ pub struct Filter {
     /// Matches this kind of packet, and ICMP errors about such packets.
     pub transport: Transport,
     /// Two pairs of client and server. A packet of either pair matches, in both directions. An
-    /// address or port of 0 is a wildcard.
-    pub flows: [(SocketAddrV4, SocketAddrV4); 2],
-    /// Also matches ARP requests for this address.
-    pub arp: Option<Ipv4Addr>,
+    /// address or port of 0 is a wildcard. All addresses are of one family, and only that family
+    /// matches.
+    #[serde(with = "untagged")]
+    pub flows: [(SocketAddr, SocketAddr); 2],
+    /// Also matches ARP requests or neighbour solicitations for this address.
+    #[serde(with = "untagged")]
+    pub arp: Option<IpAddr>,
+}
+
+impl Filter {
+    /// Whether the filter matches IPv6 packets instead of IPv4 packets.
+    #[must_use]
+    pub const fn is_ipv6(&self) -> bool {
+        self.flows[0].0.is_ipv6()
+    }
 }
 
 /// What one program did with one packet.
@@ -201,14 +229,18 @@ pub struct Packet {
     pub kind: Kind,
     /// The source. For an ICMP error, this is the source of the quoted packet. For an echo, the
     /// identifier takes the place of the client's port.
-    pub src: SocketAddrV4,
+    #[serde(with = "untagged")]
+    pub src: SocketAddr,
     /// The destination, by the same rules as `src`.
-    pub dst: SocketAddrV4,
+    #[serde(with = "untagged")]
+    pub dst: SocketAddr,
     /// The sender of an ICMP error.
-    pub reporter: Option<Ipv4Addr>,
-    /// The identification field of the IP header.
+    #[serde(with = "untagged")]
+    pub reporter: Option<IpAddr>,
+    /// IPv4's identification field, or the low bits of IPv6's flow label.
     pub id: u16,
-    /// The sequence number of a TCP segment or an echo, or the MTU that an ICMP error reports.
+    /// The sequence number of a TCP segment or an echo, SCTP's initiate tag, or the MTU that an
+    /// ICMP error reports.
     pub sequence: u32,
     /// The length of the IP packet, in bytes.
     pub length: u16,
@@ -218,6 +250,9 @@ pub struct Packet {
     pub from_mac: Mac,
     /// Whether the packet has outer VXLAN headers.
     pub tunnelled: bool,
+    /// Whether the packet is the first fragment of a longer datagram.
+    #[serde(default)]
+    pub fragment: bool,
 }
 
 /// The kind of a traced packet.
@@ -239,6 +274,16 @@ pub enum Kind {
     Error(u8, u8),
     /// An ARP request.
     Arp,
+    /// An ICMPv6 error: type and code.
+    Error6(u8, u8),
+    /// An IPv6 neighbour solicitation.
+    Solicitation,
+    /// An SCTP INIT, which opens an association.
+    Init,
+    /// An SCTP INIT-ACK, which accepts an association.
+    InitAck,
+    /// An SCTP ABORT, which refuses or aborts an association.
+    Abort,
 }
 
 impl Kind {
@@ -246,6 +291,30 @@ impl Kind {
     pub const PORT_UNREACHABLE: Self = Self::Error(3, 3);
     /// The packet is too large for a link on the path.
     pub const TOO_BIG: Self = Self::Error(3, 4);
+
+    /// Whether this is an ICMP error of either family.
+    #[must_use]
+    pub const fn is_error(self) -> bool {
+        matches!(self, Self::Error(..) | Self::Error6(..))
+    }
+
+    /// Whether this is the error of either family that says that nothing listens on the port.
+    #[must_use]
+    pub const fn is_port_unreachable(self) -> bool {
+        matches!(self, Self::PORT_UNREACHABLE | Self::Error6(1, 4))
+    }
+
+    /// Whether this is the error of either family that names the MTU of a path.
+    #[must_use]
+    pub const fn is_too_big(self) -> bool {
+        matches!(self, Self::TOO_BIG | Self::Error6(2, _))
+    }
+
+    /// Whether the packet asks for a neighbour's MAC.
+    #[must_use]
+    pub const fn asks_for_mac(self) -> bool {
+        matches!(self, Self::Arp | Self::Solicitation)
+    }
 }
 
 impl fmt::Display for Kind {
@@ -258,13 +327,19 @@ impl fmt::Display for Kind {
             Self::Echo => "echo",
             Self::EchoReply => "echo reply",
             Self::Arp => "ARP",
-            Self::Error(3, 0) => "network unreachable",
-            Self::Error(3, 1) => "host unreachable",
-            Self::PORT_UNREACHABLE => "port unreachable",
+            Self::Solicitation => "neighbour solicitation",
+            Self::Init => "INIT",
+            Self::InitAck => "INIT-ACK",
+            Self::Abort => "ABORT",
+            Self::Error(3, 0) | Self::Error6(1, 0) => "network unreachable",
+            Self::Error(3, 1) | Self::Error6(1, 3) => "host unreachable",
+            Self::PORT_UNREACHABLE | Self::Error6(1, 4) => "port unreachable",
             Self::TOO_BIG => "fragmentation needed",
-            Self::Error(3, 9 | 10 | 13) => "prohibited",
-            Self::Error(11, _) => "time exceeded",
+            Self::Error6(2, _) => "packet too big",
+            Self::Error(3, 9 | 10 | 13) | Self::Error6(1, 1 | 5 | 6) => "prohibited",
+            Self::Error(11, _) | Self::Error6(3, _) => "time exceeded",
             Self::Error(kind, code) => return write!(f, "ICMP {kind}/{code}"),
+            Self::Error6(kind, code) => return write!(f, "ICMPv6 {kind}/{code}"),
         })
     }
 }

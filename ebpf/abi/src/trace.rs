@@ -21,24 +21,74 @@ pub struct Filter {
     pub until_ns: u64,
     /// A packet is reported if it matches either pattern in either direction.
     pub patterns: [Pattern; 2],
+    /// ARP requests and neighbour solicitations for this address are also reported, unless it is 0.
+    pub arp: Address,
     /// IP protocol number.
     pub protocol: u32,
-    /// ARP requests for this address are also reported, unless it is 0.
-    pub arp: u32,
+    /// The IP version: 4 or 6.
+    pub version: u32,
 }
 
-/// The two ends of a flow. An address or port of 0 is a wildcard.
+/// An address as a number of 128 bits, of which IPv4 uses the lowest 32. It is two words and no
+/// array, so that LLVM copies and compares it without a loop.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Address {
+    /// The upper 64 bits.
+    pub high: u64,
+    /// The lower 64 bits.
+    pub low: u64,
+}
+
+impl Address {
+    /// The address with this number.
+    #[must_use]
+    pub const fn from_bits(bits: u128) -> Self {
+        Self { high: (bits >> 64) as u64, low: bits as u64 }
+    }
+
+    /// The address's number.
+    #[must_use]
+    pub const fn to_bits(self) -> u128 {
+        (self.high as u128) << 64 | self.low as u128
+    }
+}
+
+/// The two ends of a flow.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pattern {
-    /// The client's address.
-    pub client: u32,
-    /// The server's address.
-    pub server: u32,
-    /// The client's port, or the identifier of an ICMP echo.
-    pub client_port: u16,
-    /// The server's port, or 0 for an ICMP echo.
-    pub server_port: u16,
+    /// The client. The identifier of an ICMP echo takes the place of its port.
+    pub client: End,
+    /// The server. Its port is 0 for an ICMP echo.
+    pub server: End,
+}
+
+/// One end of a [`Pattern`]. The masks let the programs apply wildcards without a branch.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct End {
+    /// The address.
+    pub address: Address,
+    /// All ones if the address must match, and 0 otherwise.
+    pub address_mask: u64,
+    /// The port.
+    pub port: u32,
+    /// All ones if the port must match, and 0 otherwise.
+    pub port_mask: u32,
+}
+
+impl End {
+    /// An address or port of 0 is a wildcard.
+    #[must_use]
+    pub const fn new(address: Address, port: u16) -> Self {
+        Self {
+            address,
+            address_mask: if address.to_bits() == 0 { 0 } else { u64::MAX },
+            port: port as u32,
+            port_mask: if port == 0 { 0 } else { u32::MAX },
+        }
+    }
 }
 
 /// What a program did with one packet.
@@ -84,6 +134,8 @@ pub const AT_HOST_LO: u32 = 9;
 pub const AT_FROM_IPVS: u32 = 10;
 /// `to_tap`. If it encrypts the packet, [`Event::after`] describes the ESP packet.
 pub const AT_TO_TAP: u32 = 11;
+/// All `AT_*` are below this number.
+pub const PLACES: u32 = 12;
 
 /// The header fields that a trace records, never the payload. For a tunnel packet they describe the
 /// inner packet.
@@ -94,44 +146,49 @@ pub struct Headers {
     pub to_mac: u64,
     /// The source MAC.
     pub from_mac: u64,
-    /// The source address. For an ICMP error, this and the next three fields describe the quoted
+    /// The source address. For an ICMP error, the addresses and ports are those of the quoted
     /// packet.
-    pub src: u32,
-    /// The destination address; of ARP, the one that is asked for.
-    pub dst: u32,
+    pub src: Address,
+    /// The destination address; of [`IS_ARP`], the one that is asked for.
+    pub dst: Address,
+    /// The sender of an ICMP error.
+    pub reporter: Address,
     /// The source port; of an echo request, its identifier.
     pub sport: u16,
     /// The destination port; of an echo reply, its identifier.
     pub dport: u16,
-    /// The sender of an ICMP error.
-    pub reporter: u32,
-    /// The sequence number of TCP or of an echo; the MTU that an ICMP error names.
+    /// The sequence number of TCP or of an echo; SCTP's initiate tag; the MTU that an ICMP error
+    /// names.
     pub sequence: u32,
-    /// IP's identification, which no translation changes.
+    /// IPv4's identification, or the low bits of IPv6's flow label. No translation changes them.
     pub id: u16,
-    /// IP's total length.
+    /// The length of the IP packet with its header.
     pub length: u16,
     /// `IS_*`; 0: nothing that is traced.
     pub kind: u8,
     /// IP protocol number; of an ICMP error, the quoted packet's.
     pub protocol: u8,
-    /// TCP's flags, or ICMP's type.
+    /// TCP's flags, the type of SCTP's first chunk, or ICMP's type.
     pub flags: u8,
     /// ICMP's code.
     pub code: u8,
     /// 1: it has the outer headers of VXLAN.
     pub tunnelled: u32,
+    /// The IP version. It is 4 for ARP.
+    pub version: u16,
+    /// 1: it is the first fragment of a longer datagram.
+    pub fragment: u16,
 }
-/// TCP, UDP, or an ICMP echo.
+/// TCP, UDP, SCTP, or an ICMP echo.
 pub const IS_FLOW: u8 = 1;
 /// An ICMP error about one of those.
 pub const IS_ERROR: u8 = 2;
-/// An ARP request.
+/// An ARP request, or IPv6's neighbour solicitation.
 pub const IS_ARP: u8 = 3;
 
 const _: () = {
-    assert!(size_of::<Pattern>() == 12);
-    assert!(size_of::<Filter>() == 40);
-    assert!(size_of::<Headers>() == 48);
-    assert!(size_of::<Event>() == 120 + Counter::CAPACITY as usize);
+    assert!(size_of::<End>() == 32);
+    assert!(size_of::<Filter>() == 160);
+    assert!(size_of::<Headers>() == 88);
+    assert!(size_of::<Event>() == 200 + Counter::CAPACITY as usize);
 };

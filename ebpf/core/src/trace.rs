@@ -1,12 +1,12 @@
 //! Extracts a packet's headers for tracing and matches them against the trace filter.
 
-use mesh_ebpf_abi::trace::{Filter, Headers, IS_ARP, IS_ERROR, IS_FLOW, Pattern};
+use mesh_ebpf_abi::trace::{Address, End, Filter, Headers, IS_ARP, IS_ERROR, IS_FLOW, Pattern};
 
 use crate::{
-    icmp,
+    icmp, icmp6,
     wire::{
-        ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP,
-        TCP_RST, TCP_SYN,
+        ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, PROTOCOL_FRAGMENT, PROTOCOL_ICMP,
+        PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, TCP_RST, TCP_SYN,
     },
 };
 
@@ -15,6 +15,13 @@ pub trait Frame {
     /// Returns the four bytes at this offset as a big-endian word, or 0 beyond the end.
     fn word(&self, at: u32) -> u32;
 }
+
+/// The type of the SCTP chunk that opens an association (RFC 9260 section 3.2).
+pub const SCTP_INIT: u8 = 1;
+/// The type of the SCTP chunk that accepts an association.
+pub const SCTP_INIT_ACK: u8 = 2;
+/// The type of the SCTP chunk that refuses or aborts an association.
+pub const SCTP_ABORT: u8 = 6;
 
 const ETHERNET: u32 = 14;
 /// VXLAN's first word: a VNI follows (RFC 7348 section 5).
@@ -38,15 +45,54 @@ fn ethertype(frame: &impl Frame, ethernet: u32) -> u16 {
     word(frame, ethernet, 10) as u16
 }
 
-/// Returns the offset of the payload of the IPv4 header at `ip`.
 #[inline(always)]
-fn behind(frame: &impl Frame, ip: u32) -> u32 {
-    ip.wrapping_add(frame.word(ip) >> 22 & 0x3c)
+const fn is_ip(ethertype: u16) -> bool {
+    matches!(ethertype, ETHERTYPE_IPV4 | ETHERTYPE_IPV6)
 }
 
 #[inline(always)]
-fn protocol(frame: &impl Frame, ip: u32) -> u8 {
-    (word(frame, ip, 8) >> 16) as u8
+fn ipv4(frame: &impl Frame, header: u32, at: u32) -> Address {
+    Address { high: 0, low: word(frame, header, at).into() }
+}
+
+#[inline(always)]
+fn ipv6(frame: &impl Frame, header: u32, at: u32) -> Address {
+    let start = header.wrapping_add(at);
+    Address {
+        high: u64::from(word(frame, start, 0)) << 32 | u64::from(word(frame, start, 4)),
+        low: u64::from(word(frame, start, 8)) << 32 | u64::from(word(frame, start, 12)),
+    }
+}
+
+/// What an IP header says about its payload.
+#[derive(Clone, Copy)]
+struct Payload {
+    /// The payload's offset in the frame.
+    at: u32,
+    /// The IP protocol number, or [`PROTOCOL_FRAGMENT`] for a later fragment, which has no ports.
+    protocol: u8,
+    /// 1 if more fragments follow.
+    more: u16,
+}
+
+/// Finds the payload of the IP packet at `ip`. Of IPv6's extension headers, only a fragment header
+/// after the fixed header is skipped.
+#[inline(always)]
+fn payload(frame: &impl Frame, ip: u32) -> Payload {
+    let (first, second) = (frame.word(ip), word(frame, ip, 4));
+    let (length, protocol, offset, more) = if first >> 28 != 6 {
+        (first >> 22 & 0x3c, word(frame, ip, 8) >> 16, second & 0x1fff, second >> 13)
+    } else if (second >> 8) as u8 == PROTOCOL_FRAGMENT {
+        let fragment = word(frame, ip, 40);
+        (48, fragment >> 24, fragment & 0xfff8, fragment)
+    } else {
+        (40, second >> 8, 0, 0)
+    };
+    Payload {
+        at: ip.wrapping_add(length),
+        protocol: if offset == 0 { protocol as u8 } else { PROTOCOL_FRAGMENT },
+        more: more as u16 & 1,
+    }
 }
 
 /// Parses a frame into `headers`. `ethernet` is set if the frame starts with an Ethernet header
@@ -61,117 +107,145 @@ pub fn read(frame: &impl Frame, ethernet: bool, port: u16, headers: &mut Headers
         headers.to_mac = mac(frame, at, 0);
         headers.from_mac = mac(frame, at, 6);
         ip = at.wrapping_add(ETHERNET);
-        match ethertype(frame, at) {
-            ETHERTYPE_IPV4 => {}
-            ETHERTYPE_ARP if word(frame, ip, 4) == ARP_REQUEST => {
-                headers.src = word(frame, ip, 14);
-                headers.dst = word(frame, ip, 24);
-                headers.kind = IS_ARP;
-                return;
-            }
-            _ => return,
+        let carried = ethertype(frame, at);
+        if carried == ETHERTYPE_ARP && word(frame, ip, 4) == ARP_REQUEST {
+            (headers.src, headers.dst) = (ipv4(frame, ip, 14), ipv4(frame, ip, 24));
+            (headers.kind, headers.version) = (IS_ARP, 4);
+        }
+        if !is_ip(carried) {
+            return;
         }
     }
     let (first, second) = (frame.word(ip), word(frame, ip, 4));
-    // Later fragments have no ports.
-    if first >> 28 != 4 || second & 0x1fff != 0 {
-        return;
+    let version = first >> 28;
+    headers.version = version as u16;
+    (headers.id, headers.length) = match version {
+        4 => ((second >> 16) as u16, first as u16),
+        6 => (first as u16, ((second >> 16) as u16).wrapping_add(40)),
+        _ => return,
+    };
+    let mut carried = payload(frame, ip);
+    headers.fragment = carried.more;
+    addresses(frame, ip, headers);
+    let (l4, message) = (carried.at, frame.word(carried.at));
+    let kind = (message >> 24) as u8;
+    let is_error = match carried.protocol {
+        PROTOCOL_ICMP => icmp::is_error(kind),
+        PROTOCOL_ICMPV6 if kind == icmp6::SOLICITATION && version == 6 => {
+            (headers.kind, headers.dst) = (IS_ARP, ipv6(frame, l4, 8));
+            return;
+        }
+        PROTOCOL_ICMPV6 => icmp6::is_error(kind),
+        _ => false,
+    };
+    if is_error {
+        let quoted = l4.wrapping_add(8);
+        if frame.word(quoted) >> 28 != version {
+            return;
+        }
+        headers.reporter = headers.src;
+        addresses(frame, quoted, headers);
+        carried = payload(frame, quoted);
     }
-    headers.length = first as u16;
-    headers.id = (second >> 16) as u16;
-    let l4 = behind(frame, ip);
-    let message = frame.word(l4);
-    let (kind, code) = ((message >> 24) as u8, (message >> 16) as u8);
-    let error = protocol(frame, ip) == PROTOCOL_ICMP && icmp::is_error(kind);
-    ends(frame, if error { l4.wrapping_add(8) } else { ip }, headers);
-    if error && headers.kind == IS_FLOW {
-        headers.kind = IS_ERROR;
-        headers.flags = kind;
-        headers.code = code;
-        headers.reporter = word(frame, ip, 12);
+    transport(frame, carried, headers);
+    if is_error && headers.kind == IS_FLOW {
+        (headers.kind, headers.flags, headers.code) = (IS_ERROR, kind, (message >> 16) as u8);
         headers.sequence = word(frame, l4, 4) & 0xffff;
     }
 }
 
-/// Returns the offset of the inner Ethernet header, or 0 unless this is VXLAN that carries IPv4.
+/// Returns the offset of the inner Ethernet header, or 0 unless this is VXLAN that carries IP. The
+/// first fragment of a tunnel packet holds all the headers that are read.
 #[inline(always)]
 fn inner(frame: &impl Frame, ethernet: bool, port: u16) -> u32 {
-    let (ip, carried) = if ethernet {
-        (ETHERNET, ethertype(frame, 0))
-    } else {
-        (0, if frame.word(0) >> 28 == 6 { ETHERTYPE_IPV6 } else { ETHERTYPE_IPV4 })
-    };
-    let udp = match carried {
-        ETHERTYPE_IPV4 if protocol(frame, ip) == PROTOCOL_UDP => behind(frame, ip),
-        ETHERTYPE_IPV6 if (word(frame, ip, 4) >> 8) as u8 == PROTOCOL_UDP => ip.wrapping_add(40),
-        _ => return 0,
-    };
-    let at = udp.wrapping_add(16);
-    let tunnel = frame.word(udp) as u16 == port
-        && word(frame, udp, 8) == VXLAN_FLAGS
-        && ethertype(frame, at) == ETHERTYPE_IPV4;
+    if ethernet && !is_ip(ethertype(frame, 0)) {
+        return 0;
+    }
+    let udp = payload(frame, if ethernet { ETHERNET } else { 0 });
+    let at = udp.at.wrapping_add(16);
+    let tunnel = udp.protocol == PROTOCOL_UDP
+        && frame.word(udp.at) as u16 == port
+        && word(frame, udp.at, 8) == VXLAN_FLAGS
+        && is_ip(ethertype(frame, at));
     if tunnel { at } else { 0 }
 }
 
-/// Reads addresses and ports of the packet at `ip`.
+/// Reads the addresses of the packet at `ip`, whose version is already in `headers`.
 #[inline(always)]
-fn ends(frame: &impl Frame, ip: u32, headers: &mut Headers) {
-    headers.protocol = protocol(frame, ip);
-    headers.src = word(frame, ip, 12);
-    headers.dst = word(frame, ip, 16);
-    let l4 = behind(frame, ip);
-    let (first, second) = (frame.word(l4), word(frame, l4, 4));
-    match headers.protocol {
-        PROTOCOL_TCP | PROTOCOL_UDP => {
-            headers.sport = (first >> 16) as u16;
-            headers.dport = first as u16;
-            if headers.protocol == PROTOCOL_TCP {
-                headers.sequence = second;
-                headers.flags = (word(frame, l4, 12) >> 16) as u8;
-            }
+fn addresses(frame: &impl Frame, ip: u32, headers: &mut Headers) {
+    if headers.version == 6 {
+        headers.src = ipv6(frame, ip, 8);
+        headers.dst = ipv6(frame, ip, 24);
+    } else {
+        headers.src = ipv4(frame, ip, 12);
+        headers.dst = ipv4(frame, ip, 16);
+    }
+}
+
+/// Reads the ports, and what tells the packets of a flow apart.
+#[inline(always)]
+fn transport(frame: &impl Frame, Payload { at, protocol, .. }: Payload, headers: &mut Headers) {
+    headers.protocol = protocol;
+    let (first, second) = (frame.word(at), word(frame, at, 4));
+    let ports = ((first >> 16) as u16, first as u16);
+    let (kind, identifier) = ((first >> 24) as u8, (second >> 16) as u16);
+    ((headers.sport, headers.dport), headers.flags, headers.sequence) = match (protocol, kind) {
+        (PROTOCOL_TCP, _) => (ports, (word(frame, at, 12) >> 16) as u8, second),
+        (PROTOCOL_UDP, _) => (ports, 0, 0),
+        (PROTOCOL_SCTP, _) => (ports, (word(frame, at, 12) >> 24) as u8, word(frame, at, 16)),
+        (PROTOCOL_ICMP, icmp::ECHO) | (PROTOCOL_ICMPV6, icmp6::ECHO) => {
+            ((identifier, 0), kind, second & 0xffff)
         }
-        PROTOCOL_ICMP => {
-            headers.flags = (first >> 24) as u8;
-            headers.sequence = second & 0xffff;
-            match headers.flags {
-                icmp::ECHO => headers.sport = (second >> 16) as u16,
-                icmp::ECHO_REPLY => headers.dport = (second >> 16) as u16,
-                _ => return,
-            }
+        (PROTOCOL_ICMP, icmp::ECHO_REPLY) | (PROTOCOL_ICMPV6, icmp6::ECHO_REPLY) => {
+            ((0, identifier), kind, second & 0xffff)
         }
         _ => return,
-    }
+    };
     headers.kind = IS_FLOW;
 }
 
-/// Whether a packet is reported. For TCP only SYN and RST segments are. Other segments are
-/// numerous, and GRO and GSO merge and split them, so two nodes would not see the same ones.
+/// Whether a packet is reported. Of TCP and SCTP, only packets that open, accept or refuse a
+/// connection are. The others are numerous, and GRO and GSO merge and split them, so two nodes
+/// would not see the same ones.
 #[inline(always)]
 #[must_use]
 pub fn is_wanted(filter: &Filter, packet: &Headers) -> bool {
-    match packet.kind {
-        IS_ARP => return filter.arp != 0 && packet.dst == filter.arp,
-        IS_FLOW if packet.protocol == PROTOCOL_TCP && packet.flags & (TCP_SYN | TCP_RST) == 0 => {
-            return false;
-        }
-        IS_FLOW | IS_ERROR => {}
-        _ => return false,
+    if u32::from(packet.version) != filter.version {
+        return false;
     }
+    let is_traced = match (packet.kind, packet.protocol) {
+        (IS_ARP, _) => {
+            return filter.arp.high | filter.arp.low != 0 && differs(filter.arp, packet.dst) == 0;
+        }
+        (IS_FLOW, PROTOCOL_TCP) => packet.flags & (TCP_SYN | TCP_RST) != 0,
+        (IS_FLOW, PROTOCOL_SCTP) => matches!(packet.flags, SCTP_INIT | SCTP_INIT_ACK | SCTP_ABORT),
+        (IS_FLOW | IS_ERROR, _) => true,
+        _ => false,
+    };
     let [first, second] = &filter.patterns;
-    u32::from(packet.protocol) == filter.protocol && (fits(first, packet) || fits(second, packet))
+    is_traced
+        && u32::from(packet.protocol) == filter.protocol
+        && (fits(first, packet) || fits(second, packet))
 }
 
 #[inline(always)]
-fn fits(pattern: &Pattern, packet: &Headers) -> bool {
+fn fits(Pattern { client, server }: &Pattern, packet: &Headers) -> bool {
     let (src, dst) = ((packet.src, packet.sport), (packet.dst, packet.dport));
-    let (client, server) =
-        ((pattern.client, pattern.client_port), (pattern.server, pattern.server_port));
-    (is(client, src) && is(server, dst)) || (is(client, dst) && is(server, src))
+    mismatch(client, src) | mismatch(server, dst) == 0
+        || mismatch(client, dst) | mismatch(server, src) == 0
 }
 
+/// Returns 0 if an address and a port match the end of a pattern.
 #[inline(always)]
-const fn is((address, port): (u32, u16), end: (u32, u16)) -> bool {
-    (address == 0 || address == end.0) && (port == 0 || port == end.1)
+fn mismatch(end: &End, (address, port): (Address, u16)) -> u64 {
+    (differs(end.address, address) & end.address_mask)
+        | u64::from((end.port ^ u32::from(port)) & end.port_mask)
+}
+
+/// Returns 0 if two addresses are equal.
+#[inline(always)]
+const fn differs(a: Address, b: Address) -> u64 {
+    (a.high ^ b.high) | (a.low ^ b.low)
 }
 
 #[cfg(test)]
@@ -189,114 +263,225 @@ mod tests {
         }
     }
 
-    const CLIENT: u32 = 0x0a00_0003;
-    const SERVER: u32 = 0x0a00_0002;
+    /// An IP version, with the numbers that differ between the two.
+    #[derive(Clone, Copy)]
+    struct Version {
+        number: u16,
+        ethertype: u16,
+        icmp: u8,
+        /// The types of a request and of a reply.
+        echo: [u8; 2],
+        /// The type and code of the error that names an MTU.
+        too_big: [u8; 2],
+        client: Address,
+        server: Address,
+    }
 
-    fn ip(protocol: u8, (src, dst): (u32, u32), options: u8, rest: &[u8]) -> Vec<u8> {
-        let head = [0x45 + options, 0, 0, 60, 0x12, 0x34, 0x40, 0, 64, protocol, 0, 0];
-        let options = vec![1; usize::from(options) * 4];
-        [&head[..], &src.to_be_bytes(), &dst.to_be_bytes(), &options, rest].concat()
+    const V4: Version = Version {
+        number: 4,
+        ethertype: ETHERTYPE_IPV4,
+        icmp: PROTOCOL_ICMP,
+        echo: [8, 0],
+        too_big: [3, 4],
+        client: Address::from_bits(0x0a00_0003),
+        server: Address::from_bits(0x0a00_0002),
+    };
+    const V6: Version = Version {
+        number: 6,
+        ethertype: ETHERTYPE_IPV6,
+        icmp: PROTOCOL_ICMPV6,
+        echo: [128, 129],
+        too_big: [2, 0],
+        client: Address::from_bits(0xfd00_0001_0002_0003_0004_0005_0006_0007),
+        server: Address::from_bits(0xfd00_0001_0002_0009_0004_0005_0006_0007),
+    };
+    const ANY: Address = Address::from_bits(0);
+    /// From port 40000 to port 80.
+    const PORTS: [u8; 4] = [0x9c, 0x40, 0, 80];
+
+    impl Version {
+        /// A packet from the client to the server, whose header says that it has 60 bytes.
+        fn ip(self, protocol: u8, rest: &[u8]) -> Vec<u8> {
+            let [src, dst] = [self.client, self.server].map(|it| it.to_bits().to_be_bytes());
+            if self.number == 6 {
+                return [&[0x60, 0, 0x12, 0x34, 0, 20, protocol, 64][..], &src, &dst, rest]
+                    .concat();
+            }
+            let head = [0x45, 0, 0, 60, 0x12, 0x34, 0x40, 0, 64, protocol, 0, 0];
+            [&head[..], &src[12..], &dst[12..], rest].concat()
+        }
+
+        /// A fragment that is not the last one. `offset` counts units of 8 bytes.
+        fn fragment(self, protocol: u8, offset: u8, rest: &[u8]) -> Vec<u8> {
+            if self.number == 6 {
+                let header = [protocol, 0, 0, (offset << 3) | 1, 9, 9, 9, 9];
+                return self.ip(PROTOCOL_FRAGMENT, &[&header[..], rest].concat());
+            }
+            let mut packet = self.ip(protocol, rest);
+            (packet[6], packet[7]) = (0x20, offset);
+            packet
+        }
+
+        fn reversed(self) -> Self {
+            Self { client: self.server, server: self.client, ..self }
+        }
+
+        fn tcp(self, flags: u8) -> Vec<u8> {
+            let rest = [0, 0, 0, 7, 0, 0, 0, 0, 0x50, flags, 0, 0, 0, 0, 0, 0];
+            self.ip(PROTOCOL_TCP, &[&PORTS[..], &rest].concat())
+        }
+
+        fn framed(self, rest: &[u8]) -> Vec<u8> {
+            ethernet(self.ethertype, rest)
+        }
+
+        fn filter(self, protocol: u8, pattern: Pattern) -> Filter {
+            let (protocol, version) = (protocol.into(), self.number.into());
+            Filter { patterns: [pattern; 2], protocol, version, ..Filter::default() }
+        }
     }
 
     fn ethernet(ethertype: u16, rest: &[u8]) -> Vec<u8> {
         [&[6, 0, 0, 0, 0, 9, 10, 0, 0, 0, 0, 1][..], &ethertype.to_be_bytes(), rest].concat()
     }
 
-    /// From port 40000 to port 80.
-    fn tcp(flags: u8, options: u8) -> Vec<u8> {
-        let header = [0x9c, 0x40, 0, 80, 0, 0, 0, 7, 0, 0, 0, 0, 0x50, flags, 0, 0, 0, 0, 0, 0];
-        ip(PROTOCOL_TCP, (CLIENT, SERVER), options, &header)
-    }
-
     fn seen(frame: &Vec<u8>, ethernet: bool) -> Headers {
-        let mut headers = Headers { id: 1, reporter: 1, ..Headers::default() };
+        let mut headers = Headers { id: 1, reporter: V6.client, ..Headers::default() };
         read(frame, ethernet, 4789, &mut headers);
         headers
     }
 
-    fn filter(pattern: Pattern) -> Filter {
-        Filter { until_ns: 0, patterns: [pattern; 2], protocol: PROTOCOL_TCP.into(), arp: 0 }
+    fn pattern(client: Address, client_port: u16, server_port: u16) -> Pattern {
+        Pattern { client: End::new(client, client_port), server: End::new(ANY, server_port) }
     }
 
     #[test]
     fn a_packet_reads_the_same_in_every_wrapping() {
-        let bare = Headers {
-            src: CLIENT,
-            dst: SERVER,
-            sport: 40_000,
-            dport: 80,
-            sequence: 7,
-            id: 0x1234,
-            length: 60,
-            kind: IS_FLOW,
-            protocol: PROTOCOL_TCP,
-            flags: TCP_SYN,
-            ..Headers::default()
-        };
-        assert_eq!(seen(&tcp(TCP_SYN, 0), false), bare);
-        assert_eq!(seen(&tcp(TCP_SYN, 2), false), bare);
-        let framed = Headers { to_mac: 0x0600_0000_0009, from_mac: 0x0a00_0000_0001, ..bare };
-        let frame = ethernet(ETHERTYPE_IPV4, &tcp(TCP_SYN, 0));
-        assert_eq!(seen(&frame, true), framed);
-        let vxlan = |port: u16| {
-            [&[1, 1][..], &port.to_be_bytes(), &[0; 4], &[8, 0, 0, 0, 0, 16, 0, 0], &frame].concat()
-        };
-        let over_v4 = |port| ethernet(ETHERTYPE_IPV4, &ip(PROTOCOL_UDP, (1, 2), 0, &vxlan(port)));
-        let v6 = [&[0x60, 0, 0, 0, 0, 0, PROTOCOL_UDP, 64][..], &[0; 32], &vxlan(4789)].concat();
-        for tunnel in [over_v4(4789), ethernet(ETHERTYPE_IPV6, &v6)] {
-            assert_eq!(seen(&tunnel, true), Headers { tunnelled: 1, ..framed });
-            assert_eq!(seen(&tunnel[14..].to_vec(), false), Headers { tunnelled: 1, ..framed });
+        for (ip, underlay) in [(V4, V4), (V4, V6), (V6, V4), (V6, V6)] {
+            let bare = Headers {
+                src: ip.client,
+                dst: ip.server,
+                sport: 40_000,
+                dport: 80,
+                sequence: 7,
+                id: 0x1234,
+                length: 60,
+                kind: IS_FLOW,
+                protocol: PROTOCOL_TCP,
+                flags: TCP_SYN,
+                version: ip.number,
+                ..Headers::default()
+            };
+            assert_eq!(seen(&ip.tcp(TCP_SYN), false), bare);
+            let framed = Headers { to_mac: 0x0600_0000_0009, from_mac: 0x0a00_0000_0001, ..bare };
+            let frame = ip.framed(&ip.tcp(TCP_SYN));
+            assert_eq!(seen(&frame, true), framed);
+            let vxlan = |port: u16| {
+                let header = [8, 0, 0, 0, 0, 16, 0, 0];
+                [&[1, 1][..], &port.to_be_bytes(), &[0; 4], &header, &frame].concat()
+            };
+            let whole = underlay.ip(PROTOCOL_UDP, &vxlan(4789));
+            for tunnel in [whole, underlay.fragment(PROTOCOL_UDP, 0, &vxlan(4789))] {
+                let tunnelled = Headers { tunnelled: 1, ..framed };
+                assert_eq!(seen(&underlay.framed(&tunnel), true), tunnelled);
+                assert_eq!(seen(&tunnel, false), tunnelled);
+            }
+            assert_eq!(seen(&underlay.fragment(PROTOCOL_UDP, 1, &vxlan(4789)), false).kind, 0);
+            let other = seen(&underlay.ip(PROTOCOL_UDP, &vxlan(4790)), false);
+            assert_eq!((other.protocol, other.dport, other.tunnelled), (PROTOCOL_UDP, 4790, 0));
         }
-        let other = seen(&over_v4(4790), true);
-        assert_eq!((other.protocol, other.dport, other.tunnelled), (PROTOCOL_UDP, 4790, 0));
+    }
+
+    #[test]
+    fn options_are_skipped() {
+        let plain = V4.tcp(TCP_SYN);
+        let with_options = [&[0x47][..], &plain[1..20], &[1; 8], &plain[20..]].concat();
+        assert_eq!(seen(&with_options, false), seen(&plain, false));
+    }
+
+    #[test]
+    fn only_the_first_fragment_matches_by_its_ports() {
+        for ip in [V4, V6] {
+            let wanted = ip.filter(PROTOCOL_UDP, pattern(ANY, 40_000, 80));
+            let first = seen(&ip.fragment(PROTOCOL_UDP, 0, &PORTS), false);
+            assert!(is_wanted(&wanted, &first) && first.fragment == 1);
+            assert_eq!(seen(&ip.fragment(PROTOCOL_UDP, 1, &PORTS), false).kind, 0);
+        }
     }
 
     #[test]
     fn an_error_is_of_the_flow_that_it_quotes() {
-        let message = [&[3, 4, 0, 0, 0, 0, 5, 0x78][..], &tcp(0, 0)[..28]].concat();
-        let error = seen(&ip(PROTOCOL_ICMP, (99, CLIENT), 0, &message), false);
-        let Headers { kind, flags, code, reporter, sequence, src, dport, .. } = error;
-        assert_eq!((kind, flags, code, reporter, sequence), (IS_ERROR, 3, 4, 99, 1400));
-        assert_eq!((src, dport), (CLIENT, 80));
-        assert!(is_wanted(&filter(Pattern { client_port: 40_000, ..Pattern::default() }), &error));
+        for (ip, other) in [(V4, V6), (V6, V4)] {
+            let about = |quote: &[u8]| {
+                let message = [&ip.too_big[..], &[0, 0, 0, 0, 5, 0x78], quote].concat();
+                seen(&ip.reversed().ip(ip.icmp, &message), false)
+            };
+            let error = about(&ip.fragment(PROTOCOL_TCP, 0, &PORTS));
+            assert_eq!((error.kind, [error.flags, error.code]), (IS_ERROR, ip.too_big));
+            assert_eq!((error.reporter, error.sequence), (ip.server, 1400));
+            assert_eq!((error.src, error.dport), (ip.client, 80));
+            assert!(is_wanted(&ip.filter(PROTOCOL_TCP, pattern(ANY, 40_000, 0)), &error));
+            assert_eq!(about(&other.tcp(0)).kind, 0);
+        }
     }
 
     #[test]
     fn an_echo_and_its_reply_are_one_flow() {
-        let echo = |kind, ends| ip(PROTOCOL_ICMP, ends, 0, &[kind, 0, 0, 0, 0, 77, 0, 1]);
-        let wanted = Filter {
-            protocol: PROTOCOL_ICMP.into(),
-            ..filter(Pattern { client: CLIENT, client_port: 77, ..Pattern::default() })
-        };
-        assert!(is_wanted(&wanted, &seen(&echo(8, (CLIENT, SERVER)), false)));
-        assert!(is_wanted(&wanted, &seen(&echo(0, (SERVER, CLIENT)), false)));
-        assert!(!is_wanted(&wanted, &seen(&echo(13, (CLIENT, SERVER)), false)));
+        for ip in [V4, V6] {
+            let wanted = ip.filter(ip.icmp, pattern(ip.client, 77, 0));
+            let wants = |from: Version, kind: u8| {
+                is_wanted(&wanted, &seen(&from.ip(ip.icmp, &[kind, 0, 0, 0, 0, 77, 0, 1]), false))
+            };
+            assert!(wants(ip, ip.echo[0]) && wants(ip.reversed(), ip.echo[1]));
+            assert!(!wants(ip, 13));
+        }
     }
 
     #[test]
     fn only_what_was_asked_for_is_wanted() {
-        let pattern = Pattern { client: CLIENT, server_port: 80, ..Pattern::default() };
-        let syn = seen(&tcp(TCP_SYN, 0), false);
-        let answer = Headers { src: SERVER, dst: CLIENT, sport: 80, dport: 40_000, ..syn };
-        assert!(is_wanted(&filter(pattern), &syn) && is_wanted(&filter(pattern), &answer));
-        assert!(!is_wanted(&filter(pattern), &seen(&tcp(0x18, 0), false)));
-        assert!(!is_wanted(&filter(pattern), &Headers { protocol: PROTOCOL_UDP, ..syn }));
-        assert!(!is_wanted(&filter(pattern), &Headers { src: SERVER, dst: CLIENT, ..syn }));
-        let other = Pattern { server_port: 81, ..pattern };
-        assert!(!is_wanted(&filter(other), &syn));
-        assert!(is_wanted(&Filter { patterns: [other, pattern], ..filter(other) }, &syn));
-        let mut later = tcp(TCP_SYN, 0);
-        later[7] = 1;
-        assert_eq!(seen(&later, false).kind, 0);
+        for (ip, other) in [(V4, V6), (V6, V4)] {
+            let (right, wrong) = (pattern(ip.client, 0, 80), pattern(ip.client, 0, 81));
+            let filter = ip.filter(PROTOCOL_TCP, right);
+            let syn = seen(&ip.tcp(TCP_SYN), false);
+            let turned = Headers { src: ip.server, dst: ip.client, ..syn };
+            let answer = Headers { sport: 80, dport: 40_000, ..turned };
+            assert!(is_wanted(&filter, &syn) && is_wanted(&filter, &answer));
+            assert!(!is_wanted(&filter, &seen(&ip.tcp(0x18), false)));
+            assert!(!is_wanted(&filter, &Headers { protocol: PROTOCOL_UDP, ..syn }));
+            assert!(!is_wanted(&filter, &turned));
+            assert!(!is_wanted(&ip.filter(PROTOCOL_TCP, wrong), &syn));
+            assert!(is_wanted(&Filter { patterns: [wrong, right], ..filter }, &syn));
+            assert!(!is_wanted(&other.filter(PROTOCOL_TCP, Pattern::default()), &syn));
+        }
+    }
+
+    #[test]
+    fn of_sctp_only_the_handshake_is_wanted() {
+        let wanted = V6.filter(PROTOCOL_SCTP, pattern(ANY, 0, 80));
+        let wants = |chunk: u8| {
+            let packet = [&PORTS[..], &[0; 8], &[chunk, 0, 0, 4]].concat();
+            is_wanted(&wanted, &seen(&V6.ip(PROTOCOL_SCTP, &packet), false))
+        };
+        assert_eq!([SCTP_INIT, SCTP_INIT_ACK, SCTP_ABORT, 0].map(wants), [true, true, true, false]);
     }
 
     #[test]
     fn a_question_for_the_destination_is_wanted() {
-        let (own, asked) = (CLIENT.to_be_bytes(), SERVER.to_be_bytes());
+        let (own, asked) = ([10, 0, 0, 3], [10, 0, 0, 2]);
         let request = [&[0, 1, 8, 0, 6, 4, 0, 1][..], &[2; 6], &own, &[0; 6], &asked].concat();
-        let arp = seen(&ethernet(ETHERTYPE_ARP, &request), true);
-        let wants = |address| is_wanted(&Filter { arp: address, ..Filter::default() }, &arp);
-        assert_eq!((arp.src, wants(SERVER), wants(CLIENT), wants(0)), (CLIENT, true, false, false));
+        let target = V6.server.to_bits().to_be_bytes();
+        let solicitation = [&[135, 0, 0, 0, 0, 0, 0, 0][..], &target].concat();
+        let to_group = Version { server: Address::from_bits(0xff02 << 112), ..V6 };
+        for (ip, frame) in [
+            (V4, ethernet(ETHERTYPE_ARP, &request)),
+            (V6, V6.framed(&to_group.ip(PROTOCOL_ICMPV6, &solicitation))),
+        ] {
+            let question = seen(&frame, true);
+            let filter = ip.filter(0, Pattern::default());
+            let wants = |arp: Address| is_wanted(&Filter { arp, ..filter }, &question);
+            assert_eq!(question.src, ip.client);
+            assert_eq!([ip.server, ip.client, ANY].map(wants), [true, false, false]);
+        }
     }
 
     proptest! {

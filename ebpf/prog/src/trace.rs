@@ -16,7 +16,7 @@ use aya_ebpf::{
 };
 use mesh_ebpf_abi::{
     Counter,
-    trace::{AT_FROM_BARE, AT_FROM_SEALED, AT_TO_BARE, Event, Filter, Headers},
+    trace::{AT_FROM_BARE, AT_FROM_SEALED, AT_TO_BARE, Event, Filter, Headers, PLACES},
 };
 use mesh_ebpf_core::trace::{self, Frame};
 
@@ -31,9 +31,10 @@ static TRACE_FILTER: Array<Filter> = Array::with_max_entries(1, 0);
 /// The loader of the traced copy makes it longer.
 #[map]
 static TRACE_EVENTS: Queue<Event> = Queue::with_max_entries(1, 0);
-/// The event of the packet that this CPU is at.
+/// The event of the packet that this CPU is at, by place. A program that sends a copy of its packet
+/// runs the programs of the outgoing link before it ends itself.
 #[map]
-static TRACE_SCRATCH: PerCpuArray<Event> = PerCpuArray::with_max_entries(1, 0);
+static TRACE_SCRATCH: PerCpuArray<Event> = PerCpuArray::with_max_entries(PLACES, 0);
 
 /// The place of no event.
 const UNWANTED: u32 = 0;
@@ -48,7 +49,7 @@ macro_rules! traced {
         }
         let action = $action;
         if tracing {
-            trace::after(skb, action);
+            trace::after(skb, place, action);
         }
         action
     }};
@@ -59,7 +60,7 @@ pub(crate) use traced;
 /// that this gave, the verifier would walk the whole decision.
 #[inline(never)]
 pub fn before(skb: *mut __sk_buff, place: u32) {
-    let (Some(filter), Some(event)) = (TRACE_FILTER.get(0), scratch()) else { return };
+    let (Some(filter), Some(event)) = (TRACE_FILTER.get(0), scratch(place)) else { return };
     event.place = UNWANTED;
     // SAFETY: takes nothing.
     let now = unsafe { bpf::bpf_ktime_get_ns() };
@@ -96,8 +97,8 @@ pub fn mark_decrypted(skb: *mut __sk_buff) {
 
 /// Reports the packet that [`before`] noted.
 #[inline(never)]
-pub fn after(skb: *mut __sk_buff, action: i32) {
-    let Some(event) = scratch().filter(|event| event.place != UNWANTED) else { return };
+pub fn after(skb: *mut __sk_buff, place: u32, action: i32) {
+    let Some(event) = scratch(place).filter(|event| event.place != UNWANTED) else { return };
     event.action = action;
     // `from_bare` puts an Ethernet header before what is the mesh's. No MAC of ours begins like IP.
     let bare = is_bare(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
@@ -108,9 +109,9 @@ pub fn after(skb: *mut __sk_buff, action: i32) {
 }
 
 #[inline(always)]
-fn scratch() -> Option<&'static mut Event> {
+fn scratch(place: u32) -> Option<&'static mut Event> {
     // SAFETY: the entry is this CPU's own. A program that is preempted may spoil one event.
-    TRACE_SCRATCH.get_ptr_mut(0).map(|event| unsafe { &mut *event })
+    TRACE_SCRATCH.get_ptr_mut(place).map(|event| unsafe { &mut *event })
 }
 
 #[inline(always)]

@@ -13,7 +13,7 @@ mod sender;
 use std::{
     collections::BTreeMap,
     io,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
@@ -26,8 +26,11 @@ use mesh_ebpf_abi::{
     trace::{self as abi, Event, Headers},
 };
 use mesh_ebpf_core::{
-    icmp,
-    wire::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, TCP_ACK, TCP_RST},
+    icmp, icmp6,
+    trace::{SCTP_INIT, SCTP_INIT_ACK},
+    wire::{
+        PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, TCP_ACK, TCP_RST,
+    },
 };
 use mesh_types::{
     Mac,
@@ -116,20 +119,20 @@ impl Tap {
     /// Fails if the kernel rejects the call.
     pub fn look(&mut self, filter: &Filter, time: Duration) -> io::Result<()> {
         let time = u64::try_from(time.as_nanos()).unwrap_or(0);
+        let end = |end: SocketAddr| abi::End::new(address(end.ip()), end.port());
+        let pattern = |(client, server)| abi::Pattern { client: end(client), server: end(server) };
         let filter = abi::Filter {
             until_ns: monotonic_ns().saturating_add(time),
-            patterns: filter.flows.map(|(client, server)| abi::Pattern {
-                client: client.ip().to_bits(),
-                server: server.ip().to_bits(),
-                client_port: client.port(),
-                server_port: server.port(),
-            }),
+            patterns: filter.flows.map(pattern),
+            arp: filter.arp.map(address).unwrap_or_default(),
             protocol: u32::from(match filter.transport {
                 Transport::Tcp => PROTOCOL_TCP,
                 Transport::Udp => PROTOCOL_UDP,
+                Transport::Sctp => PROTOCOL_SCTP,
+                Transport::Echo if filter.is_ipv6() => PROTOCOL_ICMPV6,
                 Transport::Echo => PROTOCOL_ICMP,
             }),
-            arp: filter.arp.map_or(0, Ipv4Addr::to_bits),
+            version: if filter.is_ipv6() { 6 } else { 4 },
         };
         self.filter.set(0, Plain(filter), 0).map_err(io::Error::other)
     }
@@ -154,6 +157,13 @@ impl Tap {
     }
 }
 
+fn address(ip: IpAddr) -> abi::Address {
+    abi::Address::from_bits(match ip {
+        IpAddr::V4(ip) => ip.to_bits().into(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    })
+}
+
 fn link_name(ifindex: u32) -> String {
     let name = nix::net::if_::if_indextoname(ifindex).ok();
     let name = name.and_then(|name| name.into_string().ok()).filter(|name| !name.is_empty());
@@ -168,13 +178,15 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
     // Whoever encrypts it, a packet leaves `to_tap` for the tunnel, and the next node sees the same
     // inner headers. The counters say which path it took. Managers of release 2 follow it that way.
     let is_encrypted = grew(&Counter::BpfEncrypted);
+    // The filter has not checked the packet that left, and a manager of release 2 cannot read IPv6.
+    let is_readable = !is_encrypted && event.after.version == event.before.version;
     Some(Sighting {
         at_ns: event.at_ns,
         place: *place,
         program: (*program).to_owned(),
         link: link.to_owned(),
         before,
-        after: packet(&event.after).filter(|_| !is_encrypted).unwrap_or(before),
+        after: packet(&event.after).filter(|_| is_readable).unwrap_or(before),
         action: match event.action {
             SHOT => Action::Drop,
             REDIRECT if !is_encrypted => Action::Redirect,
@@ -186,14 +198,20 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
 }
 
 fn packet(headers: &Headers) -> Option<Packet> {
+    let is_ipv6 = headers.version == 6;
     let kind = match (headers.kind, headers.protocol) {
+        (abi::IS_ARP, _) if is_ipv6 => Kind::Solicitation,
         (abi::IS_ARP, _) => Kind::Arp,
+        (abi::IS_ERROR, _) if is_ipv6 => Kind::Error6(headers.flags, headers.code),
         (abi::IS_ERROR, _) => Kind::Error(headers.flags, headers.code),
         (abi::IS_FLOW, PROTOCOL_TCP) if headers.flags & TCP_RST != 0 => Kind::Reset,
         (abi::IS_FLOW, PROTOCOL_TCP) if headers.flags & TCP_ACK != 0 => Kind::SynAck,
         (abi::IS_FLOW, PROTOCOL_TCP) => Kind::Syn,
         (abi::IS_FLOW, PROTOCOL_UDP) => Kind::Datagram,
-        (abi::IS_FLOW, _) if headers.flags == icmp::ECHO => Kind::Echo,
+        (abi::IS_FLOW, PROTOCOL_SCTP) if headers.flags == SCTP_INIT => Kind::Init,
+        (abi::IS_FLOW, PROTOCOL_SCTP) if headers.flags == SCTP_INIT_ACK => Kind::InitAck,
+        (abi::IS_FLOW, PROTOCOL_SCTP) => Kind::Abort,
+        (abi::IS_FLOW, _) if matches!(headers.flags, icmp::ECHO | icmp6::ECHO) => Kind::Echo,
         (abi::IS_FLOW, _) => Kind::EchoReply,
         _ => return None,
     };
@@ -201,16 +219,21 @@ fn packet(headers: &Headers) -> Option<Packet> {
         let [_, _, bytes @ ..] = bits.to_be_bytes();
         Mac(bytes)
     };
+    let ip = |address: abi::Address| match is_ipv6 {
+        true => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits())),
+        false => IpAddr::V4(Ipv4Addr::from_bits(address.low as u32)),
+    };
     Some(Packet {
         kind,
-        src: SocketAddrV4::new(headers.src.into(), headers.sport),
-        dst: SocketAddrV4::new(headers.dst.into(), headers.dport),
-        reporter: (headers.kind == abi::IS_ERROR).then(|| headers.reporter.into()),
+        src: SocketAddr::new(ip(headers.src), headers.sport),
+        dst: SocketAddr::new(ip(headers.dst), headers.dport),
+        reporter: kind.is_error().then(|| ip(headers.reporter)),
         id: headers.id,
         sequence: headers.sequence,
         length: headers.length,
         to_mac: mac(headers.to_mac),
         from_mac: mac(headers.from_mac),
         tunnelled: headers.tunnelled != 0,
+        fragment: headers.fragment != 0,
     })
 }

@@ -2,21 +2,21 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
     os::fd::AsRawFd,
 };
 
-use mesh_ebpf_core::icmp;
+use mesh_ebpf_core::{icmp, icmp6};
 use mesh_types::trace::{Heard, Probe, Transport};
 use nix::{
     errno::Errno,
-    sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrIn},
+    sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage},
 };
 
 /// The probe's payload, which tells the receiver where it came from.
 const PAYLOAD: &[u8] = b"meshctl trace\n";
-/// The size of the IP header plus the UDP or ICMP header.
-const HEADERS: usize = 28;
+/// The size of the UDP or ICMP header.
+const HEADER: usize = 8;
 /// A raw socket receives all ICMP from its peer, so one poll reads at most this many packets.
 const READS_MAX: usize = 64;
 
@@ -32,6 +32,7 @@ pub struct Sender {
 
 #[derive(Debug)]
 enum Socket {
+    /// A TCP socket or an SCTP socket. Both are used in the same way.
     Stream(TcpStream),
     /// A UDP socket or a raw ICMP socket. Both are used in the same way.
     Datagram(UdpSocket),
@@ -44,24 +45,35 @@ impl Sender {
     /// # Errors
     /// Fails if the kernel rejects the call.
     pub fn open(probe: Probe, identifier: u16) -> io::Result<Self> {
+        let (family, any, icmp): (_, IpAddr, _) = match probe.to {
+            SocketAddr::V4(_) => {
+                (AddressFamily::Inet, Ipv4Addr::UNSPECIFIED.into(), SockProtocol::Icmp)
+            }
+            SocketAddr::V6(_) => {
+                (AddressFamily::Inet6, Ipv6Addr::UNSPECIFIED.into(), SockProtocol::IcmpV6)
+            }
+        };
         let (kind, protocol) = match probe.transport {
             Transport::Tcp => (SockType::Stream, SockProtocol::Tcp),
+            Transport::Sctp => (SockType::Stream, SockProtocol::Sctp),
             Transport::Udp => (SockType::Datagram, SockProtocol::Udp),
-            Transport::Echo => (SockType::Raw, SockProtocol::Icmp),
+            Transport::Echo => (SockType::Raw, icmp),
         };
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let fd = socket::socket(AddressFamily::Inet, kind, flags, protocol)?;
-        let port = if probe.transport == Transport::Echo {
-            identifier
-        } else {
+        let fd = socket::socket(family, kind, flags, protocol)?;
+        let is_echo = probe.transport == Transport::Echo;
+        if !is_echo {
             // Bind now, because the nodes must know the source port before the packet is sent.
-            let any = SockaddrIn::from(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
-            socket::bind(fd.as_raw_fd(), &any)?;
-            socket::getsockname::<SockaddrIn>(fd.as_raw_fd())?.port()
+            socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any, 0)))?;
+        }
+        let socket = match probe.transport.connects() {
+            true => Socket::Stream(fd.into()),
+            false => Socket::Datagram(fd.into()),
         };
-        let socket = match probe.transport {
-            Transport::Tcp => Socket::Stream(fd.into()),
-            Transport::Udp | Transport::Echo => Socket::Datagram(fd.into()),
+        let port = match &socket {
+            _ if is_echo => identifier,
+            Socket::Stream(stream) => stream.local_addr()?.port(),
+            Socket::Datagram(socket) => socket.local_addr()?.port(),
         };
         Ok(Self { socket, probe, port, sent: false, heard: None })
     }
@@ -77,7 +89,7 @@ impl Sender {
         self.sent = true;
         let sent = match &self.socket {
             Socket::Stream(stream) => {
-                match socket::connect(stream.as_raw_fd(), &SockaddrIn::from(self.probe.to)) {
+                match socket::connect(stream.as_raw_fd(), &SockaddrStorage::from(self.probe.to)) {
                     Ok(()) | Err(Errno::EINPROGRESS) => Ok(()),
                     Err(errno) => Err(errno.into()),
                 }
@@ -122,7 +134,8 @@ impl Sender {
         let mut start = [0; 128];
         for _ in 0..READS_MAX {
             let length = socket.recv(&mut start)?;
-            if self.probe.transport == Transport::Udp || is_reply(&start[..length], self.port) {
+            let is_echo = self.probe.transport == Transport::Echo;
+            if !is_echo || is_reply(&start[..length], self.probe.to.is_ipv6(), self.port) {
                 return Ok(true);
             }
         }
@@ -132,16 +145,21 @@ impl Sender {
 
 /// Builds the bytes to send on a datagram socket.
 fn datagram(probe: &Probe, identifier: u16) -> Vec<u8> {
-    let length = probe.size.map_or(PAYLOAD.len(), |size| usize::from(size).saturating_sub(HEADERS));
+    let (headers, echo) =
+        if probe.to.is_ipv6() { (40 + HEADER, icmp6::ECHO) } else { (20 + HEADER, icmp::ECHO) };
+    let length = probe.size.map_or(PAYLOAD.len(), |size| usize::from(size).saturating_sub(headers));
     let payload = PAYLOAD.iter().copied().cycle().take(length);
     if probe.transport != Transport::Echo {
         return payload.collect();
     }
     let [high, low] = identifier.to_be_bytes();
-    let header = [icmp::ECHO, 0, 0, 0, high, low, 0, 1];
+    let header = [echo, 0, 0, 0, high, low, 0, 1];
     let mut message: Vec<u8> = header.into_iter().chain(payload).collect();
-    let sum = checksum(&message);
-    message[2..4].copy_from_slice(&sum.to_be_bytes());
+    // The kernel computes the checksum of ICMPv6, which covers the addresses too.
+    if probe.to.is_ipv4() {
+        let sum = checksum(&message);
+        message[2..4].copy_from_slice(&sum.to_be_bytes());
+    }
     message
 }
 
@@ -152,11 +170,15 @@ fn checksum(bytes: &[u8]) -> u16 {
     !(fold(fold(bytes.chunks(2).map(word).sum())) as u16)
 }
 
-/// Whether an IP packet that carries ICMP is the reply to our echo request.
-fn is_reply(packet: &[u8], identifier: u16) -> bool {
-    let header = packet.first().map_or(0, |first| usize::from(first & 0xf) * 4);
-    matches!(packet.get(header..), Some([icmp::ECHO_REPLY, _, _, _, high, low, ..])
-        if [*high, *low] == identifier.to_be_bytes())
+/// Whether a raw socket has received the reply to our echo request. Only for IPv4 does it pass on
+/// the IP header.
+fn is_reply(packet: &[u8], is_ipv6: bool, identifier: u16) -> bool {
+    let (header, reply) = match is_ipv6 {
+        true => (0, icmp6::ECHO_REPLY),
+        false => (packet.first().map_or(0, |first| usize::from(first & 0xf) * 4), icmp::ECHO_REPLY),
+    };
+    matches!(packet.get(header..), Some([kind, _, _, _, high, low, ..])
+        if *kind == reply && [*high, *low] == identifier.to_be_bytes())
 }
 
 #[cfg(test)]
@@ -165,7 +187,7 @@ mod tests {
 
     #[test]
     fn a_probe_has_its_size_and_an_echo_its_sum() {
-        let to = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7);
+        let to = SocketAddr::from((Ipv4Addr::LOCALHOST, 7));
         let probe = |transport, size| Probe { from: None, transport, to, size };
         assert_eq!(datagram(&probe(Transport::Udp, None), 1), PAYLOAD);
         assert_eq!(datagram(&probe(Transport::Udp, Some(1500)), 1).len(), 1472);
@@ -174,6 +196,18 @@ mod tests {
             assert_eq!((echo.len() + 20, checksum(&echo)), (usize::from(size), 0));
         }
         let reply = [&[0x45; 20][..], &[0, 0, 9, 9, 0x12, 0x34, 0, 1]].concat();
-        assert!(is_reply(&reply, 0x1234) && !is_reply(&reply, 0x1235) && !is_reply(&[], 0));
+        assert!(is_reply(&reply, false, 0x1234) && !is_reply(&reply, false, 0x1235));
+        assert!(!is_reply(&[], false, 0));
+    }
+
+    #[test]
+    fn an_echo_of_ipv6_has_its_size_and_is_not_its_own_reply() {
+        let to = SocketAddr::from((Ipv6Addr::LOCALHOST, 0));
+        let probe = Probe { from: None, transport: Transport::Echo, to, size: Some(1280) };
+        let mut echo = datagram(&probe, 0x1234);
+        assert_eq!((echo.len(), echo[0]), (1240, icmp6::ECHO));
+        assert!(!is_reply(&echo, true, 0x1234));
+        echo[0] = icmp6::ECHO_REPLY;
+        assert!(is_reply(&echo, true, 0x1234));
     }
 }

@@ -54,6 +54,21 @@ fn traced_programs_report_while_they_are_asked_to() {
         ping(&net.name("a"), "10.0.0.3");
         assert_eq!(tap.take().unwrap().0, []);
 
+        // The wildcards of one family match no packet of the other.
+        let all6 = Filter { flows: [(end("[::]:0"), end("[::]:0")); 2], ..filter };
+        tap.look(&all6, Duration::from_secs(600)).unwrap();
+        ping(&net.name("a"), "10.0.0.3");
+        assert_eq!(tap.take().unwrap().0, []);
+
+        // The host's echo to itself passes the program on `lo`.
+        let probe = Probe { from: None, to: end("[::1]:0"), ..probe };
+        let mut sender = Sender::open(probe, 78).unwrap();
+        sender.send();
+        eventually("the reply over IPv6", || sender.heard() == Some(Heard::Answer));
+        let seen = tap.take().unwrap().0;
+        let echo = seen.first().map(|it| (it.before.kind, it.before.src, it.before.length));
+        assert_eq!(echo, Some((Kind::Echo, end("[::1]:78"), 333)), "{seen:#?}");
+
         tap.look(&all, Duration::from_secs(600)).unwrap();
         engine.set_traced(None).unwrap();
         swap(&mut engine).await;
