@@ -33,7 +33,7 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             "it came through the routing mesh for a port or task that is not published there",
             "if the port has not just changed, look at `meshctl status`",
         ),
-        Counter::DropArp => (
+        Counter::DropArp | Counter::DropNeighbour => (
             "nobody on this network has the address",
             "check the address that the task calls: a task's is gone with the task",
         ),
@@ -41,22 +41,31 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             "it is of an encrypted network, and the node has no sealed link",
             "look at `meshctl network stats`, and at the log of meshd on that node",
         ),
-        Counter::DropFragment => {
-            ("it is an IP fragment", "keep datagrams within the MTU of the task's interface")
-        }
+        Counter::DropFragment => (
+            "it is a fragment whose first fragment was dropped, or that could not wait for it",
+            "trace the datagram to see what becomes of its first fragment; else look for a flood \
+             of fragments",
+        ),
         Counter::DropTooBig => (
-            "it is larger than the path's MTU, and its sender cannot be told",
-            "send smaller packets, or set DF; `meshctl doctor network` shows what passes",
+            "it is larger than the path's MTU, and can be neither fragmented nor answered with \
+             ICMP",
+            "send smaller packets; `meshctl doctor` shows the MTU of each path",
         ),
         Counter::DropMulticast => {
             ("it is a broadcast or multicast", "send to each task: `tasks.SERVICE` names them")
         }
-        Counter::DropIpv6 => ("it is IPv6", "use IPv4: networks carry nothing else"),
+        Counter::DropIpv6 => (
+            "it is IPv6, and the task that sent it or was to get it has no IPv6 address or no IPv6 \
+             route out",
+            "put the task on a network with `--ipv6` that is not internal; for a published port, \
+             see whether the task's node is of an older release or has IPv6 turned off",
+        ),
         Counter::DropEtherType => {
-            ("it has a VLAN tag, or is not IP", "send plain IPv4 on the task's interface")
+            ("it has a VLAN tag, or is not IP", "send plain IPv4 or IPv6 on the task's interface")
         }
         Counter::DropProtocol => (
-            "it cannot be balanced: it is neither TCP nor UDP, or it has IP options",
+            "it cannot be balanced: it is not TCP, UDP or SCTP, or it has IP options or extension \
+             headers",
             "send it to a task's own address",
         ),
         Counter::DropMalformed => (
