@@ -45,7 +45,8 @@ pub(crate) enum Command {
     ///
     /// Do its tasks run and listen? From tasks on each of its networks: does its name resolve, does
     /// its virtual address answer, and each task? Do its published ports answer on each node? A
-    /// call is a TCP connection that is closed at once. If one fails, the exit status is 1.
+    /// call is a TCP connection that is closed at once, in each address family that the network or
+    /// port has. If one fails, the exit status is 1.
     #[command(after_help = fields(&[], &[checks::COLUMNS]))]
     Service(checks::ServiceArgs),
 }

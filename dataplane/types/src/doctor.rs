@@ -1,7 +1,7 @@
 //! The checks that `meshctl doctor` asks a node to run, and their results. Nodes only report what
 //! they observe. The requester evaluates the reports of all nodes together.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +9,8 @@ use crate::{Mtu, NodeId, Protocol, TaskId};
 
 /// The maximum number of checks that a node runs for one request.
 pub const TRIES_MAX: usize = 512;
+/// The maximum number of addresses that a node reports.
+pub const ADDRESSES_MAX: usize = 256;
 
 /// Asks a node to run checks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -17,6 +19,9 @@ pub struct DoctorRequest {
     pub node: Option<Vec<(NodeId, SocketAddr)>>,
     /// Additional checks.
     pub tries: Vec<Try>,
+    /// Whether the node reports its addresses.
+    #[serde(default)]
+    pub addresses: bool,
 }
 
 /// One check.
@@ -35,10 +40,25 @@ pub enum What {
     Connect(SocketAddr),
     /// Sends an ICMP echo request.
     Ping(Ipv4Addr),
-    /// Resolves a name with the resolver that tasks use.
+    /// Asks the resolver that tasks use for the IPv4 addresses of a name.
     Resolve(String),
     /// Lists the listening sockets.
     Listeners,
+    /// Sends an ICMPv6 echo request. Release 2 cannot read this, and runs no task that has IPv6.
+    Ping6(Ipv6Addr),
+    /// Asks for the IPv6 addresses of a name. Release 2 cannot read this either.
+    Resolve6(String),
+}
+
+impl What {
+    /// Sends an echo request of the address's family.
+    #[must_use]
+    pub const fn ping(to: IpAddr) -> Self {
+        match to {
+            IpAddr::V4(to) => Self::Ping(to),
+            IpAddr::V6(to) => Self::Ping6(to),
+        }
+    }
 }
 
 /// The result of a [`Try`].
@@ -76,6 +96,21 @@ pub struct DoctorResponse {
     /// other nodes know to connect to.
     #[serde(default)]
     pub publishes_elsewhere: bool,
+    /// The first [`ADDRESSES_MAX`] addresses of the node, if [`DoctorRequest::addresses`] was set.
+    /// Those of the uplink come before those of other links. Release 2 reports none.
+    #[serde(default)]
+    pub addresses: Vec<NodeAddress>,
+}
+
+/// An address of a node, which may be a loopback address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeAddress {
+    /// The address.
+    pub ip: IpAddr,
+    /// The name of the link that has the address.
+    pub link: String,
+    /// Whether the node's `publish_on` lets published ports answer there.
+    pub publishes: bool,
 }
 
 /// The state of everything that a node depends on.

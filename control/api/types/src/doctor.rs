@@ -16,6 +16,9 @@ pub struct Finding {
     pub result: Verdict,
     /// What was observed, and what to do about it.
     pub detail: String,
+    /// Whether the check passed, but its detail is worth reading.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub note: bool,
 }
 
 /// The outcome of a check.

@@ -80,7 +80,7 @@ fn show(found: Vec<Finding>, args: &ShowArgs) -> Result<()> {
     let failed = found.iter().filter(|it| it.result == Verdict::Failed).count();
     let found = if args.is_given() { found } else { folded(&found) };
     let mut table = Table::new(COLUMNS);
-    for Finding { check, from, to, result, detail } in found {
+    for Finding { check, from, to, result, detail, .. } in found {
         table.values(vec![json!(check), json!(result), json!(from), json!(to), json!(detail)]);
     }
     table.print(&args.format)?;
@@ -95,9 +95,9 @@ fn folded(found: &[Finding]) -> Vec<Finding> {
     let mut rows = Vec::new();
     for check in found.chunk_by(|a, b| a.check == b.check) {
         let mut check = check.to_vec();
-        // Skipped rows are summarized together only if they have the same reason.
+        // Notes and skipped rows are summarized together only if they have the same reason.
         let key = |it: &Finding| {
-            let reason = (it.result == Verdict::Skipped).then(|| it.detail.clone());
+            let reason = (it.note || it.result == Verdict::Skipped).then(|| it.detail.clone());
             (std::cmp::Reverse(it.result), reason)
         };
         check.sort_by_key(|it| (key(it), it.from.clone(), it.to.clone()));
@@ -128,6 +128,7 @@ mod tests {
             to: "w1".into(),
             result,
             detail: "so".into(),
+            note: false,
         };
         let mut found = vec![row("path", Verdict::Ok); 5];
         found.extend(vec![row("path", Verdict::Failed); 4]);
@@ -136,5 +137,7 @@ mod tests {
         assert_eq!(rows[..4], found[5..9]);
         assert_eq!((&*rows[4].from, &*rows[4].detail), ("", "5 checks: so"));
         assert_eq!(rows[5..], found[9..]);
+        found[0] = Finding { note: true, ..row("path", Verdict::Ok) };
+        assert_eq!(folded(&found)[5], found[0], "a note is not folded with other rows");
     }
 }

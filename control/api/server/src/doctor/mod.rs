@@ -1,6 +1,9 @@
 //! `/mesh/doctor`: runs checks on the nodes, and evaluates the results. [`paths`] and [`machine`]
 //! cover the whole cluster, [`service`] covers one service, and [`ports`] is used for both.
 
+pub(crate) mod addresses;
+pub(crate) mod exposure;
+mod listen;
 mod machine;
 mod paths;
 mod plan;
@@ -42,7 +45,12 @@ fn finding(
     detail: impl Into<String>,
 ) -> Finding {
     let (check, from, to) = (check.to_owned(), from.to_owned(), to.to_owned());
-    Finding { check, from, to, result, detail: detail.into() }
+    Finding { check, from, to, result, detail: detail.into(), note: false }
+}
+
+/// A finding that passes, and that the table shows all the same.
+fn note(check: &str, ends: (&str, &str), detail: &str) -> Finding {
+    Finding { note: true, ..finding(check, ends, Verdict::Ok, format!("note: {detail}")) }
 }
 
 /// A node's response, and this node's clock before and after the call, in ms since the epoch.
@@ -83,6 +91,8 @@ fn recall<T>(node_api: &Shared, look: impl Fn(&Store) -> T) -> Result<T, ApiErro
 
 /// Checks the cluster. A manager checks all nodes; a worker can check only itself.
 async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
+    let asked = recall(node_api, |store| ports::nodes_to_ask(store, store.services.values()));
+    let addresses = addresses::ask(node_api, asked.unwrap_or_default()).await;
     let known = recall(node_api, |store| {
         let (mut plan, mut away) = (Plan::default(), BTreeSet::new());
         // Every check of a node whose address is ambiguous would fail, and blame something else.
@@ -108,9 +118,10 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
                 plan.found.push(finding("node", ("", node.name()), Verdict::Failed, why));
             }
         }
+        let mut planner = ports::Planner::new(store, &away, &addresses);
         for service in store.services.values() {
             let advice = format!(": see `meshctl doctor service {}`", service.spec.name);
-            ports::plan(store, service, (&advice, &away), &mut plan);
+            planner.add(service, &advice, &mut plan);
         }
         (plan, away)
     });
@@ -146,9 +157,11 @@ async fn run(
     managers: Option<Vec<(NodeId, SocketAddr)>>,
 ) -> (Vec<Finding>, Answers) {
     let Plan { nodes, mut found } = plan;
-    let asked = nodes.into_iter().map(|(id, (name, steps))| {
+    let asked = nodes.into_iter().map(|(id, (name, mut steps))| {
+        // If a node has too many steps, it leaves out the last ones.
+        steps.sort_by_key(|step| step.tolerance);
         let tries = steps.iter().map(|step| step.tried.clone()).collect();
-        let request = DoctorRequest { node: managers.clone(), tries };
+        let request = DoctorRequest { node: managers.clone(), tries, addresses: false };
         async move {
             let began = now_ms();
             let answer = node_api.doctor(id, request).await;

@@ -11,7 +11,11 @@ use mesh_types::{
     doctor::{Outcome, TRIES_MAX, Try},
 };
 
-use super::finding;
+use super::{finding, note};
+
+/// Why a port that has both families refuses IPv6, and what follows from that.
+const FALLS_BACK: &str = "refused at once, so IPv6 clients fall back to IPv4. A task listens on \
+    IPv4 alone or has no IPv6, or a firewall rejects it. To serve both, make the program bind [::]";
 
 /// The checks to run, and the findings that are known without running any.
 #[derive(Default)]
@@ -26,12 +30,27 @@ pub(super) struct Step {
     pub(super) from: String,
     pub(super) to: String,
     pub(super) purpose: Purpose,
+    pub(super) tolerance: Tolerance,
+}
+
+/// Which bad outcomes of a step are no failure. Only IPv6 calls that have IPv4 to fall back on
+/// tolerate any. Each value tolerates more than the one before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tolerance {
+    None,
+    /// A refusal is a note.
+    Refusal,
+    /// Silence and errors are warnings, because the host's firewall may block IPv6 on purpose.
+    Silence,
+    /// Silence and errors prove nothing, because no IPv6 route need join the two nodes.
+    NoRoute,
 }
 
 /// What a step tests.
 pub(super) enum Purpose {
-    /// A published port at this node's tunnel address, with the advice to add if the step fails.
-    Port(String, NodeId),
+    /// A published port, with the advice to add if the step fails. It names the node if the call
+    /// goes to that node's tunnel address.
+    Port(String, Option<NodeId>),
     /// A service's virtual address.
     Vip,
     /// One of the service's tasks.
@@ -70,7 +89,7 @@ impl Step {
     fn evaluate(&self, outcome: &Outcome, elsewhere: &BTreeSet<NodeId>) -> Option<Finding> {
         let (check, refused, silent) = match &self.purpose {
             Purpose::Nothing => return None,
-            Purpose::Port(_, node) if elsewhere.contains(node) => {
+            Purpose::Port(_, Some(node)) if elsewhere.contains(node) => {
                 let why = "the node's `publish_on` leaves out the address that nodes know it by";
                 return Some(finding("port", (&self.from, &self.to), Verdict::Skipped, why));
             }
@@ -99,15 +118,30 @@ impl Step {
             Outcome::Answered(micros) => {
                 (Verdict::Ok, format!("answers in {:.1} ms", *micros as f64 / 1000.0))
             }
+            Outcome::Refused if self.tolerance != Tolerance::None => {
+                return Some(note(check, (&self.from, &self.to), FALLS_BACK));
+            }
             Outcome::Refused => (Verdict::Failed, format!("refused: {refused}")),
-            Outcome::Silent => (Verdict::Failed, format!("no answer: {silent}")),
-            Outcome::Failed(why) => (Verdict::Failed, why.clone()),
+            Outcome::Silent => self.unanswered(format!("no answer: {silent}")),
+            Outcome::Failed(why) => self.unanswered(why.clone()),
             Outcome::Untried(why) => (Verdict::Skipped, why.clone()),
             Outcome::Denied(code) => (Verdict::Failed, format!("the resolver answers {code}")),
             Outcome::Resolved(addresses) => self.resolved(addresses),
             Outcome::Listeners(_) => return None,
         };
         Some(finding(check, (&self.from, &self.to), result, detail))
+    }
+
+    fn unanswered(&self, why: String) -> (Verdict, String) {
+        match self.tolerance {
+            Tolerance::None | Tolerance::Refusal => (Verdict::Failed, why),
+            Tolerance::Silence => (Verdict::Warning, format!("over IPv6, {why}")),
+            Tolerance::NoRoute => {
+                let why = "other nodes do not reach the port at that IPv6 address. The cluster \
+                           does not need that; if clients do, look at IPv6 routes and firewalls";
+                (Verdict::Skipped, why.to_owned())
+            }
+        }
     }
 
     fn resolved(&self, addresses: &[IpAddr]) -> (Verdict, String) {
@@ -142,14 +176,33 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_port_does_not_fail_where_it_is_not_published() {
-        let steps = [1, 2].map(|number| Step {
+    fn step(number: u8, tolerance: Tolerance) -> Step {
+        Step {
             tried: Try { from: None, what: What::Connect("192.0.2.1:80".parse().unwrap()) },
             from: "n0".to_owned(),
             to: format!("n{number}"),
-            purpose: Purpose::Port(String::new(), NodeId::from_bits(number)),
-        });
+            purpose: Purpose::Port(String::new(), Some(NodeId::from_bits(number.into()))),
+            tolerance,
+        }
+    }
+
+    #[test]
+    fn a_call_that_can_fall_back_to_ipv4_is_judged_mildly() {
+        use Verdict::{Failed, Skipped, Warning};
+        let all = [Tolerance::None, Tolerance::Refusal, Tolerance::Silence, Tolerance::NoRoute];
+        let judged = |outcome: &Outcome| {
+            all.map(|it| step(1, it).evaluate(outcome, &BTreeSet::new()).unwrap())
+        };
+        let silent = judged(&Outcome::Silent).map(|it| it.result);
+        assert_eq!(silent, [Failed, Failed, Warning, Skipped]);
+        let [strict, mild @ ..] = judged(&Outcome::Refused);
+        assert_eq!((strict.result, strict.note), (Failed, false));
+        assert!(mild.iter().all(|it| it.result == Verdict::Ok && it.note), "{mild:?}");
+    }
+
+    #[test]
+    fn a_port_does_not_fail_where_it_is_not_published() {
+        let steps = [1, 2].map(|number| step(number, Tolerance::None));
         let elsewhere = BTreeSet::from([NodeId::from_bits(2)]);
         let found = evaluate("n0", &steps, &[Outcome::Refused, Outcome::Refused], &elsewhere);
         let results: Vec<_> = found.iter().map(|it| it.result).collect();

@@ -1,7 +1,12 @@
-//! Tests each published port on each node. The next node makes the call, so that it arrives on a
-//! link like a client's call.
+//! Tests each published port on each node, in each family that the port has.
+//!
+//! At a node's tunnel address the next node makes the call, so that it arrives on a link like a
+//! client's call. No other address need be reachable from there, so at those the node calls itself.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use mesh_api::Verdict;
 use mesh_control::{
@@ -10,77 +15,252 @@ use mesh_control::{
 };
 use mesh_types::{
     NodeId, Protocol,
-    doctor::{Try, What},
+    doctor::{NodeAddress, Try, What},
     spec::{PortSpec, ServiceMode},
     task::TaskState,
 };
 
 use super::{
+    addresses::Addresses,
+    exposure::{Exposure, Family, PUBLISH_IPV6, bindings, publishes_ipv6},
     finding, is_callable,
-    plan::{Plan, Purpose, Step},
+    plan::{Plan, Purpose, Step, Tolerance},
 };
 
-/// `advice` is added to the detail of each call that fails. The nodes in `away` are left out.
-pub(super) fn plan(
+fn is_heard(node: &Node) -> bool {
+    is_callable(node) && !node.status.has_left()
+}
+
+/// The nodes whose addresses the plan for these services needs. It needs none if IPv4 tunnel
+/// addresses serve for every call.
+pub(super) fn nodes_to_ask<'a>(
     store: &Store,
-    service: &Service,
-    (advice, away): (&str, &BTreeSet<NodeId>),
-    plan: &mut Plan,
-) {
-    let mode = service.spec.mode;
-    let is_off = mode.is_job() || matches!(mode, ServiceMode::Replicated { replicas: 0 });
-    if service.removing || is_off {
-        return;
+    services: impl IntoIterator<Item = &'a Service>,
+) -> Vec<NodeId> {
+    let has_ipv6 = publishes_ipv6(store) || store.nodes.values().any(|node| node.vtep.is_ipv6());
+    let needs_more = services.into_iter().any(|service| {
+        let has_ports = !service.ports.is_empty() || !service.spec.task.host_ports.is_empty();
+        has_ports && (has_ipv6 || !bindings(service).is_empty())
+    });
+    store.nodes.values().filter(|node| needs_more && is_heard(node)).map(|node| node.id).collect()
+}
+
+/// Plans the calls to published ports.
+pub(super) struct Planner<'a> {
+    store: &'a Store,
+    nodes: Vec<&'a Node>,
+    addresses: &'a Addresses,
+    /// The nodes that another node already calls at an IPv6 address. One such call each is enough,
+    /// and more would make the doctor slow where they time out.
+    called: BTreeSet<NodeId>,
+    /// Whether the plan already says that the cluster does not publish on IPv6.
+    said_off: bool,
+}
+
+/// One published port on one node.
+struct Site<'a> {
+    service: &'a str,
+    port: PortSpec,
+    exposure: Exposure,
+    node: &'a Node,
+    /// The next node, which is the node itself if there is no other.
+    caller: &'a Node,
+    advice: &'a str,
+}
+
+impl<'a> Planner<'a> {
+    /// The nodes in `away` are left out.
+    pub(super) fn new(store: &'a Store, away: &BTreeSet<NodeId>, addresses: &'a Addresses) -> Self {
+        let nodes = store.nodes.values().filter(|node| is_heard(node) && !away.contains(&node.id));
+        Self { store, nodes: nodes.collect(), addresses, called: BTreeSet::new(), said_off: false }
     }
-    let running = || store.tasks.of(service.id).filter(|it| it.status.state == TaskState::Running);
-    if service.ports.is_empty() && running().all(|task| task.host_ports.is_empty()) {
-        return;
-    }
-    let heard =
-        |node: &&Node| is_callable(node) && !node.status.has_left() && !away.contains(&node.id);
-    let nodes: Vec<&Node> = store.nodes.values().filter(heard).collect();
-    for (node, caller) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
-        let here = running().filter(|task| task.node == Some(node.id));
-        for port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {
-            through(&service.spec.name, port, (node, caller), advice, plan);
+
+    /// Plans the calls to a service's ports. `advice` is added to the detail of each that fails.
+    pub(super) fn add(&mut self, service: &Service, advice: &str, plan: &mut Plan) {
+        let (store, mode) = (self.store, service.spec.mode);
+        let is_off = mode.is_job() || matches!(mode, ServiceMode::Replicated { replicas: 0 });
+        if service.removing || is_off {
+            return;
         }
+        let running =
+            || store.tasks.of(service.id).filter(|it| it.status.state == TaskState::Running);
+        if service.ports.is_empty() && running().all(|task| task.host_ports.is_empty()) {
+            return;
+        }
+        let (bound, nodes) = (bindings(service), self.nodes.clone());
+        for (&node, &caller) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
+            let here = running().filter(|task| task.node == Some(node.id));
+            for &port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {
+                let exposure = Exposure::new(&bound, port, publishes_ipv6(store));
+                let service = service.spec.name.as_str();
+                self.add_site(&Site { service, port, exposure, node, caller, advice }, plan);
+            }
+        }
+    }
+
+    fn add_site(&mut self, site: &Site<'_>, plan: &mut Plan) {
+        if let Some((result, why)) = site.untried() {
+            plan.found.push(finding("port", ("", &site.name("")), result, why));
+            return;
+        }
+        for family in Family::ALL {
+            if site.exposure.has(family) {
+                self.add_calls(site, family, plan);
+            } else if site.exposure.is_meant_for(family) && !self.said_off {
+                self.said_off = true;
+                let why = format!("ports answer on IPv4 alone: {PUBLISH_IPV6} adds IPv6");
+                plan.found.push(finding("port", ("", "IPv6"), Verdict::Skipped, why));
+            }
+        }
+    }
+
+    fn add_calls(&mut self, site: &Site<'_>, family: Family, plan: &mut Plan) {
+        let (node, caller, exposure) = (site.node, site.caller, &site.exposure);
+        let all = self.addresses;
+        let of = |node: &Node| all.get(&node.id).map(Vec::as_slice).unwrap_or_default();
+        let is_alone = node.id == caller.id;
+        let falls_back = family == Family::V6 && exposure.has(Family::V4);
+        let or_none = |tolerance| if falls_back { tolerance } else { Tolerance::None };
+        let why = match address_to_call(exposure, family, node.vtep, of(node), is_alone) {
+            _ if family == Family::V6 && !node.description.ipv6 => {
+                "the node's release or kernel has no IPv6 for published ports".to_owned()
+            }
+            Some(address) if address != node.vtep => {
+                site.call(node, address, or_none(Tolerance::Silence), plan);
+                let has_ipv6 = |it: &NodeAddress| it.ip.is_ipv6() && !it.ip.is_loopback();
+                let may_reach = !is_alone && !node.is_outbound_only() && !address.is_loopback();
+                if falls_back
+                    && may_reach
+                    && of(caller).iter().any(has_ipv6)
+                    && self.called.insert(node.id)
+                {
+                    site.call(caller, address, Tolerance::NoRoute, plan);
+                }
+                return;
+            }
+            Some(_) if node.is_outbound_only() => {
+                "the node is outbound-only, so no other node can call it".to_owned()
+            }
+            Some(vtep) => {
+                site.call(caller, vtep, or_none(Tolerance::Refusal), plan);
+                // Only the node itself knows whether it publishes at that address.
+                plan.include(node.id, node.name());
+                return;
+            }
+            None if of(node).is_empty() => "the node did not report its addresses".to_owned(),
+            None if exposure.covers(family) => format!("the node has no {family} address"),
+            None => format!(
+                "it is published only on {}, where the doctor cannot call this node",
+                exposure.places()
+            ),
+        };
+        let how = if family == Family::V6 { ", IPv6" } else { "" };
+        plan.found.push(finding("port", ("", &site.name(how)), Verdict::Skipped, why));
     }
 }
 
-fn through(
-    service: &str,
-    port: &PortSpec,
-    (node, caller): (&Node, &Node),
-    advice: &str,
-    plan: &mut Plan,
-) {
-    let named = format!("{}/{}", port.published, port.protocol);
-    let to = format!("{}:{named} ({service})", node.name());
-    let (result, why) = match node.description.held_ports.get(&named) {
-        // A call would succeed, but reach the wrong program.
-        Some(program) => (
-            Verdict::Failed,
-            format!("{program} had the port first: stop it there, and publish the port anew"),
-        ),
-        None if port.protocol == Protocol::Udp => {
-            (Verdict::Skipped, "only the program knows a datagram that it answers".to_owned())
-        }
-        None if node.is_outbound_only() => {
-            (Verdict::Skipped, "the node is outbound-only, so no other node can call it".to_owned())
-        }
-        None if node.vtep.is_ipv6() => {
-            (Verdict::Skipped, "ports answer on IPv4, and nodes know each other by IPv6".to_owned())
-        }
-        None => {
-            let what = What::Connect(SocketAddr::new(node.vtep, port.published));
-            let (from, purpose) =
-                (caller.name().to_owned(), Purpose::Port(advice.to_owned(), node.id));
-            let step = Step { tried: Try { from: None, what }, from, to, purpose };
-            plan.include(caller.id, caller.name()).push(step);
-            // Only the node itself knows whether it publishes at that address.
-            plan.include(node.id, node.name());
-            return;
-        }
+impl Site<'_> {
+    /// Names the port in a finding. `how` is added to the service's name.
+    fn name(&self, how: &str) -> String {
+        let PortSpec { published, protocol, .. } = self.port;
+        format!("{}:{published}/{protocol} ({}{how})", self.node.name(), self.service)
+    }
+
+    /// The finding for a port that is not called in either family.
+    fn untried(&self) -> Option<(Verdict, String)> {
+        let PortSpec { published, protocol, .. } = self.port;
+        let held = self.node.description.held_ports.get(&format!("{published}/{protocol}"));
+        let is_nowhere = !Family::ALL.into_iter().any(|family| self.exposure.has(family));
+        Some(match (held, protocol) {
+            // A call would succeed, but reach the wrong program.
+            (Some(program), _) => (
+                Verdict::Failed,
+                format!("{program} had the port first: stop it there, and publish the port anew"),
+            ),
+            _ if is_nowhere => (
+                Verdict::Failed,
+                format!(
+                    "it is published only on {}, and ports answer on IPv4 alone: run \
+                     {PUBLISH_IPV6}",
+                    self.exposure.places()
+                ),
+            ),
+            (_, Protocol::Udp) => {
+                (Verdict::Skipped, "only the program knows a datagram that it answers".to_owned())
+            }
+            (_, Protocol::Sctp) => (Verdict::Skipped, "SCTP ports are not tried".to_owned()),
+            (_, Protocol::Tcp) => return None,
+        })
+    }
+
+    fn call(&self, from: &Node, address: IpAddr, tolerance: Tolerance, plan: &mut Plan) {
+        let is_vtep = address == self.node.vtep;
+        let how =
+            if is_vtep && address.is_ipv4() { String::new() } else { format!(", at {address}") };
+        let what = What::Connect(SocketAddr::new(address, self.port.published));
+        plan.include(from.id, from.name()).push(Step {
+            tried: Try { from: None, what },
+            from: from.name().to_owned(),
+            to: self.name(&how),
+            purpose: Purpose::Port(self.advice.to_owned(), is_vtep.then_some(self.node.id)),
+            tolerance,
+        });
+    }
+}
+
+/// Chooses an address of a node at which the port must answer the doctor: the tunnel address if
+/// possible, and a loopback address last. `own` lists the node's addresses. A port that is bound to
+/// a link takes only calls that arrive by that link, so the caller must be another node.
+fn address_to_call(
+    exposure: &Exposure,
+    family: Family,
+    vtep: IpAddr,
+    own: &[NodeAddress],
+    is_alone: bool,
+) -> Option<IpAddr> {
+    let is_open_vtep = |it: &NodeAddress| {
+        it.ip == vtep && (exposure.answers_at(vtep) || (!is_alone && exposure.names_link(&it.link)))
     };
-    plan.found.push(finding("port", ("", &to), result, why));
+    if Family::of(vtep) == family && (exposure.covers(family) || own.iter().any(is_open_vtep)) {
+        return Some(vtep);
+    }
+    let own = own.iter().filter(|it| it.publishes).map(|it| it.ip);
+    let open = own.filter(|ip| Family::of(*ip) == family && exposure.answers_at(*ip));
+    open.min_by_key(IpAddr::is_loopback)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_called_only_where_it_is_bound() {
+        let own = [
+            ("127.0.0.1", "lo", true),
+            ("::1", "lo", true),
+            ("192.0.2.1", "eth0", true),
+            ("2001:db8::1", "eth0", false),
+            ("2001:db8::2", "eth0", true),
+            ("203.0.113.1", "eth1", true),
+        ];
+        let own = own.map(|(ip, link, publishes)| NodeAddress {
+            ip: ip.parse().unwrap(),
+            link: link.to_owned(),
+            publishes,
+        });
+        let called = |label: &str, is_alone: bool| {
+            let exposure = Exposure::of_label(label, true);
+            Family::ALL.map(|family| {
+                let address = address_to_call(&exposure, family, own[2].ip, &own, is_alone);
+                address.map(|address| address.to_string()).unwrap_or_default()
+            })
+        };
+        assert_eq!(called("", false), ["192.0.2.1", "2001:db8::2"]);
+        assert_eq!(called("127.0.0.1,[::1]", false), ["127.0.0.1", "::1"]);
+        assert_eq!(called("203.0.113.1", false), ["203.0.113.1", ""]);
+        assert_eq!(called("eth0", false), ["192.0.2.1", ""]);
+        for (label, is_alone) in [("192.0.2.2", false), ("eth1", false), ("eth0", true)] {
+            assert_eq!(called(label, is_alone), ["", ""], "{label}");
+        }
+    }
 }

@@ -6,6 +6,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use futures::future::join;
 use mesh_api::{Finding, Verdict};
 use mesh_control::{
     model::{Network, Service, Task},
@@ -18,8 +19,11 @@ use mesh_types::{
 };
 
 use super::{
+    addresses::{self, Addresses},
+    exposure::Family,
     finding, is_callable,
-    plan::{Plan, Purpose, Step, listed},
+    listen::{Expected, Ports, on_ipv4_alone, reachable},
+    plan::{Plan, Purpose, Step, Tolerance, listed},
     ports, recall, run,
 };
 use crate::{ApiError, Shared, find, request::Params};
@@ -31,7 +35,12 @@ const CALLERS_MAX: usize = 8;
 /// The maximum number of ports that are called.
 const PORTS_MAX: usize = 4;
 
-type Ports = BTreeSet<(Protocol, u16)>;
+/// The ports that callers connect to.
+struct Called {
+    ports: Vec<u16>,
+    /// The ports on which some task listens with IPv4 alone.
+    ipv4_alone: Ports,
+}
 
 pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, ApiError> {
     let (name, from) = (params.text("service"), params.text("from"));
@@ -44,13 +53,8 @@ pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Fin
     let caller = |store: &Store| (!from.is_empty()).then(|| find::service(store, from).cloned());
     let caller = recall(node_api, caller)?.transpose()?;
     let service = recall(node_api, |store| find::service(store, name).cloned())??;
-    let declared: Ports = match port {
-        Some(port) => [(Protocol::Tcp, port)].into(),
-        None => {
-            let ports = service.ports.iter().chain(&service.spec.task.host_ports);
-            ports.map(|port| (port.protocol, port.target)).collect()
-        }
-    };
+    let expected = recall(node_api, |store| Expected::of(store, &service, port))?;
+    let asked = recall(node_api, |store| ports::nodes_to_ask(store, [&service]))?;
 
     let plan = recall(node_api, |store| tasks(store, &service))?;
     let names: BTreeMap<_, Vec<_>> = plan
@@ -58,26 +62,29 @@ pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Fin
         .iter()
         .map(|(node, (_, steps))| (*node, steps.iter().map(|step| step.to.clone()).collect()))
         .collect();
-    let (mut found, answers) = run(node_api, plan, None).await;
-    let mut open = Ports::new();
+    let ((mut found, answers), addresses) =
+        join(run(node_api, plan, None), addresses::ask(node_api, asked)).await;
+    let (mut open, mut ipv4_alone) = (Ports::new(), Ports::new());
     for (node, said) in &answers {
         for (task, outcome) in names.get(node).into_iter().flatten().zip(&said.answer.outcomes) {
-            let (result, detail) = match outcome {
+            found.push(match outcome {
                 Outcome::Listeners(all) => {
                     open.extend(reachable(all));
-                    listens(all, &declared)
+                    ipv4_alone.extend(on_ipv4_alone(all));
+                    expected.evaluate(task, all)
                 }
-                Outcome::Untried(why) => (Verdict::Skipped, why.clone()),
+                Outcome::Untried(why) => finding("listen", ("", task), Verdict::Skipped, why),
                 _ => continue,
-            };
-            found.push(finding("listen", ("", task), result, detail));
+            });
         }
     }
 
-    let called = if declared.is_empty() { &open } else { &declared };
-    let called = called.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
-    let called: Vec<u16> = called.map(|(_, port)| *port).take(PORTS_MAX).collect();
-    let plan = recall(node_api, |store| calls(store, &service, caller.as_ref(), &called))?;
+    let ports = if expected.declared.is_empty() { &open } else { &expected.declared };
+    let ports = ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
+    let ports: Vec<u16> = ports.map(|(_, port)| *port).take(PORTS_MAX).collect();
+    let called = Called { ports, ipv4_alone };
+    let plan =
+        recall(node_api, |store| calls(store, &service, caller.as_ref(), &called, &addresses))?;
     found.extend(run(node_api, plan, None).await.0);
     Ok(found)
 }
@@ -140,43 +147,12 @@ fn tasks(store: &Store, service: &Service) -> Plan {
             plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
         } else if has_process && has_callable_node(store, task) {
             let tried = Try { from: Some(task.id), what: What::Listeners };
-            let step = Step { tried, from: String::new(), to, purpose: Purpose::Nothing };
+            let (purpose, tolerance) = (Purpose::Nothing, Tolerance::None);
+            let step = Step { tried, from: String::new(), to, purpose, tolerance };
             add(store, &mut plan, task, step);
         }
     }
     plan
-}
-
-/// The listening ports that are not bound to a loopback address.
-fn reachable(all: &[(Protocol, SocketAddr)]) -> Ports {
-    let open = all.iter().filter(|(_, at)| !at.ip().to_canonical().is_loopback());
-    open.map(|(protocol, at)| (*protocol, at.port())).collect()
-}
-
-/// Checks that a task listens on the declared ports, or on any port if none is declared.
-fn listens(all: &[(Protocol, SocketAddr)], declared: &Ports) -> (Verdict, String) {
-    let open = reachable(all);
-    let named = |ports: &Ports| listed(ports.iter().map(|(kind, port)| format!("{port}/{kind}")));
-    let missing = declared.difference(&open).next();
-    let is_meant = |(kind, at): &&(Protocol, SocketAddr)| match missing {
-        Some(port) => *port == (*kind, at.port()),
-        None => open.is_empty(),
-    };
-    let bad = if missing.is_some() { Verdict::Failed } else { Verdict::Warning };
-    match (all.iter().find(is_meant), missing) {
-        (Some((_, at)), _) => (bad, format!("it listens on {at} alone: make it bind 0.0.0.0")),
-        (None, Some((kind, port))) if open.is_empty() => {
-            (bad, format!("nothing listens on {port}/{kind}, nor on another port"))
-        }
-        (None, Some((kind, port))) => {
-            (bad, format!("nothing listens on {port}/{kind}; it listens on {}", named(&open)))
-        }
-        (None, None) if open.is_empty() => (bad, "it listens on no port".to_owned()),
-        (None, None) => {
-            let ports = if declared.is_empty() { &open } else { declared };
-            (Verdict::Ok, format!("it listens on {}", named(ports)))
-        }
-    }
 }
 
 fn is_on(task: &Task, network: NetworkId) -> bool {
@@ -184,7 +160,13 @@ fn is_on(task: &Task, network: NetworkId) -> bool {
 }
 
 /// Plans calls from tasks on each of the service's networks, and calls to its published ports.
-fn calls(store: &Store, service: &Service, from: Option<&Service>, called: &[u16]) -> Plan {
+fn calls(
+    store: &Store,
+    service: &Service,
+    from: Option<&Service>,
+    called: &Called,
+    addresses: &Addresses,
+) -> Plan {
     let (mut plan, name) = (Plan::default(), &service.spec.name);
     let networks = |service: &Service| -> Vec<&Network> {
         service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network)).collect()
@@ -226,68 +208,65 @@ fn calls(store: &Store, service: &Service, from: Option<&Service>, called: &[u16
             plan.found.push(finding("name", ("", name), Verdict::Skipped, why));
         }
         for caller in callers {
-            for (what, to, purpose) in calls_on(store, service, network, called) {
-                let tried = Try { from: Some(caller.id), what };
-                let step = Step { tried, from: label(store, caller), to, purpose };
-                add(store, &mut plan, caller, step);
+            for family in Family::ALL.into_iter().filter(|family| family.is_on(network)) {
+                for (what, to, purpose) in calls_on(store, service, (network, family), called) {
+                    let tolerance = called.tolerance(network, &what);
+                    let tried = Try { from: Some(caller.id), what };
+                    let step = Step { tried, from: label(store, caller), to, purpose, tolerance };
+                    add(store, &mut plan, caller, step);
+                }
             }
         }
     }
-    ports::plan(store, service, ("", &Default::default()), &mut plan);
+    ports::Planner::new(store, &BTreeSet::new(), addresses).add(service, "", &mut plan);
     plan
 }
 
-/// The steps that each caller on a network runs.
+impl Called {
+    /// On a dual-stack network, a task that listens on IPv4 alone may refuse IPv6 calls.
+    fn tolerance(&self, network: &Network, what: &What) -> Tolerance {
+        let is_refused = matches!(what, What::Connect(SocketAddr::V6(to))
+            if self.ipv4_alone.contains(&(Protocol::Tcp, to.port())));
+        if is_refused && Family::V4.is_on(network) { Tolerance::Refusal } else { Tolerance::None }
+    }
+}
+
+/// The steps that each caller on a network runs for one family.
 fn calls_on(
     store: &Store,
     service: &Service,
-    network: &Network,
-    called: &[u16],
+    (network, family): (&Network, Family),
+    called: &Called,
 ) -> Vec<(What, String, Purpose)> {
-    let name = &service.spec.name;
-    let vips: Vec<IpAddr> = service.vips.iter().map(|(_, vip)| *vip).collect();
-    let vip = service.vips.iter().find(|(on, _)| *on == network.id).map(|(_, vip)| *vip);
-    let wanted = Purpose::Name(if vip.is_some() { vips } else { Vec::new() });
-    let on = format!("{name} ({})", network.spec.name);
-    let mut calls = vec![(What::Resolve(name.clone()), on, wanted)];
+    let (name, called, mut calls) = (&service.spec.name, &called.ports, Vec::new());
+    let mut all = service.vips.iter().filter(|(_, vip)| Family::of(*vip) == family);
+    let vips: Vec<IpAddr> = all.clone().map(|(_, vip)| *vip).collect();
+    let vip = all.find(|(on, _)| *on == network.id).map(|(_, vip)| *vip);
+    // The resolver does not offer a clear network for a family that an encrypted one lacks.
+    let mut joined = service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
+    if network.spec.encrypted || !joined.any(|it| it.spec.encrypted && !family.is_on(it)) {
+        let (what, how) = match family {
+            Family::V4 => (What::Resolve(name.clone()), ""),
+            Family::V6 => (What::Resolve6(name.clone()), ", IPv6"),
+        };
+        let wanted = Purpose::Name(if vip.is_some() { vips } else { Vec::new() });
+        calls.push((what, format!("{name} ({}{how})", network.spec.name), wanted));
+    }
     for to in called.iter().filter_map(|port| Some(SocketAddr::new(vip?, *port))) {
         calls.push((What::Connect(to), format!("{to} (VIP)"), Purpose::Vip));
     }
     for task in store.tasks.of(service.id).filter(|task| runs(task)).take(BACKENDS_MAX) {
-        let mut addresses = task.leases.iter().map(|lease| lease.address.ip());
-        let Some(address) = addresses.find(|it| network.subnet.contains(*it)) else { continue };
+        let leases = task.leases.iter().filter(|lease| lease.kind.network() == Some(network.id));
+        let mut addresses = leases.flat_map(|lease| lease.addresses()).map(|it| it.ip());
+        let Some(address) = addresses.find(|it| Family::of(*it) == family) else { continue };
         let task = label(store, task);
         for to in called.iter().map(|port| SocketAddr::new(address, *port)) {
             calls.push((What::Connect(to), format!("{to} ({task})"), Purpose::Backend));
         }
         // Without a TCP port, a ping tests the path.
-        if let (true, IpAddr::V4(address)) = (called.is_empty(), address) {
-            calls.push((What::Ping(address), format!("{address} ({task})"), Purpose::Backend));
+        if called.is_empty() {
+            calls.push((What::ping(address), format!("{address} ({task})"), Purpose::Backend));
         }
     }
     calls
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn listening_ports_are_compared_with_declared_ports() {
-        let of = |sockets: &[&str], declared: &[u16]| {
-            let all: Vec<_> =
-                sockets.iter().map(|at| (Protocol::Tcp, at.parse().unwrap())).collect();
-            let declared = declared.iter().map(|port| (Protocol::Tcp, *port)).collect();
-            let (result, detail) = listens(&all, &declared);
-            format!("{result:?}: {detail}")
-        };
-        assert_eq!(of(&["[::]:80", "127.0.0.1:9"], &[80]), "Ok: it listens on 80/tcp");
-        assert_eq!(of(&["0.0.0.0:80", "127.0.0.1:9"], &[]), "Ok: it listens on 80/tcp");
-        let other = "Failed: nothing listens on 80/tcp; it listens on 8080/tcp";
-        assert_eq!(of(&["0.0.0.0:8080"], &[80]), other);
-        let own = "it listens on 127.0.0.1:80 alone: make it bind 0.0.0.0";
-        assert_eq!(of(&["0.0.0.0:9", "127.0.0.1:80"], &[80]), format!("Failed: {own}"));
-        assert_eq!(of(&["127.0.0.1:80"], &[]), format!("Warning: {own}"));
-        assert_eq!(of(&[], &[]), "Warning: it listens on no port");
-    }
 }

@@ -5,8 +5,9 @@ mod paths;
 mod tries;
 
 use std::{
+    collections::BTreeMap,
     fs,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
     time::Duration,
 };
@@ -15,13 +16,19 @@ use futures::{StreamExt as _, future::join_all, stream};
 use mesh_dns::forward::MAX_UPSTREAMS;
 use mesh_types::{
     NodeId,
-    doctor::{DoctorRequest, DoctorResponse, Gateway, NodeFacts, Outcome, TRIES_MAX, Try, What},
+    doctor::{
+        ADDRESSES_MAX, DoctorRequest, DoctorResponse, Gateway, NodeAddress, NodeFacts, Outcome,
+        TRIES_MAX, Try, What,
+    },
 };
+use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
+use tokio::task::spawn_blocking;
 
 use super::{
     clock,
     handler::{Handler, unavailable},
     member::upstreams,
+    reached::ip_of,
 };
 use crate::{
     rpc::{
@@ -73,18 +80,56 @@ pub(super) async fn answer(
         }
     };
     let outcomes = stream::iter(made).buffered(CONCURRENT_MAX).collect();
-    let (outcomes, node, publishes) = tokio::join!(outcomes, node, publishes_at_vtep(handler));
-    let (clock_ms, publishes_elsewhere) = ((began, clock::wall_ms()), publishes == Some(false));
-    Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere })
+    let (outcomes, node, places) = tokio::join!(outcomes, node, Places::of(handler));
+    let publishes_elsewhere = places.as_ref().is_some_and(Places::exclude_vtep);
+    let addresses = match places.filter(|_| request.addresses) {
+        Some(places) => spawn_blocking(move || places.addresses()).await.unwrap_or_default(),
+        None => Vec::new(),
+    };
+    let clock_ms = (began, clock::wall_ms());
+    Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere, addresses })
 }
 
-/// Whether published ports answer at the node's tunnel endpoint. `None` if that is unknown.
-async fn publishes_at_vtep(handler: &Handler) -> Option<bool> {
-    let asked = handler.dataplane.get()?.with(|engine| {
-        let underlay = engine.underlay().ok()?;
-        underlay.addresses.get(&underlay.vtep).copied()
-    });
-    tokio::time::timeout(CALL_TIMEOUT, asked).await.ok()?.ok()?
+/// Where the node's published ports answer.
+struct Places {
+    vtep: IpAddr,
+    /// The node's addresses except loopback, each with whether ports answer there.
+    answers: BTreeMap<IpAddr, bool>,
+}
+
+impl Places {
+    /// Returns `None` if the data plane does not tell in time.
+    async fn of(handler: &Handler) -> Option<Self> {
+        let asked = handler.dataplane.get()?.with(|engine| {
+            let underlay = engine.underlay().ok()?;
+            Some(Self { vtep: underlay.vtep, answers: underlay.addresses })
+        });
+        tokio::time::timeout(CALL_TIMEOUT, asked).await.ok()?.ok()?
+    }
+
+    fn exclude_vtep(&self) -> bool {
+        self.answers.get(&self.vtep) == Some(&false)
+    }
+
+    /// Lists the addresses of the links that have a carrier.
+    fn addresses(&self) -> Vec<NodeAddress> {
+        let entries = getifaddrs().into_iter().flatten();
+        let running = entries.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_RUNNING));
+        let found = running.filter_map(|entry| {
+            let ip = ip_of(entry.address?)?;
+            let publishes = ip.is_loopback() || *self.answers.get(&ip)?;
+            // An IPv4 address may have a label, such as `eth0:1`.
+            let link = entry.interface_name.split(':').next()?.to_owned();
+            Some(NodeAddress { ip, link, publishes })
+        });
+        let mut found: Vec<_> = found.collect();
+        let uplink = found.iter().find(|it| it.ip == self.vtep).map(|it| it.link.clone());
+        found.sort_by_key(|it| {
+            (!it.ip.is_loopback(), it.ip != self.vtep, Some(&it.link) != uplink.as_ref())
+        });
+        found.truncate(ADDRESSES_MAX);
+        found
+    }
 }
 
 async fn facts(
@@ -96,9 +141,8 @@ async fn facts(
     let client = handler.client.get().ok_or_else(starting)?;
     let used = in_use(handler.upstreams.get().ok_or_else(starting)?);
     let servers_changed = used != in_use(&upstreams());
-    let servers = used
-        .into_iter()
-        .map(|server| async move { (server, tries::ask(None, server, None).await) });
+    let servers =
+        used.into_iter().map(|server| async move { (server, tries::ask_for_root(server).await) });
     let servers = join_all(servers);
     let (paths, managers, servers, gateway) = tokio::join!(
         paths::diagnose(handler, identity.number),
@@ -149,7 +193,7 @@ async fn gateway(tasks: Vec<PathBuf>) -> Option<Gateway> {
             if !tries::has_route(netns.clone(), address).await {
                 continue;
             }
-            match tries::ping(Some(netns), address).await {
+            match tries::ping(Some(netns), address.into()).await {
                 // The task has ended.
                 Outcome::Untried(_) => {}
                 outcome => return Some(outcome),
@@ -157,7 +201,7 @@ async fn gateway(tasks: Vec<PathBuf>) -> Option<Gateway> {
         }
         None
     };
-    let (from_node, from_task) = tokio::join!(tries::ping(None, address), from_task);
+    let (from_node, from_task) = tokio::join!(tries::ping(None, address.into()), from_task);
     let neighbours = fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
     let is_neighbour = is_neighbour(&neighbours, address);
     Some(Gateway { link, address, from_node, is_neighbour, from_task })

@@ -9,7 +9,10 @@ use std::{
 
 use mesh_dns::ask::{self, Said};
 use mesh_linux::netns::Netns;
-use mesh_types::doctor::{Outcome, What};
+use mesh_types::{
+    Protocol,
+    doctor::{Outcome, What},
+};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::{
     net::{TcpSocket, UdpSocket},
@@ -26,13 +29,19 @@ pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const LISTENERS_MAX: usize = 1024;
 
 pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
+    let resolver = SocketAddr::from((RESOLVER, 53));
     match what {
         What::Connect(to) => connect(netns, to).await,
-        What::Ping(to) => ping(netns, to).await,
-        What::Resolve(name) => ask(netns, (RESOLVER, 53).into(), Some(name)).await,
+        What::Ping(to) => ping(netns, to.into()).await,
+        What::Ping6(to) => ping(netns, to.into()).await,
+        What::Resolve(name) => {
+            ask(netns, resolver, |id| ask::question(id, Some(name.as_str()))).await
+        }
+        What::Resolve6(name) => ask(netns, resolver, |id| ask::question6(id, &name)).await,
         What::Listeners => match inside(netns, mesh_linux::listeners).await {
             Ok(mut all) => {
-                all.retain(|(_, at)| at.ip() != RESOLVER);
+                // A manager of release 2 could not read a response that names SCTP.
+                all.retain(|(protocol, at)| at.ip() != RESOLVER && *protocol != Protocol::Sctp);
                 all.truncate(LISTENERS_MAX);
                 Outcome::Listeners(all)
             }
@@ -85,31 +94,42 @@ pub(super) async fn has_route(netns: PathBuf, to: Ipv4Addr) -> bool {
     inside(Some(netns), connect).await.is_ok()
 }
 
-pub(super) async fn ping(netns: Option<PathBuf>, to: Ipv4Addr) -> Outcome {
-    let id: u16 = rand::random();
-    // Type 8 and code 0, the checksum, the id, sequence number 0 (RFC 792).
-    let (sum, carry) = 0x0800_u16.overflowing_add(id);
-    let request = [0x0800, !(sum + u16::from(carry)), id, 0].map(u16::to_be_bytes).concat();
-    let open = || {
-        let flags = SockFlag::SOCK_CLOEXEC;
-        Ok(socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp)?.into())
+pub(super) async fn ping(netns: Option<PathBuf>, to: IpAddr) -> Outcome {
+    let (family, protocol, echo, reply) = match to {
+        IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp, 8, 0),
+        IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6, 128, 129),
     };
+    let id: u16 = rand::random();
+    // The type and code 0, the checksum, the id, sequence number 0 (RFC 792, RFC 4443). The kernel
+    // replaces the checksum of ICMPv6.
+    let kind = u16::from_be_bytes([echo, 0]);
+    let (sum, carry) = kind.overflowing_add(id);
+    let request = [kind, !(sum + u16::from(carry)), id, 0].map(u16::to_be_bytes).concat();
+    let open = move || Ok(socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?.into());
     let began = Instant::now();
     let read = move |packet: &[u8]| {
-        let icmp = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
-        (icmp.first() == Some(&0) && icmp.get(4..6)? == id.to_be_bytes()).then(|| answered(began))
+        // Only for IPv4 does a raw socket pass on the IP header.
+        let header = if to.is_ipv4() { usize::from(packet.first()? & 0xf) * 4 } else { 0 };
+        let icmp = packet.get(header..)?;
+        let is_reply = icmp.first() == Some(&reply) && icmp.get(4..6)? == id.to_be_bytes();
+        is_reply.then(|| answered(began))
     };
     exchange(inside(netns, open).await, (to, 0).into(), &request, read).await
 }
 
-/// Queries a name server for a name, or for the root.
-pub(super) async fn ask(
+/// Queries one of the node's name servers for the root.
+pub(super) async fn ask_for_root(server: SocketAddr) -> Outcome {
+    ask(None, server, |id| ask::question(id, None)).await
+}
+
+/// Sends a name server the query that `question` builds for an id.
+async fn ask(
     netns: Option<PathBuf>,
     server: SocketAddr,
-    name: Option<String>,
+    question: impl FnOnce(u16) -> Option<Vec<u8>>,
 ) -> Outcome {
     let id = rand::random();
-    let Some(question) = ask::question(id, name.as_deref()) else {
+    let Some(question) = question(id) else {
         return Outcome::Untried("DNS cannot spell that name".to_owned());
     };
     let any: IpAddr =

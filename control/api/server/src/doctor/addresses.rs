@@ -1,0 +1,34 @@
+//! Asks nodes for their addresses. The store has only the two that a node advertises, which are
+//! usually of one family.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::{StreamExt as _, stream};
+use mesh_types::{
+    NodeId,
+    doctor::{DoctorRequest, NodeAddress},
+};
+use tokio::time::timeout;
+
+use super::CONCURRENCY;
+use crate::Shared;
+
+/// The timeout for one node. It is short because the real work waits for this step.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The addresses of each node that has reported them.
+pub(crate) type Addresses = BTreeMap<NodeId, Vec<NodeAddress>>;
+
+/// A node that does not answer is left out. The calls that follow report its failure.
+pub(crate) async fn ask(node_api: &Shared, nodes: Vec<NodeId>) -> Addresses {
+    let calls = nodes.into_iter().map(|node| async move {
+        let request = DoctorRequest { addresses: true, ..DoctorRequest::default() };
+        match timeout(PATIENCE, node_api.doctor(node, request)).await {
+            Ok(Ok(Some(answer))) => Some((node, answer.addresses)),
+            _ => None,
+        }
+    });
+    let calls: Vec<_> = calls.collect();
+    let answers: Vec<_> = stream::iter(calls).buffer_unordered(CONCURRENCY).collect().await;
+    answers.into_iter().flatten().collect()
+}
