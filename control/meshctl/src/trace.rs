@@ -17,6 +17,7 @@ use crate::{
 
 const EXAMPLES: &str = "Examples:
   meshctl trace web.1 db:5432            a task calls a service
+  meshctl trace -6 web.1 db:5432         it does so over IPv6
   meshctl trace web.1 db.2               it pings another task
   meshctl trace web.1 192.0.2.53:53/udp  it sends a datagram to the outside
   meshctl trace w1 w2:8080               a node calls a published port
@@ -27,10 +28,16 @@ const EXAMPLES: &str = "Examples:
 pub(crate) struct TraceArgs {
     /// A task, a service (one of its tasks), a node, an address outside the cluster, or `any`
     from: String,
-    /// A service, task, node, address or DNS name; with a port TCP, or UDP as in `db:53/udp`;
-    /// without one a ping
+    /// A service, task, node, address or DNS name; with a port TCP, or another protocol as in
+    /// `db:53/udp` and `[2001:db8::1]:9/sctp`; without one a ping
     #[arg(value_name = "TO[:PORT]")]
     to: String,
+    /// Use IPv4 [default: the family of an address in FROM or TO, else IPv4 where there is any]
+    #[arg(short = '4', long, conflicts_with = "ipv6")]
+    ipv4: bool,
+    /// Use IPv6
+    #[arg(short = '6', long)]
+    ipv6: bool,
     /// Send nothing: wait for a packet that FROM sends itself
     #[arg(short, long)]
     watch: bool,
@@ -47,6 +54,10 @@ pub(crate) struct TraceArgs {
 
 pub(crate) async fn run(client: &Client, args: TraceArgs) -> Result<ExitCode> {
     let trace = ask(client, &args).await?;
+    // An older daemon ignores the family, and traces IPv4.
+    if args.ipv6 && trace.family.is_empty() {
+        bail!("this daemon is too old to trace IPv6: upgrade it, or ask another manager");
+    }
     match &args.format {
         Some(format) => object(&trace, format)?,
         None => verbatim(lines(&trace, on_stdout()).join("\n"))?,
@@ -59,6 +70,8 @@ async fn ask(client: &Client, args: &TraceArgs) -> Result<Trace> {
     let mut path = format!("/mesh/trace?from={from}&to={to}&watch={}", args.watch);
     path.extend(args.timeout.map(|nanos| format!("&timeout={}", nanos / 1_000_000)));
     path.extend(args.size.map(|size| format!("&size={size}")));
+    path.extend(args.ipv4.then_some("&family=4"));
+    path.extend(args.ipv6.then_some("&family=6"));
     let mut body = match client.stream(&path).await {
         Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {
             bail!("this daemon is too old to trace: upgrade it, or ask another manager")

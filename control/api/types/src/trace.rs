@@ -25,6 +25,8 @@ pub struct Trace {
     pub from: String,
     /// A description of the destination.
     pub to: String,
+    /// `IPv4` or `IPv6`. It is empty from release 2, which traces only IPv4.
+    pub family: String,
     /// What the BPF programs observed, in order.
     pub steps: Vec<TraceHop>,
     /// How the trace ended.

@@ -1,20 +1,26 @@
 //! A snapshot of the nodes, tasks, services and networks in the store, as far as a trace needs
 //! them.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr},
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 use mesh_control::{model::Task, store::Store};
 use mesh_types::{
     EndpointId, Mac, MacKind, NetworkId, NodeId, NodeNumber, ServiceId,
+    binding::Bindings,
+    ipv6,
     path::PathRoute,
     spec::PortSpec,
     task::{EndpointLease, InterfaceKind, TaskState},
 };
 
+use crate::doctor::{
+    addresses::Addresses,
+    exposure::{Family, bindings, publishes_ipv6},
+};
+
+/// The level of the first release that traces IPv6 and SCTP.
+const ALL_PACKETS: u8 = 3;
 /// How many characters of an id tables show.
 const SHORT_ID: usize = 12;
 
@@ -25,8 +31,10 @@ pub(super) struct Directory {
     /// Running tasks come first.
     pub(super) parties: Vec<Party>,
     pub(super) services: Vec<ServiceEntry>,
-    /// All networks except the ingress network.
+    /// The subnets of all networks except the ingress network.
     pub(super) networks: Vec<(NetworkId, IpNetwork)>,
+    /// Whether published ports answer on IPv6.
+    pub(super) publish_ipv6: bool,
     /// The encrypted routes from one node to another, as far as the senders have been asked.
     pub(super) routes: BTreeMap<(NodeId, NodeId), PathRoute>,
 }
@@ -37,7 +45,10 @@ pub(super) struct Host {
     pub(super) id: NodeId,
     pub(super) number: NodeNumber,
     pub(super) name: String,
-    pub(super) addresses: Vec<Ipv4Addr>,
+    /// The addresses that the store has, followed by those that the node has reported.
+    pub(super) addresses: Vec<IpAddr>,
+    /// Whether its release traces neither IPv6 nor SCTP.
+    pub(super) is_old: bool,
     /// Only such a node may need a relay.
     pub(super) outbound_only: bool,
     /// Why the node is not called, if it is down.
@@ -54,14 +65,17 @@ pub(super) struct Party {
     /// Empty if the task uses its host's network.
     pub(super) interfaces: Vec<Interface>,
     pub(super) host_ports: Vec<PortSpec>,
+    /// Where those ports answer.
+    pub(super) bindings: Bindings,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(super) struct Interface {
     pub(super) endpoint: EndpointId,
     /// `None` for a `gw0` interface.
     pub(super) network: Option<NetworkId>,
-    pub(super) address: Ipv4Addr,
+    /// An IPv4 address comes first. Only on a routed network has a `gw0` an IPv6 address here.
+    pub(super) addresses: Vec<IpAddr>,
 }
 
 /// A service.
@@ -72,18 +86,17 @@ pub(super) struct ServiceEntry {
     pub(super) stack: Option<String>,
     pub(super) networks: Vec<Joined>,
     pub(super) ports: Vec<PortSpec>,
+    /// Where those ports answer.
+    pub(super) bindings: Bindings,
 }
 
 /// A service on one of its networks.
 #[derive(Debug)]
 pub(super) struct Joined {
     pub(super) network: NetworkId,
-    pub(super) vip: Option<Ipv4Addr>,
+    /// None with dnsrr, and one of each family on a dual-stack network.
+    pub(super) vips: Vec<IpAddr>,
     pub(super) aliases: Vec<String>,
-}
-
-pub(super) fn v4(address: IpAddr) -> Option<Ipv4Addr> {
-    if let IpAddr::V4(address) = address { Some(address) } else { None }
 }
 
 impl Party {
@@ -91,9 +104,26 @@ impl Party {
         self.names.first().map_or("", String::as_str)
     }
 
-    /// The address of this task or attachment on a network.
-    pub(super) fn address_on(&self, network: NetworkId) -> Option<Ipv4Addr> {
-        self.interfaces.iter().find(|one| one.network == Some(network)).map(|one| one.address)
+    /// The address of this task or attachment on a network: that of a family, or else the primary
+    /// address.
+    pub(super) fn address_on(&self, network: NetworkId, family: Option<Family>) -> Option<IpAddr> {
+        let interface = self.interfaces.iter().find(|one| one.network == Some(network))?;
+        let fits = |address: &IpAddr| family.is_none_or(|family| family == Family::of(*address));
+        interface.addresses.iter().copied().find(fits)
+    }
+
+    /// The IPv6 address at which the outside reaches it, if it is on a routed network.
+    pub(super) fn routed(&self) -> Option<IpAddr> {
+        let gateway = self.interfaces.iter().find(|one| one.network.is_none())?;
+        gateway.addresses.iter().copied().find(IpAddr::is_ipv6)
+    }
+
+    /// Whether an address identifies it. The IPv4 address of a `gw0` may be in use on every node.
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.interfaces.iter().any(|one| match one.network {
+            Some(_) => one.addresses.contains(&address),
+            None => address == IpAddr::V6(ipv6::gateway_address(one.endpoint)),
+        })
     }
 }
 
@@ -103,7 +133,8 @@ impl Directory {
             id: node.id,
             number: node.number,
             name: node.name().to_owned(),
-            addresses: [node.address.ip(), node.vtep].into_iter().filter_map(v4).collect(),
+            addresses: vec![node.address.ip(), node.vtep],
+            is_old: node.description.level.get() < ALL_PACKETS,
             outbound_only: node.is_outbound_only(),
             away: (node.is_down() && !node.is_cut_off())
                 .then(|| format!("it is {}: {}", node.status.state.name(), node.status.message)),
@@ -121,34 +152,68 @@ impl Directory {
             services: attachment.services.values().copied().collect(),
             interfaces: interfaces(&attachment.leases),
             host_ports: attachment.spec.ports(),
+            bindings: Bindings::default(),
         });
         let parties = tasks.into_iter().filter_map(|task| party(store, task)).chain(attachments);
         let services = store.services.values().map(|service| {
-            let vip = |network| service.vips.iter().find(|(on, _)| *on == network);
-            let joined = service.spec.networks.iter().map(|joined| Joined {
-                network: joined.network,
-                vip: vip(joined.network).and_then(|(_, vip)| v4(*vip)),
-                aliases: joined.aliases.clone(),
+            let joined = service.spec.networks.iter().map(|joined| {
+                let vips = service.vips.iter().filter(|(on, _)| *on == joined.network);
+                let vips = vips.map(|(_, vip)| *vip).collect();
+                Joined { network: joined.network, vips, aliases: joined.aliases.clone() }
             });
-            let (name, ports) = (service.spec.name.clone(), service.ports.clone());
-            let stack = service.spec.stack().map(str::to_owned);
-            ServiceEntry { id: service.id, name, stack, networks: joined.collect(), ports }
+            ServiceEntry {
+                id: service.id,
+                name: service.spec.name.clone(),
+                stack: service.spec.stack().map(str::to_owned),
+                networks: joined.collect(),
+                ports: service.ports.clone(),
+                bindings: bindings(service),
+            }
         });
         let networks = store.networks.values().filter(|network| !network.spec.ingress);
+        let subnets =
+            networks.flat_map(|network| network.subnets().map(move |it| (network.id, it.range)));
         Self {
             hosts,
             parties: parties.collect(),
             services: services.collect(),
-            networks: networks.map(|network| (network.id, network.subnet)).collect(),
+            networks: subnets.collect(),
+            publish_ipv6: publishes_ipv6(store),
             routes: BTreeMap::new(),
         }
+    }
+
+    /// Adds the addresses that nodes have reported, except those that several nodes have.
+    pub(super) fn learn(&mut self, reported: &Addresses) {
+        let mut owners: BTreeMap<IpAddr, Option<NodeId>> = BTreeMap::new();
+        for (node, addresses) in reported {
+            for address in addresses.iter().filter(|it| !it.ip.is_loopback()) {
+                let owner = owners.entry(address.ip).or_insert(Some(*node));
+                *owner = owner.filter(|owner| owner == node);
+            }
+        }
+        for host in &mut self.hosts {
+            let id = host.id;
+            let own = reported.get(&id).into_iter().flatten().map(|it| it.ip);
+            host.addresses.extend(own.filter(|ip| owners.get(ip) == Some(&Some(id))));
+        }
+    }
+
+    /// Whether any port is bound to an address or a link.
+    pub(super) fn has_bindings(&self) -> bool {
+        self.services.iter().any(|service| !service.bindings.is_empty())
+    }
+
+    /// The task or attachment that has this routed address.
+    pub(super) fn routed_at(&self, address: IpAddr) -> Option<&Party> {
+        self.parties.iter().find(|party| party.routed() == Some(address))
     }
 
     pub(super) fn host(&self, id: NodeId) -> Option<&Host> {
         self.hosts.iter().find(|host| host.id == id)
     }
 
-    pub(super) fn host_at(&self, address: Ipv4Addr) -> Option<&Host> {
+    pub(super) fn host_at(&self, address: IpAddr) -> Option<&Host> {
         self.hosts.iter().find(|host| host.addresses.contains(&address))
     }
 
@@ -190,6 +255,7 @@ fn party(store: &Store, task: &Task) -> Option<Party> {
         Some(slot) => vec![slot.to_string()],
         None => vec![node.name().to_owned(), node.id.to_string()],
     };
+    let bound = store.services.get(&task.service).filter(|_| !task.host_ports.is_empty());
     let names = places.iter().map(|place| format!("{service}.{place}"));
     Some(Party {
         names: names.chain([task.name(), id.chars().take(SHORT_ID).collect(), id]).collect(),
@@ -197,6 +263,7 @@ fn party(store: &Store, task: &Task) -> Option<Party> {
         services: vec![task.service],
         interfaces: if task.spec.host_network { Vec::new() } else { interfaces(&task.leases) },
         host_ports: task.host_ports.clone(),
+        bindings: bound.map(bindings).unwrap_or_default(),
     })
 }
 
@@ -204,7 +271,8 @@ fn interfaces(leases: &[EndpointLease]) -> Vec<Interface> {
     let interface = |lease: &EndpointLease| {
         let overlay = matches!(lease.kind, InterfaceKind::Overlay { .. });
         let network = lease.kind.network().filter(|_| overlay);
-        Some(Interface { endpoint: lease.endpoint, network, address: v4(lease.address.ip())? })
+        let addresses = lease.addresses().map(|address| address.ip()).collect();
+        Interface { endpoint: lease.endpoint, network, addresses }
     };
-    leases.iter().filter_map(interface).collect()
+    leases.iter().map(interface).collect()
 }

@@ -4,7 +4,7 @@
 //! derived from the previous one: the packet that one program sent is the packet that the next
 //! program received.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use mesh_types::{
     EndpointId, Mac, MacKind, NodeId,
@@ -98,18 +98,19 @@ impl Seen {
             (Origin::Task(_, own), Place::Task) => {
                 // A task that forges its MAC is recognised by its probe's port.
                 own.iter().any(|id| Mac::from(*id) == packet.from_mac)
-                    || (port.is_some() && packet.kind != Kind::Arp)
+                    || (port.is_some() && !packet.kind.asks_for_mac())
             }
             (Origin::Node(_), Place::LinkOut | Place::Loopback) => true,
             (Origin::Outside(_), Place::LinkIn) => {
-                plan.client.is_unspecified() || plan.client == *packet.src.ip()
+                plan.client.is_none_or(|client| client == packet.src.ip())
             }
             _ => false,
         };
         let asks = match (packet.kind, plan.transport) {
-            // If the ARP request is dropped, the packet itself is never sent.
-            (Kind::Arp, _) => *action == Action::Drop,
+            // If the question for the MAC is dropped, the packet itself is never sent.
+            (Kind::Arp | Kind::Solicitation, _) => *action == Action::Drop,
             (Kind::Syn, Transport::Tcp)
+            | (Kind::Init, Transport::Sctp)
             | (Kind::Datagram, Transport::Udp)
             | (Kind::Echo, Transport::Echo) => {
                 packet.dst.port() == plan.port && port.is_none_or(|port| port == packet.src.port())
@@ -120,7 +121,7 @@ impl Seen {
             && asks
             && !packet.tunnelled
             && plan.origin.node().is_none_or(|node| node == self.node)
-            && (plan.addresses.is_empty() || plan.addresses.contains(packet.dst.ip()))
+            && (plan.addresses.is_empty() || plan.addresses.contains(&packet.dst.ip()))
     }
 }
 
@@ -139,8 +140,7 @@ impl<'a> Journey<'a> {
         let last = journey.follow(first, all);
         journey.out = journey.steps.len();
         if !matches!(last.fate(), Fate::Dropped | Fate::Turned)
-            && let Some(answer) = journey
-                .earliest(all, |seen| seen.node == last.node && answers(&seen.it.before, last))
+            && let Some(answer) = journey.answer_to(last, all)
         {
             journey.steps.push(answer);
             journey.follow(answer, all);
@@ -154,6 +154,21 @@ impl<'a> Journey<'a> {
 
     pub(super) fn answer(&self) -> &[&'a Seen] {
         &self.steps[self.out..]
+    }
+
+    /// The first sighting of the answer to the packet that `last` sent on.
+    fn answer_to(&self, last: &Seen, all: &'a [Seen]) -> Option<&'a Seen> {
+        // The outside may send the answer for a routed address to any node, which then takes it.
+        let has_left = last.fate() == Fate::Out && !last.it.after.tunnelled;
+        let enters = |Seen { it, .. }: &Seen| {
+            (it.place, it.action) == (Place::LinkIn, Action::Redirect) && !it.before.tunnelled
+        };
+        let elsewhere = self.earliest(all, |seen| {
+            has_left && seen.node != last.node && enters(seen) && answers(&seen.it.before, last)
+        });
+        elsewhere.or_else(|| {
+            self.earliest(all, |seen| seen.node == last.node && answers(&seen.it.before, last))
+        })
     }
 
     /// Appends the steps that follow `last`, and returns the final step.
@@ -209,29 +224,34 @@ impl<'a> Journey<'a> {
 }
 
 /// A packet's destination. An ICMP error goes to the sender of the packet that it quotes.
-pub(super) fn receiver(packet: &Packet) -> Ipv4Addr {
-    *if packet.reporter.is_some() { packet.src.ip() } else { packet.dst.ip() }
+pub(super) fn receiver(packet: &Packet) -> IpAddr {
+    if packet.reporter.is_some() { packet.src.ip() } else { packet.dst.ip() }
 }
 
 /// Whether two packets are the same, allowing for NAT of either the source or the destination.
 fn is_same(a: &Packet, b: &Packet) -> bool {
-    let marks = |p: &Packet| (p.kind, p.id, p.sequence, p.length);
+    let marks = |p: &Packet| (p.kind, p.id, p.sequence);
+    // A host may fragment a packet, or reassemble it and cut it differently.
+    let fits = a.length == b.length || a.fragment || b.fragment;
     // All datagrams from unconnected sockets have the IP identification 0.
     let told_apart = a.id != 0
         || a.sequence != 0
         || (a.src.port(), a.dst.port()) == (b.src.port(), b.dst.port());
-    marks(a) == marks(b) && (a.src == b.src || a.dst == b.dst) && told_apart
+    marks(a) == marks(b) && fits && (a.src == b.src || a.dst == b.dst) && told_apart
 }
 
 /// Whether `packet` answers the packet that the program in `last` sent on.
 fn answers(packet: &Packet, last: &Seen) -> bool {
     let asked = &last.it.after;
     match packet.kind {
-        Kind::Error(..) => (packet.src, packet.dst) == (asked.src, asked.dst),
+        Kind::Error(..) | Kind::Error6(..) => (packet.src, packet.dst) == (asked.src, asked.dst),
         Kind::EchoReply if packet.sequence != asked.sequence => false,
-        Kind::SynAck | Kind::Reset | Kind::Datagram | Kind::EchoReply => {
-            (packet.dst, packet.src) == (asked.src, asked.dst)
-        }
-        Kind::Syn | Kind::Echo | Kind::Arp => false,
+        Kind::SynAck
+        | Kind::Reset
+        | Kind::InitAck
+        | Kind::Abort
+        | Kind::Datagram
+        | Kind::EchoReply => (packet.dst, packet.src) == (asked.src, asked.dst),
+        Kind::Syn | Kind::Init | Kind::Echo | Kind::Arp | Kind::Solicitation => false,
     }
 }

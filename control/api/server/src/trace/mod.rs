@@ -8,6 +8,7 @@
 mod directory;
 mod journey;
 mod plan;
+mod target;
 #[cfg(test)]
 mod tests;
 mod words;
@@ -15,7 +16,7 @@ mod words;
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    net::SocketAddrV4,
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -29,9 +30,7 @@ use futures::{StreamExt as _, future::join_all};
 use mesh_api::{Trace, TraceNews, TraceResult, Unwatched};
 use mesh_types::{
     NodeId,
-    trace::{
-        Heard, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep, Transport,
-    },
+    trace::{Heard, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep},
 };
 use tokio::{
     sync::mpsc,
@@ -40,12 +39,17 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::{
-    directory::{Directory, v4},
+    directory::Directory,
     journey::{Journey, Seen},
-    plan::{Origin, Plan, Target},
+    plan::{Origin, Plan},
+    target::Target,
     words::Facts,
 };
-use super::{ApiError, Shared, request::Params};
+use super::{
+    ApiError, Shared,
+    doctor::{addresses, exposure::Family},
+    request::Params,
+};
 
 /// The default timeout for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -64,14 +68,14 @@ const SIGHTINGS_MAX: usize = 1 << 16;
 const NAME_MAX: usize = 300;
 const CROWDED: &str = "more packets matched than it could tell: name a narrower sender";
 
-/// `GET /mesh/trace?from=&to=[&watch=true][&timeout=MS][&size=BYTES]`: streams lines of
-/// [`TraceNews`]. It needs no quorum, since a trace may show why there is none.
+/// `GET /mesh/trace?from=&to=[&family=4|6][&watch=true][&timeout=MS][&size=BYTES]`: streams lines
+/// of [`TraceNews`]. It needs no quorum, since a trace may show why there is none.
 pub(super) async fn run(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let all = directory(&node_api)?;
-    let plan = planned(&all, params.text("from"), params.text("to")).await?;
+    let mut all = directory(&node_api)?;
+    let plan = planned(&node_api, &mut all, &params).await?;
     let watch = params.flag("watch") || matches!(plan.origin, Origin::Outside(_));
     let time_limit = number(&params, "timeout")?.map(Duration::from_millis);
     let time_limit = time_limit.unwrap_or(if watch { WATCH_TIMEOUT } else { ANSWER_TIMEOUT });
@@ -113,42 +117,77 @@ fn number(params: &Params, name: &str) -> Result<Option<u64>, ApiError> {
     text.map(|text| text.parse().map_err(bad)).transpose()
 }
 
-/// Makes the plan. A destination that has a dot and is unknown in the cluster is resolved by this
-/// node's DNS.
-async fn planned(all: &Directory, from: &str, to: &str) -> Result<Plan, ApiError> {
+/// Makes the plan. If it may lead to addresses of nodes that the store lacks, the nodes are asked
+/// for theirs.
+async fn planned(
+    node_api: &Shared,
+    all: &mut Directory,
+    params: &Params,
+) -> Result<Plan, ApiError> {
+    let (from, to) = (params.text("from"), params.text("to"));
     if [from, to].iter().any(|name| name.is_empty() || name.len() > NAME_MAX) {
         return Err(ApiError::bad_request(format!(
             "a trace needs `from` and `to`, each of at most {NAME_MAX} bytes"
         )));
     }
-    let mut target = Target::parse(to)?;
-    let plan = Plan::make(all, from, &target);
-    // No top-level domain is a number, so `web.7` is a task that no longer exists.
-    let domain = target.name.rsplit_once('.').is_some_and(|(_, top)| top.parse::<u64>().is_err());
-    if !domain || !plan.as_ref().is_err_and(|error| error.status == StatusCode::NOT_FOUND) {
+    let family = match params.text("family") {
+        "" => None,
+        "4" => Some(Family::V4),
+        "6" => Some(Family::V6),
+        _ => return Err(ApiError::bad_request("`family` must be 4 or 6")),
+    };
+    let mut target = Target::parse(from, to, family)?;
+    let mut plan = Plan::make(all, from, &target);
+    if plan.as_ref().is_err_and(|error| error.status == StatusCode::NOT_FOUND) {
+        resolve(&mut target).await;
+        plan = Plan::make(all, from, &target);
+    }
+    let is_final = match &plan {
+        Ok(plan) => plan.overlay || (plan.family == Family::V4 && !all.has_bindings()),
+        Err(error) => error.status != StatusCode::BAD_REQUEST || target.family.is_none(),
+    };
+    if is_final {
         return plan;
     }
-    let found = timeout(DNS_TIMEOUT, tokio::net::lookup_host((target.name.clone(), 0))).await;
-    let mut found = found.into_iter().flatten().flatten();
-    target.resolved = found.find_map(|address| v4(address.ip()));
+    let up = all.hosts.iter().filter(|host| host.away.is_none() && !host.is_old);
+    let up: Vec<NodeId> = up.map(|host| host.id).collect();
+    let reported = addresses::ask(node_api, up).await;
+    all.learn(&reported);
     Plan::make(all, from, &target)
+}
+
+/// Looks up a destination that has a dot in this node's DNS.
+async fn resolve(target: &mut Target) {
+    // No top-level domain is a number, so `web.7` is a task that no longer exists.
+    let domain = target.name.rsplit_once('.').is_some_and(|(_, top)| top.parse::<u64>().is_err());
+    if !domain || target.address.is_some() {
+        return;
+    }
+    let found = timeout(DNS_TIMEOUT, tokio::net::lookup_host((target.name.clone(), 0))).await;
+    let found = found.into_iter().flatten().flatten().map(|address| address.ip());
+    let found = found.filter(|address| target.allows(*address));
+    target.address = found.min_by_key(|address| Family::of(*address));
 }
 
 /// The probe to send; `None` if the trace only watches for a packet.
 fn probe(plan: &Plan, watch: bool, size: Option<u64>) -> Result<Option<Probe>, ApiError> {
-    if size.is_some() && (watch || plan.transport == Transport::Tcp) {
+    if size.is_some() && (watch || plan.transport.connects()) {
         return Err(ApiError::bad_request(
             "--size is for a ping or a datagram that the trace sends",
         ));
     }
+    let sizes = match plan.family {
+        Family::V4 => SIZES,
+        Family::V6 => SIZES.start() + 20..=*SIZES.end(),
+    };
     let size = size.map(|size| {
-        u16::try_from(size).ok().filter(|size| SIZES.contains(size)).ok_or_else(|| {
-            ApiError::bad_request(format!("--size is {} to {} bytes", SIZES.start(), SIZES.end()))
+        u16::try_from(size).ok().filter(|size| sizes.contains(size)).ok_or_else(|| {
+            ApiError::bad_request(format!("--size is {} to {} bytes", sizes.start(), sizes.end()))
         })
     });
     let size = size.transpose()?;
     let from = if let Origin::Task(_, own) = &plan.origin { own.first().copied() } else { None };
-    let to = plan.addresses.first().filter(|_| !watch).map(|to| SocketAddrV4::new(*to, plan.port));
+    let to = plan.addresses.first().filter(|_| !watch).map(|to| SocketAddr::new(*to, plan.port));
     Ok(to.map(|to| Probe { from, transport: plan.transport, to, size }))
 }
 
@@ -296,7 +335,12 @@ impl Tracing {
         for &node in &self.plan.nodes {
             let many = (self.nodes.asked.len() >= NODES_MAX)
                 .then(|| format!("a trace watches {NODES_MAX} nodes at most"));
-            match self.all.host(node).and_then(|host| host.away.clone()).or(many) {
+            let host = self.all.host(node);
+            // An old node could not even read the request.
+            let novelty = self.plan.novelty().filter(|_| host.is_some_and(|host| host.is_old));
+            let old =
+                novelty.map(|what| format!("its meshd is too old to trace {what}: upgrade it"));
+            match host.and_then(|host| host.away.clone()).or(old).or(many) {
                 Some(why) => drop(self.nodes.unwatched.insert(node, why)),
                 None => self.nodes.asked.push((node, true)),
             }

@@ -5,46 +5,24 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
 use mesh_types::{
     EndpointId, NetworkId, NodeId, Protocol,
+    binding::BINDINGS_LABEL,
     spec::PortSpec,
     trace::{Filter, Transport},
 };
 
-use super::directory::{Directory, Host, Party, ServiceEntry};
-use crate::ApiError;
-
-const ANY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
-const NO_IPV6: &str = "IPv6 is not traced: networks and published ports carry IPv4 alone";
-
-/// `TO[:PORT[/udp]]`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Target {
-    pub(super) name: String,
-    pub(super) port: Option<(Protocol, u16)>,
-    /// The address from DNS, for a name outside the cluster.
-    pub(super) resolved: Option<Ipv4Addr>,
-}
-
-impl Target {
-    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
-        if text.starts_with('[') || text.parse::<Ipv6Addr>().is_ok() {
-            return Err(ApiError::bad_request(NO_IPV6));
-        }
-        let Some((name, port)) = text.split_once(':') else {
-            return Ok(Self { name: text.to_owned(), port: None, resolved: None });
-        };
-        let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
-        let protocol = protocol.parse::<Protocol>().map_err(ApiError::bad_request)?;
-        let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(|| {
-            ApiError::bad_request(format!("`{number}` is no port: use a number from 1 to 65535"))
-        })?;
-        Ok(Self { name: name.to_owned(), port: Some((protocol, number)), resolved: None })
-    }
-}
+use super::{
+    directory::{Directory, Host, Party, ServiceEntry},
+    target::{Target, literal},
+};
+use crate::{
+    ApiError,
+    doctor::exposure::{Exposure, Family, PUBLISH_IPV6},
+};
 
 /// Where the packet is first seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,11 +51,12 @@ pub(super) struct Plan {
     /// The destination, in words.
     pub(super) to: String,
     pub(super) origin: Origin,
-    /// The source address if no NAT changes it, else 0.0.0.0.
-    pub(super) client: Ipv4Addr,
+    /// The source address, if it is known and no NAT changes it.
+    pub(super) client: Option<IpAddr>,
+    pub(super) family: Family,
     pub(super) transport: Transport,
     /// The possible destinations; a probe goes to the first. Empty means any address of a node.
-    pub(super) addresses: Vec<Ipv4Addr>,
+    pub(super) addresses: Vec<IpAddr>,
     /// The destination port; 0 for a ping.
     pub(super) port: u16,
     /// The backend's port that a published port maps to.
@@ -86,22 +65,28 @@ pub(super) struct Plan {
     pub(super) overlay: bool,
     /// The nodes that the packet may pass. The origin's node comes first.
     pub(super) nodes: Vec<NodeId>,
+    /// Why the published port may not answer at the destination, and what to do. It explains the
+    /// result if the packet is left to the host.
+    pub(super) closed: Option<(String, String)>,
 }
 
 #[derive(Clone, Copy)]
 enum Source<'a> {
     Task(&'a Party),
     Node(&'a Host),
-    Outside(Ipv4Addr),
+    /// This client, or any client.
+    Outside(Option<IpAddr>),
 }
 
 /// What a destination's name resolves to.
 enum Goal<'a> {
     /// Addresses on one of the sender's networks, and their possible backends.
-    Overlay(NetworkId, Vec<Ipv4Addr>, Vec<&'a Party>),
+    Overlay(NetworkId, Vec<IpAddr>, Vec<&'a Party>),
     /// An address of this node, or of any node.
-    Node(Option<&'a Host>, Option<Ipv4Addr>),
-    Outside(Ipv4Addr),
+    Node(Option<&'a Host>, Option<IpAddr>),
+    /// The address of a task on a routed network, which the sender is not on.
+    Routed(IpAddr, &'a Party),
+    Outside(IpAddr),
 }
 
 impl Plan {
@@ -115,13 +100,13 @@ impl Plan {
             Source::Task(task) => {
                 let endpoints = task.interfaces.iter().map(|one| one.endpoint).collect();
                 let from = format!("{} on {}", task.name(), all.node_name(task.node));
-                (from, Origin::Task(task.node, endpoints), ANY)
+                (from, Origin::Task(task.node, endpoints), None)
             }
-            Source::Node(host) => (format!("node {}", host.name), Origin::Node(host.id), ANY),
-            Source::Outside(client) if client == ANY => {
-                ("any client".to_owned(), Origin::Outside(None), ANY)
+            Source::Node(host) => (format!("node {}", host.name), Origin::Node(host.id), None),
+            Source::Outside(client) => {
+                let from = client.map_or("any client".to_owned(), |client| client.to_string());
+                (from, Origin::Outside(None), client)
             }
-            Source::Outside(client) => (client.to_string(), Origin::Outside(None), client),
         };
         let mut plan = Self {
             from,
@@ -129,26 +114,41 @@ impl Plan {
             nodes: origin.node().into_iter().collect(),
             origin,
             client,
+            family: target.family.unwrap_or(Family::V4),
             transport: port.map_or(Transport::Echo, |(protocol, _)| protocol.into()),
             addresses: Vec::new(),
             port: port.map_or(0, |(_, port)| port),
             target_port: None,
             overlay: false,
+            closed: None,
         };
         match goal {
             Goal::Overlay(network, addresses, parties) => {
                 if let Source::Task(task) = source {
-                    plan.client = task.address_on(network).unwrap_or(ANY);
+                    plan.client = task.address_on(network, target.family);
                 }
                 (plan.overlay, plan.addresses) = (true, addresses);
                 plan.nodes.extend(parties.iter().map(|party| party.node));
             }
-            Goal::Node(host, address) => plan.lead_to_node(all, host, address, port)?,
-            Goal::Outside(address) => plan.addresses.push(address),
+            Goal::Node(host, address) => plan.lead_to_node(all, (host, address), target, port)?,
+            Goal::Routed(address, party) => {
+                plan.addresses.push(address);
+                plan.nodes.push(party.node);
+                plan.nodes.extend(all.hosts.iter().map(|host| host.id));
+            }
+            Goal::Outside(address) => {
+                plan.addresses.push(address);
+                // The answer to a routed address may enter the cluster at any node.
+                let is_routed = matches!(source, Source::Task(task) if task.routed().is_some());
+                if is_routed && address.is_ipv6() {
+                    plan.nodes.extend(all.hosts.iter().map(|host| host.id));
+                }
+            }
         }
+        plan.family = plan.addresses.first().copied().map_or(plan.family, Family::of);
         let mut listed = BTreeSet::new();
         plan.nodes.retain(|node| listed.insert(*node));
-        let address = plan.addresses.first().map(Ipv4Addr::to_string);
+        let address = plan.addresses.first().map(IpAddr::to_string);
         let address = address.filter(|address| *address != target.name);
         let address = address.map(|address| format!(" ({address})")).unwrap_or_default();
         let port = port.map(|(protocol, port)| format!(", port {port}/{protocol}"));
@@ -159,60 +159,110 @@ impl Plan {
     fn lead_to_node(
         &mut self,
         all: &Directory,
-        host: Option<&Host>,
-        address: Option<Ipv4Addr>,
+        (host, address): (Option<&Host>, Option<IpAddr>),
+        target: &Target,
         port: Option<(Protocol, u16)>,
     ) -> Result<(), ApiError> {
         self.addresses.extend(address);
         self.nodes.extend(host.map(|host| host.id));
+        let published = self.lead_to_port(all, host, port);
+        let exposure = published.as_ref().map(|(_, exposure)| exposure);
         if let Origin::Outside(at) = &mut self.origin {
             *at = host.map(|host| host.id);
+            if target.family.is_none() && exposure.is_some_and(|it| !it.is_meant_for(Family::V4)) {
+                self.family = Family::V6;
+            }
         } else if let (Some(host), None) = (host, address) {
-            let own = (self.origin == Origin::Node(host.id)).then_some(Ipv4Addr::LOCALHOST);
-            self.addresses.push(host.addresses.first().copied().or(own).ok_or_else(|| {
-                let name = &host.name;
-                ApiError::bad_request(format!("no IPv4 address of {name} is known: name one"))
+            let is_own = self.origin == Origin::Node(host.id);
+            let loopback = Family::ALL.into_iter().filter(|_| is_own).map(Family::loopback);
+            let known = host.addresses.iter().copied().chain(loopback);
+            let is_closed = |address| exposure.is_some_and(|it| !it.answers_at(address));
+            let best = known
+                .filter(|address| target.allows(*address))
+                .min_by_key(|address| (is_closed(*address), Family::of(*address)));
+            self.addresses.push(best.ok_or_else(|| {
+                let (family, name) = (target.family_word(), &host.name);
+                ApiError::bad_request(format!("no {family}address of {name} is known: name one"))
             })?);
         }
-        let target = |ports: &[PortSpec]| {
-            ports.iter().find(|spec| Some(spec.key()) == port).map(|spec| spec.target)
-        };
-        for service in &all.services {
-            if let Some(target) = target(&service.ports) {
-                self.target_port = Some(target);
-                self.nodes.extend(all.parties_of(service.id).map(|party| party.node));
-            }
-        }
-        let there = |party: &&Party| host.is_none_or(|host| host.id == party.node);
-        let mut holders = all.parties.iter().filter(there);
-        self.target_port = self.target_port.or_else(|| holders.find_map(|p| target(&p.host_ports)));
         if host.is_none() {
             self.nodes.extend(all.hosts.iter().map(|host| host.id));
         }
+        // Without an address, the unspecified one stands for all of its family.
+        let called = self.addresses.first().copied().unwrap_or(self.family.unspecified());
+        self.closed = published.and_then(|(what, exposure)| closed(&what, &exposure, called));
         Ok(())
+    }
+
+    /// Adds the backends of a node's port. If mesh publishes that port, returns its description and
+    /// where it answers.
+    fn lead_to_port(
+        &mut self,
+        all: &Directory,
+        host: Option<&Host>,
+        port: Option<(Protocol, u16)>,
+    ) -> Option<(String, Exposure)> {
+        let among = |ports: &[PortSpec]| ports.iter().copied().find(|it| Some(it.key()) == port);
+        let service = all.services.iter().find_map(|it| Some((it, among(&it.ports)?)));
+        let (name, bindings, spec) = if let Some((service, spec)) = service {
+            self.nodes.extend(all.parties_of(service.id).map(|party| party.node));
+            (service.name.as_str(), &service.bindings, spec)
+        } else {
+            // A task on its host's network binds its ports itself.
+            let there = |party: &&Party| {
+                !party.interfaces.is_empty() && host.is_none_or(|host| host.id == party.node)
+            };
+            let mut holders = all.parties.iter().filter(there);
+            holders.find_map(|it| Some((it.name(), &it.bindings, among(&it.host_ports)?)))?
+        };
+        self.target_port = Some(spec.target);
+        let what = format!("port {}/{} of {name}", spec.published, spec.protocol);
+        Some((what, Exposure::new(bindings, spec, all.publish_ipv6)))
+    }
+
+    /// What is traced, if nodes of release 2 cannot trace it.
+    pub(super) fn novelty(&self) -> Option<&'static str> {
+        match (self.family, self.transport) {
+            (Family::V6, _) => Some("IPv6"),
+            (_, Transport::Sctp) => Some("SCTP"),
+            _ => None,
+        }
     }
 
     /// The packets that the programs are to report: those of a probe from this port, or those of
     /// the watched sender. The filter covers more than the one flow, since NAT changes addresses
     /// and ports.
     pub(super) fn filter(&self, probe: Option<u16>) -> Filter {
-        let end = SocketAddrV4::new;
-        let first = self.addresses.first().copied().unwrap_or(ANY);
+        let (end, any) = (SocketAddr::new, self.family.unspecified());
+        let client = self.client.unwrap_or(any);
+        let first = self.addresses.first().copied().unwrap_or(any);
         let flows = match probe {
-            Some(port) => [(end(ANY, port), end(ANY, 0)); 2],
+            Some(port) => [(end(any, port), end(any, 0)); 2],
             // The second flow is for a task that is its own backend: it sees the VIP as the client.
-            None if self.overlay => [
-                (end(self.client, 0), end(ANY, self.port)),
-                (end(first, 0), end(self.client, self.port)),
-            ],
+            None if self.overlay => {
+                [(end(client, 0), end(any, self.port)), (end(first, 0), end(client, self.port))]
+            }
             None => {
-                let server = if first.is_loopback() { ANY } else { first };
-                let called = (end(self.client, 0), end(server, self.port));
-                [called, self.target_port.map_or(called, |port| (called.0, end(ANY, port)))]
+                let server = if first.is_loopback() { any } else { first };
+                let called = (end(client, 0), end(server, self.port));
+                [called, self.target_port.map_or(called, |port| (called.0, end(any, port)))]
             }
         };
         Filter { transport: self.transport, flows, arp: self.overlay.then_some(first) }
     }
+}
+
+/// Says why a published port may not answer at an address, and what to do.
+fn closed(what: &str, exposure: &Exposure, address: IpAddr) -> Option<(String, String)> {
+    let family = Family::of(address);
+    if exposure.is_meant_for(family) && !exposure.has(family) {
+        let why = format!("{what} does not answer on IPv6, which is off for published ports");
+        return Some((why, format!("run {PUBLISH_IPV6}")));
+    }
+    (!exposure.answers_at(address)).then(|| {
+        let why = format!("{what} is published only on {}", exposure.places());
+        (why, format!("call it there, or change the service's label `{BINDINGS_LABEL}`"))
+    })
 }
 
 fn host_named<'a>(all: &'a Directory, name: &str) -> Option<&'a Host> {
@@ -239,17 +289,11 @@ fn source<'a>(all: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
         Some(host) if party.interfaces.is_empty() => Source::Node(host),
         _ => Source::Task(party),
     };
-    match name.parse() {
-        Ok(IpAddr::V6(_)) => return Err(ApiError::bad_request(NO_IPV6)),
-        Ok(IpAddr::V4(address)) => {
-            let has = |party: &&Party| {
-                party.interfaces.iter().any(|one| one.network.is_some() && one.address == address)
-            };
-            let inside = all.host_at(address).map(Source::Node);
-            let inside = inside.or_else(|| all.parties.iter().find(has).map(of));
-            return Ok(inside.unwrap_or(Source::Outside(address)));
-        }
-        Err(_) => {}
+    if let Some(address) = literal(name) {
+        let inside = all.host_at(address).map(Source::Node);
+        let inside = inside.or_else(|| all.parties.iter().find(|it| it.has(address)).map(of));
+        let client = Some(address).filter(|address| !address.is_unspecified());
+        return Ok(inside.unwrap_or(Source::Outside(client)));
     }
     if let Some(party) = party_named(all, name) {
         Ok(of(party))
@@ -258,11 +302,11 @@ fn source<'a>(all: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
     } else if let Some(host) = host_named(all, name) {
         Ok(Source::Node(host))
     } else if name == "any" {
-        Ok(Source::Outside(ANY))
+        Ok(Source::Outside(None))
     } else {
         Err(ApiError::not_found(format!(
-            "`{name}` is no running task, service or node: name one of those, an IPv4 address or \
-             `any` as the sender"
+            "`{name}` is no running task, service or node: name one of those, an address or `any` \
+             as the sender"
         )))
     }
 }
@@ -275,14 +319,19 @@ fn goal<'a>(
     port: &mut Option<(Protocol, u16)>,
 ) -> Result<Goal<'a>, ApiError> {
     let name = target.name.as_str();
-    if let Some(address) = target.resolved.or_else(|| name.parse().ok()) {
+    if let Some(address) = target.address {
         return at_address(all, source, address);
     }
     let task = if let Source::Task(task) = source { Some(task) } else { None };
-    if let Some(goal) = task.and_then(|task| on_shared_network(all, task, name)) {
+    if let Some(goal) = task.and_then(|task| on_shared_network(all, task, target)) {
         return goal;
     }
     let (service, party) = (service_named(all, name), party_named(all, name));
+    if let Some(party) = party
+        && let Some(address) = party.routed().filter(|address| target.allows(*address))
+    {
+        return Ok(Goal::Routed(address, party));
+    }
     let party = party.or_else(|| all.parties_of(service?.id).next());
     if let Some(party) = party.filter(|party| party.interfaces.is_empty()) {
         return Ok(Goal::Node(all.host(party.node), None));
@@ -290,8 +339,9 @@ fn goal<'a>(
     match (task, service) {
         (Some(task), _) if service.is_some() || party.is_some() => {
             Err(ApiError::bad_request(format!(
-                "{name} shares no network with {}: put both on one, or trace to a published port \
-                 as NODE:PORT",
+                "{name} shares no {}network with {}: put both on one, or trace to a published \
+                 port as NODE:PORT",
+                target.family_word(),
                 task.name()
             )))
         }
@@ -301,34 +351,37 @@ fn goal<'a>(
         ))),
         _ => host_named(all, name).map(|host| Goal::Node(Some(host), None)).ok_or_else(|| {
             ApiError::not_found(format!(
-                "`{name}` is no service, running task or node, and DNS has no IPv4 address for it"
+                "`{name}` is no service, running task or node, and DNS has no {}address for it",
+                target.family_word()
             ))
         }),
     }
 }
 
-/// Finds a service or task of this name on one of the sender's networks. As in DNS, the sender's
-/// own stack wins.
+/// Finds a service or task of this name on one of the sender's networks that has the chosen family.
+/// As in DNS, the sender's own stack wins.
 fn on_shared_network<'a>(
     all: &'a Directory,
     task: &Party,
-    name: &str,
+    target: &Target,
 ) -> Option<Result<Goal<'a>, ApiError>> {
+    let (name, family) = (target.name.as_str(), target.family);
     let is = |known: &String| known.eq_ignore_ascii_case(name);
     let goal = |network, service: &ServiceEntry| {
         let joined = service.networks.iter().find(|joined| joined.network == network);
         let joined = joined.filter(|joined| is(&service.name) || joined.aliases.iter().any(is))?;
         let parties: Vec<_> = all.parties_of(service.id).collect();
-        let addresses: Vec<_> = match joined.vip {
-            Some(vip) => vec![vip],
-            None => parties.iter().filter_map(|party| party.address_on(network)).collect(),
+        let addresses: Vec<_> = match joined.vips.iter().find(|vip| target.allows(**vip)) {
+            Some(vip) => vec![*vip],
+            None => parties.iter().filter_map(|party| party.address_on(network, family)).collect(),
         };
         if addresses.is_empty() {
             return Some(Err(no_task(service)));
         }
         Some(Ok(Goal::Overlay(network, addresses, parties)))
     };
-    let mut networks = task.interfaces.iter().filter_map(|interface| interface.network);
+    let networks = task.interfaces.iter().filter_map(|interface| interface.network);
+    let mut networks = networks.filter(|network| task.address_on(*network, family).is_some());
     let own = all.services.iter().find(|service| task.services.contains(&service.id));
     let stack = own.and_then(|service| service.stack.as_ref());
     let in_stack = networks.clone().find_map(|network| {
@@ -340,7 +393,8 @@ fn on_shared_network<'a>(
         networks.find_map(|network| {
             all.services.iter().find_map(|service| goal(network, service)).or_else(|| {
                 let party = party_named(all, name)?;
-                Some(Ok(Goal::Overlay(network, vec![party.address_on(network)?], vec![party])))
+                let address = party.address_on(network, family)?;
+                Some(Ok(Goal::Overlay(network, vec![address], vec![party])))
             })
         })
     })
@@ -349,7 +403,7 @@ fn on_shared_network<'a>(
 fn at_address<'a>(
     all: &'a Directory,
     source: Source<'a>,
-    address: Ipv4Addr,
+    address: IpAddr,
 ) -> Result<Goal<'a>, ApiError> {
     match source {
         Source::Node(host) if address.is_loopback() => {
@@ -361,17 +415,24 @@ fn at_address<'a>(
             )));
         }
         Source::Task(task) => {
-            let mut own = all.networks.iter().filter(|(id, _)| task.address_on(*id).is_some());
-            if let Some(&(network, _)) = own.find(|(_, subnet)| subnet.contains(address.into())) {
+            let family = Some(Family::of(address));
+            let is_own = |network: NetworkId| task.address_on(network, family).is_some();
+            let mut own = all.networks.iter().filter(|(id, _)| is_own(*id));
+            if let Some(&(network, _)) = own.find(|(_, subnet)| subnet.contains(address)) {
                 let has_vip = |service: &&ServiceEntry| {
-                    service.networks.iter().any(|j| j.network == network && j.vip == Some(address))
+                    let mut joined = service.networks.iter();
+                    joined.any(|it| it.network == network && it.vips.contains(&address))
                 };
                 let behind = all.services.iter().filter(has_vip).flat_map(|s| all.parties_of(s.id));
-                let at = all.parties.iter().filter(|p| p.address_on(network) == Some(address));
+                let is_at = |party: &&Party| party.address_on(network, family) == Some(address);
+                let at = all.parties.iter().filter(is_at);
                 return Ok(Goal::Overlay(network, vec![address], behind.chain(at).collect()));
             }
         }
         Source::Node(_) | Source::Outside(_) => {}
+    }
+    if let Some(party) = all.routed_at(address) {
+        return Ok(Goal::Routed(address, party));
     }
     Ok(match (all.host_at(address), source) {
         // Nodes have more addresses than the cluster knows.

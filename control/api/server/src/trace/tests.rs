@@ -2,12 +2,15 @@
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
 use mesh_api::{Trace, TraceResult};
 use mesh_types::{
     EndpointId, Mac, MacKind, NetworkId, NodeId, NodeNumber, Protocol, ServiceId,
+    binding::Bindings,
+    doctor::NodeAddress,
+    ipv6,
     path::PathRoute,
     spec::PortSpec,
     trace::{Action, Heard, Kind, Packet, Place, Reason, Sighting, Transport},
@@ -16,9 +19,15 @@ use mesh_types::{
 use super::{
     directory::{Directory, Host, Interface, Joined, Party, ServiceEntry},
     journey::{Journey, Seen},
-    plan::{Origin, Plan, Target},
+    plan::{Origin, Plan},
+    target::Target,
     words::Facts,
 };
+use crate::doctor::exposure::Family;
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
 
 fn node(number: u8) -> NodeId {
     NodeId::from_bits(number.into())
@@ -35,7 +44,8 @@ fn cluster() -> Directory {
         id: node(n),
         number: NodeNumber::new(n.into()).unwrap(),
         name: format!("n{n}"),
-        addresses: vec![Ipv4Addr::new(192, 0, 2, n)],
+        addresses: vec![IpAddr::from([192, 0, 2, n])],
+        is_old: false,
         outbound_only: false,
         away: None,
     };
@@ -48,9 +58,10 @@ fn cluster() -> Directory {
         interfaces: vec![Interface {
             endpoint: endpoint(n),
             network: Some(network(on)),
-            address: Ipv4Addr::new(10, 0, on, 10 + n),
+            addresses: vec![IpAddr::from([10, 0, on, 10 + n])],
         }],
         host_ports: Vec::new(),
+        bindings: Bindings::default(),
     };
     let published = PortSpec { protocol: Protocol::Tcp, target: 80, published: 8080 };
     let service = |(name, n, on): (&str, u8, u8)| ServiceEntry {
@@ -59,23 +70,141 @@ fn cluster() -> Directory {
         stack: None,
         networks: vec![Joined {
             network: network(on),
-            vip: Some(Ipv4Addr::new(10, 0, on, n)),
+            vips: vec![IpAddr::from([10, 0, on, n])],
             aliases: Vec::from_iter((n == 2).then(|| "www".to_owned())),
         }],
         ports: Vec::from_iter((n == 2).then_some(published)),
+        bindings: Bindings::default(),
     };
     Directory {
         hosts: [1, 2, 3].map(host).into(),
         parties: all.map(party).into(),
         services: all.map(service).into(),
         networks: [1, 2].map(|n| (network(n), format!("10.0.{n}.0/24").parse().unwrap())).to_vec(),
+        publish_ipv6: false,
         routes: BTreeMap::new(),
     }
 }
 
+/// The same cluster, where the network of `web` has IPv6 too, and that of `db` has only IPv6 and is
+/// routed. The nodes have reported the addresses 2001:db8::N, and all have fd99::1.
+fn dual_stack() -> Directory {
+    let mut all = cluster();
+    let (first, second) = (all.networks[0].0, all.networks[1].0);
+    all.networks[1].1 = "2001:db8:d::/64".parse().unwrap();
+    all.networks.push((first, "fd00:1::/64".parse().unwrap()));
+    all.parties[0].interfaces[0].addresses.push(ip("fd00:1::11"));
+    all.parties[1].interfaces[0].addresses.push(ip("fd00:1::12"));
+    all.services[1].networks[0].vips.push(ip("fd00:1::2"));
+    all.services[2].networks[0].vips = vec![ip("2001:db8:d::3")];
+    let routed = ip("2001:db8:d::13");
+    all.parties[2].interfaces = vec![
+        Interface { endpoint: endpoint(3), network: Some(second), addresses: vec![routed] },
+        Interface {
+            endpoint: endpoint(4),
+            network: None,
+            addresses: vec![ip("10.255.0.4"), routed],
+        },
+    ];
+    let reported = [1, 2, 3].map(|n: u8| {
+        let own = [ip("::1"), ip("fd99::1"), ip(&format!("2001:db8::{n}"))];
+        let own = own.map(|ip| NodeAddress { ip, link: "eth0".to_owned(), publishes: true });
+        (node(n), own.to_vec())
+    });
+    all.learn(&BTreeMap::from(reported));
+    all
+}
+
 fn plan(from: &str, to: &str) -> Result<Plan, String> {
-    let made = Target::parse(to).and_then(|target| Plan::make(&cluster(), from, &target));
+    plan_in(&cluster(), from, to, None)
+}
+
+fn plan_in(all: &Directory, from: &str, to: &str, family: Option<Family>) -> Result<Plan, String> {
+    let made = Target::parse(from, to, family).and_then(|target| Plan::make(all, from, &target));
     made.map_err(|error| error.message)
+}
+
+#[test]
+fn the_family_is_chosen_by_a_flag_an_address_or_the_network() {
+    let (all, six) = (dual_stack(), Some(Family::V6));
+    let derived = ipv6::gateway_address(endpoint(4)).to_string();
+    for (from, to, family, address, nodes) in [
+        ("front.1", "web:80", None, "10.0.1.2", &[1, 2][..]),
+        ("front.1", "web:80", six, "fd00:1::2", &[1, 2]),
+        ("fd00:1::11", "web.1", None, "fd00:1::12", &[1, 2]),
+        ("front.1", "[fd00:1::2]:80/sctp", None, "fd00:1::2", &[1, 2]),
+        ("db.1", "db:5432", None, "2001:db8:d::3", &[3]),
+        ("n1", "n3:8080", six, "2001:db8::3", &[1, 3, 2]),
+        ("n1", "[2001:db8::3]:8080", None, "2001:db8::3", &[1, 3, 2]),
+        ("n1", "fd99::1", None, "fd99::1", &[1]),
+        ("any", "db.1:5432", None, "2001:db8:d::13", &[3, 1, 2]),
+        ("n2", "2001:db8:d::13", None, "2001:db8:d::13", &[2, 3, 1]),
+        (derived.as_str(), "2001:db8:ff::1", None, "2001:db8:ff::1", &[3, 1, 2]),
+    ] {
+        let plan = plan_in(&all, from, to, family).unwrap();
+        assert_eq!(plan.addresses, [ip(address)], "{from} {to}");
+        assert_eq!(plan.nodes, nodes.iter().map(|n| node(*n)).collect::<Vec<_>>(), "{from} {to}");
+        assert_eq!(plan.filter(None).is_ipv6(), ip(address).is_ipv6(), "{from} {to}");
+        assert_eq!(plan.novelty().is_some(), ip(address).is_ipv6(), "{from} {to}");
+    }
+    let refusal = plan_in(&cluster(), "front.1", "web:80", six).unwrap_err();
+    assert!(refusal.contains("shares no IPv6 network"), "{refusal}");
+}
+
+#[test]
+fn a_port_that_does_not_answer_at_the_address_is_explained() {
+    let mut all = dual_stack();
+    let refused = |all: &Directory, to: &str| {
+        let plan = plan_in(all, "any", &format!("{to}:8080"), None).unwrap();
+        let client = SocketAddr::new(plan.family.loopback(), 40_000).to_string();
+        let syn = packet(Kind::Syn, (&client, &format!("{to}:8080")), (Mac::GATEWAY, Mac::GATEWAY));
+        let left = [seen((3, 1, Place::LinkIn), (syn, syn), Action::Pass, &[])];
+        let (journey, watched) = (Journey::starting_at(&left[0], &left), [node(3)].into());
+        Facts { all, plan: &plan, journey, probed: false, heard: None, watched }.describe()
+    };
+    assert!(refused(&all, "[2001:db8::3]").advice.contains("swarm update --publish-ipv6"));
+    all.services[1].bindings = "127.0.0.1:8080".parse().unwrap();
+    let summary = refused(&all, "192.0.2.3").summary;
+    assert!(summary.ends_with("port 8080/tcp of web is published only on 127.0.0.1"), "{summary}");
+    let own = plan_in(&all, "n3", "web", None).unwrap();
+    assert_eq!((own.addresses, own.closed), (vec![ip("127.0.0.1")], None));
+}
+
+#[test]
+fn a_task_that_refuses_ipv6_is_told_how_to_listen() {
+    let all = dual_stack();
+    let plan = plan_in(&all, "front.1", "web.1:80/udp", Some(Family::V6)).unwrap();
+    let macs = (Mac::from(endpoint(1)), Mac::from(endpoint(2)));
+    let asked = packet(Kind::Datagram, ("[fd00:1::11]:40000", "[fd00:1::12]:80"), macs);
+    let error = Packet { kind: Kind::Error6(1, 4), reporter: Some(asked.dst.ip()), ..asked };
+    let sent = Packet { tunnelled: true, ..asked };
+    let fragmented = ["to_tunnel", "tunnel_fragmented"];
+    let steps = [
+        seen((1, 1, Place::Task), (asked, sent), Action::Redirect, &fragmented),
+        seen((2, 1, Place::LinkIn), (sent, asked), Action::Redirect, &["from_tunnel"]),
+        seen((2, 2, Place::Task), (error, error), Action::Redirect, &["to_tunnel"]),
+    ];
+    assert!(steps[0].begins(&plan, Some(40_000)));
+    let (journey, heard) = (Journey::starting_at(&steps[0], &steps), Some(&Heard::Refused));
+    let watched = [node(1), node(2)].into();
+    let trace = Facts { all: &all, plan: &plan, journey, probed: true, heard, watched }.describe();
+    assert!(trace.summary.contains("nothing listens on port 80 with IPv6"), "{trace:?}");
+    assert!(trace.advice.contains("[::]") && trace.family == "IPv6", "{trace:?}");
+    assert_eq!(trace.steps[0].source, "[fd00:1::11]:40000");
+    assert!(trace.steps[0].decision.ends_with("the tunnel's packet is fragmented"), "{trace:?}");
+}
+
+#[test]
+fn the_answer_to_a_routed_address_may_enter_at_another_node() {
+    let (task, far) = ("[2001:db8:d::13]:40000", "[2001:db8:ff::1]:7");
+    let macs = (Mac::GATEWAY, Mac::GATEWAY);
+    let asked = packet(Kind::Datagram, (task, far), macs);
+    let answer = packet(Kind::Datagram, (far, task), macs);
+    let steps = [
+        seen((3, 1, Place::LinkOut), (asked, asked), Action::Pass, &[]),
+        seen((1, 1, Place::LinkIn), (answer, answer), Action::Redirect, &["mesh_in"]),
+    ];
+    assert_eq!(Journey::starting_at(&steps[0], &steps).answer(), [&steps[1]]);
 }
 
 #[test]
@@ -96,7 +225,7 @@ fn only_the_nodes_on_the_way_are_asked() {
         ("any", "203.0.113.1:8080", Some("203.0.113.1"), &[2, 1, 3]),
     ] {
         let plan = plan(from, to).unwrap();
-        assert_eq!(plan.addresses.first().map(Ipv4Addr::to_string).as_deref(), address, "{to}");
+        assert_eq!(plan.addresses.first().map(IpAddr::to_string).as_deref(), address, "{to}");
         assert_eq!(plan.nodes, nodes.iter().map(|n| node(*n)).collect::<Vec<_>>(), "{from} {to}");
     }
     let outside = plan("198.51.100.7", "web").unwrap();
@@ -109,13 +238,13 @@ fn only_the_nodes_on_the_way_are_asked() {
 fn an_alias_of_two_stacks_leads_to_the_senders_own() {
     let mut all = cluster();
     let network = all.services[1].networks[0].network;
-    let vip = Ipv4Addr::new(10, 0, 1, 3);
+    let vip = ip("10.0.1.3");
     all.services[2].networks =
-        vec![Joined { network, vip: Some(vip), aliases: vec!["www".into()] }];
+        vec![Joined { network, vips: vec![vip], aliases: vec!["www".into()] }];
     for (service, stack) in all.services.iter_mut().zip(["b", "a", "b"]) {
         service.stack = Some(stack.to_owned());
     }
-    let plan = Plan::make(&all, "front.1", &Target::parse("www:80").unwrap()).unwrap();
+    let plan = plan_in(&all, "front.1", "www:80", None).unwrap();
     assert_eq!(plan.addresses, [vip]);
 }
 
@@ -132,9 +261,12 @@ fn what_cannot_be_traced_is_refused_with_its_cause() {
         ("front.1", "127.0.0.1:80", "never leaves"),
         ("front.1", "web:0", "`0` is no port"),
         ("front.1", "web:65536", "is no port"),
-        ("front.1", "web:80/sctp", "use tcp or udp"),
-        ("front.1", "[::1]:80", "IPv6"),
-        ("::1", "web", "IPv6"),
+        ("front.1", "web:80/dccp", "use tcp, udp or sctp"),
+        ("front.1", "[::1]:80", "never leaves"),
+        ("front.1", "2001:db8::1:53/udp", "[2001:db8::1]:80"),
+        ("front.1", "[::1", "is no destination"),
+        ("front.1", "fe80::1", "link-local"),
+        ("2001:db8::7", "192.0.2.1:80", "192.0.2.1 is no IPv6 address"),
     ] {
         let said = plan(from, to).unwrap_err();
         assert!(said.contains(words), "{from} {to}: {said}");
@@ -142,9 +274,20 @@ fn what_cannot_be_traced_is_refused_with_its_cause() {
 }
 
 fn packet(kind: Kind, (src, dst): (&str, &str), (from_mac, to_mac): (Mac, Mac)) -> Packet {
-    let end = |text: &str| text.parse::<SocketAddrV4>().unwrap();
-    let (src, dst, reporter, tunnelled) = (end(src), end(dst), None, false);
-    Packet { kind, src, dst, reporter, id: 7, sequence: 9, length: 60, to_mac, from_mac, tunnelled }
+    let end = |text: &str| text.parse::<SocketAddr>().unwrap();
+    Packet {
+        kind,
+        src: end(src),
+        dst: end(dst),
+        reporter: None,
+        id: 7,
+        sequence: 9,
+        length: 60,
+        to_mac,
+        from_mac,
+        tunnelled: false,
+        fragment: false,
+    }
 }
 
 fn seen(
@@ -341,7 +484,7 @@ fn drops_and_refusals_say_who_and_why() {
 fn a_firewall_that_rejects_is_not_taken_for_a_closed_port() {
     let mut all = call()[..3].to_vec();
     let (asked, came) = (all[0].it.before, all[2].it.after);
-    let error = Packet { kind: Kind::PORT_UNREACHABLE, reporter: Some(*came.dst.ip()), ..came };
+    let error = Packet { kind: Kind::PORT_UNREACHABLE, reporter: Some(came.dst.ip()), ..came };
     all.push(seen((2, 2, Place::Task), (error, error), Action::Redirect, &["to_tunnel"]));
     let trace = traced(&all, Some(Heard::Refused), &[1, 2]);
     assert!(trace.summary.starts_with("a firewall rejected it, at web.1 on n2"), "{trace:?}");

@@ -1,6 +1,6 @@
 //! Describes a journey: each step, the result, and advice. It does no IO.
 
-use std::{collections::BTreeSet, net::SocketAddrV4};
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use mesh_api::{Trace, TraceHop, TraceResult};
 use mesh_types::{
@@ -14,6 +14,7 @@ use super::{
     journey::{Fate, Journey, Seen, receiver},
     plan::{Origin, Plan},
 };
+use crate::doctor::exposure::Family;
 
 /// All that is known of a trace.
 pub(super) struct Facts<'a> {
@@ -66,10 +67,10 @@ const KERNEL_LINK: &str = "mesh-esp";
 impl Facts<'_> {
     pub(super) fn describe(&self) -> Trace {
         let Journey { steps, out } = &self.journey;
-        let (result, summary, advice) = match steps.last() {
+        let (result, summary, advice) = self.with_closed_port(match steps.last() {
             Some(last) => self.ended(last),
             None => self.unseen(),
-        };
+        });
         let reason = steps.last().filter(|_| result == TraceResult::Dropped).map(|last| {
             last.it.reason.as_ref().map_or("too_big_sent", |reason| reason.name.as_str()).to_owned()
         });
@@ -81,6 +82,7 @@ impl Facts<'_> {
         Trace {
             from: self.plan.from.clone(),
             to: self.plan.to.clone(),
+            family: self.plan.family.to_string(),
             steps: steps.iter().enumerate().map(hop).collect(),
             result,
             node: steps.last().map(|last| self.all.node_name(last.node)).unwrap_or_default(),
@@ -91,6 +93,18 @@ impl Facts<'_> {
                 .map(|(first, last)| last.it.at_ns.saturating_sub(first.it.at_ns) / 1000),
             unwatched: Vec::new(),
         }
+    }
+
+    /// Adds to a verdict that the port is not published at the address that was called, unless the
+    /// packet's path shows that something else happened to it.
+    fn with_closed_port(&self, (result, summary, advice): Verdict) -> Verdict {
+        let Some((why, remedy)) = &self.plan.closed else { return (result, summary, advice) };
+        let advice = match self.journey.request().last() {
+            None if result == TraceResult::Unseen => format!("{remedy}; or else {advice}"),
+            Some(last) if last.fate() == Fate::Host && self.is_for_host(last) => remedy.clone(),
+            _ => return (result, summary, advice),
+        };
+        (result, format!("{summary}; {why}"), advice)
     }
 
     fn hop(&self, seen: &Seen, next: Option<&Seen>, answer: bool) -> TraceHop {
@@ -110,19 +124,23 @@ impl Facts<'_> {
             destination,
             size: before.length,
             counters: counted.clone(),
-            decision: self.decision(seen, next),
+            decision: self.decision(seen, next, answer),
         }
     }
 
     /// Describes a program's actions in their order. `next` is the following step.
-    fn decision(&self, seen: &Seen, next: Option<&Seen>) -> String {
+    fn decision(&self, seen: &Seen, next: Option<&Seen>, answer: bool) -> String {
         let Sighting { place, before, after, reason, .. } = &seen.it;
         let fate = seen.fate();
         let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
+        let enters = seen.counted("mesh_in");
+        let is_routed = enters && self.all.routed_at(receiver(before)).is_some();
         let notes = [
+            (before.fragment, "first fragment"),
             (*place == Place::SealedIn, decrypted(seen)),
             (unwrapped, "from the tunnel"),
-            (seen.counted("mesh_in"), "published port"),
+            (enters && !is_routed, "published port"),
+            (is_routed, "routed address"),
             (seen.counted("mesh_rebalanced"), "its backend is gone"),
             (seen.counted("flow_new"), "new flow"),
             (seen.counted("flow_table_full"), "flow table full"),
@@ -159,10 +177,14 @@ impl Facts<'_> {
             Fate::Host if after.tunnelled => Some("left to the host's VXLAN device".to_owned()),
             Fate::Host => Some("left to the host".to_owned()),
             Fate::Ipvs => Some("published port, given to IPVS".to_owned()),
-            Fate::Routed => Some("routed to the client".to_owned()),
+            Fate::Routed if answer => Some("routed to the client".to_owned()),
+            Fate::Routed => Some("routed to the outside".to_owned()),
             Fate::Out if after.tunnelled => Some("leaves in VXLAN".to_owned()),
             Fate::Out => Some("leaves".to_owned()),
         });
+        if seen.counted("tunnel_fragmented") {
+            said.push("the tunnel's packet is fragmented".to_owned());
+        }
         // Without the BPF path, no program runs at the TAP's egress.
         let came_out = next.is_some_and(|next| next.it.place == Place::SealedIn);
         if came_out && *place != Place::SealedOut && self.watched.contains(&seen.node) {
@@ -195,6 +217,10 @@ impl Facts<'_> {
     fn unseen(&self) -> Verdict {
         let from = &self.plan.from;
         let advice = match (&self.plan.origin, self.probed) {
+            (Origin::Task(..), true) if self.plan.family == Family::V6 => {
+                "look at the task's own routes and firewall; it has a way out for IPv6 only on a \
+                 network with `--ipv6` that is not internal"
+            }
             (Origin::Task(..), true) => {
                 "look at the task's own routes and firewall; on internal networks alone it has no \
                  way out"
@@ -236,12 +262,16 @@ impl Facts<'_> {
             let summary = format!("{node} dropped {what} as `{}`: {}", reason.name, reason.what);
             return verdict(TraceResult::Dropped, summary, &reason.remedy);
         }
-        if fate == Fate::Turned && after.kind == Kind::TOO_BIG {
+        if fate == Fate::Turned && after.kind.is_too_big() {
             let (size, mtu) = (last.it.before.length, after.sequence);
             let summary = format!("{what} has {size} bytes, and the path from {node} takes {mtu}");
             let advice = "its sender was told, and should send smaller ones; `meshctl doctor \
                           network` shows what passes";
             return verdict(TraceResult::Dropped, summary, advice);
+        }
+        if fate == Fate::Turned && after.kind != Kind::EchoReply {
+            let summary = format!("{node} refused {what} itself: {}", error(after));
+            return verdict(TraceResult::Refused, summary, format!("look at the routes of {node}"));
         }
         if fate == Fate::Turned {
             let summary = format!("{node} answers pings to this address itself: no task saw it");
@@ -256,7 +286,7 @@ impl Facts<'_> {
                 _ => false,
             };
         // Not every ICMP error is delivered to the socket.
-        let is_error = matches!(after.kind, Kind::Error(..));
+        let is_error = after.kind.is_error();
         let heard = self.heard.is_some_and(|heard| !matches!(heard, Heard::Unsent(_)));
         if heard || (home && (!self.probed || is_error)) {
             return self.came_back();
@@ -281,10 +311,14 @@ impl Facts<'_> {
         let Some(turn) = self.journey.request().last() else { return self.unseen() };
         let (node, asked) = (self.all.node_name(turn.node), &turn.it.after);
         let port = asked.dst.port();
+        let (over, bind) = match self.plan.family {
+            Family::V4 => ("", "0.0.0.0, not at 127.0.0.1"),
+            Family::V6 => (" with IPv6", "[::]: a socket at 0.0.0.0 takes only IPv4"),
+        };
         let (who, advice) = match turn.fate() {
             Fate::Task(id) => (
                 format!("{} on {node}", self.all.task_name(id)),
-                format!("have its program listen on port {port} at 0.0.0.0, not at 127.0.0.1"),
+                format!("have its program listen on port {port} at {bind}"),
             ),
             Fate::Host if self.is_for_host(turn) => (
                 format!("the host of {node}"),
@@ -298,17 +332,23 @@ impl Facts<'_> {
             ),
         };
         let answer = self.journey.answer().first().map(|seen| &seen.it.before);
-        // TCP refuses with a reset. So an ICMP refusal comes from a firewall, or from IPVS without
-        // a backend.
-        let is_filtered = self.plan.transport == Transport::Tcp && turn.fate() != Fate::Ipvs;
+        // TCP and SCTP refuse with packets of their own. So an ICMP refusal comes from a firewall,
+        // or from IPVS without a backend.
+        let connects = self.plan.transport.connects();
+        let is_filtered = connects && turn.fate() != Fate::Ipvs;
+        let protocol = if self.plan.transport == Transport::Sctp { "SCTP" } else { "TCP" };
+        let is_refusal = match answer.map(|packet| packet.kind) {
+            Some(kind) => matches!(kind, Kind::Reset | Kind::Abort) || kind.is_port_unreachable(),
+            None => self.heard == Some(&Heard::Refused),
+        };
         let never_left = turn.fate() == Fate::Host
             && !self.is_for_host(turn)
             && self.watched.contains(&turn.node);
         let (result, mut summary, advice) = match (answer.map(|packet| packet.kind), self.heard) {
-            (Some(Kind::PORT_UNREACHABLE), _) if is_filtered => verdict(
+            (Some(kind), _) if kind.is_port_unreachable() && is_filtered => verdict(
                 TraceResult::Refused,
                 format!("a firewall rejected it, at {who} or on the way there"),
-                format!("let that firewall pass TCP port {port}"),
+                format!("let that firewall pass {protocol} port {port}"),
             ),
             (None, Some(Heard::Refused)) if never_left => verdict(
                 TraceResult::Refused,
@@ -318,11 +358,11 @@ impl Facts<'_> {
                      is by no link in `publish_on`, see what listens there"
                 ),
             ),
-            (Some(Kind::Reset | Kind::PORT_UNREACHABLE), _) | (None, Some(Heard::Refused)) => {
-                let summary = format!("{who} refused it: nothing listens on port {port}");
+            _ if is_refusal => {
+                let summary = format!("{who} refused it: nothing listens on port {port}{over}");
                 verdict(TraceResult::Refused, summary, advice)
             }
-            (Some(Kind::Error(..)), _) => {
+            (Some(kind), _) if kind.is_error() => {
                 let said =
                     answer.map(|packet| format!("{} says: {}", ends(packet).0, error(packet)));
                 let advice = "look at the routes, links and firewall of that machine";
@@ -332,7 +372,7 @@ impl Facts<'_> {
                 let advice = format!("look at the routes, links and firewall of {node}");
                 verdict(TraceResult::Refused, format!("the sender was told: {why}"), advice)
             }
-            _ if self.plan.transport == Transport::Tcp => {
+            _ if connects => {
                 verdict(TraceResult::Answered, format!("{who} accepted the connection"), "")
             }
             _ => verdict(TraceResult::Answered, format!("{who} answered"), ""),
@@ -480,8 +520,9 @@ impl Facts<'_> {
 
 /// Formats a packet's source and destination, with ports if its protocol has them.
 fn ends(packet: &Packet) -> (String, String) {
-    let ports = matches!(packet.kind, Kind::Syn | Kind::SynAck | Kind::Reset | Kind::Datagram);
-    let shown = |end: SocketAddrV4| if ports { end.to_string() } else { end.ip().to_string() };
+    let kind = packet.kind;
+    let ports = !matches!(kind, Kind::Echo | Kind::EchoReply) && !kind.asks_for_mac();
+    let shown = |end: SocketAddr| if ports { end.to_string() } else { end.ip().to_string() };
     match packet.reporter {
         Some(reporter) => (reporter.to_string(), receiver(packet).to_string()),
         None => (shown(packet.src), shown(packet.dst)),
@@ -491,7 +532,7 @@ fn ends(packet: &Packet) -> (String, String) {
 /// Describes an ICMP message.
 fn error(packet: &Packet) -> String {
     match packet.kind {
-        Kind::TOO_BIG => format!("{} (MTU {})", packet.kind, packet.sequence),
+        kind if kind.is_too_big() => format!("{kind} (MTU {})", packet.sequence),
         kind => kind.to_string(),
     }
 }

@@ -1,0 +1,81 @@
+//! Parses the destination of a trace, and settles its address family.
+
+use std::net::IpAddr;
+
+use mesh_types::Protocol;
+
+use crate::{ApiError, doctor::exposure::Family};
+
+/// `TO[:PORT[/PROTOCOL]]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Target {
+    pub(super) name: String,
+    pub(super) port: Option<(Protocol, u16)>,
+    /// The address that the name spells, or that DNS has for a name outside the cluster.
+    pub(super) address: Option<IpAddr>,
+    /// The family that the user chose. Without one, IPv4 is used wherever it is possible.
+    pub(super) family: Option<Family>,
+}
+
+/// Parses an address, which may be in brackets.
+pub(super) fn literal(text: &str) -> Option<IpAddr> {
+    let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    inside.unwrap_or(text).parse::<IpAddr>().ok().map(|address| address.to_canonical())
+}
+
+impl Target {
+    /// An address in `from` or in `to` chooses the family, just as `family` does.
+    pub(super) fn parse(
+        from: &str,
+        to: &str,
+        mut family: Option<Family>,
+    ) -> Result<Self, ApiError> {
+        let (name, port) = match to.rsplit_once(':') {
+            Some((name, port)) if literal(to).is_none() => (name, Some(port)),
+            _ => (to, None),
+        };
+        let address = literal(name);
+        if name.contains([':', '['])
+            && (address.is_none() || (port.is_some() && !name.starts_with('[')))
+        {
+            return Err(ApiError::bad_request(format!(
+                "`{to}` is no destination: write an IPv6 address and a port as [2001:db8::1]:80"
+            )));
+        }
+        for address in literal(from).into_iter().chain(address) {
+            if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
+                return Err(ApiError::bad_request(format!(
+                    "{address} is link-local, and mesh carries nothing for it: name another address"
+                )));
+            }
+            let chosen = *family.get_or_insert(Family::of(address));
+            if chosen != Family::of(address) {
+                return Err(ApiError::bad_request(format!(
+                    "{address} is no {chosen} address: a trace is of one family, which -4, -6 or \
+                     an address chooses"
+                )));
+            }
+        }
+        let name = address.map_or_else(|| name.to_owned(), |address| address.to_string());
+        Ok(Self { name, port: port.map(parse_port).transpose()?, address, family })
+    }
+
+    /// Whether the user's choice of a family allows this address.
+    pub(super) fn allows(&self, address: IpAddr) -> bool {
+        self.family.is_none_or(|family| family == Family::of(address))
+    }
+
+    /// The chosen family's name and a space, for messages. It is empty if none was chosen.
+    pub(super) fn family_word(&self) -> String {
+        self.family.map(|family| format!("{family} ")).unwrap_or_default()
+    }
+}
+
+fn parse_port(text: &str) -> Result<(Protocol, u16), ApiError> {
+    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let protocol = protocol.parse::<Protocol>().map_err(ApiError::bad_request)?;
+    let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(|| {
+        ApiError::bad_request(format!("`{number}` is no port: use a number from 1 to 65535"))
+    })?;
+    Ok((protocol, number))
+}
