@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     env,
     io::Write,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     process::{Command, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
@@ -606,6 +607,15 @@ pub fn text(value: &Value) -> Option<String> {
 /// Fails if the field is missing or is not a string.
 pub fn field(value: &Value, name: &str) -> Result<String> {
     text(&value[name]).with_context(|| format!("no {name:?} in {value}"))
+}
+
+/// The address to bind a client's socket to, so that it can reach `peer`.
+#[must_use]
+pub fn any_socket(peer: IpAddr) -> SocketAddr {
+    match peer {
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
 }
 
 /// The address in `address:port`.

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use mesh_lab::{Lab, LabName, Tap};
 
-use crate::cluster::{SOON, eventually};
+use crate::cluster::{SOON, any_socket, eventually};
 
 /// The text that tasks and clients send, and that must not be readable on the underlay.
 pub const MARKER: &str = "attack-at-dawn";
@@ -49,11 +49,11 @@ impl Wire {
     pub fn settle(&self, lab: &Lab) -> Result<()> {
         let nodes = lab.nodes();
         let [from, to, ..] = &nodes[..] else { anyhow::bail!("{nodes:?} are not two nodes") };
-        let before = self.tap.found(HEARD);
+        let (before, family) = (self.tap.found(HEARD), lab.topology().underlay);
         eventually("the tap to hear what is said in the clear", SOON, || {
             lab.inside(&from.name, || {
-                let socket = UdpSocket::bind("0.0.0.0:0")?;
-                Ok(socket.send_to(CONTROL.as_bytes(), (to.address, DISCARD))?)
+                let socket = UdpSocket::bind(any_socket(family.of(to)))?;
+                Ok(socket.send_to(CONTROL.as_bytes(), (family.of(to), DISCARD))?)
             })?;
             ensure!(self.tap.found(HEARD) > before, "{} frames were heard", self.tap.frames());
             Ok(())

@@ -18,8 +18,8 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use mesh_lab::{
-    DaemonSignal, Family, Impairment, Lab, LabName, Role, Row, Shape, Shapes, Share, Topology,
-    UpOptions,
+    DaemonSignal, Families, Family, Impairment, Lab, LabName, Role, Row, Shape, Shapes, Share,
+    Topology, UpOptions,
 };
 use mesh_types::whole;
 use nix::sys::{
@@ -158,9 +158,13 @@ struct UpArgs {
     /// MTU of the underlay links
     #[arg(long, default_value_t = 1500, value_name = "BYTES")]
     mtu: u32,
-    /// The address family of the underlay: `ipv4` or `ipv6`
-    #[arg(long, default_value = "ipv4", value_name = "FAMILY")]
-    underlay: Family,
+    /// The addresses that nodes, router and client have: `ipv4`, `dual-stack` or `ipv6`
+    #[arg(long, default_value = "dual-stack", value_name = "FAMILIES")]
+    families: Families,
+    /// The address family that nodes use between them: `ipv4` or `ipv6`. The default is `ipv4` if
+    /// they have it
+    #[arg(long, value_name = "FAMILY")]
+    underlay: Option<Family>,
     /// How nodes are attached: flat, routed, nat, vpn or home. `vpn` means all nodes, and
     /// `w1=home,w2=home` single ones. Those with the same group (`home:a`) share a private network
     #[arg(long, default_value = "flat", value_name = "[NODE=]SHAPE,...")]
@@ -310,12 +314,23 @@ fn capture(lab: &Lab, node: &str, file: Option<PathBuf>) -> Result<()> {
 }
 
 fn up(name: &LabName, args: UpArgs) -> Result<()> {
-    let UpArgs { managers, workers, mtu, underlay, shape, no_cluster, registry, meshd_arg } = args;
+    let UpArgs {
+        managers,
+        workers,
+        mtu,
+        families,
+        underlay,
+        shape,
+        no_cluster,
+        registry,
+        meshd_arg,
+    } = args;
+    let underlay = underlay.unwrap_or(families.first());
     let shapes: Shapes = shape.join(",").parse()?;
     let from_environment = std::env::var("MESH_LAB_MESHD_ARGS").unwrap_or_default();
     let meshd_args = from_environment.split_whitespace().map(str::to_owned).chain(meshd_arg);
     let options = UpOptions {
-        topology: Topology { managers, workers, mtu, underlay },
+        topology: Topology { managers, workers, mtu, underlay, families },
         cluster: !no_cluster,
         meshctl: this_binary()?,
         meshd_args: meshd_args.collect(),
@@ -391,7 +406,7 @@ fn table(rows: &[Row]) -> String {
         [
             row.name.clone(),
             row.role.as_str().to_owned(),
-            row.address.to_string(),
+            or_dash((!row.address.is_unspecified()).then(|| row.address.to_string())),
             or_dash((!row.address6.is_unspecified()).then(|| row.address6.to_string())),
             row.netns.clone(),
             or_dash(row.pid.map(|pid| pid.to_string())),

@@ -23,7 +23,7 @@ use crate::{
     machine::join_cgroup,
     outside::Outside,
     tools,
-    topology::{CLIENT, LabName, Member, Role},
+    topology::{CLIENT, CLIENT6, LabName, Member, Role},
     wire,
 };
 
@@ -61,7 +61,7 @@ fn set_up(lab: &LabName, name: &str) -> Result<Option<Outside>> {
         .context("make namespaces")?;
     sethostname(name).context("set the host name")?;
     set_sysctls(me.role)?;
-    set_files(&places, me, &members)?;
+    set_files(&places, me, &record)?;
     remount_sys()?;
     (me.role == Role::Client).then(Outside::bind).transpose()
 }
@@ -83,17 +83,18 @@ fn set_sysctls(role: Role) -> Result<()> {
 }
 
 /// Gives the machine its own `/etc/hostname`, `hosts` and `resolv.conf`.
-fn set_files(places: &Places, me: &Member, members: &[Member]) -> Result<()> {
+fn set_files(places: &Places, me: &Member, record: &Record) -> Result<()> {
     let none = None::<&str>;
     // With slave propagation, mounts made here stay invisible to the host, while the host's
     // unmounts apply here too. Otherwise this machine would keep the namespaces of other labs
     // alive.
     mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)
         .context("keep mounts apart from the host's")?;
+    let servers = record.topology.families.select((CLIENT, CLIENT6)).take(1);
     let files = [
         ("/etc/hostname", format!("{}\n", me.name)),
-        ("/etc/hosts", hosts(members)),
-        ("/etc/resolv.conf", format!("nameserver {CLIENT}\n")),
+        ("/etc/hosts", hosts(record)),
+        ("/etc/resolv.conf", servers.map(|server| format!("nameserver {server}\n")).collect()),
     ];
     for (target, text) in files {
         let base = target.trim_start_matches("/etc/");
@@ -108,25 +109,22 @@ fn set_files(places: &Places, me: &Member, members: &[Member]) -> Result<()> {
     Ok(())
 }
 
-fn hosts(members: &[Member]) -> String {
+fn hosts(record: &Record) -> String {
     let mut hosts = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n".to_owned();
-    for member in members {
-        let Member { name, address, address6, .. } = member;
-        hosts.push_str(&format!("{address} {name}\n"));
-        if !address6.is_unspecified() {
-            hosts.push_str(&format!("{address6} {name}\n"));
+    for Member { name, address, address6, .. } in record.members() {
+        for address in record.topology.families.select((address, address6)) {
+            hosts.push_str(&format!("{address} {name}\n"));
         }
     }
     hosts
 }
 
 /// Rewrites every machine's hosts file. It writes in place, because the files are bind-mounted.
-pub(crate) fn update_hosts(places: &Places, members: &[Member]) -> Result<()> {
-    for member in members {
+pub(crate) fn update_hosts(places: &Places, record: &Record) -> Result<()> {
+    for member in record.members() {
         let path = places.machine_file(&member.name, "hosts");
         if path.exists() {
-            fs::write(&path, hosts(members))
-                .with_context(|| format!("write {}", path.display()))?;
+            fs::write(&path, hosts(record)).with_context(|| format!("write {}", path.display()))?;
         }
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     fs,
     io::Write,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     path::{Path, PathBuf},
     process::Command,
     thread,
@@ -23,7 +23,7 @@ use crate::{
     http, init, machine, preflight, provider, registry,
     shape::{Layout, Place, Shape, Shapes, SiteId},
     site,
-    topology::{self, LabName, MANAGERS_MAX, Member, Role, Topology, WORKERS_MAX},
+    topology::{self, Family, LabName, MANAGERS_MAX, Member, Role, Topology, WORKERS_MAX},
     wire,
 };
 
@@ -114,10 +114,10 @@ pub struct Row {
     pub name: String,
     /// Its role in the lab.
     pub role: Role,
-    /// The IPv4 address at which others see it.
+    /// The IPv4 address at which others see it; `0.0.0.0` in a lab without IPv4.
     pub address: Ipv4Addr,
-    /// IPv6 address; `::` for a node that is not flat.
-    pub address6: std::net::Ipv6Addr,
+    /// IPv6 address; `::` for a node that is not flat, and in a lab without IPv6.
+    pub address6: Ipv6Addr,
     /// Its network namespace.
     pub netns: String,
     /// The daemon's pid, if it is running. The client and the router have none.
@@ -171,6 +171,11 @@ impl Lab {
         let meshd = meshctl.with_file_name("meshd");
         preflight::check(&meshd, &layout)?;
         if registry {
+            ensure!(
+                topology.families.has(Family::Ipv4),
+                "--registry needs IPv4, which this lab would lack: use --families dual-stack \
+                 with --underlay ipv6. Nothing was changed"
+            );
             registry::check()?;
             meshd_args.extend(registry::meshd_args());
         }
@@ -221,7 +226,7 @@ impl Lab {
     }
 
     fn build(&self, registry: bool, progress: &dyn Fn(&str)) -> Result<()> {
-        let Topology { mtu, .. } = self.record.topology;
+        let Topology { mtu, families, .. } = self.record.topology;
         host::prepare_mounts()?;
         fs::create_dir_all(&self.places.state)
             .with_context(|| format!("make {}", self.places.state.display()))?;
@@ -232,13 +237,15 @@ impl Lab {
         progress(&format!("{} machines: {}", members.len(), names(&members)));
 
         let router = machine::open_netns(&self.name, "router")?;
-        wire::set_up_router(&router)?;
+        wire::set_up_router(&router, families)?;
         // Connect the client first, because connecting a VPN node also puts the client on the VPN.
         let (client, nodes) = (self.member("client")?, self.nodes());
         for member in std::iter::once(&client).chain(&nodes) {
             self.connect(member)?;
         }
-        progress(&format!("underlay 192.0.2.0/24, 2001:db8:1::/64, MTU {mtu}"));
+        let subnet = |family, text| if families.has(family) { text } else { "" };
+        let v4 = subnet(Family::Ipv4, "192.0.2.0/24, ");
+        progress(&format!("underlay {v4}{}MTU {mtu}", subnet(Family::Ipv6, "2001:db8:1::/64, ")));
         for (name, _) in self.record.layout.shaped() {
             let (shape, seen) = (self.shape(name)?, self.node(name)?.address);
             let local = self.local_address(name)?;
@@ -359,6 +366,12 @@ impl Lab {
         Ok(self.record_now().layout.local_address(&self.node(node)?))
     }
 
+    /// The addresses at which others reach a machine's first link, one of each family that it has.
+    #[must_use]
+    pub fn addresses(&self, member: &Member) -> Vec<IpAddr> {
+        self.record.topology.families.select((member.address, member.address6)).collect()
+    }
+
     /// Returns the rows of `lab ps`, one for each machine.
     #[must_use]
     pub fn ps(&self) -> Vec<Row> {
@@ -367,6 +380,9 @@ impl Lab {
 
     fn row(&self, member: Member) -> Row {
         let Member { name, role, address, address6 } = member;
+        let has = |family| self.record.topology.families.has(family);
+        let address = if has(Family::Ipv4) { address } else { Ipv4Addr::UNSPECIFIED };
+        let address6 = if has(Family::Ipv6) { address6 } else { Ipv6Addr::UNSPECIFIED };
         let node = role.is_node();
         let pid = if node { daemon::pid(&self.places, &name) } else { None };
         let state = match machine::init_pid(&self.places, &name) {
@@ -585,7 +601,7 @@ impl Lab {
         site::release(&self.name, home, old)?;
         site::forget_flows(&self.name, home)?;
         self.apply_faults(&record)?;
-        init::update_hosts(&self.places, &record.members())?;
+        init::update_hosts(&self.places, &record)?;
         Ok(new)
     }
 
@@ -733,7 +749,7 @@ impl Lab {
         record.node_args.insert(node.name.clone(), meshd_args);
         record.nodes.sort_by_key(|name| Member::named(name).map(|node| node.address));
         record.write(&self.places)?;
-        init::update_hosts(&self.places, &record.members())?;
+        init::update_hosts(&self.places, &record)?;
         machine::boot(&self.record.meshctl, &self.name, &self.places, &node.name)?;
         self.connect(&node)?;
         self.start_daemon(&node, &[])?;
@@ -786,7 +802,7 @@ impl Lab {
         record.faults.forget(&node.name);
         provider::disconnect(&self.name, &self.places, &mut record.layout, &node)?;
         self.apply_faults(&record)?;
-        init::update_hosts(&self.places, &record.members())
+        init::update_hosts(&self.places, &record)
     }
 
     /// The `meshctl` that runs this lab's machines.

@@ -46,5 +46,5 @@ pub use lab::{Lab, NodeState, Row, UpOptions};
 pub use machine::enter;
 pub use shape::{Shape, Shapes};
 pub use tap::Tap;
-pub use topology::{Family, LabName, Member, Role, Topology};
+pub use topology::{Families, Family, LabName, Member, Role, Topology};
 pub use vpn::run_forwarder;

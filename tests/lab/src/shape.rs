@@ -206,7 +206,7 @@ impl Layout {
         let place = match shape {
             Shape::Flat => return Ok(()),
             _ if underlay == Family::Ipv6 => {
-                bail!("the shape {shape} has no IPv6: use it in a lab with --underlay ipv4")
+                bail!("the shape {shape} has no IPv6: use it in a lab whose underlay is IPv4")
             }
             Shape::Routed => Place::Routed,
             Shape::Vpn => Place::Vpn,

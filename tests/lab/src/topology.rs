@@ -25,9 +25,11 @@ pub const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 7);
 /// The router's address on the nodes' second link.
 pub const ROUTER_SECOND: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+/// The same in IPv6.
+pub const ROUTER_SECOND6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 3, 0, 0, 0, 0, 1);
 /// Prefix lengths of the networks.
 pub const PREFIX: u8 = 24;
-/// Prefix lengths of the two networks in IPv6.
+/// Prefix lengths of the networks in IPv6.
 pub const PREFIX6: u8 = 64;
 
 /// Managers are `.11` to `.19`.
@@ -160,7 +162,8 @@ impl Role {
     }
 }
 
-/// One machine of a lab.
+/// One machine of a lab. Its links have only those of its addresses that are of the lab's
+/// [`Families`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name and hostname (`m1`, `client`).
@@ -217,6 +220,13 @@ impl Member {
         Ipv4Addr::new(a, b, c, host)
     }
 
+    /// The same in IPv6.
+    #[must_use]
+    pub fn second_address6(&self) -> Ipv6Addr {
+        let ([a, b, c, ..], [.., host]) = (ROUTER_SECOND6.segments(), self.address6.segments());
+        Ipv6Addr::new(a, b, c, 0, 0, 0, 0, host)
+    }
+
     /// The MAC of its link.
     #[must_use]
     pub fn mac(&self) -> [u8; 6] {
@@ -251,7 +261,7 @@ impl Member {
     }
 }
 
-/// The address family that a lab's nodes use to reach each other. Flat nodes have both kinds.
+/// The address family that a lab's nodes use to reach each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Family {
@@ -285,6 +295,54 @@ impl FromStr for Family {
     }
 }
 
+/// The address families that a lab's links have. Loopback and link-local addresses exist in every
+/// lab, as they do on a host whose provider offers only one family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Families {
+    /// No machine has an IPv6 address or an IPv6 route.
+    Ipv4,
+    /// The client, the router and the flat nodes have addresses of both families.
+    #[default]
+    DualStack,
+    /// No machine has an IPv4 address or an IPv4 route.
+    Ipv6,
+}
+
+impl Families {
+    /// Whether the lab's links have addresses of this family.
+    #[must_use]
+    pub fn has(self, family: Family) -> bool {
+        !matches!((self, family), (Self::Ipv4, Family::Ipv6) | (Self::Ipv6, Family::Ipv4))
+    }
+
+    /// The family that nodes use between them, unless another one is asked for.
+    #[must_use]
+    pub fn first(self) -> Family {
+        if self.has(Family::Ipv4) { Family::Ipv4 } else { Family::Ipv6 }
+    }
+
+    /// Those of a link's two addresses that it has in such a lab, beginning with IPv4.
+    pub fn select(self, (v4, v6): (Ipv4Addr, Ipv6Addr)) -> impl Iterator<Item = IpAddr> {
+        let v4 = self.has(Family::Ipv4).then_some(IpAddr::V4(v4));
+        let v6 = (self.has(Family::Ipv6) && !v6.is_unspecified()).then_some(IpAddr::V6(v6));
+        v4.into_iter().chain(v6)
+    }
+}
+
+impl FromStr for Families {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "ipv4" => Ok(Self::Ipv4),
+            "dual-stack" => Ok(Self::DualStack),
+            "ipv6" => Ok(Self::Ipv6),
+            other => Err(format!("`{other}` names no families: use ipv4, dual-stack or ipv6")),
+        }
+    }
+}
+
 /// How big a lab is, and what joins its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
@@ -297,6 +355,9 @@ pub struct Topology {
     /// The address family that nodes advertise and use for their tunnels.
     #[serde(default)]
     pub underlay: Family,
+    /// The address families of all links.
+    #[serde(default)]
+    pub families: Families,
 }
 
 impl Default for Topology {
@@ -307,14 +368,25 @@ impl Default for Topology {
 
 impl Topology {
     /// Three managers and two workers on an Ethernet.
-    pub const FIVE: Self = Self { managers: 3, workers: 2, mtu: 1500, underlay: Family::Ipv4 };
+    pub const FIVE: Self = Self {
+        managers: 3,
+        workers: 2,
+        mtu: 1500,
+        underlay: Family::Ipv4,
+        families: Families::DualStack,
+    };
 
     /// Checks that all numbers are in range.
     ///
     /// # Errors
-    /// When there is no manager, or more machines than addresses, or the MTU is out of range.
+    /// When there is no manager, or more machines than addresses, or the MTU is out of range, or
+    /// the links lack the underlay's family.
     pub fn check(&self) -> Result<()> {
-        let Self { managers, workers, mtu, underlay: _ } = *self;
+        let Self { managers, workers, mtu, underlay, families } = *self;
+        ensure!(
+            families.has(underlay),
+            "--underlay names a family that --families leaves out: omit --underlay"
+        );
         ensure!(
             (1..=MANAGERS_MAX).contains(&managers),
             "{managers} managers: a lab has 1 to {MANAGERS_MAX}"
@@ -423,5 +495,18 @@ mod tests {
         assert!(of(1, 0, 1279).is_err());
         assert!(of(1, 0, 65536).is_err());
         assert!(of(1, 0, 1280).is_ok());
+    }
+
+    #[test]
+    fn a_link_has_the_addresses_of_the_labs_families() {
+        let w1 = Member::named("w1").unwrap();
+        let second = |families: &str| -> Vec<String> {
+            let both = (w1.second_address(), w1.second_address6());
+            families.parse::<Families>().unwrap().select(both).map(|it| it.to_string()).collect()
+        };
+        assert_eq!(second("ipv4"), ["203.0.113.21"]);
+        assert_eq!(second("dual-stack"), ["203.0.113.21", "2001:db8:3::21"]);
+        assert_eq!(second("ipv6"), ["2001:db8:3::21"]);
+        assert!(Topology { families: Families::Ipv6, ..Topology::FIVE }.check().is_err());
     }
 }

@@ -2,7 +2,12 @@
 //! each node, one from the router to the client. A port has the name of the node that it leads to.
 //! The nodes' second link is made in the same way, by a switch of its own.
 
-use std::{fs::File, os::fd::AsRawFd, thread};
+use std::{
+    fs::File,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    os::fd::AsRawFd,
+    thread,
+};
 
 use anyhow::{Context, Result, anyhow};
 use futures::TryStreamExt;
@@ -14,8 +19,8 @@ use rtnetlink::{
 };
 
 use crate::topology::{
-    Member, PREFIX, PREFIX6, ROUTER, ROUTER_OUTSIDE, ROUTER_OUTSIDE6, ROUTER_SECOND, ROUTER6, Role,
-    Topology, mac_of,
+    Families, Member, PREFIX, PREFIX6, ROUTER, ROUTER_OUTSIDE, ROUTER_OUTSIDE6, ROUTER_SECOND,
+    ROUTER_SECOND6, ROUTER6, Role, Topology, mac_of,
 };
 
 /// The underlay switch, in the router's namespace.
@@ -68,20 +73,18 @@ fn inside<T: Send, F: Future<Output = Result<T>>>(
 }
 
 /// Makes the switch, and the router's side of everything.
-pub(crate) fn set_up_router(router: &File) -> Result<()> {
+pub(crate) fn set_up_router(router: &File, families: Families) -> Result<()> {
     inside(router, async |handle| {
         loopback_up(&handle).await?;
-        for (switch, address) in [(SWITCH, ROUTER), (SECOND_SWITCH, ROUTER_SECOND)] {
+        let second = (SECOND_SWITCH, ROUTER_SECOND, ROUTER_SECOND6);
+        for (switch, address, address6) in [(SWITCH, ROUTER, ROUTER6), second] {
             // Without a fixed MAC, a bridge borrows a port's MAC and changes it when ports change.
             let link = LinkBridge::new(switch).address(mac_of(address).to_vec()).up();
             let made = handle.link().add(link.build()).execute().await;
             made.with_context(|| format!("make the switch {switch}"))?;
+            add_addresses(&handle, switch, families, (address, address6)).await?;
         }
-        let second = index_of(&handle, SECOND_SWITCH).await?;
-        add_address(&handle, second, ROUTER_SECOND.into(), PREFIX).await?;
-        let switch = index_of(&handle, SWITCH).await?;
-        add_address(&handle, switch, ROUTER.into(), PREFIX).await?;
-        add_address(&handle, switch, ROUTER6.into(), PREFIX6).await
+        Ok(())
     })
 }
 
@@ -92,7 +95,7 @@ pub(crate) fn connect(
     netns: &File,
     topology: &Topology,
 ) -> Result<()> {
-    let client = member.role == Role::Client;
+    let (client, families) = (member.role == Role::Client, topology.families);
     // Only the underlay has the lab's MTU: the world outside is an ordinary Ethernet.
     let mtu = if client { 1500 } else { topology.mtu };
     inside(router, async |handle| {
@@ -116,20 +119,19 @@ pub(crate) fn connect(
             .await
             .with_context(|| format!("make the link to {}", member.name))?;
         if client {
-            let port = index_of(&handle, &member.name).await?;
-            add_address(&handle, port, ROUTER_OUTSIDE.into(), PREFIX).await?;
-            add_address(&handle, port, ROUTER_OUTSIDE6.into(), PREFIX6).await?;
+            let addresses = (ROUTER_OUTSIDE, ROUTER_OUTSIDE6);
+            add_addresses(&handle, &member.name, families, addresses).await?;
         }
         Ok(())
     })?;
     if !client {
-        connect_second(router, member, netns)?;
+        connect_second(router, member, netns, families)?;
     }
-    inside(netns, async |handle| set_up_end(&handle, member).await)
+    inside(netns, async |handle| set_up_end(&handle, member, families).await)
 }
 
 /// Makes a node's second link, an ordinary Ethernet.
-fn connect_second(router: &File, member: &Member, netns: &File) -> Result<()> {
+fn connect_second(router: &File, member: &Member, netns: &File, families: Families) -> Result<()> {
     inside(router, async |handle| {
         let far_end = LinkMessageBuilder::<LinkUnspec>::new()
             .name(SECOND)
@@ -145,23 +147,26 @@ fn connect_second(router: &File, member: &Member, netns: &File) -> Result<()> {
     })?;
     inside(netns, async |handle| {
         set_link(&handle, SECOND, true).await?;
-        let second = index_of(&handle, SECOND).await?;
-        add_address(&handle, second, member.second_address().into(), PREFIX).await
+        let addresses = (member.second_address(), member.second_address6());
+        add_addresses(&handle, SECOND, families, addresses).await
     })
 }
 
 /// The machine's side: addresses and default routes.
-async fn set_up_end(handle: &Handle, member: &Member) -> Result<()> {
+async fn set_up_end(handle: &Handle, member: &Member, families: Families) -> Result<()> {
     loopback_up(handle).await?;
-    let uplink = index_of(handle, UPLINK).await?;
     set_link(handle, UPLINK, true).await?;
-    add_address(handle, uplink, member.address.into(), PREFIX).await?;
-    add_address(handle, uplink, member.address6.into(), PREFIX6).await?;
-    let Some((gateway, gateway6)) = member.gateway() else { return Ok(()) };
-    let route = RouteMessageBuilder::<std::net::Ipv4Addr>::new().gateway(gateway).build();
-    handle.route().add(route).execute().await.context("add the default route")?;
-    let route = RouteMessageBuilder::<std::net::Ipv6Addr>::new().gateway(gateway6).build();
-    handle.route().add(route).execute().await.context("add the default route of IPv6")
+    add_addresses(handle, UPLINK, families, (member.address, member.address6)).await?;
+    let Some(gateways) = member.gateway() else { return Ok(()) };
+    for gateway in families.select(gateways) {
+        let route = match gateway {
+            IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(v4).build(),
+            IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(v6).build(),
+        };
+        let added = handle.route().add(route).execute().await;
+        added.with_context(|| format!("add the default route via {gateway}"))?;
+    }
+    Ok(())
 }
 
 /// Cuts or restores a node's link at its far end. The node loses its carrier, as with a pulled
@@ -224,14 +229,20 @@ async fn index_of(handle: &Handle, name: &str) -> Result<u32> {
     Ok(link.with_context(|| format!("there is no link {name}"))?.header.index)
 }
 
-async fn add_address(
+/// Gives a link those of its two addresses that are of the lab's families.
+async fn add_addresses(
     handle: &Handle,
-    link: u32,
-    address: std::net::IpAddr,
-    prefix: u8,
+    link: &str,
+    families: Families,
+    both: (Ipv4Addr, Ipv6Addr),
 ) -> Result<()> {
-    let request = handle.address().add(link, address, prefix);
-    request.execute().await.with_context(|| format!("add address {address}/{prefix}"))
+    let index = index_of(handle, link).await?;
+    for address in families.select(both) {
+        let prefix = if address.is_ipv4() { PREFIX } else { PREFIX6 };
+        let added = handle.address().add(index, address, prefix).execute().await;
+        added.with_context(|| format!("add address {address}/{prefix} to {link}"))?;
+    }
+    Ok(())
 }
 
 /// Runs `work` in a temporary network namespace, which ends with the thread.

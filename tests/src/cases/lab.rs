@@ -171,6 +171,9 @@ fn the_world_outside(c: &Cluster) -> Result<()> {
     ensure!(field(&seen, "client")?.starts_with("192.0.2.21:"), "{seen}");
     let seen = c.fetch("w1", "http://[2001:db8:2::7]/")?;
     ensure!(field(&seen, "client")?.starts_with("[2001:db8:1::21]:"), "{seen}");
+    for second in ["203.0.113.21", "2001:db8:3::21"] {
+        c.on("client", &["ping", "-c1", "-W2", second])?.ok()?;
+    }
     Ok(())
 }
 
@@ -179,6 +182,9 @@ fn a_taken_name_is_refused(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "lab --name No! up")?.refused(&["name"])?;
     let none = beside(c, "none");
     c.meshctl("m1", &format!("lab --name {none} ps"))?.refused(&[&none, "up"])?;
+    for flags in ["--families ipv6 --underlay ipv4", "--families ipv6 --registry"] {
+        c.meshctl("m1", &format!("lab --name {none} up {flags}"))?.refused(&["--families"])?;
+    }
     c.meshctl("m1", &format!("lab --name {none} up --managers 0"))?.refused(&["managers"])
 }
 
