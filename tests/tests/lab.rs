@@ -13,18 +13,28 @@ use mesh_tests::{
 
 const FIVE: Topology = Topology::FIVE;
 
+/// What a plan has unless it says otherwise.
+const USUAL: Plan = Plan {
+    name: "",
+    topology: FIVE,
+    cluster: true,
+    meshd_args: &[],
+    clear: false,
+    alone: false,
+    registry: false,
+    groups: &[],
+};
+
 /// The plans that need a kernel with IPVS, which `cargo xtask test vm` runs. A lab takes two
 /// minutes to come up there, so all cases share one.
 const IN_VMS: &[Plan] = &[Plan {
     name: "ipvs",
     topology: Topology { managers: 1, workers: 2, ..FIVE },
-    cluster: true,
     meshd_args: &["--balancer=ipvs"],
-    clear: false,
     alone: true,
-    registry: false,
     // `mixed` is last: it leaves one node with eBPF.
     groups: &[cases::ipvs::GROUP, cases::balance::GROUP, cases::mixed::GROUP],
+    ..USUAL
 }];
 
 fn main() -> ExitCode {
@@ -33,10 +43,6 @@ fn main() -> ExitCode {
         Plan {
             name: "images",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
             registry: true,
             groups: &[
                 cases::containers::GROUP,
@@ -51,15 +57,11 @@ fn main() -> ExitCode {
                 cases::oracle::GROUP,
                 cases::killed::GROUP,
             ],
+            ..USUAL
         },
         Plan {
             name: "direct",
-            topology: FIVE,
-            cluster: true,
             meshd_args: &["--metrics-addr", "0.0.0.0:9323"],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[
                 cases::cluster::GROUP,
                 cases::service::GROUP,
@@ -81,15 +83,12 @@ fn main() -> ExitCode {
                 cases::trace::GROUP,
                 cases::heal::GROUP,
             ],
+            ..USUAL
         },
         Plan {
             name: "long-fallback",
-            topology: FIVE,
-            cluster: true,
             meshd_args: &["--vxlan-via-device"],
             clear: true,
-            alone: false,
-            registry: false,
             groups: &[
                 cases::network::TUNNEL,
                 cases::vip::TUNNEL,
@@ -99,15 +98,11 @@ fn main() -> ExitCode {
                 cases::trace::GROUP,
                 cases::heal::TUNNEL,
             ],
+            ..USUAL
         },
         Plan {
             name: "roles",
-            topology: FIVE,
-            cluster: true,
             meshd_args: &["--log-format", "json"],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[
                 cases::roles::GROUP,
                 cases::life::GROUP,
@@ -121,15 +116,11 @@ fn main() -> ExitCode {
                 // This group is last because it leaves the cluster with fewer nodes.
                 cases::managers::GROUP,
             ],
+            ..USUAL
         },
         Plan {
             name: "clear",
-            topology: FIVE,
-            cluster: true,
-            meshd_args: &[],
             clear: true,
-            alone: false,
-            registry: false,
             groups: &[
                 cases::network::TUNNEL,
                 cases::vip::TUNNEL,
@@ -139,15 +130,11 @@ fn main() -> ExitCode {
                 cases::gateway::TUNNEL,
                 cases::trace_ends::GROUP,
             ],
+            ..USUAL
         },
         Plan {
             name: "load",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[
                 cases::bpf_path::GROUP,
                 cases::frames::GROUP,
@@ -159,206 +146,142 @@ fn main() -> ExitCode {
                 cases::cni_runtimes::GROUP,
                 cases::hooks::GROUP,
             ],
+            ..USUAL
         },
         Plan {
             name: "long-manual",
-            topology: FIVE,
-            cluster: true,
             meshd_args: &["--generic-resources", "gpu=UUID1"],
-            clear: false,
-            alone: false,
             registry: true,
             groups: &[cases::manual::GROUP],
+            ..USUAL
         },
         Plan {
             name: "upgrade",
             topology: Topology { workers: 1, ..FIVE },
             cluster: false,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
             // The cases start the registry, since the first release refuses the flags for it.
-            registry: false,
             groups: &[cases::upgrade::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-guides",
             topology: Topology { managers: 2, workers: 1, ..FIVE },
             cluster: false,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
             registry: true,
             groups: &[cases::guides::GROUP],
+            ..USUAL
         },
         Plan {
             name: "hand",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,
             meshd_args: &["--esp-port", "4600"],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::lab::GROUP, cases::join::GROUP, cases::engine::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-readdress",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::readdress::GROUP],
+            ..USUAL
         },
         Plan {
             name: "six",
             topology: Topology { workers: 0, underlay: Family::Ipv6, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::six::GROUP, cases::nat::GROUP, cases::narrow::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-routed",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::shapes::alike::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-vpn",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::shapes::alike::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-nat",
             topology: Topology { managers: 2, workers: 1, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::shapes::alike::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-underlay",
             topology: Topology { managers: 3, workers: 3, ..FIVE },
             cluster: false,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::shapes::underlay::GROUP],
+            ..USUAL
         },
         Plan {
             name: "jumbo",
             topology: Topology { managers: 1, workers: 1, mtu: 9000, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
-            alone: false,
-            registry: false,
             groups: &[cases::jumbo::GROUP],
+            ..USUAL
         },
         Plan {
             name: "shapes",
             topology: Topology { managers: 1, workers: 3, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[cases::shapes::mixed::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-homes",
             topology: Topology { managers: 1, workers: 4, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[cases::shapes::homes::GROUP],
+            ..USUAL
         },
         Plan {
             name: "five",
             topology: Topology { managers: 5, workers: 0, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[cases::raft::GROUP],
+            ..USUAL
         },
         Plan {
             name: "faults",
-            topology: FIVE,
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
             alone: true,
             registry: true,
             groups: &[cases::faults::GROUP],
+            ..USUAL
         },
         Plan {
             name: "ebpf",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[cases::balance::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-few",
-            topology: FIVE,
-            cluster: true,
             meshd_args: &["--fault-watchers", "2"],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[cases::gossip::GROUP, cases::paths::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-order",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[cases::packet_order::GROUP],
+            ..USUAL
         },
         Plan {
             name: "long-distance",
-            topology: FIVE,
             cluster: false,
-            meshd_args: &[],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[cases::distance::GROUP],
+            ..USUAL
         },
         Plan {
             name: "trust",
-            topology: FIVE,
-            cluster: true,
-            meshd_args: &[],
-            clear: false,
             alone: true,
-            registry: false,
             groups: &[
                 cases::gossip::SHORT,
                 cases::trust::GROUP,
@@ -367,6 +290,7 @@ fn main() -> ExitCode {
                 cases::restart::GROUP,
                 cases::churn::GROUP,
             ],
+            ..USUAL
         },
     ])
 }
