@@ -33,7 +33,7 @@ const IN_VMS: &[Plan] = &[Plan {
     meshd_args: &["--balancer=ipvs"],
     alone: true,
     // `mixed` is last: it leaves one node with eBPF.
-    groups: &[cases::ipvs::GROUP, cases::balance::GROUP, cases::mixed::GROUP],
+    groups: &[cases::ipvs::GROUP, cases::balance::GROUP, cases::balance::LONG, cases::mixed::GROUP],
     ..USUAL
 }];
 
@@ -159,8 +159,15 @@ fn main() -> ExitCode {
             name: "upgrade",
             topology: Topology { workers: 1, ..FIVE },
             cluster: false,
-            // The cases start the registry, since the first release refuses the flags for it.
+            // The cases start the registry themselves, since the first release refuses its flags.
             groups: &[cases::upgrade::GROUP],
+            ..USUAL
+        },
+        Plan {
+            name: "long-upgrade",
+            topology: Topology { workers: 1, ..FIVE },
+            cluster: false,
+            groups: &[cases::upgrade::LONG],
             ..USUAL
         },
         Plan {
@@ -259,10 +266,40 @@ fn main() -> ExitCode {
             ..USUAL
         },
         Plan {
+            name: "long-five",
+            topology: Topology { managers: 5, workers: 0, ..FIVE },
+            alone: true,
+            groups: &[cases::raft::LONG],
+            ..USUAL
+        },
+        Plan {
+            name: "long-ebpf",
+            topology: Topology { managers: 1, workers: 2, ..FIVE },
+            alone: true,
+            groups: &[cases::balance::LONG],
+            ..USUAL
+        },
+        Plan {
+            name: "long-trust",
+            alone: true,
+            groups: &[
+                cases::faults::LONG,
+                cases::trust::LONG,
+                cases::restart::LONG,
+                cases::churn::LONG,
+            ],
+            ..USUAL
+        },
+        Plan {
             name: "long-few",
             meshd_args: &["--fault-watchers", "2"],
             alone: true,
-            groups: &[cases::gossip::GROUP, cases::paths::GROUP],
+            groups: &[
+                cases::gossip::GROUP,
+                cases::gossip::LONG,
+                cases::paths::GROUP,
+                cases::paths::LONG,
+            ],
             ..USUAL
         },
         Plan {
@@ -283,7 +320,7 @@ fn main() -> ExitCode {
             name: "trust",
             alone: true,
             groups: &[
-                cases::gossip::SHORT,
+                cases::gossip::GROUP,
                 cases::trust::GROUP,
                 cases::paths::GROUP,
                 cases::one_way::GROUP,

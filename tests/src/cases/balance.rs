@@ -25,9 +25,10 @@ use crate::{
 };
 
 group!("balance": algorithms_follow_their_models_and_change_live, flows_are_shown,
-    a_connection_goes_on_at_another_node, a_roll_out_fails_no_request, draining_fails_no_request,
-    a_restart_fails_no_request, a_lost_node_fails_no_new_request,
-    connections_to_a_lost_node_are_reset);
+    a_connection_goes_on_at_another_node, draining_fails_no_request,
+    connections_to_a_lost_node_are_reset;
+    long: a_roll_out_fails_no_request, a_restart_fails_no_request,
+    a_lost_node_fails_no_new_request);
 
 /// The published ports of whoami's HTTP server and of its echo server.
 const HTTP: u16 = 8080;

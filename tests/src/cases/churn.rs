@@ -20,11 +20,10 @@ use crate::{
     load::{Load, RATE},
 };
 
-group!("churn": fifty_kills_leak_nothing, a_removed_node_comes_back_with_its_old_state,
-    a_removed_node_comes_back_wiped, leader_kills_and_partitions_keep_one_owner);
+group!("churn": twenty_kills_leak_nothing, a_removed_node_comes_back_with_its_old_state,
+    leader_kills_and_partitions_keep_one_owner;
+    long: fifty_kills_leak_nothing, a_removed_node_comes_back_wiped);
 
-/// The number of times that a daemon is killed.
-const KILLS: usize = 50;
 /// The command of a task that keeps exiting and being restarted.
 const BRIEF: &str = "sleep 1";
 /// How long a cluster may take to converge after the last fault.
@@ -200,12 +199,12 @@ fn act(c: &Cluster, dice: &mut Dice, number: u64) -> Result<()> {
 /// Kills daemons at random moments. Each is restarted at once, and may be killed again while it
 /// starts. A manager is killed only after `done` has counted two more commands since the last
 /// manager was killed. Otherwise the cluster would never have a quorum, and nothing would change.
-fn kill_at_random(c: &Cluster, dice: &mut Dice, done: &AtomicUsize) -> Result<()> {
+fn kill_at_random(c: &Cluster, dice: &mut Dice, kills: usize, done: &AtomicUsize) -> Result<()> {
     let nodes = c.lab.nodes();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let mut done_then = 0;
     thread::scope(|scope| {
-        for _ in 0..KILLS {
+        for _ in 0..kills {
             thread::sleep(Duration::from_millis(dice.below(500)));
             let (node, killed) = eventually("a daemon that lives", SOON, || {
                 let name = dice.pick(&names).context("no nodes")?;
@@ -291,7 +290,16 @@ fn alive(tasks: &Path) -> Result<BTreeSet<String>> {
     Ok(found)
 }
 
+fn twenty_kills_leak_nothing(c: &Cluster) -> Result<()> {
+    kills_leak_nothing(c, 20, 4)
+}
+
 fn fifty_kills_leak_nothing(c: &Cluster) -> Result<()> {
+    kills_leak_nothing(c, 50, 17)
+}
+
+/// Kills daemons `kills` times, while at least `least` commands of a user succeed.
+fn kills_leak_nothing(c: &Cluster, kills: usize, least: usize) -> Result<()> {
     let mut dice = dice()?;
     let before = eventually("nodes that hold nothing", SOON, || {
         let before = held(c)?;
@@ -322,17 +330,17 @@ fn fifty_kills_leak_nothing(c: &Cluster) -> Result<()> {
             }
             println!("    refused: {refusals:?}");
         });
-        let killed = kill_at_random(c, &mut dice, acts);
+        let killed = kill_at_random(c, &mut dice, kills, acts);
         done.store(true, Ordering::Relaxed);
         killed
     });
     println!(
-        "    {KILLS} kills in {:.1?}, while {} things were made, changed and removed",
+        "    {kills} kills in {:.1?}, while {} things were made, changed and removed",
         begin.elapsed(),
         acts.load(Ordering::Relaxed)
     );
     killed?;
-    ensure!(acts.load(Ordering::Relaxed) > KILLS / 3, "too little was done meanwhile");
+    ensure!(acts.load(Ordering::Relaxed) >= least, "too little was done meanwhile");
     for node in c.lab.nodes() {
         c.lab.start(&node.name)?;
     }

@@ -27,8 +27,8 @@ use crate::{
 };
 
 group!("faults": a_healthy_cluster_gives_no_false_alarm, answers_name_their_object,
-    faults_of_services_are_named, faults_of_machines_are_named, a_narrow_link_is_named,
-    nodes_that_are_away_are_named);
+    faults_of_services_are_named, faults_of_machines_are_named, nodes_that_are_away_are_named;
+    long: a_narrow_link_is_named);
 
 const WITHIN: Duration = Duration::from_secs(10);
 

@@ -7,15 +7,9 @@ use mesh_lab::{Lab, Role};
 use serde_json::Value;
 
 use super::group;
-use crate::{
-    cluster::{Cluster, SOON, eventually, list},
-    runner::Group,
-};
+use crate::cluster::{Cluster, SOON, eventually, list};
 
-group!("gossip": a_joiner_knows_all_at_once, membership_is_whole_after_gossip_was_blocked);
-
-/// The first case alone. The second may wait for a minute, so only a long plan has it.
-pub const SHORT: Group = Group { name: GROUP.name, cases: GROUP.cases.split_at(1).0 };
+group!("gossip": a_joiner_knows_all_at_once; long: membership_is_whole_after_gossip_was_blocked);
 
 /// Two rounds of anti-entropy.
 const TWO_ROUNDS: Duration = Duration::from_secs(60);

@@ -79,8 +79,18 @@ pub mod vip;
 
 /// Declares a group of cases from a module's functions. Each case is named after its function. The
 /// cases after `tunnel:` depend on how packets travel between nodes, so the plans with other kinds
-/// of tunnel repeat them.
+/// of tunnel repeat them. The cases after `long:` take long for what they add, so only long plans
+/// have them.
 macro_rules! group {
+    ($name:literal: $($case:ident),*; long: $($slow:ident),* $(,)?) => {
+        crate::cases::group!($name: $($case),*);
+
+        /// The cases of this module that the standard run leaves out.
+        pub const LONG: crate::runner::Group = crate::runner::Group {
+            name: $name,
+            cases: &[$(crate::runner::Case { name: stringify!($slow), run: $slow }),*],
+        };
+    };
     ($name:literal: $($case:ident),*; tunnel: $($crossing:ident),* $(,)?) => {
         crate::cases::group!($name: $($crossing,)* $($case),*);
 

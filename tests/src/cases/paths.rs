@@ -18,8 +18,8 @@ use crate::{
 };
 
 group!("paths": a_cut_node_gets_no_requests_until_it_is_back,
-    a_node_cut_one_way_gets_no_requests, a_started_daemon_sends_nobody_to_a_dead_peer,
-    a_flapping_link_does_not_flap_services);
+    a_started_daemon_sends_nobody_to_a_dead_peer;
+    long: a_node_cut_one_way_gets_no_requests, a_flapping_link_does_not_flap_services);
 
 /// The time allowed from a path's failure until every balancer has stopped using it.
 const SOON: Duration = Duration::from_secs(1);

@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, field, list, row_of};
 
-group!("raft": a_leader_is_cut_off, a_leader_is_heard_but_does_not_hear,
-    a_leader_hears_but_is_not_heard, a_manager_that_comes_back_unseats_nobody,
-    two_of_five_die_at_once, what_clients_see_is_linearizable, a_lost_disk_is_no_vote,
-    a_manager_removed_while_cut_off_ends_its_tasks);
+group!("raft": a_leader_is_cut_off, a_leader_is_heard_but_does_not_hear, two_of_five_die_at_once,
+    what_clients_see_is_linearizable, a_lost_disk_is_no_vote,
+    a_manager_removed_while_cut_off_ends_its_tasks;
+    long: a_leader_hears_but_is_not_heard, a_manager_that_comes_back_unseats_nobody);
 
 const MANAGERS: [&str; 5] = ["m1", "m2", "m3", "m4", "m5"];
 /// The promised time within which writes succeed again after a partition.

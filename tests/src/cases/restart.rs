@@ -22,9 +22,9 @@ use crate::{
     load::{Load, PATIENCE, RATE},
 };
 
-group!("restart": a_killed_daemon_is_not_felt, an_upgraded_daemon_is_not_felt,
-    lost_records_are_not_felt, an_end_without_a_daemon_is_reported,
-    a_killed_resolver_fails_no_lookup);
+group!("restart": a_killed_daemon_is_not_felt, lost_records_are_not_felt,
+    an_end_without_a_daemon_is_reported, a_killed_resolver_fails_no_lookup;
+    long: an_upgraded_daemon_is_not_felt);
 
 const NODE: &str = "w1";
 

@@ -17,10 +17,10 @@ use crate::{
 };
 
 group!("trust": ready_in_time, scaling_fails_no_request, a_roll_out_fails_no_request,
-    a_start_first_roll_out_fails_no_request, a_drained_node_fails_no_request,
-    one_replica_moves_without_a_gap, a_dead_daemon_fails_no_request,
-    a_late_node_fails_no_request, a_crashed_worker_gets_no_requests,
-    a_dead_daemon_keeps_its_tasks, a_new_leader_writes_soon, a_minority_refuses_writes);
+    a_drained_node_fails_no_request, one_replica_moves_without_a_gap,
+    a_dead_daemon_fails_no_request, a_late_node_fails_no_request,
+    a_crashed_worker_gets_no_requests, a_dead_daemon_keeps_its_tasks, a_minority_refuses_writes;
+    long: a_start_first_roll_out_fails_no_request, a_new_leader_writes_soon);
 
 const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.

@@ -27,9 +27,10 @@ use self::{
 };
 use super::group;
 
-group!("upgrade": node_by_node_under_load, all_at_once, a_backup_of_the_last_release_is_restored,
+group!("upgrade": node_by_node_under_load, a_backup_of_the_last_release_is_restored,
     new_features_beside_an_old_worker, an_old_worker_keeps_its_gateway_range,
-    an_upgrade_opens_no_address, from_the_first_release);
+    an_upgrade_opens_no_address, from_the_first_release;
+    long: all_at_once);
 
 const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
 const WORKER: &str = "w1";
