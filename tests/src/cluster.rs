@@ -40,6 +40,8 @@ pub struct Cluster {
     pub up_took: Duration,
     /// Whether its networks are unencrypted.
     clear: bool,
+    /// Whether its networks have IPv6 beside IPv4.
+    ipv6: bool,
     /// The packet capture on its underlay, if there is one.
     wire: Option<Wire>,
 }
@@ -129,8 +131,25 @@ pub struct Task {
     pub desired: String,
     /// Why it failed.
     pub error: String,
-    /// Its addresses, without prefix lengths, by network.
+    /// Its first address on each network, without the prefix length.
     pub addresses: BTreeMap<String, String>,
+    /// Its IPv6 address on each network that has IPv6.
+    pub addresses6: BTreeMap<String, Ipv6Addr>,
+}
+
+impl Task {
+    /// Returns its addresses on a network: one, or one of each family.
+    ///
+    /// # Errors
+    /// Fails if the task is not on that network.
+    pub fn addresses_on(&self, network: &str) -> Result<Vec<IpAddr>> {
+        let first = self.addresses.get(network);
+        let first = first.with_context(|| format!("{} is not on {network}", self.name))?;
+        let mut all = vec![first.parse()?];
+        all.extend(self.addresses6.get(network).copied().map(IpAddr::V6));
+        all.dedup();
+        Ok(all)
+    }
 }
 
 /// Builds the binaries under test, so that stale ones are never tested, and returns the path of
@@ -179,7 +198,18 @@ impl Cluster {
     /// Wraps a lab that took `up_took` to come up. `clear` makes its networks unencrypted.
     #[must_use]
     pub fn new(lab: Lab, up_took: Duration, clear: bool) -> Self {
-        Self { lab, up_took, clear, wire: None }
+        Self { lab, up_took, clear, ipv6: false, wire: None }
+    }
+
+    /// Sets whether [`Self::network`] creates dual-stack networks.
+    #[must_use]
+    pub fn with_ipv6(self, ipv6: bool) -> Self {
+        Self { ipv6, ..self }
+    }
+
+    /// The flags that select each family of its networks, for `curl` and `ping`.
+    pub(crate) fn family_flags(&self) -> &'static [&'static str] {
+        if self.ipv6 { &["-4", "-6"] } else { &["-4"] }
     }
 
     /// Attaches the packet capture of the underlay.
@@ -293,13 +323,19 @@ impl Cluster {
         serde_json::from_str(&said).with_context(|| format!("{url} answered {said:?}"))
     }
 
-    /// Like [`Self::fetch`], but from within a task.
+    /// Like [`Self::fetch`], but from within a task. A name stands for its IPv4 address.
     ///
     /// # Errors
     /// As [`Self::fetch`].
     pub fn fetch_in_task(&self, task: &str, url: &str) -> Result<Value> {
+        self.fetch_in_task_by("-4", task, url)
+    }
+
+    /// Like [`Self::fetch_in_task`], with the family that `flag` selects. Without a flag, curl
+    /// would fall back to the other family and hide a fault.
+    pub(crate) fn fetch_in_task_by(&self, flag: &str, task: &str, url: &str) -> Result<Value> {
         let header = format!("X-Said: {MARKER}");
-        let curl = ["curl", "-sS", "-H", &header, "--max-time", "5", url];
+        let curl = ["curl", flag, "-sS", "-H", &header, "--max-time", "5", url];
         let said = self.in_task(task, &curl)?.ok()?;
         serde_json::from_str(&said).with_context(|| format!("{url} answered {said:?}"))
     }
@@ -430,14 +466,33 @@ impl Cluster {
         })
     }
 
-    /// Creates an overlay network with meshctl.
+    /// Returns a service's VIPs on a network, in the order of the API.
+    ///
+    /// # Errors
+    /// Fails if there is no such service or network, or the service has no VIP there.
+    pub fn vips(&self, service: &str, network: &str) -> Result<Vec<IpAddr>> {
+        let id = &self.api("GET", &format!("/networks/{network}"))?["Id"];
+        let endpoint = &self.api("GET", &format!("/services/{service}"))?["Endpoint"];
+        let there = list(&endpoint["VirtualIPs"]).iter().filter(|vip| vip["NetworkID"] == *id);
+        let vips: Vec<_> = there.filter_map(|vip| without_prefix(&vip["Addr"])).collect();
+        ensure!(!vips.is_empty(), "{service} has no VIP on {network}: {endpoint}");
+        Ok(vips)
+    }
+
+    /// Creates an overlay network with meshctl, in the families of the plan.
     ///
     /// # Errors
     /// When it is refused.
     pub fn network(&self, options_and_name: &str) -> Result<String> {
+        let ipv6 = if self.ipv6 { "--ipv6" } else { "" };
+        self.network_by("meshctl", &format!("{ipv6} {options_and_name}"))
+    }
+
+    /// Creates an overlay network with `meshctl` or `docker`. Only the options name its families.
+    pub(crate) fn network_by(&self, program: &str, options_and_name: &str) -> Result<String> {
         let clear = if self.clear { "--opt encrypted=false" } else { "" };
         let line = format!("network create --driver overlay {clear} {options_and_name}");
-        self.meshctl("m1", &line)?.ok()
+        self.client(program, "m1", &Vec::from_iter(line.split_whitespace()))?.ok()
     }
 
     /// Creates a process service with meshctl and waits until all its tasks run. It polls the API,
@@ -565,11 +620,16 @@ pub const WHOAMI: &str = "meshctl whoami --http 80 --tcp 7 --udp 7";
 fn to_task(service: &str, task: &Value, nodes: &BTreeMap<String, String>) -> Task {
     let node_id = text(&task["NodeID"]).unwrap_or_default();
     let number = task["Slot"].as_u64().map_or_else(|| node_id.clone(), |slot| slot.to_string());
-    let attached = list(&task["NetworksAttachments"]).iter().filter_map(|attachment| {
-        let address = text(&attachment["Addresses"][0])?;
-        let address = address.split('/').next()?.to_owned();
-        Some((text(&attachment["Network"]["Spec"]["Name"])?, address))
-    });
+    let (mut addresses, mut addresses6) = (BTreeMap::new(), BTreeMap::new());
+    for attachment in list(&task["NetworksAttachments"]) {
+        let network = text(&attachment["Network"]["Spec"]["Name"]).unwrap_or_default();
+        for address in list(&attachment["Addresses"]).iter().filter_map(without_prefix) {
+            addresses.entry(network.clone()).or_insert_with(|| address.to_string());
+            if let IpAddr::V6(address) = address {
+                addresses6.insert(network.clone(), address);
+            }
+        }
+    }
     Task {
         id: text(&task["ID"]).unwrap_or_default(),
         name: format!("{service}.{number}"),
@@ -577,8 +637,14 @@ fn to_task(service: &str, task: &Value, nodes: &BTreeMap<String, String>) -> Tas
         state: text(&task["Status"]["State"]).unwrap_or_default(),
         desired: text(&task["DesiredState"]).unwrap_or_default(),
         error: text(&task["Status"]["Err"]).unwrap_or_default(),
-        addresses: attached.collect(),
+        addresses,
+        addresses6,
     }
+}
+
+/// Parses a value such as `10.0.1.2/24`, and returns its address.
+fn without_prefix(value: &Value) -> Option<IpAddr> {
+    value.as_str()?.split('/').next()?.parse().ok()
 }
 
 /// Returns the first row of a table that has `word` as a whole word. A substring match could hit a

@@ -5,32 +5,37 @@
 use std::{
     fmt,
     io::{BufRead, BufReader, ErrorKind, Read, Write},
-    net::{Ipv4Addr, Shutdown, SocketAddrV4, TcpStream},
+    net::{IpAddr, Shutdown, SocketAddr, TcpStream, UdpSocket},
     os::fd::AsRawFd,
     path::PathBuf,
+    time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use mesh_lab::{Lab, host::netns_path};
-use nix::sys::socket::{
-    AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket, sockopt,
+use nix::{
+    errno::Errno,
+    sys::socket::{
+        AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket,
+        sockopt,
+    },
 };
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, SOON, field},
+    cluster::{Cluster, SOON, any_socket, field, text},
     load::PATIENCE,
     wire::MARKER,
 };
 
-/// The wildcard address and port, which let the kernel choose the source.
-const ANY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
+/// How long to wait for a datagram. The caller retries, as a client of UDP does.
+pub(crate) const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A path to a service: the address to connect to, and the network namespace to connect from.
 #[derive(Debug, Clone)]
 pub(crate) struct Door {
     pub(crate) from: PathBuf,
-    pub(crate) to: SocketAddrV4,
+    pub(crate) to: SocketAddr,
 }
 
 impl fmt::Display for Door {
@@ -41,14 +46,19 @@ impl fmt::Display for Door {
 
 impl Door {
     /// Returns the path from the lab's client to an address and port.
-    pub(crate) fn outside(c: &Cluster, address: Ipv4Addr, port: u16) -> Self {
-        let from = netns_path(&c.lab.name().netns("client"));
-        Self { from, to: SocketAddrV4::new(address, port) }
+    pub(crate) fn outside(c: &Cluster, address: impl Into<IpAddr>, port: u16) -> Self {
+        Self::on(c, "client", address, port)
+    }
+
+    /// Returns the path from a machine of the lab to an address and port.
+    pub(crate) fn on(c: &Cluster, machine: &str, address: impl Into<IpAddr>, port: u16) -> Self {
+        let from = netns_path(&c.lab.name().netns(machine));
+        Self { from, to: SocketAddr::new(address.into(), port) }
     }
 
     /// Opens a connection.
     pub(crate) fn call(&self) -> Result<Call> {
-        self.call_from(ANY)
+        self.call_from(any_socket(self.to.ip()))
     }
 
     /// Opens `count` connections, each after the previous one was answered.
@@ -57,17 +67,18 @@ impl Door {
     }
 
     /// Opens a connection from `source`. The kernel chooses an address or port that is zero.
-    pub(crate) fn call_from(&self, source: SocketAddrV4) -> Result<Call> {
+    pub(crate) fn call_from(&self, source: SocketAddr) -> Result<Call> {
+        let family = if self.to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         let stream = Lab::inside_netns(&self.from, || {
-            let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+            let fd = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
             // Dropping the socket without `hang_up` sends a reset, which frees its port at once.
             setsockopt(&fd, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
-            bind(fd.as_raw_fd(), &SockaddrIn::from(source))?;
+            bind(fd.as_raw_fd(), &SockaddrStorage::from(source))?;
             let stream = TcpStream::from(fd);
             // The write timeout also limits connect(2).
             stream.set_write_timeout(Some(PATIENCE))?;
             stream.set_read_timeout(Some(PATIENCE))?;
-            connect(stream.as_raw_fd(), &SockaddrIn::from(self.to))?;
+            connect(stream.as_raw_fd(), &SockaddrStorage::from(self.to))?;
             Ok(stream)
         });
         let stream = stream.with_context(|| format!("connect {self}"))?;
@@ -76,10 +87,42 @@ impl Door {
             .read_line(&mut line)
             .with_context(|| format!("an answer {self}"))?;
         let who: Value = serde_json::from_str(&line).with_context(|| format!("{line:?} {self}"))?;
-        let (seen, own) = (field(&who, "client")?, stream.local_addr()?);
-        let task = field(&who, "task")?;
-        let task = task.rsplit_once('.').context("a task's name without its id")?.0.to_owned();
-        Ok(Call { stream, task, node: field(&who, "node")?, keeps_source: seen == own.to_string() })
+        let (seen, own): (SocketAddr, _) = (field(&who, "client")?.parse()?, stream.local_addr()?);
+        // The servers of the lab's client are no tasks, and name neither.
+        let [task, node] = ["task", "node"].map(|name| text(&who[name]).unwrap_or_default());
+        let task = task.rsplit_once('.').map_or("", |(name, _id)| name).to_owned();
+        let keeps_source = (seen.ip(), seen.port()) == (own.ip(), own.port());
+        Ok(Call { stream, task, node, seen: seen.ip(), keeps_source })
+    }
+
+    /// Checks that a connection is refused, so that the caller need not wait for a timeout.
+    pub(crate) fn is_closed(&self) -> Result<()> {
+        /// What a reset and the ICMP errors for a port, a route and a policy become.
+        const REFUSALS: [Errno; 3] = [Errno::ECONNREFUSED, Errno::ENETUNREACH, Errno::EACCES];
+        match self.call() {
+            Ok(call) => bail!("{call:?} is answered {self}"),
+            Err(e) if e.downcast_ref::<Errno>().is_some_and(|it| REFUSALS.contains(it)) => Ok(()),
+            Err(e) => Err(e.context("it is not refused")),
+        }
+    }
+
+    /// Returns a UDP socket that is connected to the destination, and so hears no other sender.
+    pub(crate) fn udp(&self) -> Result<UdpSocket> {
+        Lab::inside_netns(&self.from, || {
+            let socket = UdpSocket::bind(any_socket(self.to.ip()))?;
+            socket.set_read_timeout(Some(DATAGRAM_TIMEOUT))?;
+            socket.connect(self.to).with_context(|| format!("connect {self}"))?;
+            Ok(socket)
+        })
+    }
+
+    /// Sends a datagram to whoami, and returns its answer.
+    pub(crate) fn ask_by_udp(&self) -> Result<Value> {
+        let (socket, mut buffer) = (self.udp()?, [0; 4096]);
+        socket.send(b"hello")?;
+        let length =
+            socket.recv(&mut buffer).with_context(|| format!("no answer by UDP {self}"))?;
+        serde_json::from_slice(&buffer[..length]).context("no JSON by UDP")
     }
 
     /// Opens and closes `count` connections in sequence, and returns the task that answered each.
@@ -96,6 +139,8 @@ pub(crate) struct Call {
     pub(crate) task: String,
     /// That task's node.
     pub(crate) node: String,
+    /// The address that the task sees.
+    pub(crate) seen: IpAddr,
     /// Whether the task sees the caller's own address and port.
     pub(crate) keeps_source: bool,
 }

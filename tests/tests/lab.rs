@@ -20,6 +20,7 @@ const USUAL: Plan = Plan {
     cluster: true,
     meshd_args: &[],
     clear: false,
+    ipv6: false,
     alone: false,
     registry: false,
     groups: &[],
@@ -62,6 +63,7 @@ fn main() -> ExitCode {
         Plan {
             name: "direct",
             meshd_args: &["--metrics-addr", "0.0.0.0:9323"],
+            ipv6: true,
             groups: &[
                 cases::cluster::GROUP,
                 cases::service::GROUP,
@@ -89,6 +91,7 @@ fn main() -> ExitCode {
             name: "long-fallback",
             meshd_args: &["--vxlan-via-device"],
             clear: true,
+            ipv6: true,
             groups: &[
                 cases::network::TUNNEL,
                 cases::vip::TUNNEL,
@@ -121,6 +124,7 @@ fn main() -> ExitCode {
         Plan {
             name: "clear",
             clear: true,
+            ipv6: true,
             groups: &[
                 cases::network::TUNNEL,
                 cases::vip::TUNNEL,

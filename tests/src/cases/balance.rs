@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{Ipv4Addr, SocketAddr},
     sync::atomic::{AtomicU16, Ordering},
     time::Duration,
 };
@@ -18,7 +18,7 @@ use super::{
     trust::{ids, pause, roll},
 };
 use crate::{
-    cluster::{Cluster, SOON, eventually, field, list},
+    cluster::{Cluster, SOON, eventually, list},
     door::{Call, Door},
     load::{Load, RATE, Report},
     runner::in_vm,
@@ -51,7 +51,7 @@ pub(super) fn web(c: &Cluster, options: &str) -> Result<()> {
         let mut sources = sources(c)?.into_iter().cycle();
         eventually(&format!("all tasks to answer {door}"), SOON, || {
             for source in sources.by_ref().take(TASKS.len()) {
-                let call = door.call_from(SocketAddrV4::new(source, 0))?;
+                let call = door.call_from((source, 0).into())?;
                 ensure!(call.keeps_source, "{call:?} does not see the client's address");
                 seen.insert(call.hang_up()?);
             }
@@ -69,12 +69,8 @@ pub(super) fn door(c: &Cluster, node: &str) -> Result<Door> {
 
 /// Returns the path from `web.1` to the echo port at its own service's VIP.
 fn vip_door(c: &Cluster) -> Result<Door> {
-    let app = field(&c.api("GET", "/networks/app")?, "Id")?;
-    let service = c.api("GET", "/services/web")?;
-    let vip = list(&service["Endpoint"]["VirtualIPs"]).iter().find(|vip| vip["NetworkID"] == *app);
-    let vip = field(vip.context("web has no VIP on app")?, "Addr")?;
-    let vip = vip.split('/').next().unwrap_or_default().parse()?;
-    Ok(Door { from: netns(c, &c.wait_running("web", 3)?[0])?, to: SocketAddrV4::new(vip, 7) })
+    let to = SocketAddr::new(c.vips("web", "app")?[0], 7);
+    Ok(Door { from: netns(c, &c.wait_running("web", 3)?[0])?, to })
 }
 
 /// Gives the client 64 more source addresses. With that many, the chance that a source hash misses
@@ -195,7 +191,7 @@ fn by_address(trial: &Trial, _: Weights) -> Result<()> {
     ensure!(own.iter().all(|task| *task == own[0]), "one address is answered by {own:?}");
     let mut seen = BTreeSet::new();
     for &source in &trial.sources {
-        let ask = || trial.door.call_from(SocketAddrV4::new(source, 0))?.hang_up();
+        let ask = || trial.door.call_from((source, 0).into())?.hang_up();
         let (first, second) = (ask()?, ask()?);
         ensure!(first == second, "{source} is answered by {first} and {second}");
         seen.insert(first);
@@ -216,7 +212,7 @@ fn by_flow(trial: &Trial, weights: Weights) -> Result<()> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 200 * PORTS;
     let ask = |port| {
-        let call = trial.door.call_from(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port))?;
+        let call = trial.door.call_from((Ipv4Addr::UNSPECIFIED, port).into())?;
         Ok((port, call.task))
     };
     let up: BTreeMap<_, _> = (first..first + PORTS).map(ask).collect::<Result<_>>()?;

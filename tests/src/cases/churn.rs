@@ -45,14 +45,14 @@ pub(super) fn dice() -> Result<Dice> {
 const HELD: &str = r#"
 echo links; ip -br link | grep -oE '^(mv|mesh-)[0-9a-z]*' | sort
 echo namespaces; ip netns list-id | wc -l
-echo routes; ip -4 route show proto 109
+echo routes; ip -4 route show proto 109; ip -6 route show proto 109
 echo neighbours; ip neigh show nud permanent | grep mv
 echo nft; nft -s list ruleset
-for m in ADDRESSES ENDPOINTS PORTS NODES VTEPS SERVICES PUBLISHED LOCAL_ADDRS; do
+for m in ADDRESSES ENDPOINTS PORTS NODES VTEPS SERVICES PUBLISHED BINDINGS LOCAL_ADDRS; do
     echo $m
     # Of a node all but its path's MTU, which a new lab has yet to find.
     [ $m = NODES ] && last=40 || last=
-    bpftool -j map dump pinned $PINS/v2/maps/$m | sed 's/},{"key"/}\n{"key"/g' | tr -d '[]' |
+    bpftool -j map dump pinned $PINS/v*/maps/$m | sed 's/},{"key"/}\n{"key"/g' | tr -d '[]' |
         cut -d, -f1-$last | sort
 done
 echo pins; ls $PINS/v*/maps $PINS/v2/links
@@ -108,7 +108,7 @@ pub fn one_owner(c: &Cluster) -> Result<usize> {
     for node in c.lab.nodes() {
         let (places, name) = (c.lab.places(), &node.name);
         let script = format!(
-            "bpftool -j map dump pinned {}/v2/maps/ENDPOINTS; echo; for d in {}/tasks/*/; do \
+            "bpftool -j map dump pinned {}/v*/maps/ENDPOINTS; echo; for d in {}/tasks/*/; do \
              nsenter -t $(cat $d/shim.pid) -n ip -o -4 addr 2> /dev/null | \
              sed \"s|^|$d |\"; done; true",
             places.pins_of(name).display(),
@@ -124,8 +124,8 @@ pub fn one_owner(c: &Cluster) -> Result<usize> {
             }
             let value = bytes(&entry["value"])?;
             let key = bytes(&entry["key"])?;
-            // `mesh_ebpf_abi::Endpoint` has the address in bytes 0..16, the VNI at offset 56 and
-            // the link at offset 60.
+            // `mesh_ebpf_abi::Endpoint` has the IPv4 address in bytes 0..16, the VNI at offset 56
+            // and the link at offset 60.
             let (vni, link) = (number(&value, 56)?, number(&value, 60)?);
             if vni != 0 && link != 0 {
                 let address = format!("{}.{}.{}.{}", value[12], value[13], value[14], value[15]);

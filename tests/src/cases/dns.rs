@@ -1,15 +1,15 @@
 //! Name resolution inside tasks.
 
-use std::fs;
+use std::{collections::BTreeSet, fs, net::IpAddr};
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("dns": names_of_services_and_tasks, a_known_name_has_no_aaaa, an_unknown_name_is_nxdomain,
-    other_networks_are_unknown, outside_names_are_forwarded, large_answers_go_by_tcp,
-    resolv_conf_and_hosts, changes_show_soon, aliases_and_wildcards,
+group!("dns": names_of_services_and_tasks, a_name_without_ipv6_has_no_aaaa,
+    an_unknown_name_is_nxdomain, other_networks_are_unknown, outside_names_are_forwarded,
+    large_answers_go_by_tcp, resolv_conf_and_hosts, changes_show_soon, aliases_and_wildcards,
     ports_ids_and_addresses_have_names, own_servers_search_and_options, a_task_serves_port_53,
     stacks_host_names_and_the_nodes_search_list);
 
@@ -55,11 +55,14 @@ fn names_of_services_and_tasks(c: &Cluster) -> Result<()> {
     c.in_task("shell.1", &["getent", "hosts", "web"])?.ok().map(drop)
 }
 
-fn a_known_name_has_no_aaaa(c: &Cluster) -> Result<()> {
-    set_up(c)?;
-    let answer = dig(c, "web AAAA")?;
-    ensure!(answer.contains("status: NOERROR") && answer.contains("ANSWER: 0"), "{answer}");
-    Ok(())
+fn a_name_without_ipv6_has_no_aaaa(c: &Cluster) -> Result<()> {
+    c.network_by("meshctl", "app")?;
+    c.shell()?;
+    eventually("an empty answer", SOON, || {
+        let answer = dig(c, "shell AAAA")?;
+        ensure!(answer.contains("status: NOERROR") && answer.contains("ANSWER: 0"), "{answer}");
+        Ok(())
+    })
 }
 
 fn an_unknown_name_is_nxdomain(c: &Cluster) -> Result<()> {
@@ -111,12 +114,11 @@ fn resolv_conf_and_hosts(c: &Cluster) -> Result<()> {
     let conf = c.task_sh("shell.1", "cat /etc/resolv.conf")?;
     ensure!(conf.lines().any(|line| line.trim() == "nameserver 127.0.0.11"), "{conf}");
     ensure!(c.task_sh("shell.1", "hostname")? == "box");
-    let own = c.task_sh("shell.1", "getent hosts box")?;
-    let tasks = c.wait_running("shell", 1)?;
-    let address = tasks[0].addresses.get("app").cloned().unwrap_or_default();
-    ensure!(own.starts_with(&address), "box is {own:?}, not {address}");
-    let all = c.task_sh("shell.1", "hostname -i")?;
-    ensure!(all == address, "it has {all:?}, not {address} alone");
+    let own = BTreeSet::from_iter(c.wait_running("shell", 1)?[0].addresses_on("app")?);
+    let found = c.task_sh("shell.1", "hostname -i")?;
+    let found: BTreeSet<IpAddr> =
+        found.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
+    ensure!(found == own, "box is {found:?}, not {own:?}");
     Ok(())
 }
 

@@ -79,7 +79,7 @@ fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
         ("w2", "ip", "forward", "ip protocol icmp reject with icmp type admin-prohibited".into()),
         ("router", "bridge", "forward", "iifname w2 oifname m1 udp dport 4500 drop".to_owned()),
         ("router", "bridge", "forward", "iifname m2 oifname w2 udp dport 4789 drop".to_owned()),
-        ("router", "bridge", "forward", "oifname m3 tcp dport 8080 drop".to_owned()),
+        ("router", "bridge", "forward", "oifname m3 ether type ip tcp dport 8080 drop".into()),
     ];
     let found = (|| {
         for (machine, family, hook, rule) in &rules {

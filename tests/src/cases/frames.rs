@@ -86,8 +86,6 @@ impl Datagram {
             ("longer options than the packet", changed(14, &[0x4f]), "malformed"),
             ("another version's header", changed(14, &[0x65]), "malformed"),
             ("a length that is less than the header's", changed(16, &[0, 19]), "malformed"),
-            ("the first fragment", changed(20, &[0x20, 0]), "fragment"),
-            ("a later fragment", changed(20, &[0, 8]), "fragment"),
             ("a tag", tagged, "ethertype"),
             ("two tags", twice, "ethertype"),
             ("of an EtherType that is nobody's", changed(12, &[0x12, 0x34]), "ethertype"),
@@ -216,7 +214,6 @@ fn longer_than_the_way_takes(c: &Cluster) -> Result<()> {
     let own = Lab::inside_netns(&netns(c, &from)?, || {
         Ok(PacketSocket::open(if_nametoindex("eth0")?, 0)?)
     })?;
-    let sealed = c.lab.inside("m1", || Ok(PacketSocket::open(if_nametoindex("mesh-vtep")?, 0)?))?;
     // The kernel counts the frames that the other end of the veth pair rejects.
     let refused = || -> Result<u64> {
         let said = c.task_sh(&from.id, "cat /sys/class/net/eth0/statistics/tx_dropped")?;
@@ -232,22 +229,9 @@ fn longer_than_the_way_takes(c: &Cluster) -> Result<()> {
             ensure!(matches!(sent, Ok(()) | Err(Some(libc::ENOBUFS | libc::EMSGSIZE))), "{sent:?}");
             ensure!(refused()? > before + 10, "not yet");
             Ok(())
-        })?;
-        let before = c.counter("m1", "esp_too_big")?;
-        eventually("a node's frames to be refused", SOON, || {
-            c.on("m1", &["ip", "link", "set", "mesh-vtep", "mtu", "9000"])?.ok()?;
-            // The node may already have restored the MTU.
-            let sent = sealed.send(&long).map_err(|error| error.raw_os_error());
-            ensure!(matches!(sent, Ok(()) | Err(Some(libc::EMSGSIZE))), "{sent:?}");
-            ensure!(c.counter("m1", "esp_too_big")? > before + 10, "not yet");
-            Ok(())
         })
     })?;
     let came = secrets(&heard);
     ensure!(came == 0, "{came} frames that are too long came to {}", to.name);
-    eventually("the node's link to be as it was", SOON, || {
-        let mtu = c.on("m1", &["cat", "/sys/class/net/mesh-vtep/mtu"])?.ok()?;
-        ensure!(mtu == c.mtu().to_string(), "it has an MTU of {mtu}");
-        Ok(())
-    })
+    Ok(())
 }

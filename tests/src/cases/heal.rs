@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use mesh_lab::topology::{CLIENT, CLIENT6};
 
 use super::group;
 use crate::cluster::{Cluster, SOON, Task, eventually};
@@ -26,8 +27,8 @@ const HEALED: Duration = Duration::from_secs(2);
 /// Creates the service `each`, waits until traffic passes, and returns its tasks on `w1` and `w2`.
 fn set_up(c: &Cluster) -> Result<(Task, Task)> {
     c.network("app")?;
-    let options = "--name each --mode global --network app --publish 8080:80 --publish 40000:80";
-    c.service(options, crate::cluster::WHOAMI)?;
+    let ports = "--publish 8080:80 --publish 40000:80 --publish 127.0.0.1:8081:80";
+    c.service(&format!("--name each --mode global --network app {ports}"), crate::cluster::WHOAMI)?;
     let tasks = c.wait_running("each", 5)?;
     let on = |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task there");
     let pair = (on("w1")?, on("w2")?);
@@ -38,11 +39,16 @@ fn set_up(c: &Cluster) -> Result<(Task, Task)> {
 /// Waits until every kind of traffic that needs kernel state on `w1` passes.
 fn works(c: &Cluster, (from, to): &(Task, Task)) -> Result<()> {
     let address = to.addresses.get("app").context("a task without an address")?;
+    let address6 = to.addresses6.get("app").context("a task without an IPv6 address")?;
+    let pings = format!(
+        "for to in {address} {address6} {CLIENT} {CLIENT6}; do ping -c1 -W1 $to || exit 1; done"
+    );
     eventually("overlay, VIP, mesh and the way out", SOON, || {
-        c.in_task(&from.id, &["ping", "-c1", "-W1", address])?.ok()?;
+        c.task_sh(&from.id, &pings)?;
         c.fetch_in_task(&from.id, "http://each/")?;
-        c.in_task(&from.id, &["ping", "-c1", "-W1", "198.51.100.7"])?.ok()?;
-        c.fetch("client", "http://192.0.2.21:8080/")
+        c.fetch_in_task_by("-6", &from.id, "http://each/")?;
+        c.fetch("client", "http://192.0.2.21:8080/")?;
+        c.fetch("client", "http://[2001:db8:1::21]:8080/")
     })?;
     Ok(())
 }
@@ -115,7 +121,7 @@ const WAVES: &[Wave] = &[
         "n ip route del local 127.0.0.0/8 table local",
     ]),
     // Routes.
-    keeps(&["n ip route del default", "ip route del $GW"]),
+    keeps(&["n ip route del default", "n ip -6 route del default", "ip route del $GW"]),
     keeps(&["n ip route replace default dev eth0", "ip route replace $GW dev lo"]),
     keeps(&["n ip route replace blackhole default", "ip route replace blackhole $GW"]),
     keeps(&[
@@ -138,14 +144,16 @@ const WAVES: &[Wave] = &[
         "echo 0 > $NET4/conf/$G/forwarding",
         "echo 1 > $NET4/conf/$G/rp_filter",
         "echo 0 > $NET6/conf/$E/disable_ipv6",
+        "echo 0 > $NET6/conf/lo/forwarding",
         "n sh -c \"echo 1 > $NET4/conf/all/rp_filter\"",
         "n sh -c \"echo 1 > $NET4/conf/gw0/rp_filter\"",
         "n sh -c \"echo 2 > $NET6/conf/eth0/accept_ra\"",
-        "n sh -c \"echo 0 > $NET6/conf/eth0/disable_ipv6\"",
+        "n sh -c \"echo 1 > $NET6/conf/eth0/disable_ipv6\"",
     ]),
-    // The nft table.
+    // The nft tables.
     keeps(&["nft flush ruleset"]),
     keeps(&["nft delete table ip mesh"]),
+    keeps(&["nft delete table ip6 mesh"]),
     keeps(&["nft flush chain ip mesh forward; nft delete chain ip mesh forward"]),
     keeps(&["nft insert rule ip mesh postrouting accept"]),
     keeps(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
@@ -161,6 +169,7 @@ const WAVES: &[Wave] = &[
         "erase VTEPS",
         "erase SERVICES",
         "erase PUBLISHED",
+        "erase BINDINGS",
         "erase LOCAL_RANGES",
         "erase LOCAL_ADDRS",
     ]),
@@ -172,6 +181,7 @@ const WAVES: &[Wave] = &[
         "clobber VTEPS",
         "clobber SERVICES",
         "clobber PUBLISHED",
+        "clobber BINDINGS",
         "clobber CONFIG",
         "clobber LOCAL_RANGES",
         // The last map is compared in full, so the wait cannot end before its repair.
@@ -185,6 +195,7 @@ const WAVES: &[Wave] = &[
         "invent VTEPS",
         "invent SERVICES",
         "invent PUBLISHED",
+        "invent BINDINGS",
         "invent LOCAL_ADDRS",
     ]),
     // Programs: unpin, detach, replace, and attach twice.
@@ -232,14 +243,16 @@ const WAVES: &[Wave] = &[
     ]),
     // Pins: remove, point at another map, and remove all at once.
     keeps(&[
-        "rm $PINS/maps/ADDRESSES",
-        "rm $PINS/maps/ENDPOINTS",
-        "rm $PINS/maps/PORTS",
+        "rm $ANY/maps/ADDRESSES",
+        "rm $ANY/maps/ENDPOINTS",
+        "rm $ANY/maps/PORTS",
         // The daemon may pin the right map again between the two commands.
         "swap() { rm $PINS/maps/NODES; bpftool map pin id $1 $PINS/maps/NODES; }; \
          other=$(map_id VTEPS); swap $other || swap $other",
-        "rm $PINS/maps/SERVICES",
+        "rm $ANY/maps/SERVICES",
         "rm $PINS/maps/PUBLISHED",
+        "rm $ANY/maps/BINDINGS",
+        "rm $ANY/maps/AFFINITY",
         "rm $PINS/maps/LOCAL_ADDRS",
         "rm $PINS/maps/LOCAL_RANGES",
         "rm $PINS/maps/CONFIG",
@@ -249,8 +262,8 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/FLOWS_NEW",
         "rm $PINS/maps/VIP_CLIENTS",
         "rm $PINS/maps/TURNS",
-        "rm $PINS/maps/LOADS",
-        "rm $PINS/maps/EXPIRED",
+        "rm $ANY/maps/LOADS",
+        "rm $ANY/maps/EXPIRED",
         "rm $PINS/maps/IPVS",
         "rm $PINS/maps/FIXED_MACS",
         "rm $ANY/maps/ESP_PEERS",
@@ -262,8 +275,8 @@ const WAVES: &[Wave] = &[
 
 /// The maps that the eBPF programs fill themselves. They are not restored, and no content of theirs
 /// may block new flows. `COUNTERS` is listed because statistics need no restoring either.
-const FLOW_STATE: [&str; 7] =
-    ["TURNS", "LOADS", "EXPIRED", "FLOWS", "FLOWS_NEW", "VIP_CLIENTS", "COUNTERS"];
+const FLOW_STATE: [&str; 8] =
+    ["AFFINITY", "TURNS", "LOADS", "EXPIRED", "FLOWS", "FLOWS_NEW", "VIP_CLIENTS", "COUNTERS"];
 
 /// A script that prints mesh's kernel state on `w1` and in its task. It omits values that vary over
 /// time: interface indexes and the VXLAN device's own MAC.
@@ -279,12 +292,14 @@ n ip -o -4 addr show | grep -oE '[a-z]+[0-9]* +inet [^ ]+'
 ip -4 route show table all | grep -E '^(blackhole )?10\.|proto 109|dev (mv|mesh-)' || true
 n ip -4 route show table all | sort; ip neigh show nud permanent | grep -E 'dev (mv|mesh-)'
 grep . $NET4/ip_local_reserved_ports $NET4/conf/eth0/forwarding $NET4/conf/mv*/forwarding
-grep . $NET4/conf/mv*/rp_filter $NET6/conf/mv*/disable_ipv6
+grep . $NET4/conf/mv*/rp_filter $NET6/conf/mv*/disable_ipv6 $NET6/conf/lo/forwarding
 n sh -c "grep . $NET4/conf/all/rp_filter $NET4/conf/[eg]*/rp_filter $NET6/conf/[eg]*/accept_ra \
     $NET6/conf/[eg]*/disable_ipv6"
-nft -s list table ip mesh
+n ip -o -6 addr show scope global | grep -oE '[a-z]+[0-9]* +inet6 [^ ]+'
+ip -6 route show proto 109; n ip -6 route show | grep -v ^fe80
+nft -s list table ip mesh; nft -s list table ip6 mesh
 for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS; do echo $m; dump $m; done
-for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED; do
+for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS; do
     if [ "$REMADE" ]; then echo $m $(dump $m | wc -l); else echo $m; dump $m; fi
 done
 [ "$REMADE" ] || bpftool -j map lookup pinned $PINS/maps/MAGLEV key $(slot)
@@ -316,7 +331,7 @@ impl Wounded {
             hex() {{ tr -d ',[]\"' | sed 's/0x/ 0x/g'; }}
             key() {{ bpftool -j map dump pinned $ANY/maps/$1 | grep -oE '\"key\":[^]]*' | \
                 head -1 | cut -c7- | hex; }}
-            slot() {{ bpftool -j map dump pinned $PINS/maps/SERVICES | \
+            slot() {{ bpftool -j map dump pinned $ANY/maps/SERVICES | \
                 grep -oE '\"value\":(.\"0x..\"){{4}}' | head -1 | cut -c9- | hex; }}
             erase() {{ bpftool map delete pinned $ANY/maps/$1 key $(key $1); }}
             put() {{ bpftool map update pinned $ANY/maps/$1 key $2 value $3; }}

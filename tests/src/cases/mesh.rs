@@ -2,8 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddrV4, UdpSocket},
-    time::Duration,
+    net::{SocketAddrV4, UdpSocket},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -13,6 +12,7 @@ use serde_json::Value;
 use super::group;
 use crate::{
     cluster::{Cluster, SOON, eventually, field, host_of},
+    door::Door,
     wire::MARKER,
 };
 
@@ -35,24 +35,11 @@ fn every_node_answers_tcp(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn udp(c: &Cluster, from: &str, node: Ipv4Addr, port: u16) -> Result<Value> {
-    c.lab.inside(from, || {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-        // Connect the socket, so that a reply from any other address is ignored.
-        socket.connect(SocketAddrV4::new(node, port))?;
-        socket.send(b"hello")?;
-        let mut buffer = [0; 4096];
-        let length = socket.recv(&mut buffer).context("no answer by UDP")?;
-        serde_json::from_slice(&buffer[..length]).context("no JSON by UDP")
-    })
-}
-
 fn every_node_answers_udp(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8007:7/udp")?;
     for node in c.lab.nodes() {
         let answer = eventually(&format!("UDP through {}", node.name), SOON, || {
-            udp(c, "client", node.address, 8007)
+            Door::outside(c, node.address, 8007).ask_by_udp()
         })?;
         let seen = field(&answer, "client")?;
         ensure!(host_of(&seen)? == CLIENT.to_string(), "through {} it is {seen}", node.name);
@@ -150,7 +137,8 @@ fn too_big_is_said(c: &Cluster) -> Result<()> {
     let far = nodes.iter().find(|n| n.name != tasks[0].node).context("one node only")?;
     let path_mtu = || c.on("client", &["ip", "route", "get", &far.address.to_string()])?.ok();
     c.on("client", &["ip", "route", "flush", "cache"])?.ok()?;
-    eventually("UDP through the far node", SOON, || udp(c, "client", far.address, 8007))?;
+    let door = Door::outside(c, far.address, 8007);
+    eventually("UDP through the far node", SOON, || door.ask_by_udp())?;
     ensure!(!path_mtu()?.contains("mtu"), "the path's MTU is known before: {}", path_mtu()?);
     let before = c.counter(&far.name, "too_big_sent")?;
     c.lab.inside("client", || {

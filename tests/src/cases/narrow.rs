@@ -57,10 +57,14 @@ fn senders_are_told_what_fits(c: &Cluster) -> Result<()> {
         ensure!(local.status != 0 && said.contains(&format!("mtu={fits}")), "{said}");
         eventually("a packet that fits to pass", SOON, || ping(fits)?.ok())?;
         // TCP works in both directions, through the VIP, from a task that has not learned the MTU.
-        let echo = "exec 3<>/dev/tcp/far/7; read -r -u3 who; (head -c 2000000 /dev/zero >&3) & \
-                    timeout 15 head -c 2000000 <&3 | wc -c";
-        let back = c.task_sh("near.1", echo)?;
-        ensure!(back == "2000000", "{back} bytes came back");
+        for vip in c.vips("far", "app")? {
+            let echo = format!(
+                "exec 3<>/dev/tcp/{vip}/7; read -r -u3 who; (head -c 2000000 /dev/zero >&3) & \
+                 timeout 15 head -c 2000000 <&3 | wc -c"
+            );
+            let back = c.task_sh("near.1", &echo)?;
+            ensure!(back == "2000000", "{back} bytes came back from {vip}");
+        }
         a_client_is_told(c, fits)?;
         the_doctor_names_it(c)
     })();

@@ -3,15 +3,16 @@
 
 use std::{
     fs,
-    net::{Ipv4Addr, SocketAddrV4, UdpSocket},
-    time::Duration,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually, field, host_of};
+use crate::{
+    cluster::{Cluster, SOON, eventually, field},
+    door::Door,
+};
 
 group!("ports":
     a_program_keeps_its_port, a_host_that_starts_anew_gives_no_port_away, nodes_reach_their_own,
@@ -159,27 +160,26 @@ fn a_host_that_starts_anew_gives_no_port_away(c: &Cluster) -> Result<()> {
     tried
 }
 
-/// Nodes with and without a task reach the published port at their own address and at `localhost`.
+/// Nodes with and without a task reach the published port at their own addresses and at loopback.
 fn nodes_reach_their_own(c: &Cluster) -> Result<()> {
-    c.web("--replicas 1 --publish 8080:80 --publish 8007:7/udp")?;
+    c.web("--replicas 1 --publish 8007:7 --publish 8007:7/udp")?;
     for node in c.lab.nodes() {
-        for host in ["localhost".to_owned(), node.address.to_string()] {
-            let url = format!("http://{host}:8080/");
-            let what = format!("{url} on {}", node.name);
-            let answer = eventually(&what, SOON, || c.fetch(&node.name, &url))?;
-            let seen = field(&answer, "client")?;
-            ensure!(host_of(&seen)? == node.address.to_string(), "{what}: it is seen as {seen}");
+        let (own, own6) = (IpAddr::V4(node.address), IpAddr::V6(node.address6));
+        // The client of `::1` is seen at an address that the node has only inside the cluster.
+        let loopbacks =
+            [(Ipv4Addr::LOCALHOST.into(), Some(own)), (Ipv6Addr::LOCALHOST.into(), None)];
+        for (called, source) in [(own, Some(own)), (own6, Some(own6))].into_iter().chain(loopbacks)
+        {
+            let door = Door::on(c, &node.name, called, 8007);
+            let what = format!("an answer {door} on {}", node.name);
+            let by_tcp = eventually(&what, SOON, || door.call())?.seen;
+            let by_udp = eventually(&what, SOON, || door.ask_by_udp())?;
+            for seen in [by_tcp, field(&by_udp, "client")?.parse::<SocketAddr>()?.ip()] {
+                let is_right =
+                    source.map_or(seen.is_ipv6() && !seen.is_loopback(), |it| it == seen);
+                ensure!(is_right, "{what}: it is seen as {seen}");
+            }
         }
-        let answer: Value = c.lab.inside(&node.name, || {
-            let socket = UdpSocket::bind("0.0.0.0:0")?;
-            socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-            socket.connect(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 8007))?;
-            socket.send(b"hello")?;
-            let mut buffer = [0; 4096];
-            let length = socket.recv(&mut buffer).context("no answer by UDP")?;
-            serde_json::from_slice(&buffer[..length]).context("no JSON by UDP")
-        })?;
-        ensure!(host_of(&field(&answer, "client")?)? == node.address.to_string(), "{answer}");
     }
     Ok(())
 }

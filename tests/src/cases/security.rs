@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::Lab;
 
 use super::{group, restart};
-use crate::cluster::{Cluster, SOON, Task, eventually, list, text};
+use crate::cluster::{Cluster, SOON, Task, eventually};
 
 group!("security": a_false_source_address, a_false_mac, no_path_around_the_overlay,
     no_path_to_a_nodes_loopback, what_routers_and_servers_say_is_not_a_tasks_to_say;
@@ -163,28 +163,18 @@ fn a_tunnel_without_sense(c: &Cluster) -> Result<()> {
 }
 
 /// A frame from the right node to the right task is still dropped, and counted by reason, if it has
-/// a VLAN tag or is a fragment. Valid traffic continues.
+/// a VLAN tag. Valid traffic continues.
 fn frames_that_no_task_sends(c: &Cluster) -> Result<()> {
     const ETHERTYPE: usize = 8 + 12;
-    const FLAGS: usize = 8 + 14 + 6;
     let (from, to) = pair(c)?;
     let node = c.lab.node(&to.node)?.address;
-    let good = genuine(c, &from, &to)?;
-    let mut tagged = good.clone();
+    let mut tagged = genuine(c, &from, &to)?;
     tagged.splice(ETHERTYPE..ETHERTYPE, [0x81, 0x00, 0x00, 0x05]);
-    let mut fragment = good.clone();
-    fragment[FLAGS] |= 0x20;
-    let mut later = good;
-    later[FLAGS + 1] = 8;
     let address = address(&to)?;
-    for (counter, frame) in [("ethertype", tagged), ("fragment", fragment), ("fragment", later)] {
-        dropped_as(c, &to.node, counter, &to, || {
-            inject(c, &from.node, node, &frame)?;
-            c.in_task(&from.id, &["ping", "-c1", "-W2", &address])?.ok().map(drop)
-        })
-        .with_context(|| counter.to_owned())?;
-    }
-    Ok(())
+    dropped_as(c, &to.node, "ethertype", &to, || {
+        inject(c, &from.node, node, &tagged)?;
+        c.in_task(&from.id, &["ping", "-c1", "-W2", &address])?.ok().map(drop)
+    })
 }
 
 /// A task cannot reach a task address or a VIP of a network that it is not on, through any of its
@@ -192,10 +182,7 @@ fn frames_that_no_task_sends(c: &Cluster) -> Result<()> {
 fn no_path_to_another_network(c: &Cluster) -> Result<()> {
     let (_, to) = pair(c)?;
     let (target, mac) = (address(&to)?, mac_of(c, &to)?);
-    let service = c.api("GET", "/services/each")?;
-    let vips = list(&service["Endpoint"]["VirtualIPs"]);
-    let vip = vips.iter().filter_map(|vip| text(&vip["Addr"])).next().context("no VIP")?;
-    let vip = vip.split('/').next().unwrap_or_default().to_owned();
+    let vip = c.vips("each", "app")?[0].to_string();
     c.network("other")?;
     c.service("--name evil --mode global --network other", crate::cluster::WHOAMI)?;
     let tasks = c.wait_running("evil", 5)?;
@@ -262,12 +249,7 @@ fn what_routers_and_servers_say_is_not_a_tasks_to_say(c: &Cluster) -> Result<()>
             Ok(())
         })
     })?;
-    // The node disables IPv6 on the link again immediately, so enable it before each packet.
-    let conf = "/proc/sys/net/ipv6/conf/eth0/disable_ipv6";
-    let script = format!(
-        "for i in $(seq 60); do echo 0 >{conf}; ip -6 addr replace fe80::1/64 dev eth0 nodad; \
-         ping -6 -c 1 -W 0.02 ff02::1%eth0; done; echo 1 >{conf}"
-    );
+    let script = format!("ping -6 -c {COPIES} -i 0.02 -W 0.1 ff02::1%eth0");
     dropped_as(c, &from.node, "multicast", &to, || {
         c.in_task(&from.id, &["bash", "-c", &script]).map(drop)
     })

@@ -114,6 +114,8 @@ fn ways(c: &Cluster) -> Result<()> {
     }
     let sent = |line| trace(c, "m1", line);
     is(&sent("front.1 web.1")?, "answered", "m1 w1 < w1 m1", &[tunnel, "echo reply"])?;
+    let vip6 = c.vips("web", "app")?.pop().context("no VIP")?.to_string();
+    is(&trace(c, "m1", "-6 front.1 web:80")?, "answered", "m1 w1 < w1 m1", &[tunnel, &vip6])?;
     let masqueraded = ["to_host", "\"Source\":\"192.0.2.11:", "198.51.100.7 answered"];
     is(&sent("front.1 www.example.test:7/udp")?, "answered", "m1 < m1", &masqueraded)?;
     is(&sent("m2 w2:8080")?, "answered", "m2 w2 w1 < w1 w2 m2", &["mesh_in", "mesh_out"])?;

@@ -1,21 +1,29 @@
 //! Virtual IPs: requests to one address are spread over a service's tasks.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::group;
-use crate::cluster::{Cluster, SOON, eventually, field};
+use super::{group, restart::netns};
+use crate::{
+    cluster::{Cluster, SOON, eventually, field},
+    door::Door,
+};
 
 group!("vip": echo_is_answered, scaling_is_followed, a_task_reaches_itself_through_its_vip,
     dnsrr_has_no_vip;
     tunnel: tcp_is_spread, udp_is_answered, a_large_answer_arrives, a_flow_survives_scaling);
 
 /// Sends `count` requests from a task, and returns how many each backend answered, by task name.
+/// The network's families take turns.
 fn answers(c: &Cluster, task: &str, url: &str, count: usize) -> Result<BTreeMap<String, usize>> {
+    let flags = Vec::from_iter(c.family_flags().iter().copied().cycle().take(count)).join(" ");
     let script =
-        format!("for i in $(seq {count}); do curl -s --max-time 5 {url} || exit 1; echo; done");
+        format!("for flag in {flags}; do curl $flag -s --max-time 5 {url} || exit 1; echo; done");
     let said = c.task_sh(task, &script)?;
     let mut tasks = BTreeMap::new();
     for line in said.lines().filter(|line| !line.trim().is_empty()) {
@@ -42,34 +50,32 @@ fn tcp_is_spread(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Sends one UDP datagram with bash's `/dev/udp`, and returns the reply.
-fn ask_udp(c: &Cluster, task: &str, host: &str) -> Result<Value> {
-    let script = format!(
-        "exec 3<>/dev/udp/{host}/7; echo -n hello >&3; timeout 2 dd bs=4096 count=1 status=none <&3"
-    );
-    let said = c.task_sh(task, &script)?;
-    serde_json::from_str(&said).with_context(|| format!("UDP answered {said:?}"))
-}
-
 fn udp_is_answered(c: &Cluster) -> Result<()> {
     c.web("--replicas 3")?;
     c.shell()?;
-    let mut tasks = BTreeMap::new();
-    for _ in 0..20 {
-        let answer = eventually("an answer by UDP", SOON, || ask_udp(c, "shell.1", "web"))?;
-        ensure!(field(&answer, "protocol")? == "udp", "{answer}");
-        *tasks.entry(field(&answer, "task")?).or_insert(0) += 1;
+    let from = netns(c, &c.wait_running("shell", 1)?[0])?;
+    for vip in c.vips("web", "app")? {
+        let door = Door { from: from.clone(), to: SocketAddr::new(vip, 7) };
+        let mut tasks = BTreeSet::new();
+        eventually(&format!("two tasks to answer by UDP {door}"), SOON, || {
+            let answer = door.ask_by_udp()?;
+            ensure!(field(&answer, "protocol")? == "udp", "{answer}");
+            tasks.insert(field(&answer, "task")?);
+            ensure!(tasks.len() > 1, "all by {tasks:?}");
+            Ok(())
+        })?;
     }
-    ensure!(tasks.len() > 1, "all by {tasks:?}");
     Ok(())
 }
 
 fn echo_is_answered(c: &Cluster) -> Result<()> {
     c.web("--replicas 1")?;
     c.shell()?;
-    eventually("the VIP to answer pings", SOON, || {
-        c.in_task("shell.1", &["ping", "-c3", "-W1", "-i0.2", "web"])?.ok()
-    })?;
+    for &flag in c.family_flags() {
+        eventually(&format!("the VIP to answer ping {flag}"), SOON, || {
+            c.in_task("shell.1", &["ping", flag, "-c2", "-W1", "-i0.1", "web"])?.ok()
+        })?;
+    }
     Ok(())
 }
 
@@ -89,7 +95,10 @@ fn scaling_is_followed(c: &Cluster) -> Result<()> {
 
 fn a_task_reaches_itself_through_its_vip(c: &Cluster) -> Result<()> {
     c.web("--replicas 1")?;
-    eventually("web.1 to reach web", SOON, || c.fetch_in_task("web.1", "http://web/"))?;
+    for flag in c.family_flags() {
+        let what = format!("web.1 to reach web by {flag}");
+        eventually(&what, SOON, || c.fetch_in_task_by(flag, "web.1", "http://web/"))?;
+    }
     Ok(())
 }
 
@@ -124,10 +133,9 @@ fn a_large_answer_arrives(c: &Cluster) -> Result<()> {
     c.web("--replicas 5")?;
     c.shell()?;
     // Repeat to reach both local and remote tasks. Segments are merged and split again on the way.
-    for _ in 0..10 {
-        let length = eventually("20 MB to arrive", SOON, || {
-            c.task_sh("shell.1", "curl -s --max-time 10 'http://web/?size=20MB' | wc -c")
-        })?;
+    for flag in c.family_flags().iter().cycle().take(10) {
+        let script = format!("curl {flag} -s --max-time 10 'http://web/?size=20MB' | wc -c");
+        let length = eventually("20 MB to arrive", SOON, || c.task_sh("shell.1", &script))?;
         ensure!(length.parse::<u64>().is_ok_and(|n| n >= 20_000_000), "{length} bytes came");
     }
     Ok(())

@@ -66,6 +66,8 @@ pub struct Plan {
     pub meshd_args: &'static [&'static str],
     /// Whether its networks are clear, `ingress` too.
     pub clear: bool,
+    /// Whether the networks of its cases are dual-stack, unless a case names the families.
+    pub ipv6: bool,
     /// Whether it must run while no other plan does, because its cases measure time.
     pub alone: bool,
     /// Whether its nodes pull images from a registry of the lab.

@@ -112,7 +112,7 @@ impl<'a> Job<'a> {
         let up = || Lab::up_shaped(&name, options, &shapes, &progress);
         let lab = watchdog.step(&name, &comes_up, up)?;
         raise_cpu_weight(&lab)?;
-        let cluster = Cluster::new(lab, begin.elapsed(), plan.clear);
+        let cluster = Cluster::new(lab, begin.elapsed(), plan.clear).with_ipv6(plan.ipv6);
         let cluster = cluster.tapped(wire.into_inner().transpose()?);
         let (mut tried, mut removed) = (Tried::default(), false);
         while let Some(((case_name, case), others)) = rest.split_first() {

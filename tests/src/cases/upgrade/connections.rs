@@ -21,6 +21,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// A migration needs a few rounds, and loads the programs once more.
 const MIGRATED: Duration = Duration::from_secs(60);
 
+/// The maps that have version 2 in the last release, and version 3 now.
+const MOVED: &str = "FLOWS FLOWS_NEW ADDRESSES ENDPOINTS PORTS SERVICES LOADS EXPIRED";
+
 /// Connections, each with what it goes through.
 type Streams = Vec<(String, TcpStream)>;
 
@@ -49,12 +52,15 @@ impl Connections {
         Ok(Self { idle, busy, running, counted })
     }
 
-    /// Waits until every node has given up the flow tables of the last release, checks the
-    /// connections, and closes them.
+    /// Waits until every node has given up the maps of the last release whose layout has changed,
+    /// checks the connections, and closes them.
     pub(super) fn survive_the_migration(mut self, c: &Cluster) -> Result<()> {
         for node in c.lab.nodes() {
             let pins = c.lab.places().pins_of(&node.name);
-            let moved = format!("cd {} && ls v3/maps/FLOWS && ! ls v2/maps/FLOWS", pins.display());
+            let moved = format!(
+                "cd {} && for m in {MOVED}; do ls v3/maps/$m && ! ls v2/maps/$m || exit 1; done",
+                pins.display()
+            );
             eventually(&format!("{} to migrate its flows", node.name), MIGRATED, || {
                 c.on(&node.name, &["sh", "-c", &moved])?.ok()
             })?;

@@ -26,7 +26,7 @@ use crate::{
         doctor::{doctor, has},
         shutdown::shut_down,
     },
-    cluster::{Cluster, SOON, Task, WHOAMI, eventually, list},
+    cluster::{Cluster, SOON, Task, WHOAMI, eventually},
     load::Load,
     released::Release,
 };
@@ -59,7 +59,7 @@ pub(super) const FEATURES: &[Feature] = &[
     Feature { name: "eth0 without a network", check: the_old_worker_keeps_gw0, ports: &[] },
     Feature {
         name: "a full ingress network",
-        check: a_service_without_a_vip_on_ingress_is_served,
+        check: a_service_beyond_the_first_subnet_is_served,
         ports: &[Port::Everywhere(8104), Port::Nowhere(8200)],
     },
     Feature {
@@ -302,8 +302,9 @@ fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In the last release, every service with a published port had a VIP on `ingress`.
-fn a_service_without_a_vip_on_ingress_is_served(c: &Cluster) -> Result<()> {
+/// In the last release, every service with a published port had a VIP on `ingress`, whose subnet
+/// was its only one.
+fn a_service_beyond_the_first_subnet_is_served(c: &Cluster) -> Result<()> {
     for port in 8200..8232 {
         let idle = json!({
             "Name": format!("idle{port}"),
@@ -314,10 +315,7 @@ fn a_service_without_a_vip_on_ingress_is_served(c: &Cluster) -> Result<()> {
         c.lab.call("m1", "POST", "/services/create", Some(&idle))?;
     }
     let options = format!("--name last --publish 8104:80 --constraint node.hostname=={WORKER}");
-    c.service(&options, WHOAMI)?;
-    let endpoint = &c.api("GET", "/services/last")?["Endpoint"];
-    ensure!(list(&endpoint["VirtualIPs"]).is_empty(), "ingress is not full: {endpoint}");
-    Ok(())
+    c.service(&options, WHOAMI)
 }
 
 fn tasks_move_to_the_old_worker_at_a_shutdown(c: &Cluster) -> Result<()> {
