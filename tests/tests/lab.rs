@@ -3,15 +3,17 @@
 //! Failed cases are retried once at the end, alone. With `MESH_TESTS_KEEP=1` they are not retried,
 //! and the lab is left up for inspection.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
-use mesh_lab::{Family, Topology};
+use mesh_lab::{Families, Family, Topology};
 use mesh_tests::{
     cases,
     runner::{Plan, run},
 };
 
 const FIVE: Topology = Topology::FIVE;
+const IPV6_ONLY: Topology =
+    Topology { managers: 1, underlay: Family::Ipv6, families: Families::Ipv6, ..FIVE };
 
 /// What a plan has unless it says otherwise.
 const USUAL: Plan = Plan {
@@ -23,6 +25,7 @@ const USUAL: Plan = Plan {
     ipv6: false,
     alone: false,
     registry: false,
+    step_timeout: Duration::from_secs(6 * 60),
     groups: &[],
 };
 
@@ -34,7 +37,14 @@ const IN_VMS: &[Plan] = &[Plan {
     meshd_args: &["--balancer=ipvs"],
     alone: true,
     // `mixed` is last: it leaves one node with eBPF.
-    groups: &[cases::ipvs::GROUP, cases::balance::GROUP, cases::balance::LONG, cases::mixed::GROUP],
+    groups: &[
+        cases::ipvs::GROUP,
+        cases::balance::GROUP,
+        cases::balance::LONG,
+        cases::affinity::GROUP,
+        cases::datagrams::GROUP,
+        cases::mixed::GROUP,
+    ],
     ..USUAL
 }];
 
@@ -75,7 +85,11 @@ fn main() -> ExitCode {
                 cases::network::GROUP,
                 cases::vip::GROUP,
                 cases::mesh::GROUP,
+                cases::ipv6::GROUP,
+                cases::datagrams::GROUP,
                 cases::ports::GROUP,
+                cases::bindings::GROUP,
+                cases::affinity::GROUP,
                 cases::no_ipvs::GROUP,
                 cases::sealed::GROUP,
                 cases::narrow::GROUP,
@@ -96,6 +110,8 @@ fn main() -> ExitCode {
                 cases::network::TUNNEL,
                 cases::vip::TUNNEL,
                 cases::mesh::TUNNEL,
+                cases::ipv6::TUNNEL,
+                cases::datagrams::GROUP,
                 cases::security::TUNNEL,
                 cases::gateway::TUNNEL,
                 cases::trace::GROUP,
@@ -129,6 +145,8 @@ fn main() -> ExitCode {
                 cases::network::TUNNEL,
                 cases::vip::TUNNEL,
                 cases::mesh::TUNNEL,
+                cases::ipv6::TUNNEL,
+                cases::datagrams::GROUP,
                 cases::narrow::GROUP,
                 cases::security::GROUP,
                 cases::gateway::TUNNEL,
@@ -187,7 +205,12 @@ fn main() -> ExitCode {
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,
             meshd_args: &["--esp-port", "4600"],
-            groups: &[cases::lab::GROUP, cases::join::GROUP, cases::engine::GROUP],
+            groups: &[
+                cases::lab::GROUP,
+                cases::join::GROUP,
+                cases::room::GROUP,
+                cases::engine::GROUP,
+            ],
             ..USUAL
         },
         Plan {
@@ -204,6 +227,31 @@ fn main() -> ExitCode {
             ..USUAL
         },
         Plan {
+            name: "long-ipv6-only",
+            topology: IPV6_ONLY,
+            groups: &[cases::ipv6::GROUP, cases::datagrams::GROUP],
+            ..USUAL
+        },
+        Plan {
+            name: "long-ipv6-only-clear",
+            topology: IPV6_ONLY,
+            clear: true,
+            groups: &[cases::ipv6::TUNNEL, cases::datagrams::GROUP],
+            ..USUAL
+        },
+        Plan {
+            name: "long-ipv4-only",
+            topology: Topology { managers: 1, families: Families::Ipv4, ..FIVE },
+            groups: &[cases::ipv6::GROUP, cases::datagrams::GROUP],
+            ..USUAL
+        },
+        Plan {
+            name: "long-wireguard",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            groups: &[cases::wireguard::GROUP],
+            ..USUAL
+        },
+        Plan {
             name: "long-routed",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             groups: &[cases::shapes::alike::GROUP],
@@ -212,7 +260,7 @@ fn main() -> ExitCode {
         Plan {
             name: "long-vpn",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            groups: &[cases::shapes::alike::GROUP],
+            groups: &[cases::datagrams::GROUP, cases::datagrams::LONG, cases::shapes::alike::GROUP],
             ..USUAL
         },
         Plan {
@@ -304,6 +352,14 @@ fn main() -> ExitCode {
                 cases::paths::GROUP,
                 cases::paths::LONG,
             ],
+            ..USUAL
+        },
+        Plan {
+            name: "long-room",
+            topology: Topology { managers: 1, ..FIVE },
+            alone: true,
+            step_timeout: Duration::from_secs(20 * 60),
+            groups: &[cases::room::LONG],
             ..USUAL
         },
         Plan {

@@ -75,7 +75,7 @@ fn vip_door(c: &Cluster) -> Result<Door> {
 
 /// Gives the client 64 more source addresses. With that many, the chance that a source hash misses
 /// one of three tasks is below 1 in 10^10.
-fn sources(c: &Cluster) -> Result<Vec<Ipv4Addr>> {
+pub(super) fn sources(c: &Cluster) -> Result<Vec<Ipv4Addr>> {
     let first = Ipv4Addr::from_bits(CLIENT.to_bits() & !255 | 128);
     c.on("client", &["ip", "route", "replace", "local", &format!("{first}/26"), "dev", "lo"])?
         .ok()?;

@@ -1,7 +1,9 @@
 //! The lab cases, grouped by subject. A case need not remove its services and networks, because
 //! they are cleared after it.
 
+pub mod affinity;
 pub mod balance;
+pub mod bindings;
 pub mod bpf_path;
 pub mod churn;
 pub mod cli;
@@ -11,6 +13,7 @@ pub mod cni_runtimes;
 pub mod common_stacks;
 pub mod container_spec;
 pub mod containers;
+pub mod datagrams;
 pub mod distance;
 pub mod dns;
 pub mod doctor;
@@ -28,6 +31,7 @@ pub mod health;
 pub mod hooks;
 pub mod host;
 pub mod images;
+pub mod ipv6;
 pub mod ipvs;
 pub mod jobs;
 pub mod join;
@@ -61,6 +65,7 @@ pub mod readdress;
 pub mod resources;
 pub mod restart;
 pub mod roles;
+pub mod room;
 pub mod rotation;
 pub mod sealed;
 pub mod secrets;
@@ -76,6 +81,7 @@ pub mod trust;
 pub mod updates;
 pub mod upgrade;
 pub mod vip;
+pub mod wireguard;
 
 /// Declares a group of cases from a module's functions. Each case is named after its function. The
 /// cases after `tunnel:` depend on how packets travel between nodes, so the plans with other kinds

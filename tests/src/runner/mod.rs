@@ -11,7 +11,7 @@ use std::{
     process::ExitCode,
     sync::atomic::{AtomicUsize, Ordering},
     thread,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
@@ -72,6 +72,8 @@ pub struct Plan {
     pub alone: bool,
     /// Whether its nodes pull images from a registry of the lab.
     pub registry: bool,
+    /// The timeout for one case, and for bringing the lab up.
+    pub step_timeout: Duration,
     /// The groups of cases to run.
     pub groups: &'static [Group],
 }

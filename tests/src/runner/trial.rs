@@ -46,7 +46,7 @@ impl<'a> Job<'a> {
         let mut tried = Tried::default();
         let mut rest = &self.cases[..];
         let keeps = std::env::var_os(KEEP).is_some();
-        let watchdog = Watchdog::start();
+        let watchdog = Watchdog::start(self.plan.step_timeout);
         for lab in 1.. {
             let careful = lab < LABS_MAX && !keeps;
             let more = self.try_cases(meshctl, &mut rest, careful, &watchdog).unwrap_or_else(|e| {

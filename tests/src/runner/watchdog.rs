@@ -10,8 +10,6 @@ use anyhow::Result;
 use mesh_lab::{LabName, down};
 use xtask::deadline;
 
-/// The timeout for one case, and for bringing a lab up.
-const STEP_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 /// The timeout for all cases of a plan, in all its labs.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
 /// The timeout for a step to return after its lab was removed.
@@ -32,11 +30,12 @@ impl std::error::Error for TimedOut {}
 /// Watches the steps of one plan.
 pub(super) struct Watchdog {
     plan_ends: Instant,
+    step_timeout: Duration,
 }
 
 impl Watchdog {
-    pub(super) fn start() -> Self {
-        Self { plan_ends: Instant::now() + PLAN_TIMEOUT }
+    pub(super) fn start(step_timeout: Duration) -> Self {
+        Self { plan_ends: Instant::now() + PLAN_TIMEOUT, step_timeout }
     }
 
     /// Fails once the plan has used up its time.
@@ -54,7 +53,8 @@ impl Watchdog {
         name: &str,
         work: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let timeout = STEP_TIMEOUT.min(self.plan_ends.saturating_duration_since(Instant::now()));
+        let timeout =
+            self.step_timeout.min(self.plan_ends.saturating_duration_since(Instant::now()));
         let exit = || {
             println!("test {name} ... FAILED: it hangs even without its lab; the run ends here");
             println!("`meshctl lab down --all` removes the labs that remain");
@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn a_plan_past_its_deadline_starts_nothing() {
-        assert!(Watchdog::start().check_plan().is_ok());
-        assert!(Watchdog { plan_ends: Instant::now() }.check_plan().is_err());
+        let watchdog = Watchdog::start(Duration::ZERO);
+        assert!(watchdog.check_plan().is_ok());
+        assert!(Watchdog { plan_ends: Instant::now(), ..watchdog }.check_plan().is_err());
     }
 }

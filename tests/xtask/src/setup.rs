@@ -94,9 +94,11 @@ const DNS_PEERS: &[Tool] = &[
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
 /// The peers of `bench lb`, likewise.
 const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
-/// The programs that `bench encrypted` runs over each tunnel, and WireGuard's configuration tool.
+/// WireGuard's configuration tool.
+const WG: Tool = tool("wg", &["wireguard-tools"]);
+/// That, and the programs that `bench encrypted` runs over each tunnel.
 const ENCRYPTED_PEERS: &[Tool] = &[
-    tool("wg", &["wireguard-tools"]),
+    WG,
     tool("wrk", &["wrk"]),
     tool("nginx", &["nginx"]),
     tool("redis-server", &["redis-server"]),
@@ -135,12 +137,22 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
         _ => return Ok(()),
     };
     if benchmark == "encrypted" {
-        unpack_newest(TUNNELS, &["wireguard-go", "nebula"], "nebula")?;
+        unpack_tunnels()?;
     }
     if benchmark == "containers" {
         unpack_newest(ENGINE, &["docker.io", "containerd"], "containerd")?;
     }
     install_idle(peers, daemons)
+}
+
+/// Installs wireguard-go and its tool, which a long plan of labs runs in a task.
+pub(crate) fn install_wireguard() -> Result<()> {
+    unpack_tunnels()?;
+    install(&[WG])
+}
+
+fn unpack_tunnels() -> Result<()> {
+    unpack_newest(TUNNELS, &["wireguard-go", "nebula"], "nebula")
 }
 
 /// Installs tools whose packages include daemons, and keeps those from starting now or at boot.

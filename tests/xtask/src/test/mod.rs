@@ -116,6 +116,9 @@ impl Run<'_> {
     fn set_up(&self) -> Result<()> {
         setup::install_all()?;
         images::make()?;
+        if self.scope.has(Part::LongLabs) {
+            setup::install_wireguard()?;
+        }
         if self.scope.has_vms() && self.scope.filter.is_none() {
             vm::fetch_kernels()?;
         }

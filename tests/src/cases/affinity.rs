@@ -1,0 +1,121 @@
+//! Who gets a connection: a client's own backend, or one near the caller. The services balance by
+//! round robin, which by itself never chooses a backend twice in a row. The cases' labs have the
+//! nodes `m1`, `w1` and `w2`.
+
+use std::{collections::BTreeSet, net::Ipv4Addr, thread, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    balance::{ECHO, door, sources},
+    group,
+    ipv6::from_task,
+    trust::{ids, pause},
+};
+use crate::{
+    cluster::{Cluster, SOON, WHOAMI, eventually},
+    door::Door,
+    runner::in_vm,
+};
+
+group!("affinity": a_client_keeps_its_backend, near_backends_come_first);
+
+/// Changes the service's labels with the stock CLI. A virtual machine has only `meshctl`.
+fn relabel(c: &Cluster, flag: &str, label: &str) -> Result<()> {
+    let program = if in_vm() { "meshctl" } else { "docker" };
+    c.client(program, "m1", &["service", "update", "--detach", flag, label, "web"])?.ok().map(drop)
+}
+
+/// Returns the tasks that answer six connections.
+fn tasks_at(door: &Door) -> Result<BTreeSet<String>> {
+    Ok(door.answers(6)?.into_iter().collect())
+}
+
+fn a_client_keeps_its_backend(c: &Cluster) -> Result<()> {
+    c.network_by("meshctl", "--ipv6 app")?;
+    let options = format!("--replicas 3 -p {ECHO}:7 --lb round-robin --lb-affinity client-ip");
+    c.service(&format!("--name web --network app {options}"), WHOAMI)?;
+    let (tasks, before) = (c.wait_running("web", 3)?, ids(c, "web")?);
+    let published = c.lab.addresses(&c.lab.node("w1")?);
+    let mut doors: Vec<_> = published.into_iter().map(|at| Door::outside(c, at, ECHO)).collect();
+    for vip in c.vips("web", "app")? {
+        doors.push(from_task(c, &tasks[0], vip, 7)?);
+    }
+    let kept = || doors.iter().map(tasks_at).collect::<Result<Vec<_>>>();
+    let first = eventually("answers", SOON, kept)?;
+    ensure!(first.iter().all(|tasks| tasks.len() == 1), "{doors:?} lead to {first:?}");
+
+    c.scale("web", 5)?;
+    new_clients_reach_new_tasks(c)?;
+    ensure!(kept()? == first, "after scaling, {:?} answer in place of {first:?}", kept()?);
+
+    c.meshctl("m1", "service update --detach --lb-affinity-timeout 1s web")?.ok()?;
+    eventually("an idle client to be forgotten", SOON, || {
+        thread::sleep(Duration::from_millis(1200));
+        let task = doors[0].call()?.hang_up()?;
+        ensure!(!first[0].contains(&task), "it still gets {task}");
+        Ok(())
+    })?;
+    relabel(c, "--label-rm", "mesh.lb-affinity")?;
+    for door in &doors {
+        eventually(&format!("all tasks to answer {door}"), SOON, || {
+            let tasks = tasks_at(door)?;
+            ensure!(tasks.len() == 5, "only {tasks:?} do");
+            Ok(())
+        })?;
+    }
+    ensure!(ids(c, "web")?.is_superset(&before), "tasks were replaced");
+    Ok(())
+}
+
+/// Waits until `w1` balances to the fourth or the fifth task. Each address is a new client only
+/// once.
+fn new_clients_reach_new_tasks(c: &Cluster) -> Result<()> {
+    let door = door(c, "w1")?;
+    let reached = sources(c)?.chunks(4).find_map(|sources| {
+        let ask = |source: Ipv4Addr| door.call_from((source, 0).into()).ok().map(|call| call.task);
+        let new = sources.iter().copied().filter_map(ask).find(|task| task.as_str() > "web.3");
+        if new.is_none() {
+            pause();
+        }
+        new
+    });
+    reached.map(drop).context("no new client reaches a new task")
+}
+
+fn near_backends_come_first(c: &Cluster) -> Result<()> {
+    let options = format!("-p {ECHO}:7 --lb round-robin --lb-prefer node");
+    c.service(
+        &format!("--name web --mode global --constraint node.role==worker {options}"),
+        WHOAMI,
+    )?;
+    c.wait_running("web", 2)?;
+    let before = ids(c, "web")?;
+    let leads = |node: &str, expected: &[&str]| {
+        let door = door(c, node)?;
+        eventually(&format!("{node} to choose the tasks on {expected:?}"), SOON, || {
+            let nodes: BTreeSet<_> = door.calls(4)?.into_iter().map(|call| call.node).collect();
+            ensure!(nodes.iter().map(String::as_str).eq(expected.iter().copied()), "{nodes:?}");
+            Ok(())
+        })
+    };
+    // m1 has no task of its own, so all are equal to it.
+    leads("m1", &["w1", "w2"])?;
+    leads("w1", &["w1"])?;
+    leads("w2", &["w2"])?;
+
+    let label = |node: &str, change: &str| {
+        c.meshctl("m1", &format!("node update {change} {node}"))?.ok().map(drop)
+    };
+    for (node, zone) in [("m1", "a"), ("w1", "a"), ("w2", "b")] {
+        label(node, &format!("--label-add zone={zone}"))?;
+    }
+    relabel(c, "--label-add", "mesh.lb-prefer=label:zone")?;
+    leads("m1", &["w1"])?;
+    label("m1", "--label-add zone=b")?;
+    leads("m1", &["w2"])?;
+    ensure!(ids(c, "web")? == before, "tasks were replaced");
+    c.meshctl("m1", "service update --detach --constraint-add node.hostname!=w2 web")?.ok()?;
+    leads("m1", &["w1"])?;
+    ["m1", "w1", "w2"].into_iter().try_for_each(|node| label(node, "--label-rm zone"))
+}

@@ -1,0 +1,81 @@
+//! Ports that are published on one address or link: by `meshctl`, by a stack file, and by the label
+//! that the stock CLI can set.
+
+use std::{
+    fs,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
+
+use anyhow::{Result, ensure};
+use mesh_lab::Member;
+
+use super::{group, ipv6::entrances, trust::ids};
+use crate::{
+    cluster::{Cluster, SOON, WHOAMI, eventually},
+    door::Door,
+};
+
+group!("bindings": a_port_answers_only_where_it_is_bound);
+
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOOPBACK6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+
+const STACK: &str = "
+services:
+  web:
+    image: host
+    labels: {mesh.runtime: process}
+    command: [meshctl, whoami]
+    ports: [{target: 7, published: 8007, host_ip: 127.0.0.1}]
+    networks: [back]
+networks:
+  back: {enable_ipv6: true}
+";
+
+/// Waits until a port answers at those addresses of `m1` and `w1` for which `is_open` holds, and
+/// refuses clients at the others. A node calls its loopback addresses, and the client all others.
+fn answers(c: &Cluster, port: u16, is_open: impl Fn(IpAddr) -> bool) -> Result<()> {
+    let mut doors = Vec::new();
+    for node in ["m1", "w1"] {
+        doors.extend([LOOPBACK, LOOPBACK6].map(|address| Door::on(c, node, address, port)));
+        let addresses = entrances(c, &c.lab.node(node)?)?;
+        doors.extend(addresses.into_iter().map(|address| Door::outside(c, address, port)));
+    }
+    // A refusal proves something only after the nodes have published the port.
+    let (open, closed): (Vec<_>, Vec<_>) = doors.iter().partition(|door| is_open(door.to.ip()));
+    for door in open {
+        eventually(&format!("an answer {door}"), SOON, || door.call())?;
+    }
+    closed.into_iter().try_for_each(Door::is_closed)
+}
+
+fn a_port_answers_only_where_it_is_bound(c: &Cluster) -> Result<()> {
+    let (m1, w1) = (c.lab.node("m1")?, c.lab.node("w1")?);
+    let file = c.lab.places().state.join("bound.yml");
+    fs::write(&file, STACK)?;
+    c.meshctl("m1", &format!("stack deploy --detach -c {} shop", file.display()))?.ok()?;
+    let stock = "service create --detach --name stock --label mesh.publish-on=127.0.0.1 -p 8006:7";
+    c.docker("m1", &format!("{stock} --container-label mesh.runtime=process host {WHOAMI}"))?
+        .ok()?;
+    let ports = "-p 127.0.0.1:8001:7 -p [::1]:8002:7 -p eth1:8003:7 -p 8004:7";
+    c.service(&format!("--name bound {ports} -p {}:8005:7", w1.address), WHOAMI)?;
+
+    let second = |node: &Member, address: IpAddr| {
+        address == node.second_address() || address == node.second_address6()
+    };
+    answers(c, 8001, |address| address == LOOPBACK)?;
+    answers(c, 8002, |address| address == LOOPBACK6)?;
+    answers(c, 8003, |address| second(&m1, address) || second(&w1, address))?;
+    answers(c, 8004, |_| true)?;
+    answers(c, 8005, |address| address == w1.address)?;
+    answers(c, 8006, |address| address == LOOPBACK)?;
+    answers(c, 8007, |address| address == LOOPBACK)?;
+    ensure!(c.api("GET", "/networks/shop_back")?["EnableIPv6"] == true, "the stack has no IPv6");
+
+    let before = ids(c, "stock")?;
+    c.docker("m1", "service update --detach --label-rm mesh.publish-on stock")?.ok()?;
+    answers(c, 8006, |_| true)?;
+    ensure!(ids(c, "stock")? == before, "the task was replaced");
+    let update = "service update --detach --label-add mesh.publish-on=fe80::1 stock";
+    c.docker("m1", update)?.refused(&["fe80::1"])
+}

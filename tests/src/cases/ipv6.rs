@@ -1,0 +1,250 @@
+//! IPv6 between tasks, at published ports and to the outside. The cases use whichever families the
+//! lab's machines have. Their labs have the nodes `m1` and `w1`.
+
+use std::{
+    collections::BTreeSet,
+    io::ErrorKind,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::{Family, Member, Shape, topology::CLIENT6};
+
+use super::{doctor::doctor, group, restart::netns, trust::ids};
+use crate::{
+    cluster::{Cluster, SOON, Task, WHOAMI, eventually, field, list},
+    door::{Call, Door},
+    runner::Skipped,
+};
+
+group!("ipv6": a_network_may_lack_ipv4, ipv6_clients_are_served_or_refused_at_once;
+    tunnel: both_families_reach_everything, routed_tasks_keep_their_addresses);
+
+/// The published port of whoami's echo server.
+const ECHO: u16 = 8007;
+
+/// Returns the addresses of all links of a node.
+pub(super) fn entrances(c: &Cluster, node: &Member) -> Result<Vec<IpAddr>> {
+    let mut all = c.lab.addresses(node);
+    if c.lab.shape(&node.name)? == Shape::Flat {
+        let second = (node.second_address(), node.second_address6());
+        all.extend(c.lab.topology().families.select(second));
+    }
+    Ok(all)
+}
+
+/// Returns the path from a task to an address and port.
+pub(super) fn from_task(c: &Cluster, task: &Task, address: IpAddr, port: u16) -> Result<Door> {
+    Ok(Door { from: netns(c, task)?, to: SocketAddr::new(address, port) })
+}
+
+/// Waits until a connection is answered, and carries data both ways.
+pub(super) fn answered(door: &Door) -> Result<Call> {
+    let call = eventually(&format!("an answer {door}"), SOON, || door.call())?;
+    call.echo()?;
+    Ok(call)
+}
+
+/// Like [`answered`], and the server must see the caller's own address and port.
+pub(super) fn answered_as_itself(door: &Door) -> Result<Call> {
+    let call = answered(door)?;
+    ensure!(call.keeps_source, "{door} the caller is seen as {}", call.seen);
+    Ok(call)
+}
+
+/// Creates a service with one task on a node, and returns that task.
+pub(super) fn start(
+    c: &Cluster,
+    (name, node): (&str, &str),
+    options: &str,
+    command: &str,
+) -> Result<Task> {
+    c.service(&format!("--name {name} --constraint node.hostname=={node} {options}"), command)?;
+    Ok(c.wait_running(name, 1)?.remove(0))
+}
+
+fn dig(c: &Cluster, task: &Task, question: &str) -> Result<String> {
+    c.task_sh(&task.id, &format!("dig +short +time=2 +tries=1 {question}"))
+}
+
+fn needs_ipv6_outside(c: &Cluster) -> Result<()> {
+    if c.lab.topology().families.has(Family::Ipv6) {
+        return Ok(());
+    }
+    Err(Skipped("the lab's machines have no IPv6".to_owned()).into())
+}
+
+fn both_families_reach_everything(c: &Cluster) -> Result<()> {
+    c.network_by("docker", "--ipv6 app")?;
+    let ports = format!("-p {ECHO}:7 -p {ECHO}:7/udp -p mode=host,published=8008,target=7");
+    c.service(&format!("--name each --mode global --network app {ports}"), WHOAMI)?;
+    let tasks = c.wait_running("each", c.lab.nodes().len())?;
+    let from = tasks.iter().find(|task| task.node == "m1").context("no task on m1")?;
+    let format = "{{.EnableIPv4}},{{.EnableIPv6}}{{range .IPAM.Config}},{{.Subnet}}{{end}}";
+    for program in ["meshctl", "docker"] {
+        let shown = c.client(program, "m1", &["network", "inspect", "--format", format, "app"])?;
+        let shown = shown.ok()?;
+        let is_local = |subnet: &str| subnet.starts_with("fd") && subnet.ends_with("/64");
+        let parts = Vec::from_iter(shown.split(','));
+        ensure!(matches!(parts[..], ["true", "true", _, v6] if is_local(v6)), "{program}: {shown}");
+    }
+    tasks_meet(c, from, &tasks)?;
+    names_resolve(c, from, &tasks)?;
+    ports_answer(c)?;
+    tasks.iter().try_for_each(|task| is_masqueraded(c, task))
+}
+
+fn tasks_meet(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()> {
+    for to in tasks {
+        let addresses = to.addresses_on("app")?;
+        ensure!(addresses.len() == 2, "{} has {addresses:?}", to.name);
+        for address in addresses {
+            let call = answered_as_itself(&from_task(c, from, address, 7)?)?;
+            ensure!(call.node == to.node, "{address} is on {}, not on {}", call.node, to.node);
+        }
+    }
+    let vips = c.vips("each", "app")?;
+    ensure!(matches!(vips[..], [IpAddr::V4(_), IpAddr::V6(_)]), "the VIPs are {vips:?}");
+    for vip in vips {
+        let (door, mut nodes) = (from_task(c, from, vip, 7)?, BTreeSet::new());
+        eventually(&format!("all tasks to answer {door}"), SOON, || {
+            for call in door.calls(tasks.len())? {
+                // A task that gets its own connection sees it come from the VIP.
+                ensure!(call.keeps_source || call.node == from.node, "{call:?}");
+                nodes.insert(call.node);
+            }
+            ensure!(nodes.len() == tasks.len(), "only those on {nodes:?} do");
+            Ok(())
+        })?;
+        // The backend's ICMP error must be translated, or the caller would not recognise it.
+        let closed = from_task(c, from, vip, 81)?;
+        eventually(&format!("a datagram to be refused {closed}"), SOON, || {
+            let socket = closed.udp()?;
+            let heard = socket.send(b"hello").and_then(|_| socket.recv(&mut [0]));
+            let refused = heard.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
+            ensure!(refused, "{heard:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn names_resolve(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()> {
+    let vip = c.vips("each", "app")?.pop().context("no VIP")?;
+    let all: BTreeSet<_> = tasks.iter().filter_map(|task| task.addresses6.get("app")).collect();
+    eventually("the addresses of all tasks", SOON, || {
+        let found = dig(c, from, "AAAA tasks.each")?;
+        let found = found.lines().map(str::parse).collect::<Result<BTreeSet<Ipv6Addr>, _>>()?;
+        ensure!(found.iter().eq(all.iter().copied()), "{found:?} are not {all:?}");
+        Ok(())
+    })?;
+    let own = from.addresses6.get("app").context("a task without an IPv6 address")?;
+    let found = dig(c, from, &format!("each AAAA -x {vip} -x {own}"))?;
+    let is_right = matches!(
+        Vec::from_iter(found.lines())[..],
+        [address, "each.app.", task] if address == vip.to_string() && task.contains(&from.id)
+    );
+    ensure!(is_right, "each, {vip} and {own} are {found:?}");
+    Ok(())
+}
+
+fn ports_answer(c: &Cluster) -> Result<()> {
+    for node in c.lab.nodes() {
+        for address in entrances(c, &node)? {
+            let door = Door::outside(c, address, ECHO);
+            let client = answered_as_itself(&door)?.seen;
+            let answer = eventually(&format!("UDP {door}"), SOON, || door.ask_by_udp())?;
+            ensure!(field(&answer, "client")?.parse::<SocketAddr>()?.ip() == client, "{answer}");
+            let call = answered_as_itself(&Door::outside(c, address, 8008))?;
+            ensure!(call.node == node.name, "the host port at {address} leads to {}", call.node);
+        }
+    }
+    Ok(())
+}
+
+/// The outside sees a task at its node's address, in each family that the node has.
+fn is_masqueraded(c: &Cluster, task: &Task) -> Result<()> {
+    let outside = c.lab.addresses(&c.lab.member("client")?);
+    for (own, outside) in c.lab.addresses(&c.lab.node(&task.node)?).into_iter().zip(outside) {
+        let seen = answered(&from_task(c, task, outside, 7)?)?.seen;
+        ensure!(seen == own, "{outside} sees the task on {} at {seen}", task.node);
+    }
+    Ok(())
+}
+
+/// Its tasks still have IPv4 on `gw0`, for published ports and the way out.
+fn a_network_may_lack_ipv4(c: &Cluster) -> Result<()> {
+    c.network_by("meshctl", "--ipv6 --ipv4=false --subnet fd00:71::/64 app")?;
+    let network = c.api("GET", "/networks/app")?;
+    let subnets = Vec::from_iter(list(&network["IPAM"]["Config"]).iter().map(|it| &it["Subnet"]));
+    let is_as_asked = matches!(subnets[..], [only] if only == "fd00:71::/64");
+    ensure!(network["EnableIPv4"] == false && is_as_asked, "{network}");
+    let web = start(c, ("web", "w1"), &format!("--network app -p {ECHO}:7"), WHOAMI)?;
+    let front = start(c, ("front", "m1"), "--network app", WHOAMI)?;
+    let (addresses, vips) = (web.addresses_on("app")?, c.vips("web", "app")?);
+    for address in addresses.into_iter().chain(vips) {
+        ensure!(address.to_string().starts_with("fd00:71::"), "web has {address}");
+        answered_as_itself(&from_task(c, &front, address, 7)?)?;
+    }
+    eventually("web's name", SOON, || c.fetch_in_task_by("-6", &front.id, "http://web/"))?;
+    let ipv4 = c.task_sh(&front.id, "ip -4 -o address show eth0; dig +short web A")?;
+    ensure!(ipv4.is_empty(), "there is IPv4: {ipv4}");
+    for address in c.lab.addresses(&c.lab.node("m1")?) {
+        answered_as_itself(&Door::outside(c, address, ECHO))?;
+    }
+    is_masqueraded(c, &front)
+}
+
+/// A client that gets no answer would wait for a timeout before it tries IPv4.
+fn ipv6_clients_are_served_or_refused_at_once(c: &Cluster) -> Result<()> {
+    needs_ipv6_outside(c)?;
+    // The stock CLI does not know the setting, and its updates must leave it on.
+    c.docker("m1", "swarm update --task-history-limit 5")?.ok()?;
+    let web = start(c, ("web", "w1"), &format!("-p {ECHO}:7"), WHOAMI)?;
+    start(c, ("old", "w1"), "-p 8008:7", "meshctl whoami --tcp 7 --ipv4-only")?;
+    let mut addresses = c.lab.addresses(&c.lab.node("m1")?);
+    addresses.extend(c.lab.addresses(&c.lab.node("w1")?));
+    let answers = |port: u16, by_ipv6: bool| -> Result<()> {
+        for &address in &addresses {
+            let door = Door::outside(c, address, port);
+            if by_ipv6 || address.is_ipv4() {
+                answered_as_itself(&door)?;
+            } else {
+                eventually(&format!("a refusal {door}"), SOON, || door.is_closed())?;
+            }
+        }
+        Ok(())
+    };
+    answers(ECHO, true)?;
+    answers(8008, false)?;
+    let (rows, _) = doctor(c, "m1", "service old")?;
+    let explains = |row: &String| row.contains("IPv4") && row.contains("IPv6");
+    ensure!(rows.iter().any(explains), "{rows:#?}");
+    // The task is on no network with IPv6, so its IPv6 address serves published ports alone.
+    from_task(c, &web, CLIENT6.into(), 7)?.is_closed()?;
+
+    let before = ids(c, "web")?;
+    for on in [false, true] {
+        c.meshctl("m1", &format!("swarm update --publish-ipv6={on}"))?.ok()?;
+        answers(ECHO, on)?;
+    }
+    ensure!(ids(c, "web")? == before, "the task was replaced");
+    Ok(())
+}
+
+/// One static route to any node is enough, and no port needs to be published.
+fn routed_tasks_keep_their_addresses(c: &Cluster) -> Result<()> {
+    const SUBNET: &str = "2001:db8:71::/64";
+    needs_ipv6_outside(c)?;
+    c.network_by("docker", &format!("--ipv6 --subnet {SUBNET} --opt routed app"))?;
+    let web = start(c, ("web", "w1"), "--network app", WHOAMI)?;
+    let address = *web.addresses6.get("app").context("a task without an IPv6 address")?;
+    for node in ["m1", "w1"] {
+        let via = c.lab.node(node)?.address6.to_string();
+        c.on("router", &["ip", "-6", "route", "replace", SUBNET, "via", &via])?.ok()?;
+        answered_as_itself(&Door::outside(c, address, 7)).with_context(|| format!("via {node}"))?;
+        let out = answered_as_itself(&from_task(c, &web, CLIENT6.into(), 7)?)?;
+        ensure!(out.seen == address, "the task calls from {}, not from {address}", out.seen);
+    }
+    c.on("router", &["ip", "-6", "route", "delete", SUBNET])?.ok().map(drop)
+}
