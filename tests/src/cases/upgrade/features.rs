@@ -75,6 +75,19 @@ pub(super) const FEATURES: &[Feature] = &[
         ports: &[Port::Everywhere(8106)],
     },
     Feature { name: "a node behind NAT", check: nat_waits_for_the_old_worker, ports: &[] },
+    Feature { name: "an IPv6 network", check: ipv6_tasks_avoid_the_old_worker, ports: &[] },
+    Feature { name: "--publish-ipv6", check: published_ipv6_waits_for_the_old_worker, ports: &[] },
+    Feature {
+        name: "bindings",
+        check: bindings_wait_for_the_old_worker,
+        ports: &[Port::Nowhere(8107)],
+    },
+    Feature { name: "SCTP", check: sctp_waits_for_the_old_worker, ports: &[] },
+    Feature {
+        name: "--lb-affinity, --lb-prefer",
+        check: the_old_worker_is_named_as_balancing_alike,
+        ports: &[Port::Everywhere(8109)],
+    },
 ];
 
 /// Flags of `service create` that are refused by name while a manager runs the last release.
@@ -146,6 +159,60 @@ fn nat_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     let why = format!("{:#}", added.err().context("a node behind NAT has joined")?);
     ensure!(why.contains(&format!("upgrade meshd on {WORKER}")), "{why}");
     ensure!(!listed.contains("w2"), "{listed}");
+    Ok(())
+}
+
+/// The old worker would give a task no IPv6 address.
+fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
+    c.network_by("meshctl", "--ipv6 six")?;
+    let place = format!("node.hostname=={WORKER}");
+    c.create(&["--name", "waits", "--network", "six", "--constraint", &place], &["sleep", "1d"])?;
+    // As many tasks as nodes would otherwise be spread over all of them.
+    c.service("--name six --network six --replicas 4", WHOAMI)?;
+    let tasks = c.wait_running("six", 4)?;
+    ensure!(tasks.iter().all(|task| task.node != WORKER), "{tasks:?}");
+    eventually("an answer by IPv6", SOON, || c.fetch_in_task_by("-6", "six.1", "http://six/"))?;
+    eventually("a task to say why it waits", SOON, || {
+        let task = c.tasks("waits")?.pop().context("there is no task")?;
+        ensure!(task.node.is_empty() && !task.error.is_empty(), "{task:?}");
+        Ok(())
+    })?;
+    c.meshctl("m1", "service rm six waits")?.ok()?;
+    eventually("the network to go", SOON, || c.meshctl("m1", "network rm six")?.ok()).map(drop)
+}
+
+/// The check of the ports after each row shows that none answers on IPv6.
+fn published_ipv6_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "swarm update --publish-ipv6")?.refused(&[WORKER])
+}
+
+const CREATE: &str = "service create --detach --container-label mesh.runtime=process";
+
+/// The old worker would answer at all its addresses.
+fn bindings_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", &format!("{CREATE} -p 127.0.0.1:8107:80 host {WHOAMI}"))?.refused(&[WORKER])?;
+    let label = "mesh.publish-on=127.0.0.1";
+    c.docker("m1", &format!("{CREATE} --label {label} -p 8107:80 host {WHOAMI}"))?
+        .refused(&[WORKER])?;
+    c.docker("m1", &format!("service update --detach --label-add {label} standing"))?
+        .refused(&[WORKER])
+}
+
+/// The old worker could not read the record of such a service.
+fn sctp_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
+    let create = format!("{CREATE} -p 8108:8108/sctp host sleep 1d");
+    c.meshctl("m1", &create)?.refused(&["sctp", WORKER])?;
+    c.docker("m1", &create)?.refused(&["sctp", WORKER])
+}
+
+/// The old worker ignores both settings, and still serves the port.
+fn the_old_worker_is_named_as_balancing_alike(c: &Cluster) -> Result<()> {
+    let create = format!("{CREATE} --name near -p 8109:80 --lb-prefer node host {WHOAMI}");
+    let update = "service update --detach --lb-prefer none --lb-affinity client-ip near";
+    for line in [create.as_str(), update] {
+        let ran = c.meshctl("m1", line)?;
+        ensure!(ran.status == 0 && ran.stderr.contains(WORKER), "{ran:?}");
+    }
     Ok(())
 }
 

@@ -91,6 +91,7 @@ pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     ports::answer(c, PORTS)?;
     listeners.none_added(c)?;
     the_released_cli_works(&workload.old, &printed)?;
+    running_tasks_get_ipv6(c)?;
     workload.redeploying_changes_nothing()?;
     workload.goes_on()?;
     workload.old.ok("m1", "stack rm shop").map(drop)
@@ -118,6 +119,18 @@ pub(super) fn all_at_once(c: &Cluster) -> Result<()> {
     let report = load.stop()?;
     println!("    {report}");
     report.none_failed()
+}
+
+/// The tasks were attached by the last release, which turned IPv6 off on their interfaces.
+fn running_tasks_get_ipv6(c: &Cluster) -> Result<()> {
+    let status = c.meshctl("m1", "status")?.stdout;
+    ensure!(status.contains("--publish-ipv6"), "it does not suggest IPv6: {status}");
+    let ids = || Ok::<_, anyhow::Error>([task_ids(c, "shop_web")?, task_ids(c, "shop_store")?]);
+    let before = ids()?;
+    c.meshctl("m1", "swarm update --publish-ipv6")?.ok()?;
+    ports::answer_on_ipv6_too(c, PORTS)?;
+    ensure!(ids()? == before, "tasks were replaced");
+    Ok(())
 }
 
 /// While m1 is old and m2 is new, either version of `meshctl` writes through either manager, and

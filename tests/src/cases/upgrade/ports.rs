@@ -3,13 +3,16 @@
 
 use std::{
     collections::BTreeSet,
-    net::{SocketAddrV4, TcpStream},
+    net::{SocketAddr, TcpStream},
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
 
-use crate::cluster::{Cluster, SOON, eventually};
+use crate::{
+    cases::ipv6::entrances,
+    cluster::{Cluster, SOON, eventually},
+};
 
 /// A closed port refuses at once. Only a port whose service has no ready task makes callers wait.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,16 +45,26 @@ impl Port {
 }
 
 /// Waits until the ports answer the lab's client where they must, and nowhere else. Both links of
-/// each node are tried.
+/// each node are tried. No port may answer on IPv6, since an upgrade must not put it on a global
+/// address.
 pub(super) fn answer(c: &Cluster, ports: &[Port]) -> Result<()> {
+    answer_on(c, ports, false)
+}
+
+/// Like [`answer`], but the ports must answer on IPv6 wherever they do on IPv4.
+pub(super) fn answer_on_ipv6_too(c: &Cluster, ports: &[Port]) -> Result<()> {
+    answer_on(c, ports, true)
+}
+
+fn answer_on(c: &Cluster, ports: &[Port], ipv6: bool) -> Result<()> {
     let nodes = c.lab.nodes();
     let probe = || {
         let mut wrong = Vec::new();
         for (node, port) in nodes.iter().flat_map(|node| ports.iter().map(move |it| (node, it))) {
-            for address in [node.address, node.second_address()] {
-                let address = SocketAddrV4::new(address, port.number());
-                let answers = TcpStream::connect_timeout(&address.into(), CONNECT_TIMEOUT).is_ok();
-                if answers != port.answers_on(&node.name) {
+            for address in entrances(c, node)? {
+                let address = SocketAddr::new(address, port.number());
+                let answers = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok();
+                if answers != (port.answers_on(&node.name) && (ipv6 || address.is_ipv4())) {
                     let does = if answers { "answers" } else { "does not answer" };
                     wrong.push(format!("{} {does} at {address}", node.name));
                 }

@@ -37,7 +37,8 @@ const STACK: &str = include_str!("stack.yml");
 const PASSWORD: &str = "hunter2\n";
 /// The config of `shop_web`. Connections stay open for longer than a case takes.
 const SITE: &str = r#"server {
-    listen 80; keepalive_timeout 1h; keepalive_requests 1000000; return 200 "from the config\n";
+    listen 80; listen [::]:80;
+    keepalive_timeout 1h; keepalive_requests 1000000; return 200 "from the config\n";
 }"#;
 /// What `shop_web` answers.
 pub(super) const PAGE: &str = "from the config";
