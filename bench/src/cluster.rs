@@ -3,7 +3,7 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
-use mesh_lab::http;
+use mesh_lab::{Family, Member, http};
 use serde_json::Value;
 
 use crate::{
@@ -16,8 +16,8 @@ use crate::{
 pub(crate) const HTTP_PORT: u16 = 7080;
 /// The ports of the server's task that are published.
 pub(crate) const PORTS: [u16; 3] = [CONN_PORT, DOWNLOAD_PORT, HTTP_PORT];
-/// The address of `m1`, at which the client outside calls published ports.
-const INGRESS: &str = "192.0.2.11";
+/// The node at which the client outside calls published ports.
+const INGRESS: &str = "m1";
 /// How long a service's task may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -167,8 +167,8 @@ impl Cluster {
         http::call(&self.socket, "GET", path, None)
     }
 
-    /// Waits until a service's task runs, and returns its namespace and address.
-    fn task(&self, service: &str) -> Result<(Netns, String)> {
+    /// Waits until a service's task runs, and returns its namespace and its address of a family.
+    fn task(&self, service: &str, family: Family) -> Result<(Netns, String)> {
         let id = &self.get(&format!("/services/{service}"))?["ID"];
         retry(START_TIMEOUT, || {
             let tasks = self.get("/tasks")?;
@@ -179,34 +179,42 @@ impl Cluster {
                 let attachment = items(&task["NetworksAttachments"])
                     .find(|attachment| attachment["Network"]["Spec"]["Name"] == "app")?;
                 let netns = Netns(format!("/proc/{pid}/ns/net").into());
-                Some((netns, address(&attachment["Addresses"][0])?))
+                Some((netns, items(&attachment["Addresses"]).find_map(|it| address(it, family))?))
             });
-            found.with_context(|| format!("no task of {service} runs"))
+            found.with_context(|| format!("no task of {service} runs with an {family:?} address"))
         })
     }
 
     /// Returns a service's VIP on the tasks' network.
-    pub(crate) fn vip(&self, service: &str) -> Result<String> {
+    pub(crate) fn vip(&self, service: &str, family: Family) -> Result<String> {
         let network = &self.get("/networks/app")?["Id"];
         items(&self.get(&format!("/services/{service}"))?["Endpoint"]["VirtualIPs"])
-            .find(|vip| vip["NetworkID"] == *network)
-            .and_then(|vip| address(&vip["Addr"]))
+            .filter(|vip| vip["NetworkID"] == *network)
+            .find_map(|vip| address(&vip["Addr"], family))
             .with_context(|| format!("{service} has no VIP on the network"))
     }
 
     /// Starts a second client task on the manager.
     pub(crate) fn second_client(&self) -> Result<Netns> {
         self.create_service("second", "m1", "")?;
-        Ok(self.task("second")?.0)
+        Ok(self.task("second", Family::Ipv4)?.0)
     }
 
-    /// Returns a path to the server.
+    /// Returns a path to the server over IPv4.
     pub(crate) fn path(&self, name: &'static str, via: Via) -> Result<Path> {
-        let (server, own) = self.task("server")?;
+        self.path_over(Family::Ipv4, name, via)
+    }
+
+    /// Returns a path to the server. For IPv6, the network must have been created with it.
+    pub(crate) fn path_over(&self, family: Family, name: &'static str, via: Via) -> Result<Path> {
+        let (server, own) = self.task("server", family)?;
         let (client, to) = match via {
-            Via::Address => (self.task("client")?.0, own),
-            Via::Vip => (self.task("client")?.0, self.vip("server")?),
-            Via::PublishedPort => (Netns::named(&format!("{}-client", self.lab)), INGRESS.into()),
+            Via::Address => (self.task("client", family)?.0, own),
+            Via::Vip => (self.task("client", family)?.0, self.vip("server", family)?),
+            Via::PublishedPort => {
+                let node = Member::named(INGRESS).context("a lab has no such node")?;
+                (Netns::named(&format!("{}-client", self.lab)), family.of(&node).to_string())
+            }
         };
         Ok(Path { name, client, server, to })
     }
@@ -216,7 +224,8 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
-/// Returns the address of a value such as `10.0.1.2/24`.
-fn address(with_prefix: &Value) -> Option<String> {
-    Some(with_prefix.as_str()?.split_once('/')?.0.to_owned())
+/// Returns the address of a value such as `10.0.1.2/24`, if it is of that family.
+fn address(with_prefix: &Value, family: Family) -> Option<String> {
+    let (address, _) = with_prefix.as_str()?.split_once('/')?;
+    (address.contains(':') == (family == Family::Ipv6)).then(|| address.to_owned())
 }

@@ -1,14 +1,18 @@
-//! `mesh-bench overlay`: the figures of the clear overlay, beside raw routing and Docker's path.
+//! `mesh-bench overlay`: the figures of the clear overlay, beside raw routing and Docker's path,
+//! over IPv6 beside IPv4, and beside an earlier release.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
+use mesh_lab::Family;
 use serde_json::Value;
 
 use crate::{
     cluster::{Cluster, Setup, Via},
     peers::{Path, Peers},
+    selection,
+    subject::{BASELINE_SHARE, IPV6_SHARE},
     table::{self, Figure, Row, Verdict},
 };
 
@@ -27,9 +31,12 @@ pub(crate) struct Overlay {
     /// Measure the fallback through the VXLAN device instead.
     #[arg(long)]
     via_device: bool,
+    /// Also measure an earlier release or another build, whose meshd and meshctl are in DIR.
+    #[arg(long, value_name = "DIR", value_parser = selection::programs)]
+    baseline: Option<PathBuf>,
     /// Where the table and the JSON go.
     #[arg(long, default_value = "bench/results")]
-    out: std::path::PathBuf,
+    out: PathBuf,
 }
 
 /// A workload, and the figure of its output that is reported.
@@ -46,6 +53,13 @@ struct Measure {
     /// Each target names a mesh path, the path to compare it with, and the ratio to reach.
     targets: &'static [(&'static str, &'static str, f64)],
 }
+
+/// The two ways to mesh's server, each with its names over IPv4, over IPv6, and in the earlier
+/// release.
+const WAYS: [(Via, [&str; 3]); 2] = [
+    (Via::Address, ["mesh", "mesh, IPv6", "earlier release"]),
+    (Via::Vip, ["mesh, VIP", "mesh, VIP, IPv6", "earlier release, VIP"]),
+];
 
 const MEASURES: &[Measure] = &[
     Measure {
@@ -141,11 +155,15 @@ pub(crate) fn run(options: &Overlay) -> Result<()> {
         eprintln!("building a lab and its peers, underlay MTU {mtu} …");
         let peers = Peers::build(mtu)?;
         let meshd_args: &[&str] = if options.via_device { &["--vxlan-via-device"] } else { &[] };
-        let cluster =
-            Cluster::up("bench", Setup { mtu, clear: true, meshd_args, ..Setup::DEFAULT })?;
-        let [direct, vip] = [("mesh", Via::Address), ("mesh, VIP", Via::Vip)]
-            .map(|(name, via)| cluster.path(name, via));
-        let paths = [peers.raw(), peers.docker(), direct?, vip?];
+        let setup = Setup { mtu, clear: true, meshd_args, ..Setup::DEFAULT };
+        let cluster = Cluster::up("bench", Setup { network: "--ipv6", ..setup })?;
+        let earlier = |dir| Cluster::up("benchb", Setup { programs: Some(dir), ..setup });
+        let earlier = options.baseline.as_deref().map(earlier).transpose()?;
+        let mut paths = vec![peers.raw(), peers.docker()];
+        for (via, [v4, v6, before]) in WAYS {
+            paths.extend([cluster.path(v4, via)?, cluster.path_over(Family::Ipv6, v6, via)?]);
+            paths.extend(earlier.as_ref().map(|it| it.path(before, via)).transpose()?);
+        }
         for measure in here {
             rows.push(row(measure, &paths, options)?);
         }
@@ -184,13 +202,19 @@ fn row(measure: &Measure, paths: &[Path], options: &Overlay) -> Result<Row> {
         .targets
         .iter()
         .filter_map(|(path, against, target)| Verdict::of(&figures, path, against, *target));
-    let verdicts = verdicts.collect();
+    let mut verdicts: Vec<_> = verdicts.collect();
+    let are_times = measure.figure.ends_with("_us");
+    for (_, [v4, v6, before]) in WAYS {
+        verdicts.extend(Verdict::of_speed(&figures, (v6, v4), IPV6_SHARE, are_times));
+        verdicts.extend(Verdict::of_speed(&figures, (v4, before), BASELINE_SHARE, are_times));
+    }
     Ok(Row { measure: measure.name.into(), unit: measure.unit.into(), figures, verdicts })
 }
 
 fn once(measure: &Measure, path: &Path, secs: f64) -> Result<Value> {
     let window = measure.window.map(|w| format!(" --window {w}")).unwrap_or_default();
-    let _server = path.server.serve(measure.cpus.1, &format!("--bind 0.0.0.0{window}"))?;
+    let _server =
+        path.server.serve(measure.cpus.1, &format!("--bind {}{window}", path.wildcard()))?;
     path.client.work(measure.cpus.0, &format!("{} --to {} --secs {secs}", measure.args, path.to))
 }
 
@@ -198,7 +222,8 @@ fn once(measure: &Measure, path: &Path, secs: f64) -> Result<Value> {
 fn heading(options: &Overlay) -> String {
     format!(
         "# Clear overlay, side by side\n\nMedians (least–greatest) of {} interleaved rounds of {} s in \
-         one run, order reversed every other round.{}\n",
+         one run, order reversed every other round. \
+         mesh's network is dual-stack.{}\n",
         options.rounds,
         options.secs,
         if options.via_device { " Fallback through the VXLAN device." } else { "" }

@@ -28,6 +28,13 @@ pub(crate) struct Path {
     pub(crate) to: String,
 }
 
+impl Path {
+    /// The wildcard address at which the server must listen.
+    pub(crate) fn wildcard(&self) -> &'static str {
+        if self.to.contains(':') { "::" } else { "0.0.0.0" }
+    }
+}
+
 /// The namespaces of the reference paths, which are removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Peers {

@@ -63,7 +63,8 @@ impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
     }
 }
 
-fn programs(text: &str) -> Result<PathBuf> {
+/// Parses the directory of another release's programs.
+pub(crate) fn programs(text: &str) -> Result<PathBuf> {
     let dir = std::path::absolute(text)?;
     for program in ["meshd", "meshctl"] {
         ensure!(dir.join(program).is_file(), "{} has no {program}", dir.display());

@@ -10,6 +10,11 @@ use crate::cluster::{Cluster, Setup};
 /// identical labs can differ by as much in one run.
 pub(crate) const AS_BEFORE: f64 = 0.1;
 
+/// The least speed of IPv6, as a share of IPv4's.
+pub(crate) const IPV6_SHARE: f64 = 0.95;
+/// The least speed of IPv4 in `overlay` and `lb`, as a share of the earlier release's.
+pub(crate) const BASELINE_SHARE: f64 = 0.97;
+
 /// What carries the traffic. Each subject is one path of the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Subject {
@@ -58,6 +63,15 @@ impl Subject {
             Self::Iptables => "iptables",
             Self::Haproxy => "haproxy",
             Self::Routed => "routed, no balancer",
+        }
+    }
+
+    /// Returns the name of its path over IPv6, if that is measured.
+    pub(crate) const fn name6(self) -> Option<&'static str> {
+        match self {
+            Self::Mesh => Some("mesh, IPv6"),
+            Self::Clear => Some("mesh, clear, IPv6"),
+            _ => None,
         }
     }
 

@@ -58,6 +58,17 @@ impl Verdict {
         Some(Self::new(path, against, median(figures, path)? / median(figures, against)?, target))
     }
 
+    /// Checks that a path has at least `share` of another path's speed. If the figures are times,
+    /// the target is the inverse of that share, as a maximum.
+    pub(crate) fn of_speed(
+        figures: &[Figure],
+        (path, against): (&str, &str),
+        share: f64,
+        are_times: bool,
+    ) -> Option<Self> {
+        Self::of(figures, path, against, if are_times { -1.0 / share } else { share })
+    }
+
     /// Compares one path's median with an absolute maximum.
     pub(crate) fn below(figures: &[Figure], path: &str, ceiling: f64, unit: &str) -> Option<Self> {
         Some(Self::new(path, unit, median(figures, path)?, -ceiling))
@@ -189,6 +200,15 @@ mod tests {
         assert!(!Verdict::of(&figures, "a", "b", 0.6).unwrap().met);
         assert!(Verdict::of(&figures, "a", "c", 1.0).is_none());
         assert!(Verdict::below(&figures, "c", 1.0, "s").is_none());
+    }
+
+    #[test]
+    fn a_share_of_speed_is_a_longer_time() {
+        let figures = [Figure::new("a", vec![2.0], 0, 0), Figure::new("b", vec![4.0], 0, 0)];
+        let met =
+            |paths, are_times| Verdict::of_speed(&figures, paths, 0.9, are_times).unwrap().met;
+        assert!(met(("b", "a"), false) && !met(("a", "b"), false));
+        assert!(met(("a", "b"), true) && !met(("b", "a"), true));
     }
 
     #[test]

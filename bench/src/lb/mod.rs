@@ -7,6 +7,7 @@ use std::{fs, thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
+use mesh_lab::Family;
 use serde_json::json;
 
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
     peers::{self, Path},
     selection::{self, Selection},
     shell::retry,
-    subject::{AS_BEFORE, Subject},
+    subject::{BASELINE_SHARE, IPV6_SHARE, Subject},
     table::{Figure, Report, Row, Verdict},
     work::CONN_PORT,
 };
@@ -61,17 +62,18 @@ const PUBLISHED: [Subject; 9] = [
 /// Each target names one of our paths, the path to compare it with, and the least ratio.
 const TARGETS: [(Subject, Subject, f64); 6] = [
     (Subject::Mesh, Subject::Nftables, 0.8),
-    (Subject::Mesh, Subject::Baseline, 1.0 - AS_BEFORE),
+    (Subject::Mesh, Subject::Baseline, BASELINE_SHARE),
     (Subject::Clear, Subject::Routed, 0.92),
     (Subject::Clear, Subject::Iptables, 1.0),
     (Subject::Clear, Subject::Haproxy, 1.15),
-    (Subject::Clear, Subject::BaselineClear, 1.0 - AS_BEFORE),
+    (Subject::Clear, Subject::BaselineClear, BASELINE_SHARE),
 ];
 
 /// The prefix of the labs' names, and the name of the lab with many services.
 const LAB: &str = "benchl";
-/// A subnet that is large enough for all VIPs.
+/// A subnet that is large enough for all VIPs, without and with IPv6.
 const NETWORK: &str = "--subnet 10.99.0.0/17";
+const DUAL_STACK: &str = "--subnet 10.99.0.0/17 --ipv6";
 /// The base port of the workload's server.
 const SERVER: u16 = 7000;
 /// The number of clients that create services in parallel, so that their writes share a disk sync.
@@ -81,6 +83,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 const OWN: &str = "the task's address";
 const VIP: &str = "VIP";
+const OWN6: &str = "the task's address, IPv6";
+const VIP6: &str = "VIP, IPv6";
+const VIP_BEFORE: &str = "earlier release, VIP";
 /// This path uses a new port in each round, so no flow finds table entries from an earlier one.
 const FRESH: &str = "VIP, no port twice";
 const CROWDED: &str = "VIP, many services";
@@ -135,7 +140,8 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
 }
 
 fn setup(subject: Subject, options: &Lb) -> Option<Setup<'_>> {
-    Some(Setup { network: NETWORK, ..subject.setup(options.selection.baseline())? })
+    let network = if subject.name6().is_some() { DUAL_STACK } else { NETWORK };
+    Some(Setup { network, ..subject.setup(options.selection.baseline())? })
 }
 
 /// Measures connections from outside, through one host, to a task on another host.
@@ -146,12 +152,16 @@ fn to_published_port(options: &Lb) -> Result<Option<Row>> {
     }
     let balancers = Balancers::build()?;
     let (mut clusters, mut paths) = (Vec::new(), Vec::new());
-    for subject in subjects {
+    for &subject in &subjects {
         let name = subject.name();
         eprintln!("setting up {name} …");
         let path = if let Some(setup) = setup(subject, options) {
             let cluster = Cluster::up(&subject.lab(LAB), setup)?;
             let path = cluster.path(name, Via::PublishedPort)?;
+            if let Some(name) = subject.name6() {
+                let path = cluster.path_over(Family::Ipv6, name, Via::PublishedPort)?;
+                paths.push((path, published(CONN_PORT)));
+            }
             clusters.push(cluster);
             path
         } else {
@@ -164,7 +174,9 @@ fn to_published_port(options: &Lb) -> Result<Option<Row>> {
     let verdicts = TARGETS
         .iter()
         .filter_map(|(path, of, least)| Verdict::of(&figures, path.name(), of.name(), *least));
-    let (measure, verdicts) = ("new connections to a published port".into(), verdicts.collect());
+    let by_family = |it: &Subject| Verdict::of(&figures, it.name6()?, it.name(), IPV6_SHARE);
+    let verdicts = verdicts.chain(subjects.iter().filter_map(by_family)).collect();
+    let measure = "new connections to a published port".into();
     Ok(Some(Row { measure, unit: "k/s".into(), figures, verdicts }))
 }
 
@@ -178,14 +190,33 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
     // The direct path needs its own client: a task that has called a VIP pays for a lookup on every
     // packet that it receives.
     let own = Path { client: cluster.second_client()?, ..cluster.path(OWN, Via::Address)? };
-    let paths = [own, cluster.path(VIP, Via::Vip)?, cluster.path(FRESH, Via::Vip)?, among_many];
-    let figures = interleaved(&CPU, &paths.map(|path| (path, CONN_PORT)), options)?;
-    // The targets apply only to clear networks.
+    let own6 =
+        Path { client: own.client.clone(), ..cluster.path_over(Family::Ipv6, OWN6, Via::Address)? };
+    let mut paths = vec![own, own6, cluster.path(VIP, Via::Vip)?];
+    paths
+        .extend([cluster.path_over(Family::Ipv6, VIP6, Via::Vip)?, cluster.path(FRESH, Via::Vip)?]);
+    paths.push(among_many);
+    let earlier = earlier(subject, options)?;
+    paths.extend(earlier.as_ref().map(|it| it.path(VIP_BEFORE, Via::Vip)).transpose()?);
+    let paths: Vec<_> = paths.into_iter().map(|path| (path, CONN_PORT)).collect();
+    let figures = interleaved(&CPU, &paths, options)?;
+    // These targets apply only to clear networks.
     let targets = [(VIP, OWN, -1.1), (CROWDED, VIP, -1.05)].into_iter().filter(|_| setup.clear);
     let verdicts = targets.filter_map(|(path, of, most)| Verdict::of(&figures, path, of, most));
+    let shares =
+        [((OWN6, OWN), IPV6_SHARE), ((VIP6, VIP), IPV6_SHARE), ((VIP, VIP_BEFORE), BASELINE_SHARE)];
+    let of_speed = |(paths, share)| Verdict::of_speed(&figures, paths, share, true);
+    let verdicts = verdicts.chain(shares.into_iter().filter_map(of_speed));
     let kind = if setup.clear { "clear" } else { "encrypted" };
     let (measure, verdicts) = (format!("CPU time of a connection, {kind}"), verdicts.collect());
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
+}
+
+/// Starts the earlier release's lab with a subject's kind of network, if it is to be measured.
+fn earlier(subject: Subject, options: &Lb) -> Result<Option<Cluster>> {
+    let before = if subject == Subject::Clear { Subject::BaselineClear } else { Subject::Baseline };
+    let setup = options.selection.paths(&[before]).pop().and_then(|it| setup(it, options));
+    setup.map(|setup| Cluster::up(&before.lab(LAB), setup)).transpose()
 }
 
 /// Adds services until the cluster has `services`, and waits until the client's node has them all.
@@ -211,7 +242,7 @@ fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
             .try_for_each(|it| it.join().map_err(|_| anyhow!("a writer panicked"))?)
     })?;
     create(last)?;
-    let vip = cluster.vip(&format!("s{last}"))?;
+    let vip = cluster.vip(&format!("s{last}"), Family::Ipv4)?;
     // A VIP without backends refuses connections only once it is programmed into the kernel.
     retry(TIMEOUT, || {
         let called = path.client.work(0, &format!("rr --to {vip} --secs 0.1"));
@@ -225,7 +256,7 @@ fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
 fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result<Vec<Figure>> {
     let once = |(path, port): &(Path, u16), round: u16, secs: f64| {
         let shift = if path.name == FRESH { round + 1 } else { 0 };
-        let serve = format!("--bind 0.0.0.0 --port {}", SERVER + shift);
+        let serve = format!("--bind {} --port {}", path.wildcard(), SERVER + shift);
         let _server = path.server.serve(measure.cpus.1, &serve)?;
         let args = format!("conn --to {} --port {} --secs {secs}", path.to, port + shift);
         path.client.work(measure.cpus.0, &args).with_context(|| format!("over {}", path.name))
@@ -269,7 +300,8 @@ fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
          its ports come again within seconds, but for *no port twice*. The one backend is on \
          another host than the balancer. The peers reach it by plain routing and hide the \
          client's address; mesh uses its tunnel and keeps the address. CPU time is that of the \
-         whole machine. *Many services* are {services} on one network, each with a VIP; all but \
+         whole machine. The networks of the paths that have an IPv6 row are dual-stack. \
+         *Many services* are {services} on one network, each with a VIP; all but \
          two have no tasks.\n"
     )
 }

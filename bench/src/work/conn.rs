@@ -62,7 +62,8 @@ struct Slot {
 }
 
 fn open(to: SocketAddr, epoll: &Epoll, index: usize) -> Result<Slot> {
-    let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_NONBLOCK, None)?;
+    let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let fd = socket(family, SockType::Stream, SockFlag::SOCK_NONBLOCK, None)?;
     // Close by reset: no TIME_WAIT, so that ports do not run out.
     let linger = libc::linger { l_onoff: 1, l_linger: 0 };
     setsockopt(&fd, sockopt::Linger, &linger)?;

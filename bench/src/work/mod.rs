@@ -24,6 +24,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use mesh_tests::cluster::any_socket;
 use nix::{
     sched::{CpuSet, sched_setaffinity},
     sys::socket::{setsockopt, sockopt},
@@ -271,7 +272,7 @@ fn ask_count(socket: &UdpSocket) -> Result<u64> {
 }
 
 fn udp(to: IpAddr, port: u16, time: Duration) -> Result<Value> {
-    let any: SocketAddr = "0.0.0.0:0".parse()?;
+    let any = any_socket(to);
     let control = UdpSocket::bind(any)?;
     control.connect((to, port + 4))?;
     control.set_read_timeout(Some(Duration::from_millis(200)))?;
