@@ -7,7 +7,7 @@ use std::{fs, thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
-use mesh_lab::Family;
+use mesh_lab::{Crowd, Family};
 use serde_json::json;
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     failed::Failed,
     peers::{self, Path},
     selection::{self, Selection},
-    shell::retry,
+    shell::{Netns, retry},
     subject::{BASELINE_SHARE, IPV6_SHARE, Subject},
     table::{Figure, Report, Row, Verdict},
     work::CONN_PORT,
@@ -45,6 +45,8 @@ enum Part {
     Published,
     /// The CPU time of a connection between tasks
     Cpu,
+    /// The CPU time of a connection on a node that knows many backends
+    Backends,
 }
 
 /// The paths to a published port, in the order of the table.
@@ -89,6 +91,9 @@ const VIP_BEFORE: &str = "earlier release, VIP";
 /// This path uses a new port in each round, so no flow finds table entries from an earlier one.
 const FRESH: &str = "VIP, no port twice";
 const CROWDED: &str = "VIP, many services";
+/// The paths of the part `backends`, each with the name of its node.
+const ALONE: (&str, &str) = ("one service", "benchl-alone");
+const AMONG: (&str, &str) = ("many services with backends", "benchl-among");
 
 /// A figure of the workload `conn`.
 struct Measure {
@@ -107,6 +112,9 @@ const CPU: Measure = Measure { figure: "cpu_us", scale: 1.0, cpus: (0, 0) };
 pub(crate) fn clean() {
     Subject::remove_labs(LAB);
     Cluster::remove(LAB);
+    for (_, node) in [ALONE, AMONG] {
+        Crowd::remove(node);
+    }
     peers::remove(&balancers::HOSTS.map(|(name, _)| name));
     let _ = fs::remove_dir_all(balancers::directory());
 }
@@ -125,12 +133,17 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
             rows.extend(failed.check("CPU time of a connection", subject, row));
         }
     }
+    if selection.has(&Part::Backends) {
+        for subject in selection.paths(&[Subject::Clear]) {
+            rows.extend(failed.check("many backends", subject, among_backends(options)));
+        }
+    }
     if rows.is_empty() {
         failed.result()?;
         bail!("{}", selection::NOTHING);
     }
     let mut details = vec![format!("samples of {} s", options.secs)];
-    if selection.has(&Part::Cpu) {
+    if selection.has(&Part::Cpu) || selection.has(&Part::Backends) {
         details.push(format!("*many services* are {}", options.services));
     }
     let (heading, details) = (&(heading(options) + &failed.paragraphs()), &details);
@@ -193,9 +206,8 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
     let own6 =
         Path { client: own.client.clone(), ..cluster.path_over(Family::Ipv6, OWN6, Via::Address)? };
     let mut paths = vec![own, own6, cluster.path(VIP, Via::Vip)?];
-    paths
-        .extend([cluster.path_over(Family::Ipv6, VIP6, Via::Vip)?, cluster.path(FRESH, Via::Vip)?]);
-    paths.push(among_many);
+    paths.push(cluster.path_over(Family::Ipv6, VIP6, Via::Vip)?);
+    paths.extend([cluster.path(FRESH, Via::Vip)?, among_many]);
     let earlier = earlier(subject, options)?;
     paths.extend(earlier.as_ref().map(|it| it.path(VIP_BEFORE, Via::Vip)).transpose()?);
     let paths: Vec<_> = paths.into_iter().map(|path| (path, CONN_PORT)).collect();
@@ -209,6 +221,21 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
     let verdicts = verdicts.chain(shares.into_iter().filter_map(of_speed));
     let kind = if setup.clear { "clear" } else { "encrypted" };
     let (measure, verdicts) = (format!("CPU time of a connection, {kind}"), verdicts.collect());
+    Ok(Row { measure, unit: "µs".into(), figures, verdicts })
+}
+
+/// Measures connections through a VIP between two tasks of one node. No tunnel adds to their time,
+/// so the cost of larger tables shows more than it would between nodes.
+fn among_backends(options: &Lb) -> Result<Row> {
+    eprintln!("setting up a node with {} services and their backends …", options.services);
+    let (alone, among) = (Crowd::up(ALONE.1, 1)?, Crowd::up(AMONG.1, options.services)?);
+    let paths = [(ALONE.0, &alone), (AMONG.0, &among)].map(|(name, crowd)| {
+        let (client, server) = (Netns(crowd.caller()), Netns(crowd.backend()));
+        (Path { name, client, server, to: Crowd::VIP.to_string() }, CONN_PORT)
+    });
+    let figures = interleaved(&CPU, &paths, options)?;
+    let verdicts = Vec::from_iter(Verdict::of(&figures, AMONG.0, ALONE.0, -1.05));
+    let measure = "CPU time of a connection through a VIP, on one node".into();
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
 }
 
@@ -301,7 +328,10 @@ fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
          another host than the balancer. The peers reach it by plain routing and hide the \
          client's address; mesh uses its tunnel and keeps the address. CPU time is that of the \
          whole machine. The networks of the paths that have an IPv6 row are dual-stack. \
-         *Many services* are {services} on one network, each with a VIP; all but \
-         two have no tasks.\n"
+         *Many services* are {services} on one network, each with a VIP; all but two have no \
+         tasks. *With backends*, a node without a daemon is given made-up records: the called \
+         service has one backend on that node, and each other has {} on a node that does not \
+         exist.\n",
+        Crowd::BACKENDS
     )
 }

@@ -16,6 +16,7 @@
 
 mod capture;
 mod cluster;
+mod crowd;
 mod daemon;
 mod delay;
 mod down;
@@ -37,6 +38,7 @@ pub mod topology;
 mod vpn;
 mod wire;
 
+pub use crowd::Crowd;
 pub use daemon::DaemonSignal;
 pub use delay::run_delay;
 pub use down::{down, known_labs};
