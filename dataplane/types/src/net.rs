@@ -98,11 +98,11 @@ impl Mtu {
     pub const fn gso_inside_esp(self) -> u32 {
         let packets = 65_000 / (self.0 + 64);
         let packets = if packets < 64 { packets } else { 64 };
-        // Above this size TCP could produce one more segment. Each segment has 52 bytes of headers,
+        // Above this size TCP could produce one more segment. A segment has up to 72 bytes of headers,
         // and TCP reserves at least 193 bytes of the frame: `MAX_TCP_HEADER` plus one. That
         // constant (include/net/tcp.h) is 192 in kernels without wireless links and tunnels, and up
         // to 320 in others.
-        let most = (packets + 1) * self.0.saturating_sub(52) + 192;
+        let most = (packets + 1) * self.0.saturating_sub(72) + 192;
         if most < 65_536 { most } else { 65_536 }
     }
 
@@ -170,7 +170,7 @@ mod tests {
     fn a_gso_frame_fits_one_send() {
         for underlay in [576, 1280, 1500, 4000, 9000, 16_000, 65_535] {
             let mtu = Mtu::new(underlay).unwrap().inside_esp(false);
-            let (headers, sealed) = (52, mtu.get() + 64);
+            let (headers, sealed) = (72, mtu.get() + 64);
             // `packets` is how many segments TCP makes of one frame, ignoring
             // `tcp_bound_to_half_wnd`.
             for reserve in [193, 257, 321] {
