@@ -7,10 +7,15 @@
 mod container;
 mod host;
 mod mounts;
+mod networks;
 mod payloads;
+mod ports;
 
 use mesh_types::{
-    balance::{ALGORITHM_LABEL, Balancing, WEIGHT_LABEL},
+    balance::{
+        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, PREFER_LABEL,
+        WEIGHT_LABEL,
+    },
     resources::Limits,
     signal::parse_signal,
     spec::{Labels, Runtime, ServiceSpec, TaskSpec},
@@ -18,9 +23,11 @@ use mesh_types::{
     template::{self, quoted},
 };
 
+pub(crate) use self::ports::sctp_fault;
 use crate::{
     command::{Command, Rejection},
-    store::Store,
+    model::Service,
+    store::{Store, asks_for_bindings},
 };
 
 /// The kernel's maximum length of a host name (sethostname(2)).
@@ -40,20 +47,39 @@ impl Command {
     /// # Errors
     /// [`Rejection::Invalid`] names the value and what to use instead.
     pub fn check(&self, store: &Store) -> Result<(), Rejection> {
-        let (spec, known) = match self {
-            Self::CreateService { spec, .. } => (spec, Vec::new()),
+        match self {
+            Self::CreateService { spec, .. } => check_service(store, spec, None),
             Self::UpdateService { id, spec, .. } => {
-                (spec, store.services.get(id).map_or_else(Vec::new, |old| faults(&old.spec)))
+                check_service(store, spec, store.services.get(id))
             }
-            Self::CreatePayload { kind, spec, .. } => {
-                let fault = spec.fault(*kind);
-                return fault.map_or(Ok(()), |fault| Err(Rejection::Invalid(fault)));
+            Self::CreatePayload { kind, spec, .. } => refuse(spec.fault(*kind)),
+            Self::CreateNetwork { spec, .. } => refuse(networks::fault(spec)),
+            // Unlike `Command::fit`, this names the old nodes. At higher levels the store checks.
+            Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
+                store.check_publish_ipv6(spec)
             }
-            _ => return Ok(()),
-        };
-        let new = faults(spec).into_iter().find(|fault| !known.contains(fault));
-        new.map_or(Ok(()), |fault| Err(Rejection::Invalid(fault)))
+            _ => Ok(()),
+        }
     }
+}
+
+fn refuse(fault: Option<String>) -> Result<(), Rejection> {
+    fault.map_or(Ok(()), |fault| Err(Rejection::Invalid(fault)))
+}
+
+fn check_service(
+    store: &Store,
+    spec: &ServiceSpec,
+    old: Option<&Service>,
+) -> Result<(), Rejection> {
+    let known = old.map_or_else(Vec::new, |old| faults(&old.spec));
+    refuse(faults(spec).into_iter().find(|fault| !known.contains(fault)))?;
+    if !asks_for_bindings(spec, old) {
+        return Ok(());
+    }
+    refuse(ports::bindings_fault(spec))?;
+    // At lower levels the store must accept the label as older managers do, without its effect.
+    if store.level.has_bindings() { Ok(()) } else { store.check_nodes_bind() }
 }
 
 /// All validation errors, one sentence each.
@@ -126,6 +152,7 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
     faults.extend(hostname.as_ref().and_then(|name| hostname_fault(name, container)));
     faults.extend(stop_signal.as_ref().and_then(|signal| parse_signal(signal).err()));
     faults.extend(host::faults(spec));
+    faults.extend(ports::all(spec).find_map(sctp_fault));
     faults.extend(balancing_faults(&spec.labels));
     faults.extend(drain_fault(&spec.labels));
     faults.extend(limits_fault(&resources.limits));
@@ -136,7 +163,9 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
 
 /// Validates each label separately, so that an existing invalid label does not hide a new one.
 fn balancing_faults(labels: &Labels) -> impl Iterator<Item = String> {
-    [ALGORITHM_LABEL, WEIGHT_LABEL].into_iter().filter_map(|name| {
+    let names =
+        [ALGORITHM_LABEL, WEIGHT_LABEL, AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL];
+    names.into_iter().filter_map(|name| {
         let alone = Labels::from([(name.to_owned(), labels.get(name)?.clone())]);
         Balancing::from_labels(&alone).err().map(|error| format!("invalid label {name}: {error}"))
     })
@@ -295,6 +324,22 @@ mod tests {
         assert_eq!(check(with("wrr", "old.1=3", 1)), Ok(()));
         assert!(check(with("traefik", "1", 1)).is_err());
         assert!(check(with("nginx", "0", 1)).is_err());
+    }
+
+    #[test]
+    fn affinity_and_preference_are_validated() {
+        for (name, good, bad) in [
+            (AFFINITY_LABEL, "client-ip", "cookie"),
+            (AFFINITY_TIMEOUT_LABEL, "1m", "0s"),
+            (PREFER_LABEL, "label:zone", "zone"),
+        ] {
+            let said = |value: &str| {
+                let labels = Labels::from([(name.to_owned(), value.to_owned())]);
+                faults(&ServiceSpec { labels, ..service("web", 1, &[]) }).join("|")
+            };
+            assert_eq!(said(good), "");
+            assert!(said(bad).starts_with(&format!("invalid label {name}: ")), "{}", said(bad));
+        }
     }
 
     #[test]

@@ -274,7 +274,9 @@ impl Observed for Network {
     }
 
     fn now(&self) -> BTreeMap<&'static str, String> {
-        self.rotated.map(|revision| ("rotated", revision.to_string())).into_iter().collect()
+        let subnets: Vec<String> = self.subnets().map(|subnet| subnet.range.to_string()).collect();
+        let rotated = self.rotated.map(|revision| ("rotated", revision.to_string()));
+        rotated.into_iter().chain([("subnets", subnets.join(","))]).collect()
     }
 }
 

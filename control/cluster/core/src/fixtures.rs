@@ -1,10 +1,14 @@
 //! Test fixtures: small specs, and a store to apply them to.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use mesh_types::{
     NetworkId, NodeId, Protocol, Revision, ServiceId, TaskId,
     container::{Mount, MountSource},
+    record::{RecordSet, Scope},
     resources::Stock,
     spec::{
         EndpointMode, NetworkAttachment, NetworkSpec, PortSpec, RestartPolicy, Runtime,
@@ -17,8 +21,12 @@ use crate::{
     command::{Command, InitCluster, NewNode, NodeReport, Outcome, Proposal, Rejection},
     leader::{LeaderMemory, decide},
     level::Level,
-    model::{NodeDescription, NodeState, NodeStatus, Role, Service, Silent, Stop, Task},
+    model::{
+        ClusterSpec, NodeDescription, NodeState, NodeStatus, Role, Service, Silent, Stop, Task,
+    },
     store::Store,
+    stream::RecordLog,
+    warnings,
 };
 
 /// The resources of each test node.
@@ -120,6 +128,24 @@ pub(crate) fn told(task: &Task) -> TaskState {
     }
 }
 
+/// A node that follows the records of all networks, change by change.
+#[derive(Debug, Default)]
+pub(crate) struct Follower {
+    log: RecordLog,
+    records: RecordSet,
+}
+
+impl Follower {
+    pub(crate) fn follow(&mut self, store: &Store) -> &RecordSet {
+        self.log.update(store);
+        let networks = store.networks.keys().copied().map(Scope::Network);
+        let wanted: BTreeSet<Scope> = networks.chain([Scope::Cluster]).collect();
+        let delta = self.log.delta(self.records.revision, &self.records.scopes, &wanted);
+        self.records.apply(delta);
+        &self.records
+    }
+}
+
 /// A store with a clock that the test advances.
 #[derive(Debug, Default)]
 pub(crate) struct Bench {
@@ -134,8 +160,12 @@ pub(crate) struct Bench {
 impl Bench {
     /// A cluster with that many nodes, all ready; the first is its manager.
     pub(crate) fn with_nodes(count: u8) -> Self {
+        Self::with_spec(count, ClusterSpec::default())
+    }
+
+    fn with_spec(count: u8, spec: ClusterSpec) -> Self {
         let mut bench = Self { now_ms: 1_000_000, ..Self::default() };
-        bench.apply(Command::Init(Box::new(init()))).unwrap();
+        bench.apply(Command::Init(Box::new(InitCluster { spec, ..init() }))).unwrap();
         for number in 2..=count {
             bench.apply(Command::AddNode(Box::new(new_node(number, Role::Worker)))).unwrap();
         }
@@ -153,9 +183,24 @@ impl Bench {
         bench
     }
 
+    /// Like [`Self::with_current_nodes`], with these settings and with IPv6 on every node.
+    pub(crate) fn with_ipv6_nodes(count: u8, spec: ClusterSpec) -> Self {
+        let mut bench = Self::with_spec(count, spec);
+        bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+        for number in 1..=count {
+            bench.describe(number, |about| (about.level, about.ipv6) = (Level::OWN, true));
+        }
+        bench
+    }
+
     pub(crate) fn node_level(&mut self, number: u8, level: Level) {
+        self.describe(number, |about| about.level = level);
+    }
+
+    pub(crate) fn describe(&mut self, number: u8, change: impl FnOnce(&mut NodeDescription)) {
         let id = node_id(u128::from(number));
-        let description = NodeDescription { level, ..self.store.nodes[&id].description.clone() };
+        let mut description = self.store.nodes[&id].description.clone();
+        change(&mut description);
         let report = NodeReport { id, status: None, description: Some(description) };
         self.apply(Command::ReportNodes(vec![report])).unwrap();
     }
@@ -300,6 +345,12 @@ impl Bench {
 
     pub(crate) fn running(&self, service: ServiceId) -> usize {
         self.live(service).iter().filter(|task| task.status.state == TaskState::Running).count()
+    }
+
+    /// The texts of all warnings, one on each line.
+    pub(crate) fn warnings(&self) -> String {
+        let all = warnings::all(&self.store, None, self.now_ms);
+        all.into_iter().map(|warning| warning.text).collect::<Vec<_>>().join("\n")
     }
 
     pub(crate) fn version(&self, service: ServiceId) -> Revision {

@@ -25,6 +25,8 @@
 //! reports. A task that uses the feature is assigned only to nodes that understand it
 //! ([`Node::understands`]).
 //!
+//! A feature that every node must understand also needs a row in `store::every_node`.
+//!
 //! A new field in a record or in a call between nodes needs no level: an older node drops the
 //! field, and requests all records again once it is upgraded. A new *value* would make the whole
 //! message unreadable. Send it to a node only if the node's [`NodeDescription::level`] includes it,
@@ -37,9 +39,9 @@ use std::{
 };
 
 use mesh_types::{
-    NodeNumber,
+    NodeNumber, Protocol,
     image_id::ImageId,
-    spec::{Constraint, ConstraintKey, NetworkSpec, Runtime, ServiceSpec, TaskSpec},
+    spec::{Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     stop,
 };
 use serde::{Deserialize, Serialize};
@@ -47,7 +49,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{Command, Rejection, TaskChange},
     model::{
-        ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role,
+        AttachmentSpec, ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState,
+        NodeStatus, Role,
     },
     store::Store,
 };
@@ -76,6 +79,26 @@ impl Level {
 
     /// Whether nodes may be behind NAT.
     pub(crate) fn has_nat(self) -> bool {
+        self >= Self(3)
+    }
+
+    /// Whether networks and published ports may have IPv6.
+    pub(crate) fn has_ipv6(self) -> bool {
+        self >= Self(3)
+    }
+
+    /// Whether ports may be bound to addresses and links. An older node would answer everywhere.
+    pub(crate) fn has_bindings(self) -> bool {
+        self >= Self(3)
+    }
+
+    /// Whether ports may be SCTP. An older node could not read an update with such a record.
+    pub(crate) fn has_sctp(self) -> bool {
+        self >= Self(3)
+    }
+
+    /// Whether a network may get further subnets. An older node would have no routes to them.
+    pub(crate) fn grows_networks(self) -> bool {
         self >= Self(3)
     }
 
@@ -188,7 +211,8 @@ impl Command {
             Self::SetUnlockKey(_) => Some(Need(Level(2), "--autolock")),
             Self::MoveNode { .. } => Some(Need(Level(2), "another address of a node")),
             Self::CreatePayload { kind, .. } => Some(Need(Level(2), kind.name())),
-            Self::Attach { .. } | Self::Detach { .. } => Some(Need(Level(2), "an attachment")),
+            Self::Attach { spec, .. } => attachment(spec),
+            Self::Detach { .. } => Some(Need(Level(2), "an attachment")),
             Self::AddNode(new) => new.description.nat.map(|_| Need(Level(3), "a node behind NAT")),
             // The leader proposes this only once all managers understand it.
             Self::RaiseLevel(_) => None,
@@ -220,7 +244,7 @@ fn service(spec: &ServiceSpec) -> Option<Need> {
         task: of_task,
         networks: _,
         endpoint_mode: _,
-        ports: _,
+        ports,
         update,
         rollback,
         raw: _,
@@ -231,7 +255,22 @@ fn service(spec: &ServiceSpec) -> Option<Need> {
     // An older manager would give the nodes that it serves the default. Workers of every level
     // apply the timeout that they receive.
     let drain = stop::drain_timeout(labels).map(|_| Need(Level(3), "--drain-timeout"));
-    task(of_task).max(job).max(deadline).max(drain)
+    // Bindings are checked against the store, because a service may keep an older release's label.
+    task(of_task).max(job).max(deadline).max(drain).max(sctp(ports))
+}
+
+pub(crate) fn uses_sctp(ports: &[PortSpec]) -> bool {
+    ports.iter().any(|port| port.protocol == Protocol::Sctp)
+}
+
+fn sctp(ports: &[PortSpec]) -> Option<Need> {
+    uses_sctp(ports).then_some(Need(Level(3), "an SCTP port"))
+}
+
+fn attachment(spec: &AttachmentSpec) -> Option<Need> {
+    let address6 = spec.interfaces.iter().any(|interface| interface.address6.is_some());
+    let address6 = address6.then_some(Need(Level(3), "an IPv6 address"));
+    Some(Need(Level(2), "an attachment")).max(address6).max(sctp(&spec.ports()))
 }
 
 /// The level that the managers, and the node that runs the task, must understand.
@@ -265,6 +304,7 @@ fn task(spec: &TaskSpec) -> Option<Need> {
     let container = container.then_some(Need(Level(2), "a container"));
     let templates = asked.templates.then_some(Need(Level(2), "a template (`{{…}}`)"));
     let constraint = constraints.iter().filter_map(constraint).max();
+    let sctp = sctp(host_ports);
     let host_ports = (!host_ports.is_empty()).then_some(Need(Level(2), "--publish mode=host"));
     let host_network = host_network.then_some(Need(Level(2), "--network host"));
     // Bare digits are also a valid name, such as a commit's hash, which old nodes may run already.
@@ -275,7 +315,7 @@ fn task(spec: &TaskSpec) -> Option<Need> {
     let node_names = node_names.then_some(Need(Level(3), "--host NAME:host-gateway"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
-    needs.into_iter().flatten().max()
+    needs.into_iter().flatten().max().max(sctp)
 }
 
 fn constraint(constraint: &Constraint) -> Option<Need> {
@@ -298,6 +338,7 @@ fn network(spec: &NetworkSpec) -> Option<Need> {
         subnet: _,
         gateway: _,
         ip_range: _,
+        ipv6,
         aux_addresses,
         mtu: _,
         attachable: _,
@@ -306,7 +347,8 @@ fn network(spec: &NetworkSpec) -> Option<Need> {
         encrypted: _,
         options: _,
     } = spec;
-    (!aux_addresses.is_empty()).then_some(Need(Level(2), "--aux-address"))
+    let aux_addresses = (!aux_addresses.is_empty()).then_some(Need(Level(2), "--aux-address"));
+    aux_addresses.max(ipv6.map(|_| Need(Level(3), "--ipv6")))
 }
 
 fn node(spec: &NodeSpec) -> Option<Need> {
@@ -328,9 +370,11 @@ fn cluster(spec: &ClusterSpec) -> Option<Need> {
         // Left out by `Command::fit`.
         inert: _,
         gateway_range,
+        publish_ipv6,
     } = spec;
     let external_cas = (!external_cas.is_empty()).then_some(Need(Level(2), "--external-ca"));
-    external_cas.max(gateway_range.map(|_| Need(Level(3), "--gateway-range")))
+    let publish_ipv6 = publish_ipv6.then_some(Need(Level(3), "--publish-ipv6"));
+    external_cas.max(gateway_range.map(|_| Need(Level(3), "--gateway-range"))).max(publish_ipv6)
 }
 
 impl NodeDescription {
@@ -359,6 +403,7 @@ impl NodeDescription {
             ipvs_netns,
             warnings,
             nat,
+            ipv6,
             joining,
             conflict,
             copied,
@@ -373,7 +418,7 @@ impl NodeDescription {
             extra_routes.clear();
             dns_servers.clear();
             *gateway_range = Default::default();
-            (*nat, *joining, *conflict, *copied) = Default::default();
+            (*nat, *ipv6, *joining, *conflict, *copied) = Default::default();
         }
     }
 

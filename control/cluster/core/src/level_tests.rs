@@ -229,6 +229,12 @@ fn inert_settings_are_stored_once_all_managers_would_keep_them() {
 }
 
 #[test]
+fn a_node_has_ipv6_only_in_a_store_that_all_managers_read_it_from() {
+    let about = NodeDescription { ipv6: true, ..described() };
+    assert_eq!([2, 3].map(|level| about.clone().at(Level(level)).ipv6), [false, true]);
+}
+
+#[test]
 fn an_image_named_like_a_commit_stays_on_old_workers() {
     let mut bench = Bench::with_nodes(2);
     bench.apply(Command::RaiseLevel(Level(2))).unwrap();

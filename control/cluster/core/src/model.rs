@@ -9,6 +9,7 @@ use ipnetwork::IpNetwork;
 use mesh_types::{
     ClusterId, Encryption, EndpointId, Epoch, NetworkId, NodeId, NodeNumber, Revision, ServiceId,
     TaskId, Vni,
+    binding::Bindings,
     generic::Generic,
     record::Subnet,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, ServiceSpec, TaskSpec, UpdatePolicy},
@@ -326,13 +327,16 @@ pub struct Network {
     pub subnet: IpNetwork,
     /// Chosen by the user, or the subnet's first host address.
     pub gateway: IpAddr,
-    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network has grown.
+    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network grew.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_subnets: Vec<Subnet>,
     /// The holder of each leased address. The map guarantees that an address has only one.
     pub leases: BTreeMap<IpAddr, Holder>,
-    /// Where the next search for a free address begins, so that addresses are reused late.
+    /// Where the next search for a free primary address begins, so that addresses are reused late.
     pub cursor: u128,
+    /// The same for the IPv6 addresses of a dual-stack network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor6: Option<u128>,
     /// The revision at which a key rotation was last requested.
     #[serde(default)]
     pub rotated: Option<Revision>,
@@ -349,7 +353,7 @@ impl Network {
 /// The holder of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Holder {
-    /// The network's gateway.
+    /// The gateway of one of the network's subnets.
     Gateway,
     /// A service's VIP.
     Vip(ServiceId),
@@ -389,6 +393,13 @@ pub struct Service {
     /// an earlier release always keeps `gw0`, because its programs may refer to that name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway_as_eth0: bool,
+    /// Whether the label `mesh.publish-on` of `spec` is in effect. A value that an earlier release
+    /// stored is not: any word is a link's name, so the upgrade could close the service's ports.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub binds: bool,
+    /// The same for `previous_spec`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub previous_binds: bool,
 }
 
 impl Service {
@@ -544,6 +555,11 @@ pub struct Task {
     /// The ports that the task holds on its node, from its assignment until it has ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
+    /// Where those ports answer once the service has other host ports, or is gone. Until then they
+    /// follow the service's label. Otherwise a port that loses its binding would answer everywhere
+    /// until the task has ended.
+    #[serde(default, skip_serializing_if = "Bindings::is_empty")]
+    pub bindings: Bindings,
     /// The task's share of its node's generic resources.
     #[serde(default)]
     pub generic: Generic,

@@ -3,6 +3,7 @@
 //! all faults are healed, and every service must converge. Simulated nodes follow the revision
 //! stream through randomly chosen managers.
 
+mod addresses;
 mod failures;
 mod jobs;
 mod versions;
@@ -31,8 +32,8 @@ use crate::{
         told,
     },
     leader::replacement_deferred,
-    model::{Availability, Holder, Node, NodeState, Role, Stop, Task, UpdateState},
-    store::Store,
+    model::{Availability, Holder, Network, Node, NodeState, Role, Stop, Task, UpdateState},
+    store::{Family, Store, subnets::overlap},
     stream::{NodeTasks, RecordLog, assignments},
 };
 
@@ -438,16 +439,17 @@ fn check_leases(store: &Store) {
     let mut ports = BTreeSet::new();
     for network in store.networks.values() {
         assert!(vnis.insert(network.vni));
+        check_subnets(store, network);
         for (address, holder) in &network.leases {
             let known = match holder {
                 Holder::Auxiliary => network.spec.aux_addresses.values().any(|aux| aux == address),
-                Holder::Gateway => *address == network.gateway,
+                Holder::Gateway => network.subnets().any(|subnet| subnet.gateway == *address),
                 Holder::Vip(service) => {
                     store.services[service].vips.contains(&(network.id, *address))
                 }
                 Holder::Endpoint(task, endpoint) => store.tasks[task].leases.iter().any(|lease| {
                     lease.endpoint == *endpoint
-                        && lease.address.ip() == *address
+                        && lease.addresses().any(|own| own.ip() == *address)
                         && lease.kind.network() == Some(network.id)
                 }),
             };
@@ -470,8 +472,13 @@ fn check_leases(store: &Store) {
             assert!(endpoints.insert(lease.endpoint));
             let holder = Holder::Endpoint(task.id, lease.endpoint);
             match lease.kind {
-                InterfaceKind::Overlay { network, .. }
-                | InterfaceKind::IngressGateway { network } => {
+                InterfaceKind::Overlay { network, .. } => {
+                    let network = &store.networks[&network];
+                    assert!(lease.addresses().map(|it| Family::of(it.ip())).eq(network.families()));
+                    assert!(lease.addresses().all(|it| network.leases[&it.ip()] == holder));
+                }
+                InterfaceKind::IngressGateway { network } => {
+                    assert_eq!(lease.address6.is_some(), store.any_routed(&task.networks));
                     assert_eq!(store.networks[&network].leases[&lease.address.ip()], holder);
                 }
                 InterfaceKind::LocalGateway => {
@@ -489,6 +496,19 @@ fn check_leases(store: &Store) {
         }
     }
     assert_eq!(store.local_gateways.values().map(BTreeMap::len).sum::<usize>(), local);
+}
+
+/// Checks that a network's subnets are its own, and that it counts its leases correctly.
+fn check_subnets(store: &Store, network: &Network) {
+    for subnet in network.subnets() {
+        let all = store.networks.values().flat_map(Network::subnets);
+        assert_eq!(all.filter(|other| overlap(other.range, subnet.range)).count(), 1);
+    }
+    for family in network.families() {
+        let leases = network.leases.iter().filter(|(address, _)| Family::of(**address) == family);
+        let held = leases.filter(|(_, holder)| **holder != Holder::Gateway).count();
+        assert_eq!(network.usage_of(family).1, held as u128);
+    }
 }
 
 /// Checks that no node's reservations exceed its capacity.

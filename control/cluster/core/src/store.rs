@@ -7,8 +7,12 @@
 mod addresses;
 mod attachments;
 mod aux_addresses;
+mod bindings;
 mod changes;
 mod cluster;
+mod every_node;
+mod families;
+mod growth;
 mod host_ports;
 mod ingress;
 mod keys;
@@ -39,6 +43,8 @@ use crate::{
 };
 
 pub(crate) use self::{
+    bindings::asks_for_bindings,
+    families::Family,
     host_ports::{Claim, Claims},
     tasks::first_task,
 };
@@ -50,6 +56,9 @@ pub use table::{Row, Table};
 
 /// The range of ports for services that do not choose their published port.
 pub const LEASED_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+/// The ports that such services get once those are used up. The ports above are Linux's ephemeral
+/// ports, so these lie below.
+const MORE_LEASED_PORTS: std::ops::RangeInclusive<u16> = 20_000..=29_999;
 
 /// All objects. Serialised whole as a raft snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -110,7 +119,18 @@ impl Store {
     /// A [`Rejection`], which is the same on every manager.
     pub fn apply(&mut self, revision: Revision, proposal: &Proposal) -> Result<Outcome, Rejection> {
         let before = std::mem::replace(&mut self.revision, revision);
-        let outcome = self.execute(At { revision, now_ms: proposal.now_ms }, proposal);
+        let at = At { revision, now_ms: proposal.now_ms };
+        let outcome = self.execute(at, proposal);
+        let may_make_room = matches!(
+            proposal.command,
+            Command::RaiseLevel(_)
+                | Command::ReportNodes(_)
+                | Command::RemoveNode { .. }
+                | Command::RemoveNetwork { .. }
+        );
+        if may_make_room && outcome.is_ok() {
+            self.grow_all(at);
+        }
         self.remember_changes(before);
         outcome
     }
@@ -168,7 +188,7 @@ impl Store {
                 self.update_payload(at, *id, *version, labels)
             }
             Command::RemovePayload { id } => self.remove_payload(*id),
-            Command::Attach { node, id, spec } => self.attach(*node, *id, spec),
+            Command::Attach { node, id, spec } => self.attach(at, *node, *id, spec),
             Command::Detach { node, id } => {
                 self.detach(*node, *id);
                 Ok(Outcome::Done)
@@ -179,7 +199,9 @@ impl Store {
     /// The ingress network.
     #[must_use]
     pub fn ingress(&self) -> Option<&Network> {
-        self.networks.values().find(|network| network.spec.ingress)
+        // Every task and service with ports asks, so the usual name saves a scan of all networks.
+        let usual = self.networks.named("ingress").filter(|network| network.spec.ingress);
+        usual.or_else(|| self.networks.values().find(|network| network.spec.ingress))
     }
 
     /// A node's name for users ([`Node::name`]), or its id if the node is unknown.

@@ -4,12 +4,14 @@ mod hostnames;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::Duration,
 };
 
 use mesh_types::{
     NetworkId, NodeId, NodeNumber, Protocol, Revision, ServiceId, TaskId,
     balance::Balancing,
+    binding::Bindings,
     record::{
         Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
         RecordKey, Scope, ServiceRecord,
@@ -102,7 +104,8 @@ impl RecordLog {
         let mut changes = changes
             .unwrap_or_else(|| store.objects().chain(self.sources.keys().copied()).collect());
         let renamed = self.hostname_inputs.affected_tasks(store, &changes);
-        changes.extend(renamed.into_iter().map(ObjectId::Task));
+        let rebound = with_host_ports(store, &changes);
+        changes.extend(renamed.into_iter().chain(rebound).map(ObjectId::Task));
         if matches!(changes.first(), Some(ObjectId::Node(_))) {
             self.derive_nodes(store, &changes);
         }
@@ -115,7 +118,9 @@ impl RecordLog {
                     continue;
                 }
                 ObjectId::Payload(_) => continue,
-                ObjectId::Network(id) => store.networks.get(&id).map(|n| vec![network_record(n)]),
+                ObjectId::Network(id) => {
+                    store.networks.get(&id).map(|n| vec![network_record(store, n)])
+                }
                 ObjectId::Service(id) => {
                     store.services.get(&id).map(|service| service_records(store, service))
                 }
@@ -134,7 +139,7 @@ impl RecordLog {
     /// Any change to any node may change the owner, and nodes are few, so all are recomputed.
     /// Outbound-only nodes share their routers' addresses, and own none.
     fn derive_nodes(&mut self, store: &Store, changes: &BTreeSet<ObjectId>) {
-        let mut owners: BTreeMap<std::net::IpAddr, (bool, NodeNumber)> = BTreeMap::new();
+        let mut owners: BTreeMap<IpAddr, (bool, NodeNumber)> = BTreeMap::new();
         let claim = |node: &Node| (!node.is_down(), node.number);
         for node in store.nodes.values().filter(|node| !node.is_outbound_only()) {
             let owner = owners.entry(node.vtep).or_insert(claim(node));
@@ -263,7 +268,20 @@ impl RecordLog {
 /// Sorts before every other key.
 const FIRST_KEY: RecordKey = RecordKey::Node(NodeNumber::MIN);
 
+/// The tasks of the changed services whose records hold bindings, which follow the service's label.
+fn with_host_ports(store: &Store, changes: &BTreeSet<ObjectId>) -> Vec<TaskId> {
+    let services = changes.iter().filter_map(|change| match change {
+        ObjectId::Service(id) => Some(*id),
+        _ => None,
+    });
+    let tasks = services.flat_map(|id| store.tasks.of(id));
+    tasks.filter(|task| !task.host_ports.is_empty()).map(|task| task.id).collect()
+}
+
 fn node_record(node: &Node) -> Record {
+    // The operator's labels take precedence over the machine's own.
+    let mut labels = node.description.engine_labels.clone();
+    labels.extend(node.spec.labels.clone());
     Record::Node(NodeRecord {
         id: node.id,
         number: node.number,
@@ -274,20 +292,20 @@ fn node_record(node: &Node) -> Record {
         esp_port: node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT),
         lost: node.status.lost,
         nat: node.description.nat,
-        ipv6: true,
-        labels: Default::default(),
+        ipv6: node.description.ipv6,
+        labels,
     })
 }
 
-fn network_record(network: &Network) -> Record {
+fn network_record(store: &Store, network: &Network) -> Record {
     Record::Network(NetworkRecord {
         id: network.id,
         name: network.spec.name.clone(),
         vni: network.vni,
         subnet: network.subnet,
         gateway: network.gateway,
-        more_subnets: Vec::new(),
-        publish_ipv6: false,
+        more_subnets: network.more_subnets.clone(),
+        publish_ipv6: network.spec.ingress && store.publishes_ipv6(),
         mtu: network.spec.mtu,
         internal: network.spec.internal,
         ingress: network.spec.ingress,
@@ -297,8 +315,14 @@ fn network_record(network: &Network) -> Record {
 }
 
 fn service_records(store: &Store, service: &Service) -> Vec<Record> {
-    let vip = |network| service.vips.iter().find(|(id, _)| *id == network).map(|(_, vip)| *vip);
-    let record = |network, vip, aliases: &[String], ports: &[PortSpec]| {
+    let vips = |network: NetworkId| {
+        let mut own = service.vips.iter().filter(|(id, _)| *id == network).map(|(_, vip)| *vip);
+        match (own.next(), own.next()) {
+            (primary, Some(IpAddr::V6(second))) => (primary, Some(second)),
+            (primary, _) => (primary, None),
+        }
+    };
+    let record = |network, (vip, vip6), aliases: &[String], ports: &[PortSpec]| {
         Record::Service(ServiceRecord {
             network,
             id: service.id,
@@ -306,9 +330,9 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
             aliases: aliases.to_vec(),
             mode: service.spec.endpoint_mode,
             vip,
-            vip6: None,
-            bindings: Default::default(),
+            vip6,
             ports: ports.to_vec(),
+            bindings: if ports.is_empty() { Bindings::default() } else { service.bindings() },
             idle: service.spec.mode == ServiceMode::Replicated { replicas: 0 },
             balancing: Balancing::in_effect(&service.spec.labels),
             stack: service.spec.stack().map(str::to_owned),
@@ -318,10 +342,10 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
         .spec
         .networks
         .iter()
-        .map(|joined| record(joined.network, vip(joined.network), &joined.aliases, &[]))
+        .map(|joined| record(joined.network, vips(joined.network), &joined.aliases, &[]))
         .collect();
     if let Some(ingress) = store.ingress().filter(|_| !service.ports.is_empty()) {
-        records.push(record(ingress.id, None, &[], &service.ports));
+        records.push(record(ingress.id, (None, None), &[], &service.ports));
     }
     records
 }
@@ -343,21 +367,24 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
         .iter()
         .filter_map(|lease| {
             let is_overlay = matches!(lease.kind, InterfaceKind::Overlay { .. });
+            let (host_ports, bindings) = match lease.kind {
+                InterfaceKind::IngressGateway { .. } if !task.host_ports.is_empty() => {
+                    (task.host_ports.clone(), store.bindings_of(task))
+                }
+                _ => (Vec::new(), Bindings::default()),
+            };
             Some(Record::Endpoint(EndpointRecord {
                 id: lease.endpoint,
                 network: lease.kind.network()?,
                 node: node.number,
                 address: lease.address.ip(),
-                address6: None,
-                bindings: Default::default(),
+                address6: lease.address6.map(|address| address.ip()),
                 task: task.id,
                 task_name: task.name(),
                 service: task.service,
                 state,
-                host_ports: match lease.kind {
-                    InterfaceKind::IngressGateway { .. } => task.host_ports.clone(),
-                    InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => Vec::new(),
-                },
+                host_ports,
+                bindings,
                 aliases: Vec::new(),
                 hostname: hostname.clone().filter(|_| is_overlay),
             }))
@@ -378,8 +405,7 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
             network: lease.kind.network()?,
             node: node.number,
             address: lease.address.ip(),
-            address6: None,
-            bindings: Default::default(),
+            address6: lease.address6.map(|address| address.ip()),
             task: *id,
             task_name: spec.name.clone(),
             service: interface.and_then(|it| services.get(&it.ifname)).map_or(NO_SERVICE, |id| *id),
@@ -391,6 +417,7 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
                 false => EndpointState::Ready,
             },
             host_ports: if interface.is_none() { spec.ports() } else { Vec::new() },
+            bindings: Bindings::default(),
             aliases: names.into_iter().flatten().collect(),
             hostname: None,
         }))

@@ -6,7 +6,9 @@
 
 mod board;
 pub mod conflicts;
+mod full_subnets;
 pub mod held_ports;
+mod old_nodes;
 mod old_resolvers;
 pub mod overlaps;
 pub mod private_only;
@@ -61,6 +63,8 @@ kinds! {
     Seal "seal" "A node cannot encrypt.";
     BpfPath "bpf_path" "A node cannot use the programs that encrypt single packets.";
     SubnetOverlap "subnet_overlap" "A network hides addresses that a host has or routes.";
+    SubnetFull "subnet_full" "A network has few free addresses, and cannot grow.";
+    OldNode "old_node" "A node of an earlier release lacks something that the cluster uses.";
     Clock "clock" "A node's clock differs from a manager's.";
     Disk "disk" "A node's disk is nearly full.";
     TableFull "table_full" "A table of connections is nearly full.";
@@ -72,6 +76,7 @@ kinds! {
     OldResolver "old_resolver" "A worker of an earlier release resolves no host names, and knows no stacks.";
     PortClosed "port_closed" "Nothing in a task listens on a published port.";
     PortHeld "port_held" "A program of a host had a published port first.";
+    BindingsIgnored "bindings_ignored" "A service of an earlier release ignores its label `mesh.publish-on`.";
     PidsLimit "pids_limit" "A task has as many processes as it may.";
     TasksMissing "tasks_missing" "Fewer tasks run than should, for a reason.";
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
@@ -190,7 +195,7 @@ pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
     all
 }
 
-/// The warnings about nodes.
+/// The warnings about nodes and networks.
 #[must_use]
 pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     let mut nodes: Vec<&Node> = store.nodes.values().collect();
@@ -202,6 +207,8 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     all.extend(others.filter_map(|node| away(store, &private_only, node)));
     all.extend(rotation(store, &nodes));
     all.extend(old_resolvers::warning(store));
+    all.extend(old_nodes::all(store));
+    all.extend(full_subnets::all(store));
     let seals = store.networks.values().any(|network| network.spec.encrypted);
     let mut said = Vec::new();
     for node in nodes {

@@ -57,13 +57,26 @@ impl<'a> From<&'a Service> for Needs<'a> {
 impl Needs<'_> {
     /// Whether a node can run the task, considering only properties that rarely change.
     pub(super) fn are_met_by(self, store: &Store, node: &Node) -> bool {
-        node.suits(self.spec) && self.out_of_reach(store, node).is_none()
+        node.suits(self.spec)
+            && self.out_of_reach(store, node).is_none()
+            && self.lacks_ipv6(store, node).is_none()
+    }
+
+    /// Why the node cannot give the task its IPv6 addresses.
+    pub(super) fn lacks_ipv6(self, store: &Store, node: &Node) -> Option<String> {
+        if node.description.ipv6 {
+            return None;
+        }
+        let mut networks = self.networks.iter().filter_map(|it| store.networks.get(&it.network));
+        networks.find_map(|network| node.lacks_ipv6_for(network))
     }
 
     /// A network of the task that the node cannot take part in.
     pub(super) fn out_of_reach<'s>(self, store: &'s Store, node: &Node) -> Option<&'s Network> {
         // Finding the ingress network takes a search, which few nodes need.
-        let ingress = self.on_ingress.then_some(store).into_iter().filter_map(Store::ingress);
+        let is_on_ingress =
+            move |store: &&Store| self.on_ingress || store.any_routed(self.networks);
+        let ingress = std::iter::once(store).filter(is_on_ingress).filter_map(Store::ingress);
         let networks = self.networks.iter().map(|it| it.network);
         store.out_of_reach(node, networks.chain(ingress.map(|network| network.id)))
     }

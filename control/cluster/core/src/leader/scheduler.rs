@@ -221,6 +221,7 @@ fn refusal(
         let (spec, lacks) = (&task.spec, room.lacks(node.id, task));
         let enough = || reaches_max_per_node(spec, || copies.get(&node.id).copied().unwrap_or(0));
         let clear = Needs::from(task).out_of_reach(round.store, node).map(|it| &it.spec.name);
+        let no_ipv6 = Needs::from(task).lacks_ipv6(round.store, node);
         let why = match (node.status.state, node.spec.availability) {
             (NodeState::Down, _) => Err(0),
             (NodeState::Disconnected, _) => Err(1),
@@ -248,6 +249,7 @@ fn refusal(
                 let name = clear.map_or("", String::as_str);
                 Ok((3, format!("no clear network {name} (outbound-only)"), Cause::NoNode))
             }
+            _ if no_ipv6.is_some() => Ok((3, no_ipv6.unwrap_or_default(), Cause::NoNode)),
             _ if !lacks.is_empty() => {
                 let cause = match lacks.contains(&MEMORY) {
                     true => Cause::InsufficientMemory,

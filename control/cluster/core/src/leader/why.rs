@@ -48,6 +48,7 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
         lacks.extend(Needs::from(service).out_of_reach(store, node).map(|network| {
             format!("it is outbound-only, and network {} is not encrypted", network.spec.name)
         }));
+        lacks.extend(Needs::from(service).lacks_ipv6(store, node));
         // A node that already runs its task of a global service needs no room for another.
         if !(global && tasks > 0) {
             let reserved = there.iter().map(|task| &task.spec.resources.reserved);

@@ -15,7 +15,7 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{GatewayRange, Meta, NodeKeys};
+use super::{GatewayRange, Meta, Network, NodeKeys};
 use crate::{level::Level, warnings::NodeWarning};
 
 /// A node.
@@ -88,6 +88,16 @@ impl Node {
             && self.runs(task)
             && self.satisfies(&task.constraints)
             && self.is_one_of(&task.platforms)
+    }
+
+    /// Why the node cannot give its tasks the IPv6 addresses of a network. `None` if it can, or if
+    /// the network has none.
+    pub(crate) fn lacks_ipv6_for(&self, network: &Network) -> Option<String> {
+        let (about, name) = (&self.description, &network.spec.name);
+        (network.spec.ipv6.is_some() && !about.ipv6).then(|| match about.level.has_ipv6() {
+            true => format!("no IPv6 in the kernel for network {name}"),
+            false => format!("meshd too old for IPv6 network {name}"),
+        })
     }
 
     /// Whether an image for these platforms runs on the node. An empty list matches every node.

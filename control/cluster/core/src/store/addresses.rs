@@ -4,15 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use mesh_types::{NetworkId, NodeId, nat::Nat};
 
-use super::{At, Store, nodes::not_found};
+use super::{At, Store, every_node::UPGRADE, nodes::not_found};
 use crate::{
     command::{NewNode, Outcome, Rejection},
     level::Level,
     model::{Network, Node, NodeState, Role},
-    warnings::listed,
 };
-
-const UPGRADE: &str = "See /usr/share/doc/mesh/docs/install.md#upgrade";
 
 impl Node {
     /// The addresses that belong to this node alone. An outbound-only node has none: it shares its
@@ -28,8 +25,7 @@ impl Store {
         let about = &new.description;
         match about.nat {
             Some(nat) => self.check_nat(new.id, nat)?,
-            None if !about.level.has_nat() => self.check_no_nat(&about.hostname)?,
-            None => {}
+            None => self.check_release(about)?,
         }
         if !about.is_outbound_only() {
             self.check_free(new.id, new.address.ip(), new.vtep)?;
@@ -55,16 +51,8 @@ impl Store {
         nat: Nat,
         level: Level,
     ) -> Result<(), Rejection> {
-        let others = self.nodes.values().filter(|node| node.id != id && !node.status.has_left());
-        let old = others.filter(|node| !node.description.level.has_nat());
-        let old: Vec<&str> = old.map(Node::name).collect();
-        // A store of the first level does not hold the nodes' levels.
-        let upgrade = match old[..] {
-            [] if level.has_nat() => return Ok(()),
-            [_, ..] if self.level > Level::FIRST => {
-                format!("upgrade meshd on {}, or `node rm` what is gone for good", listed(&old))
-            }
-            _ => "upgrade meshd on all nodes, the managers first".to_owned(),
+        let Some(upgrade) = self.upgrade_for(Level::has_nat, level, Some(id)) else {
+            return Ok(());
         };
         let (what, otherwise) = match nat.outbound_only {
             true => (
@@ -75,20 +63,6 @@ impl Store {
         };
         Err(Rejection::Precondition(format!(
             "{what} needs this version on all nodes: {upgrade}.{otherwise} {UPGRADE}"
-        )))
-    }
-
-    /// Refuses a node of an earlier release while the cluster has nodes behind NAT.
-    fn check_no_nat(&self, joining: &str) -> Result<(), Rejection> {
-        let behind = |node: &&Node| node.description.nat.is_some() && !node.status.has_left();
-        let behind: Vec<&str> = self.nodes.values().filter(behind).map(Node::name).collect();
-        if behind.is_empty() {
-            return Ok(());
-        }
-        Err(Rejection::Precondition(format!(
-            "the meshd of {joining} is too old for a cluster with nodes behind NAT ({}): upgrade \
-             it, and join again. {UPGRADE}",
-            listed(&behind)
         )))
     }
 

@@ -11,10 +11,10 @@ use mesh_types::{
 
 use super::*;
 use crate::{
-    command::{Command, NodeReport},
+    command::Command,
     fixtures::{Bench, network, new_node, node_id, port, service},
     leader::why,
-    model::{NodeDescription, NodeSpec, NodeStatus, Silent},
+    model::{NodeSpec, NodeStatus, Silent},
     stream::RecordLog,
     warnings::{self, Kind, NodeWarning},
 };
@@ -40,14 +40,6 @@ fn with_a_home() -> Bench {
     add(&mut bench, behind(2, 2, true)).unwrap();
     bench.node_state(2, NodeState::Ready);
     bench
-}
-
-fn describe(bench: &mut Bench, number: u128, change: impl FnOnce(&mut NodeDescription)) {
-    let id = node_id(number);
-    let mut description = bench.store.nodes[&id].description.clone();
-    change(&mut description);
-    let report = NodeReport { id, status: None, description: Some(description) };
-    bench.apply(Command::ReportNodes(vec![report])).unwrap();
 }
 
 #[track_caller]
@@ -149,7 +141,7 @@ fn tasks_of_clear_networks_avoid_an_outbound_only_node() {
 #[test]
 fn a_node_whose_join_never_finished_is_removed() {
     let mut bench = Bench::with_current_nodes(3);
-    describe(&mut bench, 3, |it| it.joining = true);
+    bench.describe(3, |it| it.joining = true);
     for number in [2, 3] {
         bench.node_state(number, NodeState::Down);
     }
@@ -181,7 +173,7 @@ fn two_nodes_with_one_address_are_called_so() {
     };
     // Node 3 has taken the address of node 2, and gets no session for that reason.
     let mut bench = Bench::with_current_nodes(3);
-    describe(&mut bench, 3, |it| it.conflict = Some(vtep));
+    bench.describe(3, |it| it.conflict = Some(vtep));
     bench.set_node_status(3, silent.clone());
     conflict(&bench);
 
@@ -201,7 +193,7 @@ fn two_nodes_with_one_address_are_called_so() {
 #[test]
 fn a_remedy_never_names_the_node_that_joined_in_its_place() {
     let mut bench = Bench::with_current_nodes(3);
-    describe(&mut bench, 3, |it| it.hostname = "n2".into());
+    bench.describe(3, |it| it.hostname = "n2".into());
     let (state, message) = (NodeState::Down, "not heard".to_owned());
     let silent = NodeStatus { state, message, silent: Silent::Both, ..NodeStatus::default() };
     for status in [silent, NodeStatus::left()] {
@@ -225,7 +217,7 @@ fn a_private_address_is_blamed_instead_of_firewalls() {
     for (node, peer) in [(2, 3), (3, 2), (4, 3)] {
         let mut silent = NodeWarning::new(Kind::PathSilent, "let firewalls pass");
         silent.peer = Some(node_id(peer));
-        describe(&mut bench, node, |it| it.warnings = vec![silent]);
+        bench.describe(node, |it| it.warnings = vec![silent]);
     }
     let texts = |bench: &Bench| -> Vec<String> {
         warnings::of_nodes(&bench.store, None).into_iter().map(|it| it.text).collect()

@@ -13,15 +13,12 @@ use mesh_types::{
 };
 
 use super::{
-    Store,
-    leases::NO_ENDPOINT,
-    names,
-    services::reserved,
-    subnets::{self, bits},
-    table::PortKey,
+    At, Family, Store, leases::NO_ENDPOINT, names, services::reserved, subnets, table::PortKey,
 };
 use crate::{
+    check::sctp_fault,
     command::{Outcome, Rejection},
+    level::uses_sctp,
     model::{Attachment, AttachmentSpec, Holder, Interface, Network},
 };
 
@@ -33,6 +30,7 @@ const NAME_MAX: usize = 63;
 impl Store {
     pub(super) fn attach(
         &mut self,
+        at: At,
         node: NodeId,
         id: TaskId,
         spec: &AttachmentSpec,
@@ -68,7 +66,7 @@ impl Store {
         };
         let fresh = new.leases.iter().filter(|lease| lacks(&before, lease)).cloned().collect();
         self.free_leases(Some(node), before.into_iter().filter(|lease| lacks(&new.leases, lease)));
-        self.take_leases(id, Some(node), fresh);
+        self.take_leases(at, id, Some(node), fresh);
         self.attachments.remove(&id);
         self.attachments.insert(id, new);
         Ok(Outcome::Done)
@@ -115,7 +113,9 @@ impl Store {
     pub fn takes_attachments(&self, name: &str, service: Option<&str>) -> Result<(), Rejection> {
         let network = self.attachable(name)?;
         service.map(|service| self.service_on(network, service)).transpose()?;
-        self.choose_address(network, None).map(drop)
+        network
+            .families()
+            .try_for_each(|family| self.choose_address(network, family, None).map(drop))
     }
 
     /// The attachments on a network, each with its interface there.
@@ -149,10 +149,11 @@ impl Store {
         for (index, interface) in (0..).zip(&mut spec.interfaces) {
             let network = self.attachable(&interface.network)?;
             leads_out |= !network.spec.internal;
+            let asked = asked_addresses(network, interface)?;
             let held = old.into_iter().flat_map(Attachment::interfaces).find(|(had, lease)| {
                 had.ifname == interface.ifname
                     && lease.kind.network() == Some(network.id)
-                    && interface.address.is_none_or(|address| address == lease.address.ip())
+                    && asked.iter().all(|address| lease.addresses().any(|it| it.ip() == *address))
             });
             if let Some(name) = &interface.service {
                 // The interface's service may have been removed since. That must not stop the
@@ -165,62 +166,71 @@ impl Store {
                 };
                 services.insert(interface.ifname.clone(), service);
             }
-            let (endpoint, address) = match held {
-                Some((_, lease)) => (lease.endpoint, lease.address),
-                None => (endpoint()?, self.choose_address(network, interface.address)?),
-            };
-            interface.address = Some(address.ip());
             let kind = InterfaceKind::Overlay { network: network.id, index };
-            leases.push(EndpointLease {
-                endpoint,
-                kind,
-                address,
-                address6: None,
-                name: Some(interface.ifname.clone()),
-                fixed_mac: interface.mac,
-            });
+            let lease = match held {
+                Some((_, lease)) => lease.clone(),
+                None => {
+                    self.check_ipv6(node, network)?;
+                    self.choose_interface(network, endpoint()?, kind, &asked)?
+                }
+            };
+            interface.address = Some(lease.address.ip());
+            interface.address6 = lease.address6.map(|address| address.ip());
+            let (name, fixed_mac) = (Some(interface.ifname.clone()), interface.mac);
+            leases.push(EndpointLease { kind, name, fixed_mac, ..lease });
         }
         // Ports are inactive, not rejected, while all networks are internal. So the order of CNI's
         // ADD and DEL calls does not matter.
         let has_ports = self.check_ports(node, id, &spec)?;
-        let ingress = self.ingress().filter(|_| has_ports);
+        let routed = self.routed_address(&leases);
+        let ingress = self.ingress().filter(|_| has_ports || routed.is_some());
         let kind = ingress.map_or(InterfaceKind::LocalGateway, |ingress| {
             InterfaceKind::IngressGateway { network: ingress.id }
         });
         let held = old.and_then(|old| old.leases.iter().find(|lease| lease.kind == kind));
         if spec.way_out && leads_out {
-            leases.push(match (held, ingress) {
+            let gateway = match (held, ingress) {
                 (Some(held), _) => held.clone(),
                 (None, Some(ingress)) => {
                     self.check_share(ingress)?;
-                    let address = self.choose_address(ingress, None)?;
-                    EndpointLease {
-                        endpoint: endpoint()?,
-                        kind,
-                        address,
-                        address6: None,
-                        name: None,
-                        fixed_mac: None,
-                    }
+                    self.choose_interface(ingress, endpoint()?, kind, &[])?
                 }
                 (None, None) => {
                     self.local_gateway(node, endpoint()?).map_err(Rejection::Exhausted)?
                 }
-            });
+            };
+            leases.push(EndpointLease { address6: routed, ..gateway });
         }
         Ok(Attachment { id, node, spec, leases, services })
     }
 
-    /// Attachments must leave half of the ingress network to tasks, which otherwise could not be
-    /// replaced.
+    /// Rejects a network with IPv6 on a node that has none.
+    fn check_ipv6(&self, node: NodeId, network: &Network) -> Result<(), Rejection> {
+        let Some(lack) = self.nodes.get(&node).and_then(|node| node.lacks_ipv6_for(network)) else {
+            return Ok(());
+        };
+        Err(Rejection::Precondition(format!(
+            "node {} cannot attach this container: {lack}. Mend that there, or use a network \
+             without IPv6",
+            self.node_name(node)
+        )))
+    }
+
+    /// Attachments must leave half of an ingress network that cannot grow to tasks, which otherwise
+    /// could not be replaced.
     fn check_share(&self, ingress: &Network) -> Result<(), Rejection> {
+        let hosts = ingress.subnets().filter_map(|subnet| subnets::hosts(subnet.range));
+        let half = hosts.map(|(first, last)| last - first + 1).sum::<u128>() / 2;
+        let can_grow = || ingress.is_elastic() && self.next_subnet(ingress).is_ok();
+        if half > self.attachments.len() as u128 || can_grow() {
+            return Ok(());
+        }
         let is_attached = |holder: &&Holder| match holder {
             Holder::Endpoint(id, _) => self.attachments.contains_key(id),
             Holder::Gateway | Holder::Vip(_) | Holder::Auxiliary => false,
         };
         let attached = ingress.leases.values().filter(is_attached).count() as u128;
-        let hosts = subnets::hosts(ingress.subnet).map_or(0, |(first, last)| last - first + 1);
-        if attached < hosts / 2 {
+        if attached < half {
             return Ok(());
         }
         Err(Rejection::Exhausted(format!(
@@ -266,6 +276,9 @@ impl Store {
             )));
         }
         let held = self.attachments.get(&id).map(|old| old.spec.ports()).unwrap_or_default();
+        if uses_sctp(&ports) && !uses_sctp(&held) {
+            self.check_sctp()?;
+        }
         let tasks = self.host_ports.get(&node).into_iter().flatten();
         let tasks: Vec<_> = tasks.filter_map(|task| self.tasks.get(task)).collect();
         let mut own = BTreeSet::new();
@@ -303,30 +316,37 @@ impl Store {
         )))
     }
 
+    /// The lease of an interface, with the addresses that were `asked` for, and free addresses of
+    /// the network's other families.
+    fn choose_interface(
+        &self,
+        network: &Network,
+        endpoint: EndpointId,
+        kind: InterfaceKind,
+        asked: &[IpAddr],
+    ) -> Result<EndpointLease, Rejection> {
+        network.interface(endpoint, kind, |family| {
+            let asked = asked.iter().copied().find(|address| Family::of(*address) == family);
+            self.choose_address(network, family, asked)
+        })
+    }
+
     /// The requested address, or any free address if none was requested.
     fn choose_address(
         &self,
         network: &Network,
+        family: Family,
         asked: Option<IpAddr>,
-    ) -> Result<ipnetwork::IpNetwork, Rejection> {
-        let (name, subnet) = (&network.spec.name, network.subnet);
+    ) -> Result<IpAddr, Rejection> {
+        let name = &network.spec.name;
         let Some(address) = asked else {
-            let free = self.endpoint_address(network).ok_or_else(|| {
-                Rejection::Exhausted(format!(
-                    "{}; free some, or use a larger subnet",
-                    network.full()
-                ))
-            })?;
-            return network.with_prefix(free).map_err(Rejection::Invalid);
+            return self.endpoint_address(network, family).ok_or_else(|| {
+                let full = network.full(family);
+                Rejection::Exhausted(format!("{full}; free some, or use a larger subnet"))
+            });
         };
-        let is_host = |(first, last)| (first..=last).contains(&bits(address));
-        if address.is_ipv4() != subnet.is_ipv4() || !subnets::hosts(subnet).is_some_and(is_host) {
-            return Err(Rejection::Invalid(format!(
-                "{address} is no host address of network {name}: choose one in {subnet}"
-            )));
-        }
         let holder = match network.leases.get(&address) {
-            None => return network.with_prefix(address).map_err(Rejection::Invalid),
+            None => return Ok(address),
             Some(Holder::Gateway) => "the gateway",
             Some(Holder::Vip(_)) => "a service's VIP",
             Some(Holder::Endpoint(..)) => "a task or a container",
@@ -336,6 +356,29 @@ impl Store {
             "address {address} on network {name} is taken by {holder}: choose another"
         )))
     }
+}
+
+/// The addresses that an interface asks for, at most one of each family. An IPv6 address may be in
+/// either field.
+fn asked_addresses(network: &Network, interface: &Interface) -> Result<Vec<IpAddr>, Rejection> {
+    let name = &network.spec.name;
+    let mut asked: Vec<IpAddr> =
+        interface.address.into_iter().chain(interface.address6.map(IpAddr::V6)).collect();
+    asked.dedup();
+    if let [first @ IpAddr::V6(_), second] = asked[..] {
+        return Err(Rejection::Invalid(format!(
+            "an interface has one IPv6 address on network {name}: give {first} or {second}"
+        )));
+    }
+    let is_host = |address| network.subnets().any(|subnet| subnets::is_host(address, subnet.range));
+    if let Some(address) = asked.iter().find(|address| !is_host(**address)) {
+        let all: Vec<String> = network.subnets().map(|subnet| subnet.range.to_string()).collect();
+        return Err(Rejection::Invalid(format!(
+            "{address} is no host address of network {name}: choose one in {}",
+            all.join(" or ")
+        )));
+    }
+    Ok(asked)
 }
 
 /// The checks that do not need the store.
@@ -378,6 +421,9 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
         }
         if ports.iter().any(|port| port.published == 0 || port.target == 0) {
             return Err(Rejection::Invalid("port 0 cannot be mapped: give 1 to 65535".into()));
+        }
+        if let Some(fault) = ports.iter().find_map(sctp_fault) {
+            return Err(Rejection::Invalid(fault));
         }
     }
     Ok(())

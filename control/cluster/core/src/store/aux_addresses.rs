@@ -2,33 +2,34 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use ipnetwork::IpNetwork;
 use mesh_types::{spec::NetworkSpec, template::quoted};
 
-use super::subnets::{self, bits};
+use super::subnets;
 use crate::{command::Rejection, model::Holder};
 
 const ADDRESSES_MAX: usize = 1024;
 const NAME_MAX: usize = 255;
 
-/// The leases of a new network: its gateway and its auxiliary addresses.
+/// The leases of a new network: its gateways, and its auxiliary addresses, which must lie in the
+/// subnets that the user `named`.
 pub(super) fn first_leases(
     spec: &NetworkSpec,
-    gateway: IpAddr,
+    gateways: impl Iterator<Item = IpAddr>,
+    named: &[IpNetwork],
 ) -> Result<BTreeMap<IpAddr, Holder>, Rejection> {
     if spec.aux_addresses.len() > ADDRESSES_MAX {
         return Err(Rejection::Invalid(format!(
             "too many auxiliary addresses: give at most {ADDRESSES_MAX}, or use --ip-range"
         )));
     }
-    let mut leases = BTreeMap::from([(gateway, Holder::Gateway)]);
+    let mut leases: BTreeMap<_, _> = gateways.map(|gateway| (gateway, Holder::Gateway)).collect();
     for (name, &address) in &spec.aux_addresses {
-        let is_host = |(first, last)| (first..=last).contains(&bits(address));
-        let why = match (spec.subnet, leases.insert(address, Holder::Auxiliary)) {
+        let subnet = named.iter().copied().find(|subnet| subnet.is_ipv4() == address.is_ipv4());
+        let why = match (subnet, leases.insert(address, Holder::Auxiliary)) {
             _ if name.len() > NAME_MAX => format!("has a name of more than {NAME_MAX} bytes"),
-            (None, _) => "needs a subnet: give --subnet too".to_owned(),
-            (Some(subnet), _)
-                if !(subnet.contains(address) && subnets::hosts(subnet).is_some_and(is_host)) =>
-            {
+            (None, _) => "needs a subnet of its IP version: give --subnet too".to_owned(),
+            (Some(subnet), _) if !subnets::is_host(address, subnet) => {
                 format!("is not a host address of subnet {subnet}")
             }
             (_, Some(Holder::Gateway)) => "is the gateway: give another --gateway".to_owned(),

@@ -92,7 +92,7 @@ impl Store {
         version: Revision,
         spec: &ClusterSpec,
     ) -> Result<Outcome, Rejection> {
-        let Some(cluster) = &mut self.cluster else { return Ok(Outcome::Done) };
+        let Some(cluster) = &self.cluster else { return Ok(Outcome::Done) };
         if cluster.meta.version != version {
             return Err(Rejection::OutOfSequence);
         }
@@ -110,8 +110,17 @@ impl Store {
             ));
         }
         check_encryption(spec)?;
-        cluster.spec = spec.clone();
-        at.touch(&mut cluster.meta);
+        self.check_publish_ipv6(spec)?;
+        // Nodes learn the setting from the record of the ingress network.
+        let changes = cluster.spec.publish_ipv6 != spec.publish_ipv6;
+        let ingress = self.ingress().filter(|_| changes).map(|network| network.id);
+        if let Some(ingress) = ingress.and_then(|id| self.networks.get_mut(&id)) {
+            at.touch(&mut ingress.meta);
+        }
+        if let Some(cluster) = &mut self.cluster {
+            cluster.spec = spec.clone();
+            at.touch(&mut cluster.meta);
+        }
         Ok(Outcome::Done)
     }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use mesh_types::NetworkId;
 
-use super::Store;
+use super::{Family, Store};
 use crate::{
     level::Level,
     model::{Holder, Network},
@@ -16,13 +16,13 @@ use crate::{
 impl Store {
     /// Whether a service can do without its VIP on this network. Managers below level 3 require the
     /// VIP, and all managers must apply the log in the same way.
-    pub(super) fn is_vip_optional(&self, network: &Network) -> bool {
+    pub(crate) fn is_vip_optional(&self, network: &Network) -> bool {
         network.spec.ingress && self.level >= Level::from(3)
     }
 
     /// An address for an interface: a free address, or else the address of an optional VIP.
-    pub(super) fn endpoint_address(&self, network: &Network) -> Option<IpAddr> {
-        let free = network.free_address();
+    pub(super) fn endpoint_address(&self, network: &Network, family: Family) -> Option<IpAddr> {
+        let free = network.free_address(family);
         if free.is_some() || !self.is_vip_optional(network) {
             return free;
         }
@@ -54,7 +54,7 @@ mod tests {
         model::{ClusterSpec, NodeState},
     };
 
-    /// A cluster whose ingress network has five addresses.
+    /// A cluster whose ingress network has five addresses. Its node is too old for it to grow.
     fn small_ingress(level: u8) -> Bench {
         let mut bench = Bench::default();
         let spec = ClusterSpec { subnet_len: 29, ..ClusterSpec::default() };

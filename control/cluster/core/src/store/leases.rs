@@ -3,85 +3,27 @@
 
 use std::net::IpAddr;
 
-use ipnetwork::IpNetwork;
+use ipnetwork::{IpNetwork, Ipv6Network};
 use mesh_types::{
-    Cause, EndpointId, Failure, NodeId, TaskId,
+    Cause, EndpointId, Failure, NodeId, TaskId, ipv6,
+    spec::NetworkAttachment,
     task::{EndpointLease, GATEWAY_IFNAME, InterfaceKind},
 };
 
-use super::{
-    Store,
-    subnets::{self, bits},
-};
+use super::{At, Store, subnets};
 use crate::model::{Holder, Network, Task};
 
-impl Network {
-    /// The first and last leasable address, as numbers: from `ip_range` if it is set, otherwise
-    /// from the subnet.
-    fn range(&self) -> Option<(u128, u128)> {
-        let (first, last) = subnets::hosts(self.subnet)?;
-        let Some(part) = self.spec.ip_range else { return Some((first, last)) };
-        let (low, high) = subnets::span(part);
-        (first.max(low) <= last.min(high)).then(|| (first.max(low), last.min(high)))
-    }
-
-    /// How many addresses can be leased to tasks and VIPs, and how many are leased.
-    #[must_use]
-    pub fn usage(&self) -> (u128, u128) {
-        let Some((first, last)) = self.range() else { return (0, 0) };
-        let gateway = u128::from((first..=last).contains(&bits(self.gateway)));
-        let low = subnets::address(self.gateway, first);
-        let high = subnets::address(self.gateway, last);
-        let held = self.leases.range(low..=high).count() as u128;
-        (last - first + 1 - gateway, held.saturating_sub(gateway))
-    }
-
-    /// The next free address from the cursor, wrapping around once. `None` if the network is full.
-    pub(super) fn free_address(&self) -> Option<IpAddr> {
-        let (first, last) = self.range()?;
-        if self.spec.ip_range.is_none() && self.leases.len() as u128 > last - first {
-            return None;
-        }
-        let from = self.cursor.clamp(first, last);
-        self.gap(from, last).or_else(|| self.gap(first, from))
-    }
-
-    /// The first free address in `from..=to`.
-    fn gap(&self, from: u128, to: u128) -> Option<IpAddr> {
-        let at = |number| subnets::address(self.gateway, number);
-        let mut next = from;
-        for held in self.leases.range(at(from)..=at(to)).map(|(address, _)| bits(*address)) {
-            if held > next {
-                break;
-            }
-            next = held.checked_add(1)?;
-        }
-        (next <= to).then(|| at(next))
-    }
-
-    /// Takes an address that [`Self::free_address`] chose.
-    pub(super) fn lease(&mut self, address: IpAddr, holder: Holder) {
-        let before = self.leases.insert(address, holder);
-        assert!(before.is_none(), "{address} on network {} has two owners", self.spec.name);
-        self.cursor = bits(address).saturating_add(1);
-    }
-
-    /// The error message for when [`Self::free_address`] finds no address.
-    pub(super) fn full(&self) -> String {
-        let (all, held) = self.usage();
-        let part = self.spec.ip_range.unwrap_or(self.subnet);
-        format!("no free address on network {} ({part}): {held} of {all} in use", self.spec.name)
-    }
-
-    /// An address of this network with its prefix length.
-    pub(super) fn with_prefix(&self, address: IpAddr) -> Result<IpNetwork, String> {
-        IpNetwork::new(address, self.subnet.prefix()).map_err(|error| error.to_string())
-    }
+/// The addresses that a lease holds on its own network. The `address6` of a `gw0` belongs to the
+/// task's lease on a routed network.
+fn held(lease: &EndpointLease) -> impl Iterator<Item = IpAddr> + use<> {
+    let count = if matches!(lease.kind, InterfaceKind::Overlay { .. }) { 2 } else { 1 };
+    lease.addresses().take(count).map(|address| address.ip())
 }
 
 impl Store {
     /// Chooses the leases that a task needs before it can be scheduled: one for each network that
-    /// it joins, and `gw0` on the ingress network if its service publishes ports. Takes no lease.
+    /// it joins, and `gw0` on the ingress network if it publishes ports or joins a routed network.
+    /// Takes no lease.
     ///
     /// # Errors
     /// A human-readable reason.
@@ -97,7 +39,7 @@ impl Store {
             let index = u8::try_from(index).unwrap_or(u8::MAX);
             InterfaceKind::Overlay { network: attachment.network, index }
         });
-        let gateway = if task.is_on_ingress() {
+        let gateway = if self.needs_ingress(task) {
             let ingress = self.ingress().ok_or("there is no ingress network for its ports")?;
             Some(InterfaceKind::IngressGateway { network: ingress.id })
         } else {
@@ -108,21 +50,37 @@ impl Store {
                 .network()
                 .and_then(|id| self.networks.get(&id))
                 .ok_or("a network that it joins was removed")?;
-            let full = || Failure::new(Cause::NoAddress, network.full());
-            let address = self.endpoint_address(network).ok_or_else(full)?;
             let id = endpoint.ok_or(NO_ENDPOINT)?;
             endpoint = id.next().filter(|next| *next < EndpointId::MAX);
-            let address = network.with_prefix(address)?;
-            leases.push(EndpointLease {
-                endpoint: id,
-                kind,
-                address,
-                address6: None,
-                name: None,
-                fixed_mac: None,
-            });
+            let mut lease = network.interface(id, kind, |family| {
+                let full = || Failure::new(Cause::NoAddress, network.full(family));
+                self.endpoint_address(network, family).ok_or_else(full)
+            })?;
+            if Some(kind) == gateway {
+                lease.address6 = self.routed_address(&leases);
+            }
+            leases.push(lease);
         }
         Ok(leases)
+    }
+
+    /// Whether a task's `gw0` is on the ingress network, by which packets from outside reach it.
+    fn needs_ingress(&self, task: &Task) -> bool {
+        task.is_on_ingress() || self.any_routed(&task.networks)
+    }
+
+    pub(crate) fn any_routed(&self, networks: &[NetworkAttachment]) -> bool {
+        networks.iter().filter_map(|it| self.networks.get(&it.network)).any(Network::is_routed)
+    }
+
+    /// The `address6` of a `gw0`: the IPv6 address of the first of these leases whose network is
+    /// routed.
+    pub(super) fn routed_address(&self, leases: &[EndpointLease]) -> Option<Ipv6Network> {
+        let lease = leases.iter().find(|lease| {
+            let network = lease.kind.network().and_then(|id| self.networks.get(&id));
+            network.is_some_and(Network::is_routed)
+        })?;
+        ipv6::among(lease.address.ip(), lease.address6.map(|it| it.ip())).map(Ipv6Network::from)
     }
 
     /// Chooses the `gw0` of a task without published ports, from the node-local range. Returns
@@ -135,7 +93,7 @@ impl Store {
         task: &Task,
         node: NodeId,
     ) -> Result<Option<EndpointLease>, String> {
-        if task.is_on_ingress() || task.spec.host_network || !self.has_egress(task) {
+        if self.needs_ingress(task) || task.spec.host_network || !self.has_egress(task) {
             return Ok(None);
         }
         self.local_gateway(node, self.next_endpoint().ok_or(NO_ENDPOINT)?).map(Some)
@@ -189,6 +147,7 @@ impl Store {
     /// Takes the leases that [`Self::choose_leases`] or [`Self::choose_local_gateway`] chose.
     pub(super) fn take_leases(
         &mut self,
+        at: At,
         id: TaskId,
         node: Option<NodeId>,
         leases: Vec<EndpointLease>,
@@ -201,8 +160,11 @@ impl Store {
                 (Some(network), _) => {
                     self.reclaim_vip(network, lease.address.ip());
                     if let Some(network) = self.networks.get_mut(&network) {
-                        network.lease(lease.address.ip(), Holder::Endpoint(id, lease.endpoint));
+                        for address in held(lease) {
+                            network.lease(address, Holder::Endpoint(id, lease.endpoint));
+                        }
                     }
+                    self.grow(at, network);
                 }
                 (None, Some(node)) => {
                     let used = self.local_gateways.entry(node).or_default();
@@ -252,7 +214,9 @@ impl Store {
             match (lease.kind.network(), node) {
                 (Some(network), _) => {
                     if let Some(network) = self.networks.get_mut(&network) {
-                        network.leases.remove(&lease.address.ip());
+                        for address in held(&lease) {
+                            network.leases.remove(&address);
+                        }
                     }
                 }
                 (None, Some(node)) => {

@@ -1,21 +1,50 @@
-//! Networks. A VNI, a subnet and a gateway are leased in the transaction that creates the network.
+//! Networks. A VNI, subnets and gateways are leased in the transaction that creates the network.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    NetworkId, Vni,
+    ClusterId, NetworkId, Vni, ipv6,
+    record::Subnet,
     spec::{NetworkAttachment, NetworkSpec},
 };
 
 use super::{
-    At, Store, aux_addresses, names,
+    At, Family, Store, aux_addresses, names,
     subnets::{self, NODE_LOCAL_RANGE, bits},
 };
 use crate::{
     command::{Outcome, Rejection},
     model::{Network, NodeDescription, Task},
 };
+
+/// What a user asks for in one family.
+#[derive(Clone, Copy)]
+struct Wish {
+    family: Family,
+    subnet: Option<IpNetwork>,
+    gateway: Option<IpAddr>,
+    ip_range: Option<IpNetwork>,
+}
+
+impl Wish {
+    /// The wishes for a network's primary subnet, and for the second one of a dual-stack network.
+    fn of(spec: &NetworkSpec) -> (Self, Option<Self>) {
+        let (subnet, gateway, ip_range) = (spec.subnet, spec.gateway, spec.ip_range);
+        let v4 = Self { family: Family::V4, subnet, gateway, ip_range };
+        let Some(settings) = spec.ipv6 else { return (v4, None) };
+        let v6 = Self {
+            family: Family::V6,
+            subnet: settings.subnet.map(IpNetwork::V6),
+            gateway: settings.gateway.map(IpAddr::V6),
+            ip_range: settings.ip_range.map(IpNetwork::V6),
+        };
+        if settings.only { (v6, None) } else { (v4, Some(v6)) }
+    }
+}
 
 impl Store {
     pub(super) fn create_network(
@@ -40,17 +69,13 @@ impl Store {
                 other.id
             )));
         }
-        let subnet = match spec.subnet {
-            Some(subnet) => self.check_subnet(subnet)?,
-            None if spec.gateway.is_some() || spec.ip_range.is_some() => {
-                return Err(Rejection::Invalid(
-                    "a gateway or an ip range needs a subnet: give --subnet too".into(),
-                ));
-            }
-            None => self.lease_subnet()?,
-        };
-        let gateway = gateway_of(spec, subnet)?;
-        check_range(spec, subnet)?;
+        let (first, second) = Wish::of(spec);
+        let Subnet { range: subnet, gateway } = self.choose_subnet(first)?;
+        let more_subnets = Vec::from_iter(second.map(|it| self.choose_subnet(it)).transpose()?);
+        let named: Vec<IpNetwork> =
+            first.subnet.into_iter().chain(second.and_then(|it| it.subnet)).collect();
+        let gateways = more_subnets.iter().map(|more| more.gateway).chain([gateway]);
+        let leases = aux_addresses::first_leases(spec, gateways, &named)?;
         let vni = self.free_vni()?;
         let network = Network {
             id,
@@ -59,8 +84,10 @@ impl Store {
             vni,
             subnet,
             gateway,
-            leases: aux_addresses::first_leases(spec, gateway)?,
+            more_subnets,
+            leases,
             cursor: 0,
+            cursor6: None,
             rotated: None,
         };
         self.networks.insert(id, network);
@@ -158,7 +185,8 @@ impl Store {
     /// time, so its range is always among them.
     fn gateway_ranges(&self) -> impl Iterator<Item = IpNetwork> {
         let chosen = self.cluster.as_ref().and_then(|cluster| cluster.spec.gateway_range);
-        chosen.map(IpNetwork::from).into_iter().chain([NODE_LOCAL_RANGE])
+        let fixed = [NODE_LOCAL_RANGE, IpNetwork::V6(ipv6::GATEWAY_RANGE)];
+        chosen.map(IpNetwork::from).into_iter().chain(fixed)
     }
 
     /// Validates a subnet that the user chose.
@@ -180,11 +208,13 @@ impl Store {
         }
         // The message begins with Docker's wording, because clients match on it.
         const OVERLAP: &str = "Pool overlaps with other one on this address space";
-        if let Some(other) = self.networks.values().find(|n| subnets::overlap(subnet, n.subnet)) {
-            return invalid(format!(
-                "{OVERLAP}: subnet {subnet} overlaps {} of network {}",
-                other.subnet, other.spec.name
-            ));
+        for other in self.networks.values() {
+            if let Some(taken) = other.subnets().find(|it| subnets::overlap(subnet, it.range)) {
+                return invalid(format!(
+                    "{OVERLAP}: subnet {subnet} overlaps {} of network {}",
+                    taken.range, other.spec.name
+                ));
+            }
         }
         if let Some(range) = self.gateway_ranges().find(|it| subnets::overlap(subnet, *it)) {
             return invalid(format!(
@@ -208,19 +238,48 @@ impl Store {
         Ok(subnet)
     }
 
-    /// The first subnet of the pools that overlaps no other network, and as little as possible of
-    /// what the nodes use.
-    fn lease_subnet(&self) -> Result<IpNetwork, Rejection> {
-        let Some(cluster) = &self.cluster else {
-            return Err(Rejection::Exhausted("there are no address pools".into()));
+    /// The subnet and the gateway that a new network gets in one family.
+    fn choose_subnet(&self, wish: Wish) -> Result<Subnet, Rejection> {
+        let range = match wish.subnet {
+            Some(subnet) => self.check_subnet(subnet)?,
+            None if wish.gateway.is_some() || wish.ip_range.is_some() => {
+                return Err(Rejection::Invalid(
+                    "a gateway or an ip range needs a subnet: give --subnet too".into(),
+                ));
+            }
+            None => self.lease_subnet(wish.family)?,
         };
-        let spec = &cluster.spec;
+        let gateway = gateway_of(wish, range)?;
+        check_range(wish, range)?;
+        Ok(Subnet { range, gateway })
+    }
+
+    /// The subnets of all networks, and the ranges of `gw0`.
+    pub(super) fn taken_subnets(&self) -> impl Iterator<Item = IpNetwork> {
+        let subnets = self.networks.values().flat_map(Network::subnets);
+        subnets.map(|subnet| subnet.range).chain(self.gateway_ranges())
+    }
+
+    /// The nodes' routes, addresses and DNS servers that overlap these pools.
+    pub(super) fn used_by_hosts(&self, pools: &[IpNetwork]) -> BTreeSet<IpNetwork> {
         let descriptions = || self.nodes.values().map(|node| &node.description);
         let routes = descriptions().flat_map(NodeDescription::routes).copied().filter(counts);
         let servers = descriptions().flat_map(|it| &it.dns_servers).map(|ip| IpNetwork::from(*ip));
-        let in_pools =
-            |used: &IpNetwork| spec.address_pools.iter().any(|pool| subnets::overlap(*pool, *used));
-        let used: BTreeSet<IpNetwork> = routes.chain(servers).filter(in_pools).collect();
+        let in_pools = |used: &IpNetwork| pools.iter().any(|pool| subnets::overlap(*pool, *used));
+        routes.chain(servers).filter(in_pools).collect()
+    }
+
+    /// The first subnet of the pools that overlaps no other network, and as little as possible of
+    /// what the nodes use.
+    fn lease_subnet(&self, family: Family) -> Result<IpNetwork, Rejection> {
+        let Some(cluster) = &self.cluster else {
+            return Err(Rejection::Exhausted("there are no address pools".into()));
+        };
+        let (pools, prefix) = match family {
+            Family::V4 => (cluster.spec.address_pools.clone(), cluster.spec.subnet_len),
+            Family::V6 => (Vec::from_iter(unique_local_prefix(cluster.id)), 64),
+        };
+        let used = self.used_by_hosts(&pools);
         // Where nothing is free, the widest routes are ignored first: a VPN's route to 10.0.0.0/8
         // says less about where hosts are than a link's /24, or a single address.
         let mut ignored_up_to = BTreeSet::from([0]);
@@ -228,21 +287,17 @@ impl Store {
             ignored_up_to.extend(used.iter().map(IpNetwork::prefix));
         }
         let free = ignored_up_to.into_iter().find_map(|ignored| {
-            let taken: Vec<IpNetwork> = (self.networks.values().map(|network| network.subnet))
-                .chain(used.iter().copied().filter(|used| used.prefix() > ignored))
-                .chain(self.gateway_ranges())
-                .collect();
-            let mut pools = spec.address_pools.iter();
-            pools.find_map(|pool| subnets::first_free(*pool, spec.subnet_len, &taken))
+            let avoided = used.iter().copied().filter(|used| used.prefix() > ignored);
+            let taken: Vec<IpNetwork> = self.taken_subnets().chain(avoided).collect();
+            pools.iter().find_map(|pool| subnets::first_free(*pool, prefix, &taken))
         });
         free.ok_or_else(|| {
-            let pools: Vec<String> = spec.address_pools.iter().map(ToString::to_string).collect();
+            let pools: Vec<String> = pools.iter().map(ToString::to_string).collect();
             let routes =
                 if self.level.allows_host_overlaps() { "" } else { " or the nodes' own routes" };
             Rejection::Exhausted(format!(
-                "could not find an available subnet of /{} in {}: all overlap other \
+                "could not find an available subnet of /{prefix} in {}: all overlap other \
                  networks{routes}; give one with --subnet",
-                spec.subnet_len,
                 pools.join(", ")
             ))
         })
@@ -264,25 +319,27 @@ fn counts(route: &IpNetwork) -> bool {
     route.prefix() > 0
 }
 
-fn gateway_of(spec: &NetworkSpec, subnet: IpNetwork) -> Result<IpAddr, Rejection> {
+/// The cluster's /48 of unique local addresses. RFC 4193 asks for 40 random bits after `fd`, and
+/// the cluster's id is random.
+fn unique_local_prefix(cluster: ClusterId) -> Option<IpNetwork> {
+    let global_id = cluster.bits() & ((1 << 40) - 1);
+    IpNetwork::new(IpAddr::V6(Ipv6Addr::from_bits((0xfd_u128 << 120) | (global_id << 80))), 48).ok()
+}
+
+fn gateway_of(wish: Wish, subnet: IpNetwork) -> Result<IpAddr, Rejection> {
     let outside = || Rejection::Invalid(format!("subnet {subnet} has no room for a gateway"));
-    let (first, last) = subnets::hosts(subnet).ok_or_else(outside)?;
-    match spec.gateway {
+    let (first, _) = subnets::hosts(subnet).ok_or_else(outside)?;
+    match wish.gateway {
         None => Ok(subnets::address(subnet.ip(), first)),
-        Some(gateway) => {
-            let fits =
-                gateway.is_ipv4() == subnet.is_ipv4() && (first..=last).contains(&bits(gateway));
-            fits.then_some(gateway).ok_or_else(|| {
-                Rejection::Invalid(format!(
-                    "gateway {gateway} is not a host address of subnet {subnet}"
-                ))
-            })
-        }
+        Some(gateway) if subnets::is_host(gateway, subnet) => Ok(gateway),
+        Some(gateway) => Err(Rejection::Invalid(format!(
+            "gateway {gateway} is not a host address of subnet {subnet}"
+        ))),
     }
 }
 
-fn check_range(spec: &NetworkSpec, subnet: IpNetwork) -> Result<(), Rejection> {
-    match spec.ip_range {
+fn check_range(wish: Wish, subnet: IpNetwork) -> Result<(), Rejection> {
+    match wish.ip_range {
         Some(range) if !subnets::within(range, subnet) => {
             Err(Rejection::Invalid(format!("ip range {range} does not lie in subnet {subnet}")))
         }

@@ -158,6 +158,7 @@ impl Store {
                 self.set_removed_manager(other, role == Role::Worker);
             }
         }
+        self.grow_all(at);
         let before = std::mem::replace(&mut self.revision, revision);
         self.remember_changes(before);
         Ok(())

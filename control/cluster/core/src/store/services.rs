@@ -9,7 +9,10 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{At, LEASED_PORTS, Store, names, table::PortKey};
+use super::{
+    At, Family, LEASED_PORTS, MORE_LEASED_PORTS, Store, every_node::publishes_sctp, names,
+    table::PortKey,
+};
 use crate::{
     command::{Outcome, Rejection},
     level::Level,
@@ -33,10 +36,12 @@ impl Store {
                 spec.name
             )));
         }
+        let binds = self.will_bind(spec, None);
         self.check_spec(spec)?;
+        self.check_nodes(spec, binds, None)?;
         let ports = self.choose_ports(id, spec, &[])?;
         let vips = self.choose_vips(spec, &[])?;
-        self.move_vips(id, &[], &vips);
+        self.move_vips(at, id, &[], &vips);
         let service = Service {
             id,
             meta: at.made(),
@@ -50,6 +55,8 @@ impl Store {
             update_failures: Vec::new(),
             job: JobRun::first(spec, at.now_ms),
             gateway_as_eth0: self.level.renames_gateways(),
+            binds,
+            previous_binds: false,
         };
         self.services.insert(id, service);
         Ok(Outcome::Warnings(Vec::new()))
@@ -72,15 +79,24 @@ impl Store {
         if std::mem::discriminant(&old.spec.mode) != std::mem::discriminant(&spec.mode) {
             return Err(Rejection::Precondition("service mode change is not allowed".into()));
         }
-        self.replace_spec(at, id, spec)?;
+        let binds = self.will_bind(spec, Some(old));
+        self.replace_spec(at, id, spec, binds)?;
         Ok(Outcome::Warnings(Vec::new()))
     }
 
     /// Replaces a service's spec. Tasks that become out of date are replaced according to the
-    /// update policy. A paused update resumes even if no task becomes out of date.
-    fn replace_spec(&mut self, at: At, id: ServiceId, spec: &ServiceSpec) -> Result<(), Rejection> {
+    /// update policy. A paused update resumes even if no task becomes out of date. `binds` is the
+    /// new [`Service::binds`].
+    fn replace_spec(
+        &mut self,
+        at: At,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        binds: bool,
+    ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
+        self.check_nodes(spec, binds, Some(old))?;
         let ports = self.choose_ports(id, spec, &old.ports)?;
         let vips = self.choose_vips(spec, &old.vips)?;
         // A task depends on its task spec, and on which interfaces it has.
@@ -90,10 +106,12 @@ impl Store {
         let run = old.job.map(|run| run.after_update((&old.spec, spec), outdated, at.now_ms));
         let new_run = run.zip(old.job).is_some_and(|(new, old)| new.iteration != old.iteration);
         let held = old.vips.clone();
-        self.move_vips(id, &held, &vips);
+        self.move_vips(at, id, &held, &vips);
+        self.hand_down_bindings(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
             service.previous_spec = Some(Box::new(previous));
+            service.previous_binds = std::mem::replace(&mut service.binds, binds);
             service.vips = vips;
             service.ports = ports;
             service.job = run;
@@ -152,7 +170,7 @@ impl Store {
         let Some(service) = self.services.get_mut(&id) else { return };
         match done {
             // The spec that failed must not become the target of a later rollback.
-            Ok(()) => service.previous_spec = None,
+            Ok(()) => (service.previous_spec, service.previous_binds) = (None, false),
             Err(refusal) => {
                 let message = format!("update paused, could not be rolled back: {refusal}");
                 service.conclude(at, UpdateState::Paused, message);
@@ -185,7 +203,8 @@ impl Store {
                 service.spec.name
             ))
         })?;
-        self.replace_spec(at, id, &previous)?;
+        let binds = service.previous_binds;
+        self.replace_spec(at, id, &previous, binds)?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
         }
@@ -195,8 +214,9 @@ impl Store {
     /// As in Swarm, the service, its VIPs and its ports are removed at once. Its tasks stay, with
     /// the desired state `Remove`, until their nodes report that they have ended.
     pub(super) fn remove_service(&mut self, at: At, id: ServiceId) -> Result<Outcome, Rejection> {
+        self.hand_down_bindings(at, id, &[]);
         let service = self.services.remove(&id).ok_or_else(|| not_found(id))?;
-        self.move_vips(id, &service.vips, &[]);
+        self.move_vips(at, id, &service.vips, &[]);
         let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();
         for task in tasks {
             self.desire(at, task, TaskState::Remove);
@@ -258,6 +278,19 @@ impl Store {
         Ok(())
     }
 
+    /// Checks that every node can work with what a spec adds to `old`.
+    fn check_nodes(
+        &self,
+        spec: &ServiceSpec,
+        binds: bool,
+        old: Option<&Service>,
+    ) -> Result<(), Rejection> {
+        if publishes_sctp(spec) && old.is_none_or(|old| !publishes_sctp(&old.spec)) {
+            self.check_sctp()?;
+        }
+        self.check_bindings(spec, binds, old)
+    }
+
     /// The published ports, with unspecified port numbers chosen. Previously leased numbers are
     /// kept.
     fn choose_ports(
@@ -304,27 +337,33 @@ impl Store {
             }
         }
         own.extend(spec.task.host_ports.iter().map(PortSpec::key));
+        let asked_before = self.services.get(&id).map_or(&[][..], |old| &old.spec.ports);
+        let more = (self.level >= Level::from(3)).then_some(MORE_LEASED_PORTS);
+        let lowest = *more.as_ref().unwrap_or(&LEASED_PORTS).start();
         for port in ports.iter_mut().filter(|port| port.published == 0) {
+            let protocol = port.protocol;
             let is_free = |key| {
                 let attached = self.attachments.with_port(key).next().is_some();
                 !own.contains(&key) && other_owner(key).is_none() && !attached
             };
             let kept = old.iter().find(|before| {
                 (before.protocol, before.target) == (port.protocol, port.target)
-                    && LEASED_PORTS.contains(&before.published)
+                    && (LEASED_PORTS.contains(&before.published) || !asked_before.contains(before))
                     && is_free(before.key())
             });
             // Managers below level 3 lease a reserved port, and all must choose the same one.
             let is_usable = |key| {
                 is_free(key) && (self.level < Level::from(3) || reserved(self, key).is_none())
             };
-            let free = || LEASED_PORTS.into_iter().find(|p| is_usable((port.protocol, *p)));
+            let free = || {
+                let ranges = std::iter::once(LEASED_PORTS).chain(more.clone());
+                let mut unused = ranges.flat_map(|it| self.services.unused_ports(protocol, it, id));
+                unused.find(|number| is_usable((protocol, *number)))
+            };
             port.published =
                 kept.map(|before| before.published).or_else(free).ok_or_else(|| {
                     Rejection::Exhausted(format!(
-                        "no free {} port is left in {}-{}: publish one outside of it",
-                        port.protocol,
-                        LEASED_PORTS.start(),
+                        "no free {protocol} port is left in {lowest}-{}: publish one outside of it",
                         LEASED_PORTS.end()
                     ))
                 })?;
@@ -348,9 +387,9 @@ impl Store {
         owners.find(|owner| owner.spec.task.host_ports.iter().all(|port| port.key() != key))
     }
 
-    /// Chooses one VIP for each network, keeping existing VIPs. The VIP on the ingress network
-    /// exists only because clients list it with the published ports. No traffic is balanced by that
-    /// address.
+    /// Chooses one VIP for each family of each network, keeping existing VIPs. The VIP on the
+    /// ingress network exists only because clients list it with the published ports. No traffic is
+    /// balanced by that address.
     fn choose_vips(
         &self,
         spec: &ServiceSpec,
@@ -369,15 +408,17 @@ impl Store {
                 .networks
                 .get(&id)
                 .ok_or_else(|| Rejection::NotFound(format!("network {id} not found")))?;
-            let held = old.iter().find(|(on, _)| *on == id).map(|(_, vip)| *vip);
-            match held.or_else(|| network.free_address()) {
-                Some(vip) => vips.push((id, vip)),
-                None if self.is_vip_optional(network) => {}
-                None => {
-                    return Err(Rejection::Exhausted(format!(
-                        "could not find an available IP while allocating VIP: {}",
-                        network.full()
-                    )));
+            for family in network.families() {
+                let held = old.iter().find(|(on, vip)| *on == id && Family::of(*vip) == family);
+                match held.map(|(_, vip)| *vip).or_else(|| network.free_address(family)) {
+                    Some(vip) => vips.push((id, vip)),
+                    None if self.is_vip_optional(network) => {}
+                    None => {
+                        return Err(Rejection::Exhausted(format!(
+                            "could not find an available IP while allocating VIP: {}",
+                            network.full(family)
+                        )));
+                    }
                 }
             }
         }
@@ -387,6 +428,7 @@ impl Store {
     /// Releases the VIPs that are no longer needed, and leases the new ones.
     fn move_vips(
         &mut self,
+        at: At,
         id: ServiceId,
         old: &[(NetworkId, IpAddr)],
         new: &[(NetworkId, IpAddr)],
@@ -400,6 +442,10 @@ impl Store {
             if let Some(network) = self.networks.get_mut(network) {
                 network.lease(*vip, Holder::Vip(id));
             }
+        }
+        // A network counts its holders by all their addresses, so it grows only after the last.
+        for (network, _) in new {
+            self.grow(at, *network);
         }
     }
 }

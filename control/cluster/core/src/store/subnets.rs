@@ -52,6 +52,13 @@ pub(crate) fn hosts(net: IpNetwork) -> Option<(u128, u128)> {
     (first <= last).then_some((first, last))
 }
 
+/// Whether an address is one of a subnet's [`hosts`].
+#[must_use]
+pub(crate) fn is_host(address: IpAddr, net: IpNetwork) -> bool {
+    let is_among = |(first, last)| (first..=last).contains(&bits(address));
+    address.is_ipv4() == net.is_ipv4() && hosts(net).is_some_and(is_among)
+}
+
 /// Whether two subnets share an address.
 #[must_use]
 pub fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
@@ -60,12 +67,13 @@ pub fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
 }
 
 /// The addresses that no host may have, as in the registries of RFC 6890 and RFC 5771.
-const NOT_UNICAST: [(&str, &str); 7] = [
+const NOT_UNICAST: [(&str, &str); 8] = [
     ("0.0.0.0/8", "\"this network\""),
     ("127.0.0.0/8", "loopback"),
     ("169.254.0.0/16", "link-local"),
     ("224.0.0.0/3", "multicast and reserved"),
     ("::/127", "loopback"),
+    ("::ffff:0:0/96", "IPv4-mapped"),
     ("fe80::/10", "link-local"),
     ("ff00::/8", "multicast"),
 ];
@@ -150,6 +158,7 @@ mod tests {
             "128.0.0.0/1",
             "ff02::/64",
             "::/64",
+            "::ffff:10.0.0.0/120",
             "fe80::/64",
         ] {
             assert!(not_unicast(net(bad)).is_some(), "{bad}");

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Deref,
+    ops::{Deref, RangeInclusive},
 };
 
 use mesh_types::{
@@ -80,6 +80,24 @@ impl<R: Row> Table<R> {
     pub(super) fn with_port(&self, port: PortKey) -> impl Iterator<Item = &R> {
         let entries = self.ports.range((port, None)..).take_while(move |(other, _)| *other == port);
         entries.filter_map(|(_, id)| self.rows.get(id.as_ref()?))
+    }
+
+    /// The numbers in `range` that no row but `except` has as a port, in ascending order. One walk
+    /// through the index is much cheaper than a look-up for each number.
+    pub(super) fn unused_ports(
+        &self,
+        protocol: Protocol,
+        range: RangeInclusive<u16>,
+        except: R::Id,
+    ) -> impl Iterator<Item = u16> {
+        let entries = self.ports.range(((protocol, *range.start()), None)..);
+        let entries = entries.take_while(move |((of, _), _)| *of == protocol);
+        let others = entries.filter(move |(_, id)| *id != Some(except));
+        let mut used = others.map(|((_, number), _)| *number).peekable();
+        range.filter(move |number| {
+            while used.next_if(|lower| lower < number).is_some() {}
+            used.peek() != Some(number)
+        })
     }
 
     /// The rows from this rank on, in rank order.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
     Cause, Failure, NodeId, Revision, ServiceId, TaskId,
+    binding::Bindings,
     generic::{Generic, Things},
     task::{TaskState, TaskStatus},
 };
@@ -95,7 +96,7 @@ impl Store {
         }
         match self.leases_for(task) {
             Ok(leases) => {
-                self.take_leases(id, None, leases);
+                self.take_leases(at, id, None, leases);
                 self.enter(at, id, TaskState::Pending, "pending task scheduling");
             }
             Err(Failure { cause, text }) => self.explain(at, id, &text, Some(cause)),
@@ -117,7 +118,7 @@ impl Store {
         match chosen {
             Ok((generic, lease)) => {
                 self.take_host_ports(id, node, ports);
-                self.take_leases(id, Some(node), lease.into_iter().collect());
+                self.take_leases(at, id, Some(node), lease.into_iter().collect());
                 self.name_gateway(id, node);
                 if let Some(holders) = holders {
                     holders.entry(node).or_default().push(id);
@@ -363,6 +364,7 @@ pub(crate) fn first_task(
         replaces: None,
         iteration: service.job.map(|run| run.iteration),
         host_ports: Vec::new(),
+        bindings: Bindings::default(),
         generic: Generic::default(),
     }
 }

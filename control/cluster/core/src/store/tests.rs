@@ -627,6 +627,24 @@ fn a_leased_port_is_none_that_mesh_uses() {
 }
 
 #[test]
+fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
+    for (level, expected) in [(2, None), (3, Some(20_000))] {
+        let mut bench = Bench::with_nodes(1);
+        bench.apply(Command::RaiseLevel(Level::from(level))).unwrap();
+        let mut spec = service("all", 0, &[]);
+        spec.ports = (30_000..=32_767).map(port).collect();
+        let all = bench.create_service(1, spec.clone());
+        (spec.name, spec.ports) = ("web".to_owned(), vec![port(0)]);
+        let web = service_id(2);
+        if serve(&mut bench, 2, spec).is_ok() {
+            bench.apply(Command::RemoveService { id: all }).unwrap();
+            bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
+        }
+        assert_eq!(bench.store.services.get(&web).map(|web| web.ports[0].published), expected);
+    }
+}
+
+#[test]
 fn the_cluster_prints_no_keys() {
     let mut cluster = Bench::with_nodes(1).store.cluster.unwrap();
     cluster.ca_key_pem = "PRIVATE".into();

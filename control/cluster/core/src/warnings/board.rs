@@ -45,7 +45,7 @@ impl Board {
         if nodes {
             sources.extend(store.services.keys().copied().map(Some).chain([None]));
         }
-        // The warning about old resolvers also depends on services and tasks.
+        // The warnings about old nodes also depend on services and tasks.
         if !sources.is_empty() && old_resolvers::exist(store) {
             sources.insert(None);
         }

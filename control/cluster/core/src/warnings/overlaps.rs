@@ -68,10 +68,14 @@ pub fn remedy(ingress: bool) -> &'static str {
 /// The warning for a network, based on the nodes' reports.
 #[must_use]
 pub fn of_network(store: &Store, network: &Network) -> Option<String> {
+    network.subnets().find_map(|subnet| of_subnet(store, network, subnet.range))
+}
+
+fn of_subnet(store: &Store, network: &Network, subnet: IpNetwork) -> Option<String> {
     let mut found: BTreeMap<Overlap, Vec<&str>> = BTreeMap::new();
     for node in store.nodes.values() {
         let (routes, servers) = (node.description.routes(), &node.description.dns_servers);
-        if let Some(overlap) = Overlap::find(network.subnet, routes, servers) {
+        if let Some(overlap) = Overlap::find(subnet, routes, servers) {
             found.entry(overlap).or_default().push(node.name());
         }
     }
@@ -79,13 +83,12 @@ pub fn of_network(store: &Store, network: &Network) -> Option<String> {
     nodes.sort_unstable();
     let more = if found.is_empty() { "" } else { ", and more on other nodes" };
     Some(format!(
-        "subnet {} of network {} overlaps {first} of {}{more}, so its tasks do not reach those \
-         addresses; {}{}",
-        network.subnet,
+        "subnet {subnet} of network {} overlaps {first} of {}{more}, so its tasks do not reach \
+         those addresses; {}{}",
         network.spec.name,
         listed(&nodes),
         remedy(network.spec.ingress),
-        of_old_nodes(store).unwrap_or_default()
+        of_old_nodes(store).filter(|_| network.spec.ipv6.is_none()).unwrap_or_default()
     ))
 }
 
@@ -123,7 +126,9 @@ fn of_old_nodes(store: &Store) -> Option<String> {
 pub fn of_service(store: &Store, service: &Service, before: &[NetworkId]) -> Vec<String> {
     let new = service.spec.networks.iter().filter(|it| !before.contains(&it.network));
     let joined = new.filter_map(|it| store.networks.get(&it.network));
-    let chosen = joined.filter(|network| network.spec.subnet.is_some());
+    let chosen = joined.filter(|network| {
+        network.spec.subnet.is_some() || network.spec.ipv6.is_some_and(|it| it.subnet.is_some())
+    });
     chosen.filter_map(|network| of_network(store, network)).collect()
 }
 

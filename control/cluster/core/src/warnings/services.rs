@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{
-    Cause, ServiceId, container::Health, spec::ServiceMode, task::TaskState, template,
+    Cause, ServiceId, binding::BINDINGS_LABEL, container::Health, spec::ServiceMode,
+    task::TaskState, template,
 };
 
 use super::{
@@ -56,6 +57,14 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     said.extend(
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
+    if !service.binds && service.spec.labels.contains_key(BINDINGS_LABEL) {
+        let text = format!(
+            "its label {BINDINGS_LABEL} was set under an earlier release and is ignored, so its \
+             ports answer on all addresses; run `meshctl service update --label-rm \
+             {BINDINGS_LABEL} {name}`, and set the label again if it should apply"
+        );
+        said.push((Kind::BindingsIgnored, text.into()));
+    }
     if !service.spec.task.container.templates && template::has_any(&service.spec.task) {
         let text = format!(
             "its tasks get `{{{{…}}}}` as it is written, as before this version; `meshctl service \

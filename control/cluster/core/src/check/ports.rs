@@ -1,0 +1,79 @@
+//! Validation of SCTP ports, and of the label that binds ports to addresses and links.
+
+use mesh_types::{
+    Protocol,
+    binding::{BINDINGS_LABEL, Binding, Bindings},
+    spec::{PortSpec, ServiceSpec},
+};
+
+/// The ports of both modes.
+pub(super) fn all(spec: &ServiceSpec) -> impl Iterator<Item = &PortSpec> {
+    spec.ports.iter().chain(&spec.task.host_ports)
+}
+
+/// SCTP's checksum covers the ports and the whole payload, and cannot be updated in part. It does
+/// not cover the addresses, so only those are translated.
+pub(crate) fn sctp_fault(port: &PortSpec) -> Option<String> {
+    let PortSpec { protocol, target, published } = *port;
+    if protocol != Protocol::Sctp || published == target {
+        return None;
+    }
+    let on = match published {
+        0 => "a port that the cluster chooses".to_owned(),
+        _ => format!("port {published}"),
+    };
+    Some(format!(
+        "SCTP port {target} cannot be published on {on}, because translating the port would need \
+         a new SCTP checksum: publish {target}:{target}/sctp"
+    ))
+}
+
+pub(super) fn bindings_fault(spec: &ServiceSpec) -> Option<String> {
+    let is_idle = |binding: &&Binding| !all(spec).any(|port| binding.matches(port));
+    let why = match Bindings::from_labels(&spec.labels) {
+        Err(error) => error.to_string(),
+        Ok(_) if spec.task.host_network => {
+            "in the network host a task binds its own ports: tell its program the address".into()
+        }
+        Ok(Bindings(bindings)) => format!(
+            "`{}` names no published port of service {}: publish the port, or take the entry out. \
+             A port whose number the cluster chooses is written PLACE::TARGET",
+            bindings.iter().find(is_idle)?,
+            spec.name
+        ),
+    };
+    Some(format!("invalid label {BINDINGS_LABEL}: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{port, service};
+
+    #[test]
+    fn an_sctp_port_is_not_translated() {
+        let said = |published| {
+            sctp_fault(&PortSpec { protocol: Protocol::Sctp, ..port(published) })
+                .unwrap_or_default()
+        };
+        assert_eq!((said(80), sctp_fault(&port(81))), (String::new(), None));
+        assert!(said(81).contains("checksum") && said(81).contains("80:80/sctp"));
+        assert!(said(0).contains("that the cluster chooses"));
+    }
+
+    #[test]
+    fn each_binding_names_a_port() {
+        let said = |label: &str, host_network| {
+            let mut spec = service("web", 1, &[]);
+            (spec.ports, spec.task.host_ports) = (vec![port(0)], vec![port(8080)]);
+            spec.task.host_network = host_network;
+            spec.labels.insert(BINDINGS_LABEL.into(), label.into());
+            bindings_fault(&spec).unwrap_or_default()
+        };
+        assert_eq!(said("eth1,127.0.0.1:8080,[::1]::80/tcp", false), "");
+        assert!(said("eth1,lo:8081", false).contains("`lo:8081` names no published port"));
+        assert!(said("eth1/udp", false).contains("names no published port"));
+        assert!(said("8080", false).contains("neither an address"));
+        assert!(said("eth1", true).contains("network host"));
+    }
+}

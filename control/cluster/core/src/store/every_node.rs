@@ -1,0 +1,134 @@
+//! Features that need every node, not only the managers and the nodes of their tasks.
+//!
+//! Such a feature is refused while the cluster has an older node, and an older node is refused
+//! while the cluster uses the feature. A node that has left does not count.
+
+use std::collections::BTreeSet;
+
+use mesh_types::{NodeId, spec::ServiceSpec};
+
+use super::Store;
+use crate::{
+    command::Rejection,
+    level::{Level, uses_sctp},
+    model::{Node, NodeDescription},
+    warnings::listed,
+};
+
+pub(super) const UPGRADE: &str = "See /usr/share/doc/mesh/docs/install.md#upgrade";
+
+struct Feature {
+    /// Whether a level has the feature.
+    has: fn(Level) -> bool,
+    /// Completes "a cluster with".
+    what: &'static str,
+    /// The names of the objects that use the feature.
+    users: fn(&Store) -> BTreeSet<&str>,
+}
+
+const FEATURES: [Feature; 4] = [
+    Feature { has: Level::has_nat, what: "nodes behind NAT", users: behind_nat },
+    Feature { has: Level::grows_networks, what: "networks that have grown", users: grown },
+    Feature { has: Level::has_sctp, what: "SCTP ports", users: with_sctp },
+    Feature { has: Level::has_bindings, what: "ports on chosen addresses", users: with_bindings },
+];
+
+fn behind_nat(store: &Store) -> BTreeSet<&str> {
+    let is_behind = |node: &&Node| node.description.nat.is_some() && !node.status.has_left();
+    store.nodes.values().filter(is_behind).map(Node::name).collect()
+}
+
+fn grown(store: &Store) -> BTreeSet<&str> {
+    let networks = store.networks.values();
+    let grown = networks.filter(|it| it.more_subnets.iter().any(|more| more.range.is_ipv4()));
+    grown.map(|network| network.spec.name.as_str()).collect()
+}
+
+fn with_sctp(store: &Store) -> BTreeSet<&str> {
+    let services = store.services.values().filter(|service| publishes_sctp(&service.spec));
+    // A task's host ports are in its record until it has ended, whatever its service says by then.
+    let live = store.tasks.values().filter(|task| !task.status.state.is_final());
+    let tasks = live.filter(|task| uses_sctp(&task.spec.host_ports));
+    let attached = store.attachments.values().filter(|it| uses_sctp(&it.spec.ports()));
+    (services.map(|service| service.spec.name.as_str()))
+        .chain(tasks.map(|task| task.service_name.as_str()))
+        .chain(attached.map(|attachment| attachment.spec.name.as_str()))
+        .collect()
+}
+
+fn with_bindings(store: &Store) -> BTreeSet<&str> {
+    let bound = store.services.values().filter(|service| service.binds);
+    bound.map(|service| service.spec.name.as_str()).collect()
+}
+
+pub(super) fn publishes_sctp(spec: &ServiceSpec) -> bool {
+    uses_sctp(&spec.ports) || uses_sctp(&spec.task.host_ports)
+}
+
+impl Store {
+    /// The nodes whose release lacks a feature.
+    pub(crate) fn older_nodes(&self, has: fn(Level) -> bool) -> impl Iterator<Item = &Node> {
+        let present = self.nodes.values().filter(|node| !node.status.has_left());
+        present.filter(move |node| !has(node.description.level))
+    }
+
+    /// What must be upgraded before a feature can be used, if the managers are at `level`. The node
+    /// `except` does not count.
+    pub(super) fn upgrade_for(
+        &self,
+        has: fn(Level) -> bool,
+        level: Level,
+        except: Option<NodeId>,
+    ) -> Option<String> {
+        let old = self.older_nodes(has).filter(|node| Some(node.id) != except);
+        let old: Vec<&str> = old.map(Node::name).collect();
+        // A store of the first level does not hold the nodes' levels.
+        match old[..] {
+            [] if has(level) => None,
+            [_, ..] if self.level > Level::FIRST => Some(format!(
+                "upgrade meshd on {}, or `node rm` what is gone for good",
+                listed(&old)
+            )),
+            _ => Some("upgrade meshd on all nodes, the managers first".to_owned()),
+        }
+    }
+
+    /// Refuses a feature while a node lacks it. The message names the nodes to upgrade.
+    pub(crate) fn check_every_node(
+        &self,
+        has: fn(Level) -> bool,
+        what: &str,
+    ) -> Result<(), Rejection> {
+        let Some(upgrade) = self.upgrade_for(has, self.level, None) else { return Ok(()) };
+        Err(Rejection::Precondition(format!(
+            "{what} needs this version on all nodes: {upgrade}. {UPGRADE}"
+        )))
+    }
+
+    /// Refuses the first SCTP port of a service or attachment while a node could not read it.
+    pub(super) fn check_sctp(&self) -> Result<(), Rejection> {
+        self.check_every_node(Level::has_sctp, "an SCTP port")
+    }
+
+    /// A feature that the cluster uses and that a node of this level lacks, with its users.
+    pub(crate) fn in_use_beyond(&self, level: Level) -> Option<String> {
+        FEATURES.iter().filter(|feature| !(feature.has)(level)).find_map(|feature| {
+            let users = Vec::from_iter((feature.users)(self));
+            (!users.is_empty()).then(|| format!("{} ({})", feature.what, listed(&users)))
+        })
+    }
+
+    /// Refuses a joining node whose release lacks a feature that the cluster uses.
+    pub(super) fn check_release(&self, joining: &NodeDescription) -> Result<(), Rejection> {
+        let Some(feature) = self.in_use_beyond(joining.level) else { return Ok(()) };
+        Err(Rejection::Precondition(format!(
+            "the meshd of {} is too old for a cluster with {feature}: upgrade it, and join again. \
+             {UPGRADE}",
+            joining.hostname
+        )))
+    }
+}
+
+#[cfg(test)]
+#[path = "every_node_tests.rs"]
+mod tests;

@@ -1,0 +1,29 @@
+//! Nodes of an earlier release in a cluster that uses what they lack.
+
+use super::{Kind, Warning, named_nodes};
+use crate::{level::Level, model::Node, store::Store};
+
+pub(super) fn all(store: &Store) -> Vec<Warning> {
+    let mut old: Vec<&Node> = store.older_nodes(Level::has_ipv6).collect();
+    // Below that level, the cluster uses nothing that they lack.
+    if old.is_empty() || !store.level.has_ipv6() {
+        return Vec::new();
+    }
+    old.sort_by_key(|node| (node.name(), node.number));
+    let ipv6 = store.publishes_ipv6().then(|| {
+        "so published ports do not answer on IPv6 there, and tasks there refuse IPv6 clients"
+            .to_owned()
+    });
+    // Such a node cannot join, but a node can be downgraded in place.
+    let newest = old.iter().map(|node| node.description.level).max().unwrap_or_default();
+    let beyond = store.in_use_beyond(newest);
+    let beyond = beyond.map(|feature| format!("which is too old for a cluster with {feature}"));
+    let names: Vec<&str> = old.iter().map(|node| node.name()).collect();
+    let warning = |effect: String| {
+        let on = named_nodes(&names);
+        let text = format!("{on}: meshd is of an earlier release, {effect}; upgrade meshd there");
+        let nodes = old.iter().map(|node| (node.id, node.name().to_owned())).collect();
+        Warning { nodes, ..Warning::new(Kind::OldNode, &text) }
+    };
+    beyond.into_iter().chain(ipv6).map(warning).collect()
+}
