@@ -150,7 +150,7 @@ pub(crate) enum CallError {
 }
 
 /// Returns the time to transfer `bytes` over the slowest supported link between managers, which is
-/// 1 Mbit/s. It is added to the timeout of every call, because a snapshot may have 256 MiB.
+/// 1 Mbit/s. It is added to the timeout of every call, because a snapshot may have 1 GiB.
 #[must_use]
 pub fn carriage(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 * 8)

@@ -158,7 +158,8 @@ impl Route {
     #[must_use]
     pub fn body_limit(self) -> usize {
         match self {
-            Self::Raft(RpcKind::Snapshot) => 256 * MIB,
+            // A task takes about 2 KiB, and 100,000 of them leave ended tasks behind.
+            Self::Raft(RpcKind::Snapshot) => 1024 * MIB,
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
             Self::Keys | Self::Link | Self::Payloads | Self::Loads | Self::Volume => 4 << 10,
