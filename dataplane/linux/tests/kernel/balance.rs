@@ -243,7 +243,8 @@ impl Run {
         let weight = |(task, weight): (&u8, &u16)| (format!("web.{task}"), weight_of(*weight));
         let weights = Weights { others: None, named: self.active.iter().map(weight).collect() };
         let mut service = base.services[&(OVERLAY, WEB)].clone();
-        service.balancing = Balancing { algorithm: self.algorithm, weights };
+        service.balancing =
+            Balancing { algorithm: self.algorithm, weights, ..Balancing::default() };
         let port = |protocol| PortSpec { protocol, target: 80, published: PUBLISHED.port() };
         let ports = vec![port(Protocol::Tcp), port(Protocol::Udp)];
         let published = ServiceRecord { network: INGRESS, vip: None, ports, ..service.clone() };

@@ -3,8 +3,13 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    fs,
+    ffi::CString,
+    fs, io,
     net::{Ipv4Addr, UdpSocket},
+    os::{
+        fd::{AsRawFd, FromRawFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -34,11 +39,15 @@ const IDLE_FLOWS: u16 = 1500;
 /// The protocol of those entries, which no packet of the test has.
 const IDLE: u8 = 253;
 const PROTOCOL_AT: usize = std::mem::offset_of!(FlowKey, protocol);
+/// Maps that have a new version, with the size of their values in releases 1 and 2.
+const RELEASED: [(&str, usize); 4] =
+    [(map::ENDPOINTS, 72), (map::PORTS, 40), (map::SERVICES, 32), (map::ADDRESSES, 16)];
 
 /// A loader that allocates no large map.
 pub(crate) fn small_loader() -> EbpfLoader<'static> {
     let mut loader = EbpfLoader::new();
-    for name in [map::FLOWS, map::FLOWS_NEW, map::MAGLEV] {
+    let of_records = [map::ADDRESSES, map::ENDPOINTS, map::LOADS, map::EXPIRED, map::MAGLEV];
+    for name in of_records.into_iter().chain([map::FLOWS, map::FLOWS_NEW, map::AFFINITY]) {
         loader.map_max_entries(name, 1);
     }
     loader
@@ -50,6 +59,38 @@ fn pin(pins: &Path, version: u32, name: &str) -> PathBuf {
 
 fn entries(pin: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     RawMap::open(pin).unwrap().dump(100_000).unwrap().into_iter().collect()
+}
+
+/// Creates and pins a map with this type, key size, value size, capacity and flags.
+#[allow(unsafe_code, reason = "aya creates only the maps of an object")]
+pub(crate) fn pin_map(path: &Path, layout: [u32; 5]) {
+    const MAP_CREATE: i32 = 0;
+    const OBJ_PIN: i32 = 6;
+    let bpf = |command: i32, attr: &[u32]| {
+        // SAFETY: the attribute has the stated length, and its only pointer outlives the call.
+        let done = unsafe { libc::syscall(libc::SYS_bpf, command, attr.as_ptr(), attr.len() * 4) };
+        assert!(done >= 0, "{}", io::Error::last_os_error());
+        done as i32
+    };
+    let map = bpf(MAP_CREATE, &layout);
+    // SAFETY: the kernel has just opened this descriptor.
+    let map = unsafe { OwnedFd::from_raw_fd(map) };
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    let path = CString::new(path.as_os_str().as_bytes()).unwrap();
+    let address = path.as_ptr() as u64;
+    bpf(OBJ_PIN, &[address as u32, (address >> 32) as u32, map.as_raw_fd() as u32]);
+}
+
+/// Replaces a hash map's pin with one of version 2, whose values have only `len` bytes.
+fn downgrade(net: &Node, name: &str, len: usize) {
+    const HASH: u32 = 1;
+    let (path, (key_len, _)) = (pin(&net.pins, 2, name), net.map(name).sizes());
+    pin_map(&path, [HASH, key_len as u32, len as u32, 64, 0]);
+    let earlier = RawMap::open(&path).unwrap();
+    for (key, value) in net.dump(name) {
+        earlier.put(&key, &value[..len]).unwrap();
+    }
+    fs::remove_file(pin(&net.pins, map::version(name), name)).unwrap();
 }
 
 /// Pins the flow tables of releases 1 and 2, with [`IDLE_FLOWS`] entries.
@@ -221,20 +262,25 @@ fn other_maps_are_carried_over_and_later_versions_are_removed() {
         engine.attach(&b, &[net.eth0(3)]).await.unwrap();
         let leases = engine.leases().to_vec();
         drop(engine);
-        let endpoints = net.dump(map::ENDPOINTS);
+        let before = RELEASED.map(|(name, _)| net.dump(name));
         let turns = net.map(map::TURNS);
         let [first, second] = [7u32, 8].map(u32::to_ne_bytes);
         turns.put(&first, &[1; 8]).unwrap();
         for version in ["v1", "v99"] {
             fs::create_dir_all(net.pins.join(version).join("maps")).unwrap();
         }
-        for name in [map::ENDPOINTS, map::TURNS, map::COUNTERS] {
+        for (name, len) in RELEASED {
+            downgrade(net, name, len);
+        }
+        for name in [map::TURNS, map::COUNTERS] {
             let version = map::version(name);
             fs::rename(pin(&net.pins, version, name), pin(&net.pins, version - 1, name)).unwrap();
         }
 
         let mut engine = net.engine();
-        assert_eq!(net.dump(map::ENDPOINTS), endpoints, "before any program is attached");
+        for ((name, _), before) in RELEASED.into_iter().zip(before) {
+            assert_eq!(net.dump(name), before, "{name}, before any program is attached");
+        }
         // The earlier programs go on writing their maps.
         turns.put(&second, &[2; 8]).unwrap();
         ping(&net.name("a"), "10.0.0.3");

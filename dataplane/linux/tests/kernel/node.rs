@@ -264,7 +264,8 @@ impl Node {
         assert_eq!(count("ip -o link", "mesh-vxlan"), 0);
         assert_eq!(count("ip -o link", "mesh-esp"), 0);
         assert_eq!(count("ip route show table main", "proto 109"), 0);
-        assert_eq!(count("nft list tables", "ip mesh"), 0);
+        assert_eq!(count("ip -6 route show table main", "proto 109"), 0);
+        assert_eq!(count("nft list tables", " mesh"), 0);
         assert_eq!(count("tc filter show dev up0 ingress", "from_uplink"), 0);
         assert!(!self.pins.exists(), "{} is left", self.pins.display());
     }

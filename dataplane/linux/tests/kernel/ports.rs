@@ -123,6 +123,7 @@ fn a_published_port_is_in_use() {
         inside(netns, || match protocol {
             Protocol::Tcp => TcpListener::bind((address, port)).map(drop),
             Protocol::Udp => UdpSocket::bind((address, port)).map(drop),
+            Protocol::Sctp => unreachable!("not among the protocols"),
         })
         .map_err(|error| error.kind())
     };

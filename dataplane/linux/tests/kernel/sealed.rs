@@ -515,7 +515,7 @@ fn forged_frames_of_the_link() {
         ("to a node-local gw0", frame(Forged { to: (ENDPOINT, 103), ..good }), Counter::DropClear),
         ("to a group", frame(Forged { to: (0x33, 1), ..good }), Counter::DropNoEndpoint),
         ("a tag", tagged, Counter::DropEtherType),
-        ("IPv6", kind(0x86dd), Counter::DropEtherType),
+        ("IPv4 that claims to be IPv6", kind(0x86dd), Counter::DropMalformed),
         ("ARP", kind(0x0806), Counter::DropEtherType),
         ("a port that is not published", frame(forward), Counter::DropMesh),
         (

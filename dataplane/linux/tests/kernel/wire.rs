@@ -53,11 +53,11 @@ fn mixed() {
     run_in_new_cluster("mixed", [DIRECT, DEVICE, CLSACT]);
 }
 
-/// Tunnels over IPv6 always use the VXLAN device.
+/// The modes share one wire format over IPv6 too.
 #[test]
 fn over_ipv6() {
-    let v6 = Mode { seal: Seal::NoneV6, ..DIRECT };
-    run_in_new_cluster("v6", [v6, v6, Mode { seal: Seal::NoneV6, ..CLSACT }]);
+    let modes = [DIRECT, DEVICE, CLSACT].map(|mode| Mode { seal: Seal::NoneV6, ..mode });
+    run_in_new_cluster("v6", modes);
 }
 
 /// Encrypted networks over a TAP.

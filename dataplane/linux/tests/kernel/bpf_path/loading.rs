@@ -1,13 +1,8 @@
 //! Tests how the engine loads, attaches and removes the BPF path, and what becomes of its keys.
 
 use std::{
-    ffi::CString,
-    fs, io,
+    fs,
     net::{Ipv4Addr, SocketAddrV4},
-    os::{
-        fd::{AsRawFd, FromRawFd, OwnedFd},
-        unix::ffi::OsStrExt,
-    },
     path::Path,
 };
 
@@ -19,6 +14,7 @@ use mesh_types::net::Mtu;
 use super::{Entry, Keys, PORT, pin};
 use crate::{
     host::{count, in_vm, ip, ping, sh},
+    migration::pin_map,
     node::Node,
     sealed::{TAP, open_tap},
 };
@@ -30,25 +26,9 @@ const READ_ONLY_FOR_PROGRAMS: u32 = 1 << 7;
 const MMAPABLE: u32 = 1 << 10;
 
 /// Pins an array that has the layout of `ESP_PEERS`.
-#[allow(unsafe_code, reason = "aya creates no map with these flags")]
 fn pin_peers(path: &Path, flags: u32) {
-    const MAP_CREATE: i32 = 0;
-    const OBJ_PIN: i32 = 6;
     const ARRAY: u32 = 2;
-    let bpf = |command: i32, attr: &[u32]| {
-        // SAFETY: the attribute has the stated length, and its only pointer outlives the call.
-        let done = unsafe { libc::syscall(libc::SYS_bpf, command, attr.as_ptr(), attr.len() * 4) };
-        assert!(done >= 0, "{}", io::Error::last_os_error());
-        done as i32
-    };
-    let value = size_of::<esp::Peer>() as u32;
-    let map = bpf(MAP_CREATE, &[ARRAY, 4, value, esp::PEERS_CAPACITY, flags]);
-    // SAFETY: the kernel has just opened this descriptor.
-    let map = unsafe { OwnedFd::from_raw_fd(map) };
-    fs::create_dir_all(path.parent().unwrap()).unwrap();
-    let path = CString::new(path.as_os_str().as_bytes()).unwrap();
-    let address = path.as_ptr() as u64;
-    bpf(OBJ_PIN, &[address as u32, (address >> 32) as u32, map.as_raw_fd() as u32]);
+    pin_map(path, [ARRAY, 4, size_of::<esp::Peer>() as u32, esp::PEERS_CAPACITY, flags]);
 }
 
 fn tap_link() -> Option<SealedLink> {
