@@ -8,7 +8,6 @@ use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddrV4},
     sync::Arc,
-    time::SystemTime,
 };
 
 use mesh_dataplane::{Hook, Key, LinkRef, Program, Value, host_name, maglev};
@@ -48,10 +47,7 @@ const LRU: u32 = 1 << 16;
 
 #[test]
 fn the_programs_balance_as_the_model_does() {
-    let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    let given = std::env::var("MESH_FUZZ_SEED").ok().map(|seed| seed.parse().unwrap());
-    let seed = given.unwrap_or(clock.as_nanos() as u64);
-    println!("MESH_FUZZ_SEED={seed}");
+    let seed = crate::random::seed();
     Node::new("model").inside(async |net| {
         ip("link set up0 address 0e:01:02:03:04:05");
         ip("link add lb0 type veth peer name lb1");

@@ -26,6 +26,8 @@ use mesh_esp::{
 use mesh_linux::RawMap;
 use mesh_types::Spi;
 
+use crate::packet::{checksum, noise};
+
 /// The UDP port of ESP on every node.
 const PORT: u16 = 4500;
 
@@ -156,23 +158,4 @@ impl Keys {
     fn window(&self) -> Vec<u8> {
         self.inbound.bytes().split_off(offset_of!(Inbound, window))
     }
-}
-
-/// The Internet checksum (RFC 1071). It is 0 for bytes that include a correct one.
-fn checksum(bytes: &[u8]) -> u16 {
-    let word = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0));
-    let sum: u32 = bytes.chunks(2).map(word).sum();
-    let sum = (sum & 0xffff) + (sum >> 16);
-    !((sum & 0xffff) + (sum >> 16)) as u16
-}
-
-/// Bytes that look random, and are the same in every run.
-fn noise(seed: usize, len: usize) -> Vec<u8> {
-    let mut state = seed as u64;
-    let next = |_| {
-        state =
-            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 56) as u8
-    };
-    (0..len).map(next).collect()
 }

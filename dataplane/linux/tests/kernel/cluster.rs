@@ -4,12 +4,15 @@
 //! client 198.51.100.7 ── router 198.51.100.1, 192.0.2.1 ── n1 192.0.2.11, n2 .12, n3 .13
 //! ```
 
+mod ipv6;
+mod report;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
 use mesh_dataplane::{SealedKind, SealedLink};
@@ -18,7 +21,7 @@ use mesh_linux::{
     Engine, EngineConfig, KernelConfig, KernelSealer, Lease, MapSizes, PublishOn, Report, netns,
 };
 use mesh_types::{
-    ids::{NetworkId, NodeId, TaskId},
+    ids::{NodeId, ServiceId, TaskId},
     nat::Nat,
     net::{Mtu, Protocol},
     record::{
@@ -28,7 +31,13 @@ use mesh_types::{
     task::InterfaceSpec,
 };
 
+use self::report::Step;
+pub(crate) use self::{
+    ipv6::{Overlay, ROUTER_LINK_LOCAL},
+    report::risen,
+};
 use crate::{
+    family::Family,
     host::{block_on, inside, ip, sh},
     node::{INGRESS, OVERLAY, WEB, endpoint, node, vni},
     sealed::SealedWire,
@@ -42,8 +51,12 @@ pub(crate) const INGRESS_VNI: u32 = 4096;
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 200);
 pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub(crate) const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
-/// The router's address when the VTEPs use IPv6.
+/// The MAC that [`Cluster::set_uplink_mac`] gives.
+pub(crate) const UPLINK_MAC: [u8; 6] = [0x52, 0, 0, 0, 0, 1];
+/// The router's IPv6 address on the switch.
 const ROUTER6: Ipv6Addr = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0xff);
+/// A test provokes more ICMP errors in a second than a host would send to one peer.
+const NO_RATE_LIMITS: &str = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0";
 
 /// How a node sends and receives tunnel packets, and how its programs are attached.
 #[derive(Debug, Clone, Copy, Default)]
@@ -94,6 +107,7 @@ pub(crate) struct Task {
     /// The number of its node.
     pub(crate) on: u64,
     pub(crate) id: u64,
+    /// Its IPv4 address on the overlay network, or 0.0.0.0 if it has none.
     pub(crate) address: Ipv4Addr,
     lease: Option<Lease>,
 }
@@ -116,15 +130,14 @@ pub(crate) struct Cluster {
     /// The connection between the encrypted links, if there are any.
     wire: Option<SealedWire>,
     kernels: Vec<KernelSealer>,
+    overlay: Overlay,
+    step: Mutex<Step>,
 }
 
 /// A node's VTEP address.
 pub(crate) fn tunnel_end(number: u64, seal: Seal) -> IpAddr {
-    if seal.v6() {
-        Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, number as u16).into()
-    } else {
-        vtep(number).into()
-    }
+    let family = if seal.v6() { Family::V6 } else { Family::V4 };
+    family.node(number)
 }
 
 /// The underlay address of a node.
@@ -148,6 +161,8 @@ impl Cluster {
             records: records(modes),
             wire: None,
             kernels: Vec::new(),
+            overlay: Overlay::V4,
+            step: Mutex::default(),
         };
         cluster.underlay();
         for (number, (mode, uplink)) in (1..).zip(modes.iter().zip(uplinks)) {
@@ -234,9 +249,20 @@ impl Cluster {
         Mtu::new(self.members.iter().map(|member| member.uplink.mtu()).min().unwrap()).unwrap()
     }
 
+    /// Gives a node's uplink [`UPLINK_MAC`], to which hand-made frames can then be addressed.
+    pub(crate) fn set_uplink_mac(&self, number: u64) {
+        let mac = UPLINK_MAC.map(|byte| format!("{byte:02x}")).join(":");
+        ip(&format!("-n {} link set up0 address {mac}", self.netns(&format!("n{number}"))));
+    }
+
     /// Whether any node's uplink is a TUN device, which has no offloads.
     pub(crate) fn has_tun(&self) -> bool {
         self.members.iter().any(|member| member.tube.is_some())
+    }
+
+    /// The cluster's records. Changes to them take effect in the next round.
+    pub(crate) fn records_mut(&mut self) -> &mut RecordSet {
+        &mut self.records
     }
 
     /// The records as a node's daemon gives them to its engine.
@@ -373,28 +399,29 @@ impl Cluster {
     /// Starts a task. A `backend` serves the published ports and the VIP. Other tasks get a
     /// node-local `gw0`.
     pub(crate) fn add_task(&mut self, name: &'static str, on: u64, id: u64, backend: bool) {
-        let netns = self.netns(name);
-        let path = netns::create(&netns).expect("a namespace");
-        // A test provokes more ICMP errors in a second than a host would send to one peer.
-        ip(&format!("netns exec {netns} sysctl -qw net.ipv4.icmp_ratelimit=0"));
-        let address = Ipv4Addr::new(10, 0, 0, u8::try_from(id).unwrap());
-        let mut interfaces = vec![InterfaceSpec {
+        self.plug(name, on, self.interfaces(id, backend), backend);
+    }
+
+    /// The `eth0` and the `gw0` of a task. The `gw0` is on the `ingress` network or node-local.
+    pub(crate) fn interfaces(&self, id: u64, ingress: bool) -> [InterfaceSpec; 2] {
+        let mut eth0 = InterfaceSpec {
             endpoint: endpoint(id),
             ifname: "eth0".to_owned(),
-            address: format!("{address}/24").parse().unwrap(),
+            address: format!("10.0.0.{id}/24").parse().unwrap(),
             address6: None,
             vni: Some(vni(OVERLAY_VNI.into())),
             gateway: "10.0.0.254".parse().unwrap(),
             default_route: false,
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
-        }];
-        let (gateway, gateway_vni, next) = if backend {
+        };
+        self.overlay.configure(&mut eth0);
+        let (gateway, gateway_vni, next) = if ingress {
             (format!("10.255.0.{id}/24"), Some(vni(INGRESS_VNI.into())), "10.255.0.254")
         } else {
             (format!("172.30.0.{id}/20"), None, "172.30.15.254")
         };
-        interfaces.push(InterfaceSpec {
+        let gw0 = InterfaceSpec {
             endpoint: endpoint(100 + id),
             ifname: "gw0".to_owned(),
             address: gateway.parse().unwrap(),
@@ -404,32 +431,47 @@ impl Cluster {
             default_route: true,
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
-        });
+        };
+        [eth0, gw0]
+    }
+
+    /// Starts a task with these [interfaces](Self::interfaces), and adds their records.
+    pub(crate) fn plug(
+        &mut self,
+        name: &'static str,
+        on: u64,
+        interfaces: [InterfaceSpec; 2],
+        backend: bool,
+    ) {
+        let netns = self.netns(name);
+        let path = netns::create(&netns).expect("a namespace");
+        ip(&format!("netns exec {netns} sysctl -qw {NO_RATE_LIMITS}"));
+        let id = interfaces[0].endpoint.get();
+        let address = match interfaces[0].address.ip() {
+            IpAddr::V4(address) => address,
+            IpAddr::V6(_) => Ipv4Addr::UNSPECIFIED,
+        };
         if let Some(wire) = &self.wire {
             wire.learn(id, on);
             wire.learn(100 + id, on);
         }
-        let service = if backend { WEB } else { mesh_types::ids::ServiceId::from_bits(1) };
-        let mut publish = |network: NetworkId, id: u64, address: IpAddr| {
+        let networks = interfaces.iter().zip([OVERLAY, INGRESS]);
+        for (interface, network) in networks.filter(|(interface, _)| interface.vni.is_some()) {
             self.records.insert(Record::Endpoint(EndpointRecord {
-                id: endpoint(id),
+                id: interface.endpoint,
                 network,
                 node: node(on),
-                address,
-                address6: None,
+                address: interface.address.ip(),
+                address6: interface.address6.map(|address| address.ip()),
                 bindings: Default::default(),
-                task: TaskId::from_bits(id.into()),
+                task: TaskId::from_bits(interface.endpoint.get().into()),
                 task_name: name.to_owned(),
-                service,
+                service: if backend { WEB } else { ServiceId::from_bits(1) },
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
                 aliases: Vec::new(),
                 hostname: None,
             }));
-        };
-        publish(OVERLAY, id, address.into());
-        if backend {
-            publish(INGRESS, 100 + id, interfaces[1].address.ip());
         }
         let records = self.records_of(on);
         let member = self.members.iter_mut().find(|member| member.number == on).unwrap();
@@ -465,11 +507,14 @@ impl Cluster {
 
     /// Publishes a port of `web` on every node, from the next round on.
     pub(crate) fn publish(&mut self, published: u16) {
-        let web = self.records.services.values_mut().find(|service| !service.ports.is_empty());
-        let ports = &mut web.unwrap().ports;
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            ports.push(PortSpec { protocol, target: 80, published });
+            self.published().ports.push(PortSpec { protocol, target: 80, published });
         }
+    }
+
+    /// The record that has the published ports of `web`.
+    pub(crate) fn published(&mut self) -> &mut ServiceRecord {
+        self.records.services.get_mut(&(INGRESS, WEB)).unwrap()
     }
 
     /// Removes the service with its VIP and its ports, from the next round on.
@@ -488,6 +533,23 @@ impl Cluster {
     pub(crate) fn force_ephemeral_port(&self, number: u64, port: u16) {
         let range = format!("net.ipv4.ip_local_port_range='{port} {port}'");
         ip(&format!("netns exec {} sysctl -qw {range}", self.netns(&format!("n{number}"))));
+    }
+
+    /// Makes the nodes finish checksums and segments before their uplinks. A veth verifies no
+    /// checksum that was left to a device, so only then does the far end verify any.
+    pub(crate) fn switch_off_uplink_offloads(&self) {
+        switch_off_offloads(self.members.iter().map(|member| (&member.netns, "up0")));
+    }
+
+    /// Makes the tasks and the client send finished packets, which the programs then translate.
+    pub(crate) fn switch_off_sender_offloads(&self) {
+        let client = self.netns("client");
+        let tasks = self.tasks.values().flat_map(|it| [(&it.netns, "eth0"), (&it.netns, "gw0")]);
+        switch_off_offloads(tasks.chain([(&client, "eth0")]));
+    }
+
+    pub(crate) fn has_task(&self, name: &str) -> bool {
+        self.tasks.contains_key(name)
     }
 
     pub(crate) fn task(&self, name: &str) -> Task {
@@ -563,20 +625,6 @@ impl Cluster {
         all.into_iter().find(|(of, _)| *of == counter).map_or(0, |(_, count)| count)
     }
 
-    /// All counters that are not zero, for messages.
-    pub(crate) fn all_counters(&self) -> String {
-        let of = |member: &Member| {
-            let counters = member.engine.counters();
-            let text: String = counters
-                .iter()
-                .filter(|(_, count)| *count > 0)
-                .map(|(counter, count)| format!(" {}={count}", counter.name()))
-                .collect();
-            format!("n{}:{text}\n", member.number)
-        };
-        self.members.iter().map(of).collect()
-    }
-
     /// Detaches a task's interfaces, and keeps its namespace.
     pub(crate) fn detach(&mut self, name: &str) {
         let task = self.tasks.get_mut(name).unwrap();
@@ -587,10 +635,16 @@ impl Cluster {
     }
 }
 
+/// Each link is a namespace and a name there.
+fn switch_off_offloads<'a>(links: impl Iterator<Item = (&'a String, &'a str)>) {
+    let each = links.map(|(netns, link)| format!("ip netns exec {netns} ethtool -K {link} tx off"));
+    sh(&each.collect::<Vec<_>>().join(" && "));
+}
+
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            println!("{}", self.all_counters());
+            println!("{}", self.report());
         }
         self.wire = None;
         for kernel in self.kernels.drain(..) {

@@ -7,7 +7,8 @@ use std::{
     fs,
     io::{self, Read, Write},
     net::{
-        IpAddr, Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket,
+        IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream,
+        UdpSocket,
     },
     os::fd::{AsRawFd, OwnedFd},
     sync::{
@@ -20,8 +21,8 @@ use std::{
 
 use nix::sys::{
     socket::{
-        AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, bind, connect,
-        sendto, setsockopt, socket,
+        AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, SockaddrStorage,
+        bind, connect, sendto, setsockopt, socket,
         sockopt::{Mark, ReuseAddr, SendTimeout},
     },
     time::TimeVal,
@@ -29,6 +30,7 @@ use nix::sys::{
 
 use crate::{
     cluster::{CLIENT, INGRESS_VNI, OVERLAY_VNI, vtep},
+    family::Family,
     host::{eventually, inside, timeout},
 };
 
@@ -88,6 +90,16 @@ fn send_by(socket: &impl AsRawFd, link: &str, frame: &[u8]) {
     assert_eq!(usize::try_from(sent), Ok(frame.len()), "{}", io::Error::last_os_error());
 }
 
+/// Sends hand-made IP packets for one destination by the routes of a namespace.
+pub(crate) fn send_packets(netns: &str, to: IpAddr, packets: &[Vec<u8>]) {
+    let (domain, flags) = (Family::of(to).domain(), SockFlag::SOCK_CLOEXEC);
+    let raw = inside(netns, || socket(domain, SockType::Raw, flags, SockProtocol::Raw).unwrap());
+    let to = SockaddrStorage::from(SocketAddr::new(to, 0));
+    for packet in packets {
+        sendto(raw.as_raw_fd(), packet, &to, MsgFlags::empty()).unwrap();
+    }
+}
+
 /// Starts below the kernel's ephemeral range.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(16_000);
 
@@ -110,7 +122,10 @@ pub(crate) struct Answer {
 impl Answer {
     fn parse(text: &str, own: SocketAddr) -> Self {
         let (server, client) = text.trim_end().split_once(' ').expect("an answer");
-        Self { server: server.to_owned(), client: client.parse().unwrap(), own }
+        let mut client: SocketAddr = client.parse().unwrap();
+        // A server of both families sees IPv4 clients at mapped addresses.
+        client.set_ip(client.ip().to_canonical());
+        Self { server: server.to_owned(), client, own }
     }
 }
 
@@ -127,9 +142,14 @@ impl Server {
         Self::start_at(name, netns, Ipv4Addr::UNSPECIFIED, port)
     }
 
+    /// Starts a server for both families.
+    pub(crate) fn start_dual(name: &str, netns: &str, port: u16) -> Self {
+        Self::start_at(name, netns, Ipv6Addr::UNSPECIFIED, port)
+    }
+
     /// Starts a server on one address of the namespace.
-    pub(crate) fn start_at(name: &str, netns: &str, address: Ipv4Addr, port: u16) -> Self {
-        let at = (address, port);
+    pub(crate) fn start_at(name: &str, netns: &str, address: impl Into<IpAddr>, port: u16) -> Self {
+        let at = SocketAddr::new(address.into(), port);
         let (tcp, udp) = inside(netns, || {
             let mut both = None;
             // A child that another thread has forked holds the last server's port until it execs.
@@ -212,13 +232,18 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn open(netns: &str, to: Ipv4Addr, port: u16) -> io::Result<Self> {
+    pub(crate) fn open(netns: &str, to: impl Into<IpAddr>, port: u16) -> io::Result<Self> {
         Self::open_from(netns, unique_port(), to, port)
     }
 
     /// Connects from the given source port.
-    pub(crate) fn open_from(netns: &str, own: u16, to: Ipv4Addr, port: u16) -> io::Result<Self> {
-        let to = SocketAddrV4::new(to, port);
+    pub(crate) fn open_from(
+        netns: &str,
+        own: u16,
+        to: impl Into<IpAddr>,
+        port: u16,
+    ) -> io::Result<Self> {
+        let to = SocketAddr::new(to.into(), port);
         let mut stream =
             inside(netns, || connected(SockType::Stream, own, to).map(TcpStream::from))?;
         stream.set_read_timeout(Some(timeout()))?;
@@ -251,18 +276,24 @@ impl Connection {
 
 /// Connects a socket in the calling thread's namespace from port `own`, which sockets to other
 /// peers may share. With 0, the kernel chooses the port.
-fn connected(kind: SockType, own: u16, to: SocketAddrV4) -> io::Result<OwnedFd> {
-    let socket = socket(AddressFamily::Inet, kind, SockFlag::SOCK_CLOEXEC, None)?;
+fn connected(kind: SockType, own: u16, to: SocketAddr) -> io::Result<OwnedFd> {
+    let family = Family::of(to.ip());
+    let socket = socket(family.domain(), kind, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, ReuseAddr, &true)?;
+    if own != 0 {
+        let any = SocketAddr::new(family.unspecified(), own);
+        bind(socket.as_raw_fd(), &SockaddrStorage::from(any))?;
+    }
+    connect_in_time(&socket, to)?;
+    Ok(socket)
+}
+
+/// Connects a socket, and gives up after the timeout.
+pub(crate) fn connect_in_time(socket: &OwnedFd, to: SocketAddr) -> io::Result<()> {
     // The send timeout also applies to `connect`.
     let limit = TimeVal::new(timeout().as_secs().cast_signed(), 0);
-    setsockopt(&socket, SendTimeout, &limit)?;
-    if own != 0 {
-        let any = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, own);
-        bind(socket.as_raw_fd(), &SockaddrIn::from(any))?;
-    }
-    connect(socket.as_raw_fd(), &SockaddrIn::from(to))?;
-    Ok(socket)
+    setsockopt(socket, SendTimeout, &limit)?;
+    Ok(connect(socket.as_raw_fd(), &SockaddrStorage::from(to))?)
 }
 
 /// Sends a reset for a connection from a namespace. It has no checksum, so its receiver drops it.
@@ -286,7 +317,8 @@ pub(crate) fn forge_segment(netns: &str, from: u16, to: SocketAddrV4, flags: u8)
 }
 
 /// Makes one request over TCP.
-pub(crate) fn ask_tcp(netns: &str, to: Ipv4Addr, port: u16) -> Answer {
+pub(crate) fn ask_tcp(netns: &str, to: impl Into<IpAddr>, port: u16) -> Answer {
+    let to: IpAddr = to.into();
     let failed = |error| panic!("TCP from {netns} to {to}:{port}: {error}");
     let connection = Connection::open(netns, to, port).unwrap_or_else(failed);
     let answer = connection.answer.clone();
@@ -296,13 +328,13 @@ pub(crate) fn ask_tcp(netns: &str, to: Ipv4Addr, port: u16) -> Answer {
 
 /// Opens a connected UDP socket in a namespace. It receives ICMP errors, and data only from its
 /// peer.
-pub(crate) fn udp(netns: &str, to: Ipv4Addr, port: u16) -> UdpSocket {
+pub(crate) fn udp(netns: &str, to: impl Into<IpAddr>, port: u16) -> UdpSocket {
     udp_from(netns, unique_port(), to, port)
 }
 
 /// Like [`udp`], from the given source port.
-pub(crate) fn udp_from(netns: &str, own: u16, to: Ipv4Addr, port: u16) -> UdpSocket {
-    let to = SocketAddrV4::new(to, port);
+pub(crate) fn udp_from(netns: &str, own: u16, to: impl Into<IpAddr>, port: u16) -> UdpSocket {
+    let to = SocketAddr::new(to.into(), port);
     let socket = inside(netns, || connected(SockType::Datagram, own, to).map(UdpSocket::from));
     let socket = socket.unwrap();
     socket.set_read_timeout(Some(timeout())).unwrap();
@@ -346,7 +378,8 @@ impl RequestLoop {
 }
 
 /// Makes one request over UDP.
-pub(crate) fn ask_udp(netns: &str, to: Ipv4Addr, port: u16) -> Answer {
+pub(crate) fn ask_udp(netns: &str, to: impl Into<IpAddr>, port: u16) -> Answer {
+    let to: IpAddr = to.into();
     let socket = udp(netns, to, port);
     let failed = |error| panic!("UDP from {netns} to {to}:{port}: {error}");
     exchange_udp(&socket, 5).unwrap_or_else(failed)

@@ -5,9 +5,9 @@
 //! `MESH_FUZZ_SECONDS` sets the duration, and `MESH_FUZZ_SEED` the seed.
 
 use std::{
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     ops::Range,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use mesh_dataplane::{Hook, host_name, probe};
@@ -15,17 +15,26 @@ use mesh_ebpf_abi::Counter;
 use mesh_linux::Engine;
 
 use crate::{
-    cluster::{CLIENT, Cluster, INGRESS_VNI, Mode, OVERLAY_VNI, Seal, VIP, vtep},
-    host::ip,
+    cluster::{
+        CLIENT, Cluster, INGRESS_VNI, Mode, OVERLAY_VNI, Overlay, Seal, UPLINK_MAC, VIP, risen,
+        vtep,
+    },
+    family::Family,
     net::{Forged, Server, ask_tcp},
     node::{endpoint, node},
+    packet::{DESTINATION_OPTIONS, FRAGMENT, HOP_BY_HOP, octets},
+    random::{Random, seed},
 };
 
-const SHOT: i32 = 2;
-const REDIRECT: i32 = 7;
-/// The valid actions. The first is `TC_ACT_UNSPEC`, which tcx calls "next". `TC_ACT_OK` would hide
-/// packets from the filters behind ours.
-const ACTIONS: [i32; 3] = [-1, SHOT, REDIRECT];
+/// `TC_ACT_UNSPEC`, which tcx calls "next". `TC_ACT_OK` would hide packets from the filters behind
+/// ours, so it is no valid action.
+pub(crate) const PASS: i32 = -1;
+pub(crate) const SHOT: i32 = 2;
+pub(crate) const STOLEN: i32 = 4;
+pub(crate) const REDIRECT: i32 = 7;
+/// The drops whose sender may get a reset or an ICMP error in place of its packet.
+const ANSWERED: [Counter; 3] =
+    [Counter::DropBackendGone, Counter::DropNoBackend, Counter::DropIpv6];
 /// The frame sizes that the kernel accepts (`bpf_test_init` in net/bpf/test_run.c).
 const FRAME_BYTES: Range<usize> = 14..1500;
 
@@ -45,21 +54,16 @@ fn sealed() {
 }
 
 fn storm(name: &str, mode: Mode) {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    let seed = number("MESH_FUZZ_SEED").unwrap_or(clock.as_nanos() as u64);
-    let patience = Duration::from_secs(number("MESH_FUZZ_SECONDS").unwrap_or(3));
-    let mut cluster = Cluster::new(name, &[mode, mode]);
+    let seconds = std::env::var("MESH_FUZZ_SECONDS").map_or(3, |text| text.parse().unwrap());
+    let (seed, patience) = (seed(), Duration::from_secs(seconds));
+    let mut cluster = Cluster::new(name, &[mode, mode]).with_ipv6(Overlay::DualStack);
+    cluster.set_uplink_mac(1);
     for (task, on, id, backend) in [("a", 1, 1, true), ("b", 2, 2, true), ("c", 1, 3, false)] {
         cluster.add_task(task, on, id, backend);
     }
     cluster.settle();
     let servers = ["a", "b"].map(|task| Server::start(task, &cluster.netns(task), 80));
-    let shown = ip(&format!("-n {} -o link show up0", cluster.netns("n1")));
-    let mac = shown.split_whitespace().skip_while(|word| *word != "link/ether").nth(1).unwrap();
-    let mut bytes = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap());
-    let uplink = std::array::from_fn(|_| bytes.next().unwrap());
-    let random = Random { state: seed | 1, uplink };
+    let random = Random::new(seed);
     let runs = cluster.on(1, |engine| {
         let link = |name: &str| nix::net::if_::if_nametoindex(name).unwrap();
         let from_task = |id| (Hook::FromTask(endpoint(id)), link(&host_name(endpoint(id))));
@@ -72,7 +76,7 @@ fn storm(name: &str, mode: Mode) {
         if mode.seal == Seal::Tap {
             hooks.push((Hook::FromSealed, link(crate::sealed::TAP)));
         }
-        let mut storm = Storm { engine, random, drops: drops(engine), resets: resets(engine) };
+        let mut storm = Storm { engine, random, counters: engine.counters() };
         let deadline = Instant::now() + patience;
         let mut runs = 0u64;
         while Instant::now() < deadline {
@@ -98,22 +102,10 @@ fn storm(name: &str, mode: Mode) {
     drop(servers);
 }
 
-fn drops(engine: &Engine) -> u64 {
-    let is_drop = |counter: Counter| counter as u32 >= Counter::DropMalformed as u32;
-    engine.counters().into_iter().filter(|(of, _)| is_drop(*of)).map(|(_, count)| count).sum()
-}
-
-/// The dropped segments that the programs turned into a reset.
-fn resets(engine: &Engine) -> u64 {
-    let counters = engine.counters().into_iter();
-    counters.filter(|(of, _)| matches!(of, Counter::DropBackendGone)).map(|(_, count)| count).sum()
-}
-
 struct Storm<'a> {
     engine: &'a Engine,
     random: Random,
-    drops: u64,
-    resets: u64,
+    counters: Vec<(Counter, u64)>,
 }
 
 impl Storm<'_> {
@@ -123,21 +115,26 @@ impl Storm<'_> {
             Err(error) if error.raw_os_error() == Some(EINVAL) && is_cut(frame) => return Ok(()),
             action => action.map_err(|error| error.to_string())?,
         };
-        if !ACTIONS.contains(&action) {
-            return Err(format!("the action is {action}"));
-        }
-        let before = std::mem::replace(&mut self.drops, drops(self.engine));
-        let counted = self.drops - before;
-        let before = std::mem::replace(&mut self.resets, resets(self.engine));
-        let was_reset = self.resets > before;
+        let before = std::mem::replace(&mut self.counters, self.engine.counters());
         // The counters also include other packets, such as the kernel's neighbour discovery.
-        match (action, counted) {
-            (SHOT, 1) => Ok(()),
-            (SHOT, _) => Err(format!("dropped, and counted {counted} times")),
-            (REDIRECT, 1) if was_reset => Ok(()),
-            (_, 0) => Ok(()),
-            _ => Err(format!("not dropped, and counted {counted} times")),
-        }
+        let counted = risen(&before, &self.counters);
+        let has = |counter| counted.iter().any(|(of, _)| *of == counter);
+        let drops: Vec<_> = counted.iter().copied().filter(|(of, _)| of.is_drop()).collect();
+        let is_sound = match (action, &drops[..]) {
+            // A fragment that begins to wait may end the wait of others.
+            (PASS | SHOT | STOLEN, [] | [(Counter::DropFragment, _)])
+                if has(Counter::FragmentHeld) =>
+            {
+                true
+            }
+            (PASS | REDIRECT, []) | (SHOT, [(_, 1)]) => true,
+            // The host's stack gets a fragment that cannot wait, too.
+            (PASS, [(Counter::DropFragment, 1)]) => true,
+            (SHOT, []) => has(Counter::NeighbourIgnored),
+            (REDIRECT, [(reason, 1)]) => ANSWERED.contains(reason),
+            _ => false,
+        };
+        if is_sound { Ok(()) } else { Err(format!("action {action}, and counted {counted:?}")) }
     }
 }
 
@@ -155,29 +152,33 @@ fn is_cut(frame: &[u8]) -> bool {
 /// The gateway's MAC, the same everywhere.
 const GATEWAY: [u8; 6] = [2, 0, 0, 0, 0, 0];
 
-/// A xorshift64* generator, with the data needed to build valid frames.
-struct Random {
-    state: u64,
-    /// The underlay link's MAC.
-    uplink: [u8; 6],
+/// Gives first and later fragments different identifications. Otherwise a first fragment would
+/// release those that wait, and their counts would arrive during the run of another frame.
+fn keep_fragments_apart(frame: &mut [u8]) {
+    let (id_at, is_later) = match frame[12..14] {
+        [0x08, 0x00] if frame.len() >= 22 => (18, frame[20] & 0x1f != 0 || frame[21] != 0),
+        [0x86, 0xdd] if frame.len() >= 62 && frame[20] == FRAGMENT => {
+            (61, frame[56] != 0 || frame[57] & 0xf8 != 0)
+        }
+        _ => return,
+    };
+    frame[id_at] = u8::from(is_later);
+}
+
+/// The IPv6 address of whoever has this IPv4 address.
+fn counterpart(address: &[u8]) -> Vec<u8> {
+    let v4 = Ipv4Addr::new(address[0], address[1], address[2], address[3]);
+    octets(match v4.octets() {
+        [10, 0, 0, id] => Family::V6.task(id),
+        [10, 255, 0, id] | [172, 30, 0, id] => Family::V6.gw0(id % 100),
+        [192, 0, 2, host @ 11..=254] => Family::V6.node(u64::from(host) - 10),
+        _ if v4 == CLIENT => Family::V6.client(),
+        _ if v4.is_loopback() => Family::V6.localhost(),
+        _ => IpAddr::V6(v4.to_ipv6_mapped()),
+    })
 }
 
 impl Random {
-    fn next(&mut self) -> u64 {
-        self.state ^= self.state >> 12;
-        self.state ^= self.state << 25;
-        self.state ^= self.state >> 27;
-        self.state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32
-    }
-
-    fn below(&mut self, end: usize) -> usize {
-        (self.next() % end as u64) as usize
-    }
-
-    fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len())]
-    }
-
     /// Builds a valid frame for this hook, then applies up to four mutations.
     fn frame(&mut self, hook: Hook) -> Vec<u8> {
         let mut frame = match hook {
@@ -193,6 +194,7 @@ impl Random {
             self.change(&mut frame);
         }
         frame.resize(frame.len().clamp(FRAME_BYTES.start, FRAME_BYTES.end), 0);
+        keep_fragments_apart(&mut frame);
         frame
     }
 
@@ -279,15 +281,14 @@ impl Random {
         }
         let from = self.pick(&[vtep(2), vtep(2), vtep(2), vtep(2), vtep(2), vtep(9), CLIENT]);
         let to = (vtep(1), self.pick(&[4789, 4789, 4789, 4789, 4789, 8080]));
-        ethernet(self.uplink, 0x0800, &udp(from, to, &payload))
+        ethernet(UPLINK_MAC, 0x0800, &udp(from, to, &payload))
     }
 
     /// The inner frame of a tunnel packet to this node.
     fn inner(&mut self) -> Vec<u8> {
         let from = self.pick(&[2, 2, 102]);
-        let mut frame = self.forged(from).bytes().split_off(8);
-        self.as_tcp(&mut frame);
-        frame
+        let frame = self.forged(from).bytes().split_off(8);
+        self.vary(frame)
     }
 
     /// A decrypted frame, which is occasionally marked as relayed.
@@ -307,9 +308,7 @@ impl Random {
 
     fn of_client(&mut self) -> Vec<u8> {
         let to = (vtep(1), self.pick(&[8080, 8080, 8081, 9999]));
-        let mut frame = ethernet(self.uplink, 0x0800, &udp(CLIENT, to, &[0; 60]));
-        self.as_tcp(&mut frame);
-        frame
+        self.vary(ethernet(UPLINK_MAC, 0x0800, &udp(CLIENT, to, &[0; 60])))
     }
 
     /// From a task's endpoint.
@@ -321,13 +320,18 @@ impl Random {
                 arp.extend([10, 0, 0, id, 0, 0, 0, 0, 0, 0, 10, 0, 0, self.pick(&[2, 200, 254])]);
                 ethernet([0xff; 6], 0x0806, &arp)
             }
-            // A router advertisement (RFC 4861 section 4.2), or something similar.
+            // A message of neighbour discovery (RFC 4861 section 4), or something similar.
             1 => {
-                let mut ip = vec![0x60, 0, 0, 0, 0, 16, 58, 255];
-                ip.extend([0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
-                ip.extend([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
-                ip.extend([134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0]);
-                ethernet([0x33, 0x33, 0, 0, 0, 1], 0x86dd, &ip)
+                let target = self.pick(&[2, 9, 200, 254]);
+                let mut ip = vec![0x60, 0, 0, 0, 0, 32, 58, 255];
+                ip.extend(counterpart(&[10, if id < 100 { 0 } else { 255 }, 0, id]));
+                ip.extend([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, target]);
+                ip.extend([self.pick(&[133, 134, 135, 135, 135, 136, 137]), 0, 0, 0, 0, 0, 0, 0]);
+                ip.extend(octets(Family::V6.task(target)));
+                ip.extend([1, 1, 2, 0, 0, 0, 0, id]);
+                let mut frame = ethernet([0x33, 0x33, 0xff, 0, 0, target], 0x86dd, &ip);
+                frame[11] = id;
+                frame
             }
             kind => {
                 let mut frame = self.forged(id).bytes().split_off(8);
@@ -339,10 +343,43 @@ impl Random {
                     // A node-local `gw0`.
                     frame[26..30].copy_from_slice(&[172, 30, 0, 3]);
                 }
-                self.as_tcp(&mut frame);
-                frame
+                self.vary(frame)
             }
         }
+    }
+
+    /// Randomly changes the protocol and the family of a UDP datagram in IPv4, and fragments it.
+    fn vary(&mut self, mut frame: Vec<u8>) -> Vec<u8> {
+        self.as_tcp(&mut frame);
+        if self.below(2) == 0 {
+            return self.as_ipv6(&frame);
+        }
+        if self.below(8) == 0 {
+            // It is a first, a middle or a last fragment.
+            frame[20..22].copy_from_slice(&self.pick(&[[0x20, 0], [0x20, 9], [0, 9]]));
+        }
+        frame
+    }
+
+    /// The same packet in IPv6, at times with an extension header.
+    fn as_ipv6(&mut self, frame: &[u8]) -> Vec<u8> {
+        let addresses = [counterpart(&frame[26..30]), counterpart(&frame[30..34])].concat();
+        let header = |next: u8, len: usize| {
+            let [high, low] = (len as u16).to_be_bytes();
+            [&[0x60, 0, 0, 0, high, low, next, 64][..], &addresses[..]].concat()
+        };
+        let (mut next, mut rest) = (frame[23], frame[34..].to_vec());
+        if next == 1 {
+            (next, rest[0]) = (58, self.pick(&[1, 2, 3, 4, 128, 129]));
+            rest.splice(8..8, header(17, 60));
+        }
+        if self.below(4) == 0 {
+            let number = self.pick(&[FRAGMENT, FRAGMENT, HOP_BY_HOP, DESTINATION_OPTIONS]);
+            // As a fragment it is the only one, or a first, a middle or a last one.
+            rest.splice(0..0, [next, 0, 0, self.pick(&[0, 1, 73, 72]), 0, 0, 0, 0]);
+            next = number;
+        }
+        [&frame[..12], &[0x86, 0xdd][..], &header(next, rest.len())[..], &rest[..]].concat()
     }
 
     /// Randomly turns a UDP datagram in IPv4 without options into TCP or ICMP.

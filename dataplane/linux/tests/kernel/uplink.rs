@@ -19,6 +19,8 @@ pub(crate) const PRIVATE: Ipv4Addr = Ipv4Addr::new(172, 20, 0, 5);
 pub(crate) enum Uplink {
     /// A port of the router's switch.
     Ethernet,
+    /// Like `Ethernet`, with the least MTU of IPv6.
+    Narrow,
     /// A TUN device with this MTU, whose other end is the router's.
     Tun(u32),
     /// [`PRIVATE`], behind a gateway of its own that translates 1:1.
@@ -27,7 +29,11 @@ pub(crate) enum Uplink {
 
 impl Uplink {
     pub(crate) fn mtu(self) -> u32 {
-        if let Self::Tun(mtu) = self { mtu } else { 1500 }
+        match self {
+            Self::Ethernet | Self::Nat => 1500,
+            Self::Narrow => 1280,
+            Self::Tun(mtu) => mtu,
+        }
     }
 
     /// The namespace of the gateway of a node behind NAT.
@@ -50,6 +56,12 @@ impl Uplink {
         let mut tube = None;
         let mut script = match self {
             Self::Ethernet => plug(node),
+            Self::Narrow => format!(
+                "{}ip -n {node} link set up0 mtu {mtu}
+                ip -n {router} link set p{number} mtu {mtu}\n",
+                plug(node),
+                mtu = self.mtu(),
+            ),
             Self::Tun(mtu) => {
                 tube = Some(Tube::named([(node, "up0"), (router, &format!("p{number}"))]));
                 format!(

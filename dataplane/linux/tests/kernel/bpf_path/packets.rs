@@ -28,12 +28,8 @@ use crate::{
     net::{ENDPOINT, MESH_FORWARD, MESH_RELAYED, MESH_RETURN},
     node::{INGRESS, Node, OVERLAY, endpoint, node},
     sealed::{TAP, open_tap},
-    storm::ethernet,
+    storm::{PASS, REDIRECT, SHOT, ethernet},
 };
-
-const PASS: i32 = -1;
-const SHOT: i32 = 2;
-const REDIRECT: i32 = 7;
 
 const OWN_MAC: [u8; 6] = [0x52, 0, 0, 0, 0, 1];
 const OWN: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), PORT);

@@ -1,0 +1,186 @@
+//! Tests clusters that have IPv6, and datagrams that need fragments, with real sockets.
+//!
+//! Each scenario is a test of its own over a clear IPv4 underlay. Every other kind of tunnel has
+//! one test that runs them all, because a cluster costs more time than its scenarios.
+
+mod bindings;
+mod choice;
+mod fragments;
+mod host;
+mod ipv6;
+mod networks;
+mod sctp;
+
+use std::{io::ErrorKind, net::IpAddr};
+
+use mesh_types::{net::Protocol, spec::PortSpec};
+
+use crate::{
+    cluster::{Cluster, Mode, Overlay, Seal},
+    family::Family,
+    host::ping,
+    net::{Answer, Connection, Server, ask_tcp, ask_udp, exchange_udp, udp},
+    pair::{DATAGRAM_MAX, Order, Pair},
+    uplink::Uplink,
+    xfrm::can_encrypt,
+};
+
+/// The ids of the tasks of a [`Bed`].
+const A: u8 = 1;
+const C: u8 = 3;
+const D: u8 = 4;
+
+/// Where a [`Pair`] has its server in the backend, and the published port that leads there.
+const BACKEND: (&str, u16) = ("a", 82);
+const PUBLISHED: u16 = 8082;
+/// The port of the server on the client's host.
+const OUTSIDE: u16 = 53;
+
+/// Two nodes. The only backend `a` and the task `c` are on the first, and the task `d` is on the
+/// second. `a` serves port 80 in both families, and the client serves [`OUTSIDE`].
+struct Bed {
+    _servers: [Server; 2],
+    cluster: Cluster,
+}
+
+impl Bed {
+    fn new(name: &str, overlay: Overlay) -> Self {
+        Self::over(name, overlay, Seal::None, Uplink::Ethernet)
+    }
+
+    fn over(name: &str, overlay: Overlay, seal: Seal, uplink: Uplink) -> Self {
+        let modes = [Mode { seal, ..Mode::default() }; 2];
+        let mut cluster = Cluster::over(name, &modes, &[uplink; 2]).with_ipv6(overlay);
+        let port = PortSpec { protocol: Protocol::Udp, target: BACKEND.1, published: PUBLISHED };
+        cluster.published().ports.push(port);
+        for (task, on, id) in [("a", 1, A), ("c", 1, C), ("d", 2, D)] {
+            cluster.add_task(task, on, id.into(), id == A);
+        }
+        cluster.settle();
+        let start = |(name, port)| Server::start_dual(name, &cluster.netns(name), port);
+        Self { _servers: [("a", 80), ("client", OUTSIDE)].map(start), cluster }
+    }
+}
+
+type Scenario = (&'static str, fn(&mut Cluster));
+
+macro_rules! scenarios {
+    ($($module:ident::$name:ident,)*) => {
+        const SCENARIOS: &[Scenario] = &[$((stringify!($name), $module::$name)),*];
+        $(
+            #[test]
+            fn $name() {
+                const ALONE: Scenario = (stringify!($name), $module::$name);
+                run(ALONE.0, Seal::None, &[ALONE]);
+            }
+        )*
+    };
+}
+
+scenarios! {
+    ipv6::between_tasks,
+    ipv6::through_a_vip,
+    ipv6::published_to_the_outside,
+    ipv6::published_to_the_inside,
+    ipv6::masqueraded,
+    fragments::too_big_for_the_tunnel,
+    fragments::large_between_tasks,
+    fragments::large_through_a_vip,
+    fragments::large_through_a_published_port,
+    fragments::large_to_the_outside,
+    fragments::large_of_the_host,
+    ipv6::routed,
+}
+
+#[test]
+fn all_over_ipv6() {
+    run("all-v6", Seal::NoneV6, SCENARIOS);
+}
+
+#[test]
+fn all_encrypted_by_a_process() {
+    run("all-tap", Seal::Tap, SCENARIOS);
+}
+
+/// This uses real XFRM if the kernel supports it.
+#[test]
+fn all_encrypted_by_the_kernel() {
+    run("all-xfrm", if can_encrypt() { Seal::Kernel } else { Seal::Device }, SCENARIOS);
+}
+
+/// Runs the scenarios three times, with fewer offloads each time.
+fn run(name: &str, seal: Seal, scenarios: &[Scenario]) {
+    let mut bed = Bed::over(name, Overlay::DualStack, seal, Uplink::Ethernet);
+    let run_all = |cluster: &mut Cluster, offloads: &str| {
+        for (name, scenario) in scenarios {
+            println!("{name}, with {offloads}");
+            scenario(cluster);
+        }
+    };
+    run_all(&mut bed.cluster, "all offloads");
+    bed.cluster.switch_off_uplink_offloads();
+    run_all(&mut bed.cluster, "no offloads on the uplinks");
+    bed.cluster.switch_off_sender_offloads();
+    run_all(&mut bed.cluster, "no offloads");
+}
+
+/// Takes each path once, which is quick enough for the emulated machine with the oldest kernel.
+#[test]
+fn each_path_once() {
+    let Bed { cluster, .. } = &Bed::new("once", Overlay::DualStack);
+    for family in Family::BOTH {
+        for (from, to, port, large) in [
+            ("d", family.task(A), 80, BACKEND.1),
+            ("d", family.vip(), 80, BACKEND.1),
+            ("client", family.node(1), 8080, PUBLISHED),
+            ("client", family.node(2), 8080, PUBLISHED),
+        ] {
+            assert_carries_bulk(cluster, from, to, port);
+            let pair = Pair::open(cluster, from, (to, large), BACKEND);
+            pair.exchange(9000, Order::Reversed);
+            pair.exchange(DATAGRAM_MAX, Order::Stack);
+        }
+        ask(cluster, "d", family.client(), OUTSIDE);
+        ask(cluster, "n2", family.localhost(), 8080);
+    }
+}
+
+/// Makes one request over UDP and one over TCP.
+fn ask(cluster: &Cluster, from: &str, to: IpAddr, port: u16) -> [Answer; 2] {
+    cluster.step(format!("UDP from {from} to port {port} of {to}"));
+    let datagram = ask_udp(&cluster.netns(from), to, port);
+    cluster.step(format!("TCP from {from} to port {port} of {to}"));
+    [datagram, ask_tcp(&cluster.netns(from), to, port)]
+}
+
+/// Asserts that a server answers, and sees the client at the address `seen`.
+fn assert_served(cluster: &Cluster, from: &str, to: IpAddr, port: u16, seen: IpAddr) {
+    for answer in ask(cluster, from, to, port) {
+        assert_eq!(answer.client.ip(), seen, "from {from} to port {port} of {to}: {answer:?}");
+    }
+}
+
+/// Asserts that both protocols are refused. Silence would end in another error.
+fn assert_refused(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
+    assert_udp_refused(cluster, from, to, port);
+    cluster.step(format!("TCP from {from} to port {port} of {to} is refused"));
+    let met = Connection::open(&cluster.netns(from), to, port).map(|met| met.answer);
+    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
+}
+
+fn assert_udp_refused(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
+    cluster.step(format!("UDP from {from} to port {port} of {to} is refused"));
+    let met = exchange_udp(&udp(&cluster.netns(from), to, port), 5);
+    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
+}
+
+/// Sends enough over TCP, in both directions, that segments are merged.
+fn assert_carries_bulk(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
+    cluster.step(format!("bulk TCP from {from} to port {port} of {to}"));
+    Connection::open(&cluster.netns(from), to, port).unwrap().exchange(150_000).unwrap();
+}
+
+fn assert_pings(cluster: &Cluster, from: &str, to: IpAddr) {
+    cluster.step(format!("ping from {from} to {to}"));
+    ping(&cluster.netns(from), &to.to_string());
+}

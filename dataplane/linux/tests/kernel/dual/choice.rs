@@ -1,0 +1,104 @@
+//! Tests who gets a connection: affinity, and the preference for backends near the caller.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use mesh_types::{
+    balance::{AFFINITY_LABEL, ALGORITHM_LABEL, PREFER_LABEL},
+    record::EndpointState,
+};
+
+use super::{Bed, ask};
+use crate::{
+    cluster::{Cluster, Overlay},
+    family::Family::{self, V4, V6},
+    net::Server,
+    node::node,
+};
+
+/// Backends take turns, so a client that is not held to one meets them all.
+const IN_TURN: (&str, &str) = (ALGORITHM_LABEL, "round-robin");
+const AFFINITY: (&str, &str) = (AFFINITY_LABEL, "client-ip");
+
+/// A client, and the address and port that it calls.
+type Call = (&'static str, IpAddr, u16);
+
+fn add_backend(cluster: &mut Cluster, name: &'static str, on: u64, id: u64) -> Server {
+    cluster.add_task(name, on, id, true);
+    cluster.settle();
+    Server::start_dual(name, &cluster.netns(name), 80)
+}
+
+/// The backends that answer eight new flows, as one text: `a+b`.
+fn backends(cluster: &Cluster, (from, to, port): Call) -> String {
+    let answers = (0..4).flat_map(|_| ask(cluster, from, to, port));
+    let names: BTreeSet<_> = answers.map(|answer| answer.server).collect();
+    Vec::from_iter(names).join("+")
+}
+
+/// The calls that the second node balances.
+fn calls(family: Family) -> [Call; 2] {
+    [("d", family.vip(), 80), ("client", family.node(2), 8080)]
+}
+
+#[test]
+fn a_client_keeps_its_backend_while_that_is_ready() {
+    let Bed { cluster, .. } = &mut Bed::new("affinity", Overlay::DualStack);
+    let assert_all_reach = |cluster: &Cluster, backend: &str, when: &str| {
+        for call in Family::BOTH.into_iter().flat_map(calls) {
+            assert_eq!(backends(cluster, call), backend, "{call:?}, {when}");
+        }
+    };
+    cluster.label(&[IN_TURN, AFFINITY]);
+    cluster.settle();
+    assert_all_reach(cluster, "a", "with one backend");
+    let _b = add_backend(cluster, "b", 2, 2);
+    assert_all_reach(cluster, "a", "after the service was scaled");
+    cluster.set_state("a", EndpointState::Draining);
+    cluster.settle();
+    assert_all_reach(cluster, "b", "after its backend went");
+    cluster.set_state("a", EndpointState::Ready);
+    cluster.settle();
+    assert_all_reach(cluster, "b", "after its first backend came back");
+    cluster.label(&[IN_TURN]);
+    cluster.settle();
+    assert_all_reach(cluster, "a+b", "without affinity");
+}
+
+/// The default algorithm makes the first choice by the client's address.
+#[test]
+fn all_nodes_give_a_client_the_same_backend() {
+    let Bed { cluster, .. } = &mut Bed::new("affinity-all", Overlay::V4);
+    cluster.label(&[AFFINITY]);
+    let _more = [("b", 2, 2), ("e", 2, 5)].map(|(name, on, id)| add_backend(cluster, name, on, id));
+    for family in Family::BOTH {
+        let [one, two] = [1, 2].map(|to| backends(cluster, ("client", family.node(to), 8080)));
+        assert!(one == two && !one.contains('+'), "{family:?}: {one} and {two}");
+    }
+}
+
+#[test]
+fn backends_near_the_caller_come_first() {
+    let Bed { cluster, .. } = &mut Bed::new("prefer", Overlay::DualStack);
+    let _b = add_backend(cluster, "b", 2, 2);
+    for (prefer, zones, on_first, on_second) in [
+        ("node", ["east", "east"], "a", "b"),
+        ("label:zone", ["east", "east"], "a+b", "a+b"),
+        ("label:zone", ["east", "west"], "a", "b"),
+    ] {
+        cluster.label(&[IN_TURN, (PREFER_LABEL, prefer)]);
+        for (number, zone) in (1..).zip(zones) {
+            let record = cluster.records_mut().nodes.get_mut(&node(number)).unwrap();
+            record.labels.insert("zone".to_owned(), zone.to_owned());
+        }
+        cluster.settle();
+        assert_eq!(backends(cluster, ("c", V4.vip(), 80)), on_first, "{prefer}, {zones:?}");
+        for call in calls(V6) {
+            assert_eq!(backends(cluster, call), on_second, "{call:?}, {prefer}, {zones:?}");
+        }
+    }
+    cluster.set_state("b", EndpointState::Draining);
+    cluster.settle();
+    for call in calls(V4) {
+        assert_eq!(backends(cluster, call), "a", "{call:?}, while no near backend is ready");
+    }
+}

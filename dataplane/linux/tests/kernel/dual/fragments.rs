@@ -1,0 +1,177 @@
+//! Tests datagrams that need fragments, and packets that are larger than the tunnel.
+
+use std::net::IpAddr;
+
+use mesh_ebpf_abi::Counter;
+
+use super::{A, BACKEND, Bed, D, PUBLISHED, assert_carries_bulk};
+use crate::{
+    cluster::{Cluster, Overlay, Seal},
+    family::Family,
+    host::{count, eventually},
+    net::{exchange_udp, send_packets, udp},
+    packet::{Packet, Transport},
+    pair::{DATAGRAM_MAX, Order, PIECE, Pair, forget_path_mtus},
+    uplink::Uplink,
+};
+
+/// Sends datagrams of several sizes in both directions, with their fragments in each order.
+fn assert_carries_all(cluster: &Cluster, from: &str, to: (IpAddr, u16), server: (&str, u16)) {
+    let pair = Pair::open(cluster, from, to, server);
+    // The flow begins with a datagram whose ports arrive last.
+    pair.exchange(3000, Order::Reversed);
+    for len in [1400, 3000, DATAGRAM_MAX] {
+        pair.exchange(len, Order::Stack);
+    }
+    // The last fragment of this datagram has a single byte.
+    pair.exchange(2 * PIECE - 7, Order::Forward);
+    pair.exchange(9000, Order::Shuffled);
+    pair.exchange(DATAGRAM_MAX, Order::Reversed);
+}
+
+pub(super) fn large_between_tasks(cluster: &mut Cluster) {
+    for family in Family::BOTH {
+        for from in ["c", "d"] {
+            assert_carries_all(cluster, from, (family.task(A), BACKEND.1), BACKEND);
+        }
+    }
+}
+
+pub(super) fn large_through_a_vip(cluster: &mut Cluster) {
+    for family in Family::BOTH {
+        for from in ["c", "d", "a"] {
+            assert_carries_all(cluster, from, (family.vip(), BACKEND.1), BACKEND);
+        }
+    }
+}
+
+pub(super) fn large_through_a_published_port(cluster: &mut Cluster) {
+    for family in Family::BOTH {
+        for (from, number) in [("client", 1), ("client", 2), ("d", 2)] {
+            assert_carries_all(cluster, from, (family.node(number), PUBLISHED), BACKEND);
+        }
+    }
+}
+
+pub(super) fn large_to_the_outside(cluster: &mut Cluster) {
+    for family in Family::BOTH {
+        for from in ["a", "d"] {
+            assert_carries_all(cluster, from, (family.client(), 9000), ("client", 9000));
+        }
+    }
+}
+
+/// A node's own datagrams pass the programs of its uplink and of its `lo`.
+pub(super) fn large_of_the_host(cluster: &mut Cluster) {
+    for family in Family::BOTH {
+        assert_carries_all(cluster, "client", (family.node(1), 9000), ("n1", 9000));
+        let pair = Pair::open(cluster, "n1", (family.localhost(), 9000), ("n1", 9000));
+        pair.exchange(DATAGRAM_MAX, Order::Stack);
+    }
+}
+
+/// The client's link has room for 1,500 bytes, and the tunnel from the second node has less.
+pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
+    let (client, mtu) = (cluster.netns("client"), cluster.mtu());
+    let sizes = |cluster: &Cluster| {
+        [Counter::TooBigSent, Counter::TunnelFragmented].map(|of| cluster.counted_in_step(2, of))
+    };
+    for family in Family::BOTH {
+        let (to, headers) = (family.node(2), family.header_len() + 8);
+        forget_path_mtus(&client, family);
+        let pair = Pair::open(cluster, "client", (to, PUBLISHED), BACKEND);
+        pair.request(mtu - headers, Order::Stack);
+        assert_eq!(sizes(cluster), [0, 0], "the packet fits");
+        pair.request(2000, Order::Stack);
+        assert_eq!(sizes(cluster), [0, 1], "a fragment is carried");
+
+        cluster.step(format!("a packet to {to} that forbids fragmenting"));
+        let error = exchange_udp(&udp(&client, to, 8080), mtu + 1 - headers).expect_err("too big");
+        assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE), "{error}");
+        assert_eq!(sizes(cluster), [1, 0]);
+        assert_eq!(count(&format!("ip -n {client} route get {to}"), &format!("mtu {mtu}")), 1);
+        forget_path_mtus(&client, family);
+    }
+    cluster.step("an IPv4 packet that allows fragmenting");
+    let socket = udp(&client, Family::V4.node(2), 8080);
+    let (from, to) = (socket.local_addr().unwrap(), socket.peer_addr().unwrap());
+    send_packets(&client, to.ip(), &[Packet::new(from, to, Transport::Udp, vec![7; 1472]).bytes()]);
+    socket.recv(&mut [0; 100]).expect("an answer");
+    assert_eq!(sizes(cluster), [0, 1]);
+}
+
+/// Fragments whose first fragment never comes take more than all room for waiting ones.
+#[test]
+fn a_flood_of_orphans_harms_no_flow() {
+    // The host's own stack gets a copy of some, and this many stay below its limit.
+    const ORPHANS: u64 = 1000;
+    let Bed { cluster, .. } = &Bed::new("orphans", Overlay::DualStack);
+    for family in Family::BOTH {
+        for (from, source, to) in [
+            ("client", family.client(), (family.node(2), PUBLISHED)),
+            ("d", family.task(D), (family.vip(), BACKEND.1)),
+        ] {
+            let established = Pair::open(cluster, from, to, BACKEND);
+            established.exchange(5, Order::Stack);
+            established.exchange(5, Order::Stack);
+            let flows = cluster.counted(2, Counter::FlowNew);
+
+            cluster.step(format!("{ORPHANS} orphans from {from} to {}", to.0));
+            let orphan = |_| {
+                let payload = vec![0; 2 * PIECE];
+                let packet =
+                    Packet::new((source, 4000), to, Transport::UdpWithoutChecksum, payload);
+                packet.fragments(PIECE).swap_remove(1)
+            };
+            send_packets(&cluster.netns(from), to.0, &(0..ORPHANS).map(orphan).collect::<Vec<_>>());
+            let counted = |counter| cluster.counted_in_step(2, counter);
+            eventually("each orphan is counted", || {
+                counted(Counter::FragmentHeld) + counted(Counter::DropFragment) >= ORPHANS
+            });
+
+            established.exchange(5, Order::Stack);
+            assert_eq!(cluster.counted(2, Counter::FlowNew), flows, "the flow was evicted");
+            drop(established);
+            // The stack could choose an orphan's identification, so these are hand-made.
+            let new = Pair::open(cluster, from, to, BACKEND);
+            new.exchange(DATAGRAM_MAX, Order::Forward);
+            new.exchange(DATAGRAM_MAX, Order::Shuffled);
+        }
+    }
+}
+
+#[test]
+fn ipv6_crosses_a_narrow_ipv4_underlay() {
+    cross_a_narrow_underlay("narrow-v4", Seal::None);
+}
+
+#[test]
+fn ipv6_crosses_a_narrow_ipv6_underlay() {
+    cross_a_narrow_underlay("narrow-v6", Seal::NoneV6);
+}
+
+/// The tunnel has no room for the least MTU of IPv6, so it fragments beneath the tasks.
+fn cross_a_narrow_underlay(name: &str, seal: Seal) {
+    let Bed { cluster, .. } = &Bed::over(name, Overlay::DualStack, seal, Uplink::Narrow);
+    assert_eq!(count(&format!("ip -n {} link show eth0", cluster.netns("d")), " mtu 1280 "), 1);
+    let paths = [
+        ("d", Family::V6.task(A), BACKEND.1, 80),
+        ("d", Family::V6.vip(), BACKEND.1, 80),
+        ("client", Family::V6.node(2), PUBLISHED, 8080),
+    ];
+    for (from, to, port, _) in paths {
+        let pair = Pair::open(cluster, from, (to, port), BACKEND);
+        pair.request(1280 - 48, Order::Stack);
+        assert_eq!(cluster.counted_in_step(2, Counter::TunnelFragmented), 1);
+        pair.reply(1280 - 48, Order::Stack);
+        assert_eq!(cluster.counted_in_step(1, Counter::TunnelFragmented), 1);
+        pair.exchange(9000, Order::Shuffled);
+    }
+    assert_eq!([1, 2].map(|number| cluster.counted(number, Counter::TooBigSent)), [0, 0]);
+    // No ICMP error can make these segments smaller, and they reach the programs merged.
+    for (from, to, _, port) in paths {
+        assert_carries_bulk(cluster, from, to, port);
+    }
+    // IPv4 learns that the tunnel is narrower than the interface.
+    assert_carries_bulk(cluster, "d", Family::V4.task(A), 80);
+}

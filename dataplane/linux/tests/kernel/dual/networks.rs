@@ -1,0 +1,58 @@
+//! Tests networks of other shapes: without IPv4, and with subnets that were added later.
+
+use std::net::IpAddr;
+
+use mesh_types::record::{EndpointState, Subnet};
+
+use super::{A, Bed, C, D, OUTSIDE, assert_carries_bulk, assert_pings, assert_served};
+use crate::{
+    cluster::Overlay,
+    family::Family::{self, V4, V6},
+    host::count,
+    net::Server,
+    node::{INGRESS, OVERLAY},
+};
+
+/// The tasks' `gw0` has IPv4 all the same.
+#[test]
+fn a_network_without_ipv4() {
+    let Bed { cluster, .. } = &Bed::new("v6-only", Overlay::V6);
+    assert_eq!(count(&format!("ip -n {} addr show eth0", cluster.netns("d")), "inet "), 0);
+    for to in [V6.task(A), V6.vip()] {
+        assert_pings(cluster, "d", to);
+        assert_served(cluster, "c", to, 80, V6.task(C));
+        assert_served(cluster, "d", to, 80, V6.task(D));
+        assert_carries_bulk(cluster, "d", to, 80);
+    }
+    for family in Family::BOTH {
+        assert_served(cluster, "client", family.node(2), 8080, family.client());
+        assert_served(cluster, "d", family.client(), OUTSIDE, family.node(2));
+    }
+}
+
+#[test]
+fn running_tasks_reach_a_subnet_that_was_added() {
+    let Bed { cluster, .. } = &mut Bed::new("grown", Overlay::V4);
+    let mut interfaces = cluster.interfaces(2, true);
+    let grown = [(OVERLAY, "10.0.1"), (INGRESS, "10.255.1")];
+    for (interface, (network, prefix)) in interfaces.iter_mut().zip(grown) {
+        interface.address = format!("{prefix}.2/24").parse().unwrap();
+        interface.gateway = format!("{prefix}.254").parse().unwrap();
+        let range = format!("{prefix}.0/24").parse().unwrap();
+        let record = cluster.records_mut().networks.get_mut(&network).unwrap();
+        record.more_subnets.push(Subnet { range, gateway: interface.gateway });
+    }
+    let new: IpAddr = interfaces[0].address.ip();
+    cluster.plug("b", 2, interfaces, true);
+    cluster.set_state("a", EndpointState::Draining);
+    cluster.settle();
+    let _server = Server::start("b", &cluster.netns("b"), 80);
+    for (from, id) in [("c", C), ("d", D)] {
+        assert_served(cluster, from, new, 80, V4.task(id));
+        assert_served(cluster, from, V4.vip(), 80, V4.task(id));
+    }
+    assert_served(cluster, "b", V4.task(A), 80, new);
+    assert_served(cluster, "b", V4.vip(), 80, V4.vip());
+    assert_served(cluster, "client", V4.node(1), 8080, V4.client());
+    assert_served(cluster, "b", V4.client(), OUTSIDE, V4.node(2));
+}

@@ -1,0 +1,86 @@
+//! Tests SCTP through VIPs and published ports.
+
+use std::{
+    io::{Read, Write},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
+    os::fd::{AsRawFd, OwnedFd},
+};
+
+use mesh_types::{net::Protocol, spec::PortSpec};
+use nix::sys::socket::{
+    Backlog, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, listen, socket,
+};
+
+use super::{A, Bed, C, D};
+use crate::{
+    cluster::{Cluster, Overlay},
+    family::Family,
+    host::{in_vm, inside, timeout},
+    net::connect_in_time,
+    packet::noise,
+};
+
+const PORT: u16 = 5000;
+
+fn open(family: Family) -> nix::Result<OwnedFd> {
+    socket(family.domain(), SockType::Stream, SockFlag::SOCK_CLOEXEC, SockProtocol::Sctp)
+}
+
+/// A socket with a single address. One with several would tell its peer those that no VIP has.
+fn bound(netns: &str, address: IpAddr, port: u16) -> OwnedFd {
+    let socket = inside(netns, || open(Family::of(address)).unwrap());
+    bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(address, port))).unwrap();
+    socket
+}
+
+/// SCTP's sockets of this type take the calls of TCP's, so the standard library's types serve.
+fn listener(cluster: &Cluster, at: IpAddr) -> TcpListener {
+    let socket = bound(&cluster.netns("a"), at, PORT);
+    listen(&socket, Backlog::MAXCONN).unwrap();
+    TcpListener::from(socket)
+}
+
+fn assert_served(cluster: &Cluster, listener: &TcpListener, from: (&str, IpAddr), to: IpAddr) {
+    let (name, own) = from;
+    cluster.step(format!("an association from {name} to {to}"));
+    let socket = bound(&cluster.netns(name), own, 0);
+    connect_in_time(&socket, SocketAddr::new(to, PORT)).unwrap();
+    let (client, (server, seen)) = (TcpStream::from(socket), listener.accept().unwrap());
+    assert_eq!(seen.ip(), own);
+    // The stack merges the packets of the longer message, as it does TCP's segments.
+    for len in [5, 20_000] {
+        for (mut sender, mut receiver, what) in
+            [(&client, &server, "request"), (&server, &client, "reply")]
+        {
+            cluster.step(format!("a {what} of {len} bytes between {name} and {to}"));
+            let (message, mut received) = (noise(len, len), vec![0; len]);
+            sender.write_all(&message).unwrap();
+            receiver.set_read_timeout(Some(timeout())).unwrap();
+            receiver.read_exact(&mut received).unwrap();
+            assert!(received == message, "the message has changed");
+        }
+    }
+}
+
+#[test]
+fn through_a_vip_and_a_published_port() {
+    if let Err(error) = open(Family::V4) {
+        assert!(!in_vm(), "the virtual machine has not loaded the module sctp: {error}");
+        println!("skipped, because this kernel has no SCTP: {error}");
+        return;
+    }
+    let Bed { cluster, .. } = &mut Bed::new("sctp", Overlay::DualStack);
+    let port = PortSpec { protocol: Protocol::Sctp, target: PORT, published: PORT };
+    cluster.published().ports.push(port);
+    cluster.settle();
+    for family in Family::BOTH {
+        let on_overlay = listener(cluster, family.task(A));
+        for (from, id) in [("c", C), ("d", D)] {
+            assert_served(cluster, &on_overlay, (from, family.task(id)), family.vip());
+        }
+        let on_gw0 = listener(cluster, family.gw0(A));
+        for number in [1, 2] {
+            assert_served(cluster, &on_gw0, ("client", family.client()), family.node(number));
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Compares `from_task` and `from_uplink` with a plain model, on random packets of both families
+//! (`BPF_PROG_TEST_RUN`). The action, the counters and every byte that leaves must be as the model
+//! says, checksums included. `MESH_FUZZ_SEED` repeats a run.
+//!
+//! The programs run on node 1, which has the backend 1 and the caller 3. Node 2 has the backend 2.
+
+mod check;
+
+use std::{collections::HashMap, net::SocketAddr};
+
+use mesh_ebpf_abi::Counter;
+use mesh_ebpf_core::wire::{TCP_ACK, TCP_SYN};
+use mesh_types::record::EndpointState;
+
+use self::check::Programs;
+use crate::{
+    cluster::{Cluster, Mode, Overlay, Seal},
+    family::Family,
+    host::in_vm,
+    net::{ENDPOINT, MESH_FORWARD, MESH_RETURN},
+    packet::{DESTINATION_OPTIONS, HOP_BY_HOP, Packet, Transport, noise},
+    random::{Random, seed},
+};
+
+/// The kind and the number in a MAC.
+type Mac = (u8, u8);
+const GATEWAY: Mac = (ENDPOINT, 0);
+const LOCAL: Mac = (ENDPOINT, 1);
+const REMOTE: Mac = (ENDPOINT, 2);
+const CALLER: Mac = (ENDPOINT, 3);
+const LOCAL_GW0: Mac = (ENDPOINT, 101);
+
+/// The data in each fragment.
+const PIECE: usize = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Entrance {
+    /// The link of the frame's source.
+    Task,
+    /// The uplink, from a client. The frame's MACs do not count.
+    Uplink,
+    /// The uplink, in a tunnel packet from node 2.
+    Tunnel,
+}
+
+#[derive(Debug, Clone)]
+struct Frame {
+    from: Mac,
+    to: Mac,
+    packet: Packet,
+}
+
+/// What is sent of a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Whole,
+    /// The fragment with this number, after all that come before it.
+    Fragment(usize),
+    /// The second fragment, without the first.
+    Orphan,
+    /// The IP header, and so many bytes that are too few for the ports.
+    Cut(usize),
+}
+
+#[derive(Debug, Clone)]
+enum Fate {
+    Dropped(Counter),
+    /// It goes on to the stack, unchanged.
+    Passed,
+    /// It waits for its first fragment.
+    Held,
+    /// It waits, and the stack gets it too.
+    HeldAndPassed,
+    /// It goes to a task on this node.
+    Delivered(Counter, Frame),
+    /// It goes to node 2.
+    Tunnelled(Counter, Frame),
+    /// It leaves the cluster by the host's routes.
+    Routed(Packet),
+}
+
+struct Model {
+    underlay: Family,
+    /// The only backend that is ready.
+    backend: Mac,
+    /// By a reply's source and destination: what its client called, and through which node.
+    flows: HashMap<(SocketAddr, SocketAddr), (SocketAddr, u8)>,
+}
+
+impl Model {
+    /// All that may become of one part of a frame.
+    fn fates(&mut self, entrance: Entrance, frame: &Frame, part: Part) -> Vec<Fate> {
+        let whole = self.decide(entrance, frame.clone());
+        let malformed = Fate::Dropped(Counter::DropMalformed);
+        match (part, entrance) {
+            (Part::Cut(_), Entrance::Uplink) => vec![Fate::Passed],
+            (Part::Cut(_), Entrance::Task) => vec![malformed],
+            (Part::Fragment(_) | Part::Orphan, Entrance::Tunnel) => vec![Fate::Passed],
+            (_, Entrance::Tunnel) => {
+                let own = if part == Part::Whole { whole } else { malformed };
+                // Linux 6.1 cannot strip headers of the other family, so the VXLAN device may.
+                let is_mixed = frame.packet.family() != self.underlay;
+                [own].into_iter().chain(is_mixed.then_some(Fate::Passed)).collect()
+            }
+            (Part::Orphan, Entrance::Uplink) => vec![Fate::HeldAndPassed],
+            (Part::Orphan, Entrance::Task) if frame.to == GATEWAY => vec![Fate::Held],
+            // Only the first fragment shows whether this is a reply that gets a VIP as its source.
+            (Part::Orphan, Entrance::Task) => vec![whole, Fate::Held],
+            (Part::Whole | Part::Fragment(_), _) => vec![whole],
+        }
+    }
+
+    /// What becomes of a whole packet.
+    fn decide(&mut self, entrance: Entrance, mut frame: Frame) -> Fate {
+        let Packet { from, to, transport, extension, .. } = frame.packet;
+        let (family, is_echo) = (frame.packet.family(), matches!(transport, Transport::Icmp(_)));
+        let has_ports = !is_echo && extension.is_none();
+        match (entrance, frame.to.0) {
+            (Entrance::Uplink, _) if !has_ports || to.port() != 8080 => return Fate::Passed,
+            (Entrance::Uplink, _) if self.backend == LOCAL => return self.serve(1, frame.packet),
+            (Entrance::Uplink, _) => {
+                (frame.from, frame.to) = ((MESH_RETURN, 1), (MESH_FORWARD, 102));
+                return Fate::Tunnelled(Counter::MeshIn, frame);
+            }
+            (_, MESH_FORWARD) if has_ports => return self.serve(2, frame.packet),
+            (_, MESH_FORWARD) => return Fate::Dropped(Counter::DropProtocol),
+            (_, MESH_RETURN) => return Fate::Routed(frame.packet),
+            _ => {}
+        }
+        if let Some(&(called, ingress)) = self.flows.get(&(from, to)) {
+            frame.packet.from = called;
+            if frame.from == LOCAL_GW0 && ingress == 1 {
+                return Fate::Routed(frame.packet);
+            } else if frame.from == LOCAL_GW0 {
+                (frame.from, frame.to) = ((MESH_FORWARD, LOCAL_GW0.1), (MESH_RETURN, ingress));
+                return Fate::Tunnelled(Counter::ToTunnel, frame);
+            }
+            frame.from = GATEWAY;
+        } else if from.ip() != family.task(frame.from.1) {
+            return Fate::Dropped(match entrance {
+                Entrance::Task => Counter::DropSourceAddr,
+                _ => Counter::DropTunnelOwner,
+            });
+        } else if frame.to != GATEWAY {
+            if to.ip() != family.task(frame.to.1) {
+                return Fate::Dropped(Counter::DropNoEndpoint);
+            }
+        } else if extension.is_some() {
+            return Fate::Dropped(Counter::DropProtocol);
+        } else if is_echo {
+            let transport = Transport::Icmp(if family == Family::V4 { 0 } else { 129 });
+            let packet = Packet { from: to, to: from, transport, ..frame.packet };
+            return Fate::Delivered(
+                Counter::EchoAnswered,
+                Frame { from: GATEWAY, to: frame.from, packet },
+            );
+        } else {
+            frame.to = self.backend;
+            frame.packet.to.set_ip(family.task(self.backend.1));
+            self.flows.insert((frame.packet.to, from), (to, 1));
+        }
+        match entrance {
+            Entrance::Tunnel => Fate::Delivered(Counter::FromTunnel, frame),
+            _ if frame.to == REMOTE => Fate::Tunnelled(Counter::ToTunnel, frame),
+            _ => Fate::Delivered(Counter::ToLocal, frame),
+        }
+    }
+
+    /// Gives the local backend a packet that came to a published port of the node `ingress`.
+    fn serve(&mut self, ingress: u8, mut packet: Packet) -> Fate {
+        let called = packet.to;
+        packet.to = SocketAddr::new(packet.family().gw0(LOCAL.1), 80);
+        self.flows.insert((packet.to, packet.from), (called, ingress));
+        let counter = if ingress == 1 { Counter::MeshIn } else { Counter::FromTunnel };
+        Fate::Delivered(counter, Frame { from: GATEWAY, to: LOCAL_GW0, packet })
+    }
+}
+
+/// A sound packet that begins a flow from this port.
+fn request(random: &mut Random, port: u16) -> (Entrance, Frame) {
+    let family = random.pick(&Family::BOTH);
+    let (client, task) = (family.client(), |mac: Mac| family.task(mac.1));
+    let (forward, ingress) = ((MESH_FORWARD, LOCAL_GW0.1), (MESH_RETURN, 2));
+    let (entrance, from, to, source, target) = random.pick(&[
+        (Entrance::Task, CALLER, LOCAL, task(CALLER), (task(LOCAL), 80)),
+        (Entrance::Task, CALLER, REMOTE, task(CALLER), (task(REMOTE), 80)),
+        (Entrance::Task, CALLER, GATEWAY, task(CALLER), (family.vip(), 80)),
+        (Entrance::Tunnel, REMOTE, LOCAL, task(REMOTE), (task(LOCAL), 80)),
+        (Entrance::Tunnel, ingress, forward, client, (family.node(2), 8080)),
+        (Entrance::Uplink, GATEWAY, GATEWAY, client, (family.node(1), 8080)),
+        (Entrance::Uplink, GATEWAY, GATEWAY, client, (family.node(1), 9999)),
+    ]);
+    // Only IPv4 allows a datagram without a checksum.
+    let (other_udp, echo) = match family {
+        Family::V4 => (Transport::UdpWithoutChecksum, Transport::Icmp(8)),
+        Family::V6 => (Transport::Udp, Transport::Icmp(128)),
+    };
+    let transport = random.pick(&[Transport::Udp, other_udp, Transport::Tcp(TCP_SYN), echo]);
+    let mut packet = Packet::new((source, port), target, transport, payload(random));
+    packet.dont_fragment = random.below(2) == 0;
+    (entrance, Frame { from, to, packet })
+}
+
+fn payload(random: &mut Random) -> Vec<u8> {
+    noise(random.next() as usize, PIECE + random.below(3 * PIECE))
+}
+
+/// The answer of whoever got the frame.
+fn reply(random: &mut Random, Frame { from, to, packet }: Frame) -> Frame {
+    let transport = match packet.transport {
+        Transport::Tcp(_) => Transport::Tcp(TCP_SYN | TCP_ACK),
+        other => other,
+    };
+    let packet = Packet::new(packet.to, packet.from, transport, payload(random));
+    Frame { from: to, to: from, packet }
+}
+
+fn all_fragments(packet: &Packet) -> Vec<Part> {
+    (0..packet.fragments(PIECE).len()).map(Part::Fragment).collect()
+}
+
+/// Gives a request one oddity at most, and returns the parts of it that are sent. Of two faults,
+/// the programs may name either.
+fn vary(random: &mut Random, entrance: Entrance, frame: &mut Frame) -> Vec<Part> {
+    let Frame { to, packet, .. } = frame;
+    let (family, is_echo) = (packet.family(), matches!(packet.transport, Transport::Icmp(_)));
+    let of_endpoint = entrance != Entrance::Uplink && to.0 == ENDPOINT;
+    match random.below(10) {
+        0 => return vec![Part::Cut(random.below(4))],
+        1 if !is_echo => return vec![Part::Orphan],
+        2 | 3 if !is_echo => return all_fragments(packet),
+        4 => packet.extension = Some(random.pick(&[HOP_BY_HOP, DESTINATION_OPTIONS])),
+        5 if of_endpoint => {
+            packet.from.set_ip(random.pick(&[family.task(1), family.vip(), family.client()]));
+        }
+        6 if of_endpoint && *to != GATEWAY => packet.to.set_ip(family.task(9)),
+        _ => {}
+    }
+    vec![Part::Whole]
+}
+
+#[test]
+fn over_ipv4() {
+    compare("model-v4", Seal::None);
+}
+
+#[test]
+fn over_ipv6() {
+    compare("model-v6", Seal::NoneV6);
+}
+
+fn compare(name: &str, seal: Seal) {
+    let mut random = Random::new(seed());
+    let mode = Mode { seal, ..Mode::default() };
+    let mut cluster = Cluster::new(name, &[mode; 2]).with_ipv6(Overlay::DualStack);
+    cluster.set_uplink_mac(1);
+    for (task, on, id, backend) in [("a", 1, 1, true), ("b", 2, 2, true), ("c", 1, 3, false)] {
+        cluster.add_task(task, on, id, backend);
+    }
+    let underlay = Family::of(cluster.end(1));
+    let requests = if in_vm() { 150 } else { 400 };
+    for (backend, ready, draining, first_port) in
+        [(LOCAL, "a", "b", 20_000), (REMOTE, "b", "a", 21_000)]
+    {
+        cluster.set_state(ready, EndpointState::Ready);
+        cluster.set_state(draining, EndpointState::Draining);
+        cluster.round(1);
+        let mut model = Model { underlay, backend, flows: HashMap::new() };
+        cluster.on(1, |engine| {
+            let mut programs = Programs::new(engine, underlay);
+            for port in first_port..first_port + requests {
+                converse(&mut random, &mut model, &mut programs, port);
+            }
+        });
+    }
+}
+
+/// Sends a request and, if that arrives, its reply.
+fn converse(random: &mut Random, model: &mut Model, programs: &mut Programs<'_>, port: u16) {
+    let mut send = |entrance: Entrance, frame: &Frame, parts: &[Part]| {
+        let mut last = None;
+        for &part in parts {
+            last = Some(programs.check(entrance, frame, part, model.fates(entrance, frame, part)));
+        }
+        last
+    };
+    let (entrance, mut frame) = request(random, port);
+    let parts = vary(random, entrance, &mut frame);
+    let fate = send(entrance, &frame, &parts);
+    if parts == [Part::Orphan] || matches!(frame.packet.transport, Transport::Icmp(_)) {
+        return;
+    }
+    let (entrance, answer) = match fate {
+        Some(Fate::Delivered(_, arrived)) => (Entrance::Task, reply(random, arrived)),
+        Some(Fate::Tunnelled(_, arrived)) => (Entrance::Tunnel, reply(random, arrived)),
+        _ => return,
+    };
+    let parts =
+        if random.below(3) == 0 { all_fragments(&answer.packet) } else { vec![Part::Whole] };
+    send(entrance, &answer, &parts);
+}

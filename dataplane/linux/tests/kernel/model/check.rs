@@ -1,0 +1,171 @@
+//! Runs the programs on the model's frames, and compares the bytes and the counters.
+
+use mesh_dataplane::{Hook, host_name};
+use mesh_ebpf_abi::{Counter, VXLAN_PORT};
+use mesh_linux::Engine;
+use nix::net::if_::if_nametoindex;
+
+use super::{Entrance, Fate, Frame, Mac, PIECE, Part};
+use crate::{
+    cluster::{INGRESS_VNI, OVERLAY_VNI, UPLINK_MAC, risen},
+    family::Family,
+    net::ENDPOINT,
+    node::endpoint,
+    packet::{Packet, Transport, checksum, framed},
+    storm::{PASS, REDIRECT, SHOT, STOLEN},
+};
+
+/// The length of an Ethernet header.
+const ETHERNET: usize = 14;
+
+impl Part {
+    fn of(self, packet: &Packet) -> Vec<u8> {
+        match self {
+            Self::Whole => packet.bytes(),
+            Self::Fragment(nth) => packet.fragments(PIECE).swap_remove(nth),
+            Self::Orphan => packet.fragments(PIECE).swap_remove(1),
+            Self::Cut(len) => packet.bytes()[..packet.family().header_len() + len].to_vec(),
+        }
+    }
+}
+
+impl Frame {
+    fn bytes(&self, part: Part) -> Vec<u8> {
+        let mac = |(kind, number): Mac| [kind, 0, 0, 0, 0, number];
+        framed(mac(self.from), mac(self.to), self.packet.family(), &part.of(&self.packet))
+    }
+}
+
+/// What a program did with a frame.
+struct Run {
+    input: Vec<u8>,
+    action: i32,
+    output: Vec<u8>,
+    counted: Vec<Counter>,
+}
+
+/// The programs of node 1. They must be run in its namespace.
+pub(super) struct Programs<'a> {
+    engine: &'a Engine,
+    underlay: Family,
+    counters: Vec<(Counter, u64)>,
+}
+
+impl<'a> Programs<'a> {
+    pub(super) fn new(engine: &'a Engine, underlay: Family) -> Self {
+        Self { engine, underlay, counters: engine.counters() }
+    }
+
+    /// Sends a part of a frame, and returns which of the fates it met. Panics if it met none.
+    pub(super) fn check(
+        &mut self,
+        entrance: Entrance,
+        frame: &Frame,
+        part: Part,
+        mut fates: Vec<Fate>,
+    ) -> Fate {
+        let run = self.run(entrance, frame, part);
+        if let Some(met) = fates.iter().position(|fate| self.has_met(&run, fate, part)) {
+            return fates.swap_remove(met);
+        }
+        let Packet { from, to, transport, extension, .. } = frame.packet;
+        let expected: Vec<_> = fates.iter().map(|fate| self.describe(fate, part)).collect();
+        panic!(
+            "{part:?} of {transport:?} from {from} to {to}, extension {extension:?}, by \
+             {entrance:?}\n{}\nmet action {} and counted {:?}\n{}\nand the model expects {}",
+            hex(&run.input),
+            run.action,
+            run.counted,
+            hex(&run.output),
+            expected.join("\nor "),
+        );
+    }
+
+    fn run(&mut self, entrance: Entrance, frame: &Frame, part: Part) -> Run {
+        let arriving = |family, packet: Vec<u8>| {
+            let frame = framed([0x52, 0, 0, 0, 0, 0xff], UPLINK_MAC, family, &packet);
+            (Hook::FromUplink, "up0".to_owned(), frame)
+        };
+        let (hook, link, input) = match entrance {
+            Entrance::Task => {
+                let sender = endpoint(frame.from.1.into());
+                (Hook::FromTask(sender), host_name(sender), frame.bytes(part))
+            }
+            Entrance::Uplink => arriving(frame.packet.family(), part.of(&frame.packet)),
+            Entrance::Tunnel => arriving(self.underlay, self.tunnel([2, 1], frame, part)),
+        };
+        let link = if_nametoindex(link.as_str()).unwrap();
+        let (action, output) = self.engine.test_rewrite(hook, link, &input).unwrap();
+        let before = std::mem::replace(&mut self.counters, self.engine.counters());
+        let counted = risen(&before, &self.counters).into_iter().map(|(of, _)| of).collect();
+        Run { input, action, output, counted }
+    }
+
+    /// The IP packet that carries a part of a frame from one node to another.
+    fn tunnel(&self, [from, to]: [u64; 2], frame: &Frame, part: Part) -> Vec<u8> {
+        let vni = if frame.from.0 == ENDPOINT { OVERLAY_VNI } else { INGRESS_VNI };
+        let payload = [vec![8, 0, 0, 0], (vni << 8).to_be_bytes().to_vec(), frame.bytes(part)];
+        let ends = [from, to].map(|number| self.underlay.node(number));
+        let transport = Transport::UdpWithoutChecksum;
+        Packet::new((ends[0], 50_000), (ends[1], VXLAN_PORT), transport, payload.concat()).bytes()
+    }
+
+    /// A tunnel packet without the fields that its sender chooses freely, such as the source port.
+    fn essentials(&self, packet: &[u8]) -> Vec<u8> {
+        let is_free = |at: usize| match self.underlay {
+            Family::V4 => matches!(at, 4..=8 | 10..=11 | 20..=21),
+            Family::V6 => matches!(at, 1..=3 | 7 | 40..=41),
+        };
+        packet.iter().enumerate().map(|(at, byte)| if is_free(at) { 0 } else { *byte }).collect()
+    }
+
+    fn has_met(&self, run: &Run, fate: &Fate, part: Part) -> bool {
+        let Run { input, action, output, counted } = run;
+        let is_held = counted.contains(&Counter::FragmentHeld);
+        // A fragment that begins to wait may end the wait of another one.
+        let is_own_drop = |of: &Counter| of.is_drop() && !(is_held && *of == Counter::DropFragment);
+        let drops: Vec<_> = counted.iter().copied().filter(is_own_drop).collect();
+        // A datagram may be counted once, or with each of its fragments.
+        let is_sent = |counter: &Counter| {
+            *action == REDIRECT
+                && (counted.contains(counter) || matches!(part, Part::Fragment(1..)))
+        };
+        let is_passed = *action == PASS && output == input;
+        let packet = &output[ETHERNET..];
+        match fate {
+            Fate::Dropped(reason) => *action == SHOT && drops == [*reason],
+            _ if !drops.is_empty() => false,
+            Fate::Passed => is_passed,
+            Fate::Held => is_held && [SHOT, STOLEN].contains(action),
+            Fate::HeldAndPassed => is_held && is_passed,
+            Fate::Delivered(counter, frame) => is_sent(counter) && *output == frame.bytes(part),
+            Fate::Routed(reply) => is_sent(&Counter::MeshOut) && packet == part.of(reply),
+            Fate::Tunnelled(counter, frame) => {
+                is_sent(counter)
+                    && self.essentials(packet) == self.essentials(&self.tunnel([1, 2], frame, part))
+                    && (self.underlay == Family::V6 || checksum(&packet[..20]) == 0)
+            }
+        }
+    }
+
+    /// A fate with the bytes that should leave, aligned with those of a whole frame.
+    fn describe(&self, fate: &Fate, part: Part) -> String {
+        let unframed = |packet: Vec<u8>| hex(&[vec![0; ETHERNET], packet].concat());
+        match fate {
+            Fate::Delivered(counter, frame) => {
+                format!("delivery and {counter:?}\n{}", hex(&frame.bytes(part)))
+            }
+            Fate::Tunnelled(counter, frame) => {
+                let outer = self.essentials(&self.tunnel([1, 2], frame, part));
+                format!("the tunnel and {counter:?}\n{}", unframed(outer))
+            }
+            Fate::Routed(packet) => format!("a route and MeshOut\n{}", unframed(part.of(packet))),
+            other => format!("{other:?}"),
+        }
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let word = |pair: &[u8]| pair.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    bytes.chunks(2).map(word).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,130 @@
+//! Two UDP sockets that one thread drives, so that a failure names the direction of the loss.
+
+use std::{
+    net::{IpAddr, UdpSocket},
+    time::Duration,
+};
+
+use crate::{
+    cluster::Cluster,
+    family::Family,
+    host::{eventually, inside, ip},
+    net::{send_packets, udp},
+    packet::{Packet, Transport, noise},
+};
+
+/// The largest UDP payload over IPv4.
+pub(crate) const DATAGRAM_MAX: usize = 65_507;
+/// The data in a hand-made fragment, which then fits every IPv6 link.
+pub(crate) const PIECE: usize = 1232;
+
+/// Who fragments a datagram, and in which order the fragments are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// The sender's stack fragments as its link requires.
+    Stack,
+    Forward,
+    Reversed,
+    /// The first fragment is neither sent first nor last.
+    Shuffled,
+}
+
+struct End {
+    name: String,
+    socket: UdpSocket,
+}
+
+/// A client and a server. The server connects to the source of the first datagram.
+pub(crate) struct Pair<'a> {
+    cluster: &'a Cluster,
+    client: End,
+    server: End,
+}
+
+impl<'a> Pair<'a> {
+    /// The client calls `to`, and the server has a namespace and a port. Nothing is sent yet.
+    pub(crate) fn open(
+        cluster: &'a Cluster,
+        client: &str,
+        to: (IpAddr, u16),
+        (server, port): (&str, u16),
+    ) -> Self {
+        let at = (Family::of(to.0).unspecified(), port);
+        let mut bound = None;
+        // A child that another thread has forked holds the last server's port until it execs.
+        inside(&cluster.netns(server), || {
+            eventually("the server's port is free", || {
+                bound = UdpSocket::bind(at).ok();
+                bound.is_some()
+            });
+        });
+        let end = |name: &str, socket: UdpSocket| {
+            socket.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+            End { name: name.to_owned(), socket }
+        };
+        let client = end(client, udp(&cluster.netns(client), to.0, to.1));
+        Self { cluster, client, server: end(server, bound.unwrap()) }
+    }
+
+    /// Sends a datagram of `len` bytes to the server, and another one back.
+    pub(crate) fn exchange(&self, len: usize, order: Order) {
+        self.request(len, order);
+        self.reply(len, order);
+    }
+
+    pub(crate) fn request(&self, len: usize, order: Order) {
+        self.carry(&self.client, &self.server, len, order);
+    }
+
+    pub(crate) fn reply(&self, len: usize, order: Order) {
+        self.carry(&self.server, &self.client, len, order);
+    }
+
+    /// A sender that is told a smaller path MTU sends again, and then forgets that MTU.
+    fn carry(&self, sender: &End, receiver: &End, len: usize, order: Order) {
+        let (from, to) = (sender.socket.local_addr().unwrap(), sender.socket.peer_addr().unwrap());
+        let netns = self.cluster.netns(&sender.name);
+        let names = format!("{} to {}", sender.name, receiver.name);
+        self.cluster.step(format!("{len} bytes from {names}, {from} to {to}, order {order:?}"));
+        let mut packet = Packet::new(from, to, Transport::Udp, Vec::new());
+        packet.payload = noise(packet.id.into(), len);
+        let send = || match order {
+            Order::Stack => assert_eq!(sender.socket.send(&packet.payload).unwrap(), len),
+            _ => send_packets(&netns, to.ip(), &fragments(&packet, order)),
+        };
+        send();
+        let (mut buffer, mut received, mut was_told) = (vec![0; 1 << 16], None, false);
+        eventually("the datagram arrives", || {
+            if let Some(error) = sender.socket.take_error().unwrap() {
+                assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE), "{error}");
+                was_told = true;
+                send();
+            }
+            received = receiver.socket.recv_from(&mut buffer).ok();
+            received.is_some()
+        });
+        let (arrived, source) = received.unwrap();
+        assert!(buffer[..arrived] == packet.payload, "another datagram of {arrived} bytes arrived");
+        if receiver.socket.peer_addr().is_err() {
+            receiver.socket.connect(source).unwrap();
+        }
+        if was_told {
+            forget_path_mtus(&netns, Family::of(to.ip()));
+        }
+    }
+}
+
+fn fragments(packet: &Packet, order: Order) -> Vec<Vec<u8>> {
+    let mut numbered: Vec<_> = packet.fragments(PIECE).into_iter().enumerate().collect();
+    match order {
+        Order::Stack | Order::Forward => {}
+        Order::Reversed => numbered.reverse(),
+        // The modulus is a prime above the number of fragments, so all keys differ.
+        Order::Shuffled => numbered.sort_by_key(|(nth, _)| (nth * 37 + 20) % 59),
+    }
+    numbered.into_iter().map(|(_, fragment)| fragment).collect()
+}
+
+pub(crate) fn forget_path_mtus(netns: &str, family: Family) {
+    ip(&format!("{} -n {netns} route flush cache", family.option()));
+}
