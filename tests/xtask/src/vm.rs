@@ -47,6 +47,7 @@ const MODULES: &[&str] = &[
     "tun",
     "macvlan",
     "af_packet",
+    "sctp",
     "udp_tunnel",
     "ip6_udp_tunnel",
     "xfrm_user",
@@ -88,6 +89,9 @@ const ESSENTIAL: &[&str] = &[
     "vpn::a_trace_follows",
     "the_verifier_accepts_the_migrating",
     "ipvs::the_wire_is_the_same",
+    "verifier::each_program",
+    "dual::each_path_once",
+    "dual::sctp",
 ];
 /// The other tests that depend much on the kernel.
 const THOROUGH: &[&str] = &[
@@ -116,6 +120,9 @@ const THOROUGH: &[&str] = &[
     "xfrm::",
     "ipvs::it_balances_heals_and_goes",
 ];
+/// The tests of IPv6 and of fragments. Together with [`THOROUGH`] they would take a guest longer
+/// than its [`DEADLINE`], so they get a guest of their own.
+const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
 /// The cases of IPVS clusters that depend on the version of IPVS. The oldest kernel's guest runs
 /// only these, because it takes twice as long for a case as the newest.
 const IPVS_ESSENTIAL: &[&str] =
@@ -149,9 +156,10 @@ pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
 pub(crate) fn other_kernels(notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, newest] = kernels(&dir)?;
+    let usual = [ESSENTIAL, THOROUGH].concat();
     let guests: Vec<Boot<'_>> = vec![
-        Box::new(|| run_in(&dir, &oldest, &tests, THOROUGH)),
-        Box::new(|| run_in(&dir, &newest, &tests, &[ESSENTIAL, THOROUGH].concat())),
+        Box::new(|| run_each(&dir, &oldest, &tests, &[THOROUGH, DUAL_STACK])),
+        Box::new(|| run_each(&dir, &newest, &tests, &[&usual[..], DUAL_STACK])),
     ];
     all_at_once(guests, notes)
 }
@@ -177,7 +185,8 @@ pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
 }
 
 /// Runs the kernel tests and IPVS labs that match `filter`, on every kernel. Without a filter it
-/// runs [`ESSENTIAL`], [`THOROUGH`] and the systemd machine. Returns whether anything matched.
+/// runs [`ESSENTIAL`], [`THOROUGH`], [`DUAL_STACK`] and the systemd machine. Returns whether
+/// anything matched.
 pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     if filter == Some(systemd::NAME) {
         return with_systemd(notes).map(|()| true);
@@ -189,12 +198,14 @@ pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
         println!("no test whose name contains {filter:?} runs in other kernels");
         return Ok(false);
     }
-    let names = &filter.map_or_else(|| [ESSENTIAL, THOROUGH].concat(), |filter| vec![filter]);
+    let names = filter.map_or_else(|| [ESSENTIAL, THOROUGH].concat(), |filter| vec![filter]);
+    let lists = [&names[..], DUAL_STACK];
+    let lists = if filter.is_some() { &lists[..1] } else { &lists[..] };
     let kernels = kernels(dir)?;
     let mut guests: Vec<Boot<'_>> = Vec::new();
     for kernel in &kernels {
         if some_tests {
-            guests.push(Box::new(move || run_in(dir, kernel, tests, names)));
+            guests.push(Box::new(move || run_each(dir, kernel, tests, lists)));
         }
         if let Some(labs) = &labs {
             guests.push(Box::new(move || labs.run(dir, kernel)));
@@ -235,6 +246,21 @@ fn sum_up(guests: impl IntoIterator<Item = Result<Vec<String>>>, notes: &mut Not
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
+}
+
+/// Boots one guest after another, each for one list of names. It stops at the first failure, whose
+/// log the next guest would overwrite.
+fn run_each(
+    dir: &Path,
+    kernel: &Kernel,
+    tests: &[PathBuf],
+    lists: &[&[&str]],
+) -> Result<Vec<String>> {
+    let mut unstable = Vec::new();
+    for names in lists {
+        unstable.extend(run_in(dir, kernel, tests, names)?);
+    }
+    Ok(unstable)
 }
 
 /// Runs the tests whose name contains one of `names`.

@@ -32,6 +32,7 @@ mod storm;
 mod trace;
 mod tube;
 mod uplink;
+mod verifier;
 mod vpn;
 mod wire;
 mod xfrm;

@@ -1,0 +1,66 @@
+//! Holds the verifier's work on each program under a budget. The kernel's limit is a million
+//! instructions, and the verifier of Linux 6.1 needs more of them than later ones. The count also
+//! decides how long a daemon takes to start.
+
+use aya::{Ebpf, programs::Program};
+use mesh_ebpf_abi::{esp, prog};
+
+use crate::{migration::small_loader, stack::OBJECT};
+
+/// The most instructions that any supported kernel may verify for each program.
+const BUDGETS: &[(&str, u32)] = &[
+    (prog::FROM_TASK, 400_000),
+    (prog::FROM_UPLINK, 400_000),
+    (prog::FROM_BARE, 400_000),
+    (prog::FROM_VXLAN, 400_000),
+    (prog::FROM_SEALED, 400_000),
+    (prog::FROM_IPVS, 400_000),
+    (prog::HOST_LO, 400_000),
+    (prog::TO_UPLINK, 400_000),
+    (prog::TO_BARE, 400_000),
+    (prog::TO_SEALED, 400_000),
+    (prog::TO_TAP, 400_000),
+    (prog::TO_FIXED_MAC, 400_000),
+    (prog::TASK_LO, 400_000),
+    (prog::BIND4, 400_000),
+    (prog::BIND6, 400_000),
+];
+
+/// The same for the programs that contain the cipher while the BPF path is on.
+const WITH_CIPHER: &[(&str, u32)] =
+    &[(prog::FROM_UPLINK, 400_000), (prog::FROM_BARE, 400_000), (prog::TO_TAP, 400_000)];
+
+#[test]
+fn each_program_is_within_its_budget() {
+    let mut ebpf = small_loader().load(OBJECT).unwrap();
+    for (name, _) in ebpf.programs().filter(|(name, _)| *name != prog::CIPHER_TEST) {
+        assert!(BUDGETS.iter().any(|(of, _)| *of == name), "{name} has no budget");
+    }
+    assert_within(&mut ebpf, BUDGETS);
+}
+
+#[test]
+fn the_cipher_is_within_its_budget() {
+    let mut ebpf = small_loader().override_global(esp::ENABLED, &1u64, true).load(OBJECT).unwrap();
+    assert_within(&mut ebpf, WITH_CIPHER);
+}
+
+/// Prints the counts of all programs before it fails for any.
+fn assert_within(ebpf: &mut Ebpf, budgets: &[(&str, u32)]) {
+    let mut over = Vec::new();
+    for &(name, budget) in budgets {
+        let program = ebpf.program_mut(name).unwrap_or_else(|| panic!("{name} does not exist"));
+        let loaded = match &mut *program {
+            Program::SchedClassifier(program) => program.load(),
+            Program::CgroupSockAddr(program) => program.load(),
+            _ => panic!("{name} is of an unexpected type"),
+        };
+        loaded.unwrap_or_else(|error| panic!("{name}: {error}"));
+        let verified = program.info().unwrap().verified_instruction_count().expect("a count");
+        println!("{name}: {verified} of {budget} instructions");
+        if verified > budget {
+            over.push(name);
+        }
+    }
+    assert!(over.is_empty(), "over their budgets: {over:?}");
+}
