@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::LazyLock, time::Duration
 use mesh_control::{command::Command, store::Store, token::JoinToken};
 use mesh_dns::index::Index;
 use mesh_gossip::{Config, Expected, Gossip, GossipKey, Keyring, Member, Timings, seal::Sealer};
-use mesh_types::{ClusterId, Epoch, NodeId, NodeNumber, TaskId};
+use mesh_types::{
+    ClusterId, Epoch, NodeId, NodeNumber, TaskId,
+    balance::Balancing,
+    binding::{Bindings, Place},
+};
 
 /// A parser under test.
 #[derive(Debug)]
@@ -201,6 +205,7 @@ fn api_seeds() -> Vec<Vec<u8>> {
     vec![
         of(0, include_str!("../seeds/service.json")),
         of(1, include_str!("../seeds/network.json")),
+        of(1, include_str!("../seeds/network-ipv6.json")),
         of(2, r#"{"Name":"n","Role":"worker","Availability":"drain","Labels":{"a":"b"}}"#),
         of(3, include_str!("../seeds/init.json")),
         of(4, r#"{"JoinToken":"SWMTKN-1-x","RemoteAddrs":["192.0.2.1:2377"],"AdvertiseAddr":""}"#),
@@ -225,7 +230,7 @@ fn config_seeds() -> Vec<Vec<u8>> {
 fn text(data: &[u8]) {
     let Some((kind, text)) = data.split_first() else { return };
     let Ok(text) = std::str::from_utf8(text) else { return };
-    match kind % 4 {
+    match kind % 8 {
         0 => {
             if let Ok(token) = text.parse::<JoinToken>() {
                 assert_eq!(token.to_string(), text, "a token has one spelling");
@@ -233,8 +238,26 @@ fn text(data: &[u8]) {
         }
         1 => mesh_server::fuzz::filters(text),
         2 => mesh_rpc::fuzz::path(text),
-        _ => mesh_dns::fuzz::name(text.as_bytes()),
+        3 => mesh_dns::fuzz::name(text.as_bytes()),
+        4 => bindings(text),
+        _ => balancing(text),
     }
+}
+
+fn bindings(text: &str) {
+    let Ok(bindings) = text.parse::<Bindings>() else { return };
+    let written = bindings.to_string();
+    // A link with a name like `a` is written `a::80` for a target port, which reads as an address.
+    if bindings.0.iter().all(|binding| matches!(binding.place, Place::Address(_))) {
+        assert_eq!(written.parse(), Ok(bindings), "{written}");
+    }
+}
+
+/// Each line is a label and its value.
+fn balancing(text: &str) {
+    let pairs = text.lines().filter_map(|line| line.split_once('='));
+    let labels = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    let _ = Balancing::from_labels(&labels);
 }
 
 fn text_seeds() -> Vec<Vec<u8>> {
@@ -244,6 +267,9 @@ fn text_seeds() -> Vec<Vec<u8>> {
         r#"1{"label":{"a=b":true},"name":["web"]}"#,
         "2/raft/append",
         "34.3.2.1.in-addr.arpa",
+        "31.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa",
+        "4127.0.0.1:8080:80/tcp,[::1]::80-90,eth1/sctp",
+        "5mesh.lb-affinity=client-ip\nmesh.lb-affinity-timeout=1m30s\nmesh.lb-prefer=label:zone",
     ])
     .into_iter()
     .map(|mut seed| {
