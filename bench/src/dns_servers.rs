@@ -278,6 +278,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             search: Vec::new(),
         }],
         all_services: Vec::new(),
+        sctp_ports: Vec::new(),
         upstreams: Vec::new(),
         // All queries come from one task, so the rate limit is off.
         policy: Policy { rate_limit: 0, ..Policy::default() },

@@ -30,7 +30,7 @@ pub(crate) struct NftTables {
 
 impl NftTables {
     pub(crate) fn open() -> io::Result<Self> {
-        Ok(Self { v4: Nft::open(Family::V4)?, v6: Nft::open(Family::V6)? })
+        Ok(Self { v4: Nft::open(table_of(Family::V4))?, v6: Nft::open(table_of(Family::V6))? })
     }
 
     pub(crate) fn of(&mut self, family: Family) -> &mut Nft {
@@ -45,7 +45,8 @@ impl NftTables {
 /// works in its caller's namespace.
 #[derive(Debug)]
 pub(crate) struct Nft {
-    family: Family,
+    /// The table's family and name.
+    table: (&'static str, &'static str),
     socket: Socket,
     /// The body that we set last, and how `nft` printed it.
     set: Option<(String, String)>,
@@ -54,9 +55,9 @@ pub(crate) struct Nft {
 }
 
 impl Nft {
-    fn open(family: Family) -> io::Result<Self> {
+    pub(crate) fn open(table: (&'static str, &'static str)) -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
-        Ok(Self { family, socket, set: None, good_at: None })
+        Ok(Self { table, socket, set: None, good_at: None })
     }
 
     /// Returns a number that changes whenever any table in the namespace does.
@@ -92,16 +93,19 @@ impl Nft {
     /// Whether the kernel says that there is no such table. Most nodes have no IPv6 table, and
     /// running `nft` in every round to learn that would be slow.
     fn is_absent(&mut self) -> bool {
-        let family =
-            if self.family == Family::V4 { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 };
-        let (_, name) = table_of(self.family);
+        let family = match self.table.0 {
+            "ip" => libc::NFPROTO_IPV4,
+            "ip6" => libc::NFPROTO_IPV6,
+            _ => libc::NFPROTO_INET,
+        };
+        let (_, name) = self.table;
         let request =
             Request::new(GETTABLE, 0, &[family as u8, 0, 0, 0]).text(NFTA_TABLE_NAME, name);
         self.socket.get(request).is_err_and(|error| error.is(libc::ENOENT))
     }
 
     fn list(&self) -> Result<Option<String>, OpError> {
-        let (family, name) = table_of(self.family);
+        let (family, name) = self.table;
         // `-s` omits the counters' values, which keep changing.
         let output = Command::new("nft").args(["-s", "list", "table", family, name]).output()?;
         if output.status.success() {
@@ -115,7 +119,7 @@ impl Nft {
 
     /// Replaces the table in one transaction, or removes it if `body` is `None`.
     pub(crate) fn set(&mut self, body: Option<&str>) -> Result<(), OpError> {
-        let (family, name) = table_of(self.family);
+        let (family, name) = self.table;
         // Declaring the table first lets the deletion succeed even if it did not exist.
         let mut script = format!("table {family} {name}\ndelete table {family} {name}\n");
         if let Some(body) = body {

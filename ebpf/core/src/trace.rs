@@ -250,7 +250,7 @@ const fn differs(a: Address, b: Address) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::{vec, vec::Vec};
+    use std::vec::Vec;
 
     use proptest::prelude::*;
 

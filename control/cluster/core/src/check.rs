@@ -77,7 +77,7 @@ fn check_service(
     if !asks_for_bindings(spec, old) {
         return Ok(());
     }
-    refuse(ports::bindings_fault(spec))?;
+    refuse(ports::bindings_fault(spec, &old.map(Service::bindings).unwrap_or_default()))?;
     // At lower levels the store must accept the label as older managers do, without its effect.
     if store.level.has_bindings() { Ok(()) } else { store.check_nodes_bind() }
 }

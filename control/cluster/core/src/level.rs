@@ -188,6 +188,9 @@ impl Command {
             Self::UpdateCluster { spec, .. } if level < Level(3) => {
                 spec.inert = InertSettings::default();
             }
+            Self::Attach { spec, .. } if level < Level(3) => {
+                spec.interfaces.iter_mut().for_each(|interface| interface.bindings.0.clear());
+            }
             Self::CreatePayload { spec, .. } if level < Level(3) => spec.template_options.clear(),
             _ => {}
         }

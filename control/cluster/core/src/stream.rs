@@ -417,7 +417,7 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
                 false => EndpointState::Ready,
             },
             host_ports: if interface.is_none() { spec.ports() } else { Vec::new() },
-            bindings: Bindings::default(),
+            bindings: if interface.is_none() { spec.bindings() } else { Bindings::default() },
             aliases: names.into_iter().flatten().collect(),
             hostname: None,
         }))

@@ -6,10 +6,6 @@ use mesh_types::{
     spec::PortSpec,
 };
 
-/// A service's bindings. Only an earlier release stores an invalid label, which has no effect.
-pub(super) fn bindings(service: &Service) -> Bindings {
-    Bindings::from_labels(&service.spec.labels).unwrap_or_default()
-}
 
 /// The places at which a port answers, each once. Empty if the port answers everywhere.
 pub(super) fn of(bindings: &Bindings, port: PortSpec) -> Vec<String> {
@@ -21,7 +17,7 @@ pub(super) fn of(bindings: &Bindings, port: PortSpec) -> Vec<String> {
 
 /// The ports of a service that answer only at some places.
 pub(crate) fn restricted(service: &Service) -> Vec<PortSpec> {
-    let bindings = bindings(service);
+    let bindings = service.bindings();
     ports(service).filter(|port| bindings.of(*port).next().is_some()).collect()
 }
 
@@ -32,7 +28,7 @@ fn ports(service: &Service) -> impl Iterator<Item = PortSpec> {
 /// Warns about the ports that were [`restricted`] before an update and now answer everywhere. The
 /// stock CLI drops the label without a word when it deploys a file that has addresses in `ports`.
 pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> {
-    let bindings = bindings(service);
+    let bindings = service.bindings();
     let is_widened = |port: &PortSpec| bindings.of(*port).next().is_none() && before.contains(port);
     let name = |port: PortSpec| match port.published {
         0 => format!("{}/{}", port.target, port.protocol),

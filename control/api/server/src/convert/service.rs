@@ -144,7 +144,7 @@ pub(super) fn port(port: &PortSpec, bindings: &Bindings) -> api::Port {
 
 /// `{"Spec":{}}` for a service with neither network nor port, as Docker does.
 fn endpoint(store: &Store, service: &Service) -> api::Endpoint {
-    let ports = ports(&service.ports, &service.spec, &places::bindings(service));
+    let ports = ports(&service.ports, &service.spec, &service.bindings());
     if service.vips.is_empty() && ports.is_empty() && service.spec.networks.is_empty() {
         return api::Endpoint::default();
     }

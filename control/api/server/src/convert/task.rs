@@ -71,7 +71,7 @@ fn status(store: &Store, task: &Task) -> api::TaskStatus {
             exit_code: status.exit_code.unwrap_or_default(),
         });
     let service = store.services.get(&task.service).filter(|_| !task.host_ports.is_empty());
-    let bindings = service.map(places::bindings).unwrap_or_default();
+    let bindings = service.map(Service::bindings).unwrap_or_default();
     api::TaskStatus {
         timestamp: time(status.since_ms),
         state: status.state.name().into(),

@@ -68,10 +68,6 @@ pub(crate) fn publishes_ipv6(store: &Store) -> bool {
     store.cluster.as_ref().is_some_and(|cluster| cluster.spec.publish_ipv6)
 }
 
-/// A service's bindings. An earlier release may have stored an invalid label, which binds nothing.
-pub(crate) fn bindings(service: &Service) -> Bindings {
-    Bindings::from_labels(&service.spec.labels).unwrap_or_default()
-}
 
 /// Where one published port answers.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use mesh_control::{model::Service, store::Store};
 use mesh_types::Protocol;
 
 use super::{
-    exposure::{Exposure, Family, bindings, publishes_ipv6},
+    exposure::{Exposure, Family, publishes_ipv6},
     finding, note,
     plan::listed,
 };
@@ -50,7 +50,7 @@ pub(super) struct Expected {
 impl Expected {
     /// `port` is the TCP port that the user asked about.
     pub(super) fn of(store: &Store, service: &Service, port: Option<u16>) -> Self {
-        let (bound, mut targets) = (bindings(service), BTreeMap::new());
+        let (bound, mut targets) = (service.bindings(), BTreeMap::new());
         for port in service.ports.iter().chain(&service.spec.task.host_ports) {
             let exposure = Exposure::new(&bound, *port, publishes_ipv6(store));
             let known = targets.entry((port.protocol, port.target)).or_insert(Ipv6::Unused);

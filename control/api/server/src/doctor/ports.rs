@@ -22,7 +22,7 @@ use mesh_types::{
 
 use super::{
     addresses::Addresses,
-    exposure::{Exposure, Family, PUBLISH_IPV6, bindings, publishes_ipv6},
+    exposure::{Exposure, Family, PUBLISH_IPV6, publishes_ipv6},
     finding, is_callable,
     plan::{Plan, Purpose, Step, Tolerance},
 };
@@ -40,7 +40,7 @@ pub(super) fn nodes_to_ask<'a>(
     let has_ipv6 = publishes_ipv6(store) || store.nodes.values().any(|node| node.vtep.is_ipv6());
     let needs_more = services.into_iter().any(|service| {
         let has_ports = !service.ports.is_empty() || !service.spec.task.host_ports.is_empty();
-        has_ports && (has_ipv6 || !bindings(service).is_empty())
+        has_ports && (has_ipv6 || !service.bindings().is_empty())
     });
     store.nodes.values().filter(|node| needs_more && is_heard(node)).map(|node| node.id).collect()
 }
@@ -87,7 +87,7 @@ impl<'a> Planner<'a> {
         if service.ports.is_empty() && running().all(|task| task.host_ports.is_empty()) {
             return;
         }
-        let (bound, nodes) = (bindings(service), self.nodes.clone());
+        let (bound, nodes) = (service.bindings(), self.nodes.clone());
         for (&node, &caller) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
             let here = running().filter(|task| task.node == Some(node.id));
             for &port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {

@@ -16,7 +16,7 @@ use mesh_types::{
 
 use crate::doctor::{
     addresses::Addresses,
-    exposure::{Family, bindings, publishes_ipv6},
+    exposure::{Family, publishes_ipv6},
 };
 
 /// The level of the first release that traces IPv6 and SCTP.
@@ -167,7 +167,7 @@ impl Directory {
                 stack: service.spec.stack().map(str::to_owned),
                 networks: joined.collect(),
                 ports: service.ports.clone(),
-                bindings: bindings(service),
+                bindings: service.bindings(),
             }
         });
         let networks = store.networks.values().filter(|network| !network.spec.ingress);

@@ -30,7 +30,7 @@ const SYSCTLS: &[&str] = &[
 
 /// The sysctls that mesh sets on a task's interfaces, and restores whenever they are changed.
 const OWN_SYSCTLS: &[(&str, &str, &str)] =
-    &[("ipv4", "rp_filter", "0"), ("ipv6", "accept_ra", "0"), ("ipv6", "disable_ipv6", "1")];
+    &[("ipv4", "rp_filter", "0"), ("ipv6", "accept_ra", "0")];
 
 /// All validation errors, one sentence each.
 pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -> Vec<String> {
@@ -219,7 +219,6 @@ mod tests {
             ("net..core", "1", "with dots"),
             ("net.core.somaxconn", "", "invalid value"),
             ("net.ipv4.conf.all.rp_filter", "1", "needs 0"),
-            ("net.ipv6.conf.eth0.disable_ipv6", "0", "needs 1"),
         ] {
             let said = sysctl(name, value);
             assert!(said.contains(words), "{name}: {said}");

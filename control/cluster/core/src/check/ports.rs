@@ -28,8 +28,12 @@ pub(crate) fn sctp_fault(port: &PortSpec) -> Option<String> {
     ))
 }
 
-pub(super) fn bindings_fault(spec: &ServiceSpec) -> Option<String> {
-    let is_idle = |binding: &&Binding| !all(spec).any(|port| binding.matches(port));
+/// An entry that the service has `before` may stay when its port goes, because the stock CLI's
+/// `--publish-rm` leaves the label alone.
+pub(super) fn bindings_fault(spec: &ServiceSpec, before: &Bindings) -> Option<String> {
+    let is_idle = |binding: &&Binding| {
+        !before.0.contains(binding) && !all(spec).any(|port| binding.matches(port))
+    };
     let why = match Bindings::from_labels(&spec.labels) {
         Err(error) => error.to_string(),
         Ok(_) if spec.task.host_network => {
@@ -68,7 +72,7 @@ mod tests {
             (spec.ports, spec.task.host_ports) = (vec![port(0)], vec![port(8080)]);
             spec.task.host_network = host_network;
             spec.labels.insert(BINDINGS_LABEL.into(), label.into());
-            bindings_fault(&spec).unwrap_or_default()
+            bindings_fault(&spec, &Bindings::default()).unwrap_or_default()
         };
         assert_eq!(said("eth1,127.0.0.1:8080,[::1]::80/tcp", false), "");
         assert!(said("eth1,lo:8081", false).contains("`lo:8081` names no published port"));

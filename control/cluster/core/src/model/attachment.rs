@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use mesh_types::{NodeId, ServiceId, TaskId, mac::Mac, spec::PortSpec, task::EndpointLease};
+use mesh_types::{NodeId, ServiceId, TaskId, binding::Bindings, mac::Mac, spec::PortSpec, task::EndpointLease};
 use serde::{Deserialize, Serialize};
 
 /// A namespace for which its node has requested leases. Only that node creates, changes and removes
@@ -58,6 +58,9 @@ pub struct Interface {
     pub service: Option<String>,
     /// Ports of the node that are forwarded to the namespace.
     pub ports: Vec<PortSpec>,
+    /// Where those ports answer. They can only be kept off IPv6, where older nodes never answer.
+    #[serde(default, skip_serializing_if = "Bindings::is_empty")]
+    pub bindings: Bindings,
     /// The interface is not set up yet, so its service sends it no traffic.
     pub starting: bool,
 }
@@ -79,6 +82,12 @@ impl Attachment {
 }
 
 impl AttachmentSpec {
+    /// The bindings of all interfaces.
+    #[must_use]
+    pub fn bindings(&self) -> Bindings {
+        Bindings(self.interfaces.iter().flat_map(|it| it.bindings.0.iter().cloned()).collect())
+    }
+
     /// The ports of all interfaces, without duplicates. Runtimes pass every port to every network.
     #[must_use]
     pub fn ports(&self) -> Vec<PortSpec> {
