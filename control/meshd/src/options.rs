@@ -462,7 +462,7 @@ fn publish_on(text: &str) -> Result<PublishOn, String> {
     }
     let place = |text: &str| match text.trim() {
         address if address.parse::<IpAddr>().is_ok() => Ok(address.to_owned()),
-        prefix if prefix.contains('/') && prefix.parse::<ipnetwork::IpNetwork>().is_ok() => {
+        prefix if prefix.contains('/') && prefix.parse::<IpNetwork>().is_ok() => {
             Ok(prefix.to_owned())
         }
         name => link(name).map_err(|why| format!("`{name}` is no address, and {why}")),

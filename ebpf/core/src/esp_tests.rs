@@ -101,7 +101,17 @@ const NET: u32 = 4097;
 
 const fn on(node: u64, vni: u32, flags: u32) -> Endpoint {
     let none = [0; 16];
-    Endpoint { addr: none, vtep: none, next_hop: none, node, vni, ifindex: 0, flags, mtu: 0, addr6: none }
+    Endpoint {
+        addr: none,
+        vtep: none,
+        next_hop: none,
+        node,
+        vni,
+        ifindex: 0,
+        flags,
+        mtu: 0,
+        addr6: none,
+    }
 }
 
 /// By id.

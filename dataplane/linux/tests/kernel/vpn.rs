@@ -157,9 +157,9 @@ fn a_trace_follows_packets_without_ethernet() {
     let seen = inside(&cluster.netns("n1"), || tap.take().unwrap().0);
     let mut arrivals = seen.iter().filter(|it| it.program == "from_bare");
     let (request, reply) = (arrivals.next().unwrap(), arrivals.next().unwrap());
-    assert_eq!((request.before.kind, *request.before.src.ip()), (Kind::Datagram, CLIENT));
+    assert_eq!((request.before.kind, request.before.src.ip()), (Kind::Datagram, CLIENT.into()));
     assert_eq!((request.action, request.after.to_mac.0[0]), (Action::Redirect, 0x06));
-    assert_eq!((reply.before.tunnelled, *reply.before.dst.ip()), (true, CLIENT));
+    assert_eq!((reply.before.tunnelled, reply.before.dst.ip()), (true, CLIENT.into()));
     assert_eq!((reply.action, reply.after.tunnelled), (Action::Pass, true));
     assert_probed(&cluster, (2, cluster.end(2)), 1);
 }

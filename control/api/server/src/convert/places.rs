@@ -6,7 +6,6 @@ use mesh_types::{
     spec::PortSpec,
 };
 
-
 /// The places at which a port answers, each once. Empty if the port answers everywhere.
 pub(super) fn of(bindings: &Bindings, port: PortSpec) -> Vec<String> {
     let mut places: Vec<_> = bindings.of(port).collect();

@@ -10,7 +10,7 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{container, health, host, ipam, log_driver, places, resources, time, version};
+use super::{container, health, host, ipam, log_driver, resources, time, version};
 
 /// Whether a task matches its service's current spec. Clients that wait for an update count only
 /// such tasks, and a rollback keeps the tasks that were never replaced.
@@ -71,7 +71,7 @@ fn status(store: &Store, task: &Task) -> api::TaskStatus {
             exit_code: status.exit_code.unwrap_or_default(),
         });
     let service = store.services.get(&task.service).filter(|_| !task.host_ports.is_empty());
-    let bindings = service.map(Service::bindings).unwrap_or_default();
+    let bindings = service.map(|service| service.bindings()).unwrap_or_default();
     api::TaskStatus {
         timestamp: time(status.since_ms),
         state: status.state.name().into(),

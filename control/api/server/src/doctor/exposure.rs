@@ -6,10 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use mesh_control::{
-    model::{Network, Service},
-    store::Store,
-};
+use mesh_control::{model::Network, store::Store};
 use mesh_types::{
     binding::{Bindings, Place},
     spec::PortSpec,
@@ -67,7 +64,6 @@ impl fmt::Display for Family {
 pub(crate) fn publishes_ipv6(store: &Store) -> bool {
     store.cluster.as_ref().is_some_and(|cluster| cluster.spec.publish_ipv6)
 }
-
 
 /// Where one published port answers.
 #[derive(Debug, Clone)]

@@ -263,7 +263,7 @@ fn party(store: &Store, task: &Task) -> Option<Party> {
         services: vec![task.service],
         interfaces: if task.spec.host_network { Vec::new() } else { interfaces(&task.leases) },
         host_ports: task.host_ports.clone(),
-        bindings: bound.map(bindings).unwrap_or_default(),
+        bindings: bound.map(|it| it.bindings()).unwrap_or_default(),
     })
 }
 

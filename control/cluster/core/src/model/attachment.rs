@@ -5,7 +5,9 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use mesh_types::{NodeId, ServiceId, TaskId, binding::Bindings, mac::Mac, spec::PortSpec, task::EndpointLease};
+use mesh_types::{
+    NodeId, ServiceId, TaskId, binding::Bindings, mac::Mac, spec::PortSpec, task::EndpointLease,
+};
 use serde::{Deserialize, Serialize};
 
 /// A namespace for which its node has requested leases. Only that node creates, changes and removes
