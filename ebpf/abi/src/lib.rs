@@ -694,7 +694,7 @@ counters! {
     DropMesh = 47, "mesh_unpublished";
     /// A kernel helper failed (out of memory, neighbour missing).
     DropHelper = 48, "helper_failed";
-    /// Never counted, because the programs do not change the TTL. Existing metrics have this label.
+    /// A packet to or from a routed address has used up its hop limit.
     DropTtl = 49, "ttl";
     /// A task's `gw0` sent to another task's `gw0`, which is not allowed.
     DropGatewayPeer = 50, "gateway_peer";

@@ -248,6 +248,8 @@ pub const PROTOCOL_SCTP: u8 = 132;
 pub const PROTOCOL_HOP_BY_HOP: u8 = 0;
 /// The number of IPv6's fragment header.
 pub const PROTOCOL_FRAGMENT: u8 = 44;
+/// The number of IPsec's authentication header.
+pub const PROTOCOL_AH: u8 = 51;
 
 /// Whether a protocol's header begins with [`Ports`], so that it can be balanced.
 #[inline(always)]
@@ -261,7 +263,7 @@ pub const fn has_ports(protocol: u8) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn is_extension(protocol: u8) -> bool {
-    matches!(protocol, PROTOCOL_HOP_BY_HOP | 43 | PROTOCOL_FRAGMENT | 51 | 60)
+    matches!(protocol, PROTOCOL_HOP_BY_HOP | 43 | PROTOCOL_FRAGMENT | PROTOCOL_AH | 60)
 }
 
 /// TCP flag: no more data from the sender.

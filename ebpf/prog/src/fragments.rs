@@ -65,6 +65,34 @@ struct Key {
     protocol: u32,
 }
 
+impl Key {
+    const WORDS: usize = size_of::<Self>() / 8;
+
+    /// Copies the key to an entry. Volatile, so that it is written before the entry's other fields.
+    #[inline(always)]
+    fn write_to(&self, entry: *mut Entry) {
+        for word in 0..Self::WORDS {
+            // SAFETY: as in `record`. A key is whole words, and is the start of an entry.
+            unsafe { entry.cast::<u64>().add(word).write_volatile(self.word(word)) };
+        }
+    }
+
+    /// Whether an entry is still this key's.
+    #[inline(always)]
+    fn owns(&self, entry: *mut Entry) -> bool {
+        // SAFETY: as above.
+        let differs =
+            |word| unsafe { entry.cast::<u64>().add(word).read_volatile() } ^ self.word(word);
+        (0..Self::WORDS).fold(0, |bits, word| bits | differs(word)) == 0
+    }
+
+    #[inline(always)]
+    fn word(&self, word: usize) -> u64 {
+        // SAFETY: a key is aligned to eight and has no padding, and callers stay below `WORDS`.
+        unsafe { core::ptr::from_ref(self).cast::<u64>().add(word).read() }
+    }
+}
+
 /// Where a fragment came from. All fields are zero for a client outside.
 #[derive(Clone, Copy)]
 #[repr(C)]
@@ -78,6 +106,9 @@ pub struct Origin {
 /// What is known of a datagram.
 #[repr(C)]
 struct Entry {
+    /// The datagram whose exit this is. The map reuses an entry's memory at once, also while a
+    /// program still reads it.
+    owner: Key,
     /// When its first fragment passed, or before that when any arrived.
     since_ns: u64,
     /// The position of the fragment that was held last, or 0.
@@ -211,6 +242,9 @@ fn record<A: Family>(skb: *mut __sk_buff, Work { way, datagram, ip, .. }: &mut W
     // A fragment that has become an ICMP error leads nobody.
     let exit = if ip.is_fragment() { datagram.exit } else { exit::DROP };
     let eth = read(ctx, 0).unwrap_or_default();
+    datagram.key.write_to(entry);
+    // SAFETY: as below.
+    settle(unsafe { &mut *entry });
     // SAFETY: RCU keeps the entry's memory alive for the program's run, and all its fields are
     // integers. The exchanges are barriers: whoever sees the exit sees the fields before it, and
     // whoever holds a fragment after the list was taken sees the exit.
@@ -250,6 +284,8 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
             count(Counter::FragmentHeld);
             return Ok(if may_be_hosts { PASS } else { TC_ACT_SHOT as i32 });
         }
+        // The copy may be replayed too, and the fragment must not count twice.
+        datagram.len = 0;
     }
     // SAFETY: as in `record`.
     let (exit, eth, complete) = unsafe {
@@ -263,6 +299,9 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
         let passed = atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*entry).passed, len) + len;
         (exit, eth, passed == u64::from((&raw const (*entry).len).read_volatile()))
     };
+    if !datagram.key.owns(entry) {
+        return lost;
+    }
     // The sender may use the identifier again, for a datagram with other ports.
     if complete {
         let _ = FRAGMENTS.remove(&datagram.key);

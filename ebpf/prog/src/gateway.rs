@@ -25,6 +25,7 @@ use crate::{
     packet::{self, L3, PASS, ROUTE, Verdict, ifindex, to_link, to_peer, zero},
     published,
     refuse::{self, Refusal, oversize},
+    routed,
     translate::{self, End},
 };
 
@@ -76,6 +77,7 @@ pub fn from_gateway<A: Family>(
         return Err(Counter::DropNodePort);
     }
     if A::IS_V6 && port.flags & PORT_ROUTED != 0 && !local::is_own(ip.tuple.dst) {
+        routed::pass_hop(ctx)?;
         count(Counter::MeshOut);
         return Ok(ROUTE);
     }

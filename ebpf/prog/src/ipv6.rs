@@ -95,7 +95,7 @@ fn transport(ctx: &TcContext, offset: usize) -> Option<(usize, u8)> {
 /// Tells the kernel that the sum of the packet's bytes has changed. It keeps that sum for a packet
 /// from some NICs (`CHECKSUM_COMPLETE`), and IPv6 has no header checksum that would make up for it.
 #[inline(always)]
-fn add_to_sum(ctx: &TcContext, difference: u16) {
+pub fn add_to_sum(ctx: &TcContext, difference: u16) {
     // SAFETY: takes the context and a plain number.
     unsafe { bpf::bpf_csum_update(skb(ctx), difference.into()) };
 }

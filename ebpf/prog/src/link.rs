@@ -13,7 +13,7 @@ use mesh_ebpf_core::{
     guard,
     mac::Mac,
     probe, tunnel,
-    wire::{EthHeader, PROTOCOL_UDP, UdpHeader, VxlanHeader},
+    wire::{EthHeader, PROTOCOL_AH, PROTOCOL_UDP, UdpHeader, VxlanHeader, is_extension},
 };
 
 use crate::{
@@ -124,6 +124,7 @@ pub fn from_client<A: Family, const AT: usize>(
         if AT == BARE {
             add_ethernet::<A>(ctx)?;
         }
+        routed::pass_hop(ctx)?;
         return routed::deliver(ctx, config, ip, way, id);
     }
     let is_fragment = head.shape & (shape::MORE | shape::LATER) != 0;
@@ -192,11 +193,13 @@ fn check_tunnel_ports<A: Family>(
     config: &Config,
     Head { tuple, shape }: &Head<A>,
 ) -> Result<(), Counter> {
-    if tuple.protocol != PROTOCOL_UDP || shape & shape::LATER != 0 {
+    // IPsec's authentication header hides a port too, but no masqueraded task can make one.
+    let is_extended = A::IS_V6 && is_extension(tuple.protocol) && tuple.protocol != PROTOCOL_AH;
+    if tuple.protocol != PROTOCOL_UDP && !is_extended || shape & shape::LATER != 0 {
         return Ok(());
     }
-    let reason = if shape & shape::TRANSPORT == 0 {
-        // Options hide the port.
+    let reason = if is_extended || shape & shape::TRANSPORT == 0 {
+        // Options or extension headers hide the port.
         is_node(tuple.src).then_some(Counter::DropMalformed)
     } else if tuple.dport_be == SEALED_PORT.to_be() {
         // What ESP brought does not pass here again, and nothing else is of this port.

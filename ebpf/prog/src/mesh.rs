@@ -7,8 +7,8 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     Config, Counter, EP_CLOSED, EP_INGRESS, EP_SEALED, EP_WITHDRAWN, Endpoint, FLOW_MESH,
-    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FlowKey, FlowValue, Published,
-    PublishedKey,
+    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FlowKey, FlowValue, PUBLISHED_BOUND6,
+    PUBLISHED_IPV6, Published, PublishedKey,
 };
 use mesh_ebpf_core::{
     flow,
@@ -25,7 +25,7 @@ use crate::{
     gateway::leave,
     global::{self, global},
     host, host_lo,
-    ip::{Family, Ip},
+    ip::{Family, Ip, shape},
     ipvs, local,
     maps::{ENDPOINTS, NODES, PUBLISHED, count, get},
     packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
@@ -140,6 +140,10 @@ pub fn ingress<A: Family, const FROM: u8>(
     let (sealed, mtu) = (endpoint.flags & EP_SEALED != 0, encap::mesh_mtu(config, endpoint));
     if sealed && config.sealed_ifindex == 0 {
         return Err(Counter::DropNoSeal);
+    }
+    if FROM == FROM_HERE {
+        // The caller's address has been replaced by now, so an error could not reach it.
+        ip.shape &= !shape::DONT_FRAGMENT;
     }
     if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
         if FROM == FROM_IPVS && verdict.is_ok() {
@@ -429,10 +433,11 @@ fn relay<A: Family>(
     let (asked, key) = Asked::of(config, ip, ingress.id());
     let mut target = follow::<true>(&asked, key, ingress.id(), gone);
     if target.endpoint == 0 {
-        // The packet may be for the routed address of a task that is gone, and no binding of the
-        // port has been checked for it then.
-        let published =
-            get!(PUBLISHED, &asked.port).filter(|it| !A::IS_V6 || !published::is_bound::<A>(it))?;
+        // The packet may be for the routed address of a task that is gone, and then nobody has
+        // checked where the port answers.
+        let published = get!(PUBLISHED, &asked.port).filter(|it| {
+            !A::IS_V6 || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
+        })?;
         admit::<A>(ctx, key, &mut asked.arrival(published, ingress.id(), 0), &mut target);
     }
     let endpoint = get!(ENDPOINTS, &target.endpoint)?;

@@ -60,7 +60,7 @@ pub fn oversize<A: Family>(
 /// Turns a packet into the error that names the size which fits. The caller sends it.
 #[inline(always)]
 pub fn too_big<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, mtu: u32) -> Result<(), Counter> {
-    if ip.is(shape::LATER) || ip.is_error() {
+    if ip.is(shape::LATER) || ip.is_error() || ip.tuple.src.is_group() {
         return Err(Counter::DropTooBig);
     }
     let mtu = if A::IS_V6 { mtu.max(icmp6::MTU_MIN) } else { mtu };
@@ -109,7 +109,11 @@ pub fn at_once<A: Family>(
     refusal: Refusal,
     reason: Counter,
 ) -> Result<(), Counter> {
-    if ip.is_error() || ip.tcp_flags & TCP_RST != 0 || ip.tuple.dst.is_group() {
+    if ip.is_error()
+        || ip.tcp_flags & TCP_RST != 0
+        || ip.tuple.src.is_group()
+        || ip.tuple.dst.is_group()
+    {
         return Err(reason);
     }
     if ip.tuple.protocol == PROTOCOL_TCP {

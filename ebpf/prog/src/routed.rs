@@ -6,6 +6,7 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, CONFIG_ROUTED, Config, Counter, EP_SEALED, Endpoint};
 use mesh_ebpf_core::{
+    family::{Address, V6},
     guard,
     mac::{self, Mac},
 };
@@ -13,8 +14,9 @@ use mesh_ebpf_core::{
 use crate::{
     encap::{self, Way},
     ip::{Family, Ip},
+    ipv6,
     maps::{ADDRESSES, ENDPOINTS, count, get},
-    packet::{Verdict, to_peer},
+    packet::{L3, Verdict, to_peer},
     refuse::oversize,
     translate,
 };
@@ -33,6 +35,24 @@ pub fn owner<A: Family>(config: &Config, address: A) -> Option<u64> {
 #[inline(always)]
 pub fn is_of<A: Family>(config: &Config, endpoint: &Endpoint, address: A) -> bool {
     A::IS_V6 && A::of_endpoint(endpoint) == address && !guard::is_gateway_peer(config, address)
+}
+
+/// Does to a packet that enters or leaves the cluster what a router must. Otherwise a task could
+/// send neighbour discovery to the node's link, or a host on that link could send it to a task.
+#[inline(always)]
+pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
+    let ip = ipv6::ip_header(ctx, L3).ok_or(Counter::DropMalformed)?;
+    let is_local = |addr: V6| addr.is_link_local() || addr.is_group() || addr.is_reserved();
+    if is_local(ip.src) || is_local(ip.dst) {
+        return Err(Counter::DropIpv6);
+    }
+    if ip.hop_limit <= 1 {
+        return Err(Counter::DropTtl);
+    }
+    ip.hop_limit -= 1;
+    // The hop limit is the second byte of its word.
+    ipv6::add_to_sum(ctx, !u16::from_ne_bytes([0, 1]));
+    Ok(())
 }
 
 /// Sends a packet to the `gw0` with this id, on any node.

@@ -1,10 +1,10 @@
 //! Per-CPU room for what would not fit the stack, whose 512 bytes a chain of calls shares.
 //!
 //! One program at a time runs on a CPU: tc hooks run with bottom halves disabled, also at egress,
-//! and a redirect happens only after the program has returned. None of ours calls a helper that
-//! sends a packet (`bpf_clone_redirect`). But a real-time kernel may preempt such a section, and
-//! the test runs of older kernels can be interrupted. So a CPU has several slots, and a program
-//! takes one that is free.
+//! and a redirect happens only after the program has returned. A copy that a program sends to its
+//! own node waits in the backlog too. But a real-time kernel may preempt such a section, and the
+//! test runs of older kernels can be interrupted. So a CPU has several slots, and a program takes
+//! one that is free.
 //!
 //! A slot keeps what its last user left there. It holds no pointers: the verifier would forget what
 //! they point to.

@@ -119,6 +119,10 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             "connection tracking could not take a new flow",
             "raise `conntrack_entries` in that node's meshd.toml",
         ),
+        Counter::DropTtl => (
+            "it has used up its hop limit",
+            "look for a loop in the routes of the routed network's subnet",
+        ),
         Counter::DropHelper => {
             ("a helper of the kernel failed", "look at that node's memory and at `dmesg`")
         }
@@ -133,7 +137,7 @@ mod tests {
     #[test]
     fn every_drop_has_words_here_and_in_the_manual() {
         let manual = include_str!(concat!("../../../../docs", "/drops.md"));
-        for &counter in Counter::ALL.iter().filter(|counter| **counter != Counter::DropTtl) {
+        for &counter in Counter::ALL {
             assert_eq!(of(counter).is_some(), counter.is_drop(), "{counter:?}");
             let named = manual.contains(&format!("`{}`", counter.name()));
             assert!(named || !counter.is_drop(), "the manual lacks {counter:?}");

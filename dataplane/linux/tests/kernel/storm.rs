@@ -12,6 +12,7 @@ use std::{
 
 use mesh_dataplane::{Hook, host_name, probe};
 use mesh_ebpf_abi::Counter;
+use mesh_ebpf_core::mac;
 use mesh_linux::Engine;
 
 use crate::{
@@ -110,6 +111,12 @@ struct Storm<'a> {
 
 impl Storm<'_> {
     fn run(&mut self, hook: Hook, link: u32, frame: &[u8]) -> Result<(), String> {
+        // A test run has no tunnel key, which no frame from outside can lack. So `from_vxlan` would
+        // take these for frames that a program has sent to its own node.
+        if hook == Hook::FromVxlan && matches!(frame.first(), Some(&(mac::REPLAY | mac::REMAINDER)))
+        {
+            return Ok(());
+        }
         let action = match self.engine.test_run(hook, link, frame) {
             // Newer kernels reject a truncated IP header.
             Err(error) if error.raw_os_error() == Some(EINVAL) && is_cut(frame) => return Ok(()),

@@ -62,7 +62,9 @@ pub(crate) fn of(store: &Store, service: &Service) -> Vec<String> {
         ));
     }
     if let Preference::Label(key) = &balancing.prefer
-        && !store.nodes.values().any(|node| node.spec.labels.contains_key(key))
+        && !store.nodes.values().any(|node| {
+            node.spec.labels.contains_key(key) || node.description.engine_labels.contains_key(key)
+        })
     {
         said.push(format!(
             "{name} prefers no backend, since no node has the label {key}: use `meshctl node \

@@ -20,7 +20,7 @@ const ONE_LINK: &str = "published ports answer on the underlay's link alone, as 
     node's upgrade: set `publish_on` in meshd.toml to `all`, or to links and addresses";
 /// Why published ports do not answer at an address, and what to do.
 const AS_BEFORE: &str = "as before this node's upgrade: set `publish_on` in meshd.toml to `all`, \
-    or to links and addresses. If it is `all` already, set it to `0.0.0.0/0`";
+    or to links and addresses. If it is `all` already, set it to `0.0.0.0/0,::/0`";
 const NOT_NAMED: &str = "since a link's name does not cover `local` routes: add the addresses to \
     `publish_on` in meshd.toml";
 /// The most addresses or ports that the advice names.
