@@ -27,6 +27,7 @@ pub mod plan;
 pub mod ports;
 pub mod probe;
 pub mod reach;
+mod room;
 pub mod service;
 mod slots;
 pub mod tables;

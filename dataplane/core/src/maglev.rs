@@ -15,6 +15,9 @@ use mesh_types::{balance::Weight, ids::EndpointId};
 const TIERS: [(usize, u32); 5] =
     [(2, 251), (10, 1021), (80, 8191), (640, 65_521), (usize::MAX, 131_071)];
 
+/// The number of backends that the smallest [`steady_table`] is made for.
+pub(crate) const STEADY_BACKENDS: usize = 80;
+
 /// The length of the table for this many backends; 0 for none.
 #[must_use]
 pub fn table_len(backends: usize) -> u32 {
@@ -38,7 +41,7 @@ pub fn table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
 /// update of 3 replicas.
 #[must_use]
 pub fn steady_table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
-    fill(backends, seed, 80)
+    fill(backends, seed, STEADY_BACKENDS)
 }
 
 fn fill(backends: &[(EndpointId, Weight)], seed: u64, room_for: usize) -> Vec<EndpointId> {

@@ -12,7 +12,7 @@ use crate::{
     family::Family,
     object::{Hook, Key, LinkRef, NetnsId, Program, Tunnel, Value, Veth},
     reach::ANY_LINK,
-    slots,
+    room, slots,
     tables::Tables,
 };
 
@@ -77,7 +77,7 @@ impl fmt::Display for Op {
 /// A part of the desired state that cannot be achieved, whatever the kernel does.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// `MAGLEV` has no room for a service's table.
+    /// `MAGLEV` has no room even for the list of a service's backends.
     #[error(
         "service {service}: MAGLEV has no free slice of {needed} of its {capacity} entries, \
          which is a fixed limit: run fewer services, or give large ones fewer replicas"
@@ -113,7 +113,9 @@ pub struct Plan {
 /// 3. Remove the objects that are no longer desired, in reverse order.
 #[must_use]
 pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan {
-    let (placed, refusals) = slots::place(desired, tables, observed);
+    let forms = room::forms(&desired.services, tables.capacity);
+    let before = std::mem::take(&mut tables.made);
+    let (placed, refusals) = slots::place(desired, &forms, (tables, &before), observed);
     let want: BTreeMap<&Key, &Value> = desired.objects.iter().chain(&placed).collect();
     let mut seen: BTreeMap<&Key, &Value> = observed.objects.iter().collect();
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use mesh_types::{
-    balance::{Affinity, Algorithm, Preference, Weight},
+    balance::{Affinity, Algorithm, Preference, Weight, Weights},
     ids::{EndpointId, NetworkId, NodeNumber, ServiceId},
     net::Protocol,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
@@ -63,6 +63,10 @@ pub struct Service {
     pub affinity: Option<Affinity>,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
+    /// The number of endpoints that the records call ready. No node has more active backends.
+    pub ready: usize,
+    /// Whether the service's record sets weights.
+    pub weighted: bool,
     /// Whether the service has no tasks and is meant to have none. Connections are then refused at
     /// once. Otherwise they are not refused, since a backend may be ready for the client's next
     /// packet.
@@ -75,6 +79,11 @@ impl Service {
     /// The backends that get new flows.
     pub fn active(&self) -> impl Iterator<Item = &Backend> {
         self.backends.iter().filter(|backend| backend.state == BackendState::Active)
+    }
+
+    /// Identifies the service among those of a node, which share no keys.
+    pub(crate) fn first_key(&self) -> Option<SlotKey> {
+        self.keys.keys().next().copied()
     }
 
     /// The service's id, folded to 64 bits.
@@ -186,6 +195,8 @@ impl ServiceBuilder<'_> {
             algorithm: record.balancing.algorithm,
             affinity: record.balancing.affinity,
             backends: endpoints.iter().filter_map(backend).collect(),
+            ready: endpoints.iter().filter(|it| it.state == EndpointState::Ready).count(),
+            weighted: record.balancing.weights != Weights::default(),
             idle: record.idle && endpoints.is_empty(),
             host_mode: false,
         }
@@ -213,6 +224,8 @@ impl ServiceBuilder<'_> {
             algorithm: Algorithm::default(),
             affinity: None,
             backends: Vec::from_iter(self.backend(endpoint, Weight::ONE, self.serves(endpoint))),
+            ready: 1,
+            weighted: false,
             idle: false,
             host_mode: true,
         };

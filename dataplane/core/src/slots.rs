@@ -17,43 +17,46 @@ use crate::{
     object::{AddressUse, Choice, Key, ServiceEntry, Value},
     plan::{Observed, Refusal},
     service::{Service, SlotKey, Target},
-    tables::{Slot, Tables},
+    tables::{Form, Made, Slot, Tables},
 };
 
-/// The map entries of all services, with their tables.
+/// The map entries of the services, with their tables in the given forms or in smaller ones.
+/// `before` has tables that may be reused.
 pub(crate) fn place(
     desired: &Desired,
-    tables: &mut Tables,
+    forms: &[Form],
+    (tables, before): (&mut Tables, &Made),
     observed: &Observed,
 ) -> (BTreeMap<Key, Value>, Vec<Refusal>) {
     let mut slots = Slots::read(observed, tables.capacity);
     let ipvs = desired.objects.contains_key(&Key::IpvsLink);
-    let services: Vec<_> = desired.services.iter().zip(tables.of(&desired.services)).collect();
     let mut objects = BTreeMap::new();
     let mut refusals = Vec::new();
-    // Handle services that keep their place first, so that their index and slice are not
-    // reallocated.
-    let kept: Vec<Option<(u32, Option<u32>)>> = services
-        .iter()
-        .map(|(service, table)| slots.claim_existing(service, table.len() as u32))
-        .collect();
-    for ((service, table), kept) in services.into_iter().zip(kept) {
-        let len = table.len() as u32;
-        let (index, offset) = match kept {
-            Some((index, offset)) => (index, offset),
-            None => (slots.free_index(), None),
-        };
-        let Some(offset) = offset.or_else(|| slots.free_slice(len)) else {
+    // Handle services that keep their index first, so that it is not reallocated.
+    let kept: Vec<Option<u32>> =
+        desired.services.iter().map(|service| slots.claim_existing(service)).collect();
+    let mut waiting = Vec::new();
+    for ((service, form), kept) in desired.services.iter().zip(forms).zip(kept) {
+        let index = kept.unwrap_or_else(|| slots.free_index());
+        waiting.push((service, index, *form, Form::lens(service).map(|len| len as u32)));
+    }
+    // Short tables come first, because they have nothing to fall back to.
+    waiting.sort_by_key(|(_, _, form, lens)| lens[*form as usize]);
+    for (service, index, granted, lens) in waiting {
+        let mut smaller = Form::ALL.into_iter().rev().filter(|form| *form <= granted);
+        let found = smaller.find_map(|form| Some((form, slots.slice(index, lens[form as usize])?)));
+        let Some((form, offset)) = found else {
             refusals.push(Refusal::MaglevFull {
                 service: service.name.clone(),
-                needed: len,
+                needed: lens[Form::List as usize],
                 capacity: tables.capacity,
             });
             continue;
         };
+        let table = tables.make(service, form, before);
         // Without an active backend, IPVS would drop flows that it has forgotten but that the BPF
         // programs still track.
-        let by_ipvs = ipvs && len > 0;
+        let by_ipvs = ipvs && !table.is_empty();
         write(&mut objects, service, index, (offset, table), by_ipvs);
     }
     (objects, refusals)
@@ -173,15 +176,24 @@ impl Slots {
         self.slices.range(..end).next_back().is_none_or(|(_, used_to)| *used_to <= start)
     }
 
-    /// Claims the service's current index. Also returns the offset of its slice, if the slice still
-    /// has the table's length.
-    fn claim_existing(&mut self, service: &Service, len: u32) -> Option<(u32, Option<u32>)> {
+    /// Claims the service's current index.
+    fn claim_existing(&mut self, service: &Service) -> Option<u32> {
         let indexes = service.keys.keys().filter_map(|key| self.index_of.get(key).copied());
         let index = { indexes }.find(|index| !self.claimed.contains(index))?;
         self.claimed.insert(index);
         self.indexes.insert(index);
-        let slice = self.slice_of.get(&index).filter(|(_, had)| *had == len);
-        Some((index, slice.map(|(offset, _)| *offset)))
+        Some(index)
+    }
+
+    /// The offset for the table of the service at this index. A table of another length moves, so
+    /// that the programs never read half of it. If nothing is free, a table shrinks where it is:
+    /// until its length changes, each slot then has a former or a future backend.
+    fn slice(&mut self, index: u32, len: u32) -> Option<u32> {
+        let own = self.slice_of.get(&index).copied().filter(|(_, had)| *had >= len);
+        match own {
+            Some((offset, had)) if had == len => Some(offset),
+            _ => self.free_slice(len).or(own.map(|(offset, _)| offset)),
+        }
     }
 
     fn free_index(&mut self) -> u32 {

@@ -5,6 +5,9 @@
 //! | maglev, source-hash | [`maglev::table`] | the slot that a hash selects |
 //! | round-robin, weighted | one round of turns | the next slot |
 //! | least-connections | each backend once, with its weight | the least loaded backend |
+//!
+//! If `MAGLEV` has no room for such a table, the service gets a short round of turns or just the
+//! list of its backends. The programs use a slice of any length.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,13 +17,15 @@ use mesh_types::{
 };
 
 use crate::{
-    maglev,
-    service::{Service, weights_gcd},
+    maglev, room,
+    service::{BackendState, Service, SlotKey, weights_gcd},
 };
 
 /// The maximum number of turns in a round; larger weights are scaled down. Every backend gets at
 /// least one turn, so a round can be longer by up to one turn per backend.
 const TURNS_MAX: u64 = 8192;
+/// The same limit for [`Form::Turns`], per backend.
+pub(crate) const FEW_TURNS: usize = 4;
 
 /// One entry of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,48 +50,109 @@ impl Slot {
     }
 }
 
+/// How much room a service's table takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Form {
+    /// Each backend once. Only least-connections keeps its weights.
+    List,
+    /// A short round of turns, with the weights scaled down. For equal weights it is the list.
+    Turns,
+    /// The algorithm's own table.
+    Full,
+}
+
+impl Form {
+    /// All forms, from the smallest.
+    pub(crate) const ALL: [Self; 3] = [Self::List, Self::Turns, Self::Full];
+
+    /// The length of a service's table in each of [`Self::ALL`].
+    pub(crate) fn lens(service: &Service) -> [usize; 3] {
+        let count = service.active().count();
+        let weights = service.backends.iter().filter(|it| it.state == BackendState::Active);
+        let weights = weights.map(|backend| backend.weight);
+        let is_even = weights.clone().min() == weights.clone().max();
+        let round = |most: u64| {
+            if is_even { count } else { turn_counts(weights.clone(), most).sum::<u64>() as usize }
+        };
+        match service.algorithm {
+            Algorithm::RoundRobin | Algorithm::LeastConnections => [count; 3],
+            Algorithm::Weighted => [count, round(few_turns(count)), round(TURNS_MAX)],
+            Algorithm::Maglev | Algorithm::SourceHash => {
+                [count, round(few_turns(count)), hashed_len(service.algorithm, count)]
+            }
+        }
+    }
+}
+
+/// The length of the full table of an algorithm that hashes.
+pub(crate) fn hashed_len(algorithm: Algorithm, backends: usize) -> usize {
+    let least = if algorithm == Algorithm::SourceHash { maglev::STEADY_BACKENDS } else { 0 };
+    if backends <= 1 { backends } else { maglev::table_len(backends.max(least)) as usize }
+}
+
+fn few_turns(backends: usize) -> u64 {
+    TURNS_MAX.min((backends * FEW_TURNS) as u64)
+}
+
 /// All inputs that determine a table.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct TableInputs {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TableInputs {
     /// Makes the table differ from that of another service with the same backends.
     seed: u64,
     algorithm: Algorithm,
+    form: Form,
     backends: Vec<(EndpointId, Weight)>,
 }
 
 impl TableInputs {
-    fn of(service: &Service) -> Self {
+    fn of(service: &Service, form: Form) -> Self {
         Self {
             seed: service.seed(),
             algorithm: service.algorithm,
+            form,
             backends: service.active().map(|backend| (backend.endpoint, backend.weight)).collect(),
         }
     }
 
     fn table(&self) -> Arc<[Slot]> {
-        let Self { seed, algorithm, backends } = self;
-        let each = backends.iter().map(|(endpoint, _)| Slot::of(*endpoint));
-        match algorithm {
-            _ if backends.len() <= 1 => each.collect(),
-            Algorithm::RoundRobin => each.collect(),
-            Algorithm::Weighted => turns(backends).into_iter().map(Slot::of).collect(),
-            Algorithm::LeastConnections => backends.iter().copied().map(Slot::weighed).collect(),
-            Algorithm::SourceHash => {
-                maglev::steady_table(backends, *seed).into_iter().map(Slot::of).collect()
+        let Self { seed, algorithm, form, backends } = self;
+        let slots = match (algorithm, form) {
+            (Algorithm::LeastConnections, _) if backends.len() > 1 => {
+                return backends.iter().copied().map(Slot::weighed).collect();
             }
-            Algorithm::Maglev => maglev::table(backends, *seed).into_iter().map(Slot::of).collect(),
-        }
+            _ if backends.len() <= 1 => list(backends),
+            (Algorithm::RoundRobin | Algorithm::LeastConnections, _) | (_, Form::List) => {
+                list(backends)
+            }
+            (_, Form::Turns) => turns(backends, few_turns(backends.len())),
+            (Algorithm::Weighted, Form::Full) => turns(backends, TURNS_MAX),
+            (Algorithm::SourceHash, Form::Full) => maglev::steady_table(backends, *seed),
+            (Algorithm::Maglev, Form::Full) => maglev::table(backends, *seed),
+        };
+        slots.into_iter().map(Slot::of).collect()
     }
 }
 
+fn list(backends: &[(EndpointId, Weight)]) -> Vec<EndpointId> {
+    backends.iter().map(|(endpoint, _)| *endpoint).collect()
+}
+
+/// Each backend's number of turns in a round of about `most` turns or fewer.
+fn turn_counts(
+    weights: impl Iterator<Item = Weight> + Clone,
+    most: u64,
+) -> impl Iterator<Item = u64> {
+    let unit = u64::from(weights_gcd(weights.clone().map(|weight| weight.get().into())));
+    let units = weights.map(move |weight| u64::from(weight.get()) / unit);
+    let total = units.clone().sum::<u64>().max(most);
+    units.map(move |units| (units * most / total).max(1))
+}
+
 /// One round of weighted turns, with each backend's turns spread evenly over it.
-fn turns(backends: &[(EndpointId, Weight)]) -> Vec<EndpointId> {
-    let weights = backends.iter().map(|(_, weight)| u64::from(weight.get()));
-    let unit = u64::from(weights_gcd(backends.iter().map(|(_, weight)| weight.get().into())));
-    let total = (weights.clone().sum::<u64>() / unit).max(TURNS_MAX);
+fn turns(backends: &[(EndpointId, Weight)], most: u64) -> Vec<EndpointId> {
+    let counts = turn_counts(backends.iter().map(|(_, weight)| *weight), most);
     let mut turns = Vec::new();
-    for ((endpoint, _), weight) in backends.iter().zip(weights) {
-        let count = (weight / unit * TURNS_MAX / total).max(1);
+    for ((endpoint, _), count) in backends.iter().zip(counts) {
         // Divide the round into `count` equal parts, and put a turn in the middle of each part.
         // Positions are in units of 2^-32 rounds.
         turns.extend((0..count).map(|turn| (((2 * turn + 1) << 31) / count, *endpoint)));
@@ -95,12 +161,16 @@ fn turns(backends: &[(EndpointId, Weight)]) -> Vec<EndpointId> {
     turns.into_iter().map(|(_, endpoint)| endpoint).collect()
 }
 
+/// Tables with their inputs, by [`Service::first_key`].
+pub(crate) type Made = BTreeMap<Option<SlotKey>, (TableInputs, Arc<[Slot]>)>;
+
 /// The tables of a node's services.
 #[derive(Debug, Clone)]
 pub struct Tables {
     /// The number of entries in `MAGLEV`.
     pub(crate) capacity: u32,
-    made: BTreeMap<TableInputs, Arc<[Slot]>>,
+    /// The tables in use.
+    pub(crate) made: Made,
 }
 
 impl Tables {
@@ -110,17 +180,22 @@ impl Tables {
         Self { capacity, made: BTreeMap::new() }
     }
 
-    /// Returns the table of each service. A table from the previous call is reused if its inputs
-    /// are the same, which saves time and never changes the result.
+    /// Returns the table of each service, in the form that the map has room for. A table from the
+    /// previous call is reused if its inputs are the same, which saves time and never changes the
+    /// result.
     pub fn of(&mut self, services: &[Service]) -> Vec<Arc<[Slot]>> {
-        let mut before = std::mem::take(&mut self.made);
-        let table = |service| {
-            let made = self.made.entry(TableInputs::of(service));
-            let make =
-                |inputs: &TableInputs| before.remove(inputs).unwrap_or_else(|| inputs.table());
-            Arc::clone(made.or_insert_with_key(make))
-        };
-        services.iter().map(table).collect()
+        let before = std::mem::take(&mut self.made);
+        let granted = services.iter().zip(room::forms(services, self.capacity));
+        granted.map(|(service, form)| self.make(service, form, &before)).collect()
+    }
+
+    /// Builds a table, unless `before` has it, and keeps it.
+    pub(crate) fn make(&mut self, service: &Service, form: Form, before: &Made) -> Arc<[Slot]> {
+        let (key, inputs) = (service.first_key(), TableInputs::of(service, form));
+        let known = before.get(&key).filter(|(known, _)| *known == inputs);
+        let table = known.map_or_else(|| inputs.table(), |(_, table)| Arc::clone(table));
+        self.made.insert(key, (inputs, Arc::clone(&table)));
+        table
     }
 }
 
@@ -138,7 +213,8 @@ mod tests {
 
     #[test]
     fn a_heavy_backend_s_turns_are_spread() {
-        let round: Vec<u64> = turns(&backends(&[40, 20, 10])).iter().map(|id| id.get()).collect();
+        let round: Vec<u64> =
+            turns(&backends(&[40, 20, 10]), TURNS_MAX).iter().map(|id| id.get()).collect();
         assert_eq!(round, [1, 2, 1, 3, 1, 2, 1]);
     }
 
@@ -146,7 +222,7 @@ mod tests {
         /// The shares hold for every prefix of a round, not only for the whole round.
         #[test]
         fn turns_follow_the_weights(weights in prop::collection::vec(1u16..=100, 2..20)) {
-            let round = turns(&backends(&weights));
+            let round = turns(&backends(&weights), TURNS_MAX);
             let total: f64 = weights.iter().copied().map(f64::from).sum();
             for (id, weight) in backends(&weights) {
                 let share = f64::from(weight.get()) / total;
@@ -164,7 +240,7 @@ mod tests {
         fn a_round_is_bounded_and_has_everybody(
             weights in prop::collection::vec(1u16..=1000, 2..200),
         ) {
-            let round = turns(&backends(&weights));
+            let round = turns(&backends(&weights), TURNS_MAX);
             prop_assert!(round.len() <= TURNS_MAX as usize + weights.len());
             let ids: std::collections::BTreeSet<_> = round.into_iter().collect();
             prop_assert_eq!(ids.len(), weights.len());

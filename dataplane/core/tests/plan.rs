@@ -430,10 +430,29 @@ fn tap() -> Option<SealedKind> {
     Some(SealedKind::Tap { ifindex: 9, name: "tap0".to_owned() })
 }
 
+/// The full tables are granted, but the slices of a removed service are still in their way.
+#[test]
+fn a_table_without_a_free_slice_is_a_list_until_there_is_one() {
+    let (mut tables, mut model) = (Tables::new(600), Model::default());
+    let mut other = World { services: [2].into(), ..small() };
+    other.endpoints.values_mut().for_each(|(_, service, _)| *service = 2);
+    for (world, len) in [(&small(), 251), (&other, 2), (&other, 251)] {
+        let want = world.desired();
+        let plan = mesh_dataplane::plan(&want, &mut tables, &model.0);
+        assert!(plan.refusals.is_empty());
+        for op in &plan.ops {
+            model.apply(op);
+            model.check_references(op);
+        }
+        for key in want.services.iter().flat_map(|service| service.keys.keys()) {
+            assert_eq!(model.table_of(model.index(*key)).unwrap().len(), len);
+        }
+    }
+}
+
 #[test]
 fn a_full_maglev_map_is_refused_by_name() {
-    let plan =
-        mesh_dataplane::plan(&small().desired(), &mut Tables::new(300), &Observed::default());
+    let plan = mesh_dataplane::plan(&small().desired(), &mut Tables::new(3), &Observed::default());
     assert_eq!(plan.refusals.len(), 1);
     assert!(plan.refusals[0].to_string().starts_with("service s1: MAGLEV has no free slice"));
     assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");

@@ -50,7 +50,8 @@ pub struct MapSizes {
     pub endpoints: u32,
     /// Virtual addresses and services with published ports.
     pub services: u32,
-    /// Slots of all Maglev tables together. A service with 3 to 10 backends takes 1021.
+    /// Slots of all Maglev tables together. A service with 3 to 10 backends takes 1021 while
+    /// there is room, and otherwise one for each backend.
     pub maglev: u32,
     /// Established flows, two entries each (1M entries: 200 MiB).
     pub flows: u32,

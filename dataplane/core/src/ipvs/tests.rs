@@ -114,6 +114,8 @@ fn desired_state(
         affinity: None,
         backends,
         idle: false,
+        ready: 0,
+        weighted: false,
         host_mode: false,
     };
     let own = |at: &&str| (Key::LocalAddr(at.parse().unwrap()), Value::LocalAddr { answers: true });

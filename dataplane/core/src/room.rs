@@ -1,0 +1,164 @@
+//! Shares `MAGLEV` among the services: decides which [`Form`] of its table each one gets.
+//!
+//! Every service gets at least the list of its backends. Larger forms are granted while there is
+//! room, the cheapest first. So a change displaces only the tables at the end of that order, and
+//! about as many slots as it takes itself.
+
+use mesh_types::balance::Algorithm;
+
+use crate::{
+    service::{Service, SlotKey},
+    tables::{FEW_TURNS, Form, hashed_len},
+};
+
+/// The form of each service's table.
+pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
+    // The last eighth is for slices that move, and for the gaps between slices. If published
+    // services take all the rest, it holds the lists of the other services.
+    let capacity = capacity as usize;
+    let budget = capacity - capacity / 8;
+    let mut forms = published(services, budget);
+    let lens: Vec<[usize; 3]> = services.iter().map(Form::lens).collect();
+    // Weights matter more than consistent hashing, so they may use half of the headroom.
+    for (form, budget) in [(Form::Turns, budget + capacity / 16), (Form::Full, budget)] {
+        let used: usize = lens.iter().zip(&forms).map(|(len, has)| len[*has as usize]).sum();
+        let open = services.iter().enumerate().filter(|(_, service)| !is_agreed(service));
+        let wishes = open.map(|(at, service)| {
+            let extra = lens[at][form as usize].saturating_sub(lens[at][forms[at] as usize]);
+            Wish { can_wait: !is_sticky(service), extra, at }
+        });
+        for at in grant(wishes.collect(), budget.saturating_sub(used)) {
+            forms[at] = form;
+        }
+    }
+    forms
+}
+
+/// Decides the forms on which all nodes must agree, and gives the other services lists. This uses
+/// only what the ingress network's records say, and not which backends this node can reach.
+fn published(services: &[Service], budget: usize) -> Vec<Form> {
+    let mut forms = vec![Form::List; services.len()];
+    let (mut used, mut wishes) = (0, Vec::new());
+    for (at, service) in services.iter().enumerate().filter(|(_, service)| is_agreed(service)) {
+        let small = service.ready * if service.weighted { FEW_TURNS + 1 } else { 1 };
+        let extra = hashed_len(service.algorithm, service.ready).saturating_sub(small);
+        used += small;
+        forms[at] = Form::Turns;
+        wishes.push(Wish { can_wait: !is_sticky(service), extra, at });
+    }
+    for at in grant(wishes, budget.saturating_sub(used)) {
+        forms[at] = Form::Full;
+    }
+    forms
+}
+
+/// A service's wish for a larger table. Wishes are granted in their order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Wish {
+    can_wait: bool,
+    /// The number of additional slots.
+    extra: usize,
+    /// The service's position.
+    at: usize,
+}
+
+/// The positions of the services whose wishes fit.
+fn grant(mut wishes: Vec<Wish>, mut room: usize) -> Vec<usize> {
+    wishes.sort_unstable();
+    let mut granted = Vec::new();
+    for wish in wishes {
+        if let Some(left) = room.checked_sub(wish.extra) {
+            room = left;
+            granted.push(wish.at);
+        }
+    }
+    granted
+}
+
+/// Whether all nodes must choose the same backend for a flow. The algorithms that do not hash
+/// choose by each node's own counters.
+fn is_agreed(service: &Service) -> bool {
+    matches!(service.algorithm, Algorithm::Maglev | Algorithm::SourceHash)
+        && !service.host_mode
+        && matches!(service.first_key(), Some(SlotKey::Published(..)))
+}
+
+/// Whether clients expect to keep their backends.
+fn is_sticky(service: &Service) -> bool {
+    service.algorithm == Algorithm::SourceHash || service.affinity.is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use mesh_types::{
+        balance::Weight,
+        ids::{EndpointId, NetworkId, ServiceId},
+        net::Protocol,
+    };
+
+    use super::*;
+    use crate::service::{Backend, BackendState, Target};
+
+    const CAPACITY: u32 = 1 << 20;
+
+    fn service(number: u16, is_published: bool, algorithm: Algorithm, count: u16) -> Service {
+        let address = Ipv4Addr::from_bits(number.into()).into();
+        let backend = |at: u16| Backend {
+            endpoint: EndpointId::new(u64::from(at) + 1).unwrap(),
+            address,
+            weight: Weight::try_from(1 + at % 2 * (number % 2) * 998).unwrap(),
+            state: BackendState::Active,
+        };
+        let (port, vip) = (SlotKey::Published(Protocol::Tcp, number), SlotKey::Vip(1, address));
+        Service {
+            id: ServiceId::from_bits(number.into()),
+            name: String::new(),
+            keys: [(if is_published { port } else { vip }, Target::default())].into(),
+            network: NetworkId::from_bits(1),
+            vni: 1,
+            algorithm,
+            affinity: None,
+            backends: (0..count).map(backend).collect(),
+            ready: count.into(),
+            weighted: !number.is_multiple_of(2),
+            idle: false,
+            host_mode: false,
+        }
+    }
+
+    fn many(published: u16) -> Vec<Service> {
+        let algorithm = |n: u16| Algorithm::ALL[usize::from(n) % Algorithm::ALL.len()];
+        (0..10_000).map(|n| service(n, n < published, algorithm(n), 1 + n % 19)).collect()
+    }
+
+    #[test]
+    fn ten_thousand_services_fit() {
+        for services in [0, 2000, 10_000].map(many) {
+            let granted = services.iter().zip(forms(&services, CAPACITY));
+            let used: usize = granted.map(|(it, form)| Form::lens(it)[form as usize]).sum();
+            assert!((800_000..=CAPACITY as usize).contains(&used), "{used}");
+        }
+    }
+
+    #[test]
+    fn published_forms_depend_on_the_ingress_records_alone() {
+        let here = many(2000);
+        let mut there = here[..2000].to_vec();
+        there.iter_mut().for_each(|service| service.backends.truncate(2));
+        let both = forms(&here, CAPACITY).into_iter().zip(forms(&there, CAPACITY));
+        assert!(here.iter().zip(both).all(|(it, (one, other))| !is_agreed(it) || one == other));
+    }
+
+    #[test]
+    fn a_sticky_service_comes_first_and_displaces_few() {
+        let mut services: Vec<_> =
+            (0..2000).map(|n| service(2 * n, false, Algorithm::Maglev, 10)).collect();
+        let before = forms(&services, CAPACITY);
+        services[1999].algorithm = Algorithm::SourceHash;
+        let after = forms(&services, CAPACITY);
+        assert_eq!((before[1999], after[1999]), (Form::Turns, Form::Full));
+        assert!(before.iter().zip(&after).filter(|(was, is)| was != is).count() <= 10);
+    }
+}
