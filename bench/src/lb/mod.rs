@@ -47,6 +47,8 @@ enum Part {
     Cpu,
     /// The CPU time of a connection on a node that knows many backends
     Backends,
+    /// The time in which such a node follows the change of one backend
+    Change,
 }
 
 /// The paths to a published port, in the order of the table.
@@ -138,12 +140,17 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
             rows.extend(failed.check("many backends", subject, among_backends(options)));
         }
     }
+    if selection.has(&Part::Change) {
+        for subject in selection.paths(&[Subject::Clear]) {
+            rows.extend(failed.check("one change", subject, one_change(options)));
+        }
+    }
     if rows.is_empty() {
         failed.result()?;
         bail!("{}", selection::NOTHING);
     }
     let mut details = vec![format!("samples of {} s", options.secs)];
-    if selection.has(&Part::Cpu) || selection.has(&Part::Backends) {
+    if [Part::Cpu, Part::Backends, Part::Change].iter().any(|part| selection.has(part)) {
         details.push(format!("*many services* are {}", options.services));
     }
     let (heading, details) = (&(heading(options) + &failed.paragraphs()), &details);
@@ -237,6 +244,17 @@ fn among_backends(options: &Lb) -> Result<Row> {
     let verdicts = Vec::from_iter(Verdict::of(&figures, AMONG.0, ALONE.0, -1.05));
     let measure = "CPU time of a connection through a VIP, on one node".into();
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
+}
+
+/// Measures how long the change of one endpoint's record takes to reach the maps.
+fn one_change(Lb { services, rounds, .. }: &Lb) -> Result<Row> {
+    eprintln!("changing single backends among {services} services …");
+    let times = Crowd::time_changes(AMONG.1, *services, *rounds)?;
+    let times = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
+    let figures = vec![Figure::new(AMONG.0, times, 0, 0)];
+    let verdicts = Vec::from_iter(Verdict::below(&figures, AMONG.0, 20.0, "ms"));
+    let measure = "one change, from the records to the maps".into();
+    Ok(Row { measure, unit: "ms".into(), figures, verdicts })
 }
 
 /// Starts the earlier release's lab with a subject's kind of network, if it is to be measured.

@@ -210,6 +210,8 @@ pub struct Desired {
     pub objects: BTreeMap<Key, Value>,
     /// Services, in a fixed order. Each balancer derives its own objects from them.
     pub services: Vec<Service>,
+    /// Whether two records claim the same entry. A change of one can then uncover the other.
+    pub contested: bool,
 }
 
 /// Computes the desired state. This is pure and never fails: contradictory records only cause
@@ -226,6 +228,7 @@ pub fn desired(input: &Input) -> Desired {
         local: BTreeSet::new(),
         has_masquerade6: false,
         has_routed: false,
+        contested: false,
     };
     for attachment in input.attachments {
         out.namespace(attachment);
@@ -235,9 +238,9 @@ pub fn desired(input: &Input) -> Desired {
         out.endpoint(endpoint);
     }
     out.node();
-    let services = service::services(input, &out.objects);
+    let (services, contested) = service::services(input, &out.objects);
     out.bindings(&services);
-    Desired { objects: out.objects, services }
+    Desired { objects: out.objects, services, contested: contested || out.contested }
 }
 
 /// The IPv4 ranges that `gw0` addresses come from: the node-local range, and all subnets of the
@@ -261,10 +264,15 @@ struct Builder<'a> {
     has_masquerade6: bool,
     /// Whether an endpoint that was added so far has a routed address.
     has_routed: bool,
+    /// See [`Desired::contested`].
+    contested: bool,
 }
 
 impl Builder<'_> {
     fn put(&mut self, key: Key, value: Value) {
+        if matches!(key, Key::Endpoint(_) | Key::MapAddress(..)) {
+            self.contested |= self.objects.get(&key).is_some_and(|old| *old != value);
+        }
         self.objects.insert(key, value);
     }
 

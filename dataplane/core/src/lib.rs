@@ -5,6 +5,7 @@
 //!   [`Desired`].
 //! - [`plan`](fn@plan::plan): compares [`Desired`] with [`Observed`], and returns [`Op`]s in an
 //!   order that is safe while packets flow.
+//! - [`Change`]: does both for only the services that a change concerns.
 //! - [`service`]: the services to balance. [`tables`] and [`maglev`] build the eBPF balancer's
 //!   tables for them.
 //! - [`ipvs`]: the IPVS table for the same services, and the steps that lead to it.
@@ -15,6 +16,7 @@
 //! Nothing here touches a kernel, reads a clock or draws randomness; `mesh-linux` observes and
 //! applies. Everything is ordered (`BTreeMap`), so equal inputs give equal bytes.
 
+mod change;
 pub mod desired;
 mod family;
 mod host_ports;
@@ -32,6 +34,7 @@ pub mod service;
 mod slots;
 pub mod tables;
 
+pub use change::Change;
 pub use desired::{
     Attachment, Desired, HostIpv6, Input, Options, SealedKind, SealedLink, Underlay, desired,
 };

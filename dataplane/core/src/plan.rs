@@ -12,7 +12,8 @@ use crate::{
     family::Family,
     object::{Hook, Key, LinkRef, NetnsId, Program, Tunnel, Value, Veth},
     reach::ANY_LINK,
-    room, slots,
+    room,
+    slots::{self, Taken},
     tables::Tables,
 };
 
@@ -115,8 +116,18 @@ pub struct Plan {
 pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan {
     let forms = room::forms(&desired.services, tables.capacity);
     let before = std::mem::take(&mut tables.made);
+    tables.taken = Taken::default();
     let (placed, refusals) = slots::place(desired, &forms, (tables, &before), observed);
-    let want: BTreeMap<&Key, &Value> = desired.objects.iter().chain(&placed).collect();
+    Plan { ops: ops(desired, &placed, observed), refusals }
+}
+
+/// The operations of a plan. `placed` has the entries and tables of the services.
+pub(crate) fn ops(
+    desired: &Desired,
+    placed: &BTreeMap<Key, Value>,
+    observed: &Observed,
+) -> Vec<Op> {
+    let want: BTreeMap<&Key, &Value> = desired.objects.iter().chain(placed).collect();
     let mut seen: BTreeMap<&Key, &Value> = observed.objects.iter().collect();
 
     let mut ops = Vec::new();
@@ -161,7 +172,7 @@ pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan
         .collect();
     gone.sort_by_key(|op| op.key().delete_rank());
     ops.append(&mut gone);
-    Plan { ops, refusals }
+    ops
 }
 
 /// If the object is a published port, closes it at the addresses that it is about to lose, and at

@@ -227,6 +227,10 @@ impl Ports {
         self.known.get(&port).map_or(Answers::Nowhere, |known| known.answers)
     }
 
+    pub(crate) fn known(&self) -> &BTreeMap<PortKey, PublishedPort> {
+        &self.known
+    }
+
     /// All ports whose owner is known.
     pub fn iter(&self) -> impl Iterator<Item = &PublishedPort> {
         self.known.values()

@@ -33,6 +33,16 @@ pub enum SlotKey {
     Published(Protocol, u16),
 }
 
+impl SlotKey {
+    /// The map entry that leads from this destination to the service.
+    pub(crate) fn entry(self) -> Key {
+        match self {
+            Self::Vip(vni, address) => Key::MapAddress(vni, address),
+            Self::Published(protocol, port) => Key::Published(protocol, port),
+        }
+    }
+}
+
 /// The target of a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Target {
@@ -120,26 +130,31 @@ pub enum BackendState {
     Draining,
 }
 
-/// The services of a node. `objects` must contain all endpoints that packets can reach.
-pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> Vec<Service> {
+/// The services of a node, and whether any of their keys is claimed twice. `objects` must contain
+/// all endpoints that packets can reach.
+pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Service>, bool) {
     let mut endpoints: BTreeMap<_, Vec<&EndpointRecord>> = BTreeMap::new();
     for endpoint in input.records.endpoints.values() {
         endpoints.entry((endpoint.network, endpoint.service)).or_default().push(endpoint);
     }
     let builder = ServiceBuilder { input, objects };
     let mut taken = BTreeSet::new();
-    let mut services = Vec::new();
+    let (mut services, mut contested) = (Vec::new(), false);
     for (key, record) in &input.records.services {
         let Some(network) = input.records.networks.get(&record.network) else { continue };
         let mut keys = builder.keys(record, network);
+        contested |=
+            keys.keys().any(|key| taken.contains(key) || objects.contains_key(&key.entry()));
         keys.retain(|key, _| taken.insert(*key));
         if !keys.is_empty() {
             let endpoints = endpoints.get(key).map_or(&[][..], Vec::as_slice);
             services.push(builder.service(record, network, keys, endpoints));
         }
     }
+    let own = host_ports::of_node(input.records, input.node, |_| true);
+    contested |= own.keys().any(|port| taken.contains(&SlotKey::Published(port.0, port.1)));
     services.extend(builder.host_ports(&taken));
-    services
+    (services, contested)
 }
 
 struct ServiceBuilder<'a> {

@@ -1,9 +1,9 @@
 //! Allocates each service's index in `SERVICES` and its slice of `MAGLEV`.
 //!
-//! The kernel's maps are the only record of the allocation. A service keeps the index and slice
-//! that the maps already have for its VIP or ports, so neither a reconciliation round nor a daemon
-//! restart moves a table that is in use. A slice that the maps refer to is never given to another
-//! service in the same plan, because the programs are still reading it.
+//! The kernel's maps are the only lasting record of the allocation. A service keeps the index and
+//! slice that the maps already have for its VIP or ports, so neither a reconciliation round nor a
+//! daemon restart moves a table that is in use. A slice that the maps refer to is never given to
+//! another service in the same plan, because the programs are still reading it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,6 +20,43 @@ use crate::{
     tables::{Form, Made, Slot, Tables},
 };
 
+/// Indexes in `SERVICES`, and slices of `MAGLEV` (offset -> end). The plan of a single change does
+/// not read the other services' entries, and learns from this what they occupy.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Taken {
+    indexes: BTreeSet<u32>,
+    slices: BTreeMap<u32, u32>,
+}
+
+impl Taken {
+    fn release(&mut self, objects: &BTreeMap<Key, Value>) {
+        for (index, slice) in allocations(objects) {
+            self.indexes.remove(&index);
+            if let Some((offset, _)) = slice {
+                self.slices.remove(&offset);
+            }
+        }
+    }
+
+    fn occupy(&mut self, objects: &BTreeMap<Key, Value>) {
+        for (index, slice) in allocations(objects) {
+            self.indexes.insert(index);
+            self.slices.extend(slice);
+        }
+    }
+}
+
+/// The index of each entry of `SERVICES`, with the start and end of its slice if it has one.
+fn allocations(objects: &BTreeMap<Key, Value>) -> impl Iterator<Item = (u32, Option<(u32, u32)>)> {
+    objects.range(Key::Service(0)..=Key::Service(u32::MAX)).filter_map(|object| match object {
+        (Key::Service(index), Value::Service(entry)) if entry.len > 0 => {
+            Some((*index, Some((entry.offset, entry.offset.saturating_add(entry.len)))))
+        }
+        (Key::Service(index), _) => Some((*index, None)),
+        _ => None,
+    })
+}
+
 /// The map entries of the services, with their tables in the given forms or in smaller ones.
 /// `before` has tables that may be reused.
 pub(crate) fn place(
@@ -28,7 +65,8 @@ pub(crate) fn place(
     (tables, before): (&mut Tables, &Made),
     observed: &Observed,
 ) -> (BTreeMap<Key, Value>, Vec<Refusal>) {
-    let mut slots = Slots::read(observed, tables.capacity);
+    tables.taken.release(&observed.objects);
+    let mut slots = Slots::read(observed, tables.capacity, tables.taken.clone());
     let ipvs = desired.objects.contains_key(&Key::IpvsLink);
     let mut objects = BTreeMap::new();
     let mut refusals = Vec::new();
@@ -59,6 +97,7 @@ pub(crate) fn place(
         let by_ipvs = ipvs && !table.is_empty();
         write(&mut objects, service, index, (offset, table), by_ipvs);
     }
+    tables.taken.occupy(&objects);
     (objects, refusals)
 }
 
@@ -132,13 +171,13 @@ struct Slots {
 }
 
 impl Slots {
-    fn read(observed: &Observed, capacity: u32) -> Self {
+    fn read(observed: &Observed, capacity: u32, others: Taken) -> Self {
         let mut slots = Self {
             capacity,
             index_of: BTreeMap::new(),
             slice_of: BTreeMap::new(),
-            indexes: BTreeSet::new(),
-            slices: BTreeMap::new(),
+            indexes: others.indexes,
+            slices: others.slices,
             claimed: BTreeSet::new(),
             next_index: 0,
             next_slice: BTreeMap::new(),

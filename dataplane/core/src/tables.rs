@@ -19,6 +19,7 @@ use mesh_types::{
 use crate::{
     maglev, room,
     service::{BackendState, Service, SlotKey, weights_gcd},
+    slots::Taken,
 };
 
 /// The maximum number of turns in a round; larger weights are scaled down. Every backend gets at
@@ -171,13 +172,15 @@ pub struct Tables {
     pub(crate) capacity: u32,
     /// The tables in use.
     pub(crate) made: Made,
+    /// What is allocated once the last plan is applied.
+    pub(crate) taken: Taken,
 }
 
 impl Tables {
     /// Creates an empty cache for a map with this many entries.
     #[must_use]
     pub fn new(capacity: u32) -> Self {
-        Self { capacity, made: BTreeMap::new() }
+        Self { capacity, made: BTreeMap::new(), taken: Taken::default() }
     }
 
     /// Returns the table of each service, in the form that the map has room for. A table from the
@@ -187,6 +190,11 @@ impl Tables {
         let before = std::mem::take(&mut self.made);
         let granted = services.iter().zip(room::forms(services, self.capacity));
         granted.map(|(service, form)| self.make(service, form, &before)).collect()
+    }
+
+    /// The form of the service's table in use.
+    pub(crate) fn form_of(&self, service: &Service) -> Option<Form> {
+        self.made.get(&service.first_key()).map(|(inputs, _)| inputs.form)
     }
 
     /// Builds a table, unless `before` has it, and keeps it.

@@ -6,6 +6,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "plan/changes.rs"]
+mod changes;
 #[path = "plan/golden.rs"]
 mod golden;
 #[path = "plan/ipv6.rs"]
@@ -238,13 +240,23 @@ impl World {
         records: &RecordSet,
         attachments: &[Attachment],
     ) -> Desired {
+        self.with_input(underlay, records, attachments, desired)
+    }
+
+    fn with_input<T>(
+        &self,
+        underlay: &Underlay,
+        records: &RecordSet,
+        attachments: &[Attachment],
+        work: impl FnOnce(&Input) -> T,
+    ) -> T {
         let tunnel = Mtu::new(self.mtu).unwrap().inside_esp(false);
         let path_mtu =
             self.path_mtu.iter().map(|(node, mtu)| (number(*node), Mtu::new(*mtu).unwrap()));
         let mut ports = Ports::default();
         ports.follow(number(1), records, underlay);
         ports.settle(self.programs.clone(), &BTreeSet::new());
-        desired(&Input {
+        work(&Input {
             node: number(1),
             records,
             underlay,

@@ -115,6 +115,12 @@ pub struct Engine {
     last: Option<Arc<Desired>>,
     /// The cached desired state, and the inputs that it was computed from.
     wanted: Option<(Inputs, Arc<Desired>)>,
+    /// Whether `wanted` was updated by a change since it was last computed from all records.
+    patched: bool,
+    /// Whether the last round left the kernel as desired, so that the next may plan only a change.
+    settled: bool,
+    /// When the last [`Engine::round`] ended.
+    audited: Instant,
     /// The cached state of the node's namespace, and when it was read.
     host: Option<(Instant, Arc<Tables>)>,
     /// The cached state of the tasks' namespaces.
@@ -139,9 +145,10 @@ pub struct Engine {
     flows: u64,
 }
 
-/// All inputs of the desired state, apart from the settings.
+/// All inputs of the desired state.
 #[derive(Debug, PartialEq, Eq)]
 struct Inputs {
+    node: NodeNumber,
     records: Arc<RecordSet>,
     underlay: Underlay,
     attachments: Vec<Attachment>,
@@ -152,8 +159,26 @@ struct Inputs {
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     ports: Ports,
     ipvs_link: Option<u32>,
-    encrypt_in_bpf: bool,
-    via_device: bool,
+    options: Options,
+}
+
+impl Inputs {
+    fn borrowed(&self) -> Input<'_> {
+        Input {
+            node: self.node,
+            records: &self.records,
+            underlay: &self.underlay,
+            attachments: &self.attachments,
+            withdrawn: &self.withdrawn,
+            withdrawn_sealed: &self.withdrawn_sealed,
+            sealed: self.sealed.as_ref(),
+            path_mtu: &self.path_mtu,
+            clear_path_mtu: &self.clear_path_mtu,
+            ports: &self.ports,
+            options: &self.options,
+            ipvs: self.ipvs_link,
+        }
+    }
 }
 
 /// How long a reading of the node's namespace is reused.
@@ -222,6 +247,9 @@ impl Engine {
             leaving: Vec::new(),
             last: None,
             wanted: None,
+            patched: false,
+            settled: false,
+            audited: Instant::now(),
             host: None,
             seen: TaskCache::new(),
             ports,
@@ -384,7 +412,8 @@ impl Engine {
     pub fn desired(&mut self) -> Result<Desired, String> {
         self.host = None;
         let tasks = self.tasks();
-        self.desired_with(&tasks).map(Arc::unwrap_or_clone)
+        let inputs = self.inputs(&tasks)?;
+        Ok(Arc::unwrap_or_clone(self.desired_from(inputs)))
     }
 
     /// Opens the namespace of each lease, skipping namespaces that no longer exist.
@@ -393,7 +422,7 @@ impl Engine {
         held.filter_map(|lease| Some((lease.netns, alive(lease)?))).collect()
     }
 
-    fn desired_with(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Arc<Desired>, String> {
+    fn inputs(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Inputs, String> {
         let underlay = self.underlay()?;
         self.ports.follow(self.config.node, &self.records, &underlay);
         self.check_port_owners(&underlay);
@@ -408,7 +437,8 @@ impl Engine {
                 closed: lease.closed,
             })
             .collect();
-        let inputs = Inputs {
+        Ok(Inputs {
+            node: self.config.node,
             records: Arc::clone(&self.records),
             underlay,
             attachments,
@@ -419,41 +449,31 @@ impl Engine {
             clear_path_mtu: self.clear_path_mtu.clone(),
             ports: self.ports.clone(),
             ipvs_link: self.ipvs_link,
-            encrypt_in_bpf: *self.bpf.path() == BpfPath::On,
-            // The programs of releases 1 and 2 share `CONFIG` until they are replaced. Without this
-            // flag they would write IPv4 outer headers for an IPv6 underlay.
-            via_device: self.config.via_device
-                || (self.config.vtep.is_ipv6() && self.is_migrating()),
-        };
+            options: Options {
+                vxlan_port: self.config.vxlan_port,
+                esp_port: self.config.esp_port,
+                // The programs of releases 1 and 2 share `CONFIG` until they are replaced. Without
+                // this flag they would write IPv4 outer headers for an IPv6 underlay.
+                via_device: self.config.via_device
+                    || (self.config.vtep.is_ipv6() && self.is_migrating()),
+                encrypt_in_bpf: *self.bpf.path() == BpfPath::On,
+                change_type: self.features.change_type,
+                policy_routing: self.policy_routing.clone(),
+                gateway_range: self.config.gateway_range,
+            },
+        })
+    }
+
+    /// Computes the desired state from all records.
+    fn desired_from(&mut self, inputs: Inputs) -> Arc<Desired> {
         // With hundreds of tasks the computation is expensive, and usually nothing has changed.
-        if let Some((_, desired)) = self.wanted.as_ref().filter(|(before, _)| *before == inputs) {
-            return Ok(Arc::clone(desired));
+        let cached = self.wanted.as_ref().filter(|(before, _)| !self.patched && *before == inputs);
+        if let Some((_, desired)) = cached {
+            return Arc::clone(desired);
         }
-        let options = Options {
-            vxlan_port: self.config.vxlan_port,
-            esp_port: self.config.esp_port,
-            via_device: inputs.via_device,
-            encrypt_in_bpf: inputs.encrypt_in_bpf,
-            change_type: self.features.change_type,
-            policy_routing: self.policy_routing.clone(),
-            gateway_range: self.config.gateway_range,
-        };
-        let desired = Arc::new(desired(&Input {
-            node: self.config.node,
-            records: &inputs.records,
-            underlay: &inputs.underlay,
-            attachments: &inputs.attachments,
-            withdrawn: &inputs.withdrawn,
-            withdrawn_sealed: &inputs.withdrawn_sealed,
-            sealed: inputs.sealed.as_ref(),
-            path_mtu: &inputs.path_mtu,
-            clear_path_mtu: &inputs.clear_path_mtu,
-            ports: &inputs.ports,
-            options: &options,
-            ipvs: inputs.ipvs_link,
-        }));
-        self.wanted = Some((inputs, Arc::clone(&desired)));
-        Ok(desired)
+        let desired = Arc::new(desired(&inputs.borrowed()));
+        (self.wanted, self.patched) = (Some((inputs, Arc::clone(&desired))), false);
+        desired
     }
 
     /// All counters, summed over CPUs.
@@ -496,7 +516,7 @@ impl Engine {
         underlay::restore_settings(&mut self.socket);
         self.bpf.invalidate_cache();
         self.host = None;
-        let mut report = self.reconcile_now(Arc::default(), self.tasks());
+        let mut report = self.reconcile_now(Arc::default(), None, self.tasks());
         if let Ok(underlay) = self.underlay() {
             // The round may have missed an earlier daemon's filter on the uplink.
             let uplink = Some(underlay.ifindex);

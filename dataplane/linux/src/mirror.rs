@@ -45,6 +45,13 @@ impl Mirrored {
         Ok(())
     }
 
+    pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        match &*self.copy() {
+            Some(copy) => Ok(copy.get(key).cloned()),
+            None => self.map.get(key),
+        }
+    }
+
     pub(crate) fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.map.put(key, value)?;
         if let Some(copy) = &mut *self.copy() {

@@ -9,8 +9,8 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Desired, Family, Hook, Key, LinkRef, MapId, NetnsId, Ns, Observed, Program, RouteTable, Stray,
-    TaskRoute, Tunnel, Value, Veth,
+    Change, Desired, Family, Hook, Key, LinkRef, MapId, NetnsId, Ns, Observed, Program, RouteTable,
+    Stray, TaskRoute, Tunnel, Value, Veth,
     desired::{LOOPBACK_IFINDEX, LOOPBACK_ON},
     object::{LINK_ALIAS, Vxlan, endpoint_of},
 };
@@ -74,17 +74,18 @@ pub(crate) struct Kernel<'a> {
 }
 
 /// Reads all our state. `host` is the state of the node's namespace, and `tasks` are the namespaces
-/// of live attachments.
+/// of live attachments. With a change, the large maps are read only where it concerns them.
 pub(crate) fn observe(
     Kernel { home, socket, bpf, nft, seen }: Kernel<'_>,
     host: &Tables,
     tasks: BTreeMap<NetnsId, Netns>,
     desired: &Desired,
+    change: Option<&Change>,
 ) -> Result<Round, OpError> {
     let mut round = Round::default();
     let veths = round.node_links(&host.links, desired);
     // The maps come first, because `PORTS` tells which addresses of a task are ours.
-    round.maps(bpf)?;
+    round.maps(bpf, change)?;
     round.tasks = tasks.into_iter().map(|(id, netns)| (id, TaskNs::new(netns))).collect();
     let fixed = with_fixed_macs(desired);
     seen.update(home, socket, &mut round.tasks, &fixed.values().copied().collect())?;
@@ -457,9 +458,20 @@ impl Round {
         }
     }
 
-    fn maps(&mut self, bpf: &Bpf) -> Result<(), OpError> {
+    fn maps(&mut self, bpf: &Bpf, change: Option<&Change>) -> Result<(), OpError> {
         let mut used = 0;
+        if let Some(change) = change {
+            let entries = change.entries(|key| -> io::Result<Option<Value>> {
+                let Some((map, key)) = codec::encode_key(key, &self.links) else { return Ok(None) };
+                let value = bpf.map(map).get(&key)?;
+                Ok(value.map(|value| codec::decode(map, &key, &value, &self.links).1))
+            })?;
+            self.observed.objects.extend(entries);
+        }
         for map in MapId::ALL {
+            if change.is_some() && Change::MAPS.contains(&map) {
+                continue;
+            }
             bpf.map(map).each(|key, value| {
                 // An array entry always exists, so all zeros stands for "no entry".
                 if map == MapId::Config && value.iter().all(|byte| *byte == 0) {

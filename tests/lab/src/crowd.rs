@@ -9,6 +9,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -70,6 +71,19 @@ impl Crowd {
     /// # Errors
     /// When the data plane cannot be loaded, or the records do not fit its default sizes.
     pub fn up(name: &str, services: u16) -> Result<Self> {
+        Ok(Self::build(name, services, 0)?.0)
+    }
+
+    /// Builds a node like [`Self::up`], and times changes of one backend each: from handing the
+    /// records to the engine until the maps have them.
+    ///
+    /// # Errors
+    /// Like [`Self::up`], and if a whole round afterwards finds anything left to do.
+    pub fn time_changes(name: &str, services: u16, changes: u16) -> Result<Vec<Duration>> {
+        Ok(Self::build(name, services, changes)?.1)
+    }
+
+    fn build(name: &str, services: u16, changes: u16) -> Result<(Self, Vec<Duration>)> {
         Self::remove(name);
         let crowd = Self { name: name.to_owned() };
         mesh_linux::ensure_bpffs(&pins(name)).context("mount a bpffs")?;
@@ -78,7 +92,7 @@ impl Crowd {
             netns::create(&netns).with_context(|| format!("make the namespace {netns}"))?;
         }
         let node = File::open(crowd.netns(NODE)).context("open the node's namespace")?;
-        wire::on_thread_in(&node, || {
+        let times = wire::on_thread_in(&node, || {
             tools::ip(&format!(
                 "link set lo up
                  link add eth0 type veth peer name wire0
@@ -88,9 +102,9 @@ impl Crowd {
                 vtep(1)
             ))?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(crowd.program(services.into()))
+            runtime.block_on(crowd.program(services.into(), changes.into()))
         })?;
-        Ok(crowd)
+        Ok((crowd, times))
     }
 
     /// Removes what a node of this name has left, if anything.
@@ -119,7 +133,7 @@ impl Crowd {
     }
 
     /// Programs the kernel. Programs and maps are pinned, so they outlive the engine.
-    async fn program(&self, services: u32) -> Result<()> {
+    async fn program(&self, services: u32, changes: u32) -> Result<Vec<Duration>> {
         let mut engine = Engine::open(EngineConfig {
             node: NodeNumber::new(1)?,
             vtep: vtep(1),
@@ -136,7 +150,8 @@ impl Crowd {
             // The nodes of a lab have as many flows.
             maps: MapSizes { flows: 1 << 16, ..MapSizes::default() },
         })?;
-        engine.set_records(Arc::new(records(services)?));
+        let mut current = Arc::new(records(services)?);
+        engine.set_records(Arc::clone(&current));
         for (task, number) in [CALLER, BACKEND] {
             let interface = InterfaceSpec {
                 endpoint: EndpointId::new(number.into())?,
@@ -153,7 +168,30 @@ impl Crowd {
         }
         let failures = engine.round().await.failures;
         ensure!(failures.is_empty(), "{} steps failed: {:?}", failures.len(), failures.first());
-        Ok(())
+        let mut times = Vec::new();
+        for change in 0..changes {
+            // A backend goes, and comes back with the next change. The services are far apart.
+            let service = 2 + change / 2 * 997 % (services - 1).max(1);
+            let record = endpoint(service * Self::BACKENDS, service, 2)?;
+            let mut next = RecordSet::clone(&current);
+            if change.is_multiple_of(2) {
+                next.remove(record.key());
+            } else {
+                next.insert(record);
+            }
+            // A daemon keeps the earlier version too, so the engine does not free it.
+            let _earlier = std::mem::replace(&mut current, Arc::new(next));
+            let began = Instant::now();
+            engine.set_records(Arc::clone(&current));
+            let report = engine.follow().await;
+            times.push(began.elapsed());
+            ensure!(report.is_converged() && !report.applied.is_empty(), "a change: {report:?}");
+        }
+        if changes > 0 {
+            let left = engine.round().await.applied;
+            ensure!(left.is_empty(), "the changes left this to do: {left:?}");
+        }
+        Ok(times)
     }
 }
 

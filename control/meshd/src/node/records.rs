@@ -1,12 +1,12 @@
 //! This node's copy of the records. Every consumer gets them [localized](RecordSet::localize).
 //!
-//! There is only one set. The few records that localizing rewrites are also kept as the managers
-//! sent them, so NAT costs no second copy, and a cluster without NAT costs nothing.
+//! The few records that localizing rewrites are also kept as the managers sent them, so NAT costs
+//! no further copy of the set, and a cluster without NAT costs nothing.
 
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use mesh_gossip::Topology;
@@ -99,11 +99,45 @@ impl NatView {
     }
 }
 
+/// The most deltas that a [`Spare`] may lag behind.
+const MISSED_MAX: usize = 64;
+
+/// An earlier version of the records, with the deltas since. Readers keep the current version, so
+/// it can seldom be changed in place. Bringing the earlier one up to date is cheaper than a copy.
+struct Spare {
+    records: Arc<RecordSet>,
+    missed: Vec<Delta>,
+}
+
+impl Spare {
+    /// Applies a delta to `current`, and returns the next spare.
+    fn advance(spare: Option<Self>, current: &mut Arc<RecordSet>, step: Delta) -> Option<Self> {
+        if let Some(records) = Arc::get_mut(current) {
+            let mut spare = spare.filter(|spare| spare.missed.len() < MISSED_MAX);
+            if let Some(spare) = &mut spare {
+                spare.missed.push(step.clone());
+            }
+            records.apply(step);
+            return spare;
+        }
+        let reused = spare.and_then(|Self { records, missed }| {
+            let mut records = Arc::into_inner(records)?;
+            missed.into_iter().for_each(|missed| records.apply(missed));
+            Some(records)
+        });
+        let mut next = reused.unwrap_or_else(|| RecordSet::clone(current));
+        next.apply(step.clone());
+        Some(Self { records: std::mem::replace(current, Arc::new(next)), missed: vec![step] })
+    }
+}
+
 /// Publishes the localized records, and keeps the RPC client's directory in step with them.
 pub(super) struct Records {
     own: (NodeId, NodeNumber),
     /// Its lock also orders all changes of `nat` and of the directory.
     localized: watch::Sender<Arc<RecordSet>>,
+    /// Used under the lock of `localized`. Localizing is no delta, so it discards the spare.
+    spare: Mutex<Option<Spare>>,
     nat: watch::Sender<Arc<NatView>>,
     settings: watch::Receiver<Arc<Settings>>,
     client: RpcClient,
@@ -127,8 +161,8 @@ impl Records {
         let nat = NatView::new(&records, found);
         nat.localize(&mut records, own.1);
         let localized = watch::Sender::new(Arc::new(records));
-        let this =
-            Self { own, localized, nat: watch::Sender::new(Arc::new(nat)), settings, client };
+        let nat = watch::Sender::new(Arc::new(nat));
+        let this = Self { own, localized, spare: Mutex::new(None), nat, settings, client };
         this.settings_changed();
         this
     }
@@ -165,10 +199,12 @@ impl Records {
             || step.removals.iter().copied().any(is_node)
             || step.upserts.iter().any(|record| is_node(record.key()));
         self.localized.send_modify(|records| {
-            let records = Arc::make_mut(records);
+            let spare = self.replace_spare(None);
             if !nodes_change {
-                return records.apply(step);
+                self.replace_spare(Spare::advance(spare, records, step));
+                return;
             }
+            let records = Arc::make_mut(records);
             let before = self.view();
             before.restore(records);
             records.apply(step);
@@ -184,6 +220,7 @@ impl Records {
     /// Sets the neighbours.
     pub(super) fn set_neighbours(&self, found: Found) {
         self.localized.send_modify(|records| {
+            self.replace_spare(None);
             let (records, before) = (Arc::make_mut(records), self.view());
             before.restore(records);
             self.publish(NatView { nodes: before.nodes.clone(), found }, records);
@@ -196,6 +233,11 @@ impl Records {
             self.set_directory();
             false
         });
+    }
+
+    fn replace_spare(&self, next: Option<Spare>) -> Option<Spare> {
+        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *spare, next)
     }
 
     fn view(&self) -> Arc<NatView> {
@@ -246,6 +288,21 @@ mod tests {
         };
         let (scopes, upserts) = ([Scope::Cluster].into(), vec![Record::Node(node)]);
         Delta { scopes, upserts, ..Delta::default() }
+    }
+
+    #[test]
+    fn a_spare_catches_up_whichever_versions_readers_hold() {
+        let (mut current, mut spare) = (Arc::new(RecordSet::default()), None);
+        let (mut expected, mut held) = (RecordSet::default(), Vec::new());
+        for n in 1..=40_u8 {
+            if n % 4 != 1 {
+                held.clear();
+            }
+            held.extend((!n.is_multiple_of(3)).then(|| Arc::clone(&current)));
+            expected.apply(moved(n, n));
+            spare = Spare::advance(spare, &mut current, moved(n, n));
+            assert_eq!(*current, expected);
+        }
     }
 
     #[test]

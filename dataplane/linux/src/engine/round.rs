@@ -1,15 +1,16 @@
 //! One round: observes the kernel, plans, applies the plan and reports the changes.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
 };
 
-use mesh_dataplane::{Desired, Key, NetnsId, Op, plan};
+use mesh_dataplane::{Change, Desired, Key, NetnsId, Op, plan};
 
-use super::{Engine, Lease, blocking};
+use super::{Engine, Inputs, Lease, blocking};
 use crate::{
     apply::Apply,
     error::Failure,
@@ -23,6 +24,10 @@ use crate::{
 const TASKS_PER_SECOND: usize = 50;
 /// A round is due after this time, however many tasks there are.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// See [`Engine::is_audit_due`]. A round takes about 10 ms for this many records.
+const RECORDS_PER_SECOND: usize = 2000;
+/// With fewer records than this, computing everything is about as fast as finding what changed.
+const NARROW_FROM: usize = 500;
 
 /// What one round did.
 #[derive(Debug, Default)]
@@ -63,22 +68,38 @@ impl Engine {
             || self.is_migrating()
     }
 
+    /// Whether a periodic round should be an [`Engine::round`], whose cost grows with the records.
+    /// It pauses for one second per 2,000 records, which keeps it near 1 % of a core. Meanwhile
+    /// [`Engine::follow`] repairs everything except the maps.
+    #[must_use]
+    pub fn is_audit_due(&self) -> bool {
+        let pause = Duration::from_secs((self.record_count() / RECORDS_PER_SECOND) as u64);
+        self.audited.elapsed() >= pause || self.is_migrating()
+    }
+
+    fn record_count(&self) -> usize {
+        self.records.services.len() + self.records.endpoints.len()
+    }
+
     /// Runs one round: computes the desired state, observes the kernel and applies the difference.
     ///
     /// Blocks the calling thread for a few milliseconds of system calls, and for longer while
     /// [flows migrate](Engine::is_migrating).
     pub async fn round(&mut self) -> Report {
         self.bpf.invalidate_cache();
+        self.settled = false;
         let round = || {
             let mut report = self.round_now();
             self.migrate(&mut report);
+            self.audited = Instant::now();
             report
         };
         blocking(round).unwrap_or_else(Report::broken)
     }
 
     /// Runs a faster round after a change of the desired state. It assumes that the maps still hold
-    /// what earlier rounds wrote, so only [`Engine::round`] repairs them.
+    /// what earlier rounds wrote, so only [`Engine::round`] repairs them. Among many records,
+    /// it plans only the entries of the services that have changed.
     pub async fn follow(&mut self) -> Report {
         blocking(|| self.round_now()).unwrap_or_else(Report::broken)
     }
@@ -109,8 +130,14 @@ impl Engine {
     fn round_once(&mut self) -> Report {
         self.host = None;
         let tasks = self.tasks();
-        match self.desired_with(&tasks) {
-            Ok(desired) => self.reconcile_now(desired, tasks),
+        match self.inputs(&tasks) {
+            Ok(inputs) => match self.change_to(&inputs) {
+                Some((change, whole)) => self.reconcile_change(inputs, change, whole, tasks),
+                None => {
+                    let desired = self.desired_from(inputs);
+                    self.reconcile_now(desired, None, tasks)
+                }
+            },
             Err(message) => {
                 let failures = vec![Failure { key: None, message }];
                 Report { failures, gone: self.gone(&tasks), ..Report::default() }
@@ -118,21 +145,60 @@ impl Engine {
         }
     }
 
+    /// The change since the last round and that round's desired state, if it is enough to plan the
+    /// change.
+    fn change_to(&self, inputs: &Inputs) -> Option<(Change, Arc<Desired>)> {
+        let (old, whole) = self.wanted.as_ref()?;
+        let is_installed = self.settled && Arc::ptr_eq(self.last.as_ref()?, whole);
+        if !is_installed || self.record_count() < NARROW_FROM {
+            return None;
+        }
+        Some((Change::between(&old.borrowed(), &inputs.borrowed(), whole)?, Arc::clone(whole)))
+    }
+
+    fn reconcile_change(
+        &mut self,
+        inputs: Inputs,
+        mut change: Change,
+        mut whole: Arc<Desired>,
+        tasks: BTreeMap<NetnsId, Netns>,
+    ) -> Report {
+        // Without these references the state is changed in place. The old records may take long to
+        // free, so they stay until the kernel is done.
+        let _old = self.wanted.take().map(|(old, _)| old);
+        self.last = None;
+        if !change.is_empty() {
+            change.apply(Arc::make_mut(&mut whole));
+            self.patched = true;
+        }
+        change.share_room(&whole, &self.tables);
+        // The round tells repairs from changes by comparing the same part of both states.
+        self.last = Some(Arc::new(change.before.clone()));
+        let report = self.reconcile_now(Arc::clone(&whole), Some(&change), tasks);
+        self.last = Some(Arc::clone(&whole));
+        self.wanted = Some((inputs, whole));
+        report
+    }
+
     /// Brings the kernel to `desired`, continuing past failures.
     pub async fn reconcile(&mut self, desired: &Desired) -> Report {
         let reconcile = || {
             self.bpf.invalidate_cache();
             self.host = None;
-            self.reconcile_now(Arc::new(desired.clone()), self.tasks())
+            self.reconcile_now(Arc::new(desired.clone()), None, self.tasks())
         };
         blocking(reconcile).unwrap_or_else(Report::broken)
     }
 
+    /// Brings the kernel to `whole`, or only the part of it that a change concerns.
     pub(super) fn reconcile_now(
         &mut self,
-        desired: Arc<Desired>,
+        whole: Arc<Desired>,
+        change: Option<&Change>,
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
+        let desired = change.map_or(&*whole, |change| &change.after);
+        self.settled = false;
         let mut report = Report { gone: self.gone(&tasks), ..Report::default() };
         // These changes enter the report only if the kernel is then observed successfully.
         let mut made = Vec::new();
@@ -162,7 +228,7 @@ impl Engine {
             report.healed += if repairs { guards.len() } else { 0 };
             made.extend(guards);
         }
-        let reserved = self.reserve_ports(&desired);
+        let reserved = self.reserve_ports(&whole);
         made.extend(
             (reserved != ReserveOutcome::Good).then(|| "change the reserved ports".to_owned()),
         );
@@ -175,7 +241,7 @@ impl Engine {
             nft: &mut self.nft,
             seen: &mut self.seen,
         };
-        let round = host.and_then(|host| observe(kernel, &host, tasks, &desired));
+        let round = host.and_then(|host| observe(kernel, &host, tasks, desired, change));
         let mut round = match round {
             Ok(round) => round,
             Err(error) => {
@@ -185,7 +251,12 @@ impl Engine {
             }
         };
         report.applied = made;
-        let plan = plan(&desired, &mut self.tables, &round.observed);
+        let slots = self.bpf.maglev.slots();
+        let slot = |at: usize| slots.get(at).map(|slot| slot.load(Ordering::Relaxed));
+        let plan = match change {
+            Some(change) => change.plan(&mut self.tables, &round.observed, slot),
+            None => plan(desired, &mut self.tables, &round.observed),
+        };
         for refusal in &plan.refusals {
             report.failures.push(Failure { key: None, message: refusal.to_string() });
         }
@@ -216,38 +287,39 @@ impl Engine {
                 }
             }
         }
-        self.account(&plan.ops, &done, &desired, &mut report);
+        self.account(&plan.ops, &done, desired, &mut report);
         let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
         self.bpf.swapping &= report.failures.iter().any(at_hook);
         self.healed = self.healed.saturating_add(report.healed as u64);
-        self.last = Some(desired);
+        self.settled = report.is_converged();
+        self.last = Some(whole);
         report
     }
 
     /// Adds the applied operations to the report, and counts the repairs among them.
     fn account(&self, ops: &[Op], done: &[Key], desired: &Desired, report: &mut Report) {
         let done: BTreeSet<&Key> = done.iter().collect();
+        let last = self.last.as_deref();
+        let only_grew = LazyCell::new(|| {
+            let stays = |key: &Key| desired.objects.contains_key(key);
+            last.is_some_and(|it| it.services == desired.services && it.objects.keys().all(stays))
+        });
+        // An operation is a repair if the previous round wanted the same state for its object.
+        let was_wanted = |key: &Key| match (
+            last.and_then(|last| last.objects.get(key)),
+            desired.objects.get(key),
+        ) {
+            (Some(before), Some(now)) => before == now,
+            // The object belongs to a service or is a stray, or it is left over from something
+            // that disappeared by itself, such as an ended task. It is a repair only if no
+            // service changed and no desired object went away.
+            (None, None) => *only_grew,
+            _ => false,
+        };
         for op in ops.iter().filter(|op| done.contains(op.key())) {
             report.applied.push(op.to_string());
             let swapped = self.bpf.swapping && matches!(op.key(), Key::Hook(_));
-            report.healed += usize::from(!swapped && self.was_wanted(op.key(), desired));
-        }
-    }
-
-    /// Whether the previous round wanted the same state for this object. If so, a change is a
-    /// repair.
-    fn was_wanted(&self, key: &Key, desired: &Desired) -> bool {
-        let Some(last) = &self.last else { return false };
-        match (last.objects.get(key), desired.objects.get(key)) {
-            (Some(before), Some(now)) => before == now,
-            // The object belongs to a service or is a stray, or it is left over from something that
-            // disappeared by itself, such as an ended task. It is a repair only if no service
-            // changed and no desired object went away.
-            (None, None) => {
-                let stays = |key: &Key| desired.objects.contains_key(key);
-                last.services == desired.services && last.objects.keys().all(stays)
-            }
-            _ => false,
+            report.healed += usize::from(!swapped && was_wanted(op.key()));
         }
     }
 

@@ -33,7 +33,8 @@ use crate::{
     rpc::messages::CounterValue,
 };
 
-/// The interval at which a due round runs. Damaged kernel state is repaired within two ticks.
+/// The interval at which a due round runs. Damaged kernel state is repaired within two ticks,
+/// except for the maps of a node with thousands of records.
 const TICK: Duration = Duration::from_secs(1);
 /// The shorter interval after a round that did not converge. The obstacle, such as a program that
 /// the kernel is still releasing, is often gone in a moment.
@@ -167,7 +168,7 @@ pub(crate) async fn start(
 }
 
 /// Why a round runs. A timer round follows each change within [`TICK`], and reads more kernel
-/// state.
+/// state, as often as [`Engine::is_audit_due`] allows.
 #[derive(Clone, Copy)]
 enum Cause {
     Change,
@@ -495,8 +496,8 @@ impl Driver {
         let revision = self.update_engine();
         let began = std::time::Instant::now();
         let report = match cause {
-            Cause::Change => self.engine.follow().await,
-            Cause::Timer => self.engine.round().await,
+            Cause::Timer if self.engine.is_audit_due() => self.engine.round().await,
+            Cause::Change | Cause::Timer => self.engine.follow().await,
         };
         self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
         let converged = self.log_round(report);

@@ -1,0 +1,148 @@
+//! Compares the plans of single changes with the computation of everything.
+
+use std::convert::Infallible;
+
+use mesh_dataplane::Change;
+
+use super::*;
+
+/// A world with its records, which a test may edit.
+type State = (World, RecordSet);
+
+/// A node that follows changes as the engine does.
+struct Node {
+    state: State,
+    whole: Desired,
+    tables: Tables,
+    model: Model,
+    capacity: u32,
+}
+
+fn with_input<T>((world, records): &State, work: impl FnOnce(&Input) -> T) -> T {
+    world.with_input(&world.underlay(), records, &world.attachments(), work)
+}
+
+impl Node {
+    fn new(state: State, capacity: u32) -> Self {
+        let (whole, tables) = (with_input(&state, desired), Tables::new(capacity));
+        let mut node = Self { state, whole, tables, model: Model::default(), capacity };
+        node.plan_everything();
+        node
+    }
+
+    fn plan_everything(&mut self) {
+        let plan = mesh_dataplane::plan(&self.whole, &mut self.tables, &self.model.0);
+        plan.ops.iter().for_each(|op| self.model.apply(op));
+    }
+
+    /// Returns the number of entries read and the operations, unless everything was computed.
+    fn follow(&mut self, next: State, is_checked: bool) -> Option<(usize, Vec<Op>)> {
+        let change = with_input(&self.state, |old| {
+            with_input(&next, |new| Change::between(old, new, &self.whole))
+        });
+        let whole = with_input(&next, desired);
+        self.state = next;
+        let Some(mut change) = change else {
+            self.whole = whole;
+            self.plan_everything();
+            return None;
+        };
+        change.apply(&mut self.whole);
+        assert_eq!(self.whole, whole);
+        change.share_room(&whole, &self.tables);
+        let Observed { objects: all, maglev } = &self.model.0;
+        let mut objects = change.entries(|key| Ok::<_, Infallible>(all.get(key).cloned())).unwrap();
+        let read = objects.len();
+        let is_listed = |key: &Key| {
+            !matches!(key, Key::MapAddress(..) | Key::Endpoint(_) | Key::Service(_))
+                && !matches!(key, Key::Published(..) | Key::Binding(..))
+        };
+        objects.extend(all.clone().into_iter().filter(|(key, _)| is_listed(key)));
+        let observed = Observed { objects, maglev: Vec::new() };
+        let plan = change.plan(&mut self.tables, &observed, |at| maglev.get(at).copied());
+        assert!(plan.refusals.is_empty());
+        for op in &plan.ops {
+            self.model.apply(op);
+            if is_checked {
+                self.model.check_references(op);
+            }
+        }
+        Some((read, plan.ops))
+    }
+
+    fn left_to_do(&self) -> Vec<Op> {
+        mesh_dataplane::plan(&self.whole, &mut Tables::new(self.capacity), &self.model.0).ops
+    }
+}
+
+/// Makes a state in which some endpoints have host ports, routed addresses or the same address.
+fn state(world: &World, odd: &BTreeMap<u64, u8>) -> State {
+    let mut records = world.records();
+    for record in records.endpoints.values_mut() {
+        let (id, is_gateway) = (record.id.get(), record.network == INGRESS);
+        let port = |published| PortSpec { protocol: Protocol::Tcp, target: 80, published };
+        match odd.get(&id) {
+            Some(0) if is_gateway => record.host_ports.push(port(81)),
+            Some(1) if is_gateway => record.host_ports.push(port(8001)),
+            Some(2 | 3) if is_gateway => record.address6 = format!("fd01::{id}").parse().ok(),
+            Some(2) => record.address = "10.0.0.1".parse().unwrap(),
+            _ => {}
+        }
+    }
+    (world.clone(), records)
+}
+
+#[test]
+fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
+    use proptest::{strategy::ValueTree, test_runner::TestRunner};
+    let mut runner = TestRunner::deterministic();
+    let steps = prop::collection::vec((0u8..8, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
+    let (runs, mut narrowed) = ((worlds(), steps), 0);
+    for _ in 0..30 {
+        let (mut world, steps) = runs.new_tree(&mut runner).unwrap().current();
+        world.nodes = [1, 2, 3].into();
+        let mut odd = BTreeMap::new();
+        let mut node = Node::new(state(&world, &odd), 1 << 17);
+        for (kind, id, at, service, variant) in steps {
+            let toggle = |set: &mut BTreeSet<u64>, it: u64| set.remove(&it) || set.insert(it);
+            match kind {
+                0..=2 => _ = world.endpoints.insert(id, (at, service, variant)),
+                3 => _ = world.endpoints.remove(&id),
+                4 => _ = toggle(&mut world.services, service),
+                5 => _ = toggle(&mut world.closed, 99 + at),
+                6 => _ = toggle(world.attached.entry(200 + id).or_default(), id),
+                _ => odd
+                    .extend(world.endpoints.keys().skip(id as usize / 2).map(|it| (*it, variant))),
+            }
+            // An endpoint is attached to one namespace at most.
+            let mut attached = BTreeSet::new();
+            world.attached.values_mut().for_each(|ids| ids.retain(|id| attached.insert(*id)));
+            if node.follow(state(&world, &odd), true).is_some() {
+                narrowed += 1;
+                assert_eq!(node.left_to_do(), []);
+            }
+        }
+    }
+    assert!(narrowed > 150, "{narrowed}");
+}
+
+#[test]
+fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
+    // Each service has two backends on the overlay network. There is room for 30 full tables.
+    let endpoints = (0..100).map(|at| (2 * at + 1, (2, at / 2 + 1, 2))).collect();
+    let (services, attached) = ((1..=50).collect(), BTreeMap::new());
+    let mut world = World { endpoints, services, attached, ..small() };
+    let none = BTreeMap::new();
+    let mut node = Node::new(state(&world, &none), 8800);
+    let mut follow = |world: &World| {
+        let (read, ops) = node.follow(state(world, &none), false).unwrap();
+        assert_eq!(node.left_to_do(), []);
+        (read, ops.len())
+    };
+    // The two gateways are read in any case.
+    assert_eq!(follow(&world), (2, 0));
+    world.endpoints.insert(199, (2, 50, 1));
+    assert_eq!(follow(&world), (8, 3), "the endpoint, the table and the service");
+    world.endpoints.insert(1, (2, 1, 1));
+    assert_eq!(follow(&world), (10, 5), "another service gets the room");
+}
