@@ -63,7 +63,7 @@ impl Default for MapSizes {
     fn default() -> Self {
         Self {
             endpoints: ENDPOINTS_CAPACITY,
-            services: 16_384,
+            services: 32_768,
             maglev: 1 << 20,
             flows: 1 << 20,
             flows_new: 1 << 18,
