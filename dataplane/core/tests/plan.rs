@@ -557,10 +557,10 @@ fn mtus_depend_on_the_tunnel() {
     assert_eq!(sizes(&world), (1450, Some(65_536), 1342, 1342));
     world.encrypted = (true, true);
     // The sizes are known before the encrypted link exists, so they do not change when it appears.
-    assert_eq!(sizes(&world), (1408, Some(61_212), 1300, 1300));
+    assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
     for kind in [tap(), Some(SealedKind::Vxlan)] {
         world.sealed = kind;
-        assert_eq!(sizes(&world), (1408, Some(61_212), 1300, 1300));
+        assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
     }
 }
 

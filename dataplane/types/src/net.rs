@@ -98,10 +98,10 @@ impl Mtu {
     pub const fn gso_inside_esp(self) -> u32 {
         let packets = 65_000 / (self.0 + 64);
         let packets = if packets < 64 { packets } else { 64 };
-        // Above this size TCP could produce one more segment. A segment has up to 72 bytes of headers,
-        // and TCP reserves at least 193 bytes of the frame: `MAX_TCP_HEADER` plus one. That
-        // constant (include/net/tcp.h) is 192 in kernels without wireless links and tunnels, and up
-        // to 320 in others.
+        // Above this size TCP could produce one more segment. A segment has up to 72 bytes of
+        // headers, and TCP reserves at least 193 bytes of the frame: `MAX_TCP_HEADER` plus one.
+        // That constant (include/net/tcp.h) is 192 in kernels without wireless links and tunnels,
+        // and up to 320 in others.
         let most = (packets + 1) * self.0.saturating_sub(72) + 192;
         if most < 65_536 { most } else { 65_536 }
     }

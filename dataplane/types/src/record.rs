@@ -142,7 +142,8 @@ pub struct NetworkRecord {
     pub subnet: IpNetwork,
     /// The gateway's address in that subnet.
     pub gateway: IpAddr,
-    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network has grown.
+    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network has
+    /// grown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_subnets: Vec<Subnet>,
     /// Whether published ports answer on the nodes' IPv6 addresses. Only the ingress network has

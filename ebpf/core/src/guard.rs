@@ -152,9 +152,15 @@ mod tests {
     proptest! {
         /// Only the endpoint's own pair passes; every other single change is refused.
         #[test]
-        fn a_task_is_held_to_its_own(id in 1u64..1 << 40, address in 1u32.., other_id: u64, other: u32) {
+        fn a_task_is_held_to_its_own(
+            id in 1u64..1 << 40,
+            address in 1u32..,
+            other_id: u64,
+            other: u32,
+        ) {
             let addr = wide(address);
-            let port = Port { addr, endpoint: id, vni: 1, mtu: 1450, flags: 0, pad: 0, addr6: [0; 16] };
+            let port =
+                Port { addr, endpoint: id, vni: 1, mtu: 1450, flags: 0, pad: 0, addr6: [0; 16] };
             let other_mac = Mac(other_id & 0xffff_ffff_ffff);
             prop_assert_eq!(source_mac(&port, Mac::new(mac::ENDPOINT, id)), Ok(()));
             prop_assert_eq!(

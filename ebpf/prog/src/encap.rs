@@ -37,7 +37,8 @@ use crate::{
 pub const ENCAP: usize = ENCAP_LEN_V4 as usize;
 /// The same over IPv6.
 pub const ENCAP_V6: usize = ENCAP_LEN_V6 as usize;
-/// `tc_index` of a frame that is larger than its tunnel, so that only the packet process can send it.
+/// `tc_index` of a frame that is larger than its tunnel, so that only the packet process can send
+/// it.
 pub const OVERSIZED: u32 = 0x6d66;
 
 /// The largest frame that fits one outer packet, with the headers of ESP and of a relay.

@@ -65,7 +65,8 @@ pub fn to_backend<A: Family>(ctx: &TcContext, config: &Config, node: u64) -> Ver
 
 global! {
     /// Translates an error for a backend, and writes that backend's `id`.
-    fn translate_in(ctx, id: &mut u64; node: u64) = try_translate_in as error_to_backend4, error_to_backend6
+    fn translate_in(ctx, id: &mut u64; node: u64)
+    = try_translate_in as error_to_backend4, error_to_backend6
 }
 
 #[inline(always)]
@@ -86,7 +87,8 @@ fn try_translate_in<A: Family>(ctx: &TcContext, id: &mut u64, node: u64) -> u32 
 
 global! {
     /// Translates a task's error about a client's packet, and writes the ingress `node`.
-    pub fn from_backend(ctx, node: &mut u64) = try_from_backend as error_from_backend4, error_from_backend6
+    pub fn from_backend(ctx, node: &mut u64)
+    = try_from_backend as error_from_backend4, error_from_backend6
 }
 
 #[inline(always)]

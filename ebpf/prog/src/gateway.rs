@@ -234,7 +234,8 @@ struct Caller {
 global! {
     /// The node's address and a free port stand for the caller's, so that replies come back here,
     /// even if the backend is the caller itself. Returns that port in network order, or 0.
-    fn call_self(ctx, key: &mut FlowKey, caller: &mut Caller; hash: u32) = try_call_self as call_self4, call_self6
+    fn call_self(ctx, key: &mut FlowKey, caller: &mut Caller; hash: u32)
+    = try_call_self as call_self4, call_self6
 }
 
 #[inline(always)]

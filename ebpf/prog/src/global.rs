@@ -36,12 +36,16 @@ pub fn copy(key: &FlowKey) -> FlowKey {
 macro_rules! global {
     (
         $(#[$doc:meta])*
-        $vis:vis fn $name:ident(ctx $(, $reference:ident: &mut $ty:ty)* $(; $($number:ident: $int:ty),*)?)
+        $vis:vis fn $name:ident(
+            ctx $(, $reference:ident: &mut $ty:ty)* $(; $($number:ident: $int:ty),*)?
+        )
         = $body:ident as $v4:ident, $v6:ident
     ) => {
         $(#[$doc])*
         #[inline(always)]
-        $vis fn $name<A: $crate::ip::Family>(ctx: &TcContext, $($reference: &mut $ty,)* $($($number: $int),*)?) -> u32 {
+        $vis fn $name<A: $crate::ip::Family>(
+            ctx: &TcContext, $($reference: &mut $ty,)* $($($number: $int),*)?
+        ) -> u32 {
             let skb = ctx.skb.skb;
             if A::IS_V6 {
                 $v6::$v6(skb, $((&raw mut *$reference).cast(),)* $($($number),*)?)
@@ -50,9 +54,15 @@ macro_rules! global {
             }
         }
         global!(@one $v4, u32, $body, ($($reference: $ty),*), ($($($number: $int),*)?));
-        global!(@one $v6, mesh_ebpf_core::family::V6, $body, ($($reference: $ty),*), ($($($number: $int),*)?));
+        global!(
+            @one $v6, mesh_ebpf_core::family::V6, $body,
+            ($($reference: $ty),*), ($($($number: $int),*)?)
+        );
     };
-    (@one $name:ident, $family:ty, $body:ident, ($($reference:ident: $ty:ty),*), ($($number:ident: $int:ty),*)) => {
+    (
+        @one $name:ident, $family:ty, $body:ident,
+        ($($reference:ident: $ty:ty),*), ($($number:ident: $int:ty),*)
+    ) => {
         mod $name {
             use aya_ebpf::bindings::__sk_buff;
 
@@ -62,9 +72,13 @@ macro_rules! global {
 
             #[inline(never)]
             #[unsafe(no_mangle)]
-            pub extern "C" fn $name(skb: *mut __sk_buff, $($reference: *mut $ty,)* $($number: $int),*) -> u32 {
+            pub extern "C" fn $name(
+                skb: *mut __sk_buff, $($reference: *mut $ty,)* $($number: $int),*
+            ) -> u32 {
                 // SAFETY: the only caller has made the pointers from exclusive references.
-                $(let Some($reference) = (unsafe { $crate::global::argument($reference) }) else { return 0 };)*
+                $(let Some($reference) = (unsafe { $crate::global::argument($reference) }) else {
+                    return 0;
+                };)*
                 // The compiler would pass garbage for an argument that is not used.
                 let skb = $crate::packet::opaque(skb as usize) as *mut __sk_buff;
                 $body::<A>(&TcContext::new(skb), $($reference,)* $($number),*)

@@ -242,7 +242,8 @@ impl Target {
 
 global! {
     /// Decides a new flow, and enters it.
-    fn admit(ctx, key: &mut FlowKey, arrival: &mut Arrival, target: &mut Target) = try_admit as mesh_admit4, mesh_admit6
+    fn admit(ctx, key: &mut FlowKey, arrival: &mut Arrival, target: &mut Target)
+    = try_admit as mesh_admit4, mesh_admit6
 }
 
 #[inline(always)]

@@ -53,14 +53,20 @@ pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
     to_link(ifindex(ctx))
 }
 
+/// The ICMPv6 types that an interface sends to a group by itself (RFC 4861). Any other type, such
+/// as a router advertisement, comes from a program and is counted as dropped multicast.
+const ROUTER_SOLICITATION: u8 = 133;
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+
 /// Whether an IPv6 packet is a neighbour solicitation, or a message that an interface sends to a
 /// group by itself, from no address or from its link-local one.
 #[inline(always)]
 pub fn is_discovery(ctx: &TcContext) -> bool {
     let Some(ip) = ip_header(ctx, L3) else { return false };
-    match ip.next_header {
-        PROTOCOL_ICMPV6 if read(ctx, L4_V6) == Some(icmp6::SOLICITATION) => true,
-        PROTOCOL_ICMPV6 | PROTOCOL_HOP_BY_HOP => {
+    match (ip.next_header, read::<u8>(ctx, L4_V6)) {
+        (PROTOCOL_ICMPV6, Some(icmp6::SOLICITATION)) => true,
+        (PROTOCOL_ICMPV6, Some(ROUTER_SOLICITATION | NEIGHBOUR_ADVERTISEMENT))
+        | (PROTOCOL_HOP_BY_HOP, _) => {
             ip.dst.is_group() && (ip.src == V6::NONE || ip.src.is_link_local())
         }
         _ => false,

@@ -105,7 +105,8 @@ struct Choice {
 
 global! {
     /// Chooses the backend of a new flow, and enters the flow.
-    fn balance(ctx, key: &mut FlowKey, client: &mut Client, choice: &mut Choice) = try_balance as vip_balance4, vip_balance6
+    fn balance(ctx, key: &mut FlowKey, client: &mut Client, choice: &mut Choice)
+    = try_balance as vip_balance4, vip_balance6
 }
 
 #[inline(always)]

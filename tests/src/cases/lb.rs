@@ -42,8 +42,9 @@ fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
     let table = ctl("service lb web")?;
     ensure!(table.stderr.is_empty(), "{}", table.stderr);
     let table = table.ok()?;
-    let row: Vec<_> = row_of(&table, "web.2").split_whitespace().skip(3).take(2).collect();
-    ensure!(table.starts_with("Algorithm: weighted") && row == ["active", "3"], "{table}");
+    // The columns are counted from the end, because a backend may have two addresses.
+    let row: Vec<_> = row_of(&table, "web.2").split_whitespace().rev().skip(3).take(2).collect();
+    ensure!(table.starts_with("Algorithm: weighted") && row == ["3", "active"], "{table}");
 
     ctl("service rollback --detach web")?.ok()?;
     let shown: Value = serde_json::from_str(&ctl("service lb --format json web")?.ok()?)?;

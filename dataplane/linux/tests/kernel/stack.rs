@@ -10,8 +10,8 @@ use object::{
 
 pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
-/// What a chain of calls may use of the kernel's 512 bytes. The rest is kept for tracing and growth.
-/// If a change needs more, move its data into `Work`, or make it a step of its own.
+/// What a chain of calls may use of the kernel's 512 bytes. The rest is kept for tracing and
+/// growth. If a change needs more, move its data into `Work`, or make it a step of its own.
 const BUDGET: u64 = 448;
 
 const FRAME_POINTER: u8 = 10;

@@ -48,8 +48,9 @@ pub fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     u32::from(resize(-past) && resize(past) && is_pending(skb) == 0)
 }
 
-/// The checksum of the `len` bytes of the text at `start`, which is below 128, as a device would finish it: the
-/// checksum's field holds the sum of the pseudo-header. Overwrites the eight bytes after them.
+/// The checksum of the `len` bytes of the text at `start`, which is below 128, as a device would
+/// finish it: the checksum's field holds the sum of the pseudo-header. Overwrites the eight bytes
+/// after them.
 #[inline(always)]
 pub fn finished(text: &mut Text, start: usize, len: usize) -> u16 {
     text.write(start + len, [0]);

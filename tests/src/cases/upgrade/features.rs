@@ -208,12 +208,15 @@ fn sctp_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
 /// The old worker ignores both settings, and still serves the port.
 fn the_old_worker_is_named_as_balancing_alike(c: &Cluster) -> Result<()> {
     let create = format!("{CREATE} --name near -p 8109:80 --lb-prefer node host {WHOAMI}");
-    let update = "service update --detach --lb-prefer none --lb-affinity client-ip near";
-    for line in [create.as_str(), update] {
+    let warns = |line: &str| {
         let ran = c.meshctl("m1", line)?;
         ensure!(ran.status == 0 && ran.stderr.contains(WORKER), "{ran:?}");
-    }
-    Ok(())
+        Ok(())
+    };
+    warns(&create)?;
+    // An update does not repeat a warning that held before it.
+    c.meshctl("m1", "service update --detach --lb-prefer none near")?.ok()?;
+    warns("service update --detach --lb-affinity client-ip near")
 }
 
 fn an_old_node_cannot_become_a_manager(c: &Cluster) -> Result<()> {
