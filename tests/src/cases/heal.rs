@@ -160,7 +160,7 @@ const WAVES: &[Wave] = &[
     keeps(&["nft add chain ip mesh more"]),
     // Maps: delete, corrupt and add entries.
     keeps(&["invent IPVS", "invent FIXED_MACS"]),
-    keeps(&["bpftool map update pinned $PINS/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
+    keeps(&["bpftool map update pinned $ANY/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
     remakes(&[
         "erase ADDRESSES",
         "erase ENDPOINTS",
@@ -256,7 +256,7 @@ const WAVES: &[Wave] = &[
         "rm $PINS/maps/LOCAL_ADDRS",
         "rm $PINS/maps/LOCAL_RANGES",
         "rm $PINS/maps/CONFIG",
-        "rm $PINS/maps/MAGLEV",
+        "rm $ANY/maps/MAGLEV",
         "rm $ANY/maps/COUNTERS",
         "rm $ANY/maps/FLOWS",
         "rm $ANY/maps/FLOWS_NEW",
@@ -303,7 +303,7 @@ for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS; do echo $m; dump 
 for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS; do
     if [ "$REMADE" ]; then echo $m $(dump $m | wc -l); else echo $m; dump $m; fi
 done
-[ "$REMADE" ] || bpftool -j map lookup pinned $PINS/maps/MAGLEV key $(slot)
+[ "$REMADE" ] || bpftool -j map lookup pinned $ANY/maps/MAGLEV key $(slot)
 for m in $ANY/maps/*; do echo $m $(bpftool -j map show pinned $m | grep -oE '"id":[0-9]+'); done
 for l in $ANY/links/*; do
     echo $l $(bpftool -j link show pinned $l | grep -oE '"prog_id":[0-9]+')
