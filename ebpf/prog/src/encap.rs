@@ -29,7 +29,10 @@ use crate::{
     ip::{Family, Ip},
     ipv6::Header,
     maps::{ENDPOINTS, NODES, count, get},
-    packet::{L3, L4, L4_V6, REDIRECT, SPLIT, TUNNEL, Verdict, ethernet, segment, to_link, write},
+    packet::{
+        BY_FRAGMENTS, L3, L4, L4_V6, REDIRECT, SPLIT, TUNNEL, Verdict, ethernet, segment, to_link,
+        write,
+    },
     tunnel::Frame,
 };
 
@@ -43,8 +46,6 @@ pub const OVERSIZED: u32 = 0x6d66;
 
 /// The largest frame that fits one outer packet, with the headers of ESP and of a relay.
 const FRAME_MAX: u32 = 65_535 - 160;
-/// The `gso_size` of an SCTP packet whose parts the sender has cut to its path (`GSO_BY_FRAGS`).
-const BY_FRAGMENTS: u32 = 0xffff;
 /// The flags of `bpf_skb_adjust_room` for all outer headers but IP.
 const UDP_TUNNEL: u64 = BPF_F_ADJ_ROOM_ENCAP_L4_UDP as u64
     | BPF_F_ADJ_ROOM_ENCAP_L2_ETH as u64

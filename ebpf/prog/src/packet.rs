@@ -109,10 +109,16 @@ pub fn write<T>(ctx: &TcContext, offset: usize, value: T) -> Result<(), Counter>
     Ok(())
 }
 
+/// The `gso_size` of an SCTP packet whose parts the sender has cut to its path (`GSO_BY_FRAGS`).
+pub const BY_FRAGMENTS: u32 = 0xffff;
+
 /// Makes the first `len` bytes linear, or as many as there are.
+///
+/// A merged SCTP packet is left alone. Its headers are linear already, and its receiver aborts the
+/// association if bytes of the first chunk have moved to them.
 #[inline(always)]
 pub fn pull(ctx: &TcContext, len: usize) {
-    if ctx.data() + len > ctx.data_end() {
+    if ctx.data() + len > ctx.data_end() && segment(ctx) != BY_FRAGMENTS {
         let len = (len as u32).min(ctx.len());
         // A failure shows as a header that is not there.
         let _ = ctx.pull_data(len);

@@ -8,7 +8,7 @@ use crate::{
     encap::Way,
     errors, fib, host,
     ip::{Family, Ip},
-    packet::{L3, REDIRECT, Verdict, segment, skb},
+    packet::{BY_FRAGMENTS, L3, REDIRECT, Verdict, segment, skb},
     refuse, routed,
 };
 
@@ -28,7 +28,7 @@ pub fn to_client<A: Family>(
     let len = match segment(ctx) {
         0 => ctx.len().saturating_sub(L3 as u32),
         // SCTP's parts have sizes of their own.
-        0xffff => 0,
+        BY_FRAGMENTS => 0,
         payload => payload.saturating_add(ip.headers.into()),
     };
     // It is taken to come from the uplink: the kernel asks whether that link forwards, and where
