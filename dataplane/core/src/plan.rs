@@ -78,7 +78,8 @@ impl fmt::Display for Op {
 /// A part of the desired state that cannot be achieved, whatever the kernel does.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// `MAGLEV` has no room even for the list of a service's backends.
+    /// `MAGLEV` has no room even for the list of a service's backends. A service that has a slice
+    /// keeps it, with a part of the list.
     #[error(
         "service {service}: MAGLEV has no free slice of {needed} of its {capacity} entries, \
          which is a fixed limit: run fewer services, or give large ones fewer replicas"

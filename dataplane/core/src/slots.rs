@@ -83,15 +83,20 @@ pub(crate) fn place(
     for (service, index, granted, lens) in waiting {
         let mut smaller = Form::ALL.into_iter().rev().filter(|form| *form <= granted);
         let found = smaller.find_map(|form| Some((form, slots.slice(index, lens[form as usize])?)));
-        let Some((form, offset)) = found else {
+        let (offset, table) = if let Some((form, offset)) = found {
+            (offset, tables.make(service, form, before))
+        } else {
             refusals.push(Refusal::MaglevFull {
                 service: service.name.clone(),
                 needed: lens[Form::List as usize],
                 capacity: tables.capacity,
             });
-            continue;
+            // The slices that other tables leave in this plan are free in the next one. Until then
+            // the service keeps answering, with as many backends as its slice holds.
+            let Some(&(offset, had)) = slots.slice_of.get(&index) else { continue };
+            let list = tables.make(service, Form::List, before);
+            (offset, Arc::from(&list[..list.len().min(had as usize)]))
         };
-        let table = tables.make(service, form, before);
         // Without an active backend, IPVS would drop flows that it has forgotten but that the BPF
         // programs still track.
         let by_ipvs = ipvs && !table.is_empty();
@@ -225,14 +230,25 @@ impl Slots {
     }
 
     /// The offset for the table of the service at this index. A table of another length moves, so
-    /// that the programs never read half of it. If nothing is free, a table shrinks where it is:
+    /// that the programs never read half of it. If nothing is free, it is resized where it is:
     /// until its length changes, each slot then has a former or a future backend.
     fn slice(&mut self, index: u32, len: u32) -> Option<u32> {
-        let own = self.slice_of.get(&index).copied().filter(|(_, had)| *had >= len);
+        let own = self.slice_of.get(&index).copied();
         match own {
             Some((offset, had)) if had == len => Some(offset),
-            _ => self.free_slice(len).or(own.map(|(offset, _)| offset)),
+            _ => self.free_slice(len).or_else(|| self.resize(own?, len)),
         }
+    }
+
+    /// Returns the offset of a slice if it can have another length there. The slots that a shorter
+    /// table leaves stay taken in this plan.
+    fn resize(&mut self, (offset, had): (u32, u32), len: u32) -> Option<u32> {
+        if len > had {
+            let fits = |end: &u32| *end <= self.capacity && self.is_free(offset + had, *end);
+            let end = offset.checked_add(len).filter(fits)?;
+            self.slices.insert(offset, end);
+        }
+        Some(offset)
     }
 
     fn free_index(&mut self) -> u32 {
