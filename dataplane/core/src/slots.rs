@@ -66,6 +66,7 @@ pub(crate) fn place(
     observed: &Observed,
 ) -> (BTreeMap<Key, Value>, Vec<Refusal>) {
     tables.taken.release(&observed.objects);
+    tables.cramped = false;
     let mut slots = Slots::read(observed, tables.capacity, tables.taken.clone());
     let ipvs = desired.objects.contains_key(&Key::IpvsLink);
     let mut objects = BTreeMap::new();
@@ -83,6 +84,7 @@ pub(crate) fn place(
     for (service, index, granted, lens) in waiting {
         let mut smaller = Form::ALL.into_iter().rev().filter(|form| *form <= granted);
         let found = smaller.find_map(|form| Some((form, slots.slice(index, lens[form as usize])?)));
+        tables.cramped |= found.is_none_or(|(form, _)| form < granted);
         let (offset, table) = if let Some((form, offset)) = found {
             (offset, tables.make(service, form, before))
         } else {

@@ -174,13 +174,22 @@ pub struct Tables {
     pub(crate) made: Made,
     /// What is allocated once the last plan is applied.
     pub(crate) taken: Taken,
+    /// See [`Self::is_cramped`].
+    pub(crate) cramped: bool,
 }
 
 impl Tables {
     /// Creates an empty cache for a map with this many entries.
     #[must_use]
     pub fn new(capacity: u32) -> Self {
-        Self { capacity, made: BTreeMap::new(), taken: Taken::default() }
+        Self { capacity, made: BTreeMap::new(), taken: Taken::default(), cramped: false }
+    }
+
+    /// Whether the last plan found no slice for some table. The next plan may then change the maps
+    /// although the desired state is the same.
+    #[must_use]
+    pub fn is_cramped(&self) -> bool {
+        self.cramped
     }
 
     /// Returns the table of each service, in the form that the map has room for. A table from the

@@ -452,6 +452,7 @@ fn a_table_without_a_free_slice_is_a_list_until_there_is_one() {
         let want = world.desired();
         let plan = mesh_dataplane::plan(&want, &mut tables, &model.0);
         assert!(plan.refusals.is_empty());
+        assert_eq!(tables.is_cramped(), len == 2);
         for op in &plan.ops {
             model.apply(op);
             model.check_references(op);

@@ -253,6 +253,7 @@ impl Engine {
         report.applied = made;
         let slots = self.bpf.maglev.slots();
         let slot = |at: usize| slots.get(at).map(|slot| slot.load(Ordering::Relaxed));
+        let was_cramped = self.tables.is_cramped();
         let plan = match change {
             Some(change) => change.plan(&mut self.tables, &round.observed, slot),
             None => plan(desired, &mut self.tables, &round.observed),
@@ -287,7 +288,7 @@ impl Engine {
                 }
             }
         }
-        self.account(&plan.ops, &done, desired, &mut report);
+        self.account(&plan.ops, &done, desired, was_cramped, &mut report);
         let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
         self.bpf.swapping &= report.failures.iter().any(at_hook);
         self.healed = self.healed.saturating_add(report.healed as u64);
@@ -296,8 +297,16 @@ impl Engine {
         report
     }
 
-    /// Adds the applied operations to the report, and counts the repairs among them.
-    fn account(&self, ops: &[Op], done: &[Key], desired: &Desired, report: &mut Report) {
+    /// Adds the applied operations to the report, and counts the repairs among them. If the maps
+    /// `were_cramped`, changes of the services' entries only finish the previous round's work.
+    fn account(
+        &self,
+        ops: &[Op],
+        done: &[Key],
+        desired: &Desired,
+        were_cramped: bool,
+        report: &mut Report,
+    ) {
         let done: BTreeSet<&Key> = done.iter().collect();
         let last = self.last.as_deref();
         let only_grew = LazyCell::new(|| {
@@ -313,7 +322,7 @@ impl Engine {
             // The object belongs to a service or is a stray, or it is left over from something
             // that disappeared by itself, such as an ended task. It is a repair only if no
             // service changed and no desired object went away.
-            (None, None) => *only_grew,
+            (None, None) => !were_cramped && *only_grew,
             _ => false,
         };
         for op in ops.iter().filter(|op| done.contains(op.key())) {
