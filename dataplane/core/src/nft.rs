@@ -16,6 +16,9 @@ use mesh_types::ipv6::GATEWAY_RANGE;
 
 use crate::{desired::HostIpv6, family::Family, object::Forwarding6};
 
+/// The IPv4 table's family and name.
+pub const TABLE: (&str, &str) = table_of(Family::V4);
+
 /// A table's family and name. Only we use these tables, and we never change another one.
 #[must_use]
 pub const fn table_of(family: Family) -> (&'static str, &'static str) {
@@ -117,6 +120,7 @@ mod tests {
         );
         assert!(!table(&ranges, &BTreeSet::new()).contains("eth"));
         assert_eq!(table(&[], &links), "");
+        assert_eq!(TABLE, ("ip", "mesh"));
     }
 
     #[test]
