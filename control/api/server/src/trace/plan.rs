@@ -125,7 +125,9 @@ impl Plan {
         match goal {
             Goal::Overlay(network, addresses, parties) => {
                 if let Source::Task(task) = source {
-                    plan.client = task.address_on(network, target.family);
+                    // DNS may have chosen the family, and a filter cannot mix two families.
+                    let family = addresses.first().copied().map(Family::of);
+                    plan.client = task.address_on(network, family);
                 }
                 (plan.overlay, plan.addresses) = (true, addresses);
                 plan.nodes.extend(parties.iter().map(|party| party.node));

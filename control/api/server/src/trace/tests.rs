@@ -152,6 +152,15 @@ fn the_family_is_chosen_by_a_flag_an_address_or_the_network() {
 }
 
 #[test]
+fn the_sender_has_the_family_of_the_address_that_dns_found() {
+    let mut target = Target::parse("front.1", "web.example:80", None).unwrap();
+    target.address = Some(ip("fd00:1::12"));
+    let plan = Plan::make(&dual_stack(), "front.1", &target).map_err(|it| it.message).unwrap();
+    assert_eq!(plan.client, Some(ip("fd00:1::11")));
+    assert!(plan.filter(None).is_ipv6());
+}
+
+#[test]
 fn a_port_that_does_not_answer_at_the_address_is_explained() {
     let mut all = dual_stack();
     let refused = |all: &Directory, to: &str| {
