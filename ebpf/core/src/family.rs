@@ -126,6 +126,14 @@ impl V6 {
     /// `::1`.
     pub const LOOPBACK: Self = Self { prefix_be: 0, interface_be: 1_u64.to_be() };
 
+    /// [`Address::narrow`] as a `const fn`.
+    #[inline(always)]
+    #[must_use]
+    pub const fn from_octets(addr: Addr) -> Self {
+        let bits = u128::from_le_bytes(addr);
+        Self { prefix_be: bits as u64, interface_be: (bits >> 64) as u64 }
+    }
+
     /// The address that stands for a node when it connects to its own published port at `::1`.
     #[inline(always)]
     #[must_use]
@@ -172,8 +180,7 @@ impl Address for V6 {
 
     #[inline(always)]
     fn narrow(addr: Addr) -> Self {
-        let bits = u128::from_le_bytes(addr);
-        Self { prefix_be: bits as u64, interface_be: (bits >> 64) as u64 }
+        Self::from_octets(addr)
     }
 
     #[inline(always)]

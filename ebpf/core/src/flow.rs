@@ -61,10 +61,22 @@ const fn bits(addr: Addr) -> u128 {
 /// The key of a packet's flow.
 #[inline(always)]
 #[must_use]
-pub fn key<A: Address>(kind: u8, vni: u32, tuple: &Tuple<A>) -> FlowKey {
+pub const fn key(kind: u8, vni: u32, tuple: &Tuple) -> FlowKey {
+    key_between(wide(tuple.src), wide(tuple.dst), kind, vni, tuple)
+}
+
+/// [`key`] for either family. It cannot be `const`, because it calls a method of [`Address`].
+#[inline(always)]
+#[must_use]
+pub fn key_any<A: Address>(kind: u8, vni: u32, tuple: &Tuple<A>) -> FlowKey {
+    key_between(tuple.src.wide(), tuple.dst.wide(), kind, vni, tuple)
+}
+
+#[inline(always)]
+const fn key_between<A>(src: Addr, dst: Addr, kind: u8, vni: u32, tuple: &Tuple<A>) -> FlowKey {
     FlowKey {
-        src: tuple.src.wide(),
-        dst: tuple.dst.wide(),
+        src,
+        dst,
         vni,
         sport_be: tuple.sport_be,
         dport_be: tuple.dport_be,

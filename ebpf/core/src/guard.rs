@@ -1,6 +1,9 @@
 //! Anti-spoofing and isolation checks for packets from tasks and from tunnels.
+//!
+//! A `const fn` cannot call the methods of [`Address`]. So a check of an address is `const` for
+//! IPv4, and has a generic form whose name ends in `_any`.
 
-use mesh_ebpf_abi::{Config, Counter, EP_SEALED, Endpoint, Port};
+use mesh_ebpf_abi::{Addr, Config, Counter, EP_SEALED, Endpoint, Port};
 
 use crate::{
     addr,
@@ -31,57 +34,120 @@ fn has<A: Address>(endpoint: &Endpoint, vni: u32, address: A) -> bool {
     endpoint.vni == vni && is_own(A::of_endpoint(endpoint), address)
 }
 
+/// [`has`] for IPv4.
+#[inline(always)]
+const fn has_v4(endpoint: &Endpoint, vni: u32, address: u32) -> bool {
+    endpoint.vni == vni && addr::is_v4(&endpoint.addr, address)
+}
+
+/// Compares two addresses as two words each.
+#[inline(always)]
+const fn is_same(a: Addr, b: Addr) -> bool {
+    let (a, b) = (V6::from_octets(a), V6::from_octets(b));
+    a.prefix_be == b.prefix_be && a.interface_be == b.interface_be
+}
+
+#[inline(always)]
+const fn require(holds: bool, otherwise: Counter) -> Result<(), Counter> {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
 /// A task may send from its endpoint's address only.
 #[inline(always)]
-pub fn source_addr<A: Address>(port: &Port, source: A) -> Result<(), Counter> {
-    if is_own(A::of_port(port), source) { Ok(()) } else { Err(Counter::DropSourceAddr) }
+pub const fn source_addr(port: &Port, source: u32) -> Result<(), Counter> {
+    require(addr::is_v4(&port.addr, source), Counter::DropSourceAddr)
+}
+
+/// [`source_addr`] for either family.
+#[inline(always)]
+pub fn source_addr_any<A: Address>(port: &Port, source: A) -> Result<(), Counter> {
+    require(is_own(A::of_port(port), source), Counter::DropSourceAddr)
 }
 
 /// The destination endpoint must be on the sender's network and own the packet's destination
 /// address. Otherwise a task could leave its network by choosing a MAC.
 #[inline(always)]
-pub fn destination<A: Address>(endpoint: &Endpoint, vni: u32, dst: A) -> Result<(), Counter> {
-    if has(endpoint, vni, dst) { Ok(()) } else { Err(Counter::DropNoEndpoint) }
+pub const fn destination(endpoint: &Endpoint, vni: u32, dst: u32) -> Result<(), Counter> {
+    require(has_v4(endpoint, vni, dst), Counter::DropNoEndpoint)
+}
+
+/// [`destination`] for either family.
+#[inline(always)]
+pub fn destination_any<A: Address>(endpoint: &Endpoint, vni: u32, dst: A) -> Result<(), Counter> {
+    require(has(endpoint, vni, dst), Counter::DropNoEndpoint)
 }
 
 /// The tunnel's outer source must be the node of the inner source, which must be an endpoint of
 /// this network with this address.
 #[inline(always)]
-pub fn owner<A: Address>(source: &Endpoint, vni: u32, src: A, outer: u32) -> Result<(), Counter> {
-    if has(source, vni, src) && V6::narrow(source.vtep) == V6::narrow(outer.wide()) {
-        Ok(())
-    } else {
-        Err(Counter::DropTunnelOwner)
-    }
+pub const fn owner(source: &Endpoint, vni: u32, src: u32, outer: u32) -> Result<(), Counter> {
+    require(has_v4(source, vni, src) && is_behind(source, outer), Counter::DropTunnelOwner)
+}
+
+/// [`owner`] for an inner packet of either family.
+#[inline(always)]
+pub fn owner_any<A: Address>(
+    source: &Endpoint,
+    vni: u32,
+    src: A,
+    outer: u32,
+) -> Result<(), Counter> {
+    require(has(source, vni, src) && is_behind(source, outer), Counter::DropTunnelOwner)
+}
+
+#[inline(always)]
+const fn is_behind(endpoint: &Endpoint, vtep: u32) -> bool {
+    is_same(endpoint.vtep, addr::wide(vtep))
 }
 
 /// Like [`owner`], for an IPv6 underlay, where the outer source is already resolved to a node.
 #[inline(always)]
-pub fn owner_by_node<A: Address>(
+pub const fn owner_by_node(
+    source: &Endpoint,
+    vni: u32,
+    src: u32,
+    node: u64,
+) -> Result<(), Counter> {
+    require(is_clear_on(source, node) && has_v4(source, vni, src), Counter::DropTunnelOwner)
+}
+
+/// [`owner_by_node`] for an inner packet of either family.
+#[inline(always)]
+pub fn owner_by_node_any<A: Address>(
     source: &Endpoint,
     vni: u32,
     src: A,
     node: u64,
 ) -> Result<(), Counter> {
-    let clear = source.flags & EP_SEALED == 0;
-    if clear && source.node == node && has(source, vni, src) {
-        Ok(())
-    } else {
-        Err(Counter::DropTunnelOwner)
-    }
+    require(is_clear_on(source, node) && has(source, vni, src), Counter::DropTunnelOwner)
+}
+
+#[inline(always)]
+const fn is_clear_on(endpoint: &Endpoint, node: u64) -> bool {
+    endpoint.flags & EP_SEALED == 0 && endpoint.node == node
 }
 
 /// Like [`owner`], for a decrypted packet. `node` is the node whose key decrypted it, or 0 if the
 /// packet process has already checked the sender.
 #[inline(always)]
-pub fn sealed_owner<A: Address>(
+pub const fn sealed_owner(source: &Endpoint, vni: u32, src: u32, node: u64) -> Result<(), Counter> {
+    require(is_sealed_on(source, node) && has_v4(source, vni, src), Counter::DropTunnelOwner)
+}
+
+/// [`sealed_owner`] for either family.
+#[inline(always)]
+pub fn sealed_owner_any<A: Address>(
     source: &Endpoint,
     vni: u32,
     src: A,
     node: u64,
 ) -> Result<(), Counter> {
-    let known = source.flags & EP_SEALED != 0 && (node == 0 || source.node == node);
-    if known && has(source, vni, src) { Ok(()) } else { Err(Counter::DropTunnelOwner) }
+    require(is_sealed_on(source, node) && has(source, vni, src), Counter::DropTunnelOwner)
+}
+
+#[inline(always)]
+const fn is_sealed_on(endpoint: &Endpoint, node: u64) -> bool {
+    endpoint.flags & EP_SEALED != 0 && (node == 0 || endpoint.node == node)
 }
 
 /// Returns the smaller of the network's MTU and the path MTU. A path MTU of 0 sets no limit.
@@ -94,12 +160,20 @@ pub const fn path_mtu(network: u32, path: u32) -> u32 {
 /// Whether an address is one that only `gw0` links have.
 #[inline(always)]
 #[must_use]
-pub fn is_gateway_peer<A: Address>(config: &Config, dst: A) -> bool {
-    if A::IS_V6 {
-        return V6::narrow(dst.wide()).is_gateway();
-    }
-    let ([local, ingress], dst) = (&config.gateway_subnets, dst.digest());
+pub const fn is_gateway_peer(config: &Config, dst: u32) -> bool {
+    let [local, ingress] = &config.gateway_subnets;
     addr::contains(local, dst) || addr::contains(ingress, dst)
+}
+
+/// [`is_gateway_peer`] for either family.
+#[inline(always)]
+#[must_use]
+pub fn is_gateway_peer_any<A: Address>(config: &Config, dst: A) -> bool {
+    if A::IS_V6 {
+        V6::narrow(dst.wide()).is_gateway()
+    } else {
+        is_gateway_peer(config, dst.digest())
+    }
 }
 
 /// Whether a packet of this size fits: by its own length, or by that of its segments.
@@ -115,8 +189,15 @@ pub const fn fits(len: u32, segment: u32, headers: u32, mtu: u32) -> bool {
 /// Whether the address is this node's VTEP.
 #[inline(always)]
 #[must_use]
-pub fn is_vtep<A: Address>(config: &Config, outer_dst: A) -> bool {
-    V6::narrow(config.vtep) == V6::narrow(outer_dst.wide())
+pub const fn is_vtep(config: &Config, outer_dst: u32) -> bool {
+    is_same(config.vtep, addr::wide(outer_dst))
+}
+
+/// [`is_vtep`] for either family.
+#[inline(always)]
+#[must_use]
+pub fn is_vtep_any<A: Address>(config: &Config, outer_dst: A) -> bool {
+    is_same(config.vtep, outer_dst.wide())
 }
 
 /// Whether the node's underlay is IPv6.
@@ -135,7 +216,7 @@ mod tests {
     use super::*;
     use crate::addr::wide;
 
-    fn endpoint(vni: u32, address: u32, vtep: u32) -> Endpoint {
+    const fn endpoint(vni: u32, address: u32, vtep: u32) -> Endpoint {
         Endpoint {
             addr: wide(address),
             vtep: wide(vtep),
@@ -168,6 +249,7 @@ mod tests {
                 other_mac == Mac::new(mac::ENDPOINT, id)
             );
             prop_assert_eq!(source_addr(&port, address), Ok(()));
+            prop_assert_eq!(source_addr_any(&port, other), source_addr(&port, other));
             prop_assert_eq!(source_addr(&port, other).is_ok(), other == address);
         }
 
@@ -219,6 +301,16 @@ mod tests {
         }
 
         #[test]
+        fn the_generic_checks_agree_on_ipv4(vni in 1u32..3, a in 0u32..3, outer in 6u32..8,
+                                            node in 0u64..3, sealed: bool) {
+            let ep = Endpoint { flags: if sealed { EP_SEALED } else { 0 }, ..endpoint(1, 1, 7) };
+            prop_assert_eq!(destination_any(&ep, vni, a), destination(&ep, vni, a));
+            prop_assert_eq!(owner_any(&ep, vni, a, outer), owner(&ep, vni, a, outer));
+            prop_assert_eq!(owner_by_node_any(&ep, vni, a, node), owner_by_node(&ep, vni, a, node));
+            prop_assert_eq!(sealed_owner_any(&ep, vni, a, node), sealed_owner(&ep, vni, a, node));
+        }
+
+        #[test]
         fn sizes(
             len in 0u32..70_000,
             segment in 0u32..70_000,
@@ -230,14 +322,22 @@ mod tests {
         }
     }
 
+    /// Releases 1 and 2 export these checks as `const`.
+    const _: () = {
+        let (clear, sealed) =
+            (endpoint(1, 5, 7), Endpoint { flags: EP_SEALED, ..endpoint(1, 5, 7) });
+        assert!(destination(&clear, 1, 5).is_ok() && owner(&clear, 1, 5, 7).is_ok());
+        assert!(owner_by_node(&clear, 1, 5, 1).is_ok() && sealed_owner(&sealed, 1, 5, 1).is_ok());
+    };
+
     #[test]
     fn an_interface_without_an_address_of_a_family_owns_none() {
         let only_v4 = endpoint(1, 5, 7);
-        assert!(destination(&only_v4, 1, V6::NONE).is_err());
-        assert!(destination(&only_v4, 1, V6::narrow(wide(5))).is_err());
+        assert!(destination_any(&only_v4, 1, V6::NONE).is_err());
+        assert!(destination_any(&only_v4, 1, V6::narrow(wide(5))).is_err());
         let only_v6 = Endpoint { addr: [0; 16], addr6: [9; 16], ..only_v4 };
-        assert_eq!(destination(&only_v6, 1, V6::narrow([9; 16])), Ok(()));
-        assert!(destination(&only_v6, 1, 0).is_err());
+        assert_eq!(destination_any(&only_v6, 1, V6::narrow([9; 16])), Ok(()));
+        assert!(destination_any(&only_v6, 1, 0_u32).is_err());
     }
 
     #[test]
