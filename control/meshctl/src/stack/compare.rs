@@ -1,7 +1,7 @@
 //! Compares a deployed service or network with the spec from the Compose files.
 
 use anyhow::{Context, Result};
-use mesh_api::{Network, NetworkCreate, ServiceSpec, UpdateConfig};
+use mesh_api::{Map, Network, NetworkCreate, ServiceSpec, UpdateConfig};
 use serde_json::Value;
 
 /// A field that would change, with its path and both values. Null means that the field is absent.
@@ -26,16 +26,31 @@ pub(super) fn differences(
 /// Says which setting of a network the files cannot change. Subnets are not compared, because the
 /// cluster chooses and adds them.
 pub(super) fn fixed_setting(there: &Network, wanted: &NetworkCreate) -> Option<String> {
+    let ipv4 = switch(&wanted.options, "com.docker.network.enable_ipv4").or(wanted.enable_ipv4);
+    let ipv6 = switch(&wanted.options, "com.docker.network.enable_ipv6").or(wanted.enable_ipv6);
+    let has_ipv6_subnet = wanted.ipam.config.iter().any(|config| config.subnet.contains(':'));
+    let ipv6 = ipv6.unwrap_or(has_ipv6_subnet || ipv4 == Some(false));
     let settings = [
         ("internal", Some(wanted.internal), there.internal),
-        ("enable_ipv4", wanted.enable_ipv4, there.enable_ipv4),
-        ("enable_ipv6", wanted.enable_ipv6, there.enable_ipv6),
+        ("enable_ipv4", ipv4, there.enable_ipv4),
+        ("enable_ipv6", Some(ipv6), there.enable_ipv6),
+        ("routed", Some(is_routed(&wanted.options)), is_routed(&there.options)),
     ];
     let (key, ..) = settings.into_iter().find(|(_, wanted, is)| *wanted == Some(!is))?;
     Some(format!(
         "network {}: `{key}` is another one, and stays: remove the stack first",
         there.name
     ))
+}
+
+/// Reads a driver option that is on or off. An option without a value is on.
+fn switch(options: &Map, key: &str) -> Option<bool> {
+    options.get(key).map(|value| value != "false")
+}
+
+fn is_routed(options: &Map) -> bool {
+    let mode = options.get("com.docker.network.bridge.gateway_mode_ipv6");
+    switch(options, "routed").unwrap_or(mode.is_some_and(|mode| mode == "routed"))
 }
 
 fn collect(path: &str, old: Value, new: Value, found: &mut Vec<Difference>) {
@@ -167,6 +182,22 @@ mod tests {
         assert_eq!(fixed_setting(&grown, &NetworkCreate::default()), None);
         let wanted = NetworkCreate { enable_ipv6: Some(true), ..NetworkCreate::default() };
         assert!(fixed_setting(&grown, &wanted).unwrap().contains("`enable_ipv6`"));
+    }
+
+    #[test]
+    fn options_and_subnets_count_as_settings_of_a_network() {
+        let said = |there: &Value, wanted: Value| {
+            let there: Network = serde_json::from_value(there.clone()).unwrap();
+            fixed_setting(&there, &serde_json::from_value(wanted).unwrap()).unwrap_or_default()
+        };
+        let plain = json!({"EnableIPv4": true});
+        let by_option = json!({"Options": {"com.docker.network.enable_ipv6": "true"}});
+        let by_subnet = json!({"IPAM": {"Config": [{"Subnet": "fd00::/64"}]}});
+        assert!(said(&plain, by_option).contains("`enable_ipv6`"));
+        assert!(said(&plain, by_subnet).contains("`enable_ipv6`"));
+        let routed = json!({"EnableIPv4": true, "EnableIPv6": true, "Options": {"routed": ""}});
+        assert!(said(&routed, json!({"EnableIPv6": true})).contains("`routed`"));
+        assert_eq!(said(&routed, json!({"EnableIPv6": true, "Options": {"routed": "true"}})), "");
     }
 
     #[test]
