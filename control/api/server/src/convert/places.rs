@@ -28,7 +28,14 @@ fn ports(service: &Service) -> impl Iterator<Item = PortSpec> {
 /// stock CLI drops the label without a word when it deploys a file that has addresses in `ports`.
 pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> {
     let bindings = service.bindings();
-    let is_widened = |port: &PortSpec| bindings.of(*port).next().is_none() && before.contains(port);
+    // Clients know a port by its published number, so it stays the same port with another target.
+    let key = |port: &PortSpec| match port.published {
+        0 => (port.protocol, 0, port.target),
+        published => (port.protocol, published, 0),
+    };
+    let is_widened = |port: &PortSpec| {
+        bindings.of(*port).next().is_none() && before.iter().any(|old| key(old) == key(port))
+    };
     let name = |port: PortSpec| match port.published {
         0 => format!("{}/{}", port.target, port.protocol),
         published => format!("{published}:{}/{}", port.target, port.protocol),

@@ -198,8 +198,9 @@ async fn places_are_shown_and_their_loss_is_warned_of() {
     assert_eq!((&other["Protocol"], &other["PublishOn"]), (&json!("sctp"), &Value::Null));
     assert_eq!(endpoint["Spec"]["Ports"][0]["PublishOn"], Value::Null);
     spec["Labels"] = json!({});
+    spec["EndpointSpec"]["Ports"][0]["TargetPort"] = json!(81);
     let (_, said) = update(&server, "", spec).await;
-    assert!(said["Warnings"].to_string().contains("8080:80/tcp on all addresses"), "{said}");
+    assert!(said["Warnings"].to_string().contains("8080:81/tcp on all addresses"), "{said}");
 }
 
 #[tokio::test]
