@@ -134,6 +134,9 @@ pub struct NodeFacts {
     pub servers_changed: bool,
     /// The node's IPv4 default route.
     pub gateway: Option<Gateway>,
+    /// The node's IPv6 default route. Release 2 reports none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway6: Option<Gateway<Ipv6Addr>>,
     /// Problems that the node's operator should look into.
     pub advice: Vec<String>,
 }
@@ -183,14 +186,14 @@ pub enum WayState {
 
 /// Where a node's default route leads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gateway {
+pub struct Gateway<A = Ipv4Addr> {
     /// The name of the outgoing link.
     pub link: String,
     /// The next hop, or the unspecified address if the route has none.
-    pub address: Ipv4Addr,
+    pub address: A,
     /// The result of a ping from the node.
     pub from_node: Outcome,
-    /// Whether the gateway's MAC is known.
+    /// Whether the gateway's MAC is known. This is looked up only for IPv4.
     pub is_neighbour: bool,
     /// The result of a ping from a task, if a task on this node has external connectivity.
     pub from_task: Option<Outcome>,

@@ -1,5 +1,7 @@
 //! Evaluates what each node depends on besides its paths: managers, clock, name servers and
-//! gateway.
+//! gateways.
+
+use std::net::Ipv6Addr;
 
 use mesh_api::{Finding, Verdict};
 use mesh_types::doctor::{Gateway, Outcome};
@@ -40,6 +42,14 @@ pub(super) fn evaluate(answers: &Answers, managers: &[KnownManager]) -> Vec<Find
         let to = facts.gateway.as_ref().map(|it| format!("{} ({})", it.address, it.link));
         let (result, detail) = way_out(facts.gateway.as_ref());
         found.push(finding("way out", (name, &to.unwrap_or_default()), result, detail));
+        // A node that has IPv4 needs a way out for IPv6 only if its tasks use that.
+        if let Some(gateway) = &facts.gateway6
+            && (gateway.from_task.is_some() || facts.gateway.is_none())
+        {
+            let to = format!("{} ({})", gateway.address, gateway.link);
+            let (result, detail) = way_out6(gateway);
+            found.push(finding("way out", (name, &to), result, detail));
+        }
         let advice = facts.advice.iter();
         found.extend(advice.map(|what| finding("host", (name, ""), Verdict::Warning, what)));
     }
@@ -129,6 +139,27 @@ fn way_out(gateway: Option<&Gateway>) -> (Verdict, String) {
     (result, detail.to_owned())
 }
 
+/// Clients can often fall back to IPv4, so a fault is only a warning.
+fn way_out6(gateway: &Gateway<Ipv6Addr>) -> (Verdict, String) {
+    let (result, detail) = match (&gateway.from_node, &gateway.from_task) {
+        (_, Some(Outcome::Answered(_))) => (Verdict::Ok, "the gateway answers tasks"),
+        (Outcome::Answered(_), None) => {
+            (Verdict::Ok, "the gateway answers the node; no task here has masqueraded IPv6")
+        }
+        (Outcome::Answered(_), Some(Outcome::Untried(why))) => {
+            return (Verdict::Ok, format!("the gateway answers the node; {why}"));
+        }
+        (Outcome::Answered(_), Some(_)) => (
+            Verdict::Warning,
+            "the gateway answers the node, but not its tasks: the host's firewall may drop or \
+             reject forwarded IPv6 packets",
+        ),
+        (Outcome::Untried(why), _) => (Verdict::Skipped, &why[..]),
+        _ => (Verdict::Warning, "the gateway answers no ICMPv6 echo: look at the route"),
+    };
+    (result, detail.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use mesh_types::doctor::DoctorResponse;
@@ -160,6 +191,19 @@ mod tests {
         // The wrong clock is that of the calling node.
         let own = wrong(&[(0, 0), (-60_000, 0), (-60_000, 0)]);
         assert_eq!(own, ["n0: it is 60.0 s ahead of the others"]);
+    }
+
+    #[test]
+    fn the_way_out_of_ipv6_is_judged_by_what_was_tried() {
+        let judged = |from_node: Outcome, from_task: Outcome| {
+            let (link, address, from_task) = (String::new(), Ipv6Addr::LOCALHOST, Some(from_task));
+            way_out6(&Gateway { link, address, from_node, is_neighbour: false, from_task }).0
+        };
+        let untried = || Outcome::Untried("the gateway is link-local".to_owned());
+        assert_eq!(judged(Outcome::Answered(1), Outcome::Answered(1)), Verdict::Ok);
+        assert_eq!(judged(Outcome::Answered(1), untried()), Verdict::Ok);
+        assert_eq!(judged(Outcome::Answered(1), Outcome::Silent), Verdict::Warning);
+        assert_eq!(judged(Outcome::Silent, untried()), Verdict::Warning);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! A node's checks for `meshctl doctor`: its [`paths`], the managers, its name servers, its
-//! gateway, and the requested [`tries`]. The node contacts only what it is configured with.
+//! gateways, and the requested [`tries`]. The node contacts only what it is configured with.
 
 mod paths;
 mod tries;
@@ -7,7 +7,7 @@ mod tries;
 use std::{
     collections::BTreeMap,
     fs,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6},
     path::PathBuf,
     time::Duration,
 };
@@ -20,8 +20,13 @@ use mesh_types::{
         ADDRESSES_MAX, DoctorRequest, DoctorResponse, Gateway, NodeAddress, NodeFacts, Outcome,
         TRIES_MAX, Try, What,
     },
+    record::RecordSet,
+    task::{EndpointLease, InterfaceKind},
 };
-use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
+use nix::{
+    ifaddrs::getifaddrs,
+    net::if_::{InterfaceFlags, if_nametoindex},
+};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -73,9 +78,15 @@ pub(super) async fn answer(
     let made: Vec<_> = made.collect();
     let own = tasks.tasks.values().filter(|task| !task.assignment.spec.host_network);
     let own: Vec<_> = own.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect();
+    let own6: Vec<_> = handler.records.get().map_or_else(Vec::new, |records| {
+        let records = records.borrow();
+        let all = tasks.tasks.values();
+        let own = all.filter(|task| masquerades_ipv6(&task.assignment.leases, &records));
+        own.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect()
+    });
     let node = async {
         match request.node {
-            Some(managers) => facts(handler, managers, own).await.map(Some),
+            Some(managers) => facts(handler, managers, own, own6).await.map(Some),
             None => Ok(None),
         }
     };
@@ -136,6 +147,7 @@ async fn facts(
     handler: &Handler,
     managers: Vec<(NodeId, SocketAddr)>,
     tasks: Vec<PathBuf>,
+    tasks6: Vec<PathBuf>,
 ) -> Result<NodeFacts, RpcError> {
     let identity = handler.identity.get().ok_or_else(starting)?.borrow().clone();
     let client = handler.client.get().ok_or_else(starting)?;
@@ -144,13 +156,14 @@ async fn facts(
     let servers =
         used.into_iter().map(|server| async move { (server, tries::ask_for_root(server).await) });
     let servers = join_all(servers);
-    let (paths, managers, servers, gateway) = tokio::join!(
+    let (paths, managers, servers, gateway, gateway6) = tokio::join!(
         paths::diagnose(handler, identity.number),
         reach(client.unconnected(), managers),
         servers,
         gateway(tasks),
+        gateway6(tasks6),
     );
-    Ok(NodeFacts { managers, servers, servers_changed, gateway, ..paths? })
+    Ok(NodeFacts { managers, servers, servers_changed, gateway, gateway6, ..paths? })
 }
 
 /// Returns the name servers that the resolver uses: the first of the list, except itself.
@@ -187,24 +200,71 @@ async fn gateway(tasks: Vec<PathBuf>) -> Option<Gateway> {
         let from_node = Outcome::Untried("the route has no next hop".to_owned());
         return Some(Gateway { link, address, from_node, is_neighbour: false, from_task: None });
     }
-    let from_task = async {
-        for netns in tasks {
-            // A task that is only on internal networks has no such route.
-            if !tries::has_route(netns.clone(), address).await {
-                continue;
-            }
-            match tries::ping(Some(netns), address.into()).await {
-                // The task has ended.
-                Outcome::Untried(_) => {}
-                outcome => return Some(outcome),
-            }
-        }
-        None
-    };
+    let from_task = ping_from_task(tasks, address.into());
     let (from_node, from_task) = tokio::join!(tries::ping(None, address.into()), from_task);
     let neighbours = fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
     let is_neighbour = is_neighbour(&neighbours, address);
     Some(Gateway { link, address, from_node, is_neighbour, from_task })
+}
+
+/// Does for IPv6 what [`gateway`] does for IPv4.
+async fn gateway6(tasks: Vec<PathBuf>) -> Option<Gateway<Ipv6Addr>> {
+    let table = fs::read_to_string("/proc/thread-self/net/ipv6_route").ok()?;
+    let (link, address) = default_route6(&table)?;
+    if address.is_unspecified() {
+        let from_node = Outcome::Untried("the route has no next hop".to_owned());
+        return Some(Gateway { link, address, from_node, is_neighbour: false, from_task: None });
+    }
+    let peer = SocketAddrV6::new(address, 0, 0, if_nametoindex(link.as_str()).ok()?);
+    let from_task = async {
+        if address.is_unicast_link_local() && !tasks.is_empty() {
+            return Some(Outcome::Untried("tasks cannot call a link-local address".to_owned()));
+        }
+        ping_from_task(tasks, address.into()).await
+    };
+    let (from_node, from_task) = tokio::join!(tries::ping_scoped(None, peer.into()), from_task);
+    Some(Gateway { link, address, from_node, is_neighbour: false, from_task })
+}
+
+/// Pings an address from the first of these task namespaces that has a route to it.
+async fn ping_from_task(tasks: Vec<PathBuf>, to: IpAddr) -> Option<Outcome> {
+    for netns in tasks {
+        // A task that is only on internal networks has no such route.
+        if !tries::has_route(netns.clone(), to).await {
+            continue;
+        }
+        match tries::ping(Some(netns), to).await {
+            // The task has ended.
+            Outcome::Untried(_) => {}
+            outcome => return Some(outcome),
+        }
+    }
+    None
+}
+
+/// Whether the node masquerades the IPv6 packets of a task with these leases. Routes do not tell: a
+/// task that has IPv6 only for its published ports has a default route too.
+fn masquerades_ipv6(leases: &[EndpointLease], records: &RecordSet) -> bool {
+    let leads_out = |lease: &EndpointLease| {
+        let network = lease.kind.network().and_then(|id| records.networks.get(&id));
+        lease.addresses().any(|it| it.is_ipv6()) && network.is_some_and(|it| !it.internal)
+    };
+    let is_routed = |lease: &EndpointLease| {
+        !matches!(lease.kind, InterfaceKind::Overlay { .. }) && lease.address6.is_some()
+    };
+    leases.iter().any(leads_out) && !leases.iter().any(is_routed)
+}
+
+/// Parses `/proc/net/ipv6_route` as [`default_route`] parses the table of IPv4.
+fn default_route6(table: &str) -> Option<(String, Ipv6Addr)> {
+    let routes = table.lines().filter_map(|line| {
+        let columns: Vec<_> = line.split_whitespace().collect();
+        let [_, "00", _, _, hop, metric, _, _, _, link] = columns[..] else { return None };
+        let hop = Ipv6Addr::from_bits(u128::from_str_radix(hop, 16).ok()?);
+        // A route that refuses packets leads to `lo`.
+        (link != "lo").then_some((u32::from_str_radix(metric, 16).ok()?, link, hop))
+    });
+    routes.min().map(|(_, link, hop)| (link.to_owned(), hop))
 }
 
 /// Parses `/proc/net/route` for the link and next hop of the default route with the lowest metric.
@@ -249,6 +309,18 @@ mod tests {
         assert_eq!(default_route(routes.lines().last().unwrap()), None);
         assert!(is_neighbour("192.0.2.1 0x1 0x2 02:00:00:00:00:01 * eth0", gateway));
         assert!(!is_neighbour("192.0.2.1 0x1 0x0 00:00:00:00:00:00 * eth0", gateway));
+    }
+
+    #[test]
+    fn the_best_default_route_of_ipv6_is_found() {
+        let route = |prefix: &str, hop: u128, metric: u32, link: &str| {
+            format!("{:032x} {prefix} {:032x} 00 {hop:032x} {metric:08x} 1 0 3 {link}\n", 0, 0)
+        };
+        let refusing = route("00", 0, 1, "lo");
+        assert_eq!(default_route6(&refusing), None);
+        let usable = [route("40", 7, 1, "eth2"), route("00", 8, 1024, "eth1")].concat();
+        let all = [refusing, usable, route("00", 9, 255, "eth0")].concat();
+        assert_eq!(default_route6(&all), Some(("eth0".to_owned(), Ipv6Addr::from_bits(9))));
     }
 
     #[test]

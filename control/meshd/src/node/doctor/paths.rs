@@ -90,6 +90,7 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
         servers: Vec::new(),
         servers_changed: false,
         gateway: None,
+        gateway6: None,
         advice: after.advice.clone(),
     })
 }

@@ -89,12 +89,23 @@ async fn connect(netns: Option<PathBuf>, to: SocketAddr) -> Outcome {
 }
 
 /// Whether a task has a route to an address. Nothing is sent, so no firewall affects the result.
-pub(super) async fn has_route(netns: PathBuf, to: Ipv4Addr) -> bool {
-    let connect = move || std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.connect((to, 9));
+pub(super) async fn has_route(netns: PathBuf, to: IpAddr) -> bool {
+    let connect = move || std::net::UdpSocket::bind((unspecified(to), 0))?.connect((to, 9));
     inside(Some(netns), connect).await.is_ok()
 }
 
+/// The unspecified address of the same family.
+fn unspecified(like: IpAddr) -> IpAddr {
+    if like.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}
+
 pub(super) async fn ping(netns: Option<PathBuf>, to: IpAddr) -> Outcome {
+    ping_scoped(netns, SocketAddr::new(to, 0)).await
+}
+
+/// Pings a socket address, which can name the link of a link-local address. Its port must be 0.
+pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Outcome {
+    let to = peer.ip();
     let (family, protocol, echo, reply) = match to {
         IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp, 8, 0),
         IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6, 128, 129),
@@ -114,7 +125,7 @@ pub(super) async fn ping(netns: Option<PathBuf>, to: IpAddr) -> Outcome {
         let is_reply = icmp.first() == Some(&reply) && icmp.get(4..6)? == id.to_be_bytes();
         is_reply.then(|| answered(began))
     };
-    exchange(inside(netns, open).await, (to, 0).into(), &request, read).await
+    exchange(inside(netns, open).await, peer, &request, read).await
 }
 
 /// Queries one of the node's name servers for the root.
@@ -132,8 +143,7 @@ async fn ask(
     let Some(question) = question(id) else {
         return Outcome::Untried("DNS cannot spell that name".to_owned());
     };
-    let any: IpAddr =
-        if server.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    let any = unspecified(server.ip());
     let read = move |datagram: &[u8]| match ask::said(id, datagram)? {
         Said::Addresses(addresses) => Some(Outcome::Resolved(addresses)),
         Said::Error(code) => Some(Outcome::Denied(code)),
