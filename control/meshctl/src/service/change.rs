@@ -13,6 +13,7 @@ use super::{
     health::HealthArgs,
     image::resolved,
     log_driver::LogArgs,
+    places,
     ports::PortChangeArgs,
     publish::{self, EndpointMode},
     restart::RestartArgs,
@@ -63,7 +64,7 @@ pub(super) struct ChangeArgs {
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
     #[command(flatten)]
-    pub(super) ports: PortChangeArgs,
+    ports: PortChangeArgs,
     /// How its name resolves
     #[arg(long, value_enum)]
     endpoint_mode: Option<EndpointMode>,
@@ -77,6 +78,11 @@ pub(super) struct ChangeArgs {
 pub(super) type Networks = BTreeMap<String, String>;
 
 impl ChangeArgs {
+    /// Whether a port is to answer at one address or link, by a flag or by the label.
+    pub(super) fn adds_places(&self) -> bool {
+        self.ports.adds_places() || places::sets_label(&self.label_add)
+    }
+
     /// Looks up the networks that the flags name. They must exist, because specs refer to networks
     /// by id.
     pub(super) async fn networks(&self, client: &Client) -> Result<Networks> {

@@ -171,7 +171,8 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
     notes.iter().for_each(warning);
     env.append(&mut args.env);
     args.env = env;
-    if args.publish.iter().flatten().any(|port| port.place.is_some()) {
+    let has_places = args.publish.iter().flatten().any(|port| port.place.is_some());
+    if has_places || places::sets_label(&args.label) {
         places::check_daemon(client).await?;
     }
     let payloads = args.payloads.references(client).await?;

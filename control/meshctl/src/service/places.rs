@@ -18,7 +18,7 @@ use mesh_types::{
 };
 
 use super::publish::Published;
-use crate::client::Client;
+use crate::{client::Client, flags::key_values};
 
 /// A service's label while its ports change.
 #[derive(Debug)]
@@ -215,6 +215,11 @@ pub(crate) fn gather(given: Vec<Published>, labels: &mut Map) -> Result<Vec<Port
     Ok(ports)
 }
 
+/// Whether one of these `KEY=VALUE` flags sets the label.
+pub(super) fn sets_label(flags: &[String]) -> bool {
+    key_values(flags).any(|(key, _)| key == BINDINGS_LABEL)
+}
+
 /// Fails if the daemon is of a release that would store the label and publish everywhere.
 pub(crate) async fn check_daemon(client: &Client) -> Result<()> {
     let swarm: Swarm = client.get("/swarm").await?;
@@ -251,6 +256,12 @@ mod tests {
         ] {
             assert_eq!(gathered(label, flags), Ok((ports, expected.to_owned())), "{flags}");
         }
+    }
+
+    #[test]
+    fn the_label_is_noticed_among_flags() {
+        assert!(sets_label(&["a=b".into(), "mesh.publish-on=lo".into()]));
+        assert!(!sets_label(&["a=mesh.publish-on".into()]));
     }
 
     #[test]

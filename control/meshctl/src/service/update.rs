@@ -95,7 +95,7 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
     if !args.wait.no_resolve_image {
         args.change.pin(client, &args.service).await?;
     }
-    if args.change.ports.adds_places() {
+    if args.change.adds_places() {
         super::check_daemon(client).await?;
     }
     let environment = |name: &str| std::env::var(name).ok();
