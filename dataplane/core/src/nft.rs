@@ -4,6 +4,8 @@
 //!
 //! - Traffic from a `gw0` to the outside is masqueraded as the node.
 //! - `gw0`s cannot reach each other through the host's routing.
+//! - Nothing from a `gw0` leaves for a subnet by which the ingress network has grown. The programs
+//!   drop such packets for the first subnet only.
 //! - From outside, only replies are forwarded to a `gw0`. Published ports take the BPF path, and no
 //!   other traffic should come in.
 //! - Where only we have enabled forwarding, only those replies are forwarded, so the host does not
@@ -30,7 +32,7 @@ pub const fn table_of(family: Family) -> (&'static str, &'static str) {
 
 /// Builds the body of the IPv4 table for the ranges that `gw0` addresses come from. Without an IPv4
 /// range the body is empty, and no table should exist. We have enabled forwarding on the
-/// `unforwarded` links.
+/// `unforwarded` links. The ranges are in the order of `desired::gateway_ranges`.
 #[must_use]
 pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> String {
     let strangers = if unforwarded.is_empty() {
@@ -38,7 +40,19 @@ pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> St
     } else {
         drop_unless_bridged(&format!("iifname {}", set_of(unforwarded)), unforwarded)
     };
-    body(Family::V4, gateway_ranges, &strangers)
+    body(Family::V4, gateway_ranges, &(drop_to_grown(gateway_ranges) + &strangers))
+}
+
+/// The rule for the ranges that the programs do not know: all but the node-local range and the
+/// first subnet of the ingress network. It names the sources too, because a client of a published
+/// port may have an address in such a subnet, and its replies come from the node's address.
+fn drop_to_grown(gateway_ranges: &[IpNetwork]) -> String {
+    let grown = listed(Family::V4, gateway_ranges.get(2..).unwrap_or_default());
+    if grown.is_empty() {
+        return String::new();
+    }
+    let all = listed(Family::V4, gateway_ranges);
+    format!("\t\tiifname \"mv*\" ip saddr {{ {all} }} ip daddr {{ {grown} }} drop\n")
 }
 
 /// Builds the body of the IPv6 table. One setting enables forwarding from all links, including
@@ -68,7 +82,8 @@ fn drop_unless_bridged(from: &str, bridges: &BTreeSet<String>) -> String {
     bridges.iter().map(accept).chain([format!("\t\t{from} oifname != \"mv*\" drop\n")]).collect()
 }
 
-fn body(family: Family, gateway_ranges: &[IpNetwork], strangers: &str) -> String {
+/// The ranges of one family, as the members of a set.
+fn listed(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     let mut ranges: Vec<String> = gateway_ranges
         .iter()
         .filter(|range| Family::of(range.ip()) == family)
@@ -76,10 +91,15 @@ fn body(family: Family, gateway_ranges: &[IpNetwork], strangers: &str) -> String
         .collect();
     ranges.sort();
     ranges.dedup();
+    ranges.join(", ")
+}
+
+fn body(family: Family, gateway_ranges: &[IpNetwork], more_rules: &str) -> String {
+    let ranges = listed(family, gateway_ranges);
     if ranges.is_empty() {
         return String::new();
     }
-    let (ranges, (ip, _)) = (ranges.join(", "), table_of(family));
+    let (ip, _) = table_of(family);
     format!(
         "\tchain postrouting {{
 \t\ttype nat hook postrouting priority srcnat; policy accept;
@@ -89,7 +109,7 @@ fn body(family: Family, gateway_ranges: &[IpNetwork], strangers: &str) -> String
 \t\ttype filter hook forward priority filter; policy accept;
 \t\tiifname \"mv*\" oifname \"mv*\" drop
 \t\toifname \"mv*\" ct state != {{ established, related }} drop
-{strangers}\t}}
+{more_rules}\t}}
 "
     )
 }
@@ -121,6 +141,14 @@ mod tests {
         assert!(!table(&ranges, &BTreeSet::new()).contains("eth"));
         assert_eq!(table(&[], &links), "");
         assert_eq!(TABLE, ("ip", "mesh"));
+    }
+
+    #[test]
+    fn nothing_leaves_for_the_subnets_by_which_ingress_has_grown() {
+        let ranges = ["172.30.0.0/20", "10.0.0.0/24", "10.0.1.0/24"].map(|it| it.parse().unwrap());
+        let rule = "\t\tiifname \"mv*\" ip saddr { 10.0.0.0/24, 10.0.1.0/24, 172.30.0.0/20 } \
+                    ip daddr { 10.0.1.0/24 } drop\n";
+        assert!(table(&ranges, &BTreeSet::new()).contains(rule));
     }
 
     #[test]

@@ -662,7 +662,8 @@ pub struct Config {
     pub via_device: bool,
     /// Whether to call `bpf_skb_change_type` before `redirect_peer` (kernels before 6.15).
     pub change_type: bool,
-    /// The ranges of `gw0` addresses: the node-local range, then the ingress network's.
+    /// The ranges of `gw0` addresses: the node-local range, then the ingress network's first
+    /// subnet. The nft table guards the later subnets.
     pub gateway_ranges: [Option<IpNetwork>; 2],
     /// The address that replaces 127.0.0.1 when this host connects to a published port there.
     /// `None` if published ports do not answer at any suitable address.

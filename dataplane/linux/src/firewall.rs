@@ -34,7 +34,8 @@ fn obstacles_of(family: Family, ranges: &[IpNetwork]) -> Vec<Missing> {
     if ranges.is_empty() {
         return Vec::new();
     }
-    let ((ip, _), iptables) = (table_of(family), iptables_of(family));
+    let ((ip, own), iptables) = (table_of(family), iptables_of(family));
+    let own = format!("{ip} {own}");
     let mut found = Vec::new();
     let mut check = |name: &str, table: &str| {
         found.extend(check_table(name, table, &ranges));
@@ -42,7 +43,9 @@ fn obstacles_of(family: Family, ranges: &[IpNetwork]) -> Vec<Missing> {
     };
     for kind in [ip, "inet"] {
         let listing = said("nft", &["-s", "-t", "list", "ruleset", kind]);
-        tables(&listing).for_each(|(name, table)| check(name, table));
+        // Our own table drops some packets of tasks on purpose.
+        let others = tables(&listing).filter(|(name, _)| *name != own);
+        others.for_each(|(name, table)| check(name, table));
     }
     // Running the legacy tool would load the legacy tables on a host that has none.
     let old =
