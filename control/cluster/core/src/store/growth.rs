@@ -82,7 +82,11 @@ impl Store {
         let spans = network.subnets_of(Family::V4).map(|subnet| subnets::span(subnet.range));
         let size: u128 = spans.map(|(first, last)| last - first + 1).sum();
         let widest = 32_u8.saturating_sub(u8::try_from(size.checked_ilog2()?).ok()?);
-        let used = self.used_by_hosts(&pools);
+        let mut used = self.used_by_hosts(&pools);
+        // Nodes report their single addresses only after the level has risen, and a crowded network
+        // grows at that very moment.
+        let own = self.nodes.values().flat_map(|node| [node.address.ip(), node.vtep]);
+        used.extend(own.map(IpNetwork::from));
         // Nobody reads a warning at this moment, so a network must not grow into a host's link. As
         // a last resort it grows inside a wide route, such as a VPN's, that covers it already.
         [false, true].into_iter().find_map(|last_resort| {

@@ -101,6 +101,16 @@ fn a_network_grows_inside_a_wide_route_but_not_into_a_link() {
 }
 
 #[test]
+fn a_network_does_not_grow_over_a_node_that_reports_no_route_to_itself() {
+    let mut bench = small("10.0.0.0/8");
+    let address: std::net::SocketAddr = "10.0.0.9:2377".parse().unwrap();
+    bench.apply(Command::MoveNode { id: node_id(2), address, vtep: address.ip() }).unwrap();
+    publish(&mut bench, 4);
+    bench.run();
+    assert_eq!(ranges(bench.store.ingress().unwrap()), ["10.0.0.0/29", "10.0.0.16/29"]);
+}
+
+#[test]
 fn a_named_subnet_warns_and_does_not_grow() {
     let mut bench = small("10.0.0.0/8");
     let named = bench.create_network(1, network("named", Some("10.9.0.0/28")));
