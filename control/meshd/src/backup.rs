@@ -146,6 +146,12 @@ mod tests {
     }
 
     #[test]
+    fn a_backup_may_be_as_large_as_a_snapshot() {
+        let snapshot = mesh_rpc::Route::Raft(mesh_raft::RpcKind::Snapshot);
+        assert_eq!(snapshot.body_limit(), BACKUP_BYTES_MAX);
+    }
+
+    #[test]
     fn autolock_seals_it() {
         let key = Some(UnlockKey([1; 32]));
         let shows = |file: &[u8]| file.windows(8).any(|part| part == b"root key");

@@ -9,6 +9,6 @@ pub const BODY_BYTES_MAX: usize = 4 << 20;
 /// The default path of the daemon's socket.
 pub const DEFAULT_SOCKET: &str = "/run/mesh/mesh.sock";
 /// The largest backup that is created or restored. Snapshots between managers have the same limit.
-pub const BACKUP_BYTES_MAX: usize = 256 << 20;
+pub const BACKUP_BYTES_MAX: usize = 1 << 30;
 /// The HTTP header that marks a backup as possibly stale: no quorum confirmed its latest changes.
 pub const BACKUP_STALE: &str = "mesh-stale";

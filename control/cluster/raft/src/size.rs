@@ -18,7 +18,8 @@ use crate::{
 const OBJECT_BYTES: usize = 2 << 20;
 
 /// The limit on the total size of the copies of a large spec in its service's tasks. With the five
-/// ended tasks that a slot keeps by default, the copies stay within a backup's 256 MiB.
+/// ended tasks that a slot keeps by default, the copies stay within the 256 MiB of a
+/// snapshot that every release accepts.
 const COPIES_BYTES: u64 = 32 << 20;
 
 fn encoded_bytes(value: &impl Serialize) -> Result<usize, ProposeError> {
