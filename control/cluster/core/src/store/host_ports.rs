@@ -4,10 +4,7 @@
 //! and the node sends new flows to the one that serves, so a start-first update needs no spare
 //! node. Tasks in the host's network bind their ports themselves and cannot share them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
-};
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use mesh_types::{
     NodeId, ServiceId, TaskId,
@@ -119,16 +116,27 @@ impl Store {
 
     /// Leases the ports that [`Self::choose_host_ports`] chose.
     pub(super) fn take_host_ports(&mut self, id: TaskId, node: NodeId, ports: Vec<PortSpec>) {
-        if let Some(task) = self.tasks.get_mut(&id).filter(|_| !ports.is_empty()) {
-            task.host_ports = ports;
+        if !ports.is_empty() && self.tasks.contains_key(&id) {
+            self.set_host_ports(id, ports);
             self.host_ports.entry(node).or_default().insert(id);
         }
     }
 
+    /// The table indexes a task by its host ports, so the task is inserted anew.
+    fn set_host_ports(&mut self, id: TaskId, ports: Vec<PortSpec>) {
+        if let Some(mut task) = self.tasks.remove(&id) {
+            task.host_ports = ports;
+            self.tasks.insert(id, task);
+        }
+    }
+
     pub(super) fn release_host_ports(&mut self, id: TaskId) {
-        let Some(task) = self.tasks.get_mut(&id) else { return };
-        task.host_ports.clear();
-        if let Some(node) = task.node
+        let Some(task) = self.tasks.get(&id).filter(|task| !task.host_ports.is_empty()) else {
+            return;
+        };
+        let node = task.node;
+        self.set_host_ports(id, Vec::new());
+        if let Some(node) = node
             && let Some(holders) = self.host_ports.get_mut(&node)
             && holders.remove(&id)
             && holders.is_empty()
@@ -166,14 +174,12 @@ impl Store {
         Ok(())
     }
 
-    /// The host ports that tasks of other services hold.
-    pub(super) fn host_ports_of_others(&self, id: ServiceId) -> BTreeMap<PortKey, &Service> {
-        let held = self.host_ports.values().flatten().filter_map(|task| {
-            let task = self.tasks.get(task)?;
-            Some((&task.host_ports, self.services.get(&task.service)?))
-        });
-        let all = held.filter(|(_, service)| service.id != id);
-        all.flat_map(|(ports, service)| named(ports).map(move |key| (key, service))).collect()
+    /// A service other than `id` whose task holds this host port. Rejections name it, so managers
+    /// of all releases choose the same one: that of the last task on the last node.
+    pub(super) fn other_host_port_holder(&self, id: ServiceId, key: PortKey) -> Option<&Service> {
+        let others = self.tasks.with_port(key).filter(|task| task.service != id);
+        let held = others.filter_map(|task| Some((task, self.services.get(&task.service)?)));
+        held.max_by_key(|(task, _)| (task.node, task.id)).map(|(_, service)| service)
     }
 }
 

@@ -123,6 +123,21 @@ fn the_mesh_and_a_host_never_have_the_same_port() {
 }
 
 #[test]
+fn a_chosen_host_port_is_kept_from_the_mesh_until_its_task_ends() {
+    let mut bench = cluster(1);
+    let host = bench.create_service(1, publishing("host", 1, 0));
+    bench.run();
+    let chosen = bench.live(host)[0].host_ports[0];
+    let spec = Box::new(ServiceSpec { ports: vec![chosen], ..service("mesh", 0, &[]) });
+    let create = Command::CreateService { id: service_id(2), spec };
+    let said = bench.apply(create.clone()).unwrap_err().to_string();
+    assert!(said.contains("in use by service 'host'"), "{said}");
+    bench.update_service(host, |spec| spec.task.host_ports.clear()).unwrap();
+    bench.run();
+    bench.apply(create).unwrap();
+}
+
+#[test]
 fn older_managers_and_nodes_get_no_host_ports() {
     let spec = publishing("web", 1, 80);
     assert!(Bench::with_nodes(1).store.nodes.values().all(|node| !node.understands(&spec.task)));

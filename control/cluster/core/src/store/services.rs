@@ -306,9 +306,9 @@ impl Store {
         let before: BTreeSet<_> = old.iter().map(PortSpec::key).collect();
         let mut ports = spec.ports.clone();
         let mut own = BTreeSet::new();
-        let leased = self.host_ports_of_others(id);
-        let other_owner = |key| {
-            self.services.with_port(key).chain(leased.get(&key).copied()).find(|s| s.id != id)
+        let other_owner = |key: PortKey| {
+            let owner = self.services.with_port(key).find(|service| service.id != id);
+            owner.or_else(|| self.other_host_port_holder(id, key))
         };
         for port in ports.iter().filter(|port| port.published != 0) {
             let key = (port.protocol, port.published);

@@ -247,6 +247,10 @@ impl Row for Task {
     fn rank(&self) -> Self::Rank {
         (self.service, self.place(), self.made, self.id)
     }
+
+    fn ports(&self) -> impl Iterator<Item = PortKey> {
+        self.host_ports.iter().map(PortSpec::key)
+    }
 }
 
 impl Table<Task> {
