@@ -1,6 +1,9 @@
 //! Services. VIPs and published ports are leased in the transaction that writes the service.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::IpAddr,
+};
 
 use mesh_types::{
     NetworkId, Protocol, Revision, ServiceId, TaskId,
@@ -338,35 +341,37 @@ impl Store {
         }
         own.extend(spec.task.host_ports.iter().map(PortSpec::key));
         let asked_before = self.services.get(&id).map_or(&[][..], |old| &old.spec.ports);
+        let mut leased_before = leased_by_target(old, asked_before);
         let more = (self.level >= Level::from(3)).then_some(MORE_LEASED_PORTS);
         let lowest = *more.as_ref().unwrap_or(&LEASED_PORTS).start();
+        // A number that was passed over stays taken, so each search goes on where the last one
+        // ended. A service may ask for thousands of ports.
+        let mut unused = BTreeMap::new();
         for port in ports.iter_mut().filter(|port| port.published == 0) {
             let protocol = port.protocol;
-            let is_free = |key| {
+            let is_free = |key: PortKey| {
                 let attached = self.attachments.with_port(key).next().is_some();
                 !own.contains(&key) && other_owner(key).is_none() && !attached
             };
-            let kept = old.iter().find(|before| {
-                (before.protocol, before.target) == (port.protocol, port.target)
-                    && (LEASED_PORTS.contains(&before.published) || !asked_before.contains(before))
-                    && is_free(before.key())
+            let kept = leased_before.get_mut(&(protocol, port.target)).and_then(|numbers| {
+                std::iter::from_fn(|| numbers.pop_front())
+                    .find(|number| is_free((protocol, *number)))
             });
             // Managers below level 3 lease a reserved port, and all must choose the same one.
-            let is_usable = |key| {
+            let is_usable = |key: PortKey| {
                 is_free(key) && (self.level < Level::from(3) || reserved(self, key).is_none())
             };
-            let free = || {
+            let numbers = unused.entry(protocol).or_insert_with(|| {
                 let ranges = std::iter::once(LEASED_PORTS).chain(more.clone());
-                let mut unused = ranges.flat_map(|it| self.services.unused_ports(protocol, it, id));
-                unused.find(|number| is_usable((protocol, *number)))
-            };
-            port.published =
-                kept.map(|before| before.published).or_else(free).ok_or_else(|| {
-                    Rejection::Exhausted(format!(
-                        "no free {protocol} port is left in {lowest}-{}: publish one outside of it",
-                        LEASED_PORTS.end()
-                    ))
-                })?;
+                ranges.flat_map(move |range| self.services.unused_ports(protocol, range, id))
+            });
+            let chosen = kept.or_else(|| numbers.find(|number| is_usable((protocol, *number))));
+            port.published = chosen.ok_or_else(|| {
+                Rejection::Exhausted(format!(
+                    "no free {protocol} port is left in {lowest}-{}: publish one outside of it",
+                    LEASED_PORTS.end()
+                ))
+            })?;
             own.insert(port.key());
         }
         Ok(ports)
@@ -472,8 +477,20 @@ impl Service {
     }
 }
 
-/// Each slot gets a task. More tasks would swamp the store, and no network would have room for
-/// them.
+/// The published numbers that a service may keep for ports without a number, by protocol and target
+/// port. `old` are its ports, and `asked` those of its spec.
+fn leased_by_target(old: &[PortSpec], asked: &[PortSpec]) -> BTreeMap<PortKey, VecDeque<u16>> {
+    let asked: BTreeSet<&PortSpec> = asked.iter().collect();
+    let mut leased: BTreeMap<PortKey, VecDeque<u16>> = BTreeMap::new();
+    for port in old {
+        if LEASED_PORTS.contains(&port.published) || !asked.contains(&port) {
+            leased.entry((port.protocol, port.target)).or_default().push_back(port.published);
+        }
+    }
+    leased
+}
+
+/// Each slot gets a task. More tasks would swamp the store.
 const MAX_REPLICAS: u64 = 10_000;
 
 /// The gossip port.

@@ -644,6 +644,21 @@ fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
     }
 }
 
+/// With a search from the start for each port, the update takes hours.
+#[test]
+fn one_service_can_lease_all_ports_and_keep_them() {
+    let mut bench = Bench::with_current_nodes(1);
+    let mut spec = service("web", 0, &[]);
+    spec.ports = vec![port(0); 12_768];
+    let web = bench.create_service(1, spec);
+    let expected: Vec<_> = (30_000..=32_767).chain(20_000..=29_999).map(port).collect();
+    assert!(bench.store.services[&web].ports == expected);
+    bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
+    assert!(bench.store.services[&web].ports == expected);
+    let said = text(bench.update_service(web, |spec| spec.ports.push(port(0))));
+    assert!(said.contains("port is left in 20000-32767"), "{said}");
+}
+
 #[test]
 fn the_cluster_prints_no_keys() {
     let mut cluster = Bench::with_nodes(1).store.cluster.unwrap();
