@@ -37,9 +37,14 @@ pub(super) async fn list(
             find::service(store, name).map(|service| service.id)
         })?;
         let nodes = resolve(&filters, "node", |name| find::node(store, name).map(|node| node.id))?;
-        let tasks = store.tasks.values().filter(|task| {
-            services.as_ref().is_none_or(|ids| ids.contains(&task.service))
-                && nodes.as_ref().is_none_or(|ids| task.node.is_some_and(|id| ids.contains(&id)))
+        // Clients poll for one service's tasks while it converges, which must not scan all tasks.
+        let mut tasks: Vec<&Task> = match &services {
+            Some(ids) => ids.iter().flat_map(|id| store.tasks.of(*id)).collect(),
+            None => store.tasks.values().collect(),
+        };
+        tasks.sort_by_key(|task| task.id);
+        let tasks = tasks.into_iter().filter(|task| {
+            nodes.as_ref().is_none_or(|ids| task.node.is_some_and(|id| ids.contains(&id)))
                 && matches(&filters, store, task)
         });
         Ok(Json(tasks.map(|task| convert::task::task(store, task)).collect()))
