@@ -220,4 +220,6 @@ impl Node {
 }
 
 #[cfg(test)]
+mod scale_tests;
+#[cfg(test)]
 pub(crate) mod tests;

@@ -1,0 +1,105 @@
+//! What one more service costs a manager does not depend on how many it has.
+
+use std::time::{Duration, Instant};
+
+use mesh_types::{
+    TaskId,
+    spec::ServiceSpec,
+    task::{TaskState, TaskStatus},
+};
+
+use super::Store;
+use crate::{
+    command::{Command, Proposal},
+    fixtures::{Bench, network, node_id, port, service, service_id},
+    leader::{LeaderMemory, decide},
+    model::ClusterSpec,
+    stream::{NodeTasks, RecordLog},
+};
+
+const REPLICAS: u64 = 10;
+
+/// A store with what a manager derives from it after each write. [`Bench`] would copy the store for
+/// each command.
+struct Manager {
+    store: Store,
+    memory: LeaderMemory,
+    log: RecordLog,
+    session: NodeTasks,
+    ids: u128,
+}
+
+impl Manager {
+    fn apply(&mut self, command: Command) {
+        let revision = self.store.revision.next().unwrap();
+        self.store.apply(revision, &Proposal { now_ms: 0, command }).unwrap();
+        self.log.update(&self.store);
+        self.session.update(&self.store);
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..8 {
+            let ids = &mut self.ids;
+            let mut fresh = || {
+                *ids += 1;
+                *ids
+            };
+            let commands = decide(&self.store, &mut self.memory, 0, &mut fresh).commands;
+            if commands.is_empty() {
+                return;
+            }
+            commands.into_iter().for_each(|command| self.apply(command));
+        }
+        panic!("the leader does not come to rest");
+    }
+
+    /// Creates a service, and has its tasks scheduled and reported as running.
+    fn start(&mut self, number: u128, spec: ServiceSpec) -> Duration {
+        let (began, id) = (Instant::now(), service_id(number));
+        self.apply(Command::CreateService { id, spec: Box::new(spec) });
+        self.settle();
+        let tasks: Vec<(TaskId, _)> =
+            self.store.tasks.of(id).map(|task| (task.id, task.node.unwrap())).collect();
+        for (task, node) in tasks {
+            let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+            self.apply(Command::ReportTasks { node, statuses: vec![(task, status)] });
+        }
+        let revision = self.store.revision;
+        self.memory.acked = self.store.nodes.keys().map(|node| (*node, revision)).collect();
+        self.settle();
+        began.elapsed()
+    }
+}
+
+/// Starts services that each have a VIP and a port. Returns the time of each.
+fn start_services(count: u16) -> Vec<Duration> {
+    let mut bench = Bench::with_ipv6_nodes(10, ClusterSpec::default());
+    let app = bench.create_network(1, network("app", None));
+    let (memory, log) = (LeaderMemory::default(), RecordLog::default());
+    let session = NodeTasks::new(node_id(1));
+    let mut manager = Manager { store: bench.store, memory, log, session, ids: 0 };
+    let start = |number: u16| {
+        let mut spec = service(&format!("s{number}"), REPLICAS, &[app]);
+        spec.ports = vec![port(10_000 + number)];
+        manager.start(number.into(), spec)
+    };
+    let times = (0..count).map(start).collect();
+    assert_eq!(manager.store.tasks.len() as u64, u64::from(count) * REPLICAS);
+    times
+}
+
+/// Keeps the next test working, which is too slow for every run.
+#[test]
+fn a_manager_takes_50_services() {
+    start_services(50);
+}
+
+/// The fastest of a hundred services is compared, because other programs slow down some.
+#[test]
+#[ignore = "too slow for every run"]
+fn the_last_of_10_000_services_with_100_000_tasks_costs_about_as_much_as_the_first() {
+    let times = start_services(10_000);
+    let [first, last] = [0, 9_900].map(|from| *times[from..from + 100].iter().min().unwrap());
+    println!("one service with its tasks: {first:?} at first, {last:?} at last");
+    assert!(last < first * 4);
+}
