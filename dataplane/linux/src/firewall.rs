@@ -94,11 +94,12 @@ fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
         let remedies: Vec<String> = unknown.iter().map(|range| remedy(range)).collect();
         remedies.join("; ")
     };
+    let is_ufw = table.contains("ufw-") || table.contains("ufw6-");
     let remedy = if zones {
         let add =
             |range: &str| format!("firewall-cmd --permanent --zone=trusted --add-source={range}");
         format!("{}; firewall-cmd --reload", each(&add))
-    } else if table.contains("ufw-") && !chains.rules.contains_key("DOCKER-USER") {
+    } else if is_ufw && !chains.rules.contains_key("DOCKER-USER") {
         each(&|range| format!("ufw route allow from {range}"))
     } else if let Some(chain) =
         ["DOCKER-USER", "FORWARD"].iter().find(|chain| chains.rules.contains_key(*chain))
@@ -322,6 +323,9 @@ mod tests {
         assert!(found.what.starts_with("tasks do not reach the world over IPv6"), "{found:?}");
         assert!(found.remedy.starts_with("ip6tables -I FORWARD -s fd7c:"), "{found:?}");
         assert_eq!(check("ip6 saddr fc00::/7 accept"), None);
+        let ufw = filter("drop", "\tchain ufw6-user-forward {\n\t}\n");
+        let found = check_table("ip6 filter", &ufw, &ranges).unwrap();
+        assert_eq!(found.remedy, "ufw route allow from fd7c:91e3:5b26::/64");
     }
 
     /// Checks the verdict on unmatched packets, in the formats of `nft` and `iptables-save`.
