@@ -50,6 +50,14 @@ impl Engine {
         places.unwrap_or_default().withheld
     }
 
+    /// Whether no published port answers at `127.0.0.1`. The programs replace that address with one
+    /// of the node's IPv4 addresses for published ports, and the node may have none.
+    #[must_use]
+    pub fn lacks_ipv4_loopback(&self) -> bool {
+        let config = self.last.as_ref().and_then(|last| last.objects.get(&Key::Config));
+        matches!(config, Some(Value::Config(config)) if config.own.is_none())
+    }
+
     /// Why processes can bind a published port without getting "address in use", if they can.
     #[must_use]
     pub fn unguarded(&self) -> Option<&str> {

@@ -110,6 +110,8 @@ impl Adviser {
         let own = own.chain(withheld(&self.publish_on, &engine.withheld_addresses()));
         let unreserved = engine.unreserved().map(|why| format!("{UNRESERVED}: {why}"));
         let no_ipvs = self.without_ipvs.iter().map(|why| format!("{NO_IPVS}: {why}"));
+        let on_loopback = engine.ports().filter(|_| engine.lacks_ipv4_loopback());
+        let own = own.chain(on_loopback.filter_map(closed_on_loopback).take(NAMED_MAX));
         let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
         let advice: Vec<_> = own.chain(self.without_ipv6.iter().cloned()).chain(found).collect();
         for reason in advice.iter().filter(|what| !self.published.borrow().contains(what)) {
@@ -131,6 +133,18 @@ fn held_on_ipv6(held: &PublishedPort) -> Option<String> {
     })
 }
 
+/// The advice about a port that is published on `127.0.0.1`, for a node that cannot answer there.
+fn closed_on_loopback(bound: &PublishedPort) -> Option<String> {
+    let PublishedPort { protocol, port, reach, .. } = bound;
+    reach.addresses.keys().any(|address| address.is_ipv4() && address.is_loopback()).then(|| {
+        format!(
+            "published port {port}/{protocol} does not answer at 127.0.0.1, since this node has no \
+             other IPv4 address for published ports: use [::1], or give a link an IPv4 address \
+             that `publish_on` covers"
+        )
+    })
+}
+
 /// The advice about local addresses at which published ports stay closed, if there are any.
 fn withheld(publish_on: &PublishOn, addresses: &BTreeSet<IpNetwork>) -> Option<String> {
     let name =
@@ -141,4 +155,24 @@ fn withheld(publish_on: &PublishOn, addresses: &BTreeSet<IpNetwork>) -> Option<S
     }
     let why = if matches!(publish_on, PublishOn::Only(_)) { NOT_NAMED } else { AS_BEFORE };
     (!addresses.is_empty()).then(|| format!("published ports do not answer at {named}, {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_port_that_names_ipv4_loopback_is_missed_there() {
+        let advice = |address: &str| {
+            let service = mesh_types::ids::ServiceId::from_bits(1);
+            let port = serde_json::json!({
+                "protocol": "tcp", "port": 80, "service": service, "answers": "everywhere",
+            });
+            let mut port: PublishedPort = serde_json::from_str(&port.to_string()).unwrap();
+            port.reach.addresses.insert(address.parse().unwrap(), 0);
+            closed_on_loopback(&port)
+        };
+        assert!(advice("127.0.0.1").is_some_and(|text| text.contains("port 80/tcp")));
+        assert_eq!([advice("::1"), advice("192.0.2.1")], [None, None]);
+    }
 }
