@@ -73,7 +73,7 @@ global! {
 fn try_translate_in<A: Family>(ctx: &TcContext, id: &mut u64, node: u64) -> u32 {
     let Ok(config) = config() else { return 0 };
     let Some(quoted) = quote::read::<A>(ctx, L3) else { return 0 };
-    let mut key = flow::key(FLOW_MESH, 0, &icmp::reversed(&quoted));
+    let mut key = flow::key_any(FLOW_MESH, 0, &icmp::reversed(&quoted));
     let Some(entry) = flows::find(scope::apply(config, &mut key, node), flows::now()) else {
         return 0;
     };
@@ -94,7 +94,7 @@ global! {
 #[inline(always)]
 fn try_from_backend<A: Family>(ctx: &TcContext, node: &mut u64) -> u32 {
     let Some(quoted) = quote::read::<A>(ctx, L3) else { return 0 };
-    let key = flow::key(FLOW_MESH_REPLY, 0, &icmp::reversed(&quoted));
+    let key = flow::key_any(FLOW_MESH_REPLY, 0, &icmp::reversed(&quoted));
     let Some(entry) = flows::find(&key, flows::now()) else { return 0 };
     let value = entry.value();
     if A::translate_error(ctx, &Change::of(End::Source, value)).is_none() {

@@ -55,7 +55,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return Err(Counter::DropIpv6);
     }
     ip.parse(ctx, L3)?;
-    guard::source_addr(port, ip.tuple.src)?;
+    guard::source_addr_any(port, ip.tuple.src)?;
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
         let later = if port.flags & PORT_GATEWAY != 0 { role::LATER_OR_HOSTS } else { role::LATER };
@@ -87,7 +87,7 @@ fn unicast<A: Family>(
     dst: Mac,
 ) -> Verdict {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
-    guard::destination(endpoint, port.vni, ip.tuple.dst)?;
+    guard::destination_any(endpoint, port.vni, ip.tuple.dst)?;
     if endpoint.ifindex != 0 {
         return to_local(ctx, config, port, ip, endpoint);
     }

@@ -70,7 +70,7 @@ pub fn from_gateway<A: Family>(
             return send_out(ctx, config, port, ip, way, node);
         }
     }
-    if guard::is_gateway_peer(config, ip.tuple.dst) {
+    if guard::is_gateway_peer_any(config, ip.tuple.dst) {
         return Err(Counter::DropGatewayPeer);
     }
     if is_node_port(config, ip) {

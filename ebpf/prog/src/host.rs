@@ -73,7 +73,7 @@ pub fn leaves<A: Family, const AT: usize>(
     } else {
         0
     };
-    let mut key = flow::key(FLOW_HOST, 0, &icmp::reversed(tuple));
+    let mut key = flow::key_any(FLOW_HOST, 0, &icmp::reversed(tuple));
     if group {
         flow::to_group(&mut key);
     }

@@ -89,13 +89,13 @@ impl<A: Family> Ip<A> {
     /// The key of the packet's flow.
     #[inline(always)]
     pub fn key(&mut self, kind: u8, vni: u32) -> &mut FlowKey {
-        self.slot.write(flow::key(kind, vni, &self.tuple))
+        self.slot.write(flow::key_any(kind, vni, &self.tuple))
     }
 
     /// The key of the flow that this packet answers.
     #[inline(always)]
     pub fn reversed_key(&mut self, kind: u8, vni: u32) -> &mut FlowKey {
-        self.slot.write(flow::key(kind, vni, &icmp::reversed(&self.tuple)))
+        self.slot.write(flow::key_any(kind, vni, &icmp::reversed(&self.tuple)))
     }
 
     /// Records that the packet now goes back to its sender.

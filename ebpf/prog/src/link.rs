@@ -72,7 +72,7 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
         && tuple.dport_be == config.vxlan_port_be
         && shape == shape::TRANSPORT
         && is_plain
-        && guard::is_vtep(config, tuple.dst);
+        && guard::is_vtep_any(config, tuple.dst);
     if !is_tunnel {
         return Ok(CLIENT);
     }
@@ -207,7 +207,7 @@ fn check_tunnel_ports<A: Family>(
     } else {
         let is_stray = tuple.dport_be == config.vxlan_port_be
             && (!A::IS_V6 || guard::is_over_v6(config))
-            && !guard::is_vtep(config, tuple.dst);
+            && !guard::is_vtep_any(config, tuple.dst);
         is_stray.then_some(Counter::DropMalformed)
     };
     reason.filter(|_| local::is_own(tuple.dst)).map_or(Ok(()), Err)
@@ -231,7 +231,7 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
     let Some(Head { tuple, .. }) = head else { return Ok(PASS) };
     let config = config()?;
     let sealed = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == SEALED_PORT.to_be();
-    if config.flags & CONFIG_SEALED_DEVICE != 0 && sealed && guard::is_vtep(config, tuple.src) {
+    if config.flags & CONFIG_SEALED_DEVICE != 0 && sealed && guard::is_vtep_any(config, tuple.src) {
         return Err(Counter::DropClearPort);
     }
     let group = if AT == BARE {

@@ -41,7 +41,7 @@ pub fn answers<A: Family>(ctx: &TcContext, address: A) -> bool {
 #[inline(always)]
 pub fn answers_client<A: Family>(ctx: &TcContext, config: &Config, src: A, dst: A) -> bool {
     // The tunnel's end does not move to another host.
-    let link = if guard::is_vtep(config, dst) { 0 } else { ifindex(ctx) };
+    let link = if guard::is_vtep_any(config, dst) { 0 } else { ifindex(ctx) };
     ask::<A>(ctx, &mut [src, dst], link) != 0
 }
 

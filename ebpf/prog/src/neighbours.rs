@@ -43,7 +43,7 @@ pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
     // A probe (RFC 5227) has no sender address yet; it claims nothing.
     let sender = arp::addr(request.sender_addr);
     if sender != 0 {
-        guard::source_addr(port, sender)?;
+        guard::source_addr_any(port, sender)?;
     }
     let wanted = arp::wanted(&request, u32::of_port(port)).ok_or(Counter::DropArp)?;
     let (eth, reply) = arp::reply(&request, resolve(port, wanted).ok_or(Counter::DropArp)?);
@@ -106,7 +106,7 @@ fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
     }
     // Linux checks that a neighbour is still there from its link-local address.
     if !asker.is_link_local() {
-        guard::source_addr(port, asker)?;
+        guard::source_addr_any(port, asker)?;
     }
     if target == own || target.is_reserved() {
         return Err(Counter::DropNeighbour);

@@ -34,7 +34,7 @@ pub fn owner<A: Family>(config: &Config, address: A) -> Option<u64> {
 /// Whether this is the routed address of a `gw0`.
 #[inline(always)]
 pub fn is_of<A: Family>(config: &Config, endpoint: &Endpoint, address: A) -> bool {
-    A::IS_V6 && A::of_endpoint(endpoint) == address && !guard::is_gateway_peer(config, address)
+    A::IS_V6 && A::of_endpoint(endpoint) == address && !guard::is_gateway_peer_any(config, address)
 }
 
 /// Does to a packet that enters or leaves the cluster what a router must. Otherwise a task could

@@ -200,13 +200,13 @@ fn allowed<A: Family, const VIA: u8>(
     }
     let source = get!(ENDPOINTS, &src.id()).ok_or(Counter::DropTunnelOwner)?;
     if VIA == SEALED {
-        guard::sealed_owner(source, endpoint.vni, ip.tuple.src, frame.node)?;
+        guard::sealed_owner_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
     } else if frame.node != 0 {
-        guard::owner_by_node(source, endpoint.vni, ip.tuple.src, frame.node)?;
+        guard::owner_by_node_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
     } else {
-        guard::owner(source, endpoint.vni, ip.tuple.src, frame.vtep)?;
+        guard::owner_any(source, endpoint.vni, ip.tuple.src, frame.vtep)?;
     }
-    guard::destination(endpoint, endpoint.vni, ip.tuple.dst)?;
+    guard::destination_any(endpoint, endpoint.vni, ip.tuple.dst)?;
     if endpoint.ifindex == 0 {
         return Err(Counter::DropNoEndpoint);
     }

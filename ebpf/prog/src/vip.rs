@@ -243,7 +243,7 @@ global! {
 #[inline(always)]
 fn try_error_to_client<A: Family>(ctx: &TcContext, vni: u32) -> u32 {
     let Some(quoted) = quote::read::<A>(ctx, L3) else { return 0 };
-    let key = flow::key(FLOW_VIP_REPLY, vni, &icmp::reversed(&quoted));
+    let key = flow::key_any(FLOW_VIP_REPLY, vni, &icmp::reversed(&quoted));
     let Some(entry) = flows::find(&key, flows::now()) else { return 0 };
     if A::translate_error(ctx, &quote::Change::of(End::Source, entry.value())).is_none() {
         return 0;

@@ -48,7 +48,7 @@ pub fn or_pass<A: Family>(config: &Config, Head { tuple, shape }: &Head<A>) -> V
         && tuple.dport_be == config.esp_port_be
         && tuple.protocol == PROTOCOL_UDP
         && *shape == shape::TRANSPORT
-        && guard::is_vtep(config, tuple.dst);
+        && guard::is_vtep_any(config, tuple.dst);
     Ok(if esp { DECRYPT } else { PASS })
 }
 
