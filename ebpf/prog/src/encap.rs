@@ -374,7 +374,8 @@ pub fn to_node(
 }
 
 /// Removes the outer headers, and passes on their congestion mark. Returns `false`, with the packet
-/// unchanged, if the kernel is too old to change its family. The VXLAN device takes it then.
+/// unchanged, if the kernel is too old to change its family, or if it is a merged SCTP packet,
+/// which no kernel lets a program shrink. The VXLAN device takes it then.
 #[inline(always)]
 pub fn strip<A: Family>(ctx: &TcContext, frame: &Frame) -> Result<bool, Counter> {
     let over_v6 = frame.is_over_v6();
@@ -385,7 +386,8 @@ pub fn strip<A: Family>(ctx: &TcContext, frame: &Frame) -> Result<bool, Counter>
         _ => 0,
     };
     if ctx.adjust_room(-len, BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO as u64 | family).is_err() {
-        return if family != 0 { Ok(false) } else { Err(Counter::DropHelper) };
+        let is_for_device = family != 0 || segment(ctx) == BY_FRAGMENTS;
+        return if is_for_device { Ok(false) } else { Err(Counter::DropHelper) };
     }
     write(ctx, 0, frame.eth)?;
     if frame.tos & 3 == 3 {
