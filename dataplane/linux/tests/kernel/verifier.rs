@@ -7,28 +7,29 @@ use mesh_ebpf_abi::{esp, prog};
 
 use crate::{migration::small_loader, stack::OBJECT};
 
-/// The most instructions that any supported kernel may verify for each program.
+/// The most instructions that any supported kernel may verify for each program. Linux 6.1 needs
+/// the most, and the large programs have a quarter more than that.
 const BUDGETS: &[(&str, u32)] = &[
-    (prog::FROM_TASK, 400_000),
-    (prog::FROM_UPLINK, 400_000),
-    (prog::FROM_BARE, 400_000),
-    (prog::FROM_VXLAN, 400_000),
-    (prog::FROM_SEALED, 400_000),
-    (prog::FROM_IPVS, 400_000),
-    (prog::HOST_LO, 400_000),
-    (prog::TO_UPLINK, 400_000),
-    (prog::TO_BARE, 400_000),
-    (prog::TO_SEALED, 400_000),
-    (prog::TO_TAP, 400_000),
-    (prog::TO_FIXED_MAC, 400_000),
-    (prog::TASK_LO, 400_000),
-    (prog::BIND4, 400_000),
-    (prog::BIND6, 400_000),
+    (prog::FROM_TASK, 190_000),
+    (prog::FROM_UPLINK, 160_000),
+    (prog::FROM_BARE, 140_000),
+    (prog::FROM_VXLAN, 140_000),
+    (prog::FROM_SEALED, 140_000),
+    (prog::FROM_IPVS, 80_000),
+    (prog::HOST_LO, 135_000),
+    (prog::TO_UPLINK, 12_000),
+    (prog::TO_BARE, 12_000),
+    (prog::TO_SEALED, 1_000),
+    (prog::TO_TAP, 1_000),
+    (prog::TO_FIXED_MAC, 1_000),
+    (prog::TASK_LO, 1_000),
+    (prog::BIND4, 1_000),
+    (prog::BIND6, 1_000),
 ];
 
 /// The same for the programs that contain the cipher while the BPF path is on.
 const WITH_CIPHER: &[(&str, u32)] =
-    &[(prog::FROM_UPLINK, 400_000), (prog::FROM_BARE, 400_000), (prog::TO_TAP, 400_000)];
+    &[(prog::FROM_UPLINK, 285_000), (prog::FROM_BARE, 265_000), (prog::TO_TAP, 130_000)];
 
 #[test]
 fn each_program_is_within_its_budget() {
