@@ -97,6 +97,8 @@ pub struct HostIpv6 {
     /// Like [`Underlay::entrances`], for IPv6 clients. These links get programs only while the
     /// cluster accepts such clients.
     pub entrances: BTreeSet<u32>,
+    /// Whether the kernel refuses our IPv6 table, so that the host cannot masquerade.
+    pub lacks_nat: bool,
 }
 
 impl Underlay {

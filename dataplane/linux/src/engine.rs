@@ -5,6 +5,7 @@ mod balancer;
 mod bpf_path;
 mod flows;
 mod loads;
+mod nat6;
 mod ports;
 mod round;
 mod trace;
@@ -135,6 +136,8 @@ pub struct Engine {
     unguarded: Option<String>,
     /// Why the lookup of processes that listen on published ports failed, if it did.
     unseen: Option<String>,
+    /// See [`Engine::without_nat6`].
+    without_nat6: Option<String>,
     /// The number of repairs in all rounds so far.
     healed: u64,
     /// The key at which the flow collector continues.
@@ -257,6 +260,7 @@ impl Engine {
             unreserved: None,
             unguarded: None,
             unseen: None,
+            without_nat6: None,
             healed: 0,
             flow_cursor: None,
             flows_seen: 0,
@@ -356,6 +360,9 @@ impl Engine {
         let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
         let mut underlay =
             underlay::read(&mut self.socket, &host, publish_on, uplink.as_deref(), *vtep, vteps)?;
+        if let Some(ipv6) = &mut underlay.ipv6 {
+            ipv6.lacks_nat = self.without_nat6.is_some();
+        }
         if !self.bpf.tcx {
             let one_way = rtnl::ingress_only(&mut self.socket);
             underlay.one_way = one_way.map_err(|error| unread(&error))?;

@@ -75,6 +75,7 @@ pub(crate) fn of_host(
         forced: names(|link| link.setting("ipv6", "force_forwarding").is_some_and(|on| on != 0)),
         bridges: names(|link| link.kind == "bridge"),
         entrances,
+        lacks_nat: false,
     }))
 }
 

@@ -95,8 +95,10 @@ impl<'a> Builder<'a> {
                 addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
             }
             // A host without an IPv6 address can neither masquerade nor send the error that makes
-            // the task fall back to IPv4. The programs send that error instead.
-            if leads_out && underlay.addresses.keys().any(|address| address.is_ipv6()) {
+            // the task fall back to IPv4. The programs send that error instead, as they do on a
+            // host without NAT.
+            let has_nat = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
+            if leads_out && has_nat && underlay.addresses.keys().any(|address| address.is_ipv6()) {
                 egress6 = Egress6::Masqueraded;
             }
         }

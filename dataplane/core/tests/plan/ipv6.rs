@@ -206,3 +206,14 @@ fn running_tasks_follow_a_network_that_grows() {
     ];
     assert_eq!(changes(&world.desired(), &grown), expected);
 }
+
+#[test]
+fn a_host_without_nat_refuses_the_way_out_and_keeps_the_rest() {
+    let world = World { publish_ipv6: true, ..dual_stack() };
+    let mut underlay = world.underlay();
+    underlay.ipv6.as_mut().unwrap().lacks_nat = true;
+    let want = world.desired_on(&underlay, &world.records(), &world.attachments());
+    assert_eq!(port(&want, 2).egress6, Egress6::Refused);
+    assert_eq!(host_objects(&want), [false, false, true]);
+    assert!(address6(&want, 1).is_some() && address6(&want, 2).is_some());
+}

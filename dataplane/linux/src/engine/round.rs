@@ -106,6 +106,9 @@ impl Engine {
 
     pub(super) fn round_now(&mut self) -> Report {
         let mut report = self.round_once();
+        if self.gives_up_nat6(&report) {
+            self.round_again(&mut report);
+        }
         // From now on, binding a new port fails. A process that bound it before then keeps it.
         if !self.ports.unsure().is_empty()
             && let Ok(underlay) = self.underlay()

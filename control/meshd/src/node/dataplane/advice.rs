@@ -36,6 +36,9 @@ const UNSEEN: &str = "new published ports may not answer on this node, since it 
     whether programs have them";
 /// The advice when IPVS is configured but not in use.
 const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS can do it";
+/// The advice when the kernel refuses the table that masquerades IPv6.
+const NO_NAT6: &str = "tasks' IPv6 connections to the outside are refused, since this kernel \
+    cannot masquerade IPv6: use a kernel with CONFIG_NF_TABLES_IPV6 and NAT, and restart meshd";
 
 /// Checks the machine periodically.
 pub(super) struct Adviser {
@@ -49,6 +52,8 @@ pub(super) struct Adviser {
     without_ipvs: Option<String>,
     /// The advice about ports that a program has on IPv6, as of the last round.
     without_ipv6: Vec<String>,
+    /// Why the host cannot masquerade IPv6, as of the last round.
+    without_nat6: Option<String>,
 }
 
 impl Adviser {
@@ -60,6 +65,7 @@ impl Adviser {
             last: None,
             without_ipvs: None,
             without_ipv6: Vec::new(),
+            without_nat6: None,
         }
     }
 
@@ -72,6 +78,9 @@ impl Adviser {
         let held: Vec<String> = engine.ports().filter_map(held_on_ipv6).take(NAMED_MAX).collect();
         if held != self.without_ipv6 {
             (self.without_ipv6, self.last) = (held, None);
+        }
+        if engine.without_nat6() != self.without_nat6.as_deref() {
+            (self.without_nat6, self.last) = (engine.without_nat6().map(str::to_owned), None);
         }
         let rules = engine.rules_generation();
         let is_fresh = |(at, seen): (Instant, _)| {
@@ -112,6 +121,7 @@ impl Adviser {
         let no_ipvs = self.without_ipvs.iter().map(|why| format!("{NO_IPVS}: {why}"));
         let on_loopback = engine.ports().filter(|_| engine.lacks_ipv4_loopback());
         let own = own.chain(on_loopback.filter_map(closed_on_loopback).take(NAMED_MAX));
+        let own = own.chain(self.without_nat6.iter().map(|why| format!("{NO_NAT6} (nft: {why})")));
         let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
         let advice: Vec<_> = own.chain(self.without_ipv6.iter().cloned()).chain(found).collect();
         for reason in advice.iter().filter(|what| !self.published.borrow().contains(what)) {

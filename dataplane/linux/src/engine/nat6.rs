@@ -1,0 +1,57 @@
+//! Does without masquerading IPv6 on a kernel that cannot do it.
+//!
+//! The preflight does not probe for this, because that would load the modules of IPv6 NAT on every
+//! node, and most nodes never need them.
+
+use mesh_dataplane::{
+    Family, HostIpv6, Key,
+    nft::{table_of, table6},
+};
+
+use super::{Engine, Report};
+use crate::{error::OpError, netns, nft::Nft};
+
+impl Engine {
+    /// Why the kernel cannot masquerade IPv6, if a task has needed that. The programs then refuse
+    /// the tasks' IPv6 packets to the outside, for as long as this engine is open.
+    #[must_use]
+    pub fn without_nat6(&self) -> Option<&str> {
+        self.without_nat6.as_deref()
+    }
+
+    /// Whether this round has shown that the kernel lacks IPv6 NAT. The next round then does
+    /// without. A failure that does not repeat in an empty namespace has another cause, and is
+    /// retried as usual.
+    pub(super) fn gives_up_nat6(&mut self, report: &Report) -> bool {
+        let failed = report.failures.iter().any(|it| it.key == Some(Key::Nft(Family::V6)));
+        if !failed || self.without_nat6.is_some() {
+            return false;
+        }
+        self.without_nat6 = refusal(Family::V6, &table6(&HostIpv6::default()));
+        self.without_nat6.is_some()
+    }
+}
+
+/// The first line of the error with which `nft` refuses a table in an empty namespace.
+fn refusal(family: Family, body: &str) -> Option<String> {
+    let probe = || {
+        Ok(match Nft::open(table_of(family))?.set(Some(body)) {
+            Err(OpError::Nft(why)) => Some(why.lines().next().unwrap_or_default().to_owned()),
+            _ => None,
+        })
+    };
+    netns::scratch(probe).ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Needs root, like the tests of the kernel.
+    #[test]
+    fn only_a_table_that_the_kernel_refuses_has_a_reason() {
+        assert_eq!(refusal(Family::V4, "chain c {\n}\n"), None);
+        let why = refusal(Family::V4, "chain c {\njump nowhere\n}\n").unwrap();
+        assert_eq!(why.lines().count(), 1, "{why}");
+    }
+}
