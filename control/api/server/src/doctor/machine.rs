@@ -1,10 +1,10 @@
 //! Evaluates what each node depends on besides its paths: managers, clock, name servers and
 //! gateways.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use mesh_api::{Finding, Verdict};
-use mesh_types::doctor::{Gateway, Outcome};
+use mesh_types::doctor::{Gateway, NodeAddress, Outcome};
 
 use super::{Answers, NodeResponse, finding};
 use crate::node_api::KnownManager;
@@ -39,9 +39,11 @@ pub(super) fn evaluate(answers: &Answers, managers: &[KnownManager]) -> Vec<Find
             let (result, detail) = name_server(outcome);
             found.push(finding("dns", (name, &server.ip().to_string()), result, detail));
         }
-        let to = facts.gateway.as_ref().map(|it| format!("{} ({})", it.address, it.link));
-        let (result, detail) = way_out(facts.gateway.as_ref());
-        found.push(finding("way out", (name, &to.unwrap_or_default()), result, detail));
+        if facts.gateway.is_some() || !is_ipv6_only(facts.gateway6.as_ref(), &answer.addresses) {
+            let to = facts.gateway.as_ref().map(|it| format!("{} ({})", it.address, it.link));
+            let (result, detail) = way_out(facts.gateway.as_ref());
+            found.push(finding("way out", (name, &to.unwrap_or_default()), result, detail));
+        }
         // A node that has IPv4 needs a way out for IPv6 only if its tasks use that.
         if let Some(gateway) = &facts.gateway6
             && (gateway.from_task.is_some() || facts.gateway.is_none())
@@ -115,6 +117,13 @@ fn name_server(outcome: &Outcome) -> (Verdict, String) {
         Outcome::Failed(why) => (Verdict::Failed, format!("{why}. {REMEDY}")),
         Outcome::Untried(why) => (Verdict::Skipped, why.clone()),
     }
+}
+
+/// Whether the node's way out is a link without IPv4, so that no IPv4 default route is missing.
+/// Other links do not count, because a local bridge may have IPv4 on any host.
+fn is_ipv6_only(gateway: Option<&Gateway<Ipv6Addr>>, addresses: &[NodeAddress]) -> bool {
+    let is_ipv4 = |it: &NodeAddress| matches!(it.ip, IpAddr::V4(ip) if !ip.is_link_local());
+    gateway.is_some_and(|out| !addresses.iter().any(|it| it.link == out.link && is_ipv4(it)))
 }
 
 fn way_out(gateway: Option<&Gateway>) -> (Verdict, String) {
@@ -204,6 +213,24 @@ mod tests {
         assert_eq!(judged(Outcome::Answered(1), untried()), Verdict::Ok);
         assert_eq!(judged(Outcome::Answered(1), Outcome::Silent), Verdict::Warning);
         assert_eq!(judged(Outcome::Silent, untried()), Verdict::Warning);
+    }
+
+    #[test]
+    fn only_a_way_out_that_has_ipv4_needs_its_default_route() {
+        let gateway = Gateway {
+            link: "eth0".to_owned(),
+            address: Ipv6Addr::LOCALHOST,
+            from_node: Outcome::Answered(1),
+            is_neighbour: false,
+            from_task: None,
+        };
+        let beside = |link: &str, ip: &str| {
+            let at = NodeAddress { ip: ip.parse().unwrap(), link: link.into(), publishes: true };
+            is_ipv6_only(Some(&gateway), &[at])
+        };
+        assert!(beside("eth0", "2001:db8::1") && beside("eth0", "169.254.0.7"));
+        assert!(beside("docker0", "172.17.0.1") && !beside("eth0", "192.0.2.1"));
+        assert!(!is_ipv6_only(None, &[]));
     }
 
     #[test]

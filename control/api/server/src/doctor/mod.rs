@@ -161,7 +161,8 @@ async fn run(
         // If a node has too many steps, it leaves out the last ones.
         steps.sort_by_key(|step| step.tolerance);
         let tries = steps.iter().map(|step| step.tried.clone()).collect();
-        let request = DoctorRequest { node: managers.clone(), tries, addresses: false };
+        let request =
+            DoctorRequest { node: managers.clone(), tries, addresses: managers.is_some() };
         async move {
             let began = now_ms();
             let answer = node_api.doctor(id, request).await;
