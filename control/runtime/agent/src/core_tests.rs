@@ -432,13 +432,13 @@ fn a_server_that_never_listens_runs_all_the_same_and_says_so() {
 }
 
 #[test]
-fn a_port_that_refuses_ipv4_is_waited_for_and_named() {
+fn a_port_that_refuses_ipv4_is_waited_for_briefly_and_named() {
     let (listening, ipv6_only) = ([TCP, UDP].into(), [TCP].into());
     let sockets = Sockets { listening, ipv6_only, ..Sockets::default() };
     let mut single = started_server();
     single.core.handle_outcome(3, single.id, Outcome::Polled(sockets.clone(), POLL_OPENING_MAX));
     single.assert_status(TaskState::Starting, "started; it does not listen yet", "");
-    single.step("look", Outcome::Polled(sockets.clone(), LISTEN_TIMEOUT));
+    single.step("look", Outcome::Polled(sockets.clone(), IPV4_GRACE));
     single.assert_status(TaskState::Running, "started; port 80/tcp accepts only IPv6", "");
 
     let mut without_ipv4 = server(TaskState::Running, 0);

@@ -10,6 +10,9 @@ use super::*;
 pub(super) const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same timeout for a task that publishes no ports, and so may not be a server at all.
 pub(super) const LISTEN_TIMEOUT_NO_PORTS: Duration = Duration::from_millis(500);
+/// How long a task that listens only on IPv6 is given to open its IPv4 sockets. Many servers open
+/// one socket for each family, one right after the other.
+pub(super) const IPV4_GRACE: Duration = Duration::from_millis(100);
 /// The interval between polls of a starting task is a quarter of the time waited so far, within
 /// these bounds. Most servers listen after a few milliseconds.
 pub(super) const POLL_OPENING_MIN: Duration = Duration::from_millis(3);
@@ -32,6 +35,8 @@ pub(super) struct Polls {
     pub(super) any: bool,
     /// The number of consecutive polls that found no connection.
     pub(super) quiet: u32,
+    /// The value of `waited` since which the task has listened, in whichever family.
+    listens_since: Option<Duration>,
 }
 
 impl Task {
@@ -111,7 +116,6 @@ impl Task {
     }
 
     fn polled_opening(&mut self, now_ms: u64, sockets: &Sockets) {
-        let waited = self.opening.as_ref().map_or(Duration::ZERO, |polls| polls.waited);
         let serves = |port: &(Protocol, u16)| {
             self.assignment.as_ref().is_some_and(|assignment| sockets.serves(assignment, *port))
         };
@@ -121,7 +125,16 @@ impl Task {
             [] => sockets.listening.iter().any(serves),
             _ => ports.iter().all(serves),
         };
-        if !open && waited < self.listen_timeout() {
+        let listens = match ports {
+            [] => !sockets.listening.is_empty(),
+            _ => ports.iter().all(|port| sockets.listening.contains(port)),
+        };
+        let Some(polls) = &mut self.opening else { return };
+        let waited = polls.waited;
+        polls.listens_since = listens.then_some(polls.listens_since.unwrap_or(waited));
+        let stays_on_ipv6 =
+            polls.listens_since.is_some_and(|since| waited.saturating_sub(since) >= IPV4_GRACE);
+        if !open && !stays_on_ipv6 && waited < self.listen_timeout() {
             return;
         }
         let (mut closed, mut ipv6_only) = (Vec::new(), Vec::new());
