@@ -135,6 +135,13 @@ impl Container {
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
+
+    /// The name of the sysctl that asks for no IPv6 on this interface, if there is one.
+    #[must_use]
+    pub fn ipv6_disabled_by(&self, link: &str) -> Option<String> {
+        let names = ["all", "default", link].map(|it| format!("net.ipv6.conf.{it}.disable_ipv6"));
+        names.into_iter().find(|name| self.sysctls.get(name).is_some_and(|it| it.trim() != "0"))
+    }
 }
 
 /// One address and its names, as a line of hosts(5).

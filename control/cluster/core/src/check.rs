@@ -5,6 +5,7 @@
 //! values that it already has, so that its other settings can still be updated.
 
 mod container;
+mod disabled_ipv6;
 mod host;
 mod mounts;
 mod networks;
@@ -74,6 +75,8 @@ fn check_service(
 ) -> Result<(), Rejection> {
     let known = old.map_or_else(Vec::new, |old| faults(&old.spec));
     refuse(faults(spec).into_iter().find(|fault| !known.contains(fault)))?;
+    let before = old.and_then(|old| disabled_ipv6::fault(store, &old.spec));
+    refuse(disabled_ipv6::fault(store, spec).filter(|it| before.as_ref() != Some(it)))?;
     if !asks_for_bindings(spec, old) {
         return Ok(());
     }

@@ -1,0 +1,65 @@
+//! Validation of the sysctl `disable_ipv6`.
+//!
+//! Nodes enable IPv6 on every interface that has a leased IPv6 address, whatever the task has set.
+//! A container that filters only IPv4 may rely on the sysctl, so such a network refuses it.
+
+use mesh_types::{spec::ServiceSpec, task::GATEWAY_IFNAME};
+
+use crate::store::Store;
+
+/// Why a service cannot disable IPv6, if it tries to.
+pub(super) fn fault(store: &Store, spec: &ServiceSpec) -> Option<String> {
+    let container = &spec.task.container;
+    spec.networks.iter().enumerate().find_map(|(index, attachment)| {
+        let network = store.networks.get(&attachment.network).map(|network| &network.spec);
+        let network = network.filter(|network| network.ipv6.is_some())?;
+        let on_way_out =
+            || container.ipv6_disabled_by(GATEWAY_IFNAME).filter(|_| !network.internal);
+        let name = container.ipv6_disabled_by(&format!("eth{index}")).or_else(on_way_out)?;
+        Some(format!(
+            "sysctl {name} cannot disable IPv6, because network {} gives tasks an IPv6 address: \
+             use a network without IPv6, or leave the sysctl out",
+            network.name
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::{
+        NetworkId,
+        ipv6::Ipv6Spec,
+        spec::{NetworkSpec, Runtime},
+    };
+
+    use super::*;
+    use crate::{
+        check::check_service,
+        fixtures::{Bench, network, port, service},
+        model::ClusterSpec,
+    };
+
+    #[test]
+    fn the_sysctl_is_refused_only_with_a_network_that_has_ipv6() {
+        let cluster = ClusterSpec { publish_ipv6: true, ..ClusterSpec::default() };
+        let mut bench = Bench::with_ipv6_nodes(1, cluster);
+        let four = bench.create_network(1, network("four", None));
+        let dual = NetworkSpec { ipv6: Some(Ipv6Spec::default()), ..network("dual", None) };
+        let dual = bench.create_network(2, dual);
+        let said = |link: &str, networks: &[NetworkId]| {
+            let mut spec = ServiceSpec { ports: vec![port(8080)], ..service("vpn", 1, networks) };
+            (spec.task.runtime, spec.task.image) = (Runtime::Oci, "vpn".into());
+            let name = format!("net.ipv6.conf.{link}.disable_ipv6");
+            spec.task.container.sysctls.insert(name, "1".to_owned());
+            let refusal = check_service(&bench.store, &spec, None).err();
+            refusal.map(|it| it.to_string()).unwrap_or_default()
+        };
+        for link in ["all", "default", "eth1", "gw0"] {
+            assert!(said(link, &[four, dual]).contains("network dual"), "{link}");
+        }
+        for link in ["eth0", "lo"] {
+            assert_eq!(said(link, &[four, dual]), "", "{link}");
+        }
+        assert_eq!(said("all", &[four]), "");
+    }
+}
