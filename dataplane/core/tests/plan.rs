@@ -213,6 +213,7 @@ impl World {
                 default_route: ingress,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
+                ipv6_disabled: false,
             }
         };
         self.attached

@@ -303,6 +303,9 @@ pub struct InterfaceSpec {
     /// outside the namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fixed_mac: Option<Mac>,
+    /// Whether the task's sysctls disable IPv6 here. A `gw0` then gets no derived IPv6 address.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub ipv6_disabled: bool,
 }
 
 impl InterfaceSpec {

@@ -163,6 +163,7 @@ impl Crowd {
                 default_route: false,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
+                ipv6_disabled: false,
             };
             engine.attach(&self.netns(task), &[interface]).await?;
         }

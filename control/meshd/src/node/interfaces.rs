@@ -63,6 +63,7 @@ pub(super) fn specs(
             default_route: !matches!(lease.kind, InterfaceKind::Overlay { .. }),
             mtu: network.and_then(|n| n.mtu).map_or(inside, |mtu| mtu.min(inside)),
             fixed_mac: lease.fixed_mac,
+            ipv6_disabled: task.spec.container.ipv6_disabled_by(&lease.ifname()).is_some(),
         })
     };
     task.leases.iter().map(spec).collect()
@@ -130,6 +131,19 @@ pub(super) mod tests {
         let spec = specs(&task, &records(&subnets), Mtu::ETHERNET).unwrap().remove(0);
         assert_eq!(spec.gateway.to_string(), "10.0.7.1");
         assert_eq!(spec.address6, task.leases[0].address6);
+    }
+
+    #[test]
+    fn the_sysctl_that_disables_ipv6_reaches_the_data_plane() {
+        let records = records(&[("10.0.1.0/24", "10.0.1.1")]);
+        for (link, value, expected) in [("all", "1", true), ("all", "0", false), ("lo", "1", false)]
+        {
+            let mut task = task("10.0.1.5/24", None);
+            let name = format!("net.ipv6.conf.{link}.disable_ipv6");
+            task.spec.container.sysctls.insert(name, value.to_owned());
+            let spec = specs(&task, &records, Mtu::ETHERNET).unwrap().remove(0);
+            assert_eq!(spec.ipv6_disabled, expected, "{link}={value}");
+        }
     }
 
     #[test]

@@ -86,7 +86,7 @@ impl<'a> Builder<'a> {
         let mut egress6 = Egress6::Refused;
         if spec.default_route && spec.address6.is_some() {
             egress6 = Egress6::Routed;
-        } else if spec.default_route && underlay.ipv6.is_some() {
+        } else if spec.default_route && !spec.ipv6_disabled && underlay.ipv6.is_some() {
             let leads_out = attachment.interfaces.iter().any(|it| {
                 it.addresses().any(|address| address.is_ipv6())
                     && self.network(it).is_some_and(|network| !network.internal)

@@ -217,3 +217,15 @@ fn a_host_without_nat_refuses_the_way_out_and_keeps_the_rest() {
     assert_eq!(host_objects(&want), [false, false, true]);
     assert!(address6(&want, 1).is_some() && address6(&want, 2).is_some());
 }
+
+#[test]
+fn a_task_that_disables_ipv6_gets_no_address_for_published_ports() {
+    let world = World { publish_ipv6: true, ..small() };
+    let mut attachments = world.attachments();
+    attachments[0].interfaces[1].ipv6_disabled = true;
+    let want = world.desired_of(&world.records(), &attachments);
+    assert_eq!(address6(&want, 2), None);
+    let is_setting = |key: &Key| key.to_string().contains("gw0/disable_ipv6 in netns:[100]");
+    let setting = want.objects.iter().find(|(key, _)| is_setting(key));
+    assert_eq!(setting.map(|(_, value)| value), Some(&Value::Sysctl("1".to_owned())));
+}

@@ -414,6 +414,7 @@ impl Cluster {
             default_route: false,
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
+            ipv6_disabled: false,
         };
         self.overlay.configure(&mut eth0);
         let (gateway, gateway_vni, next) = if ingress {
@@ -431,6 +432,7 @@ impl Cluster {
             default_route: true,
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
+            ipv6_disabled: false,
         };
         [eth0, gw0]
     }

@@ -140,6 +140,7 @@ impl Node {
             default_route: false,
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
+            ipv6_disabled: false,
         }
     }
 
@@ -155,6 +156,7 @@ impl Node {
             default_route: true,
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
+            ipv6_disabled: false,
         }
     }
 

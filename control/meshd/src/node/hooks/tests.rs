@@ -64,6 +64,7 @@ impl Bench {
                 default_route: *ifname == "gw0",
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
+                ipv6_disabled: false,
             },
         };
         Attachment {
