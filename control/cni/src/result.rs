@@ -11,8 +11,11 @@ use crate::{
 /// The address of the node's resolver in every namespace.
 const RESOLVER: &str = "127.0.0.11";
 
-/// Builds the result of ADD. It has the default routes of `gw0`, but omits that interface, which
-/// belongs to no single network: runtimes would mistake its addresses for the container's.
+/// Builds the result of ADD. It omits `gw0`, which belongs to no single network: runtimes would
+/// mistake its addresses for the container's.
+///
+/// It has no gateway, because a network's gateway address routes nothing, and no default route,
+/// because that leads through `gw0` and changes with the namespace's other networks.
 pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, dns: &Dns) -> Value {
     let mut result = Value::Object(earlier);
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
@@ -23,26 +26,13 @@ pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, d
         interface["mtu"] = of.mtu.into();
     }
     for address in addresses(of) {
-        let is_ipv6 = address.contains(':');
         let mut ip = json!({"address": address, "interface": interfaces.len()});
-        if let Some(gateway) = of.gateways.iter().find(|gateway| gateway.is_ipv6() == is_ipv6) {
-            ip["gateway"] = json!(gateway);
-        }
         if version < "1.0.0" {
-            ip["version"] = if is_ipv6 { "6" } else { "4" }.into();
+            ip["version"] = if address.contains(':') { "6" } else { "4" }.into();
         }
         ips.push(ip);
     }
     interfaces.push(interface);
-    let mut routes = list(&result["routes"]);
-    for next_hop in &of.default_routes {
-        let everywhere = if next_hop.is_ipv6() { "::/0" } else { "0.0.0.0/0" };
-        let route = json!({"dst": everywhere, "gw": next_hop});
-        // An earlier call in the same chain reports the same `gw0`.
-        if !routes.contains(&route) {
-            routes.push(route);
-        }
-    }
     let joined = |key: &str, own: Vec<String>| {
         let mut all: Vec<Value> = own.into_iter().map(Value::from).collect();
         let earlier = list(&result["dns"][key]).into_iter();
@@ -65,9 +55,6 @@ pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, d
     result["cniVersion"] = version.into();
     result["interfaces"] = interfaces.into();
     result["ips"] = ips.into();
-    if !routes.is_empty() {
-        result["routes"] = routes.into();
-    }
     result["dns"] = names;
     result
 }

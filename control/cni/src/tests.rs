@@ -127,22 +127,18 @@ fn a_result_has_the_form_of_its_version_and_keeps_what_came_before() {
 
 #[test]
 fn a_result_has_both_families() {
-    let ips = |all: [&str; 2]| all.map(|ip| ip.parse::<std::net::IpAddr>().unwrap()).to_vec();
     let attached = Attached {
         address: "10.0.1.9/24".into(),
         address6: Some("fd00::9/64".into()),
-        gateways: ips(["10.0.1.1", "fd00::1"]),
-        default_routes: ips(["10.59.0.1", "fe80::1"]),
         ..Attached::default()
     };
     let mut said = result::added("0.4.0", Default::default(), &attached, &call::Dns::default());
     let expected = json!([
-        {"version": "4", "address": "10.0.1.9/24", "gateway": "10.0.1.1", "interface": 0},
-        {"version": "6", "address": "fd00::9/64", "gateway": "fd00::1", "interface": 0},
+        {"version": "4", "address": "10.0.1.9/24", "interface": 0},
+        {"version": "6", "address": "fd00::9/64", "interface": 0},
     ]);
     assert_eq!(said["ips"], expected);
-    let routes = json!([{"dst": "0.0.0.0/0", "gw": "10.59.0.1"}, {"dst": "::/0", "gw": "fe80::1"}]);
-    assert_eq!(said["routes"], routes);
+    assert_eq!(said.get("routes"), None);
     assert_eq!(result::check(said.as_object().unwrap(), &attached), Ok(()));
     said["ips"].as_array_mut().unwrap().pop();
     let failure = result::check(said.as_object().unwrap(), &attached).unwrap_err();

@@ -196,6 +196,7 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     let second = two.add(&chained, &[])?;
     ensure!(two.add(&chained, &[])? == second, "the second ADD says something else");
     ensure!(second["interfaces"][1]["mtu"] == c.mtu(), "{second}");
+    ensure!(first["routes"].is_null() && first["ips"][0]["gateway"].is_null(), "{first}");
     two.reaches("one", &address(&first)?)?;
     one.reaches("two.app", &address(&second)?)?;
     one.reaches("deux", &address(&second)?)?;

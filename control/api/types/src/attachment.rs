@@ -84,12 +84,6 @@ pub struct Attached {
     /// The second address, on a dual-stack network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address6: Option<String>,
-    /// The gateways in the subnets of the addresses; empty in lists.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub gateways: Vec<IpAddr>,
-    /// The next hops of the namespace's default routes through `gw0`; empty in lists.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub default_routes: Vec<IpAddr>,
     /// The MAC address.
     pub mac: String,
     /// The MTU; 0 in lists.

@@ -32,7 +32,7 @@ use mesh_server::{ApiError, attachments::Attachments};
 use mesh_types::{
     TaskId,
     record::{RecordSet, Subnet},
-    task::{EndpointLease, InterfaceKind, TaskAssignment},
+    task::{EndpointLease, TaskAssignment},
     whole,
 };
 use tokio::{
@@ -483,7 +483,7 @@ impl Attached {
                     container: container.clone(),
                     name: request.name.clone(),
                     // If another plugin has already set a default route, that route stays.
-                    way_out: !inside.has_default_route(),
+                    way_out: !inside.has_default_route,
                     interfaces: Vec::new(),
                 },
                 leases: Vec::new(),
@@ -509,7 +509,6 @@ impl Attached {
         })?;
         let inside = namespace::inspect(&kept.path, interface).await?;
         let (records, leases) = (Arc::clone(&self.records.borrow()), &kept.attachment.leases);
-        let (subnets, mut gateways, mut default_routes) = (self.subnets(network), vec![], vec![]);
         for lease in leases {
             let (ifname, expected) = (lease.ifname(), addresses::expected(lease, leases, &records));
             let has = |address: IpAddr| inside.addresses.contains(&(ifname.clone(), address));
@@ -523,15 +522,8 @@ impl Attached {
                     lease.mac()
                 )));
             }
-            if !matches!(lease.kind, InterfaceKind::Overlay { .. }) {
-                let own = inside.default_routes.iter().filter(|(link, _)| *link == ifname);
-                default_routes.extend(own.map(|(_, next_hop)| *next_hop));
-            } else if ifname == *interface {
-                let of_subnet = |address: IpAddr| addresses::gateway(&subnets, address);
-                gateways.extend(lease.addresses().filter_map(|address| of_subnet(address.ip())));
-            }
         }
-        Ok(api::Attached { mtu: inside.mtu, gateways, default_routes, ..shown })
+        Ok(api::Attached { mtu: inside.mtu, ..shown })
     }
 
     async fn remove(&self, key: AttachmentKey) -> Result<(), ApiError> {

@@ -52,11 +52,6 @@ pub(super) fn requested(
     }
 }
 
-/// The gateway of the subnet that has this address.
-pub(super) fn gateway(subnets: &[Subnet], address: IpAddr) -> Option<IpAddr> {
-    subnets.iter().find(|subnet| subnet.range.contains(address)).map(|subnet| subnet.gateway)
-}
-
 /// The addresses that the interface of `lease` must have. If one of the attachment's `leases` has
 /// IPv6 and leads outside, `gw0` needs an IPv6 address too, which is derived unless it is leased.
 pub(super) fn expected(

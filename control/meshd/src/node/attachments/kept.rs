@@ -60,8 +60,6 @@ impl Kept {
             netns: self.path.clone(),
             address: lease.address.to_string(),
             address6: lease.address6.map(|address| address.to_string()),
-            gateways: Vec::new(),
-            default_routes: Vec::new(),
             mac: lease.mac().to_string(),
             mtu: 0,
         })
