@@ -25,6 +25,7 @@ mod lab;
 mod login;
 mod network;
 mod node;
+mod old_daemon;
 mod output;
 mod paths;
 mod payload;

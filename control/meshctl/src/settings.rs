@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::{
     client::{Client, NO_BODY},
     flags::duration,
+    old_daemon,
     output::{print_line, verbatim},
     swarm::autolock,
 };
@@ -90,11 +91,7 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let mut swarm: Value = client.get("/swarm").await?;
     let mut spec = swarm["Spec"].take();
     let locked = spec["EncryptionConfig"]["AutoLockManagers"] == true;
-    // An older daemon would ignore the setting.
-    ensure!(
-        args.publish_ipv6.is_none() || spec["PublishIPv6"].is_boolean(),
-        "this daemon is too old for --publish-ipv6: upgrade meshd"
-    );
+    old_daemon::check(client, old_daemon::publish_ipv6(args.publish_ipv6)).await?;
     if !edit(&mut spec, &args) {
         bail!(crate::Usage(
             "nothing to change: give --task-history-limit, --reschedule-after, --cert-expiry, \

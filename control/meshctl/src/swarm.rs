@@ -15,6 +15,7 @@ use mesh_api::{
 use crate::{
     client::{Client, NO_BODY, escape},
     flags::duration,
+    old_daemon,
     output::{InspectFormat, objects, print_line, print_lines, warning},
     settings, warnings,
 };
@@ -203,6 +204,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 async fn init(client: &Client, args: InitArgs) -> Result<()> {
+    old_daemon::check(client, old_daemon::publish_ipv6(args.publish_ipv6)).await?;
     let request = SwarmInit {
         listen_addr: args.address.listen_addr,
         advertise_addr: args.address.advertise_addr,

@@ -11,7 +11,7 @@ use axum::{
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use mesh_api::{self as api, Frame, FrameKind};
-use mesh_control::{command::Command, model::Role};
+use mesh_control::{command::Command, level::Level, model::Role};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
@@ -30,7 +30,11 @@ use super::{
 /// `GET /mesh/status`. It also works on workers and outside a cluster.
 pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::Status>, ApiError> {
     let local = node_api.local();
-    let mut status = api::Status { version: local.engine.version, ..api::Status::default() };
+    let mut status = api::Status {
+        version: local.engine.version,
+        daemon_level: Level::OWN.get(),
+        ..api::Status::default()
+    };
     let member = match local.swarm {
         SwarmState::Inactive => {
             status.state = "inactive".into();

@@ -36,6 +36,8 @@ pub struct Counter {
 pub struct Status {
     /// The daemon's version.
     pub version: String,
+    /// The level of the daemon's release. It is 0 up to release 2, which does not report it.
+    pub daemon_level: u8,
     /// `inactive`, `pending`, `active` or `error`.
     pub state: String,
     /// The error message, if the state is `error`.
@@ -59,6 +61,15 @@ pub struct Status {
     pub gossip_key: GossipKey,
     /// The voting managers as this node last knew them. They are listed even without a leader.
     pub managers: Vec<StatusManager>,
+}
+
+impl Status {
+    /// Whether the daemon is of release 1 or 2. It would accept and ignore IPv6 settings, the
+    /// places of ports, affinity and preference.
+    #[must_use]
+    pub fn is_before_level_3(&self) -> bool {
+        self.daemon_level < 3
+    }
 }
 
 /// See [`Status`].

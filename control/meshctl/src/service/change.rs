@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use clap::Args;
 use mesh_api::{NetworkTarget, Platform};
+use mesh_types::binding::BINDINGS_LABEL;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -13,7 +14,6 @@ use super::{
     health::HealthArgs,
     image::resolved,
     log_driver::LogArgs,
-    places,
     ports::PortChangeArgs,
     publish::{self, EndpointMode},
     restart::RestartArgs,
@@ -22,6 +22,7 @@ use super::{
 use crate::{
     client::{Client, escape},
     flags::{key_values, words},
+    old_daemon,
 };
 
 #[derive(Debug, Default, Args)]
@@ -78,9 +79,12 @@ pub(super) struct ChangeArgs {
 pub(super) type Networks = BTreeMap<String, String>;
 
 impl ChangeArgs {
-    /// Whether a port is to answer at one address or link, by a flag or by the label.
-    pub(super) fn adds_places(&self) -> bool {
-        self.ports.adds_places() || places::sets_label(&self.label_add)
+    /// A setting that the flags make and that an old daemon would ignore.
+    pub(super) fn new_setting(&self) -> Result<Option<&'static str>> {
+        let mut keys: Vec<String> = self.balance.labels()?.into_keys().collect();
+        keys.extend(key_values(&self.label_add).map(|(key, _)| key));
+        keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
+        Ok(old_daemon::label(&keys))
     }
 
     /// Looks up the networks that the flags name. They must exist, because specs refer to networks
@@ -325,5 +329,38 @@ mod tests {
         for other in ["5002:80", "81", "80/udp"] {
             assert_eq!(changed(&format!("--publish-rm {other}"), both.clone()), both, "{other}");
         }
+    }
+}
+
+#[cfg(test)]
+mod old_daemon_tests {
+    use clap::Parser;
+
+    use super::ChangeArgs;
+
+    #[derive(Parser)]
+    struct Flags {
+        #[command(flatten)]
+        change: ChangeArgs,
+    }
+
+    #[test]
+    fn settings_that_an_old_daemon_ignores_are_named() {
+        let named = |flags: &str| {
+            let words = ["update"].into_iter().chain(flags.split(' '));
+            Flags::try_parse_from(words).unwrap().change.new_setting().unwrap()
+        };
+        for (flags, words) in [
+            ("--lb-affinity client-ip", "--lb-affinity "),
+            ("--lb-affinity-timeout 1h", "--lb-affinity-timeout"),
+            ("--lb-prefer node", "--lb-prefer"),
+            ("--label-add mesh.lb-prefer=node", "--lb-prefer"),
+            ("--label-add a=b --label-add mesh.publish-on=lo", "one address or link"),
+            ("--publish-add 127.0.0.1:8080:80", "one address or link"),
+        ] {
+            assert!(named(flags).is_some_and(|setting| setting.contains(words)), "{flags}");
+        }
+        let known = "--lb rr --lb-affinity none --lb-prefer none --label-add a=mesh.publish-on";
+        assert_eq!(named(known), None);
     }
 }

@@ -32,7 +32,7 @@ use crate::{
     client::Client,
     env_file,
     flags::{env, labels, words},
-    login,
+    login, old_daemon,
     output::{print_line, warning},
 };
 
@@ -171,13 +171,10 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
     notes.iter().for_each(warning);
     env.append(&mut args.env);
     args.env = env;
-    let has_places = args.publish.iter().flatten().any(|port| port.place.is_some());
-    if has_places || places::sets_label(&args.label) {
-        places::check_daemon(client).await?;
-    }
     let payloads = args.payloads.references(client).await?;
     let (wait, with_registry_auth) = (args.wait, args.with_registry_auth);
     let mut spec = spec(args, raw, |name| std::env::var(name).ok())?;
+    old_daemon::check(client, old_daemon::label(spec.labels.keys())).await?;
     if let Some(container) = &mut spec.task_template.container_spec
         && !wait.no_resolve_image
         && container.labels.get(RUNTIME_LABEL).is_none_or(|runtime| runtime == "oci")

@@ -34,7 +34,7 @@ use serde_json::Value;
 
 pub(crate) use container::{ContainerArgs, ContainerListArgs, host, new as container};
 pub(crate) use image::{resolved, same_image};
-pub(crate) use places::{check_daemon, gather};
+pub(crate) use places::gather;
 pub(crate) use ports::listed as ports;
 use progress::{WaitArgs, warn};
 pub(crate) use publish::{Published, parse as published, place};

@@ -10,15 +10,13 @@ use std::{
     ops::RangeInclusive,
 };
 
-use anyhow::{Result, ensure};
-use mesh_api::{Map, Port, Swarm};
+use mesh_api::{Map, Port};
 use mesh_types::{
     binding::{BINDINGS_LABEL, Binding, Bindings, Place},
     spec::PortSpec,
 };
 
 use super::publish::Published;
-use crate::{client::Client, flags::key_values};
 
 /// A service's label while its ports change.
 #[derive(Debug)]
@@ -215,22 +213,6 @@ pub(crate) fn gather(given: Vec<Published>, labels: &mut Map) -> Result<Vec<Port
     Ok(ports)
 }
 
-/// Whether one of these `KEY=VALUE` flags sets the label.
-pub(super) fn sets_label(flags: &[String]) -> bool {
-    key_values(flags).any(|(key, _)| key == BINDINGS_LABEL)
-}
-
-/// Fails if the daemon is of a release that would store the label and publish everywhere.
-pub(crate) async fn check_daemon(client: &Client) -> Result<()> {
-    let swarm: Swarm = client.get("/swarm").await?;
-    // This setting and the label came with the same release.
-    ensure!(
-        swarm.spec.publish_ipv6.is_some(),
-        "this daemon is too old to publish a port on one address or link: upgrade meshd"
-    );
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::{super::publish, *};
@@ -256,12 +238,6 @@ mod tests {
         ] {
             assert_eq!(gathered(label, flags), Ok((ports, expected.to_owned())), "{flags}");
         }
-    }
-
-    #[test]
-    fn the_label_is_noticed_among_flags() {
-        assert!(sets_label(&["a=b".into(), "mesh.publish-on=lo".into()]));
-        assert!(!sets_label(&["a=mesh.publish-on".into()]));
     }
 
     #[test]

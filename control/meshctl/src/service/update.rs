@@ -22,7 +22,7 @@ use crate::{
     Usage,
     client::{Client, escape},
     flags::{env, words},
-    login,
+    login, old_daemon,
     output::print_line,
 };
 
@@ -95,9 +95,7 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
     if !args.wait.no_resolve_image {
         args.change.pin(client, &args.service).await?;
     }
-    if args.change.adds_places() {
-        super::check_daemon(client).await?;
-    }
+    old_daemon::check(client, args.change.new_setting()?).await?;
     let environment = |name: &str| std::env::var(name).ok();
     let command = args.args.as_deref().map(words).transpose()?;
     let networks = args.change.networks(client).await?;

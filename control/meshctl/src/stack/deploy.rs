@@ -9,7 +9,7 @@ use mesh_api::{
     ConfigReference, Network, NetworkCreated, Payload, PayloadCreated, PayloadSpec,
     SecretReference, Service, ServiceCreated, ServiceSpec,
 };
-use mesh_types::{binding::BINDINGS_LABEL, whole};
+use mesh_types::whole;
 use serde_json::Value;
 
 use super::{
@@ -25,11 +25,10 @@ use super::{
 use crate::{
     client::{Client, escape, is_missing},
     flags::duration,
-    login,
+    login, old_daemon,
     output::{print_line, warning},
     payload::Kind,
     service::{
-        check_daemon,
         progress::{self, Goal, fetch_view},
         resolved, same_image, spec_of,
     },
@@ -87,9 +86,8 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     if !switches.is_empty() {
         bail!("stack {} was not deployed: {}", args.stack, switches.join("; "));
     }
-    if wanted.services.iter().any(|spec| spec.labels.contains_key(BINDINGS_LABEL)) {
-        check_daemon(client).await?;
-    }
+    let setting = wanted.services.iter().find_map(|spec| old_daemon::label(spec.labels.keys()));
+    old_daemon::check(client, setting).await?;
     for network in &wanted.external {
         external(client, network).await?;
     }

@@ -192,7 +192,9 @@ async fn a_node_outside_says_what_to_do() {
     let swarm = json!({"NodeID": "", "NodeAddr": "", "LocalNodeState": "inactive",
         "ControlAvailable": false, "Error": "", "RemoteManagers": null});
     assert_eq!(info["Swarm"], swarm);
-    assert_eq!(server.get("/mesh/status").await.1["State"], "inactive");
+    let (_, status) = server.get("/mesh/status").await;
+    assert_eq!(status["State"], "inactive");
+    assert!(status["DaemonLevel"].as_u64() >= Some(3), "{status}");
 }
 
 #[tokio::test]

@@ -1,0 +1,37 @@
+//! Refuses settings that a daemon of an earlier release would accept and then ignore.
+
+use anyhow::{Result, ensure};
+use mesh_api::Status;
+use mesh_types::{
+    balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL},
+    binding::BINDINGS_LABEL,
+};
+
+use crate::client::Client;
+
+/// The labels of services that such a daemon only stores. Each text completes "too old".
+const LABELS: [(&str, &str); 4] = [
+    (BINDINGS_LABEL, "to publish a port on one address or link"),
+    (AFFINITY_LABEL, "for --lb-affinity (label mesh.lb-affinity)"),
+    (AFFINITY_TIMEOUT_LABEL, "for --lb-affinity-timeout (label mesh.lb-affinity-timeout)"),
+    (PREFER_LABEL, "for --lb-prefer (label mesh.lb-prefer)"),
+];
+
+/// The first setting among a service's labels that an old daemon would ignore.
+pub(crate) fn label<'a>(keys: impl IntoIterator<Item = &'a String>) -> Option<&'static str> {
+    let find = |key: &String| LABELS.into_iter().find(|(label, _)| *label == key.as_str());
+    keys.into_iter().find_map(find).map(|(_, setting)| setting)
+}
+
+/// The setting `--publish-ipv6`, if that flag is given.
+pub(crate) fn publish_ipv6(flag: Option<bool>) -> Option<&'static str> {
+    flag.and(Some("for --publish-ipv6"))
+}
+
+/// Fails if there is a setting, and the daemon would ignore it.
+pub(crate) async fn check(client: &Client, setting: Option<&str>) -> Result<()> {
+    let Some(setting) = setting else { return Ok(()) };
+    let status: Status = client.get("/mesh/status").await?;
+    ensure!(!status.is_before_level_3(), "this daemon is too old {setting}: upgrade meshd");
+    Ok(())
+}
