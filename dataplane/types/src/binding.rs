@@ -3,7 +3,12 @@
 //! They are stored in a service label and nowhere else, because the stock CLI drops the address of
 //! `--publish` before it sends a spec.
 
-use std::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+    ops::RangeInclusive,
+    str::FromStr,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -199,6 +204,13 @@ impl Bindings {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Whether a place other than `0.0.0.0` is named. A node of an earlier release answers at all
+    /// IPv4 addresses and at no others, so it is right about that place alone.
+    #[must_use]
+    pub fn needs_support(&self) -> bool {
+        self.0.iter().any(|binding| binding.place != Place::Address(Ipv4Addr::UNSPECIFIED.into()))
     }
 
     /// The places at which a port answers. If there is none, it answers everywhere. Bindings that

@@ -59,6 +59,11 @@ impl Command {
             Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
                 store.check_publish_ipv6(spec)
             }
+            Self::Attach { spec, .. }
+                if !store.level.has_bindings() && spec.bindings().needs_support() =>
+            {
+                store.takes_bound_attachments()
+            }
             _ => Ok(()),
         }
     }

@@ -188,7 +188,9 @@ impl Command {
             Self::UpdateCluster { spec, .. } if level < Level(3) => {
                 spec.inert = InertSettings::default();
             }
-            Self::Attach { spec, .. } if level < Level(3) => {
+            // At these levels no port answers on IPv6, so `0.0.0.0` says nothing. Other places are
+            // refused below.
+            Self::Attach { spec, .. } if level < Level(3) && !spec.bindings().needs_support() => {
                 spec.interfaces.iter_mut().for_each(|interface| interface.bindings.0.clear());
             }
             Self::CreatePayload { spec, .. } if level < Level(3) => spec.template_options.clear(),
@@ -273,7 +275,8 @@ fn sctp(ports: &[PortSpec]) -> Option<Need> {
 fn attachment(spec: &AttachmentSpec) -> Option<Need> {
     let address6 = spec.interfaces.iter().any(|interface| interface.address6.is_some());
     let address6 = address6.then_some(Need(Level(3), "an IPv6 address"));
-    Some(Need(Level(2), "an attachment")).max(address6).max(sctp(&spec.ports()))
+    let places = spec.bindings().needs_support().then_some(Need(Level(3), "a port's hostIP"));
+    Some(Need(Level(2), "an attachment")).max(address6).max(places).max(sctp(&spec.ports()))
 }
 
 /// The level that the managers, and the node that runs the task, must understand.

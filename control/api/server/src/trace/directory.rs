@@ -152,7 +152,7 @@ impl Directory {
             services: attachment.services.values().copied().collect(),
             interfaces: interfaces(&attachment.leases),
             host_ports: attachment.spec.ports(),
-            bindings: Bindings::default(),
+            bindings: attachment.spec.bindings(),
         });
         let parties = tasks.into_iter().filter_map(|task| party(store, task)).chain(attachments);
         let services = store.services.values().map(|service| {

@@ -60,7 +60,7 @@ pub struct Interface {
     pub service: Option<String>,
     /// Ports of the node that are forwarded to the namespace.
     pub ports: Vec<PortSpec>,
-    /// Where those ports answer. They can only be kept off IPv6, where older nodes never answer.
+    /// Where those ports answer.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The interface is not set up yet, so its service sends it no traffic.

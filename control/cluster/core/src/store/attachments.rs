@@ -50,6 +50,7 @@ impl Store {
                 Attachment::PER_NODE_MAX
             )));
         }
+        self.check_attached_bindings(spec, old)?;
         let new = self.choose_attachment(node, id, spec)?;
         let networks = new.leases.iter().filter_map(|lease| lease.kind.network());
         if let Some(network) = self.nodes.get(&node).and_then(|it| self.out_of_reach(it, networks))
@@ -393,10 +394,11 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
         return Err(Rejection::Invalid("an attachment needs a network".into()));
     }
     let (mut ifnames, mut networks) = (BTreeSet::from(["lo", "gw0"]), BTreeSet::new());
-    for Interface { ifname, network, aliases, ports, mac, .. } in &spec.interfaces {
+    for Interface { ifname, network, aliases, ports, bindings, mac, .. } in &spec.interfaces {
         mac.map(Mac::for_interface).transpose().map_err(Rejection::Invalid)?;
         within(aliases.len(), Attachment::ALIASES_MAX, "aliases")?;
         within(ports.len(), Attachment::PORTS_MAX, "ports")?;
+        within(bindings.0.len(), Attachment::PORTS_MAX, "addresses of ports")?;
         within(ifname.len(), 15, "characters of an interface's name")?;
         for name in aliases.iter().chain([&spec.name]) {
             within(name.len(), NAME_MAX, "characters of a name")?;

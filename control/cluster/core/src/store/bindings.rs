@@ -1,4 +1,5 @@
-//! Where published ports answer: the bindings of services, and the cluster's `publish_ipv6`.
+//! Where published ports answer: the bindings of services and attachments, and the cluster's
+//! `publish_ipv6`.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,7 @@ use super::{At, Store};
 use crate::{
     command::Rejection,
     level::Level,
-    model::{ClusterSpec, Service, Task},
+    model::{Attachment, AttachmentSpec, ClusterSpec, Service, Task},
     warnings::listed,
 };
 
@@ -26,6 +27,11 @@ pub(crate) fn asks_for_bindings(spec: &ServiceSpec, old: Option<&Service>) -> bo
 
 fn bindings(spec: &ServiceSpec, binds: bool) -> Bindings {
     Bindings::from_labels(&spec.labels).ok().filter(|_| binds).unwrap_or_default()
+}
+
+fn added(mut bindings: Bindings, before: &Bindings) -> Bindings {
+    bindings.0.retain(|binding| !before.0.contains(binding));
+    bindings
 }
 
 fn is_on_ipv6(binding: &Binding) -> bool {
@@ -65,18 +71,44 @@ impl Store {
         old: Option<&Service>,
     ) -> Result<(), Rejection> {
         let before = old.map(Service::bindings).unwrap_or_default();
-        let Bindings(mut added) = bindings(spec, binds);
-        added.retain(|binding| !before.0.contains(binding));
+        let added = added(bindings(spec, binds), &before);
         if added.is_empty() {
             return Ok(());
         }
         self.check_nodes_bind()?;
-        match added.into_iter().find(is_on_ipv6).filter(|_| !self.publishes_ipv6()) {
+        self.check_families(&format!("service {}", spec.name), &added)
+    }
+
+    /// Checks that the ports of an attachment may be published on one address.
+    ///
+    /// # Errors
+    /// A node is of an earlier release. The message names it.
+    pub fn takes_bound_attachments(&self) -> Result<(), Rejection> {
+        self.check_every_node(Level::has_bindings, "publishing on one address (hostIP)")
+    }
+
+    /// Checks the bindings that an attachment's spec adds to those of `old`.
+    pub(super) fn check_attached_bindings(
+        &self,
+        spec: &AttachmentSpec,
+        old: Option<&Attachment>,
+    ) -> Result<(), Rejection> {
+        let before = old.map(|old| old.spec.bindings()).unwrap_or_default();
+        let added = added(spec.bindings(), &before);
+        if !added.needs_support() {
+            return Ok(());
+        }
+        self.takes_bound_attachments()?;
+        self.check_families(&format!("container {}", spec.name), &added)
+    }
+
+    /// Refuses a binding to an IPv6 address unless published ports answer on IPv6.
+    fn check_families(&self, owner: &str, bindings: &Bindings) -> Result<(), Rejection> {
+        match bindings.0.iter().find(|it| is_on_ipv6(it)).filter(|_| !self.publishes_ipv6()) {
             None => Ok(()),
             Some(Binding { place, .. }) => Err(Rejection::Precondition(format!(
-                "service {} cannot publish on {place}, because this cluster's published ports do \
-                 not answer on IPv6: run `meshctl swarm update --publish-ipv6` first",
-                spec.name
+                "{owner} cannot publish on {place}, because this cluster's published ports do not \
+                 answer on IPv6: run `meshctl swarm update --publish-ipv6` first"
             ))),
         }
     }
@@ -89,16 +121,26 @@ impl Store {
         if spec.publish_ipv6 {
             return self.check_every_node(Level::has_ipv6, "--publish-ipv6");
         }
-        let bound = self.services.values().filter(|it| it.bindings().0.iter().any(is_on_ipv6));
-        let mut names: Vec<&str> = bound.map(|service| service.spec.name.as_str()).collect();
-        if names.is_empty() {
+        let has_ipv6 = |bindings: Bindings| bindings.0.iter().any(is_on_ipv6);
+        let services = self.services.values().filter(|it| has_ipv6(it.bindings()));
+        let attached = self.attachments.values().filter(|it| has_ipv6(it.spec.bindings()));
+        let remedy = |what: &str, mut names: Vec<&str>| {
+            names.sort_unstable();
+            (!names.is_empty()).then(|| format!("{what} {}", listed(&names)))
+        };
+        let relabel = format!("take those addresses out of the label {BINDINGS_LABEL} of");
+        let remedies = [
+            remedy(&relabel, services.map(|it| it.spec.name.as_str()).collect()),
+            remedy("stop the containers", attached.map(|it| it.spec.name.as_str()).collect()),
+        ];
+        let remedies: Vec<String> = remedies.into_iter().flatten().collect();
+        if remedies.is_empty() {
             return Ok(());
         }
-        names.sort_unstable();
         Err(Rejection::Precondition(format!(
             "--publish-ipv6=false would close ports that are published on an IPv6 address: first \
-             take those addresses out of the label {BINDINGS_LABEL} of {}",
-            listed(&names)
+             {}",
+            remedies.join(", and ")
         )))
     }
 

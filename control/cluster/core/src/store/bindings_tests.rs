@@ -2,14 +2,14 @@
 
 use mesh_types::{
     record::RecordSet,
-    spec::{Labels, ServiceMode},
+    spec::{Labels, NetworkSpec, ServiceMode},
 };
 
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, Follower, new_node, node_id, port, service},
-    model::{NodeSpec, Role},
+    fixtures::{Bench, Follower, network, new_node, node_id, port, service},
+    model::{Interface, NodeSpec, Role},
 };
 
 /// Checks and applies a command as a manager does. Returns the refusal, or an empty string.
@@ -66,6 +66,55 @@ fn bindings_and_old_nodes_exclude_each_other() {
     assert_eq!(propose(&mut bench, join), "");
     let rollback = Command::RollBackService { id: web, version: bench.version(web) };
     assert!(propose(&mut bench, rollback).contains("upgrade meshd on n2"));
+}
+
+/// Attaches the container `box` on the first node, with port 8080 at `places`.
+fn attachment(places: &str) -> Command {
+    let interface = Interface {
+        ifname: "eth0".into(),
+        network: "app".into(),
+        ports: vec![port(8080)],
+        bindings: places.parse().unwrap(),
+        ..Interface::default()
+    };
+    let (container, name) = ("c1".to_owned(), "box".to_owned());
+    let spec = AttachmentSpec { container, name, way_out: true, interfaces: vec![interface] };
+    Command::Attach { node: node_id(1), id: TaskId::from_bits(0xa77a << 64), spec: Box::new(spec) }
+}
+
+fn attachable(bench: &mut Bench) {
+    bench.create_network(1, NetworkSpec { attachable: true, ..network("app", None) });
+}
+
+#[test]
+fn an_attachment_keeps_its_address_or_is_refused() {
+    for level in [2, 3] {
+        let mut bench = Bench::with_nodes(2);
+        bench.apply(Command::RaiseLevel(Level::from(level))).unwrap();
+        bench.node_level(1, Level::OWN);
+        attachable(&mut bench);
+        for places in ["127.0.0.1:8080", "[::]:8080"] {
+            let said = propose(&mut bench, attachment(places));
+            assert!(said.contains("on all nodes: upgrade meshd on n2"), "{said}");
+            assert!(attachment(places).fit(Level::from(2)).is_err());
+        }
+        assert_eq!(propose(&mut bench, attachment("0.0.0.0:8080")), "");
+    }
+}
+
+#[test]
+fn a_bound_attachment_keeps_old_nodes_out_and_ipv6_on() {
+    let mut bench = Bench::with_current_nodes(1);
+    attachable(&mut bench);
+    assert!(propose(&mut bench, attachment("[::1]")).contains("container box cannot publish on"));
+    assert_eq!(publish_ipv6(&mut bench, true), "");
+    assert_eq!(propose(&mut bench, attachment("[::1]")), "");
+    assert_eq!(sent(Follower::default().follow(&bench.store)), ["[::1]"]);
+    assert!(publish_ipv6(&mut bench, false).ends_with("first stop the containers box"));
+    let join = Command::AddNode(Box::new(new_node(2, Role::Worker)));
+    assert!(propose(&mut bench, join.clone()).contains("ports on chosen addresses (box)"));
+    assert_eq!(propose(&mut bench, attachment("0.0.0.0")), "");
+    assert_eq!(propose(&mut bench, join), "");
 }
 
 #[test]

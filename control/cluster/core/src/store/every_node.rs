@@ -58,7 +58,10 @@ fn with_sctp(store: &Store) -> BTreeSet<&str> {
 
 fn with_bindings(store: &Store) -> BTreeSet<&str> {
     let bound = store.services.values().filter(|service| service.binds);
-    bound.map(|service| service.spec.name.as_str()).collect()
+    let attached = store.attachments.values().filter(|it| it.spec.bindings().needs_support());
+    (bound.map(|service| service.spec.name.as_str()))
+        .chain(attached.map(|attachment| attachment.spec.name.as_str()))
+        .collect()
 }
 
 pub(super) fn publishes_sctp(spec: &ServiceSpec) -> bool {
