@@ -505,6 +505,9 @@ pub enum AttachmentsRequest {
         #[serde(default)]
         service: Option<String>,
     },
+    /// Checks whether ports may be published on one address. A manager of an earlier release cannot
+    /// read this request, whereas it would accept `Set` and drop the bindings.
+    MayBind,
 }
 
 /// The answer to an [`AttachmentsRequest`], or the store's reason for rejecting it.

@@ -239,6 +239,9 @@ impl Attached {
             stored => stored?,
         };
         let stored: BTreeMap<TaskId, Attachment> = stored.into_iter().map(|a| (a.id, a)).collect();
+        // Bindings that the store dropped are sent again once the cluster is upgraded.
+        let lost = self.all().values().any(Kept::has_lost_bindings);
+        let rebinds = lost && self.managers.ask(&AttachmentsRequest::MayBind).await.is_ok();
         let differ: BTreeSet<(String, TaskId)> = {
             let all = self.all();
             let own = all.values().map(|kept| &kept.attachment);
@@ -246,7 +249,9 @@ impl Attached {
                 stored.get(&one.id) == all.get(&one.spec.container).map(|kept| &kept.attachment)
                     && stored.get(&one.id) == Some(one)
             };
+            let unbound = all.values().filter(|kept| rebinds && kept.has_lost_bindings());
             let differ = own.chain(stored.values()).filter(|one| !same(one));
+            let differ = differ.chain(unbound.map(|kept| &kept.attachment));
             differ.map(|one| (one.spec.container.clone(), one.id)).collect()
         };
         let away = &AtomicBool::new(false);
@@ -288,7 +293,7 @@ impl Attached {
 
     /// Writes the attachment's spec to the store, and returns the attachment with its leases.
     async fn lease(&self, kept: &Kept) -> Result<Kept, NotDone> {
-        let (id, spec) = (kept.attachment.id, Box::new(kept.attachment.spec.clone()));
+        let (id, spec) = (kept.attachment.id, Box::new(kept.spec()));
         let stored = self.managers.ask(&AttachmentsRequest::Set { id, spec }).await?.pop();
         let attachment = stored.ok_or_else(|| NotDone::Away("its leases are gone".into()))?;
         Ok(Kept { attachment, ..kept.clone() })
@@ -355,11 +360,15 @@ impl Attached {
             self.end(&old, "its namespace has ended").await?;
             self.update_store(&key.container, old.attachment.id).await?;
         }
+        // Once a manager agrees, the cluster has no older manager that could drop the bindings.
+        if request.bindings.needs_support() && self.find(&key).is_none() {
+            self.managers.ask(&AttachmentsRequest::MayBind).await?;
+        }
         let before = self.claim(&request, &inside)?;
         if let Some(asked) = before.asked.iter().find(|it| it.key.interface == key.interface) {
-            // The plugin of an earlier release sent no bindings for the same call.
-            let bindings =
-                if asked.bindings.is_empty() { Default::default() } else { request.bindings };
+            // The plugin of an earlier release sent no bindings for a call with `0.0.0.0`.
+            let is_earlier = asked.bindings.is_empty() && !request.bindings.needs_support();
+            let bindings = if is_earlier { Default::default() } else { request.bindings };
             if *asked != (Attach { netns: asked.netns.clone(), bindings, ..request }) {
                 return Err(ApiError::conflict(format!(
                     "container {} has {} on network {} already, with other settings: detach it \

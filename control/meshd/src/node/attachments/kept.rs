@@ -3,7 +3,7 @@
 use std::{fs, io, path::PathBuf};
 
 use mesh_api::{Attach, Attached, AttachmentKey};
-use mesh_control::model::Attachment;
+use mesh_control::model::{Attachment, AttachmentSpec};
 use mesh_dataplane::NetnsId;
 use mesh_executor::contract::write_unsynced;
 use mesh_types::{
@@ -47,6 +47,23 @@ impl Kept {
                 Ok(id) => id == self.netns,
                 Err(error) => error.kind() == io::ErrorKind::OutOfMemory,
             }
+    }
+
+    /// The spec that the store should have, with the bindings that the runtime asked for.
+    pub(super) fn spec(&self) -> AttachmentSpec {
+        let mut spec = self.attachment.spec.clone();
+        for interface in &mut spec.interfaces {
+            if let Some(asked) = self.asked.iter().find(|it| it.key.interface == interface.ifname) {
+                interface.bindings.clone_from(&asked.bindings);
+            }
+        }
+        spec
+    }
+
+    /// Whether the store dropped bindings. While a manager is old it drops `0.0.0.0`, without which
+    /// the port would answer on IPv6 after the upgrade.
+    pub(super) fn has_lost_bindings(&self) -> bool {
+        self.spec() != self.attachment.spec
     }
 
     /// Lists the interfaces in the API's form.
@@ -134,5 +151,38 @@ impl Files {
 
     fn of(&self, id: TaskId) -> PathBuf {
         self.0.join(format!("{id}.json"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_control::model::Interface;
+    use mesh_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn bindings_that_the_store_dropped_are_asked_for_again() {
+        let key = AttachmentKey { interface: "eth0".into(), ..AttachmentKey::default() };
+        let asked = Attach { key, bindings: "0.0.0.0:80".parse().unwrap(), ..Attach::default() };
+        let interfaces = vec![Interface { ifname: "eth0".into(), ..Interface::default() }];
+        let mut kept = Kept {
+            attachment: Attachment {
+                id: TaskId::from_bits(1),
+                node: NodeId::from_bits(1),
+                spec: AttachmentSpec { interfaces, ..AttachmentSpec::default() },
+                leases: Vec::new(),
+                services: Default::default(),
+            },
+            path: PathBuf::new(),
+            netns: NetnsId { dev: 0, ino: 0 },
+            boot: String::new(),
+            asked: vec![asked],
+            unfinished: None,
+        };
+        assert!(kept.has_lost_bindings());
+        kept.attachment.spec = kept.spec();
+        assert_eq!(kept.attachment.spec.bindings(), kept.asked[0].bindings);
+        assert!(!kept.has_lost_bindings());
     }
 }

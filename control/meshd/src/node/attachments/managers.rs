@@ -10,6 +10,8 @@ use http::StatusCode;
 use mesh_control::{
     command::{Command, Rejection},
     model::Attachment,
+    store::Store,
+    warnings::listed,
 };
 use mesh_raft::ProposeError;
 use mesh_server::ApiError;
@@ -56,6 +58,11 @@ pub(in crate::node) async fn answer(
                 any.fit(store.level)?;
                 store.takes_attachments(&network, service.as_deref()).map(|()| Vec::new())
             }));
+        }
+        AttachmentsRequest::MayBind => {
+            current(manager).await?;
+            let checked = manager.raft.read(Store::takes_bound_attachments);
+            return Ok(checked.map(|()| Vec::new()));
         }
     };
     match manager.propose(command).await {
@@ -121,6 +128,7 @@ impl Managers {
             (candidates(&self.settings.borrow().managers, self.node), *last());
         managers.sort_by_key(|manager| Some(*manager) != first);
         let mut why = "this node knows none".to_owned();
+        let mut old = Vec::new();
         for manager in managers {
             let asked: Result<AttachmentsResponse, _> = (self.client)
                 .call(manager, Expect::Manager, Route::Attachments, request, CALL_TIMEOUT)
@@ -133,9 +141,22 @@ impl Managers {
                 Err(CallError::Refused(refusal)) if refusal.kind == RpcErrorKind::NotFound => {
                     return Err(NotDone::Unknown(refusal.message));
                 }
+                Err(CallError::Refused(refusal))
+                    if refusal.kind == RpcErrorKind::Invalid
+                        && *request == AttachmentsRequest::MayBind =>
+                {
+                    old.push(manager.ip().to_string());
+                }
                 Err(error) => why = error.to_string(),
             }
         }
-        Err(NotDone::Away(why))
+        if old.is_empty() {
+            return Err(NotDone::Away(why));
+        }
+        Err(NotDone::Rejected(Rejection::Precondition(format!(
+            "publishing on one address (hostIP) needs this version on all nodes: upgrade meshd, \
+             first on the managers at {}",
+            listed(&old)
+        ))))
     }
 }
