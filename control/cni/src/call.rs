@@ -1,11 +1,7 @@
 //! Parses a runtime's call from the environment and the configuration. Unsupported settings are
 //! errors, except in DEL, which runtimes also call after a rejected ADD.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr},
-    path::PathBuf,
-};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use mesh_api::{Attach, AttachmentKey, DEFAULT_SOCKET};
 use mesh_types::{
@@ -277,7 +273,7 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
         address6,
         mac: mac(config, args.remove("MAC"))?,
         service: args.remove("MESH_SERVICE").or(service),
-        bindings: Bindings(mappings.iter().zip(&ports).filter_map(binding).collect()),
+        bindings: bindings(&mappings, &ports)?,
         ports,
         dns_servers: dns.nameservers.take().unwrap_or_default(),
         key,
@@ -318,32 +314,44 @@ fn short(container: &str) -> String {
     label.trim_end_matches(['-', '_']).to_owned()
 }
 
+fn unsupported(key: &str, value: &str, why: &str) -> Failure {
+    Code::Unsupported
+        .with(format!("\"{key}\": \"{value}\" in portMappings is not supported: {why}"))
+}
+
 fn port(mapping: &Mapping) -> Result<PortSpec, Failure> {
-    let refused = |key: &str, value: &str, instead: &str| {
-        Err(Code::Unsupported
-            .with(format!("\"{key}\": \"{value}\" in portMappings is not supported: {instead}")))
-    };
     let protocol = match mapping.protocol.to_ascii_lowercase().as_str() {
         "" | "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
         "sctp" => Protocol::Sctp,
-        other => return refused("protocol", other, "use tcp, udp or sctp"),
+        other => return Err(unsupported("protocol", other, "use tcp, udp or sctp")),
     };
-    if !["", "0.0.0.0"].contains(&mapping.host_ip.as_str()) {
-        let instead = "leave it out; the node's `publish_on` says where ports answer";
-        return refused("hostIP", &mapping.host_ip, instead);
-    }
     Ok(PortSpec { protocol, target: mapping.container_port, published: mapping.host_port })
 }
 
-/// The only `hostIP` that [`port`] accepts is `0.0.0.0`. Such a port must not answer on IPv6.
-fn binding((mapping, port): (&Mapping, &PortSpec)) -> Option<Binding> {
-    (!mapping.host_ip.is_empty()).then(|| Binding {
-        place: Place::Address(Ipv4Addr::UNSPECIFIED.into()),
-        published: Some(port.published..=port.published),
-        target: None,
-        protocol: Some(port.protocol),
-    })
+/// Parses a `hostIP`. As in the plugin `portmap`, `0.0.0.0` and `::` each stand for one family.
+fn place(host_ip: &str) -> Result<Place, Failure> {
+    if host_ip.parse::<IpAddr>().is_err() {
+        return Err(unsupported("hostIP", host_ip, "give an address, like 127.0.0.1 or ::1"));
+    }
+    let split = Place::split(host_ip);
+    split.map(|(place, _)| place).map_err(|why| unsupported("hostIP", host_ip, &why.to_string()))
+}
+
+/// Where the `ports` of the mappings answer. Mappings add up, so a port that is also mapped without
+/// a `hostIP` answers everywhere.
+fn bindings(mappings: &[Mapping], ports: &[PortSpec]) -> Result<Bindings, Failure> {
+    let (open, bound): (Vec<_>, Vec<_>) =
+        mappings.iter().zip(ports).partition(|(mapping, _)| mapping.host_ip.is_empty());
+    let mut all = Vec::new();
+    for (mapping, port) in bound {
+        let place = place(&mapping.host_ip)?;
+        if open.iter().all(|(_, other)| *other != port) {
+            let published = Some(port.published..=port.published);
+            all.push(Binding { place, published, target: None, protocol: Some(port.protocol) });
+        }
+    }
+    Ok(Bindings(all))
 }
 
 fn gc(config: &Value) -> Result<Verb, Failure> {

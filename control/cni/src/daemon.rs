@@ -3,7 +3,7 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::PathBuf, time::Duration};
 
-use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, kept_detaches};
+use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, Status, kept_detaches};
 use mesh_http::Client;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -17,33 +17,54 @@ const RESPONSE_MAX: u64 = 16 << 20;
 /// The most detaches that are queued while the daemon is down. A node can have this many
 /// interfaces.
 const QUEUED_MAX: usize = 16 << 10;
+/// The path of a detach, below `/mesh`.
+const DETACH: &str = "/attachments/detach";
 
 /// A daemon, identified by the path of its socket.
 pub(crate) struct Daemon(pub(crate) PathBuf);
 
 impl Daemon {
     pub(crate) fn attach(&self, request: &Attach) -> Result<Attached, Failure> {
-        let attached: Attached = self.ask("POST", "", Some(request), Code::Config)?;
+        self.check_release(request)?;
+        let attached: Attached = self.ask("POST", "/attachments", Some(request), Code::Config)?;
         // Report the caller's path, because a namespace may have several paths.
         Ok(Attached { netns: request.netns.clone(), ..attached })
     }
 
+    /// Fails if the daemon would drop a part of the request, as it does with unknown fields.
+    fn check_release(&self, request: &Attach) -> Result<(), Failure> {
+        let what = if request.bindings.needs_support() {
+            "\"hostIP\" in portMappings"
+        } else if request.address6.is_some() {
+            "an IPv6 address in \"ips\""
+        } else {
+            return Ok(());
+        };
+        let status: Status = self.ask("GET", "/status", None::<&()>, Code::Config)?;
+        if status.is_before_level_3() { Err(self.too_old(what)) } else { Ok(()) }
+    }
+
+    fn too_old(&self, what: &str) -> Failure {
+        let socket = self.0.display();
+        Code::TryAgain.with(format!("the meshd at {socket} is too old for {what}: upgrade it"))
+    }
+
     pub(crate) fn check(&self, key: &AttachmentKey) -> Result<Attached, Failure> {
-        self.ask("POST", "/check", Some(key), Code::UnknownContainer)
+        self.ask("POST", "/attachments/check", Some(key), Code::UnknownContainer)
     }
 
     pub(crate) fn ready(&self, network: &str, service: &str) -> Result<(), Failure> {
-        let path = format!("/ready?network={network}&service={service}");
+        let path = format!("/attachments/ready?network={network}&service={service}");
         self.ask("GET", &path, None::<&()>, Code::Config)
     }
 
     pub(crate) fn list(&self) -> Result<Vec<Attached>, Failure> {
-        self.ask("GET", "", None::<&()>, Code::Config)
+        self.ask("GET", "/attachments", None::<&()>, Code::Config)
     }
 
     /// Detaches an interface. If the daemon is unavailable, the detach is queued on disk for it.
     pub(crate) fn detach(&self, key: &AttachmentKey) -> Result<(), Failure> {
-        match self.ask("POST", "/detach", Some(key), Code::UnknownContainer) {
+        match self.ask("POST", DETACH, Some(key), Code::UnknownContainer) {
             Err(Failure { code: Code::TryAgain, message }) => {
                 self.queue_detach(key).map_err(|error| {
                     let dir = kept_detaches(&self.0);
@@ -99,11 +120,9 @@ impl Daemon {
             .map_or((None, body), |said: ErrorBody| (said.cause(), said.message));
         Err(match status {
             400 | 403 | 413 => Code::Config.with(message),
-            404 if cause == Some(ErrorCause::UnknownRoute) && path != "/detach" => Code::TryAgain
-                .with(format!(
-                    "the meshd at {} is too old for attachments: upgrade it",
-                    self.0.display()
-                )),
+            404 if cause == Some(ErrorCause::UnknownRoute) && path != DETACH => {
+                self.too_old("attachments")
+            }
             404 => missing.with(message),
             409 => Code::Conflict.with(message),
             410 => Code::Environment.with(format!("CNI_NETNS: {message}")),
@@ -122,7 +141,7 @@ impl Daemon {
     ) -> io::Result<(u16, String)> {
         let body = body.map(serde_json::to_string).transpose()?.unwrap_or_default();
         let client = Client { socket: &self.0, timeout: TIMEOUT, response_max: RESPONSE_MAX };
-        let path = format!("/mesh/attachments{path}");
+        let path = format!("/mesh{path}");
         let response = client.send(method, &path, body.as_bytes()).map_err(io::Error::other)?;
         Ok((response.status, String::from_utf8_lossy(&response.body).trim().to_owned()))
     }

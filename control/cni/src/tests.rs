@@ -1,5 +1,7 @@
 //! Tests valid and invalid calls, without a daemon.
 
+use std::{io::BufRead, os::unix::net::UnixListener, thread};
+
 use mesh_types::{Protocol, spec::PortSpec};
 use tempfile::TempDir;
 
@@ -42,7 +44,8 @@ fn an_error_has_its_code_and_names_the_bad_input() {
         (add, json!({"runtimeConfig": {"ips": ["10.0.0.2", "10.0.0.3"]}}), 2, "one address"),
         (add, mapping("protocol", "dccp"), 2, "dccp"),
         (add, mapping("protocol", "SCTP"), 11, "meshd does not answer"),
-        (add, mapping("hostIP", "127.0.0.1"), 2, "publish_on"),
+        (add, mapping("hostIP", "eth1"), 2, "give an address"),
+        (add, mapping("hostIP", "fe80::1"), 2, "link-local"),
         (("CNI_ARGS", "MAC=02:00:00:00:00"), json!({}), 4, "MAC in CNI_ARGS"),
         (("CNI_ARGS", "COLOUR=red"), json!({}), 4, "COLOUR"),
         (("CNI_ARGS", "word"), json!({}), 4, "KEY=VALUE"),
@@ -101,6 +104,44 @@ fn capabilities_and_arguments_make_the_request() {
         dns_servers: vec!["192.0.2.53".parse().unwrap()],
     };
     assert_eq!(*request, expected);
+}
+
+/// The keys that map port 81 on each of these addresses.
+fn mapped_on(addresses: &[&str]) -> Value {
+    let mapping = |ip: &&str| json!({"hostPort": 81, "containerPort": 80, "hostIP": ip});
+    let mappings: Vec<Value> = addresses.iter().map(mapping).collect();
+    json!({"runtimeConfig": {"portMappings": mappings}})
+}
+
+#[test]
+fn a_port_is_bound_to_the_addresses_of_its_mappings() {
+    let dir = TempDir::new().unwrap();
+    for (addresses, expected) in [
+        (["127.0.0.1", "::1"], "127.0.0.1:81/tcp,[::1]:81/tcp"),
+        (["::", "::ffff:192.0.2.1"], "[::]:81/tcp,192.0.2.1:81/tcp"),
+        (["127.0.0.1", ""], ""),
+    ] {
+        let call = Call::read(&env(&[]), &config(&dir, mapped_on(&addresses))).unwrap();
+        let Verb::Add { request, .. } = call.verb else { panic!("{call:?}") };
+        assert_eq!(request.bindings.to_string(), expected);
+    }
+}
+
+#[test]
+fn an_old_daemon_is_not_asked_for_a_port_on_one_address() {
+    let dir = TempDir::new().unwrap();
+    let listener = UnixListener::bind(dir.path().join("mesh.sock")).unwrap();
+    let daemon = thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let lines = io::BufReader::new(&stream).lines().map(Result::unwrap);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}").unwrap();
+        head
+    });
+    let input = config(&dir, mapped_on(&["127.0.0.1"])).to_string();
+    let error = answer(&env(&[]), input.as_bytes()).unwrap_err();
+    assert!(error["msg"].as_str().unwrap().contains("too old for \"hostIP\""), "{error}");
+    assert!(daemon.join().unwrap()[0].starts_with("GET /mesh/status "));
 }
 
 #[test]

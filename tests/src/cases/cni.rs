@@ -14,7 +14,10 @@ use mesh_lab::{DaemonSignal, Role};
 use serde_json::{Value, json};
 
 use super::{group, hooks::install_hook};
-use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, field, run};
+use crate::{
+    cluster::{Cluster, Ran, SOON, WHOAMI, eventually, field, run},
+    door::Door,
+};
 
 group!("cni": namespaces_on_two_nodes_meet_by_name, one_serves_behind_a_vip_and_a_port,
     bad_requests_leave_nothing, attachments_outlive_the_daemon, it_is_installed_and_checked,
@@ -244,7 +247,8 @@ fn one_serves_behind_a_vip_and_a_port(c: &Cluster) -> Result<()> {
     c.create(&["--name", "web", "--network", "app", "--replicas", "0"], &["true"])?;
     let (server, client) = (Container::new(c, "w1", "server")?, Container::new(c, "m1", "client")?);
     let ports = json!({"runtimeConfig": {"portMappings":
-        [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]}});
+        [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"},
+            {"hostPort": 8081, "containerPort": 80, "hostIP": "127.0.0.1"}]}});
     let own = address(&server.add(&ports, &[("CNI_ARGS", "MESH_SERVICE=web")])?)?;
     client.add(PLAIN, &[])?;
     client.reaches("tasks.web", &own)?;
@@ -255,6 +259,8 @@ fn one_serves_behind_a_vip_and_a_port(c: &Cluster) -> Result<()> {
     ensure!(shown["Services"]["web"]["Tasks"][0]["Name"] == "server", "{shown}");
     let url = format!("http://{}:8080/", c.lab.node("w1")?.address);
     eventually("the port to answer", SOON, || c.fetch("client", &url))?;
+    eventually("the bound port to answer", SOON, || c.fetch("w1", "http://127.0.0.1:8081/"))?;
+    Door::outside(c, c.lab.node("w1")?.address, 8081).is_closed()?;
     let late = Container::new(c, "w1", "late")?;
     refused(late.call("ADD", &ports, &[])?, 101, "in use by container server")?;
     late.add(&json!({"service": "web"}), &[])?;
@@ -484,5 +490,8 @@ pub(super) fn beside_an_old_node(c: &Cluster) -> Result<()> {
     let both = json!({"name": "both"});
     refused(there.call("ADD", &both, &[])?, 11, "upgrade")?;
     done(there.call("DEL", &both, &[])?)?;
-    done(guest.call("DEL", &config, &[])?)
+    done(guest.call("DEL", &config, &[])?)?;
+    let bound = json!({"name": "both", "runtimeConfig": {"portMappings":
+        [{"hostPort": 8081, "containerPort": 80, "hostIP": "127.0.0.1"}]}});
+    refused(guest.call("ADD", &bound, &[])?, 7, "w1")
 }
