@@ -40,7 +40,8 @@ fn published(services: &[Service], budget: usize) -> Vec<Form> {
     let mut forms = vec![Form::List; services.len()];
     let (mut used, mut wishes) = (0, Vec::new());
     for (at, service) in services.iter().enumerate().filter(|(_, service)| is_agreed(service)) {
-        let small = service.ready * if service.weighted { FEW_TURNS + 1 } else { 1 };
+        let has_turns = service.weighted && service.ready > 1;
+        let small = service.ready * if has_turns { FEW_TURNS + 1 } else { 1 };
         let extra = hashed_len(service.algorithm, service.ready).saturating_sub(small);
         used += small;
         forms[at] = Form::Turns;
@@ -99,9 +100,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::service::{Backend, BackendState, Target};
-
-    const CAPACITY: u32 = 1 << 20;
+    use crate::{
+        service::{Backend, BackendState, Target},
+        tables::CAPACITY,
+    };
 
     fn service(number: u16, is_published: bool, algorithm: Algorithm, count: u16) -> Service {
         let address = Ipv4Addr::from_bits(number.into()).into();
@@ -139,6 +141,19 @@ mod tests {
             let granted = services.iter().zip(forms(&services, CAPACITY));
             let used: usize = granted.map(|(it, form)| Form::lens(it)[form as usize]).sum();
             assert!((800_000..=CAPACITY as usize).contains(&used), "{used}");
+        }
+    }
+
+    #[test]
+    fn tables_that_fit_release_2_are_full() {
+        // These take 1,027 * 1,021 + 9 slots, which is exactly the map of release 2.
+        let backends = |n: u16| if n < 9 { 1 } else { 10 };
+        for published in [0, 500, 1036] {
+            let services: Vec<_> = (0..1036)
+                .map(|n| service(n, n < published, Algorithm::Maglev, backends(n)))
+                .collect();
+            let forms = forms(&services, CAPACITY);
+            assert!(forms.iter().all(|form| *form == Form::Full), "{published}");
         }
     }
 

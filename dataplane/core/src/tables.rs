@@ -22,6 +22,10 @@ use crate::{
     slots::Taken,
 };
 
+/// The number of entries that `MAGLEV` should have. Full tables get seven eighths of it, which is
+/// the whole map of releases 1 and 2. So whatever fits there has the same tables here.
+pub const CAPACITY: u32 = (1 << 20) + (1 << 20) / 7;
+
 /// The maximum number of turns in a round; larger weights are scaled down. Every backend gets at
 /// least one turn, so a round can be longer by up to one turn per backend.
 const TURNS_MAX: u64 = 8192;

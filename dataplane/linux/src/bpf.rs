@@ -64,7 +64,7 @@ impl Default for MapSizes {
         Self {
             endpoints: ENDPOINTS_CAPACITY,
             services: 32_768,
-            maglev: 1 << 20,
+            maglev: mesh_dataplane::tables::CAPACITY,
             flows: 1 << 20,
             flows_new: 1 << 18,
         }
