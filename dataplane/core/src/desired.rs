@@ -477,7 +477,10 @@ impl Builder<'_> {
                 mtu: self.peers.path_mtu(node, network.encrypted),
             }),
         );
-        for address in record.addresses() {
+        // On a `gw0` the programs answer for every neighbour with the gateway's MAC, so they never
+        // look up an IPv4 address of the ingress network. Those entries would take a third of the
+        // map, and the kernel allocates a larger map's buckets even in the smallest cluster.
+        for address in record.addresses().filter(|it| !network.ingress || it.is_ipv6()) {
             self.leased_address(record.id, network.vni.get(), network.ingress, address);
         }
     }

@@ -133,6 +133,18 @@ fn both_vips_share_a_table() {
     assert_eq!(["fd00::fffe", "fd00::3"].map(used), uses.map(Value::MapAddress));
 }
 
+/// With a third entry for each task, 100,000 backends would not fit `ADDRESSES`.
+#[test]
+fn a_published_task_on_another_node_takes_two_addresses() {
+    let mut world = dual_stack();
+    let count = |want: Desired| {
+        want.objects.keys().filter(|key| matches!(key, Key::MapAddress(..))).count()
+    };
+    let before = count(world.desired());
+    world.endpoints.extend([(51, (2, 1, 2)), (52, (2, 1, 2))]);
+    assert_eq!(count(world.desired()), before + 2);
+}
+
 #[test]
 fn a_routed_address_leads_to_the_gateway_interface() {
     let world = dual_stack();
