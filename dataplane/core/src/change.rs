@@ -10,13 +10,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use mesh_types::{
-    ids::{EndpointId, NetworkId, ServiceId},
-    record::{EndpointRecord, RecordSet},
-};
+use mesh_types::record::{EndpointRecord, RecordSet};
 
 use crate::{
     desired::{Desired, Input, desired},
+    index::{EndpointKey, Group},
     object::{AddressUse, Key, MapId, Value},
     plan::{self, Observed, Op, Plan},
     room,
@@ -24,9 +22,6 @@ use crate::{
     slots,
     tables::{Form, Made, Tables},
 };
-
-/// A service on a network, with its endpoints there.
-type Group = (NetworkId, ServiceId);
 
 /// The part of the desired state that a change concerns.
 #[derive(Debug, Clone)]
@@ -68,7 +63,7 @@ impl Change {
             }
         }
 
-        let mut records = excerpt(new, &groups, whole);
+        let mut records = excerpt(new, &groups, &endpoints, whole);
         let after = desired(&Input { records: &records, ..*new });
         copy(&mut records.services, &was.services, &groups);
         copy(&mut records.endpoints, &was.endpoints, &endpoints);
@@ -102,6 +97,7 @@ impl Change {
             whole.objects.remove(key);
         }
         whole.objects.extend(self.after.objects.clone());
+        whole.index.replace(&self.before.index, &self.after.index);
         let gone: BTreeSet<_> = self.before.services.iter().map(position).collect();
         whole.services.retain(|service| !gone.contains(&position(service)));
         whole.services.extend(self.after.services.iter().cloned());
@@ -234,7 +230,7 @@ fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K
 }
 
 /// The keys that the records of attached, detached and closed interfaces can have.
-fn replugged(old: &Input, new: &Input) -> Vec<(NetworkId, EndpointId)> {
+fn replugged(old: &Input, new: &Input) -> Vec<EndpointKey> {
     let mut keys = Vec::new();
     for (one, other) in [(old.attachments, new.attachments), (new.attachments, old.attachments)] {
         let other: BTreeMap<_, _> = other.iter().map(|it| (it.netns, it)).collect();
@@ -247,8 +243,14 @@ fn replugged(old: &Input, new: &Input) -> Vec<(NetworkId, EndpointId)> {
 }
 
 /// The records of these groups, and those that the node's own objects depend on: nodes, networks,
-/// local endpoints, and one endpoint with a routed address.
-fn excerpt(input: &Input, groups: &BTreeSet<Group>, whole: &Desired) -> RecordSet {
+/// local endpoints, and one endpoint with a routed address. `whole` has the index of all endpoints
+/// but the `changed` ones, which all belong to these groups.
+fn excerpt(
+    input: &Input,
+    groups: &BTreeSet<Group>,
+    changed: &[EndpointKey],
+    whole: &Desired,
+) -> RecordSet {
     let all = input.records;
     let mut records = RecordSet {
         nodes: all.nodes.clone(),
@@ -257,25 +259,18 @@ fn excerpt(input: &Input, groups: &BTreeSet<Group>, whole: &Desired) -> RecordSe
         ..RecordSet::default()
     };
     copy(&mut records.services, &all.services, groups);
-    let ingress = all.ingress().map(|network| network.id);
-    let is_routed = |endpoint: &EndpointRecord| {
-        Some(endpoint.network) == ingress
-            && endpoint.address6.is_some()
+    let stays_routed = |endpoint: &EndpointRecord| {
+        !groups.contains(&group(endpoint))
             && matches!(
                 whole.objects.get(&Key::Endpoint(endpoint.id)),
                 Some(Value::Endpoint(entry)) if entry.link.is_none()
             )
     };
-    let mut has_routed = false;
-    for (key, endpoint) in &all.endpoints {
-        if endpoint.node != input.node && !groups.contains(&group(endpoint)) {
-            if has_routed || !is_routed(endpoint) {
-                continue;
-            }
-            has_routed = true;
-        }
-        records.endpoints.insert(*key, endpoint.clone());
-    }
+    let index = &whole.index;
+    let routed = index.routed.iter().find(|key| all.endpoints.get(*key).is_some_and(stays_routed));
+    let members: Vec<_> = groups.iter().flat_map(|group| index.members(*group)).collect();
+    let keys = members.iter().chain(changed).chain(&index.local).chain(routed);
+    copy(&mut records.endpoints, &all.endpoints, keys);
     records
 }
 

@@ -19,6 +19,7 @@ use mesh_types::{
 
 use crate::{
     family::Family,
+    index::EndpointIndex,
     nft,
     object::{
         AddressUse, Config, EndpointEntry, Forwarding6, Hook, Key, LinkRef, NetnsId, Ns, Program,
@@ -214,6 +215,8 @@ pub struct Desired {
     pub services: Vec<Service>,
     /// Whether two records claim the same entry. A change of one can then uncover the other.
     pub contested: bool,
+    /// Where a change finds the endpoints' records.
+    pub index: EndpointIndex,
 }
 
 /// Computes the desired state. This is pure and never fails: contradictory records only cause
@@ -242,7 +245,8 @@ pub fn desired(input: &Input) -> Desired {
     out.node();
     let (services, contested) = service::services(input, &out.objects);
     out.bindings(&services);
-    Desired { objects: out.objects, services, contested: contested || out.contested }
+    let (contested, index) = (contested || out.contested, EndpointIndex::of(input));
+    Desired { objects: out.objects, services, contested, index }
 }
 
 /// The IPv4 ranges that `gw0` addresses come from: the node-local range, and all subnets of the

@@ -20,6 +20,7 @@ mod change;
 pub mod desired;
 mod family;
 mod host_ports;
+mod index;
 pub mod ipvs;
 pub mod maglev;
 pub mod nft;
@@ -39,6 +40,7 @@ pub use desired::{
     Attachment, Desired, HostIpv6, Input, Options, SealedKind, SealedLink, Underlay, desired,
 };
 pub use family::{Addresses, Family};
+pub use index::EndpointIndex;
 pub use object::{
     AddressUse, Choice, Config, Egress6, EndpointEntry, Forwarding6, Hook, Key, LinkRef, MapId,
     NetnsId, NodeEntry, Ns, PortEntry, Program, RouteTable, ServiceEntry, Stray, TaskRoute, Tunnel,

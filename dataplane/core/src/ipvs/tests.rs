@@ -119,7 +119,11 @@ fn desired_state(
         host_mode: false,
     };
     let own = |at: &&str| (Key::LocalAddr(at.parse().unwrap()), Value::LocalAddr { answers: true });
-    Desired { objects: node.iter().map(own).collect(), services: vec![service], contested: false }
+    Desired {
+        objects: node.iter().map(own).collect(),
+        services: vec![service],
+        ..Desired::default()
+    }
 }
 
 fn any_table(weight: impl Strategy<Value = u16>) -> impl Strategy<Value = Table> {
