@@ -348,8 +348,11 @@ fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
          whole machine. The networks of the paths that have an IPv6 row are dual-stack. \
          *Many services* are {services} on one network, each with a VIP; all but two have no \
          tasks. *With backends*, a node without a daemon is given made-up records: the called \
-         service has one backend on that node, and each other has {} on a node that does not \
-         exist.\n",
-        Crowd::BACKENDS
+         service has one backend on that node, and each other has {}, spread over {} nodes that \
+         do not exist. One in {} of those publishes a port, and *one change* is of such a \
+         service.\n",
+        Crowd::BACKENDS,
+        Crowd::PEERS,
+        Crowd::PUBLISHED_EVERY
     )
 }

@@ -2,7 +2,8 @@
 //! among more backends than a machine could run.
 //!
 //! The node has two tasks: a caller, and the only backend of the service at [`Crowd::VIP`]. Every
-//! other service has [`Crowd::BACKENDS`] backends on a second node, which does not exist.
+//! other service has [`Crowd::BACKENDS`] backends, spread over [`Crowd::PEERS`] nodes that do not
+//! exist. One in [`Crowd::PUBLISHED_EVERY`] of those services also publishes a port.
 
 use std::{
     fs::{self, File},
@@ -16,11 +17,11 @@ use anyhow::{Context, Result, ensure};
 use mesh_linux::{Engine, EngineConfig, MapSizes, PublishOn, netns};
 use mesh_types::{
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, ServiceId, TaskId, Vni},
-    net::Mtu,
+    net::{Mtu, Protocol},
     record::{
         EndpointRecord, EndpointState, NetworkRecord, NodeRecord, Record, RecordSet, ServiceRecord,
     },
-    spec::EndpointMode,
+    spec::{EndpointMode, PortSpec},
     task::InterfaceSpec,
 };
 
@@ -38,6 +39,13 @@ const GATEWAY: Ipv4Addr = at(1);
 /// The offsets in the subnet at which the VIPs and the endpoints begin.
 const VIPS: u32 = 1 << 8;
 const ENDPOINTS: u32 = 1 << 17;
+const INGRESS: NetworkId = NetworkId::from_bits(2);
+const INGRESS_VNI: u64 = 4096;
+/// The ingress network's subnet follows the other. A task's endpoint there is this far from its
+/// other one, in its address and in its number.
+const INGRESS_OFFSET: u32 = 1 << (32 - PREFIX);
+/// A service publishes this port plus its number.
+const PORTS: u32 = 10_000;
 /// The tasks, each with the suffix of its namespace's name and its endpoint's number.
 const CALLER: (&str, u32) = ("caller", 1);
 const BACKEND: (&str, u32) = ("backend", 2);
@@ -65,6 +73,10 @@ impl Crowd {
     pub const VIP: Ipv4Addr = at(VIPS + 1);
     /// The number of backends of each other service.
     pub const BACKENDS: u32 = 10;
+    /// The number of other nodes.
+    pub const PEERS: u8 = 100;
+    /// One in this many of the other services publishes a port, beginning with the first.
+    pub const PUBLISHED_EVERY: u32 = 5;
 
     /// Builds a node with this many services. `name` begins the names of its namespaces.
     ///
@@ -74,8 +86,8 @@ impl Crowd {
         Ok(Self::build(name, services, 0)?.0)
     }
 
-    /// Builds a node like [`Self::up`], and times changes of one backend each: from handing the
-    /// records to the engine until the maps have them.
+    /// Builds a node like [`Self::up`], and times changes of one backend of a published service
+    /// each: from handing the records to the engine until the maps have them.
     ///
     /// # Errors
     /// Like [`Self::up`], and if a whole round afterwards finds anything left to do.
@@ -172,13 +184,15 @@ impl Crowd {
         let mut times = Vec::new();
         for change in 0..changes {
             // A backend goes, and comes back with the next change. The services are far apart.
-            let service = 2 + change / 2 * 997 % (services - 1).max(1);
-            let record = endpoint(service * Self::BACKENDS, service, 2)?;
+            let other = change / 2 * 997 % (services - 1).max(1);
+            let service = 2 + other - other % Self::PUBLISHED_EVERY;
             let mut next = RecordSet::clone(&current);
-            if change.is_multiple_of(2) {
-                next.remove(record.key());
-            } else {
-                next.insert(record);
+            for record in remote_task(service, 0)? {
+                if change.is_multiple_of(2) {
+                    next.remove(record.key());
+                } else {
+                    next.insert(record);
+                }
             }
             // A daemon keeps the earlier version too, so the engine does not free it.
             let _earlier = std::mem::replace(&mut current, Arc::new(next));
@@ -206,7 +220,7 @@ fn vtep(node: u8) -> IpAddr {
 
 fn records(services: u32) -> Result<RecordSet> {
     let mut set = RecordSet::default();
-    for number in [1_u8, 2] {
+    for number in 1..=1 + Crowd::PEERS {
         set.insert(Record::Node(NodeRecord {
             id: NodeId::from_bits(number.into()),
             number: NodeNumber::new(number.into())?,
@@ -221,7 +235,7 @@ fn records(services: u32) -> Result<RecordSet> {
             labels: Default::default(),
         }));
     }
-    set.insert(Record::Network(NetworkRecord {
+    let app = NetworkRecord {
         id: NETWORK,
         name: "app".to_owned(),
         vni: Vni::new(VNI)?,
@@ -234,22 +248,61 @@ fn records(services: u32) -> Result<RecordSet> {
         ingress: false,
         encrypted: false,
         rotated: None,
+    };
+    set.insert(Record::Network(NetworkRecord {
+        id: INGRESS,
+        name: "ingress".to_owned(),
+        vni: Vni::new(INGRESS_VNI)?,
+        subnet: format!("{}/{PREFIX}", at(INGRESS_OFFSET)).parse()?,
+        gateway: at(INGRESS_OFFSET + 1).into(),
+        internal: false,
+        ingress: true,
+        ..app.clone()
     }));
+    set.insert(Record::Network(app));
     // The caller belongs to no service that has a record.
-    set.insert(endpoint(CALLER.1, 0, 1)?);
-    set.insert(service(1));
-    set.insert(endpoint(BACKEND.1, 1, 1)?);
+    set.insert(Record::Endpoint(endpoint(CALLER.1, 0, 1)?));
+    set.insert(Record::Service(service(1)));
+    set.insert(Record::Endpoint(endpoint(BACKEND.1, 1, 1)?));
     for number in 2..=services {
-        set.insert(service(number));
+        set.insert(Record::Service(service(number)));
+        if is_published(number) {
+            let published = u16::try_from(PORTS + number).context("too many services")?;
+            let ports = vec![PortSpec { protocol: Protocol::Tcp, target: 80, published }];
+            let record = ServiceRecord { network: INGRESS, vip: None, ports, ..service(number) };
+            set.insert(Record::Service(record));
+        }
         for backend in 0..Crowd::BACKENDS {
-            set.insert(endpoint(number * Crowd::BACKENDS + backend, number, 2)?);
+            for record in remote_task(number, backend)? {
+                set.insert(record);
+            }
         }
     }
     Ok(set)
 }
 
-fn service(number: u32) -> Record {
-    Record::Service(ServiceRecord {
+fn is_published(service: u32) -> bool {
+    service % Crowd::PUBLISHED_EVERY == 2
+}
+
+/// The endpoints of a backend on another node.
+fn remote_task(service: u32, backend: u32) -> Result<Vec<Record>> {
+    let number = service * Crowd::BACKENDS + backend;
+    let node = 2 + u64::from(number) % u64::from(Crowd::PEERS);
+    let own = endpoint(number, service, node)?;
+    let mut records = Vec::new();
+    if is_published(service) {
+        let shifted = endpoint(INGRESS_OFFSET + number, service, node)?;
+        let (id, address) = (shifted.id, shifted.address);
+        let gateway = EndpointRecord { id, address, network: INGRESS, ..own.clone() };
+        records.push(Record::Endpoint(gateway));
+    }
+    records.push(Record::Endpoint(own));
+    Ok(records)
+}
+
+fn service(number: u32) -> ServiceRecord {
+    ServiceRecord {
         network: NETWORK,
         id: ServiceId::from_bits(number.into()),
         name: format!("s{number}"),
@@ -262,11 +315,11 @@ fn service(number: u32) -> Record {
         idle: false,
         balancing: Default::default(),
         stack: None,
-    })
+    }
 }
 
-fn endpoint(number: u32, service: u32, node: u64) -> Result<Record> {
-    Ok(Record::Endpoint(EndpointRecord {
+fn endpoint(number: u32, service: u32, node: u64) -> Result<EndpointRecord> {
+    Ok(EndpointRecord {
         id: EndpointId::new(number.into())?,
         network: NETWORK,
         node: NodeNumber::new(node)?,
@@ -280,5 +333,5 @@ fn endpoint(number: u32, service: u32, node: u64) -> Result<Record> {
         bindings: Default::default(),
         aliases: Vec::new(),
         hostname: None,
-    }))
+    })
 }
