@@ -1,7 +1,7 @@
 //! Shares `MAGLEV` among the services: decides which [`Form`] of its table each one gets.
 //!
 //! Every service gets at least the list of its backends. Larger forms are granted while there is
-//! room, the cheapest first. So a change displaces only the tables at the end of that order, and
+//! room, the shortest first. So a change displaces only the tables at the end of that order, and
 //! about as many slots as it takes itself.
 
 use mesh_types::balance::Algorithm;
@@ -24,8 +24,9 @@ pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
         let used: usize = lens.iter().zip(&forms).map(|(len, has)| len[*has as usize]).sum();
         let open = services.iter().enumerate().filter(|(_, service)| !is_agreed(service));
         let wishes = open.map(|(at, service)| {
-            let extra = lens[at][form as usize].saturating_sub(lens[at][forms[at] as usize]);
-            Wish { can_wait: !is_sticky(service), extra, at }
+            let len = lens[at][form as usize];
+            let extra = len.saturating_sub(lens[at][forms[at] as usize]);
+            Wish { can_wait: !is_sticky(service), len, at, extra }
         });
         for at in grant(wishes.collect(), budget.saturating_sub(used)) {
             forms[at] = form;
@@ -42,10 +43,11 @@ fn published(services: &[Service], budget: usize) -> Vec<Form> {
     for (at, service) in services.iter().enumerate().filter(|(_, service)| is_agreed(service)) {
         let has_turns = service.weighted && service.ready > 1;
         let small = service.ready * if has_turns { FEW_TURNS + 1 } else { 1 };
-        let extra = hashed_len(service.algorithm, service.ready).saturating_sub(small);
+        let len = hashed_len(service.algorithm, service.ready);
+        let extra = len.saturating_sub(small);
         used += small;
         forms[at] = Form::Turns;
-        wishes.push(Wish { can_wait: !is_sticky(service), extra, at });
+        wishes.push(Wish { can_wait: !is_sticky(service), len, at, extra });
     }
     for at in grant(wishes, budget.saturating_sub(used)) {
         forms[at] = Form::Full;
@@ -57,10 +59,12 @@ fn published(services: &[Service], budget: usize) -> Vec<Form> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Wish {
     can_wait: bool,
+    /// The length of the larger table. Unlike `extra`, it seldom changes with one backend.
+    len: usize,
+    /// The service's position. Releases 1 and 2 fill an empty map in this order too.
+    at: usize,
     /// The number of additional slots.
     extra: usize,
-    /// The service's position.
-    at: usize,
 }
 
 /// The positions of the services whose wishes fit.
@@ -164,6 +168,15 @@ mod tests {
         there.iter_mut().for_each(|service| service.backends.truncate(2));
         let both = forms(&here, CAPACITY).into_iter().zip(forms(&there, CAPACITY));
         assert!(here.iter().zip(both).all(|(it, (one, other))| !is_agreed(it) || one == other));
+    }
+
+    #[test]
+    fn a_service_that_loses_a_backend_keeps_its_table() {
+        for is_published in [false, true] {
+            let of = |n: u16, count: u16| service(2 * n, is_published, Algorithm::Maglev, count);
+            let services: Vec<_> = (0..2000).map(|n| of(n, if n == 0 { 9 } else { 10 })).collect();
+            assert_eq!(forms(&services, CAPACITY)[0], Form::Full);
+        }
     }
 
     #[test]
