@@ -4,21 +4,21 @@ mod hostnames;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     time::Duration,
 };
 
 use mesh_types::{
     NetworkId, NodeId, NodeNumber, Protocol, Revision, ServiceId, TaskId,
     balance::Balancing,
-    binding::{Binding, Bindings, Place},
+    binding::Bindings,
     record::{
         Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
         RecordKey, Scope, ServiceRecord,
     },
     spec::{Labels, PortSpec, ServiceMode, TaskSpec},
     stop,
-    task::{EndpointLease, GATEWAY_IFNAME, InterfaceKind, TaskAssignment, TaskSet, TaskState},
+    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState},
 };
 
 use self::hostnames::HostnameInputs;
@@ -314,22 +314,6 @@ fn network_record(store: &Store, network: &Network) -> Record {
     })
 }
 
-/// Where a service's ports answer on the routing mesh. Only a task's own node knows that the task
-/// disables IPv6, and it drops the IPv6 packets that other nodes forward. So such a service keeps
-/// to IPv4 unless it names places, and every node refuses its IPv6 clients at once.
-fn on_mesh(service: &Service) -> Bindings {
-    let (named, spec) = (service.bindings(), &service.spec);
-    let disables = |link: &str| spec.task.container.ipv6_disabled_by(link).is_some();
-    // A task without networks may call its gateway interface `eth0`.
-    if named.is_empty()
-        && (disables(GATEWAY_IFNAME) || (spec.networks.is_empty() && disables("eth0")))
-    {
-        let place = Place::Address(Ipv4Addr::UNSPECIFIED.into());
-        return Bindings(vec![Binding { place, published: None, target: None, protocol: None }]);
-    }
-    named
-}
-
 fn service_records(store: &Store, service: &Service) -> Vec<Record> {
     let vips = |network: NetworkId| {
         let mut own = service.vips.iter().filter(|(id, _)| *id == network).map(|(_, vip)| *vip);
@@ -348,7 +332,7 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
             vip,
             vip6,
             ports: ports.to_vec(),
-            bindings: if ports.is_empty() { Bindings::default() } else { on_mesh(service) },
+            bindings: if ports.is_empty() { Bindings::default() } else { service.answers_at() },
             idle: service.spec.mode == ServiceMode::Replicated { replicas: 0 },
             balancing: Balancing::in_effect(&service.spec.labels),
             stack: service.spec.stack().map(str::to_owned),
@@ -637,29 +621,12 @@ fn targets(store: &Store, task: &Task) -> Vec<(Protocol, u16)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        fixtures::{Bench, port, service},
-        model::ClusterSpec,
-    };
 
     impl RecordLog {
         /// A log that keeps only `limit` tombstones, for tests.
         pub(crate) fn with_tombstones(limit: usize) -> Self {
             Self { limit, ..Self::default() }
         }
-    }
-
-    #[test]
-    fn a_service_that_disables_ipv6_is_published_on_ipv4_alone() {
-        let mut bench = Bench::with_ipv6_nodes(1, ClusterSpec::default());
-        let mut spec = service("vpn", 1, &[]);
-        spec.ports = vec![port(8080)];
-        let id = bench.create_service(1, spec);
-        let mut published = bench.store.services.get(&id).unwrap().clone();
-        assert!(on_mesh(&published).is_empty());
-        let name = "net.ipv6.conf.all.disable_ipv6".to_owned();
-        published.spec.task.container.sysctls.insert(name, "1".to_owned());
-        assert_eq!(on_mesh(&published), "0.0.0.0".parse::<Bindings>().unwrap());
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub(super) struct Expected {
 impl Expected {
     /// `port` is the TCP port that the user asked about.
     pub(super) fn of(store: &Store, service: &Service, port: Option<u16>) -> Self {
-        let (bound, mut targets) = (service.bindings(), BTreeMap::new());
+        let (bound, mut targets) = (service.answers_at(), BTreeMap::new());
         for port in service.ports.iter().chain(&service.spec.task.host_ports) {
             let exposure = Exposure::new(&bound, *port, publishes_ipv6(store));
             let known = targets.entry((port.protocol, port.target)).or_insert(Ipv6::Unused);

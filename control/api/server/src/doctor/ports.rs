@@ -87,7 +87,7 @@ impl<'a> Planner<'a> {
         if service.ports.is_empty() && running().all(|task| task.host_ports.is_empty()) {
             return;
         }
-        let (bound, nodes) = (service.bindings(), self.nodes.clone());
+        let (bound, nodes) = (service.answers_at(), self.nodes.clone());
         for (&node, &caller) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
             let here = running().filter(|task| task.node == Some(node.id));
             for &port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {

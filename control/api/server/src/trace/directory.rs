@@ -167,7 +167,7 @@ impl Directory {
                 stack: service.spec.stack().map(str::to_owned),
                 networks: joined.collect(),
                 ports: service.ports.clone(),
-                bindings: service.bindings(),
+                bindings: service.answers_at(),
             }
         });
         let networks = store.networks.values().filter(|network| !network.spec.ingress);

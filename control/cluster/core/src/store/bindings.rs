@@ -1,12 +1,13 @@
 //! Where published ports answer: the bindings of services and attachments, and the cluster's
 //! `publish_ipv6`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_types::{
     ServiceId, TaskId,
     binding::{BINDINGS_LABEL, Binding, Bindings, Place},
     spec::{PortSpec, ServiceSpec},
+    task::GATEWAY_IFNAME,
 };
 
 use super::{At, Store};
@@ -43,6 +44,22 @@ impl Service {
     #[must_use]
     pub fn bindings(&self) -> Bindings {
         bindings(&self.spec, self.binds)
+    }
+
+    /// Where the service's ports answer. Only a task's own node knows that the task disables IPv6,
+    /// and that node drops the IPv6 packets that others forward. So such a service keeps to IPv4
+    /// unless it names places, and every node refuses its IPv6 clients at once.
+    #[must_use]
+    pub fn answers_at(&self) -> Bindings {
+        let (named, spec) = (self.bindings(), &self.spec);
+        let disables = |link: &str| spec.task.container.ipv6_disabled_by(link).is_some();
+        // A task without networks may call its gateway interface `eth0`.
+        let lacks_ipv6 = disables(GATEWAY_IFNAME) || (spec.networks.is_empty() && disables("eth0"));
+        if !named.is_empty() || !lacks_ipv6 {
+            return named;
+        }
+        let place = Place::Address(Ipv4Addr::UNSPECIFIED.into());
+        Bindings(vec![Binding { place, published: None, target: None, protocol: None }])
     }
 }
 

@@ -201,3 +201,15 @@ fn a_node_record_has_ipv6_and_the_labels_of_both_kinds() {
     let record = &follower.follow(&bench.store).nodes[&node.number];
     assert_eq!((record.ipv6, &record.labels), (true, &labels(&[("zone", "b"), ("disk", "ssd")])));
 }
+
+#[test]
+fn a_service_that_disables_ipv6_is_published_on_ipv4_alone() {
+    let mut bench = Bench::with_ipv6_nodes(1, ClusterSpec::default());
+    let spec = ServiceSpec { ports: vec![port(8080)], ..service("vpn", 1, &[]) };
+    let id = bench.create_service(1, spec);
+    let mut published = bench.store.services[&id].clone();
+    assert!(published.answers_at().is_empty());
+    let name = "net.ipv6.conf.all.disable_ipv6".to_owned();
+    published.spec.task.container.sysctls.insert(name, "1".to_owned());
+    assert_eq!(published.answers_at(), "0.0.0.0".parse::<Bindings>().unwrap());
+}
