@@ -68,6 +68,9 @@ fn a_new_leader_after_a_crash(c: &Cluster) -> Result<()> {
     eventually("the old leader to follow", SOON, || {
         c.meshctl(&leader, "network inspect after")?.ok()
     })?;
+    // The daemon answers before its peers have heard its data path again. Until they have, the
+    // leader may still declare the node disconnected.
+    eventually("the paths to work", SOON, || c.meshctl(other, "doctor network")?.ok())?;
     eventually("all to be ready", SOON, || {
         let nodes = c.lab.call(other, "GET", "/nodes", None)?;
         let ready = list(&nodes).iter().filter(|n| n["Status"]["State"] == "ready").count();
