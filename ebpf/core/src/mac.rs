@@ -22,6 +22,9 @@ pub const MESH_RELAYED: u8 = 0x0e;
 pub const REPLAY: u8 = 0x12;
 /// Likewise, the kind of a tunnel packet whose first fragment has been sent.
 pub const REMAINDER: u8 = 0x16;
+/// Likewise, the kind of a packet of the host that is too large for a task's link, whose index the
+/// other bits hold. The frame's source is the task's MAC.
+pub const DETOUR: u8 = 0x1a;
 
 impl Mac {
     /// The gateway's MAC, which is the same on every node and network.

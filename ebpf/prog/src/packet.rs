@@ -11,7 +11,7 @@ use aya_ebpf::{
 use mesh_ebpf_abi::{CONFIG_CHANGE_TYPE, Config, Counter};
 use mesh_ebpf_core::{
     family::Address,
-    mac::Mac,
+    mac::{self, Mac},
     wire::{
         ETHERTYPE_IPV6, EthHeader, FragmentHeader, Ipv4Header, Ipv6Header, PROTOCOL_FRAGMENT,
         UdpHeader,
@@ -230,7 +230,15 @@ pub const LOOPBACK: u32 = 1;
 pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     if ifindex(ctx) == LOOPBACK {
         // From the host itself, on its way out: there the kernel knows links alone.
-        return to_link(to);
+        if exceeds_mtu(skb(ctx), to) == 0 {
+            return to_link(to);
+        }
+        // The link would drop the packet. A redirect to its peer would not, but that needs a
+        // program at an ingress.
+        let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropHelper)?;
+        let dst = Mac::new(mac::DETOUR, to.into()).words();
+        write(ctx, 0, EthHeader { dst, src: eth.dst, ..eth })?;
+        return to_ingress(config.vxlan_ifindex);
     }
     // Before 6.15 the packet keeps its type, and the peer's IP layer drops what is "for another
     // host": a frame of another MAC than the link's it came in by.
@@ -240,6 +248,14 @@ pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     // SAFETY: no memory is handed over.
     unsafe { bpf::bpf_redirect_peer(to, 0) };
     Ok(REDIRECT)
+}
+
+/// Returns 1 if the packet is larger than this link's MTU, and the kernel will not segment it.
+#[inline(never)]
+fn exceeds_mtu(skb: *mut __sk_buff, ifindex: u32) -> u32 {
+    let mut mtu = 0;
+    // SAFETY: takes the context, plain numbers, and a word that outlives the call.
+    u32::from(unsafe { bpf::bpf_check_mtu(skb.cast(), ifindex, &raw mut mtu, 0, 0) } > 0)
 }
 
 /// Out of the link itself.

@@ -20,7 +20,7 @@ use crate::{
     packet::{
         L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, vlan, zero,
     },
-    vip,
+    translate, vip,
 };
 
 /// How a frame came: from the underlay, its outer headers still on.
@@ -61,7 +61,12 @@ pub fn from_vxlan<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     pull(ctx, L3 + A::PARSED);
     work.frame.eth = read(ctx, 0).ok_or(Counter::DropMalformed)?;
     if source != Source::Known {
-        return match Mac::from_words(work.frame.eth.dst).kind() {
+        let dst = Mac::from_words(work.frame.eth.dst);
+        return match dst.kind() {
+            mac::DETOUR if source == Source::Program => {
+                translate::ethernet(ctx, Mac::from_words(work.frame.eth.src), Mac::GATEWAY)?;
+                to_peer(ctx, config, dst.id() as u32)
+            }
             mac::REPLAY if source == Source::Program => Ok(REPLAY),
             mac::REMAINDER if source == Source::Program && A::IS_V6 => Ok(REMAINDER),
             _ => Err(Counter::DropTunnelSource),

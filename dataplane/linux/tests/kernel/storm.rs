@@ -113,8 +113,8 @@ impl Storm<'_> {
     fn run(&mut self, hook: Hook, link: u32, frame: &[u8]) -> Result<(), String> {
         // A test run has no tunnel key, which no frame from outside can lack. So `from_vxlan` would
         // take these for frames that a program has sent to its own node.
-        if hook == Hook::FromVxlan && matches!(frame.first(), Some(&(mac::REPLAY | mac::REMAINDER)))
-        {
+        let is_own = matches!(frame.first(), Some(&(mac::REPLAY | mac::REMAINDER | mac::DETOUR)));
+        if hook == Hook::FromVxlan && is_own {
             return Ok(());
         }
         let action = match self.engine.test_run(hook, link, frame) {

@@ -67,6 +67,13 @@ pub(super) fn large_of_the_host(cluster: &mut Cluster) {
         assert_carries_all(cluster, "client", (family.node(1), 9000), ("n1", 9000));
         let pair = Pair::open(cluster, "n1", (family.localhost(), 9000), ("n1", 9000));
         pair.exchange(DATAGRAM_MAX, Order::Stack);
+        // The backend is on the first node, and `lo` leaves these datagrams in one piece.
+        for node in ["n1", "n2"] {
+            let pair = Pair::open(cluster, node, (family.localhost(), PUBLISHED), BACKEND);
+            for len in [1500, 9000] {
+                pair.exchange(len, Order::Stack);
+            }
+        }
     }
 }
 
