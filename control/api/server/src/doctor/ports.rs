@@ -225,6 +225,11 @@ fn address_to_call(
         return Some(vtep);
     }
     let own = own.iter().filter(|it| it.publishes).map(|it| it.ip);
+    // A port answers at 127.0.0.1 only if another IPv4 address can stand in for the caller.
+    let has_ipv4 = own.clone().any(|ip| ip.is_ipv4() && !ip.is_loopback());
+    if family == Family::V4 && !has_ipv4 && !vtep.is_loopback() {
+        return None;
+    }
     let open = own.filter(|ip| Family::of(*ip) == family && exposure.answers_at(*ip));
     open.min_by_key(IpAddr::is_loopback)
 }
@@ -262,5 +267,17 @@ mod tests {
         for (label, is_alone) in [("192.0.2.2", false), ("eth1", false), ("eth0", true)] {
             assert_eq!(called(label, is_alone), ["", ""], "{label}");
         }
+    }
+
+    #[test]
+    fn a_node_without_ipv4_is_not_called_at_its_loopback() {
+        let own = ["127.0.0.1", "2001:db8::1"].map(|ip| NodeAddress {
+            ip: ip.parse().unwrap(),
+            link: String::new(),
+            publishes: true,
+        });
+        let (exposure, vtep) = (Exposure::of_label("", true), own[1].ip);
+        let called = Family::ALL.map(|it| address_to_call(&exposure, it, vtep, &own, false));
+        assert_eq!(called, [None, Some(vtep)]);
     }
 }

@@ -181,7 +181,7 @@ impl Plan {
             let is_closed = |address| exposure.is_some_and(|it| !it.answers_at(address));
             let best = known
                 .filter(|address| target.allows(*address))
-                .min_by_key(|address| (is_closed(*address), Family::of(*address)));
+                .min_by_key(|it| (is_closed(*it), it.is_loopback(), Family::of(*it)));
             self.addresses.push(best.ok_or_else(|| {
                 let (family, name) = (target.family_word(), &host.name);
                 ApiError::bad_request(format!("no {family}address of {name} is known: name one"))
