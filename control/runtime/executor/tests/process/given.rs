@@ -22,7 +22,11 @@ fn with_text(dir: &Path, text: &str) -> Vec<PathBuf> {
         if kind.is_dir() {
             found.extend(with_text(&path, text));
         } else if kind.is_file() {
-            let bytes = fs::read(&path).unwrap();
+            let bytes = match fs::read(&path) {
+                // A temporary file may have been renamed since the directory was read.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                read => read.unwrap(),
+            };
             let mut parts = bytes.windows(text.len());
             found.extend(parts.any(|part| part == text.as_bytes()).then_some(path));
         }
