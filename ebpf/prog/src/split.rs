@@ -102,7 +102,8 @@ fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
 fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
     let mut block = core::mem::MaybeUninit::<[u64; BLOCK / 8]>::uninit();
     let (block, mut sum, mut at) = (block.as_mut_ptr().cast::<u64>(), 0, start);
-    for _ in 0..BLOCKS {
+    // The round after the last block finds the end.
+    for _ in 0..BLOCKS + 1 {
         let rest = opaque(TcContext::new(skb).len().saturating_sub(at) as usize);
         if rest == 0 {
             // In UDP, zero would mean that there is no checksum (RFC 768).
