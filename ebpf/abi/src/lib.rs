@@ -219,6 +219,8 @@ pub struct Affinity {
     pub endpoint: u64,
     /// When the client's last flow began: CLOCK_MONOTONIC, nanoseconds.
     pub last_ns: u64,
+    /// The service's timeout at that time. A longer one must not revive an expired entry.
+    pub timeout_ns: u64,
 }
 
 /// Value of [`map::LOADS`], keyed by endpoint id (u64): the flows that this node assigned to a

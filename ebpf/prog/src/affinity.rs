@@ -17,26 +17,32 @@ fn key_of(service: &Service, flow: &FlowKey) -> AffinityKey {
     AffinityKey { service: service.affinity_id, client: V6::narrow(flow.src).wide() }
 }
 
+#[inline(always)]
+fn timeout_of(service: &Service) -> u64 {
+    u64::from(service.affinity_secs) * SECOND
+}
+
 /// The client's backend, or 0 if it has none that takes new flows.
 #[inline(always)]
 pub fn recall(service: &Service, flow: &FlowKey) -> u64 {
     let Some(entry) = AFFINITY.get_ptr_mut(key_of(service, flow)) else { return 0 };
     // SAFETY: RCU keeps the entry's memory alive for the program's run, and it holds only integers.
-    let Affinity { endpoint, last_ns } = unsafe { entry.read() };
+    let Affinity { endpoint, last_ns, timeout_ns } = unsafe { entry.read() };
     let now = flows::now();
     let serves = get!(ENDPOINTS, &endpoint).is_some_and(|it| {
         it.vni == service.vni && it.flags & (EP_DRAINING | EP_WITHDRAWN | EP_CLOSED) == 0
     });
-    if !serves || now.saturating_sub(last_ns) >= u64::from(service.affinity_secs) * SECOND {
+    if !serves || now.saturating_sub(last_ns) >= timeout_ns.min(timeout_of(service)) {
         return 0;
     }
     // SAFETY: as above.
-    unsafe { (*entry).last_ns = now };
+    unsafe { ((*entry).last_ns, (*entry).timeout_ns) = (now, timeout_of(service)) };
     endpoint
 }
 
 /// Records the client's backend. If the map is full, the least recent client is forgotten.
 #[inline(always)]
 pub fn remember(service: &Service, flow: &FlowKey, endpoint: u64) {
-    let _ = AFFINITY.insert(key_of(service, flow), Affinity { endpoint, last_ns: flows::now() }, 0);
+    let entry = Affinity { endpoint, last_ns: flows::now(), timeout_ns: timeout_of(service) };
+    let _ = AFFINITY.insert(key_of(service, flow), entry, 0);
 }

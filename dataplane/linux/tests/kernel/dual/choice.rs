@@ -1,9 +1,13 @@
 //! Tests who gets a connection: affinity, and the preference for backends near the caller.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use mesh_types::{
-    balance::{AFFINITY_LABEL, ALGORITHM_LABEL, PREFER_LABEL},
+    balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, PREFER_LABEL},
     record::EndpointState,
 };
 
@@ -11,6 +15,7 @@ use super::{Bed, ask};
 use crate::{
     cluster::{Cluster, Overlay},
     family::Family::{self, V4, V6},
+    host::eventually,
     net::Server,
     node::node,
 };
@@ -62,6 +67,22 @@ fn a_client_keeps_its_backend_while_that_is_ready() {
     cluster.label(&[IN_TURN]);
     cluster.settle();
     assert_all_reach(cluster, "a+b", "without affinity");
+}
+
+/// The second node prefers `b`, so only a remembered client would still reach `a`.
+#[test]
+fn a_longer_timeout_revives_no_client() {
+    let Bed { cluster, .. } = &mut Bed::new("affinity-end", Overlay::V4);
+    let [call, _] = calls(V4);
+    cluster.label(&[AFFINITY, (AFFINITY_TIMEOUT_LABEL, "1s")]);
+    cluster.settle();
+    assert_eq!(backends(cluster, call), "a");
+    let expiry = Instant::now() + Duration::from_millis(1100);
+    let _b = add_backend(cluster, "b", 2, 2);
+    eventually("the client expires", || Instant::now() > expiry);
+    cluster.label(&[AFFINITY, (PREFER_LABEL, "node")]);
+    cluster.settle();
+    assert_eq!(backends(cluster, call), "b");
 }
 
 /// The default algorithm makes the first choice by the client's address.
