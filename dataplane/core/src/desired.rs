@@ -334,7 +334,7 @@ impl Builder<'_> {
                 change_type: options.change_type,
                 gateway_ranges: [Some(options.gateway_range), ingress]
                     .map(|range| range.map(canonical)),
-                own: own_address(underlay).or_else(|| offline_address(underlay, options)),
+                own: own_address(underlay).or_else(|| stand_in_address(underlay, self.input.node)),
                 uplink_closed: underlay.uplink_closed,
                 behind_nat: self.peers.is_behind_nat(),
                 shared_addresses: self.peers.share_addresses(),
@@ -526,14 +526,14 @@ fn own_address(underlay: &Underlay) -> Option<Ipv4Addr> {
     })
 }
 
-/// The client address that tasks see when `localhost` connects to a published port, in a cluster on
-/// loopback whose machine has no IPv4 address. It is the address of the tasks' gateway.
-fn offline_address(underlay: &Underlay, options: &Options) -> Option<Ipv4Addr> {
-    let offline = underlay.vtep.is_loopback() && !underlay.addresses.keys().any(IpAddr::is_ipv4);
-    match options.gateway_range {
-        IpNetwork::V4(range) if offline => range.nth(1),
-        _ => None,
-    }
+/// The client address that tasks see when `127.0.0.1` connects to a published port of a node that
+/// has no other IPv4 address. It differs between nodes, because a backend tells flows apart by it.
+/// It is link-local (RFC 3927), and stays below the addresses of clouds' metadata servers.
+fn stand_in_address(underlay: &Underlay, node: NodeNumber) -> Option<Ipv4Addr> {
+    const FIRST: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 0);
+    const COUNT: u64 = 1 << 15;
+    let has_ipv4 = underlay.addresses.keys().any(IpAddr::is_ipv4);
+    (!has_ipv4).then(|| Ipv4Addr::from_bits(FIRST.to_bits() + (node.get() % COUNT) as u32))
 }
 
 /// Clears the host bits, as the BPF maps require.

@@ -514,6 +514,6 @@ fn check_source<A: Family>(
     port_be: u16,
 ) -> Result<(), Counter> {
     published::port::<A>(protocol, port_be).ok_or(Counter::DropMesh)?;
-    let is_own = A::IS_V6 && src == host_lo::own(config) || local::answers(ctx, src);
+    let is_own = src != A::NONE && src == host_lo::own(config) || local::answers(ctx, src);
     if is_own { Ok(()) } else { Err(Counter::DropMesh) }
 }

@@ -6,11 +6,12 @@ use mesh_types::record::{EndpointState, Subnet};
 
 use super::{A, Bed, C, D, OUTSIDE, assert_carries_bulk, assert_pings, assert_served};
 use crate::{
-    cluster::Overlay,
+    cluster::{Overlay, Seal},
     family::Family::{self, V4, V6},
-    host::count,
+    host::{count, ip},
     net::Server,
     node::{INGRESS, OVERLAY},
+    uplink::Uplink,
 };
 
 /// The tasks' `gw0` has IPv4 all the same.
@@ -27,6 +28,20 @@ fn a_network_without_ipv4() {
     for family in Family::BOTH {
         assert_served(cluster, "client", family.node(2), 8080, family.client());
         assert_served(cluster, "d", family.client(), OUTSIDE, family.node(2));
+    }
+}
+
+#[test]
+fn ipv4_loopback_answers_on_nodes_without_ipv4() {
+    let Bed { cluster, .. } =
+        &mut Bed::over("v6-hosts", Overlay::V6, Seal::NoneV6, Uplink::Ethernet);
+    for node in ["n1", "n2"] {
+        ip(&format!("-4 -n {} addr flush dev up0", cluster.netns(node)));
+    }
+    cluster.settle();
+    for (node, seen) in [("n1", [169, 254, 1, 1]), ("n2", [169, 254, 1, 2])] {
+        assert_served(cluster, node, V4.localhost(), 8080, seen.into());
+        assert_carries_bulk(cluster, node, V4.localhost(), 8080);
     }
 }
 
