@@ -3,7 +3,8 @@
 //! Both families have the same rules:
 //!
 //! - Traffic from a `gw0` to the outside is masqueraded as the node.
-//! - `gw0`s cannot reach each other through the host's routing.
+//! - `gw0`s cannot reach each other through the host's routing. A routed IPv6 address is public,
+//!   so a task reaches it like any address outside.
 //! - Nothing from a `gw0` leaves for a subnet by which the ingress network has grown. The programs
 //!   drop such packets for the first subnet only.
 //! - From outside, only replies are forwarded to a `gw0`. Published ports take the BPF path, and no
@@ -94,20 +95,34 @@ fn listed(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     ranges.join(", ")
 }
 
+/// The rules for connections to a routed task on this node, whose `gw0` has an address outside
+/// `ranges`.
+fn accept_routed(ranges: &str) -> String {
+    let between = "\t\tiifname \"mv*\" oifname \"mv*\"";
+    format!(
+        "{between} ip6 daddr != {{ {ranges} }} accept\n\
+         {between} ct state {{ established, related }} accept\n"
+    )
+}
+
 fn body(family: Family, gateway_ranges: &[IpNetwork], more_rules: &str) -> String {
     let ranges = listed(family, gateway_ranges);
     if ranges.is_empty() {
         return String::new();
     }
     let (ip, _) = table_of(family);
+    let (leaves, routed) = match family {
+        Family::V4 => (" oifname != \"mv*\"", String::new()),
+        Family::V6 => ("", accept_routed(&ranges)),
+    };
     format!(
         "\tchain postrouting {{
 \t\ttype nat hook postrouting priority srcnat; policy accept;
-\t\t{ip} saddr {{ {ranges} }} oifname != \"mv*\" masquerade
+\t\t{ip} saddr {{ {ranges} }}{leaves} masquerade
 \t}}
 \tchain forward {{
 \t\ttype filter hook forward priority filter; policy accept;
-\t\tiifname \"mv*\" oifname \"mv*\" drop
+{routed}\t\tiifname \"mv*\" oifname \"mv*\" drop
 \t\toifname \"mv*\" ct state != {{ established, related }} drop
 {more_rules}\t}}
 "
@@ -157,7 +172,7 @@ mod tests {
         let guard = "\t\tiifname \"br0\" oifname \"br0\" accept
 \t\tiifname != \"mv*\" oifname != \"mv*\" drop\n";
         assert!(table6(&host).contains(guard));
-        assert!(table6(&host).contains("ip6 saddr { fd7c:91e3:5b26::/64 } oifname"));
+        assert!(table6(&host).contains("ip6 saddr { fd7c:91e3:5b26::/64 } masquerade"));
         host.forced.insert("eth1".to_owned());
         assert!(table6(&host).contains("iifname != { \"eth1\" } oifname != \"mv*\" drop"));
         host.forwarding.insert(Forwarding6::All);

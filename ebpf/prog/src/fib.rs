@@ -14,6 +14,8 @@ use crate::{ip::Family, packet::LOOPBACK};
 const FOUND: i32 = 0;
 /// A route forwards the packet, and its neighbour is still to be resolved.
 const NO_NEIGHBOUR: i32 = 7;
+/// The route is of the type `unreachable`.
+pub const UNREACHABLE: i32 = 2;
 /// No route forwards the packet: it is for this host or a group, or there is no route at all.
 pub const NOT_FORWARDED: i32 = 4;
 /// The link that the packet is taken to come from does not forward, and nothing was looked up.

@@ -110,6 +110,7 @@ pub fn at_once<A: Family>(
     reason: Counter,
 ) -> Result<(), Counter> {
     if ip.is_error()
+        || ip.is(shape::LATER)
         || ip.tcp_flags & TCP_RST != 0
         || ip.tuple.src.is_group()
         || ip.tuple.dst.is_group()

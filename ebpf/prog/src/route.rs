@@ -9,11 +9,14 @@ use crate::{
     errors, fib, host,
     ip::{Family, Ip},
     packet::{BY_FRAGMENTS, L3, REDIRECT, Verdict, segment, skb},
-    refuse, routed,
+    refuse::{self, Refusal},
+    routed,
 };
 
 /// Marks what [`link_to`] gives as an MTU. A link's index is a positive `int`.
 const NARROW: u32 = 1 << 31;
+/// What [`link_to`] returns for a routed task's packet that has no route.
+const UNROUTABLE: u32 = NARROW;
 
 /// Sends a packet to its client. If it is too big for the route, as for one through a VPN, it
 /// becomes the error that names the MTU, and goes back to its task. That task then fragments its
@@ -33,14 +36,19 @@ pub fn to_client<A: Family>(
     };
     // It is taken to come from the uplink: the kernel asks whether that link forwards, and where
     // answers to tasks come in it does.
-    let link = link_to(skb(ctx), config.uplink_ifindex, ip, len);
+    let link = link_to(skb(ctx), config, ip, len);
     if link & NARROW == 0 {
         host::mark(ctx);
         // SAFETY: without parameters the kernel looks the next hop up itself.
         unsafe { bpf::bpf_redirect_neigh(link, core::ptr::null_mut(), 0, 0) };
         return Ok(REDIRECT);
     }
-    refuse::too_big(ctx, ip, link & !NARROW)?;
+    if A::IS_V6 && link == UNROUTABLE {
+        // The task may have an IPv4 address to fall back to.
+        refuse::at_once(ctx, ip, Refusal::NoRoute, Counter::DropIpv6)?;
+    } else {
+        refuse::too_big(ctx, ip, link & !NARROW)?;
+    }
     if let Some(id) = routed::owner(config, ip.tuple.dst) {
         return routed::deliver(ctx, config, ip, way, id);
     }
@@ -50,13 +58,17 @@ pub fn to_client<A: Family>(
     verdict.unwrap_or(Err(Counter::DropTooBig))
 }
 
-/// The link that the host's routes name for a packet, by its kernel index; `uplink` if they name
-/// none. Or [`NARROW`] and the route's MTU, if that is less than `len`.
+/// The link that the host's routes name for a packet, by its kernel index; the uplink if they
+/// name none. Or [`NARROW`] and the route's MTU, if that is less than `len`.
 #[inline(never)]
-fn link_to<A: Family>(skb: *mut __sk_buff, uplink: u32, ip: &Ip<A>, len: u32) -> u32 {
-    let route = fib::lookup(skb, uplink, ip.tuple.src, ip.tuple.dst, len as u16);
+fn link_to<A: Family>(skb: *mut __sk_buff, config: &Config, ip: &Ip<A>, len: u32) -> u32 {
+    let route = fib::lookup(skb, config.uplink_ifindex, ip.tuple.src, ip.tuple.dst, len as u16);
     if route.result == fib::TOO_BIG && len != 0 {
         NARROW | u32::from(route.mtu)
+    } else if matches!(route.result, fib::NOT_FORWARDED | fib::UNREACHABLE)
+        && routed::owner(config, ip.tuple.src).is_some()
+    {
+        UNROUTABLE
     } else {
         route.link
     }

@@ -22,7 +22,7 @@ use crate::{
         on_overlay,
     },
     host::{eventually, inside, ip, timeout},
-    net::{ENDPOINT, Server, exchange_udp, send_frame, udp},
+    net::{Connection, ENDPOINT, Server, exchange_udp, send_frame, udp},
     node::node,
     packet::{HOP_BY_HOP, Packet, Transport, framed, octets},
     pair::{Order, Pair},
@@ -80,8 +80,8 @@ pub(super) fn masqueraded(cluster: &mut Cluster) {
     assert_pings(cluster, "d", V6.client());
 }
 
-/// A task on the first node keeps its address outside, whichever node the router sends to.
-pub(super) fn routed(cluster: &mut Cluster) {
+/// Adds the routed task `r` to the first node, and returns its address.
+fn add_routed(cluster: &mut Cluster) -> IpAddr {
     const R: u8 = 5;
     let own = V6.task(R);
     if !cluster.has_task("r") {
@@ -90,6 +90,12 @@ pub(super) fn routed(cluster: &mut Cluster) {
         cluster.plug("r", 1, [eth0, gw0], false);
         cluster.settle();
     }
+    own
+}
+
+/// A task on the first node keeps its address outside, whichever node the router sends to.
+pub(super) fn routed(cluster: &mut Cluster) {
+    let own = add_routed(cluster);
     let _server = Server::start_dual("r", &cluster.netns("r"), 9000);
     for via in [V6.node(1), V6.node(2)] {
         println!("the router sends to {via}");
@@ -104,6 +110,26 @@ pub(super) fn routed(cluster: &mut Cluster) {
         pair.exchange(9000, Order::Stack);
     }
     assert_served(cluster, "d", own, 9000, V6.task(D));
+}
+
+#[test]
+fn a_masqueraded_task_reaches_a_routed_one_on_its_node() {
+    let Bed { cluster, .. } = &mut Bed::new("v6-both", Overlay::DualStack);
+    let routed = add_routed(cluster);
+    let _server = Server::start_dual("r", &cluster.netns("r"), 9000);
+    // This route makes `c` behave like a task of another network.
+    ip(&format!("-n {} route add {routed} via fe80::1 dev gw0", cluster.netns("c")));
+    assert_served(cluster, "c", routed, 9000, V6.node(1));
+    assert_carries_bulk(cluster, "c", routed, 9000);
+}
+
+#[test]
+fn a_routed_task_is_refused_where_its_node_has_no_route() {
+    let Bed { cluster, .. } = &mut Bed::new("v6-no-route", Overlay::DualStack);
+    add_routed(cluster);
+    ip(&format!("-6 -n {} route del default", cluster.netns("n1")));
+    let met = Connection::open(&cluster.netns("r"), V6.client(), OUTSIDE).map(drop);
+    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
 }
 
 #[test]
