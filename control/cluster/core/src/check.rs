@@ -5,7 +5,7 @@
 //! values that it already has, so that its other settings can still be updated.
 
 mod container;
-mod disabled_ipv6;
+pub(crate) mod disabled_ipv6;
 mod host;
 mod mounts;
 mod networks;
@@ -86,6 +86,7 @@ fn check_service(
         return Ok(());
     }
     refuse(ports::bindings_fault(spec, &old.map(Service::bindings).unwrap_or_default()))?;
+    refuse(disabled_ipv6::bindings_fault(spec))?;
     // At lower levels the store must accept the label as older managers do, without its effect.
     if store.level.has_bindings() { Ok(()) } else { store.check_nodes_bind() }
 }

@@ -3,7 +3,11 @@
 //! Nodes enable IPv6 on every interface that has a leased IPv6 address, whatever the task has set.
 //! A container that filters only IPv4 may rely on the sysctl, so such a network refuses it.
 
-use mesh_types::{spec::ServiceSpec, task::GATEWAY_IFNAME};
+use mesh_types::{
+    binding::{BINDINGS_LABEL, Bindings, Place},
+    spec::ServiceSpec,
+    task::GATEWAY_IFNAME,
+};
 
 use crate::store::Store;
 
@@ -22,6 +26,25 @@ pub(super) fn fault(store: &Store, spec: &ServiceSpec) -> Option<String> {
             network.name
         ))
     })
+}
+
+/// The sysctl that disables IPv6 on the interface that serves a task's published ports, if any.
+pub(crate) fn sysctl_for_ports(spec: &ServiceSpec) -> Option<String> {
+    let container = &spec.task.container;
+    // A task without networks may call its gateway interface `eth0`.
+    let on_eth0 = || container.ipv6_disabled_by("eth0").filter(|_| spec.networks.is_empty());
+    container.ipv6_disabled_by(GATEWAY_IFNAME).or_else(on_eth0)
+}
+
+/// Why a service that disables IPv6 cannot publish on the places that it names.
+pub(super) fn bindings_fault(spec: &ServiceSpec) -> Option<String> {
+    let name = sysctl_for_ports(spec)?;
+    let mut places = Bindings::from_labels(&spec.labels).ok()?.0.into_iter().map(|it| it.place);
+    let place = places.find(|it| matches!(it, Place::Address(address) if address.is_ipv6()))?;
+    Some(format!(
+        "a port on {place} would never answer, because sysctl {name} disables IPv6 in the tasks: \
+         name an IPv4 address in --publish or the label {BINDINGS_LABEL}, or leave the sysctl out"
+    ))
 }
 
 #[cfg(test)]
@@ -61,5 +84,22 @@ mod tests {
             assert_eq!(said(link, &[four, dual]), "", "{link}");
         }
         assert_eq!(said("all", &[four]), "");
+    }
+
+    #[test]
+    fn the_sysctl_is_refused_with_a_port_on_an_ipv6_address() {
+        let cluster = ClusterSpec { publish_ipv6: true, ..ClusterSpec::default() };
+        let bench = Bench::with_ipv6_nodes(1, cluster);
+        let refusal = |link: &str, places: &str| {
+            let mut spec = ServiceSpec { ports: vec![port(8080)], ..service("vpn", 1, &[]) };
+            (spec.task.runtime, spec.task.image) = (Runtime::Oci, "vpn".into());
+            let name = format!("net.ipv6.conf.{link}.disable_ipv6");
+            spec.task.container.sysctls.insert(name, "1".to_owned());
+            spec.labels.insert(BINDINGS_LABEL.to_owned(), places.to_owned());
+            check_service(&bench.store, &spec, None).err().map(|it| it.to_string())
+        };
+        assert!(refusal("all", "127.0.0.1,[::1]:8080").unwrap().contains("a port on [::1]"));
+        assert!(refusal("eth0", "[::]").unwrap().contains("net.ipv6.conf.eth0.disable_ipv6"));
+        assert_eq!((refusal("all", "127.0.0.1,eth1"), refusal("lo", "[::1]")), (None, None));
     }
 }

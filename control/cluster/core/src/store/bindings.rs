@@ -7,11 +7,11 @@ use mesh_types::{
     ServiceId, TaskId,
     binding::{BINDINGS_LABEL, Binding, Bindings, Place},
     spec::{PortSpec, ServiceSpec},
-    task::GATEWAY_IFNAME,
 };
 
 use super::{At, Store};
 use crate::{
+    check::disabled_ipv6::sysctl_for_ports,
     command::Rejection,
     level::Level,
     model::{Attachment, AttachmentSpec, ClusterSpec, Service, Task},
@@ -46,20 +46,23 @@ impl Service {
         bindings(&self.spec, self.binds)
     }
 
+    /// Whether a sysctl disables IPv6 on the interface that serves the tasks' published ports.
+    #[must_use]
+    pub fn disables_ipv6(&self) -> bool {
+        sysctl_for_ports(&self.spec).is_some()
+    }
+
     /// Where the service's ports answer. Only a task's own node knows that the task disables IPv6,
-    /// and that node drops the IPv6 packets that others forward. So such a service keeps to IPv4
-    /// unless it names places, and every node refuses its IPv6 clients at once.
+    /// and that node drops the IPv6 packets that others forward. So a port of such a service keeps
+    /// to IPv4 unless it names places, and every node refuses its IPv6 clients at once.
     #[must_use]
     pub fn answers_at(&self) -> Bindings {
-        let (named, spec) = (self.bindings(), &self.spec);
-        let disables = |link: &str| spec.task.container.ipv6_disabled_by(link).is_some();
-        // A task without networks may call its gateway interface `eth0`.
-        let lacks_ipv6 = disables(GATEWAY_IFNAME) || (spec.networks.is_empty() && disables("eth0"));
-        if !named.is_empty() || !lacks_ipv6 {
-            return named;
+        let mut bindings = self.bindings();
+        if self.disables_ipv6() && bindings.0.iter().all(Binding::names_ports) {
+            let place = Place::Address(Ipv4Addr::UNSPECIFIED.into());
+            bindings.0.push(Binding { place, published: None, target: None, protocol: None });
         }
-        let place = Place::Address(Ipv4Addr::UNSPECIFIED.into());
-        Bindings(vec![Binding { place, published: None, target: None, protocol: None }])
+        bindings
     }
 }
 

@@ -212,4 +212,9 @@ fn a_service_that_disables_ipv6_is_published_on_ipv4_alone() {
     let name = "net.ipv6.conf.all.disable_ipv6".to_owned();
     published.spec.task.container.sysctls.insert(name, "1".to_owned());
     assert_eq!(published.answers_at(), "0.0.0.0".parse::<Bindings>().unwrap());
+    published.binds = true;
+    for (label, places) in [("127.0.0.1:9", "127.0.0.1:9,0.0.0.0"), ("127.0.0.1", "127.0.0.1")] {
+        published.spec.labels.insert(BINDINGS_LABEL.to_owned(), label.to_owned());
+        assert_eq!(published.answers_at().to_string(), places);
+    }
 }
