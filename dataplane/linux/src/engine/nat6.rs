@@ -4,9 +4,10 @@
 //! node, and most nodes never need them.
 
 use mesh_dataplane::{
-    Family, HostIpv6, Key,
+    Egress6, Family, HostIpv6, Key, LinkRef, Value,
     nft::{table_of, table6},
 };
+use mesh_types::EndpointId;
 
 use super::{Engine, Report};
 use crate::{error::OpError, netns, nft::Nft};
@@ -17,6 +18,14 @@ impl Engine {
     #[must_use]
     pub fn without_nat6(&self) -> Option<&str> {
         self.without_nat6.as_deref()
+    }
+
+    /// Whether the node masquerades the IPv6 packets from an interface, as of the last round.
+    #[must_use]
+    pub fn masquerades_ipv6(&self, endpoint: EndpointId) -> bool {
+        let key = Key::Port(LinkRef::Veth(endpoint));
+        let entry = self.last.as_ref().and_then(|desired| desired.objects.get(&key));
+        matches!(entry, Some(Value::Port(port)) if port.egress6 == Egress6::Masqueraded)
     }
 
     /// Whether this round has shown that the kernel lacks IPv6 NAT. The next round then does

@@ -1,7 +1,7 @@
 //! Asks nodes for their addresses. The store has only the two that a node advertises, which are
 //! usually of one family.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use futures::{StreamExt as _, stream};
 use mesh_types::{
@@ -18,6 +18,12 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The addresses of each node that has reported them.
 pub(crate) type Addresses = BTreeMap<NodeId, Vec<NodeAddress>>;
+
+/// Whether a node has reported addresses, and no IPv4 address that other machines could call.
+pub(super) fn lacks_ipv4(own: &[NodeAddress]) -> bool {
+    let is_usable = |ip| matches!(ip, IpAddr::V4(ip) if !ip.is_loopback() && !ip.is_link_local());
+    !own.is_empty() && !own.iter().any(|it| it.publishes && is_usable(it.ip))
+}
 
 /// A node that does not answer is left out. The calls that follow report its failure.
 pub(crate) async fn ask(node_api: &Shared, nodes: Vec<NodeId>) -> Addresses {

@@ -10,6 +10,7 @@ use mesh_control::{model::Service, store::Store};
 use mesh_types::Protocol;
 
 use super::{
+    addresses::{Addresses, lacks_ipv4},
     exposure::{Exposure, Family, publishes_ipv6},
     finding, note,
     plan::listed,
@@ -49,12 +50,24 @@ pub(super) struct Expected {
 
 impl Expected {
     /// `port` is the TCP port that the user asked about.
-    pub(super) fn of(store: &Store, service: &Service, port: Option<u16>) -> Self {
+    pub(super) fn of(
+        store: &Store,
+        service: &Service,
+        port: Option<u16>,
+        addresses: &Addresses,
+    ) -> Self {
+        let without_ipv4 = addresses.values().filter(|own| lacks_ipv4(own)).flatten();
+        let without_ipv4 =
+            without_ipv4.filter(|it| it.publishes && it.ip.is_ipv6() && !it.ip.is_loopback());
+        let has_ipv6 = publishes_ipv6(store) && !service.disables_ipv6();
         let (bound, mut targets) = (service.answers_at(), BTreeMap::new());
         for port in service.ports.iter().chain(&service.spec.task.host_ports) {
-            let exposure = Exposure::new(&bound, *port, publishes_ipv6(store));
+            let exposure = Exposure::new(&bound, *port, has_ipv6);
             let known = targets.entry((port.protocol, port.target)).or_insert(Ipv6::Unused);
             *known = Ipv6::of(|family| exposure.has(family)).max(*known);
+            if without_ipv4.clone().any(|it| exposure.answers_at(it.ip)) {
+                *known = Ipv6::Only;
+            }
         }
         let joined = service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
         let networks = joined.map(|network| Ipv6::of(|family| family.is_on(network)));
@@ -87,7 +100,8 @@ impl Expected {
         match (result, with(Ipv6::Only), with(Ipv6::Also)) {
             (Verdict::Ok, Some(what), _) => {
                 let why = format!(
-                    "{what}, but a network or a published port has only IPv6: make it bind [::]"
+                    "{what}, but a network, a node or a published port has only IPv6: make it \
+                     bind [::]"
                 );
                 finding("listen", ends, Verdict::Failed, why)
             }

@@ -21,7 +21,7 @@ use mesh_types::{
 };
 
 use super::{
-    addresses::Addresses,
+    addresses::{Addresses, lacks_ipv4},
     exposure::{Exposure, Family, PUBLISH_IPV6, publishes_ipv6},
     finding, is_callable,
     plan::{Plan, Purpose, Step, Tolerance},
@@ -59,7 +59,7 @@ pub(super) struct Planner<'a> {
 
 /// One published port on one node.
 struct Site<'a> {
-    service: &'a str,
+    service: &'a Service,
     port: PortSpec,
     exposure: Exposure,
     node: &'a Node,
@@ -92,7 +92,6 @@ impl<'a> Planner<'a> {
             let here = running().filter(|task| task.node == Some(node.id));
             for &port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {
                 let exposure = Exposure::new(&bound, port, publishes_ipv6(store));
-                let service = service.spec.name.as_str();
                 self.add_site(&Site { service, port, exposure, node, caller, advice }, plan);
             }
         }
@@ -104,6 +103,9 @@ impl<'a> Planner<'a> {
             return;
         }
         for family in Family::ALL {
+            if family == Family::V6 && site.service.disables_ipv6() {
+                continue;
+            }
             if site.exposure.has(family) {
                 self.add_calls(site, family, plan);
             } else if site.exposure.is_meant_for(family) && !self.said_off {
@@ -119,9 +121,11 @@ impl<'a> Planner<'a> {
         let all = self.addresses;
         let of = |node: &Node| all.get(&node.id).map(Vec::as_slice).unwrap_or_default();
         let is_alone = node.id == caller.id;
-        let falls_back = family == Family::V6 && exposure.has(Family::V4);
+        let address = address_to_call(exposure, family, node.vtep, of(node), is_alone);
+        let has_ipv4 = !lacks_ipv4(of(node)) || address.is_some_and(|it| it.is_loopback());
+        let falls_back = family == Family::V6 && exposure.has(Family::V4) && has_ipv4;
         let or_none = |tolerance| if falls_back { tolerance } else { Tolerance::None };
-        let why = match address_to_call(exposure, family, node.vtep, of(node), is_alone) {
+        let why = match address {
             _ if family == Family::V6 && !node.description.ipv6 => {
                 "the node's release or kernel has no IPv6 for published ports".to_owned()
             }
@@ -163,7 +167,7 @@ impl Site<'_> {
     /// Names the port in a finding. `how` is added to the service's name.
     fn name(&self, how: &str) -> String {
         let PortSpec { published, protocol, .. } = self.port;
-        format!("{}:{published}/{protocol} ({}{how})", self.node.name(), self.service)
+        format!("{}:{published}/{protocol} ({}{how})", self.node.name(), self.service.spec.name)
     }
 
     /// The finding for a port that is not called in either family.
@@ -225,11 +229,6 @@ fn address_to_call(
         return Some(vtep);
     }
     let own = own.iter().filter(|it| it.publishes).map(|it| it.ip);
-    // A port answers at 127.0.0.1 only if another IPv4 address can stand in for the caller.
-    let has_ipv4 = own.clone().any(|ip| ip.is_ipv4() && !ip.is_loopback());
-    if family == Family::V4 && !has_ipv4 && !vtep.is_loopback() {
-        return None;
-    }
     let open = own.filter(|ip| Family::of(*ip) == family && exposure.answers_at(*ip));
     open.min_by_key(IpAddr::is_loopback)
 }
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_ipv4_is_not_called_at_its_loopback() {
+    fn a_node_without_ipv4_is_called_at_its_loopback_and_offers_no_fallback() {
         let own = ["127.0.0.1", "2001:db8::1"].map(|ip| NodeAddress {
             ip: ip.parse().unwrap(),
             link: String::new(),
@@ -278,6 +277,7 @@ mod tests {
         });
         let (exposure, vtep) = (Exposure::of_label("", true), own[1].ip);
         let called = Family::ALL.map(|it| address_to_call(&exposure, it, vtep, &own, false));
-        assert_eq!(called, [None, Some(vtep)]);
+        assert_eq!(called, [Some(own[0].ip), Some(vtep)]);
+        assert!(lacks_ipv4(&own) && !lacks_ipv4(&[]));
     }
 }

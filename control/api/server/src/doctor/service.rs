@@ -53,7 +53,6 @@ pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Fin
     let caller = |store: &Store| (!from.is_empty()).then(|| find::service(store, from).cloned());
     let caller = recall(node_api, caller)?.transpose()?;
     let service = recall(node_api, |store| find::service(store, name).cloned())??;
-    let expected = recall(node_api, |store| Expected::of(store, &service, port))?;
     let asked = recall(node_api, |store| ports::nodes_to_ask(store, [&service]))?;
 
     let plan = recall(node_api, |store| tasks(store, &service))?;
@@ -64,6 +63,7 @@ pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Fin
         .collect();
     let ((mut found, answers), addresses) =
         join(run(node_api, plan, None), addresses::ask(node_api, asked)).await;
+    let expected = recall(node_api, |store| Expected::of(store, &service, port, &addresses))?;
     let (mut open, mut ipv4_alone) = (Ports::new(), Ports::new());
     for (node, said) in &answers {
         for (task, outcome) in names.get(node).into_iter().flatten().zip(&said.answer.outcomes) {

@@ -15,13 +15,11 @@ use std::{
 use futures::{StreamExt as _, future::join_all, stream};
 use mesh_dns::forward::MAX_UPSTREAMS;
 use mesh_types::{
-    NodeId,
+    EndpointId, NodeId,
     doctor::{
         ADDRESSES_MAX, DoctorRequest, DoctorResponse, Gateway, NodeAddress, NodeFacts, Outcome,
         TRIES_MAX, Try, What,
     },
-    record::RecordSet,
-    task::{EndpointLease, InterfaceKind},
 };
 use nix::{
     ifaddrs::getifaddrs,
@@ -78,15 +76,17 @@ pub(super) async fn answer(
     let made: Vec<_> = made.collect();
     let own = tasks.tasks.values().filter(|task| !task.assignment.spec.host_network);
     let own: Vec<_> = own.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect();
-    let own6: Vec<_> = handler.records.get().map_or_else(Vec::new, |records| {
-        let records = records.borrow();
-        let all = tasks.tasks.values();
-        let own = all.filter(|task| masquerades_ipv6(&task.assignment.leases, &records));
-        own.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect()
+    let interfaces = tasks.tasks.values().flat_map(|task| {
+        let leases = task.assignment.leases.iter();
+        leases.filter_map(|lease| Some((lease.endpoint, task.netns.clone()?)))
     });
+    let interfaces: Vec<_> = interfaces.collect();
     let node = async {
         match request.node {
-            Some(managers) => facts(handler, managers, own, own6).await.map(Some),
+            Some(managers) => {
+                let own6 = masqueraded6(handler, interfaces).await.unwrap_or_default();
+                facts(handler, managers, own, own6).await.map(Some)
+            }
             None => Ok(None),
         }
     };
@@ -242,17 +242,17 @@ async fn ping_from_task(tasks: Vec<PathBuf>, to: IpAddr) -> Option<Outcome> {
     None
 }
 
-/// Whether the node masquerades the IPv6 packets of a task with these leases. Routes do not tell: a
-/// task that has IPv6 only for its published ports has a default route too.
-fn masquerades_ipv6(leases: &[EndpointLease], records: &RecordSet) -> bool {
-    let leads_out = |lease: &EndpointLease| {
-        let network = lease.kind.network().and_then(|id| records.networks.get(&id));
-        lease.addresses().any(|it| it.is_ipv6()) && network.is_some_and(|it| !it.internal)
-    };
-    let is_routed = |lease: &EndpointLease| {
-        !matches!(lease.kind, InterfaceKind::Overlay { .. }) && lease.address6.is_some()
-    };
-    leases.iter().any(leads_out) && !leases.iter().any(is_routed)
+/// The namespaces of those interfaces whose IPv6 packets the data plane masquerades. Routes do not
+/// show that: a task that has IPv6 only for its published ports has a default route too.
+async fn masqueraded6(
+    handler: &Handler,
+    interfaces: Vec<(EndpointId, PathBuf)>,
+) -> Option<Vec<PathBuf>> {
+    let asked = handler.dataplane.get()?.with(move |engine| {
+        let found = interfaces.into_iter().filter(|(id, _)| engine.masquerades_ipv6(*id));
+        found.map(|(_, netns)| netns).take(TASKS_MAX).collect()
+    });
+    tokio::time::timeout(CALL_TIMEOUT, asked).await.ok()?.ok()
 }
 
 /// Parses `/proc/net/ipv6_route` as [`default_route`] parses the table of IPv4.
