@@ -28,9 +28,9 @@ const PLUGIN: &str = "mesh-cni";
 pub(crate) enum Command {
     /// Install the plugin on this machine, and a configuration for each network
     ///
-    /// Without a network, the plugin alone is installed: do that after an upgrade.
+    /// Without a network, only the plugin is installed. Do that after an upgrade.
     Install(InstallArgs),
-    /// Say what keeps runtimes on this machine from attaching; the exit status is 1 then
+    /// Check that this machine's runtimes can attach containers; exit with 1 if they cannot
     Check(CheckArgs),
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct CheckArgs {
 pub(crate) struct InstallArgs {
     #[command(flatten)]
     places: Places,
-    /// All that attaches serves behind the VIP of this service
+    /// Make every attached container a backend of this service's VIP
     #[arg(long, value_name = "NAME", requires = "networks")]
     service: Option<String>,
     /// Replace a configuration that differs

@@ -42,7 +42,7 @@ impl Shell {
 
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Write the pages of all verbs there, `meshctl-service-create.1` and so on
+    /// Write the pages of all commands to this directory, such as `meshctl-service-create.1`
     #[arg(long, value_name = "DIR", conflicts_with = "verb")]
     dir: Option<PathBuf>,
     /// The command; meshctl itself if not given

@@ -21,7 +21,7 @@ pub(crate) enum Command {
     /// Show disk usage
     #[command(after_help = fields(&[], &[COLUMNS]))]
     Df(DfArgs),
-    /// Remove what nothing uses: images and networks, and ended containers
+    /// Remove unused images and networks, and stopped containers
     Prune(PruneArgs),
     /// The same as `meshctl events`
     Events(events::EventsArgs),
@@ -34,7 +34,7 @@ pub(crate) struct DfArgs {
     /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
-    /// Show each image, container and volume, and what the daemon itself keeps
+    /// Show each image, container and volume, and the daemon's own files
     #[arg(short, long)]
     verbose: bool,
 }
@@ -44,8 +44,7 @@ pub(crate) struct PruneArgs {
     /// Also remove unused images that have a tag
     #[arg(short, long)]
     all: bool,
-    /// Only what matches: label=KEY, label!=KEY, or until=TIME for when it was made (may be
-    /// repeated)
+    /// Filter by label=KEY, label!=KEY, or until=TIME for the creation time (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
     /// Do not ask for confirmation

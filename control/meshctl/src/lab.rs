@@ -37,8 +37,8 @@ const DEFAULT_LAB: &str = "lab";
 /// Whole clusters on this machine, in network namespaces.
 #[derive(Debug, Args)]
 pub(crate) struct LabArgs {
-    /// The lab's name; several run side by side. Else the one that `lab env` chose (MESH_LAB), or
-    /// `lab`
+    /// The lab's name; several labs can run side by side. By default MESH_LAB, which `lab env`
+    /// sets, or else `lab`
     #[arg(long, global = true, value_name = "NAME")]
     name: Option<LabName>,
     #[command(subcommand)]
@@ -73,7 +73,7 @@ enum LabCommand {
     Node {
         /// The node
         node: String,
-        /// What happens to it
+        /// The action to take
         action: NodeAction,
     },
     /// Cut or restore a node's underlay link
@@ -91,7 +91,7 @@ enum LabCommand {
         /// Two groups or more
         #[arg(required = true, value_name = "GROUP")]
         groups: Vec<String>,
-        /// Only what the first group sends to the others is lost
+        /// Drop only the packets from the first group to the others
         #[arg(long)]
         one_way: bool,
     },
@@ -101,13 +101,13 @@ enum LabCommand {
     Capture {
         /// The node
         node: String,
-        /// Write it to FILE; without it, to the standard output if that is no terminal
+        /// Write the capture to FILE; by default to standard output, unless that is a terminal
         #[arg(short, long, value_name = "FILE")]
         write: Option<PathBuf>,
     },
     /// Add a node to a running lab
     AddNode {
-        /// A manager in place of a worker
+        /// Add a manager instead of a worker
         #[arg(long)]
         manager: bool,
         /// How it is attached: flat, routed, nat, vpn or home. With `nat:GROUP` or `home:GROUP` it
@@ -181,25 +181,25 @@ struct UpArgs {
     meshd_arg: Vec<String>,
 }
 
-/// In place of what was wrong with the link before; in each direction, by wire packet.
+/// Replaces the link's previous impairment. It applies to each packet, in both directions.
 #[derive(Debug, Args)]
 struct ImpairArgs {
-    /// Packets dropped (5%)
+    /// The share of packets to drop, like 5%
     #[arg(long, value_name = "SHARE")]
     loss: Option<Share>,
-    /// Packets come so much later (20ms)
+    /// The delay of each packet, like 20ms
     #[arg(long, value_name = "TIME", value_parser = mesh_lab::parse_delay)]
     delay: Option<Duration>,
-    /// The delay varies by so much (5ms)
+    /// The variation of the delay, like 5ms
     #[arg(long, value_name = "TIME", value_parser = mesh_lab::parse_delay)]
     jitter: Option<Duration>,
-    /// Packets that overtake the delayed ones (1%)
+    /// The share of packets that skip the delay, like 1%
     #[arg(long, value_name = "SHARE")]
     reorder: Option<Share>,
-    /// Packets that come twice (1%)
+    /// The share of packets to duplicate, like 1%
     #[arg(long, value_name = "SHARE")]
     duplicate: Option<Share>,
-    /// Bits per second at most (100mbit)
+    /// The bandwidth limit, like 100mbit
     #[arg(long, value_name = "RATE", value_parser = mesh_lab::parse_rate)]
     rate: Option<u64>,
 }
@@ -233,11 +233,11 @@ enum NodeAction {
 
 #[derive(Debug, Subcommand)]
 enum LinkAction {
-    /// Cut it
+    /// Cut the link
     Down,
-    /// Restore it
+    /// Restore the link
     Up,
-    /// Make it lossy, slow or narrow, in both directions
+    /// Add loss, delay or a bandwidth limit, in both directions
     Impair(ImpairArgs),
     /// Undo `impair`
     Clear,

@@ -29,7 +29,7 @@ const TOKEN: &str = "<token>";
 
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {
-    /// The name; asked for if not given
+    /// The user name; prompted for if not given
     #[arg(short, long, value_name = "NAME")]
     username: Option<String>,
     /// The password or a token; others on this machine may see it: prefer --password-stdin

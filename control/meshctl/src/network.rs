@@ -38,15 +38,14 @@ pub(crate) enum Command {
     },
     /// Remove all networks that nothing uses
     Prune {
-        /// Only those that match: label=KEY, label!=KEY, or until=TIME for when they were made (may
-        /// be repeated)
+        /// Filter by label=KEY, label!=KEY, or until=TIME for the creation time (may be repeated)
         #[arg(long, value_name = "KEY=VALUE")]
         filter: Vec<String>,
         /// Do not ask for confirmation
         #[arg(short, long)]
         force: bool,
     },
-    /// Show the encrypted paths between nodes: packets, keys, drops, MTU, round-trip time
+    /// Show the encrypted paths between nodes: packets, keys, drops, MTU, round-trip time, loss
     #[command(after_help = fields(&[], &[paths::COLUMNS, paths::MORE]))]
     Stats(paths::StatsArgs),
     /// Replace the keys of encrypted networks
@@ -65,7 +64,7 @@ pub(crate) enum Command {
         /// Names or ids
         #[arg(required = true)]
         networks: Vec<String>,
-        /// A network that does not exist is no error
+        /// Do not fail if a network does not exist
         #[arg(short, long)]
         force: bool,
     },
@@ -73,7 +72,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// Only overlay exists
+    /// The driver; only `overlay` is supported
     #[arg(short, long, default_value = "overlay")]
     driver: String,
     /// Give its tasks IPv4 addresses; with `false` they have only IPv6

@@ -26,7 +26,7 @@ pub(crate) enum Command {
     Ls(ListArgs),
     /// Show details of nodes
     Inspect {
-        /// Names or ids; `self` is the node that is asked
+        /// Names or ids; `self` is the current node
         #[arg(required = true)]
         nodes: Vec<String>,
         /// Print readable text instead of JSON
@@ -37,7 +37,7 @@ pub(crate) enum Command {
     },
     /// Show the counters of a node's data plane and gossip, with the reason of each drop
     Stats {
-        /// Name or id; the node that is asked if not given
+        /// Name or id; by default the current node
         node: Option<String>,
         /// Only counters that are not zero
         #[arg(long)]
@@ -65,7 +65,7 @@ pub(crate) enum Command {
     Ps {
         #[command(flatten)]
         list: TaskListArgs,
-        /// Names or ids; `self`, or none: the node that is asked
+        /// Names or ids; by default `self`, the current node
         nodes: Vec<String>,
     },
     /// Remove nodes that are down from the cluster
@@ -82,7 +82,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct UpdateArgs {
-    /// Whether it takes tasks
+    /// Whether the node accepts tasks
     #[arg(long, value_enum)]
     availability: Option<Availability>,
     /// Its role in the cluster

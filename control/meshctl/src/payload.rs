@@ -56,7 +56,7 @@ pub(crate) struct CreateArgs {
     /// A label (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// `golang`: it is a template, which each node fills in for its tasks
+    /// With `golang`, the content is a template that each node expands for its tasks
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
     /// A program on the managers that gives the value, instead of a file

@@ -33,7 +33,7 @@ pub(crate) struct UpdateArgs {
     /// How long a node must be silent, its data path too, before its tasks are replaced
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     reschedule_after: Option<u64>,
-    /// Life of node certificates, from their next renewal on
+    /// The validity period of node certificates, from their next renewal on
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     cert_expiry: Option<u64>,
     /// Encrypt the managers' keys on disk: a restarted manager then needs `swarm unlock`
@@ -67,7 +67,7 @@ pub(crate) struct InertArgs {
     pub(crate) dispatcher_heartbeat: Option<u64>,
 }
 
-/// How encrypted networks are.
+/// The settings of encrypted networks.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct EncryptionArgs {
     /// How often the keys of encrypted networks are replaced: at least 1s; 12h in a new cluster
@@ -157,7 +157,7 @@ pub(crate) struct CaArgs {
     /// With --ca-cert: its key, PEM (PKCS #8)
     #[arg(long, requires = "ca_cert", value_name = "FILE")]
     ca_key: Option<PathBuf>,
-    /// With --rotate: life of node certificates
+    /// With --rotate: the validity period of node certificates
     #[arg(long, requires = "rotate", value_parser = duration, value_name = "DURATION")]
     cert_expiry: Option<u64>,
     /// A server that signs the nodes' certificates: protocol=cfssl,url=URL (may be repeated)

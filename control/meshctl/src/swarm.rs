@@ -43,7 +43,7 @@ pub(crate) enum Command {
     /// This shuts out whoever has the old key, such as a removed node. Every node gets the new key,
     /// then uses it, then drops the old one. A node that is down gets it when it is back.
     RotateGossipKey {
-        /// Do not wait until the old one is dropped
+        /// Do not wait until the old key is dropped
         #[arg(short, long)]
         detach: bool,
     },
@@ -68,7 +68,7 @@ pub(crate) enum Command {
         /// Print only the token
         #[arg(short, long)]
         quiet: bool,
-        /// Replace it; nodes that joined with the old one stay
+        /// Replace the token; nodes that have joined stay in the cluster
         #[arg(long)]
         rotate: bool,
     },
@@ -155,7 +155,7 @@ pub(crate) struct InitArgs {
     /// not given
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     reschedule_after: Option<u64>,
-    /// Life of a node certificate
+    /// The validity period of node certificates
     #[arg(long, value_parser = duration, default_value = "2160h", value_name = "DURATION")]
     cert_expiry: u64,
     /// A server that signs the nodes' certificates, and its root:

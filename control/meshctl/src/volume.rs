@@ -38,7 +38,7 @@ pub(crate) enum Command {
         /// Also remove named volumes, not only anonymous ones
         #[arg(short, long)]
         all: bool,
-        /// Only those that match: label=KEY or label!=KEY (may be repeated)
+        /// Filter by label=KEY or label!=KEY (may be repeated)
         #[arg(long, value_name = "KEY=VALUE")]
         filter: Vec<String>,
         /// Do not ask for confirmation
@@ -51,7 +51,7 @@ pub(crate) enum Command {
         /// Names
         #[arg(required = true)]
         volumes: Vec<String>,
-        /// A volume that does not exist is no error
+        /// Do not fail if a volume does not exist
         #[arg(short, long)]
         force: bool,
     },
@@ -59,10 +59,10 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// Only local exists
+    /// The driver; only `local` is supported
     #[arg(short, long, default_value = "local")]
     driver: String,
-    /// What is mounted there: type=nfs, device=:/srv and o=addr=10.0.0.1,rw (may be repeated)
+    /// A driver option, like type=nfs, device=:/srv or o=addr=10.0.0.1,rw (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     opt: Vec<String>,
     /// A label (may be repeated)

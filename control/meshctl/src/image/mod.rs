@@ -65,8 +65,8 @@ pub(crate) enum Command {
         /// Names or ids
         #[arg(required = true)]
         images: Vec<String>,
-        /// Also if the id has several names or a task holds the image; one that runs only loses its
-        /// name
+        /// Remove an image even if it has several tags or a task uses it; the image of a running
+        /// task is only untagged
         #[arg(short, long)]
         force: bool,
     },
@@ -75,8 +75,7 @@ pub(crate) enum Command {
         /// Also remove unused images that have a tag
         #[arg(short, long)]
         all: bool,
-        /// Only those that match: label=KEY, label!=KEY, or until=TIME for when they were made (may
-        /// be repeated)
+        /// Filter by label=KEY, label!=KEY, or until=TIME for the creation time (may be repeated)
         #[arg(long, value_name = "KEY=VALUE")]
         filter: Vec<String>,
         /// Do not ask for confirmation
@@ -91,7 +90,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {
-    /// Nothing changes: no image is hidden
+    /// Accepted as in Docker; all images are always shown
     #[arg(short, long, hide = true)]
     all: bool,
     /// Show digests

@@ -35,10 +35,10 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct PullArgs {
-    /// For which platform: linux/arm64; that of the node if not given
+    /// The platform, like linux/arm64; by default the node's
     #[arg(long, value_name = "OS/ARCH")]
     platform: Option<String>,
-    /// No progress
+    /// Do not show progress
     #[arg(short, long)]
     quiet: bool,
     /// NAME[:TAG] or NAME@DIGEST
@@ -47,7 +47,7 @@ pub(crate) struct PullArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PushArgs {
-    /// No progress
+    /// Do not show progress
     #[arg(short, long)]
     quiet: bool,
     /// NAME[:TAG]

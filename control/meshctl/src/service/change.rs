@@ -30,7 +30,7 @@ pub(super) struct ChangeArgs {
     /// The image; only a label for a host program
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
-    /// What machines it is for, once that is known.
+    /// The image's platforms, once they are resolved.
     #[arg(skip)]
     platforms: Vec<Platform>,
     /// Override the image's entry point; quoted as in a shell, or empty for none
@@ -66,7 +66,7 @@ pub(super) struct ChangeArgs {
     network_rm: Vec<String>,
     #[command(flatten)]
     ports: PortChangeArgs,
-    /// How its name resolves
+    /// Whether the service's name resolves to a VIP or to its tasks' addresses
     #[arg(long, value_enum)]
     endpoint_mode: Option<EndpointMode>,
     #[command(flatten)]

@@ -158,7 +158,7 @@ fn capability(name: &str) -> String {
 /// The lists of a new service.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ContainerListArgs {
-    /// One more group of the user, by name or number (may be repeated)
+    /// Add a supplementary group, by name or number (may be repeated)
     #[arg(long, value_name = "GROUP")]
     pub(crate) group: Vec<String>,
     /// A line of its /etc/hosts: NAME:IP (may be repeated)
@@ -167,7 +167,7 @@ pub(crate) struct ContainerListArgs {
     /// A sysctl for its containers, like net.core.somaxconn=1024 (may be repeated)
     #[arg(long, value_parser = sysctl, value_name = "KEY=VALUE")]
     pub(crate) sysctl: Vec<String>,
-    /// A limit of each process, like nofile=1024:4096; -1: no limit (may be repeated)
+    /// A ulimit, like nofile=1024:4096; -1: no limit (may be repeated)
     #[arg(long, value_parser = ulimit, value_name = "NAME=SOFT[:HARD]")]
     pub(crate) ulimit: Vec<Ulimit>,
 }
@@ -188,10 +188,10 @@ pub(crate) fn new(args: &ContainerArgs, lists: ContainerListArgs) -> Result<Cont
     serde_json::from_value(Value::Object(made)).context("cannot write a container's spec")
 }
 
-/// The same lists of a service that is there.
+/// Changes to these lists for an existing service.
 #[derive(Debug, Default, Args)]
 pub(super) struct ContainerListChangeArgs {
-    /// One more group of the user, by name or number (may be repeated)
+    /// Add a supplementary group, by name or number (may be repeated)
     #[arg(long, value_name = "GROUP")]
     group_add: Vec<String>,
     /// Remove a group of the user (may be repeated)
@@ -209,10 +209,10 @@ pub(super) struct ContainerListChangeArgs {
     /// Remove a sysctl (may be repeated)
     #[arg(long, value_name = "KEY")]
     sysctl_rm: Vec<String>,
-    /// Add or replace a limit of each process, like nofile=1024:4096 (may be repeated)
+    /// Add or replace a ulimit, like nofile=1024:4096 (may be repeated)
     #[arg(long, value_parser = ulimit, value_name = "NAME=SOFT[:HARD]")]
     ulimit_add: Vec<Ulimit>,
-    /// Remove a limit of each process (may be repeated)
+    /// Remove a ulimit (may be repeated)
     #[arg(long, value_name = "NAME")]
     ulimit_rm: Vec<String>,
 }

@@ -61,7 +61,7 @@ pub(crate) struct CreateArgs {
     /// Its name, a DNS label
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// How many tasks
+    /// The service mode, which decides how many tasks run
     #[arg(long, value_enum, default_value = "replicated")]
     mode: Mode,
     /// The number of tasks; 1 if not given
@@ -79,7 +79,8 @@ pub(crate) struct CreateArgs {
     /// host_ip=… only there, which sets the label mesh.publish-on (may be repeated)
     #[arg(short, long, value_parser = publish::parse, value_name = "PORT")]
     publish: Vec<Vec<Published>>,
-    /// Set a variable; without a value, that of this environment (may be repeated)
+    /// Set an environment variable; a name alone takes its value from your environment (may be
+    /// repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     env: Vec<String>,
     /// Set variables from a file of KEY=VALUE lines; --env comes after it (may be repeated)
@@ -106,7 +107,7 @@ pub(crate) struct CreateArgs {
     workdir: String,
     #[command(flatten)]
     restart: RestartArgs,
-    /// How its name resolves
+    /// Whether the service's name resolves to a VIP or to its tasks' addresses
     #[arg(long, value_enum, default_value = "vip")]
     endpoint_mode: EndpointMode,
     #[command(flatten)]
@@ -120,7 +121,7 @@ pub(crate) struct CreateArgs {
     /// An option of resolv.conf, like ndots:2 (may be repeated)
     #[arg(long, value_name = "OPTION")]
     dns_option: Vec<String>,
-    /// Run it only on nodes where this holds, like node.labels.zone==a (may be repeated)
+    /// A placement constraint, like node.labels.zone==a (may be repeated)
     #[arg(long, value_name = "CONSTRAINT")]
     constraint: Vec<String>,
     /// Spread its tasks over the values of a label of nodes, like spread=node.labels.zone (may be
@@ -144,7 +145,7 @@ pub(crate) struct CreateArgs {
     generic_resource: Vec<GenericResource>,
     #[command(flatten)]
     policy: PolicyArgs,
-    /// What runs its tasks: `oci` unless given; sets the container label mesh.runtime
+    /// The runtime of its tasks, `oci` by default; sets the container label mesh.runtime
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
     /// Send the login of `meshctl login` to the nodes, for their pulls

@@ -41,7 +41,7 @@ pub(crate) struct LogsArgs {
     /// Ids of services and nodes instead of their names
     #[arg(long)]
     no_resolve: bool,
-    /// Tasks without their ids
+    /// Do not show task ids
     #[arg(long)]
     no_task_ids: bool,
     /// Do not truncate ids

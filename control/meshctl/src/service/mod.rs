@@ -92,7 +92,7 @@ pub(crate) enum Command {
         #[arg(required = true, value_name = "SERVICE=REPLICAS")]
         services: Vec<String>,
     },
-    /// Change a service; its tasks are replaced where that needs it
+    /// Update a service, and replace its tasks if the change requires it
     Update(Box<update::UpdateArgs>),
     /// Return a service to its previous spec
     Rollback(update::RollbackArgs),

@@ -10,7 +10,7 @@ use super::{
     spec::{list, object},
 };
 
-/// What a service that is there mounts, and what no more.
+/// Changes to the mounts of an existing service.
 #[derive(Debug, Default, Args)]
 pub(super) struct MountChangeArgs {
     /// Add a mount, as `service create --mount`; it replaces one at the same target (may be

@@ -45,7 +45,7 @@ pub(super) struct PolicyArgs {
     /// An updated task that ends within this time has failed; 5s if not given
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     update_monitor: Option<u64>,
-    /// How many updated tasks may fail, 0 to 1 of all; 0 if not given
+    /// The share of tasks that may fail in an update, from 0 to 1; 0 if not given
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     update_max_failure_ratio: Option<f64>,
     /// Whether the old task stops or the new one starts first; stop-first if not given
@@ -63,7 +63,7 @@ pub(super) struct PolicyArgs {
     /// A task rolled back that ends within this time has failed; 5s if not given
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     rollback_monitor: Option<u64>,
-    /// How many tasks rolled back may fail, 0 to 1 of all; 0 if not given
+    /// The share of tasks that may fail in a rollback, from 0 to 1; 0 if not given
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<f64>,
     /// As --update-order, for a rollback

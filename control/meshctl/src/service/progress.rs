@@ -47,7 +47,7 @@ pub(crate) struct WaitArgs {
     /// Do not wait for the tasks to converge
     #[arg(short, long)]
     detach: bool,
-    /// No progress
+    /// Do not show progress
     #[arg(short, long)]
     quiet: bool,
     /// Do not pin the image to a digest; each node resolves the tag itself

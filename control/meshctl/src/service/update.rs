@@ -34,7 +34,8 @@ pub(crate) struct UpdateArgs {
     /// The command's arguments; quoted as in a shell
     #[arg(long, allow_hyphen_values = true, value_name = "ARGS")]
     args: Option<String>,
-    /// Set a variable; without a value, that of this environment (may be repeated)
+    /// Set an environment variable; a name alone takes its value from your environment (may be
+    /// repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     env_add: Vec<String>,
     /// Remove a variable (may be repeated)
@@ -46,7 +47,7 @@ pub(crate) struct UpdateArgs {
     /// Tasks of a replicated job that run at a time
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max_concurrent: Option<u64>,
-    /// Run it only on nodes where this holds, like node.labels.zone==a (may be repeated)
+    /// A placement constraint, like node.labels.zone==a (may be repeated)
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_add: Vec<String>,
     /// Remove a constraint (may be repeated)

@@ -53,7 +53,7 @@ pub(crate) struct DeployArgs {
     /// How long a service waits for each entry of its `depends_on`
     #[arg(long, default_value = "10m", value_parser = duration, value_name = "DURATION")]
     dependency_timeout: u64,
-    /// No progress
+    /// Do not show progress
     #[arg(short, long)]
     quiet: bool,
     /// Its name, the first part of its objects' names

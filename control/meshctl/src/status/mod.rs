@@ -17,7 +17,7 @@ pub(crate) struct StatusArgs {
     /// `json`, or a Go template, instead of text
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
-    /// Every node, service and network, however many there are
+    /// List every node, service and network, even in a large cluster
     #[arg(short, long)]
     all: bool,
 }

@@ -20,7 +20,7 @@ pub(crate) struct KeyArgs {
     /// Print only the key
     #[arg(short, long)]
     quiet: bool,
-    /// Replace it; managers that are down or locked now still need the old one
+    /// Replace the key; managers that are down or locked now still need the old key
     #[arg(long)]
     rotate: bool,
 }

@@ -28,8 +28,8 @@ use tokio::{
 /// How long requests in progress may take to finish after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(2);
 
-/// A small server that says who answered, and to whom. Without ports: HTTP on port 80, TCP and
-/// UDP on port 7; with ports, what they name alone.
+/// A test server that replies with its own identity and the client's address. By default it serves
+/// HTTP on port 80, and TCP and UDP on port 7. If ports are given, it serves only those.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct WhoamiArgs {
     /// Serve HTTP: `/`, `/?delay=2s`, `/?size=1MB`, `/env`, `/health` (`POST /health?ok=false`
