@@ -1,0 +1,119 @@
+//! Tests which backends get new flows.
+
+use super::*;
+
+/// If no node seems reachable, all backends are used.
+#[test]
+fn withdrawn_nodes_get_nothing_while_others_are_there() {
+    let mut world = small();
+    world.withdrawn = BTreeSet::from([2]);
+    let one = world.desired();
+    assert_eq!(active(&one.services[0]), [endpoint(1)]);
+    world.withdrawn = BTreeSet::from([1, 2]);
+    assert_eq!(active(&world.desired().services[0]), [endpoint(1), endpoint(3)]);
+}
+
+/// Neither the managers' verdict nor this node's own probes end a flow alone.
+#[test]
+fn an_endpoint_goes_once_its_node_is_lost_and_out_of_reach() {
+    for case in 0..16 {
+        let [lost, draining, withdrawn, encrypted] = [1, 2, 4, 8].map(|bit| case & bit != 0);
+        let mut world = small();
+        world.encrypted = (encrypted, encrypted);
+        if withdrawn {
+            let nodes = if encrypted { &mut world.withdrawn_sealed } else { &mut world.withdrawn };
+            nodes.insert(2);
+        }
+        if draining {
+            world.endpoints.extend([(3, (2, 1, 1)), (4, (2, 1, 1))]);
+        }
+        let mut records = world.records();
+        records.nodes.get_mut(&number(2)).unwrap().lost = lost;
+        let want = world.desired_of(&records, &world.attachments());
+        let stays = !(lost && draining && withdrawn);
+        for (id, service) in [3, 4].map(endpoint).into_iter().zip(&want.services) {
+            assert_eq!(want.objects.contains_key(&Key::Endpoint(id)), stays, "{case:04b}");
+            assert_eq!(service.backends.iter().any(|it| it.endpoint == id), stays, "{case:04b}");
+        }
+        let servers = mesh_dataplane::ipvs::table(&want).unwrap().backends;
+        assert_eq!(servers.len(), 1 + usize::from(stays), "{case:04b}");
+    }
+}
+
+/// A service without tasks may soon have some, unless it was scaled to 0.
+#[test]
+fn a_service_that_was_scaled_to_0_is_idle_after_its_last_task() {
+    let mut world = small();
+    world.idle = world.services.clone();
+    assert!(!world.desired().services[0].idle);
+    world.endpoints.clear();
+    world.attached.clear();
+    assert!(world.desired().services[0].idle);
+    world.idle.clear();
+    assert!(!world.desired().services[0].idle);
+}
+
+/// Reachability is tracked separately for the clear and the encrypted tunnel.
+#[test]
+fn withdrawal_is_per_tunnel() {
+    let mut world = small();
+    for (encrypted, clear, sealed, left) in [
+        (false, true, false, &[1][..]),
+        (false, false, true, &[1, 3]),
+        (true, true, false, &[1, 3]),
+        (true, false, true, &[1]),
+    ] {
+        world.encrypted.0 = encrypted;
+        let only = |on: bool| if on { BTreeSet::from([2]) } else { BTreeSet::new() };
+        (world.withdrawn, world.withdrawn_sealed) = (only(clear), only(sealed));
+        let want = world.desired();
+        let ids: Vec<u64> = active(&want.services[0]).iter().map(|id| id.get()).collect();
+        assert_eq!(ids, left);
+        let Value::Endpoint(entry) = &want.objects[&Key::Endpoint(endpoint(3))] else { panic!() };
+        assert_eq!(entry.withdrawn, left.len() == 1);
+    }
+}
+
+/// A closed endpoint gets no new flows whatever the records say, because its own node knows first.
+/// This holds even if no other backend is left: a flow that this node forwards would only be sent
+/// back.
+#[test]
+fn closed_endpoints_get_nothing_here_and_stay_plugged() {
+    let mut world = small();
+    let before = world.desired();
+    world.closed = BTreeSet::from([100]);
+    let after = world.desired();
+    assert_eq!(active(&after.services[0]), [endpoint(3)]);
+    let changed: Vec<&Key> = after
+        .objects
+        .iter()
+        .filter(|(key, value)| before.objects.get(key) != Some(value))
+        .map(|(key, _)| key)
+        .collect();
+    assert_eq!(changed, [&Key::Endpoint(endpoint(1)), &Key::Endpoint(endpoint(2))]);
+    assert!(before.objects.keys().eq(after.objects.keys()));
+    world.endpoints.retain(|_, (node, ..)| *node == 1);
+    assert!(active(&world.desired().services[0]).is_empty());
+}
+
+#[test]
+fn a_host_port_leads_to_the_newest_local_task_that_serves() {
+    // The states of a task and of its successor; a third task serves on another node.
+    for (old, new, backend) in [(2, 0, Some(2)), (2, 2, Some(4)), (2, 1, Some(2)), (1, 0, None)] {
+        let world = World {
+            nodes: [1, 2].into(),
+            endpoints: [(2, (1, 1, old)), (4, (1, 1, new)), (6, (2, 1, 2))].into(),
+            attached: [(1, [2].into()), (2, [4].into())].into(),
+            mtu: 1500,
+            ..World::default()
+        };
+        let mut records = world.records();
+        for record in records.endpoints.values_mut() {
+            record.host_ports.push(PortSpec { protocol: Protocol::Tcp, target: 80, published: 81 });
+        }
+        let services = world.desired_of(&records, &world.attachments()).services;
+        assert_eq!(services.len(), 1);
+        assert_eq!(services[0].keys[&SlotKey::Published(Protocol::Tcp, 81)].port, 80);
+        assert_eq!(active(&services[0]), Vec::from_iter(backend.map(endpoint)));
+    }
+}

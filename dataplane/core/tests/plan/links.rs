@@ -1,0 +1,48 @@
+//! Tests how the tunnels and their MTUs shape the links.
+
+use super::*;
+
+/// Link and path MTUs depend on the tunnel that carries the network.
+#[test]
+fn mtus_depend_on_the_tunnel() {
+    let mut world = small();
+    let sizes = |world: &World| {
+        let want = world.desired();
+        let Value::Veth(veth) = &want.objects[&Key::Veth(endpoint(1))] else { panic!() };
+        let Value::Endpoint(entry) = &want.objects[&Key::Endpoint(endpoint(3))] else { panic!() };
+        let Value::Node(node) = &want.objects[&Key::Node(number(2))] else { panic!() };
+        (veth.mtu, veth.gso_max, entry.mtu, node.mtu)
+    };
+    world.path_mtu = BTreeMap::from([(2, 1300)]);
+    assert_eq!(sizes(&world), (1450, Some(65_536), 1342, 1342));
+    world.encrypted = (true, true);
+    // The sizes are known before the encrypted link exists, so they do not change when it appears.
+    assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
+    for kind in [tap(), Some(SealedKind::Vxlan)] {
+        world.sealed = kind;
+        assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
+    }
+}
+
+/// The kernel removes IPv6, and its sysctls, from a link with an MTU below 1280 bytes.
+#[test]
+fn a_small_link_has_no_settings_of_ipv6() {
+    let mut world = small();
+    world.sealed = tap();
+    let of_ipv6 = |key: &Key| matches!(key, Key::Sysctl { path, .. } if path.contains("ipv6"));
+    assert!(world.desired().objects.keys().any(of_ipv6));
+    world.mtu = 1320;
+    assert!(!world.desired().objects.keys().any(of_ipv6));
+}
+
+/// An interface may be attached before the record of its network arrives.
+#[test]
+fn a_network_that_is_not_known_is_not_clear() {
+    let world = small();
+    let attachments = world.attachments();
+    let want = world.desired_of(&RecordSet::default(), &attachments);
+    for id in [1, 2] {
+        let Value::Endpoint(entry) = &want.objects[&Key::Endpoint(endpoint(id))] else { panic!() };
+        assert_eq!(entry.clear, None);
+    }
+}

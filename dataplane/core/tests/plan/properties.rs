@@ -1,0 +1,175 @@
+//! Properties of all plans, between random clusters and after random damage.
+
+use super::*;
+
+#[derive(Debug, Clone)]
+enum Damage {
+    Remove(prop::sample::Index),
+    Change(prop::sample::Index),
+    Add(u8),
+    LoseLink(prop::sample::Index),
+    Slot(prop::sample::Index),
+}
+
+fn damages() -> impl Strategy<Value = Vec<Damage>> {
+    let one = prop_oneof![
+        any::<prop::sample::Index>().prop_map(Damage::Remove),
+        any::<prop::sample::Index>().prop_map(Damage::Change),
+        any::<u8>().prop_map(Damage::Add),
+        any::<prop::sample::Index>().prop_map(Damage::LoseLink),
+        any::<prop::sample::Index>().prop_map(Damage::Slot),
+    ];
+    prop::collection::vec(one, 0..8)
+}
+
+fn apply_damage(model: &mut Model, damage: &Damage) {
+    let keys: Vec<Key> = model.0.objects.keys().cloned().collect();
+    match damage {
+        Damage::Remove(at) if !keys.is_empty() => {
+            let key = at.get(&keys).clone();
+            model.0.objects.remove(&key);
+            if let Key::Veth(id) = key {
+                model.remove_link_dependents(id);
+            }
+        }
+        Damage::Change(at) if !keys.is_empty() => {
+            let value = match at.get(&keys) {
+                Key::Veth(_) | Key::Vxlan(_) => return,
+                Key::Hook(_) => Value::Hook(Program::Stale),
+                _ => Value::Unknown(vec![7]),
+            };
+            model.0.objects.insert(at.get(&keys).clone(), value);
+        }
+        Damage::Add(byte) => {
+            let key = match byte % 5 {
+                4 => {
+                    let (index, name) = ((*byte).into(), format!("stray{byte}"));
+                    Key::Stray(Ns::Node, Stray::Link { index, name })
+                }
+                0 => Key::Unknown(MapId::Addresses, vec![*byte]),
+                1 => Key::Port(LinkRef::Index((*byte).into())),
+                2 => Key::Service((*byte).into()),
+                _ => Key::Endpoint(endpoint(u64::from(*byte) + 1000)),
+            };
+            model.0.objects.insert(key, Value::Unknown(vec![*byte]));
+        }
+        Damage::LoseLink(at) => {
+            let veths = keys.iter().filter_map(|key| match key {
+                Key::Veth(id) => Some(*id),
+                _ => None,
+            });
+            let veths: Vec<EndpointId> = veths.collect();
+            if !veths.is_empty() {
+                let id = *at.get(&veths);
+                model.0.objects.remove(&Key::Veth(id));
+                model.remove_link_dependents(id);
+            }
+        }
+        Damage::Slot(at) if !model.0.maglev.is_empty() => {
+            let at = at.index(model.0.maglev.len());
+            model.0.maglev[at] ^= 1;
+        }
+        _ => {}
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 96,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    /// A plan leads from any state to any other, and references are valid at every step.
+    #[test]
+    fn plans_arrive_and_are_safe_on_the_way(first in worlds(), second in worlds()) {
+        let (one, two) = (first.desired(), second.desired());
+        let mut model = Model::default();
+        model.bring_to(&one);
+        model.is(&one);
+        for op in &plan(&two, &model.0).ops {
+            model.apply(op);
+            model.check_references(op);
+        }
+        model.is(&two);
+    }
+
+    /// Whatever was damaged, one plan repairs it.
+    #[test]
+    fn damage_heals(world in worlds(), damages in damages()) {
+        let want = world.desired();
+        let mut model = Model::default();
+        model.bring_to(&want);
+        for damage in &damages {
+            apply_damage(&mut model, damage);
+        }
+        model.bring_to(&want);
+        model.is(&want);
+    }
+
+    /// An endpoint of an encrypted network never has a clear tunnel endpoint, whether it is local
+    /// or remote, and with or without an encrypted link. Every other endpoint has one.
+    #[test]
+    fn encrypted_networks_have_no_clear_end(world in worlds()) {
+        let want = world.desired();
+        let (overlay, ingress) = world.encrypted;
+        let Value::Config(config) = &want.objects[&Key::Config] else { panic!() };
+        prop_assert_eq!(config.ingress_sealed, ingress);
+        prop_assert_eq!(config.sealed.is_some(), world.sealed.is_some());
+        for (key, value) in &want.objects {
+            if let Value::Endpoint(entry) = value {
+                let encrypted = match entry.vni {
+                    4096 => ingress,
+                    5000 => overlay,
+                    _ => false,
+                };
+                prop_assert_eq!(entry.clear.is_none(), encrypted, "{}", key);
+                prop_assert!(entry.mtu == 0 || encrypted == (entry.mtu < 1342), "{}", key);
+            }
+            // If the kernel encrypts by XFRM policies, no packet may bypass them.
+            let device = world.sealed == Some(SealedKind::Vxlan);
+            if matches!(key, Key::Hook(Hook::ToSealed)) {
+                prop_assert!(device);
+            }
+            if matches!(key, Key::Hook(Hook::ToTap(_))) {
+                let has_tap = matches!(world.sealed, Some(SealedKind::Tap { .. }));
+                prop_assert!(has_tap);
+            }
+            prop_assert!(want.objects.contains_key(&Key::Hook(Hook::ToUplink)));
+        }
+    }
+
+    /// A service's table does not move while its size stays.
+    #[test]
+    fn services_keep_their_slices(world in worlds(), others in worlds()) {
+        let mut after = others;
+        after.services.extend(&world.services);
+        let (one, two) = (world.desired(), after.desired());
+        let mut model = Model::default();
+        model.bring_to(&one);
+        let before = model.clone();
+        model.bring_to(&two);
+        for old in &one.services {
+            let key = *old.keys.keys().next().unwrap();
+            let same = two.services.iter().find(|new| new.keys.contains_key(&key));
+            let new = same.expect("the service is still there");
+            prop_assert_eq!(before.index(key), model.index(key));
+            if table(new).len() == table(old).len() {
+                let slice = Key::Service(model.index(key));
+                let of = |model: &Model| match &model.0.objects[&slice] {
+                    Value::Service(entry) => (entry.offset, entry.len, entry.vip, entry.vni),
+                    other => panic!("{other:?} is no service"),
+                };
+                prop_assert_eq!(of(&before), of(&model));
+            }
+        }
+    }
+
+    /// Reusing tables of an earlier result changes nothing.
+    #[test]
+    fn cached_tables_equal_fresh_tables(first in worlds(), second in worlds()) {
+        let (mut tables, services) = (Tables::new(65_536), second.desired().services);
+        tables.of(&first.desired().services);
+        prop_assert_eq!(tables.of(&services), Tables::new(65_536).of(&services));
+    }
+}

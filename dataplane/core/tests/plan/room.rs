@@ -1,0 +1,54 @@
+//! Tests the tables that find no slice of `MAGLEV`.
+
+use super::*;
+
+/// The full tables are granted, but the slices of a removed service are still in their way.
+#[test]
+fn a_table_without_a_free_slice_is_a_list_until_there_is_one() {
+    let (mut tables, mut model) = (Tables::new(600), Model::default());
+    let mut other = World { services: [2].into(), ..small() };
+    other.endpoints.values_mut().for_each(|(_, service, _)| *service = 2);
+    for (world, len) in [(&small(), 251), (&other, 2), (&other, 251)] {
+        let want = world.desired();
+        let plan = mesh_dataplane::plan(&want, &mut tables, &model.0);
+        assert!(plan.refusals.is_empty());
+        assert_eq!(tables.is_cramped(), len == 2);
+        for op in &plan.ops {
+            model.apply(op);
+            model.check_references(op);
+        }
+        for key in want.services.iter().flat_map(|service| service.keys.keys()) {
+            assert_eq!(model.table_of(model.index(*key)).unwrap().len(), len);
+        }
+    }
+}
+
+/// The VIP's list comes first in the map, and only the port's list has a free slot behind it.
+#[test]
+fn a_list_that_cannot_move_grows_in_place_or_keeps_its_length() {
+    for (added, lens, refusals) in [(6, [2, 3], 0), (5, [2, 2], 1)] {
+        let (mut tables, mut model, mut world) = (Tables::new(5), Model::default(), small());
+        let first = mesh_dataplane::plan(&world.desired(), &mut tables, &model.0);
+        first.ops.iter().for_each(|op| model.apply(op));
+        world.endpoints.insert(added, (2, 1, 2));
+        let want = world.desired();
+        let plan = mesh_dataplane::plan(&want, &mut tables, &model.0);
+        assert_eq!(plan.refusals.len(), refusals);
+        for op in &plan.ops {
+            model.apply(op);
+            model.check_references(op);
+        }
+        let keys = want.services.iter().flat_map(|service| service.keys.keys());
+        let got: Vec<usize> =
+            keys.map(|key| model.table_of(model.index(*key)).unwrap().len()).collect();
+        assert_eq!(got, lens);
+    }
+}
+
+#[test]
+fn a_full_maglev_map_is_refused_by_name() {
+    let plan = mesh_dataplane::plan(&small().desired(), &mut Tables::new(3), &Observed::default());
+    assert_eq!(plan.refusals.len(), 1);
+    assert!(plan.refusals[0].to_string().starts_with("service s1: MAGLEV has no free slice"));
+    assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
+}
