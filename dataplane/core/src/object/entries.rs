@@ -1,0 +1,178 @@
+//! The values of the BPF maps that the daemon fills.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use mesh_types::{
+    ids::{EndpointId, NodeNumber},
+    mac::Mac,
+};
+
+use super::LinkRef;
+use crate::family::Addresses;
+
+/// A value of `NODES`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodeEntry {
+    /// The node's tunnel endpoint, or [`NO_ADDRESS`] if there is no clear tunnel to the node.
+    pub vtep: IpAddr,
+    /// The next hop towards the tunnel endpoint on the uplink, or [`NO_ADDRESS`] if the VXLAN
+    /// device sends by the host's routes.
+    pub next_hop: IpAddr,
+    /// The path MTU to the node on the ingress network. 0 means that the link's MTU applies.
+    pub mtu: u32,
+    /// The node's private address, if another node has the same one.
+    pub shared: Option<Ipv4Addr>,
+}
+
+/// The address that is all zeros in a map.
+pub const NO_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+
+/// A value of `ENDPOINTS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EndpointEntry {
+    /// The endpoint's addresses.
+    pub addresses: Addresses,
+    /// The endpoint's node.
+    pub node: NodeNumber,
+    /// That node's clear tunnel endpoint. `None` if the network is encrypted, or is not known yet.
+    pub clear: Option<NodeEntry>,
+    /// The endpoint's VNI, or 0 on a node-local `gw0`.
+    pub vni: u32,
+    /// The host side's link, if the endpoint is on this node.
+    pub link: Option<LinkRef>,
+    /// Whether the endpoint is a `gw0` on the ingress network.
+    pub ingress: bool,
+    /// Whether the endpoint is draining, and so gets no new flows.
+    pub draining: bool,
+    /// Whether the endpoint's node is unreachable. Flows that have seen no reply are then balanced
+    /// again.
+    pub withdrawn: bool,
+    /// Whether the endpoint is on this node and about to stop. New flows then go to other backends,
+    /// even if another node chose this endpoint.
+    pub closed: bool,
+    /// The path MTU to the endpoint's node on its network. 0 means that the link's MTU applies.
+    pub mtu: u32,
+}
+
+/// A value of `PORTS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortEntry {
+    /// The only source addresses that the task may use.
+    pub addresses: Addresses,
+    /// The endpoint, which determines the only source MAC that the task may use.
+    pub endpoint: EndpointId,
+    /// The endpoint's VNI, or 0 on a node-local `gw0`.
+    pub vni: u32,
+    /// The largest IP packet that fits the tunnel.
+    pub mtu: u32,
+    /// Whether the interface is a `gw0`.
+    pub gateway: bool,
+    /// Whether the interface is a `gw0` on the ingress network.
+    pub ingress: bool,
+    /// How IPv6 packets leave the cluster through this interface.
+    pub egress6: Egress6,
+}
+
+/// How an interface's IPv6 packets leave the cluster, apart from the replies of published ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Egress6 {
+    /// They do not leave it.
+    Refused,
+    /// The host routes and masquerades them.
+    Masqueraded,
+    /// The programs send them with the task's own address.
+    Routed,
+}
+
+/// A value of `SERVICES`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ServiceEntry {
+    /// The start of the service's slice of `MAGLEV`.
+    pub offset: u32,
+    /// The slice's length. 0 means that no backend is active.
+    pub len: u32,
+    /// The service's first VIP, if it has one.
+    pub vip: Option<IpAddr>,
+    /// The VNI of the service's backends.
+    pub vni: u32,
+    /// See [`Service::idle`](crate::Service::idle).
+    pub idle: bool,
+    /// The slice is empty, but draining backends may still hold connections.
+    pub draining: bool,
+    /// How the slot for a new flow is chosen.
+    pub choice: Choice,
+    /// Identifies the service on this network in `AFFINITY`. 0 without affinity.
+    pub affinity_id: u64,
+    /// How long a client keeps its backend after its last new flow, in seconds. 0 without affinity.
+    pub affinity_secs: u32,
+}
+
+/// How the programs choose a slot of a service's table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Choice {
+    /// By the flow's hash.
+    ByFlow,
+    /// By the hash of the client's address.
+    BySource,
+    /// Round-robin: one slot after the other.
+    InTurn,
+    /// The slot whose backend has the fewest flows relative to its weight.
+    LeastLoaded,
+}
+
+/// A value of `ADDRESSES`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AddressUse {
+    /// The address belongs to this endpoint.
+    Endpoint(EndpointId),
+    /// The address is the VIP of the service with this index in `SERVICES`.
+    Vip(u32),
+    /// The network's gateway.
+    Gateway,
+}
+
+/// The value of `CONFIG`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// This node's tunnel endpoint.
+    pub vtep: IpAddr,
+    /// This node.
+    pub node: NodeNumber,
+    /// The ingress network's VNI, or 0 if there is no ingress network.
+    pub ingress_vni: u32,
+    /// Whether the ingress network is encrypted.
+    pub ingress_sealed: bool,
+    /// The uplink's kernel index.
+    pub uplink: u32,
+    /// The VXLAN device.
+    pub vxlan: LinkRef,
+    /// The encrypted link and its MTU, if there is such a link.
+    pub sealed: Option<(LinkRef, u32)>,
+    /// The uplink's MTU, in bytes.
+    pub uplink_mtu: u32,
+    /// VXLAN's UDP port.
+    pub vxlan_port: u16,
+    /// ESP's UDP port.
+    pub esp_port: u16,
+    /// The uplink's MAC.
+    pub uplink_mac: Mac,
+    /// Whether packets are encapsulated by the VXLAN device.
+    pub via_device: bool,
+    /// Whether to call `bpf_skb_change_type` before `redirect_peer` (kernels before 6.15).
+    pub change_type: bool,
+    /// The ranges of `gw0` addresses: the node-local range, then the ingress network's first
+    /// subnet. The nft table guards the later subnets.
+    pub gateway_ranges: [Option<IpNetwork>; 2],
+    /// The address that replaces 127.0.0.1 when this host connects to a published port there.
+    /// `None` if published ports do not answer at any suitable address.
+    pub own: Option<Ipv4Addr>,
+    /// See [`Underlay::uplink_closed`](crate::Underlay::uplink_closed).
+    pub uplink_closed: bool,
+    /// Whether this node is behind NAT.
+    pub behind_nat: bool,
+    /// Whether any node has a [`NodeEntry::shared`] address.
+    pub shared_addresses: bool,
+    /// Whether any task has a routed address.
+    pub routed: bool,
+}
