@@ -1,5 +1,7 @@
 //! The addresses and links at which a service's published ports answer, as clients see them.
 
+use std::collections::BTreeSet;
+
 use mesh_control::{model::Service, warnings::listed};
 use mesh_types::{
     binding::{BINDINGS_LABEL, Bindings},
@@ -33,8 +35,14 @@ pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> 
         0 => (port.protocol, 0, port.target),
         published => (port.protocol, published, 0),
     };
+    let current: BTreeSet<_> = ports(service).map(|port| key(&port)).collect();
+    // A port with a new number leaves its entry of the label behind.
+    let is_renumbered = |old: &PortSpec, port: &PortSpec| {
+        (old.protocol, old.target) == (port.protocol, port.target) && !current.contains(&key(old))
+    };
     let is_widened = |port: &PortSpec| {
-        bindings.of(*port).next().is_none() && before.iter().any(|old| key(old) == key(port))
+        bindings.of(*port).next().is_none()
+            && before.iter().any(|old| key(old) == key(port) || is_renumbered(old, port))
     };
     let name = |port: PortSpec| match port.published {
         0 => format!("{}/{}", port.target, port.protocol),

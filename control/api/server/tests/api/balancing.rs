@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::{Server, message, web};
 
 /// A manager of this release with the network `app`. Tasks move only by `tick`.
-async fn manager(name: &str) -> (Server, NodeId) {
+pub(super) async fn manager(name: &str) -> (Server, NodeId) {
     let server = Server::manager(name).await;
     server.tasks[1].abort();
     server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
@@ -38,7 +38,7 @@ async fn report(server: &Server, id: NodeId, name: &str, state: NodeState, level
     server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
 }
 
-async fn worker(server: &Server, number: u8, state: NodeState, level: Level) -> NodeId {
+pub(super) async fn worker(server: &Server, number: u8, state: NodeState, level: Level) -> NodeId {
     let id = NodeId::from_bits(number.into());
     let new = NewNode::example(id, Role::Worker, ([192, 0, 2, 20 + number], 2377).into());
     server.fake.propose(Command::AddNode(Box::new(new))).await.unwrap();
@@ -197,6 +197,11 @@ async fn places_are_shown_and_their_loss_is_warned_of() {
     assert_eq!(bound["PublishOn"], json!(["127.0.0.1", "[::1]"]));
     assert_eq!((&other["Protocol"], &other["PublishOn"]), (&json!("sctp"), &Value::Null));
     assert_eq!(endpoint["Spec"]["Ports"][0]["PublishOn"], Value::Null);
+    let mut renumbered = spec.clone();
+    renumbered["EndpointSpec"]["Ports"][0]["PublishedPort"] = json!(8081);
+    let (_, said) = update(&server, "", renumbered).await;
+    assert!(said["Warnings"].to_string().contains("8081:80/tcp on all addresses"), "{said}");
+    assert_eq!(update(&server, "", spec.clone()).await.0, 200);
     spec["Labels"] = json!({});
     spec["EndpointSpec"]["Ports"][0]["TargetPort"] = json!(81);
     let (_, said) = update(&server, "", spec).await;
