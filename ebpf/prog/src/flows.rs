@@ -9,7 +9,7 @@ use mesh_ebpf_core::{
     balance::is_counted,
     family::{Address, V6},
     flow::{self, Step},
-    wire::{TCP_ACK, TCP_SYN},
+    wire::{PROTOCOL_SCTP, TCP_ACK, TCP_SYN},
 };
 
 use crate::{
@@ -375,7 +375,8 @@ pub fn create<const KIND: u8>(
                 break;
             }
             attempt += 1;
-            if attempt == PORT_ATTEMPTS {
+            // An SCTP port cannot be translated, so a flow with another port would be dead.
+            if attempt == PORT_ATTEMPTS || key.protocol == PROTOCOL_SCTP {
                 return Err(Counter::DropFlowTable);
             }
         }

@@ -91,7 +91,7 @@ const ESSENTIAL: &[&str] = &[
     "ipvs::the_wire_is_the_same",
     "verifier::each_program",
     "dual::each_path_once",
-    "dual::sctp",
+    "dual::sctp::over_a_clear",
 ];
 /// The other tests that depend much on the kernel.
 const THOROUGH: &[&str] = &[

@@ -13,11 +13,13 @@ use nix::sys::socket::{
 
 use super::{A, Bed, C, D};
 use crate::{
-    cluster::{Cluster, Overlay},
+    cluster::{Cluster, Overlay, Seal},
     family::Family,
     host::{in_vm, inside, timeout},
     net::connect_in_time,
     packet::noise,
+    uplink::Uplink,
+    xfrm::can_encrypt,
 };
 
 const PORT: u16 = 5000;
@@ -63,13 +65,33 @@ fn assert_served(cluster: &Cluster, listener: &TcpListener, from: (&str, IpAddr)
 }
 
 #[test]
-fn through_a_vip_and_a_published_port() {
+fn over_a_clear_tunnel() {
+    through_a_vip_and_a_published_port("sctp", Seal::None);
+}
+
+#[test]
+fn over_ipv6() {
+    through_a_vip_and_a_published_port("sctp-v6", Seal::NoneV6);
+}
+
+#[test]
+fn encrypted_by_a_process() {
+    through_a_vip_and_a_published_port("sctp-tap", Seal::Tap);
+}
+
+#[test]
+fn encrypted_by_the_kernel() {
+    let seal = if can_encrypt() { Seal::Kernel } else { Seal::Device };
+    through_a_vip_and_a_published_port("sctp-xfrm", seal);
+}
+
+fn through_a_vip_and_a_published_port(name: &str, seal: Seal) {
     if let Err(error) = open(Family::V4) {
         assert!(!in_vm(), "the virtual machine has not loaded the module sctp: {error}");
         println!("skipped, because this kernel has no SCTP: {error}");
         return;
     }
-    let Bed { cluster, .. } = &mut Bed::new("sctp", Overlay::DualStack);
+    let Bed { cluster, .. } = &mut Bed::over(name, Overlay::DualStack, seal, Uplink::Ethernet);
     let port = PortSpec { protocol: Protocol::Sctp, target: PORT, published: PORT };
     cluster.published().ports.push(port);
     cluster.settle();
