@@ -6,7 +6,12 @@
 
 mod entries;
 
-use std::{fmt, net::IpAddr, ops::RangeInclusive, sync::Arc};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::RangeInclusive,
+    sync::Arc,
+};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
