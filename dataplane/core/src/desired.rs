@@ -15,6 +15,7 @@ use mesh_types::{
     net::Mtu,
     record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet},
     task::InterfaceSpec,
+    traffic::Identity,
 };
 
 use crate::{
@@ -440,9 +441,15 @@ impl Builder<'_> {
     fn endpoint(&mut self, record: &EndpointRecord) {
         let Some(network) = self.input.records.networks.get(&record.network) else { return };
         let draining = record.state == EndpointState::Draining;
+        let identity = Identity::of_endpoint(record);
         if self.local.contains(&record.id) {
             if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(record.id)) {
-                entry.draining = draining;
+                (entry.draining, entry.identity) = (draining, identity);
+            }
+            // Other nodes go by the record, and an attachment's record can change its service.
+            let port = Key::Port(LinkRef::Veth(record.id));
+            if let Some(Value::Port(entry)) = self.objects.get_mut(&port) {
+                entry.identity = identity;
             }
             return;
         }
@@ -479,6 +486,7 @@ impl Builder<'_> {
                 withdrawn,
                 closed: false,
                 mtu: self.peers.path_mtu(node, network.encrypted),
+                identity,
             }),
         );
         // On a `gw0` the programs answer for every neighbour with the gateway's MAC, so they never

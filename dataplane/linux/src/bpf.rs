@@ -22,7 +22,7 @@ use aya::Ebpf;
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{Counter, ENDPOINTS_CAPACITY, Flow, FlowKey, Load, map, prog};
+use mesh_ebpf_abi::{Counter, ENDPOINTS_CAPACITY, Flow, FlowKey, Load, map, prog, traffic};
 
 pub use self::esp_maps::BpfPath;
 use self::{
@@ -40,6 +40,7 @@ use crate::{
     netlink::Socket,
     rtnl,
     trace::{self, Traced},
+    traffic::Traffic,
 };
 
 /// The capacity of each map, in entries. Each one limits what the node can hold.
@@ -87,6 +88,7 @@ pub(crate) struct Bpf {
     pub(crate) flow_capacity: u32,
     pub(crate) loads: RawMap,
     pub(crate) expired: RawMap,
+    pub(crate) traffic: Traffic,
     sizes: MapSizes,
     links: PathBuf,
     pins: Pins,
@@ -114,7 +116,7 @@ impl std::fmt::Debug for Bpf {
     }
 }
 
-/// The maps that are pinned in addition to those of [`MapId`].
+/// The maps that are pinned in addition to those of [`MapId`] and [`traffic::MAPS`].
 const OWN_MAPS: [&str; 9] = [
     map::MAGLEV,
     map::COUNTERS,
@@ -129,14 +131,16 @@ const OWN_MAPS: [&str; 9] = [
 
 /// The maps whose earlier versions are not simply [carried over](pins::carry_over). The first round
 /// writes all tables of `MAGLEV` before it attaches a program.
-const NOT_CARRIED: [&str; 4] = [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV];
+const NOT_CARRIED: [&str; 5] =
+    [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV, traffic::EVENTS];
 
 /// Those of the others that the programs write.
-const WRITTEN_BY_PROGRAMS: [&str; 4] = [map::VIP_CLIENTS, map::TURNS, map::LOADS, map::AFFINITY];
+const WRITTEN_BY_PROGRAMS: [&str; 5] =
+    [map::VIP_CLIENTS, map::TURNS, map::LOADS, map::AFFINITY, traffic::COUNTS];
 
 /// The names of the pinned maps, apart from [those of the BPF path](esp_maps).
 fn pinned_maps() -> impl Iterator<Item = &'static str> {
-    MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS)
+    MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS).chain(traffic::MAPS)
 }
 
 /// The programs that run when a process on this host binds a socket, with their attach types.
@@ -190,6 +194,7 @@ impl Bpf {
         let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
         let maglev = shared(&path_of(map::MAGLEV))?;
+        let traffic = open_traffic(pin_dir)?;
         let mut held: Vec<_> = pinned_maps().map(|name| (name, path_of(name))).collect();
         let esp = (path == BpfPath::On).then(|| EspMaps::open(pin_dir)).transpose()?;
         held.extend(esp_maps::pins(pin_dir).filter(|_| esp.is_some()));
@@ -225,6 +230,7 @@ impl Bpf {
             flow_capacity,
             loads,
             expired,
+            traffic,
             sizes,
             links,
             pins,
@@ -616,6 +622,18 @@ fn open_map(path: &Path, expected: (usize, usize)) -> Result<(RawMap, u32), Open
         return Err(OpenError::Layout { path: path.to_owned(), found: (key, value), expected });
     }
     Ok((map, entries))
+}
+
+fn open_traffic(pin_dir: &Path) -> Result<Traffic, OpenError> {
+    let open = |name, sizes| open_map(&pins::path(pin_dir, name), sizes).map(|(map, _)| map);
+    let (key, state) = (size_of::<traffic::Key>(), pins::path(pin_dir, traffic::STATE));
+    Traffic::new(
+        open(traffic::COUNTS, (key, size_of::<traffic::Counts>()))?,
+        open(traffic::QUOTAS, (key, 8))?,
+        open(traffic::EVENTS, (0, size_of::<traffic::Event>()))?,
+        shared(&state)?,
+    )
+    .map_err(|source| OpenError::Io { what: format!("cannot use {}", state.display()), source })
 }
 
 fn shared(path: &Path) -> Result<SharedArray, OpenError> {

@@ -32,6 +32,7 @@ const BPF_PROG_TEST_RUN: i32 = 10;
 const BPF_PROG_GET_FD_BY_ID: i32 = 13;
 const BPF_OBJ_GET_INFO_BY_FD: i32 = 15;
 const BPF_PROG_QUERY: i32 = 16;
+const BPF_MAP_LOOKUP_AND_DELETE_ELEM: i32 = 21;
 const BPF_MAP_LOOKUP_BATCH: i32 = 24;
 const BPF_LINK_CREATE: i32 = 28;
 const BPF_LINK_UPDATE: i32 = 29;
@@ -441,6 +442,18 @@ impl RawMap {
         let attr = self.attr(key).u64(16, value.as_mut_ptr() as u64);
         // SAFETY: key and value buffers have the map's sizes.
         match unsafe { attr.call(BPF_MAP_LOOKUP_ELEM) } {
+            Ok(_) => Ok(Some(value)),
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes and returns the oldest value of a queue.
+    pub(crate) fn pop(&self) -> io::Result<Option<Vec<u8>>> {
+        let mut value = vec![0; self.value];
+        let attr = Attr::new().fd(0, self.fd.as_fd()).u64(16, value.as_mut_ptr() as u64);
+        // SAFETY: the buffer has the map's value size, and a queue has no keys.
+        match unsafe { attr.call(BPF_MAP_LOOKUP_AND_DELETE_ELEM) } {
             Ok(_) => Ok(Some(value)),
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
             Err(error) => Err(error),

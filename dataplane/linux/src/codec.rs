@@ -19,6 +19,7 @@ use mesh_types::{
     mac::Mac,
     net::Protocol,
     record::{narrow, wide},
+    traffic::Identity,
 };
 
 const _: () = assert!(SEALED_PORT == abi::SEALED_PORT);
@@ -67,7 +68,7 @@ impl LinkTable {
 ///
 /// # Safety
 /// The type must be `repr(C)` without padding, and every bit pattern must be valid.
-unsafe trait Plain: Copy {}
+pub(crate) unsafe trait Plain: Copy {}
 macro_rules! plain {
     ($($name:ty),*) => { $(
         // SAFETY: `mesh-ebpf-abi` asserts that these have no implicit padding; all fields are
@@ -89,7 +90,10 @@ plain!(
     abi::BindingKey,
     abi::Config,
     abi::FlowKey,
-    abi::Flow
+    abi::Flow,
+    abi::traffic::Key,
+    abi::traffic::Counts,
+    abi::traffic::Event
 );
 // SAFETY: integers and byte arrays have no padding and no invalid bit patterns.
 unsafe impl Plain for u32 {}
@@ -98,12 +102,12 @@ unsafe impl Plain for u64 {}
 // SAFETY: as above.
 unsafe impl Plain for abi::Addr {}
 
-fn bytes<T: Plain>(value: &T) -> Vec<u8> {
+pub(crate) fn bytes<T: Plain>(value: &T) -> Vec<u8> {
     // SAFETY: `Plain` has no padding, so all bytes are initialised.
     unsafe { std::slice::from_raw_parts((value as *const T).cast::<u8>(), size_of::<T>()) }.to_vec()
 }
 
-fn parse<T: Plain>(bytes: &[u8]) -> Option<T> {
+pub(crate) fn parse<T: Plain>(bytes: &[u8]) -> Option<T> {
     // SAFETY: the length is checked, the read is unaligned, every bit pattern is valid.
     (bytes.len() == size_of::<T>()).then(|| unsafe { bytes.as_ptr().cast::<T>().read_unaligned() })
 }
@@ -205,6 +209,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                 | flag(entry.clear.is_none(), abi::EP_SEALED),
             mtu: entry.mtu,
             addr6: addr6(entry.addresses),
+            identity: entry.identity.bits(),
         }),
         Value::Port(port) => bytes(&abi::Port {
             addr: addr4(port.addresses),
@@ -217,6 +222,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                 | flag(port.egress6 == Egress6::Routed, abi::PORT_ROUTED),
             pad: 0,
             addr6: addr6(port.addresses),
+            identity: port.identity.bits(),
         }),
         Value::Node(node) => bytes(&abi::Node {
             vtep: wide(node.vtep),
@@ -241,6 +247,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             affinity_id: entry.affinity_id,
             affinity_secs: entry.affinity_secs,
             pad: 0,
+            identity: entry.identity.bits(),
         }),
         Value::Published { service, target, answers, exposure, idle, ipvs } => {
             bytes(&abi::Published {
@@ -329,7 +336,7 @@ pub(crate) fn decode(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) ->
     (typed, decoded.unwrap_or_else(|| Value::Unknown(value.to_vec())))
 }
 
-fn protocol_of(number: u8) -> Option<Protocol> {
+pub(crate) fn protocol_of(number: u8) -> Option<Protocol> {
     let all = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
     all.into_iter().find(|protocol| protocol.number() == number)
 }
@@ -395,6 +402,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 withdrawn: value.flags & abi::EP_WITHDRAWN != 0,
                 closed: value.flags & abi::EP_CLOSED != 0,
                 mtu: value.mtu,
+                identity: Identity::from_bits(value.identity),
             })
         }
         MapId::Ports => {
@@ -411,6 +419,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                     abi::PORT_ROUTED => Egress6::Routed,
                     _ => Egress6::Refused,
                 },
+                identity: Identity::from_bits(value.identity),
             })
         }
         MapId::Nodes => {
@@ -437,6 +446,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 },
                 affinity_id: value.affinity_id,
                 affinity_secs: value.affinity_secs,
+                identity: Identity::from_bits(value.identity),
             })
         }
         MapId::Published => {
@@ -559,6 +569,7 @@ mod tests {
             withdrawn: false,
             closed: true,
             mtu: 0,
+            identity: Identity::from_bits(7),
         };
         let mut want = Vec::new();
         for address in [[10, 0, 0, 5], [192, 0, 2, 3], [192, 0, 2, 254]] {
@@ -568,6 +579,7 @@ mod tests {
         }
         want.extend([3, 0, 0, 0, 0, 0, 0, 0, 0x88, 0x13, 0, 0, 9, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
         want.extend([0xfd; 16]);
+        want.extend(7_u64.to_le_bytes());
         assert_eq!(encode_value(&Value::Endpoint(entry), &links()), Some(want.clone()));
         // An endpoint on an encrypted network has no VTEP for unencrypted traffic.
         let sealed = Value::Endpoint(EndpointEntry { clear: None, mtu: 1400, ..entry });

@@ -15,6 +15,7 @@ use crate::{
     plain_text::plain_line,
     record::Address,
     spec::{Labels, TaskSpec},
+    traffic::Identity,
 };
 
 /// The state of a task. It only ever increases (a Lamport clock, as in Swarm), so a later report
@@ -306,6 +307,10 @@ pub struct InterfaceSpec {
     /// Whether the task's sysctls disable IPv6 here. A `gw0` then gets no derived IPv6 address.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub ipv6_disabled: bool,
+    /// The identity of the interface's owner. It applies while the node has no record of the
+    /// endpoint, and a node-local `gw0` never has one.
+    #[serde(default)]
+    pub identity: Identity,
 }
 
 impl InterfaceSpec {

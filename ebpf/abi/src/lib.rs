@@ -17,6 +17,7 @@
 pub mod esp;
 pub mod migration;
 pub mod trace;
+pub mod traffic;
 
 use core::mem::size_of;
 
@@ -100,6 +101,8 @@ pub struct Endpoint {
     pub mtu: u32,
     /// Its IPv6 address, or zero.
     pub addr6: Addr,
+    /// The number that stands for its service on all nodes, or 0 if that is unknown.
+    pub identity: u64,
 }
 /// The endpoint is a `gw0` on the ingress network.
 pub const EP_INGRESS: u32 = 1;
@@ -133,6 +136,8 @@ pub struct Port {
     pub pad: u32,
     /// The only IPv6 source address that may be used, or zero.
     pub addr6: Addr,
+    /// The endpoint's [identity](Endpoint::identity).
+    pub identity: u64,
 }
 /// The port is a `gw0`. Traffic other than that of published ports is routed and masqueraded by the
 /// host.
@@ -181,6 +186,8 @@ pub struct Service {
     pub affinity_secs: u32,
     /// Must be zero.
     pub pad: u32,
+    /// The [identity](Endpoint::identity) of its backends.
+    pub identity: u64,
 }
 /// The service is scaled to zero, so clients are refused.
 pub const SERVICE_IDLE: u32 = 1;
@@ -493,6 +500,7 @@ pub mod map {
             ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
             FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS => 3,
             super::esp::PEERS | super::esp::INBOUND => 3,
+            _ if super::traffic::MAPS.contains(&name) => 3,
             _ => super::SCHEMA,
         }
     }
@@ -756,10 +764,10 @@ impl Counter {
 const _: () = {
     assert!(size_of::<AddrKey>() == 20);
     assert!(size_of::<AddrValue>() == 16);
-    assert!(size_of::<Endpoint>() == 88);
-    assert!(size_of::<Port>() == 56);
+    assert!(size_of::<Endpoint>() == 96);
+    assert!(size_of::<Port>() == 64);
     assert!(size_of::<Node>() == 40);
-    assert!(size_of::<Service>() == 48);
+    assert!(size_of::<Service>() == 56);
     assert!(size_of::<Load>() == 16);
     assert!(size_of::<RangeKey>() == 20);
     assert!(size_of::<PublishedKey>() == 4);

@@ -111,6 +111,7 @@ const fn on(node: u64, vni: u32, flags: u32) -> Endpoint {
         flags,
         mtu: 0,
         addr6: none,
+        identity: 0,
     }
 }
 

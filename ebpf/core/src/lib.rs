@@ -39,5 +39,6 @@ pub mod path;
 pub mod probe;
 pub mod reset;
 pub mod trace;
+pub mod traffic;
 pub mod tunnel;
 pub mod wire;

@@ -1,7 +1,5 @@
 //! Choosing the backend of a new flow, and counting each backend's flows.
 
-use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
-
 use mesh_ebpf_abi::{
     FlowKey, Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_DRAINING, SERVICE_IN_TURN,
     SERVICE_LEAST_LOADED, Service, TURNS_CAPACITY,
@@ -10,7 +8,7 @@ use mesh_ebpf_core::{balance, family::Address, hash};
 
 use crate::{
     affinity,
-    maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, get},
+    maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, add, get},
 };
 
 /// The backend of a service for the new flow with this hash and key.
@@ -46,6 +44,12 @@ pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
 #[inline(always)]
 pub fn is_empty(index: u32) -> bool {
     get!(SERVICES, &index).is_some_and(|it| it.maglev_len == 0 && it.flags & SERVICE_DRAINING == 0)
+}
+
+/// Whether a service has no backend for a new flow.
+#[inline(always)]
+pub fn is_unserved(index: u32) -> bool {
+    get!(SERVICES, &index).is_some_and(|it| it.maglev_len == 0)
 }
 
 /// The next of a service's `len` slots.
@@ -111,13 +115,4 @@ pub fn closed(endpoint: &u64) {
             add(&raw mut (*load).open, 1u64.wrapping_neg());
         }
     }
-}
-
-/// Adds to a number in a map that all CPUs share, and gives what it was. With a relaxed order LLVM
-/// would choose the instruction that gives nothing back.
-#[inline(always)]
-fn add(at: *mut u64, amount: u64) -> u64 {
-    // SAFETY: callers give a field of a map's entry, which is aligned and alive. `core` offers no
-    // atomic addition for this target, though the instruction set has one.
-    unsafe { atomic_xadd::<u64, u64, { SeqCst }>(at, amount) }
 }

@@ -18,6 +18,7 @@ use crate::{
     neighbours,
     packet::{L3, Verdict, carries, header, ifindex, pull, read, to_peer, vlan},
     refuse::oversize,
+    traffic::{self, peer},
     vip,
 };
 
@@ -88,6 +89,7 @@ fn unicast<A: Family>(
 ) -> Verdict {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
     guard::destination_any(endpoint, port.vni, ip.tuple.dst)?;
+    traffic::sent(ctx, ip, port, peer::TASK, endpoint.identity);
     if endpoint.ifindex != 0 {
         return to_local(ctx, config, port, ip, endpoint);
     }
@@ -111,5 +113,6 @@ pub fn to_local<A: Family>(
 ) -> Verdict {
     count(Counter::ToLocal);
     vip::to_client(ctx, endpoint.ifindex, port.vni, ip)?;
+    traffic::received(ctx, ip, endpoint, peer::TASK, port.identity);
     to_peer(ctx, config, endpoint.ifindex)
 }

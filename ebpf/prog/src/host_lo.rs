@@ -17,7 +17,7 @@ use crate::{
     local,
     maps::config,
     packet::{L3, LOOPBACK, PASS, Verdict, carries, pull, pull_for_head, read, to_ingress, zero},
-    published,
+    published, traffic,
     translate::{self, End},
 };
 
@@ -43,6 +43,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>) -> Ve
     {
         return Ok(PASS);
     }
+    traffic::sent_by_host(ctx, ip);
     gateway::from_here(ctx, config, ip, way, published, 0, node)
 }
 
@@ -77,6 +78,7 @@ pub fn deliver<A: Family>(
     let sport_be = ip.tuple.sport_be;
     translate::end(ctx, ip, End::Source, called, sport_be)?;
     translate::end(ctx, ip, End::Destination, client, port_be)?;
+    traffic::received_by_host(ctx, ip);
     translate::ethernet(ctx, Mac(zero()), Mac(zero()))?;
     to_ingress(LOOPBACK)
 }

@@ -60,6 +60,8 @@ pub struct Ip<A> {
     pub shape: u16,
     /// Bytes of IP and transport headers.
     pub headers: u16,
+    /// The connection that [`traffic`](crate::traffic) observes, with the task's end as its source.
+    pub observed: Tuple<A>,
     /// Room for the key of the look-up at hand.
     slot: MaybeUninit<FlowKey>,
 }

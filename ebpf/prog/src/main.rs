@@ -46,6 +46,7 @@ mod scratch;
 mod split;
 mod task_lo;
 mod trace;
+mod traffic;
 mod translate;
 mod tunnel;
 mod vip;

@@ -4,6 +4,8 @@
 
 pub mod flow_tables;
 
+use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
+
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
     macros::map,
@@ -131,4 +133,13 @@ pub fn count(counter: impl Into<Index>) {
 #[inline(always)]
 pub fn config() -> Result<&'static Config, Counter> {
     CONFIG.get(0).ok_or(Counter::DropHelper)
+}
+
+/// Adds to a number in a map that all CPUs share, and gives what it was. With a relaxed order LLVM
+/// would choose the instruction that gives nothing back.
+#[inline(always)]
+pub fn add(at: *mut u64, amount: u64) -> u64 {
+    // SAFETY: callers give a field of a map's entry, which is aligned and alive. `core` offers no
+    // atomic addition for this target, though the instruction set has one.
+    unsafe { atomic_xadd::<u64, u64, { SeqCst }>(at, amount) }
 }

@@ -19,7 +19,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    balance::{is_empty, pick},
+    balance::{is_empty, is_unserved, pick},
     encap::{self, Way, strip},
     errors, flows,
     gateway::leave,
@@ -32,6 +32,7 @@ use crate::{
     published, quote,
     refuse::{self, Refusal, oversize},
     routed, scope,
+    traffic::{self, peer},
     translate::{self, End},
     tunnel::{DIRECT, Frame, SEALED, sender},
 };
@@ -86,11 +87,15 @@ pub fn ingress<A: Family, const FROM: u8>(
     if matches!(FROM, FROM_LINK | FROM_BARE)
         && let Some(link) = ipvs::link(published, ip)
     {
-        if FROM == FROM_LINK
-            && flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none()
-            && let Some(verdict) = host::answered(ctx, ip)
-        {
-            return verdict;
+        if flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none() {
+            if FROM == FROM_LINK
+                && let Some(verdict) = host::answered(ctx, ip)
+            {
+                return verdict;
+            }
+            if is_unserved(published.service) {
+                traffic::refused_at_port(ctx, ip);
+            }
         }
         return ipvs::divert(ctx, config, link);
     }
@@ -119,6 +124,9 @@ pub fn ingress<A: Family, const FROM: u8>(
             &mut target,
         );
         if target.endpoint == 0 {
+            if FROM != FROM_HERE {
+                traffic::refused_at_port(ctx, ip);
+            }
             if A::IS_V6 && target.error == Counter::DropIpv6 {
                 // The client may have an IPv4 address to fall back to.
                 refuse::at_once(ctx, ip, Refusal::Closed, Counter::DropIpv6)?;
@@ -301,8 +309,13 @@ fn deliver<A: Family>(
     target: &Target,
     endpoint: &Endpoint,
 ) -> Verdict {
+    // A client on the ingress node has that node's address by now, and was counted there.
+    let is_outside = ip.tuple.src != ip.tuple.dst;
     translate::end(ctx, ip, End::Destination, A::of_endpoint(endpoint), target.port_be)?;
     translate::port(ctx, ip, End::Source, target.client_port_be)?;
+    if is_outside {
+        traffic::received(ctx, ip, endpoint, peer::CLIENT, 0);
+    }
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, target.endpoint), Mac::GATEWAY)?;
     to_peer(ctx, config, endpoint.ifindex)
 }
@@ -343,7 +356,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
             return Ok(PASS);
         }
         count(Counter::FromTunnel);
-        return routed::to_local(ctx, config, id, endpoint);
+        return routed::to_local(ctx, config, ip, id, endpoint);
     }
     let endpoint = match here {
         Some(endpoint)

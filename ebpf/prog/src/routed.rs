@@ -18,6 +18,7 @@ use crate::{
     maps::{ADDRESSES, ENDPOINTS, count, get},
     packet::{L3, Verdict, to_peer},
     refuse::oversize,
+    traffic::{self, peer},
     translate,
 };
 
@@ -67,7 +68,7 @@ pub fn deliver<A: Family>(
     let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropNoEndpoint)?;
     count(Counter::MeshIn);
     if endpoint.ifindex != 0 {
-        return to_local(ctx, config, id, endpoint);
+        return to_local(ctx, config, ip, id, endpoint);
     }
     let mtu = encap::mesh_mtu(config, endpoint);
     if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_SEALED != 0) {
@@ -78,7 +79,14 @@ pub fn deliver<A: Family>(
 
 /// Sends a packet to a `gw0` on this node.
 #[inline(always)]
-pub fn to_local(ctx: &TcContext, config: &Config, id: u64, endpoint: &Endpoint) -> Verdict {
+pub fn to_local<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    ip: &mut Ip<A>,
+    id: u64,
+    endpoint: &Endpoint,
+) -> Verdict {
+    traffic::received(ctx, ip, endpoint, peer::ROUTED, 0);
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
     to_peer(ctx, config, endpoint.ifindex)
 }

@@ -20,6 +20,7 @@ use crate::{
     packet::{
         L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, vlan, zero,
     },
+    traffic::{self, peer},
     translate, vip,
 };
 
@@ -174,23 +175,24 @@ fn unicast<A: Family, const VIA: u8>(
     ip: &mut Ip<A>,
     dst: Mac,
 ) -> Verdict {
-    let endpoint =
+    let (source, endpoint) =
         allowed::<A, VIA>(frame, ip, dst).map_err(|reason| unknown::<VIA>(frame, reason))?;
     if VIA == DIRECT && !strip::<A>(ctx, frame)? {
         return Ok(PASS);
     }
     count(Counter::FromTunnel);
     vip::to_client(ctx, endpoint.ifindex, endpoint.vni, ip)?;
+    traffic::received(ctx, ip, endpoint, peer::TASK, source.identity);
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// The endpoint here that the packet is for, if its sender may send to it.
+/// The packet's sender and the local endpoint that it is for, if the one may send to the other.
 #[inline(always)]
 fn allowed<A: Family, const VIA: u8>(
     frame: &Frame,
     ip: &Ip<A>,
     dst: Mac,
-) -> Result<&'static Endpoint, Counter> {
+) -> Result<(&'static Endpoint, &'static Endpoint), Counter> {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
     let by_mac = VIA == SEALED && frame.node == 0;
     if endpoint.vni != frame.vni && !by_mac {
@@ -215,7 +217,7 @@ fn allowed<A: Family, const VIA: u8>(
     if endpoint.ifindex == 0 {
         return Err(Counter::DropNoEndpoint);
     }
-    Ok(endpoint)
+    Ok((source, endpoint))
 }
 
 /// The reason of a drop, unless a better one is that the sender is no node of the cluster.

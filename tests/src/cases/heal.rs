@@ -268,6 +268,11 @@ const WAVES: &[Wave] = &[
         "rm $PINS/maps/FIXED_MACS",
         "rm $ANY/maps/ESP_PEERS",
         "rm $ANY/maps/ESP_INBOUND",
+        "rm $ANY/maps/TRAFFIC",
+        "rm $ANY/maps/TRAFFIC_QUOTAS",
+        "rm $ANY/maps/TRAFFIC_RECENT",
+        "rm $ANY/maps/TRAFFIC_STATE",
+        "rm $ANY/maps/TRAFFIC_EVENTS",
     ]),
     keeps(&["rm $PINS/maps/VTEPS"]),
     keeps(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
@@ -275,8 +280,21 @@ const WAVES: &[Wave] = &[
 
 /// The maps that the eBPF programs fill themselves. They are not restored, and no content of theirs
 /// may block new flows. `COUNTERS` is listed because statistics need no restoring either.
-const FLOW_STATE: [&str; 8] =
-    ["AFFINITY", "TURNS", "LOADS", "EXPIRED", "FLOWS", "FLOWS_NEW", "VIP_CLIENTS", "COUNTERS"];
+const FLOW_STATE: [&str; 13] = [
+    "AFFINITY",
+    "TURNS",
+    "LOADS",
+    "EXPIRED",
+    "FLOWS",
+    "FLOWS_NEW",
+    "VIP_CLIENTS",
+    "COUNTERS",
+    "TRAFFIC",
+    "TRAFFIC_QUOTAS",
+    "TRAFFIC_RECENT",
+    "TRAFFIC_STATE",
+    "TRAFFIC_EVENTS",
+];
 
 /// A script that prints mesh's kernel state on `w1` and in its task. It omits values that vary over
 /// time: interface indexes and the VXLAN device's own MAC.
@@ -490,6 +508,7 @@ fn flow_state_may_be_anything(c: &Cluster) -> Result<()> {
             while k=$(key $m); [ \"$k\" ]; do bpftool map delete pinned $ANY/maps/$m key $k; done
             invent $m
         done
+        invent TRAFFIC; invent TRAFFIC_QUOTAS
         put VIP_CLIENTS '0 0 0 0' '9 9 9 9 9 9 9 9'";
     sh(c, &format!("{}{harms}", w1.prelude))?;
     works(c, &pair)?;

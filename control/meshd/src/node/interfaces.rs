@@ -8,6 +8,7 @@ use mesh_types::{
     net::Mtu,
     record::{NetworkRecord, RecordSet},
     task::{EndpointLease, InterfaceKind, InterfaceSpec, TaskAssignment},
+    traffic::Identity,
 };
 
 /// The gateway of the network's subnet that has this address.
@@ -64,6 +65,7 @@ pub(super) fn specs(
             mtu: network.and_then(|n| n.mtu).map_or(inside, |mtu| mtu.min(inside)),
             fixed_mac: lease.fixed_mac,
             ipv6_disabled: task.spec.container.ipv6_disabled_by(&lease.ifname()).is_some(),
+            identity: Identity::of_task(task.service, task.id),
         })
     };
     task.leases.iter().map(spec).collect()

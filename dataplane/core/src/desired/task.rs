@@ -262,6 +262,7 @@ impl<'a> Builder<'a> {
                 gateway: spec.default_route,
                 ingress,
                 egress6,
+                identity: spec.identity,
             }),
         );
         // A network whose record has not arrived yet may be encrypted, so it does not count as
@@ -282,6 +283,7 @@ impl<'a> Builder<'a> {
                 withdrawn: false,
                 closed: attachment.closed,
                 mtu: 0,
+                identity: spec.identity,
             }),
         );
         self.put(Key::MapAddress(vni, spec.gateway), Value::MapAddress(AddressUse::Gateway));

@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 use mesh_types::{
     ids::{EndpointId, NodeNumber},
     mac::Mac,
+    traffic::Identity,
 };
 
 use super::LinkRef;
@@ -53,6 +54,8 @@ pub struct EndpointEntry {
     pub closed: bool,
     /// The path MTU to the endpoint's node on its network. 0 means that the link's MTU applies.
     pub mtu: u32,
+    /// The identity of the endpoint's owner.
+    pub identity: Identity,
 }
 
 /// A value of `PORTS`.
@@ -72,6 +75,8 @@ pub struct PortEntry {
     pub ingress: bool,
     /// How IPv6 packets leave the cluster through this interface.
     pub egress6: Egress6,
+    /// The identity of the endpoint's owner.
+    pub identity: Identity,
 }
 
 /// How an interface's IPv6 packets leave the cluster, apart from the replies of published ports.
@@ -106,6 +111,8 @@ pub struct ServiceEntry {
     pub affinity_id: u64,
     /// How long a client keeps its backend after its last new flow, in seconds. 0 without affinity.
     pub affinity_secs: u32,
+    /// The identity of the service's backends.
+    pub identity: Identity,
 }
 
 /// How the programs choose a slot of a service's table.

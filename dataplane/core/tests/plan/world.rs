@@ -162,6 +162,7 @@ impl World {
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,
+                identity: Default::default(),
             }
         };
         self.attached

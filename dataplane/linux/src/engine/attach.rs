@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh_dataplane::{Hook, Key, NetnsId, Ns, Op};
-use mesh_types::{ids::EndpointId, task::InterfaceSpec};
+use mesh_types::{ids::EndpointId, task::InterfaceSpec, traffic::Identity};
 use serde::{Deserialize, Serialize};
 
 use super::{Engine, Report, blocking};
@@ -30,6 +30,17 @@ pub struct Lease {
     /// Whether the endpoints have stopped getting new flows.
     #[serde(default)]
     pub closed: bool,
+}
+
+impl Lease {
+    /// Whether exactly these interfaces are attached. Identities are not compared, because the
+    /// leases of releases 1 and 2 have none.
+    #[must_use]
+    pub fn has(&self, interfaces: &[InterfaceSpec]) -> bool {
+        let plain =
+            |it: &InterfaceSpec| InterfaceSpec { identity: Identity::UNKNOWN, ..it.clone() };
+        self.interfaces.iter().map(plain).eq(interfaces.iter().map(plain))
+    }
 }
 
 /// Why interfaces could not be attached. The failed request leaves nothing behind.

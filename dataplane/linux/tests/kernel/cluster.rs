@@ -29,6 +29,7 @@ use mesh_types::{
     },
     spec::{EndpointMode, PortSpec},
     task::InterfaceSpec,
+    traffic::Identity,
 };
 
 use self::report::Step;
@@ -46,6 +47,8 @@ use crate::{
     xfrm,
 };
 
+/// The service of the tasks that are no backends.
+pub(crate) const OTHER: ServiceId = ServiceId::from_bits(1);
 pub(crate) const OVERLAY_VNI: u32 = 5000;
 pub(crate) const INGRESS_VNI: u32 = 4096;
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 200);
@@ -415,6 +418,7 @@ impl Cluster {
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
             ipv6_disabled: false,
+            identity: Default::default(),
         };
         self.overlay.configure(&mut eth0);
         let (gateway, gateway_vni, next) = if ingress {
@@ -433,6 +437,7 @@ impl Cluster {
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
             ipv6_disabled: false,
+            identity: Default::default(),
         };
         [eth0, gw0]
     }
@@ -442,9 +447,12 @@ impl Cluster {
         &mut self,
         name: &'static str,
         on: u64,
-        interfaces: [InterfaceSpec; 2],
+        mut interfaces: [InterfaceSpec; 2],
         backend: bool,
     ) {
+        let service = if backend { WEB } else { OTHER };
+        // The overlay interface is left to get its identity from its record.
+        interfaces[1].identity = Identity::of_service(service);
         let netns = self.netns(name);
         let path = netns::create(&netns).expect("a namespace");
         ip(&format!("netns exec {netns} sysctl -qw {NO_RATE_LIMITS}"));
@@ -468,7 +476,7 @@ impl Cluster {
                 bindings: Default::default(),
                 task: TaskId::from_bits(interface.endpoint.get().into()),
                 task_name: name.to_owned(),
-                service: if backend { WEB } else { ServiceId::from_bits(1) },
+                service,
                 state: EndpointState::Ready,
                 host_ports: Vec::new(),
                 aliases: Vec::new(),
@@ -618,6 +626,12 @@ impl Cluster {
     pub(crate) fn on<T: Send>(&self, number: u64, work: impl FnOnce(&Engine) -> T + Send) -> T {
         let member = self.members.iter().find(|member| member.number == number).unwrap();
         inside(&member.netns, || work(&member.engine))
+    }
+
+    /// The pin of one of a node's maps.
+    pub(crate) fn pin(&self, number: u64, map: &str) -> PathBuf {
+        let member = self.members.iter().find(|member| member.number == number).unwrap();
+        member.pins.join(format!("v{}/maps/{map}", mesh_ebpf_abi::map::version(map)))
     }
 
     /// Reads one counter of a node.

@@ -10,6 +10,7 @@ mod host;
 mod ipv6;
 mod networks;
 mod sctp;
+mod traffic;
 
 use std::{io::ErrorKind, net::IpAddr};
 
@@ -90,6 +91,7 @@ scenarios! {
     fragments::large_to_the_outside,
     fragments::large_of_the_host,
     ipv6::routed,
+    traffic::each_connection_is_counted_once,
 }
 
 #[test]

@@ -262,7 +262,11 @@ fn other_maps_are_carried_over_and_later_versions_are_removed() {
         engine.attach(&b, &[net.eth0(3)]).await.unwrap();
         let leases = engine.leases().to_vec();
         drop(engine);
-        let before = RELEASED.map(|(name, _)| net.dump(name));
+        let before = RELEASED.map(|(name, len)| {
+            let mut entries = net.dump(name);
+            entries.values_mut().for_each(|value| value[len..].fill(0));
+            entries
+        });
         let turns = net.map(map::TURNS);
         let [first, second] = [7u32, 8].map(u32::to_ne_bytes);
         turns.put(&first, &[1; 8]).unwrap();

@@ -141,6 +141,7 @@ impl Node {
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
             ipv6_disabled: false,
+            identity: Default::default(),
         }
     }
 
@@ -157,6 +158,7 @@ impl Node {
             mtu: Mtu::ETHERNET,
             fixed_mac: None,
             ipv6_disabled: false,
+            identity: Default::default(),
         }
     }
 

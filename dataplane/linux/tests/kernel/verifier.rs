@@ -8,7 +8,7 @@ use mesh_ebpf_abi::{esp, prog};
 use crate::{migration::small_loader, stack::OBJECT};
 
 /// The most instructions that any supported kernel may verify for each program. Linux 6.1 needs
-/// the most, and the large programs have a quarter more than that.
+/// the most, and the large programs have about a fifth more than that.
 const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_TASK, 190_000),
     (prog::FROM_UPLINK, 160_000),

@@ -65,6 +65,7 @@ impl Bench {
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,
+                identity: Default::default(),
             },
         };
         Attachment {

@@ -81,7 +81,7 @@ pub(super) fn masqueraded(cluster: &mut Cluster) {
 }
 
 /// Adds the routed task `r` to the first node, and returns its address.
-fn add_routed(cluster: &mut Cluster) -> IpAddr {
+pub(super) fn add_routed(cluster: &mut Cluster) -> IpAddr {
     const R: u8 = 5;
     let own = V6.task(R);
     if !cluster.has_task("r") {

@@ -1,0 +1,218 @@
+//! Reads the connections that the programs count, and removes idle entries.
+//!
+//! Nothing here needs the engine or the node's namespace, so any thread may do it during a round.
+
+mod expiry;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use mesh_ebpf_abi::traffic::{self as abi, Counts, Event, Key, state};
+use mesh_types::{
+    record::narrow,
+    traffic::{ConnectionEvent, Identity, Outcome, Peer, TrafficCounts, TrafficEntry, TrafficKey},
+};
+
+use self::expiry::Usage;
+use crate::{
+    bpf_sys::{RawMap, SharedArray},
+    codec::{Plain, bytes, parse, protocol_of},
+    engine::monotonic_ns,
+};
+
+/// How long the programs queue events after the last request for them. They outlive the daemon, so
+/// they must stop by themselves.
+const LISTEN_NS: u64 = 5_000_000_000;
+
+/// A handle on a node's counts of connections.
+#[derive(Debug, Clone)]
+pub struct Traffic(Arc<Maps>);
+
+#[derive(Debug)]
+struct Maps {
+    counts: RawMap,
+    quotas: RawMap,
+    events: RawMap,
+    state: SharedArray,
+    is_subscribed: AtomicBool,
+}
+
+impl Traffic {
+    pub(crate) fn new(
+        counts: RawMap,
+        quotas: RawMap,
+        events: RawMap,
+        state: SharedArray,
+    ) -> io::Result<Self> {
+        if state.len() < state::LEN as usize {
+            return Err(io::Error::other("the map has too few entries: remove its pin"));
+        }
+        let this =
+            Self(Arc::new(Maps { counts, quotas, events, state, is_subscribed: false.into() }));
+        // The time of an earlier daemon stays, because its counts do.
+        let _ = this.state(state::SINCE_NS).compare_exchange(0, monotonic_ns(), SeqCst, SeqCst);
+        Ok(this)
+    }
+
+    fn state(&self, index: u32) -> &AtomicU64 {
+        &self.0.state.slots()[index as usize]
+    }
+
+    /// Reads the cumulative counts.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the call.
+    pub fn read(&self) -> io::Result<TrafficCounts> {
+        let (found, now) = (dump::<Counts>(&self.0.counts)?, monotonic_ns());
+        let since = |then: u64| Duration::from_nanos(now.saturating_sub(then));
+        let entry = |(key, counts): (Key, Counts)| {
+            Some(TrafficEntry {
+                key: decode_key(&key)?,
+                connections: counts.connections,
+                // A refusal may find an entry that was created after its connection was folded.
+                refused: counts.refused.min(counts.connections),
+                created_ns: counts.created_ns,
+                idle: since(counts.last_ns),
+            })
+        };
+        let mut entries: Vec<_> = found.into_iter().filter_map(entry).collect();
+        entries.sort_by_key(|entry| entry.key);
+        Ok(TrafficCounts {
+            entries,
+            folded: self.state(state::FOLDED).load(SeqCst),
+            overflow: self.state(state::OVERFLOW).load(SeqCst),
+            counting_for: since(self.state(state::SINCE_NS).load(SeqCst)),
+        })
+    }
+
+    /// Removes the entries that have been idle for `max_idle`, and returns their number. Where room
+    /// has run out, outside addresses and ports that only ever refused go after ten minutes.
+    ///
+    /// The quotas are counted anew, so the next call corrects a race with the programs.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a call.
+    pub fn expire(&self, max_idle: Duration) -> io::Result<usize> {
+        let Maps { counts, quotas, .. } = &*self.0;
+        let mut charged = dump::<u64>(quotas)?;
+        let mut entries = dump::<Counts>(counts)?;
+        let mut removed = 0;
+        for key in expiry::expired(&entries, monotonic_ns(), max_idle) {
+            // A connection may have arrived since the table was read.
+            let current = counts.get(&bytes(&key))?.and_then(|value| parse::<Counts>(&value));
+            if current.as_ref() == entries.get(&key) {
+                counts.delete(&bytes(&key))?;
+                entries.remove(&key);
+                removed += 1;
+            }
+        }
+        let usage = Usage::of(entries.keys());
+        for unused in charged.keys().filter(|quota| !usage.quotas.contains_key(quota)) {
+            quotas.delete(&bytes(unused))?;
+        }
+        for (quota, used) in &usage.quotas {
+            if charged.remove(quota) != Some(*used) {
+                quotas.put(&bytes(quota), &bytes(used))?;
+            }
+        }
+        for pool in [state::ADDRESSES, state::EXTRA_PORTS] {
+            self.state(pool).store(usage.pool(pool), SeqCst);
+        }
+        Ok(removed)
+    }
+
+    /// Makes the programs report single connections until the result is dropped.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::ResourceBusy`] while there is another subscription.
+    pub fn subscribe(&self) -> io::Result<Subscription> {
+        if self.0.is_subscribed.swap(true, SeqCst) {
+            let why = "this node's connection events already have a reader";
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+        }
+        let subscription = Subscription(self.clone());
+        // An earlier reader may have left events, and losses that are not this reader's.
+        subscription.drain()?;
+        subscription.renew();
+        Ok(subscription)
+    }
+}
+
+/// The events of single connections on a node.
+#[derive(Debug)]
+pub struct Subscription(Traffic);
+
+impl Subscription {
+    /// Returns the events since the last call, and how many found the queue full. It does not wait.
+    /// The programs stop reporting five seconds after the last call.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the call.
+    pub fn take(&mut self) -> io::Result<(Vec<ConnectionEvent>, u64)> {
+        self.renew();
+        self.drain()
+    }
+
+    fn renew(&self) {
+        self.0.state(state::LISTEN_UNTIL_NS).store(monotonic_ns() + LISTEN_NS, SeqCst);
+    }
+
+    fn drain(&self) -> io::Result<(Vec<ConnectionEvent>, u64)> {
+        let (Self(traffic), mut events) = (self, Vec::new());
+        for _ in 0..abi::EVENTS_CAPACITY {
+            let Some(event) = traffic.0.events.pop()? else { break };
+            events.extend(parse(&event).as_ref().and_then(decode_event));
+        }
+        Ok((events, traffic.state(state::LOST_EVENTS).swap(0, SeqCst)))
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let Self(traffic) = self;
+        traffic.state(state::LISTEN_UNTIL_NS).store(0, SeqCst);
+        traffic.0.is_subscribed.store(false, SeqCst);
+    }
+}
+
+fn dump<V: Plain>(map: &RawMap) -> io::Result<BTreeMap<Key, V>> {
+    let entries = map.dump(abi::CAPACITY as usize)?;
+    Ok(entries.iter().filter_map(|(key, value)| parse(key).zip(parse(value))).collect())
+}
+
+fn address([first, second]: abi::Words) -> IpAddr {
+    narrow((u128::from(second) << 64 | u128::from(first)).to_le_bytes())
+}
+
+fn decode_key(key: &Key) -> Option<TrafficKey> {
+    let workload = Peer::Workload(Identity::from_bits(key.workload));
+    let peer = match key.peer_kind {
+        abi::PEER_WORKLOAD => Peer::Workload(Identity::from_bits(key.peer[0])),
+        abi::PEER_NODE => Peer::Node,
+        abi::PEER_ADDRESS => Peer::Outside(address(key.peer)),
+        abi::PEER_OTHER => Peer::OtherOutside,
+        _ => return None,
+    };
+    let (source, destination) = if key.outbound == 0 { (peer, workload) } else { (workload, peer) };
+    let protocol = protocol_of(key.protocol.try_into().ok()?)?;
+    let port = (key.port_be != 0).then_some(u16::from_be(key.port_be));
+    Some(TrafficKey { source, destination, protocol, port })
+}
+
+fn decode_event(event: &Event) -> Option<ConnectionEvent> {
+    Some(ConnectionEvent {
+        at_ns: event.at_ns,
+        key: decode_key(&event.key)?,
+        client: SocketAddr::new(address(event.client), u16::from_be(event.client_port_be)),
+        server: SocketAddr::new(address(event.server), u16::from_be(event.server_port_be)),
+        outcome: if event.refused == 0 { Outcome::Opened } else { Outcome::Refused },
+    })
+}

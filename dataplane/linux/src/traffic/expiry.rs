@@ -1,0 +1,80 @@
+//! Decides which counts of connections to remove.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use mesh_ebpf_abi::traffic::{Counts, Key, PEER_ADDRESS, POOL, QUOTA};
+use mesh_ebpf_core::traffic::pool;
+
+/// How long the remains of a scan or a flood stay, if they keep other entries out.
+const CROWDED_IDLE: Duration = Duration::from_secs(600);
+
+/// How much of each quota and pool some entries use.
+#[derive(Default)]
+pub(super) struct Usage {
+    pub(super) quotas: BTreeMap<Key, u64>,
+    pools: BTreeMap<u32, u64>,
+}
+
+impl Usage {
+    pub(super) fn of<'a>(keys: impl Iterator<Item = &'a Key>) -> Self {
+        let mut usage = Self::default();
+        for key in keys.filter(|key| key.has_quota()) {
+            let used = usage.quotas.entry(key.quota()).or_default();
+            if let Some(pool) = pool(key, *used) {
+                *usage.pools.entry(pool).or_default() += 1;
+            }
+            *used += 1;
+        }
+        usage
+    }
+
+    pub(super) fn pool(&self, index: u32) -> u64 {
+        self.pools.get(&index).copied().unwrap_or(0)
+    }
+
+    /// Whether the programs would fold another key of this one's quota.
+    fn is_crowded(&self, key: &Key) -> bool {
+        let used = self.quotas.get(&key.quota()).copied().unwrap_or(0);
+        used >= QUOTA || pool(key, used).is_some_and(|index| self.pool(index) >= POOL)
+    }
+}
+
+/// The keys of the entries to remove.
+pub(super) fn expired(
+    entries: &BTreeMap<Key, Counts>,
+    now_ns: u64,
+    max_idle: Duration,
+) -> Vec<Key> {
+    let usage = Usage::of(entries.keys());
+    let is_expired = |key: &Key, counts: &Counts| {
+        let idle = Duration::from_nanos(now_ns.saturating_sub(counts.last_ns));
+        let is_dispensable = key.peer_kind == PEER_ADDRESS
+            || (key.has_quota() && counts.refused >= counts.connections);
+        idle >= max_idle || (idle >= CROWDED_IDLE && is_dispensable && usage.is_crowded(key))
+    };
+    entries.iter().filter(|(key, counts)| is_expired(key, counts)).map(|(key, _)| *key).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_ebpf_abi::traffic::{PEER_WORKLOAD, RESERVED_PORTS, state};
+
+    use super::*;
+
+    #[test]
+    fn a_scan_expires_early_and_other_traffic_does_not() {
+        let entry = |client, port_be, refused| {
+            let (peer, peer_kind) = ([client, 0], PEER_WORKLOAD);
+            let key = Key { workload: 1, peer, peer_kind, outbound: 0, protocol: 6, port_be };
+            (key, Counts { connections: 1, refused, created_ns: 0, last_ns: 0 })
+        };
+        let scan: BTreeMap<_, _> = (1..QUOTA as u16).map(|port| entry(2, port, 1)).collect();
+        let mut all = scan.clone();
+        all.extend([entry(2, 80, 0), entry(2, 0, 1), entry(3, 81, 1)]);
+        assert_eq!(Usage::of(all.keys()).pool(state::EXTRA_PORTS), QUOTA - RESERVED_PORTS);
+        let after = |secs: u64| expired(&all, secs * 1_000_000_000, Duration::from_secs(3600));
+        assert_eq!(after(599), []);
+        assert_eq!(after(600), Vec::from_iter(scan.into_keys()));
+        assert_eq!(after(3600).len(), all.len());
+    }
+}

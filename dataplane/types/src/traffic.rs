@@ -1,0 +1,161 @@
+//! Who talks to whom: the connections that a node's BPF programs count.
+//!
+//! Each connection is counted on one node, so a cluster's figures are the sums of its nodes'.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ids::{ServiceId, TaskId},
+    net::Protocol,
+    record::{EndpointRecord, NO_SERVICE},
+};
+
+/// The number by which the programs know a service, or an attachment that has no service. Every
+/// node derives the same number from the id, so nothing allocates it.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
+#[serde(transparent)]
+pub struct Identity(u64);
+
+impl Identity {
+    /// The default, which the leases of releases 1 and 2 have until they are attached again.
+    pub const UNKNOWN: Self = Self(0);
+
+    /// The identity of all tasks of a service.
+    #[must_use]
+    pub const fn of_service(service: ServiceId) -> Self {
+        Self::of_id(service.bits())
+    }
+
+    /// The identity of a task or an attachment: that of its service, if it has one.
+    #[must_use]
+    pub fn of_task(service: ServiceId, task: TaskId) -> Self {
+        if service == NO_SERVICE { Self::of_id(task.bits()) } else { Self::of_service(service) }
+    }
+
+    /// The identity of an endpoint's owner.
+    #[must_use]
+    pub fn of_endpoint(record: &EndpointRecord) -> Self {
+        Self::of_task(record.service, record.task)
+    }
+
+    /// Ids are random, so folding them is as good as a hash. The top bit rules out zero. Pinned
+    /// maps hold the result, so the formula must not change.
+    const fn of_id(bits: u128) -> Self {
+        Self((bits as u64 ^ ((bits >> 64) as u64).rotate_left(31)) | 1 << 63)
+    }
+
+    /// The identity that a map holds as this number.
+    #[must_use]
+    pub const fn from_bits(bits: u64) -> Self {
+        Self(bits)
+    }
+
+    /// The number in the maps.
+    #[must_use]
+    pub const fn bits(self) -> u64 {
+        self.0
+    }
+}
+
+/// One end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Peer {
+    /// A service or an attachment.
+    Workload(Identity),
+    /// The host of the node that counted the connection.
+    Node,
+    /// An address outside the overlay networks, which may be another node's.
+    Outside(IpAddr),
+    /// The outside addresses for which the node had no room.
+    OtherOutside,
+}
+
+/// What connections are counted by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TrafficKey {
+    /// The client.
+    pub source: Peer,
+    /// The server.
+    pub destination: Peer,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The server's own port, after any translation. `None` stands for the ports for which the node
+    /// had no room, as in a port scan.
+    pub port: Option<u16>,
+}
+
+/// The counts of one key, since its entry was created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TrafficEntry {
+    /// What was counted.
+    pub key: TrafficKey,
+    /// Attempts to connect, including the refused ones.
+    pub connections: u64,
+    /// The attempts that met a closed port, or a service without a backend.
+    pub refused: u64,
+    /// When the entry was created (CLOCK_MONOTONIC, nanoseconds). If this differs between two
+    /// readings, the entry expired in between and its counts began again.
+    pub created_ns: u64,
+    /// The time since the last packet, to about a second.
+    pub idle: Duration,
+}
+
+/// One reading of a node's counts.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TrafficCounts {
+    /// The entries, ordered by key.
+    pub entries: Vec<TrafficEntry>,
+    /// Connections that were counted without their outside address or their port, for lack of room.
+    pub folded: u64,
+    /// Connections that are in no entry, because the table was full.
+    pub overflow: u64,
+    /// How long the node has been counting. A restart of the daemon does not reset it.
+    pub counting_for: Duration,
+}
+
+/// What happened to a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// The client's first packet passed.
+    Opened,
+    /// The connection was refused. If the server did that, an [`Outcome::Opened`] came before.
+    Refused,
+}
+
+/// An event of a single connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionEvent {
+    /// When it happened (CLOCK_MONOTONIC, nanoseconds).
+    pub at_ns: u64,
+    /// The connection's peers and port. Nothing is folded here.
+    pub key: TrafficKey,
+    /// The client's address and port.
+    pub client: SocketAddr,
+    /// The server's address and port. If there was no backend, those that the client called.
+    pub server: SocketAddr,
+    /// What happened.
+    pub outcome: Outcome,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_share_the_identity_of_their_service_and_attachments_have_their_own() {
+        let service = ServiceId::from_bits(1 << 64 | 5);
+        let [one, two] = [1, 2].map(TaskId::from_bits);
+        assert_eq!(Identity::of_task(service, one).bits(), 0x8000_0000_8000_0005);
+        assert_eq!(Identity::of_task(service, two), Identity::of_service(service));
+        assert_ne!(Identity::of_task(NO_SERVICE, one), Identity::of_task(NO_SERVICE, two));
+    }
+}

@@ -1,0 +1,179 @@
+//! Distinguishes new connections from replies and retransmissions, so that each is counted once.
+//!
+//! A connection is tracked at each task's interface, with the addresses and ports that the task
+//! sees there. Its state is one word in a set-associative cache. The cache may forget a connection,
+//! so it serves statistics and must not decide what passes.
+
+use mesh_ebpf_abi::traffic::{Key, PEER_ADDRESS, RECENT_SETS, RESERVED_PORTS, state};
+
+use crate::{
+    family::Address,
+    hash::Tuple,
+    wire::{PROTOCOL_TCP, TCP_ACK, TCP_RST, TCP_SYN},
+};
+
+/// The bits that describe a packet at an interface.
+pub mod packet {
+    /// The task receives the packet.
+    pub const INBOUND: u32 = 1;
+    /// The task sends the packet.
+    pub const OUTBOUND: u32 = 2;
+    /// Both directions.
+    pub const DIRECTIONS: u32 = INBOUND | OUTBOUND;
+    /// The packet can begin a connection: it is a SYN, or its protocol is not TCP.
+    pub const OPENS: u32 = 4;
+    /// The packet is a reset, or an ICMP "port unreachable".
+    pub const REFUSES: u32 = 8;
+    /// The connection's protocol is TCP.
+    pub const TCP: u32 = 16;
+    /// The other end is outside the overlay networks.
+    pub const EXTERNAL: u32 = 32;
+}
+
+/// The bits that say what to count. They come with the direction of the connection's first packet,
+/// or with both directions if that is unknown. A direction alone asks to update the time last seen.
+pub mod report {
+    /// The connection is new.
+    pub const OPENED: u32 = 4;
+    /// The server has refused the connection.
+    pub const REFUSED: u32 = 8;
+}
+
+use packet::{DIRECTIONS, EXTERNAL, OPENS, REFUSES, TCP};
+
+// A slot has the tag in its high half. The low half has the time, these flags, and the direction of
+// the first packet. An empty slot is zero.
+/// The server has sent a TCP segment other than a reset.
+const ANSWERED: u32 = 4;
+/// The connection is established or was refused. Another SYN begins another connection.
+const SETTLED: u32 = 8;
+const FLAGS: u32 = 63;
+
+/// About a second, in the unit of a slot's time. That time wraps after 13 days.
+const SECOND: u32 = 1 << 12;
+/// Ages are too high by this much, because another CPU may have written a later time than ours.
+const SKEW: u32 = SECOND;
+/// The age at which the time last seen is updated.
+const REFRESH: u32 = SKEW + SECOND;
+/// The age at which a slot may go to a connection whose beginning was missed. Without this limit,
+/// more connections than slots would evict each other with every packet.
+const REPLACEABLE: u32 = SKEW + 4 * SECOND;
+/// After 180 s of silence, a datagram or a SYN begins another connection.
+const EXPIRED: u32 = SKEW + 168 * SECOND;
+
+/// The slots among which a connection lies.
+pub type Set = [u64; 4];
+
+/// The bits of [`packet`] that follow from a transport header.
+#[inline(always)]
+#[must_use]
+pub const fn classify(protocol: u8, tcp_flags: u8) -> u32 {
+    if protocol != PROTOCOL_TCP {
+        OPENS
+    } else if tcp_flags & TCP_RST != 0 {
+        TCP | REFUSES
+    } else if tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN {
+        TCP | OPENS
+    } else {
+        TCP
+    }
+}
+
+/// Hashes a connection at the interface `link`. The tuple's source is the task's own end.
+#[inline(always)]
+#[must_use]
+pub fn fingerprint<A: Address>(tuple: &Tuple<A>, link: u32) -> u64 {
+    const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+    let mix = |word: u64| {
+        let product = word.wrapping_mul(ODD);
+        product ^ product >> 32
+    };
+    let addresses = u64::from(tuple.src.digest()) << 32 | u64::from(tuple.dst.digest());
+    let place = u64::from(link ^ u32::from(tuple.protocol) << 23) << 32;
+    let ports = u64::from(tuple.sport_be) << 16 | u64::from(tuple.dport_be);
+    mix(mix(mix(addresses) ^ place ^ ports))
+}
+
+/// The index of a connection's set. TCP and the outside have their own quarters of the cache, so
+/// that neither short connections nor a flood evict the datagram flows between tasks.
+#[inline(always)]
+#[must_use]
+pub const fn set_of(fingerprint: u64, packet: u32) -> u32 {
+    const QUARTER: u32 = RECENT_SETS / 4;
+    ((packet & (TCP | EXTERNAL)) / TCP).wrapping_mul(QUARTER) | (fingerprint as u32 % QUARTER)
+}
+
+/// Records a packet in its set. Returns the bits of [`report`], or 0 if there is nothing to count.
+/// Most packets write nothing, so CPUs can share the set's cache line.
+#[inline(always)]
+pub fn track(set: &mut Set, fingerprint: u64, packet: u32, now_ns: u64) -> u32 {
+    let (tag, now) = (fingerprint >> 32 | 1, (now_ns >> 18) as u32 & !FLAGS);
+    let age = |slot: u64| now.wrapping_add(SKEW).wrapping_sub(slot as u32 & !FLAGS);
+    let stamped = |flags: u32| tag << 32 | u64::from(now | flags);
+    if let Some(slot) = set.iter_mut().find(|slot| **slot >> 32 == tag) {
+        let before = *slot as u32 & FLAGS;
+        let (flags, report) = advance(before, age(*slot), packet);
+        if flags != before || report != 0 {
+            *slot = stamped(flags);
+        }
+        return report;
+    }
+    // The low bits of an age are free to carry the slot's index through the comparison.
+    let rank = |slot: u64, index: u32| if slot == 0 { !FLAGS | index } else { age(slot) | index };
+    let [a, b, c, d] = *set;
+    let oldest = rank(a, 0).max(rank(b, 1)).max(rank(c, 2)).max(rank(d, 3));
+    let (flags, report) = if packet & OPENS != 0 {
+        open(packet)
+    } else if packet & REFUSES == 0 && oldest >= REPLACEABLE {
+        (DIRECTIONS | ANSWERED | SETTLED, DIRECTIONS)
+    } else {
+        return 0;
+    };
+    if let Some(slot) = set.get_mut(oldest as usize % 4) {
+        *slot = stamped(flags);
+    }
+    report
+}
+
+#[inline(always)]
+const fn open(packet: u32) -> (u32, u32) {
+    (packet & DIRECTIONS, packet & DIRECTIONS | report::OPENED)
+}
+
+/// The flags of a known connection after a packet, and what to report.
+#[inline(always)]
+const fn advance(flags: u32, age: u32, packet: u32) -> (u32, u32) {
+    let (direction, is_tcp) = (flags & DIRECTIONS, packet & TCP != 0);
+    let is_from_client = direction & packet != 0;
+    let mut flags = flags;
+    if packet & OPENS != 0 {
+        if age >= EXPIRED || is_tcp && (flags & SETTLED != 0 || !is_from_client) {
+            return open(packet);
+        }
+    } else if packet & REFUSES != 0 {
+        if !is_from_client && flags & (ANSWERED | SETTLED) == 0 {
+            return (flags | SETTLED, direction | report::REFUSED);
+        }
+    } else if is_tcp {
+        flags |= if is_from_client { SETTLED } else { ANSWERED };
+    }
+    (flags, if age >= REFRESH { direction } else { 0 })
+}
+
+/// The pool that an entry draws on, as an index of [`state`], if its quota already has `used`
+/// entries.
+#[inline(always)]
+#[must_use]
+pub const fn pool(key: &Key, used: u64) -> Option<u32> {
+    if key.peer_kind == PEER_ADDRESS {
+        Some(state::ADDRESSES)
+    } else if used >= RESERVED_PORTS {
+        Some(state::EXTRA_PORTS)
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+#[path = "traffic_tests.rs"]
+mod tests;
