@@ -99,7 +99,10 @@ pub async fn write_frame(
 }
 
 /// Encodes a frame: the length, then the body.
-pub(crate) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
+///
+/// # Errors
+/// `InvalidData` for a frame that is too long.
+pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; 4];
     serde_json::to_writer(&mut frame, value).map_err(io::Error::other)?;
     let length = frame.len() - 4;

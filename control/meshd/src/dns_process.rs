@@ -12,6 +12,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
+    net::SocketAddr,
     os::fd::{AsFd as _, OwnedFd},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
@@ -22,25 +23,28 @@ use std::{
 
 use clap::Args;
 use mesh_dns::{
-    control::{Counts, Request, Status, write_frame},
+    control::{Counts, Request, Status, encode, write_frame},
     handover::{self, PER_FRAME, Sockets, SocketsOf},
     server::RunConfig,
-    snapshot::Snapshot,
+    snapshot::{Policy, Snapshot, TaskView},
 };
 use mesh_metrics::list;
-use mesh_types::{ServiceId, TaskId};
+use mesh_types::{ServiceId, TaskId, record::RecordSet};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use thiserror::Error;
 use tokio::{
+    io::AsyncWriteExt as _,
     net::{UnixStream, unix::OwnedWriteHalf},
     process::{Child, Command},
     sync::watch,
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
+
+use crate::node::records::pass_over;
 
 /// The first delay before a dead resolver is restarted; it doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -152,6 +156,21 @@ impl Resolver {
     /// Serves this snapshot from now on. It replaces any snapshot that has not been sent yet.
     pub fn push(&self, snapshot: Snapshot) {
         self.snapshots.send_replace(Some(Arc::new(snapshot)));
+    }
+
+    /// Serves a snapshot of these records from now on, with the names of all services.
+    pub(crate) fn push_records(
+        &self,
+        records: &RecordSet,
+        tasks: Vec<TaskView>,
+        upstreams: Vec<SocketAddr>,
+        policy: Policy,
+    ) {
+        pass_over(records.endpoints.len(), || {
+            let all_services = self.services.borrow().values().cloned().collect();
+            let snapshot = Snapshot::new(records, tasks, upstreams, policy);
+            self.push(Snapshot { all_services, ..snapshot });
+        });
     }
 
     /// Watches the resolver's status, which is `None` while the resolver is not connected.
@@ -373,8 +392,10 @@ impl Supervisor {
                 let snapshot = pushed.borrow_and_update().clone();
                 lock(kept).retain(snapshot.as_deref());
                 if let Some(snapshot) = snapshot {
-                    let request = Request::Snapshot(Box::new(Snapshot::clone(&snapshot)));
-                    if let Err(error) = write_frame(&mut writer, &request).await {
+                    let frame = pass_over(snapshot.endpoints.len(), || {
+                        encode(&Request::Snapshot(Box::new(Arc::unwrap_or_clone(snapshot))))
+                    });
+                    if let Err(error) = async { writer.write_all(&frame?).await }.await {
                         return Ended::Lost(error);
                     }
                 }
@@ -485,7 +506,6 @@ async fn hand_over(writer: &mut OwnedWriteHalf, kept: &Mutex<HeldSockets>) -> io
 mod tests {
     use std::{net::Ipv4Addr, os::unix::fs::PermissionsExt as _, process};
 
-    use mesh_dns::snapshot::{Policy, TaskView};
     use mesh_types::NetworkId;
 
     use super::*;

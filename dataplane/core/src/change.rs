@@ -8,20 +8,25 @@
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
 };
 
-use mesh_types::record::{EndpointRecord, RecordSet};
+use mesh_types::record::{EndpointRecord, RecordKey, RecordSet};
 
 use crate::{
     desired::{Desired, Input, desired},
     index::{EndpointKey, Group},
     object::{AddressUse, Key, MapId, Value},
     plan::{self, Observed, Op, Plan},
-    room,
+    room::{self, Demand},
     service::Service,
     slots,
     tables::{Form, Made, Tables},
 };
+
+/// A change computes its groups twice. If they are more than this many, and more than a third of
+/// all, computing everything is faster.
+const FEW_GROUPS: usize = 100;
 
 /// The part of the desired state that a change concerns.
 #[derive(Debug, Clone)]
@@ -39,20 +44,22 @@ impl Change {
     pub const MAPS: [MapId; 5] =
         [MapId::Addresses, MapId::Endpoints, MapId::Services, MapId::Published, MapId::Bindings];
 
-    /// Finds what differs between two inputs. `whole` is the desired state of `old`. Returns `None`
-    /// if the difference may concern any service.
+    /// Finds what differs between two inputs. `whole` is the desired state of `old`. `changed` has
+    /// at least the keys of all services and endpoints that differ; without it, all records are
+    /// compared. Returns `None` if the difference may concern any service.
     #[must_use]
-    pub fn between(old: &Input, new: &Input, whole: &Desired) -> Option<Self> {
+    pub fn between(
+        old: &Input,
+        new: &Input,
+        whole: &Desired,
+        changed: Option<&BTreeSet<RecordKey>>,
+    ) -> Option<Self> {
         if whole.contested || !have_same_surroundings(old, new) {
             return None;
         }
         let (was, is) = (old.records, new.records);
-        let (endpoints, mut groups) = if std::ptr::eq(was, is) {
-            (Vec::new(), BTreeSet::new())
-        } else {
-            let services = differing(&was.services, &is.services);
-            (differing(&was.endpoints, &is.endpoints), services.into_iter().collect())
-        };
+        let (endpoints, mut groups) = differing_records(was, is, changed);
+        groups.extend(on_withdrawn_or_returned(old, new));
         for key in endpoints.iter().copied().chain(replugged(old, new)) {
             groups.extend([was, is].iter().filter_map(|it| it.endpoints.get(&key)).map(group));
         }
@@ -61,6 +68,9 @@ impl Change {
             for known in ports.iter().filter_map(|known| known.get(&port)) {
                 groups.insert((is.ingress()?.id, known.service));
             }
+        }
+        if groups.len() > FEW_GROUPS.max(whole.services.len() / 3) {
+            return None;
         }
 
         let mut records = excerpt(new, &groups, &endpoints, whole);
@@ -75,14 +85,11 @@ impl Change {
     /// Whether the rest of `whole` neither affects this part nor has a key that it is to take.
     fn is_apart_in(&self, whole: &Desired) -> bool {
         let had: BTreeSet<Key> = keys(&self.before).collect();
-        let new: BTreeSet<Key> = keys(&self.after).filter(|key| !had.contains(key)).collect();
-        let is_taken = || {
-            new.iter().any(|key| whole.objects.contains_key(key))
-                || whole.services.iter().flat_map(service_keys).any(|key| new.contains(&key))
-        };
+        let is_taken =
+            |key: Key| whole.objects.contains_key(&key) || whole.index.is_destination(&key);
         !self.after.contested
             && self.before.objects.iter().all(|(key, value)| whole.objects.get(key) == Some(value))
-            && (new.is_empty() || !is_taken())
+            && !keys(&self.after).filter(|key| !had.contains(key)).any(is_taken)
     }
 
     /// Whether the desired state stays as it is.
@@ -91,29 +98,41 @@ impl Change {
         self.before == self.after
     }
 
-    /// Turns the desired state before the change into that after it.
-    pub fn apply(&self, whole: &mut Desired) {
-        for key in self.before.objects.keys() {
+    /// Turns the desired state before the change into that after it. `tables` are those of that
+    /// state's last plan.
+    pub fn apply(&self, whole: &mut Desired, tables: &mut Tables) {
+        for key in self.before.objects.keys().filter(|key| !self.after.objects.contains_key(key)) {
             whole.objects.remove(key);
         }
-        whole.objects.extend(self.after.objects.clone());
+        let differs = |(key, value): &(&Key, &Value)| self.before.objects.get(key) != Some(value);
+        for (key, value) in self.after.objects.iter().filter(differs) {
+            whole.objects.insert(key.clone(), value.clone());
+        }
         whole.index.replace(&self.before.index, &self.after.index);
-        let gone: BTreeSet<_> = self.before.services.iter().map(position).collect();
-        whole.services.retain(|service| !gone.contains(&position(service)));
-        whole.services.extend(self.after.services.iter().cloned());
-        whole.services.sort_by_key(position);
+        let both = self.before.services.iter().chain(&self.after.services);
+        for at in both.map(position).collect::<BTreeSet<_>>() {
+            let old = span(&whole.services, at);
+            let new = &self.after.services[span(&self.after.services, at)];
+            tables.demands.splice(old.clone(), new.iter().map(Demand::of));
+            tables.granted.splice(old.clone(), new.iter().map(|_| Form::List));
+            whole.services.splice(old, new.iter().cloned());
+        }
     }
 
     /// Adds the services whose tables must take another form in `whole`, the state after the
     /// change. This must come before [`Self::entries`] and [`Self::plan`].
-    pub fn share_room(&mut self, whole: &Desired, tables: &Tables) {
+    pub fn share_room(&mut self, whole: &Desired, tables: &mut Tables) {
         let changed = std::mem::take(&mut self.after.services);
-        let changed: BTreeSet<_> = changed.iter().map(position).collect();
+        let changed: BTreeSet<usize> =
+            changed.iter().flat_map(|it| span(&whole.services, position(it))).collect();
         self.forms.clear();
-        let forms = room::forms(&whole.services, tables.capacity);
-        for (service, form) in whole.services.iter().zip(forms) {
-            if !changed.contains(&position(service)) {
-                if tables.form_of(service) == Some(form) {
+        let forms = room::share(&tables.demands, tables.capacity);
+        let former = std::mem::replace(&mut tables.granted, forms);
+        for (at, (service, &form)) in whole.services.iter().zip(&tables.granted).enumerate() {
+            if !changed.contains(&at) {
+                // In a cramped map, a table may be smaller than the form that it was granted.
+                let has = if tables.cramped { tables.form_of(service) } else { Some(former[at]) };
+                if has == Some(form) {
                     continue;
                 }
                 self.before.services.push(service.clone());
@@ -178,15 +197,14 @@ impl Change {
     }
 }
 
-/// Whether the inputs differ only in services, endpoints, attachments and published ports.
+/// Whether the inputs differ only in services, endpoints, attachments, published ports and
+/// withdrawn peers.
 fn have_same_surroundings(old: &Input, new: &Input) -> bool {
     // The patterns name every field, so that a new one cannot be forgotten here.
     let Input {
         node,
         records,
         underlay,
-        withdrawn,
-        withdrawn_sealed,
         sealed,
         path_mtu,
         clear_path_mtu,
@@ -194,6 +212,8 @@ fn have_same_surroundings(old: &Input, new: &Input) -> bool {
         ipvs,
         attachments: _,
         ports: _,
+        withdrawn: _,
+        withdrawn_sealed: _,
     } = *old;
     let RecordSet {
         nodes,
@@ -205,14 +225,56 @@ fn have_same_surroundings(old: &Input, new: &Input) -> bool {
         endpoints: _,
     } = records;
     (node, underlay, options, ipvs) == (new.node, new.underlay, new.options, new.ipvs)
-        && (withdrawn, withdrawn_sealed) == (new.withdrawn, new.withdrawn_sealed)
         && (sealed, path_mtu, clear_path_mtu) == (new.sealed, new.path_mtu, new.clear_path_mtu)
         && (nodes, networks) == (&new.records.nodes, &new.records.networks)
         && *neighbours == new.records.neighbours
 }
 
+/// The endpoints and the services whose records differ.
+fn differing_records(
+    was: &RecordSet,
+    is: &RecordSet,
+    changed: Option<&BTreeSet<RecordKey>>,
+) -> (Vec<EndpointKey>, BTreeSet<Group>) {
+    let Some(changed) = changed else {
+        let services = differing(&was.services, &is.services);
+        return (differing(&was.endpoints, &is.endpoints), services.into_iter().collect());
+    };
+    let (mut endpoints, mut services) = (Vec::new(), BTreeSet::new());
+    for key in changed {
+        match *key {
+            RecordKey::Endpoint(network, id) => endpoints.push((network, id)),
+            RecordKey::Service(network, id) => _ = services.insert((network, id)),
+            RecordKey::Node(_) | RecordKey::Network(_) => {}
+        }
+    }
+    endpoints.retain(|key| was.endpoints.get(key) != is.endpoints.get(key));
+    services.retain(|key| was.services.get(key) != is.services.get(key));
+    (endpoints, services)
+}
+
+/// The groups with an endpoint on a peer that was withdrawn or has returned. The pass over all
+/// endpoints costs little beside the work for a peer's groups, so it has no index.
+fn on_withdrawn_or_returned(old: &Input, new: &Input) -> Vec<Group> {
+    let peers = &(old.withdrawn ^ new.withdrawn) | &(old.withdrawn_sealed ^ new.withdrawn_sealed);
+    if peers.is_empty() {
+        return Vec::new();
+    }
+    let differs = |endpoint: &&EndpointRecord| {
+        let (node, network) = (&endpoint.node, new.records.networks.get(&endpoint.network));
+        network.is_some_and(|on| {
+            old.withdrawn_on(on).contains(node) != new.withdrawn_on(on).contains(node)
+        })
+    };
+    let there = new.records.endpoints.values().filter(|endpoint| peers.contains(&endpoint.node));
+    there.filter(differs).map(group).collect()
+}
+
 /// The keys at which two maps differ.
 fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
+    if std::ptr::eq(old, new) {
+        return Vec::new();
+    }
     let (mut old, mut new) = (old.iter().peekable(), new.iter().peekable());
     let mut keys = Vec::new();
     loop {
@@ -293,6 +355,12 @@ fn group(endpoint: &EndpointRecord) -> Group {
 /// The order of [`Desired::services`]. Host ports come last, and every change has all of them.
 fn position(service: &Service) -> (bool, Option<Group>) {
     (service.host_mode, (!service.host_mode).then_some((service.network, service.id)))
+}
+
+/// Where the services of a position are in a sorted list, or would be.
+fn span(services: &[Service], at: (bool, Option<Group>)) -> Range<usize> {
+    services.partition_point(|it| position(it) < at)
+        ..services.partition_point(|it| position(it) <= at)
 }
 
 /// The keys of all objects, VIPs and published ports.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use mesh_types::ids::{EndpointId, NetworkId, ServiceId};
 
-use crate::desired::Input;
+use crate::{desired::Input, object::Key, service::SlotKey};
 
 /// A service on a network, with its endpoints there.
 pub(crate) type Group = (NetworkId, ServiceId);
@@ -21,6 +21,8 @@ pub struct EndpointIndex {
     pub(crate) local: BTreeSet<EndpointKey>,
     /// The endpoints on other nodes that have a routed address.
     pub(crate) routed: BTreeSet<EndpointKey>,
+    /// The VIPs and published ports that lead to the groups.
+    destinations: BTreeSet<SlotKey>,
 }
 
 impl EndpointIndex {
@@ -36,7 +38,26 @@ impl EndpointIndex {
                 routed.insert((network, id));
             }
         }
-        Self { members: members.into_iter().collect(), local, routed }
+        let mut destinations = BTreeSet::new();
+        for service in input.records.services.values() {
+            let Some(network) = input.records.networks.get(&service.network) else { continue };
+            if network.ingress {
+                let ports = service.ports.iter();
+                destinations.extend(ports.map(|it| SlotKey::Published(it.protocol, it.published)));
+            } else {
+                destinations.extend(service.vips().map(|vip| SlotKey::Vip(network.vni.get(), vip)));
+            }
+        }
+        Self { members: members.into_iter().collect(), local, routed, destinations }
+    }
+
+    /// Whether this is the key of a service's VIP or published port. Host ports do not count.
+    pub(crate) fn is_destination(&self, key: &Key) -> bool {
+        self.destinations.contains(&match *key {
+            Key::MapAddress(vni, address) => SlotKey::Vip(vni, address),
+            Key::Published(protocol, port) => SlotKey::Published(protocol, port),
+            _ => return false,
+        })
     }
 
     /// The endpoints of a group.
@@ -50,6 +71,7 @@ impl EndpointIndex {
         replace_part(&mut self.members, &before.members, &after.members);
         replace_part(&mut self.local, &before.local, &after.local);
         replace_part(&mut self.routed, &before.routed, &after.routed);
+        replace_part(&mut self.destinations, &before.destinations, &after.destinations);
     }
 }
 

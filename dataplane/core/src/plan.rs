@@ -115,7 +115,9 @@ pub struct Plan {
 /// 3. Remove the objects that are no longer desired, in reverse order.
 #[must_use]
 pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan {
-    let forms = room::forms(&desired.services, tables.capacity);
+    tables.demands = desired.services.iter().map(room::Demand::of).collect();
+    let forms = room::share(&tables.demands, tables.capacity);
+    tables.granted.clone_from(&forms);
     let before = std::mem::take(&mut tables.made);
     tables.taken = Taken::default();
     let (placed, refusals) = slots::place(desired, &forms, (tables, &before), observed);

@@ -22,7 +22,7 @@ use mesh_types::{
     binding::{Bindings, Place},
     ids::{NodeNumber, ServiceId},
     net::Protocol,
-    record::{RecordSet, ServiceRecord},
+    record::{EndpointRecord, RecordKey, RecordSet},
     spec::PortSpec,
 };
 use serde::{Deserialize, Serialize};
@@ -133,7 +133,8 @@ impl Ports {
                 Claim { service, places, reach, unchecked: BTreeSet::new() }
             });
         };
-        for service in records.services.values().filter(|service| is_ingress(records, service)) {
+        let from = records.services.range((ingress.id, ServiceId::from_bits(0))..);
+        for (_, service) in from.take_while(|((network, _), _)| *network == ingress.id) {
             for port in &service.ports {
                 add(service.id, &service.bindings, *port);
             }
@@ -179,6 +180,32 @@ impl Ports {
                 self.unsure.insert(port, claim);
             }
         }
+    }
+
+    /// Whether [`Ports::follow`] must run again when the records `was` become `is`. `changed` has
+    /// at least the keys of all services and endpoints that differ.
+    #[must_use]
+    pub fn depend_on(
+        node: NodeNumber,
+        [was, is]: [&RecordSet; 2],
+        changed: &BTreeSet<RecordKey>,
+    ) -> bool {
+        let has_ports = |it: &&EndpointRecord| it.node == node && !it.host_ports.is_empty();
+        let differs = |key: &RecordKey| match *key {
+            RecordKey::Service(network, id) => {
+                let [old, new] = [was, is].map(|records| {
+                    let service = records.services.get(&(network, id));
+                    service.filter(|it| !it.ports.is_empty()).map(|it| (&it.ports, &it.bindings))
+                });
+                old != new
+            }
+            RecordKey::Endpoint(network, id) => {
+                let [old, new] = [was, is].map(|records| records.endpoints.get(&(network, id)));
+                old.filter(has_ports) != new.filter(has_ports)
+            }
+            RecordKey::Node(_) | RecordKey::Network(_) => false,
+        };
+        was.ingress() != is.ingress() || changed.iter().any(differs)
     }
 
     /// The published ports whose host programs the caller must look up for [`Ports::settle`]. Until
@@ -275,10 +302,6 @@ impl PublishedPort {
         let has_address = Family::ALL.iter().any(|family| reach.has(*family));
         (if has_address { self.answers } else { Answers::Nowhere }, reach)
     }
-}
-
-fn is_ingress(records: &RecordSet, service: &ServiceRecord) -> bool {
-    records.networks.get(&service.network).is_some_and(|network| network.ingress)
 }
 
 /// Where the mesh may still answer a published port in the family of `bound`, if a host socket is

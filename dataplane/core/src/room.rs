@@ -11,22 +11,48 @@ use crate::{
     tables::{FEW_TURNS, Form, hashed_len},
 };
 
+/// What sharing the map needs to know of a service. These are kept between plans, so that a change
+/// does not read the backends of other services.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Demand {
+    /// See [`Form::lens`].
+    lens: [usize; 3],
+    /// If all nodes must agree on the form: the most slots that a round of turns and the full table
+    /// take on any node. These follow from the ingress network's records alone.
+    agreed: Option<(usize, usize)>,
+    can_wait: bool,
+}
+
+impl Demand {
+    pub(crate) fn of(service: &Service) -> Self {
+        let has_turns = service.weighted && service.ready > 1;
+        let small = service.ready * if has_turns { FEW_TURNS + 1 } else { 1 };
+        let agreed =
+            is_agreed(service).then(|| (small, hashed_len(service.algorithm, service.ready)));
+        Self { lens: Form::lens(service), agreed, can_wait: !is_sticky(service) }
+    }
+}
+
 /// The form of each service's table.
 pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
+    share(&Vec::from_iter(services.iter().map(Demand::of)), capacity)
+}
+
+/// The form that each demand is granted.
+pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
     // The last eighth is for slices that move, and for the gaps between slices. If published
     // services take all the rest, it holds the lists of the other services.
     let capacity = capacity as usize;
     let budget = capacity - capacity / 8;
-    let mut forms = published(services, budget);
-    let lens: Vec<[usize; 3]> = services.iter().map(Form::lens).collect();
+    let mut forms = published(demands, budget);
     // Weights matter more than consistent hashing, so they may use half of the headroom.
     for (form, budget) in [(Form::Turns, budget + capacity / 16), (Form::Full, budget)] {
-        let used: usize = lens.iter().zip(&forms).map(|(len, has)| len[*has as usize]).sum();
-        let open = services.iter().enumerate().filter(|(_, service)| !is_agreed(service));
-        let wishes = open.map(|(at, service)| {
-            let len = lens[at][form as usize];
-            let extra = len.saturating_sub(lens[at][forms[at] as usize]);
-            Wish { can_wait: !is_sticky(service), len, at, extra }
+        let used: usize = demands.iter().zip(&forms).map(|(it, has)| it.lens[*has as usize]).sum();
+        let open = demands.iter().enumerate().filter(|(_, demand)| demand.agreed.is_none());
+        let wishes = open.map(|(at, demand)| {
+            let len = demand.lens[form as usize];
+            let extra = len.saturating_sub(demand.lens[forms[at] as usize]);
+            Wish { can_wait: demand.can_wait, len, at, extra }
         });
         for at in grant(wishes.collect(), budget.saturating_sub(used)) {
             forms[at] = form;
@@ -35,19 +61,15 @@ pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
     forms
 }
 
-/// Decides the forms on which all nodes must agree, and gives the other services lists. This uses
-/// only what the ingress network's records say, and not which backends this node can reach.
-fn published(services: &[Service], budget: usize) -> Vec<Form> {
-    let mut forms = vec![Form::List; services.len()];
+/// Decides the forms on which all nodes must agree, and gives the other services lists.
+fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
+    let mut forms = vec![Form::List; demands.len()];
     let (mut used, mut wishes) = (0, Vec::new());
-    for (at, service) in services.iter().enumerate().filter(|(_, service)| is_agreed(service)) {
-        let has_turns = service.weighted && service.ready > 1;
-        let small = service.ready * if has_turns { FEW_TURNS + 1 } else { 1 };
-        let len = hashed_len(service.algorithm, service.ready);
-        let extra = len.saturating_sub(small);
+    for (at, demand) in demands.iter().enumerate() {
+        let Some((small, len)) = demand.agreed else { continue };
         used += small;
         forms[at] = Form::Turns;
-        wishes.push(Wish { can_wait: !is_sticky(service), len, at, extra });
+        wishes.push(Wish { can_wait: demand.can_wait, len, at, extra: len.saturating_sub(small) });
     }
     for at in grant(wishes, budget.saturating_sub(used)) {
         forms[at] = Form::Full;
@@ -69,7 +91,8 @@ struct Wish {
 
 /// The positions of the services whose wishes fit.
 fn grant(mut wishes: Vec<Wish>, mut room: usize) -> Vec<usize> {
-    wishes.sort_unstable();
+    // The wishes come in long sorted runs, which the stable sort only has to merge.
+    wishes.sort();
     let mut granted = Vec::new();
     for wish in wishes {
         if let Some(left) = room.checked_sub(wish.extra) {
@@ -126,11 +149,13 @@ mod tests {
             vni: 1,
             algorithm,
             affinity: None,
+            has_preference: false,
             backends: (0..count).map(backend).collect(),
             ready: count.into(),
             weighted: !number.is_multiple_of(2),
             idle: false,
             host_mode: false,
+            identity: Default::default(),
         }
     }
 

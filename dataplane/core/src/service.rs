@@ -14,6 +14,7 @@ use mesh_types::{
     net::Protocol,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
     spec::PortSpec,
+    traffic::Identity,
 };
 
 use crate::{
@@ -59,6 +60,8 @@ pub struct Target {
 pub struct Service {
     /// The service's id.
     pub id: ServiceId,
+    /// The identity of the service's backends.
+    pub identity: Identity,
     /// The service's name, for messages.
     pub name: String,
     /// The service's VIPs or its published ports, with each port's target.
@@ -71,6 +74,8 @@ pub struct Service {
     pub algorithm: Algorithm,
     /// Whether clients keep their backends.
     pub affinity: Option<Affinity>,
+    /// Whether the service prefers backends near the caller.
+    pub has_preference: bool,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
     /// The number of endpoints that the records call ready. No node has more active backends.
@@ -103,7 +108,9 @@ impl Service {
 
     /// Whether IPVS may balance the IPv4 clients of this service's ports with this protocol.
     pub(crate) fn suits_ipvs(&self, protocol: Protocol) -> bool {
-        !self.host_mode && self.affinity.is_none() && protocol != Protocol::Sctp
+        // Far backends have weight 0, at which IPVS's `sh` still gives them buckets.
+        let wastes_buckets = self.has_preference && self.algorithm == Algorithm::SourceHash;
+        !self.host_mode && !wastes_buckets && self.affinity.is_none() && protocol != Protocol::Sctp
     }
 }
 
@@ -203,12 +210,14 @@ impl ServiceBuilder<'_> {
         };
         Service {
             id: record.id,
+            identity: Identity::of_service(record.id),
             name: record.name.clone(),
             keys,
             network: network.id,
             vni: network.vni.get(),
             algorithm: record.balancing.algorithm,
             affinity: record.balancing.affinity,
+            has_preference: !record.balancing.prefer.is_none(),
             backends: endpoints.iter().filter_map(backend).collect(),
             ready: endpoints.iter().filter(|it| it.state == EndpointState::Ready).count(),
             weighted: record.balancing.weights != Weights::default(),
@@ -232,12 +241,14 @@ impl ServiceBuilder<'_> {
         }
         let service = |(endpoint, keys): (&EndpointRecord, _)| Service {
             id: endpoint.service,
+            identity: Identity::of_endpoint(endpoint),
             name: endpoint.task_name.clone(),
             keys,
             network: endpoint.network,
             vni: records.ingress().map_or(0, |network| network.vni.get()),
             algorithm: Algorithm::default(),
             affinity: None,
+            has_preference: false,
             backends: Vec::from_iter(self.backend(endpoint, Weight::ONE, self.serves(endpoint))),
             ready: 1,
             weighted: false,

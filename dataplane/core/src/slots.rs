@@ -4,6 +4,9 @@
 //! slice that the maps already have for its VIP or ports, so neither a reconciliation round nor a
 //! daemon restart moves a table that is in use. A slice that the maps refer to is never given to
 //! another service in the same plan, because the programs are still reading it.
+//!
+//! The free slots can be so scattered that a long list of backends fits in no gap. That plan
+//! refuses the service. The next plan moves other tables out of the way, and the third places it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,6 +29,8 @@ use crate::{
 pub(crate) struct Taken {
     indexes: BTreeSet<u32>,
     slices: BTreeMap<u32, u32>,
+    /// The contents of the slices, by offset.
+    pub(crate) tables: BTreeMap<u32, Arc<[Slot]>>,
 }
 
 impl Taken {
@@ -34,6 +39,7 @@ impl Taken {
             self.indexes.remove(&index);
             if let Some((offset, _)) = slice {
                 self.slices.remove(&offset);
+                self.tables.remove(&offset);
             }
         }
     }
@@ -42,6 +48,11 @@ impl Taken {
         for (index, slice) in allocations(objects) {
             self.indexes.insert(index);
             self.slices.extend(slice);
+            if let Some((offset, _)) = slice
+                && let Some(Value::Table(table)) = objects.get(&Key::Table(offset))
+            {
+                self.tables.insert(offset, Arc::clone(table));
+            }
         }
     }
 }
@@ -67,7 +78,7 @@ pub(crate) fn place(
 ) -> (BTreeMap<Key, Value>, Vec<Refusal>) {
     tables.taken.release(&observed.objects);
     tables.cramped = false;
-    let mut slots = Slots::read(observed, tables.capacity, tables.taken.clone());
+    let mut slots = Slots::read(observed, tables.capacity, &tables.taken);
     let ipvs = desired.objects.contains_key(&Key::IpvsLink);
     let mut objects = BTreeMap::new();
     let mut refusals = Vec::new();
@@ -79,11 +90,17 @@ pub(crate) fn place(
         let index = kept.unwrap_or_else(|| slots.free_index());
         waiting.push((service, index, *form, Form::lens(service).map(|len| len as u32)));
     }
-    // Short tables come first, because they have nothing to fall back to.
-    waiting.sort_by_key(|(_, _, form, lens)| lens[*form as usize]);
+    let refused = std::mem::take(&mut tables.refused);
+    let was_refused = |service: &Service| refused.contains(&service.first_key());
+    // Refused services come first, so that no other takes the room that was cleared for them. Short
+    // tables are next, because they have nothing to fall back to.
+    waiting.sort_by_cached_key(|(it, _, form, lens)| (!was_refused(it), lens[*form as usize]));
+    if !refused.is_empty() {
+        let others = waiting.iter().filter(|(service, ..)| !was_refused(service));
+        slots.find_movable(others.map(|(_, index, _, lens)| (*index, lens[Form::List as usize])));
+    }
     for (service, index, granted, lens) in waiting {
-        let mut smaller = Form::ALL.into_iter().rev().filter(|form| *form <= granted);
-        let found = smaller.find_map(|form| Some((form, slots.slice(index, lens[form as usize])?)));
+        let found = slots.largest_form(index, granted, lens);
         tables.cramped |= found.is_none_or(|(form, _)| form < granted);
         let (offset, table) = if let Some((form, offset)) = found {
             (offset, tables.make(service, form, before))
@@ -93,6 +110,10 @@ pub(crate) fn place(
                 needed: lens[Form::List as usize],
                 capacity: tables.capacity,
             });
+            tables.refused.insert(service.first_key());
+            if was_refused(service) {
+                slots.clear_range(lens[Form::List as usize]);
+            }
             // The slices that other tables leave in this plan are free in the next one. Until then
             // the service keeps answering, with as many backends as its slice holds.
             let Some(&(offset, had)) = slots.slice_of.get(&index) else { continue };
@@ -146,8 +167,18 @@ fn write(
     let (affinity_id, affinity_secs) = service.affinity.map_or((0, 0), |affinity| {
         (affinity_id(service), affinity.timeout.as_secs().try_into().unwrap_or(u32::MAX))
     });
-    let entry =
-        ServiceEntry { offset, len, vip, vni, idle, draining, choice, affinity_id, affinity_secs };
+    let entry = ServiceEntry {
+        offset,
+        len,
+        vip,
+        vni,
+        idle,
+        draining,
+        choice,
+        affinity_id,
+        affinity_secs,
+        identity: service.identity,
+    };
     objects.insert(Key::Service(index), Value::Service(entry));
     if len > 0 {
         objects.insert(Key::Table(offset), Value::Table(table));
@@ -175,19 +206,25 @@ struct Slots {
     next_index: u32,
     /// For each length that was requested, the offset before which no such slice is free.
     next_slice: BTreeMap<u32, u32>,
+    /// The offsets of the tables that can make way for a refused service.
+    movable: BTreeSet<u32>,
+    /// The offsets of the tables that must make way.
+    evicted: BTreeSet<u32>,
 }
 
 impl Slots {
-    fn read(observed: &Observed, capacity: u32, others: Taken) -> Self {
+    fn read(observed: &Observed, capacity: u32, others: &Taken) -> Self {
         let mut slots = Self {
             capacity,
             index_of: BTreeMap::new(),
             slice_of: BTreeMap::new(),
-            indexes: others.indexes,
-            slices: others.slices,
+            indexes: others.indexes.clone(),
+            slices: others.slices.clone(),
             claimed: BTreeSet::new(),
             next_index: 0,
             next_slice: BTreeMap::new(),
+            movable: BTreeSet::new(),
+            evicted: BTreeSet::new(),
         };
         for (key, value) in &observed.objects {
             match (key, value) {
@@ -229,6 +266,52 @@ impl Slots {
         self.claimed.insert(index);
         self.indexes.insert(index);
         Some(index)
+    }
+
+    /// Notes which tables can move, given each one's index and the length of its list. Those are
+    /// the tables whose lists fit in a gap of the average length.
+    fn find_movable(&mut self, lists: impl Iterator<Item = (u32, u32)>) {
+        let (mut gaps, mut free, mut start) = (0, 0, 0);
+        for (from, to) in self.slices.iter().chain([(&self.capacity, &self.capacity)]) {
+            gaps += u32::from(*from > start);
+            free += from.saturating_sub(start);
+            start = *to;
+        }
+        let short = lists.filter(|(_, len)| *len <= free / gaps.max(1));
+        self.movable = short.filter_map(|(index, _)| Some(self.slice_of.get(&index)?.0)).collect();
+    }
+
+    /// Evicts the tables from the first range of this length that has only movable ones. The range
+    /// stays taken in this plan, so the next plan finds it free.
+    fn clear_range(&mut self, len: u32) {
+        let mut start = 0;
+        for (from, to) in self.slices.iter().filter(|(from, _)| !self.movable.contains(from)) {
+            if from.saturating_sub(start) >= len {
+                break;
+            }
+            start = *to;
+        }
+        let Some(mut end) = start.checked_add(len).filter(|end| *end <= self.capacity) else {
+            return;
+        };
+        let inside: Vec<u32> = self.slices.range(start..end).map(|(from, _)| *from).collect();
+        for offset in inside {
+            end = end.max(self.slices.remove(&offset).unwrap_or(end));
+            self.movable.remove(&offset);
+            self.evicted.insert(offset);
+        }
+        self.slices.insert(start, end);
+    }
+
+    /// The largest form, up to the granted one, for which the service at this index gets a slice,
+    /// and that slice's offset. An evicted table stays only if no form fits elsewhere.
+    fn largest_form(&mut self, index: u32, granted: Form, lens: [u32; 3]) -> Option<(Form, u32)> {
+        let forms = || Form::ALL.into_iter().rev().filter(|form| *form <= granted);
+        let is_evicted = self.slice_of.get(&index).is_some_and(|own| self.evicted.contains(&own.0));
+        forms()
+            .filter(|_| is_evicted)
+            .find_map(|form| Some((form, self.free_slice(lens[form as usize])?)))
+            .or_else(|| forms().find_map(|it| Some((it, self.slice(index, lens[it as usize])?))))
     }
 
     /// The offset for the table of the service at this index. A table of another length moves, so

@@ -9,7 +9,10 @@
 //! If `MAGLEV` has no room for such a table, the service gets a short round of turns or just the
 //! list of its backends. The programs use a slice of any length.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mesh_types::{
     balance::{Algorithm, Weight},
@@ -180,13 +183,33 @@ pub struct Tables {
     pub(crate) taken: Taken,
     /// See [`Self::is_cramped`].
     pub(crate) cramped: bool,
+    /// The services, by [`Service::first_key`], for whose lists the last plan found no slice.
+    pub(crate) refused: BTreeSet<Option<SlotKey>>,
+    /// The demand of each service of the last plan's desired state, in that state's order.
+    pub(crate) demands: Vec<room::Demand>,
+    /// The form that each of those was granted.
+    pub(crate) granted: Vec<Form>,
 }
 
 impl Tables {
     /// Creates an empty cache for a map with this many entries.
     #[must_use]
     pub fn new(capacity: u32) -> Self {
-        Self { capacity, made: BTreeMap::new(), taken: Taken::default(), cramped: false }
+        Self {
+            capacity,
+            made: BTreeMap::new(),
+            taken: Taken::default(),
+            cramped: false,
+            refused: BTreeSet::new(),
+            demands: Vec::new(),
+            granted: Vec::new(),
+        }
+    }
+
+    /// The tables that `MAGLEV` holds once the last plan is applied, each with its offset, from the
+    /// given offset on.
+    pub fn placed_from(&self, offset: u32) -> impl Iterator<Item = (u32, &[Slot])> {
+        self.taken.tables.range(offset..).map(|(offset, table)| (*offset, &**table))
     }
 
     /// Whether the last plan found no slice for some table. The next plan may then change the maps
@@ -263,7 +286,7 @@ mod tests {
         ) {
             let round = turns(&backends(&weights), TURNS_MAX);
             prop_assert!(round.len() <= TURNS_MAX as usize + weights.len());
-            let ids: std::collections::BTreeSet<_> = round.into_iter().collect();
+            let ids: BTreeSet<_> = round.into_iter().collect();
             prop_assert_eq!(ids.len(), weights.len());
         }
     }

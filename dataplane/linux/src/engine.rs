@@ -1,6 +1,7 @@
 //! The engine, which reconciles the node's kernel state with the desired state in rounds.
 
 mod attach;
+mod audit;
 mod balancer;
 mod bpf_path;
 mod flows;
@@ -27,7 +28,12 @@ use mesh_dataplane::{
     object::SEALED_NAME,
 };
 use mesh_ebpf_abi::Counter;
-use mesh_types::{ids::NodeNumber, ipv6::GATEWAY_RANGE, net::Mtu, record::RecordSet};
+use mesh_types::{
+    ids::NodeNumber,
+    ipv6::GATEWAY_RANGE,
+    net::Mtu,
+    record::{RecordKey, RecordSet},
+};
 
 use crate::{
     bpf::{Bpf, BpfPath, MapSizes, remove_pins},
@@ -41,6 +47,7 @@ use crate::{
     reserved::Reserved,
     rtnl::{self, rules},
     seen::{Tables, TaskCache},
+    traffic::Traffic,
     underlay::{self, HostRoutes},
 };
 
@@ -99,6 +106,8 @@ pub struct Engine {
     balancer: Balancer,
     ipvs: Ipvs,
     records: Arc<RecordSet>,
+    /// The keys at which `records` may differ from those of `wanted`, if they are known.
+    changed: Option<BTreeSet<RecordKey>>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_sealed: BTreeSet<NodeNumber>,
     sealed: Option<SealedLink>,
@@ -120,14 +129,15 @@ pub struct Engine {
     patched: bool,
     /// Whether the last round left the kernel as desired, so that the next may plan only a change.
     settled: bool,
-    /// When the last [`Engine::round`] ended.
-    audited: Instant,
+    audit: audit::Audit,
     /// The cached state of the node's namespace, and when it was read.
     host: Option<(Instant, Arc<Tables>)>,
     /// The cached state of the tasks' namespaces.
     seen: TaskCache,
     /// The owner of each published port on this host.
-    ports: Ports,
+    ports: Arc<Ports>,
+    /// The underlay that `ports` last followed, unless they must follow the records again.
+    ports_followed: Option<Underlay>,
     /// The published ports that the kernel must not assign as ephemeral ports.
     reserved: Reserved,
     /// Why some published ports could not be reserved, if so.
@@ -160,7 +170,7 @@ struct Inputs {
     sealed: Option<SealedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
-    ports: Ports,
+    ports: Arc<Ports>,
     ipvs_link: Option<u32>,
     options: Options,
 }
@@ -238,6 +248,7 @@ impl Engine {
             nft,
             bpf,
             records: Arc::default(),
+            changed: None,
             withdrawn: BTreeSet::new(),
             withdrawn_sealed: BTreeSet::new(),
             sealed: None,
@@ -252,10 +263,11 @@ impl Engine {
             wanted: None,
             patched: false,
             settled: false,
-            audited: Instant::now(),
+            audit: audit::Audit::new(),
             host: None,
             seen: TaskCache::new(),
-            ports,
+            ports: Arc::new(ports),
+            ports_followed: None,
             reserved,
             unreserved: None,
             unguarded: None,
@@ -287,6 +299,27 @@ impl Engine {
 
     /// Sets the records from the revision stream. They apply from the next round on.
     pub fn set_records(&mut self, records: Arc<RecordSet>) {
+        self.update_records(records, |_| None);
+    }
+
+    /// Like [`Engine::set_records`], but spares the next round the comparison of all records. Given
+    /// the engine's former records, `changed` returns at least the keys of all services and
+    /// endpoints that differ, or `None` if it does not know them.
+    pub fn update_records(
+        &mut self,
+        records: Arc<RecordSet>,
+        changed: impl FnOnce(&RecordSet) -> Option<BTreeSet<RecordKey>>,
+    ) {
+        if Arc::ptr_eq(&self.records, &records) {
+            return;
+        }
+        let (keys, both) = (changed(&self.records), [&*self.records, &*records]);
+        if keys.as_ref().is_none_or(|keys| Ports::depend_on(self.config.node, both, keys)) {
+            self.ports_followed = None;
+        }
+        // Keys add up only while rounds fail before they plan. They must not do so without end.
+        let pending = self.changed.take().filter(|keys| keys.len() <= self.record_count());
+        self.changed = pending.zip(keys).map(|(pending, keys)| &pending | &keys);
         self.records = records;
     }
 
@@ -431,7 +464,10 @@ impl Engine {
 
     fn inputs(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Inputs, String> {
         let underlay = self.underlay()?;
-        self.ports.follow(self.config.node, &self.records, &underlay);
+        if self.ports_followed.as_ref() != Some(&underlay) {
+            Arc::make_mut(&mut self.ports).follow(self.config.node, &self.records, &underlay);
+            self.ports_followed = Some(underlay.clone());
+        }
         self.check_port_owners(&underlay);
         let live = |lease: &&Lease| tasks.contains_key(&lease.netns);
         let attachments: Vec<Attachment> = self
@@ -454,7 +490,7 @@ impl Engine {
             sealed: self.sealed.clone(),
             path_mtu: self.path_mtu.clone(),
             clear_path_mtu: self.clear_path_mtu.clone(),
-            ports: self.ports.clone(),
+            ports: Arc::clone(&self.ports),
             ipvs_link: self.ipvs_link,
             options: Options {
                 vxlan_port: self.config.vxlan_port,
@@ -473,6 +509,7 @@ impl Engine {
 
     /// Computes the desired state from all records.
     fn desired_from(&mut self, inputs: Inputs) -> Arc<Desired> {
+        self.changed = Some(BTreeSet::new());
         // With hundreds of tasks the computation is expensive, and usually nothing has changed.
         let cached = self.wanted.as_ref().filter(|(before, _)| !self.patched && *before == inputs);
         if let Some((_, desired)) = cached {
@@ -481,6 +518,12 @@ impl Engine {
         let desired = Arc::new(desired(&inputs.borrowed()));
         (self.wanted, self.patched) = (Some((inputs, Arc::clone(&desired))), false);
         desired
+    }
+
+    /// A handle by which any thread can read the counts of connections.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        self.bpf.traffic.clone()
     }
 
     /// All counters, summed over CPUs.

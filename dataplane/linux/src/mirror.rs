@@ -9,12 +9,30 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use crate::bpf_sys::RawMap;
+use crate::bpf_sys::{Cursor, RawMap};
 
 /// The most entries that are listed. Entries beyond this limit are not repaired.
 const ENTRIES_MAX: usize = 1 << 20;
 
+/// How many entries of the copy one step of a comparison looks up in the kernel.
+const LOOKUPS: usize = 1024;
+
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Where the comparison of a map with its copy continues.
+#[derive(Debug)]
+pub(crate) enum Position {
+    /// The walk over the kernel's entries, which finds added and changed ones.
+    Kernel(Cursor),
+    /// The walk over the copy's entries from this key on, which finds deleted ones.
+    Copy(Vec<u8>),
+}
+
+impl Default for Position {
+    fn default() -> Self {
+        Self::Kernel(Cursor::default())
+    }
+}
 
 /// A map with a write-through cache.
 #[derive(Debug)]
@@ -43,6 +61,29 @@ impl Mirrored {
         };
         copy.insert(entries).iter().for_each(|(key, value)| show(key, value));
         Ok(())
+    }
+
+    /// Compares some entries with the copy. Returns whether they are equal, and the next position
+    /// unless the comparison is complete. The map may be written between the steps.
+    pub(crate) fn compare(&self, at: &Position) -> io::Result<(bool, Option<Position>)> {
+        let copy = self.copy();
+        let Some(copy) = &*copy else { return Ok((true, None)) };
+        match at {
+            Position::Kernel(cursor) => {
+                let (entries, next) = self.map.batch(cursor)?;
+                let equal = entries.iter().all(|(key, value)| copy.get(key) == Some(value));
+                Ok((equal, Some(next.map_or(Position::Copy(Vec::new()), Position::Kernel))))
+            }
+            Position::Copy(from) => {
+                let mut keys = copy.range(from.clone()..).map(|(key, _)| key);
+                for key in keys.by_ref().take(LOOKUPS) {
+                    if self.map.get(key)?.is_none() {
+                        return Ok((false, None));
+                    }
+                }
+                Ok((true, keys.next().cloned().map(Position::Copy)))
+            }
+        }
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {

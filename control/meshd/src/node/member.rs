@@ -209,7 +209,7 @@ impl Member {
             options,
             identity.number,
             &control,
-            &watched,
+            (&watched, records.history()),
             &settings_watched,
             &mut tasks,
         )
@@ -724,6 +724,7 @@ async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, sealed: Arc<Sealed>) {
 async fn names(mut records: watch::Receiver<Arc<RecordSet>>, plumbing: Arc<Plumbing>) {
     let mut services = plumbing.services();
     loop {
+        super::records::batch_changes(&records).await;
         records.borrow_and_update();
         services.borrow_and_update();
         plumbing.push_names();

@@ -16,6 +16,8 @@
 //! - [`role`] promotes and demotes this node. [`shutdown`] drains it when the machine shuts down.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
 //!   backup, and [`redirect`] notifies the other nodes.
+//! - [`simulated`] runs the path from a delta to the maps without a cluster, for benchmarks.
+//! - [`traffic`] remembers who talked to whom.
 //! - [`warnings`] detects problems on this node.
 //! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API.
 
@@ -52,7 +54,7 @@ mod plumbing;
 mod probe;
 mod program;
 mod reached;
-mod records;
+pub(crate) mod records;
 mod recovery;
 mod redirect;
 mod resume;
@@ -65,7 +67,9 @@ mod secret_driver;
 mod session;
 mod shutdown;
 mod signer;
+pub mod simulated;
 mod trace;
+mod traffic;
 mod warnings;
 
 use std::{

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use mesh_agent::{Plumber, Sockets};
-use mesh_dns::snapshot::{Policy, Snapshot, TaskView};
+use mesh_dns::snapshot::{Policy, TaskView};
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Revision, ServiceId, TaskId,
@@ -106,9 +106,7 @@ impl Plumbing {
         if records.revision == Revision::MIN && !tasks.is_empty() {
             return;
         }
-        let snapshot = Snapshot::new(&records, tasks, self.upstreams.clone(), self.policy);
-        let all_services = self.resolver.services.borrow().values().cloned().collect();
-        self.resolver.push(Snapshot { all_services, ..snapshot });
+        self.resolver.push_records(&records, tasks, self.upstreams.clone(), self.policy);
     }
 
     /// Watches the names of all services.

@@ -3,10 +3,13 @@
 //! The few records that localizing rewrites are also kept as the managers sent them, so NAT costs
 //! no further copy of the set, and a cluster without NAT costs nothing.
 
+mod versions;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
+    time::Duration,
 };
 
 use mesh_gossip::Topology;
@@ -17,6 +20,8 @@ use mesh_types::{
 };
 use tokio::sync::watch;
 
+pub(crate) use self::versions::History;
+pub(super) use self::versions::Versions;
 use super::persist::Settings;
 use crate::{
     gossip::{GOSSIP_PORT, update},
@@ -99,35 +104,23 @@ impl NatView {
     }
 }
 
-/// The most deltas that a [`Spare`] may lag behind.
-const MISSED_MAX: usize = 64;
+/// From this many endpoints on, a pass over all of them takes milliseconds.
+const MANY_ENDPOINTS: usize = 2000;
+/// See [`batch_changes`].
+const BATCH_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
-/// An earlier version of the records, with the deltas since. Readers keep the current version, so
-/// it can seldom be changed in place. Bringing the earlier one up to date is cheaper than a copy.
-struct Spare {
-    records: Arc<RecordSet>,
-    missed: Vec<Delta>,
+/// Runs a pass over this many endpoints. During a long pass the runtime's other tasks move to
+/// another thread, so that the session keeps applying deltas.
+pub(crate) fn pass_over<T>(endpoints: usize, pass: impl FnOnce() -> T) -> T {
+    if endpoints < MANY_ENDPOINTS { pass() } else { tokio::task::block_in_place(pass) }
 }
 
-impl Spare {
-    /// Applies a delta to `current`, and returns the next spare.
-    fn advance(spare: Option<Self>, current: &mut Arc<RecordSet>, step: Delta) -> Option<Self> {
-        if let Some(records) = Arc::get_mut(current) {
-            let mut spare = spare.filter(|spare| spare.missed.len() < MISSED_MAX);
-            if let Some(spare) = &mut spare {
-                spare.missed.push(step.clone());
-            }
-            records.apply(step);
-            return spare;
-        }
-        let reused = spare.and_then(|Self { records, missed }| {
-            let mut records = Arc::into_inner(records)?;
-            missed.into_iter().for_each(|missed| records.apply(missed));
-            Some(records)
-        });
-        let mut next = reused.unwrap_or_else(|| RecordSet::clone(current));
-        next.apply(step.clone());
-        Some(Self { records: std::mem::replace(current, Arc::new(next)), missed: vec![step] })
+/// Delays a consumer that copies all records after a change, if they are many. The data plane gets
+/// the CPU first, and the copy includes the changes that arrive meanwhile.
+pub(super) async fn batch_changes(records: &watch::Receiver<Arc<RecordSet>>) {
+    let endpoints = records.borrow().endpoints.len();
+    if endpoints >= MANY_ENDPOINTS {
+        tokio::time::sleep(BATCH_PER_ENDPOINT * endpoints as u32).await;
     }
 }
 
@@ -135,9 +128,7 @@ impl Spare {
 pub(super) struct Records {
     own: (NodeId, NodeNumber),
     /// Its lock also orders all changes of `nat` and of the directory.
-    localized: watch::Sender<Arc<RecordSet>>,
-    /// Used under the lock of `localized`. Localizing is no delta, so it discards the spare.
-    spare: Mutex<Option<Spare>>,
+    localized: Versions,
     nat: watch::Sender<Arc<NatView>>,
     settings: watch::Receiver<Arc<Settings>>,
     client: RpcClient,
@@ -160,9 +151,9 @@ impl Records {
         }
         let nat = NatView::new(&records, found);
         nat.localize(&mut records, own.1);
-        let localized = watch::Sender::new(Arc::new(records));
+        let localized = Versions::new(records);
         let nat = watch::Sender::new(Arc::new(nat));
-        let this = Self { own, localized, spare: Mutex::new(None), nat, settings, client };
+        let this = Self { own, localized, nat, settings, client };
         this.settings_changed();
         this
     }
@@ -174,7 +165,12 @@ impl Records {
 
     /// Returns the localized records.
     pub(super) fn current(&self) -> Arc<RecordSet> {
-        Arc::clone(&self.localized.borrow())
+        self.localized.current()
+    }
+
+    /// Returns a handle to the keys that the latest deltas changed.
+    pub(super) fn history(&self) -> History {
+        self.localized.history()
     }
 
     /// Watches the nodes behind NAT. A change shows here before it shows in the records.
@@ -198,13 +194,10 @@ impl Records {
             || !step.scopes.contains(&Scope::Cluster)
             || step.removals.iter().copied().any(is_node)
             || step.upserts.iter().any(|record| is_node(record.key()));
-        self.localized.send_modify(|records| {
-            let spare = self.replace_spare(None);
-            if !nodes_change {
-                self.replace_spare(Spare::advance(spare, records, step));
-                return;
-            }
-            let records = Arc::make_mut(records);
+        if !nodes_change {
+            return self.localized.apply(step);
+        }
+        self.localized.modify(Some(step.clone()), |records| {
             let before = self.view();
             before.restore(records);
             records.apply(step);
@@ -219,9 +212,8 @@ impl Records {
 
     /// Sets the neighbours.
     pub(super) fn set_neighbours(&self, found: Found) {
-        self.localized.send_modify(|records| {
-            self.replace_spare(None);
-            let (records, before) = (Arc::make_mut(records), self.view());
+        self.localized.modify(None, |records| {
+            let before = self.view();
             before.restore(records);
             self.publish(NatView { nodes: before.nodes.clone(), found }, records);
         });
@@ -229,15 +221,7 @@ impl Records {
 
     /// Gives the RPC client the managers of the current settings.
     pub(super) fn settings_changed(&self) {
-        self.localized.send_if_modified(|_| {
-            self.set_directory();
-            false
-        });
-    }
-
-    fn replace_spare(&self, next: Option<Spare>) -> Option<Spare> {
-        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::replace(&mut *spare, next)
+        self.localized.locked(|| self.set_directory());
     }
 
     fn view(&self) -> Arc<NatView> {
@@ -291,21 +275,6 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_catches_up_whichever_versions_readers_hold() {
-        let (mut current, mut spare) = (Arc::new(RecordSet::default()), None);
-        let (mut expected, mut held) = (RecordSet::default(), Vec::new());
-        for n in 1..=40_u8 {
-            if n % 4 != 1 {
-                held.clear();
-            }
-            held.extend((!n.is_multiple_of(3)).then(|| Arc::clone(&current)));
-            expected.apply(moved(n, n));
-            spare = Spare::advance(spare, &mut current, moved(n, n));
-            assert_eq!(*current, expected);
-        }
-    }
-
-    #[test]
     fn consumers_see_private_addresses_and_the_disk_public_ones() {
         let settings = serde_json::json!({
             "address": "192.0.2.1:2377", "vtep": "192.0.2.1", "data_path_port": 4789,
@@ -320,6 +289,8 @@ mod tests {
         assert!(client.directory().nodes[&identity.node].outbound_only, "before any record");
         let mut sent = RecordSet::default();
         let mut apply = |step: Delta| {
+            // With a reader, the change is made to an earlier version.
+            let _reader = records.current();
             sent.apply(step.clone());
             records.apply(step);
             assert_eq!(*records.as_sent(), sent);

@@ -112,11 +112,13 @@ fn desired_state(
         vni: 4096,
         algorithm,
         affinity: None,
+        has_preference: false,
         backends,
         idle: false,
         ready: 0,
         weighted: false,
         host_mode: false,
+        identity: Default::default(),
     };
     let own = |at: &&str| (Key::LocalAddr(at.parse().unwrap()), Value::LocalAddr { answers: true });
     Desired {
@@ -230,6 +232,11 @@ fn the_table_has_balanced_ports_at_addresses_that_answer() {
         it.services[0].affinity = Some(Affinity { timeout: Affinity::TIMEOUT });
     };
     assert_eq!(count(affinity), Ok(0));
+    assert_eq!(count(|it| it.services[0].has_preference = true), Ok(2));
+    let near_by_source = |it: &mut Desired| {
+        (it.services[0].has_preference, it.services[0].algorithm) = (true, Algorithm::SourceHash);
+    };
+    assert_eq!(count(near_by_source), Ok(0));
     let sctp = |it: &mut Desired| {
         it.services[0].keys = [(SlotKey::Published(Protocol::Sctp, 80), Target::default())].into();
     };

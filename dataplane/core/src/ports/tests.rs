@@ -4,7 +4,7 @@ use mesh_types::{
     ids::{NetworkId, Vni},
     mac::Mac,
     net::Mtu,
-    record::{NetworkRecord, Record},
+    record::{NetworkRecord, Record, ServiceRecord},
     spec::EndpointMode,
 };
 

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use mesh_dataplane::Change;
+use mesh_types::record::RecordKey;
 
 use super::*;
 
@@ -22,6 +23,19 @@ fn with_input<T>((world, records): &State, work: impl FnOnce(&Input) -> T) -> T 
     world.with_input(&world.underlay(), records, &world.attachments(), work)
 }
 
+/// The keys of the records that differ, and of some that do not.
+fn changed_keys(was: &RecordSet, is: &RecordSet) -> BTreeSet<RecordKey> {
+    let mut keys = BTreeSet::from([RecordKey::Endpoint(OVERLAY, endpoint(3))]);
+    for (one, other) in [(was, is), (is, was)] {
+        let services = one.services.iter().filter(|(key, it)| other.services.get(key) != Some(it));
+        keys.extend(services.map(|(key, _)| RecordKey::Service(key.0, key.1)));
+        let endpoints =
+            one.endpoints.iter().filter(|(key, it)| other.endpoints.get(key) != Some(it));
+        keys.extend(endpoints.map(|(key, _)| RecordKey::Endpoint(key.0, key.1)));
+    }
+    keys
+}
+
 impl Node {
     fn new(state: State, capacity: u32) -> Self {
         let (whole, tables) = (with_input(&state, desired), Tables::new(capacity));
@@ -37,8 +51,19 @@ impl Node {
 
     /// Returns the number of entries read and the operations, unless everything was computed.
     fn follow(&mut self, next: State, is_checked: bool) -> Option<(usize, Vec<Op>)> {
+        let keys = changed_keys(&self.state.1, &next.1);
         let change = with_input(&self.state, |old| {
-            with_input(&next, |new| Change::between(old, new, &self.whole))
+            with_input(&next, |new| {
+                let follows = Ports::depend_on(old.node, [old.records, new.records], &keys);
+                assert!(follows || old.ports == new.ports);
+                let [by_keys, by_comparing] =
+                    [Some(&keys), None].map(|keys| Change::between(old, new, &self.whole, keys));
+                assert_eq!(
+                    by_keys.as_ref().map(|it| &it.after),
+                    by_comparing.as_ref().map(|it| &it.after)
+                );
+                by_keys
+            })
         });
         let whole = with_input(&next, desired);
         self.state = next;
@@ -47,9 +72,9 @@ impl Node {
             self.plan_everything();
             return None;
         };
-        change.apply(&mut self.whole);
+        change.apply(&mut self.whole, &mut self.tables);
         assert_eq!(self.whole, whole);
-        change.share_room(&whole, &self.tables);
+        change.share_room(&whole, &mut self.tables);
         let Observed { objects: all, maglev } = &self.model.0;
         let mut objects = change.entries(|key| Ok::<_, Infallible>(all.get(key).cloned())).unwrap();
         let read = objects.len();
@@ -66,6 +91,10 @@ impl Node {
             if is_checked {
                 self.model.check_references(op);
             }
+        }
+        for (offset, table) in self.tables.placed_from(0) {
+            let held = &self.model.0.maglev[offset as usize..][..table.len()];
+            assert!(table.iter().map(|slot| slot.bits()).eq(held.iter().copied()));
         }
         Some((read, plan.ops))
     }
@@ -96,9 +125,9 @@ fn state(world: &World, odd: &BTreeMap<u64, u8>) -> State {
 fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
     use proptest::{strategy::ValueTree, test_runner::TestRunner};
     let mut runner = TestRunner::deterministic();
-    let steps = prop::collection::vec((0u8..8, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
+    let steps = prop::collection::vec((0u8..10, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
     let (runs, mut narrowed) = ((worlds(), steps), 0);
-    for _ in 0..30 {
+    for _ in 0..40 {
         let (mut world, steps) = runs.new_tree(&mut runner).unwrap().current();
         world.nodes = [1, 2, 3].into();
         let mut odd = BTreeMap::new();
@@ -111,6 +140,8 @@ fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
                 4 => _ = toggle(&mut world.services, service),
                 5 => _ = toggle(&mut world.closed, 99 + at),
                 6 => _ = toggle(world.attached.entry(200 + id).or_default(), id),
+                7 => _ = toggle(&mut world.withdrawn, at),
+                8 => _ = toggle(&mut world.withdrawn_sealed, at),
                 _ => odd
                     .extend(world.endpoints.keys().skip(id as usize / 2).map(|it| (*it, variant))),
             }
@@ -123,7 +154,7 @@ fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
             }
         }
     }
-    assert!(narrowed > 150, "{narrowed}");
+    assert!(narrowed > 200, "{narrowed}");
 }
 
 #[test]
@@ -131,7 +162,7 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
     // Each service has two backends on the overlay network. There is room for 30 full tables.
     let endpoints = (0..100).map(|at| (2 * at + 1, (2, at / 2 + 1, 2))).collect();
     let (services, attached) = ((1..=50).collect(), BTreeMap::new());
-    let mut world = World { endpoints, services, attached, ..small() };
+    let mut world = World { nodes: [1, 2, 3].into(), endpoints, services, attached, ..small() };
     let none = BTreeMap::new();
     let mut node = Node::new(state(&world, &none), 8800);
     let mut follow = |world: &World| {
@@ -145,4 +176,8 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
     assert_eq!(follow(&world), (8, 3), "the endpoint, the table and the service");
     world.endpoints.insert(1, (2, 1, 1));
     assert_eq!(follow(&world), (10, 5), "another service gets the room");
+    world.endpoints.insert(197, (3, 50, 2));
+    follow(&world);
+    world.withdrawn.insert(3);
+    assert_eq!(follow(&world), (8, 1), "a silent peer concerns only its own endpoint");
 }

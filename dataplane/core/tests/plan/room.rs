@@ -52,3 +52,31 @@ fn a_full_maglev_map_is_refused_by_name() {
     assert!(plan.refusals[0].to_string().starts_with("service s1: MAGLEV has no free slice"));
     assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
 }
+
+/// Every second one of 40 lists goes, which leaves gaps of two slots, and then two long lists come.
+#[test]
+fn tables_make_way_for_lists_that_fit_in_no_gap() {
+    let (mut tables, mut model) = (Tables::new(84), Model::default());
+    let mut refusals = |world: &World| {
+        let plan = mesh_dataplane::plan(&world.desired(), &mut tables, &model.0);
+        for op in &plan.ops {
+            model.apply(op);
+            model.check_references(op);
+        }
+        plan.refusals.len()
+    };
+    let endpoints = (0..80).map(|at| (2 * at + 1, (2, at / 2 + 1, 2))).collect();
+    let (services, attached) = ((1..=40).collect(), BTreeMap::new());
+    let mut world = World { endpoints, services, attached, ..small() };
+    assert_eq!(refusals(&world), 0);
+    world.services.retain(|service| service.is_multiple_of(2));
+    assert_eq!(refusals(&world), 0);
+    world.services.extend([41, 42]);
+    world.endpoints.extend((80..106).map(|at| (2 * at + 1, (2, 41 + at % 2, 2))));
+    assert_eq!([(); 3].map(|()| refusals(&world)), [2, 2, 0]);
+    for service in &world.desired().services {
+        let index = model.index(*service.keys.keys().next().unwrap());
+        let listed = model.table_of(index).unwrap().iter().map(|id| endpoint(*id));
+        assert_eq!(Vec::from_iter(listed), active(service));
+    }
+}

@@ -8,7 +8,8 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Answers, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay, Value,
+    Answers, Change, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay,
+    Value,
 };
 use mesh_types::net::Protocol;
 
@@ -33,9 +34,11 @@ impl Engine {
 
     /// Restores an earlier daemon's [`Engine::ports`]. `on` is where its ports were published.
     pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>, on: &PublishOn) {
-        self.ports.restore(kept);
+        self.ports_followed = None;
+        let ports = Arc::make_mut(&mut self.ports);
+        ports.restore(kept);
         if *on != self.config.publish_on {
-            self.ports.look_again();
+            ports.look_again();
         }
     }
 
@@ -127,7 +130,7 @@ impl Engine {
         let programs = sockets::programs_at(&unsure.collect(), &underlay.addresses);
         // A process that binds a port listed in the maps gets "address in use".
         match programs.and_then(|programs| Ok((programs, answered(&self.bpf)?))) {
-            Ok((programs, told)) => self.ports.settle(programs, &told),
+            Ok((programs, told)) => Arc::make_mut(&mut self.ports).settle(programs, &told),
             Err(error) => {
                 self.unseen = Some(error.to_string());
                 false
@@ -136,14 +139,17 @@ impl Engine {
     }
 
     /// Reserves the ports that the mesh answers on, so that none is assigned as an ephemeral port.
-    pub(super) fn reserve_ports(&mut self, desired: &Arc<Desired>) -> ReserveOutcome {
-        if !self.last.as_ref().is_some_and(|last| Arc::ptr_eq(last, desired)) {
-            let keys = desired.services.iter().flat_map(|service| &service.keys);
-            let ports = keys.filter_map(|(key, target)| match key {
-                SlotKey::Published(_, port) if target.answers != Answers::Nowhere => Some(*port),
-                _ => None,
-            });
-            self.reserved.publish(ports.collect());
+    pub(super) fn reserve_ports(
+        &mut self,
+        desired: &Arc<Desired>,
+        change: Option<&Change>,
+    ) -> ReserveOutcome {
+        let are_same = match change {
+            Some(change) => answering(&change.before).eq(answering(&change.after)),
+            None => self.last.as_ref().is_some_and(|last| Arc::ptr_eq(last, desired)),
+        };
+        if !are_same {
+            self.reserved.publish(answering(desired).collect());
         }
         let kept = self.reserved.reconcile();
         self.unreserved = match &kept {
@@ -157,6 +163,15 @@ impl Engine {
         };
         kept.unwrap_or(ReserveOutcome::Good)
     }
+}
+
+/// The numbers of the ports at which the mesh is to answer.
+fn answering(desired: &Desired) -> impl Iterator<Item = u16> {
+    let keys = desired.services.iter().flat_map(|service| &service.keys);
+    keys.filter_map(|(key, target)| match key {
+        SlotKey::Published(_, port) if target.answers != Answers::Nowhere => Some(*port),
+        _ => None,
+    })
 }
 
 /// Reads from the pinned map which published ports the BPF programs answer on.

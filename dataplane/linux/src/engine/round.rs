@@ -5,12 +5,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use mesh_dataplane::{Change, Desired, Key, NetnsId, Op, plan};
 
-use super::{Engine, Inputs, Lease, blocking};
+use super::{Engine, Inputs, Lease, audit::Audit, blocking};
 use crate::{
     apply::Apply,
     error::Failure,
@@ -24,8 +24,6 @@ use crate::{
 const TASKS_PER_SECOND: usize = 50;
 /// A round is due after this time, however many tasks there are.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// See [`Engine::is_audit_due`]. A round takes about 10 ms for this many records.
-const RECORDS_PER_SECOND: usize = 2000;
 /// With fewer records than this, computing everything is about as fast as finding what changed.
 const NARROW_FROM: usize = 500;
 
@@ -66,18 +64,10 @@ impl Engine {
         self.seen.age() >= pause.min(PAUSE_MAX)
             || self.seen.has_notifications()
             || self.is_migrating()
+            || self.audit.found_damage
     }
 
-    /// Whether a periodic round should be an [`Engine::round`], whose cost grows with the records.
-    /// It pauses for one second per 2,000 records, which keeps it near 1 % of a core. Meanwhile
-    /// [`Engine::follow`] repairs everything except the maps.
-    #[must_use]
-    pub fn is_audit_due(&self) -> bool {
-        let pause = Duration::from_secs((self.record_count() / RECORDS_PER_SECOND) as u64);
-        self.audited.elapsed() >= pause || self.is_migrating()
-    }
-
-    fn record_count(&self) -> usize {
+    pub(super) fn record_count(&self) -> usize {
         self.records.services.len() + self.records.endpoints.len()
     }
 
@@ -87,11 +77,11 @@ impl Engine {
     /// [flows migrate](Engine::is_migrating).
     pub async fn round(&mut self) -> Report {
         self.bpf.invalidate_cache();
-        self.settled = false;
+        (self.settled, self.ports_followed) = (false, None);
         let round = || {
             let mut report = self.round_now();
             self.migrate(&mut report);
-            self.audited = Instant::now();
+            self.audit = Audit::new();
             report
         };
         blocking(round).unwrap_or_else(Report::broken)
@@ -156,7 +146,9 @@ impl Engine {
         if !is_installed || self.record_count() < NARROW_FROM {
             return None;
         }
-        Some((Change::between(&old.borrowed(), &inputs.borrowed(), whole)?, Arc::clone(whole)))
+        let change =
+            Change::between(&old.borrowed(), &inputs.borrowed(), whole, self.changed.as_ref())?;
+        Some((change, Arc::clone(whole)))
     }
 
     fn reconcile_change(
@@ -169,12 +161,12 @@ impl Engine {
         // Without these references the state is changed in place. The old records may take long to
         // free, so they stay until the kernel is done.
         let _old = self.wanted.take().map(|(old, _)| old);
-        self.last = None;
+        (self.last, self.changed) = (None, Some(BTreeSet::new()));
         if !change.is_empty() {
-            change.apply(Arc::make_mut(&mut whole));
+            change.apply(Arc::make_mut(&mut whole), &mut self.tables);
             self.patched = true;
         }
-        change.share_room(&whole, &self.tables);
+        change.share_room(&whole, &mut self.tables);
         // The round tells repairs from changes by comparing the same part of both states.
         self.last = Some(Arc::new(change.before.clone()));
         let report = self.reconcile_now(Arc::clone(&whole), Some(&change), tasks);
@@ -231,7 +223,7 @@ impl Engine {
             report.healed += if repairs { guards.len() } else { 0 };
             made.extend(guards);
         }
-        let reserved = self.reserve_ports(&whole);
+        let reserved = self.reserve_ports(&whole, change);
         made.extend(
             (reserved != ReserveOutcome::Good).then(|| "change the reserved ports".to_owned()),
         );

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     gossip::update,
-    node::{loads, sealed::ForEngine},
+    node::{loads, records::History, sealed::ForEngine},
     options::{self, Options},
     rpc::messages::CounterValue,
 };
@@ -43,6 +43,9 @@ const RETRY: Duration = Duration::from_millis(100);
 const EXPECTED_WITHIN: Duration = Duration::from_millis(10);
 /// The maximum number of consecutive rounds at the [`RETRY`] interval.
 const RETRIES_MAX: u32 = 5;
+
+/// How often [`Engine::check_maps`] runs in a tick, unless a change is waiting.
+const CHECKS_PER_TICK: usize = 8;
 
 /// An engine whose programs and maps are loaded, but which has attached nothing yet.
 pub(crate) struct Loaded {
@@ -75,7 +78,7 @@ pub(crate) async fn load(options: &Options, facts: Facts) -> Result<Loaded> {
 pub(crate) async fn start(
     options: &Options,
     Loaded { engine, ports, publish_on, inherited_all }: Loaded,
-    records: watch::Receiver<Arc<RecordSet>>,
+    (records, history): (watch::Receiver<Arc<RecordSet>>, History),
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     sealed: ForEngine,
 ) -> Result<Handle> {
@@ -120,6 +123,7 @@ pub(crate) async fn start(
                 ports_file,
                 held_ports,
                 records,
+                history,
                 withdrawn,
                 sealed,
                 applied,
@@ -186,6 +190,7 @@ struct Driver {
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
     records: watch::Receiver<Arc<RecordSet>>,
+    history: History,
     /// Nodes whose data path is silent.
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     sealed: ForEngine,
@@ -276,6 +281,7 @@ impl Driver {
                 found = self.adviser.found() => self.adviser.advise(&mut self.engine, found),
                 _ = tick.tick() => {
                     busy = false;
+                    self.check_maps();
                     if was_busy || self.undone > 0 || self.engine.is_round_due() {
                         self.round(Cause::Timer).await;
                         self.observe_host();
@@ -357,8 +363,7 @@ impl Driver {
             for Attach { task, netns, interfaces, done } in batch {
                 let held = self.leases.get(&task);
                 // Succeed only if an earlier daemon plugged in exactly these interfaces.
-                let holds =
-                    held.is_some_and(|held| held.path == netns && held.interfaces == interfaces);
+                let holds = held.is_some_and(|held| held.path == netns && held.has(&interfaces));
                 let lost = "this node's records are lost, and no manager has sent them anew yet";
                 let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(lost)) });
             }
@@ -519,11 +524,21 @@ impl Driver {
         }
     }
 
+    /// Looks for damage in a part of the large maps.
+    fn check_maps(&mut self) {
+        for _ in 0..CHECKS_PER_TICK {
+            self.engine.check_maps();
+            if self.records.has_changed().unwrap_or(false) {
+                break;
+            }
+        }
+    }
+
     /// Gives the engine all its inputs, and returns the revision of the records.
     fn update_engine(&mut self) -> Revision {
         let records = Arc::clone(&self.records.borrow());
         let revision = records.revision;
-        self.engine.set_records(records);
+        self.engine.update_records(records, |former| self.history.since(former.revision));
         self.engine.set_withdrawn(self.withdrawn.borrow().clone());
         self.engine.set_sealed(self.sealed.link.borrow().clone());
         self.engine.set_withdrawn_sealed(self.sealed.withdrawn.borrow().clone());

@@ -29,10 +29,12 @@ use crate::{
         persist::Settings,
         plumbing::Plumbing,
         probe,
+        records::History,
         role::{self, ManagerParts},
         sealed::{Sealed, bpf},
         secret_driver::Drivers,
         session::DataPaths,
+        traffic::Sources,
     },
     options::Options,
     rpc::{RpcClient, RpcServer},
@@ -110,7 +112,7 @@ impl Network {
         options: &Options,
         node: NodeNumber,
         Control { client, handler, gossip, .. }: &Control,
-        records: &watch::Receiver<Arc<RecordSet>>,
+        (records, history): (&watch::Receiver<Arc<RecordSet>>, History),
         changing: &watch::Receiver<Arc<Settings>>,
         tasks: &mut Tasks,
     ) -> Result<Self> {
@@ -162,7 +164,8 @@ impl Network {
         };
         let for_engine = sealed.for_engine();
         let dataplane =
-            dataplane::start(options, loaded, applied_from, withdrawn, for_engine).await?;
+            dataplane::start(options, loaded, (applied_from, history), withdrawn, for_engine)
+                .await?;
         let _ = handler.dataplane.set(dataplane.clone());
         let inputs = narrow::Inputs {
             own: node,
@@ -231,6 +234,13 @@ impl Network {
         let _ = handler.volumes.set(machine.volumes.clone());
         tasks.spawn(containers::watch(agent.watch(), Arc::clone(&machine.events)));
         tasks.spawn(names(records.clone(), plumbing));
+        let sources = Sources {
+            dataplane: dataplane.clone(),
+            records: records.clone(),
+            agent: agent.clone(),
+        };
+        let (dir, pairs) = (options.state_dir.clone(), options.flow_metrics_pairs as usize);
+        tasks.spawn(Arc::clone(&handler.traffic).run(sources, dir, pairs));
         Ok((resolver, agent, attached))
     }
 

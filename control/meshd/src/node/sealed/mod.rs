@@ -285,6 +285,11 @@ impl Sealed {
         self.probes.reported.clone()
     }
 
+    /// Peers whose encrypted paths keep losing packets.
+    pub(crate) fn lossy(&self) -> BTreeSet<NodeNumber> {
+        self.probes.lossy.borrow().clone()
+    }
+
     /// Peers that have keys with this node but do not answer.
     pub(crate) fn silent(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
         self.probes.silent.clone()
@@ -557,13 +562,15 @@ async fn poll_usage(sealer: Arc<PacketSealer>, probes: Arc<probe::Handle>) {
 }
 
 /// Rebuilds the view after every change of the records.
-async fn follow_records(
+pub(super) async fn follow_records(
     mut records: watch::Receiver<Arc<RecordSet>>,
     own: NodeNumber,
     view: watch::Sender<Arc<View>>,
 ) {
     while records.changed().await.is_ok() {
-        let new = View::new(own, &records.borrow_and_update());
+        // A borrow of the channel would hold up the next delta.
+        let records = Arc::clone(&records.borrow_and_update());
+        let new = super::records::pass_over(records.endpoints.len(), || View::new(own, &records));
         view.send_replace(Arc::new(new));
     }
     // Keep the sender open, or receivers would conclude that the records have ended.

@@ -1,0 +1,221 @@
+//! Publishes versions of the records at a cost that follows each delta.
+//!
+//! Readers hold on to the current version, so it can seldom be changed in place. Instead of a copy,
+//! an earlier version that no reader holds any more is brought up to date.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use mesh_types::{
+    Revision,
+    record::{Delta, Record, RecordKey, RecordSet},
+};
+use tokio::sync::watch;
+
+/// The most earlier versions that are kept. The data plane, the resolver and the encrypted link can
+/// each be reading a different one.
+const SPARES_MAX: usize = 3;
+/// The most deltas that a [`Spare`] may lag behind.
+const MISSED_MAX: usize = 256;
+/// The most keys in the [`History`].
+const KEYS_MAX: usize = 1024;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The keys that the latest deltas wrote or removed.
+#[derive(Debug, Clone)]
+pub(crate) struct History(Arc<Mutex<Keys>>);
+
+#[derive(Debug, Default)]
+struct Keys {
+    /// Each key, with the revision that the records had before its delta.
+    keys: VecDeque<(Revision, RecordKey)>,
+    /// That revision of the latest delta whose keys are not all here.
+    forgotten: Option<Revision>,
+}
+
+impl History {
+    /// At least the keys at which records of this revision differ from any later version, or `None`
+    /// if the history does not reach back so far.
+    pub(crate) fn since(&self, revision: Revision) -> Option<BTreeSet<RecordKey>> {
+        let Keys { keys, forgotten } = &*lock(&self.0);
+        let later = keys.iter().rev().take_while(|(before, _)| *before >= revision);
+        (*forgotten < Some(revision)).then(|| later.map(|(_, key)| *key).collect())
+    }
+
+    fn add(&self, before: &RecordSet, step: &Delta) {
+        let Keys { keys, forgotten } = &mut *lock(&self.0);
+        // Such a delta removes records without naming them.
+        if !step.reset.is_empty() || !before.scopes.is_subset(&step.scopes) {
+            keys.clear();
+            *forgotten = Some(before.revision);
+            return;
+        }
+        for key in step.upserts.iter().map(Record::key).chain(step.removals.iter().copied()) {
+            if keys.len() == KEYS_MAX {
+                *forgotten = keys.pop_front().map(|(revision, _)| revision);
+            }
+            keys.push_back((before.revision, key));
+        }
+    }
+}
+
+/// An earlier version of the records, with the deltas since.
+struct Spare {
+    records: Arc<RecordSet>,
+    missed: Vec<Arc<Delta>>,
+}
+
+impl Spare {
+    /// Returns records that equal `current`.
+    fn catch_up(self, current: &RecordSet) -> RecordSet {
+        let mut records = Arc::unwrap_or_clone(self.records);
+        self.missed.into_iter().for_each(|step| records.apply(Arc::unwrap_or_clone(step)));
+        // Localizing changes the nodes without a delta.
+        if records.nodes != current.nodes {
+            records.nodes.clone_from(&current.nodes);
+        }
+        records.neighbours.clone_from(&current.neighbours);
+        records
+    }
+}
+
+/// The current records, and what makes their next version cheap.
+pub(crate) struct Versions {
+    current: watch::Sender<Arc<RecordSet>>,
+    /// The oldest comes first. They are used under the lock of `current`.
+    spares: Mutex<Vec<Spare>>,
+    history: History,
+}
+
+impl Versions {
+    pub(crate) fn new(records: RecordSet) -> Self {
+        // A consumer begins with empty records, which no deltas lead from.
+        let keys = Keys { forgotten: Some(Revision::MIN), ..Keys::default() };
+        let history = History(Arc::new(Mutex::new(keys)));
+        Self { current: watch::Sender::new(Arc::new(records)), spares: Mutex::default(), history }
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<RecordSet>> {
+        self.current.subscribe()
+    }
+
+    pub(crate) fn current(&self) -> Arc<RecordSet> {
+        Arc::clone(&self.current.borrow())
+    }
+
+    pub(crate) fn history(&self) -> History {
+        self.history.clone()
+    }
+
+    /// Publishes the version that a delta leads to.
+    pub(crate) fn apply(&self, step: Delta) {
+        self.modify(Some(step.clone()), |records| records.apply(step));
+    }
+
+    /// Publishes a new version. `edit` must apply `step`, and may change nodes and neighbours too.
+    pub(crate) fn modify(&self, step: Option<Delta>, edit: impl FnOnce(&mut RecordSet)) {
+        // Freeing a version takes long, so that waits until the readers have the new one.
+        let mut discarded = Vec::new();
+        self.current.send_modify(|current| {
+            let mut spares = lock(&self.spares);
+            if Arc::get_mut(current).is_none() {
+                let free = spares.iter().position(|spare| Arc::strong_count(&spare.records) == 1);
+                let next = match free {
+                    Some(at) => spares.remove(at).catch_up(current),
+                    None => RecordSet::clone(current),
+                };
+                let records = std::mem::replace(current, Arc::new(next));
+                spares.push(Spare { records, missed: Vec::new() });
+            }
+            if let Some(step) = step.map(Arc::new) {
+                self.history.add(current, &step);
+                spares.iter_mut().for_each(|spare| spare.missed.push(Arc::clone(&step)));
+            }
+            let lagging = spares.iter().take_while(|spare| spare.missed.len() > MISSED_MAX).count();
+            let surplus = lagging.max(spares.len().saturating_sub(SPARES_MAX));
+            discarded.extend(spares.drain(..surplus));
+            edit(Arc::make_mut(current));
+        });
+        drop(discarded);
+    }
+
+    /// Runs `work` while no other version can be published.
+    pub(crate) fn locked(&self, work: impl FnOnce()) {
+        self.current.send_if_modified(|_| {
+            work();
+            false
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::{
+        NetworkId, ServiceId,
+        record::{Scope, ServiceRecord},
+        spec::EndpointMode,
+    };
+
+    use super::*;
+
+    const NETWORK: NetworkId = NetworkId::from_bits(1);
+
+    fn service(id: u64, name: u64) -> Record {
+        Record::Service(ServiceRecord {
+            network: NETWORK,
+            id: ServiceId::from_bits(id.into()),
+            name: name.to_string(),
+            aliases: Vec::new(),
+            mode: EndpointMode::Vip,
+            vip: None,
+            vip6: None,
+            ports: Vec::new(),
+            bindings: Default::default(),
+            idle: false,
+            balancing: Default::default(),
+            stack: None,
+        })
+    }
+
+    #[test]
+    fn readers_of_any_version_get_the_next_one_and_all_keys_that_differ() {
+        let mut seed = 1_u64;
+        let mut below = |bound: u64| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (seed >> 33) % bound
+        };
+        let (versions, mut expected) = (Versions::new(RecordSet::default()), RecordSet::default());
+        let (mut readers, mut known) = (vec![versions.current(); 5], 0);
+        for round in 0..1000 {
+            let scope = Scope::Network(NETWORK);
+            let mut upserts = vec![service(below(30), round)];
+            // This pushes the other keys out of the history.
+            upserts.extend(vec![service(0, round); if below(100) == 0 { KEYS_MAX } else { 0 }]);
+            let step = Delta {
+                // A delta that only changes the scopes repeats a revision.
+                to: Revision::new(1 + round * 2 / 3).unwrap(),
+                reset: (below(100) == 0).then_some(scope).into_iter().collect(),
+                scopes: (below(100) > 0).then_some(scope).into_iter().collect(),
+                upserts,
+                removals: vec![service(below(30), 0).key()],
+            };
+            expected.apply(step.clone());
+            versions.apply(step);
+            assert_eq!(*versions.current(), expected);
+            let Some(reader) = readers.get_mut(below(7) as usize) else { continue };
+            let old = std::mem::replace(reader, versions.current());
+            let Some(keys) = versions.history().since(old.revision) else { continue };
+            known += 1;
+            for key in old.services.keys().chain(expected.services.keys()) {
+                let is_same = old.services.get(key) == expected.services.get(key);
+                assert!(is_same || keys.contains(&RecordKey::Service(key.0, key.1)), "{round}");
+            }
+        }
+        assert!(known > 400, "{known}");
+    }
+}

@@ -1,0 +1,141 @@
+//! The daemon's path from a delta to the maps, on a node whose managers and peers are simulated.
+//! Benchmarks use it to time changes among more tasks than a machine could run.
+//!
+//! The records, their file, the data plane's driver, the encrypted link's view and the resolver
+//! process are those of a member. There is no session, agent, prober or packet process.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use futures::FutureExt as _;
+use mesh_control::model::GatewayRange;
+use mesh_dns::snapshot::Policy;
+use mesh_types::{
+    NodeNumber, TaskId,
+    record::{Delta, RecordSet},
+    task::InterfaceSpec,
+};
+use tokio::{
+    sync::watch,
+    task::{JoinSet, block_in_place},
+    time::timeout,
+};
+
+use super::{
+    dataplane::{self, Facts},
+    persist::KeptRecords,
+    records::{Versions, batch_changes},
+    sealed::{ForEngine, follow_records},
+};
+use crate::{dns_process::Resolver, options::Options};
+
+/// A delta that is not applied after this time has failed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The node. It needs a multi-threaded runtime whose threads are in the node's network namespace.
+pub struct SimulatedNode {
+    records: Versions,
+    kept: KeptRecords,
+    dataplane: dataplane::Handle,
+    resolver: Arc<Resolver>,
+    _consumers: JoinSet<()>,
+}
+
+impl std::fmt::Debug for SimulatedNode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SimulatedNode").finish_non_exhaustive()
+    }
+}
+
+impl SimulatedNode {
+    /// Starts a node without records. `meshd` is the program that runs the resolver.
+    ///
+    /// # Errors
+    /// The data plane cannot be loaded, or the state directory cannot be made.
+    pub async fn start(
+        options: &Options,
+        node: NodeNumber,
+        vtep: IpAddr,
+        meshd: &Path,
+    ) -> Result<Self> {
+        let facts = Facts {
+            node,
+            vtep,
+            vxlan_port: 4789,
+            gateway_range: GatewayRange::default(),
+            publishes_everywhere: true,
+            publishes_at_routes: true,
+        };
+        let records = Versions::new(RecordSet::default());
+        let withdrawn = watch::channel(BTreeSet::new()).1;
+        let sealed = ForEngine {
+            link: watch::channel(None).1,
+            withdrawn: withdrawn.clone(),
+            path_mtu: watch::channel(BTreeMap::new()).1,
+            attached: watch::Sender::default(),
+        };
+        let loaded = dataplane::load(options, facts).await?;
+        let feed = (records.subscribe(), records.history());
+        let dataplane = dataplane::start(options, loaded, feed, withdrawn, sealed).await?;
+        let resolver = Arc::new(Resolver::start(meshd, &options.state_dir.join("dns"))?);
+        let mut consumers = JoinSet::new();
+        consumers.spawn(follow_records(records.subscribe(), node, watch::Sender::default()));
+        consumers.spawn(push_names(records.subscribe(), Arc::clone(&resolver)));
+        let kept = KeptRecords::new(&options.state_dir);
+        Ok(Self { records, kept, dataplane, resolver, _consumers: consumers })
+    }
+
+    /// Plugs in a task.
+    ///
+    /// # Errors
+    /// The data plane refuses the interface.
+    pub async fn attach(&self, netns: PathBuf, interface: InterfaceSpec) -> Result<()> {
+        let task = TaskId::from_bits(interface.endpoint.get().into());
+        self.dataplane.attach(task, netns, vec![interface]).await
+    }
+
+    /// Applies and persists a delta as a session does. Returns the time until the data plane has
+    /// acknowledged its revision.
+    ///
+    /// # Errors
+    /// The delta cannot be persisted, or the data plane does not converge.
+    pub async fn apply(&mut self, step: &Delta) -> Result<Duration> {
+        let (began, mut applied) = (Instant::now(), self.dataplane.applied());
+        self.records.apply(step.clone());
+        block_in_place(|| self.kept.append(step, || self.records.current()))?;
+        let failure = || format!("a delta is not applied: {:?}", self.dataplane.failure());
+        let reached = applied.wait_for(|applied| *applied >= step.to);
+        timeout(APPLY_TIMEOUT, reached).await.with_context(failure)??;
+        Ok(began.elapsed())
+    }
+
+    /// Checks that a round that computes and reads everything finds nothing to do.
+    ///
+    /// # Errors
+    /// The round has changed something, or has failed.
+    pub async fn audit(&self) -> Result<()> {
+        let report = self.dataplane.with(|engine| engine.round().now_or_never()).await?;
+        let report = report.context("the round did not run to its end")?;
+        ensure!(report.is_converged() && report.applied.is_empty(), "an audit found {report:?}");
+        Ok(())
+    }
+
+    /// Ends the resolver process. The kernel's state stays.
+    pub async fn stop(self) {
+        self.resolver.shutdown().await;
+    }
+}
+
+async fn push_names(mut records: watch::Receiver<Arc<RecordSet>>, resolver: Arc<Resolver>) {
+    while records.changed().await.is_ok() {
+        batch_changes(&records).await;
+        let records = Arc::clone(&records.borrow_and_update());
+        resolver.push_records(&records, Vec::new(), Vec::new(), Policy::default());
+    }
+}

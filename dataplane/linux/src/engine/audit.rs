@@ -1,0 +1,98 @@
+//! Decides when a round must read all maps from the kernel, which is called an audit.
+//!
+//! Among many records an audit takes a second or more, and changes would wait for it. So the large
+//! maps are compared with what the engine wrote in short steps, and an audit follows a difference.
+
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
+
+use mesh_dataplane::{Change, MapId};
+
+use super::Engine;
+use crate::mirror::Position;
+
+/// With fewer records than this an audit is short, and every periodic round is one.
+const STEPWISE_FROM: usize = 2000;
+/// Audits also replace the patched desired state with one that is computed from all records. So
+/// they run without a difference too, after a pause of this length for each record.
+const PAUSE_PER_RECORD: Duration = Duration::from_millis(20);
+/// A step ends once it has compared this many slots of `MAGLEV`.
+const SLOTS_PER_STEP: usize = 1 << 17;
+
+/// The part of the maps that the next step compares.
+#[derive(Debug)]
+enum Step {
+    /// A part of the map with this index in [`Change::MAPS`].
+    Map(usize, Position),
+    /// The tables from this offset on.
+    Tables(u32),
+}
+
+/// What has happened since the last audit.
+#[derive(Debug)]
+pub(super) struct Audit {
+    ended: Instant,
+    next: Step,
+    pub(super) found_damage: bool,
+}
+
+impl Audit {
+    pub(super) fn new() -> Self {
+        Self { ended: Instant::now(), next: Step::Tables(0), found_damage: false }
+    }
+}
+
+impl Engine {
+    /// Whether a periodic round should be an [`Engine::round`], whose cost grows with the records.
+    /// Otherwise [`Engine::follow`] is enough, as long as [`Engine::check_maps`] is called too.
+    #[must_use]
+    pub fn is_audit_due(&self) -> bool {
+        let count = self.record_count();
+        // After a failure every round computes everything, and the cause may be in the maps.
+        count < STEPWISE_FROM
+            || !self.settled
+            || self.audit.found_damage
+            || self.audit.ended.elapsed() >= PAUSE_PER_RECORD * count as u32
+            || self.is_migrating()
+    }
+
+    /// Compares about a thousand entries of the large maps with what the engine wrote. Successive
+    /// calls cover all entries, and a difference makes an audit due.
+    pub fn check_maps(&mut self) {
+        if self.is_audit_due() {
+            return;
+        }
+        // The next round reads the small maps from the kernel, and repairs them.
+        let small = MapId::ALL.into_iter().filter(|map| !Change::MAPS.contains(map));
+        small.for_each(|map| self.bpf.map(map).forget());
+        let (is_equal, next) = match &self.audit.next {
+            Step::Map(index, at) => self.check_entries(*index, at),
+            Step::Tables(offset) => self.check_tables(*offset),
+        };
+        (self.audit.found_damage, self.audit.next) = (!is_equal, next);
+    }
+
+    fn check_entries(&self, index: usize, at: &Position) -> (bool, Step) {
+        let Some(map) = Change::MAPS.get(index) else { return self.check_tables(0) };
+        // The audit reports why a map cannot be read.
+        match self.bpf.map(*map).compare(at).unwrap_or((false, None)) {
+            (is_equal, Some(next)) => (is_equal, Step::Map(index, next)),
+            (is_equal, None) => (is_equal, Step::Map(index + 1, Position::default())),
+        }
+    }
+
+    fn check_tables(&self, from: u32) -> (bool, Step) {
+        let (slots, mut compared, mut is_equal) = (self.bpf.maglev.slots(), 0, true);
+        for (offset, table) in self.tables.placed_from(from) {
+            if compared >= SLOTS_PER_STEP {
+                return (is_equal, Step::Tables(offset));
+            }
+            let held = slots.iter().skip(offset as usize).map(|slot| slot.load(Ordering::Relaxed));
+            is_equal &= table.iter().zip(held).all(|(slot, held)| slot.bits() == held);
+            compared += table.len();
+        }
+        (is_equal, Step::Map(0, Position::default()))
+    }
+}
