@@ -34,9 +34,10 @@ pub(crate) struct Overlay {
     /// Also measure an earlier release or another build, whose meshd and meshctl are in DIR.
     #[arg(long, value_name = "DIR", value_parser = selection::programs)]
     baseline: Option<PathBuf>,
-    /// Where the table and the JSON go.
-    #[arg(long, default_value = "bench/results")]
-    out: PathBuf,
+    /// Where the table and the JSON go. The default is bench/results, but a run with --only just
+    /// prints its table.
+    #[arg(long)]
+    out: Option<PathBuf>,
 }
 
 /// A workload, and the figure of its output that is reported.
@@ -172,7 +173,8 @@ pub(crate) fn run(options: &Overlay) -> Result<()> {
     let details = &[format!("samples of {} s", options.secs)];
     let report =
         table::Report { stem, heading: &heading(options), details, failures: "stalled / errors" };
-    report.write(Some(&options.out), rows)
+    let whole = options.only.is_none().then(|| PathBuf::from(selection::RESULTS));
+    report.write(options.out.clone().or(whole).as_deref(), rows)
 }
 
 fn row(measure: &Measure, paths: &[Path], options: &Overlay) -> Result<Row> {
@@ -188,7 +190,8 @@ fn row(measure: &Measure, paths: &[Path], options: &Overlay) -> Result<Row> {
             let out = once(measure, path, options.secs)
                 .with_context(|| format!("{} over {}", measure.name, path.name))?;
             let entry = all.entry(path.name).or_default();
-            entry.0.push(out[measure.figure].as_f64().unwrap_or(f64::NAN) * measure.scale);
+            let missing = || format!("{} over {} gave no figure: {out}", measure.name, path.name);
+            entry.0.push(out[measure.figure].as_f64().with_context(missing)? * measure.scale);
             entry.1 += out["stalled"].as_u64().unwrap_or(0);
             entry.2 += out["errors"].as_u64().unwrap_or(0);
         }

@@ -58,7 +58,16 @@ impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
 
     /// Returns the directory to which the results are saved, if any.
     pub(crate) fn out(&self, rounds: u16) -> Option<&Path> {
-        let whole = self.only.is_empty() && self.path.is_empty() && rounds >= ROUNDS_MIN;
+        self.out_if(self.only.is_empty(), rounds)
+    }
+
+    /// Like [`Self::out`], for a result file that has only these measures.
+    pub(crate) fn out_of(&self, measures: &[M], rounds: u16) -> Option<&Path> {
+        self.out_if(measures.iter().all(|measure| self.has(measure)), rounds)
+    }
+
+    fn out_if(&self, has_all: bool, rounds: u16) -> Option<&Path> {
+        let whole = has_all && self.path.is_empty() && rounds >= ROUNDS_MIN;
         self.out.as_deref().or(whole.then_some(Path::new(RESULTS)))
     }
 }

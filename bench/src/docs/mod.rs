@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::selection::RESULTS;
+use crate::{lb::BACKENDS_STEM, selection::RESULTS};
 
 /// The pages that have tables.
 const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
@@ -59,6 +59,12 @@ fn block(results: &Path, name: &str) -> Result<String> {
         "summary" => summary::table(results),
         "trust" => tables::trust(&serde_json::from_str(&read(&results.join("trust.json"))?)?),
         "ipvs" => tables::ipvs(&read(&results.join("ipvs.md"))?),
+        BACKENDS_STEM if !results.join(format!("{name}.json")).exists() => {
+            Ok("Not measured.".into())
+        }
+        BACKENDS_STEM => {
+            tables::side_by_side("lb --only backends,change", &results::load(results, name)?)
+        }
         _ => tables::side_by_side(name, &results::load(results, name)?),
     }
 }

@@ -2,6 +2,7 @@
 //! haproxy.
 
 mod balancers;
+mod change;
 
 use std::{fs, thread, time::Duration};
 
@@ -47,7 +48,7 @@ enum Part {
     Cpu,
     /// The CPU time of a connection on a node that knows many backends
     Backends,
-    /// The time in which such a node follows the change of one backend
+    /// The time in which such a node follows one change
     Change,
 }
 
@@ -97,6 +98,9 @@ const CROWDED: &str = "VIP, many services";
 const ALONE: (&str, &str) = ("one service", "benchl-alone");
 const AMONG: (&str, &str) = ("many services with backends", "benchl-among");
 
+/// The name of the result files of the parts `backends` and `change`.
+pub(crate) const BACKENDS_STEM: &str = "lb-backends";
+
 /// A figure of the workload `conn`.
 struct Measure {
     figure: &'static str,
@@ -118,11 +122,16 @@ pub(crate) fn clean() {
         Crowd::remove(node);
     }
     peers::remove(&balancers::HOSTS.map(|(name, _)| name));
+    let _ = fs::remove_dir_all(change::directory(AMONG.1));
     let _ = fs::remove_dir_all(balancers::directory());
 }
 
 pub(crate) fn run(options: &Lb) -> Result<()> {
     let selection = &options.selection;
+    if selection.has(&Part::Change) {
+        // This process runs parts of the daemon.
+        meshd::memory::configure_allocator();
+    }
     let mut rows = Vec::new();
     if selection.has(&Part::Published) {
         rows.extend(to_published_port(options)?);
@@ -135,27 +144,34 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
             rows.extend(failed.check("CPU time of a connection", subject, row));
         }
     }
-    if selection.has(&Part::Backends) {
-        for subject in selection.paths(&[Subject::Clear]) {
-            rows.extend(failed.check("many backends", subject, among_backends(options)));
+    let mut crowded = Vec::new();
+    for subject in selection.paths(&[Subject::Clear]) {
+        if selection.has(&Part::Backends) {
+            crowded.extend(failed.check("many backends", subject, among_backends(options)));
+        }
+        if selection.has(&Part::Change) {
+            let rows = change::rows(AMONG.1, options.services, options.rounds);
+            crowded.extend(failed.check("one change", subject, rows).into_iter().flatten());
         }
     }
-    if selection.has(&Part::Change) {
-        for subject in selection.paths(&[Subject::Clear]) {
-            rows.extend(failed.check("one change", subject, one_change(options)));
-        }
-    }
-    if rows.is_empty() {
+    if rows.is_empty() && crowded.is_empty() {
         failed.result()?;
         bail!("{}", selection::NOTHING);
     }
-    let mut details = vec![format!("samples of {} s", options.secs)];
-    if [Part::Cpu, Part::Backends, Part::Change].iter().any(|part| selection.has(part)) {
-        details.push(format!("*many services* are {}", options.services));
+    let details = &[
+        format!("samples of {} s", options.secs),
+        format!("*many services* are {}", options.services),
+    ];
+    for (stem, heading, parts, rows) in [
+        ("lb", heading(options), [Part::Published, Part::Cpu], rows),
+        (BACKENDS_STEM, backends_heading(options), [Part::Backends, Part::Change], crowded),
+    ] {
+        if !rows.is_empty() {
+            let heading = &(heading + &failed.paragraphs());
+            let report = Report { stem, heading, details, failures: "stalled / errors" };
+            report.write(selection.out_of(&parts, options.rounds), rows)?;
+        }
     }
-    let (heading, details) = (&(heading(options) + &failed.paragraphs()), &details);
-    let report = Report { stem: "lb", heading, details, failures: "stalled / errors" };
-    report.write(selection.out(options.rounds), rows)?;
     failed.result()
 }
 
@@ -244,17 +260,6 @@ fn among_backends(options: &Lb) -> Result<Row> {
     let verdicts = Vec::from_iter(Verdict::of(&figures, AMONG.0, ALONE.0, -1.05));
     let measure = "CPU time of a connection through a VIP, on one node".into();
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
-}
-
-/// Measures how long the change of one endpoint's record takes to reach the maps.
-fn one_change(Lb { services, rounds, .. }: &Lb) -> Result<Row> {
-    eprintln!("changing single backends among {services} services …");
-    let times = Crowd::time_changes(AMONG.1, *services, *rounds)?;
-    let times = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
-    let figures = vec![Figure::new(AMONG.0, times, 0, 0)];
-    let verdicts = Vec::from_iter(Verdict::below(&figures, AMONG.0, 20.0, "ms"));
-    let measure = "one change, from the records to the maps".into();
-    Ok(Row { measure, unit: "ms".into(), figures, verdicts })
 }
 
 /// Starts the earlier release's lab with a subject's kind of network, if it is to be measured.
@@ -347,10 +352,19 @@ fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
          client's address; mesh uses its tunnel and keeps the address. CPU time is that of the \
          whole machine. The networks of the paths that have an IPv6 row are dual-stack. \
          *Many services* are {services} on one network, each with a VIP; all but two have no \
-         tasks. *With backends*, a node without a daemon is given made-up records: the called \
-         service has one backend on that node, and each other has {}, spread over {} nodes that \
-         do not exist. One in {} of those publishes a port, and *one change* is of such a \
-         service.\n",
+         tasks.\n"
+    )
+}
+
+/// Returns the text above the table of the parts `backends` and `change`.
+fn backends_heading(Lb { rounds, services, .. }: &Lb) -> String {
+    format!(
+        "# Many services with backends\n\nMedians (least–greatest) of {rounds} rounds. A node is \
+         given the records of {services} services. The called service has one backend on that \
+         node, and each other has {}, spread over {} nodes that do not exist. One in {} of those \
+         publishes a port. In each round a backend of such a service goes and comes back, and then \
+         the whole service. A change is timed from the decoded delta until the daemon's driver \
+         acknowledges it, while the resolver and the encrypted link's view follow it too.\n",
         Crowd::BACKENDS,
         Crowd::PEERS,
         Crowd::PUBLISHED_EVERY

@@ -10,7 +10,6 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -83,19 +82,19 @@ impl Crowd {
     /// # Errors
     /// When the data plane cannot be loaded, or the records do not fit its default sizes.
     pub fn up(name: &str, services: u16) -> Result<Self> {
-        Ok(Self::build(name, services, 0)?.0)
+        let crowd = Self::bare(name)?;
+        crowd.inside(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(crowd.program(services))
+        })?;
+        Ok(crowd)
     }
 
-    /// Builds a node like [`Self::up`], and times changes of one backend of a published service
-    /// each: from handing the records to the engine until the maps have them.
+    /// Builds the namespaces and the uplink, for a caller that brings its own data plane.
     ///
     /// # Errors
-    /// Like [`Self::up`], and if a whole round afterwards finds anything left to do.
-    pub fn time_changes(name: &str, services: u16, changes: u16) -> Result<Vec<Duration>> {
-        Ok(Self::build(name, services, changes)?.1)
-    }
-
-    fn build(name: &str, services: u16, changes: u16) -> Result<(Self, Vec<Duration>)> {
+    /// When the kernel refuses one of them.
+    pub fn bare(name: &str) -> Result<Self> {
         Self::remove(name);
         let crowd = Self { name: name.to_owned() };
         mesh_linux::ensure_bpffs(&pins(name)).context("mount a bpffs")?;
@@ -103,8 +102,7 @@ impl Crowd {
             let netns = format!("{name}-{part}");
             netns::create(&netns).with_context(|| format!("make the namespace {netns}"))?;
         }
-        let node = File::open(crowd.netns(NODE)).context("open the node's namespace")?;
-        let times = wire::on_thread_in(&node, || {
+        crowd.inside(|| {
             tools::ip(&format!(
                 "link set lo up
                  link add eth0 type veth peer name wire0
@@ -113,10 +111,88 @@ impl Crowd {
                  link set wire0 up",
                 vtep(1)
             ))?;
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(crowd.program(services.into(), changes.into()))
+            Ok(())
         })?;
-        Ok((crowd, times))
+        Ok(crowd)
+    }
+
+    /// Runs `work` on a thread in the node's namespace.
+    ///
+    /// # Errors
+    /// Those of `work`, and when the namespace is gone.
+    pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let node = File::open(self.netns(NODE)).context("open the node's namespace")?;
+        wire::on_thread_in(&node, work)
+    }
+
+    /// The settings of the node's data plane.
+    ///
+    /// # Errors
+    /// When a constant of this module is out of range.
+    pub fn config(&self) -> Result<EngineConfig> {
+        Ok(EngineConfig {
+            node: NodeNumber::new(1)?,
+            vtep: vtep(1),
+            uplink: None,
+            publish_on: PublishOn::All,
+            pin_dir: pins(&self.name),
+            ipvs_netns: format!("{}-lb", self.name),
+            vxlan_port: 4789,
+            esp_port: NodeRecord::ESP_PORT,
+            via_device: false,
+            encrypt_in_bpf: false,
+            force_clsact: false,
+            gateway_range: "10.59.0.0/16".parse()?,
+            // The nodes of a lab have as many flows.
+            maps: MapSizes { flows: 1 << 16, ..MapSizes::default() },
+        })
+    }
+
+    /// The namespace and the interface of each of the node's tasks.
+    ///
+    /// # Errors
+    /// When a constant of this module is out of range.
+    pub fn tasks(&self) -> Result<Vec<(PathBuf, InterfaceSpec)>> {
+        let task = |(task, number): (&str, u32)| {
+            let interface = InterfaceSpec {
+                endpoint: EndpointId::new(number.into())?,
+                ifname: "eth0".to_owned(),
+                address: format!("{}/{PREFIX}", at(ENDPOINTS + number)).parse()?,
+                address6: None,
+                vni: Some(Vni::new(VNI)?),
+                gateway: GATEWAY.into(),
+                default_route: false,
+                mtu: Mtu::ETHERNET,
+                fixed_mac: None,
+                ipv6_disabled: false,
+                identity: Default::default(),
+            };
+            Ok((self.netns(task), interface))
+        };
+        [CALLER, BACKEND].into_iter().map(task).collect()
+    }
+
+    /// All records of a node with this many services.
+    ///
+    /// # Errors
+    /// When there are more services than ports.
+    pub fn records(services: u16) -> Result<Vec<Record>> {
+        let mut records = own_records()?;
+        for number in 2..=services.into() {
+            records.extend(remote_service(number)?);
+        }
+        Ok(records)
+    }
+
+    /// The records of one backend of a published service, and all records of that service. Each
+    /// `turn` picks a service far from the last one.
+    ///
+    /// # Errors
+    /// When there are more services than ports.
+    pub fn sample(services: u16, turn: u16) -> Result<[Vec<Record>; 2]> {
+        let other = u32::from(turn) * 997 % u32::from(services.max(2) - 1);
+        let service = 2 + other - other % Self::PUBLISHED_EVERY;
+        Ok([remote_task(service, 0)?, remote_service(service)?])
     }
 
     /// Removes what a node of this name has left, if anything.
@@ -145,68 +221,16 @@ impl Crowd {
     }
 
     /// Programs the kernel. Programs and maps are pinned, so they outlive the engine.
-    async fn program(&self, services: u32, changes: u32) -> Result<Vec<Duration>> {
-        let mut engine = Engine::open(EngineConfig {
-            node: NodeNumber::new(1)?,
-            vtep: vtep(1),
-            uplink: None,
-            publish_on: PublishOn::All,
-            pin_dir: pins(&self.name),
-            ipvs_netns: format!("{}-lb", self.name),
-            vxlan_port: 4789,
-            esp_port: NodeRecord::ESP_PORT,
-            via_device: false,
-            encrypt_in_bpf: false,
-            force_clsact: false,
-            gateway_range: "10.59.0.0/16".parse()?,
-            // The nodes of a lab have as many flows.
-            maps: MapSizes { flows: 1 << 16, ..MapSizes::default() },
-        })?;
-        let mut current = Arc::new(records(services)?);
-        engine.set_records(Arc::clone(&current));
-        for (task, number) in [CALLER, BACKEND] {
-            let interface = InterfaceSpec {
-                endpoint: EndpointId::new(number.into())?,
-                ifname: "eth0".to_owned(),
-                address: format!("{}/{PREFIX}", at(ENDPOINTS + number)).parse()?,
-                address6: None,
-                vni: Some(Vni::new(VNI)?),
-                gateway: GATEWAY.into(),
-                default_route: false,
-                mtu: Mtu::ETHERNET,
-                fixed_mac: None,
-                ipv6_disabled: false,
-            };
-            engine.attach(&self.netns(task), &[interface]).await?;
+    async fn program(&self, services: u16) -> Result<()> {
+        let (mut engine, mut set) = (Engine::open(self.config()?)?, RecordSet::default());
+        Self::records(services)?.into_iter().for_each(|record| set.insert(record));
+        engine.set_records(Arc::new(set));
+        for (netns, interface) in self.tasks()? {
+            engine.attach(&netns, &[interface]).await?;
         }
         let failures = engine.round().await.failures;
         ensure!(failures.is_empty(), "{} steps failed: {:?}", failures.len(), failures.first());
-        let mut times = Vec::new();
-        for change in 0..changes {
-            // A backend goes, and comes back with the next change. The services are far apart.
-            let other = change / 2 * 997 % (services - 1).max(1);
-            let service = 2 + other - other % Self::PUBLISHED_EVERY;
-            let mut next = RecordSet::clone(&current);
-            for record in remote_task(service, 0)? {
-                if change.is_multiple_of(2) {
-                    next.remove(record.key());
-                } else {
-                    next.insert(record);
-                }
-            }
-            // A daemon keeps the earlier version too, so the engine does not free it.
-            let _earlier = std::mem::replace(&mut current, Arc::new(next));
-            let began = Instant::now();
-            engine.set_records(Arc::clone(&current));
-            let report = engine.follow().await;
-            times.push(began.elapsed());
-            ensure!(report.is_converged() && !report.applied.is_empty(), "a change: {report:?}");
-        }
-        if changes > 0 {
-            let left = engine.round().await.applied;
-            ensure!(left.is_empty(), "the changes left this to do: {left:?}");
-        }
-        Ok(times)
+        Ok(())
     }
 }
 
@@ -218,10 +242,11 @@ fn vtep(node: u8) -> IpAddr {
     Ipv4Addr::new(192, 0, 2, node).into()
 }
 
-fn records(services: u32) -> Result<RecordSet> {
-    let mut set = RecordSet::default();
+/// The records of the nodes, of the networks, and of this node's tasks with their service.
+fn own_records() -> Result<Vec<Record>> {
+    let mut records = Vec::new();
     for number in 1..=1 + Crowd::PEERS {
-        set.insert(Record::Node(NodeRecord {
+        records.push(Record::Node(NodeRecord {
             id: NodeId::from_bits(number.into()),
             number: NodeNumber::new(number.into())?,
             name: format!("n{number}"),
@@ -249,7 +274,7 @@ fn records(services: u32) -> Result<RecordSet> {
         encrypted: false,
         rotated: None,
     };
-    set.insert(Record::Network(NetworkRecord {
+    records.push(Record::Network(NetworkRecord {
         id: INGRESS,
         name: "ingress".to_owned(),
         vni: Vni::new(INGRESS_VNI)?,
@@ -259,26 +284,27 @@ fn records(services: u32) -> Result<RecordSet> {
         ingress: true,
         ..app.clone()
     }));
-    set.insert(Record::Network(app));
+    records.push(Record::Network(app));
     // The caller belongs to no service that has a record.
-    set.insert(Record::Endpoint(endpoint(CALLER.1, 0, 1)?));
-    set.insert(Record::Service(service(1)));
-    set.insert(Record::Endpoint(endpoint(BACKEND.1, 1, 1)?));
-    for number in 2..=services {
-        set.insert(Record::Service(service(number)));
-        if is_published(number) {
-            let published = u16::try_from(PORTS + number).context("too many services")?;
-            let ports = vec![PortSpec { protocol: Protocol::Tcp, target: 80, published }];
-            let record = ServiceRecord { network: INGRESS, vip: None, ports, ..service(number) };
-            set.insert(Record::Service(record));
-        }
-        for backend in 0..Crowd::BACKENDS {
-            for record in remote_task(number, backend)? {
-                set.insert(record);
-            }
-        }
+    records.push(Record::Endpoint(endpoint(CALLER.1, 0, 1)?));
+    records.push(Record::Service(service(1)));
+    records.push(Record::Endpoint(endpoint(BACKEND.1, 1, 1)?));
+    Ok(records)
+}
+
+/// The records of a service whose backends are on other nodes.
+fn remote_service(number: u32) -> Result<Vec<Record>> {
+    let mut records = vec![Record::Service(service(number))];
+    if is_published(number) {
+        let published = u16::try_from(PORTS + number).context("too many services")?;
+        let ports = vec![PortSpec { protocol: Protocol::Tcp, target: 80, published }];
+        let record = ServiceRecord { network: INGRESS, vip: None, ports, ..service(number) };
+        records.push(Record::Service(record));
     }
-    Ok(set)
+    for backend in 0..Crowd::BACKENDS {
+        records.extend(remote_task(number, backend)?);
+    }
+    Ok(records)
 }
 
 fn is_published(service: u32) -> bool {

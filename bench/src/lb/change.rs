@@ -1,0 +1,125 @@
+//! Times single changes from a manager's delta to the maps, on a node with many services.
+
+use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Duration};
+
+use anyhow::Result;
+use clap::Parser;
+use mesh_lab::Crowd;
+use mesh_types::{
+    Revision,
+    record::{Delta, Record},
+};
+use meshd::{node::simulated::SimulatedNode, options::Options};
+
+use crate::table::{Figure, Row, Verdict};
+
+/// What goes and comes back, in the order of [`Crowd::sample`].
+const KINDS: [&str; 2] = ["a backend", "a service with its backends"];
+const TARGET_MS: f64 = 20.0;
+/// The pause between changes. It does not divide a second, so some changes meet the daemon's timer.
+const PAUSE: Duration = Duration::from_millis(130);
+
+#[derive(Parser)]
+struct Defaults {
+    #[command(flatten)]
+    options: Options,
+}
+
+/// The state directory of the node of this name.
+pub(super) fn directory(name: &str) -> PathBuf {
+    env::temp_dir().join(format!("mesh-{name}"))
+}
+
+/// Returns a row with all changes, and one with the slowest.
+pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 2]> {
+    eprintln!("making single changes among {services} services …");
+    let crowd = Crowd::bare(name)?;
+    let config = crowd.config()?;
+    let options = Options {
+        state_dir: directory(name),
+        pin_dir: config.pin_dir,
+        ipvs_netns: config.ipvs_netns,
+        conntrack_entries: config.maps.flows,
+        ..Defaults::try_parse_from(["meshd"])?.options
+    };
+    fs::create_dir_all(&options.state_dir)?;
+    let meshd = env::current_exe()?.with_file_name("meshd");
+    let times = crowd.inside(|| {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        runtime.worker_threads(2).enable_all().build()?.block_on(async {
+            let mut node = SimulatedNode::start(&options, config.node, config.vtep, &meshd).await?;
+            let times = measure(&mut node, &crowd, services, rounds).await;
+            node.stop().await;
+            times
+        })
+    })?;
+    let slowest = times.each_ref().map(|times| vec![times.iter().copied().fold(0.0, f64::max)]);
+    Ok([row("one change, from the delta to the maps", times), row("the slowest change", slowest)])
+}
+
+fn row(measure: &str, times: [Vec<f64>; 2]) -> Row {
+    let figures: Vec<_> =
+        KINDS.iter().zip(times).map(|(kind, times)| Figure::new(kind, times, 0, 0)).collect();
+    let verdicts =
+        KINDS.iter().filter_map(|kind| Verdict::below(&figures, kind, TARGET_MS, "ms")).collect();
+    Row { measure: measure.into(), unit: "ms".into(), figures, verdicts }
+}
+
+/// Returns the milliseconds of each change, for each of [`KINDS`].
+async fn measure(
+    node: &mut SimulatedNode,
+    crowd: &Crowd,
+    services: u16,
+    rounds: u16,
+) -> Result<[Vec<f64>; 2]> {
+    let mut all = Crowd::records(services)?;
+    for record in &mut all {
+        if let Record::Network(network) = record {
+            network.encrypted = true;
+        }
+    }
+    let scopes: BTreeSet<_> = all.iter().map(|record| record.key().scope()).collect();
+    let mut revision = 1;
+    let mut next = || -> Result<Delta> {
+        revision += 1;
+        Ok(Delta { to: Revision::new(revision)?, scopes: scopes.clone(), ..Delta::default() })
+    };
+    let first = node.apply(&Delta { upserts: all, reset: scopes.clone(), ..next()? }).await?;
+    eprintln!("all records are in the maps after {first:.1?}");
+    for (netns, interface) in crowd.tasks()? {
+        node.attach(netns, interface).await?;
+    }
+    let mut times = [Vec::new(), Vec::new()];
+    for round in 0..=rounds {
+        for (records, times) in Crowd::sample(services, round)?.into_iter().zip(&mut times) {
+            let gone = Delta { removals: records.iter().map(Record::key).collect(), ..next()? };
+            for step in [gone, Delta { upserts: records, ..next()? }] {
+                tokio::time::sleep(PAUSE).await;
+                let time = node.apply(&step).await?;
+                // In round 0 the node makes its second copy of the records, once in its life.
+                times.extend((round > 0).then_some(time.as_secs_f64() * 1e3));
+            }
+        }
+    }
+    // All that went has come back, so maps that had never changed would pass the audit.
+    let [backend, _] = Crowd::sample(services, 0)?;
+    node.apply(&Delta { removals: backend.iter().map(Record::key).collect(), ..next()? }).await?;
+    node.audit().await?;
+    Ok(times)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The run ends with an audit. It has enough records for all that a node does among many.
+    #[test]
+    fn deltas_leave_the_maps_as_a_full_round_would() {
+        let name = format!("change-{}", std::process::id());
+        let rows = rows(&name, 200, 1);
+        let _ = fs::remove_dir_all(directory(&name));
+        let [all, _] = rows.unwrap();
+        println!("{:?}", all.figures);
+        assert!(all.figures.iter().all(|figure| figure.rounds.len() == 2));
+    }
+}
