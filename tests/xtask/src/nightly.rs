@@ -52,6 +52,16 @@ const SUITES: &[Suite] = &[
         seeds: first_and_count,
     },
     Suite {
+        name: "scale",
+        // This test has no seeds, so it runs once.
+        share: u64::MAX,
+        chunk: 1,
+        side_by_side: false,
+        target: &["--lib"],
+        filter: "store::scale_tests::",
+        seeds: |_| vec![("MESH_SCALE_SERVICES", "10000".to_owned())],
+    },
+    Suite {
         name: "raft",
         share: 10,
         chunk: 24,

@@ -88,18 +88,13 @@ fn start_services(count: u16) -> Vec<Duration> {
     times
 }
 
-/// Keeps the next test working, which is too slow for every run.
+/// The fastest of 50 services is compared, because other programs slow down some. `cargo xtask
+/// nightly scale` runs this with 10,000 services.
 #[test]
-fn a_manager_takes_50_services() {
-    start_services(50);
-}
-
-/// The fastest of a hundred services is compared, because other programs slow down some.
-#[test]
-#[ignore = "too slow for every run"]
-fn the_last_of_10_000_services_with_100_000_tasks_costs_about_as_much_as_the_first() {
-    let times = start_services(10_000);
-    let [first, last] = [0, 9_900].map(|from| *times[from..from + 100].iter().min().unwrap());
+fn the_last_service_costs_about_as_much_as_the_first() {
+    let count = std::env::var("MESH_SCALE_SERVICES").map_or(200, |count| count.parse().unwrap());
+    let times = start_services(count);
+    let [first, last] = [0, times.len() - 50].map(|at| *times[at..at + 50].iter().min().unwrap());
     println!("one service with its tasks: {first:?} at first, {last:?} at last");
     assert!(last < first * 4);
 }
