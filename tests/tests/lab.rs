@@ -72,7 +72,7 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "direct",
-            meshd_args: &["--metrics-addr", "0.0.0.0:9323"],
+            meshd_args: &["--metrics-addr", "0.0.0.0:9323", "--flow-metrics-pairs", "100"],
             ipv6: true,
             groups: &[
                 cases::cluster::GROUP,
@@ -96,6 +96,7 @@ fn main() -> ExitCode {
                 cases::doctor::GROUP,
                 cases::dns::GROUP,
                 cases::gateway::GROUP,
+                cases::flows::GROUP,
                 cases::trace::GROUP,
                 cases::heal::GROUP,
             ],
@@ -243,6 +244,12 @@ fn main() -> ExitCode {
             name: "long-ipv4-only",
             topology: Topology { managers: 1, families: Families::Ipv4, ..FIVE },
             groups: &[cases::ipv6::GROUP, cases::datagrams::GROUP],
+            ..USUAL
+        },
+        Plan {
+            name: "long-slow",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            groups: &[cases::slow::GROUP],
             ..USUAL
         },
         Plan {

@@ -1,14 +1,14 @@
 //! `meshctl events`: streams the cluster's events.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Args;
-use http_body_util::BodyExt as _;
 use jiff::{Timestamp, tz::TimeZone};
 use mesh_api::Event;
 use serde_json::json;
 
 use crate::{
     client::{Client, filter_query},
+    json_lines,
     output::{ObjectFormat, object, print_line},
     since::since,
 };
@@ -35,19 +35,8 @@ pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<()> {
     let times = [("since", &args.since), ("until", &args.until)];
     let times = times.into_iter().filter_map(|(key, at)| Some(format!("{key}={}", at.as_ref()?)));
     let query: Vec<String> = times.chain([filter_query(&args.filter)?]).collect();
-    let mut body = client.stream(&format!("/events?{}", query.join("&"))).await?;
-    let mut rest = Vec::new();
-    while let Some(part) = body.frame().await {
-        let part = part.context("the stream of the daemon broke")?;
-        rest.extend_from_slice(part.data_ref().map(AsRef::as_ref).unwrap_or_default());
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = rest.drain(..=end).collect();
-            let event = serde_json::from_slice(&line)
-                .context("an event of the daemon's is not understood: is it another version?")?;
-            print(&event, args.format.as_ref())?;
-        }
-    }
-    Ok(())
+    let body = client.stream(&format!("/events?{}", query.join("&"))).await?;
+    json_lines::for_each(body, |event: Event| print(&event, args.format.as_ref())).await
 }
 
 fn print(event: &Event, format: Option<&ObjectFormat>) -> Result<()> {

@@ -11,15 +11,18 @@
 mod client;
 mod cni;
 mod complete;
+mod dashboard;
 mod disk;
 mod doctor;
 mod env_file;
 mod events;
 mod flags;
+mod flows;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod image;
 mod inspect;
+mod json_lines;
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "labs print only their own text")]
 mod lab;
 mod login;
@@ -131,6 +134,7 @@ enum Command {
     Events(events::EventsArgs),
     /// Show the cluster on one screen: quorum, nodes, services, networks, warnings
     Status(status::StatusArgs),
+    Dashboard(dashboard::DashboardArgs),
     Doctor(doctor::DoctorArgs),
     /// Follow a packet and its answer through the cluster, and say where they are lost
     ///
@@ -138,6 +142,10 @@ enum Command {
     /// --watch, and from outside the cluster, it waits for one. The exit status is 0 if the packet
     /// was answered, or is a datagram that a task took.
     Trace(trace::TraceArgs),
+    /// Show who talks to whom: connections by source, destination and port
+    ///
+    /// Every node counts the connections of its tasks all the time. This command sums all nodes.
+    Flows(flows::FlowsArgs),
     #[command(subcommand)]
     Wait(wait::Command),
     /// Run commands in tasks, and show their logs and statistics
@@ -280,8 +288,10 @@ fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
             Command::Volume(command) => volume::run(&client, command).await,
             Command::Task(command) => return task::run(&client, command).await,
             Command::Trace(args) => return trace::run(&client, args).await,
+            Command::Flows(args) => flows::run(&client, args).await,
             Command::Events(args) => events::run(&client, args).await,
             Command::Status(args) => status::run(&client, args).await,
+            Command::Dashboard(args) => dashboard::run(&client, args).await,
             Command::Doctor(args) => doctor::run(&client, args).await,
             Command::Wait(command) => wait::run(&client, command).await,
             Command::Lab(_) | Command::Whoami(_) | Command::Completion { .. } | Command::Man(_) => {

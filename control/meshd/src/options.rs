@@ -335,6 +335,15 @@ pub struct Options {
     /// API's socket always has them.
     #[arg(long, env = "MESH_METRICS_ADDR", value_name = "IP:PORT")]
     pub metrics_addr: Option<SocketAddr>,
+    /// How many pairs of services get metrics of their connections, at most 4000; 0: none.
+    #[arg(
+        long,
+        env = "MESH_FLOW_METRICS_PAIRS",
+        default_value_t = 0,
+        value_parser = clap::value_parser!(u32).range(0..=4000),
+        value_name = "N"
+    )]
+    pub flow_metrics_pairs: u32,
     /// For tests of slow nodes: the kernel hears of every change this many milliseconds late.
     #[arg(long, hide = true, default_value_t = 0, value_name = "MS")]
     pub fault_apply_late: u64,

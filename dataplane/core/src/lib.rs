@@ -12,6 +12,7 @@
 //! - [`reach`]: the addresses at which a published port answers on this node.
 //! - [`ports`]: published ports that a host program already had.
 //! - [`probe`]: probes that a peer's BPF programs answer even if its daemon is down.
+//! - [`traffic`]: the history of the connections that the programs count.
 //!
 //! Nothing here touches a kernel, reads a clock or draws randomness; `mesh-linux` observes and
 //! applies. Everything is ordered (`BTreeMap`), so equal inputs give equal bytes.
@@ -34,6 +35,7 @@ mod room;
 pub mod service;
 mod slots;
 pub mod tables;
+pub mod traffic;
 
 pub use change::Change;
 pub use desired::{

@@ -40,6 +40,8 @@ pub mod stop;
 pub mod task;
 pub mod template;
 pub mod trace;
+pub mod traffic;
+pub mod traffic_report;
 pub mod usage;
 pub mod volume;
 

@@ -3,7 +3,7 @@
 //! Each metric is a static in [`list`], with its help text. Events are counted where they happen.
 //! State, such as the leader or the number of tasks, is read at each scrape, in
 //! `meshd::node::scrape`. No label holds a name that users choose, so the number of series does not
-//! grow with the workload.
+//! grow with the workload. The exception is `mesh_flow_*`, which a setting turns on and bounds.
 
 pub mod list;
 mod process;

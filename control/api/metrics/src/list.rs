@@ -75,6 +75,11 @@ metrics! {
          two";
     LB_FLOWS_MAX = Gauge "mesh_lb_flows_max" [] "Entries that the flow table has room for";
 
+    FLOW_CONNECTIONS = Counter "mesh_flow_connections_total" ["source", "destination"]
+        "With `flow_metrics_pairs`: connections that this node counted, by pair of services";
+    FLOW_REFUSED = Counter "mesh_flow_refused_total" ["source", "destination"]
+        "Those of these connections that were refused";
+
     DNS_UP = Gauge "mesh_dns_up" [] "1 while the resolver process is connected to the daemon";
     DNS_LOST = Counter "mesh_dns_lost_total" []
         "How often the daemon lost the resolver process, which is then started again";

@@ -16,6 +16,7 @@ mod doctor;
 mod error;
 pub mod events;
 mod find;
+mod flows;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod held_ports;
@@ -37,6 +38,7 @@ mod rest;
 pub mod routes;
 mod secrets;
 mod services;
+mod survey;
 mod swarm;
 mod system;
 mod task_stats;

@@ -26,6 +26,7 @@ use mesh_types::{
     payload::Sensitive,
     spec::Labels,
     trace::{TraceRequest, TraceResponse},
+    traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
     usage::{UsageRequest, UsageResponse},
 };
 use mesh_volume::Volumes;
@@ -37,6 +38,9 @@ use super::{
     error::ApiError,
     events::{Feed, LocalEvents},
 };
+
+/// A node's connections. The stream ends if the node is lost, and dropping it unsubscribes.
+pub type ConnectionStream = futures::stream::BoxStream<'static, ConnectionBatch>;
 
 /// The operations that the handlers need from the node.
 #[async_trait]
@@ -217,6 +221,30 @@ pub trait NodeApi: Send + Sync + 'static {
         node: NodeId,
         service: ServiceId,
     ) -> Result<Option<LoadsResponse>, ApiError>;
+
+    /// A node's counts of who talked to whom; `None` if its release does not keep them.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn traffic(
+        &self,
+        _node: NodeId,
+        _request: &TrafficRequest,
+    ) -> Result<Option<TrafficReport>, ApiError> {
+        Ok(None)
+    }
+
+    /// Streams the connections that a node sees from now on; `None` if its release cannot.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn connections(
+        &self,
+        _node: NodeId,
+        _request: &ConnectionsRequest,
+    ) -> Result<Option<ConnectionStream>, ApiError> {
+        Ok(None)
+    }
 
     /// Runs one step of a trace on a node.
     ///

@@ -177,6 +177,8 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/service/{id}/why", (Manager, 0), warnings::why),
         row(GET, "/mesh/node/stats", (Nothing, 0), own::stats),
         row(GET, "/mesh/service/{id}/lb", (Manager, 0), super::balancing::show),
+        row(GET, "/mesh/flows", (Manager, 0), super::flows::list),
+        row(GET, "/mesh/flows/follow", (Manager, 0), super::flows::follow::stream),
         row(GET, "/mesh/volume/{name}/nodes", (Manager, 0), volumes::nodes),
         row(GET, "/mesh/task/stats", (Manager, 0), task_stats::all),
         row(POST, "/mesh/task/{id}/exec", (Manager, JSON), own::exec),

@@ -67,7 +67,7 @@ pub struct Backend {
 pub struct UncountedNode {
     /// The node's name.
     pub node: String,
-    /// The node runs a release that counts no flows and supports only Maglev.
+    /// The node runs a release that does not keep these counts.
     pub too_old: bool,
     /// Why the flows are not counted, as a sentence.
     pub reason: String,

@@ -19,6 +19,7 @@ mod container_spec;
 mod doctor;
 mod error;
 mod events;
+mod flows;
 mod image;
 mod job;
 mod limits;
@@ -49,6 +50,9 @@ pub use container_spec::{
 pub use doctor::{Finding, Verdict};
 pub use error::{ErrorBody, ErrorCause};
 pub use events::{Actor, Event};
+pub use flows::{
+    Flow, FlowConnection, FlowEvent, FlowNode, FlowPeer, FlowPeerKind, Flows, NoFlows,
+};
 pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,
 };

@@ -20,7 +20,10 @@ use mesh_pki::{
     self as pki,
     tls::{ClientTls, Expect},
 };
-use mesh_types::NodeId;
+use mesh_types::{
+    NodeId,
+    traffic_report::{ConnectionBatch, ConnectionsRequest},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use tokio::{
@@ -312,6 +315,21 @@ impl RpcClient {
         patience: Duration,
     ) -> Result<FrameReader<LogsOutput>, CallError> {
         self.stream((address, expect), Route::Logs, request, patience, FRAME_LIMIT).await
+    }
+
+    /// Streams the connections that a node sees, until either side drops the stream. The timeout
+    /// applies only to opening the stream.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn connections(
+        &self,
+        address: SocketAddr,
+        expect: Expect,
+        request: &ConnectionsRequest,
+        timeout: Duration,
+    ) -> Result<FrameReader<ConnectionBatch>, CallError> {
+        self.stream((address, expect), Route::Connections, request, timeout, FRAME_LIMIT).await
     }
 
     /// Sends one request whose response is a stream of messages of at most `limit` bytes each.

@@ -66,6 +66,10 @@ pub enum Route {
     Usage,
     /// Counts the flows that a node has sent to each backend of a service.
     Loads,
+    /// Reads a node's counts of who talked to whom.
+    Traffic,
+    /// Streams the single connections that a node sees.
+    Connections,
     /// Asks whether a node has a volume.
     Volume,
     /// A node announces that it is leaving the cluster.
@@ -107,6 +111,8 @@ impl Route {
             Self::Trace => "/trace".into(),
             Self::Usage => "/usage".into(),
             Self::Loads => "/loads".into(),
+            Self::Traffic => "/traffic".into(),
+            Self::Connections => "/connections".into(),
             Self::Volume => "/volume".into(),
             Self::Leave => "/leave".into(),
             Self::AntiEntropy => "/antientropy".into(),
@@ -138,6 +144,8 @@ impl Route {
             "/trace" => Self::Trace,
             "/usage" => Self::Usage,
             "/loads" => Self::Loads,
+            "/traffic" => Self::Traffic,
+            "/connections" => Self::Connections,
             "/volume" => Self::Volume,
             "/leave" => Self::Leave,
             "/antientropy" => Self::AntiEntropy,
@@ -164,6 +172,7 @@ impl Route {
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
             Self::Keys | Self::Link | Self::Payloads | Self::Loads | Self::Volume => 4 << 10,
             Self::Attachments | Self::Doctor => MIB,
+            Self::Traffic | Self::Connections => 4 << 10,
             Self::Trace => 16 << 10,
             Self::Neighbour => 1 << 10,
             // A tunnel's body is passed on, never collected.

@@ -79,6 +79,8 @@ impl Route {
             | Self::Paths
             | Self::Usage
             | Self::Loads
+            | Self::Traffic
+            | Self::Connections
             | Self::Volume
             | Self::Recovery => (Caller::Manager, Standing::RecordedManager),
         };

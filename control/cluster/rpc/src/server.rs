@@ -35,6 +35,7 @@ use mesh_raft::RpcKind;
 use mesh_types::{
     NodeId,
     trace::{TraceRequest, TraceResponse},
+    traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
 };
 use rustls_pki_types::CertificateDer;
 use serde::{Serialize, de::DeserializeOwned};
@@ -218,6 +219,19 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// Runs one step of a trace.
     async fn trace(&self, _: TraceRequest) -> Result<TraceResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// This node's counts of who talked to whom.
+    async fn traffic(&self, _: TrafficRequest) -> Result<TrafficReport, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Streams single connections. The server drops the stream when the caller disconnects.
+    async fn connections(
+        &self,
+        _: ConnectionsRequest,
+    ) -> Result<BoxStream<'static, ConnectionBatch>, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 
@@ -726,22 +740,12 @@ async fn member_call(
         Route::Session => {
             let request = message(&read(body, route).await?)?;
             let request = SessionRequest { seen: Some(remote.ip()), ..request };
-            let mut updates = handler.session(from, request).await?;
-            let (writer, body) = frames::channel();
-            tokio::spawn(async move {
-                loop {
-                    let update = tokio::select! {
-                        update = updates.next() => update,
-                        () = writer.closed() => break,
-                    };
-                    let Some(update) = update else { break };
-                    if let Err(error) = writer.send(&update).await {
-                        tracing::debug!(node = %from.node, %error, "a session ended");
-                        break;
-                    }
-                }
-            });
-            Ok(Response::new(BoxBody::new(body)))
+            Ok(streamed(handler.session(from, request).await?, from.node, route))
+        }
+        Route::Traffic => done(&handler.traffic(message(&read(body, route).await?)?).await?),
+        Route::Connections => {
+            let request = message(&read(body, route).await?)?;
+            Ok(streamed(handler.connections(request).await?, from.node, route))
         }
         Route::Renew => {
             let request = message(&read(body, route).await?)?;
@@ -767,6 +771,29 @@ async fn member_call(
             Ok(Response::new(BoxBody::new(body)))
         }
     }
+}
+
+/// Responds with a stream of messages, and drops the stream when the caller disconnects.
+fn streamed<T: Serialize + Send + Sync + 'static>(
+    mut messages: BoxStream<'static, T>,
+    node: NodeId,
+    route: Route,
+) -> Answer {
+    let (writer, body) = frames::channel();
+    tokio::spawn(async move {
+        loop {
+            let message = tokio::select! {
+                message = messages.next() => message,
+                () = writer.closed() => break,
+            };
+            let Some(message) = message else { break };
+            if let Err(error) = writer.send(&message).await {
+                tracing::debug!(%node, %route, %error, "a stream ended");
+                break;
+            }
+        }
+    });
+    Response::new(BoxBody::new(body))
 }
 
 fn invalid(why: impl std::fmt::Display) -> RpcError {

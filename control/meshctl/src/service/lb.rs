@@ -13,6 +13,7 @@ use serde_json::json;
 use super::balance::shown_affinity;
 use crate::{
     client::{Client, escape},
+    flows::uncounted,
     output::{Format, ObjectFormat, Table, fields, object, print_lines, warning},
 };
 
@@ -94,14 +95,7 @@ fn warnings(balancing: &ServiceBalancing) -> Vec<String> {
         let from = Vec::from_iter(from).join(", ");
         messages.push(format!("the backends on {node} cannot be reached from {from}"));
     }
-    let (old, silent): (Vec<_>, Vec<_>) = balancing.uncounted.iter().partition(|node| node.too_old);
-    for node in silent {
-        messages.push(format!("the flows of {} are not counted: {}", node.node, node.reason));
-    }
-    if !old.is_empty() {
-        let old = old.iter().map(|node| &*node.node).collect::<Vec<_>>().join(", ");
-        messages.push(format!("the flows of {old} are not counted: meshd is too old there"));
-    }
+    messages.extend(uncounted(&balancing.uncounted));
     messages
 }
 

@@ -23,15 +23,16 @@ use mesh_server::{
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
-        Counter, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager,
-        Leadership, LocalState, Membership, NextRoot, NodeApi, NodeStats, RestoreRequest,
-        SwarmState,
+        ConnectionStream, Counter, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens,
+        KnownManager, Leadership, LocalState, Membership, NextRoot, NodeApi, NodeStats,
+        RestoreRequest, SwarmState,
     },
 };
 use mesh_types::{
     NodeId, NodeNumber, TaskId,
     task::TaskState,
     trace::{TraceRequest, TraceResponse},
+    traffic_report::{ConnectionsRequest, TrafficReport, TrafficRequest},
     whole,
 };
 use mesh_volume::Volumes;
@@ -586,6 +587,22 @@ impl NodeApi for Node {
     ) -> Result<Option<messages::LoadsResponse>, ApiError> {
         let (member, manager) = self.manager()?;
         super::loads::ask(&member, &manager, node, service).await
+    }
+
+    async fn traffic(
+        &self,
+        node: NodeId,
+        request: &TrafficRequest,
+    ) -> Result<Option<TrafficReport>, ApiError> {
+        super::traffic::remote::report(self.manager()?, node, request).await
+    }
+
+    async fn connections(
+        &self,
+        node: NodeId,
+        request: &ConnectionsRequest,
+    ) -> Result<Option<ConnectionStream>, ApiError> {
+        super::traffic::remote::follow(self.manager()?, node, request).await
     }
 
     async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError> {

@@ -25,6 +25,7 @@ use mesh_types::{
     record::{NodeRecord, RecordSet, Scope},
     task::{TaskSet, TaskStatus},
     trace::{TraceRequest, TraceResponse},
+    traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
 };
 use mesh_volume::Volumes;
 use tokio::{sync::watch, time::timeout};
@@ -43,6 +44,7 @@ use super::{
     secret_driver::Drivers,
     signer::sign,
     trace::Tracer,
+    traffic,
     warnings::Contact,
 };
 use crate::{
@@ -118,6 +120,8 @@ pub(crate) struct Handler {
     pub(super) managers_distance: watch::Sender<Duration>,
     /// Traces a packet for a manager.
     pub(super) tracer: Arc<Tracer>,
+    /// Remembers who talked to whom.
+    pub(super) traffic: Arc<traffic::Monitor>,
     /// Admits new nodes.
     admission: Admission,
     /// Counts the refused connections and calls.
@@ -155,6 +159,15 @@ impl Handler {
     fn manager(&self) -> Result<Arc<Manager>, RpcError> {
         let manager = self.manager.read().unwrap_or_else(PoisonError::into_inner).clone();
         manager.ok_or_else(|| unavailable("this node is no manager, or still starting"))
+    }
+
+    fn traffic_sources(&self) -> Result<traffic::Sources, RpcError> {
+        let starting = || unavailable(STARTING);
+        Ok(traffic::Sources {
+            dataplane: self.dataplane.get().ok_or_else(starting)?.clone(),
+            records: self.records.get().ok_or_else(starting)?.clone(),
+            agent: self.agent.get().ok_or_else(starting)?.clone(),
+        })
     }
 
     /// Refuses a caller unless this node's records list it as a node that satisfies `right`.
@@ -532,6 +545,20 @@ impl RpcHandler for Handler {
     async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
         let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
         dataplane.loads(request.service).await.map_err(unavailable)
+    }
+
+    async fn traffic(&self, request: TrafficRequest) -> Result<TrafficReport, RpcError> {
+        let report = self.traffic.report(&self.traffic_sources()?, request).await;
+        report.map_err(|error| unavailable(mesh_types::whole(&error)))
+    }
+
+    async fn connections(
+        &self,
+        request: ConnectionsRequest,
+    ) -> Result<BoxStream<'static, ConnectionBatch>, RpcError> {
+        let batches = self.traffic.follow(&self.traffic_sources()?, request).await;
+        let batches = batches.map_err(|error| unavailable(mesh_types::whole(&error)))?;
+        Ok(ReceiverStream::new(batches).boxed())
     }
 
     async fn volume(&self, request: VolumeRequest) -> Result<VolumeResponse, RpcError> {

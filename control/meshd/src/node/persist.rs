@@ -132,6 +132,8 @@ const SETTINGS: &str = "member.json";
 const STAGED: &str = "member.staged.json";
 const RECORDS: &str = "records.msgpack";
 pub(super) const NEIGHBOURS: &str = "neighbours.json";
+/// The names of the workloads in the history of flows.
+pub(super) const FLOW_NAMES: &str = "flow-names.json";
 
 /// Reads the settings.
 pub(crate) fn settings(dir: &Path) -> Result<Settings> {
@@ -218,7 +220,7 @@ impl KeptRecords {
 
 /// Deletes the settings and the records.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    for file in [SETTINGS, STAGED, RECORDS, NEIGHBOURS] {
+    for file in [SETTINGS, STAGED, RECORDS, NEIGHBOURS, FLOW_NAMES] {
         match fs::remove_file(dir.join(file)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

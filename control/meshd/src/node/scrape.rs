@@ -45,6 +45,8 @@ const COLLECTED: &[&Metric] = &[
     &list::LB_TABLE_FULL,
     &list::LB_FLOWS,
     &list::LB_FLOWS_MAX,
+    &list::FLOW_CONNECTIONS,
+    &list::FLOW_REFUSED,
     &list::DNS_UP,
     &list::DNS_QUERIES,
     &list::DNS_ANSWERS,
@@ -137,6 +139,7 @@ async fn collect_member(member: &Member) {
         list::CERTIFICATE_EXPIRY.set(&[], end.as_secs());
     }
     member.collect_metrics();
+    member.handler.traffic.collect_metrics();
     // A node that is starting has no counters yet.
     for CounterValue { name, value, is_drop } in member.handler.counters().await.unwrap_or_default()
     {

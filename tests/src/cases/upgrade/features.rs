@@ -82,6 +82,8 @@ pub(super) const FEATURES: &[Feature] = &[
         check: bindings_wait_for_the_old_worker,
         ports: &[Port::Nowhere(8107)],
     },
+    Feature { name: "loss, throttling", check: the_old_workers_figures_are_unknown, ports: &[] },
+    Feature { name: "flows", check: the_old_worker_is_named_as_uncounted, ports: &[] },
     Feature { name: "SCTP", check: sctp_waits_for_the_old_worker, ports: &[] },
     Feature {
         name: "--lb-affinity, --lb-prefer",
@@ -109,6 +111,18 @@ fn start(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Re
 }
 
 const HTTPD: &str = "exec busybox httpd -f -h /etc";
+
+/// The old worker measures neither figure, which must not read as zero.
+fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
+    start(c, WORKER, "limited", "--limit-cpu 0.5", HTTPD)?;
+    let task =
+        c.meshctl("m1", "task stats --format {{.CPULimit}}|{{.Throttled}} limited.1")?.ok()?;
+    ensure!(task == "0.5|unknown", "{task}");
+    let paths =
+        c.meshctl("m1", "network stats --interval 0s --format {{.Node}}|{{.Loss}}")?.ok()?;
+    ensure!(paths.contains(&format!("{WORKER}|unknown")), "{paths}");
+    Ok(())
+}
 
 /// The old worker would leave the name out, and would try to pull the id.
 fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
@@ -217,6 +231,18 @@ fn the_old_worker_is_named_as_balancing_alike(c: &Cluster) -> Result<()> {
     // An update does not repeat a warning that held before it.
     c.meshctl("m1", "service update --detach --lb-prefer none near")?.ok()?;
     warns("service update --detach --lb-affinity client-ip near")
+}
+
+/// The old worker counts nothing, but a new node counts the connections that come from it.
+fn the_old_worker_is_named_as_uncounted(c: &Cluster) -> Result<()> {
+    c.service("--name called --network app --constraint node.hostname==m1", WHOAMI)?;
+    let place = format!("--constraint node.hostname=={WORKER}");
+    c.service(&format!("--name caller --network app {place}"), "sleep 1d")?;
+    eventually("an answer", SOON, || c.fetch_in_task("caller.1", "http://called/"))?;
+    let ran = c.meshctl("m1", "flows --format {{.Source}},{{.Port}} called")?;
+    let warning = format!("the flows of {WORKER} are not counted: meshd is too old");
+    ensure!(ran.stdout.contains("caller,80/tcp") && ran.stderr.contains(&warning), "{ran:?}");
+    c.meshctl(WORKER, "flows")?.refused(&["too old to show flows"])
 }
 
 fn an_old_node_cannot_become_a_manager(c: &Cluster) -> Result<()> {

@@ -19,28 +19,20 @@ use mesh_control::{
     stream::backends,
 };
 use mesh_types::{
-    NodeId, NodeNumber, ServiceId, TaskId,
+    NodeNumber, ServiceId, TaskId,
     balance::{Algorithm, Balancing},
     load::LoadsResponse,
     record::{EndpointRecord, EndpointState},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{ApiError, Shared, find, read};
+use super::{
+    ApiError, Shared, find, read,
+    survey::{self, Asked, is_away},
+};
 
 /// The pause between a node's first response and the second request.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of each request.
-const NODE_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// A node to query.
-struct Asked {
-    id: NodeId,
-    number: NodeNumber,
-    name: String,
-    /// Why the node is not called, if it is down.
-    away: Option<String>,
-}
 
 /// Two consecutive samples of a node's flow counters.
 struct Counted {
@@ -62,10 +54,7 @@ pub(super) async fn show(
     Path(name): Path<String>,
 ) -> Result<Json<api::ServiceBalancing>, ApiError> {
     let (id, nodes) = read(&node_api, |store| {
-        let mut nodes: Vec<Asked> =
-            store.nodes.values().filter(|node| !node.status.has_left()).map(asked).collect();
-        nodes.sort_by_key(|node| node.number);
-        find::service(store, &name).map(|service| (service.id, nodes))
+        find::service(store, &name).map(|service| (service.id, survey::nodes(store)))
     })??;
     let (mut counted, mut uncounted) = (Vec::new(), Vec::new());
     for answer in join_all(nodes.into_iter().map(|node| count(&node_api, node, id))).await {
@@ -97,37 +86,12 @@ pub(super) async fn show(
     Ok(Json(api::ServiceBalancing { backends, uncounted, ..shown }))
 }
 
-fn asked(node: &Node) -> Asked {
-    let name = node.name().to_owned();
-    let away = is_away(node).then(|| format!("node {name} is {}", node.status.state.name()));
-    Asked { id: node.id, number: node.number, name, away }
-}
-
-/// Whether a node is down. A node that is only cut off from the managers still serves traffic.
-fn is_away(node: &Node) -> bool {
-    node.is_down() && !node.is_cut_off()
-}
-
 async fn count(
     node_api: &Shared,
     node: Asked,
     service: ServiceId,
 ) -> Result<Counted, api::UncountedNode> {
-    let name = &node.name;
-    let not = |too_old, reason| api::UncountedNode { node: name.clone(), too_old, reason };
-    if let Some(why) = &node.away {
-        return Err(not(false, why.clone()));
-    }
-    let ask = || async {
-        match timeout(NODE_TIMEOUT, node_api.loads(node.id, service)).await {
-            Ok(Ok(Some(answer))) => Ok(answer),
-            Ok(Ok(None)) => Err(not(true, format!("node {name} runs an older version of meshd"))),
-            Ok(Err(error)) => Err(not(false, error.message)),
-            Err(_) => {
-                Err(not(false, format!("node {name} did not answer within {NODE_TIMEOUT:?}")))
-            }
-        }
-    };
+    let ask = || node.ask(node_api.loads(node.id, service));
     let earlier = ask().await?;
     sleep(SAMPLE_INTERVAL).await;
     let now = ask().await?;

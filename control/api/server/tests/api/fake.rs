@@ -25,9 +25,9 @@ use mesh_server::{
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
-        Counter, EngineFacts, ExecInput, ExecOutput, ExecRequest, ExecSession, InitRequest,
-        JoinRequest, JoinTokens, KnownManager, Leadership, LocalState, Membership, NextRoot,
-        NodeStats, RestoreRequest, SwarmState,
+        ConnectionStream, Counter, EngineFacts, ExecInput, ExecOutput, ExecRequest, ExecSession,
+        InitRequest, JoinRequest, JoinTokens, KnownManager, Leadership, LocalState, Membership,
+        NextRoot, NodeStats, RestoreRequest, SwarmState,
     },
 };
 use mesh_types::{
@@ -38,6 +38,7 @@ use mesh_types::{
     path::{PathReport, PathRoute, PathState, PathsResponse},
     spec::ServiceMode,
     task::{TaskState, TaskStatus},
+    traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
     usage::{Usage, UsageRequest, UsageResponse},
 };
 use mesh_volume::Volumes;
@@ -62,6 +63,17 @@ struct State {
     /// Each node's future answers about its flows, last first. `None` means that the node is too
     /// old. A node without answers does not respond.
     loads: BTreeMap<NodeId, Vec<Option<LoadsResponse>>>,
+    traffic: BTreeMap<NodeId, NodeTraffic>,
+}
+
+/// A node's side of the calls about traffic. A node without one is too old for these calls.
+#[derive(Debug, Default)]
+pub(crate) struct NodeTraffic {
+    pub(crate) report: TrafficReport,
+    /// The latest request for the report.
+    pub(crate) request: TrafficRequest,
+    /// The sender of the latest stream.
+    pub(crate) follower: Option<mpsc::Sender<ConnectionBatch>>,
 }
 
 #[derive(Debug)]
@@ -246,6 +258,11 @@ impl Fake {
     /// Sets a node's answers to the next requests for its flows.
     pub(crate) fn set_load_answers(&self, node: NodeId, answers: &[Option<LoadsResponse>]) {
         self.lock().loads.insert(node, answers.iter().rev().cloned().collect());
+    }
+
+    /// Reads or changes a node's traffic. From then on the node answers calls about it.
+    pub(crate) fn traffic_of<T>(&self, node: NodeId, f: impl FnOnce(&mut NodeTraffic) -> T) -> T {
+        f(self.lock().traffic.entry(node).or_default())
     }
 
     pub(crate) fn fall_behind(&self) {
@@ -588,6 +605,29 @@ impl NodeApi for Fake {
         }
     }
 
+    async fn traffic(
+        &self,
+        node: NodeId,
+        request: &TrafficRequest,
+    ) -> Result<Option<TrafficReport>, ApiError> {
+        Ok(self.lock().traffic.get_mut(&node).map(|traffic| {
+            traffic.request = request.clone();
+            traffic.report.clone()
+        }))
+    }
+
+    async fn connections(
+        &self,
+        node: NodeId,
+        _: &ConnectionsRequest,
+    ) -> Result<Option<ConnectionStream>, ApiError> {
+        Ok(self.lock().traffic.get_mut(&node).map(|traffic| {
+            let (sender, receiver) = mpsc::channel(4);
+            traffic.follower = Some(sender);
+            Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)) as ConnectionStream
+        }))
+    }
+
     fn local_events(&self) -> Arc<LocalEvents> {
         Arc::clone(&self.1.local)
     }
@@ -604,6 +644,7 @@ impl NodeApi for Fake {
     async fn paths(&self, _: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {
         self.lock().me.ok_or_else(ApiError::not_in_swarm)?;
         let path = PathReport {
+            loss: None,
             node: NodeId::from_bits(77),
             number: NodeNumber::MIN,
             name: "w7".into(),

@@ -7,6 +7,7 @@
 mod balancing;
 mod containers;
 mod fake;
+mod flows;
 mod http;
 mod images;
 mod limits;

@@ -1,0 +1,220 @@
+//! `GET /mesh/flows/follow`: the connections of all nodes as one stream, a line of JSON each.
+//!
+//! One task owns all the nodes' streams, so they close as soon as the client disconnects.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::{
+    body::Body,
+    extract::State,
+    http::header,
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use futures::{
+    FutureExt, StreamExt,
+    future::BoxFuture,
+    stream::{self, BoxStream, FuturesUnordered, SelectAll},
+};
+use mesh_api::{FlowConnection, FlowEvent, UncountedNode};
+use mesh_types::{
+    NodeId,
+    traffic::Outcome,
+    traffic_report::{ConnectionBatch, ConnectionsRequest, workloads},
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{Filter, peers::Peers};
+use crate::{
+    ApiError, Shared, convert,
+    node_api::ConnectionStream,
+    read,
+    request::Params,
+    survey::{self, Asked},
+};
+
+/// How often new and silent nodes are called.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a node of an older release is called. It logs each call that it refuses.
+const OLD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A node, and the result of calling it.
+type Called = (Asked, Result<ConnectionStream, UncountedNode>);
+
+/// `GET /mesh/flows/follow`.
+pub(crate) async fn stream(
+    State(node_api): State<Shared>,
+    params: Params,
+) -> Result<Response, ApiError> {
+    if !params.text("since").is_empty() {
+        return Err(ApiError::bad_request(
+            "single connections are not stored, so they cannot be followed with \"since\"",
+        ));
+    }
+    let (peers, filter) =
+        read(&node_api, |store| (Peers::of(store), Filter::new(store, params.text("service"))))?;
+    let Filter { selector, missing } = filter?;
+    missing.map_or(Ok(()), Err)?;
+    let follower = Follower {
+        node_api,
+        request: ConnectionsRequest { selector },
+        peers,
+        calls: FuturesUnordered::new(),
+        streams: SelectAll::new(),
+        active: BTreeSet::new(),
+        missing: BTreeMap::new(),
+    };
+    let (sender, receiver) = mpsc::channel(8);
+    tokio::spawn(async move {
+        tokio::select! {
+            () = follower.run(&sender) => {}
+            () = sender.closed() => {}
+        }
+    });
+    let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
+    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+}
+
+struct Follower {
+    node_api: Shared,
+    request: ConnectionsRequest,
+    peers: Peers,
+    calls: FuturesUnordered<BoxFuture<'static, Called>>,
+    /// Each node's batches, and then `None` for the end of its stream.
+    streams: SelectAll<BoxStream<'static, (Arc<Asked>, Option<ConnectionBatch>)>>,
+    /// The nodes that have a call or a stream.
+    active: BTreeSet<NodeId>,
+    /// The nodes that were reported as missing, and the earliest time for the next call to each.
+    missing: BTreeMap<NodeId, Instant>,
+}
+
+impl Follower {
+    async fn run(mut self, client: &mpsc::Sender<Bytes>) {
+        let mut events = self.start().await;
+        let mut retry = Instant::now() + RETRY_INTERVAL;
+        while events.is_empty() || client.send(lines(&events)).await.is_ok() {
+            events = tokio::select! {
+                Some(called) = self.calls.next() => Vec::from_iter(self.accept(called)),
+                Some((node, batch)) = self.streams.next() => match batch {
+                    Some(batch) => self.describe(&node, &batch),
+                    None => {
+                        let reason = format!("the connection to node {} broke", node.name);
+                        let why = UncountedNode { node: node.name.clone(), too_old: false, reason };
+                        Vec::from_iter(self.fail(node.id, why))
+                    }
+                },
+                () = sleep_until(retry) => {
+                    retry = Instant::now() + RETRY_INTERVAL;
+                    if self.call_nodes().is_err() {
+                        return;
+                    }
+                    Vec::new()
+                }
+            };
+        }
+    }
+
+    /// Calls all nodes. The first event names all those that answered.
+    async fn start(&mut self) -> Vec<FlowEvent> {
+        // The first retry ends the stream if this node is no longer a manager.
+        let _ = self.call_nodes();
+        let (mut nodes, mut events) = (Vec::new(), Vec::new());
+        while let Some(called) = self.calls.next().await {
+            match self.accept(called) {
+                Some(FlowEvent::Following { nodes: more }) => nodes.extend(more),
+                other => events.extend(other),
+            }
+        }
+        nodes.sort();
+        events.insert(0, FlowEvent::Following { nodes });
+        events
+    }
+
+    /// Calls the nodes that have no stream. This needs no quorum, but fails on a demoted manager.
+    fn call_nodes(&mut self) -> Result<(), ApiError> {
+        let mut nodes = Vec::new();
+        self.node_api.recall(&mut |store| nodes = survey::nodes(store))?;
+        for node in nodes {
+            let is_due = self.missing.get(&node.id).is_none_or(|due| *due <= Instant::now());
+            if is_due && self.active.insert(node.id) {
+                self.calls.push(call(self.node_api.clone(), node, self.request.clone()).boxed());
+            }
+        }
+        Ok(())
+    }
+
+    fn accept(&mut self, (node, answer): Called) -> Option<FlowEvent> {
+        let batches = match answer {
+            Ok(batches) => batches.map(Some).chain(stream::iter([None])),
+            Err(why) => return self.fail(node.id, why),
+        };
+        self.missing.remove(&node.id);
+        let (nodes, node) = (vec![node.name.clone()], Arc::new(node));
+        self.streams.push(batches.map(move |batch| (Arc::clone(&node), batch)).boxed());
+        Some(FlowEvent::Following { nodes })
+    }
+
+    /// Schedules another call. Only the first failure in a row is reported.
+    fn fail(&mut self, node: NodeId, why: UncountedNode) -> Option<FlowEvent> {
+        self.active.remove(&node);
+        let pause = if why.too_old { OLD_RETRY_INTERVAL } else { Duration::ZERO };
+        let is_first = self.missing.insert(node, Instant::now() + pause).is_none();
+        is_first.then_some(FlowEvent::Uncounted(why))
+    }
+
+    fn describe(&mut self, node: &Asked, batch: &ConnectionBatch) -> Vec<FlowEvent> {
+        let peers = &mut self.peers;
+        if !batch.connections.iter().flat_map(|it| workloads(&it.key)).all(|it| peers.has(it)) {
+            // Without a store, the names that the node has sent will do.
+            let _ = self.node_api.recall(&mut |store| {
+                if store.revision != peers.revision {
+                    *peers = Peers::of(store);
+                }
+            });
+        }
+        let connections = batch.connections.iter().map(|it| {
+            let [source, destination] = peers.ends(&it.key, node, &batch.names);
+            let outcome = match it.outcome {
+                Outcome::Opened => "opened",
+                Outcome::Refused => "refused",
+            };
+            FlowEvent::Connection(Box::new(FlowConnection {
+                time: convert::time(it.at_ms),
+                node: node.name.clone(),
+                source,
+                destination,
+                protocol: it.key.protocol.to_string(),
+                port: it.key.port.unwrap_or(it.server.port()),
+                client: it.client,
+                server: it.server,
+                outcome: outcome.to_owned(),
+            }))
+        });
+        let lost = || FlowEvent::Lost { node: node.name.clone(), count: batch.lost };
+        connections.chain((batch.lost > 0).then(lost)).collect()
+    }
+}
+
+async fn call(node_api: Shared, node: Asked, request: ConnectionsRequest) -> Called {
+    let answer = node.ask(node_api.connections(node.id, &request)).await;
+    (node, answer)
+}
+
+fn lines(events: &[FlowEvent]) -> Bytes {
+    let mut lines = Vec::new();
+    for event in events {
+        // These types always serialize, and writing to memory cannot fail.
+        let _ = serde_json::to_writer(&mut lines, event);
+        lines.push(b'\n');
+    }
+    lines.into()
+}

@@ -1,0 +1,160 @@
+//! `GET /mesh/flows` and `GET /mesh/flows/follow`: who talks to whom.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{UncountedNode, is_default};
+
+/// The connections of all nodes that answered, summed by their peers, protocol and port.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Flows {
+    /// The sums, ordered by source, destination and port.
+    pub flows: Vec<Flow>,
+    /// The window that `since` asked for, in nanoseconds before the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub window: Option<u64>,
+    /// The nodes that answered.
+    pub nodes: Vec<FlowNode>,
+    /// The nodes whose connections are missing.
+    pub uncounted: Vec<UncountedNode>,
+    /// Why there are no flows, if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub empty: Option<NoFlows>,
+}
+
+/// Why a list of flows is empty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NoFlows {
+    /// All nodes answered, and none has seen a connection.
+    NoTraffic,
+    /// There are flows, but `service` or `since` excludes them all.
+    Filtered,
+    /// Some nodes did not report, and the others have no matching flow.
+    Uncounted,
+}
+
+/// What a node's counts cover.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FlowNode {
+    /// The node's name.
+    pub node: String,
+    /// How far back the node's history goes, in nanoseconds.
+    pub watched: u64,
+    /// How far back the node's counts in this answer go, in nanoseconds.
+    pub covered: u64,
+    /// Connections that are in no flow, for lack of room.
+    pub unlisted: u64,
+}
+
+/// The connections from one peer to one port of another.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Flow {
+    /// The client.
+    pub source: FlowPeer,
+    /// The server.
+    pub destination: FlowPeer,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// The server's own port. Null stands for the ports for which a node had no room.
+    pub port: Option<u16>,
+    /// Attempts to connect, including the refused ones.
+    pub connections: u64,
+    /// The attempts that met a closed port, or a service without a backend.
+    pub refused: u64,
+    /// New connections per second, averaged over the last minute.
+    pub rate: f64,
+    /// When the last packet passed, in RFC 3339.
+    pub last_seen: String,
+}
+
+/// One end of a flow.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FlowPeer {
+    /// What the peer is.
+    pub kind: FlowPeerKind,
+    /// The peer's name, or its address if it is outside. Empty for an unknown peer, and for the
+    /// outside addresses for which a node had no room.
+    pub name: String,
+    /// The id of the service, attachment or node, unless it was removed.
+    #[serde(rename = "ID", skip_serializing_if = "is_default")]
+    pub id: String,
+    /// The stack that the service belongs to.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stack: String,
+    /// Whether the service or attachment no longer exists.
+    #[serde(skip_serializing_if = "is_default")]
+    pub removed: bool,
+}
+
+/// The kinds of [`FlowPeer`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FlowPeerKind {
+    /// The tasks and other backends of a service.
+    Service,
+    /// A container of another runtime that belongs to no service.
+    Attachment,
+    /// A node's host.
+    Node,
+    /// An address outside the cluster.
+    Outside,
+    /// A service or attachment whose name the counting node never learned.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// One line of `GET /mesh/flows/follow`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "Type", rename_all = "snake_case", rename_all_fields = "PascalCase")]
+pub enum FlowEvent {
+    /// These nodes report their connections from now on. The first line is of this type.
+    Following {
+        /// The nodes' names.
+        nodes: Vec<String>,
+    },
+    /// A connection was opened or refused.
+    Connection(Box<FlowConnection>),
+    /// A node dropped events, because they came faster than they were read.
+    Lost {
+        /// The node's name.
+        node: String,
+        /// How many events are missing.
+        count: u64,
+    },
+    /// A node's connections are missing until a [`FlowEvent::Following`] names it.
+    Uncounted(UncountedNode),
+    /// A type that a later release added.
+    #[serde(other)]
+    Unknown,
+}
+
+/// An event of a single connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct FlowConnection {
+    /// When it happened by the node's clock, in RFC 3339.
+    pub time: String,
+    /// The name of the node that saw it.
+    pub node: String,
+    /// The client.
+    pub source: FlowPeer,
+    /// The server.
+    pub destination: FlowPeer,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// The server's own port, as in [`Flow::port`].
+    pub port: u16,
+    /// The client's address and port.
+    pub client: SocketAddr,
+    /// The server's address and port, or the VIP or published port that the client called.
+    pub server: SocketAddr,
+    /// `opened` or `refused`.
+    pub outcome: String,
+}

@@ -1,0 +1,126 @@
+//! Says what a list of flows covers, what it lacks, and why it is empty.
+
+use std::collections::BTreeMap;
+
+use mesh_api::{Flows, NoFlows, UncountedNode};
+
+const SECOND: u64 = 1_000_000_000;
+/// The most nodes that a warning about short histories names.
+const NAMED_MAX: usize = 5;
+
+/// Formats nanoseconds in the two largest units: `45s`, `10m`, `1h5m`, `6d23h`.
+fn length(nanos: u64) -> String {
+    let s = (nanos / SECOND).max(1);
+    let parts = [(s / 86_400, 'd'), (s / 3600 % 24, 'h'), (s / 60 % 60, 'm'), (s % 60, 's')];
+    let largest = parts.into_iter().skip_while(|(number, _)| *number == 0).take(2);
+    let shown = largest.filter(|(number, _)| *number > 0);
+    Vec::from_iter(shown.map(|(number, unit)| format!("{number}{unit}"))).concat()
+}
+
+/// Formats a number of nodes.
+pub(super) fn nodes(count: usize) -> String {
+    format!("{count} node{}", if count == 1 { "" } else { "s" })
+}
+
+fn longest(answer: &Flows) -> Option<u64> {
+    answer.nodes.iter().map(|node| node.covered).max()
+}
+
+/// Returns the line below the table.
+pub(super) fn summary(answer: &Flows, service: Option<&str>) -> String {
+    let Some(time) = longest(answer).map(length) else {
+        return "No flows: no node reported its counts.".to_owned();
+    };
+    let counted = nodes(answer.nodes.len());
+    let of = service.map(|name| format!(" from or to {name}")).unwrap_or_default();
+    let none = format!("No flows{of} in the last {time}");
+    match answer.empty {
+        None => format!("Counted on {counted} over the last {time}."),
+        Some(NoFlows::NoTraffic) => format!("{none}: no task has made or received a connection."),
+        Some(NoFlows::Filtered) => format!("{none}. There are others: `meshctl flows` shows all."),
+        Some(NoFlows::Uncounted) => {
+            format!("{none} on {counted}, but {} did not report.", nodes(answer.uncounted.len()))
+        }
+    }
+}
+
+/// Returns a warning for each gap in the counts.
+pub(crate) fn warnings(answer: &Flows) -> Vec<String> {
+    let mut messages = uncounted(&answer.uncounted);
+    // Nodes never start at the same moment, so without a window only large differences matter.
+    let expected = answer.window.unwrap_or_else(|| longest(answer).unwrap_or(0) / 2);
+    let mut short: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for node in answer.nodes.iter().filter(|node| node.covered < expected.saturating_sub(SECOND)) {
+        let why = match node.covered < node.watched {
+            true => "the counts go back only to the restart of meshd",
+            false => "the history is shorter",
+        };
+        short.entry(why).or_default().push(format!("{} ({})", node.node, length(node.covered)));
+    }
+    for (why, mut nodes) in short {
+        if nodes.len() > NAMED_MAX {
+            let more = nodes.split_off(NAMED_MAX).len();
+            nodes.push(format!("and {more} more"));
+        }
+        messages.push(format!("{why} on {}", nodes.join(", ")));
+    }
+    for node in answer.nodes.iter().filter(|node| node.unlisted > 0) {
+        messages.push(format!(
+            "{} connections on {} are not listed, because there are too many different flows. \
+             See /usr/share/doc/mesh/docs/limits.md#flows",
+            node.unlisted, node.node
+        ));
+    }
+    messages
+}
+
+/// Returns a warning for each silent node, and one for all nodes of older releases.
+pub(crate) fn uncounted(nodes: &[UncountedNode]) -> Vec<String> {
+    let (old, silent): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.too_old);
+    let mut messages: Vec<_> = (silent.iter())
+        .map(|node| format!("the flows of {} are not counted: {}", node.node, node.reason))
+        .collect();
+    if !old.is_empty() {
+        let old = old.iter().map(|node| &*node.node).collect::<Vec<_>>().join(", ");
+        messages.push(format!("the flows of {old} are not counted: meshd is too old there"));
+    }
+    messages
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_api::FlowNode;
+
+    use super::*;
+
+    fn node(name: &str, watched: u64, covered: u64) -> FlowNode {
+        let (watched, covered) = (watched * SECOND, covered * SECOND);
+        FlowNode { node: name.into(), watched, covered, unlisted: 0 }
+    }
+
+    #[test]
+    fn an_empty_list_says_why() {
+        for (why, end) in [
+            (NoFlows::NoTraffic, ": no task has made or received a connection."),
+            (NoFlows::Filtered, ". There are others: `meshctl flows` shows all."),
+            (NoFlows::Uncounted, " on 1 node, but 2 nodes did not report."),
+        ] {
+            let (nodes, uncounted) = (vec![node("m1", 9999, 3905)], vec![Default::default(); 2]);
+            let answer = Flows { nodes, uncounted, empty: Some(why), ..Flows::default() };
+            let expected = format!("No flows from or to web in the last 1h5m{end}");
+            assert_eq!(summary(&answer, Some("web")), expected);
+        }
+    }
+
+    #[test]
+    fn nodes_that_cover_less_than_the_window_are_named() {
+        let nodes = vec![node("m1", 9999, 600), node("w1", 9999, 120), node("w2", 45, 45)];
+        assert_eq!(
+            warnings(&Flows { nodes, window: Some(600 * SECOND), ..Flows::default() }),
+            [
+                "the counts go back only to the restart of meshd on w1 (2m)",
+                "the history is shorter on w2 (45s)"
+            ]
+        );
+    }
+}

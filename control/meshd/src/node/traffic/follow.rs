@@ -1,0 +1,153 @@
+//! Streams single connections to managers. All followers share one subscription, and the programs
+//! stop producing events when the last follower leaves.
+
+use std::{
+    sync::{Arc, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_dataplane::traffic::Names;
+use mesh_linux::{Subscription, monotonic_ns};
+use mesh_types::{
+    traffic::ConnectionEvent,
+    traffic_report::{Connection, ConnectionBatch, ConnectionsRequest, Selector},
+};
+use tokio::{sync::mpsc, time::sleep};
+
+use super::{Monitor, Sources};
+use crate::node::clock;
+
+/// How often the kernel's queue is emptied.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How many batches wait for a slow follower before it loses events.
+const BATCHES_MAX: usize = 8;
+/// The maximum number of concurrent followers.
+const FOLLOWERS_MAX: usize = 16;
+
+/// The subscription and its followers.
+pub(super) struct Following {
+    subscription: Subscription,
+    followers: Vec<Follower>,
+}
+
+struct Follower {
+    selector: Option<Selector>,
+    batches: mpsc::Sender<ConnectionBatch>,
+    /// Lost events that have not been reported to this follower yet.
+    lost: u64,
+}
+
+impl Follower {
+    /// Queues the selected events. It never waits, so a slow follower does not delay the others.
+    fn send(&mut self, events: &[Connection], lost: u64, names: &Names) {
+        let selected = events.iter().filter(|it| names.selects(self.selector.as_ref(), &it.key));
+        let connections: Vec<Connection> = selected.copied().collect();
+        self.lost = self.lost.saturating_add(lost);
+        if connections.is_empty() && self.lost == 0 {
+            return;
+        }
+        match self.batches.try_reserve() {
+            Ok(place) => place.send(ConnectionBatch {
+                names: names.of(connections.iter().map(|it| &it.key)),
+                connections,
+                lost: std::mem::take(&mut self.lost),
+            }),
+            Err(_) => self.lost = self.lost.saturating_add(connections.len() as u64),
+        }
+    }
+}
+
+impl Monitor {
+    fn following(&self) -> MutexGuard<'_, Option<Following>> {
+        self.following.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Streams the connections that begin after this call, until the receiver is dropped.
+    pub(in crate::node) async fn follow(
+        self: &Arc<Self>,
+        sources: &Sources,
+        ConnectionsRequest { selector }: ConnectionsRequest,
+    ) -> Result<mpsc::Receiver<ConnectionBatch>> {
+        let counters = sources.counters().await?;
+        let (batches, receiver) = mpsc::channel(BATCHES_MAX);
+        let follower = Follower { selector, batches, lost: 0 };
+        let mut following = self.following();
+        if let Some(Following { followers, .. }) = following.as_mut() {
+            ensure!(
+                followers.len() < FOLLOWERS_MAX,
+                "{FOLLOWERS_MAX} clients already follow its flows: stop one of them"
+            );
+            followers.push(follower);
+            return Ok(receiver);
+        }
+        let subscription = counters.subscribe().context("subscribing to connections")?;
+        *following = Some(Following { subscription, followers: vec![follower] });
+        tracing::info!("streaming connections to a client");
+        let monitor = Arc::clone(self);
+        tokio::spawn(async move {
+            while monitor.distribute() {
+                sleep(POLL_INTERVAL).await;
+            }
+            tracing::info!("stopped streaming connections");
+        });
+        Ok(receiver)
+    }
+
+    /// Passes the queued events to all followers. Returns false once the subscription has ended.
+    fn distribute(&self) -> bool {
+        let mut following = self.following();
+        let Some(Following { subscription, followers }) = following.as_mut() else { return false };
+        followers.retain(|follower| !follower.batches.is_closed());
+        match subscription.take() {
+            Ok((events, lost)) => {
+                let (now_ns, now_ms) = (monotonic_ns(), clock::wall_ms());
+                let dated = |ConnectionEvent { at_ns, key, client, server, outcome }| {
+                    let at_ms = now_ms.saturating_sub(now_ns.saturating_sub(at_ns) / 1_000_000);
+                    Connection { at_ms, key, client, server, outcome }
+                };
+                let events: Vec<_> = events.into_iter().map(dated).collect();
+                let state = self.state();
+                followers.iter_mut().for_each(|it| it.send(&events, lost, &state.names));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the events of connections");
+                // The managers report the end of their streams, and subscribe again.
+                followers.clear();
+            }
+        }
+        if followers.is_empty() {
+            *following = None;
+        }
+        following.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::{
+        Protocol,
+        traffic::{Outcome, Peer, TrafficKey},
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_follower_learns_exactly_how_many_events_it_lost() {
+        let (source, destination) = (Peer::Node, Peer::OtherOutside);
+        let key = TrafficKey { source, destination, protocol: Protocol::Tcp, port: Some(80) };
+        let client = "192.0.2.1:80".parse().unwrap();
+        let event = Connection { at_ms: 0, key, client, server: client, outcome: Outcome::Opened };
+        let (batches, mut receiver) = mpsc::channel(1);
+        let mut next = || receiver.try_recv().ok().map(|it: ConnectionBatch| it.lost);
+        let (mut follower, names) =
+            (Follower { selector: None, batches, lost: 0 }, Names::default());
+        follower.send(&[event], 0, &names);
+        follower.send(&[event; 2], 5, &names);
+        assert_eq!(next(), Some(0));
+        for expected in [Some(7), None] {
+            follower.send(&[], 0, &names);
+            assert_eq!(next(), expected);
+        }
+    }
+}

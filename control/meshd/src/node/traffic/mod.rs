@@ -1,0 +1,196 @@
+//! Reads the connection counts of the BPF programs into this node's history, and reports them to
+//! managers and to the metrics. [`follow`] streams single connections, and [`remote`] asks other
+//! nodes.
+
+mod follow;
+pub(super) mod remote;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+use mesh_agent::AgentHandle;
+use mesh_dataplane::traffic::{History, Names, Pairs, RETENTION, SAMPLE_INTERVAL};
+use mesh_executor::contract::write_atomic;
+use mesh_linux::{Traffic, monotonic_ns};
+use mesh_metrics::list;
+use mesh_types::{
+    record::RecordSet,
+    traffic_report::{TrafficReport, TrafficRequest, WorkloadNames},
+    whole,
+};
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+
+use super::{dataplane, persist::FLOW_NAMES};
+
+/// Idle entries and unused names are removed at every so many periodic readings.
+const CLEAN_EVERY: u64 = 6;
+/// Idle entries stay in the kernel, where they outlive the daemon, until its table is three
+/// quarters full. Then those that have been idle for [`CROWDED_IDLE_MAX`] make room.
+const CROWDED_ENTRIES: usize = 12_288;
+const CROWDED_IDLE_MAX: Duration = Duration::from_secs(600);
+/// The pause after learning names: at least this long, and this many times the work's duration.
+const LEARN_PAUSE: (Duration, u32) = (Duration::from_millis(250), 200);
+
+/// The parts of the node that counts and names come from.
+#[derive(Clone)]
+pub(super) struct Sources {
+    pub(super) dataplane: dataplane::Handle,
+    pub(super) records: watch::Receiver<Arc<RecordSet>>,
+    pub(super) agent: AgentHandle,
+}
+
+impl Sources {
+    async fn counters(&self) -> Result<Traffic> {
+        self.dataplane.with(|engine| engine.traffic()).await
+    }
+
+    fn update(&self, names: &mut Names) {
+        let records = Arc::clone(&self.records.borrow());
+        names.learn(&records);
+        for task in self.agent.snapshot().tasks.values() {
+            names.learn_service(task.assignment.service, &task.assignment.service_name);
+        }
+    }
+}
+
+/// This node's knowledge of who talks to whom.
+#[derive(Default)]
+pub(super) struct Monitor {
+    state: Mutex<State>,
+    /// Set only while somebody follows. It is locked before `state`.
+    following: Mutex<Option<follow::Following>>,
+}
+
+#[derive(Default)]
+struct State {
+    history: History,
+    names: Names,
+    pairs: Pairs,
+}
+
+impl State {
+    /// Reads the kernel's counters into the history, and returns the number of their entries.
+    fn sample(&mut self, counters: &Traffic, sources: &Sources) -> Result<usize> {
+        let reading = counters.read().context("reading the flow counters")?;
+        let now = monotonic_ns();
+        let increases = self.history.record(&reading, now);
+        if !increases.is_empty() {
+            sources.update(&mut self.names);
+        }
+        self.pairs.add(&increases, &self.names, now);
+        Ok(reading.entries.len())
+    }
+}
+
+impl Monitor {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs `work` on a blocking thread, since it may walk a large table.
+    async fn with<T: Send + 'static>(
+        self: &Arc<Self>,
+        sources: &Sources,
+        work: impl FnOnce(&mut State, &Sources) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (monitor, sources) = (Arc::clone(self), sources.clone());
+        spawn_blocking(move || work(&mut monitor.state(), &sources)).await?
+    }
+
+    /// Keeps the history and the names current. `pairs` limits the pairs that get metrics.
+    pub(super) async fn run(self: Arc<Self>, sources: Sources, state_dir: PathBuf, pairs: usize) {
+        let path = state_dir.join(FLOW_NAMES);
+        // A missing or damaged file costs only the names of removed services.
+        let bytes = tokio::fs::read(&path).await.unwrap_or_default();
+        let mut saved: WorkloadNames = serde_json::from_slice(&bytes).unwrap_or_default();
+        self.state().names.restore(saved.clone());
+        self.state().pairs = Pairs::new(pairs);
+        let sample = async {
+            while let Err(error) = self.sample_periodically(&sources, &path, &mut saved).await {
+                tracing::warn!(error = %whole(&error), "cannot update the history of flows");
+                sleep(SAMPLE_INTERVAL).await;
+            }
+        };
+        tokio::join!(sample, self.learn_names(&sources));
+    }
+
+    async fn sample_periodically(
+        self: &Arc<Self>,
+        sources: &Sources,
+        path: &Path,
+        saved: &mut WorkloadNames,
+    ) -> Result<()> {
+        let counters = sources.counters().await?;
+        for reading in 0_u64.. {
+            let counters = counters.clone();
+            let used = self.with(sources, move |state, sources| {
+                let is_crowded = state.sample(&counters, sources)? >= CROWDED_ENTRIES;
+                if !reading.is_multiple_of(CLEAN_EVERY) {
+                    return Ok(None);
+                }
+                let idle_max = if is_crowded { CROWDED_IDLE_MAX } else { RETENTION };
+                counters.expire(idle_max).context("removing idle flow counters")?;
+                sources.update(&mut state.names);
+                let used = state.names.of(state.history.keys());
+                state.names.prune(&used);
+                Ok(Some(used))
+            });
+            if let Some(used) = used.await?.filter(|used| used != saved) {
+                let (file, bytes) = (path.to_owned(), serde_json::to_vec(&used)?);
+                let written = spawn_blocking(move || write_atomic(&file, &bytes)).await?;
+                written.with_context(|| format!("writing {}", path.display()))?;
+                *saved = used;
+            }
+            sleep(SAMPLE_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Learns names as they appear, because a short job may be gone before the next reading.
+    async fn learn_names(self: &Arc<Self>, sources: &Sources) {
+        let (mut records, mut tasks) = (sources.records.clone(), sources.agent.watch());
+        loop {
+            let took = self.with(sources, |state, sources| {
+                let began = Instant::now();
+                sources.update(&mut state.names);
+                Ok(began.elapsed())
+            });
+            let (pause_min, factor) = LEARN_PAUSE;
+            let pause = took.await.unwrap_or_default() * factor;
+            sleep(pause.clamp(pause_min, SAMPLE_INTERVAL)).await;
+            let changed = tokio::select! {
+                changed = records.changed() => changed,
+                changed = tasks.changed() => changed,
+            };
+            if changed.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Answers a manager's request, with a fresh reading.
+    pub(super) async fn report(
+        self: &Arc<Self>,
+        sources: &Sources,
+        request: TrafficRequest,
+    ) -> Result<TrafficReport> {
+        let counters = sources.counters().await?;
+        let report = self.with(sources, move |state, sources| {
+            state.sample(&counters, sources)?;
+            Ok(state.history.report(&request, &state.names))
+        });
+        report.await
+    }
+
+    /// Sets the metrics by pair of services, as of the last reading.
+    pub(super) fn collect_metrics(&self) {
+        for (pair, counts) in self.state().pairs.totals() {
+            list::FLOW_CONNECTIONS.set(&pair, counts.connections);
+            list::FLOW_REFUSED.set(&pair, counts.refused);
+        }
+    }
+}

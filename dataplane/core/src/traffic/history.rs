@@ -1,0 +1,187 @@
+//! A bounded history of a node's connection counts.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use mesh_types::{
+    traffic::{Peer, TrafficCounts, TrafficEntry, TrafficKey},
+    traffic_report::{Counts, TrafficReport, TrafficRequest, TrafficRow, workloads},
+};
+
+use super::{
+    Names, SECOND, nanos,
+    series::{PRECISION, Series, Span},
+};
+
+/// How long counts are kept. Weekly jobs should be in the history.
+pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The longest pause between two readings.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of keys. It exceeds the size of the kernel's table, whose keys must stay.
+pub(super) const KEYS_MAX: usize = 20_000;
+/// The programs record the time of the last packet only about once a second.
+const LAST_SEEN_ERROR: u64 = 2 * SECOND;
+
+/// The counts of each key over time.
+#[derive(Debug, Default)]
+pub struct History {
+    rows: BTreeMap<TrafficKey, Row>,
+    /// The connections that found no room in the kernel's table, or in this history.
+    unlisted: Series,
+    /// The kernel's count of such connections at the last reading.
+    overflow: u64,
+    /// When the kernel began to count, which may be long before the first reading.
+    counting_since: u64,
+    first_reading: Option<u64>,
+    last_reading: u64,
+}
+
+#[derive(Debug, Default)]
+struct Row {
+    series: Series,
+    last_seen: u64,
+    /// The creation time and the totals of the kernel's entry, when it was last read.
+    entry: (u64, Counts),
+    /// The last reading that had this key.
+    read_at: u64,
+}
+
+impl History {
+    /// Records a reading, and returns the increases since the previous reading, if there was one.
+    pub fn record(&mut self, reading: &TrafficCounts, now: u64) -> Vec<(TrafficKey, Counts)> {
+        let is_first = self.first_reading.is_none();
+        if is_first {
+            self.first_reading = Some(now);
+            self.counting_since = now.saturating_sub(nanos(reading.counting_for));
+            self.last_reading = self.counting_since;
+        }
+        let previous = std::mem::replace(&mut self.last_reading, now);
+        let mut increases = Vec::new();
+        for entry in &reading.entries {
+            let increase = self.rows.entry(entry.key).or_default().record(entry, previous, now);
+            increases.extend(increase.filter(|_| !is_first).map(|counts| (entry.key, counts)));
+        }
+        let connections = reading.overflow.saturating_sub(self.overflow);
+        self.overflow = reading.overflow;
+        if connections > 0 {
+            let counts = Counts { connections, refused: 0 };
+            self.unlisted.add([Span { from: previous, to: now, counts }], now);
+        }
+        let horizon = now.saturating_sub(nanos(RETENTION));
+        self.unlisted.forget(horizon);
+        self.rows.retain(|_, row| {
+            row.series.forget(horizon);
+            row.read_at == now || row.last_seen >= horizon
+        });
+        self.make_room(now);
+        increases
+    }
+
+    /// Enforces [`KEYS_MAX`] without losing a count. Outside addresses are folded first, and then
+    /// ports, so neither a flood of clients nor a port scan displaces the pairs of services.
+    fn make_room(&mut self, now: u64) {
+        let fold = |peer| if matches!(peer, Peer::Outside(_)) { Peer::OtherOutside } else { peer };
+        let without_addresses = |key: TrafficKey| {
+            Some(TrafficKey { source: fold(key.source), destination: fold(key.destination), ..key })
+        };
+        self.fold(without_addresses, now);
+        self.fold(|key| Some(TrafficKey { port: None, ..key }), now);
+        self.fold(|_| None, now);
+    }
+
+    /// Moves the counts of surplus keys to a coarser key, or with `None` to the unlisted
+    /// connections. A key that the kernel still has must stay, or it would be counted again.
+    fn fold(&mut self, coarser: impl Fn(TrafficKey) -> Option<TrafficKey>, now: u64) {
+        if self.rows.len() <= KEYS_MAX {
+            return;
+        }
+        let mut candidates: Vec<_> = (self.rows.iter())
+            .filter(|(key, row)| row.read_at != now && coarser(**key) != Some(**key))
+            .map(|(key, row)| {
+                let (_, totals) = row.entry;
+                let was_accepted = totals.connections > totals.refused;
+                (was_accepted, workloads(key).count(), row.last_seen, *key)
+            })
+            .collect();
+        candidates.sort_unstable();
+        for (.., key) in candidates {
+            if self.rows.len() <= KEYS_MAX {
+                return;
+            }
+            let Some(row) = self.rows.remove(&key) else { continue };
+            let series = match coarser(key) {
+                Some(key) => {
+                    let into = self.rows.entry(key).or_default();
+                    into.last_seen = into.last_seen.max(row.last_seen);
+                    &mut into.series
+                }
+                None => &mut self.unlisted,
+            };
+            series.add(row.series.since(0), now);
+        }
+    }
+
+    /// Lists the keys that have a history.
+    pub fn keys(&self) -> impl Iterator<Item = &TrafficKey> {
+        self.rows.keys()
+    }
+
+    /// Answers a request, as of the last reading.
+    #[must_use]
+    pub fn report(&self, request: &TrafficRequest, names: &Names) -> TrafficReport {
+        let now = self.last_reading;
+        let ago = |time| Duration::from_nanos(now.saturating_sub(time));
+        let watched = ago(self.counting_since).min(RETENTION);
+        let window = nanos(request.window.unwrap_or(watched).min(watched));
+        let wanted = now - window;
+        let is_active = |row: &Row| row.last_seen >= wanted || row.series.since(wanted).count() > 0;
+        let selected: Vec<_> = (self.rows.iter())
+            .filter(|(key, row)| is_active(row) && names.selects(request.selector.as_ref(), key))
+            .collect();
+        let start_of = |time| {
+            let spans = selected.iter().flat_map(|(_, row)| row.series.since(time));
+            spans.map(|span| span.from).fold(time, u64::min)
+        };
+        // The totals from before the daemon's start cannot be divided. If they reach too far beyond
+        // the window, they are left out, and the report covers less than was asked for.
+        let tolerance = (window / PRECISION).max(nanos(SAMPLE_INTERVAL));
+        let is_too_coarse = window < nanos(watched) && wanted - start_of(wanted) > tolerance;
+        let since = self.first_reading.filter(|_| is_too_coarse).unwrap_or(0).max(wanted);
+        let rows: Vec<_> = (selected.iter())
+            .map(|(key, row)| TrafficRow {
+                key: **key,
+                counts: row.series.sum(since),
+                last_minute: row.series.interpolate(now.saturating_sub(60 * SECOND)),
+                idle: ago(row.last_seen),
+            })
+            .collect();
+        TrafficReport {
+            names: names.of(rows.iter().map(|row| &row.key)),
+            watched,
+            covered: ago(start_of(since)),
+            filtered: (self.rows.len() - rows.len()) as u64,
+            unlisted: self.unlisted.sum(since).connections,
+            rows,
+        }
+    }
+}
+
+impl Row {
+    /// Records the kernel's entry, and returns its increase since the reading at `previous`.
+    fn record(&mut self, entry: &TrafficEntry, previous: u64, now: u64) -> Option<Counts> {
+        let totals = Counts { connections: entry.connections, refused: entry.refused };
+        let (created, before) = std::mem::replace(&mut self.entry, (entry.created_ns, totals));
+        let before = if created == entry.created_ns { before } else { Counts::default() };
+        (self.read_at, self.last_seen) = (now, now.saturating_sub(nanos(entry.idle)));
+        if totals == before {
+            return None;
+        }
+        let counts = Counts {
+            connections: totals.connections.saturating_sub(before.connections),
+            refused: totals.refused.saturating_sub(before.refused),
+        };
+        let from = previous.max(entry.created_ns).min(now);
+        let to = (self.last_seen.max(from) + LAST_SEEN_ERROR).min(now);
+        self.series.add([Span { from, to, counts }], now);
+        Some(counts)
+    }
+}

@@ -1,0 +1,22 @@
+//! What a node remembers about who talked to whom.
+//!
+//! The BPF programs keep only running totals. [`History`] turns periodic readings of them into
+//! counts for any window, [`Names`] keeps removed services readable, and [`Pairs`] bounds the
+//! series of the metrics. All times are nanoseconds of CLOCK_MONOTONIC.
+
+mod history;
+mod names;
+mod pairs;
+mod series;
+#[cfg(test)]
+mod tests;
+
+pub use history::{History, RETENTION, SAMPLE_INTERVAL};
+pub use names::Names;
+pub use pairs::Pairs;
+
+const SECOND: u64 = 1_000_000_000;
+
+fn nanos(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,92 @@
+//! The names of the workloads that a node knows, and of removed workloads in its history.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_types::{
+    Revision, ServiceId,
+    record::{NO_SERVICE, RecordSet},
+    traffic::{Identity, TrafficKey},
+    traffic_report::{Selector, WorkloadName, WorkloadNames, workloads},
+};
+
+/// Names by identity.
+#[derive(Debug, Default)]
+pub struct Names {
+    names: WorkloadNames,
+    /// The workloads that were learned since the last [`Self::prune`].
+    learned: BTreeSet<Identity>,
+    /// The workloads in the latest records, and the revision and size of those records.
+    recorded: BTreeSet<Identity>,
+    version: (Revision, usize),
+}
+
+impl Names {
+    /// Adds the names that an earlier daemon saved.
+    pub fn restore(&mut self, mut saved: WorkloadNames) {
+        saved.append(&mut self.names);
+        self.names = saved;
+    }
+
+    /// Learns the services and attachments in the records. Unchanged records cost nothing.
+    pub fn learn(&mut self, records: &RecordSet) {
+        // A new subscription can add records without a new revision.
+        let version = (records.revision, records.endpoints.len());
+        if std::mem::replace(&mut self.version, version) == version {
+            return;
+        }
+        let mut found = BTreeMap::new();
+        for service in records.services.values() {
+            found.insert(Identity::of_service(service.id), (&service.name, &service.stack, false));
+        }
+        for endpoint in records.endpoints.values().filter(|it| it.service == NO_SERVICE) {
+            found.insert(Identity::of_endpoint(endpoint), (&endpoint.task_name, &None, true));
+        }
+        self.recorded = found.keys().copied().collect();
+        for (identity, (name, stack, is_attachment)) in found {
+            let known = self.entry(identity);
+            known.name.clone_from(name);
+            known.stack.clone_from(stack);
+            known.is_attachment = is_attachment;
+        }
+    }
+
+    /// Learns the service of a local task. A service without a network has no record.
+    pub fn learn_service(&mut self, service: ServiceId, name: &str) {
+        name.clone_into(&mut self.entry(Identity::of_service(service)).name);
+    }
+
+    fn entry(&mut self, identity: Identity) -> &mut WorkloadName {
+        self.learned.insert(identity);
+        self.names.entry(identity).or_default()
+    }
+
+    /// Forgets the workloads that are gone, except those in `used`. A name outlives one call,
+    /// because the workload's last connections may not have been read yet.
+    pub fn prune(&mut self, used: &WorkloadNames) {
+        let learned = std::mem::take(&mut self.learned);
+        self.names.retain(|identity, _| {
+            self.recorded.contains(identity)
+                || learned.contains(identity)
+                || used.contains_key(identity)
+        });
+    }
+
+    pub(super) fn get(&self, identity: Identity) -> Option<&WorkloadName> {
+        self.names.get(&identity)
+    }
+
+    /// Returns the known names of the workloads in some keys.
+    pub fn of<'a>(&self, keys: impl Iterator<Item = &'a TrafficKey>) -> WorkloadNames {
+        let identities: BTreeSet<_> = keys.flat_map(workloads).collect();
+        identities.into_iter().filter_map(|it| Some((it, self.get(it)?.clone()))).collect()
+    }
+
+    /// Whether a selector matches either end of a key. `None` matches every key.
+    #[must_use]
+    pub fn selects(&self, selector: Option<&Selector>, key: &TrafficKey) -> bool {
+        let Some(Selector { name, identity }) = selector else { return true };
+        workloads(key).any(|end| {
+            *identity == Some(end) || self.get(end).is_some_and(|known| known.name == *name)
+        })
+    }
+}

@@ -1,0 +1,75 @@
+//! Counts over time, in spans that grow with their age. A quiet period takes no memory.
+
+use mesh_types::traffic_report::Counts;
+
+/// Spans are merged while the result is this many times shorter than its age. So a window that
+/// begins inside a span is rounded by at most this fraction of its length.
+pub(super) const PRECISION: u64 = 8;
+/// The maximum number of spans. A week of steady traffic needs about 100.
+pub(super) const SPANS_MAX: usize = 128;
+
+/// The connections that began between two times.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Span {
+    pub(super) from: u64,
+    pub(super) to: u64,
+    pub(super) counts: Counts,
+}
+
+/// Spans, ordered by their end.
+#[derive(Debug, Default)]
+pub(super) struct Series(Vec<Span>);
+
+impl Series {
+    /// Adds spans, and merges those that have become old enough.
+    pub(super) fn add(&mut self, spans: impl IntoIterator<Item = Span>, now: u64) {
+        self.0.extend(spans);
+        self.0.sort_by_key(|span| span.to);
+        self.merge(|length, to| length <= now.saturating_sub(to) / PRECISION);
+        // Very frequent readings, or the spans of many keys, need more. The shortest merge first.
+        let mut length_max = 1_u64 << 20;
+        while self.0.len() > SPANS_MAX {
+            self.merge(|length, _| length <= length_max);
+            length_max = length_max.saturating_mul(2);
+        }
+    }
+
+    /// Merges neighbours if `allows` accepts the length and the end of the result.
+    fn merge(&mut self, allows: impl Fn(u64, u64) -> bool) {
+        self.0.dedup_by(|later, earlier| {
+            let from = earlier.from.min(later.from);
+            let merges = allows(later.to.saturating_sub(from), later.to);
+            if merges {
+                (earlier.from, earlier.to) = (from, later.to);
+                earlier.counts += later.counts;
+            }
+            merges
+        });
+    }
+
+    /// Drops the spans that had ended by `time`.
+    pub(super) fn forget(&mut self, time: u64) {
+        self.0.drain(..self.0.partition_point(|span| span.to <= time));
+    }
+
+    /// Lists the spans that end after `time`. Some may begin before it.
+    pub(super) fn since(&self, time: u64) -> impl Iterator<Item = Span> {
+        self.0.iter().rev().take_while(move |span| span.to > time).copied()
+    }
+
+    /// Sums the spans that end after `time`.
+    pub(super) fn sum(&self, time: u64) -> Counts {
+        let mut sum = Counts::default();
+        self.since(time).for_each(|span| sum += span.counts);
+        sum
+    }
+
+    /// Estimates the connections after exactly `time`, as if each span's were evenly spread.
+    pub(super) fn interpolate(&self, time: u64) -> u64 {
+        let part = |Span { from, to, counts }| {
+            let share = if from < time { (to - time) as f64 / (to - from) as f64 } else { 1.0 };
+            counts.connections as f64 * share
+        };
+        self.since(time).map(part).sum::<f64>().round() as u64
+    }
+}

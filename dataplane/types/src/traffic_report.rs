@@ -1,0 +1,133 @@
+//! The messages in which a node reports its [traffic](crate::traffic) to a manager. Windows are
+//! durations before the request, so the nodes' clocks need not agree.
+
+use std::{collections::BTreeMap, net::SocketAddr, ops::AddAssign, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use crate::traffic::{Identity, Outcome, Peer, TrafficKey};
+
+/// The name of a service or an attachment.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkloadName {
+    /// The name itself.
+    pub name: String,
+    /// The stack that the service belongs to.
+    pub stack: Option<String>,
+    /// Whether the workload is an attachment without a service.
+    pub is_attachment: bool,
+}
+
+/// Names by identity. Nodes send them along, because the store forgets removed services.
+pub type WorkloadNames = BTreeMap<Identity, WorkloadName>;
+
+/// Selects the connections from and to the workloads of one name, including removed workloads.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selector {
+    /// The name.
+    pub name: String,
+    /// The service that has the name now.
+    pub identity: Option<Identity>,
+}
+
+/// Lists the services and attachments at the two ends of a key.
+pub fn workloads(key: &TrafficKey) -> impl Iterator<Item = Identity> + use<> {
+    [key.source, key.destination].into_iter().filter_map(|peer| match peer {
+        Peer::Workload(identity) => Some(identity),
+        Peer::Node | Peer::Outside(_) | Peer::OtherOutside => None,
+    })
+}
+
+/// Numbers of connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Counts {
+    /// Attempts to connect, including the refused ones.
+    pub connections: u64,
+    /// The attempts that were refused.
+    pub refused: u64,
+}
+
+impl AddAssign for Counts {
+    fn add_assign(&mut self, other: Self) {
+        self.connections = self.connections.saturating_add(other.connections);
+        self.refused = self.refused.saturating_add(other.refused);
+    }
+}
+
+/// Asks a node for its counts.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficRequest {
+    /// How far to look back. `None` asks for the node's whole history.
+    pub window: Option<Duration>,
+    /// `None` asks for all workloads.
+    pub selector: Option<Selector>,
+}
+
+/// A node's counts within a window.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficReport {
+    /// The selected keys that had a packet within the window.
+    pub rows: Vec<TrafficRow>,
+    /// The names of their workloads.
+    pub names: WorkloadNames,
+    /// How far back the node's history goes, whatever the request.
+    pub watched: Duration,
+    /// How far back the counts go: the window, as closely as the history allows.
+    pub covered: Duration,
+    /// How many keys the window or the selector excluded.
+    pub filtered: u64,
+    /// Connections within the window that belong to no key, for lack of room.
+    pub unlisted: u64,
+}
+
+/// The counts of one key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrafficRow {
+    /// What was counted.
+    pub key: TrafficKey,
+    /// The connections that began within [`TrafficReport::covered`].
+    pub counts: Counts,
+    /// The connections that began in the last minute, whatever the window.
+    pub last_minute: u64,
+    /// The time since the last packet.
+    pub idle: Duration,
+}
+
+/// Asks a node for a stream of [`ConnectionBatch`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ConnectionsRequest {
+    /// `None` asks for all workloads.
+    pub selector: Option<Selector>,
+}
+
+/// The connections that a node has seen since its previous batch.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ConnectionBatch {
+    /// The selected events, oldest first.
+    pub connections: Vec<Connection>,
+    /// The names of their workloads.
+    pub names: WorkloadNames,
+    /// Events that were dropped because a queue was full.
+    pub lost: u64,
+}
+
+/// An event of a single connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connection {
+    /// Milliseconds since the Unix epoch, by the node's clock.
+    pub at_ms: u64,
+    /// The connection's peers and port.
+    pub key: TrafficKey,
+    /// The client's address and port.
+    pub client: SocketAddr,
+    /// The server's address and port.
+    pub server: SocketAddr,
+    /// What happened.
+    pub outcome: Outcome,
+}
