@@ -67,7 +67,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     }
     if !service.spec.task.container.templates && template::has_any(&service.spec.task) {
         let text = format!(
-            "its tasks get `{{{{…}}}}` as it is written, as before this version; `meshctl service \
+            "its tasks get `{{{{…}}}}` as it is written, as in release 1; `meshctl service \
              update --force {name}` fills it in"
         );
         said.push((Kind::Templates, text.into()));
@@ -100,7 +100,7 @@ fn update(service: &Service) -> Option<String> {
     let (update, name) = (service.update.as_ref()?, &service.spec.name);
     // An automatic rollback discards the failed spec, so there is no previous spec.
     let failed = service.previous_spec.is_none();
-    let again = "mend the cause, and update it again";
+    let again = "fix the cause, and update it again";
     let (what, remedy) = match update.state {
         UpdateState::Paused => {
             ("its update is paused", format!("{again}, or `meshctl service rollback {name}`"))

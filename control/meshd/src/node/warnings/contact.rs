@@ -127,17 +127,17 @@ impl Managers {
         }
         let mut noted = member.handler.contact.lock();
         if session.is_none() {
-            let why = noted.session.as_deref().unwrap_or("no manager with a majority is heard");
+            let why = noted.session.as_deref().unwrap_or("no manager with a quorum answers");
             let text = format!(
-                "no session with a manager, so its tasks run on but hear of no change: {why}; see \
-                 `meshctl status` on a manager"
+                "no session with a manager, so its tasks keep running but get no updates: {why}; \
+                 see `meshctl status` on a manager"
             );
             found.push(Finding::new(Kind::NoSession, 5, "", &text));
         }
         if let Some(why) = &noted.renewal {
             let text = format!(
-                "its certificate is not renewed: {why}; mend that before the certificate ends, or \
-                 the node has to join again"
+                "its certificate is not renewed: {why}; fix that before the certificate expires, \
+                 or the node has to join again"
             );
             found.push(Finding::new(Kind::Certificate, 4, "renewal", &text));
         }
@@ -154,7 +154,7 @@ impl Managers {
         }
         let stopped = member.manager().and_then(|it| it.raft.leadership().borrow().stopped.clone());
         found.extend(stopped.map(|why| {
-            let text = format!("its store has stopped: {why}; it starts again once that is mended");
+            let text = format!("its store has stopped: {why}; it starts again once that is fixed");
             Finding::new(Kind::Store, 3, "", &text)
         }));
         found

@@ -71,7 +71,7 @@ impl Machine {
         found.extend(table("flow table", flows, most, limit));
         found.extend(member.dataplane.failure().map(|why| {
             let text = format!(
-                "the kernel does not take a change, so packets may go wrong: {why}; it is tried \
+                "the kernel rejects a change, so packets may be misrouted: {why}; it is tried \
                  again, and meshd's log has all failures"
             );
             Finding::new(Kind::Kernel, 4, "", &text)
@@ -127,7 +127,7 @@ impl Machine {
         let now = SystemTime::now();
         let own = own.filter(|end| *end < now).map(|end| {
             let text = format!(
-                "its certificate ended at {}, so no node talks to it; if its clock is right, \
+                "its certificate expired at {}, so other nodes reject it; if its clock is right, \
                  `meshctl swarm leave --force` and join again",
                 at(end)
             );
@@ -137,7 +137,7 @@ impl Machine {
         let root = root.filter(|end| *end < now + ROOT_NOTICE && member.manager().is_some());
         let root = root.map(|end| {
             let text = format!(
-                "the root certificate ends at {}, and all trust between nodes with it; `meshctl \
+                "the root certificate expires at {}, and nodes then reject each other; `meshctl \
                  swarm ca --rotate` replaces it",
                 at(end)
             );
@@ -185,9 +185,9 @@ fn short_of(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<
         return None;
     };
     let text = format!(
-        "the disk of {} is nearly full (under {left} is free), and nothing starts or is kept on a \
-         full one; make room: on that node, `meshctl system df` shows what mesh keeps, `df` and \
-         `du` what else fills it",
+        "the disk of {} is nearly full (under {left} is free), and a full disk stops new tasks and \
+         writes; make room: on that node, `meshctl system df` shows what mesh keeps, `df` and `du` \
+         what else fills it",
         dir.display()
     );
     Some(Finding::new(Kind::Disk, 2, dir.display(), &text))
