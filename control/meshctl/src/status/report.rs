@@ -12,7 +12,7 @@ use crate::{
 /// A list longer than this shows only the rows that need attention.
 const ROWS_MAX: usize = 12;
 const TOO_OLD: &str =
-    "this daemon is too old to tell all that is wrong with nodes and services: upgrade meshd";
+    "this daemon is too old to report all problems of nodes and services: upgrade meshd";
 /// Nodes in homes are outbound-only by design, so this is no warning. But a firewall that was
 /// closed during the join has the same effect, and the docker CLI does not say so.
 const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave and join again. \
@@ -20,6 +20,10 @@ const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave
 /// An operator may have chosen this, so it is no warning.
 const IPV4_ONLY: &str = "published ports do not answer on IPv6; `meshctl swarm update \
     --publish-ipv6` opens them on the nodes' IPv6 addresses, global ones included";
+
+/// A small cluster may have one manager on purpose, so this is no warning.
+const ONE_MANAGER: &str =
+    "The cluster has one manager. If it fails, nothing can be changed. Add two more.";
 
 /// The output of `meshctl status`.
 #[derive(Debug, Default, Serialize)]
@@ -36,7 +40,10 @@ pub(super) struct Report {
     /// Settings that the operator may want to change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     hints: Vec<&'static str>,
-    warnings: Vec<String>,
+    /// Risks of a cluster that is healthy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<&'static str>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// The node that the client is connected to.
@@ -147,12 +154,12 @@ pub(super) fn report(seen: &Seen) -> Report {
                 return report;
             }
             "none" if swarm.local_node_state == "error" => {
-                "this node keeps trying to resume its membership: mend the cause, or give it up \
-                 with `meshctl swarm leave --force`"
+                "this node keeps trying to resume its membership: fix the cause, or leave the \
+                 cluster with `meshctl swarm leave --force`"
                     .to_owned()
             }
             "none" => "this node is in no cluster: `meshctl swarm init` or `join`".to_owned(),
-            _ => "this node is a worker: ask a manager for the rest".to_owned(),
+            _ => "this node is a worker: ask a manager for the cluster's status".to_owned(),
         };
         report.warnings.push(advice);
         return report;
@@ -169,7 +176,9 @@ pub(super) fn report(seen: &Seen) -> Report {
         );
         return report;
     }
-    report.quorum = Some(quorum(&seen.nodes));
+    let quorum = quorum(&seen.nodes);
+    report.notes.extend((quorum.managers == 1).then_some(ONE_MANAGER));
+    report.quorum = Some(quorum);
     report.nodes = nodes(seen);
     report.services = services(seen);
     report.networks = networks(seen);
@@ -257,22 +266,20 @@ fn of_quorum(quorum: &Quorum) -> Vec<String> {
     if reachable < needed {
         messages.push(format!(
             "no quorum: {reachable} of {managers} managers are reachable, {needed} are needed; \
-             nothing can be changed until they are back, what runs goes on. \
-             See /usr/share/doc/mesh/docs/managers.md#lost-quorum"
+             nothing can be changed until they are back, but tasks keep running. See \
+             /usr/share/doc/mesh/docs/managers.md#lost-quorum"
         ));
     } else if leader.is_empty() {
         messages.push("there is no leader: nothing can be changed until one is elected".to_owned());
-    } else if *managers == 1 {
-        messages.push("one manager alone: without it nothing can be changed; have 3".to_owned());
-    } else if *margin == 0 {
+    } else if *margin == 0 && *managers > 1 {
         messages.push(format!(
             "no margin: {reachable} of {managers} managers are reachable and {needed} are needed; \
-             one more that goes stops all changes"
+             if one more fails, nothing can be changed"
         ));
     }
     if managers % 2 == 0 && *managers > 0 {
         messages.push(format!(
-            "{managers} managers bear no more losses than {}: have an odd number",
+            "{managers} managers tolerate no more failures than {}: have an odd number",
             managers - 1
         ));
     }
@@ -373,7 +380,7 @@ impl Report {
             };
             let tint = match (quorum.reachable >= quorum.needed, quorum.margin) {
                 (false, _) => Tint::Bad,
-                (true, 0) => Tint::Between,
+                (true, 0) if quorum.managers > 1 => Tint::Between,
                 (true, _) => Tint::Good,
             };
             let reachable = format!("{} of {}", quorum.reachable, quorum.managers);
@@ -397,6 +404,7 @@ impl Report {
         }
         out.extend(self.nat_line(all));
         out.extend(self.hints.iter().map(|hint| format!("Hint      {hint}")));
+        out.extend(self.notes.iter().map(|note| format!("Note      {note}")));
         out.extend(self.warnings(colours));
         out.join("\n")
     }

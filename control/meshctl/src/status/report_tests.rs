@@ -119,14 +119,14 @@ fn managers_are_counted() {
     };
     assert_eq!(reported(3, 3, true), "");
     assert_eq!(reported(5, 5, true), "");
-    assert!(reported(1, 1, true).contains("one manager alone"));
+    assert_eq!(reported(1, 1, true), "");
     assert!(reported(2, 3, true).contains("no margin: 2 of 3"));
     assert!(reported(1, 3, true).contains("no quorum: 1 of 3"));
     assert!(reported(3, 3, false).contains("no leader"));
     let even = reported(2, 2, true);
-    assert!(even.contains("no margin") && even.contains("no more losses than 1"), "{even}");
+    assert!(even.contains("no margin") && even.contains("no more failures than 1"), "{even}");
     let even = reported(4, 4, true);
-    assert!(!even.contains("no margin") && even.contains("no more losses than 3"), "{even}");
+    assert!(!even.contains("no margin") && even.contains("no more failures than 3"), "{even}");
 }
 
 /// Managers that left keep their role until they are removed, but no longer have a vote.
@@ -141,7 +141,8 @@ fn managers_that_left_do_not_count() {
     let reported = report(&seen).text(false, false);
     assert!(reported.contains("1 of 1 managers reachable, 1 needed; m1 leads"), "{reported}");
     assert!(
-        reported.contains("one manager alone") && !reported.contains("no quorum"),
+        reported.contains("\nNote      The cluster has one manager.")
+            && !reported.contains("no quorum"),
         "{reported}"
     );
 }
@@ -173,7 +174,7 @@ Node      m1: manager, active
 Quorum    1 of 3 managers reachable, 2 needed; no leader
 Warning: node m1: manager m2 cannot be reached: refused
 Warning: no quorum: 1 of 3 managers are reachable, 2 are needed; nothing can be changed until they \
-are back, what runs goes on. See /usr/share/doc/mesh/docs/managers.md#lost-quorum
+are back, but tasks keep running. See /usr/share/doc/mesh/docs/managers.md#lost-quorum
 Warning: manager m3 (192.0.2.1:2377) is silent";
     assert_eq!(report(&seen).text(false, false), expected);
 }
@@ -258,7 +259,7 @@ fn a_worker_reports_only_itself() {
     seen.info.swarm.local_node_state = "active".into();
     let text = report(&seen).text(false, false);
     let expected = "Node      w1: worker, active\n\
-                    Warning: this node is a worker: ask a manager for the rest";
+                    Warning: this node is a worker: ask a manager for the cluster's status";
     assert_eq!(text, expected);
     seen.info.swarm.node_id.clear();
     assert!(report(&seen).text(false, false).contains("in no cluster"));

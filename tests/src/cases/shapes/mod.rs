@@ -25,7 +25,7 @@ const PLANS: &[(&str, &str)] = &[
 ];
 
 /// Words of the advice that every lab with fewer than three managers gets.
-const FEW_MANAGERS: [&str; 3] = ["one manager alone", "no margin", "have an odd number"];
+const FEW_MANAGERS: [&str; 2] = ["no margin", "have an odd number"];
 
 /// The shapes of a plan's nodes.
 pub(crate) fn of_plan(plan: &str) -> Result<Shapes> {
