@@ -24,7 +24,7 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct StatsArgs {
-    /// How long rates are measured for; 0s: not at all
+    /// How long to measure the rates; 0s leaves them out
     #[arg(long, value_parser = duration, default_value = "1s", value_name = "DURATION")]
     interval: u64,
     /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
@@ -54,6 +54,7 @@ pub(crate) const COLUMNS: &[(&str, &str)] = &[
     ("BPF PATH", "BPFPath"),
     ("BPF OUT", "BPFSentPackets"),
     ("BPF IN", "BPFReceivedPackets"),
+    ("LOSS", "Loss"),
 ];
 pub(crate) const MORE: &[(&str, &str)] = &[
     ("REASON", "Reason"),
@@ -63,6 +64,8 @@ pub(crate) const MORE: &[(&str, &str)] = &[
     ("RECEIVED BYTES", "ReceivedBytes"),
     ("FORWARDED PACKETS", "ForwardedPackets"),
     ("FORWARDED BYTES", "ForwardedBytes"),
+    ("PROBES", "Probes"),
+    ("LOST PROBES", "LostProbes"),
 ];
 
 /// The ids of a path's source and destination nodes.
@@ -130,6 +133,7 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(Some(&*path.bpf_path).filter(|it| !it.is_empty()).unwrap_or(unknown)),
                 json!(path.bpf_sent_packets),
                 json!(path.bpf_received_packets),
+                json!(path.loss.map_or("unknown".into(), |loss| format!("{:.1}%", loss.percent()))),
                 json!(path.reason),
                 json!(node.backend),
                 json!(path.backend),
@@ -137,6 +141,8 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(path.received_bytes),
                 json!(path.forwarded_packets),
                 json!(path.forwarded_bytes),
+                json!(path.loss.map(|loss| loss.probes)),
+                json!(path.loss.map(|loss| loss.lost)),
             ]);
         }
     }

@@ -3,6 +3,7 @@
 //! - [`probe`]: whether a peer's data path answers.
 //! - [`proof`]: whether a peer receives what the BPF programs encrypt.
 //! - [`distance`]: how far away a peer is, which the timers between nodes follow.
+//! - [`loss`]: the share of packets that a working path loses.
 //! - [`path_mtu`]: the largest packet that reaches a peer.
 //! - [`blame`]: which link causes a low path MTU.
 //!
@@ -12,6 +13,7 @@
 
 pub mod blame;
 pub mod distance;
+pub mod loss;
 pub mod path_mtu;
 pub mod probe;
 pub mod proof;

@@ -28,9 +28,12 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::NodeNumber;
+use mesh_types::{NodeNumber, path::Loss};
 
-use crate::distance::{Distance, Distances};
+use crate::{
+    distance::{Distance, Distances},
+    loss::Meter,
+};
 
 /// The probe interval for a peer whose answer is overdue.
 pub const PERIOD: Duration = Duration::from_millis(100);
@@ -106,6 +109,7 @@ struct Peer {
     /// The round-trip time, smoothed as in RFC 6298.
     round_trip: Duration,
     distance: Distance,
+    meter: Meter,
     withdrawn: bool,
     /// Since when the peer has answered without a gap.
     answers_since: Option<Duration>,
@@ -239,6 +243,7 @@ impl Probes {
             if due || at_once.contains(number) {
                 let nonce = nonce();
                 peer.sent.insert(nonce, now);
+                peer.meter.sent(now, nonce);
                 peer.probed = now;
                 peer.silent.get_or_insert(now);
                 probes.push((*number, peer.vtep, nonce));
@@ -264,9 +269,11 @@ impl Probes {
         let Some(peer) = self.peers.get_mut(&number).filter(|peer| peer.vtep == from) else {
             return;
         };
+        // An answer that is too late to keep the peer in balancing is still no lost packet.
+        peer.meter.answered(nonce);
         // Ignore the answer if its probe was never sent or has been answered already.
         let Some(sent) = peer.sent.remove(&nonce) else { return };
-        // Earlier probes count as lost.
+        // The timeout no longer waits for earlier probes.
         peer.sent.retain(|_, at| *at > sent);
         peer.silent = peer.sent.values().min().copied();
         // An answer that waited in the socket during a stall must not inflate the mean for long.
@@ -317,6 +324,19 @@ impl Probes {
         self.peers.iter().filter_map(distance).collect()
     }
 
+    /// The packet loss on each path that has been up for a few probes.
+    #[must_use]
+    pub fn losses(&self) -> BTreeMap<NodeNumber, Loss> {
+        self.peers.iter().filter_map(|(number, peer)| Some((*number, peer.meter.loss()?))).collect()
+    }
+
+    /// The peers whose paths keep losing enough packets for a warning.
+    #[must_use]
+    pub fn lossy(&self) -> BTreeSet<NodeNumber> {
+        let lossy = self.peers.iter().filter(|(_, peer)| peer.meter.is_lossy());
+        lossy.map(|(number, _)| *number).collect()
+    }
+
     /// The peers that have answered at least once and have not timed out since their last answer.
     #[must_use]
     pub fn reached(&self, now: Duration) -> BTreeSet<NodeNumber> {
@@ -336,6 +356,7 @@ impl Peer {
             silent: None,
             round_trip: Duration::ZERO,
             distance: Distance::default(),
+            meter: Meter::default(),
             withdrawn: false,
             answers_since: None,
             failed: None,

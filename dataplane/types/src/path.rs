@@ -81,6 +81,27 @@ pub struct PathReport {
     /// The share of the BPF path.
     #[serde(default)]
     pub bpf: BpfReport,
+    /// The packet loss. `None` while it is unknown, and from nodes of releases 1 and 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<Loss>,
+}
+
+/// The packet loss among the latest probes of a path. A probe can be lost in either direction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Loss {
+    /// The number of probes that were counted.
+    pub probes: u32,
+    /// How many of those probes were lost.
+    pub lost: u32,
+}
+
+impl Loss {
+    /// The share of lost probes, in percent.
+    #[must_use]
+    pub fn percent(self) -> f64 {
+        f64::from(self.lost) * 100.0 / f64::from(self.probes.max(1))
+    }
 }
 
 /// The BPF path from the reporting node to a peer.

@@ -20,6 +20,10 @@ pub struct Usage {
     pub system_ns: u64,
     /// How often the task was throttled at its CPU limit, and for how long in total.
     pub throttled: (u64, u64),
+    /// The number of periods of the CPU limit in which the task wanted to run. `None` without a CPU
+    /// controller, and from nodes of releases 1 and 2.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_periods: Option<u64>,
     /// The time of all the node's CPUs, including idle time.
     pub node_ns: u64,
     /// The number of CPUs of the node.
@@ -68,5 +72,14 @@ impl Usage {
         let took = self.cpu_ns.saturating_sub(earlier.cpu_ns) as f64;
         let all = self.node_ns.saturating_sub(earlier.node_ns) as f64;
         if all > 0.0 { took / all * f64::from(self.cpus) * 100.0 } else { 0.0 }
+    }
+
+    /// The share of the periods since an earlier sample in which the kernel paused the task at its
+    /// CPU limit, in percent. `None` if the node counts no periods.
+    #[must_use]
+    pub fn throttled_percent(&self, earlier: &Self) -> Option<f64> {
+        let periods = self.cpu_periods?.saturating_sub(earlier.cpu_periods?);
+        let throttled = self.throttled.0.saturating_sub(earlier.throttled.0).min(periods);
+        Some(throttled as f64 * 100.0 / periods.max(1) as f64)
     }
 }

@@ -80,6 +80,8 @@ fn cpu_time_is_held(c: &Cluster) -> Result<()> {
     // A fifth of a CPU should take five times as long. Require only four, because the quota is
     // granted in whole periods.
     ensure!(took > 4 * MEASURED, "{MEASURED:?} of CPU time in {took:?}");
+    let stats = c.meshctl("m1", "task stats --format {{.CPULimit}}|{{.ThrottledTime}} spin.1")?;
+    ensure!(stats.stdout.starts_with("0.2|") && stats.stdout.trim().ends_with('s'), "{stats:?}");
     Ok(())
 }
 

@@ -111,6 +111,7 @@ fn path(report: PathReport) -> api::NetworkPath {
         bpf_path: report.bpf.state.name().into(),
         bpf_sent_packets: report.bpf.tx_packets,
         bpf_received_packets: report.bpf.rx_packets,
+        loss: report.loss,
     }
 }
 
@@ -187,6 +188,7 @@ mod tests {
             forwarded_packets: 0,
             forwarded_bytes: 0,
             bpf: BpfReport::default(),
+            loss: None,
         }
     }
 

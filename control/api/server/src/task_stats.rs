@@ -22,6 +22,8 @@ struct Asked {
     name: String,
     node: NodeId,
     node_name: String,
+    /// The CPU limit, or 0 for none.
+    nano_cpus: u64,
 }
 
 /// `GET /mesh/task/stats[?task=NAME,NAME]`: reports on the named tasks, or on all running tasks.
@@ -40,7 +42,8 @@ pub(super) async fn all(
         let asked = tasks.into_iter().filter_map(|task| {
             let node = store.nodes.get(&task.node?)?;
             let (name, node_name) = (task.name(), node.name().to_owned());
-            Some(Asked { task: task.id, name, node: node.id, node_name })
+            let nano_cpus = task.spec.resources.limits.amount.nano_cpus;
+            Some(Asked { task: task.id, name, node: node.id, node_name, nano_cpus })
         });
         Ok::<Vec<_>, ApiError>(asked.collect())
     })??;
@@ -75,21 +78,25 @@ fn usage_of(answer: &mesh_types::usage::UsageResponse, task: TaskId) -> Result<U
 }
 
 fn shown(asked: Asked, usage: Result<(Usage, Usage), String>) -> api::TaskStats {
-    let Asked { task, name, node, node_name } = asked;
+    let Asked { task, name, node, node_name, nano_cpus } = asked;
     let stats = api::TaskStats {
         task_id: task.to_string(),
         name,
         node_id: node.to_string(),
         node: node_name,
+        cpu_limit: Some(nano_cpus as f64 / 1e9),
         ..api::TaskStats::default()
     };
     let (earlier, now) = match usage {
         Ok(usage) => usage,
         Err(error) => return api::TaskStats { error, ..stats },
     };
+    let throttled_percent = now.throttled_percent(&earlier).filter(|_| nano_cpus > 0);
     let traffic = now.network.values();
     api::TaskStats {
         cpu_percent: now.cpu_percent(&earlier),
+        throttled_percent,
+        throttled_time: throttled_percent.map(|_| now.throttled.1),
         memory: now.memory.saturating_sub(now.inactive_file),
         memory_limit: now.memory_limit,
         received_bytes: traffic.clone().map(|traffic| traffic.received[0]).sum(),
@@ -102,6 +109,25 @@ fn shown(asked: Asked, usage: Result<(Usage, Usage), String>) -> api::TaskStats 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn throttling_is_shown_only_with_a_limit_and_a_node_that_counts_periods() {
+        let throttling = |nano_cpus, counts: bool| {
+            let (task, node) = (TaskId::from_bits(1), NodeId::from_bits(1));
+            let asked =
+                Asked { task, name: "web.1".into(), node, node_name: "w1".into(), nano_cpus };
+            let sample = |periods, throttled| Usage {
+                cpu_periods: counts.then_some(periods),
+                throttled,
+                ..Usage::default()
+            };
+            let stats = shown(asked, Ok((sample(100, (1, 50)), sample(110, (9, 700)))));
+            (stats.cpu_limit, stats.throttled_percent, stats.throttled_time)
+        };
+        assert_eq!(throttling(20_000_000, true), (Some(0.02), Some(80.0), Some(700)));
+        assert_eq!(throttling(20_000_000, false), (Some(0.02), None, None));
+        assert_eq!(throttling(0, true), (Some(0.0), None, None));
+    }
 
     #[test]
     fn cpu_usage_is_computed_from_two_samples() {

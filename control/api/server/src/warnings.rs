@@ -74,7 +74,11 @@ fn of_service(
     let mut found = warnings::of_nodes(store, own);
     found.retain(|warning| match &warning.service {
         Some((id, _)) => *id == service.id,
-        None => warning.nodes.iter().any(|(node, _)| hosts.contains(node)),
+        None => {
+            // One line stands for both ends of a lossy path.
+            let peer = warning.peer.filter(|_| warning.kind == Kind::PathLoss.name());
+            warning.nodes.iter().map(|(node, _)| *node).chain(peer).any(|it| hosts.contains(&it))
+        }
     });
     found.extend(warnings::of_service(store, service, now_ms));
     Ok(found)

@@ -203,6 +203,8 @@ pub struct NetworkPath {
     /// Those of the received packets that took the BPF path.
     #[serde(rename = "BPFReceivedPackets")]
     pub bpf_received_packets: u64,
+    /// The packet loss; `None` if the path is new or down, or its node is of release 1 or 2.
+    pub loss: Option<mesh_types::path::Loss>,
 }
 
 /// How a node encrypts: all its traffic in `GET /info`, one network in `GET /networks/{id}`.

@@ -8,12 +8,14 @@ mod board;
 pub mod conflicts;
 mod full_subnets;
 pub mod held_ports;
+mod lossy_paths;
 mod old_nodes;
 mod old_resolvers;
 pub mod overlaps;
 pub mod private_only;
 mod remedy;
 mod services;
+pub mod throttling;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +56,7 @@ kinds! {
     NodeAway "node_away" "A node's daemon or data path is not heard.";
     AddressConflict "address_conflict" "Two running machines have one address, or are one node.";
     PathSilent "path_silent" "A node gets no answer from another one's data path.";
+    PathLoss "path_loss" "The path between two nodes keeps losing packets.";
     NoRelay "no_relay" "No relay connects two outbound-only nodes.";
     ManagerUnreachable "manager_unreachable" "A node cannot connect to a manager.";
     NoSession "no_session" "A node follows no manager.";
@@ -78,6 +81,7 @@ kinds! {
     PortHeld "port_held" "A program of a host had a published port first.";
     BindingsIgnored "bindings_ignored" "A service of an earlier release ignores its label `mesh.publish-on`.";
     PidsLimit "pids_limit" "A task has as many processes as it may.";
+    CpuLimit "cpu_limit" "A task keeps being throttled at its CPU limit.";
     TasksMissing "tasks_missing" "Fewer tasks run than should, for a reason.";
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";
@@ -122,10 +126,14 @@ impl NodeWarning {
         texts.all(|text| text.chars().count() <= Self::LENGTH_MAX)
     }
 
+    fn is_about_path(&self) -> bool {
+        self.kind == Kind::PathSilent.name() || self.kind == Kind::PathLoss.name()
+    }
+
     /// Whether the warning is about a peer that is still joining, is gone, or has a more
     /// informative warning of its own.
     fn is_explained(&self, store: &Store) -> bool {
-        let is_away = |peer: &Node| match self.kind == Kind::PathSilent.name() {
+        let is_away = |peer: &Node| match self.is_about_path() {
             true => peer.status.state != NodeState::Ready || is_troubled(peer),
             false => peer.status.state != NodeState::Ready,
         };
@@ -221,7 +229,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
         }
         let is_news = |said: &NodeWarning| {
             let is_gone = |(id, _): &(ServiceId, String)| !store.services.contains_key(id);
-            let is_cut_off = said.kind == Kind::PathSilent.name() && is_troubled(node);
+            let is_cut_off = said.is_about_path() && is_troubled(node);
             let is_symptom =
                 said.peer.is_some_and(|peer| rivals.contains(&peer) || rivals.contains(&node.id));
             !(said.is_explained(store)
@@ -238,6 +246,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
         said.extend(own.said().filter(is_news).chain(derived).map(|it| (it, node.id, name)));
     }
     all.extend(private_only.explain(store, &mut said));
+    lossy_paths::deduplicate(&mut said);
     all.extend(joined(said.into_iter()));
     all
 }

@@ -17,10 +17,10 @@ pub(crate) struct StatsArgs {
     /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
-    /// Print one sample, as it does anyway; for the habit of `docker stats`
+    /// Accepted as in `docker stats`; the command always prints one sample
     #[arg(long = "no-stream")]
     _no_stream: bool,
-    /// Ids, names, or `SERVICE.SLOT`; all that run if none is given
+    /// Task ids, names, or `SERVICE.SLOT`; by default all running tasks
     tasks: Vec<String>,
 }
 
@@ -31,6 +31,9 @@ const COLUMNS: &[(&str, &str)] = &[
     ("MEM USAGE / LIMIT", "MemUsage"),
     ("NET I/O", "NetIO"),
     ("PIDS", "PIDs"),
+    ("CPU LIMIT", "CPULimit"),
+    ("THROTTLED", "Throttled"),
+    ("THROTTLED TIME", "ThrottledTime"),
 ];
 
 pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
@@ -40,6 +43,7 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
     let (known, unknown): (Vec<_>, Vec<_>) = stats.into_iter().partition(|s| s.error.is_empty());
     let mut table = Table::new(COLUMNS);
     for task in known {
+        let [limit, throttled, throttled_time] = cpu_limit_cells(&task);
         table.values(vec![
             json!(task.name),
             json!(task.node),
@@ -47,6 +51,9 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
             json!(format!("{} / {}", memory_size(task.memory), memory_size(task.memory_limit))),
             json!(format!("{} / {}", size(task.received_bytes), size(task.sent_bytes))),
             json!(task.pids),
+            json!(limit),
+            json!(throttled),
+            json!(throttled_time),
         ]);
     }
     table.print(&args.format)?;
@@ -56,4 +63,17 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
         print_error(&anyhow::Error::msg(text));
     }
     bail!(last)
+}
+
+/// Formats the CPU limit and the throttling. Daemons of releases 1 and 2 leave them unknown.
+fn cpu_limit_cells(task: &TaskStats) -> [String; 3] {
+    if task.cpu_limit.is_some_and(|cpus| cpus <= 0.0) {
+        return ["none", "-", "-"].map(str::to_owned);
+    }
+    let cells = [
+        task.cpu_limit.map(|cpus| cpus.to_string()),
+        task.throttled_percent.map(|percent| format!("{percent:.0}%")),
+        task.throttled_time.map(|ns| format!("{:.1}s", ns as f64 / 1e9)),
+    ];
+    cells.map(|cell| cell.unwrap_or_else(|| "unknown".to_owned()))
 }

@@ -47,6 +47,8 @@ pub(crate) struct Handle {
     pub(crate) silent: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The distance of each peer that has answered.
     pub(crate) distances: watch::Receiver<Distances>,
+    /// Peers whose paths keep losing packets.
+    pub(crate) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
     judged: watch::Receiver<bool>,
     task: AbortHandle,
 }
@@ -80,6 +82,7 @@ pub(crate) fn start(
     let (reach, reached) = watch::channel(BTreeSet::new());
     let (report_silent, silent) = watch::channel(BTreeSet::new());
     let (measure, distances) = watch::channel(Distances::new());
+    let (report_lossy, lossy) = watch::channel(BTreeSet::new());
     let (judge, judged) = watch::channel(false);
     let probes = Probes::new(own, limits);
     let shell = Shell {
@@ -95,10 +98,11 @@ pub(crate) fn start(
         reach,
         report_silent,
         measure,
+        report_lossy,
         judge,
     };
     let task = tokio::spawn(shell.run()).abort_handle();
-    Ok(Handle { withdrawn, reached, silent, distances, judged, task })
+    Ok(Handle { withdrawn, reached, silent, distances, lossy, judged, task })
 }
 
 /// Returns the nodes with which `own` has a clear path, and itself. An outbound-only node has none,
@@ -139,6 +143,7 @@ struct Shell {
     reach: watch::Sender<BTreeSet<NodeNumber>>,
     report_silent: watch::Sender<BTreeSet<NodeNumber>>,
     measure: watch::Sender<Distances>,
+    report_lossy: watch::Sender<BTreeSet<NodeNumber>>,
     judge: watch::Sender<bool>,
 }
 
@@ -228,6 +233,7 @@ impl Shell {
         update(&self.reach, self.probes.reached(clock::monotonic()));
         update(&self.report_silent, self.probes.silent());
         update(&self.measure, self.probes.distances());
+        update(&self.report_lossy, self.probes.lossy());
         update(&self.judge, self.probes.judged());
     }
 }

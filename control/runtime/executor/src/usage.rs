@@ -49,7 +49,6 @@ pub fn usage(dir: &TaskDir) -> io::Result<Usage> {
         cpu_ns: us("usage_usec"),
         user_ns: us("user_usec"),
         system_ns: us("system_usec"),
-        throttled: (cpu.get("nr_throttled").copied().unwrap_or(0), us("throttled_usec")),
         node_ns,
         cpus,
         tasks: threads.lines().count() as u64,
@@ -57,8 +56,23 @@ pub fn usage(dir: &TaskDir) -> io::Result<Usage> {
         network: interfaces(&fs::read_to_string(format!("/proc/{}/net/dev", shim.trim()))?),
         ..Usage::default()
     };
+    let twins = spec.twins.iter().filter_map(|it| fs::read_to_string(it.join("cpu.stat")).ok());
+    if let Some((periods, throttled)) =
+        [text].into_iter().chain(twins).find_map(|it| throttling(&it))
+    {
+        (usage.cpu_periods, usage.throttled) = (Some(periods), throttled);
+    }
     count_memory(&mut usage, &cgroup, &spec.twins)?;
     Ok(usage)
+}
+
+/// Parses `cpu.stat` of either cgroup version into [`Usage::cpu_periods`] and [`Usage::throttled`].
+/// Returns `None` if the CPU controller is on another hierarchy.
+fn throttling(text: &str) -> Option<(u64, (u64, u64))> {
+    let stat = keyed(text);
+    let v2_ns = stat.get("throttled_usec").map(|us| us.saturating_mul(1000));
+    let ns = v2_ns.or_else(|| stat.get("throttled_time").copied())?;
+    Some((*stat.get("nr_periods")?, (*stat.get("nr_throttled")?, ns)))
 }
 
 fn count_memory(usage: &mut Usage, cgroup: &Path, twins: &[PathBuf]) -> io::Result<()> {
@@ -148,6 +162,14 @@ fn interfaces(text: &str) -> BTreeMap<String, Traffic> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn throttling_is_read_from_both_cgroup_versions() {
+        let v2 = "usage_usec 9\nnr_periods 20\nnr_throttled 7\nthrottled_usec 3\nnr_bursts 0\n";
+        let v1 = "nr_periods 20\nnr_throttled 7\nthrottled_time 3000\n";
+        assert_eq!([v1, v2].map(throttling), [Some((20, (7, 3000))); 2]);
+        assert_eq!(throttling("usage_usec 9\nuser_usec 4\nsystem_usec 5\n"), None);
+    }
 
     #[test]
     fn the_kernels_tables_are_read() {

@@ -123,7 +123,9 @@ fn cpu(usage: &Usage) -> Value {
         "system_cpu_usage": usage.node_ns,
         "online_cpus": usage.cpus,
         "throttling_data": {
-            "periods": 0, "throttled_periods": periods, "throttled_time": waited,
+            "periods": usage.cpu_periods.unwrap_or(0),
+            "throttled_periods": periods,
+            "throttled_time": waited,
         },
     })
 }

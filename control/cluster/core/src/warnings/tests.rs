@@ -251,3 +251,21 @@ fn the_manual_has_a_row_for_each_kind() {
         assert!(manual.contains(&format!("| `{}` |", cause.name())), "{cause:?}");
     }
 }
+
+#[test]
+fn a_lossy_link_gets_one_line_which_ends_when_its_node_is_down() {
+    let mut bench = Bench::with_nodes(3);
+    let to = |peer| NodeWarning {
+        peer: Some(node_id(peer)),
+        ..NodeWarning::new(Kind::PathLoss, &format!("loss to n{peer}"))
+    };
+    says(&mut bench, 2, &[to(1)]);
+    assert_eq!(texts(&bench), ["node n2: loss to n1"]);
+    says(&mut bench, 1, &[to(2)]);
+    assert_eq!(texts(&bench).len(), 1);
+    says(&mut bench, 2, &[to(1), to(3)]);
+    says(&mut bench, 3, &[to(2)]);
+    assert_eq!(texts(&bench), ["nodes n1, n3: loss to n2"]);
+    silent(&mut bench, 2, NodeState::Down);
+    assert!(!texts(&bench).join("|").contains("loss"));
+}

@@ -124,6 +124,8 @@ impl Known<'_> {
             }
             (None, Some(_)) => PathState::Up,
         };
+        // Heavy loss withdraws a peer again and again, so the loss is also shown for a silent path.
+        let loss = found.loss.filter(|loss| state == PathState::Up || loss.lost > 0);
         // Measurements from before the failure are stale.
         let found = if state == PathState::Up { found } else { Found::default() };
         let route = self.view.routes.to(number);
@@ -153,6 +155,7 @@ impl Known<'_> {
             mtu: found.mtu,
             probed: self.mtu.map(|mtu| route.mtu(mtu)),
             rtt_us: found.round_trip.and_then(|took| u64::try_from(took.as_micros()).ok()),
+            loss,
             state,
             route: match (route, relay) {
                 (Route::Relayed, Some(relay)) => {
@@ -233,8 +236,11 @@ mod tests {
         let keys =
             BTreeMap::from([(PEER, Keyed { suite, epoch: Epoch::MIN, at_secs: 40, bpf: None })]);
         let (nobody, peer) = (BTreeSet::new(), BTreeSet::from([PEER]));
-        let found =
-            Found { round_trip: Some(Duration::from_micros(250)), mtu: Mtu::new(1400).ok() };
+        let found = Found {
+            round_trip: Some(Duration::from_micros(250)),
+            mtu: Mtu::new(1400).ok(),
+            loss: None,
+        };
         let found = BTreeMap::from([(PEER, found)]);
         let failed = Negotiation { backend: Some("user"), error: Some("refused".into()) };
         let said = BTreeMap::from([(PEER, failed)]);

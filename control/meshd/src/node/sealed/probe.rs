@@ -17,7 +17,7 @@ use mesh_paths::{
     path_mtu::PathMtus,
     probe::{Limits, PERIOD, Probes},
 };
-use mesh_types::{NodeNumber, net::Mtu};
+use mesh_types::{NodeNumber, net::Mtu, path::Loss};
 use nix::net::if_::if_nametoindex;
 use tokio::{
     io::unix::AsyncFd,
@@ -64,6 +64,8 @@ pub(super) struct Found {
     pub(super) round_trip: Option<Duration>,
     /// The largest inner packet that was seen to pass.
     pub(super) mtu: Option<Mtu>,
+    /// The packet loss.
+    pub(super) loss: Option<Loss>,
 }
 
 enum Ask {
@@ -95,6 +97,8 @@ pub(super) struct Handle {
     pub(super) reported: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The same, without the peers that need a relay.
     pub(super) direct_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
+    /// Peers whose paths keep losing packets.
+    pub(super) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
     judged: watch::Receiver<bool>,
     asks: mpsc::Sender<Ask>,
     task: AbortHandle,
@@ -144,6 +148,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
     let (measure, distances) = watch::channel(Distances::new());
     let (report, reported) = watch::channel(BTreeSet::new());
     let (fit_direct, direct_mtu) = watch::channel(BTreeMap::new());
+    let (report_lossy, lossy) = watch::channel(BTreeSet::new());
     let (judge, judged) = watch::channel(false);
     let (asks, asked) = mpsc::channel(16);
     let shell = Shell {
@@ -164,6 +169,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         measure,
         report,
         fit_direct,
+        report_lossy,
         judge,
     };
     let task = tokio::spawn(shell.run(asked)).abort_handle();
@@ -175,6 +181,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         direct_mtu,
         distances,
         reported,
+        lossy,
         judged,
         asks,
         task,
@@ -202,6 +209,7 @@ struct Shell {
     measure: watch::Sender<Distances>,
     report: watch::Sender<BTreeSet<NodeNumber>>,
     fit_direct: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
+    report_lossy: watch::Sender<BTreeSet<NodeNumber>>,
     judge: watch::Sender<bool>,
 }
 
@@ -321,11 +329,12 @@ impl Shell {
 
     fn found(&self) -> BTreeMap<NodeNumber, Found> {
         let (round_trips, mtus) = (self.probes.round_trips(), self.paths.found());
+        let losses = self.probes.losses();
         let view = self.inputs.view.borrow();
         let found = view.wanted.keys().map(|peer| {
             let round_trip = round_trips.get(peer).copied();
             let mtu = mtus.get(peer).map(|mtu| view.routes.to(*peer).mtu(*mtu));
-            (*peer, Found { round_trip, mtu })
+            (*peer, Found { round_trip, mtu, loss: losses.get(peer).copied() })
         });
         found.collect()
     }
@@ -410,6 +419,7 @@ impl Shell {
         update(&self.reach, self.probes.reached(clock::monotonic()));
         update(&self.measure, self.probes.distances());
         self.publish_mtus();
+        update(&self.report_lossy, self.probes.lossy());
         update(&self.judge, self.probes.judged() || self.inputs.link.borrow().is_none());
     }
 

@@ -124,7 +124,8 @@ pub(super) async fn run(member: Weak<Member>, outlets: Outlets) {
         // For a removed or locked node, the node's state already explains everything.
         if !(member.is_removed() || member.identity().is_locked()) {
             found.extend(managers.poll(&member, &records, poll));
-            found.extend(paths::poll(&member, &records));
+            found.extend(paths::silent(&member, &records));
+            found.extend(paths::lossy(&member, &records));
             found.extend(machine.poll(&member, &records, poll).await);
             found.extend(tasks.poll(&member, &records, poll).await);
             if let Some((finding, address)) = conflict::poll(&member, &records) {

@@ -1,4 +1,4 @@
-//! Warnings about peers whose daemon is alive, but whose data path does not answer this node.
+//! Warnings about peers whose daemon is alive, but whose data path is silent or loses packets.
 
 use mesh_control::warnings::Kind;
 use mesh_types::{
@@ -14,7 +14,8 @@ const POLLS: u64 = 5;
 /// The limit on such warnings. A node that misses more peers is cut off, which the leader reports.
 const PEERS_MAX: usize = 8;
 
-pub(super) fn poll(member: &Member, records: &RecordSet) -> Vec<Finding> {
+/// Finds the paths that do not answer.
+pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
     let sealed = &*member.sealed.silent().borrow() - &*member.sealed.reached().borrow();
     let clear = &*member.probes.withdrawn.borrow() - &*member.probes.reached.borrow();
     if sealed.is_empty() && clear.is_empty() {
@@ -58,6 +59,29 @@ pub(super) fn poll(member: &Member, records: &RecordSet) -> Vec<Finding> {
     };
     let peers = sealed.union(&clear).filter(|number| alive.contains(number));
     peers.filter_map(|number| silent(records.nodes.get(number)?)).take(PEERS_MAX).collect()
+}
+
+/// Finds the paths that keep losing packets. The text has no figure, so that it stays the same in
+/// the managers' log, and so that all nodes which lose packets to one peer share a line.
+pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
+    let (encrypted, clear) = (member.sealed.lossy(), member.probes.lossy.borrow().clone());
+    let finding = |number: &NodeNumber| {
+        let peer = records.nodes.get(number)?;
+        let (port, figures) = if encrypted.contains(number) {
+            (peer.esp_port, ". `meshctl network stats` shows the loss")
+        } else if shares_clear(records, *number) {
+            (member.settings.borrow().data_path_port, "")
+        } else {
+            return None;
+        };
+        let text = format!(
+            "the path to node {} ({}, UDP port {port}) loses packets, so connections are slow; \
+             check the links between the nodes for errors, congestion and rate limits{figures}",
+            peer.name, peer.vtep
+        );
+        Some(Finding::new(Kind::PathLoss, 1, port, &text).about(peer.id))
+    };
+    encrypted.union(&clear).filter_map(finding).take(PEERS_MAX).collect()
 }
 
 /// Whether a peer has endpoints on a clear network of this node. If not, its VXLAN port may be

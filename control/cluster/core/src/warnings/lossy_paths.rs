@@ -1,0 +1,25 @@
+//! Shows a lossy path once, although both of its nodes report it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_types::NodeId;
+
+use super::{Kind, NodeWarning};
+
+/// Of the two reports about a path, keeps the report that points at the node with more lossy paths.
+/// The reports that one node's bad link causes then merge into one line, which names that node.
+pub(super) fn deduplicate(reports: &mut Vec<(NodeWarning, NodeId, &str)>) {
+    let path = |(warning, node, _): &(NodeWarning, NodeId, &str)| {
+        Some((*node, warning.peer.filter(|_| warning.kind == Kind::PathLoss.name())?))
+    };
+    let paths: BTreeSet<_> = reports.iter().filter_map(path).collect();
+    let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for node in paths.iter().flat_map(|(node, peer)| [*node, *peer]) {
+        *counts.entry(node).or_default() += 1;
+    }
+    let rank = |node: NodeId| (counts.get(&node), node);
+    reports.retain(|report| {
+        path(report)
+            .is_none_or(|(node, peer)| !paths.contains(&(peer, node)) || rank(peer) > rank(node))
+    });
+}

@@ -1,0 +1,91 @@
+//! Decides whether a task's CPU limit slows it down for long enough to deserve a warning. Most
+//! programs reach their limit briefly, when they start or during a health check.
+
+use std::{collections::VecDeque, time::Duration};
+
+use mesh_types::usage::Usage;
+
+/// The shortest interval between two samples that are compared.
+const INTERVAL_MIN: Duration = Duration::from_secs(4);
+/// An interval is throttled if the task was paused in this share of its periods, and for
+/// [`PAUSED_PERCENT`] of the time. A task that is nearly idle has too few periods to go by.
+const PERIODS_PERCENT: f64 = 25.0;
+const PAUSED_PERCENT: u32 = 10;
+/// Throttling is sustained once [`BEGIN`] of this many latest intervals are throttled.
+const INTERVALS: usize = 8;
+const BEGIN: usize = 4;
+/// Throttling has ended after this many intervals in a row without it.
+const END: usize = 3;
+
+/// The recent throttling of one task.
+#[derive(Debug, Default)]
+pub struct Throttling {
+    last: Option<(Duration, Usage)>,
+    /// Whether each interval was throttled, newest first.
+    intervals: VecDeque<bool>,
+    sustained: bool,
+}
+
+impl Throttling {
+    /// Records a sample that was taken at the monotonic time `now`. Returns whether the throttling
+    /// is sustained.
+    pub fn record(&mut self, now: Duration, usage: &Usage) -> bool {
+        if self.last.as_ref().is_some_and(|(at, _)| now < *at + INTERVAL_MIN) {
+            return self.sustained;
+        }
+        let Some((at, earlier)) = self.last.replace((now, usage.clone())) else { return false };
+        let paused = Duration::from_nanos(usage.throttled.1.saturating_sub(earlier.throttled.1));
+        let often = usage.throttled_percent(&earlier).is_some_and(|it| it >= PERIODS_PERCENT);
+        self.intervals.push_front(often && paused >= now.saturating_sub(at) * PAUSED_PERCENT / 100);
+        self.intervals.truncate(INTERVALS);
+        if self.intervals.iter().take(END).all(|throttled| !throttled) {
+            self.intervals.clear();
+            self.sustained = false;
+        }
+        self.sustained |= self.intervals.iter().filter(|throttled| **throttled).count() >= BEGIN;
+        self.sustained
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Samples a task every 5 s. In each interval it is busy (`B`), idle (`.`), runs a brief health
+    /// check (`h`), or is paused seldom but on many CPUs (`s`). Marks each warning with `!`.
+    fn warnings(intervals: &str) -> String {
+        let (mut throttling, mut now) = (Throttling::default(), Duration::ZERO);
+        let mut usage =
+            Usage { cpu_periods: Some(900), throttled: (900, 1 << 40), ..Usage::default() };
+        assert!(!throttling.record(now, &usage), "earlier throttling does not count");
+        let sample = |interval| {
+            let (periods, throttled, paused_ms) = match interval {
+                'B' => (50, 45, 4000),
+                'h' => (3, 1, 50),
+                's' => (50, 4, 2000),
+                _ => (0, 0, 0),
+            };
+            now += Duration::from_secs(5);
+            usage.cpu_periods = usage.cpu_periods.map(|before| before + periods);
+            usage.throttled.0 += throttled;
+            usage.throttled.1 += paused_ms * 1_000_000;
+            let sustained = throttling.record(now, &usage);
+            assert_eq!(throttling.record(now + Duration::from_secs(1), &usage), sustained);
+            if sustained { '!' } else { '.' }
+        };
+        intervals.chars().map(sample).collect()
+    }
+
+    #[test]
+    fn sustained_throttling_is_a_warning_until_it_ends() {
+        assert_eq!(warnings("BBBBB...B."), "...!!!!...");
+        assert_eq!(warnings("B.B.B.B..B"), "......!!!!");
+    }
+
+    #[test]
+    fn starts_and_bursts_are_no_warning() {
+        for intervals in ["BBB...BBB.", "hhhhhhhhhh", "ssssssssss"] {
+            assert_eq!(warnings(intervals), "..........", "{intervals}");
+        }
+    }
+}

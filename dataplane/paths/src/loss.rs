@@ -1,0 +1,152 @@
+//! Measures the packet loss of a working path from its ordinary [probes](crate::probe).
+//!
+//! A missing answer has other causes than a lossy path, and three rules exclude them:
+//!
+//! - No timeout declares a probe lost. Only the answer to a much later probe does, as in RACK
+//!   (RFC 8985). An overloaded machine answers late but in order, so it shows no loss.
+//! - A long series of lost probes is an outage, and is not counted.
+//! - A restart or a change of keys may cost a probe or two. So loss is reported only when short
+//!   gaps recur.
+
+use std::{collections::VecDeque, time::Duration};
+
+use mesh_types::path::Loss;
+
+/// A probe is lost once a probe that was sent this much later has been answered.
+const REORDERING: Duration = Duration::from_secs(2);
+/// With this many probes undecided, the path is down and its measurement starts again.
+const PENDING_MAX: usize = 64;
+/// How many of the latest probes are counted: those of a minute, for a watched peer.
+const WINDOW: usize = 200;
+/// The loss is unknown until this many probes have been counted.
+const PROBES_MIN: usize = 10;
+/// This many lost probes in a row are an outage.
+const OUTAGE: usize = 6;
+/// An *incident* is a gap of at most this many probes. A longer gap may be a brief outage.
+const INCIDENT_MAX: usize = 2;
+/// Gaps within this many probes of an incident belong to that incident.
+const INCIDENT_SPAN: usize = 10;
+/// With fewer incidents in the window, no loss is reported.
+const INCIDENTS_MIN: usize = 3;
+/// A path becomes lossy with this many incidents and [`LOSSY_FROM`] lost probes in the window.
+const LOSSY_INCIDENTS: usize = 6;
+const LOSSY_FROM: usize = WINDOW * 5 / 100;
+/// A path stays lossy down to this many lost probes, so that chance does not toggle its warning.
+const LOSSY_UNTIL: usize = WINDOW * 2 / 100;
+/// The loss has ended when no probe is lost in a series that should have had this many gaps.
+const ABSENT_GAPS: usize = 9;
+
+#[derive(Debug)]
+struct Probe {
+    nonce: u64,
+    sent: Duration,
+    answered: bool,
+}
+
+/// Measures the loss on the path to one peer.
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    /// The oldest probe that may still be answered, and all later probes.
+    pending: VecDeque<Probe>,
+    /// The lost probes since the last answered probe. They are counted when the gap ends.
+    gap: usize,
+    /// Whether each counted probe was lost, oldest first.
+    window: VecDeque<bool>,
+    lossy: bool,
+}
+
+/// The gaps in a window.
+#[derive(Default)]
+struct Gaps {
+    count: usize,
+    lost: usize,
+    incidents: usize,
+    /// The position after the last gap.
+    end: usize,
+}
+
+impl Meter {
+    pub(crate) fn sent(&mut self, now: Duration, nonce: u64) {
+        if self.pending.len() >= PENDING_MAX {
+            *self = Self::default();
+        }
+        self.pending.push_back(Probe { nonce, sent: now, answered: false });
+    }
+
+    pub(crate) fn answered(&mut self, nonce: u64) {
+        let Some(probe) = self.pending.iter_mut().find(|probe| probe.nonce == nonce) else {
+            return;
+        };
+        probe.answered = true;
+        let latest = probe.sent;
+        while let Some(oldest) = self.pending.front() {
+            if oldest.answered {
+                self.count_answer();
+            } else if oldest.sent + REORDERING <= latest {
+                self.gap += 1;
+            } else {
+                break;
+            }
+            self.pending.pop_front();
+        }
+    }
+
+    /// Counts an answered probe, and the gap before it.
+    fn count_answer(&mut self) {
+        let gap = std::mem::take(&mut self.gap);
+        // Before its first answer, the path was not up.
+        if gap < OUTAGE && !self.window.is_empty() {
+            self.window.extend(std::iter::repeat_n(true, gap));
+        }
+        self.window.push_back(false);
+        self.window.drain(..self.window.len().saturating_sub(WINDOW));
+        if gap == 0 && !self.lossy {
+            return;
+        }
+        let gaps = self.gaps();
+        let answered_since = self.window.len() - gaps.end;
+        if !self.lossy {
+            self.lossy = gaps.incidents >= LOSSY_INCIDENTS && gaps.lost >= LOSSY_FROM;
+        } else if answered_since * gaps.count >= ABSENT_GAPS * gaps.end {
+            self.window.drain(..gaps.end);
+            self.lossy = false;
+        } else {
+            self.lossy = gaps.lost >= LOSSY_UNTIL;
+        }
+    }
+
+    fn gaps(&self) -> Gaps {
+        let (mut gaps, mut length, mut next_incident) = (Gaps::default(), 0, 0);
+        for (at, lost) in self.window.iter().enumerate() {
+            if *lost {
+                length += 1;
+            } else if length > 0 {
+                if length <= INCIDENT_MAX && at >= next_incident {
+                    gaps.incidents += 1;
+                    next_incident = at + INCIDENT_SPAN;
+                }
+                gaps.count += 1;
+                gaps.lost += std::mem::take(&mut length);
+                gaps.end = at;
+            }
+        }
+        gaps
+    }
+
+    /// The loss among the latest probes, or `None` if too few have been counted.
+    pub(crate) fn loss(&self) -> Option<Loss> {
+        let gaps = self.gaps();
+        let lost = if self.lossy || gaps.incidents >= INCIDENTS_MIN { gaps.lost } else { 0 };
+        let probes = Some(self.window.len()).filter(|probes| *probes >= PROBES_MIN)?;
+        Some(Loss { probes: probes.try_into().ok()?, lost: lost.try_into().ok()? })
+    }
+
+    /// Whether the loss is high and lasting enough for a warning.
+    pub(crate) fn is_lossy(&self) -> bool {
+        self.lossy
+    }
+}
+
+#[cfg(test)]
+#[path = "loss_tests.rs"]
+mod tests;
