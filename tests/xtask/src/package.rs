@@ -29,6 +29,7 @@ const FILES: &[(&str, &str)] = &[
     ("dist/mesh.link", "usr/lib/systemd/network/10-mesh.link"),
     ("dist/mesh.networkmanager.conf", "usr/lib/NetworkManager/conf.d/10-mesh.conf"),
     ("LICENSE", "usr/share/doc/mesh/copyright"),
+    ("control/meshctl/src/dashboard/page/vendor/LICENSE", "usr/share/doc/mesh/copyright.dagre"),
 ];
 /// The file that lists the manual's pages and all that they link to. They keep their relative paths
 /// below [`DOCUMENTS`].

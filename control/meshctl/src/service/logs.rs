@@ -146,14 +146,14 @@ fn width(mode: &mesh_api::ServiceMode) -> usize {
 /// Splits a byte stream into Docker's frames. A frame has the stream's number, three zero bytes,
 /// the length and the payload.
 #[derive(Debug, Default)]
-struct Frames(Vec<u8>);
+pub(crate) struct Frames(Vec<u8>);
 
 impl Frames {
-    fn push(&mut self, data: &[u8]) {
+    pub(crate) fn push(&mut self, data: &[u8]) {
         self.0.extend_from_slice(data);
     }
 
-    fn next(&mut self) -> Option<(u8, Vec<u8>)> {
+    pub(crate) fn next(&mut self) -> Option<(u8, Vec<u8>)> {
         let [stream, _, _, _, length @ ..] = *self.0.first_chunk::<8>()?;
         let end = 8 + usize::try_from(u32::from_be_bytes(length)).ok()?;
         let payload = self.0.get(8..end)?.to_vec();
@@ -213,11 +213,7 @@ impl Printer<'_> {
     }
 
     async fn name(&self, ids: &str) -> Result<String> {
-        let id = |kind: &str| {
-            let key = format!("com.docker.swarm.{kind}.id=");
-            let found = ids.split(',').find_map(|pair| pair.strip_prefix(&key));
-            found.with_context(|| format!("the daemon does not say whose a line is: missing {key}"))
-        };
+        let id = |kind| id_in(ids, kind);
         let (node, service, task) = (id("node")?, id("service")?, id("task")?);
         // An object that has been removed in the meantime is shown by its id.
         let known: Option<Task> = self.client.get(&format!("/tasks/{task}")).await.ok();
@@ -242,7 +238,15 @@ impl Printer<'_> {
     }
 }
 
-fn word(bytes: &[u8]) -> Result<(&[u8], &[u8])> {
+/// Finds the id of a line's `node`, `service` or `task` in the line's details.
+pub(crate) fn id_in<'a>(details: &'a str, kind: &str) -> Result<&'a str> {
+    let key = format!("com.docker.swarm.{kind}.id=");
+    let found = details.split(',').find_map(|pair| pair.strip_prefix(&key));
+    found.with_context(|| format!("the daemon does not say whose a line is: missing {key}"))
+}
+
+/// Splits a line at its first space.
+pub(crate) fn word(bytes: &[u8]) -> Result<(&[u8], &[u8])> {
     let end = bytes.iter().position(|byte| *byte == b' ');
     let end = end.context("a line of the daemon is not understood: is it another version?")?;
     Ok((&bytes[..end], &bytes[end + 1..]))

@@ -39,8 +39,8 @@ pub(crate) use ports::listed as ports;
 use progress::{WaitArgs, warn};
 pub(crate) use publish::{Published, parse as published, place};
 pub(crate) use resources::{bytes, cpus};
-use spec::{image_name, set_replicas};
-pub(crate) use spec::{mode_name, spec_of};
+use spec::set_replicas;
+pub(crate) use spec::{image_name, mode_name, spec_of};
 
 use crate::{
     Usage,

@@ -26,7 +26,7 @@ pub(crate) fn mode_name(service: &Service) -> &'static str {
 }
 
 /// Returns an image's name without the digest, as Docker prints it.
-pub(super) fn image_name(image: &str) -> String {
+pub(crate) fn image_name(image: &str) -> String {
     image.split_once('@').map_or(image, |(name, _)| name).to_owned()
 }
 

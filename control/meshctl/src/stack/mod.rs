@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// The label that holds the stack's name on each of the stack's objects.
-const NAMESPACE: &str = "com.docker.stack.namespace";
+pub(crate) const NAMESPACE: &str = "com.docker.stack.namespace";
 /// The service label that holds the image as written in the file, before it is pinned to a digest.
 const IMAGE: &str = "com.docker.stack.image";
 /// The polling interval while waiting for tasks to end.

@@ -23,7 +23,11 @@ pub(crate) struct StatusArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
-    let seen = read(client).await?;
+    let mut seen = read(client).await?;
+    if !seen.nodes.is_empty() {
+        seen.networks = client.get("/networks").await?;
+        seen.tasks = client.get("/tasks").await?;
+    }
     // Fetch the warnings last, because by now a manager's store is up to date.
     let seen = Seen { warnings: crate::warnings::read(client, None).await?, ..seen };
     let report = report::report(&seen);
@@ -33,19 +37,28 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
     }
 }
 
+/// Returns the nodes and services, and the warnings that `status` would print. It lists no tasks,
+/// so it is cheap enough to repeat in a large cluster.
+pub(crate) async fn overview(client: &Client) -> Result<(Seen, Vec<String>)> {
+    let mut seen = read(client).await?;
+    seen.warnings = crate::warnings::read(client, None).await?;
+    let warnings = report::report(&seen).warnings;
+    Ok((seen, warnings))
+}
+
 /// The data fetched from the daemon. A worker knows only about itself.
 #[derive(Debug, Default)]
-struct Seen {
-    info: Info,
+pub(crate) struct Seen {
+    pub(crate) info: Info,
     /// The node's last known state of the managers. It is set only if the other data is unavailable
     /// because there is no quorum.
     managers: Vec<StatusManager>,
-    nodes: Vec<Node>,
-    services: Vec<Service>,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) services: Vec<Service>,
     networks: Vec<Network>,
     tasks: Vec<Task>,
     /// `None` if the daemon is too old to report warnings.
-    warnings: Option<Vec<Warning>>,
+    pub(crate) warnings: Option<Vec<Warning>>,
 }
 
 async fn read(client: &Client) -> Result<Seen> {
@@ -63,13 +76,6 @@ async fn read(client: &Client) -> Result<Seen> {
         }
         nodes => nodes?,
     };
-    Ok(Seen {
-        managers: Vec::new(),
-        nodes,
-        services: client.get("/services?status=true").await?,
-        networks: client.get("/networks").await?,
-        tasks: client.get("/tasks").await?,
-        info,
-        warnings: None,
-    })
+    let services = client.get("/services?status=true").await?;
+    Ok(Seen { info, nodes, services, ..Seen::default() })
 }

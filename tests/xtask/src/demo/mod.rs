@@ -173,6 +173,7 @@ impl Demo {
              meshctl task exec web.1 -- dig tasks.web\n  \
              meshctl lab exec --name {LAB} client -- curl -s http://192.0.2.22:8080/\n  \
              meshctl lab node w1 crash --name {LAB}; meshctl node ls\n  \
+             meshctl dashboard     # prints the address of a live map for your browser\n  \
              meshctl node stats\n  \
              meshctl lab down --name {LAB}"
         );

@@ -1,0 +1,48 @@
+//! The files of the page, which are compiled into the program.
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!("page/", $name)))),*]
+    };
+}
+
+const FILES: &[(&str, &str)] = files![
+    "index.html",
+    "icon.svg",
+    "base.css",
+    "map.css",
+    "pages.css",
+    "camera.js",
+    "dom.js",
+    "feed.js",
+    "format.js",
+    "graph.js",
+    "layout.js",
+    "main.js",
+    "map.js",
+    "nodes.js",
+    "panel.js",
+    "routes.js",
+    "services.js",
+    "widgets.js",
+    "vendor/dagre.js",
+];
+
+pub(super) struct Asset {
+    pub(super) content_type: &'static str,
+    pub(super) text: &'static str,
+}
+
+impl Asset {
+    pub(super) fn at(path: &str) -> Option<Self> {
+        let name = if path == "/" { "index.html" } else { path.strip_prefix('/')? };
+        let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
+        let content_type = match name.rsplit_once('.')?.1 {
+            "html" => "text/html; charset=utf-8",
+            "css" => "text/css; charset=utf-8",
+            "svg" => "image/svg+xml",
+            _ => "text/javascript; charset=utf-8",
+        };
+        Some(Self { content_type, text })
+    }
+}

@@ -1,0 +1,59 @@
+// Turns services and flows into the vertices and edges of the map.
+
+/** @import { Flow, Service } from "./views.js" */
+/**
+ * A service, or another peer. Those stand at the rim: clients on the left, servers on the right.
+ * @typedef {{ id: string, name: string, service?: Service, rim?: "from" | "to" }} Vertex
+ */
+/**
+ * All flows from one vertex to another.
+ * @typedef {{ id: string, from: string, to: string, rate: number, refused: number, ports: Set<string> }} Edge
+ */
+/** @typedef {{ vertices: Vertex[], edges: Edge[] }} Graph */
+
+/** The most vertices on each side of the rim. */
+const RIM_MAX = 8;
+
+/** @param {{ id: string }} a @param {{ id: string }} b */
+const inIdOrder = (a, b) => (a.id < b.id ? -1 : 1);
+
+/** @param {Service[]} services @param {Flow[]} flows @returns {Graph} */
+export function graphOf(services, flows) {
+  const ids = new Set(services.map((service) => service.id));
+  const [clients, servers] = [rimOf(flows, "from", ids), rimOf(flows, "to", ids)];
+  /** @type {Map<string, Edge>} */
+  const edges = new Map();
+  for (const flow of flows) {
+    const from = clients.get(flow)?.id ?? flow.from.id;
+    const to = servers.get(flow)?.id ?? flow.to.id;
+    const id = `${from}>${to}`;
+    const edge = edges.get(id) ?? { id, from, to, rate: 0, refused: 0, ports: new Set() };
+    edge.rate += flow.rate;
+    edge.refused += flow.refused;
+    edge.ports.add(flow.port);
+    edges.set(id, edge);
+  }
+  const rim = [...new Set([...clients.values(), ...servers.values()])].sort(inIdOrder);
+  return {
+    vertices: [...services.map((service) => ({ id: service.id, name: service.name, service })), ...rim],
+    edges: [...edges.values()].sort(inIdOrder),
+  };
+}
+
+/**
+ * Finds the vertex of each flow that has no service at this end. The least busy peers share one.
+ * @param {Flow[]} flows @param {"from" | "to"} rim @param {Set<string>} services
+ * @returns {Map<Flow, Vertex>}
+ */
+function rimOf(flows, rim, services) {
+  /** @param {Flow[]} some */
+  const total = (some) => some.reduce((sum, flow) => sum + flow.connections, 0);
+  const peers = [...Map.groupBy(flows.filter((flow) => !services.has(flow[rim].id)), (flow) => flow[rim].name)];
+  peers.sort(([, a], [, b]) => total(b) - total(a));
+  const named = peers.length > RIM_MAX ? RIM_MAX - 1 : RIM_MAX;
+  const rest = { id: rim, name: `${peers.length - named} more`, rim };
+  return new Map(peers.flatMap(([name, some], index) => {
+    const vertex = index < named ? { id: `${rim} ${name}`, name, rim } : rest;
+    return some.map((flow) => /** @type {const} */ ([flow, vertex]));
+  }));
+}

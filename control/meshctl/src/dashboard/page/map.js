@@ -1,0 +1,145 @@
+// Draws the map, and highlights the vertex that is pointed at, focused or selected.
+
+import { reveal, setBounds } from "./camera.js";
+import { byId, focusKey, html, svg, update } from "./dom.js";
+import { capital, count, plural, rate, shorten } from "./format.js";
+import { graphOf } from "./graph.js";
+import { layOut } from "./layout.js";
+import { route } from "./routes.js";
+import { health, matches } from "./services.js";
+import { hint, notice } from "./widgets.js";
+
+/** @import { Feed } from "./feed.js" */
+/** @import { Edge, Vertex } from "./graph.js" */
+/** @import { Box } from "./layout.js" */
+/** @import { Route } from "./routes.js" */
+/** @import { Cluster, Flows } from "./views.js" */
+
+/** With more edges than this, only the highlighted ones have labels, and long ones are faint. */
+const SPARSE_EDGES_MAX = 24;
+const LONG_EDGE = 450;
+const NOTES_MAX = 3;
+
+const scene = byId("scene");
+/** @type {{ cards: Map<string, Box>, edges: Edge[], selected: string }} */
+let shown = { cards: new Map(), edges: [], selected: "" };
+
+/** @param {Cluster} cluster @param {Feed<Flows>} flows @param {string} selected @param {string} query */
+export function drawMap(cluster, flows, selected, query) {
+  const { vertices, edges } = graphOf(cluster.services, flows.data?.flows ?? []);
+  const { cards, frames, bounds } = layOut({ vertices, edges });
+  /** @param {string} id */
+  const boxOf = (id) => /** @type {Box} */ (cards.get(id));
+  const obstacles = [...cards.values()].sort((a, b) => a.x - b.x);
+  const routed = edges.toSorted((a, b) => Math.sign(a.refused) - Math.sign(b.refused)).map((edge) => {
+    const [from, to] = [boxOf(edge.from), boxOf(edge.to)];
+    const long = Math.hypot(from.x - to.x, from.y - to.y) > LONG_EDGE;
+    return { ...edge, ...route(from, to, obstacles, edge.refused > 0), long };
+  });
+  update(scene,
+    svg("g", {}, [...frames].map(([name, box]) => frame(name, box))),
+    svg("g", {}, routed.map(arrow)),
+    svg("g", {}, vertices.map((vertex) => {
+      const element = card(vertex, boxOf(vertex.id), cluster);
+      element.classList.toggle("selected", vertex.id === selected);
+      element.classList.toggle("unmatched", !matches(vertex, query));
+      return element;
+    })),
+    svg("g", {}, routed.map(label)));
+  scene.classList.toggle("dense", edges.length > SPARSE_EDGES_MAX);
+  update(byId("summary"), summary(cluster, flows));
+  setBounds(bounds);
+  if (selected !== shown.selected && cards.has(selected)) reveal(boxOf(selected));
+  shown = { cards, edges, selected };
+  highlight();
+}
+
+/** @param {Cluster} cluster @param {Feed<Flows>} flows */
+function summary({ services }, { data, failure }) {
+  const title = html("strong", {}, plural(services.length, "service"));
+  if (failure || !data) return [title, notice("warn", `Connections are not up to date: ${failure?.message}`)];
+  const total = data.flows.reduce((sum, flow) => sum + flow.rate, 0);
+  const text = data.flows.length
+    ? `${plural(data.flows.length, "flow")} in the last ${data.minutes} minutes · ${count(total)} new connections/s`
+    : `No connection was counted in the last ${data.minutes} minutes`;
+  return [title, html("span", {}, text), ...data.notes.slice(0, NOTES_MAX).map((note) => hint(capital(note)))];
+}
+
+/** @param {string} name @param {Box} box */
+function frame(name, box) {
+  return svg("g", { class: "frame", "data-key": `stack ${name}` },
+    svg("rect", { ...box, rx: 14 }),
+    svg("text", { x: box.x + 22, y: box.y + 30 }, shorten(name || "No stack", Math.floor(box.width / 14))));
+}
+
+/** @param {Vertex} vertex @param {Box} box @param {Cluster} cluster */
+function card({ id, name, service }, { x, y, width, height }, cluster) {
+  const common = { "data-key": id, transform: `translate(${x} ${y})` };
+  if (!service) {
+    return svg("g", { ...common, class: "vertex peer", tabindex: 0 },
+      svg("title", {}, name),
+      svg("rect", { width, height, rx: height / 2 }),
+      svg("text", { x: width / 2, y: height / 2 }, shorten(name, 17)));
+  }
+  const { tone, text } = health(service, cluster);
+  const short = name.startsWith(`${service.stack}_`) ? name.slice(service.stack.length + 1) : name;
+  return svg("a", { ...common, class: `vertex card ${tone}`, href: `#map/${id}` },
+    svg("title", {}, `${name}, ${text}`),
+    svg("rect", { width, height, rx: 9 }),
+    svg("g", { class: "near" },
+      svg("text", { class: "name", x: 13, y: 22 }, shorten(short, 15)),
+      svg("circle", { cx: 17, cy: 36, r: 3.5 }),
+      svg("text", { class: "state", x: 26, y: 40, textLength: text.length > 20 && width - 32 }, text)),
+    svg("text", { class: "large", x: width / 2, y: height / 2 }, shorten(short, 11)));
+}
+
+/** @param {Edge & Route & { long: boolean }} edge */
+function arrow({ id, line, head, long, refused, ports, rate: perSecond }) {
+  const width = Math.min(6, 1.2 + 1.5 * Math.log10(1 + perSecond)).toFixed(1);
+  return svg("g", { "data-key": id, class: `edge ${refused ? "refused" : long ? "long" : ""}` },
+    svg("title", {}, `${shorten([...ports].join(", "), 80)}: ${rate(perSecond)}, ${refused} refused`),
+    svg("path", { class: "line", d: line, "stroke-width": width }),
+    svg("path", { d: head }));
+}
+
+/** @param {Edge & Route} edge */
+function label(edge) {
+  const text = edge.refused ? `${count(edge.refused)} refused` : edge.rate > 0 && rate(edge.rate);
+  if (!text) return null;
+  const [{ x, y }, width] = [edge.label, text.length * 5.6 + 10];
+  return svg("g", { "data-key": edge.id, class: `label ${edge.refused ? "refused" : ""}` },
+    svg("rect", { x: x - width / 2, y: y - 8, width, height: 16, rx: 8 }),
+    svg("text", { x, y }, text));
+}
+
+/** @param {string} selector */
+const vertexAt = (selector) => scene.querySelector(`.vertex${selector}`)?.getAttribute("data-key");
+
+function highlight() {
+  const id = vertexAt(":hover") ?? vertexAt(":focus-visible") ?? shown.selected;
+  const own = shown.edges.filter(({ from, to }) => from === id || to === id);
+  const lit = new Set([id, ...own.flatMap((edge) => [edge.id, edge.from, edge.to])]);
+  scene.classList.toggle("highlighting", shown.cards.has(id));
+  for (const element of scene.querySelectorAll("[data-key]")) {
+    element.classList.toggle("lit", lit.has(element.getAttribute("data-key") ?? ""));
+  }
+}
+
+/** Moves the focus to the nearest vertex in a direction. @param {number} dx @param {number} dy */
+export function step(dx, dy) {
+  const from = shown.cards.get(vertexAt(":focus") ?? shown.selected);
+  const distances = [...shown.cards].flatMap(([id, to]) => {
+    if (!from) return { id, distance: Math.hypot(to.x, to.y) };
+    const [x, y] = [to.x - from.x, to.y - from.y];
+    const [ahead, aside] = [x * dx + y * dy, Math.abs(x * dy + y * dx)];
+    return ahead > 0 ? { id, distance: ahead + 2 * aside } : [];
+  });
+  const nearest = distances.sort((a, b) => a.distance - b.distance).at(0);
+  if (nearest) focusKey(scene, nearest.id);
+}
+
+for (const type of ["pointerover", "pointerout", "focusin", "focusout"]) byId("map").addEventListener(type, highlight);
+byId("map").addEventListener("focusin", () => {
+  const box = shown.cards.get(vertexAt(":focus-visible") ?? "");
+  if (box) reveal(box);
+});

@@ -1,0 +1,76 @@
+// The curves of the map's edges. dagre's own routes do not serve: edges cross between stacks, and
+// come and go while the cards stay in place.
+
+/** @import { Box } from "./layout.js" */
+/** @typedef {{ x: number, y: number }} Point */
+/** @typedef {{ line: string, head: string, label: Point }} Route */
+
+const HEAD = 8;
+/** The distance at which an edge passes a card. */
+const CLEARANCE = 13;
+/** Edges that do not lead to the right are offset by this much, so that they hide no opposite edge. */
+const OFFSET = 13;
+
+/**
+ * @param {Box} from @param {Box} to
+ * @param {Box[]} cards Ordered from left to right.
+ * @param {boolean} apart Whether the edge must not share its arrowhead with ordinary edges.
+ * @returns {Route}
+ */
+export function route(from, to, cards, apart) {
+  if (from.x + from.width + HEAD < to.x) {
+    const tip = left(to, apart ? Math.sign(left(from, 0).y - left(to, 0).y) * OFFSET : 0);
+    return { ...across(right(from, 0), { ...tip, x: tip.x - HEAD }, cards), head: head(tip, 1) };
+  }
+  const tip = right(to, OFFSET);
+  const end = { ...tip, x: tip.x + HEAD };
+  if (end.x < from.x) return { ...across(end, left(from, OFFSET), cards), head: head(tip, -1) };
+  const start = right(from, -OFFSET);
+  const x = Math.max(start.x, tip.x) + 44;
+  return {
+    line: `M${start.x} ${start.y}C${x} ${start.y} ${x} ${end.y} ${end.x} ${end.y}`,
+    head: head(tip, -1),
+    label: { x: x - 10, y: (start.y + end.y) / 2 },
+  };
+}
+
+/** @param {Box} box @param {number} offset */
+const left = (box, offset) => ({ x: box.x, y: box.y + box.height / 2 + offset });
+/** @param {Box} box @param {number} offset */
+const right = (box, offset) => ({ ...left(box, offset), x: box.x + box.width });
+/** @param {Point} tip @param {1 | -1} direction */
+const head = (tip, direction) => `M${tip.x} ${tip.y}l${-direction * (HEAD + 1)} -5.5v11z`;
+
+/**
+ * Leads from left to right. It passes each column of cards horizontally, through a gap,
+ * and bends only between columns.
+ * @param {Point} start @param {Point} end @param {Box[]} cards
+ */
+function across(start, end, cards) {
+  const [top, bottom] = [Math.min(start.y, end.y) - CLEARANCE, Math.max(start.y, end.y) + CLEARANCE];
+  const between = cards.filter((card) => card.x > start.x && card.x + card.width < end.x);
+  let [at, line] = [start, `M${start.x} ${start.y}`];
+  let label;
+  for (const [x, column] of Map.groupBy(between, (card) => card.x)) {
+    if (x <= at.x || column.every((card) => card.y > bottom || card.y + card.height < top)) continue;
+    // Staying level for as long as possible gives one bend instead of a staircase.
+    const obstacle = column.find((card) => at.y > card.y - CLEARANCE && at.y < card.y + card.height + CLEARANCE);
+    const y = obstacle ? beside(obstacle, end.y) : at.y;
+    const { width } = column[0];
+    line += `${bend(at, { x, y })}h${width}`;
+    at = { x: x + width, y };
+    label ??= { x: x + width / 2, y };
+  }
+  return { line: line + bend(at, end), label: label ?? { x: (start.x + end.x) / 2, y: (start.y + end.y) / 2 } };
+}
+
+/** @param {Box} card @param {number} towards */
+function beside({ y, height }, towards) {
+  return towards < y + height / 2 ? y - CLEARANCE : y + height + CLEARANCE;
+}
+
+/** @param {Point} from @param {Point} to */
+function bend(from, to) {
+  const middle = (from.x + to.x) / 2;
+  return `C${middle} ${from.y} ${middle} ${to.y} ${to.x} ${to.y}`;
+}

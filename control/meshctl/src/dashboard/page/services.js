@@ -1,0 +1,60 @@
+// The health of services, their list, and the list of warnings.
+
+import { html } from "./dom.js";
+import { badge, hint, notice, placeholder, table } from "./widgets.js";
+
+/** @import { Cluster, Service } from "./views.js" */
+/** @import { Tone } from "./widgets.js" */
+/** @typedef {{ tone: Tone, text: string }} Health */
+
+/** @type {Record<string, Health | undefined>} */
+const UPDATES = {
+  updating: { tone: "busy", text: "updating" },
+  paused: { tone: "warn", text: "update paused" },
+  rollback_started: { tone: "busy", text: "rolling back" },
+  rollback_paused: { tone: "warn", text: "rollback paused" },
+};
+
+/** The state of an update that has not finished. @param {Service} service */
+export const openUpdate = (service) => UPDATES[service.update?.state ?? ""];
+
+/** @param {Service} service @param {Cluster} cluster @returns {Health} */
+export function health(service, cluster) {
+  const { job, running, desired } = service;
+  if (job) {
+    const tone = job.failed ? "bad" : running ? "busy" : "idle";
+    return { tone, text: job.failed ? `${job.failed} failed` : `${job.completed}/${job.total} completed` };
+  }
+  const update = openUpdate(service);
+  const text = `${running}/${desired} ${update ? `· ${update.text}` : "running"}`;
+  if (update) return { tone: update.tone, text };
+  if (running === 0) return { tone: desired ? "bad" : "idle", text };
+  const hasWarning = cluster.warnings.some((warning) => warning.service === service.id);
+  return { tone: running < desired || hasWarning ? "warn" : "good", text };
+}
+
+/** @param {{ name: string }} named @param {string} query */
+export const matches = ({ name }, query) => name.toLowerCase().includes(query.trim().toLowerCase());
+
+/** @param {Cluster} cluster @param {string} query */
+export function servicesPage(cluster, query) {
+  const rows = cluster.services.filter((service) => matches(service, query)).map((service) => {
+    const { tone, text } = health(service, cluster);
+    const link = html("a", { href: `#services/${service.id}`, "data-key": service.id }, service.name);
+    return [link, badge(tone, text), service.stack, service.mode, service.image, service.ports];
+  });
+  if (rows.length === 0) return placeholder("idle", "box", "No service matches", "Escape clears the search.");
+  return [html("h1", {}, "Services"), table(["Name", "Tasks", "Stack", "Mode", "Image", "Ports"], rows)];
+}
+
+/** @param {Cluster} cluster */
+export function warningsPage({ warnings }) {
+  const doctor = "`meshctl doctor` also tries the paths, names and ports.";
+  if (warnings.length === 0) return placeholder("good", "check", "No warnings", doctor);
+  return [
+    html("h1", {}, "Warnings"),
+    hint(`What \`meshctl status\` warns about. ${doctor}`),
+    ...warnings.map(({ text, service }) =>
+      notice("warn", text, service && html("a", { href: `#warnings/${service}` }, "Show service"))),
+  ];
+}

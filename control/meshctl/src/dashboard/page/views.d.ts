@@ -1,0 +1,118 @@
+// The JSON of the views. The Rust types in ../views explain the fields.
+
+export interface Views {
+  cluster: Cluster;
+  flows: Flows;
+  paths: Paths;
+  service: Details;
+  backends: Backends;
+  log: Log;
+}
+
+export interface Cluster {
+  node: string;
+  nodes: ClusterNode[];
+  services: Service[];
+  warnings: { text: string; service: string }[];
+}
+
+export interface ClusterNode {
+  id: string;
+  name: string;
+  role: string;
+  state: string;
+  availability: string;
+  address: string;
+  version: string;
+  cpus: number;
+  memory: number;
+}
+
+export interface Service {
+  id: string;
+  name: string;
+  stack: string;
+  image: string;
+  mode: string;
+  ports: string;
+  running: number;
+  desired: number;
+  job: { completed: number; failed: number; total: number } | null;
+  update: { state: string; message: string } | null;
+}
+
+export interface Flows {
+  minutes: number;
+  flows: Flow[];
+  notes: string[];
+}
+
+export interface Flow {
+  from: Peer;
+  to: Peer;
+  port: string;
+  connections: number;
+  refused: number;
+  rate: number;
+  lastSeen: string;
+}
+
+export interface Peer {
+  id: string;
+  name: string;
+}
+
+export interface Paths {
+  rows: { id: string; name: string; error: string; paths: Path[] }[];
+  omitted: number;
+}
+
+export interface Path {
+  to: string;
+  state: string;
+  reason: string;
+  roundTripMicros: number | null;
+  lossPercent: number | null;
+  mtu: number;
+  relay: string;
+}
+
+export interface Details {
+  labels: Record<string, string>;
+  vips: string[];
+  tasks: Task[];
+  omitted: number;
+  updated: number;
+}
+
+export interface Task {
+  id: string;
+  slot: number | null;
+  node: string;
+  image: string;
+  state: string;
+  since: string;
+  error: string;
+  retired: boolean;
+  outdated: boolean;
+}
+
+export interface Backends {
+  algorithm: string;
+  backends: {
+    name: string;
+    node: string;
+    addresses: string[];
+    state: string;
+    weight: number;
+    open: number;
+    rate: number;
+  }[];
+  omitted: number;
+  notes: string[];
+}
+
+export interface Log {
+  lines: { time: string; task: string; stderr: boolean; text: string }[];
+  error: string;
+}

@@ -1,0 +1,48 @@
+//! Where one service's connections go, as in `meshctl service lb`.
+
+use anyhow::Result;
+use mesh_api as api;
+use mesh_types::ServiceId;
+use serde::Serialize;
+
+use crate::client::Client;
+
+const BACKENDS_MAX: usize = 200;
+
+#[derive(Serialize)]
+pub(super) struct Backends {
+    algorithm: String,
+    backends: Vec<Backend>,
+    omitted: usize,
+    notes: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Backend {
+    name: String,
+    node: String,
+    addresses: Vec<String>,
+    state: String,
+    weight: u32,
+    open: u64,
+    rate: f64,
+}
+
+pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
+    let found: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
+    let backend = |backend: api::Backend| Backend {
+        name: backend.name,
+        node: backend.node,
+        addresses: backend.addresses,
+        state: backend.state,
+        weight: backend.weight,
+        open: backend.flows,
+        rate: backend.rate,
+    };
+    Ok(Backends {
+        algorithm: found.algorithm,
+        omitted: found.backends.len().saturating_sub(BACKENDS_MAX),
+        backends: found.backends.into_iter().take(BACKENDS_MAX).map(backend).collect(),
+        notes: found.uncounted.into_iter().map(|node| node.reason).chain(found.warnings).collect(),
+    })
+}

@@ -1,0 +1,123 @@
+//! The services, the nodes, and the warnings of `meshctl status`.
+
+use anyhow::Result;
+use mesh_api as api;
+use serde::Serialize;
+
+use crate::{
+    client::Client,
+    output::natural,
+    service::{image_name, mode_name, ports},
+    stack::NAMESPACE,
+    status,
+};
+
+#[derive(Serialize)]
+pub(super) struct Cluster {
+    /// The name of the node whose daemon answers.
+    node: String,
+    /// Empty on a worker and without a quorum. The warnings then say why.
+    nodes: Vec<Node>,
+    services: Vec<Service>,
+    warnings: Vec<Warning>,
+}
+
+#[derive(Serialize)]
+struct Node {
+    id: String,
+    name: String,
+    role: String,
+    state: String,
+    availability: String,
+    address: String,
+    version: String,
+    cpus: f64,
+    memory: u64,
+}
+
+#[derive(Serialize)]
+struct Service {
+    id: String,
+    name: String,
+    stack: String,
+    image: String,
+    mode: &'static str,
+    ports: String,
+    running: u64,
+    desired: u64,
+    job: Option<Job>,
+    update: Option<Update>,
+}
+
+#[derive(Serialize)]
+struct Job {
+    completed: u64,
+    failed: u64,
+    total: u64,
+}
+
+#[derive(Serialize)]
+struct Update {
+    state: String,
+    message: String,
+}
+
+#[derive(Serialize)]
+struct Warning {
+    text: String,
+    /// The id of the affected service, or empty.
+    service: String,
+}
+
+pub(super) async fn read(client: &Client) -> Result<Cluster> {
+    let (seen, texts) = status::overview(client).await?;
+    let warning = |text: String| {
+        let source = seen.warnings.iter().flatten().find(|warning| warning.text == text);
+        Warning { service: source.map(|it| it.service_id.clone()).unwrap_or_default(), text }
+    };
+    let mut cluster = Cluster {
+        warnings: texts.into_iter().map(warning).collect(),
+        node: seen.info.name,
+        nodes: seen.nodes.into_iter().map(node).collect(),
+        services: seen.services.into_iter().map(service).collect(),
+    };
+    cluster.nodes.sort_by_cached_key(|node| natural(&node.name));
+    cluster.services.sort_by_cached_key(|service| natural(&service.name));
+    Ok(cluster)
+}
+
+fn node(node: api::Node) -> Node {
+    let leads = node.manager_status.is_some_and(|status| status.leader);
+    Node {
+        id: node.id,
+        name: node.description.hostname,
+        role: if leads { "leader".to_owned() } else { node.spec.role },
+        state: node.status.state,
+        availability: node.spec.availability,
+        address: node.status.addr,
+        version: node.description.engine.engine_version,
+        cpus: node.description.resources.nano_cpus as f64 / 1e9,
+        memory: node.description.resources.memory_bytes,
+    }
+}
+
+fn service(service: api::Service) -> Service {
+    let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+    let status = service.service_status.unwrap_or_default();
+    Service {
+        name: text(&service.spec["Name"]),
+        stack: text(&service.spec["Labels"][NAMESPACE]),
+        image: image_name(&text(&service.spec["TaskTemplate"]["ContainerSpec"]["Image"])),
+        mode: mode_name(&service),
+        ports: ports(&service.endpoint.ports),
+        running: status.running_tasks,
+        desired: status.desired_tasks,
+        job: service.job_status.map(|run| Job {
+            completed: run.completed_tasks,
+            failed: run.failed_tasks,
+            total: run.total_tasks,
+        }),
+        update: service.update_status.map(|it| Update { state: it.state, message: it.message }),
+        id: service.id,
+    }
+}

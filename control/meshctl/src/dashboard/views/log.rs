@@ -1,0 +1,77 @@
+//! The last lines of one service's log.
+
+use std::collections::VecDeque;
+
+use anyhow::{Context as _, Result};
+use http_body_util::BodyExt as _;
+use mesh_types::ServiceId;
+use serde::Serialize;
+
+use crate::{
+    client::Client,
+    service::logs::{Frames, id_in, word},
+};
+
+const LINES_PER_TASK: usize = 50;
+const LINES_MAX: usize = 200;
+const LINE_CHARS_MAX: usize = 2000;
+
+#[derive(Default, Serialize)]
+pub(super) struct Log {
+    lines: VecDeque<Line>,
+    /// Why lines are missing, or empty.
+    error: String,
+}
+
+#[derive(Serialize)]
+struct Line {
+    time: String,
+    /// The task's id.
+    task: String,
+    stderr: bool,
+    text: String,
+}
+
+pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Log> {
+    let query = format!("stdout=1&stderr=1&timestamps=1&details=1&tail={LINES_PER_TASK}");
+    let mut body = client.stream(&format!("/services/{id}/logs?{query}")).await?;
+    let (mut frames, mut log) = (Frames::default(), Log::default());
+    while let Some(part) = body.frame().await {
+        if let Some(data) = part.context("the stream of the daemon broke")?.data_ref() {
+            frames.push(data);
+        }
+        while let Some((stream, payload)) = frames.next() {
+            log.push(stream, &payload)?;
+        }
+    }
+    Ok(log)
+}
+
+impl Log {
+    fn push(&mut self, stream: u8, payload: &[u8]) -> Result<()> {
+        if stream > 2 {
+            self.error = shortened(payload);
+            return Ok(());
+        }
+        let (time, rest) = word(payload)?;
+        let (details, text) = word(rest)?;
+        if self.lines.len() == LINES_MAX {
+            self.lines.pop_front();
+        }
+        self.lines.push_back(Line {
+            time: shortened(time),
+            task: id_in(&String::from_utf8_lossy(details), "task")?.to_owned(),
+            stderr: stream == 2,
+            text: shortened(text),
+        });
+        Ok(())
+    }
+}
+
+fn shortened(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    let mut chars = text.trim_end().chars();
+    let mut kept: String = chars.by_ref().take(LINE_CHARS_MAX).collect();
+    kept.extend(chars.next().map(|_| '…'));
+    kept
+}

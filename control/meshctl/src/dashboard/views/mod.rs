@@ -1,0 +1,63 @@
+//! The fixed list of views. Each copies named fields into a type of its own, so a field that the
+//! API gains never reaches the page by accident. `page/views.d.ts` has the same types.
+
+mod backends;
+mod cluster;
+mod flows;
+mod log;
+mod paths;
+mod service;
+
+use std::time::Duration;
+
+use anyhow::Result;
+use mesh_types::ServiceId;
+use serde_json::to_vec;
+
+use crate::client::Client;
+
+/// A parsed id is the only part of a browser's request that reaches the daemon.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum View {
+    Cluster,
+    Flows,
+    Paths,
+    Service(ServiceId),
+    Backends(ServiceId),
+    Log(ServiceId),
+}
+
+impl View {
+    pub(super) fn at(path: &str) -> Option<Self> {
+        let parts: Vec<&str> = path.strip_prefix("/views/")?.split('/').collect();
+        match parts[..] {
+            ["cluster"] => Some(Self::Cluster),
+            ["flows"] => Some(Self::Flows),
+            ["paths"] => Some(Self::Paths),
+            ["service", id] => id.parse().ok().map(Self::Service),
+            ["backends", id] => id.parse().ok().map(Self::Backends),
+            ["log", id] => id.parse().ok().map(Self::Log),
+            _ => None,
+        }
+    }
+
+    /// The shortest time between two readings. It is longer for views that call other nodes.
+    pub(super) fn interval(&self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Cluster | Self::Service(_) => 2,
+            Self::Flows | Self::Paths | Self::Backends(_) | Self::Log(_) => 5,
+        })
+    }
+
+    /// Reads the view from the daemon, and returns it as JSON.
+    pub(super) async fn read(&self, client: &Client) -> Result<Vec<u8>> {
+        Ok(match *self {
+            Self::Cluster => to_vec(&cluster::read(client).await?),
+            Self::Flows => to_vec(&flows::read(client).await?),
+            Self::Paths => to_vec(&paths::read(client).await?),
+            Self::Service(id) => to_vec(&service::read(client, id).await?),
+            Self::Backends(id) => to_vec(&backends::read(client, id).await?),
+            Self::Log(id) => to_vec(&log::read(client, id).await?),
+        }?)
+    }
+}
