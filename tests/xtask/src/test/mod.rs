@@ -5,6 +5,7 @@
 //! timing, which gets idle priority. The remaining unit tests run beside a virtual machine.
 
 pub(crate) mod changed;
+mod dashboard;
 mod processes;
 pub(crate) mod programs;
 mod report;
@@ -95,6 +96,9 @@ impl Run<'_> {
             || self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel),
             || {
                 self.units("unit and namespace tests", &programs, &mut failures);
+                if scope.checks_page(Part::Units) {
+                    report.part("dashboard in a browser", || dashboard::browser_test(&binaries));
+                }
                 self.vms(Part::Systemd, "systemd", vm::with_systemd);
             },
         );
@@ -116,6 +120,10 @@ impl Run<'_> {
     fn set_up(&self) -> Result<()> {
         setup::install_all()?;
         images::make()?;
+        let browser = self.scope.checks_page(Part::Units);
+        if browser || self.scope.checks_page(Part::Lints) {
+            dashboard::set_up(browser)?;
+        }
         if self.scope.has(Part::LongLabs) {
             setup::install_wireguard()?;
         }
@@ -164,6 +172,9 @@ impl Run<'_> {
             let mut clippy = cargo(&["clippy", "--all-targets", "--quiet"]);
             visible(clippy.args(packages.arguments()).args(["--", "-D", "warnings"]))
         });
+        if self.scope.checks_page(Part::Lints) {
+            self.report.part("tsc and eslint", dashboard::lint);
+        }
         let (pure, others): (Vec<_>, _) =
             programs.into_iter().flatten().partition(Program::is_pure);
         let mut failures = Vec::new();

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 /// A part of the tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Part {
-    /// rustfmt and clippy
+    /// rustfmt and clippy, and tsc and eslint for the dashboard
     Lints,
     /// Unit and integration tests, simulations, and the fuzzers' committed inputs
     Units,
@@ -104,6 +104,16 @@ impl Scope {
 
     pub(super) fn has(&self, part: Part) -> bool {
         self.parts.contains(&part)
+    }
+
+    /// Whether the run has this part, and the part covers the dashboard's page.
+    pub(crate) fn checks_page(&self, part: Part) -> bool {
+        let has_meshctl = match &self.packages {
+            Packages::All => true,
+            Packages::Named(names) => names.contains("meshctl"),
+        };
+        let is_named = self.filter.as_deref().is_none_or(|filter| filter == "dashboard");
+        self.has(part) && has_meshctl && is_named
     }
 
     pub(super) fn has_vms(&self) -> bool {

@@ -1,0 +1,134 @@
+// Drives the dashboard's page in headless Chromium. Every step waits for a condition.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Cluster, large, shop } from "./cluster.js";
+import { startBrowser, startDashboard } from "./harness.js";
+
+/** On a busy machine, meshctl may keep a view for 30 seconds. */
+const STEP_TIMEOUT_MS = 90_000;
+const MARKUP = "<img src=x onerror=alert(1)>";
+
+let page;
+
+const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
+const click = (selector, hasText) => page.locator(selector, { hasText }).click();
+const press = (key) => page.keyboard.press(key);
+const boxes = (selector) =>
+  page.locator(selector).evaluateAll((all) => all.map((element) => element.getBoundingClientRect().toJSON()));
+
+test("dashboard", { timeout: 600_000 }, async (t) => {
+  const browser = await startBrowser();
+  t.after(() => browser.close());
+  page = await browser.newPage({ viewport: { width: 1440, height: 900 } });
+  page.setDefaultTimeout(STEP_TIMEOUT_MS);
+  const problems = [];
+  page.on("pageerror", (error) => problems.push(error.stack));
+  page.on("request", (request) => new URL(request.url()).hostname === "127.0.0.1" || problems.push(request.url()));
+  await page.addInitScript(() => addEventListener("securitypolicyviolation", (event) => {
+    throw new Error(`the page violates ${event.violatedDirective}`);
+  }));
+
+  const scenario = (name, cluster, steps) => t.test(name, async () => {
+    const dashboard = await startDashboard(cluster);
+    try {
+      await page.goto(dashboard.url);
+      await steps(cluster, dashboard);
+    } finally {
+      dashboard.stop();
+      assert.deepEqual(problems.splice(0), []);
+    }
+  });
+
+  await scenario("the map shows flows, and stays in place when they change", shop(), async (cluster) => {
+    await see(".label.refused", "14 refused");
+    await see(".peer", "198.51.100.7");
+    assert.deepEqual(await page.locator(".frame").allTextContents(), ["ops", "shop"]);
+    const width = (hasText) => page.locator(".edge", { hasText }).locator(".line").getAttribute("stroke-width");
+    assert.ok(Number(await width("6379/tcp")) > Number(await width("443/tcp")));
+    const before = await boxes(".card");
+    cluster.addFlow("shop_db", "shop_worker", 9000, 77);
+    await see(".label", "77/s");
+    assert.deepEqual(await boxes(".card"), before);
+
+    const { x, y } = before[0];
+    await page.mouse.move(x + 10, y + 10);
+    await page.mouse.down();
+    await page.mouse.move(x + 60, y + 10, { steps: 3 });
+    await page.mouse.up();
+    assert.ok(Math.abs((await boxes(".card"))[0].x - x - 50) < 2, "a drag moves the map");
+    assert.equal(await page.evaluate(() => location.hash), "#map", "a drag is no click");
+    const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+    const light = await background();
+    await click("#theme");
+    assert.notEqual(await background(), light);
+  });
+
+  await scenario("a click opens a service, whose update can be watched", shop(), async (cluster) => {
+    await click(".card", "shop_api");
+    await see("#panel td", "api:1.4");
+    cluster.roll("shop_api", 2);
+    await see(".rollout", "2 of 5 tasks");
+    await click("#panel a", "Flows");
+    await see("#panel td", "6379/tcp");
+    await click("#panel a", "Backends");
+    await see("#panel td", "10.0.1.7");
+    assert.doesNotMatch(page.url(), /token/);
+    await page.reload();
+    await see("#panel td", "10.0.1.7");
+  });
+
+  await scenario("the keyboard reaches services and nodes", shop(), async () => {
+    await see(".card");
+    for (const key of ["/", "w", "e", "b", "Enter"]) await press(key);
+    await see("#panel:focus h2", "shop_web");
+    await press("Escape");
+    await see(".card:focus", "shop_web");
+    await press("ArrowRight");
+    await press("Enter");
+    await see("#panel h2", "shop_api");
+    await press("3");
+    await see(".path.warn", "8% loss");
+    await see(".path", "via m2");
+  });
+
+  const hostile = new Cluster();
+  const { ID, Spec } = hostile.addService(MARKUP, MARKUP);
+  Spec.Labels[MARKUP] = MARKUP;
+  hostile.addFlow(MARKUP, Spec.Name, 80, 1);
+  hostile.log.push(MARKUP);
+  hostile.warnings.push({ Text: `run \`${MARKUP}\``, ServiceID: ID });
+  await scenario("markup in names, labels, logs and warnings stays text", hostile, async () => {
+    await click(".card", MARKUP);
+    for (const [section, selector] of Object.entries({ Log: ".log", Flows: "td", Details: "dt", Tasks: "code" })) {
+      await click("#panel a", section);
+      await see(`#panel ${selector}`, MARKUP);
+      assert.equal(await page.locator("main img").count(), 0);
+    }
+  });
+
+  await scenario("a hundred services fit the screen without overlapping", large(), async () => {
+    await see(".peer", "23 more");
+    const all = await boxes(".vertex rect");
+    assert.equal(all.length, 108);
+    for (const a of all) {
+      assert.ok(a.left > 0 && a.top > 0 && a.right < 1440 && a.bottom < 900 && a.width > 55, JSON.stringify(a));
+      const touching = all.filter((b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom);
+      assert.deepEqual(touching, [a]);
+    }
+  });
+
+  await scenario("empty and failed states say what to do", new Cluster(), async (cluster, dashboard) => {
+    await see("h2", "No services yet");
+    cluster.down = true;
+    await see("#banner", "connection to the daemon");
+    Object.assign(cluster, { down: false, nodes: [] });
+    await see(".placeholder", "ask a manager");
+    assert.equal(await page.locator("#banner").textContent(), "");
+    await page.evaluate(() => sessionStorage.clear());
+    await page.reload();
+    await see("h2", "needs its token");
+    dashboard.stop();
+    await see("h2", "meshctl does not answer");
+  });
+});

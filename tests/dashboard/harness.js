@@ -1,0 +1,67 @@
+// Starts a mock daemon, the real `meshctl dashboard` in front of it, and Chromium.
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { existsSync, mkdtempSync, rmSync } from "node:fs";
+import { createServer } from "node:http";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { chromium } from "playwright-core";
+
+function logFrame(text) {
+  const payload = Buffer.from(`2026-01-01T12:00:00Z com.docker.swarm.task.id=task1 ${text}\n`);
+  const header = Buffer.from([1, 0, 0, 0, 0, 0, 0, 0]);
+  header.writeUInt32BE(payload.length, 4);
+  return Buffer.concat([header, payload]);
+}
+
+function answer(cluster, url) {
+  const name = url.pathname.split("/").pop();
+  if (name === "logs") return Buffer.concat(cluster.log.map(logFrame));
+  const filters = JSON.parse(url.searchParams.get("filters") ?? "{}");
+  const tasks = cluster.tasks.filter((task) => filters.service?.includes(task.ServiceID));
+  const routes = {
+    info: { Name: "m1", Swarm: { NodeID: "m1", ControlAvailable: cluster.nodes.length > 0 } },
+    nodes: cluster.nodes,
+    services: cluster.services,
+    tasks: filters["_up-to-date"] ? tasks.filter((task) => task.outdated) : tasks,
+    warnings: cluster.warnings,
+    flows: { Flows: cluster.flows },
+    "network-paths": { Nodes: cluster.paths },
+    lb: { Algorithm: "maglev", Backends: [{ Name: "api.1", Node: "m2", Addresses: ["10.0.1.7"], State: "active" }] },
+  };
+  return JSON.stringify(routes[name] ?? cluster.services.find((service) => service.ID === name));
+}
+
+/** The daemon follows changes of `cluster`, and drops every connection while `cluster.down` is set. */
+export async function startDashboard(cluster) {
+  const directory = mkdtempSync(join(tmpdir(), "mesh-dashboard-"));
+  const socket = join(directory, "mesh.sock");
+  const daemon = createServer((request, response) => {
+    if (cluster.down) response.destroy();
+    else response.end(answer(cluster, new URL(request.url, "http://mesh")));
+  });
+  await once(daemon.listen(socket).unref(), "listening");
+  const program = join(process.env.MESH_BIN_DIR ?? "../../target/debug", "meshctl");
+  const meshctl = spawn(program, ["--host", `unix://${socket}`, "dashboard"]);
+  const stop = () => {
+    meshctl.kill();
+    daemon.close();
+    rmSync(directory, { recursive: true, force: true });
+  };
+  let errors = "";
+  meshctl.stderr.on("data", (text) => (errors += text));
+  await once(meshctl, "spawn");
+  for await (const url of createInterface(meshctl.stdout)) return { url, stop };
+  stop();
+  throw new Error(`meshctl printed no address: ${errors}`);
+}
+
+export function startBrowser() {
+  const onPath = process.env.PATH.split(":").map((directory) => join(directory, "chromium")).find(existsSync);
+  const executablePath = process.env.CHROMIUM ?? onPath;
+  if (!executablePath) throw new Error("chromium is not on the PATH: install it, or set CHROMIUM to its path");
+  // Playwright itself turns off the browser's background networking and updates.
+  return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic", "--disable-sync"] });
+}

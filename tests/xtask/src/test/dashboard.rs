@@ -1,0 +1,31 @@
+//! The checks of the dashboard's page, which are the only users of Node.js and Chromium.
+
+use std::{path::Path, process::Command};
+
+use anyhow::Result;
+
+use crate::{setup, shell::visible};
+
+fn npm(args: &[&str]) -> Command {
+    let mut npm = Command::new("npm");
+    npm.args(args).current_dir("tests/dashboard");
+    npm
+}
+
+/// Installs the tools at the versions of the lock file, and a browser if the test is to run.
+pub(super) fn set_up(browser: bool) -> Result<()> {
+    setup::install(setup::NODE)?;
+    if browser {
+        setup::install(setup::BROWSER)?;
+    }
+    visible(&mut npm(&["ci", "--prefer-offline"]))
+}
+
+pub(super) fn lint() -> Result<()> {
+    visible(&mut npm(&["run", "--silent", "lint"]))
+}
+
+/// Drives the page of the `meshctl` in `binaries`.
+pub(super) fn browser_test(binaries: &Path) -> Result<()> {
+    visible(npm(&["test", "--silent"]).env("MESH_BIN_DIR", binaries))
+}
