@@ -1,6 +1,7 @@
 //! `meshctl doctor`: checks the cluster with live probes.
 
 mod checks;
+mod summary;
 
 use std::collections::HashMap;
 

@@ -126,6 +126,7 @@ fn lines(trace: &Trace, colours: bool) -> Vec<String> {
     lines.extend(
         (!trace.advice.is_empty()).then(|| format!("what to do: {}", escaped(&trace.advice))),
     );
+    lines.extend(trace.notes.iter().map(|note| format!("note: {}", escaped(note))));
     let unwatched = trace.unwatched.iter();
     lines.extend(
         unwatched.map(|node| escaped(&format!("not watched: {}: {}", node.node, node.why))),

@@ -5,6 +5,7 @@
 //! with a remedy and never changes them.
 
 mod by_source;
+mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +16,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{Family, nft::table_of};
 
+pub use self::watch::FirewallWatch;
 use crate::error::Missing;
 
 /// Lists the firewalls in this thread's namespace that drop forwarded packets and have no exception

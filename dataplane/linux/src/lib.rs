@@ -36,6 +36,7 @@ mod rtnl;
 mod seen;
 mod sockets;
 mod trace;
+mod traffic;
 mod underlay;
 mod unlink;
 mod xfrm;
@@ -46,7 +47,7 @@ pub use engine::{
     AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, TAP_NAME, monotonic_ns,
 };
 pub use error::{Failure, Missing, OpError, OpenError};
-pub use firewall::obstacles;
+pub use firewall::{FirewallWatch, obstacles};
 pub use forwarding6::has_ipv6;
 pub use netlink::NetlinkError;
 pub use packet::PacketSocket;
@@ -54,7 +55,8 @@ pub use preflight::{Features, ensure_bpffs, preflight};
 pub use probing::never_fragment;
 pub use publish::PublishOn;
 pub use reserved::leave_free_ports;
-pub use sockets::listeners;
+pub use sockets::{accept_queues, listeners};
 pub use trace::{Sender, Tap, Traced};
+pub use traffic::{Subscription, Traffic};
 pub use underlay::{HostRoutes, read_host_routes, uplink_mtu};
 pub use xfrm::{Installed, KernelConfig, KernelError, KernelSealer, PeerUsage, Usage};

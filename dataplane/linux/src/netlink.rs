@@ -21,7 +21,7 @@ use netlink_packet_core::{
     NLA_F_NESTED, NLA_TYPE_MASK, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE,
     NLMSG_ERROR, NetlinkBuffer,
 };
-use nix::sys::socket::{NetlinkAddr, bind};
+use nix::sys::socket::{MsgFlags, NetlinkAddr, bind, recv, send};
 use zeroize::Zeroize as _;
 
 const NLMSG_MIN_TYPE: u16 = libc::NLMSG_MIN_TYPE as u16;
@@ -93,6 +93,10 @@ impl Request {
     }
 
     pub(crate) fn u16_be(self, kind: u16, value: u16) -> Self {
+        self.attr(kind, &value.to_be_bytes())
+    }
+
+    pub(crate) fn u32_be(self, kind: u16, value: u32) -> Self {
         self.attr(kind, &value.to_be_bytes())
     }
 
@@ -255,6 +259,32 @@ impl Socket {
         // The request may carry keys.
         request.buffer.zeroize();
         self.collect(sent?, false).map(|_| ())
+    }
+
+    /// Sends requests in one datagram, as a transaction of nfnetlink needs, and returns the first
+    /// error. The kernel handles them before `send` returns, so no reply means success.
+    pub(crate) fn change_all(&mut self, requests: Vec<Request>) -> Result<(), NetlinkError> {
+        self.sequence = self.sequence.wrapping_add(1);
+        let mut bytes = Vec::new();
+        for mut request in requests {
+            bytes.extend_from_slice(request.finish(self.sequence, 0));
+        }
+        send(self.fd.as_raw_fd(), &bytes, MsgFlags::empty()).map_err(io::Error::from)?;
+        match self.next_queued()? {
+            Some((NLMSG_ERROR, body)) => error_of(body).map_or(Ok(()), Err),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the type and body of the first message of the next datagram, without waiting.
+    pub(crate) fn next_queued(&mut self) -> io::Result<Option<(u16, &[u8])>> {
+        match recv(self.fd.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
+            Ok(got) => {
+                Ok(split_message(&self.buffer[..got]).map(|(kind, _, _, body, _)| (kind, body)))
+            }
+            Err(nix::errno::Errno::EAGAIN) => Ok(None),
+            Err(errno) => Err(errno.into()),
+        }
     }
 
     /// Sends a request without waiting. [`Socket::wait_for`] receives the acknowledgement.

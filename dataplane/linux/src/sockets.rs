@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesh_dataplane::{Answers, Family, PortKey, Programs, Reach, ports::left_by};
-use mesh_types::net::Protocol;
+use mesh_types::{doctor::AcceptQueue, net::Protocol};
 use procfs::{
     ProcError, current_system_info,
     net::{TcpNetEntries, TcpState, UdpNetEntries, UdpState},
@@ -19,7 +19,7 @@ use procfs::{
     process::{FDTarget, all_processes},
 };
 
-use crate::netlink::{NetlinkError, Request, Socket, attrs, u32_at};
+use crate::netlink::{NetlinkError, Reply, Request, Socket, attrs, u16_at, u32_at};
 
 /// The socket tables of the calling thread's namespace.
 const TABLES: &str = "/proc/thread-self/net";
@@ -28,6 +28,12 @@ const TABLES: &str = "/proc/thread-self/net";
 const UDP_CLIENT_GRACE: Duration = Duration::from_millis(100);
 /// The owner of a socket without a process, such as WireGuard's or a kernel file server's.
 const KERNEL: &str = "the kernel";
+/// `TCP_LISTEN`, as a bit in a set of states.
+const LISTENING: u32 = 1 << 10;
+/// `TCP_CLOSE`, which is the state of an unconnected UDP socket.
+const UNCONNECTED: u32 = 1 << 7;
+/// The offset of the inode in `struct inet_diag_msg`. The attributes follow it.
+const INODE_AT: usize = 68;
 
 /// Finds the processes in the calling thread's namespace that listen on any of these ports, and
 /// where each port can still answer for the mesh. `addresses` lists the node's addresses, each with
@@ -93,21 +99,41 @@ fn conflicts(
     Ok(found)
 }
 
-/// Lists the inodes of the listening sockets that have `IPV6_V6ONLY`, which `/proc` does not show.
-/// The formats are in `include/uapi/linux/inet_diag.h`.
-fn ipv6_only_sockets(protocol: Protocol) -> Result<BTreeSet<u64>, NetlinkError> {
+/// Returns a `struct inet_diag_msg` for each socket that is in one of these states. The formats are
+/// in `include/uapi/linux/inet_diag.h`.
+fn dump_sockets(family: i32, protocol: Protocol, states: u32) -> Result<Vec<Reply>, NetlinkError> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    const INET_DIAG_SKV6ONLY: u16 = 11;
-    /// `TCP_LISTEN`, and `TCP_CLOSE`, which is the state of an unconnected UDP socket.
-    const STATES: u32 = 1 << 10 | 1 << 7;
-    /// The offset of the inode in `struct inet_diag_msg`. The attributes follow it.
-    const INODE_AT: usize = 68;
     // `struct inet_diag_req_v2`.
     let mut query = [0; 56];
-    (query[0], query[1]) = (libc::AF_INET6 as u8, protocol.number());
-    query[4..8].copy_from_slice(&STATES.to_ne_bytes());
-    let request = Request::new(SOCK_DIAG_BY_FAMILY, 0, &query);
-    let replies = Socket::open(libc::NETLINK_SOCK_DIAG)?.dump(&request)?;
+    (query[0], query[1]) = (family as u8, protocol.number());
+    query[4..8].copy_from_slice(&states.to_ne_bytes());
+    Socket::open(libc::NETLINK_SOCK_DIAG)?.dump(&Request::new(SOCK_DIAG_BY_FAMILY, 0, &query))
+}
+
+/// Lists the accept queues in the calling thread's namespace that are not empty, by the inodes of
+/// their sockets.
+///
+/// # Errors
+/// Fails on a kernel without the module `tcp_diag`.
+pub fn accept_queues() -> io::Result<BTreeMap<u32, AcceptQueue>> {
+    let parse = |Reply { body }: &Reply| {
+        // These fields are `idiag_sport`, `idiag_rqueue` and `idiag_wqueue`.
+        let port = u16::from_be(u16_at(body, 4)?);
+        let queue = AcceptQueue { port, waiting: u32_at(body, 56)?, backlog: u32_at(body, 60)? };
+        (queue.waiting > 0).then_some((u32_at(body, INODE_AT)?, queue))
+    };
+    let mut queues = BTreeMap::new();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let sockets = dump_sockets(family, Protocol::Tcp, LISTENING).map_err(io::Error::other)?;
+        queues.extend(sockets.iter().filter_map(parse));
+    }
+    Ok(queues)
+}
+
+/// Lists the inodes of the listening sockets that have `IPV6_V6ONLY`, which `/proc` does not show.
+fn ipv6_only_sockets(protocol: Protocol) -> Result<BTreeSet<u64>, NetlinkError> {
+    const INET_DIAG_SKV6ONLY: u16 = 11;
+    let replies = dump_sockets(libc::AF_INET6, protocol, LISTENING | UNCONNECTED)?;
     let inode = |body: &[u8]| {
         let (_, only) = attrs(body.get(INODE_AT + 4..)?).find(|it| it.0 == INET_DIAG_SKV6ONLY)?;
         u32_at(body, INODE_AT).filter(|_| only.first() == Some(&1)).map(u64::from)

@@ -100,6 +100,30 @@ pub struct DoctorResponse {
     /// Those of the uplink come before those of other links. Release 2 reports none.
     #[serde(default)]
     pub addresses: Vec<NodeAddress>,
+    /// The accept queues that stayed occupied, in the tasks whose [`What::Listeners`] were asked
+    /// for. Release 2 reports none.
+    #[serde(default)]
+    pub queues: Vec<(TaskId, AcceptQueue)>,
+}
+
+/// The connections that the kernel has established for a listening TCP socket, and that the program
+/// has not accepted yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptQueue {
+    /// The socket's port.
+    pub port: u16,
+    /// The number of connections in the queue.
+    pub waiting: u32,
+    /// The socket's backlog. Linux queues one connection more than that.
+    pub backlog: u32,
+}
+
+impl AcceptQueue {
+    /// Whether the kernel ignores new connections.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.waiting > self.backlog
+    }
 }
 
 /// An address of a node, which may be a loopback address.

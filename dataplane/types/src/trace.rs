@@ -75,6 +75,24 @@ pub struct TraceResponse {
     pub crowded: bool,
     /// The probe's result, as its socket reports it.
     pub heard: Option<Heard>,
+    /// The packets that nftables dropped since the last [`TraceStep::Take`]. It is `None` if the
+    /// node may have missed some, and always from release 2.
+    pub firewall: Option<Vec<FirewallDrop>>,
+}
+
+/// A packet that the host's nftables dropped or rejected, as the kernel reported it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirewallDrop {
+    /// The packet's source, as in [`Packet::src`].
+    pub src: SocketAddr,
+    /// The packet's destination.
+    pub dst: SocketAddr,
+    /// The table's family and name, such as `ip filter`.
+    pub table: String,
+    /// The chain's name.
+    pub chain: String,
+    /// The rule's handle, or `None` if the chain's policy dropped the packet.
+    pub handle: Option<u64>,
 }
 
 /// The kind of traffic to trace.

@@ -1,10 +1,13 @@
 //! `meshctl doctor` finds nothing on a healthy cluster, and reports each fault with its location.
 
+use std::net::{TcpListener, TcpStream};
+
 use anyhow::{Result, ensure};
-use mesh_lab::topology::CLIENT;
+use mesh_lab::{Lab, topology::CLIENT};
+use nix::sys::socket::{Backlog, listen};
 use serde_json::Value;
 
-use super::group;
+use super::{group, restart::netns};
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
 
 group!("doctor": faults_are_named_with_their_place, a_service_is_followed);
@@ -41,7 +44,8 @@ fn fails(c: &Cluster, words: &str, wanted: &[(&str, &str)]) -> Result<Vec<String
         has(&rows, wanted)?;
         let is_wrong = |row: &&String| row.contains(" failed ") || row.contains(" warning ");
         let others = rows.iter().filter(is_wrong).filter(|row| !wanted.iter().any(|w| is(row, w)));
-        let others: Vec<_> = others.collect();
+        // The loss that an injected fault has caused is remembered for a while.
+        let others: Vec<_> = others.filter(|row| !row.starts_with("loss ")).collect();
         ensure!(others.is_empty(), "{others:#?}");
         ensure!(status == i32::from(!wanted.is_empty()), "exit status {status}");
         Ok(rows)
@@ -123,7 +127,7 @@ fn a_service_is_followed(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80")?;
     c.shell()?;
     c.network("other")?;
-    c.service("--name apart --network other", "sleep infinity")?;
+    c.service("--name apart --network name=other,alias=db", "sleep infinity")?;
     let rows = fails(c, "service web", &[])?;
     has(
         &rows,
@@ -154,5 +158,30 @@ fn a_service_is_followed(c: &Cluster) -> Result<()> {
     c.in_task("web.2", &["nft", deaf])?.ok()?;
     let (rows, _) = doctor(c, "m1", "service web --from shell --port 7")?;
     has(&rows, &[("call ok", "(web.1 on"), ("call failed", "(web.2 on")])?;
+    a_full_queue_is_the_only_row(c)?;
+    aliases_are_accepted_and_flagged(c)?;
     c.meshctl("m1", "doctor service nobody")?.refused(&["nobody", "not found"])
+}
+
+fn a_full_queue_is_the_only_row(c: &Cluster) -> Result<()> {
+    let _sockets = Lab::inside_netns(&netns(c, &c.running("shell")?.remove(0))?, || {
+        let server = TcpListener::bind("[::]:5432")?;
+        listen(&server, Backlog::new(0)?)?;
+        Ok((server, TcpStream::connect("127.0.0.1:5432")?))
+    })?;
+    let ran = c.meshctl("m1", "doctor service shell --from web")?;
+    let rows: Vec<_> =
+        ran.stdout.lines().filter(|row| row.contains(" failed ") || row.contains(" ok ")).collect();
+    ensure!(matches!(rows[..], [row] if row.contains("queue of 5432/tcp is full")), "{ran:?}");
+    ensure!(ran.status == 1 && ran.stdout.contains("explained by the above"), "{ran:?}");
+    Ok(())
+}
+
+fn aliases_are_accepted_and_flagged(c: &Cluster) -> Result<()> {
+    has(&doctor(c, "m1", "service db")?.0, &[("alias ok  -> db (other)", "leads to apart")])?;
+    c.service("--name twin --network name=other,alias=db", "sleep infinity")?;
+    let shared =
+        [("alias warning", "apart, twin share it"), ("task ok", "apart.1"), ("task ok", "twin.1")];
+    has(&doctor(c, "m1", "service db")?.0, &shared)?;
+    c.meshctl("m1", "doctor service web --from db")?.refused(&["apart, twin", "name one"])
 }

@@ -139,7 +139,8 @@ fn drops(c: &Cluster) -> Result<()> {
     is(&sent("front.1 w1:7946")?, "dropped", "m1", &["\"Reason\":\"node_port\"", "use another"])?;
     let own = c.running("front")?.remove(0).addresses.remove("app").context("no address")?;
     let (subnet, _) = own.rsplit_once('.').context("no IPv4 address")?;
-    is(&sent(&format!("front.1 {subnet}.250:80"))?, "dropped", "m1", &["\"Reason\":\"arp\""])?;
+    let hidden = ["\"Reason\":\"arp\"", "the subnet of network app"];
+    is(&sent(&format!("front.1 {subnet}.250:80"))?, "dropped", "m1", &hidden)?;
     c.meshctl("m1", "trace w1 web.1:80")?.refused(&["only tasks on its networks"])?;
     c.meshctl("m1", "trace front.1 web:80 --size 100")?.refused(&["ping or a datagram"])?;
     c.meshctl("w1", "trace front.1 web:80")?.refused(&["not a swarm manager"])
@@ -156,8 +157,11 @@ fn losses(c: &Cluster) -> Result<()> {
         false => ["the answer left w1", "never reached m1", "UDP 4789"],
     };
     is(&lost, "lost", "m1 w1 < w1", &words)?;
+    let ruleset = || c.on("m1", &["nft", "-s", "list", "ruleset"])?.ok();
+    let before = ruleset()?;
     let kept = with_rule(c, ("m1", "ip", "forward"), "tcp dport 80 drop", || {
         trace(c, "m1", "front.1 198.51.100.7:80 --timeout 300ms")
     })?;
-    is(&kept, "lost", "m1", &["the host of m1 did not send", "forward chain"])
+    ensure!(ruleset()? == before && !before.contains("mesh-trace"), "a trace leaves rules behind");
+    is(&kept, "lost", "m1", &["the firewall of m1 dropped the packet: table ip traced, chain c"])
 }

@@ -67,7 +67,13 @@ fn the_next_daemon_replaces_the_traced_programs(c: &Cluster, usual: &str) -> Res
         ensure!(traced != usual, "w1 traces with its usual programs");
         Ok((watch, traced))
     })?;
+    let tables = || c.on("w1", &["nft", "list", "tables"])?.ok();
+    ensure!(tables()?.contains("mesh-trace"), "w1 does not watch its firewall");
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    eventually("the trace's table to go with the daemon", SOON, || {
+        ensure!(!tables()?.contains("mesh-trace"), "it is still there");
+        Ok(())
+    })?;
     c.lab.start("w1")?;
     // The normal programs may be reloaded with new ids, so check that the traced ids are gone.
     eventually("the next meshd to replace the traced programs", SOON, || {

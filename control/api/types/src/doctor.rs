@@ -19,6 +19,9 @@ pub struct Finding {
     /// Whether the check passed, but its detail is worth reading.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub note: bool,
+    /// Whether another finding, which has failed, names the cause of this result.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub secondary: bool,
 }
 
 /// The outcome of a check.

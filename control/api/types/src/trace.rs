@@ -43,6 +43,9 @@ pub struct Trace {
     pub round_trip: Option<u64>,
     /// Nodes that may be on the packet's path, but were not fully traced.
     pub unwatched: Vec<Unwatched>,
+    /// Facts about the destination that may surprise, such as an alias that services share.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// How a trace ended.

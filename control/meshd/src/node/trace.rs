@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail};
 use mesh_control::level::Level;
-use mesh_linux::{Sender, Tap};
+use mesh_linux::{FirewallWatch, Sender, Tap};
 use mesh_server::ApiError;
 use mesh_types::{
     NodeId,
@@ -46,6 +46,7 @@ struct Running {
     title: String,
     tap: Tap,
     filter: Option<Filter>,
+    firewall: Option<FirewallWatch>,
     sender: Option<Sender>,
     until: Instant,
 }
@@ -80,7 +81,8 @@ impl Tracer {
                 tracing::info!(reason = title, "a trace begins");
                 response.port = sender.as_ref().map_or(0, Sender::port);
                 let until = Instant::now() + FIRST_LEASE;
-                *running = Some(Running { id, title, tap, filter: None, sender, until });
+                *running =
+                    Some(Running { id, title, tap, filter: None, firewall: None, sender, until });
                 tokio::spawn(Arc::clone(&self).expire(dataplane, id));
             }
             (TraceStep::End, _) if own => {
@@ -115,6 +117,9 @@ impl Running {
         self.until = Instant::now() + LEASE;
         if let TraceStep::Look(filter) = step {
             self.filter = Some(filter);
+            self.firewall = FirewallWatch::start(&filter)
+                .inspect_err(|error| tracing::warn!(%error, "the trace cannot watch nftables"))
+                .ok();
         }
         if let Some(filter) = &self.filter {
             self.tap.look(filter, LEASE).context("telling the programs what to trace")?;
@@ -127,6 +132,7 @@ impl Running {
                 response.heard = self.sender.as_mut().and_then(Sender::heard);
                 let taken = self.tap.take().context("reading what the programs saw")?;
                 (response.sightings, response.crowded) = taken;
+                response.firewall = self.firewall.as_mut().and_then(FirewallWatch::take);
             }
             TraceStep::Begin { .. } | TraceStep::Look(_) | TraceStep::End => {}
         }

@@ -125,13 +125,7 @@ impl Tap {
             until_ns: monotonic_ns().saturating_add(time),
             patterns: filter.flows.map(pattern),
             arp: filter.arp.map(address).unwrap_or_default(),
-            protocol: u32::from(match filter.transport {
-                Transport::Tcp => PROTOCOL_TCP,
-                Transport::Udp => PROTOCOL_UDP,
-                Transport::Sctp => PROTOCOL_SCTP,
-                Transport::Echo if filter.is_ipv6() => PROTOCOL_ICMPV6,
-                Transport::Echo => PROTOCOL_ICMP,
-            }),
+            protocol: protocol_of(filter).into(),
             version: if filter.is_ipv6() { 6 } else { 4 },
         };
         self.filter.set(0, Plain(filter), 0).map_err(io::Error::other)
@@ -154,6 +148,17 @@ impl Tap {
             sightings.extend(sighting(&event, link));
         }
         Ok((sightings, true))
+    }
+}
+
+/// The IP protocol of the packets that a filter matches.
+pub(crate) fn protocol_of(filter: &Filter) -> u8 {
+    match filter.transport {
+        Transport::Tcp => PROTOCOL_TCP,
+        Transport::Udp => PROTOCOL_UDP,
+        Transport::Sctp => PROTOCOL_SCTP,
+        Transport::Echo if filter.is_ipv6() => PROTOCOL_ICMPV6,
+        Transport::Echo => PROTOCOL_ICMP,
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use mesh_api::{Finding, Verdict};
 use mesh_control::{model::Service, store::Store};
-use mesh_types::Protocol;
+use mesh_types::{Protocol, doctor::AcceptQueue};
 
 use super::{
     addresses::{Addresses, lacks_ipv4},
@@ -80,6 +80,20 @@ impl Expected {
 
     fn ipv6(&self, port: (Protocol, u16)) -> Ipv6 {
         self.targets.get(&port).map_or(self.networks, |published| self.networks.max(*published))
+    }
+
+    /// Evaluates an accept queue that stayed occupied. A port that clients are not known to use
+    /// fails no check.
+    pub(super) fn evaluate_queue(&self, task: &str, queue: AcceptQueue) -> Finding {
+        let AcceptQueue { port, backlog, .. } = queue;
+        let is_used = self.declared.is_empty() || self.declared.contains(&(Protocol::Tcp, port));
+        let result = if queue.is_full() && is_used { Verdict::Failed } else { Verdict::Warning };
+        let state = if queue.is_full() { "is full" } else { "does not empty" };
+        let detail = format!(
+            "the accept queue of {port}/tcp {state} (backlog {backlog}): the program accepts \
+             connections too slowly or not at all. Look at its log"
+        );
+        finding("listen", ("", task), result, detail)
     }
 
     /// Evaluates the sockets of one task.

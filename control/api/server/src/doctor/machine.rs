@@ -1,10 +1,16 @@
 //! Evaluates what each node depends on besides its paths: managers, clock, name servers and
 //! gateways.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use mesh_api::{Finding, Verdict};
-use mesh_types::doctor::{Gateway, NodeAddress, Outcome};
+use mesh_types::{
+    NodeId,
+    doctor::{Gateway, NodeAddress, Outcome},
+};
 
 use super::{Answers, NodeResponse, finding};
 use crate::node_api::KnownManager;
@@ -12,7 +18,12 @@ use crate::node_api::KnownManager;
 /// The largest acceptable clock skew, in milliseconds.
 const SKEW_MS: i64 = 1000;
 
-pub(super) fn evaluate(answers: &Answers, managers: &[KnownManager]) -> Vec<Finding> {
+/// The nodes in `down` have failed their own check.
+pub(super) fn evaluate(
+    answers: &Answers,
+    managers: &[KnownManager],
+    down: &BTreeSet<NodeId>,
+) -> Vec<Finding> {
     let mut found = clocks(answers.values());
     for NodeResponse { name, answer, .. } in answers.values() {
         let Some(facts) = &answer.node else { continue };
@@ -24,7 +35,8 @@ pub(super) fn evaluate(answers: &Answers, managers: &[KnownManager]) -> Vec<Find
                 None => finding("manager", (name, &to), Verdict::Ok, "it takes new connections"),
                 Some(why) => {
                     let detail = format!("{why}. Does it run, and is TCP port {port} open?");
-                    finding("manager", (name, &to), Verdict::Failed, detail)
+                    let failed = finding("manager", (name, &to), Verdict::Failed, detail);
+                    Finding { secondary: down.contains(id), ..failed }
                 }
             });
         }
@@ -102,7 +114,7 @@ fn clocks<'a>(answers: impl Iterator<Item = &'a NodeResponse>) -> Vec<Finding> {
 }
 
 fn name_server(outcome: &Outcome) -> (Verdict, String) {
-    const REMEDY: &str = "Mend it, or name another in /etc/resolv.conf and restart meshd";
+    const REMEDY: &str = "Repair it, or name another in /etc/resolv.conf and restart meshd";
     match outcome {
         Outcome::Resolved(_) | Outcome::Answered(_) | Outcome::Listeners(_) => {
             (Verdict::Ok, "it answers".to_owned())

@@ -1,14 +1,19 @@
 //! `/mesh/doctor`: runs checks on the nodes, and evaluates the results. [`paths`] and [`machine`]
-//! cover the whole cluster, [`service`] covers one service, and [`ports`] is used for both.
+//! cover the whole cluster, [`service`] covers one service, and [`ports`] and [`tasks`] are used
+//! for both. [`causes`] marks the failures that follow from another.
 
 pub(crate) mod addresses;
+pub(crate) mod aliases;
+mod causes;
 pub(crate) mod exposure;
 mod listen;
 mod machine;
+mod measured;
 mod paths;
-mod plan;
+pub(crate) mod plan;
 mod ports;
 mod service;
+mod tasks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,23 +22,30 @@ use std::{
 };
 
 use axum::{Json, extract::State};
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, future::join_all, stream};
 use mesh_api::{Finding, Verdict};
 use mesh_control::{model::Node, store::Store, warnings::conflicts};
 use mesh_types::{
     NodeId,
-    doctor::{DoctorRequest, DoctorResponse, Outcome},
+    doctor::{DoctorRequest, DoctorResponse, Outcome, TRIES_MAX},
 };
 
-use self::plan::Plan;
+use self::{
+    addresses::Addresses,
+    causes::Causes,
+    listen::Expected,
+    plan::{Plan, Step, Tolerance},
+};
 use super::{ApiError, Shared, node_api::SwarmState, request::Params};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 64;
+/// The maximum number of services whose tasks one request inspects.
+const SERVICES_MAX: usize = 8;
 /// The order of the checks in the response: a failure often explains those after it.
-const ORDER: [&str; 13] = [
-    "node", "manager", "clock", "path", "mtu", "dns", "way out", "host", "task", "listen", "name",
-    "call", "port",
+const ORDER: [&str; 16] = [
+    "node", "manager", "clock", "path", "loss", "mtu", "dns", "way out", "host", "alias", "task",
+    "cpu", "listen", "name", "call", "port",
 ];
 const TOO_OLD: &str = "its meshd is too old to try things: upgrade it. `meshctl doctor network` \
     tries its encrypted paths";
@@ -45,7 +57,7 @@ fn finding(
     detail: impl Into<String>,
 ) -> Finding {
     let (check, from, to) = (check.to_owned(), from.to_owned(), to.to_owned());
-    Finding { check, from, to, result, detail: detail.into(), note: false }
+    Finding { check, from, to, result, detail: detail.into(), note: false, secondary: false }
 }
 
 /// A finding that passes, and that the table shows all the same.
@@ -120,9 +132,11 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
         }
         let mut planner = ports::Planner::new(store, &away, &addresses);
         for service in store.services.values() {
-            let advice = format!(": see `meshctl doctor service {}`", service.spec.name);
-            planner.add(service, &advice, &mut plan);
+            planner.add(service, &mut plan);
         }
+        let aliases = aliases::check(store, |_| true).into_iter();
+        plan.found.extend(aliases.filter(|it| it.result == Verdict::Warning));
+        plan.found.extend(measured::findings(store, None));
         (plan, away)
     });
     let local = node_api.local();
@@ -138,25 +152,76 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
         (Err(error), _) => return Err(error),
     };
     let managers = node_api.managers();
-    let addresses = managers.iter().map(|manager| (manager.node, manager.address)).collect();
-    let (mut found, answers) = run(node_api, plan, Some(addresses)).await;
+    let endpoints = managers.iter().map(|manager| (manager.node, manager.address)).collect();
+    let ran = run(node_api, plan, Some(endpoints)).await;
+    let mut causes = Causes::default();
+    let mut found =
+        faults_behind_ports(node_api, &ran, &addresses, &mut causes).await.unwrap_or_default();
+    found.extend(ran.findings(causes));
+    let Ran { answers, silent, .. } = ran;
     for NodeResponse { name, .. } in answers.values() {
         found.push(finding("node", ("", name), Verdict::Ok, "its daemon answers"));
     }
     let nat = recall(node_api, paths::NatFacts::of).unwrap_or_default();
-    found.extend(paths::evaluate(&answers, &away, &nat));
-    found.extend(machine::evaluate(&answers, &managers));
+    found.extend(paths::evaluate(&answers, &away, &silent, &nat));
+    found.extend(machine::evaluate(&answers, &managers, &(&away | &silent)));
     Ok(found)
+}
+
+/// Inspects the services whose published ports have failed, and returns the checks of their tasks
+/// that fail too.
+async fn faults_behind_ports(
+    node_api: &Shared,
+    ran: &Ran,
+    addresses: &Addresses,
+    causes: &mut Causes,
+) -> Result<Vec<Finding>, ApiError> {
+    let failed = ran.tried.iter().filter(|(step, outcome)| {
+        step.tolerance == Tolerance::None
+            && matches!(outcome, Outcome::Refused | Outcome::Silent | Outcome::Failed(_))
+            && step.callee.entry.is_none_or(|node| !ran.elsewhere.contains(&node))
+    });
+    let failed: BTreeSet<_> = failed.map(|(step, _)| step.callee.service).collect();
+    causes.cut_off = recall(node_api, |store| paths::cut_off(store, &ran.answers, &failed))?;
+    let services: Vec<_> = recall(node_api, |store| {
+        let services = failed.iter().filter_map(|id| store.services.get(id)).take(SERVICES_MAX);
+        services.map(|it| (it.clone(), Expected::of(store, it, None, addresses))).collect()
+    })?;
+    let inspections: Vec<_> = services.iter().map(|(it, _)| tasks::inspect(node_api, it)).collect();
+    let (inspections, mut found) = (join_all(inspections).await, Vec::new());
+    for ((service, expected), inspection) in services.iter().zip(inspections) {
+        let Ok(inspection) = inspection else { continue };
+        found.extend(inspection.evaluate(service, expected, causes).found);
+    }
+    found.retain(|it| it.result == Verdict::Failed && it.check != "node");
+    Ok(found)
+}
+
+/// The results of a plan.
+#[derive(Default)]
+struct Ran {
+    /// The findings that need no evaluation.
+    found: Vec<Finding>,
+    answers: Answers,
+    tried: Vec<(Step, Outcome)>,
+    /// The nodes whose daemons did not answer.
+    silent: BTreeSet<NodeId>,
+    /// The nodes that publish no ports at their tunnel addresses.
+    elsewhere: BTreeSet<NodeId>,
+}
+
+impl Ran {
+    fn findings(&self, mut causes: Causes) -> Vec<Finding> {
+        causes.silent_nodes.extend(&self.silent);
+        let steps = plan::evaluate(&self.tried, &self.elsewhere, &causes);
+        self.found.iter().cloned().chain(steps).collect()
+    }
 }
 
 /// Runs a plan's steps on their nodes. With `managers`, each node also checks itself and its
 /// connections to those managers.
-async fn run(
-    node_api: &Shared,
-    plan: Plan,
-    managers: Option<Vec<(NodeId, SocketAddr)>>,
-) -> (Vec<Finding>, Answers) {
-    let Plan { nodes, mut found } = plan;
+async fn run(node_api: &Shared, plan: Plan, managers: Option<Vec<(NodeId, SocketAddr)>>) -> Ran {
+    let Plan { nodes, found } = plan;
     let asked = nodes.into_iter().map(|(id, (name, mut steps))| {
         // If a node has too many steps, it leaves out the last ones.
         steps.sort_by_key(|step| step.tolerance);
@@ -171,27 +236,33 @@ async fn run(
     });
     let asked: Vec<_> = asked.collect();
     let responses: Vec<_> = stream::iter(asked).buffered(CONCURRENCY).collect().await;
-    let elsewhere = responses.iter().filter_map(|(id, _, _, answer, _)| {
-        matches!(answer, Ok(Some(it)) if it.publishes_elsewhere).then_some(*id)
-    });
-    let elsewhere: BTreeSet<NodeId> = elsewhere.collect();
-    let mut answers = Answers::new();
+    let mut ran = Ran { found, ..Ran::default() };
     for (id, name, steps, answer, asked_ms) in responses {
         let (result, detail, why) = match answer {
-            Ok(Some(answer)) => {
-                found.extend(plan::evaluate(&name, &steps, &answer.outcomes, &elsewhere));
-                answers.insert(id, NodeResponse { name, answer, asked_ms });
+            Ok(Some(mut answer)) => {
+                let more = steps.len().saturating_sub(answer.outcomes.len());
+                if more > 0 {
+                    let why = format!(
+                        "a node makes {TRIES_MAX} tries at most: {more} more were left out"
+                    );
+                    ran.found.push(finding("node", ("", &name), Verdict::Skipped, why));
+                }
+                ran.elsewhere.extend(answer.publishes_elsewhere.then_some(id));
+                ran.tried.extend(steps.into_iter().zip(answer.outcomes.drain(..)));
+                ran.answers.insert(id, NodeResponse { name, answer, asked_ms });
                 continue;
             }
             Ok(None) => (Verdict::Skipped, TOO_OLD.to_owned(), "the caller's meshd is too old"),
-            Err(error) => (Verdict::Failed, error.message, "the caller's meshd does not answer"),
+            Err(error) => {
+                ran.silent.insert(id);
+                (Verdict::Failed, error.message, "the caller's meshd does not answer")
+            }
         };
-        found.push(finding("node", ("", &name), result, detail));
+        ran.found.push(finding("node", ("", &name), result, detail));
         // The node's steps test other nodes and tasks, which must not look as if they had passed.
-        let untried = vec![Outcome::Untried(why.to_owned()); steps.len()];
-        found.extend(plan::evaluate(&name, &steps, &untried, &elsewhere));
+        ran.tried.extend(steps.into_iter().map(|step| (step, Outcome::Untried(why.to_owned()))));
     }
-    (found, answers)
+    ran
 }
 
 fn now_ms() -> u64 {

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_api::{Finding, Verdict};
 use mesh_control::{store::Store, warnings::private_only::PrivateOnly};
 use mesh_types::{
-    Mtu, NodeId,
+    Mtu, NodeId, ServiceId,
     doctor::{NodeFacts, PathFacts, Way, WayState},
 };
 
-use super::{Answers, finding, plan::listed};
+use super::{Answers, finding, plan::listed, tasks::runs};
 
 /// ESP pads to four bytes, so a size that only encrypted probes measured may be this much too low.
 const PADDING: u32 = 3;
@@ -42,8 +42,41 @@ impl NatFacts {
     }
 }
 
+/// Pairs each of these services with the nodes whose tunnel for published ports reaches none of its
+/// running tasks.
+pub(super) fn cut_off(
+    store: &Store,
+    answers: &Answers,
+    services: &BTreeSet<ServiceId>,
+) -> BTreeSet<(NodeId, ServiceId)> {
+    let is_encrypted = store.ingress().is_some_and(|network| network.spec.encrypted);
+    let is_broken = |path: &&PathFacts| {
+        let way = if is_encrypted { path.sealed.as_ref() } else { Some(&path.clear) };
+        way.is_some_and(|way| !matches!(way.state, WayState::Answered | WayState::Unused))
+    };
+    let mut pairs = BTreeSet::new();
+    for (node, response) in answers {
+        let paths = response.answer.node.iter().flat_map(|facts| &facts.paths);
+        let lost: BTreeSet<NodeId> = paths.filter(is_broken).map(|path| path.peer).collect();
+        for service in services {
+            let running = store.tasks.of(*service).filter(|task| runs(task));
+            let mut hosts = running.filter_map(|task| task.node).peekable();
+            if hosts.peek().is_some() && hosts.all(|host| lost.contains(&host)) {
+                pairs.insert((*node, *service));
+            }
+        }
+    }
+    pairs
+}
+
 /// Paths to the nodes in `away` are skipped: the state of those nodes already explains any failure.
-pub(super) fn evaluate(answers: &Answers, away: &BTreeSet<NodeId>, nat: &NatFacts) -> Vec<Finding> {
+/// Failed paths to the nodes in `silent`, whose daemons did not answer, are secondary.
+pub(super) fn evaluate(
+    answers: &Answers,
+    away: &BTreeSet<NodeId>,
+    silent: &BTreeSet<NodeId>,
+    nat: &NatFacts,
+) -> Vec<Finding> {
     let facts = answers.iter().filter_map(|(id, said)| Some((*id, said.answer.node.as_ref()?)));
     let facts: BTreeMap<NodeId, &NodeFacts> = facts.collect();
     let paths = facts.iter().flat_map(|(id, of)| of.paths.iter().map(|it| ((*id, it.peer), it)));
@@ -53,7 +86,7 @@ pub(super) fn evaluate(answers: &Answers, away: &BTreeSet<NodeId>, nat: &NatFact
         let (Some(own), name) = (facts.get(id), &said.name) else { continue };
         let mut well = 0;
         // One row for all peers with the same cause.
-        let mut causes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        let mut causes: BTreeMap<(String, bool), Vec<&str>> = BTreeMap::new();
         for path in own.paths.iter().filter(|path| !away.contains(&path.peer)) {
             let back = paths.get(&(path.peer, *id));
             let clear = Some(&path.clear).filter(|way| way.state != WayState::Unused);
@@ -66,7 +99,10 @@ pub(super) fn evaluate(answers: &Answers, away: &BTreeSet<NodeId>, nat: &NatFact
                 let by_nat = nat.cause(*id, path.peer).filter(|_| way.state == WayState::Silent);
                 if let Some(cause) = by_nat.or_else(|| cause(name, way, back)) {
                     let detail = format!("{kind} packets (UDP port {}) {cause}", way.port);
-                    causes.entry(detail).or_default().push(&path.name);
+                    let is_peers_fault =
+                        matches!(way.state, WayState::Silent | WayState::NoKeys(_));
+                    let secondary = is_peers_fault && silent.contains(&path.peer);
+                    causes.entry((detail, secondary)).or_default().push(&path.name);
                 }
             }
             well += usize::from(passes);
@@ -75,8 +111,9 @@ pub(super) fn evaluate(answers: &Answers, away: &BTreeSet<NodeId>, nat: &NatFact
             let to = format!("{well} {}", if well == 1 { "node" } else { "nodes" });
             found.push(finding("path", (name, &to), Verdict::Ok, "probes are answered"));
         }
-        for (detail, peers) in causes {
-            found.push(finding("path", (name, &listed(peers)), Verdict::Failed, detail));
+        for ((detail, secondary), peers) in causes {
+            let failed = finding("path", (name, &listed(peers)), Verdict::Failed, detail);
+            found.push(Finding { secondary, ..failed });
         }
         found.extend(mtu_findings((*id, name), own, &facts));
     }
@@ -98,10 +135,9 @@ fn cause(from: &str, way: &Way, back: Option<&Way>) -> Option<String> {
         (WayState::Silent, None) => {
             "leave, and get no answer. The peer was not asked, so either direction may fail".into()
         }
-        (WayState::Silent, Some(Way { heard: false, .. })) => format!(
-            "are lost on the way: they leave {from} and do not arrive. Open the port in the \
-             firewalls on the way and at the receiver"
-        ),
+        (WayState::Silent, Some(Way { heard: false, .. })) => "are lost on the way: they are sent \
+            and do not arrive. Open the port in the firewalls on the way and at the receiver"
+            .into(),
         (WayState::Silent, Some(back)) if back.state != WayState::Answered && !way.heard => {
             return None;
         }
@@ -131,7 +167,7 @@ fn mtu_findings(
     let link = |bytes: Mtu| format!("the link of {name} carries {bytes} bytes");
     if let Some(carries) = own.link.filter(|_| !lost.is_empty()) {
         let detail = format!(
-            "{}, though its MTU is {mtu}: mend the link, or set its MTU to {carries}",
+            "{}, though its MTU is {mtu}: repair the link, or set its MTU to {carries}",
             link(carries)
         );
         return vec![finding("mtu", (name, ""), Verdict::Failed, detail)];

@@ -8,14 +8,21 @@ use std::{
 use mesh_api::{Finding, Verdict};
 use mesh_types::{
     NodeId,
-    doctor::{Outcome, TRIES_MAX, Try},
+    doctor::{Outcome, Try, What},
 };
 
-use super::{finding, note};
+use super::{
+    causes::{Callee, Causes},
+    finding, note,
+};
 
 /// Why a port that has both families refuses IPv6, and what follows from that.
 const FALLS_BACK: &str = "refused at once, so IPv6 clients fall back to IPv4. A task listens on \
     IPv4 alone or has no IPv6, or a firewall rejects it. To serve both, make the program bind [::]";
+/// The advice for a failed call whose cause no other check has found.
+const TRACE_REFUSAL: &str = "`meshctl trace FROM TO` shows who refuses it";
+const TRACE_SILENCE: &str = "`meshctl trace FROM TO` shows where the packet ends";
+const TRY_PATHS: &str = "`meshctl doctor` tries the paths, and `meshctl trace` follows one packet";
 
 /// The checks to run, and the findings that are known without running any.
 #[derive(Default)]
@@ -29,6 +36,7 @@ pub(super) struct Step {
     pub(super) tried: Try,
     pub(super) from: String,
     pub(super) to: String,
+    pub(super) callee: Callee,
     pub(super) purpose: Purpose,
     pub(super) tolerance: Tolerance,
 }
@@ -48,13 +56,10 @@ pub(super) enum Tolerance {
 
 /// What a step tests.
 pub(super) enum Purpose {
-    /// A published port, with the advice to add if the step fails. It names the node if the call
-    /// goes to that node's tunnel address.
-    Port(String, Option<NodeId>),
-    /// A service's virtual address.
-    Vip,
-    /// One of the service's tasks.
-    Backend,
+    /// A published port. It names the node if the call goes to that node's tunnel address.
+    Port(Option<NodeId>),
+    /// A service's virtual address, or one of its tasks.
+    Call,
     /// The service's name, which must resolve to these addresses. An empty list allows any address.
     Name(Vec<IpAddr>),
     /// The caller reads the outcome itself.
@@ -68,50 +73,55 @@ impl Plan {
     }
 }
 
-/// Evaluates the outcomes of a node's steps. The nodes in `elsewhere` publish no ports at their
-/// tunnel addresses.
+/// Evaluates the outcomes of steps. The nodes in `elsewhere` publish no ports at their tunnel
+/// addresses.
 pub(super) fn evaluate(
-    node: &str,
-    steps: &[Step],
-    outcomes: &[Outcome],
+    tried: &[(Step, Outcome)],
     elsewhere: &BTreeSet<NodeId>,
+    causes: &Causes,
 ) -> Vec<Finding> {
-    let findings = steps.iter().zip(outcomes).filter_map(|(step, it)| step.evaluate(it, elsewhere));
-    let left_out = (steps.len() > outcomes.len()).then(|| {
-        let more = steps.len() - outcomes.len();
-        let why = format!("a node makes {TRIES_MAX} tries at most: {more} more were left out");
-        finding("node", ("", node), Verdict::Skipped, why)
+    let found = tried
+        .iter()
+        .filter_map(|(step, outcome)| Some((step, outcome, step.evaluate(outcome, elsewhere)?)));
+    let found: Vec<_> = found.collect();
+    let failed =
+        found.iter().filter(|(step, _, it)| it.result == Verdict::Failed && !step.is_ipv6());
+    let failed: BTreeMap<_, _> = failed.map(|(step, outcome, _)| (step.callee, *outcome)).collect();
+    let found = found.into_iter().map(|(step, outcome, finding)| {
+        let is_repeat =
+            step.tolerance != Tolerance::None && failed.get(&step.callee) == Some(&outcome);
+        let cause = causes.of(step.callee, step.is_ipv6(), outcome);
+        let cause = cause.or(is_repeat.then_some("IPv4 fails in the same way"));
+        let Some(cause) = cause.filter(|_| finding.result != Verdict::Skipped) else {
+            return finding;
+        };
+        let detail = match outcome {
+            Outcome::Refused => format!("refused: {cause}"),
+            Outcome::Silent => format!("no answer: {cause}"),
+            _ => finding.detail,
+        };
+        Finding { detail, secondary: true, ..finding }
     });
-    findings.chain(left_out).collect()
+    found.collect()
 }
 
 impl Step {
+    fn is_ipv6(&self) -> bool {
+        matches!(self.tried.what, What::Connect(to) if to.is_ipv6())
+    }
+
     fn evaluate(&self, outcome: &Outcome, elsewhere: &BTreeSet<NodeId>) -> Option<Finding> {
         let (check, refused, silent) = match &self.purpose {
             Purpose::Nothing => return None,
-            Purpose::Port(_, Some(node)) if elsewhere.contains(node) => {
+            Purpose::Port(Some(node)) if elsewhere.contains(node) => {
                 let why = "the node's `publish_on` leaves out the address that nodes know it by";
                 return Some(finding("port", (&self.from, &self.to), Verdict::Skipped, why));
             }
-            Purpose::Port(next, _) => {
-                let firewall = "a firewall may drop it, or the path to the task fails";
-                let refused = format!("no task listens, or a firewall rejects it{next}");
-                ("port", refused, format!("{firewall}{next}"))
-            }
-            Purpose::Vip => (
-                "call",
-                "the task that it chose does not listen there".to_owned(),
-                "no task is ready, or the one that it chose is not reached".to_owned(),
-            ),
-            Purpose::Backend => (
-                "call",
-                "the task is reached, and does not listen there".to_owned(),
-                "the path fails (see `meshctl doctor`), or the task drops it or is overloaded"
-                    .to_owned(),
-            ),
+            Purpose::Port(_) => ("port", TRACE_REFUSAL, TRACE_SILENCE),
+            Purpose::Call => ("call", TRACE_REFUSAL, TRY_PATHS),
             Purpose::Name(_) => {
-                let why = "the node's resolver does not run: see the log of its meshd";
-                ("name", why.to_owned(), why.to_owned())
+                let why = "look for the node's resolver in `meshctl status`";
+                ("name", why, why)
             }
         };
         let (result, detail) = match outcome {
@@ -160,7 +170,7 @@ impl Step {
 }
 
 /// Joins the first few items, and says how many more there are.
-pub(super) fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+pub(crate) fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     const SHOWN: usize = 6;
     let mut items = items.into_iter();
     let shown: Vec<_> = items.by_ref().take(SHOWN).map(|item| item.to_string()).collect();
@@ -172,7 +182,7 @@ pub(super) fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String 
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::doctor::What;
+    use mesh_types::ServiceId;
 
     use super::*;
 
@@ -181,7 +191,8 @@ mod tests {
             tried: Try { from: None, what: What::Connect("192.0.2.1:80".parse().unwrap()) },
             from: "n0".to_owned(),
             to: format!("n{number}"),
-            purpose: Purpose::Port(String::new(), Some(NodeId::from_bits(number.into()))),
+            callee: Callee::of(ServiceId::from_bits(1)),
+            purpose: Purpose::Port(Some(NodeId::from_bits(number.into()))),
             tolerance,
         }
     }
@@ -202,10 +213,18 @@ mod tests {
 
     #[test]
     fn a_port_does_not_fail_where_it_is_not_published() {
-        let steps = [1, 2].map(|number| step(number, Tolerance::None));
+        let steps = [1, 2].map(|number| (step(number, Tolerance::None), Outcome::Refused));
         let elsewhere = BTreeSet::from([NodeId::from_bits(2)]);
-        let found = evaluate("n0", &steps, &[Outcome::Refused, Outcome::Refused], &elsewhere);
+        let found = evaluate(&steps, &elsewhere, &Causes::default());
         let results: Vec<_> = found.iter().map(|it| it.result).collect();
         assert_eq!(results, [Verdict::Failed, Verdict::Skipped]);
+    }
+
+    #[test]
+    fn no_fallback_is_promised_if_ipv4_is_refused_too() {
+        let steps = [Tolerance::None, Tolerance::Refusal].map(|it| (step(1, it), Outcome::Refused));
+        let found = evaluate(&steps, &BTreeSet::new(), &Causes::default());
+        assert_eq!((found[0].secondary, found[1].secondary), (false, true));
+        assert_eq!(found[1].detail, "refused: IPv4 fails in the same way");
     }
 }

@@ -22,6 +22,7 @@ use mesh_types::{
 
 use super::{
     addresses::{Addresses, lacks_ipv4},
+    causes::Callee,
     exposure::{Exposure, Family, PUBLISH_IPV6, publishes_ipv6},
     finding, is_callable,
     plan::{Plan, Purpose, Step, Tolerance},
@@ -65,7 +66,6 @@ struct Site<'a> {
     node: &'a Node,
     /// The next node, which is the node itself if there is no other.
     caller: &'a Node,
-    advice: &'a str,
 }
 
 impl<'a> Planner<'a> {
@@ -75,8 +75,8 @@ impl<'a> Planner<'a> {
         Self { store, nodes: nodes.collect(), addresses, called: BTreeSet::new(), said_off: false }
     }
 
-    /// Plans the calls to a service's ports. `advice` is added to the detail of each that fails.
-    pub(super) fn add(&mut self, service: &Service, advice: &str, plan: &mut Plan) {
+    /// Plans the calls to a service's ports.
+    pub(super) fn add(&mut self, service: &Service, plan: &mut Plan) {
         let (store, mode) = (self.store, service.spec.mode);
         let is_off = mode.is_job() || matches!(mode, ServiceMode::Replicated { replicas: 0 });
         if service.removing || is_off {
@@ -92,7 +92,7 @@ impl<'a> Planner<'a> {
             let here = running().filter(|task| task.node == Some(node.id));
             for &port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {
                 let exposure = Exposure::new(&bound, port, publishes_ipv6(store));
-                self.add_site(&Site { service, port, exposure, node, caller, advice }, plan);
+                self.add_site(&Site { service, port, exposure, node, caller }, plan);
             }
         }
     }
@@ -206,7 +206,12 @@ impl Site<'_> {
             tried: Try { from: None, what },
             from: from.name().to_owned(),
             to: self.name(&how),
-            purpose: Purpose::Port(self.advice.to_owned(), is_vtep.then_some(self.node.id)),
+            callee: Callee {
+                port: Some(self.port.target),
+                entry: Some(self.node.id),
+                ..Callee::of(self.service.id)
+            },
+            purpose: Purpose::Port(is_vtep.then_some(self.node.id)),
             tolerance,
         });
     }

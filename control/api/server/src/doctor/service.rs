@@ -2,11 +2,11 @@
 //! callers, and its VIP, tasks and published ports answer.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
 };
 
-use futures::future::join;
+use futures::future::{join, try_join_all};
 use mesh_api::{Finding, Verdict};
 use mesh_control::{
     model::{Network, Service, Task},
@@ -15,21 +15,23 @@ use mesh_control::{
 use mesh_types::{
     NetworkId, Protocol,
     doctor::{Outcome, Try, What},
-    task::TaskState,
 };
 
 use super::{
+    SERVICES_MAX,
     addresses::{self, Addresses},
+    aliases,
+    causes::{Callee, Causes},
     exposure::Family,
-    finding, is_callable,
-    listen::{Expected, Ports, on_ipv4_alone, reachable},
+    finding,
+    listen::{Expected, Ports},
+    measured,
     plan::{Plan, Purpose, Step, Tolerance, listed},
     ports, recall, run,
+    tasks::{BACKENDS_MAX, Inspected, add, has_callable_node, inspect, label, runs},
 };
-use crate::{ApiError, Shared, find, request::Params};
+use crate::{ApiError, Shared, request::Params};
 
-/// The maximum number of the service's tasks that are checked.
-const BACKENDS_MAX: usize = 64;
 /// The maximum number of callers on each network. Each is on a different node.
 const CALLERS_MAX: usize = 8;
 /// The maximum number of ports that are called.
@@ -50,109 +52,56 @@ pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Fin
             ApiError::bad_request(format!("port {text:?} is no number from 1 to 65535"))
         })?),
     };
-    let caller = |store: &Store| (!from.is_empty()).then(|| find::service(store, from).cloned());
-    let caller = recall(node_api, caller)?.transpose()?;
-    let service = recall(node_api, |store| find::service(store, name).cloned())??;
-    let asked = recall(node_api, |store| ports::nodes_to_ask(store, [&service]))?;
-
-    let plan = recall(node_api, |store| tasks(store, &service))?;
-    let names: BTreeMap<_, Vec<_>> = plan
-        .nodes
-        .iter()
-        .map(|(node, (_, steps))| (*node, steps.iter().map(|step| step.to.clone()).collect()))
-        .collect();
-    let ((mut found, answers), addresses) =
-        join(run(node_api, plan, None), addresses::ask(node_api, asked)).await;
-    let expected = recall(node_api, |store| Expected::of(store, &service, port, &addresses))?;
-    let (mut open, mut ipv4_alone) = (Ports::new(), Ports::new());
-    for (node, said) in &answers {
-        for (task, outcome) in names.get(node).into_iter().flatten().zip(&said.answer.outcomes) {
-            found.push(match outcome {
-                Outcome::Listeners(all) => {
-                    open.extend(reachable(all));
-                    ipv4_alone.extend(on_ipv4_alone(all));
-                    expected.evaluate(task, all)
-                }
-                Outcome::Untried(why) => finding("listen", ("", task), Verdict::Skipped, why),
-                _ => continue,
-            });
-        }
+    let caller = recall(node_api, |store| {
+        let owners =
+            if from.is_empty() { Vec::new() } else { aliases::services(store, from, None)? };
+        aliases::only_owner(from, owners, |it| &it.spec.name).map(Option::<&Service>::cloned)
+    })??;
+    let services = recall(node_api, |store| {
+        let services = aliases::services(store, name, caller.as_ref());
+        services.map(|services| services.into_iter().cloned().collect::<Vec<_>>())
+    })??;
+    let is_meant = |name: &str| services.iter().any(|service| service.spec.name == name);
+    let mut found = recall(node_api, |store| aliases::check(store, is_meant))?;
+    if services.len() > SERVICES_MAX {
+        let why = format!("{SERVICES_MAX} of its {} services are tried", services.len());
+        found.push(finding("alias", ("", name), Verdict::Skipped, why));
     }
+    let checks =
+        services.iter().take(SERVICES_MAX).map(|it| check(node_api, it, caller.as_ref(), port));
+    let checks: Vec<_> = checks.collect();
+    found.extend(try_join_all(checks).await?.concat());
+    Ok(found)
+}
+
+async fn check(
+    node_api: &Shared,
+    service: &Service,
+    caller: Option<&Service>,
+    port: Option<u16>,
+) -> Result<Vec<Finding>, ApiError> {
+    let asked = recall(node_api, |store| ports::nodes_to_ask(store, [service]))?;
+    let (inspection, addresses) =
+        join(inspect(node_api, service), addresses::ask(node_api, asked)).await;
+    let expected = recall(node_api, |store| Expected::of(store, service, port, &addresses))?;
+    let mut causes = Causes::default();
+    let Inspected { mut found, open, ipv4_alone } =
+        inspection?.evaluate(service, &expected, &mut causes);
 
     let ports = if expected.declared.is_empty() { &open } else { &expected.declared };
     let ports = ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
     let ports: Vec<u16> = ports.map(|(_, port)| *port).take(PORTS_MAX).collect();
     let called = Called { ports, ipv4_alone };
-    let plan =
-        recall(node_api, |store| calls(store, &service, caller.as_ref(), &called, &addresses))?;
-    found.extend(run(node_api, plan, None).await.0);
+    let plan = recall(node_api, |store| calls(store, service, caller, &called, &addresses))?;
+    let ran = run(node_api, plan, None).await;
+    // The doctor's own calls may have filled a short accept queue.
+    if causes.full.is_empty() && ran.tried.iter().any(|(_, it)| *it == Outcome::Silent) {
+        causes = Causes::default();
+        found = inspect(node_api, service).await?.evaluate(service, &expected, &mut causes).found;
+    }
+    found.extend(ran.findings(causes));
+    found.extend(recall(node_api, |store| measured::findings(store, Some(service.id)))?);
     Ok(found)
-}
-
-/// A task's name as `service ps` shows it, and its node.
-fn label(store: &Store, task: &Task) -> String {
-    let slot = task.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
-    let node = task.node.map(|node| format!(" on {}", store.node_name(node))).unwrap_or_default();
-    format!("{}{slot}{node}", task.service_name)
-}
-
-fn runs(task: &Task) -> bool {
-    task.desired == TaskState::Running && task.status.state == TaskState::Running
-}
-
-/// Whether the task's node can be called.
-fn has_callable_node(store: &Store, task: &Task) -> bool {
-    task.node.and_then(|node| store.nodes.get(&node)).is_some_and(is_callable)
-}
-
-fn add(store: &Store, plan: &mut Plan, task: &Task, step: Step) {
-    if let Some(node) = task.node {
-        plan.include(node, &store.node_name(node)).push(step);
-    }
-}
-
-/// Reports the state of the tasks, and plans to list the sockets of those that have a process.
-fn tasks(store: &Store, service: &Service) -> Plan {
-    let (mut plan, name) = (Plan::default(), &service.spec.name);
-    let wanted = store.tasks.of(service.id).filter(|task| task.desired <= TaskState::Running);
-    let mut wanted: Vec<_> = wanted.filter(|it| it.status.state != TaskState::Complete).collect();
-    // Tasks that are not running come first, since they matter most in the report.
-    wanted.sort_by_key(|task| (runs(task), task.slot, task.node));
-    if wanted.is_empty() {
-        let why = format!("it has no task that should run: see `meshctl service ps {name}`");
-        plan.found.push(finding("task", ("", name), Verdict::Failed, why));
-    }
-    if wanted.len() > BACKENDS_MAX {
-        let why = format!("{BACKENDS_MAX} of {} tasks are tried", wanted.len());
-        plan.found.push(finding("task", ("", name), Verdict::Skipped, why));
-    }
-    for task in wanted.into_iter().take(BACKENDS_MAX) {
-        let (status, to) = (&task.status, label(store, task));
-        let why = if status.err.is_empty() { &status.message } else { &status.err };
-        let (result, detail) = if !runs(task) {
-            let state = format!("{:?}", status.state).to_lowercase();
-            (Verdict::Failed, format!("it is {state}: {why}"))
-        } else if !has_callable_node(store, task) {
-            (Verdict::Failed, "its node is not heard: see `meshctl node ls`".to_owned())
-        } else if status.unhealthy {
-            (Verdict::Failed, format!("its health check fails: {why}"))
-        } else {
-            (Verdict::Ok, "it runs".to_owned())
-        };
-        plan.found.push(finding("task", ("", &to), result, detail));
-        // A task that does not listen where it should may still count as starting.
-        let has_process = matches!(status.state, TaskState::Starting | TaskState::Running);
-        if has_process && task.spec.host_network {
-            let why = "it is on the host's network, where its sockets are not told from others";
-            plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
-        } else if has_process && has_callable_node(store, task) {
-            let tried = Try { from: Some(task.id), what: What::Listeners };
-            let (purpose, tolerance) = (Purpose::Nothing, Tolerance::None);
-            let step = Step { tried, from: String::new(), to, purpose, tolerance };
-            add(store, &mut plan, task, step);
-        }
-    }
-    plan
 }
 
 fn is_on(task: &Task, network: NetworkId) -> bool {
@@ -209,16 +158,19 @@ fn calls(
         }
         for caller in callers {
             for family in Family::ALL.into_iter().filter(|family| family.is_on(network)) {
-                for (what, to, purpose) in calls_on(store, service, (network, family), called) {
+                for (what, to, callee, purpose) in
+                    calls_on(store, service, (network, family), called)
+                {
                     let tolerance = called.tolerance(network, &what);
                     let tried = Try { from: Some(caller.id), what };
-                    let step = Step { tried, from: label(store, caller), to, purpose, tolerance };
+                    let step =
+                        Step { tried, from: label(store, caller), to, callee, purpose, tolerance };
                     add(store, &mut plan, caller, step);
                 }
             }
         }
     }
-    ports::Planner::new(store, &BTreeSet::new(), addresses).add(service, "", &mut plan);
+    ports::Planner::new(store, &BTreeSet::new(), addresses).add(service, &mut plan);
     plan
 }
 
@@ -237,7 +189,8 @@ fn calls_on(
     service: &Service,
     (network, family): (&Network, Family),
     called: &Called,
-) -> Vec<(What, String, Purpose)> {
+) -> Vec<(What, String, Callee, Purpose)> {
+    let any = Callee::of(service.id);
     let (name, called, mut calls) = (&service.spec.name, &called.ports, Vec::new());
     let mut all = service.vips.iter().filter(|(_, vip)| Family::of(*vip) == family);
     let vips: Vec<IpAddr> = all.clone().map(|(_, vip)| *vip).collect();
@@ -250,22 +203,24 @@ fn calls_on(
             Family::V6 => (What::Resolve6(name.clone()), ", IPv6"),
         };
         let wanted = Purpose::Name(if vip.is_some() { vips } else { Vec::new() });
-        calls.push((what, format!("{name} ({}{how})", network.spec.name), wanted));
+        calls.push((what, format!("{name} ({}{how})", network.spec.name), any, wanted));
     }
     for to in called.iter().filter_map(|port| Some(SocketAddr::new(vip?, *port))) {
-        calls.push((What::Connect(to), format!("{to} (VIP)"), Purpose::Vip));
+        let callee = Callee { port: Some(to.port()), ..any };
+        calls.push((What::Connect(to), format!("{to} (VIP)"), callee, Purpose::Call));
     }
     for task in store.tasks.of(service.id).filter(|task| runs(task)).take(BACKENDS_MAX) {
         let leases = task.leases.iter().filter(|lease| lease.kind.network() == Some(network.id));
         let mut addresses = leases.flat_map(|lease| lease.addresses()).map(|it| it.ip());
         let Some(address) = addresses.find(|it| Family::of(*it) == family) else { continue };
-        let task = label(store, task);
+        let (callee, task) = (Callee { task: Some(task.id), ..any }, label(store, task));
         for to in called.iter().map(|port| SocketAddr::new(address, *port)) {
-            calls.push((What::Connect(to), format!("{to} ({task})"), Purpose::Backend));
+            let callee = Callee { port: Some(to.port()), ..callee };
+            calls.push((What::Connect(to), format!("{to} ({task})"), callee, Purpose::Call));
         }
         // Without a TCP port, a ping tests the path.
         if called.is_empty() {
-            calls.push((What::ping(address), format!("{address} ({task})"), Purpose::Backend));
+            calls.push((What::ping(address), format!("{address} ({task})"), callee, Purpose::Call));
         }
     }
     calls

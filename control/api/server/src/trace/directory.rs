@@ -33,6 +33,7 @@ pub(super) struct Directory {
     pub(super) services: Vec<ServiceEntry>,
     /// The subnets of all networks except the ingress network.
     pub(super) networks: Vec<(NetworkId, IpNetwork)>,
+    pub(super) network_names: BTreeMap<NetworkId, String>,
     /// Whether published ports answer on IPv6.
     pub(super) publish_ipv6: bool,
     /// The encrypted routes from one node to another, as far as the senders have been asked.
@@ -64,6 +65,8 @@ pub(super) struct Party {
     pub(super) services: Vec<ServiceId>,
     /// Empty if the task uses its host's network.
     pub(super) interfaces: Vec<Interface>,
+    /// The subnet of its `gw0`, and the ingress network unless that subnet is the gateway range.
+    pub(super) gateway_subnet: Option<(Option<NetworkId>, IpNetwork)>,
     pub(super) host_ports: Vec<PortSpec>,
     /// Where those ports answer.
     pub(super) bindings: Bindings,
@@ -112,6 +115,12 @@ impl Party {
         interface.addresses.iter().copied().find(fits)
     }
 
+    /// Its overlay networks that have this family, in the order of its interfaces.
+    pub(super) fn networks(&self, family: Option<Family>) -> impl Iterator<Item = NetworkId> {
+        let networks = self.interfaces.iter().filter_map(|interface| interface.network);
+        networks.filter(move |network| self.address_on(*network, family).is_some())
+    }
+
     /// The IPv6 address at which the outside reaches it, if it is on a routed network.
     pub(super) fn routed(&self) -> Option<IpAddr> {
         let gateway = self.interfaces.iter().find(|one| one.network.is_none())?;
@@ -151,6 +160,7 @@ impl Directory {
             node: attachment.node,
             services: attachment.services.values().copied().collect(),
             interfaces: interfaces(&attachment.leases),
+            gateway_subnet: gateway_subnet(&attachment.leases),
             host_ports: attachment.spec.ports(),
             bindings: attachment.spec.bindings(),
         });
@@ -178,6 +188,11 @@ impl Directory {
             parties: parties.collect(),
             services: services.collect(),
             networks: subnets.collect(),
+            network_names: store
+                .networks
+                .values()
+                .map(|it| (it.id, it.spec.name.clone()))
+                .collect(),
             publish_ipv6: publishes_ipv6(store),
             routes: BTreeMap::new(),
         }
@@ -221,6 +236,10 @@ impl Directory {
         self.host(id).map_or_else(|| id.to_string(), |host| host.name.clone())
     }
 
+    pub(super) fn network_name(&self, id: NetworkId) -> String {
+        self.network_names.get(&id).map_or_else(|| id.to_string(), Clone::clone)
+    }
+
     pub(super) fn party_with(&self, endpoint: EndpointId) -> Option<&Party> {
         let has = |party: &&Party| party.interfaces.iter().any(|one| one.endpoint == endpoint);
         self.parties.iter().find(has)
@@ -262,9 +281,15 @@ fn party(store: &Store, task: &Task) -> Option<Party> {
         node: node.id,
         services: vec![task.service],
         interfaces: if task.spec.host_network { Vec::new() } else { interfaces(&task.leases) },
+        gateway_subnet: gateway_subnet(&task.leases),
         host_ports: task.host_ports.clone(),
         bindings: bound.map(|it| it.bindings()).unwrap_or_default(),
     })
+}
+
+fn gateway_subnet(leases: &[EndpointLease]) -> Option<(Option<NetworkId>, IpNetwork)> {
+    let lease = leases.iter().find(|it| !matches!(it.kind, InterfaceKind::Overlay { .. }))?;
+    Some((lease.kind.network(), lease.address))
 }
 
 fn interfaces(leases: &[EndpointLease]) -> Vec<Interface> {

@@ -6,7 +6,9 @@
 //! round.
 
 mod directory;
+mod firewall;
 mod journey;
+mod names;
 mod plan;
 mod target;
 #[cfg(test)]
@@ -40,6 +42,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use self::{
     directory::Directory,
+    firewall::Firewalls,
     journey::{Journey, Seen},
     plan::{Origin, Plan},
     target::Target,
@@ -258,6 +261,7 @@ struct Reports {
     /// The first sighting of the packet.
     first: Option<Seen>,
     heard: Option<Heard>,
+    firewalls: Firewalls,
 }
 
 impl Tracing {
@@ -389,6 +393,7 @@ impl Tracing {
                 let seen = answer.sightings.into_iter().map(|it| Seen { node, it });
                 reports.seen.extend(seen.filter(|seen| !seen.is_stray(&self.all)));
             }
+            reports.firewalls.add(node, answer.firewall);
             reports.heard = reports.heard.take().or(answer.heard);
         }
     }
@@ -402,6 +407,7 @@ impl Tracing {
             journey: journey.unwrap_or_default(),
             probed: self.probe.is_some(),
             heard: reports.heard.as_ref(),
+            firewalls: &reports.firewalls,
             watched: self.nodes.watched(),
         };
         let unwatched = self.nodes.unwatched.iter();

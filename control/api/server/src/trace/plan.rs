@@ -17,6 +17,7 @@ use mesh_types::{
 
 use super::{
     directory::{Directory, Host, Party, ServiceEntry},
+    names::{self, OwnSubnet},
     target::{Target, literal},
 };
 use crate::{
@@ -68,6 +69,10 @@ pub(super) struct Plan {
     /// Why the published port may not answer at the destination, and what to do. It explains the
     /// result if the packet is left to the host.
     pub(super) closed: Option<(String, String)>,
+    /// Set if the destination is an address, or an outside name, in a subnet of the sender.
+    pub(super) subnet: Option<OwnSubnet>,
+    /// A note if the destination is an alias of several services.
+    pub(super) shared_alias: Option<String>,
 }
 
 #[derive(Clone, Copy)]
@@ -121,7 +126,13 @@ impl Plan {
             target_port: None,
             overlay: false,
             closed: None,
+            subnet: None,
+            shared_alias: None,
         };
+        if let Source::Task(task) = source {
+            plan.subnet = target.address.and_then(|address| OwnSubnet::around(all, task, address));
+            plan.shared_alias = names::shared_alias(all, task, &target.name, target.family);
+        }
         match goal {
             Goal::Overlay(network, addresses, parties) => {
                 if let Source::Task(task) = source {
@@ -305,6 +316,8 @@ fn source<'a>(all: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
         Ok(Source::Node(host))
     } else if name == "any" {
         Ok(Source::Outside(None))
+    } else if let Some(service) = names::aliased(all, name)? {
+        all.parties_of(service.id).next().map(of).ok_or_else(|| no_task(service))
     } else {
         Err(ApiError::not_found(format!(
             "`{name}` is no running task, service or node: name one of those, an address or `any` \
@@ -328,7 +341,15 @@ fn goal<'a>(
     if let Some(goal) = task.and_then(|task| on_shared_network(all, task, target)) {
         return goal;
     }
-    let (service, party) = (service_named(all, name), party_named(all, name));
+    let (mut service, party) = (service_named(all, name), party_named(all, name));
+    // Away from its network, an alias with a dot is a name of the outside.
+    if service.is_none()
+        && party.is_none()
+        && host_named(all, name).is_none()
+        && !name.contains('.')
+    {
+        service = names::aliased(all, name)?;
+    }
     if let Some(party) = party
         && let Some(address) = party.routed().filter(|address| target.allows(*address))
     {
@@ -361,45 +382,32 @@ fn goal<'a>(
 }
 
 /// Finds a service or task of this name on one of the sender's networks that has the chosen family.
-/// As in DNS, the sender's own stack wins.
 fn on_shared_network<'a>(
     all: &'a Directory,
     task: &Party,
     target: &Target,
 ) -> Option<Result<Goal<'a>, ApiError>> {
     let (name, family) = (target.name.as_str(), target.family);
-    let is = |known: &String| known.eq_ignore_ascii_case(name);
-    let goal = |network, service: &ServiceEntry| {
-        let joined = service.networks.iter().find(|joined| joined.network == network);
-        let joined = joined.filter(|joined| is(&service.name) || joined.aliases.iter().any(is))?;
-        let parties: Vec<_> = all.parties_of(service.id).collect();
-        let addresses: Vec<_> = match joined.vips.iter().find(|vip| target.allows(**vip)) {
-            Some(vip) => vec![*vip],
-            None => parties.iter().filter_map(|party| party.address_on(network, family)).collect(),
-        };
-        if addresses.is_empty() {
-            return Some(Err(no_task(service)));
-        }
-        Some(Ok(Goal::Overlay(network, addresses, parties)))
+    let Some((network, services)) = names::services_for(all, task, name, family) else {
+        let party = party_named(all, name)?;
+        return task.networks(family).find_map(|network| {
+            Some(Ok(Goal::Overlay(network, vec![party.address_on(network, family)?], vec![party])))
+        });
     };
-    let networks = task.interfaces.iter().filter_map(|interface| interface.network);
-    let mut networks = networks.filter(|network| task.address_on(*network, family).is_some());
-    let own = all.services.iter().find(|service| task.services.contains(&service.id));
-    let stack = own.and_then(|service| service.stack.as_ref());
-    let in_stack = networks.clone().find_map(|network| {
-        let mut members =
-            all.services.iter().filter(|it| stack.is_some() && it.stack.as_ref() == stack);
-        members.find_map(|service| goal(network, service))
-    });
-    in_stack.or_else(|| {
-        networks.find_map(|network| {
-            all.services.iter().find_map(|service| goal(network, service)).or_else(|| {
-                let party = party_named(all, name)?;
-                let address = party.address_on(network, family)?;
-                Some(Ok(Goal::Overlay(network, vec![address], vec![party])))
-            })
-        })
-    })
+    let (mut addresses, mut parties) = (Vec::new(), Vec::new());
+    for service in &services {
+        let joined = service.networks.iter().filter(|joined| joined.network == network);
+        let own = all.parties_of(service.id).filter_map(|party| party.address_on(network, family));
+        match joined.flat_map(|joined| &joined.vips).find(|vip| target.allows(**vip)) {
+            Some(vip) => addresses.push(*vip),
+            None => addresses.extend(own),
+        }
+        parties.extend(all.parties_of(service.id));
+    }
+    if addresses.is_empty() {
+        return Some(Err(no_task(services.first()?)));
+    }
+    Some(Ok(Goal::Overlay(network, addresses, parties)))
 }
 
 fn at_address<'a>(

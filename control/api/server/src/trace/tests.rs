@@ -1,5 +1,7 @@
 //! Tests plans, journeys and their descriptions on a made-up cluster of three nodes.
 
+mod causes;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -18,6 +20,7 @@ use mesh_types::{
 
 use super::{
     directory::{Directory, Host, Interface, Joined, Party, ServiceEntry},
+    firewall::Firewalls,
     journey::{Journey, Seen},
     plan::{Origin, Plan},
     target::Target,
@@ -60,6 +63,7 @@ fn cluster() -> Directory {
             network: Some(network(on)),
             addresses: vec![IpAddr::from([10, 0, on, 10 + n])],
         }],
+        gateway_subnet: Some((None, "172.30.0.9/20".parse().unwrap())),
         host_ports: Vec::new(),
         bindings: Bindings::default(),
     };
@@ -81,6 +85,7 @@ fn cluster() -> Directory {
         parties: all.map(party).into(),
         services: all.map(service).into(),
         networks: [1, 2].map(|n| (network(n), format!("10.0.{n}.0/24").parse().unwrap())).to_vec(),
+        network_names: [(network(1), "app".to_owned())].into(),
         publish_ipv6: false,
         routes: BTreeMap::new(),
     }
@@ -169,7 +174,16 @@ fn a_port_that_does_not_answer_at_the_address_is_explained() {
         let syn = packet(Kind::Syn, (&client, &format!("{to}:8080")), (Mac::GATEWAY, Mac::GATEWAY));
         let left = [seen((3, 1, Place::LinkIn), (syn, syn), Action::Pass, &[])];
         let (journey, watched) = (Journey::starting_at(&left[0], &left), [node(3)].into());
-        Facts { all, plan: &plan, journey, probed: false, heard: None, watched }.describe()
+        Facts {
+            all,
+            plan: &plan,
+            journey,
+            probed: false,
+            heard: None,
+            watched,
+            firewalls: &Firewalls::default(),
+        }
+        .describe()
     };
     assert!(refused(&all, "[2001:db8::3]").advice.contains("swarm update --publish-ipv6"));
     all.services[1].bindings = "127.0.0.1:8080".parse().unwrap();
@@ -196,7 +210,16 @@ fn a_task_that_refuses_ipv6_is_told_how_to_listen() {
     assert!(steps[0].begins(&plan, Some(40_000)));
     let (journey, heard) = (Journey::starting_at(&steps[0], &steps), Some(&Heard::Refused));
     let watched = [node(1), node(2)].into();
-    let trace = Facts { all: &all, plan: &plan, journey, probed: true, heard, watched }.describe();
+    let trace = Facts {
+        all: &all,
+        plan: &plan,
+        journey,
+        probed: true,
+        heard,
+        watched,
+        firewalls: &Firewalls::default(),
+    }
+    .describe();
     assert!(trace.summary.contains("nothing listens on port 80 with IPv6"), "{trace:?}");
     assert!(trace.advice.contains("[::]") && trace.family == "IPv6", "{trace:?}");
     assert_eq!(trace.steps[0].source, "[fd00:1::11]:40000");
@@ -341,7 +364,16 @@ fn traced_in(all: &Directory, seen: &[Seen], heard: Option<Heard>, watched: &[u8
     let first = seen.iter().find(|seen| seen.begins(&plan, Some(40_000)));
     let journey = first.map(|first| Journey::starting_at(first, seen)).unwrap_or_default();
     let watched = watched.iter().map(|n| node(*n)).collect();
-    Facts { all, plan: &plan, journey, probed: true, heard: heard.as_ref(), watched }.describe()
+    Facts {
+        all,
+        plan: &plan,
+        journey,
+        probed: true,
+        heard: heard.as_ref(),
+        watched,
+        firewalls: &Firewalls::default(),
+    }
+    .describe()
 }
 
 #[test]

@@ -11,6 +11,7 @@ use mesh_types::{
 
 use super::{
     directory::Directory,
+    firewall::{self, Firewalls},
     journey::{Fate, Journey, Seen, receiver},
     plan::{Origin, Plan},
 };
@@ -28,6 +29,7 @@ pub(super) struct Facts<'a> {
     /// The nodes that reported all their sightings. Only for them does a missing sighting mean
     /// anything.
     pub(super) watched: BTreeSet<NodeId>,
+    pub(super) firewalls: &'a Firewalls,
 }
 
 /// The result, its summary, and advice.
@@ -67,10 +69,13 @@ const KERNEL_LINK: &str = "mesh-esp";
 impl Facts<'_> {
     pub(super) fn describe(&self) -> Trace {
         let Journey { steps, out } = &self.journey;
-        let (result, summary, advice) = self.with_closed_port(match steps.last() {
-            Some(last) => self.ended(last),
-            None => self.unseen(),
-        });
+        let ended = steps.last().map_or_else(|| self.unseen(), |last| self.ended(last));
+        let hidden = self.hidden_by_subnet();
+        let inside = self.plan.subnet.iter().filter(|_| hidden.is_none());
+        let inside = inside.map(|subnet| format!("{subnet}, so the packet stays in the cluster"));
+        let notes = self.plan.shared_alias.iter().cloned().chain(inside).collect();
+        let cause = hidden.or_else(|| self.stopped_by_firewall(ended.0));
+        let (result, summary, advice) = self.with_closed_port(cause.unwrap_or(ended));
         let reason = steps.last().filter(|_| result == TraceResult::Dropped).map(|last| {
             last.it.reason.as_ref().map_or("too_big_sent", |reason| reason.name.as_str()).to_owned()
         });
@@ -92,7 +97,46 @@ impl Facts<'_> {
             round_trip: ends
                 .map(|(first, last)| last.it.at_ns.saturating_sub(first.it.at_ns) / 1000),
             unwatched: Vec::new(),
+            notes,
         }
+    }
+
+    /// The verdict if the sender looked for the address on its own link, where nobody has it.
+    fn hidden_by_subnet(&self) -> Option<Verdict> {
+        let subnet = self.plan.subnet.as_ref().filter(|subnet| !subnet.is_taken)?;
+        let last = self.journey.steps.last()?;
+        // On `gw0` every address resolves, so there the packet itself is dropped.
+        let is_on_link = last.it.before.kind.asks_for_mac()
+            || last.it.reason.as_ref().is_some_and(|it| it.name == "gateway_peer");
+        (is_on_link && last.fate() == Fate::Dropped).then(|| {
+            let summary = format!("{subnet}, where nobody answers for that address");
+            verdict(TraceResult::Dropped, summary, subnet.advice())
+        })
+    }
+
+    /// The verdict if the kernel has reported which chain stopped the packet or its answer.
+    fn stopped_by_firewall(&self, result: TraceResult) -> Option<Verdict> {
+        let verb = match result {
+            TraceResult::Answered | TraceResult::Delivered | TraceResult::Dropped => return None,
+            TraceResult::Refused => "rejected",
+            _ => "dropped",
+        };
+        let after = |steps: &[&Seen], is_answer| {
+            let last = steps.last().filter(|it| matches!(it.fate(), Fate::Host | Fate::Own))?;
+            Some((last.node, self.firewalls.after(last.node, &last.it.after, is_answer)?))
+        };
+        let (node, (drop, is_answer)) = match self.plan.origin {
+            // A host's own packet passes its output chain before any program sees it.
+            Origin::Node(node) if self.journey.steps.is_empty() => {
+                let to = SocketAddr::new(*self.plan.addresses.first()?, self.plan.port);
+                (node, (self.firewalls.find(node, |it| it.dst == to)?, false))
+            }
+            _ => after(self.journey.answer(), true)
+                .or_else(|| after(self.journey.request(), false))?,
+        };
+        let action = format!("{verb} the {}", if is_answer { "answer" } else { "packet" });
+        let (summary, advice) = firewall::describe(&self.all.node_name(node), &action, drop);
+        Some((result, summary, advice))
     }
 
     /// Adds to a verdict that the port is not published at the address that was called, unless the
@@ -451,10 +495,11 @@ impl Facts<'_> {
         let node = self.all.node_name(last.node);
         let Sighting { after, link, place, .. } = &last.it;
         let (to, asks) = (receiver(after), self.journey.answer().is_empty());
-        let forward = format!(
-            "on {node}, let the firewall's forward chain pass tasks' packets, and look at `ip \
-             route get {to}` and `ip neigh`"
-        );
+        let look = format!("on {node}, look at `ip route get {to}`, `ip neigh`");
+        let forward = match self.firewalls.dropped_nothing(last.node) {
+            true => format!("nftables reported no drop: {look} and any rules of iptables-legacy"),
+            false => format!("{look} and the firewall's forward chain"),
+        };
         match last.fate() {
             Fate::Task(id) if asks => {
                 let task = format!("{} on {node}", self.all.task_name(id));
@@ -464,8 +509,8 @@ impl Facts<'_> {
                 verdict(
                     Unanswered,
                     format!("{task} got the packet and did not answer"),
-                    "look at the task's own firewall and routes, and whether its program still \
-                     accepts connections",
+                    "`meshctl doctor service` shows whether its program still accepts connections; \
+                     if it does, look at the task's own firewall and routes",
                 )
             }
             Fate::Task(_) | Fate::Own => verdict(

@@ -60,6 +60,14 @@ pub(super) async fn answer(
     let began = clock::wall_ms();
     let tasks = handler.agent.get().ok_or_else(starting)?.snapshot();
     let directory = handler.client.get().ok_or_else(starting)?.directory();
+    let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == What::Listeners);
+    let queues = listing.filter_map(|it| {
+        let task = it.from?;
+        let queues = tries::occupied_queues(tasks.tasks.get(&task)?.netns.clone()?);
+        Some(async move { queues.await.into_iter().map(|it| (task, it)).collect::<Vec<_>>() })
+    });
+    let queues: Vec<_> = queues.collect();
+    let queues = stream::iter(queues).buffered(CONCURRENT_MAX).concat();
     let made = request.tries.into_iter().take(TRIES_MAX).map(|Try { from, mut what }| {
         // A router need not loop packets back to its own public address.
         if let (None, What::Connect(to)) = (from, &mut what) {
@@ -91,14 +99,15 @@ pub(super) async fn answer(
         }
     };
     let outcomes = stream::iter(made).buffered(CONCURRENT_MAX).collect();
-    let (outcomes, node, places) = tokio::join!(outcomes, node, Places::of(handler));
+    let (outcomes, queues, node, places) =
+        tokio::join!(outcomes, queues, node, Places::of(handler));
     let publishes_elsewhere = places.as_ref().is_some_and(Places::exclude_vtep);
     let addresses = match places.filter(|_| request.addresses) {
         Some(places) => spawn_blocking(move || places.addresses()).await.unwrap_or_default(),
         None => Vec::new(),
     };
     let clock_ms = (began, clock::wall_ms());
-    Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere, addresses })
+    Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere, addresses, queues })
 }
 
 /// Where the node's published ports answer.

@@ -11,12 +11,12 @@ use mesh_dns::ask::{self, Said};
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol,
-    doctor::{Outcome, What},
+    doctor::{AcceptQueue, Outcome, What},
 };
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::{
     net::{TcpSocket, UdpSocket},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// The connect timeout. It allows for TCP's second SYN, which is sent after one second.
@@ -27,6 +27,8 @@ const DATAGRAMS: (u32, Duration) = (3, Duration::from_millis(800));
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The maximum number of listening sockets that are reported for one task.
 const LISTENERS_MAX: usize = 1024;
+/// How many more times an occupied accept queue is read, and the pause before each reading.
+const QUEUE_READINGS: (u32, Duration) = (10, Duration::from_millis(50));
 
 pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
     let resolver = SocketAddr::from((RESOLVER, 53));
@@ -48,6 +50,26 @@ pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
             Err(untried) => untried,
         },
     }
+}
+
+/// Lists a task's accept queues that are empty in none of the readings, each at its longest. A
+/// healthy server has waiting connections too, but only for a moment.
+pub(super) async fn occupied_queues(netns: PathBuf) -> Vec<AcceptQueue> {
+    let read = || inside(Some(netns.clone()), mesh_linux::accept_queues);
+    let mut queues = read().await.unwrap_or_default();
+    for _ in 0..QUEUE_READINGS.0 {
+        if queues.is_empty() {
+            break;
+        }
+        sleep(QUEUE_READINGS.1).await;
+        let now = read().await.unwrap_or_default();
+        queues.retain(|socket, queue| {
+            let Some(now) = now.get(socket) else { return false };
+            queue.waiting = queue.waiting.max(now.waiting);
+            true
+        });
+    }
+    queues.into_values().take(LISTENERS_MAX).collect()
 }
 
 /// Runs `make` in a namespace. A socket stays in the namespace in which it was created.

@@ -1,0 +1,128 @@
+//! Finds services by their network aliases, and checks that each alias leads to one service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_api::{Finding, Verdict};
+use mesh_control::{model::Service, store::Store};
+use mesh_types::NetworkId;
+
+use super::{finding, note, plan::listed};
+use crate::{ApiError, find};
+
+/// The services that a user means by a name, an alias or an id. The list is never empty. Among the
+/// owners of an alias, those are chosen that `caller` would reach.
+pub(super) fn services<'a>(
+    store: &'a Store,
+    name: &str,
+    caller: Option<&Service>,
+) -> Result<Vec<&'a Service>, ApiError> {
+    let has_alias = |service: &Service, caller: Option<&Service>| {
+        service.spec.networks.iter().any(|joined| {
+            joined.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
+                && caller
+                    .is_none_or(|it| it.spec.networks.iter().any(|on| on.network == joined.network))
+        })
+    };
+    let mut owners: Vec<_> = store.services.values().filter(|it| has_alias(it, None)).collect();
+    // An alias such as `db` may also be the start of some service's id, and then the alias wins.
+    let found = find::service(store, name);
+    if owners.is_empty() || found.as_ref().is_ok_and(|it| it.spec.name.eq_ignore_ascii_case(name)) {
+        return Ok(vec![found?]);
+    }
+    let stack = caller.and_then(|caller| caller.spec.stack());
+    let rank = |it: &Service| (has_alias(it, caller), stack.is_some() && it.spec.stack() == stack);
+    let best = owners.iter().map(|it| rank(it)).max();
+    owners.retain(|it| Some(rank(it)) == best);
+    owners.sort_by_key(|it| &it.spec.name);
+    Ok(owners)
+}
+
+/// The owner of an alias, where only one service can be meant.
+pub(crate) fn only_owner<'a, T>(
+    alias: &str,
+    mut owners: Vec<&'a T>,
+    name: fn(&T) -> &String,
+) -> Result<Option<&'a T>, ApiError> {
+    if owners.len() <= 1 {
+        return Ok(owners.pop());
+    }
+    let names = listed(owners.into_iter().map(name));
+    Err(ApiError::bad_request(format!(
+        "the services {names} share the alias {alias}: name one of them"
+    )))
+}
+
+/// The services that have one name or alias on one network: the name of each, and its stack.
+type Owners<'a> = BTreeMap<&'a str, Option<&'a str>>;
+
+/// Checks each alias that concerns a service whose name satisfies `is_meant`.
+pub(super) fn check(store: &Store, is_meant: impl Fn(&str) -> bool) -> Vec<Finding> {
+    let mut names: BTreeMap<(String, NetworkId), Owners<'_>> = BTreeMap::new();
+    for spec in store.services.values().filter(|it| !it.removing).map(|it| &it.spec) {
+        for joined in &spec.networks {
+            for name in joined.aliases.iter().chain([&spec.name]) {
+                let owners = names.entry((name.to_ascii_lowercase(), joined.network)).or_default();
+                owners.insert(&spec.name, spec.stack());
+            }
+        }
+    }
+    let meant = names.iter().filter(|(_, owners)| owners.keys().any(|name| is_meant(name)));
+    let found = meant.filter_map(|((alias, network), owners)| {
+        evaluate(alias, &store.networks.get(network)?.spec.name, owners)
+    });
+    found.collect()
+}
+
+/// Returns `None` for a service's own name that is nobody's alias.
+fn evaluate(alias: &str, network: &str, owners: &Owners<'_>) -> Option<Finding> {
+    let to = format!("{alias} ({network})");
+    let mut owners = owners.clone();
+    let named = owners.keys().copied().find(|name| name.eq_ignore_ascii_case(alias));
+    owners.retain(|name, _| Some(*name) != named);
+    let names = listed(owners.keys());
+    let stacks: BTreeSet<_> = owners.values().flatten().collect();
+    let detail = match (named, owners.len()) {
+        (_, 0) => return None,
+        (None, 1) => {
+            return Some(finding("alias", ("", &to), Verdict::Ok, format!("it leads to {names}")));
+        }
+        // Stacks are meant to have their own `db` on a shared network.
+        _ if stacks.len() == owners.len() => {
+            let others = named.unwrap_or("any of them");
+            let detail = format!(
+                "it is an alias of {names}: tasks reach the one in their own stack, else {others}"
+            );
+            return Some(note("alias", ("", &to), &detail));
+        }
+        (Some(named), _) => {
+            format!("the service {named} hides this alias of {names}: choose another alias")
+        }
+        (None, _) => format!(
+            "the services {names} share it, so a call may reach any of them. Unless that is \
+             intended, give each its own alias"
+        ),
+    };
+    Some(finding("alias", ("", &to), Verdict::Warning, detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_alias_is_a_warning_unless_stacks_keep_its_callers_apart() {
+        let of = |owners: &[(&str, Option<&str>)]| {
+            evaluate("db", "app", &owners.iter().copied().collect()).map(|it| (it.result, it.note))
+        };
+        assert_eq!(of(&[("DB", None)]), None);
+        assert_eq!(of(&[("pg", None)]), Some((Verdict::Ok, false)));
+        assert_eq!(of(&[("a_db", Some("a")), ("b_db", Some("b"))]), Some((Verdict::Ok, true)));
+        for owners in [
+            [("pg", None), ("my", None)],
+            [("pg", None), ("db", None)],
+            [("a_db", Some("a")), ("a_pg", Some("a"))],
+        ] {
+            assert_eq!(of(&owners), Some((Verdict::Warning, false)), "{owners:?}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Decides which failed calls follow from a fault that has a row of its own. A fault explains a
+//! call only if it lies on the call's path and would produce the outcome that was seen.
+
+use std::collections::BTreeSet;
+
+use mesh_types::{NodeId, ServiceId, TaskId, doctor::Outcome};
+
+/// What a step calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Callee {
+    pub(super) service: ServiceId,
+    /// `None` if a balancer chooses the task.
+    pub(super) task: Option<TaskId>,
+    /// The TCP port in the task.
+    pub(super) port: Option<u16>,
+    /// The node whose published port is called.
+    pub(super) entry: Option<NodeId>,
+}
+
+impl Callee {
+    pub(super) fn of(service: ServiceId) -> Self {
+        Self { service, task: None, port: None, entry: None }
+    }
+}
+
+/// The faults that failed rows have named.
+#[derive(Debug, Default)]
+pub(super) struct Causes {
+    /// The nodes whose daemons did not answer.
+    pub(super) silent_nodes: BTreeSet<NodeId>,
+    /// The services without a ready task.
+    pub(super) unready: BTreeSet<ServiceId>,
+    /// The nodes that have no working path to any task of a service.
+    pub(super) cut_off: BTreeSet<(NodeId, ServiceId)>,
+    /// The ports of running tasks on which nothing listens.
+    pub(super) closed: Vec<Callee>,
+    /// The ports of running tasks that refuse IPv6.
+    pub(super) ipv4_alone: Vec<Callee>,
+    /// The ports of running tasks whose accept queue is full.
+    pub(super) full: Vec<Callee>,
+}
+
+impl Causes {
+    /// Names the fault that explains the outcome of a call, if any does.
+    pub(super) fn of(
+        &self,
+        callee: Callee,
+        is_ipv6: bool,
+        outcome: &Outcome,
+    ) -> Option<&'static str> {
+        let Callee { service, task, port, entry } = callee;
+        let among = |ports: &[Callee]| {
+            ports.iter().any(|it| {
+                (it.service, it.port) == (service, port) && (task.is_none() || it.task == task)
+            })
+        };
+        let is_refused = *outcome == Outcome::Refused;
+        let is_lost = matches!(outcome, Outcome::Silent | Outcome::Failed(_));
+        let has_no_address = matches!(outcome, Outcome::Resolved(all) if all.is_empty());
+        let is_unserved = has_no_address || (port.is_some() && (is_refused || is_lost));
+        let lost_at = entry.filter(|_| is_lost);
+        let causes = [
+            (is_unserved && task.is_none() && self.unready.contains(&service), "no task is ready"),
+            (is_refused && among(&self.closed), "a task does not listen there"),
+            (is_refused && is_ipv6 && among(&self.ipv4_alone), "a task listens on IPv4 alone"),
+            (*outcome == Outcome::Silent && among(&self.full), "a task's accept queue is full"),
+            (lost_at.is_some_and(|it| self.silent_nodes.contains(&it)), "the node is silent"),
+            (
+                lost_at.is_some_and(|it| self.cut_off.contains(&(it, service))),
+                "the node's paths to the tasks fail",
+            ),
+        ];
+        causes.into_iter().find(|(holds, _)| *holds).map(|(_, cause)| cause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_explains_only_the_calls_and_outcomes_that_fit_it() {
+        let vip = Callee { port: Some(80), ..Callee::of(ServiceId::from_bits(1)) };
+        let task = |id| Callee { task: Some(TaskId::from_bits(id)), ..vip };
+        let causes = Causes { full: vec![task(1)], ..Causes::default() };
+        let explains = |callee, outcome| causes.of(callee, false, &outcome).is_some();
+        assert!(explains(vip, Outcome::Silent) && explains(task(1), Outcome::Silent));
+        assert!(!explains(task(1), Outcome::Refused) && !explains(vip, Outcome::Answered(1)));
+        assert!(!explains(task(2), Outcome::Silent));
+        assert!(!explains(Callee { port: Some(81), ..vip }, Outcome::Silent));
+        assert!(!explains(Callee { service: ServiceId::from_bits(2), ..vip }, Outcome::Silent));
+    }
+}

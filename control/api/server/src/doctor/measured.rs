@@ -1,0 +1,31 @@
+//! The faults that one try cannot show, and that nodes measure all the time instead.
+
+use mesh_api::{Finding, Verdict};
+use mesh_control::{
+    store::Store,
+    warnings::{self, Kind, Warning},
+};
+use mesh_types::ServiceId;
+
+use super::finding;
+
+const CHECKS: [(Kind, &str); 2] = [(Kind::PathLoss, "loss"), (Kind::CpuLimit, "cpu")];
+
+/// Repeats those warnings of `status`: all, or those about one service and the nodes of its tasks.
+pub(super) fn findings(store: &Store, service: Option<ServiceId>) -> Vec<Finding> {
+    let concerns = |warning: &Warning, service: ServiceId| {
+        if let Some((id, _)) = &warning.service {
+            return *id == service;
+        }
+        let live = store.tasks.of(service).filter(|task| !task.status.state.is_final());
+        live.filter_map(|task| task.node).any(|node| {
+            warning.peer == Some(node) || warning.nodes.iter().any(|(id, _)| *id == node)
+        })
+    };
+    let found = warnings::of_nodes(store, None).into_iter().filter_map(|warning| {
+        let (_, check) = CHECKS.iter().find(|(kind, _)| kind.name() == warning.kind)?;
+        let is_meant = service.is_none_or(|service| concerns(&warning, service));
+        is_meant.then(|| finding(check, ("", ""), Verdict::Warning, warning.text))
+    });
+    found.collect()
+}

@@ -1,0 +1,193 @@
+//! Checks a service's tasks without calling them: their states, sockets and accept queues.
+
+use std::collections::BTreeSet;
+
+use mesh_api::{Finding, Verdict};
+use mesh_control::{
+    model::{Service, Task},
+    store::Store,
+};
+use mesh_types::{
+    Protocol, TaskId,
+    doctor::{Outcome, Try, What},
+    task::TaskState,
+};
+
+use super::{
+    Ran,
+    causes::{Callee, Causes},
+    finding, is_callable,
+    listen::{Expected, Ports, on_ipv4_alone, reachable},
+    plan::{Plan, Purpose, Step, Tolerance},
+    recall, run,
+};
+use crate::{ApiError, Shared};
+
+/// The maximum number of the service's tasks that are checked.
+pub(super) const BACKENDS_MAX: usize = 64;
+
+/// What the nodes have reported about one service's tasks.
+pub(super) struct Inspection {
+    ran: Ran,
+    running: BTreeSet<TaskId>,
+    has_ready_task: bool,
+}
+
+/// The results of an [`Inspection`].
+#[derive(Default)]
+pub(super) struct Inspected {
+    pub(super) found: Vec<Finding>,
+    /// The ports on which some task listens.
+    pub(super) open: Ports,
+    /// The ports on which some task listens with IPv4 alone.
+    pub(super) ipv4_alone: Ports,
+}
+
+pub(super) async fn inspect(node_api: &Shared, service: &Service) -> Result<Inspection, ApiError> {
+    let (plan, running, has_ready_task) = recall(node_api, |store| {
+        let running = || store.tasks.of(service.id).filter(|task| runs(task));
+        let is_ready = |task: &Task| !task.status.unhealthy && has_callable_node(store, task);
+        (plan(store, service), running().map(|task| task.id).collect(), running().any(is_ready))
+    })?;
+    Ok(Inspection { ran: run(node_api, plan, None).await, running, has_ready_task })
+}
+
+impl Inspection {
+    /// Adds each fault that fails a check to `causes`.
+    pub(super) fn evaluate(
+        self,
+        service: &Service,
+        expected: &Expected,
+        causes: &mut Causes,
+    ) -> Inspected {
+        let Ran { found, answers, tried, .. } = self.ran;
+        let mut all = Inspected { found, ..Inspected::default() };
+        causes.unready.extend((!self.has_ready_task).then_some(service.id));
+        for (Step { to, callee, .. }, outcome) in &tried {
+            if let Outcome::Untried(why) = outcome {
+                all.found.push(finding("listen", ("", to), Verdict::Skipped, why));
+            }
+            let (Outcome::Listeners(sockets), Some(task)) = (outcome, callee.task) else {
+                continue;
+            };
+            let (open, ipv4_alone) = (reachable(sockets), on_ipv4_alone(sockets));
+            let is_running = self.running.contains(&task);
+            let backend = |&(protocol, port): &(Protocol, u16)| {
+                (is_running && protocol == Protocol::Tcp)
+                    .then_some(Callee { port: Some(port), ..*callee })
+            };
+            let mut rows = vec![expected.evaluate(to, sockets)];
+            if rows.iter().any(|row| row.result == Verdict::Failed) {
+                // A task counts as starting until it listens on its published ports.
+                if !is_running && open.is_empty() {
+                    let own = all.found.iter_mut().filter(|it| it.check == "task" && it.to == *to);
+                    own.for_each(|row| row.secondary = true);
+                }
+                causes.closed.extend(expected.declared.difference(&open).filter_map(backend));
+                if expected.declared.is_subset(&open) {
+                    causes.ipv4_alone.extend(ipv4_alone.iter().filter_map(backend));
+                }
+            }
+            let queues = answers.values().flat_map(|node| &node.answer.queues);
+            for (_, queue) in queues.filter(|(owner, _)| *owner == task) {
+                let row = expected.evaluate_queue(to, *queue);
+                if row.result == Verdict::Failed {
+                    causes.full.extend(backend(&(Protocol::Tcp, queue.port)));
+                }
+                rows.retain(|row| row.result != Verdict::Ok);
+                rows.push(row);
+            }
+            all.found.extend(rows);
+            all.open.extend(open);
+            all.ipv4_alone.extend(ipv4_alone);
+        }
+        all
+    }
+}
+
+/// A task's name as `service ps` shows it, and its node.
+pub(super) fn label(store: &Store, task: &Task) -> String {
+    let slot = task.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
+    let node = task.node.map(|node| format!(" on {}", store.node_name(node))).unwrap_or_default();
+    format!("{}{slot}{node}", task.service_name)
+}
+
+pub(super) fn runs(task: &Task) -> bool {
+    task.desired == TaskState::Running && task.status.state == TaskState::Running
+}
+
+/// Whether the task's node can be called.
+pub(super) fn has_callable_node(store: &Store, task: &Task) -> bool {
+    task.node.and_then(|node| store.nodes.get(&node)).is_some_and(is_callable)
+}
+
+pub(super) fn add(store: &Store, plan: &mut Plan, task: &Task, step: Step) {
+    if let Some(node) = task.node {
+        plan.include(node, &store.node_name(node)).push(step);
+    }
+}
+
+/// The error of a task's predecessor, while the task waits out its restart delay.
+fn last_failure<'a>(store: &'a Store, task: &Task) -> Option<&'a str> {
+    if task.desired == TaskState::Running || !task.status.err.is_empty() {
+        return None;
+    }
+    let earlier = store.tasks.of(task.service).filter(|it| {
+        it.id != task.id && it.slot == task.slot && (it.slot.is_some() || it.node == task.node)
+    });
+    let last = earlier.max_by_key(|it| it.meta.created_ms)?;
+    Some(last.status.err.as_str()).filter(|error| !error.is_empty())
+}
+
+/// Reports the state of the tasks, and plans to list the sockets of those that have a process.
+fn plan(store: &Store, service: &Service) -> Plan {
+    let (mut plan, name) = (Plan::default(), &service.spec.name);
+    let wanted = store.tasks.of(service.id).filter(|task| task.desired <= TaskState::Running);
+    let mut wanted: Vec<_> = wanted.filter(|it| it.status.state != TaskState::Complete).collect();
+    // Tasks that are not running come first, since they matter most in the report.
+    wanted.sort_by_key(|task| (runs(task), task.slot, task.node));
+    if wanted.is_empty() {
+        let why = format!("it has no task that should run: see `meshctl service ps {name}`");
+        plan.found.push(finding("task", ("", name), Verdict::Failed, why));
+    }
+    if wanted.len() > BACKENDS_MAX {
+        let why = format!("{BACKENDS_MAX} of {} tasks are tried", wanted.len());
+        plan.found.push(finding("task", ("", name), Verdict::Skipped, why));
+    }
+    for task in wanted.into_iter().take(BACKENDS_MAX) {
+        let (status, to) = (&task.status, label(store, task));
+        let why = if status.err.is_empty() { &status.message } else { &status.err };
+        let (result, detail) = if let Some(error) = last_failure(store, task) {
+            (Verdict::Failed, format!("it restarts after a failure: {error}"))
+        } else if !runs(task) {
+            let state = format!("{:?}", status.state).to_lowercase();
+            (Verdict::Failed, format!("it is {state}: {why}"))
+        } else if !has_callable_node(store, task) {
+            (Verdict::Failed, "its node is not heard: see `meshctl node ls`".to_owned())
+        } else if status.unhealthy {
+            (Verdict::Failed, format!("its health check fails: {why}"))
+        } else {
+            (Verdict::Ok, "it runs".to_owned())
+        };
+        let silent = task.node.filter(|_| runs(task) && !has_callable_node(store, task));
+        plan.found.extend(silent.map(|node| {
+            let why = "it is down: see `meshctl status`";
+            finding("node", ("", &store.node_name(node)), Verdict::Failed, why)
+        }));
+        let row = finding("task", ("", &to), result, detail);
+        plan.found.push(Finding { secondary: silent.is_some(), ..row });
+        // A task that does not listen where it should may still count as starting.
+        let has_process = matches!(status.state, TaskState::Starting | TaskState::Running);
+        if has_process && task.spec.host_network {
+            let why = "it is on the host's network, where its sockets are not told from others";
+            plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
+        } else if has_process && has_callable_node(store, task) {
+            let tried = Try { from: Some(task.id), what: What::Listeners };
+            let (purpose, tolerance) = (Purpose::Nothing, Tolerance::None);
+            let callee = Callee { task: Some(task.id), ..Callee::of(service.id) };
+            let step = Step { tried, callee, from: String::new(), to, purpose, tolerance };
+            add(store, &mut plan, task, step);
+        }
+    }
+    plan
+}

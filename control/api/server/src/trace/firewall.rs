@@ -1,0 +1,73 @@
+//! Matches the drops that the hosts' firewalls reported with the traced packet. It does no IO.
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use mesh_types::{
+    NodeId,
+    trace::{FirewallDrop, Packet},
+};
+
+/// The maximum number of drops that are kept. The oldest are forgotten first.
+const DROPS_MAX: usize = 4096;
+
+/// What nftables did with matching packets on all nodes.
+#[derive(Debug, Default)]
+pub(super) struct Firewalls {
+    drops: Vec<(NodeId, FirewallDrop)>,
+    /// The nodes that may have dropped more packets than `drops` has.
+    incomplete: BTreeSet<NodeId>,
+}
+
+impl Firewalls {
+    pub(super) fn add(&mut self, node: NodeId, report: Option<Vec<FirewallDrop>>) {
+        self.incomplete.extend(report.is_none().then_some(node));
+        self.drops.extend(report.into_iter().flatten().map(|it| (node, it)));
+        let excess = self.drops.len().saturating_sub(DROPS_MAX);
+        self.incomplete.extend(self.drops.drain(..excess).map(|(node, _)| node));
+    }
+
+    /// Whether a watched node's nftables is known to have dropped no matching packet.
+    pub(super) fn dropped_nothing(&self, node: NodeId) -> bool {
+        !self.incomplete.contains(&node) && self.find(node, |_| true).is_none()
+    }
+
+    pub(super) fn find(
+        &self,
+        node: NodeId,
+        fits: impl Fn(&FirewallDrop) -> bool,
+    ) -> Option<&FirewallDrop> {
+        self.drops.iter().rev().find(|(at, it)| *at == node && fits(it)).map(|(_, it)| it)
+    }
+
+    /// The drop of a packet that a program left to its host, or of the host's answer to it. The
+    /// flag is set if an answer was dropped.
+    pub(super) fn after(
+        &self,
+        node: NodeId,
+        packet: &Packet,
+        is_answer: bool,
+    ) -> Option<(&FirewallDrop, bool)> {
+        let flow = if is_answer { (packet.dst, packet.src) } else { (packet.src, packet.dst) };
+        // The host may have masqueraded the client's address, or redirected the server's end.
+        let is_flow = |client: SocketAddr, server: SocketAddr| {
+            client == flow.0 || (client.port() == flow.0.port() && server == flow.1)
+        };
+        let request = self.find(node, |it| !is_answer && is_flow(it.src, it.dst));
+        let answer = || self.find(node, |it| is_flow(it.dst, it.src));
+        request.map(|it| (it, false)).or_else(|| Some((answer()?, true)))
+    }
+}
+
+/// The summary and the advice for a drop. `action` says what the firewall did to which packet.
+pub(super) fn describe(node: &str, action: &str, drop: &FirewallDrop) -> (String, String) {
+    let FirewallDrop { table, chain, handle, .. } = drop;
+    let (by, remedy) = match handle {
+        Some(handle) => (
+            format!("the rule with handle {handle}"),
+            "change that rule, or accept the packet before it",
+        ),
+        None => ("the chain's policy".to_owned(), "add a rule that accepts the packet"),
+    };
+    let summary = format!("the firewall of {node} {action}: table {table}, chain {chain}, by {by}");
+    (summary, format!("on {node}, {remedy}; `nft -a list chain {table} {chain}` shows the rules"))
+}

@@ -1,0 +1,133 @@
+//! Shortens the doctor's findings for the table: each cause comes first, and once.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use mesh_api::{Finding, Verdict};
+
+/// When a check has more passed or skipped rows than this, one summary row replaces them.
+const ROWS_MAX: usize = 3;
+/// A merged cell takes no further name once it has this many bytes.
+const CELL_MAX: usize = 16;
+
+/// Returns the rows to show, and a line about those that are left out.
+pub(super) fn summarize(found: &[Finding]) -> (Vec<Finding>, Option<String>) {
+    let has_cause = found.iter().any(|it| it.result == Verdict::Failed && !it.secondary);
+    let (problems, rest): (Vec<_>, Vec<_>) =
+        found.iter().partition(|it| it.result > Verdict::Skipped && !(it.secondary && has_cause));
+    let mut rows = merged(&problems);
+    if !has_cause {
+        rows.extend(folded(&rest));
+        return (rows, None);
+    }
+    let count = |result| rest.iter().filter(|it| it.result == result && !it.secondary).count();
+    let counts = [
+        (rest.iter().filter(|it| it.secondary).count(), "explained by the above"),
+        (count(Verdict::Ok), "passed"),
+        (count(Verdict::Skipped), "skipped"),
+    ];
+    let counts = counts.iter().filter(|(count, _)| *count > 0);
+    let counts: Vec<_> = counts.map(|(count, what)| format!("{count} {what}")).collect();
+    let line = format!("Other checks: {}. --all shows them.", counts.join(", "));
+    (rows, (!counts.is_empty()).then_some(line))
+}
+
+/// Merges the problems that say the same, and puts failures before warnings.
+fn merged(problems: &[&Finding]) -> Vec<Finding> {
+    let mut groups = BTreeMap::new();
+    for (index, it) in problems.iter().enumerate() {
+        // For these checks, two lists would suggest that every pair of their members is affected.
+        let to = matches!(&*it.check, "manager" | "path" | "mtu" | "dns").then_some(&it.to);
+        let key = (&it.check, it.result, &it.detail, to);
+        groups.entry(key).or_insert((index, *it, Vec::new())).2.push(*it);
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|(index, first, _)| (Reverse(first.result), *index));
+    let rows = groups.into_iter().map(|(_, first, all)| Finding {
+        from: cell(all.iter().map(|it| it.from.as_str())),
+        to: cell(all.iter().map(|it| it.to.as_str())),
+        ..first.clone()
+    });
+    rows.collect()
+}
+
+fn cell<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let mut names = names.collect::<BTreeSet<_>>().into_iter();
+    let mut cell = names.next().unwrap_or_default().to_owned();
+    while cell.len() < CELL_MAX
+        && let Some(name) = names.next()
+    {
+        cell = format!("{cell}, {name}");
+    }
+    match names.len() {
+        0 => cell,
+        more => format!("{cell} and {more} more"),
+    }
+}
+
+/// Summarizes long runs of passed and skipped rows.
+fn folded(found: &[&Finding]) -> Vec<Finding> {
+    let mut rows = Vec::new();
+    for check in found.chunk_by(|a, b| a.check == b.check) {
+        let mut check: Vec<Finding> = check.iter().copied().cloned().collect();
+        // Notes and skipped rows are summarized together only if they have the same reason.
+        let key = |it: &Finding| {
+            let reason = (it.note || it.result == Verdict::Skipped).then(|| it.detail.clone());
+            (Reverse(it.result), reason)
+        };
+        check.sort_by_key(|it| (key(it), it.from.clone(), it.to.clone()));
+        for alike in check.chunk_by(|a, b| key(a) == key(b)) {
+            let [first, ..] = alike else { continue };
+            if alike.len() <= ROWS_MAX {
+                rows.extend_from_slice(alike);
+                continue;
+            }
+            let same = alike.iter().all(|it| it.detail == first.detail);
+            let detail = if same { format!(": {}", first.detail) } else { String::new() };
+            let detail = format!("{} checks{detail}", alike.len());
+            rows.push(Finding { from: String::new(), to: String::new(), detail, ..first.clone() });
+        }
+    }
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use Verdict::{Failed, Ok, Warning};
+
+    use super::*;
+
+    fn row(check: &str, from: &str, to: &str, result: Verdict) -> Finding {
+        let [check, from, to, detail] = [check, from, to, "so"].map(str::to_owned);
+        Finding { check, from, to, result, detail, note: false, secondary: false }
+    }
+
+    #[test]
+    fn each_cause_comes_first_and_once() {
+        let symptom = Finding { secondary: true, ..row("port", "m1", "w1:80", Failed) };
+        let found = [
+            row("node", "", "m1", Ok),
+            row("clock", "m1", "", Warning),
+            row("path", "m1", "w1", Failed),
+            row("path", "m3", "w2", Failed),
+            row("path", "m2", "w1", Failed),
+            symptom.clone(),
+        ];
+        let (rows, left_out) = summarize(&found);
+        assert_eq!(rows, [row("path", "m1, m2", "w1", Failed), found[3].clone(), found[1].clone()]);
+        assert!(left_out.unwrap().contains("1 explained by the above, 1 passed."));
+        assert_eq!(summarize(&found[5..]).0, [symptom], "a failure is hidden without its cause");
+    }
+
+    #[test]
+    fn without_a_failure_warnings_lead_and_passed_checks_are_folded() {
+        let mut found = vec![row("path", "m1", "w1", Ok); 5];
+        found[0].note = true;
+        found.push(row("dns", "m1", "", Warning));
+        let (rows, left_out) = summarize(&found);
+        let folded = Finding { detail: "4 checks: so".into(), ..row("path", "", "", Ok) };
+        assert_eq!((rows, left_out), (vec![found[5].clone(), folded, found[0].clone()], None));
+    }
+}
