@@ -13,7 +13,7 @@ use meshd::{node::simulated::SimulatedNode, options::Options};
 
 use crate::table::{Figure, Row, Verdict};
 
-/// What goes and comes back, in the order of [`Crowd::sample`].
+/// What each round removes and adds again, in the order of [`Crowd::sample`].
 const KINDS: [&str; 2] = ["a backend", "a service with its backends"];
 const TARGET_MS: f64 = 20.0;
 /// The pause between changes. It does not divide a second, so some changes meet the daemon's timer.
@@ -30,8 +30,8 @@ pub(super) fn directory(name: &str) -> PathBuf {
     env::temp_dir().join(format!("mesh-{name}"))
 }
 
-/// Returns a row with all changes, and one with the slowest.
-pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 2]> {
+/// Returns a row with all changes, one with the slowest, and one with the slowest of the warm-up.
+pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 3]> {
     eprintln!("making single changes among {services} services …");
     let crowd = Crowd::bare(name)?;
     let config = crowd.config()?;
@@ -44,7 +44,7 @@ pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 2]> {
     };
     fs::create_dir_all(&options.state_dir)?;
     let meshd = env::current_exe()?.with_file_name("meshd");
-    let times = crowd.inside(|| {
+    let mut times = crowd.inside(|| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.worker_threads(2).enable_all().build()?.block_on(async {
             let mut node = SimulatedNode::start(&options, config.node, config.vtep, &meshd).await?;
@@ -53,8 +53,15 @@ pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 2]> {
             times
         })
     })?;
-    let slowest = times.each_ref().map(|times| vec![times.iter().copied().fold(0.0, f64::max)]);
-    Ok([row("one change, from the delta to the maps", times), row("the slowest change", slowest)])
+    let slowest = |times: &Vec<f64>| vec![times.iter().copied().fold(0.0, f64::max)];
+    // Round 0 has two changes of each kind. The node makes its second copy of the records then.
+    let first = times.each_mut().map(|times| slowest(&times.drain(..2).collect()));
+    let later = times.each_ref().map(slowest);
+    Ok([
+        row("one change, from the delta to the maps", times),
+        row("the slowest change", later),
+        Row { verdicts: Vec::new(), ..row("the first changes after a start", first) },
+    ])
 }
 
 fn row(measure: &str, times: [Vec<f64>; 2]) -> Row {
@@ -95,13 +102,11 @@ async fn measure(
             let gone = Delta { removals: records.iter().map(Record::key).collect(), ..next()? };
             for step in [gone, Delta { upserts: records, ..next()? }] {
                 tokio::time::sleep(PAUSE).await;
-                let time = node.apply(&step).await?;
-                // In round 0 the node makes its second copy of the records, once in its life.
-                times.extend((round > 0).then_some(time.as_secs_f64() * 1e3));
+                times.push(node.apply(&step).await?.as_secs_f64() * 1e3);
             }
         }
     }
-    // All that went has come back, so maps that had never changed would pass the audit.
+    // Every removal was undone, so maps that had never changed would pass the audit.
     let [backend, _] = Crowd::sample(services, 0)?;
     node.apply(&Delta { removals: backend.iter().map(Record::key).collect(), ..next()? }).await?;
     node.audit().await?;
@@ -118,8 +123,7 @@ mod tests {
         let name = format!("change-{}", std::process::id());
         let rows = rows(&name, 200, 1);
         let _ = fs::remove_dir_all(directory(&name));
-        let [all, _] = rows.unwrap();
-        println!("{:?}", all.figures);
+        let [all, ..] = rows.unwrap();
         assert!(all.figures.iter().all(|figure| figure.rounds.len() == 2));
     }
 }

@@ -317,7 +317,7 @@ impl Engine {
         if keys.as_ref().is_none_or(|keys| Ports::depend_on(self.config.node, both, keys)) {
             self.ports_followed = None;
         }
-        // Keys add up only while rounds fail before they plan. They must not do so without end.
+        // A round that cannot read the underlay leaves the keys pending, so they need a limit.
         let pending = self.changed.take().filter(|keys| keys.len() <= self.record_count());
         self.changed = pending.zip(keys).map(|(pending, keys)| &pending | &keys);
         self.records = records;

@@ -18,6 +18,8 @@ const STEPWISE_FROM: usize = 2000;
 /// Audits also replace the patched desired state with one that is computed from all records. So
 /// they run without a difference too, after a pause of this length for each record.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(20);
+/// The same pause while rounds fail. Steps cannot run then, since the last plan is not in the maps.
+const PAUSE_WHILE_FAILING: Duration = Duration::from_micros(500);
 /// A step ends once it has compared this many slots of `MAGLEV`.
 const SLOTS_PER_STEP: usize = 1 << 17;
 
@@ -50,18 +52,17 @@ impl Engine {
     #[must_use]
     pub fn is_audit_due(&self) -> bool {
         let count = self.record_count();
-        // After a failure every round computes everything, and the cause may be in the maps.
+        let pause = if self.settled { PAUSE_PER_RECORD } else { PAUSE_WHILE_FAILING };
         count < STEPWISE_FROM
-            || !self.settled
             || self.audit.found_damage
-            || self.audit.ended.elapsed() >= PAUSE_PER_RECORD * count as u32
+            || self.audit.ended.elapsed() >= pause * count as u32
             || self.is_migrating()
     }
 
     /// Compares about a thousand entries of the large maps with what the engine wrote. Successive
     /// calls cover all entries, and a difference makes an audit due.
     pub fn check_maps(&mut self) {
-        if self.is_audit_due() {
+        if !self.settled || self.is_audit_due() {
             return;
         }
         // The next round reads the small maps from the kernel, and repairs them.

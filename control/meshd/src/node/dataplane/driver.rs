@@ -528,7 +528,8 @@ impl Driver {
     fn check_maps(&mut self) {
         for _ in 0..CHECKS_PER_TICK {
             self.engine.check_maps();
-            if self.records.has_changed().unwrap_or(false) {
+            let peers = [&self.withdrawn, &self.sealed.withdrawn].map(watch::Receiver::has_changed);
+            if peers.into_iter().chain([self.records.has_changed()]).any(|it| it.unwrap_or(false)) {
                 break;
             }
         }

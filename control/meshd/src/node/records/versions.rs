@@ -34,7 +34,7 @@ pub(crate) struct History(Arc<Mutex<Keys>>);
 struct Keys {
     /// Each key, with the revision that the records had before its delta.
     keys: VecDeque<(Revision, RecordKey)>,
-    /// That revision of the latest delta whose keys are not all here.
+    /// Keys are missing for records of this revision and of earlier ones.
     forgotten: Option<Revision>,
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct Versions {
 
 impl Versions {
     pub(crate) fn new(records: RecordSet) -> Self {
-        // A consumer begins with empty records, which no deltas lead from.
+        // The engine begins with empty records, and the history lacks the keys of persisted ones.
         let keys = Keys { forgotten: Some(Revision::MIN), ..Keys::default() };
         let history = History(Arc::new(Mutex::new(keys)));
         Self { current: watch::Sender::new(Arc::new(records)), spares: Mutex::default(), history }
