@@ -44,10 +44,6 @@ const KINDS: &[fn(&[u8])] = &[
     round_trip::<UsageResponse>,
     round_trip::<LoadsRequest>,
     round_trip::<LoadsResponse>,
-    round_trip::<mesh_types::traffic_report::TrafficRequest>,
-    round_trip::<mesh_types::traffic_report::TrafficReport>,
-    round_trip::<mesh_types::traffic_report::ConnectionsRequest>,
-    round_trip::<mesh_types::traffic_report::ConnectionBatch>,
     round_trip::<LinkRequest>,
     round_trip::<LinkResponse>,
     round_trip::<DoctorRequest>,
@@ -62,6 +58,10 @@ const KINDS: &[fn(&[u8])] = &[
     round_trip::<RecoveryResponse>,
     round_trip::<NeighbourRequest>,
     round_trip::<NeighbourResponse>,
+    round_trip::<mesh_types::traffic_report::TrafficRequest>,
+    round_trip::<mesh_types::traffic_report::TrafficReport>,
+    round_trip::<mesh_types::traffic_report::ConnectionsRequest>,
+    round_trip::<mesh_types::traffic_report::ConnectionBatch>,
 ];
 
 /// Returns example messages, as the fuzzer's seed corpus.
