@@ -94,7 +94,8 @@ impl Traffic {
     }
 
     /// Removes the entries that have been idle for `max_idle`, and returns their number. Where room
-    /// has run out, outside addresses and ports that only ever refused go after ten minutes.
+    /// has run out, outside addresses go after ten minutes, and so do ports that were called only
+    /// once or always refused.
     ///
     /// The quotas are counted anew, so the next call corrects a race with the programs.
     ///

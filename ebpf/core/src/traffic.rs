@@ -51,17 +51,17 @@ const FLAGS: u32 = 63;
 
 /// About a second, in the unit of a slot's time. That time wraps after 13 days.
 const SECOND: u32 = 1 << 12;
-/// Ages are too high by this much, because another CPU may have written a later time than ours.
+/// This is added to every age, so that a later time from another CPU does not make the age wrap.
 const SKEW: u32 = SECOND;
 /// The age at which the time last seen is updated.
 const REFRESH: u32 = SKEW + SECOND;
-/// The age at which a slot may go to a connection whose beginning was missed. Without this limit,
-/// more connections than slots would evict each other with every packet.
-const REPLACEABLE: u32 = SKEW + 4 * SECOND;
+/// The age at which a packet other than a SYN may evict a slot. Without this limit, five active
+/// connections in one set would evict each other with every packet.
+const REPLACEABLE: u32 = SKEW + 2 * SECOND;
 /// After 180 s of silence, a datagram or a SYN begins another connection.
 const EXPIRED: u32 = SKEW + 168 * SECOND;
 
-/// The slots among which a connection lies.
+/// One set of the cache. A connection may be in any of its slots.
 pub type Set = [u64; 4];
 
 /// The bits of [`packet`] that follow from a transport header.
@@ -122,12 +122,14 @@ pub fn track(set: &mut Set, fingerprint: u64, packet: u32, now_ns: u64) -> u32 {
     let rank = |slot: u64, index: u32| if slot == 0 { !FLAGS | index } else { age(slot) | index };
     let [a, b, c, d] = *set;
     let oldest = rank(a, 0).max(rank(b, 1)).max(rank(c, 2)).max(rank(d, 3));
+    let is_syn = packet & (TCP | OPENS) == TCP | OPENS;
+    if packet & REFUSES != 0 || (oldest < REPLACEABLE && !is_syn) {
+        return 0;
+    }
     let (flags, report) = if packet & OPENS != 0 {
         open(packet)
-    } else if packet & REFUSES == 0 && oldest >= REPLACEABLE {
-        (DIRECTIONS | ANSWERED | SETTLED, DIRECTIONS)
     } else {
-        return 0;
+        (DIRECTIONS | ANSWERED | SETTLED, DIRECTIONS)
     };
     if let Some(slot) = set.get_mut(oldest as usize % 4) {
         *slot = stamped(flags);
@@ -157,7 +159,13 @@ const fn advance(flags: u32, age: u32, packet: u32) -> (u32, u32) {
     } else if is_tcp {
         flags |= if is_from_client { SETTLED } else { ANSWERED };
     }
-    (flags, if age >= REFRESH { direction } else { 0 })
+    if age < REFRESH {
+        return (flags, 0);
+    }
+    // A task that seems to be the client of a datagram flow may be its server, if the cache forgot
+    // the flow and then saw a reply. Its entry must stay fresh all the same.
+    let may_serve = if packet & (TCP | EXTERNAL) == 0 { packet::INBOUND } else { 0 };
+    (flags, direction | may_serve)
 }
 
 /// The pool that an entry draws on, as an index of [`state`], if its quota already has `used`

@@ -59,7 +59,7 @@ fn datagrams_are_one_connection_until_they_pause() {
         (100, OUT | DATAGRAM, OUT | OPENED),
         // Another CPU has read the clock earlier.
         (50, IN | DATAGRAM, 0),
-        (170_000, IN | DATAGRAM, OUT),
+        (170_000, IN | DATAGRAM, IN | OUT),
         (360_000, IN | DATAGRAM, IN | OPENED),
         (360_000, OUT | REFUSES, IN | REFUSED),
         (360_001, IN | DATAGRAM, 0),
@@ -87,6 +87,14 @@ fn a_full_set_evicts_its_oldest_and_only_for_a_new_connection() {
     assert_eq!(send(9, ACK, 300), 0);
     assert_eq!([2, 3, 4, 5, 1].map(|id| send(id, SYN, 300)), [0, 0, 0, 0, IN | OPENED]);
     assert_eq!(send(9, ACK, 6000), IN | OUT);
+}
+
+#[test]
+fn active_datagram_flows_do_not_evict_each_other() {
+    let mut set = Set::default();
+    let reports =
+        (0..1000).map(|nth| track(&mut set, (nth % 5) << 40, IN | DATAGRAM, nth * 20 * MS));
+    assert_eq!(reports.filter(|report| report & OPENED != 0).count(), 4);
 }
 
 #[test]

@@ -50,7 +50,7 @@ static TRAFFIC_SCRATCH: PerCpuArray<Slots<Sighting>> = PerCpuArray::with_max_ent
 pub mod peer {
     use super::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND};
 
-    pub(super) const COUNTED_SHIFT: u32 = 8;
+    const COUNTED_SHIFT: u32 = 8;
     const COUNTS_IN: u32 = INBOUND << COUNTED_SHIFT;
     const COUNTS_OUT: u32 = OUTBOUND << COUNTED_SHIFT;
     const COUNTS_BOTH: u32 = DIRECTIONS << COUNTED_SHIFT;
@@ -80,6 +80,12 @@ pub mod peer {
     pub(super) const EMPTY_VIP: u32 = COUNTS_OUT | IS_REFUSED;
     /// A published port without a backend. The client is outside.
     pub(super) const EMPTY_PORT: u32 = OWN_PORT | IS_REFUSED;
+
+    /// The directions in which connections with this peer are counted here.
+    #[inline(always)]
+    pub(super) const fn counted(peer: u32) -> u32 {
+        (peer >> COUNTED_SHIFT) & DIRECTIONS
+    }
 }
 
 /// Observes a packet that a task sends. `identity` is that of a [`peer::TASK`], and otherwise 0.
@@ -169,7 +175,7 @@ fn try_observe<A: Family>(
     // A refused attempt has a slot of its own, because its next packet may find a backend.
     let fingerprint = traffic::fingerprint(&ip.observed, link | bits & peer::IS_REFUSED);
     let report = traffic_track(fingerprint, packet);
-    if report & bits >> peer::COUNTED_SHIFT & DIRECTIONS == 0 {
+    if report & peer::counted(bits) == 0 {
         return 0;
     }
     let Some(mut sighting) = scratch::claim(&TRAFFIC_SCRATCH) else { return 0 };
@@ -190,6 +196,7 @@ fn try_observe<A: Family>(
 /// Fills in [`Ip::observed`] and returns the packet's bits, if it belongs to a connection.
 #[inline(always)]
 fn classify<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, bits: u32) -> Option<u32> {
+    const SYN_ACK: u8 = TCP_SYN | TCP_ACK;
     let mut packet = bits & (DIRECTIONS | EXTERNAL);
     let tuple = if ip.has_ports() {
         packet |= traffic::classify(ip.tuple.protocol, ip.tcp_flags);
@@ -208,9 +215,9 @@ fn classify<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, bits: u32) -> Option<u32
     ip.observed = Tuple { ..tuple };
     if bits & peer::IS_CLIENT != 0 {
         packet &= !OPENS;
-    } else if bits & peer::IS_UNSEEN != 0 && !ip.tcp_flags & (TCP_SYN | TCP_ACK) == 0 {
+    } else if bits & peer::IS_UNSEEN != 0 && ip.tcp_flags & SYN_ACK == SYN_ACK {
         // The task's SYN-ACK stands for the SYN that no program saw.
-        packet = packet ^ DIRECTIONS | OPENS;
+        packet = (packet ^ DIRECTIONS) | OPENS;
     }
     Some(packet)
 }
@@ -241,7 +248,7 @@ extern "C" fn traffic_track(fingerprint: u64, packet: u32) -> u32 {
 /// none to make.
 #[inline(never)]
 fn describe(sighting: &mut Sighting, direction: u32) -> u32 {
-    if sighting.report & sighting.peer >> peer::COUNTED_SHIFT & direction == 0 {
+    if sighting.report & peer::counted(sighting.peer) & direction == 0 {
         return 0;
     }
     let Sighting { tuple, update, report, .. } = sighting;

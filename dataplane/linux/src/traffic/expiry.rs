@@ -49,7 +49,7 @@ pub(super) fn expired(
     let is_expired = |key: &Key, counts: &Counts| {
         let idle = Duration::from_nanos(now_ns.saturating_sub(counts.last_ns));
         let is_dispensable = key.peer_kind == PEER_ADDRESS
-            || (key.has_quota() && counts.refused >= counts.connections);
+            || (key.has_quota() && counts.connections <= counts.refused.max(1));
         idle >= max_idle || (idle >= CROWDED_IDLE && is_dispensable && usage.is_crowded(key))
     };
     entries.iter().filter(|(key, counts)| is_expired(key, counts)).map(|(key, _)| *key).collect()
@@ -63,12 +63,14 @@ mod tests {
 
     #[test]
     fn a_scan_expires_early_and_other_traffic_does_not() {
-        let entry = |client, port_be, refused| {
+        let entry = |client, port_be, refused: u64| {
             let (peer, peer_kind) = ([client, 0], PEER_WORKLOAD);
             let key = Key { workload: 1, peer, peer_kind, outbound: 0, protocol: 6, port_be };
-            (key, Counts { connections: 1, refused, created_ns: 0, last_ns: 0 })
+            (key, Counts { connections: 2, refused: 2 * refused, created_ns: 0, last_ns: 0 })
         };
-        let scan: BTreeMap<_, _> = (1..QUOTA as u16).map(|port| entry(2, port, 1)).collect();
+        let mut scan: BTreeMap<_, _> = (2..QUOTA as u16).map(|port| entry(2, port, 1)).collect();
+        let (unanswered, counts) = entry(2, 1, 0);
+        scan.insert(unanswered, Counts { connections: 1, ..counts });
         let mut all = scan.clone();
         all.extend([entry(2, 80, 0), entry(2, 0, 1), entry(3, 81, 1)]);
         assert_eq!(Usage::of(all.keys()).pool(state::EXTRA_PORTS), QUOTA - RESERVED_PORTS);

@@ -33,7 +33,8 @@ static TRAFFIC_EVENTS: Queue<Event> = Queue::with_max_entries(EVENTS_CAPACITY, 0
 pub struct Update {
     /// If the connection is neither new nor refused, only the time last seen changes.
     pub event: Event,
-    /// 1 if it is unknown which end is the server. Only an entry with the port can confirm that.
+    /// 1 if it is unknown which end is the server. The entry for all other ports would match a
+    /// wrong guess too, so it is left alone.
     pub is_guess: u32,
 }
 
