@@ -1,5 +1,5 @@
-//! Finds the host's listening processes through `/proc`. This runs for ports that are newly
-//! published on this node, and occasionally to find listeners that a published port shadows.
+//! Finds the host's listening processes. This runs for ports that are newly published on this node,
+//! and occasionally to find listeners that a published port shadows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -83,7 +83,7 @@ fn conflicts(
 ) -> io::Result<BTreeSet<Conflict>> {
     let mut found = BTreeSet::new();
     let mut ipv6_only: BTreeMap<Protocol, BTreeSet<u64>> = BTreeMap::new();
-    for (port, at, inode) in listening_sockets(Path::new(TABLES))? {
+    for (port, at, inode) in listening_sockets()? {
         let Some(reach) = ports.get(&port) else { continue };
         // Without the kernel's module for that protocol, every socket counts as dual-stack.
         let list = || ipv6_only_sockets(port.0).unwrap_or_default();
@@ -146,28 +146,64 @@ fn ipv6_only_sockets(protocol: Protocol) -> Result<BTreeSet<u64>, NetlinkError> 
 /// # Errors
 /// Fails if the kernel's socket tables cannot be read.
 pub fn listeners() -> io::Result<Vec<(Protocol, SocketAddr)>> {
-    let all = listening_sockets(Path::new(TABLES))?.into_iter();
+    let all = listening_sockets()?.into_iter();
     Ok(all.map(|((protocol, port), at, _)| (protocol, SocketAddr::new(at, port))).collect())
 }
 
-/// Lists the port, address and inode of each listening socket and unconnected UDP socket.
-fn listening_sockets(tables: &Path) -> io::Result<Vec<(PortKey, IpAddr, u64)>> {
+/// The port, address and inode of a socket.
+type Listener = (PortKey, IpAddr, u64);
+
+fn listener(protocol: Protocol, at: SocketAddr, inode: u64) -> Listener {
+    ((protocol, at.port()), at.ip(), inode)
+}
+
+/// Lists the listening sockets and the unconnected UDP sockets.
+fn listening_sockets() -> io::Result<Vec<Listener>> {
+    let tables = Path::new(TABLES);
+    // For `/proc` the kernel walks the connections of all namespaces, which takes milliseconds on
+    // an idle host and seconds on a busy one. It serves kernels without the module `tcp_diag`.
+    let mut found = dump_tcp_listeners().map_or_else(|| read_tcp_listeners(tables), Ok)?;
+    found.extend(read_other_listeners(tables)?);
+    Ok(found)
+}
+
+fn dump_tcp_listeners() -> Option<Vec<Listener>> {
     let mut found = Vec::new();
-    let mut add = |protocol, at: SocketAddr, inode| {
-        found.push(((protocol, at.port()), at.ip(), inode));
-    };
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        for Reply { body } in dump_sockets(family, Protocol::Tcp, LISTENING).ok()? {
+            // These fields are `idiag_sport` and `idiag_src`.
+            let (port, source) = (u16::from_be(u16_at(&body, 4)?), body.get(8..)?);
+            let address = match family {
+                libc::AF_INET => IpAddr::from(*source.first_chunk::<4>()?),
+                _ => IpAddr::from(*source.first_chunk::<16>()?),
+            };
+            found.push(((Protocol::Tcp, port), address, u32_at(&body, INODE_AT)?.into()));
+        }
+    }
+    Some(found)
+}
+
+fn read_tcp_listeners(tables: &Path) -> io::Result<Vec<Listener>> {
+    let mut found = Vec::new();
     for version in ["", "6"] {
         let tcp: Option<TcpNetEntries> = read(tables, "tcp", version)?;
         for entry in tcp.into_iter().flat_map(|entries| entries.0) {
             if entry.state == TcpState::Listen {
-                add(Protocol::Tcp, entry.local_address, entry.inode);
+                found.push(listener(Protocol::Tcp, entry.local_address, entry.inode));
             }
         }
+    }
+    Ok(found)
+}
+
+fn read_other_listeners(tables: &Path) -> io::Result<Vec<Listener>> {
+    let mut found = Vec::new();
+    for version in ["", "6"] {
         let udp: Option<UdpNetEntries> = read(tables, "udp", version)?;
         for entry in udp.into_iter().flat_map(|entries| entries.0) {
             // A connected UDP socket receives only from its peer, so it is not a listener.
             if entry.state == UdpState::Close {
-                add(Protocol::Udp, entry.local_address, entry.inode);
+                found.push(listener(Protocol::Udp, entry.local_address, entry.inode));
             }
         }
     }
@@ -182,7 +218,7 @@ fn listening_sockets(tables: &Path) -> io::Result<Vec<(PortKey, IpAddr, u64)>> {
 
 /// Parses a line of `sctp/eps`: `ENDPT SOCK STY SST HBKT LPORT UID INODE LADDRS`. An SCTP socket
 /// may be bound to several addresses.
-fn sctp_endpoint(line: &str) -> Option<Vec<(PortKey, IpAddr, u64)>> {
+fn sctp_endpoint(line: &str) -> Option<Vec<Listener>> {
     let mut words = line.split_whitespace();
     let port: u16 = words.nth(5)?.parse().ok()?;
     let inode: u64 = words.nth(1)?.parse().ok()?;
@@ -236,12 +272,11 @@ mod tests {
         let sshd = "   0: 00000000:0016 00000000:0000 0A 00000000:00000000 00:00000000 00000000 \
                     0        0 4711 1 0000000000000000 100 0 0 10 0\n";
         fs::write(dir.join("tcp"), format!("{HEADER}{sshd}")).unwrap();
-        assert!(listening_sockets(&dir).unwrap_err().to_string().contains("udp"));
-        fs::write(dir.join("udp"), HEADER).unwrap();
+        assert!(read_other_listeners(&dir).unwrap_err().to_string().contains("udp"));
         let found = ((Protocol::Tcp, 22), "0.0.0.0".parse().unwrap(), 4711);
-        assert_eq!(listening_sockets(&dir).unwrap(), [found], "there is no IPv6");
+        assert_eq!(read_tcp_listeners(&dir).unwrap(), [found], "there is no IPv6");
         fs::write(dir.join("tcp6"), format!("{HEADER}half a line")).unwrap();
-        assert!(listening_sockets(&dir).unwrap_err().to_string().contains("tcp6"));
+        assert!(read_tcp_listeners(&dir).unwrap_err().to_string().contains("tcp6"));
         fs::remove_dir_all(&dir).unwrap();
     }
 
@@ -267,6 +302,8 @@ mod tests {
             {
                 fs::write("/proc/sys/net/ipv6/bindv6only", only)?;
                 let _listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?;
+                let _other = TcpListener::bind(("0.0.0.0", 82))?;
+                assert_eq!(dump_tcp_listeners(), Some(read_tcp_listeners(Path::new(TABLES))?));
                 let ports = BTreeMap::from([((Protocol::Tcp, port), Reach::default())]);
                 let found = conflicts(&ports, &BTreeMap::new())?;
                 assert_eq!(found.iter().map(|it| it.family).collect::<Vec<_>>(), families);
