@@ -3,7 +3,7 @@
 //! A missing answer has other causes than a lossy path, and three rules exclude them:
 //!
 //! - No timeout declares a probe lost. Only the answer to a much later probe does, as in RACK
-//!   (RFC 8985). An overloaded machine answers late but in order, so it shows no loss.
+//!   (RFC 8985). So the late answers of an overloaded machine are no loss.
 //! - A long series of lost probes is an outage, and is not counted.
 //! - A restart or a change of keys may cost a probe or two. So loss is reported only when short
 //!   gaps recur.
@@ -31,9 +31,8 @@ const INCIDENTS_MIN: usize = 3;
 /// A path becomes lossy with this many incidents and [`LOSSY_FROM`] lost probes in the window.
 const LOSSY_INCIDENTS: usize = 6;
 const LOSSY_FROM: usize = WINDOW * 5 / 100;
-/// A path stays lossy down to this many lost probes, so that chance does not toggle its warning.
-const LOSSY_UNTIL: usize = WINDOW * 2 / 100;
-/// The loss has ended when no probe is lost in a series that should have had this many gaps.
+/// The loss has ended when no probe is lost in a series that should have had this many gaps, or
+/// in a whole window. A lower rate is not enough, because chance would then toggle the warning.
 const ABSENT_GAPS: usize = 9;
 
 #[derive(Debug)]
@@ -110,8 +109,6 @@ impl Meter {
         } else if answered_since * gaps.count >= ABSENT_GAPS * gaps.end {
             self.window.drain(..gaps.end);
             self.lossy = false;
-        } else {
-            self.lossy = gaps.lost >= LOSSY_UNTIL;
         }
     }
 

@@ -16,6 +16,9 @@ const INTERVALS: usize = 8;
 const BEGIN: usize = 4;
 /// Throttling has ended after this many intervals in a row without it.
 const END: usize = 3;
+/// [`END`] doubles whenever the warning returns, at most this often. Otherwise a periodic load
+/// would write to the managers' log in every cycle.
+const DOUBLINGS_MAX: u32 = 5;
 
 /// The recent throttling of one task.
 #[derive(Debug, Default)]
@@ -24,6 +27,9 @@ pub struct Throttling {
     /// Whether each interval was throttled, newest first.
     intervals: VecDeque<bool>,
     sustained: bool,
+    /// The number of intervals since the last throttled interval.
+    quiet: usize,
+    doublings: u32,
 }
 
 impl Throttling {
@@ -38,7 +44,9 @@ impl Throttling {
         let often = usage.throttled_percent(&earlier).is_some_and(|it| it >= PERIODS_PERCENT);
         self.intervals.push_front(often && paused >= now.saturating_sub(at) * PAUSED_PERCENT / 100);
         self.intervals.truncate(INTERVALS);
-        if self.intervals.iter().take(END).all(|throttled| !throttled) {
+        self.quiet = if self.intervals.front() == Some(&true) { 0 } else { self.quiet + 1 };
+        if self.quiet >= END << self.doublings {
+            self.doublings = (self.doublings + u32::from(self.sustained)).min(DOUBLINGS_MAX);
             self.intervals.clear();
             self.sustained = false;
         }
@@ -80,6 +88,12 @@ mod tests {
     fn sustained_throttling_is_a_warning_until_it_ends() {
         assert_eq!(warnings("BBBBB...B."), "...!!!!...");
         assert_eq!(warnings("B.B.B.B..B"), "......!!!!");
+    }
+
+    #[test]
+    fn a_periodic_load_soon_stops_toggling_the_warning() {
+        let shown = warnings(&"BBBBBB......".repeat(20));
+        assert_eq!(shown.matches("!.").count(), 2, "{shown}");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod conflict;
 mod contact;
+mod cpu;
 mod machine;
 mod paths;
 mod tasks;
@@ -115,6 +116,7 @@ pub(super) async fn run(member: Weak<Member>, outlets: Outlets) {
     let mut managers = contact::Managers::default();
     let mut machine = machine::Machine::default();
     let mut tasks = tasks::Tasks::default();
+    let mut cpu_limits = cpu::CpuLimits::default();
     for poll in 1_u64.. {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(member) = member.upgrade() else { return };
@@ -128,6 +130,7 @@ pub(super) async fn run(member: Weak<Member>, outlets: Outlets) {
             found.extend(paths::lossy(&member, &records));
             found.extend(machine.poll(&member, &records, poll).await);
             found.extend(tasks.poll(&member, &records, poll).await);
+            found.extend(cpu_limits.poll(&member, poll).await);
             if let Some((finding, address)) = conflict::poll(&member, &records) {
                 // The conflict explains why peers do not answer.
                 found.retain(|it| it.warning.peer.is_none());

@@ -76,7 +76,7 @@ pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
         };
         let text = format!(
             "the path to node {} ({}, UDP port {port}) loses packets, so connections are slow; \
-             check the links between the nodes for errors, congestion and rate limits{figures}",
+             check both nodes and their links for errors, overload and rate limits{figures}",
             peer.name, peer.vtep
         );
         Some(Finding::new(Kind::PathLoss, 1, port, &text).about(peer.id))

@@ -1,9 +1,9 @@
-//! Warnings about running tasks: closed ports, CPU and process limits, and DNS.
+//! Warnings about running tasks: closed ports, process limits, and DNS.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path, sync::Arc};
 
 use mesh_agent::{AgentView, Sockets, TaskView};
-use mesh_control::warnings::{Kind, throttling::Throttling};
+use mesh_control::warnings::Kind;
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol, ServiceId, TaskId,
@@ -15,7 +15,7 @@ use mesh_types::{
 };
 
 use super::Finding;
-use crate::node::{clock, containers::usage_of, member::Member};
+use crate::node::{containers::usage_of, member::Member};
 
 /// The minimum number of polls before a task without findings is inspected again.
 const REVISIT_AFTER: u64 = 5;
@@ -30,8 +30,6 @@ const LIMITED: u64 = 5;
 pub(super) struct Tasks {
     /// The poll in which each task was last inspected, and the findings.
     visited: BTreeMap<TaskId, (u64, Vec<Finding>)>,
-    /// The recent throttling of each task that has a CPU limit.
-    throttling: BTreeMap<TaskId, Throttling>,
     /// Each task's count of dropped queries, and the poll in which it last grew.
     limited: BTreeMap<TaskId, (u64, Option<u64>)>,
     /// Whether an earlier poll has read the resolver's status.
@@ -40,12 +38,6 @@ pub(super) struct Tasks {
 
 fn service(task: &TaskView) -> (ServiceId, String) {
     (task.assignment.service, task.assignment.service_name.clone())
-}
-
-/// Whether a task has a limit that it can reach and still keep running.
-fn has_limits(task: &TaskAssignment) -> bool {
-    let limits = &task.spec.resources.limits;
-    limits.pids > 0 || limits.amount.nano_cpus > 0
 }
 
 impl Tasks {
@@ -59,10 +51,9 @@ impl Tasks {
         let watched = |task: &Arc<TaskView>| {
             let it = &task.assignment;
             (task.status.state, it.desired) == (TaskState::Running, TaskState::Running)
-                && (!it.ports.is_empty() || has_limits(it))
+                && !(it.ports.is_empty() && it.spec.resources.limits.pids == 0)
         };
         self.visited.retain(|id, _| view.tasks.get(id).is_some_and(watched));
-        self.throttling.retain(|id, _| self.visited.contains_key(id));
         let (mut well, mut others) = (Vec::new(), Vec::new());
         for (id, task) in view.tasks.iter().filter(|(_, task)| watched(task)) {
             match self.visited.get(id) {
@@ -77,42 +68,10 @@ impl Tasks {
         well.truncate(VISITS.0);
         others.truncate(VISITS.1);
         for (_, task) in [well, others].concat() {
-            let mut found = closed_ports(records, task).await;
-            found.extend(self.reached_limits(member, &task.assignment).await);
-            let found = found.into_iter().map(|finding| finding.of(Some(service(task))));
-            self.visited.insert(task.assignment.id, (poll, found.collect()));
+            self.visited.insert(task.assignment.id, (poll, visit(member, records, task).await));
         }
         let mut found = self.names(member, &view, poll);
         found.extend(self.visited.values().flat_map(|(_, found)| found.iter().cloned()));
-        found
-    }
-
-    /// Finds the limits that hold a task back. Nothing is read for a task without limits.
-    async fn reached_limits(&mut self, member: &Member, task: &TaskAssignment) -> Vec<Finding> {
-        let (limits, mut found) = (&task.spec.resources.limits, Vec::new());
-        if !has_limits(task) {
-            return found;
-        }
-        let used = usage_of(&member.agent, UsageRequest { tasks: vec![task.id] }).await;
-        let Some(usage) = used.tasks.get(&task.id) else { return found };
-        if limits.pids > 0 && usage.tasks >= limits.pids {
-            let text = format!(
-                "a task has all of its {} processes and threads, and can start no more; raise \
-                 --limit-pids",
-                limits.pids
-            );
-            found.push(Finding::new(Kind::PidsLimit, 2, "", &text));
-        }
-        if limits.amount.nano_cpus > 0
-            && self.throttling.entry(task.id).or_default().record(clock::monotonic(), usage)
-        {
-            let text = format!(
-                "a task is throttled at its CPU limit of {}, which makes it slow; raise \
-                 --limit-cpu, or add replicas. `meshctl task stats` shows the throttling",
-                limits.amount.nano_cpus as f64 / 1e9
-            );
-            found.push(Finding::new(Kind::CpuLimit, 1, "", &text));
-        }
         found
     }
 
@@ -164,8 +123,8 @@ impl Tasks {
     }
 }
 
-/// Finds published ports without a listener. A task that ends meanwhile has no findings.
-async fn closed_ports(records: &RecordSet, task: &TaskView) -> Vec<Finding> {
+/// Inspects a task. A task that ends meanwhile has no findings.
+async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Finding> {
     let (it, mut found) = (&task.assignment, Vec::new());
     if let Some(netns) = task.netns.clone().filter(|_| !it.ports.is_empty())
         && let Ok(Some(sockets)) = tokio::task::spawn_blocking(move || sockets(&netns)).await
@@ -190,7 +149,18 @@ async fn closed_ports(records: &RecordSet, task: &TaskView) -> Vec<Finding> {
         }
         found.extend(refuses_ipv4(it, &sockets, records));
     }
-    found
+    let most = it.spec.resources.limits.pids;
+    if most > 0 {
+        let used = usage_of(&member.agent, UsageRequest { tasks: vec![it.id] }).await;
+        if used.tasks.get(&it.id).is_some_and(|usage| usage.tasks >= most) {
+            let text = format!(
+                "a task has all of its {most} processes and threads, and can start no more; raise \
+                 --limit-pids"
+            );
+            found.push(Finding::new(Kind::PidsLimit, 2, "", &text));
+        }
+    }
+    found.into_iter().map(|finding| finding.of(Some(service(task)))).collect()
 }
 
 /// Finds a port on which the task accepts only IPv6, although it is published for IPv4 clients too.
