@@ -48,7 +48,10 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     assert.ok(Number(await width("6379/tcp")) > Number(await width("443/tcp")));
     const before = await boxes(".card");
     cluster.addFlow("shop_db", "shop_worker", 9000, 77);
+    const paused = { UpdateStatus: { State: "paused" }, ServiceStatus: { RunningTasks: 0, DesiredTasks: 1 } };
+    Object.assign(cluster.service("ops_backup"), paused);
     await see(".label", "77/s");
+    await see(".card.bad", "update paused");
     assert.deepEqual(await boxes(".card"), before);
 
     const { x, y } = before[0];
@@ -109,6 +112,8 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
 
   await scenario("a hundred services fit the screen without overlapping", large(), async () => {
     await see(".peer", "23 more");
+    await see(".peer text", "198.51.100.0");
+    assert.match(await page.locator(".peer", { hasText: "23 more" }).textContent(), /^198\.51\.100\.5$/m);
     const all = await boxes(".vertex rect");
     assert.equal(all.length, 108);
     for (const a of all) {

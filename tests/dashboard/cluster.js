@@ -83,7 +83,7 @@ export function shop() {
   return cluster;
 }
 
-/** A hundred services in ten stacks, and thirty clients. */
+/** A hundred services in ten stacks, and thirty clients, of which the least busy is refused. */
 export function large() {
   const cluster = new Cluster();
   const stacks = ["accounts", "billing", "catalog", "chat", "mail", "media", "orders", "search", "shipping", "shop"];
@@ -97,5 +97,6 @@ export function large() {
     cluster.addFlow(`${stack}_api`, "accounts_api", 8080, 5);
   }
   for (let at = 0; at < 30; at++) cluster.addFlow(`198.51.100.${at}`, `${stacks[at % 4 * 3]}_gateway`, 443, at);
+  cluster.addFlow("198.51.100.0", "accounts_gateway", 444, 0.01, 6);
   return cluster;
 }

@@ -16,22 +16,27 @@ function logFrame(text) {
   return Buffer.concat([header, payload]);
 }
 
+/** An unknown route gets an empty body, which meshctl reports as an error. */
 function answer(cluster, url) {
-  const name = url.pathname.split("/").pop();
-  if (name === "logs") return Buffer.concat(cluster.log.map(logFrame));
+  const service = cluster.services.find(({ ID }) => url.pathname.includes(ID));
+  const route = url.pathname.replace(/^\/v[\d.]+/, "").replace(service?.ID, "ID");
+  if (route === "/services/ID/logs") return Buffer.concat(cluster.log.map(logFrame));
   const filters = JSON.parse(url.searchParams.get("filters") ?? "{}");
   const tasks = cluster.tasks.filter((task) => filters.service?.includes(task.ServiceID));
+  const minutes = Math.round((Date.now() / 1000 - url.searchParams.get("since")) / 60);
+  const backend = { Name: "api.1", Node: "m2", Addresses: ["10.0.1.7"], State: "active" };
   const routes = {
-    info: { Name: "m1", Swarm: { NodeID: "m1", ControlAvailable: cluster.nodes.length > 0 } },
-    nodes: cluster.nodes,
-    services: cluster.services,
-    tasks: filters["_up-to-date"] ? tasks.filter((task) => task.outdated) : tasks,
-    warnings: cluster.warnings,
-    flows: { Flows: cluster.flows },
-    "network-paths": { Nodes: cluster.paths },
-    lb: { Algorithm: "maglev", Backends: [{ Name: "api.1", Node: "m2", Addresses: ["10.0.1.7"], State: "active" }] },
+    "/info": { Name: "m1", Swarm: { NodeID: "m1", ControlAvailable: cluster.nodes.length > 0 } },
+    "/nodes": cluster.nodes,
+    "/services": cluster.services,
+    "/services/ID": service,
+    "/tasks": filters["_up-to-date"] ? tasks.filter((task) => task.outdated) : tasks,
+    "/mesh/warnings": cluster.warnings,
+    "/mesh/flows": { Flows: minutes === 10 ? cluster.flows : [] },
+    "/mesh/network-paths": { Nodes: cluster.paths },
+    "/mesh/service/ID/lb": { Algorithm: "maglev", Backends: [backend] },
   };
-  return JSON.stringify(routes[name] ?? cluster.services.find((service) => service.ID === name));
+  return JSON.stringify(routes[route]);
 }
 
 /** The daemon follows changes of `cluster`, and drops every connection while `cluster.down` is set. */

@@ -66,7 +66,13 @@ impl Cache {
                 &format!("the daemon did not answer within {READ_TIMEOUT:?}: check meshd's log"),
             ),
         };
-        let lifetime = (began.elapsed() * LIFETIME_FACTOR).clamp(view.interval(), LIFETIME_MAX);
+        // After an error the page should recover soon. A timeout keeps the long pause, because the
+        // daemon may be overloaded.
+        let lifetime = if answer.status == StatusCode::BAD_GATEWAY {
+            view.interval()
+        } else {
+            (began.elapsed() * LIFETIME_FACTOR).clamp(view.interval(), LIFETIME_MAX)
+        };
         *reading = Some(Reading { answer: answer.clone(), expires: Instant::now() + lifetime });
         answer
     }

@@ -41,9 +41,15 @@ fn daemon_body(path: &str) -> Vec<u8> {
         "info" => json!({"Name": "m1", "Swarm": {"NodeID": "n", "ControlAvailable": true}}),
         "services" => json!([service]),
         ID => service,
-        "tasks" => json!([{"ID": "t", "Spec": template}]),
+        "tasks" => Value::Array(vec![json!({"ID": "t", "Spec": template}); 100]),
         "lb" => json!({"Backends": [{"Name": "web.1"}]}),
-        "flows" => json!({"Flows": [{"Port": 80, "Protocol": "tcp"}]}),
+        "flows" => {
+            let mut flows =
+                vec![json!({"Destination": {"Kind": "outside"}, "Connections": 9}); 2000];
+            flows.push(json!({"Port": 80, "Protocol": "tcp", "Connections": 5}));
+            flows.push(json!({"Port": 81, "Protocol": "tcp", "Connections": 1, "Refused": 1}));
+            json!({"Flows": flows})
+        }
         "network-paths" => json!({"Nodes": Vec::from_iter((0..100).map(node))}),
         "logs" => return (0..300).flat_map(line).collect(),
         _ => json!([]),
@@ -170,9 +176,12 @@ async fn pages_share_one_reading() {
 }
 
 #[tokio::test]
-async fn long_views_keep_the_newest_lines_and_the_broken_paths() {
+async fn long_views_keep_the_newest_lines_the_refusals_and_the_broken_paths() {
     let dashboard = Dashboard::start().await;
     assert_eq!(dashboard.view(&format!("log/{ID}")).await["lines"][0]["text"], "line 100");
+    assert!(dashboard.calls().iter().any(|call| call.contains("tail=4 ")));
+    let flows = dashboard.view("flows").await;
+    assert_eq!([&flows["flows"][0]["port"], &flows["flows"][1]["port"]], ["81/tcp", "80/tcp"]);
     let paths = dashboard.view("paths").await;
     assert_eq!((&paths["omitted"], &paths["rows"][39]["name"]), (&json!(60), &json!("w99")));
 }

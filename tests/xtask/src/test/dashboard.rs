@@ -1,10 +1,12 @@
 //! The checks of the dashboard's page, which are the only users of Node.js and Chromium.
 
-use std::{path::Path, process::Command};
+use std::{env, path::Path, process::Command};
 
 use anyhow::Result;
 
 use crate::{setup, shell::visible};
+
+pub(super) const BROWSER_TEST: &str = "dashboard in a browser";
 
 fn npm(args: &[&str]) -> Command {
     let mut npm = Command::new("npm");
@@ -15,7 +17,7 @@ fn npm(args: &[&str]) -> Command {
 /// Installs the tools at the versions of the lock file, and a browser if the test is to run.
 pub(super) fn set_up(browser: bool) -> Result<()> {
     setup::install(setup::NODE)?;
-    if browser {
+    if browser && env::var_os("CHROMIUM").is_none() {
         setup::install(setup::BROWSER)?;
     }
     visible(&mut npm(&["ci", "--prefer-offline"]))

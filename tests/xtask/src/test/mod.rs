@@ -74,8 +74,8 @@ impl Run<'_> {
     /// Returns `None` if a part failed that all later ones need.
     fn all_parts(&self) -> Option<()> {
         let Self { scope, report } = self;
-        let (set_up, built) = side_by_side(
-            || report.part("set-up", || self.set_up()),
+        let ((set_up, has_page_tools), built) = side_by_side(
+            || (report.part("set-up", || self.set_up()), self.set_up_page()),
             || report.part("build", lab_programs),
         );
         let ((), (lab, binaries)) = (set_up?, built?);
@@ -88,22 +88,36 @@ impl Run<'_> {
             report.part("tests of that name", || self.some_test(&labs()))?;
         }
         let ((programs, mut failures), _) = side_by_side(
-            || self.at_idle_priority(),
+            || self.at_idle_priority(has_page_tools),
             || self.part(Part::Labs, "labs", || self.labs(labs(), &scope.labs)),
         );
+        let mut browser_failed = false;
         // A guest keeps one processor busy, and the tests that read a clock need the other.
         side_by_side(
             || self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel),
             || {
                 self.units("unit and namespace tests", &programs, &mut failures);
-                if scope.checks_page(Part::Units) {
-                    report.part("dashboard in a browser", || dashboard::browser_test(&binaries));
+                if has_page_tools && scope.checks_page(Part::Units) {
+                    report.part(dashboard::BROWSER_TEST, || {
+                        if let Err(error) = dashboard::browser_test(&binaries) {
+                            println!("{error:#}; the test gets a second try");
+                            browser_failed = true;
+                        }
+                        Ok(())
+                    });
                 }
                 self.vms(Part::Systemd, "systemd", vm::with_systemd);
             },
         );
         if !failures.is_empty() {
             report.part("second tries", || self.retry(&failures));
+        }
+        if browser_failed {
+            report.part("second try of the dashboard", || {
+                dashboard::browser_test(&binaries)?;
+                report.notes().unstable.push(dashboard::BROWSER_TEST.to_owned());
+                Ok(())
+            });
         }
         self.part(Part::LongLabs, "long labs", || {
             self.labs(labs(), &[LONG_PLANS.to_owned()].into())
@@ -120,10 +134,6 @@ impl Run<'_> {
     fn set_up(&self) -> Result<()> {
         setup::install_all()?;
         images::make()?;
-        let browser = self.scope.checks_page(Part::Units);
-        if browser || self.scope.checks_page(Part::Lints) {
-            dashboard::set_up(browser)?;
-        }
         if self.scope.has(Part::LongLabs) {
             setup::install_wireguard()?;
         }
@@ -131,6 +141,13 @@ impl Run<'_> {
             vm::fetch_kernels()?;
         }
         Ok(())
+    }
+
+    /// Returns whether the dashboard's checks can run. No other part needs their tools.
+    fn set_up_page(&self) -> bool {
+        let browser = self.scope.checks_page(Part::Units);
+        (browser || self.scope.checks_page(Part::Lints))
+            && self.report.part("set-up for the dashboard", || dashboard::set_up(browser)).is_some()
     }
 
     /// Fails unless some test's name contains the filter. Tests for other kernels count too.
@@ -161,7 +178,7 @@ impl Run<'_> {
 
     /// Runs the lints, the test builds and the tests that read no clock, at idle priority beside
     /// the labs. Returns the test programs that remain to be run, and those that failed.
-    fn at_idle_priority(&self) -> (Vec<Program>, Vec<Failure>) {
+    fn at_idle_priority(&self, has_page_tools: bool) -> (Vec<Program>, Vec<Failure>) {
         if let Err(error) = give_way() {
             println!("the builds keep their priority beside the labs: {error:#}");
         }
@@ -172,7 +189,7 @@ impl Run<'_> {
             let mut clippy = cargo(&["clippy", "--all-targets", "--quiet"]);
             visible(clippy.args(packages.arguments()).args(["--", "-D", "warnings"]))
         });
-        if self.scope.checks_page(Part::Lints) {
+        if has_page_tools && self.scope.checks_page(Part::Lints) {
             self.report.part("tsc and eslint", dashboard::lint);
         }
         let (pure, others): (Vec<_>, _) =

@@ -32,3 +32,8 @@ export function shorten(text, most) {
 
 /** @param {string} text */
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** Cuts a list, and says how much is missing. @param {string[]} texts @param {number} most */
+export function firstOf(texts, most) {
+  return texts.length <= most ? texts : [...texts.slice(0, most), `and ${texts.length - most} more`];
+}

@@ -3,7 +3,8 @@
 /** @import { Flow, Service } from "./views.js" */
 /**
  * A service, or another peer. Those stand at the rim: clients on the left, servers on the right.
- * @typedef {{ id: string, name: string, service?: Service, rim?: "from" | "to" }} Vertex
+ * `members` names the peers that share a vertex.
+ * @typedef {{ id: string, name: string, members?: string[], service?: Service, rim?: "from" | "to" }} Vertex
  */
 /**
  * All flows from one vertex to another.
@@ -41,17 +42,21 @@ export function graphOf(services, flows) {
 }
 
 /**
- * Finds the vertex of each flow that has no service at this end. The least busy peers share one.
+ * Finds the vertex of each flow that has no service at this end. The least busy peers share one,
+ * but those with refused connections are the last to do so.
  * @param {Flow[]} flows @param {"from" | "to"} rim @param {Set<string>} services
  * @returns {Map<Flow, Vertex>}
  */
 function rimOf(flows, rim, services) {
   /** @param {Flow[]} some */
   const total = (some) => some.reduce((sum, flow) => sum + flow.connections, 0);
+  /** @param {Flow[]} some */
+  const hasRefusals = (some) => Number(some.some((flow) => flow.refused > 0));
   const peers = [...Map.groupBy(flows.filter((flow) => !services.has(flow[rim].id)), (flow) => flow[rim].name)];
-  peers.sort(([, a], [, b]) => total(b) - total(a));
+  peers.sort(([, a], [, b]) => hasRefusals(b) - hasRefusals(a) || total(b) - total(a));
   const named = peers.length > RIM_MAX ? RIM_MAX - 1 : RIM_MAX;
-  const rest = { id: rim, name: `${peers.length - named} more`, rim };
+  const members = peers.slice(named).map(([name]) => name);
+  const rest = { id: rim, name: `${members.length} more`, members, rim };
   return new Map(peers.flatMap(([name, some], index) => {
     const vertex = index < named ? { id: `${rim} ${name}`, name, rim } : rest;
     return some.map((flow) => /** @type {const} */ ([flow, vertex]));

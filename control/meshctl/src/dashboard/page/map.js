@@ -2,7 +2,7 @@
 
 import { reveal, setBounds } from "./camera.js";
 import { byId, focusKey, html, svg, update } from "./dom.js";
-import { capital, count, plural, rate, shorten } from "./format.js";
+import { capital, count, firstOf, plural, rate, shorten } from "./format.js";
 import { graphOf } from "./graph.js";
 import { layOut } from "./layout.js";
 import { route } from "./routes.js";
@@ -19,6 +19,7 @@ import { hint, notice } from "./widgets.js";
 const SPARSE_EDGES_MAX = 24;
 const LONG_EDGE = 450;
 const NOTES_MAX = 3;
+const MEMBERS_MAX = 30;
 
 const scene = byId("scene");
 /** @type {{ cards: Map<string, Box>, edges: Edge[], selected: string }} */
@@ -62,7 +63,7 @@ function summary({ services }, { data, failure }) {
   const text = data.flows.length
     ? `${plural(data.flows.length, "flow")} in the last ${data.minutes} minutes · ${count(total)} new connections/s`
     : `No connection was counted in the last ${data.minutes} minutes`;
-  return [title, html("span", {}, text), ...data.notes.slice(0, NOTES_MAX).map((note) => hint(capital(note)))];
+  return [title, html("span", {}, text), ...firstOf(data.notes, NOTES_MAX).map((note) => hint(capital(note)))];
 }
 
 /** @param {string} name @param {Box} box */
@@ -73,11 +74,11 @@ function frame(name, box) {
 }
 
 /** @param {Vertex} vertex @param {Box} box @param {Cluster} cluster */
-function card({ id, name, service }, { x, y, width, height }, cluster) {
+function card({ id, name, members, service }, { x, y, width, height }, cluster) {
   const common = { "data-key": id, transform: `translate(${x} ${y})` };
   if (!service) {
     return svg("g", { ...common, class: "vertex peer", tabindex: 0 },
-      svg("title", {}, name),
+      svg("title", {}, members ? firstOf(members, MEMBERS_MAX).join("\n") : name),
       svg("rect", { width, height, rx: height / 2 }),
       svg("text", { x: width / 2, y: height / 2 }, shorten(name, 17)));
   }

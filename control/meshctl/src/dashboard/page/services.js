@@ -27,8 +27,10 @@ export function health(service, cluster) {
   }
   const update = openUpdate(service);
   const text = `${running}/${desired} ${update ? `· ${update.text}` : "running"}`;
+  // An update in progress may stop the only task for a moment. If it pauses there, the service is down.
+  if (running === 0 && desired > 0 && update?.tone !== "busy") return { tone: "bad", text };
   if (update) return { tone: update.tone, text };
-  if (running === 0) return { tone: desired ? "bad" : "idle", text };
+  if (running === 0) return { tone: "idle", text };
   const hasWarning = cluster.warnings.some((warning) => warning.service === service.id);
   return { tone: running < desired || hasWarning ? "warn" : "good", text };
 }

@@ -45,10 +45,12 @@ pub(super) async fn read(client: &Client) -> Result<Flows> {
     let mut notes = flows::coverage::warnings(&found);
     if found.flows.len() > FLOWS_MAX {
         let all = found.flows.len();
-        notes.push(format!("{FLOWS_MAX} of {all} flows are shown; `meshctl flows` lists all"));
-        // A scan from outside must not push the services' own flows off the map.
+        notes.insert(0, format!("{FLOWS_MAX} of {all} flows are shown; `meshctl flows` lists all"));
+        // Neither a scan nor a crawler may push the flows between services off the map.
         found.flows.sort_by_key(|flow| {
-            (flow.source.kind == api::FlowPeerKind::Outside, Reverse(flow.connections))
+            let ends = [flow.source.kind, flow.destination.kind];
+            let is_outside = ends.contains(&api::FlowPeerKind::Outside);
+            (is_outside, flow.refused == 0, Reverse(flow.connections))
         });
         found.flows.truncate(FLOWS_MAX);
     }

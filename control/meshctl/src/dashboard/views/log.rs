@@ -7,12 +7,15 @@ use http_body_util::BodyExt as _;
 use mesh_types::ServiceId;
 use serde::Serialize;
 
+use super::service;
 use crate::{
     client::Client,
     service::logs::{Frames, id_in, word},
 };
 
-const LINES_PER_TASK: usize = 50;
+/// The tasks share this many lines, because the daemon applies `tail` to each task.
+const LINES_REQUESTED: usize = 400;
+const LINES_PER_TASK_MAX: usize = 50;
 const LINES_MAX: usize = 200;
 const LINE_CHARS_MAX: usize = 2000;
 
@@ -33,7 +36,9 @@ struct Line {
 }
 
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Log> {
-    let query = format!("stdout=1&stderr=1&timestamps=1&details=1&tail={LINES_PER_TASK}");
+    let tasks = service::list(client, &[format!("service={id}")]).await?.len();
+    let tail = (LINES_REQUESTED / tasks.max(1)).clamp(1, LINES_PER_TASK_MAX);
+    let query = format!("stdout=1&stderr=1&timestamps=1&details=1&tail={tail}");
     let mut body = client.stream(&format!("/services/{id}/logs?{query}")).await?;
     let (mut frames, mut log) = (Frames::default(), Log::default());
     while let Some(part) = body.frame().await {

@@ -72,7 +72,7 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Details> {
     })
 }
 
-async fn list(client: &Client, filters: &[String]) -> Result<Vec<api::Task>> {
+pub(super) async fn list(client: &Client, filters: &[String]) -> Result<Vec<api::Task>> {
     let query = filter_query(filters)?;
     client.get(&format!("/tasks?{query}")).await
 }
