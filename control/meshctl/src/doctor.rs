@@ -24,7 +24,7 @@ use crate::{
 /// published port. What fails is named with its cause, and the exit status is 1. A worker tries
 /// only its own.
 #[derive(Debug, Args)]
-#[command(after_help = fields(&[], &[checks::COLUMNS]))]
+#[command(after_help = fields(&[], &[checks::COLUMNS, checks::MORE]))]
 pub(crate) struct DoctorArgs {
     #[command(subcommand)]
     command: Option<Command>,
@@ -48,7 +48,7 @@ pub(crate) enum Command {
     /// its virtual address answer, and each task? Do its published ports answer on each node? A
     /// call is a TCP connection that is closed at once, in each address family that the network or
     /// port has. If one fails, the exit status is 1.
-    #[command(after_help = fields(&[], &[checks::COLUMNS]))]
+    #[command(after_help = fields(&[], &[checks::COLUMNS, checks::MORE]))]
     Service(checks::ServiceArgs),
 }
 

@@ -18,6 +18,7 @@ pub(super) const COLUMNS: &[(&str, &str)] = &[
     ("TO", "To"),
     ("DETAIL", "Detail"),
 ];
+pub(super) const MORE: &[(&str, &str)] = &[("SECONDARY", "Secondary")];
 
 #[derive(Debug, Args)]
 pub(crate) struct ShowArgs {
@@ -77,9 +78,16 @@ fn show(found: Vec<Finding>, args: &ShowArgs) -> Result<()> {
     let tried = found.iter().filter(|it| it.result != Verdict::Skipped).count();
     let failed = found.iter().filter(|it| it.result == Verdict::Failed).count();
     let (found, left_out) = if args.is_given() { (found, None) } else { summarize(&found) };
-    let mut table = Table::new(COLUMNS);
-    for Finding { check, from, to, result, detail, .. } in found {
-        table.values(vec![json!(check), json!(result), json!(from), json!(to), json!(detail)]);
+    let mut table = Table::with_more(COLUMNS, MORE);
+    for Finding { check, from, to, result, detail, secondary, .. } in found {
+        table.values(vec![
+            json!(check),
+            json!(result),
+            json!(from),
+            json!(to),
+            json!(detail),
+            json!(secondary),
+        ]);
     }
     table.print(&args.format)?;
     if let Some(left_out) = left_out {

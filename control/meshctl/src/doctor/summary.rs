@@ -22,6 +22,10 @@ pub(super) fn summarize(found: &[Finding]) -> (Vec<Finding>, Option<String>) {
         rows.extend(folded(&rest));
         return (rows, None);
     }
+    // A node that was not checked may hold another cause.
+    let (unchecked, rest): (Vec<&Finding>, Vec<_>) =
+        rest.into_iter().partition(|it| it.check == "node" && it.result == Verdict::Skipped);
+    rows.extend(merged(&unchecked));
     let count = |result| rest.iter().filter(|it| it.result == result && !it.secondary).count();
     let counts = [
         (rest.iter().filter(|it| it.secondary).count(), "explained by the above"),

@@ -117,6 +117,8 @@ impl Running {
         self.until = Instant::now() + LEASE;
         if let TraceStep::Look(filter) = step {
             self.filter = Some(filter);
+            // An earlier watch must give up the table first.
+            self.firewall = None;
             self.firewall = FirewallWatch::start(&filter)
                 .inspect_err(|error| tracing::warn!(%error, "the trace cannot watch nftables"))
                 .ok();

@@ -24,14 +24,18 @@ pub(super) fn services<'a>(
         })
     };
     let mut owners: Vec<_> = store.services.values().filter(|it| has_alias(it, None)).collect();
-    // An alias such as `db` may also be the start of some service's id, and then the alias wins.
-    let found = find::service(store, name);
-    if owners.is_empty() || found.as_ref().is_ok_and(|it| it.spec.name.eq_ignore_ascii_case(name)) {
-        return Ok(vec![found?]);
-    }
     let stack = caller.and_then(|caller| caller.spec.stack());
     let rank = |it: &Service| (has_alias(it, caller), stack.is_some() && it.spec.stack() == stack);
     let best = owners.iter().map(|it| rank(it)).max();
+    // An alias beats the start of an id. As in DNS, one in the caller's stack beats a name too.
+    let is_exact = |it: &&Service| {
+        it.id.to_string() == name
+            || (it.spec.name.eq_ignore_ascii_case(name) && best != Some((true, true)))
+    };
+    let found = find::service(store, name);
+    if owners.is_empty() || found.as_ref().is_ok_and(is_exact) {
+        return Ok(vec![found?]);
+    }
     owners.retain(|it| Some(rank(it)) == best);
     owners.sort_by_key(|it| &it.spec.name);
     Ok(owners)

@@ -1,7 +1,7 @@
 //! Decides which failed calls follow from a fault that has a row of its own. A fault explains a
 //! call only if it lies on the call's path and would produce the outcome that was seen.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, ServiceId, TaskId, doctor::Outcome};
 
@@ -26,8 +26,10 @@ impl Callee {
 /// The faults that failed rows have named.
 #[derive(Debug, Default)]
 pub(super) struct Causes {
-    /// The nodes whose daemons did not answer.
+    /// The nodes whose daemons and data paths did not answer.
     pub(super) silent_nodes: BTreeSet<NodeId>,
+    /// How many running tasks each inspected service has.
+    pub(super) running: BTreeMap<ServiceId, usize>,
     /// The services without a ready task.
     pub(super) unready: BTreeSet<ServiceId>,
     /// The nodes that have no working path to any task of a service.
@@ -41,36 +43,42 @@ pub(super) struct Causes {
 }
 
 impl Causes {
-    /// Names the fault that explains the outcome of a call, if any does.
+    /// Names the fault that explains the outcome of a call, if any does, and says whether that
+    /// is certain. It is not if a balancer may have chosen a healthy task.
     pub(super) fn of(
         &self,
         callee: Callee,
         is_ipv6: bool,
         outcome: &Outcome,
-    ) -> Option<&'static str> {
+    ) -> Option<(&'static str, bool)> {
         let Callee { service, task, port, entry } = callee;
+        let candidates = self.running.get(&service).filter(|_| task.is_none()).map_or(1, |it| *it);
         let among = |ports: &[Callee]| {
-            ports.iter().any(|it| {
-                (it.service, it.port) == (service, port) && (task.is_none() || it.task == task)
-            })
+            let same = ports.iter().filter(|it| (it.service, it.port) == (service, port));
+            let tasks = same.map(|it| it.task).filter(|it| task.is_none() || *it == task);
+            tasks.collect::<BTreeSet<_>>().len()
         };
         let is_refused = *outcome == Outcome::Refused;
         let is_lost = matches!(outcome, Outcome::Silent | Outcome::Failed(_));
         let has_no_address = matches!(outcome, Outcome::Resolved(all) if all.is_empty());
         let is_unserved = has_no_address || (port.is_some() && (is_refused || is_lost));
         let lost_at = entry.filter(|_| is_lost);
+        let in_tasks = [
+            (is_refused, among(&self.closed), "a task does not listen there"),
+            (is_refused && is_ipv6, among(&self.ipv4_alone), "a task listens on IPv4 alone"),
+            (*outcome == Outcome::Silent, among(&self.full), "a task's accept queue is full"),
+        ];
+        let in_task = in_tasks.into_iter().find(|(fits, faulty, _)| *fits && *faulty > 0);
         let causes = [
             (is_unserved && task.is_none() && self.unready.contains(&service), "no task is ready"),
-            (is_refused && among(&self.closed), "a task does not listen there"),
-            (is_refused && is_ipv6 && among(&self.ipv4_alone), "a task listens on IPv4 alone"),
-            (*outcome == Outcome::Silent && among(&self.full), "a task's accept queue is full"),
             (lost_at.is_some_and(|it| self.silent_nodes.contains(&it)), "the node is silent"),
             (
                 lost_at.is_some_and(|it| self.cut_off.contains(&(it, service))),
                 "the node's paths to the tasks fail",
             ),
         ];
-        causes.into_iter().find(|(holds, _)| *holds).map(|(_, cause)| cause)
+        let certain = causes.into_iter().find(|(holds, _)| *holds).map(|(_, cause)| (cause, true));
+        certain.or(in_task.map(|(_, faulty, cause)| (cause, faulty >= candidates)))
     }
 }
 
@@ -89,5 +97,8 @@ mod tests {
         assert!(!explains(task(2), Outcome::Silent));
         assert!(!explains(Callee { port: Some(81), ..vip }, Outcome::Silent));
         assert!(!explains(Callee { service: ServiceId::from_bits(2), ..vip }, Outcome::Silent));
+        let one_of_two = Causes { running: [(vip.service, 2)].into(), ..causes };
+        let is_certain = |callee| one_of_two.of(callee, false, &Outcome::Silent).unwrap().1;
+        assert!(is_certain(task(1)) && !is_certain(vip));
     }
 }

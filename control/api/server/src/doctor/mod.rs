@@ -212,7 +212,9 @@ struct Ran {
 
 impl Ran {
     fn findings(&self, mut causes: Causes) -> Vec<Finding> {
-        causes.silent_nodes.extend(&self.silent);
+        // Ports answer without a daemon, so a failed RPC alone explains no call.
+        let silent = self.silent.iter().filter(|node| paths::is_unreachable(&self.answers, **node));
+        causes.silent_nodes.extend(silent);
         let steps = plan::evaluate(&self.tried, &self.elsewhere, &causes);
         self.found.iter().cloned().chain(steps).collect()
     }

@@ -42,6 +42,14 @@ impl NatFacts {
     }
 }
 
+/// Whether other nodes have probed a node's tunnels, and none got an answer.
+pub(super) fn is_unreachable(answers: &Answers, node: NodeId) -> bool {
+    let paths = answers.values().flat_map(|it| &it.answer.node).flat_map(|facts| &facts.paths);
+    let paths = paths.filter(|path| path.peer == node);
+    let mut ways = paths.flat_map(|path| path.sealed.iter().chain([&path.clear])).peekable();
+    ways.peek().is_some() && ways.all(|way| way.state != WayState::Answered)
+}
+
 /// Pairs each of these services with the nodes whose tunnel for published ports reaches none of its
 /// running tasks.
 pub(super) fn cut_off(

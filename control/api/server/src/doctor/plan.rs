@@ -91,16 +91,17 @@ pub(super) fn evaluate(
         let is_repeat =
             step.tolerance != Tolerance::None && failed.get(&step.callee) == Some(&outcome);
         let cause = causes.of(step.callee, step.is_ipv6(), outcome);
-        let cause = cause.or(is_repeat.then_some("IPv4 fails in the same way"));
-        let Some(cause) = cause.filter(|_| finding.result != Verdict::Skipped) else {
+        let cause = is_repeat.then_some(("IPv4 fails in the same way", true)).or(cause);
+        let Some((cause, secondary)) = cause.filter(|_| finding.result != Verdict::Skipped) else {
             return finding;
         };
+        let link = if secondary { ":" } else { ", perhaps because" };
         let detail = match outcome {
-            Outcome::Refused => format!("refused: {cause}"),
-            Outcome::Silent => format!("no answer: {cause}"),
+            Outcome::Refused => format!("refused{link} {cause}"),
+            Outcome::Silent => format!("no answer{link} {cause}"),
             _ => finding.detail,
         };
-        Finding { detail, secondary: true, ..finding }
+        Finding { detail, secondary, ..finding }
     });
     found.collect()
 }

@@ -25,6 +25,8 @@ use crate::{ApiError, Shared};
 
 /// The maximum number of the service's tasks that are checked.
 pub(super) const BACKENDS_MAX: usize = 64;
+/// The level of the first release that reports accept queues.
+const READS_QUEUES: u8 = 3;
 
 /// What the nodes have reported about one service's tasks.
 pub(super) struct Inspection {
@@ -62,6 +64,7 @@ impl Inspection {
     ) -> Inspected {
         let Ran { found, answers, tried, .. } = self.ran;
         let mut all = Inspected { found, ..Inspected::default() };
+        causes.running.insert(service.id, self.running.len());
         causes.unready.extend((!self.has_ready_task).then_some(service.id));
         for (Step { to, callee, .. }, outcome) in &tried {
             if let Outcome::Untried(why) = outcome {
@@ -182,6 +185,11 @@ fn plan(store: &Store, service: &Service) -> Plan {
             let why = "it is on the host's network, where its sockets are not told from others";
             plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
         } else if has_process && has_callable_node(store, task) {
+            let node = task.node.and_then(|node| store.nodes.get(&node));
+            if node.is_some_and(|node| node.description.level.get() < READS_QUEUES) {
+                let why = "the meshd of its node is too old to read accept queues";
+                plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
+            }
             let tried = Try { from: Some(task.id), what: What::Listeners };
             let (purpose, tolerance) = (Purpose::Nothing, Tolerance::None);
             let callee = Callee { task: Some(task.id), ..Callee::of(service.id) };

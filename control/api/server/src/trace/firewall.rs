@@ -48,9 +48,10 @@ impl Firewalls {
         is_answer: bool,
     ) -> Option<(&FirewallDrop, bool)> {
         let flow = if is_answer { (packet.dst, packet.src) } else { (packet.src, packet.dst) };
-        // The host may have masqueraded the client's address, or redirected the server's end.
+        // The host may have masqueraded the client's address, or redirected the server's address.
         let is_flow = |client: SocketAddr, server: SocketAddr| {
-            client == flow.0 || (client.port() == flow.0.port() && server == flow.1)
+            (client.port(), server.port()) == (flow.0.port(), flow.1.port())
+                && (client == flow.0 || server == flow.1)
         };
         let request = self.find(node, |it| !is_answer && is_flow(it.src, it.dst));
         let answer = || self.find(node, |it| is_flow(it.dst, it.src));

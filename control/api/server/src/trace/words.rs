@@ -126,8 +126,9 @@ impl Facts<'_> {
             Some((last.node, self.firewalls.after(last.node, &last.it.after, is_answer)?))
         };
         let (node, (drop, is_answer)) = match self.plan.origin {
-            // A host's own packet passes its output chain before any program sees it.
-            Origin::Node(node) if self.journey.steps.is_empty() => {
+            // A host's own packet passes its output chain before any program sees it. Only a
+            // probe's filter has the source port, which rules out other senders.
+            Origin::Node(node) if self.probed && self.journey.steps.is_empty() => {
                 let to = SocketAddr::new(*self.plan.addresses.first()?, self.plan.port);
                 (node, (self.firewalls.find(node, |it| it.dst == to)?, false))
             }

@@ -52,24 +52,28 @@ pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
     }
 }
 
-/// Lists a task's accept queues that are empty in none of the readings, each at its longest. A
-/// healthy server has waiting connections too, but only for a moment.
+/// Lists a task's accept queues that are empty in none of the readings, each at its median length.
+/// A healthy server has waiting connections too, but only for a moment.
 pub(super) async fn occupied_queues(netns: PathBuf) -> Vec<AcceptQueue> {
     let read = || inside(Some(netns.clone()), mesh_linux::accept_queues);
-    let mut queues = read().await.unwrap_or_default();
+    let first = read().await.unwrap_or_default().into_iter().take(LISTENERS_MAX);
+    let mut queues: Vec<_> = first.map(|(socket, queue)| (socket, vec![queue])).collect();
     for _ in 0..QUEUE_READINGS.0 {
         if queues.is_empty() {
             break;
         }
         sleep(QUEUE_READINGS.1).await;
         let now = read().await.unwrap_or_default();
-        queues.retain(|socket, queue| {
-            let Some(now) = now.get(socket) else { return false };
-            queue.waiting = queue.waiting.max(now.waiting);
-            true
+        queues.retain_mut(|(socket, readings)| {
+            readings.extend(now.get(socket));
+            now.contains_key(socket)
         });
     }
-    queues.into_values().take(LISTENERS_MAX).collect()
+    let medians = queues.into_iter().filter_map(|(_, mut readings)| {
+        readings.sort_by_key(|queue| queue.waiting);
+        readings.get(readings.len() / 2).copied()
+    });
+    medians.collect()
 }
 
 /// Runs `make` in a namespace. A socket stays in the namespace in which it was created.
