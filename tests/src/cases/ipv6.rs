@@ -246,5 +246,14 @@ fn routed_tasks_keep_their_addresses(c: &Cluster) -> Result<()> {
         let out = answered_as_itself(&from_task(c, &web, CLIENT6.into(), 7)?)?;
         ensure!(out.seen == address, "the task calls from {}, not from {address}", out.seen);
     }
-    c.on("router", &["ip", "-6", "route", "delete", SUBNET])?.ok().map(drop)
+    c.on("router", &["ip", "-6", "route", "delete", SUBNET])?.ok()?;
+
+    let default = c.on("w1", &["ip", "-6", "route", "show", "default"])?.ok()?;
+    let route = |verb: &str| c.on("w1", &["sh", "-c", &format!("ip -6 route {verb} {default}")]);
+    route("delete")?.ok()?;
+    let found = c.meshctl("m1", "doctor");
+    route("add")?.ok()?;
+    let found = found?.stdout;
+    ensure!(found.contains("web cannot answer at its routed address"), "the doctor says: {found}");
+    Ok(())
 }

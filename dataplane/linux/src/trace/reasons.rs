@@ -57,8 +57,9 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
         Counter::DropIpv6 => (
             "it is IPv6, and the task that sent it or was to get it has no IPv6 address or no IPv6 \
              route out",
-            "put the task on a network with `--ipv6` that is not internal; for a published port, \
-             see whether the task's node is of an older release or has IPv6 turned off",
+            "to reach the outside, a task needs a network with `--ipv6` that is not internal, and \
+             a node with an IPv6 address and route; for a published port, see whether the task's \
+             node is of an older release or has IPv6 turned off",
         ),
         Counter::DropEtherType => {
             ("it has a VLAN tag, or is not IP", "send plain IPv4 or IPv6 on the task's interface")

@@ -12,6 +12,7 @@ mod measured;
 mod paths;
 pub(crate) mod plan;
 mod ports;
+mod routed;
 mod service;
 mod tasks;
 
@@ -164,6 +165,7 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     }
     let nat = recall(node_api, paths::NatFacts::of).unwrap_or_default();
     found.extend(paths::evaluate(&answers, &away, &silent, &nat));
+    found.extend(recall(node_api, |store| routed::evaluate(store, &answers)).unwrap_or_default());
     found.extend(machine::evaluate(&answers, &managers, &(&away | &silent)));
     Ok(found)
 }

@@ -179,7 +179,10 @@ impl Facts<'_> {
         let fate = seen.fate();
         let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
         let enters = seen.counted("mesh_in");
-        let is_routed = enters && self.all.routed_at(receiver(before)).is_some();
+        // A routed task's own packet enters too, as the refusal that answers it.
+        let has_task = |address| self.all.routed_at(address).is_some();
+        let is_refusal = reason.is_some() && has_task(before.src.ip());
+        let is_routed = enters && (is_refusal || has_task(receiver(before)));
         let notes = [
             (before.fragment, "first fragment"),
             (*place == Place::SealedIn, decrypted(seen)),
