@@ -48,7 +48,8 @@ pub(super) fn summary(answer: &Flows, service: Option<&str>) -> String {
 pub(crate) fn warnings(answer: &Flows) -> Vec<String> {
     let mut messages = uncounted(&answer.uncounted);
     // Nodes never start at the same moment, so without a window only large differences matter.
-    let expected = answer.window.unwrap_or_else(|| longest(answer).unwrap_or(0) / 2);
+    let watched = answer.nodes.iter().map(|node| node.watched).max().unwrap_or(0);
+    let expected = answer.window.unwrap_or(watched / 2);
     let mut short: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for node in answer.nodes.iter().filter(|node| node.covered < expected.saturating_sub(SECOND)) {
         let why = match node.covered < node.watched {

@@ -139,7 +139,7 @@ async fn collect_member(member: &Member) {
         list::CERTIFICATE_EXPIRY.set(&[], end.as_secs());
     }
     member.collect_metrics();
-    member.handler.traffic.collect_metrics();
+    member.handler.traffic.collect_metrics().await;
     // A node that is starting has no counters yet.
     for CounterValue { name, value, is_drop } in member.handler.counters().await.unwrap_or_default()
     {

@@ -97,8 +97,9 @@ impl History {
         let mut candidates: Vec<_> = (self.rows.iter())
             .filter(|(key, row)| row.read_at != now && coarser(**key) != Some(**key))
             .map(|(key, row)| {
-                let (_, totals) = row.entry;
-                let was_accepted = totals.connections > totals.refused;
+                // A single unanswered attempt is what a scan leaves behind.
+                let totals = row.series.sum(0);
+                let was_accepted = totals.connections > totals.refused.max(1);
                 (was_accepted, workloads(key).count(), row.last_seen, *key)
             })
             .collect();
@@ -144,13 +145,15 @@ impl History {
         // The totals from before the daemon's start cannot be divided. If they reach too far beyond
         // the window, they are left out, and the report covers less than was asked for.
         let tolerance = (window / PRECISION).max(nanos(SAMPLE_INTERVAL));
-        let is_too_coarse = window < nanos(watched) && wanted - start_of(wanted) > tolerance;
+        let is_part = request.window.is_some_and(|window| window < ago(self.counting_since));
+        let is_too_coarse = is_part && wanted - start_of(wanted) > tolerance;
         let since = self.first_reading.filter(|_| is_too_coarse).unwrap_or(0).max(wanted);
+        let minute = now.saturating_sub(60 * SECOND).max(self.first_reading.unwrap_or(0));
         let rows: Vec<_> = (selected.iter())
             .map(|(key, row)| TrafficRow {
                 key: **key,
                 counts: row.series.sum(since),
-                last_minute: row.series.interpolate(now.saturating_sub(60 * SECOND)),
+                last_minute: row.series.interpolate(minute),
                 idle: ago(row.last_seen),
             })
             .collect();

@@ -135,6 +135,33 @@ fn totals_from_before_a_restart_do_not_inflate_a_short_window() {
 }
 
 #[test]
+fn totals_of_many_weeks_inflate_neither_one_week_nor_the_rate() {
+    let mut node = Node::default();
+    node.connect(key(1, 2), 1 << 30, 0);
+    node.seconds = 100 * DAY;
+    node.read_after(0);
+    node.steady(20);
+    let report = node.last(7 * DAY);
+    assert_eq!(
+        (total(&report), report.covered.as_secs(), report.rows[0].last_minute),
+        (20, 20, 20)
+    );
+}
+
+#[test]
+fn a_port_in_use_outlives_a_later_scan() {
+    let mut node = Node::default();
+    node.connect(key(1, 2), 2, 0);
+    for ports in [1000..12_000, 12_000..23_000] {
+        node.read_after(600);
+        node.entries.clear();
+        ports.for_each(|port| node.connect(TrafficKey { port: Some(port), ..key(3, 2) }, 1, 0));
+    }
+    node.read_after(10);
+    assert_eq!(node.history.keys().next(), Some(&key(1, 2)));
+}
+
+#[test]
 fn an_old_refusal_survives_a_flood_of_clients_and_no_count_is_lost() {
     let mut node = Node::default();
     node.connect(key(1, 2), 1, 1);

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
-use mesh_api::{Flow, FlowNode, FlowPeer, Flows, NoFlows, UncountedNode};
+use mesh_api::{Flow, FlowNode, FlowPeer, FlowPeerKind, Flows, NoFlows, UncountedNode};
 use mesh_control::store::Store;
 use mesh_types::{
     Protocol,
@@ -58,7 +58,12 @@ pub(super) async fn list(
         }
     }
     match missing {
-        Some(error) if sum.flows.is_empty() => Err(error),
+        Some(ApiError { mut message, .. }) if sum.flows.is_empty() => {
+            message.push_str(", and no node reports flows of a removed service of that name");
+            message.extend(since.map(|since| format!(" since {since:.0}")));
+            message.extend(sum.uncounted.iter().map(|node| format!("; {}", node.reason)));
+            Err(ApiError::not_found(message))
+        }
         _ => Ok(Json(sum.finish(window(now)))),
     }
 }
@@ -128,7 +133,13 @@ impl Sum {
         let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
         let mut unlisted = report.unlisted;
         for row in &report.rows {
-            let key = (peers.ends(&row.key, node, &report.names), row.key.port, row.key.protocol);
+            let mut key =
+                (peers.ends(&row.key, node, &report.names), row.key.port, row.key.protocol);
+            // Outside addresses must leave room for the services of nodes that answer later.
+            if self.flows.len() >= FLOWS_MAX / 2 && !self.flows.contains_key(&key) {
+                let outside = key.0.iter_mut().filter(|end| end.kind == FlowPeerKind::Outside);
+                outside.for_each(|end| end.name.clear());
+            }
             if self.flows.len() >= FLOWS_MAX && !self.flows.contains_key(&key) {
                 unlisted = unlisted.saturating_add(row.counts.connections);
                 continue;

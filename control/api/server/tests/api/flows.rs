@@ -91,6 +91,7 @@ async fn an_empty_answer_says_why() {
     assert_eq!(answer["Uncounted"][1]["Reason"], "node w2 is down");
     for (rest, status, words) in [
         ("?service=nosuch", 404, "nosuch not found"),
+        ("?service=nosuch", 404, "node w2 is down"),
         ("?since=yesterday", 400, "not a Unix time"),
         ("?since=9000000000", 400, "in the future"),
         ("/follow?service=nosuch", 404, "nosuch not found"),

@@ -86,7 +86,7 @@ impl Monitor {
         tracing::info!("streaming connections to a client");
         let monitor = Arc::clone(self);
         tokio::spawn(async move {
-            while monitor.distribute() {
+            while monitor.distribute().await {
                 sleep(POLL_INTERVAL).await;
             }
             tracing::info!("stopped streaming connections");
@@ -95,7 +95,8 @@ impl Monitor {
     }
 
     /// Passes the queued events to all followers. Returns false once the subscription has ended.
-    fn distribute(&self) -> bool {
+    async fn distribute(&self) -> bool {
+        let state = self.state.lock().await;
         let mut following = self.following();
         let Some(Following { subscription, followers }) = following.as_mut() else { return false };
         followers.retain(|follower| !follower.batches.is_closed());
@@ -107,7 +108,6 @@ impl Monitor {
                     Connection { at_ms, key, client, server, outcome }
                 };
                 let events: Vec<_> = events.into_iter().map(dated).collect();
-                let state = self.state();
                 followers.iter_mut().for_each(|it| it.send(&events, lost, &state.names));
             }
             Err(error) => {

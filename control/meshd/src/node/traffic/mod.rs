@@ -7,7 +7,7 @@ pub(super) mod remote;
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -60,8 +60,9 @@ impl Sources {
 /// This node's knowledge of who talks to whom.
 #[derive(Default)]
 pub(super) struct Monitor {
-    state: Mutex<State>,
-    /// Set only while somebody follows. It is locked before `state`.
+    /// It is held during a reading, so waiting for it must not block a thread of the runtime.
+    state: Arc<tokio::sync::Mutex<State>>,
+    /// Set only while somebody follows. It is locked after `state`.
     following: Mutex<Option<follow::Following>>,
 }
 
@@ -87,18 +88,14 @@ impl State {
 }
 
 impl Monitor {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs `work` on a blocking thread, since it may walk a large table.
     async fn with<T: Send + 'static>(
         self: &Arc<Self>,
         sources: &Sources,
         work: impl FnOnce(&mut State, &Sources) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (monitor, sources) = (Arc::clone(self), sources.clone());
-        spawn_blocking(move || work(&mut monitor.state(), &sources)).await?
+        let (mut state, sources) = (Arc::clone(&self.state).lock_owned().await, sources.clone());
+        spawn_blocking(move || work(&mut state, &sources)).await?
     }
 
     /// Keeps the history and the names current. `pairs` limits the pairs that get metrics.
@@ -107,8 +104,8 @@ impl Monitor {
         // A missing or damaged file costs only the names of removed services.
         let bytes = tokio::fs::read(&path).await.unwrap_or_default();
         let mut saved: WorkloadNames = serde_json::from_slice(&bytes).unwrap_or_default();
-        self.state().names.restore(saved.clone());
-        self.state().pairs = Pairs::new(pairs);
+        self.state.lock().await.names.restore(saved.clone());
+        self.state.lock().await.pairs = Pairs::new(pairs);
         let sample = async {
             while let Err(error) = self.sample_periodically(&sources, &path, &mut saved).await {
                 tracing::warn!(error = %whole(&error), "cannot update the history of flows");
@@ -187,8 +184,8 @@ impl Monitor {
     }
 
     /// Sets the metrics by pair of services, as of the last reading.
-    pub(super) fn collect_metrics(&self) {
-        for (pair, counts) in self.state().pairs.totals() {
+    pub(super) async fn collect_metrics(&self) {
+        for (pair, counts) in self.state.lock().await.pairs.totals() {
             list::FLOW_CONNECTIONS.set(&pair, counts.connections);
             list::FLOW_REFUSED.set(&pair, counts.refused);
         }
