@@ -171,6 +171,10 @@ impl<'a> Builder<'a> {
         set(task, 4, "rp_filter", "0");
         if spec.default_route {
             set(host, 4, "forwarding", "1");
+        } else {
+            // The programs have checked each packet's source. The kernel would check it again, and
+            // beside our reply rules that takes a second route look-up (`fib_validate_source`).
+            set(task, 4, "accept_local", "1");
         }
         if !has_ipv6_settings {
             return;

@@ -103,6 +103,7 @@ create sysctl net/ipv6/conf/mv0000000001/disable_ipv6
 create sysctl net/ipv4/conf/mv0000000002/forwarding
 create sysctl net/ipv4/conf/mv0000000002/rp_filter
 create sysctl net/ipv6/conf/mv0000000002/disable_ipv6
+create sysctl net/ipv4/conf/eth1/accept_local in netns:[100]
 create sysctl net/ipv4/conf/eth1/rp_filter in netns:[100]
 create sysctl net/ipv6/conf/eth1/accept_ra in netns:[100]
 create sysctl net/ipv6/conf/eth1/disable_ipv6 in netns:[100]
@@ -188,6 +189,7 @@ delete PORTS[1001]
 create link mv0000000001
 create sysctl net/ipv4/conf/mv0000000001/rp_filter
 create sysctl net/ipv6/conf/mv0000000001/disable_ipv6
+create sysctl net/ipv4/conf/eth1/accept_local in netns:[100]
 create sysctl net/ipv4/conf/eth1/rp_filter in netns:[100]
 create sysctl net/ipv6/conf/eth1/accept_ra in netns:[100]
 create sysctl net/ipv6/conf/eth1/disable_ipv6 in netns:[100]
