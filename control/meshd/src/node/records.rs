@@ -8,7 +8,9 @@ mod versions;
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
+    panic,
     sync::Arc,
+    thread,
     time::Duration,
 };
 
@@ -109,10 +111,20 @@ const MANY_ENDPOINTS: usize = 2000;
 /// See [`batch_changes`].
 const BATCH_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
-/// Runs a pass over this many endpoints. During a long pass the runtime's other tasks move to
-/// another thread, so that the session keeps applying deltas.
-pub(crate) fn pass_over<T>(endpoints: usize, pass: impl FnOnce() -> T) -> T {
-    if endpoints < MANY_ENDPOINTS { pass() } else { tokio::task::block_in_place(pass) }
+/// Runs a pass over this many endpoints. A long pass gets a thread of low priority, so that the
+/// session and the data plane keep applying deltas on a machine with few cores.
+pub(crate) fn pass_over<T: Send>(endpoints: usize, pass: impl FnOnce() -> T + Send) -> T {
+    const NICE: i32 = 10;
+    if endpoints < MANY_ENDPOINTS {
+        return pass();
+    }
+    let pass = || {
+        // On Linux this affects only the calling thread. A failure costs nothing but latency.
+        let _ = rustix::process::nice(NICE);
+        pass()
+    };
+    let ended = tokio::task::block_in_place(|| thread::scope(|scope| scope.spawn(pass).join()));
+    ended.unwrap_or_else(|why| panic::resume_unwind(why))
 }
 
 /// Delays a consumer that copies all records after a change, if they are many. The data plane gets
