@@ -16,8 +16,16 @@ use crate::table::{Figure, Row, Verdict};
 /// What each round removes and adds again, in the order of [`Crowd::sample`].
 const KINDS: [&str; 2] = ["a backend", "a service with its backends"];
 const TARGET_MS: f64 = 20.0;
-/// The pause between changes. It does not divide a second, so some changes meet the daemon's timer.
+/// The pause in a stream of changes. It does not divide a second, so some changes meet the daemon's
+/// timer.
 const PAUSE: Duration = Duration::from_millis(130);
+/// The pause before a single change, for each service. The resolver finishes its work in this time.
+const REST_PER_SERVICE: Duration = Duration::from_micros(153);
+/// The most rounds of single changes, since each waits for seconds.
+const SINGLE_ROUNDS: u16 = 7;
+
+/// The milliseconds of each change, for each of [`KINDS`].
+type Times = [Vec<f64>; 2];
 
 #[derive(Parser)]
 struct Defaults {
@@ -30,8 +38,8 @@ pub(super) fn directory(name: &str) -> PathBuf {
     env::temp_dir().join(format!("mesh-{name}"))
 }
 
-/// Returns a row with all changes, one with the slowest, and one with the slowest of the warm-up.
-pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 3]> {
+/// Returns rows for single changes and for a stream of them, and one for the warm-up.
+pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 5]> {
     eprintln!("making single changes among {services} services …");
     let crowd = Crowd::bare(name)?;
     let config = crowd.config()?;
@@ -44,7 +52,7 @@ pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 3]> {
     };
     fs::create_dir_all(&options.state_dir)?;
     let meshd = env::current_exe()?.with_file_name("meshd");
-    let mut times = crowd.inside(|| {
+    let [first, stream, single] = crowd.inside(|| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.worker_threads(2).enable_all().build()?.block_on(async {
             let mut node = SimulatedNode::start(&options, config.node, config.vtep, &meshd).await?;
@@ -53,18 +61,18 @@ pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 3]> {
             times
         })
     })?;
-    let slowest = |times: &Vec<f64>| vec![times.iter().copied().fold(0.0, f64::max)];
-    // Round 0 has two changes of each kind. The node makes its second copy of the records then.
-    let first = times.each_mut().map(|times| slowest(&times.drain(..2).collect()));
-    let later = times.each_ref().map(slowest);
+    let slowest =
+        |times: &Times| times.each_ref().map(|it| vec![it.iter().copied().fold(0.0, f64::max)]);
     Ok([
-        row("one change, from the delta to the maps", times),
-        row("the slowest change", later),
-        Row { verdicts: Vec::new(), ..row("the first changes after a start", first) },
+        row("one change, from the delta to the maps", single.clone()),
+        row("the slowest of those", slowest(&single)),
+        row("a change in a stream of 7 a second", stream.clone()),
+        row("the slowest of the stream", slowest(&stream)),
+        Row { verdicts: Vec::new(), ..row("the first changes after a start", slowest(&first)) },
     ])
 }
 
-fn row(measure: &str, times: [Vec<f64>; 2]) -> Row {
+fn row(measure: &str, times: Times) -> Row {
     let figures: Vec<_> =
         KINDS.iter().zip(times).map(|(kind, times)| Figure::new(kind, times, 0, 0)).collect();
     let verdicts =
@@ -72,13 +80,13 @@ fn row(measure: &str, times: [Vec<f64>; 2]) -> Row {
     Row { measure: measure.into(), unit: "ms".into(), figures, verdicts }
 }
 
-/// Returns the milliseconds of each change, for each of [`KINDS`].
+/// Returns the times of the warm-up, of the stream, and of the single changes.
 async fn measure(
     node: &mut SimulatedNode,
     crowd: &Crowd,
     services: u16,
     rounds: u16,
-) -> Result<[Vec<f64>; 2]> {
+) -> Result<[Times; 3]> {
     let mut all = Crowd::records(services)?;
     for record in &mut all {
         if let Record::Network(network) = record {
@@ -96,13 +104,18 @@ async fn measure(
     for (netns, interface) in crowd.tasks()? {
         node.attach(netns, interface).await?;
     }
-    let mut times = [Vec::new(), Vec::new()];
-    for round in 0..=rounds {
-        for (records, times) in Crowd::sample(services, round)?.into_iter().zip(&mut times) {
-            let gone = Delta { removals: records.iter().map(Record::key).collect(), ..next()? };
-            for step in [gone, Delta { upserts: records, ..next()? }] {
-                tokio::time::sleep(PAUSE).await;
-                times.push(node.apply(&step).await?.as_secs_f64() * 1e3);
+    // In the warm-up the node makes its spare copies of the records.
+    let rest = REST_PER_SERVICE * services.into();
+    let phases = [(1, PAUSE), (rounds, PAUSE), (rounds.min(SINGLE_ROUNDS), rest)];
+    let mut times = <[Times; 3]>::default();
+    for ((rounds, pause), times) in phases.into_iter().zip(&mut times) {
+        for round in 0..rounds {
+            for (records, times) in Crowd::sample(services, round)?.into_iter().zip(&mut *times) {
+                let gone = Delta { removals: records.iter().map(Record::key).collect(), ..next()? };
+                for step in [gone, Delta { upserts: records, ..next()? }] {
+                    tokio::time::sleep(pause).await;
+                    times.push(node.apply(&step).await?.as_secs_f64() * 1e3);
+                }
             }
         }
     }
