@@ -13,20 +13,24 @@
 //! This module is pure. The caller looks up which programs hold sockets, and only for the ports in
 //! [`Ports::unsure`].
 
+mod claims;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
 };
 
 use mesh_types::{
-    binding::{Bindings, Place},
+    binding::Place,
     ids::{NodeNumber, ServiceId},
     net::Protocol,
-    record::{EndpointRecord, RecordKey, RecordSet},
+    record::{RecordKey, RecordSet},
     spec::PortSpec,
 };
 use serde::{Deserialize, Serialize};
 
+use self::claims::{Claims, ports_differ};
 use crate::{desired::Underlay, family::Family, host_ports, reach::Reach};
 
 /// A protocol and a port number.
@@ -88,7 +92,10 @@ pub struct Claim {
 /// The published ports of a node, with their owners.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ports {
-    known: BTreeMap<PortKey, PublishedPort>,
+    /// Copies share this map until a port changes.
+    known: Arc<BTreeMap<PortKey, PublishedPort>>,
+    /// See [`Claims::contested`].
+    contested: BTreeSet<PortKey>,
     /// Ports to check for host programs: new ports, ports that are to answer at more addresses, and
     /// ports that the mesh has taken but that are not yet protected against `bind`.
     unsure: BTreeMap<PortKey, Claim>,
@@ -109,7 +116,7 @@ impl Ports {
 
     /// Restores the ports that an earlier daemon persisted.
     pub fn restore(&mut self, kept: impl IntoIterator<Item = PublishedPort>) {
-        self.known = kept.into_iter().map(|port| ((port.protocol, port.port), port)).collect();
+        self.known = Arc::new(kept.into_iter().map(|it| ((it.protocol, it.port), it)).collect());
     }
 
     /// Marks all the mesh's ports to be checked again, because they are about to answer at other
@@ -125,40 +132,84 @@ impl Ports {
         // No records have arrived yet, so the absence of a port does not mean that it is
         // unpublished.
         let Some(ingress) = records.ingress() else { return };
-        let mut claims = BTreeMap::new();
-        let mut add = |service: ServiceId, bindings: &Bindings, port: PortSpec| {
-            claims.entry(port.key()).or_insert_with(|| {
-                let places: BTreeSet<Place> = bindings.of(port).cloned().collect();
-                let reach = Reach::of(&places, underlay, ingress.publish_ipv6);
-                Claim { service, places, reach, unchecked: BTreeSet::new() }
-            });
-        };
+        let mut claims = Claims::new(ingress, underlay);
         let from = records.services.range((ingress.id, ServiceId::from_bits(0))..);
         for (_, service) in from.take_while(|((network, _), _)| *network == ingress.id) {
-            for port in &service.ports {
-                add(service.id, &service.bindings, *port);
-            }
+            claims.add_service(service);
         }
         for ((protocol, published), (endpoint, target)) in
             host_ports::of_node(records, node, |_| true)
         {
-            add(endpoint.service, &endpoint.bindings, PortSpec { protocol, target, published });
+            claims.add_host_port(endpoint, PortSpec { protocol, target, published });
         }
-        self.known
-            .retain(|port, known| claims.get(port).is_some_and(|it| it.service == known.service));
+        self.contested = claims.contested;
+        self.adopt(claims.first);
+    }
+
+    /// Like [`Self::follow`] for ports that have followed `was`, but looks only at the `changed`
+    /// records. Changes nothing and returns false if other records may claim the same ports.
+    pub fn follow_changes(
+        &mut self,
+        node: NodeNumber,
+        [was, is]: [&RecordSet; 2],
+        changed: &BTreeSet<RecordKey>,
+        underlay: &Underlay,
+    ) -> bool {
+        let Some(ingress) = is.ingress().filter(|it| was.ingress() == Some(it)) else {
+            return false;
+        };
+        let (mut claims, mut former) = (Claims::new(ingress, underlay), BTreeSet::new());
+        for key in changed.iter().filter(|key| ports_differ(node, [was, is], key)) {
+            let at = match *key {
+                RecordKey::Service(network, id) if network == ingress.id => (network, id),
+                _ => return false,
+            };
+            let ports = was.services.get(&at).into_iter().flat_map(|service| &service.ports);
+            former.extend(ports.map(|port| port.key()));
+            is.services.get(&at).into_iter().for_each(|service| claims.add_service(service));
+        }
+        let is_taken = |port: &PortKey| {
+            !former.contains(port)
+                && (self.known.contains_key(port) || self.unsure.contains_key(port))
+        };
+        if !claims.contested.is_empty()
+            || !self.contested.is_disjoint(&former)
+            || claims.first.keys().any(is_taken)
+        {
+            return false;
+        }
+        if former.is_empty() && claims.first.is_empty() {
+            return true;
+        }
+        let known = Arc::make_mut(&mut self.known);
+        let mut part = Self {
+            known: Arc::new(former.iter().filter_map(|port| known.remove_entry(port)).collect()),
+            unsure: former.iter().filter_map(|port| self.unsure.remove_entry(port)).collect(),
+            ..Self::default()
+        };
+        part.adopt(claims.first);
+        known.extend(Arc::unwrap_or_clone(part.known));
+        self.unsure.extend(part.unsure);
+        true
+    }
+
+    /// Makes these the only claims.
+    fn adopt(&mut self, claims: BTreeMap<PortKey, Claim>) {
+        let all = Arc::make_mut(&mut self.known);
+        all.retain(|port, known| claims.get(port).is_some_and(|it| it.service == known.service));
         for port in std::mem::take(&mut self.answered) {
             if let Some(claim) = claims.get(&port) {
-                self.known.entry(port).or_insert_with(|| PublishedPort::new(port, claim.service));
+                all.entry(port).or_insert_with(|| PublishedPort::new(port, claim.service));
             }
         }
-        self.known.retain(|port, known| {
+        all.retain(|port, known| {
             let is_shared = known.answers != Answers::Everywhere || known.program6.is_some();
             !is_shared || claims.get(port).is_some_and(|claim| claim.places == known.places)
         });
         let recheck = std::mem::take(&mut self.recheck);
         let pending = std::mem::take(&mut self.unsure);
         for (port, mut claim) in claims {
-            let known = self.known.get_mut(&port);
+            let known = all.get_mut(&port);
             if known.as_ref().is_some_and(|known| known.answers == Answers::Nowhere) {
                 continue;
             }
@@ -180,32 +231,6 @@ impl Ports {
                 self.unsure.insert(port, claim);
             }
         }
-    }
-
-    /// Whether [`Ports::follow`] must run again when the records `was` become `is`. `changed` has
-    /// at least the keys of all services and endpoints that differ.
-    #[must_use]
-    pub fn depend_on(
-        node: NodeNumber,
-        [was, is]: [&RecordSet; 2],
-        changed: &BTreeSet<RecordKey>,
-    ) -> bool {
-        let has_ports = |it: &&EndpointRecord| it.node == node && !it.host_ports.is_empty();
-        let differs = |key: &RecordKey| match *key {
-            RecordKey::Service(network, id) => {
-                let [old, new] = [was, is].map(|records| {
-                    let service = records.services.get(&(network, id));
-                    service.filter(|it| !it.ports.is_empty()).map(|it| (&it.ports, &it.bindings))
-                });
-                old != new
-            }
-            RecordKey::Endpoint(network, id) => {
-                let [old, new] = [was, is].map(|records| records.endpoints.get(&(network, id)));
-                old.filter(has_ports) != new.filter(has_ports)
-            }
-            RecordKey::Node(_) | RecordKey::Network(_) => false,
-        };
-        was.ingress() != is.ingress() || changed.iter().any(differs)
     }
 
     /// The published ports whose host programs the caller must look up for [`Ports::settle`]. Until
@@ -236,7 +261,9 @@ impl Ports {
             if port.opening().0 != Answers::Nowhere && (is_new || !told.contains(&key)) {
                 self.unsure.insert(key, claim);
             }
-            self.known.insert(key, port);
+            if is_new {
+                Arc::make_mut(&mut self.known).insert(key, port);
+            }
             changed |= is_new;
         }
         changed

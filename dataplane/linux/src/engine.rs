@@ -314,9 +314,10 @@ impl Engine {
             return;
         }
         let (keys, both) = (changed(&self.records), [&*self.records, &*records]);
-        if keys.as_ref().is_none_or(|keys| Ports::depend_on(self.config.node, both, keys)) {
-            self.ports_followed = None;
-        }
+        self.ports_followed = self.ports_followed.take().filter(|underlay| {
+            let (ports, node) = (Arc::make_mut(&mut self.ports), self.config.node);
+            keys.as_ref().is_some_and(|keys| ports.follow_changes(node, both, keys, underlay))
+        });
         // A round that cannot read the underlay leaves the keys pending, so they need a limit.
         let pending = self.changed.take().filter(|keys| keys.len() <= self.record_count());
         self.changed = pending.zip(keys).map(|(pending, keys)| &pending | &keys);

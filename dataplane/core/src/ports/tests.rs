@@ -284,3 +284,28 @@ fn the_mesh_answers_where_a_socket_does_not_listen() {
         assert_eq!(found, left, "{bound}");
     }
 }
+
+/// Two services take each combination of two ports, and one or both then change theirs.
+#[test]
+fn following_changes_equals_following_everything() {
+    let choices: [&[PortKey]; 4] = [&[], &[SSH], &[WEB], &[SSH, WEB]];
+    let states = choices.iter().flat_map(|one| choices.map(|two| records(&[(1, one), (2, two)])));
+    let (states, node) = (Vec::from_iter(states), NodeNumber::new(1).unwrap());
+    let mut narrow = 0;
+    for (was, is) in states.iter().flat_map(|was| states.iter().map(move |is| (was, is))) {
+        let keys = is.services.keys().map(|(network, id)| RecordKey::Service(*network, *id));
+        let (keys, mut ports) = (BTreeSet::from_iter(keys), Ports::default());
+        ports.follow(node, was, &underlay());
+        // The ports are new, then taken, then protected.
+        for _ in 0..3 {
+            let (mut some, mut all) = (ports.clone(), ports.clone());
+            all.follow(node, is, &underlay());
+            let is_done = some.follow_changes(node, [was, is], &keys, &underlay());
+            assert_eq!(&some, if is_done { &all } else { &ports }, "from {was:?} to {is:?}");
+            narrow += usize::from(is_done);
+            ports.settle(Programs::new(), &[SSH, WEB].into());
+        }
+    }
+    // In nine states no port has two claims.
+    assert!(narrow >= 3 * 9 * 9, "only {narrow} changes were followed");
+}

@@ -54,8 +54,11 @@ impl Node {
         let keys = changed_keys(&self.state.1, &next.1);
         let change = with_input(&self.state, |old| {
             with_input(&next, |new| {
-                let follows = Ports::depend_on(old.node, [old.records, new.records], &keys);
-                assert!(follows || old.ports == new.ports);
+                let (mut some, mut all) = (old.ports.clone(), old.ports.clone());
+                all.follow(old.node, new.records, old.underlay);
+                if some.follow_changes(old.node, [old.records, new.records], &keys, old.underlay) {
+                    assert_eq!(some, all);
+                }
                 let [by_keys, by_comparing] =
                     [Some(&keys), None].map(|keys| Change::between(old, new, &self.whole, keys));
                 assert_eq!(

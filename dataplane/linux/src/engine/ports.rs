@@ -129,7 +129,8 @@ impl Engine {
         let unsure = self.ports.unsure().iter().map(|(port, claim)| (*port, claim.reach.clone()));
         let programs = sockets::programs_at(&unsure.collect(), &underlay.addresses);
         // A process that binds a port listed in the maps gets "address in use".
-        match programs.and_then(|programs| Ok((programs, answered(&self.bpf)?))) {
+        let told = answered_among(&self.bpf, self.ports.unsure().keys().copied());
+        match programs.and_then(|programs| Ok((programs, told?))) {
             Ok((programs, told)) => Arc::make_mut(&mut self.ports).settle(programs, &told),
             Err(error) => {
                 self.unseen = Some(error.to_string());
@@ -176,14 +177,30 @@ fn answering(desired: &Desired) -> impl Iterator<Item = u16> {
 
 /// Reads from the pinned map which published ports the BPF programs answer on.
 pub(super) fn answered(bpf: &Bpf) -> io::Result<BTreeSet<PortKey>> {
-    let (none, mut ours) = (codec::LinkTable::default(), BTreeSet::new());
-    bpf.map(MapId::Published).each(|key, value| {
-        if let (Key::Published(protocol, port), Value::Published { answers, .. }) =
-            codec::decode(MapId::Published, key, value, &none)
-            && answers != Answers::Nowhere
-        {
-            ours.insert((protocol, port));
-        }
-    })?;
+    let mut ours = BTreeSet::new();
+    bpf.map(MapId::Published).each(|key, value| ours.extend(answering_port(key, value)))?;
     Ok(ours)
+}
+
+/// Like [`answered`], but reads only the entries of these ports.
+fn answered_among(
+    bpf: &Bpf,
+    ports: impl Iterator<Item = PortKey>,
+) -> io::Result<BTreeSet<PortKey>> {
+    let (none, mut ours) = (codec::LinkTable::default(), BTreeSet::new());
+    let encode = |(protocol, port)| codec::encode_key(&Key::Published(protocol, port), &none);
+    for (map, key) in ports.filter_map(encode) {
+        ours.extend(bpf.map(map).get(&key)?.and_then(|value| answering_port(&key, &value)));
+    }
+    Ok(ours)
+}
+
+/// The port of an entry of `PUBLISHED`, if the programs answer on it.
+fn answering_port(key: &[u8], value: &[u8]) -> Option<PortKey> {
+    match codec::decode(MapId::Published, key, value, &codec::LinkTable::default()) {
+        (Key::Published(protocol, port), Value::Published { answers, .. }) => {
+            (answers != Answers::Nowhere).then_some((protocol, port))
+        }
+        _ => None,
+    }
 }

@@ -1,0 +1,67 @@
+//! Collects the ports that records claim on one node.
+
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+
+use mesh_types::{
+    binding::{Bindings, Place},
+    ids::{NodeNumber, ServiceId},
+    record::{EndpointRecord, NetworkRecord, RecordKey, RecordSet, ServiceRecord},
+    spec::PortSpec,
+};
+
+use super::{Claim, PortKey};
+use crate::{desired::Underlay, reach::Reach};
+
+pub(super) struct Claims<'a> {
+    ingress: &'a NetworkRecord,
+    underlay: &'a Underlay,
+    /// The first claim of each port, which wins.
+    pub(super) first: BTreeMap<PortKey, Claim>,
+    /// The ports with several claims. Removing one claim uncovers another.
+    pub(super) contested: BTreeSet<PortKey>,
+}
+
+impl<'a> Claims<'a> {
+    pub(super) fn new(ingress: &'a NetworkRecord, underlay: &'a Underlay) -> Self {
+        Self { ingress, underlay, first: BTreeMap::new(), contested: BTreeSet::new() }
+    }
+
+    pub(super) fn add_service(&mut self, service: &ServiceRecord) {
+        for port in &service.ports {
+            self.add(service.id, &service.bindings, *port);
+        }
+    }
+
+    pub(super) fn add_host_port(&mut self, endpoint: &EndpointRecord, port: PortSpec) {
+        self.add(endpoint.service, &endpoint.bindings, port);
+    }
+
+    fn add(&mut self, service: ServiceId, bindings: &Bindings, port: PortSpec) {
+        let Entry::Vacant(entry) = self.first.entry(port.key()) else {
+            self.contested.insert(port.key());
+            return;
+        };
+        let places: BTreeSet<Place> = bindings.of(port).cloned().collect();
+        let reach = Reach::of(&places, self.underlay, self.ingress.publish_ipv6);
+        entry.insert(Claim { service, places, reach, unchecked: BTreeSet::new() });
+    }
+}
+
+/// Whether two versions of a record may claim different ports on this node.
+pub(super) fn ports_differ(node: NodeNumber, both: [&RecordSet; 2], key: &RecordKey) -> bool {
+    match *key {
+        RecordKey::Service(network, id) => {
+            let [old, new] = both.map(|records| {
+                let service = records.services.get(&(network, id));
+                service.filter(|it| !it.ports.is_empty()).map(|it| (&it.ports, &it.bindings))
+            });
+            old != new
+        }
+        RecordKey::Endpoint(network, id) => {
+            let has_ports = |it: &&EndpointRecord| it.node == node && !it.host_ports.is_empty();
+            let [old, new] = both.map(|records| records.endpoints.get(&(network, id)));
+            old.filter(has_ports) != new.filter(has_ports)
+        }
+        RecordKey::Node(_) | RecordKey::Network(_) => false,
+    }
+}
