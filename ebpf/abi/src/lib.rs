@@ -16,6 +16,7 @@
 
 pub mod esp;
 pub mod migration;
+pub mod policy;
 pub mod trace;
 pub mod traffic;
 
@@ -115,6 +116,8 @@ pub const EP_WITHDRAWN: u32 = 4;
 pub const EP_CLOSED: u32 = 8;
 /// The endpoint is on an encrypted network. Between nodes its packets use only the encrypted link.
 pub const EP_SEALED: u32 = 16;
+/// The endpoint is local, and has [`PORT_FILTERED`].
+pub const EP_FILTERED: u32 = 32;
 
 /// Value of [`map::PORTS`], keyed by the ifindex (u32) of a task veth's host side: the endpoint
 /// that may send on this link.
@@ -149,6 +152,8 @@ pub const PORT_INGRESS: u32 = 2;
 pub const PORT_MASQUERADED6: u32 = 4;
 /// This `gw0`'s IPv6 address is used outside the cluster. [`map::ADDRESSES`] has it under VNI 0.
 pub const PORT_ROUTED: u32 = 8;
+/// The endpoint has rules. Its packets are dropped while [`policy::POLICIES`] lacks its identity.
+pub const PORT_FILTERED: u32 = 16;
 
 /// Value of [`map::NODES`], keyed by node number (u64).
 #[repr(C)]
@@ -501,6 +506,7 @@ pub mod map {
             FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS => 3,
             super::esp::PEERS | super::esp::INBOUND => 3,
             _ if super::traffic::MAPS.contains(&name) => 3,
+            _ if super::policy::MAPS.contains(&name) => 3,
             _ => super::SCHEMA,
         }
     }
@@ -559,6 +565,8 @@ pub mod map {
 pub mod prog {
     /// Ingress of a task veth's host side: what tasks send.
     pub const FROM_TASK: &str = "from_task";
+    /// Egress of the host side of a `gw0` with rules: what the host sends or routes to the task.
+    pub const TO_TASK: &str = "to_task";
     /// Ingress of the underlay link: tunnels and the routing mesh.
     pub const FROM_UPLINK: &str = "from_uplink";
     /// Ingress of the VXLAN device: fallback and mesh returns.
@@ -670,6 +678,8 @@ counters! {
     /// Messages that every IPv6 interface sends by itself and that need no answer here, such as
     /// multicast listener reports.
     NeighbourIgnored = 23, "neighbour_ignored";
+    /// Packets that no rule allows, and that passed because the rules are in audit mode.
+    PolicyAudited = 24, "policy_audited";
     /// The packet is truncated or has an invalid header.
     DropMalformed = 32, "malformed";
     /// Source MAC is not the endpoint's.
@@ -737,6 +747,10 @@ counters! {
     DropEspNotHere = 63, "esp_not_here";
     /// A neighbour solicitation for an address that nobody has here.
     DropNeighbour = 64, "neighbour";
+    /// The inbound rules of the connection's server do not allow it.
+    DropPolicyInbound = 65, "policy_inbound";
+    /// The outbound rules of the connection's client do not allow it.
+    DropPolicyOutbound = 66, "policy_outbound";
 }
 
 impl Counter {

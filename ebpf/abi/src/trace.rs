@@ -134,8 +134,10 @@ pub const AT_HOST_LO: u32 = 9;
 pub const AT_FROM_IPVS: u32 = 10;
 /// `to_tap`. If it encrypts the packet, [`Event::after`] describes the ESP packet.
 pub const AT_TO_TAP: u32 = 11;
+/// `to_task`.
+pub const AT_TO_TASK: u32 = 12;
 /// All `AT_*` are below this number.
-pub const PLACES: u32 = 12;
+pub const PLACES: u32 = 13;
 
 /// The header fields that a trace records, never the payload. For a tunnel packet they describe the
 /// inner packet.

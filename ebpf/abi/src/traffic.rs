@@ -4,7 +4,10 @@ use core::mem::size_of;
 
 /// hash: [`Key`] -> [`Counts`]. The programs write it, and user space removes idle entries.
 pub const COUNTS: &str = "TRAFFIC";
-/// hash: [`Key::quota`] -> `u64`; how many entries of [`COUNTS`] are charged to that quota. The
+/// The same for the keys that have a [`Key::violation`]. They have their own table, quotas and
+/// pools, so that allowed connections never take their room.
+pub const VIOLATIONS: &str = "TRAFFIC_DENIED";
+/// hash: [`Key::quota`] -> `u64`; how many entries of those two are charged to that quota. The
 /// programs add to it, and user space counts it anew.
 pub const QUOTAS: &str = "TRAFFIC_QUOTAS";
 /// array of sets of four `u64`: the local tasks' recent connections. Only the programs use it.
@@ -14,9 +17,9 @@ pub const STATE: &str = "TRAFFIC_STATE";
 /// queue of [`Event`].
 pub const EVENTS: &str = "TRAFFIC_EVENTS";
 /// All of these maps.
-pub const MAPS: [&str; 5] = [COUNTS, QUOTAS, RECENT, STATE, EVENTS];
+pub const MAPS: [&str; 6] = [COUNTS, VIOLATIONS, QUOTAS, RECENT, STATE, EVENTS];
 
-/// Entries of [`COUNTS`] and [`QUOTAS`].
+/// Entries of [`COUNTS`] and of [`VIOLATIONS`]. [`QUOTAS`] has twice as many.
 pub const CAPACITY: u32 = 1 << 14;
 /// Entries of [`RECENT`].
 pub const RECENT_SETS: u32 = 1 << 14;
@@ -32,6 +35,10 @@ pub const RESERVED_PORTS: u64 = 4;
 /// of the table to the first ports of each pair.
 pub const POOL: u64 = CAPACITY as u64 / 4;
 
+/// The TOS byte of the connections that `doctor` and `trace` open: DSCP 3, from the pool for local
+/// use (RFC 2474). They are not counted while [`state::PROBES_UNTIL_NS`] lasts.
+pub const PROBE_TOS: u8 = 3 << 2;
+
 /// The indexes of [`STATE`].
 pub mod state {
     /// When counting began: CLOCK_MONOTONIC, nanoseconds.
@@ -42,6 +49,12 @@ pub mod state {
     pub const ADDRESSES: u32 = 2;
     /// The entries beyond the reserved ports of their pairs.
     pub const EXTRA_PORTS: u32 = 3;
+    /// Like [`ADDRESSES`], for violations.
+    pub const VIOLATION_ADDRESSES: u32 = 4;
+    /// Like [`EXTRA_PORTS`], for violations.
+    pub const VIOLATION_PORTS: u32 = 5;
+    /// Until when the daemon expects probes. At other times no sender can hide by its TOS.
+    pub const PROBES_UNTIL_NS: u32 = 6;
     /// Connections that were counted without their address or port. The counts from here on change
     /// often, so they have a cache line of their own.
     pub const FOLDED: u32 = 8;
@@ -67,7 +80,10 @@ pub struct Key {
     /// `PEER_*`.
     pub peer_kind: u16,
     /// 1 if `workload` is the client, and otherwise 0.
-    pub outbound: u16,
+    pub outbound: u8,
+    /// The [direction](crate::policy::INBOUND) whose rules forbid the connection, perhaps with
+    /// [`AUDIT`](crate::policy::AUDIT), or 0. An audited connection is counted under 0 as well.
+    pub violation: u8,
     /// IP protocol number.
     pub protocol: u16,
     /// The server's port in network order, or 0 for all ports that have no entry.

@@ -36,6 +36,7 @@ pub mod icmp;
 pub mod icmp6;
 pub mod mac;
 pub mod path;
+pub mod policy;
 pub mod probe;
 pub mod reset;
 pub mod trace;

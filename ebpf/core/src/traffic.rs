@@ -28,6 +28,8 @@ pub mod packet {
     pub const TCP: u32 = 16;
     /// The other end is outside the overlay networks.
     pub const EXTERNAL: u32 = 32;
+    /// A connection that this packet opens is a probe, and is not counted.
+    pub const PROBE: u32 = 64;
 }
 
 /// The bits that say what to count. They come with the direction of the connection's first packet,
@@ -47,6 +49,8 @@ use packet::{DIRECTIONS, EXTERNAL, OPENS, REFUSES, TCP};
 const ANSWERED: u32 = 4;
 /// The connection is established or was refused. Another SYN begins another connection.
 const SETTLED: u32 = 8;
+/// A probe has opened the connection.
+const UNCOUNTED: u32 = 16;
 const FLAGS: u32 = 63;
 
 /// About a second, in the unit of a slot's time. That time wraps after 13 days.
@@ -116,7 +120,7 @@ pub fn track(set: &mut Set, fingerprint: u64, packet: u32, now_ns: u64) -> u32 {
         if flags != before || report != 0 {
             *slot = stamped(flags);
         }
-        return report;
+        return unless_probe(flags, report);
     }
     // The low bits of an age are free to carry the slot's index through the comparison.
     let rank = |slot: u64, index: u32| if slot == 0 { !FLAGS | index } else { age(slot) | index };
@@ -134,12 +138,18 @@ pub fn track(set: &mut Set, fingerprint: u64, packet: u32, now_ns: u64) -> u32 {
     if let Some(slot) = set.get_mut(oldest as usize % 4) {
         *slot = stamped(flags);
     }
-    report
+    unless_probe(flags, report)
+}
+
+#[inline(always)]
+const fn unless_probe(flags: u32, report: u32) -> u32 {
+    if flags & UNCOUNTED == 0 { report } else { 0 }
 }
 
 #[inline(always)]
 const fn open(packet: u32) -> (u32, u32) {
-    (packet & DIRECTIONS, packet & DIRECTIONS | report::OPENED)
+    let uncounted = if packet & packet::PROBE != 0 { UNCOUNTED } else { 0 };
+    (packet & DIRECTIONS | uncounted, packet & DIRECTIONS | report::OPENED)
 }
 
 /// The flags of a known connection after a packet, and what to report.
@@ -173,10 +183,11 @@ const fn advance(flags: u32, age: u32, packet: u32) -> (u32, u32) {
 #[inline(always)]
 #[must_use]
 pub const fn pool(key: &Key, used: u64) -> Option<u32> {
+    let is_violation = key.violation != 0;
     if key.peer_kind == PEER_ADDRESS {
-        Some(state::ADDRESSES)
+        Some(if is_violation { state::VIOLATION_ADDRESSES } else { state::ADDRESSES })
     } else if used >= RESERVED_PORTS {
-        Some(state::EXTRA_PORTS)
+        Some(if is_violation { state::VIOLATION_PORTS } else { state::EXTRA_PORTS })
     } else {
         None
     }

@@ -1,7 +1,7 @@
 //! `from_task`: what tasks send.
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{Config, Counter, EP_SEALED, Endpoint, PORT_GATEWAY, Port};
+use mesh_ebpf_abi::{Config, Counter, EP_SEALED, Endpoint, PORT_FILTERED, PORT_GATEWAY, Port};
 use mesh_ebpf_core::{
     guard,
     mac::{self, Mac},
@@ -13,12 +13,12 @@ use crate::{
     fixed_mac,
     fragments::{self, Origin, role},
     gateway,
+    interface::{self, peer},
     ip::{Family, Ip, Work},
     maps::{ENDPOINTS, PORTS, config, count, get},
     neighbours,
     packet::{L3, Verdict, carries, header, ifindex, pull, read, to_peer, vlan},
     refuse::oversize,
-    traffic::{self, peer},
     vip,
 };
 
@@ -59,7 +59,9 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     guard::source_addr_any(port, ip.tuple.src)?;
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
-        let later = if port.flags & PORT_GATEWAY != 0 { role::LATER_OR_HOSTS } else { role::LATER };
+        // The host must not get a fragment that has passed no rule.
+        let is_open_gateway = port.flags & (PORT_GATEWAY | PORT_FILTERED) == PORT_GATEWAY;
+        let later = if is_open_gateway { role::LATER_OR_HOSTS } else { role::LATER };
         if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, later) {
             return verdict;
         }
@@ -89,7 +91,7 @@ fn unicast<A: Family>(
 ) -> Verdict {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
     guard::destination_any(endpoint, port.vni, ip.tuple.dst)?;
-    traffic::sent(ctx, ip, port, peer::TASK, endpoint.identity);
+    interface::sent(ctx, ip, port, peer::TASK, endpoint.identity)?;
     if endpoint.ifindex != 0 {
         return to_local(ctx, config, port, ip, endpoint);
     }
@@ -113,6 +115,6 @@ pub fn to_local<A: Family>(
 ) -> Verdict {
     count(Counter::ToLocal);
     vip::to_client(ctx, endpoint.ifindex, port.vni, ip)?;
-    traffic::received(ctx, ip, endpoint, peer::TASK, port.identity);
+    interface::received(ctx, ip, endpoint, peer::TASK, port.identity)?;
     to_peer(ctx, config, endpoint.ifindex)
 }

@@ -18,6 +18,7 @@ use crate::{
     errors, flows,
     global::{self, global},
     host_lo,
+    interface::{self, peer},
     ip::{Family, Ip, shape},
     local,
     maps::{ENDPOINTS, NODES, VTEPS, count, get},
@@ -26,7 +27,6 @@ use crate::{
     published,
     refuse::{self, Refusal, oversize},
     routed,
-    traffic::{self, peer},
     translate::{self, End},
 };
 
@@ -61,12 +61,12 @@ pub fn from_gateway<A: Family>(
             && local::answers(ctx, ip.tuple.dst)
         {
             // The task calls its own node.
-            traffic::sent(ctx, ip, port, peer::OWN_PORT, 0);
+            interface::sent(ctx, ip, port, peer::OWN_PORT, 0)?;
             let node = ip.tuple.dst;
             return from_here(ctx, config, ip, way, found, port.endpoint, node);
         }
     } else if port.flags & PORT_INGRESS != 0 && ip.is_error() {
-        traffic::sent(ctx, ip, port, peer::CLIENT, 0);
+        interface::sent(ctx, ip, port, peer::CLIENT, 0)?;
         let mut node = 0;
         if errors::from_backend::<A>(ctx, &mut node) != 0 {
             ip.parse(ctx, L3)?;
@@ -81,17 +81,17 @@ pub fn from_gateway<A: Family>(
     }
     if A::IS_V6 && port.flags & PORT_ROUTED != 0 && !local::is_own(ip.tuple.dst) {
         routed::pass_hop(ctx)?;
-        traffic::sent(ctx, ip, port, peer::ROUTED, 0);
+        interface::sent(ctx, ip, port, peer::ROUTED, 0)?;
         count(Counter::MeshOut);
         return Ok(ROUTE);
     }
     if A::IS_V6 && port.flags & (PORT_MASQUERADED6 | PORT_ROUTED) == 0 {
-        traffic::sent(ctx, ip, port, peer::NO_ROUTE, 0);
+        interface::refused_without_route(ctx, ip, port);
         refuse::at_once(ctx, ip, Refusal::NoRoute, Counter::DropIpv6)?;
         return to_link(ifindex(ctx));
     }
+    interface::sent(ctx, ip, port, peer::HOST, 0)?;
     count(Counter::ToHost);
-    traffic::sent(ctx, ip, port, peer::HOST, 0);
     if !packet::is_to_host(ctx) {
         ctx.change_type(0).map_err(|_| Counter::DropHelper)?;
     }
@@ -136,9 +136,9 @@ fn reply_out<A: Family>(
     way: &mut Way,
     reply: &Reply<A>,
 ) -> Verdict {
-    // A client on the ingress node has that node's address, and is counted there.
+    // A client on the ingress node has that node's address, and is filtered and counted there.
     if reply.addr != ip.tuple.dst {
-        traffic::sent(ctx, ip, port, peer::CLIENT, 0);
+        interface::sent(ctx, ip, port, peer::CLIENT, 0)?;
     }
     if reply.node != config.node {
         let path = get!(NODES, &reply.node).map_or(0, |node| node.mtu);
@@ -193,8 +193,8 @@ pub fn leave<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) -> Ver
         return Err(Counter::DropNoEndpoint);
     }
     translate::end(ctx, ip, End::Destination, client, port_be)?;
-    traffic::received(ctx, ip, endpoint, peer::OWN_PORT, 0);
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
+    interface::received(ctx, ip, endpoint, peer::OWN_PORT, 0)?;
     to_peer(ctx, config, endpoint.ifindex)
 }
 

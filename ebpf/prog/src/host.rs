@@ -151,27 +151,34 @@ const UNCONNECTED: u32 = 7;
 /// The state of the host's socket that a packet with this key is for; 0: there is none.
 #[inline(never)]
 pub fn socket<A: Family>(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
-    if key.protocol == PROTOCOL_SCTP {
+    let FlowKey { sport_be, dport_be, protocol, .. } = *key;
+    let (src, dst) = (A::narrow(key.src), A::narrow(key.dst));
+    socket_in(skb, &Tuple { src, dst, sport_be, dport_be, protocol }, CURRENT_NETNS)
+}
+
+/// The same in the network namespace with this id.
+#[inline(always)]
+pub fn socket_in<A: Family>(skb: *mut __sk_buff, tuple: &Tuple<A>, netns: u64) -> u32 {
+    if tuple.protocol == PROTOCOL_SCTP {
         return 0;
     }
     // `struct bpf_sock_tuple`, whose size tells the family.
-    let ([a, b, c, d], [e, f, g, h]) =
-        (fib::words(A::narrow(key.src)), fib::words(A::narrow(key.dst)));
-    let ports = u32::from(key.dport_be) << 16 | u32::from(key.sport_be);
+    let ([a, b, c, d], [e, f, g, h]) = (fib::words(tuple.src), fib::words(tuple.dst));
+    let ports = u32::from(tuple.dport_be) << 16 | u32::from(tuple.sport_be);
     let (mut long, mut short) = ([a, b, c, d, e, f, g, h, ports], [a, e, ports]);
     let (at, size) = if A::IS_V6 { (long.as_mut_ptr(), 36) } else { (short.as_mut_ptr(), 12) };
     // SAFETY: the tuple lives across the call. The socket is given back before its reference is
     // gone.
     unsafe {
-        if key.protocol != PROTOCOL_TCP {
-            let socket = bpf::bpf_sk_lookup_udp(skb.cast(), at.cast(), size, CURRENT_NETNS, 0);
+        if tuple.protocol != PROTOCOL_TCP {
+            let socket = bpf::bpf_sk_lookup_udp(skb.cast(), at.cast(), size, netns, 0);
             if socket.is_null() {
                 return 0;
             }
             bpf::bpf_sk_release(socket.cast());
             return UNCONNECTED;
         }
-        let socket = bpf::bpf_skc_lookup_tcp(skb.cast(), at.cast(), size, CURRENT_NETNS, 0);
+        let socket = bpf::bpf_skc_lookup_tcp(skb.cast(), at.cast(), size, netns, 0);
         if socket.is_null() {
             return 0;
         }

@@ -12,12 +12,12 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    flows, gateway, host,
+    flows, gateway, host, interface,
     ip::{Family, Ip, Work, shape},
     local,
     maps::config,
     packet::{L3, LOOPBACK, PASS, Verdict, carries, pull, pull_for_head, read, to_ingress, zero},
-    published, traffic,
+    published,
     translate::{self, End},
 };
 
@@ -43,7 +43,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>) -> Ve
     {
         return Ok(PASS);
     }
-    traffic::sent_by_host(ctx, ip);
+    interface::sent_by_host(ctx, ip)?;
     gateway::from_here(ctx, config, ip, way, published, 0, node)
 }
 
@@ -78,7 +78,7 @@ pub fn deliver<A: Family>(
     let sport_be = ip.tuple.sport_be;
     translate::end(ctx, ip, End::Source, called, sport_be)?;
     translate::end(ctx, ip, End::Destination, client, port_be)?;
-    traffic::received_by_host(ctx, ip);
+    interface::received_by_host(ctx, ip)?;
     translate::ethernet(ctx, Mac(zero()), Mac(zero()))?;
     to_ingress(LOOPBACK)
 }

@@ -16,6 +16,7 @@ use crate::{
     encap::Way,
     fragments::Datagram,
     packet::{read, settle, zero},
+    policy::Check,
     quote::Change,
     refuse::Refusal,
     translate::End,
@@ -60,8 +61,10 @@ pub struct Ip<A> {
     pub shape: u16,
     /// Bytes of IP and transport headers.
     pub headers: u16,
-    /// The connection that [`traffic`](crate::traffic) observes, with the task's end as its source.
+    /// The connection at an [`interface`](crate::interface), with the task's end as its source.
     pub observed: Tuple<A>,
+    /// Valid while and after [`policy`](crate::policy) filters the packet.
+    pub check: Check,
     /// Room for the key of the look-up at hand.
     slot: MaybeUninit<FlowKey>,
 }

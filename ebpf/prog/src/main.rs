@@ -25,6 +25,7 @@ mod gateway;
 mod global;
 mod host;
 mod host_lo;
+mod interface;
 mod ip;
 mod ipv4;
 mod ipv6;
@@ -35,6 +36,7 @@ mod maps;
 mod mesh;
 mod neighbours;
 mod packet;
+mod policy;
 mod probe;
 mod published;
 mod quote;
@@ -45,6 +47,7 @@ mod scope;
 mod scratch;
 mod split;
 mod task_lo;
+mod to_task;
 mod trace;
 mod traffic;
 mod translate;
@@ -140,6 +143,7 @@ macro_rules! from_link {
 }
 
 step!(underlay = tunnel::from_underlay);
+step!(deny = policy::deny::run);
 
 /// Runs a program's first steps in scratch space, and then those that are the same for both
 /// families. The steps follow each other, so their frames do not add up on the stack.
@@ -170,7 +174,10 @@ fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32) ->
     } else if work.datagram.role == role::FIRST {
         fragments::decided(skb, work, code);
     }
-    if code == ROUTE { route(skb, work) } else { code }
+    if code == ROUTE {
+        code = route(skb, work);
+    }
+    if code == encode(Err(policy::deny::DENIED)) { deny(skb, work) } else { code }
 }
 
 /// Out of the cluster.
@@ -210,6 +217,15 @@ fn act(code: i32) -> i32 {
 #[classifier]
 pub fn from_task(ctx: TcContext) -> i32 {
     traced!(ctx, AT_FROM_TASK, decided_by!(ctx, from_task::run))
+}
+
+/// Egress of the host side of a `gw0` with rules.
+#[classifier]
+pub fn to_task(ctx: TcContext) -> i32 {
+    if to_task::is_from_program(&ctx) {
+        return packet::PASS;
+    }
+    traced!(ctx, AT_TO_TASK, decided_by!(ctx, to_task::run))
 }
 
 /// Ingress of the underlay link.

@@ -25,14 +25,15 @@ use crate::{
     gateway::leave,
     global::{self, global},
     host, host_lo,
+    interface::{self, peer},
     ip::{Family, Ip, shape},
     ipvs, local,
     maps::{ENDPOINTS, NODES, PUBLISHED, count, get},
     packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
+    policy::deny::needs_device,
     published, quote,
     refuse::{self, Refusal, oversize},
     routed, scope,
-    traffic::{self, peer},
     translate::{self, End},
     tunnel::{DIRECT, Frame, SEALED, sender},
 };
@@ -94,7 +95,7 @@ pub fn ingress<A: Family, const FROM: u8>(
                 return verdict;
             }
             if is_unserved(published.service) {
-                traffic::refused_at_port(ctx, ip);
+                interface::refused_at_port(ctx, ip);
             }
         }
         return ipvs::divert(ctx, config, link);
@@ -109,6 +110,10 @@ pub fn ingress<A: Family, const FROM: u8>(
         && let Some(verdict) = host::answered(ctx, ip)
     {
         return verdict;
+    }
+    // Such a client would pass for one of this node, to which the rules have been applied.
+    if FROM != FROM_HERE && ip.tuple.src == ip.tuple.dst {
+        return Err(Counter::DropSourceAddr);
     }
     count(Counter::MeshIn);
     if !known {
@@ -125,7 +130,7 @@ pub fn ingress<A: Family, const FROM: u8>(
         );
         if target.endpoint == 0 {
             if FROM != FROM_HERE {
-                traffic::refused_at_port(ctx, ip);
+                interface::refused_at_port(ctx, ip);
             }
             if A::IS_V6 && target.error == Counter::DropIpv6 {
                 // The client may have an IPv4 address to fall back to.
@@ -309,14 +314,14 @@ fn deliver<A: Family>(
     target: &Target,
     endpoint: &Endpoint,
 ) -> Verdict {
-    // A client on the ingress node has that node's address by now, and was counted there.
+    // A client on the ingress node has that node's address by now, and was filtered there.
     let is_outside = ip.tuple.src != ip.tuple.dst;
     translate::end(ctx, ip, End::Destination, A::of_endpoint(endpoint), target.port_be)?;
     translate::port(ctx, ip, End::Source, target.client_port_be)?;
-    if is_outside {
-        traffic::received(ctx, ip, endpoint, peer::CLIENT, 0);
-    }
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, target.endpoint), Mac::GATEWAY)?;
+    if is_outside {
+        interface::received(ctx, ip, endpoint, peer::CLIENT, 0)?;
+    }
     to_peer(ctx, config, endpoint.ifindex)
 }
 
@@ -351,6 +356,9 @@ pub fn forwarded<A: Family, const VIA: u8>(
     let id = dst.id();
     let here = get!(ENDPOINTS, &id)
         .filter(|endpoint| endpoint.ifindex != 0 && endpoint.flags & EP_INGRESS != 0);
+    if VIA == DIRECT && here.is_some_and(|endpoint| needs_device(endpoint, ip)) {
+        return Ok(PASS);
+    }
     if let Some(endpoint) = here.filter(|it| routed::is_of(config, it, ip.tuple.dst)) {
         if VIA == DIRECT && !strip::<A>(ctx, frame)? {
             return Ok(PASS);

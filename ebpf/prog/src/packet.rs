@@ -231,6 +231,8 @@ pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     if ifindex(ctx) == LOOPBACK {
         // From the host itself, on its way out: there the kernel knows links alone.
         if exceeds_mtu(skb(ctx), to) == 0 {
+            // The mark tells `to_task` that the rules have been applied.
+            crate::host::mark(ctx);
             return to_link(to);
         }
         // The link would drop the packet. A redirect to its peer would not, but that needs a

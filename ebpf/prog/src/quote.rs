@@ -18,10 +18,26 @@ use crate::{
 /// The tuple of the quoted packet, if that has ports. The error's IP header is at `offset`.
 #[inline(always)]
 pub fn read<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
+    quoted::<A>(ctx, offset).filter(|tuple| has_ports(tuple.protocol))
+}
+
+/// The same for any protocol. The ports are 0 if the protocol has none.
+#[inline(always)]
+pub fn read_any<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
+    let tuple = quoted::<A>(ctx, offset)?;
+    Some(if has_ports(tuple.protocol) {
+        tuple
+    } else {
+        Tuple { sport_be: 0, dport_be: 0, ..tuple }
+    })
+}
+
+#[inline(always)]
+fn quoted<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
     let quote = offset + A::HEADER + IcmpHeader::LEN;
     pull(ctx, quote + if A::IS_V6 { icmp6::QUOTE } else { icmp::QUOTE });
     let head = A::head(ctx, quote)?;
-    (head.shape & shape::TRANSPORT != 0 && has_ports(head.tuple.protocol)).then_some(head.tuple)
+    (head.shape & shape::TRANSPORT != 0).then_some(head.tuple)
 }
 
 /// What an error's translation changes. A checksum in the quoted transport header is left as it

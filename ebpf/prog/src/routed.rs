@@ -13,12 +13,12 @@ use mesh_ebpf_core::{
 
 use crate::{
     encap::{self, Way},
+    interface::{self, peer},
     ip::{Family, Ip},
     ipv6,
     maps::{ADDRESSES, ENDPOINTS, count, get},
     packet::{L3, Verdict, to_peer},
     refuse::oversize,
-    traffic::{self, peer},
     translate,
 };
 
@@ -46,6 +46,10 @@ pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
     let is_local = |addr: V6| addr.is_link_local() || addr.is_group() || addr.is_reserved();
     if is_local(ip.src) || is_local(ip.dst) {
         return Err(Counter::DropIpv6);
+    }
+    // A packet for a task that has just gone may reach a published port: see `mesh::ingress`.
+    if { ip.src } == { ip.dst } {
+        return Err(Counter::DropSourceAddr);
     }
     if ip.hop_limit <= 1 {
         return Err(Counter::DropTtl);
@@ -86,7 +90,7 @@ pub fn to_local<A: Family>(
     id: u64,
     endpoint: &Endpoint,
 ) -> Verdict {
-    traffic::received(ctx, ip, endpoint, peer::ROUTED, 0);
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
+    interface::received(ctx, ip, endpoint, peer::ROUTED, 0)?;
     to_peer(ctx, config, endpoint.ifindex)
 }

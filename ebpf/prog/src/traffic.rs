@@ -1,8 +1,6 @@
 //! Counts connections by their peers and port.
 //!
-//! The programs call [`sent`] before they translate a task's packet, and [`received`] after they
-//! have translated a packet for a task. So both directions of a connection show the same addresses
-//! and ports. Most packets cost one look-up in an array. Only the others reach [`table`].
+//! Most packets cost one look-up in an array. Only the others reach [`table`].
 
 mod table;
 
@@ -13,7 +11,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use mesh_ebpf_abi::{
-    ADDR_VIP, AddrKey, Endpoint, Port, PublishedKey,
+    ADDR_VIP, AddrKey, PublishedKey,
     traffic::{Event, PEER_ADDRESS, PEER_NODE, PEER_WORKLOAD, RECENT_SETS, Words},
 };
 use mesh_ebpf_core::{
@@ -31,10 +29,11 @@ use mesh_ebpf_core::{
 use crate::{
     flows,
     global::global,
+    interface::{NO_LINK, peer},
     ip::{Family, Ip, shape},
     local,
     maps::{ADDRESSES, PUBLISHED, SERVICES, get},
-    packet::{L3, ifindex, settle, zero},
+    packet::{L3, settle, zero},
     quote,
     scratch::{self, Slots},
 };
@@ -44,100 +43,6 @@ use crate::{
 static TRAFFIC_RECENT: Array<Set> = Array::with_max_entries(RECENT_SETS, BPF_F_MMAPABLE);
 #[map]
 static TRAFFIC_SCRATCH: PerCpuArray<Slots<Sighting>> = PerCpuArray::with_max_entries(1, 0);
-
-/// What the other end of a task's connection is. Each constant also says in which directions this
-/// end counts connections, so that the two ends never both do.
-pub mod peer {
-    use super::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND};
-
-    const COUNTED_SHIFT: u32 = 8;
-    const COUNTS_IN: u32 = INBOUND << COUNTED_SHIFT;
-    const COUNTS_OUT: u32 = OUTBOUND << COUNTED_SHIFT;
-    const COUNTS_BOTH: u32 = DIRECTIONS << COUNTED_SHIFT;
-    /// The task's packets are known to be replies.
-    pub(super) const IS_CLIENT: u32 = 1 << 10;
-    /// The peer's packets reach the task through the host's stack, and pass no program.
-    pub(super) const IS_UNSEEN: u32 = 1 << 11;
-    /// The destination port is published, and names the server.
-    pub(super) const IS_PUBLISHED: u32 = 1 << 12;
-    /// The programs refuse the connection. No link's index has this bit.
-    pub(super) const IS_REFUSED: u32 = 1 << 31;
-
-    /// An endpoint of an overlay network.
-    pub const TASK: u32 = COUNTS_IN;
-    /// A client of a published port.
-    pub const CLIENT: u32 = EXTERNAL | COUNTS_IN | IS_CLIENT;
-    /// A peer of a routed address.
-    pub const ROUTED: u32 = EXTERNAL | COUNTS_BOTH;
-    /// The host, or an address to which the host masquerades.
-    pub const HOST: u32 = EXTERNAL | COUNTS_BOTH | IS_UNSEEN;
-    /// A published port of this node. The backend sees only the node's address, so the client's end
-    /// counts.
-    pub const OWN_PORT: u32 = EXTERNAL | COUNTS_OUT | IS_PUBLISHED;
-    /// An address to which the task has no route.
-    pub const NO_ROUTE: u32 = EXTERNAL | COUNTS_OUT | IS_REFUSED;
-    /// A VIP without a backend.
-    pub(super) const EMPTY_VIP: u32 = COUNTS_OUT | IS_REFUSED;
-    /// A published port without a backend. The client is outside.
-    pub(super) const EMPTY_PORT: u32 = OWN_PORT | IS_REFUSED;
-
-    /// The directions in which connections with this peer are counted here.
-    #[inline(always)]
-    pub(super) const fn counted(peer: u32) -> u32 {
-        (peer >> COUNTED_SHIFT) & DIRECTIONS
-    }
-}
-
-/// Observes a packet that a task sends. `identity` is that of a [`peer::TASK`], and otherwise 0.
-#[inline(always)]
-pub fn sent<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, port: &Port, peer: u32, identity: u64) {
-    observe(ctx, ip, place(ifindex(ctx), OUTBOUND | peer), port.identity, identity);
-}
-
-/// Observes a packet that a local endpoint is about to receive.
-#[inline(always)]
-pub fn received<A: Family>(
-    ctx: &TcContext,
-    ip: &mut Ip<A>,
-    endpoint: &Endpoint,
-    peer: u32,
-    identity: u64,
-) {
-    observe(ctx, ip, place(endpoint.ifindex, INBOUND | peer), endpoint.identity, identity);
-}
-
-/// Observes a packet that the host sends to one of its own published ports.
-#[inline(always)]
-pub fn sent_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
-    observe(ctx, ip, place(NO_LINK, OUTBOUND | peer::OWN_PORT), 0, 0);
-}
-
-/// Observes the reply to such a packet.
-#[inline(always)]
-pub fn received_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
-    observe(ctx, ip, place(NO_LINK, INBOUND | peer::OWN_PORT), 0, 0);
-}
-
-/// Observes a task's packet for which a VIP has no backend.
-#[inline(always)]
-pub fn refused_at_vip<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, port: &Port) {
-    sent(ctx, ip, port, peer::EMPTY_VIP, port.vni.into());
-}
-
-/// Observes an outside client's packet for which a published port has no backend.
-#[inline(always)]
-pub fn refused_at_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
-    observe(ctx, ip, place(NO_LINK, OUTBOUND | peer::EMPTY_PORT), 0, 0);
-}
-
-/// The link of an end that is no task.
-const NO_LINK: u32 = 0;
-
-/// Packs a link, a direction and a [`peer`], because a BPF function has only five arguments.
-#[inline(always)]
-fn place(link: u32, bits: u32) -> u64 {
-    u64::from(link) << 32 | u64::from(bits)
-}
 
 /// A packet that has something to count.
 #[repr(C)]
@@ -151,13 +56,16 @@ struct Sighting {
     peer: u32,
     /// The bits of [`report`].
     report: u32,
+    /// The directions in which this end counts the connection.
+    counted: u32,
     /// Its source is the observed end. IPv4 addresses are mapped.
     tuple: Tuple<V6>,
     update: table::Update,
 }
 
 global! {
-    fn observe(ctx, ip: &mut Ip<A>; place: u64, own: u64, other: u64)
+    /// Counts the connection of a packet at a [`place`](crate::interface::place).
+    pub fn observe(ctx, ip: &mut Ip<A>; place: u64, own: u64, other: u64)
     = try_observe as traffic_observe4, traffic_observe6
 }
 
@@ -172,15 +80,27 @@ fn try_observe<A: Family>(
     let Some(packet) = classify(ctx, ip, place as u32) else { return 0 };
     settle(ip);
     let (link, bits) = ((place >> 32) as u32, place as u32);
-    // A refused attempt has a slot of its own, because its next packet may find a backend.
-    let fingerprint = traffic::fingerprint(&ip.observed, link | bits & peer::IS_REFUSED);
+    // A refused or forbidden attempt has a slot of its own, because its next packet may pass.
+    let slot = link | bits & (peer::IS_REFUSED | peer::VIOLATION);
+    let fingerprint = traffic::fingerprint(&ip.observed, slot);
+    let violation = (bits & peer::VIOLATION) >> peer::VIOLATION_SHIFT;
+    let (mut packet, mut counted) = (packet, peer::counted(bits));
+    if violation != 0 {
+        // Each packet counts as the connection's SYN, which always gets a slot and counts once.
+        counted = if bits & peer::IS_PUBLISHED != 0 { OUTBOUND } else { violation & DIRECTIONS };
+        packet = bits & EXTERNAL | counted | TCP | OPENS;
+    }
+    if table::is_probe(ip.tos) {
+        packet |= traffic::packet::PROBE;
+    }
     let report = traffic_track(fingerprint, packet);
-    if report & peer::counted(bits) == 0 {
+    if report & counted == 0 {
         return 0;
     }
     let Some(mut sighting) = scratch::claim(&TRAFFIC_SCRATCH) else { return 0 };
     (sighting.own, sighting.other, sighting.link) = (own, other, link);
-    (sighting.peer, sighting.report) = (bits & !DIRECTIONS, report);
+    (sighting.peer, sighting.report) = (bits & !(DIRECTIONS | peer::VIOLATION), report);
+    (sighting.counted, sighting.update.event.key.violation) = (counted, violation as u8);
     let Tuple { src, dst, sport_be, dport_be, protocol } = ip.observed;
     let (src, dst) = (V6::narrow(src.wide()), V6::narrow(dst.wide()));
     sighting.tuple = Tuple { src, dst, sport_be, dport_be, protocol };
@@ -248,7 +168,7 @@ extern "C" fn traffic_track(fingerprint: u64, packet: u32) -> u32 {
 /// none to make.
 #[inline(never)]
 fn describe(sighting: &mut Sighting, direction: u32) -> u32 {
-    if sighting.report & peer::counted(sighting.peer) & direction == 0 {
+    if sighting.report & sighting.counted & direction == 0 {
         return 0;
     }
     let Sighting { tuple, update, report, .. } = sighting;
@@ -261,7 +181,7 @@ fn describe(sighting: &mut Sighting, direction: u32) -> u32 {
     (event.client, event.client_port_be) = (words(first.src), first.sport_be);
     (event.server, event.server_port_be) = (words(first.dst), first.dport_be);
     (event.key.protocol, event.key.port_be) = (first.protocol.into(), first.dport_be);
-    event.key.outbound = u16::from(direction == OUTBOUND);
+    event.key.outbound = u8::from(direction == OUTBOUND);
     settle(sighting);
     u32::from(name_ends(sighting).is_some())
 }
@@ -285,6 +205,10 @@ fn name_ends(sighting: &mut Sighting) -> Option<()> {
     } else {
         event.key.workload = *own;
         match *peer {
+            peer::TASK if event.key.outbound != 0 => {
+                (event.key.workload, event.key.outbound) = (*other, 0);
+                set_peer(event, PEER_WORKLOAD, [*own, zero()]);
+            }
             peer::TASK => set_peer(event, PEER_WORKLOAD, [*other, zero()]),
             peer::HOST if local::is_own(tuple.dst) => set_peer(event, PEER_NODE, [zero(), zero()]),
             _ => set_peer(event, PEER_ADDRESS, words(tuple.dst)),
@@ -293,7 +217,7 @@ fn name_ends(sighting: &mut Sighting) -> Option<()> {
     };
     let service = get!(SERVICES, &index)?;
     (event.key.workload, event.key.outbound) = (service.identity, 0);
-    if service.maglev_len == 0 {
+    if service.maglev_len == 0 && event.key.violation == 0 {
         event.refused |= event.opened;
     }
     match *peer {

@@ -14,13 +14,14 @@ use crate::{
     device::{self, Source},
     encap::{ENCAP, ENCAP_V6, strip, to_node},
     fragments::{self, Origin, role},
+    interface::{self, peer},
     ip::{Family, Ip, Work},
     maps::{ENDPOINTS, VTEPS, config, count, get},
     mesh,
     packet::{
         L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, vlan, zero,
     },
-    traffic::{self, peer},
+    policy::deny::needs_device,
     translate, vip,
 };
 
@@ -177,12 +178,12 @@ fn unicast<A: Family, const VIA: u8>(
 ) -> Verdict {
     let (source, endpoint) =
         allowed::<A, VIA>(frame, ip, dst).map_err(|reason| unknown::<VIA>(frame, reason))?;
-    if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+    if VIA == DIRECT && (needs_device(endpoint, ip) || !strip::<A>(ctx, frame)?) {
         return Ok(PASS);
     }
     count(Counter::FromTunnel);
     vip::to_client(ctx, endpoint.ifindex, endpoint.vni, ip)?;
-    traffic::received(ctx, ip, endpoint, peer::TASK, source.identity);
+    interface::received(ctx, ip, endpoint, peer::TASK, source.identity)?;
     to_peer(ctx, config, endpoint.ifindex)
 }
 

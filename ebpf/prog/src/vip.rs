@@ -19,12 +19,12 @@ use crate::{
     encap::Way,
     flows,
     global::{self, global},
+    interface::{self, peer},
     ip::{Family, Ip},
     maps::{ADDRESSES, ENDPOINTS, SERVICES, VIP_CLIENTS, count, get},
     packet::{L3, Verdict, header, ifindex, to_link, to_peer, zero},
     quote,
     refuse::{self, Refusal, oversize},
-    traffic::{self, peer},
     translate::{self, End},
 };
 
@@ -68,7 +68,7 @@ pub fn from_client<A: Family>(
     let mut client = Client { endpoint: port.endpoint, ifindex: ifindex(ctx), hash, now };
     balance::<A>(ctx, key, &mut client, &mut chosen);
     if chosen.endpoint == 0 {
-        traffic::refused_at_vip(ctx, ip, port);
+        interface::refused_at_vip(ctx, ip, port);
         if chosen.empty && is_midstream(flags) {
             refuse::reset(ctx, ip, Counter::DropBackendGone)?;
         } else if chosen.idle {
@@ -170,7 +170,7 @@ fn forward<A: Family>(
     endpoint: &Endpoint,
     hairpin: bool,
 ) -> Verdict {
-    traffic::sent(ctx, ip, port, peer::TASK, endpoint.identity);
+    interface::sent(ctx, ip, port, peer::TASK, endpoint.identity)?;
     let vip = ip.tuple.dst;
     let (sport, dport) = (ip.tuple.sport_be, ip.tuple.dport_be);
     let backend = Mac::new(mac::ENDPOINT, id);
@@ -186,7 +186,7 @@ fn forward<A: Family>(
         translate::end(ctx, ip, End::Source, vip, sport)?;
         translate::ethernet(ctx, backend, Mac::GATEWAY)?;
         count(Counter::ToLocal);
-        traffic::received(ctx, ip, endpoint, peer::TASK, port.identity);
+        interface::received(ctx, ip, endpoint, peer::TASK, port.identity)?;
         return to_peer(ctx, config, ifindex(ctx));
     }
     let client = Mac::new(mac::ENDPOINT, port.endpoint);

@@ -9,11 +9,13 @@ use aya_ebpf::{
     maps::{Array, HashMap, Queue},
 };
 use mesh_ebpf_abi::traffic::{
-    CAPACITY, Counts, EVENTS_CAPACITY, Event, Key, PEER_ADDRESS, PEER_OTHER, POOL, QUOTA, state,
+    CAPACITY, Counts, EVENTS_CAPACITY, Event, Key, PEER_ADDRESS, PEER_OTHER, POOL, PROBE_TOS,
+    QUOTA, state,
 };
 use mesh_ebpf_core::traffic;
 
 use crate::{
+    flows,
     global::argument,
     maps::{NO_EXIST, add, get},
     packet::{opaque, settle, zero},
@@ -22,7 +24,11 @@ use crate::{
 #[map]
 static TRAFFIC: HashMap<Key, Counts> = HashMap::with_max_entries(CAPACITY, BPF_F_NO_PREALLOC);
 #[map]
-static TRAFFIC_QUOTAS: HashMap<Key, u64> = HashMap::with_max_entries(CAPACITY, BPF_F_NO_PREALLOC);
+static TRAFFIC_DENIED: HashMap<Key, Counts> =
+    HashMap::with_max_entries(CAPACITY, BPF_F_NO_PREALLOC);
+#[map]
+static TRAFFIC_QUOTAS: HashMap<Key, u64> =
+    HashMap::with_max_entries(2 * CAPACITY, BPF_F_NO_PREALLOC);
 #[map]
 static TRAFFIC_STATE: Array<u64> = Array::with_max_entries(state::LEN, BPF_F_MMAPABLE);
 #[map]
@@ -36,6 +42,12 @@ pub struct Update {
     /// 1 if it is unknown which end is the server. The entry for all other ports would match a
     /// wrong guess too, so it is left alone.
     pub is_guess: u32,
+}
+
+/// Whether a packet with this TOS byte is a probe of `doctor` or `trace`.
+#[inline(always)]
+pub fn is_probe(tos: u8) -> bool {
+    tos & !3 == PROBE_TOS && flows::now() < read(state::PROBES_UNTIL_NS)
 }
 
 /// Counts a connection, and queues its event if somebody listens.
@@ -72,10 +84,10 @@ pub fn apply(update: &mut Update) {
 extern "C" fn traffic_count(event: *mut Event) -> u32 {
     // SAFETY: the callers make the pointer from an exclusive reference.
     let Some(event) = (unsafe { argument(event) }) else { return 0 };
-    let mut found = TRAFFIC.get_ptr_mut(&copy(&event.key));
+    let mut found = table(event).get_ptr_mut(&copy(&event.key));
     if found.is_none() && event.opened != 0 && has_room(event) {
         create(event);
-        found = TRAFFIC.get_ptr_mut(&copy(&event.key));
+        found = table(event).get_ptr_mut(&copy(&event.key));
     }
     let Some(counts) = found else { return 0 };
     // SAFETY: RCU keeps the entry alive for the program's run.
@@ -89,6 +101,11 @@ extern "C" fn traffic_count(event: *mut Event) -> u32 {
         }
     }
     1
+}
+
+#[inline(always)]
+fn table(event: &Event) -> &'static HashMap<Key, Counts> {
+    if event.key.violation == 0 { &TRAFFIC } else { &TRAFFIC_DENIED }
 }
 
 /// Whether the key's quota and pool allow another entry. CPUs that ask at the same moment may
@@ -109,7 +126,7 @@ fn create(event: &mut Event) {
     let is_created = {
         let (none, now) = (zero(), event.at_ns);
         let empty = Counts { connections: none, refused: none, created_ns: now, last_ns: now };
-        TRAFFIC.insert(&copy(&event.key), &empty, NO_EXIST).is_ok()
+        table(event).insert(&copy(&event.key), &empty, NO_EXIST).is_ok()
     };
     if !is_created || !event.key.has_quota() {
         return;

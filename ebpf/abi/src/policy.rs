@@ -1,0 +1,165 @@
+//! The maps of network policy.
+//!
+//! A workload's rules form a *rule set*, whose id is a hash of its entries. So the entries of an id
+//! never change: user space writes a new set, switches [`Policy::rules`] to it, and removes the old
+//! set once no program can still be reading it. The programs cache verdicts by that id.
+
+use core::mem::size_of;
+
+use crate::traffic::Words;
+
+/// hash: identity `u64` -> [`Policy`]. It has the workloads with rules that have an endpoint or a
+/// published port on this node.
+pub const POLICIES: &str = "POLICIES";
+/// LPM trie: [`RuleKey`] -> `u64`.
+pub const RULES: &str = "POLICY_RULES";
+/// hash: ifindex `u32` of a filtered veth -> the id `i32` of its task's network namespace.
+pub const NAMESPACES: &str = "POLICY_NETNS";
+/// LRU hash: [`ResolvedKey`] -> [`Resolved`]. The resolver writes it.
+pub const RESOLVED: &str = "POLICY_RESOLVED";
+/// LRU hash: [`ConnectionKey`] -> [`Connection`], for TCP. The programs write it.
+pub const STREAMS: &str = "POLICY_STREAMS";
+/// The same for all other protocols, whose entries short TCP connections must not evict.
+pub const DATAGRAMS: &str = "POLICY_DGRAMS";
+/// All of these maps.
+pub const MAPS: [&str; 6] = [POLICIES, RULES, NAMESPACES, RESOLVED, STREAMS, DATAGRAMS];
+
+/// Entries of [`POLICIES`] and [`NAMESPACES`].
+pub const POLICIES_CAPACITY: u32 = 1 << 15;
+/// Entries of [`RULES`]. They are allocated as they are needed.
+pub const RULES_CAPACITY: u32 = 1 << 20;
+/// Entries of [`RESOLVED`].
+pub const RESOLVED_CAPACITY: u32 = 1 << 14;
+/// Entries of [`STREAMS`].
+pub const STREAMS_CAPACITY: u32 = 1 << 15;
+/// Entries of [`DATAGRAMS`].
+pub const DATAGRAMS_CAPACITY: u32 = 1 << 16;
+
+/// Connections that the workload accepts.
+pub const INBOUND: u8 = 1;
+/// Connections that the workload opens.
+pub const OUTBOUND: u8 = 2;
+/// Forbidden connections are counted, but pass.
+pub const AUDIT: u8 = 4;
+
+/// Value of [`POLICIES`].
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Policy {
+    /// The id of the rule set, which is never 0.
+    pub rules: u64,
+    /// The closed directions ([`INBOUND`], [`OUTBOUND`]), and [`AUDIT`].
+    pub flags: u64,
+}
+
+/// Key of [`RULES`]. A verdict takes two look-ups. The longest match of the peer gives the number
+/// of a *port set*, and any match of the port in that set allows the connection. So a peer's port
+/// set includes those of all shorter prefixes that cover the peer.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RuleKey {
+    /// How many bits of the other fields must match.
+    pub bits: u32,
+    /// [`INBOUND`] or [`OUTBOUND`] for a peer, and 0 for a port.
+    pub direction: u32,
+    /// The id of the rule set.
+    pub rules: u64,
+    /// A constant of [`peer`], or the number of the port set.
+    pub kind: u64,
+    /// The peer, or the result of [`port_words`].
+    pub value: Words,
+}
+
+impl RuleKey {
+    /// The length of the prefix that matches every peer of a direction.
+    pub const ANY_BITS: u32 = 32 + 64;
+    /// The length of the prefix that matches every peer of a kind, or all protocols of a port set.
+    pub const KIND_BITS: u32 = Self::ANY_BITS + 64;
+    /// The length of the prefix that matches all ports of a protocol. One port has 16 bits more.
+    pub const PROTOCOL_BITS: u32 = Self::KIND_BITS + 8;
+    /// The length of a whole key.
+    pub const BITS: u32 = Self::KIND_BITS + 128;
+}
+
+/// The kinds of peers, and what [`RuleKey::value`] holds for each.
+pub mod peer {
+    /// An identity, and a zero.
+    pub const WORKLOAD: u64 = 1;
+    /// This node's host. The value is zero.
+    pub const NODE: u64 = 2;
+    /// An IPv4-mapped address. It has its own kind, so that `::/0` does not cover it.
+    pub const IPV4: u64 = 3;
+    /// An IPv6 address.
+    pub const IPV6: u64 = 4;
+    /// A [`Name::id`](super::Name::id), and a zero.
+    pub const NAME: u64 = 5;
+}
+
+/// The [`RuleKey::value`] of a port: the protocol's byte, and then the port in network order.
+#[inline(always)]
+#[must_use]
+pub const fn port_words(protocol: u8, port_be: u16) -> Words {
+    [protocol as u64 | (port_be as u64) << 8, 0]
+}
+
+/// Key of [`RESOLVED`]: an address in a DNS answer to a workload.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ResolvedKey {
+    /// The workload's identity.
+    pub workload: u64,
+    /// The address. IPv4 is mapped.
+    pub address: Words,
+}
+
+/// Value of [`RESOLVED`]: the names in the workload's rules that have resolved to the address.
+/// Unused slots come last, and are zero.
+pub type Resolved = [Name; 8];
+
+/// A name, or a wildcard, of a rule.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Name {
+    /// A hash of the name, which is never 0.
+    pub id: u32,
+    /// Until when new connections may use the address: CLOCK_MONOTONIC, seconds.
+    pub until_secs: u32,
+}
+
+/// Key of [`STREAMS`] and [`DATAGRAMS`]: a connection as a task sees it on one interface.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionKey {
+    /// The peer's address. IPv4 is mapped. An interface has one address of each family, so the
+    /// task's own is implied.
+    pub peer: Words,
+    /// The ifindex of the veth's host side.
+    pub link: u32,
+    /// IP protocol number.
+    pub protocol: u32,
+    /// The task's port in network order, or 0.
+    pub own_port_be: u32,
+    /// The peer's port in network order, or 0.
+    pub peer_port_be: u32,
+}
+
+/// Value of [`STREAMS`] and [`DATAGRAMS`]. It holds no verdict, so that every packet meets the
+/// present rules.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Connection {
+    /// When a packet last passed, to about a second: CLOCK_MONOTONIC, nanoseconds.
+    pub last_ns: u64,
+    /// The direction of the first packet.
+    pub direction: u32,
+    /// The [`Name::id`] that allowed the connection, or 0. It holds after the answer has expired.
+    pub name: u32,
+}
+
+const _: () = {
+    assert!(size_of::<Policy>() == 16);
+    assert!(8 * size_of::<RuleKey>() == 32 + RuleKey::BITS as usize);
+    assert!(size_of::<ResolvedKey>() == 24);
+    assert!(size_of::<ConnectionKey>() == 32);
+    assert!(size_of::<Connection>() == 16);
+};

@@ -1,0 +1,170 @@
+//! What happens to a packet at a task's interface: the [rules](crate::policy) are applied, and the
+//! connection is [counted](crate::traffic).
+//!
+//! The programs call [`sent`] before they translate a task's packet, and [`received`] after they
+//! have translated a packet for a task. So both directions of a connection show the same addresses
+//! and ports.
+
+use aya_ebpf::programs::TcContext;
+use mesh_ebpf_abi::{Counter, EP_FILTERED, Endpoint, PORT_FILTERED, Port};
+use mesh_ebpf_core::traffic::packet::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND};
+
+use crate::{
+    ip::{Family, Ip},
+    packet::ifindex,
+    policy::{self, deny::DENIED},
+    traffic::observe,
+};
+
+/// What the other end of a task's connection is. Each constant also says in which directions this
+/// end counts connections, so that the two ends never both do.
+pub mod peer {
+    use super::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND};
+
+    const COUNTED_SHIFT: u32 = 8;
+    const COUNTS_IN: u32 = INBOUND << COUNTED_SHIFT;
+    const COUNTS_OUT: u32 = OUTBOUND << COUNTED_SHIFT;
+    const COUNTS_BOTH: u32 = DIRECTIONS << COUNTED_SHIFT;
+    /// The task's packets are known to be replies.
+    pub const IS_CLIENT: u32 = 1 << 10;
+    /// The peer's packets reach the task through the host's stack, and pass no program unless
+    /// the task has rules.
+    pub const IS_UNSEEN: u32 = 1 << 11;
+    /// The destination port is published, and names the server.
+    pub const IS_PUBLISHED: u32 = 1 << 12;
+    /// The task has rules.
+    pub const IS_FILTERED: u32 = 1 << 13;
+    /// The host has routed the packet, and not made it.
+    pub const IS_FORWARDED: u32 = 1 << 14;
+    /// The bits that only the filter reads.
+    pub const FILTER_BITS: u32 = IS_FILTERED | IS_FORWARDED;
+    /// The position of [`VIOLATION`].
+    pub const VIOLATION_SHIFT: u32 = 28;
+    /// The `violation` of the key under which the connection is counted.
+    pub const VIOLATION: u32 = 7 << VIOLATION_SHIFT;
+    /// The programs refuse the connection. No link's index has this bit.
+    pub const IS_REFUSED: u32 = 1 << 31;
+
+    /// An endpoint of an overlay network.
+    pub const TASK: u32 = COUNTS_IN;
+    /// A client of a published port.
+    pub const CLIENT: u32 = EXTERNAL | COUNTS_IN | IS_CLIENT;
+    /// A peer of a routed address.
+    pub const ROUTED: u32 = EXTERNAL | COUNTS_BOTH;
+    /// The host, or an address to which the host masquerades.
+    pub const HOST: u32 = EXTERNAL | COUNTS_BOTH | IS_UNSEEN;
+    /// A published port of this node. The backend sees only the node's address, so the client's end
+    /// counts.
+    pub const OWN_PORT: u32 = EXTERNAL | COUNTS_OUT | IS_PUBLISHED;
+    /// An address to which the task has no route.
+    pub const NO_ROUTE: u32 = EXTERNAL | COUNTS_OUT | IS_REFUSED;
+    /// A VIP without a backend.
+    pub const EMPTY_VIP: u32 = COUNTS_OUT | IS_REFUSED;
+    /// A published port without a backend. The client is outside.
+    pub const EMPTY_PORT: u32 = OWN_PORT | IS_REFUSED;
+
+    /// The directions in which connections with this peer are counted here.
+    #[inline(always)]
+    pub const fn counted(peer: u32) -> u32 {
+        (peer >> COUNTED_SHIFT) & DIRECTIONS
+    }
+}
+
+/// The link of an end that is no task.
+pub const NO_LINK: u32 = 0;
+
+/// Passes a packet that a task sends. `identity` is that of a [`peer::TASK`], and otherwise 0.
+#[inline(always)]
+pub fn sent<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    port: &Port,
+    peer: u32,
+    identity: u64,
+) -> Result<(), Counter> {
+    let place = place(ifindex(ctx), OUTBOUND | peer);
+    pass(ctx, ip, port.flags & PORT_FILTERED != 0, place, port.identity, identity)
+}
+
+/// Passes a packet that a local endpoint is about to receive. Its MACs must be final too, because
+/// a reset goes back by them.
+#[inline(always)]
+pub fn received<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    endpoint: &Endpoint,
+    peer: u32,
+    identity: u64,
+) -> Result<(), Counter> {
+    let place = place(endpoint.ifindex, INBOUND | peer);
+    pass(ctx, ip, endpoint.flags & EP_FILTERED != 0, place, endpoint.identity, identity)
+}
+
+/// Passes a packet that leaves the host's stack for a `gw0`.
+#[inline(always)]
+pub fn routed_by_host<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    port: &Port,
+    peer: u32,
+) -> Result<(), Counter> {
+    if port.flags & PORT_FILTERED == 0 {
+        return Ok(());
+    }
+    pass(ctx, ip, true, place(ifindex(ctx), INBOUND | peer), port.identity, 0)
+}
+
+/// Passes a packet that the host sends to one of its own published ports.
+#[inline(always)]
+pub fn sent_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Result<(), Counter> {
+    pass(ctx, ip, false, place(NO_LINK, OUTBOUND | peer::OWN_PORT), 0, 0)
+}
+
+/// Passes the reply to such a packet.
+#[inline(always)]
+pub fn received_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Result<(), Counter> {
+    pass(ctx, ip, false, place(NO_LINK, INBOUND | peer::OWN_PORT), 0, 0)
+}
+
+#[inline(always)]
+fn pass<A: Family>(
+    ctx: &TcContext,
+    ip: &mut Ip<A>,
+    is_filtered: bool,
+    place: u64,
+    own: u64,
+    other: u64,
+) -> Result<(), Counter> {
+    // At a published port of the client's own node, the server's rules apply as well.
+    if !is_filtered && place as u32 & peer::IS_PUBLISHED == 0 {
+        observe(ctx, ip, place, own, other);
+        return Ok(());
+    }
+    let place = place | u64::from(u32::from(is_filtered) * peer::IS_FILTERED);
+    if policy::filter(ctx, ip, place, own, other) == 0 { Err(DENIED) } else { Ok(()) }
+}
+
+/// Counts a task's packet for which there is no route.
+#[inline(always)]
+pub fn refused_without_route<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, port: &Port) {
+    observe(ctx, ip, place(ifindex(ctx), OUTBOUND | peer::NO_ROUTE), port.identity, 0);
+}
+
+/// Counts a task's packet for which a VIP has no backend.
+#[inline(always)]
+pub fn refused_at_vip<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, port: &Port) {
+    let place = place(ifindex(ctx), OUTBOUND | peer::EMPTY_VIP);
+    observe(ctx, ip, place, port.identity, port.vni.into());
+}
+
+/// Counts an outside client's packet for which a published port has no backend.
+#[inline(always)]
+pub fn refused_at_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
+    observe(ctx, ip, place(NO_LINK, OUTBOUND | peer::EMPTY_PORT), 0, 0);
+}
+
+/// Packs a link, a direction and a [`peer`], because a BPF function has only five arguments.
+#[inline(always)]
+pub fn place(link: u32, bits: u32) -> u64 {
+    u64::from(link) << 32 | u64::from(bits)
+}

@@ -1,0 +1,194 @@
+//! Enforces network policy at the tasks' interfaces.
+//!
+//! Every packet of a connection meets the present rules for the direction in which the connection
+//! was opened. So replies pass, and removing a rule ends the connections that it allowed.
+
+mod connections;
+pub mod deny;
+mod rules;
+
+use aya_ebpf::programs::TcContext;
+use mesh_ebpf_abi::{Counter, PublishedKey, policy};
+use mesh_ebpf_core::{
+    hash::Tuple,
+    icmp,
+    policy::relation,
+    traffic::packet::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND},
+};
+
+use self::rules::{Query, also};
+use crate::{
+    global::global,
+    host_lo,
+    interface::{NO_LINK, peer},
+    ip::{Family, Ip, shape},
+    maps::{PUBLISHED, SERVICES, config, count, get},
+    packet::{L3, settle, skb, zero},
+    quote, traffic,
+};
+
+const AUDIT: u32 = policy::AUDIT as u32;
+const _: () = assert!(INBOUND == policy::INBOUND as u32 && OUTBOUND == policy::OUTBOUND as u32);
+
+/// What the steps of the filter know of a packet. The verifier does not track these fields, so it
+/// walks each step once.
+#[repr(C)]
+pub struct Check {
+    query: Query,
+    /// The identity of the interface's task.
+    own: u64,
+    /// The identity of a [`peer::TASK`].
+    other: u64,
+    /// The packet's direction, and the bits of [`peer`].
+    bits: u32,
+    link: u32,
+    /// A constant of [`mod@relation`].
+    relation: u32,
+    /// A constant of [`connections::source`].
+    source: u32,
+    /// The direction whose rules forbid the connection, perhaps with [`AUDIT`], or 0.
+    violation: u32,
+}
+
+impl Check {
+    #[inline(always)]
+    fn passes(&self) -> bool {
+        self.violation == 0 || self.violation & AUDIT != 0
+    }
+
+    #[inline(always)]
+    fn place(&self) -> u64 {
+        crate::interface::place(self.link, self.bits & !peer::FILTER_BITS)
+    }
+}
+
+global! {
+    /// Decides on a packet, and counts its connection. Returns 0 if the packet is denied.
+    pub fn filter(ctx, ip: &mut Ip<A>; place: u64, own: u64, other: u64)
+    = try_filter as policy_filter4, policy_filter6
+}
+
+#[inline(always)]
+fn try_filter<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, place: u64, own: u64, other: u64) -> u32 {
+    let check = &mut ip.check;
+    (check.link, check.bits) = ((place >> 32) as u32, place as u32);
+    (check.own, check.other) = (own, other);
+    if deny::is_own_reset(ctx, ip) {
+        return 1;
+    }
+    read_connection(skb(ctx), ip);
+    if ip.check.bits & peer::IS_PUBLISHED != 0 {
+        decide_at_own_port(ip);
+    } else if ip.check.bits & peer::IS_CLIENT != 0 && ip.check.relation == relation::ERROR {
+        // The caller looks for the quoted flow next, and filters the error again if there is none.
+        ip.check.violation = 0;
+    } else {
+        connections::find(skb(ctx), ip);
+        decide(ip);
+        if ip.check.passes() {
+            connections::remember(ip);
+        }
+    }
+    settle(ip);
+    if ip.check.violation != 0 && ip.has_ports() {
+        let place = ip.check.place() | u64::from(ip.check.violation << peer::VIOLATION_SHIFT);
+        traffic::observe(ctx, ip, place, ip.check.own, ip.check.other);
+    }
+    if !ip.check.passes() {
+        return 0;
+    }
+    if ip.check.violation != 0 {
+        count(Counter::PolicyAudited);
+    }
+    traffic::observe(ctx, ip, ip.check.place(), ip.check.own, ip.check.other);
+    1
+}
+
+/// Fills in [`Ip::observed`] and [`Check::relation`].
+#[inline(never)]
+fn read_connection<A: Family>(skb: *mut aya_ebpf::bindings::__sk_buff, ip: &mut Ip<A>) {
+    let (protocol, is_parsed) = (ip.tuple.protocol, ip.is(shape::TRANSPORT));
+    ip.check.relation = relation::<A>(protocol, is_parsed, ip.tcp_flags, ip.icmp[0]);
+    ip.observed = Tuple { ..ip.tuple };
+    settle(ip);
+    // An error for anybody but the quoted packet's sender could carry data past the rules.
+    if ip.is(shape::TRANSPORT)
+        && ip.is_error()
+        && let Some(quoted) = quote::read_any::<A>(&TcContext::new(skb), L3)
+        && quoted.src == ip.tuple.dst
+    {
+        (ip.observed, ip.check.relation) = (icmp::reversed(&quoted), relation::ERROR);
+    }
+    settle(ip);
+    if ip.check.bits & INBOUND != 0 {
+        ip.observed = icmp::reversed(&ip.observed);
+    }
+}
+
+/// Applies the rules of the interface's own task.
+#[inline(always)]
+fn decide<A: Family>(ip: &mut Ip<A>) {
+    let Ip { check, observed, .. } = ip;
+    let query = &mut check.query;
+    let is_inbound = query.direction == INBOUND;
+    query.set_port(
+        observed.protocol,
+        if is_inbound { observed.sport_be } else { observed.dport_be },
+    );
+    if check.relation == relation::UNTRACKED {
+        query.set_port(0, 0);
+    }
+    (query.workload, query.peer) = (check.own, check.other);
+    query.set_address(observed.dst);
+    if check.bits & EXTERNAL == 0 {
+        query.address_kind = 0;
+    }
+    // A masqueraded task has the node's address, but is not the node.
+    let is_forwarded = is_inbound && check.bits & peer::IS_FORWARDED != 0;
+    if check.bits & peer::IS_UNSEEN != 0 && !is_forwarded {
+        query.also |= also::NODE_IF_LOCAL;
+    }
+    check.violation = rules::violation(query);
+}
+
+/// Applies the rules of both ends to a connection to a published port of the client's own node. The
+/// backend's node cannot do its part, because it sees only this node's address.
+#[inline(always)]
+fn decide_at_own_port<A: Family>(ip: &mut Ip<A>) {
+    let Ip { check, observed, .. } = ip;
+    (check.violation, check.source) = (0, connections::source::PLACE);
+    let key = PublishedKey { port_be: observed.dport_be, protocol: observed.protocol, pad: 0 };
+    let Some(published) = get!(PUBLISHED, &key) else { return };
+    check.other = get!(SERVICES, &published.service).map_or(0, |service| service.identity);
+    check.query.set_address(observed.dst);
+    if observed.dst.is_loopback()
+        && let Ok(config) = config()
+    {
+        check.query.set_address(host_lo::own::<A>(config));
+    }
+
+    let query = &mut check.query;
+    (query.workload, query.peer, query.direction) = (check.other, check.own, INBOUND);
+    query.also = also::NO_POLICY | if check.link == NO_LINK { also::NODE } else { 0 };
+    query.name = 0;
+    query.set_port(observed.protocol, published.target_be);
+    check.violation = rules::violation(query);
+    if check.bits & peer::IS_FILTERED == 0 || !check.passes() {
+        return;
+    }
+
+    // The client's rule may name the address and the port that it calls, or the service.
+    let query = &mut check.query;
+    (query.workload, query.peer, query.direction) = (check.own, zero(), OUTBOUND);
+    query.also = if check.relation == relation::OPENS { 0 } else { also::EXPIRED_NAMES };
+    query.set_port(observed.protocol, observed.dport_be);
+    if rules::violation(query) == 0 {
+        return;
+    }
+    (query.peer, query.address_kind) = (check.other, 0);
+    query.set_port(observed.protocol, published.target_be);
+    let violation = rules::violation(query);
+    if violation & DIRECTIONS != 0 {
+        check.violation = violation;
+    }
+}

@@ -1,0 +1,162 @@
+//! Tracks the direction of each connection at a filtered interface.
+//!
+//! A TCP connection without an entry is older than the task's first rule, or was evicted. Its
+//! direction is then read from the task's sockets, so neither case cuts an allowed connection.
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_NO_PREALLOC, BPF_TCP_LISTEN},
+    macros::map,
+    maps::{HashMap, LruHashMap},
+};
+use mesh_ebpf_abi::policy::{
+    Connection, ConnectionKey, DATAGRAMS_CAPACITY, POLICIES_CAPACITY, STREAMS_CAPACITY,
+};
+use mesh_ebpf_core::{
+    family::{Address, V6},
+    hash::Tuple,
+    icmp,
+    policy::{SECOND_NS, direction_of_socket, has_expired, relation},
+    traffic::packet::{DIRECTIONS, INBOUND},
+    wire::PROTOCOL_TCP,
+};
+
+use super::rules::also;
+use crate::{
+    flows, host,
+    interface::peer,
+    ip::{Family, Ip},
+    maps::get,
+    packet::{settle, zero},
+};
+
+type Table = LruHashMap<ConnectionKey, Connection>;
+
+#[map]
+static POLICY_STREAMS: Table = Table::with_max_entries(STREAMS_CAPACITY, 0);
+#[map]
+static POLICY_DGRAMS: Table = Table::with_max_entries(DATAGRAMS_CAPACITY, 0);
+#[map]
+static POLICY_NETNS: HashMap<u32, i32> =
+    HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
+
+/// How the direction of a connection is known. An entry is written for the first three.
+pub mod source {
+    /// The packet opens the connection.
+    pub const PACKET: u32 = 0;
+    /// The task has a socket for the connection.
+    pub const SOCKET: u32 = 1;
+    /// The connection has an entry, whose time is due to be updated.
+    pub const OLD_ENTRY: u32 = 2;
+    /// The connection has an entry.
+    pub const ENTRY: u32 = 3;
+    /// The connection is to a published port. It needs no entry, so outside clients evict none.
+    pub const PLACE: u32 = 4;
+}
+
+/// Fills in the query's direction and name, and their source.
+#[inline(always)]
+pub fn find<A: Family>(skb: *mut __sk_buff, ip: &mut Ip<A>) {
+    let check = &mut ip.check;
+    (check.query.direction, check.source) = (check.bits & DIRECTIONS, source::PACKET);
+    (check.query.also, check.query.name) = (0, zero() as u32);
+    if check.bits & peer::IS_CLIENT != 0 && check.relation != relation::UNTRACKED {
+        (check.query.direction, check.source) = (INBOUND, source::PLACE);
+    } else if matches!(check.relation, relation::CONTINUES | relation::ERROR) {
+        read_entry(ip);
+        if ip.check.source == source::PACKET && ip.observed.protocol == PROTOCOL_TCP {
+            read_sockets(skb, ip);
+        }
+        if ip.check.source == source::PACKET && ip.check.relation == relation::ERROR {
+            ip.check.relation = relation::UNTRACKED;
+        }
+    }
+    settle(ip);
+}
+
+#[inline(never)]
+fn read_entry<A: Family>(ip: &mut Ip<A>) {
+    let Some(entry) = lookup(&key(ip)) else { return };
+    // SAFETY: RCU keeps the entry's memory alive for the program's run, and it holds only integers.
+    let Connection { last_ns, direction, name } = unsafe { *entry };
+    let now = flows::now();
+    if has_expired(ip.observed.protocol, last_ns, now) {
+        return;
+    }
+    let Ip { check, .. } = ip;
+    (check.query.direction, check.query.name) = (direction, name);
+    check.query.also = also::EXPIRED_NAMES;
+    let is_old = now > last_ns.wrapping_add(SECOND_NS);
+    check.source = if is_old { source::OLD_ENTRY } else { source::ENTRY };
+}
+
+#[inline(always)]
+fn read_sockets<A: Family>(skb: *mut __sk_buff, ip: &mut Ip<A>) {
+    if matches!(socket(skb, ip, ip.observed.dport_be.into()), 0 | BPF_TCP_LISTEN) {
+        return;
+    }
+    // No connection comes from port 0, so that look-up can only find a listener.
+    let has_listener = socket(skb, ip, 0) == BPF_TCP_LISTEN;
+    let (own, peer) = (u16::from_be(ip.observed.sport_be), u16::from_be(ip.observed.dport_be));
+    ip.check.query.direction = direction_of_socket(has_listener, own, peer).into();
+    (ip.check.query.also, ip.check.source) = (also::EXPIRED_NAMES, source::SOCKET);
+}
+
+/// The state of the task's socket that would receive a segment from this port of the peer, or 0.
+#[inline(never)]
+fn socket<A: Family>(skb: *mut __sk_buff, ip: &Ip<A>, port_be: u32) -> u32 {
+    let Some(&netns) = get!(POLICY_NETNS, &{ ip.check.link }) else { return 0 };
+    let Ok(netns) = u64::try_from(netns) else { return 0 };
+    let arriving = icmp::reversed(&ip.observed);
+    let arriving = Tuple { sport_be: port_be as u16, protocol: PROTOCOL_TCP, ..arriving };
+    host::socket_in(skb, &arriving, netns)
+}
+
+/// Records the connection of a packet that passes.
+#[inline(always)]
+pub fn remember<A: Family>(ip: &Ip<A>) {
+    if ip.check.source < source::ENTRY
+        && matches!(ip.check.relation, relation::OPENS | relation::CONTINUES)
+    {
+        write_entry(ip);
+    }
+}
+
+#[inline(never)]
+fn write_entry<A: Family>(ip: &Ip<A>) {
+    let (key, query) = (key(ip), &ip.check.query);
+    let value = Connection { last_ns: flows::now(), direction: query.direction, name: query.name };
+    if let Some(entry) = lookup(&key) {
+        // SAFETY: as in `read_entry`. Replacing the entry would free it under other readers.
+        unsafe { *entry = Connection { ..value } };
+        return;
+    }
+    let table = if key.protocol == PROTOCOL_TCP.into() { &POLICY_STREAMS } else { &POLICY_DGRAMS };
+    // The connection's next packet tries again after a failure.
+    let _ = table.insert(&key, &value, 0);
+    // A full table would evict an entry first that was never looked up.
+    lookup(&key);
+}
+
+#[inline(always)]
+fn lookup(key: &ConnectionKey) -> Option<*mut Connection> {
+    if key.protocol == PROTOCOL_TCP.into() {
+        POLICY_STREAMS.get_ptr_mut(key)
+    } else {
+        // The kernel inlines a look-up only if the compiler has not merged it with the other one.
+        let mut found = POLICY_DGRAMS.get_ptr_mut(key);
+        settle(&mut found);
+        found
+    }
+}
+
+#[inline(always)]
+fn key<A: Family>(ip: &Ip<A>) -> ConnectionKey {
+    let V6 { prefix_be, interface_be } = V6::narrow(ip.observed.dst.wide());
+    ConnectionKey {
+        peer: [prefix_be, interface_be],
+        link: ip.check.link,
+        protocol: ip.observed.protocol.into(),
+        own_port_be: ip.observed.sport_be.into(),
+        peer_port_be: ip.observed.dport_be.into(),
+    }
+}

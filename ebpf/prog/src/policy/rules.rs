@@ -1,0 +1,194 @@
+//! Looks a connection up in a workload's rules.
+
+use aya_ebpf::{
+    bindings::BPF_F_NO_PREALLOC,
+    macros::map,
+    maps::{HashMap, LpmTrie, LruHashMap, PerCpuArray, lpm_trie},
+};
+use mesh_ebpf_abi::policy::{
+    POLICIES_CAPACITY, Policy, RESOLVED_CAPACITY, RULES_CAPACITY, Resolved, ResolvedKey, RuleKey,
+    peer, port_words,
+};
+use mesh_ebpf_core::{
+    family::{Address, V6},
+    policy::SECOND_NS,
+    traffic::packet::OUTBOUND,
+};
+
+use super::AUDIT;
+use crate::{
+    flows,
+    global::argument,
+    local,
+    maps::get,
+    packet::{opaque, settle, zero},
+};
+
+/// The bits of an index of the cache, which has 32 KiB for each CPU.
+const CACHE_BITS: u32 = 10;
+
+/// The fields of a [`RuleKey`] after its length.
+type Prefix = [u8; RuleKey::BITS as usize / 8];
+
+#[map]
+static POLICIES: HashMap<u64, Policy> =
+    HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
+#[map]
+static POLICY_RULES: LpmTrie<Prefix, u64> = LpmTrie::with_max_entries(RULES_CAPACITY, 0);
+#[map]
+static POLICY_RESOLVED: LruHashMap<ResolvedKey, Resolved> =
+    LruHashMap::with_max_entries(RESOLVED_CAPACITY, 0);
+/// The arguments of recent calls of [`policy_allows`] that found a rule. So the cost of a packet
+/// does not depend on the number of rules.
+#[map]
+static POLICY_CACHE: PerCpuArray<[u64; 4]> = PerCpuArray::with_max_entries(1 << CACHE_BITS, 0);
+
+/// A connection, as the rules of one end see it.
+#[repr(C)]
+pub struct Query {
+    /// The identity of the end whose rules apply.
+    pub workload: u64,
+    /// The peer's identity, or 0.
+    pub peer: u64,
+    /// The peer's address. IPv4 is mapped.
+    address: V6,
+    /// [`peer::IPV4`] or [`peer::IPV6`], or 0 if ranges and names do not apply.
+    pub address_kind: u64,
+    /// The first of the server's [`port_words`].
+    port: u64,
+    /// The workload's entry, which [`violation`] fills in.
+    policy: Policy,
+    /// The direction in which the connection was opened.
+    pub direction: u32,
+    /// The bits of [`also`].
+    pub also: u32,
+    /// The DNS name that has allowed the connection, or 0. [`violation`] updates it.
+    pub name: u32,
+}
+
+/// What else may allow a connection.
+pub mod also {
+    /// A rule for the node's host.
+    pub const NODE: u32 = 1;
+    /// The same, if the peer's address is one of the host's.
+    pub const NODE_IF_LOCAL: u32 = 2;
+    /// An expired DNS answer, because the connection is open already.
+    pub const EXPIRED_NAMES: u32 = 4;
+    /// That the workload has no policy. Without this bit a missing entry closes the workload.
+    pub const NO_POLICY: u32 = 8;
+}
+
+impl Query {
+    #[inline(always)]
+    pub fn set_port(&mut self, protocol: u8, port_be: u16) {
+        [self.port, _] = port_words(protocol, port_be);
+    }
+
+    #[inline(always)]
+    pub fn set_address<A: Address>(&mut self, address: A) {
+        self.address = V6::narrow(address.wide());
+        self.address_kind = if A::IS_V6 { peer::IPV6 } else { peer::IPV4 };
+    }
+
+    #[inline(always)]
+    fn allows(&mut self, kind: u64, first: u64, second: u64) -> bool {
+        settle(self);
+        let rest = self.port << 16 | kind << 8 | u64::from(self.direction);
+        policy_allows(self.policy.rules, first, second, rest) != 0
+    }
+}
+
+/// The query's direction if no rule allows the connection, with [`AUDIT`] if it passes all the
+/// same. Otherwise 0.
+#[inline(always)]
+pub fn violation(query: &mut Query) -> u32 {
+    policy_violation(query)
+}
+
+/// A [global](crate::global) function for both families.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn policy_violation(query: *mut Query) -> u32 {
+    // SAFETY: the only caller has made the pointer from an exclusive reference.
+    let Some(query) = (unsafe { argument(query) }) else { return OUTBOUND };
+    let Some(policy) = get!(POLICIES, &{ query.workload }) else {
+        return if query.also & also::NO_POLICY != 0 { 0 } else { query.direction };
+    };
+    (query.policy.rules, query.policy.flags) = (policy.rules, policy.flags);
+    if query.policy.flags as u32 & query.direction == 0 || has_rule(query) {
+        return 0;
+    }
+    query.direction | query.policy.flags as u32 & AUDIT
+}
+
+#[inline(always)]
+fn has_rule(query: &mut Query) -> bool {
+    if query.address_kind == 0 {
+        return query.allows(peer::WORKLOAD, query.peer, 0);
+    }
+    if query.name != 0 && query.allows(peer::NAME, query.name.into(), 0)
+        || query.peer != 0 && query.allows(peer::WORKLOAD, query.peer, 0)
+        || query.allows(query.address_kind, query.address.prefix_be, query.address.interface_be)
+    {
+        return true;
+    }
+    let is_node = query.also & also::NODE != 0
+        || query.also & also::NODE_IF_LOCAL != 0 && local::is_own(query.address);
+    is_node && query.allows(peer::NODE, 0, 0) || query.direction == OUTBOUND && has_name(query)
+}
+
+/// Whether a rule allows a name that has resolved to the peer's address.
+#[inline(always)]
+fn has_name(query: &mut Query) -> bool {
+    let address = [opaque(query.address.prefix_be as usize) as u64, query.address.interface_be];
+    let key = ResolvedKey { workload: query.workload, address };
+    let Some(names) = get!(POLICY_RESOLVED, &key) else { return false };
+    let now = if query.also & also::EXPIRED_NAMES != 0 { 0 } else { flows::now() / SECOND_NS };
+    for name in names.iter().take_while(|name| name.id != 0) {
+        let id = name.id;
+        if u64::from(name.until_secs) >= now && query.allows(peer::NAME, id.into(), 0) {
+            query.name = id;
+            return true;
+        }
+    }
+    false
+}
+
+/// A [global](crate::global) function that returns 0 unless a rule set allows a peer. From its
+/// lowest byte on, `rest` has the direction, the peer's kind, and the port.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn policy_allows(rules: u64, first: u64, second: u64, rest: u64) -> u32 {
+    const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+    let mix = |hash: u64, word: u64| (hash.rotate_left(32) ^ word).wrapping_mul(ODD);
+    let index = mix(mix(mix(rules, first), second), rest) >> (64 - CACHE_BITS);
+    let Some(cached) = POLICY_CACHE.get_ptr_mut(index as u32) else { return 0 };
+    // An entry lasts about a second, so it does not outlive the repair of a damaged rule set.
+    let rules_now = rules ^ flows::now() >> 30;
+    // SAFETY: the entry lives as long as the map, and is this CPU's own.
+    let [a, b, c, d] = unsafe { &mut *cached };
+    if (*a ^ rules_now) | (*b ^ first) | (*c ^ second) | (*d ^ rest) == 0 {
+        return 1;
+    }
+    let (direction, kind) = (u32::from(rest as u8), u64::from((rest >> 8) as u8));
+    let mut key = RuleKey { bits: RuleKey::BITS, direction, rules, kind, value: [first, second] };
+    let Some(ports) = longest_match(&key) else { return 0 };
+    (key.direction, key.kind, key.value) = (0, ports, [rest >> 16, zero()]);
+    if longest_match(&key).is_none() {
+        return 0;
+    }
+    // A program that preempts this one must not match a half-written entry.
+    *a = 0;
+    settle(a);
+    (*b, *c, *d) = (first, second, rest);
+    settle(a);
+    *a = rules_now;
+    1
+}
+
+#[inline(always)]
+fn longest_match(key: &RuleKey) -> Option<u64> {
+    // SAFETY: both types are a length and `RuleKey::BITS` more bits, without padding.
+    let key = unsafe { &*core::ptr::from_ref(key).cast::<lpm_trie::Key<Prefix>>() };
+    POLICY_RULES.get(key).copied()
+}

@@ -1,0 +1,44 @@
+//! `to_task`: filters what the host's stack sends or routes to a `gw0` with rules.
+
+use aya_ebpf::programs::TcContext;
+use mesh_ebpf_abi::Counter;
+use mesh_ebpf_core::wire::EthHeader;
+
+use crate::{
+    host,
+    interface::{self, peer},
+    ip::{Family, Work, shape},
+    maps::{PORTS, get},
+    packet::{L3, PASS, Verdict, carries, ifindex, pull, read, skb},
+};
+
+/// The link by which the packet entered this host, or 0 if the host has made it.
+#[inline(always)]
+fn arrived_by(ctx: &TcContext) -> u32 {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*skb(ctx)).ingress_ifindex }
+}
+
+/// Whether another program has sent the packet: `from_task` as its answer to the task, or `host_lo`
+/// after it has applied the rules.
+#[inline(always)]
+pub fn is_from_program(ctx: &TcContext) -> bool {
+    arrived_by(ctx) == ifindex(ctx) || arrived_by(ctx) == 0 && host::is_marked(ctx)
+}
+
+#[inline(always)]
+pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict {
+    let port = get!(PORTS, &ifindex(ctx)).ok_or(Counter::DropNoEndpoint)?;
+    pull(ctx, L3 + A::PARSED);
+    let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
+    if !carries::<A>(&eth) {
+        return Ok(PASS);
+    }
+    ip.parse(ctx, L3)?;
+    // The host has cut these fragments itself, and the task cannot use them without the first.
+    if !ip.is(shape::LATER) {
+        let forwarded = if arrived_by(ctx) == 0 { 0 } else { peer::IS_FORWARDED };
+        interface::routed_by_host(ctx, ip, port, peer::HOST | forwarded)?;
+    }
+    Ok(PASS)
+}
