@@ -8,7 +8,7 @@ use mesh_ebpf_abi::{esp, prog};
 use crate::{migration::small_loader, stack::OBJECT};
 
 /// The most instructions that any supported kernel may verify for each program. Linux 6.1 needs
-/// the most, and the large programs have about a fifth more than that.
+/// the most, and the large programs have about a sixth more than that.
 const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_TASK, 190_000),
     (prog::FROM_UPLINK, 160_000),
@@ -17,7 +17,7 @@ const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_SEALED, 140_000),
     (prog::FROM_IPVS, 80_000),
     (prog::HOST_LO, 135_000),
-    (prog::TO_TASK, 50_000),
+    (prog::TO_TASK, 20_000),
     (prog::TO_UPLINK, 12_000),
     (prog::TO_BARE, 12_000),
     (prog::TO_SEALED, 1_000),
