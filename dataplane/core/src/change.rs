@@ -11,7 +11,10 @@ use std::{
     ops::Range,
 };
 
-use mesh_types::record::{EndpointRecord, RecordKey, RecordSet};
+use mesh_types::{
+    record::{EndpointRecord, RecordKey, RecordSet},
+    traffic::Identity,
+};
 
 use crate::{
     desired::{Desired, Input, desired},
@@ -74,9 +77,11 @@ impl Change {
         }
 
         let mut records = excerpt(new, &groups, &endpoints, whole);
+        copy_local_policies(&mut records, new);
         let after = desired(&Input { records: &records, ..*new });
         copy(&mut records.services, &was.services, &groups);
         copy(&mut records.endpoints, &was.endpoints, &endpoints);
+        copy_local_policies(&mut records, old);
         let before = desired(&Input { records: &records, ..*old });
         let change = Self { before, after, forms: Vec::new() };
         change.is_apart_in(whole).then_some(change)
@@ -197,8 +202,8 @@ impl Change {
     }
 }
 
-/// Whether the inputs differ only in services, endpoints, attachments, published ports and
-/// withdrawn peers.
+/// Whether the inputs differ only in services, endpoints, policies, attachments, published ports
+/// and withdrawn peers.
 fn have_same_surroundings(old: &Input, new: &Input) -> bool {
     // The patterns name every field, so that a new one cannot be forgotten here.
     let Input {
@@ -223,6 +228,7 @@ fn have_same_surroundings(old: &Input, new: &Input) -> bool {
         scopes: _,
         services: _,
         endpoints: _,
+        policies: _,
     } = records;
     (node, underlay, options, ipvs) == (new.node, new.underlay, new.options, new.ipvs)
         && (sealed, path_mtu, clear_path_mtu) == (new.sealed, new.path_mtu, new.clear_path_mtu)
@@ -245,7 +251,7 @@ fn differing_records(
         match *key {
             RecordKey::Endpoint(network, id) => endpoints.push((network, id)),
             RecordKey::Service(network, id) => _ = services.insert((network, id)),
-            RecordKey::Node(_) | RecordKey::Network(_) => {}
+            RecordKey::Node(_) | RecordKey::Network(_) | RecordKey::Policy(_) => {}
         }
     }
     endpoints.retain(|key| was.endpoints.get(key) != is.endpoints.get(key));
@@ -334,6 +340,15 @@ fn excerpt(
     let keys = members.iter().chain(changed).chain(&index.local).chain(routed);
     copy(&mut records.endpoints, &all.endpoints, keys);
     records
+}
+
+/// Gives an excerpt the policies that can concern local interfaces. No other object of the desired
+/// state depends on a policy.
+fn copy_local_policies(excerpt: &mut RecordSet, input: &Input) {
+    let leased = input.attachments.iter().flat_map(|it| &it.interfaces).map(|spec| spec.identity);
+    let local = excerpt.endpoints.values().filter(|endpoint| endpoint.node == input.node);
+    let identities: Vec<_> = leased.chain(local.map(Identity::of_endpoint)).collect();
+    copy(&mut excerpt.policies, &input.records.policies, &identities);
 }
 
 /// Makes `to` equal to `from` at these keys.

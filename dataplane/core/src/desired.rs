@@ -1,5 +1,6 @@
 //! Computes the kernel state that this node should have from records, attachments and the underlay.
 
+mod identity;
 mod task;
 
 use std::{
@@ -232,6 +233,7 @@ pub fn desired(input: &Input) -> Desired {
         ingress_vni: input.records.ingress().map_or(0, |network| network.vni.get()),
         objects: BTreeMap::new(),
         local: BTreeSet::new(),
+        local_records: BTreeMap::new(),
         has_masquerade6: false,
         has_routed: false,
         contested: false,
@@ -242,6 +244,9 @@ pub fn desired(input: &Input) -> Desired {
     out.cluster();
     for endpoint in input.records.endpoints.values() {
         out.endpoint(endpoint);
+    }
+    for attachment in input.attachments {
+        out.identify(attachment);
     }
     out.node();
     let (services, contested) = service::services(input, &out.objects);
@@ -267,6 +272,8 @@ struct Builder<'a> {
     objects: BTreeMap<Key, Value>,
     /// Endpoints that are attached on this node.
     local: BTreeSet<EndpointId>,
+    /// The records of those endpoints, as far as they have arrived.
+    local_records: BTreeMap<EndpointId, &'a EndpointRecord>,
     /// Whether the host masquerades the IPv6 packets of a task that was added so far.
     has_masquerade6: bool,
     /// Whether an endpoint that was added so far has a routed address.
@@ -275,7 +282,7 @@ struct Builder<'a> {
     contested: bool,
 }
 
-impl Builder<'_> {
+impl<'a> Builder<'a> {
     fn put(&mut self, key: Key, value: Value) {
         if matches!(key, Key::Endpoint(_) | Key::MapAddress(..)) {
             self.contested |= self.objects.get(&key).is_some_and(|old| *old != value);
@@ -438,18 +445,15 @@ impl Builder<'_> {
         }
     }
 
-    fn endpoint(&mut self, record: &EndpointRecord) {
+    fn endpoint(&mut self, record: &'a EndpointRecord) {
         let Some(network) = self.input.records.networks.get(&record.network) else { return };
         let draining = record.state == EndpointState::Draining;
-        let identity = Identity::of_endpoint(record);
         if self.local.contains(&record.id) {
             if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(record.id)) {
-                (entry.draining, entry.identity) = (draining, identity);
+                entry.draining = draining;
             }
-            // Other nodes go by the record, and an attachment's record can change its service.
-            let port = Key::Port(LinkRef::Veth(record.id));
-            if let Some(Value::Port(entry)) = self.objects.get_mut(&port) {
-                entry.identity = identity;
+            if record.node == self.input.node {
+                self.local_records.insert(record.id, record);
             }
             return;
         }
@@ -486,7 +490,8 @@ impl Builder<'_> {
                 withdrawn,
                 closed: false,
                 mtu: self.peers.path_mtu(node, network.encrypted),
-                identity,
+                identity: Identity::of_endpoint(record),
+                filtered: false,
             }),
         );
         // On a `gw0` the programs answer for every neighbour with the gateway's MAC, so they never

@@ -11,6 +11,7 @@
 //! - [`ipvs`]: the IPVS table for the same services, and the steps that lead to it.
 //! - [`reach`]: the addresses at which a published port answers on this node.
 //! - [`ports`]: published ports that a host program already had.
+//! - [`policy`]: the rule sets of network policy, and the order in which they are written.
 //! - [`probe`]: probes that a peer's BPF programs answer even if its daemon is down.
 //! - [`traffic`]: the history of the connections that the programs count.
 //!
@@ -28,6 +29,7 @@ pub mod nft;
 pub mod object;
 mod peers;
 pub mod plan;
+pub mod policy;
 pub mod ports;
 pub mod probe;
 pub mod reach;

@@ -63,6 +63,16 @@ pub enum LinkRef {
     Index(u32),
 }
 
+impl fmt::Display for LinkRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Veth(endpoint) => f.write_str(&host_name(*endpoint)),
+            Self::Vxlan(tunnel) => f.write_str(tunnel.name()),
+            Self::Index(index) => write!(f, "{index}"),
+        }
+    }
+}
+
 /// The name of the host side of an endpoint's veth.
 #[must_use]
 pub fn host_name(endpoint: EndpointId) -> String {
@@ -115,6 +125,8 @@ pub const LINK_ALIAS: &str = "mesh";
 pub enum Hook {
     /// Ingress of a veth's host side.
     FromTask(EndpointId),
+    /// Egress of the host side of a `gw0` with rules.
+    ToTask(EndpointId),
     /// Ingress of the underlay link, unless that is an L3 device.
     FromUplink,
     /// Egress of the underlay link. The program handles the host's own flows, and packets that the
@@ -176,11 +188,12 @@ pub enum MapId {
     FixedMacs,
     Config,
     Ipvs,
+    PolicyNetns,
 }
 
 impl MapId {
     /// All these maps.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Addresses,
         Self::Endpoints,
         Self::Ports,
@@ -194,6 +207,7 @@ impl MapId {
         Self::FixedMacs,
         Self::Config,
         Self::Ipvs,
+        Self::PolicyNetns,
     ];
 
     /// The map's name in the BPF object file.
@@ -213,6 +227,7 @@ impl MapId {
             Self::FixedMacs => "FIXED_MACS",
             Self::Config => "CONFIG",
             Self::Ipvs => "IPVS",
+            Self::PolicyNetns => "POLICY_NETNS",
         }
     }
 }
@@ -352,6 +367,8 @@ pub enum Key {
     Endpoint(EndpointId),
     /// `PORTS`.
     Port(LinkRef),
+    /// `POLICY_NETNS`.
+    PolicyNetns(LinkRef),
     /// A slice of `MAGLEV`, by its offset.
     Table(u32),
     /// `SERVICES`.
@@ -410,6 +427,8 @@ pub enum Value {
     Endpoint(EndpointEntry),
     /// [`Key::Port`].
     Port(PortEntry),
+    /// [`Key::PolicyNetns`]: the node's id for the namespace at the other end of this veth.
+    NetnsBehind(LinkRef),
     /// [`Key::Table`].
     Table(Arc<[Slot]>),
     /// [`Key::Service`].
@@ -527,6 +546,8 @@ impl Key {
             Self::Address(endpoint, _) | Self::Neighbour(endpoint, _) => Some(*endpoint),
             Self::Hook(Hook::FromTask(endpoint)) | Self::Veth(endpoint) => Some(*endpoint),
             Self::Port(LinkRef::Veth(endpoint)) => Some(*endpoint),
+            Self::PolicyNetns(LinkRef::Veth(endpoint)) => Some(*endpoint),
+            Self::Hook(Hook::ToTask(endpoint)) => Some(*endpoint),
             Self::Hook(Hook::ToFixedMac(endpoint)) | Self::AltName(endpoint, _) => Some(*endpoint),
             _ => None,
         }
@@ -559,7 +580,7 @@ impl Key {
             Self::Neighbour(..) => 8,
             Self::Node(_) => 9,
             Self::Vtep(_) => 10,
-            Self::LocalAddr(_) | Self::FixedMac(_) => 11,
+            Self::LocalAddr(_) | Self::FixedMac(_) | Self::PolicyNetns(_) => 11,
             // The narrow ranges, which exclude addresses, exist for as long as the wide ones.
             Self::LocalRange(range) if range.prefix() > 0 => 11,
             Self::Config | Self::LocalRange(_) => 12,
@@ -588,7 +609,7 @@ impl Key {
     /// refers to it.
     pub(crate) fn delete_rank(&self) -> u8 {
         match self {
-            Self::Hook(Hook::FromTask(_) | Hook::TaskLo(_)) => u8::MAX,
+            Self::Hook(Hook::FromTask(_) | Hook::ToTask(_) | Hook::TaskLo(_)) => u8::MAX,
             other => 100 - other.rank(),
         }
     }
@@ -632,9 +653,8 @@ impl fmt::Display for Key {
             Self::FixedMac(endpoint) => write!(f, "FIXED_MACS[{endpoint}]"),
             Self::Config => write!(f, "CONFIG"),
             Self::Endpoint(endpoint) => write!(f, "ENDPOINTS[{endpoint}]"),
-            Self::Port(LinkRef::Veth(endpoint)) => write!(f, "PORTS[{}]", host_name(*endpoint)),
-            Self::Port(LinkRef::Vxlan(tunnel)) => write!(f, "PORTS[{}]", tunnel.name()),
-            Self::Port(LinkRef::Index(index)) => write!(f, "PORTS[{index}]"),
+            Self::Port(link) => write!(f, "PORTS[{link}]"),
+            Self::PolicyNetns(link) => write!(f, "POLICY_NETNS[{link}]"),
             Self::Table(offset) => write!(f, "MAGLEV[{offset}..]"),
             Self::Service(index) => write!(f, "SERVICES[{index}]"),
             Self::MapAddress(vni, address) => write!(f, "ADDRESSES[{vni}, {address}]"),
@@ -645,6 +665,9 @@ impl fmt::Display for Key {
             Self::Unknown(map, key) => write!(f, "{}[{key:02x?}]", map.name()),
             Self::Hook(Hook::FromTask(endpoint)) => {
                 write!(f, "program from_task on {}", host_name(*endpoint))
+            }
+            Self::Hook(Hook::ToTask(endpoint)) => {
+                write!(f, "program to_task on {}", host_name(*endpoint))
             }
             Self::Hook(Hook::FromUplink) => write!(f, "program from_uplink"),
             Self::Hook(Hook::ToUplink) => write!(f, "program to_uplink"),

@@ -156,7 +156,7 @@ pub(crate) fn ops(
 
     let mut puts: Vec<Op> =
         want.iter().filter_map(|(key, value)| put(key, value, &seen, &observed.maglev)).collect();
-    puts.sort_by_key(|op| op.key().rank());
+    puts.sort_by_key(|op| creation_rank(op.key(), &want, &seen));
     ops.append(&mut puts);
 
     let leaving = Doomed {
@@ -176,6 +176,16 @@ pub(crate) fn ops(
     gone.sort_by_key(|op| op.key().delete_rank());
     ops.append(&mut gone);
     ops
+}
+
+/// Like [`Key::rank`], but a filtered veth gets its first programs directly after the link, because
+/// a process may already run in its namespace. They drop all packets until `PORTS` has the link.
+fn creation_rank(key: &Key, want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key, &Value>) -> u8 {
+    let Key::Hook(Hook::FromTask(id) | Hook::ToTask(id)) = *key else { return key.rank() };
+    let (veth, port) = (Key::Veth(id), Key::Port(LinkRef::Veth(id)));
+    let is_filtered = matches!(want.get(&port), Some(Value::Port(port)) if port.filtered);
+    let is_first = !seen.contains_key(key) || !seen.contains_key(&veth);
+    if is_filtered && is_first { veth.rank() + 1 } else { key.rank() }
 }
 
 /// If the object is a published port, closes it at the addresses that it is about to lose, and at
@@ -238,9 +248,12 @@ fn put(key: &Key, value: &Value, seen: &BTreeMap<&Key, &Value>, maglev: &[u64]) 
     })
 }
 
-/// Whether the key is a stray, or a `PORTS` entry for a link that is not one of our veths.
+/// Whether the key is a stray, or an entry for a link that is not one of our veths.
 fn is_dangling(key: &Key) -> bool {
-    matches!(key, Key::Stray(..) | Key::Port(LinkRef::Index(_) | LinkRef::Vxlan(_)))
+    match key {
+        Key::Port(link) | Key::PolicyNetns(link) => !matches!(link, LinkRef::Veth(_)),
+        key => matches!(key, Key::Stray(..)),
+    }
 }
 
 /// Whether the kernel removes the object together with its link.

@@ -241,7 +241,11 @@ impl ServiceBuilder<'_> {
         }
         let service = |(endpoint, keys): (&EndpointRecord, _)| Service {
             id: endpoint.service,
-            identity: Identity::of_endpoint(endpoint),
+            // The record of an attachment's `gw0` lacks the service, which its entry has.
+            identity: match self.objects.get(&Key::Endpoint(endpoint.id)) {
+                Some(Value::Endpoint(entry)) => entry.identity,
+                _ => Identity::of_endpoint(endpoint),
+            },
             name: endpoint.task_name.clone(),
             keys,
             network: endpoint.network,

@@ -49,10 +49,13 @@ impl Apply<'_> {
         let mut is_forwarding_stuck = false;
         for op in ops {
             let key = op.key();
-            if !matches!(
-                key,
-                Key::Veth(_) | Key::Loopback(_) | Key::AltName(..) | Key::Sysctl { .. }
-            ) {
+            let is_veth_hook = matches!(key, Key::Hook(Hook::FromTask(_) | Hook::ToTask(_)));
+            if !is_veth_hook
+                && !matches!(
+                    key,
+                    Key::Veth(_) | Key::Loopback(_) | Key::AltName(..) | Key::Sysctl { .. }
+                )
+            {
                 self.bring_up(&mut created, &mut broken, failures);
             }
             // IPv6 forwarding must never be on without the table that restricts it.
@@ -75,6 +78,12 @@ impl Apply<'_> {
                 Err(error) => {
                     if let Key::Veth(endpoint) = key {
                         broken.insert(*endpoint);
+                    }
+                    // A new filtered veth stays down without its programs.
+                    if is_veth_hook
+                        && let Some(at) = created.iter().position(|it| key.veth() == Some(*it))
+                    {
+                        broken.insert(created.remove(at));
                     }
                     is_forwarding_stuck |= is_forwarding;
                     let message = format!("cannot {op}: {error}");
@@ -346,7 +355,7 @@ impl Apply<'_> {
             VethEnd { name: &veth.ifname, mac: veth.mac, mtu: veth.mtu, gso_max, gso_segments };
         rtnl::add_veth(self.socket, &host, &peer, task.netns.file().as_fd())?;
         let link = rtnl::link_named(self.socket, &name)?.ok_or(OpError::NoLink)?;
-        self.round.links.insert(LinkRef::Veth(endpoint), link.index);
+        self.round.links.insert_veth(endpoint, &link);
         let peer = link.peer.ok_or(OpError::NoLink)?;
         task.index_of.insert(endpoint, peer);
         rtnl::quick_resolution(task.socket(self.home)?, peer, Family::V4)?;
@@ -399,7 +408,7 @@ impl Apply<'_> {
     fn detach(&mut self, hook: Hook, old: &Value) -> Result<(), OpError> {
         let bpf = self.bpf;
         let link = match (hook, old) {
-            (Hook::FromTask(endpoint), _) => LinkRef::Veth(endpoint),
+            (Hook::FromTask(endpoint) | Hook::ToTask(endpoint), _) => LinkRef::Veth(endpoint),
             (Hook::FromVxlan, _) => LinkRef::Vxlan(Tunnel::Clear),
             (Hook::ToSealed, _) => LinkRef::Vxlan(Tunnel::Sealed),
             (Hook::FromLink(index) | Hook::ToLink(index), _) => LinkRef::Index(index),

@@ -10,6 +10,8 @@ mod esp_maps;
 mod migration;
 mod object;
 mod pins;
+mod policy_maps;
+mod resolved;
 
 use std::{
     collections::BTreeMap,
@@ -22,14 +24,15 @@ use aya::Ebpf;
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{Counter, ENDPOINTS_CAPACITY, Flow, FlowKey, Load, map, prog, traffic};
+use mesh_ebpf_abi::{Counter, ENDPOINTS_CAPACITY, Flow, FlowKey, Load, map, policy, prog, traffic};
 
-pub use self::esp_maps::BpfPath;
+pub use self::{esp_maps::BpfPath, resolved::ResolvedNames};
 use self::{
     esp_maps::EspMaps,
     migration::Migration,
     object::{LoadError, ProgramIds, Variant, load_program, with_fallback},
     pins::Pins,
+    policy_maps::PinnedPolicy,
 };
 pub(crate) use self::{migration::Source, pins::remove_all as remove_pins};
 use crate::{
@@ -58,6 +61,8 @@ pub struct MapSizes {
     pub flows: u32,
     /// Half-open and closing flows.
     pub flows_new: u32,
+    /// Entries of all rule sets of network policy together.
+    pub policy_rules: u32,
 }
 
 impl Default for MapSizes {
@@ -68,6 +73,7 @@ impl Default for MapSizes {
             maglev: mesh_dataplane::tables::CAPACITY,
             flows: 1 << 20,
             flows_new: 1 << 18,
+            policy_rules: policy::RULES_CAPACITY,
         }
     }
 }
@@ -89,6 +95,7 @@ pub(crate) struct Bpf {
     pub(crate) loads: RawMap,
     pub(crate) expired: RawMap,
     pub(crate) traffic: Traffic,
+    pub(crate) policy: PinnedPolicy,
     sizes: MapSizes,
     links: PathBuf,
     pins: Pins,
@@ -116,7 +123,7 @@ impl std::fmt::Debug for Bpf {
     }
 }
 
-/// The maps that are pinned in addition to those of [`MapId`] and [`traffic::MAPS`].
+/// The maps that are pinned beside those of [`MapId`], [`traffic::MAPS`] and [`policy::MAPS`].
 const OWN_MAPS: [&str; 9] = [
     map::MAGLEV,
     map::COUNTERS,
@@ -135,12 +142,21 @@ const NOT_CARRIED: [&str; 5] =
     [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV, traffic::EVENTS];
 
 /// Those of the others that the programs write.
-const WRITTEN_BY_PROGRAMS: [&str; 5] =
-    [map::VIP_CLIENTS, map::TURNS, map::LOADS, map::AFFINITY, traffic::COUNTS];
+const WRITTEN_BY_PROGRAMS: [&str; 8] = [
+    map::VIP_CLIENTS,
+    map::TURNS,
+    map::LOADS,
+    map::AFFINITY,
+    traffic::COUNTS,
+    traffic::VIOLATIONS,
+    policy::STREAMS,
+    policy::DATAGRAMS,
+];
 
 /// The names of the pinned maps, apart from [those of the BPF path](esp_maps).
 fn pinned_maps() -> impl Iterator<Item = &'static str> {
-    MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS).chain(traffic::MAPS)
+    let policy = policy::MAPS.into_iter().filter(|name| *name != MapId::PolicyNetns.name());
+    MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS).chain(traffic::MAPS).chain(policy)
 }
 
 /// The programs that run when a process on this host binds a socket, with their attach types.
@@ -195,6 +211,7 @@ impl Bpf {
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
         let maglev = shared(&path_of(map::MAGLEV))?;
         let traffic = open_traffic(pin_dir)?;
+        let policy = PinnedPolicy::open(pin_dir)?;
         let mut held: Vec<_> = pinned_maps().map(|name| (name, path_of(name))).collect();
         let esp = (path == BpfPath::On).then(|| EspMaps::open(pin_dir)).transpose()?;
         held.extend(esp_maps::pins(pin_dir).filter(|_| esp.is_some()));
@@ -231,6 +248,7 @@ impl Bpf {
             loads,
             expired,
             traffic,
+            policy,
             sizes,
             links,
             pins,
@@ -499,6 +517,7 @@ impl Bpf {
     /// Whether the hook's program is attached by a pinned tcx link. The links of tasks use filters
     /// instead: creating a tcx link waits for an RCU grace period under the RTNL lock
     /// (`tcx_entry_sync`, measured at 15 ms), which would delay every task start on the machine.
+    /// Only `to_task` pays that price: after a downgrade, nothing would remove its filter.
     pub(crate) fn is_pinned(&self, hook: Hook) -> bool {
         self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_) | Hook::ToFixedMac(_))
     }
@@ -506,7 +525,9 @@ impl Bpf {
     /// Where the hook's tcx link is pinned.
     fn pin_of(&self, hook: Hook) -> PathBuf {
         match hook {
-            Hook::ToTap(_) => pins::newer_links(&self.pins.directory).join(name_of(hook)),
+            Hook::ToTap(_) | Hook::ToTask(_) => {
+                pins::newer_links(&self.pins.directory).join(name_of(hook))
+            }
             _ => self.links.join(name_of(hook)),
         }
     }
@@ -629,6 +650,7 @@ fn open_traffic(pin_dir: &Path) -> Result<Traffic, OpenError> {
     let (key, state) = (size_of::<traffic::Key>(), pins::path(pin_dir, traffic::STATE));
     Traffic::new(
         open(traffic::COUNTS, (key, size_of::<traffic::Counts>()))?,
+        open(traffic::VIOLATIONS, (key, size_of::<traffic::Counts>()))?,
         open(traffic::QUOTAS, (key, 8))?,
         open(traffic::EVENTS, (0, size_of::<traffic::Event>()))?,
         shared(&state)?,
@@ -650,6 +672,7 @@ fn shared(path: &Path) -> Result<SharedArray, OpenError> {
 fn program_of(hook: Hook) -> &'static str {
     match hook {
         Hook::FromTask(_) => prog::FROM_TASK,
+        Hook::ToTask(_) => prog::TO_TASK,
         Hook::FromUplink | Hook::FromLink(_) => prog::FROM_UPLINK,
         Hook::ToUplink | Hook::ToLink(_) => prog::TO_UPLINK,
         Hook::FromBare(_) => prog::FROM_BARE,
@@ -668,7 +691,7 @@ fn program_of(hook: Hook) -> &'static str {
 /// The side of the link that the hook is on.
 pub(crate) fn parent_of(hook: Hook) -> u32 {
     match hook {
-        Hook::TaskLo(_) | Hook::HostLo | Hook::ToTap(_) => rtnl::EGRESS,
+        Hook::TaskLo(_) | Hook::HostLo | Hook::ToTap(_) | Hook::ToTask(_) => rtnl::EGRESS,
         Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToSealed => rtnl::EGRESS,
         Hook::FromTask(_)
         | Hook::ToFixedMac(_)
@@ -691,6 +714,7 @@ fn side_of(hook: Hook) -> u32 {
 pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Option<Hook> {
     Some(match (link, parent == rtnl::EGRESS) {
         (LinkRef::Veth(endpoint), false) => Hook::FromTask(endpoint),
+        (LinkRef::Veth(endpoint), true) => Hook::ToTask(endpoint),
         (LinkRef::Vxlan(Tunnel::Clear), false) => Hook::FromVxlan,
         (LinkRef::Vxlan(Tunnel::Sealed), false) => Hook::FromSealed,
         (LinkRef::Vxlan(Tunnel::Sealed), true) => Hook::ToSealed,
@@ -712,6 +736,7 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
 fn name_of(hook: Hook) -> String {
     match hook {
         Hook::FromTask(endpoint) => mesh_dataplane::host_name(endpoint),
+        Hook::ToTask(endpoint) => format!("{TO_LINK}{}", mesh_dataplane::host_name(endpoint)),
         Hook::FromUplink => "uplink".to_owned(),
         Hook::ToUplink => "to-uplink".to_owned(),
         Hook::FromLink(index) => format!("{FROM_LINK}{index}"),
@@ -729,7 +754,7 @@ fn name_of(hook: Hook) -> String {
     }
 }
 
-/// Name prefixes of the pins for links other than the uplink. The link's index follows.
+/// Name prefixes of the pins for links other than the uplink. The link's index or name follows.
 const FROM_LINK: &str = "from-";
 const TO_LINK: &str = "to-";
 const FROM_BARE: &str = "from-bare-";
@@ -752,6 +777,9 @@ fn hook_named(name: &str) -> Option<Hook> {
     }
     if let Some(index) = index(TO_TAP) {
         return Some(Hook::ToTap(index));
+    }
+    if let Some(endpoint) = name.strip_prefix(TO_LINK).and_then(endpoint_of) {
+        return Some(Hook::ToTask(endpoint));
     }
     match name {
         "uplink" => Some(Hook::FromUplink),

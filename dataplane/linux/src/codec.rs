@@ -22,6 +22,8 @@ use mesh_types::{
     traffic::Identity,
 };
 
+use crate::{notifications::PeerId, rtnl::Link};
+
 const _: () = assert!(SEALED_PORT == abi::SEALED_PORT);
 const _: () = assert!(Slot::WEIGHT_SHIFT == abi::SLOT_WEIGHT_SHIFT);
 
@@ -33,6 +35,8 @@ const MAPPED_BITS: u32 = 96;
 pub(crate) struct LinkTable {
     index_of: BTreeMap<LinkRef, u32>,
     link_of: BTreeMap<u32, LinkRef>,
+    /// The namespace at the other end of each veth.
+    netns_of: BTreeMap<LinkRef, PeerId>,
 }
 
 impl LinkTable {
@@ -41,7 +45,16 @@ impl LinkTable {
         self.link_of.insert(index, link);
     }
 
+    /// Adds the host side of a veth. The kernel assigns the id of the peer's namespace when it
+    /// describes the link.
+    pub(crate) fn insert_veth(&mut self, endpoint: EndpointId, link: &Link) {
+        let veth = LinkRef::Veth(endpoint);
+        self.insert(veth, link.index);
+        self.netns_of.extend(link.peer_netns.map(|netns| (veth, netns)));
+    }
+
     pub(crate) fn remove(&mut self, link: LinkRef) {
+        self.netns_of.remove(&link);
         if let Some(index) = self.index_of.remove(&link) {
             self.link_of.remove(&index);
         }
@@ -91,6 +104,8 @@ plain!(
     abi::Config,
     abi::FlowKey,
     abi::Flow,
+    abi::policy::Policy,
+    abi::policy::RuleKey,
     abi::traffic::Key,
     abi::traffic::Counts,
     abi::traffic::Event
@@ -127,7 +142,7 @@ pub(crate) fn sizes(map: MapId) -> (usize, usize) {
         MapId::LocalRanges => (size_of::<abi::RangeKey>(), 4),
         MapId::FixedMacs => (8, 6),
         MapId::Config => (4, size_of::<abi::Config>()),
-        MapId::Ipvs => (4, 4),
+        MapId::Ipvs | MapId::PolicyNetns => (4, 4),
     }
 }
 
@@ -140,6 +155,7 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
         }
         Key::Endpoint(id) => (MapId::Endpoints, bytes(&id.get())),
         Key::Port(link) => (MapId::Ports, bytes(&links.index(*link)?)),
+        Key::PolicyNetns(link) => (MapId::PolicyNetns, bytes(&links.index(*link)?)),
         Key::Node(number) => (MapId::Nodes, bytes(&number.get())),
         Key::Vtep(vtep) => (MapId::Vteps, bytes(&wide(*vtep))),
         Key::Service(index) => (MapId::Services, bytes(index)),
@@ -206,6 +222,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                 | flag(entry.draining, abi::EP_DRAINING)
                 | flag(entry.withdrawn, abi::EP_WITHDRAWN)
                 | flag(entry.closed, abi::EP_CLOSED)
+                | flag(entry.filtered, abi::EP_FILTERED)
                 | flag(entry.clear.is_none(), abi::EP_SEALED),
             mtu: entry.mtu,
             addr6: addr6(entry.addresses),
@@ -218,12 +235,14 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             mtu: port.mtu,
             flags: flag(port.gateway, abi::PORT_GATEWAY)
                 | flag(port.ingress, abi::PORT_INGRESS)
+                | flag(port.filtered, abi::PORT_FILTERED)
                 | flag(port.egress6 == Egress6::Masqueraded, abi::PORT_MASQUERADED6)
                 | flag(port.egress6 == Egress6::Routed, abi::PORT_ROUTED),
             pad: 0,
             addr6: addr6(port.addresses),
             identity: port.identity.bits(),
         }),
+        Value::NetnsBehind(link) => links.netns_of.get(link)?.0.to_ne_bytes().to_vec(),
         Value::Node(node) => bytes(&abi::Node {
             vtep: wide(node.vtep),
             next_hop: wide(node.next_hop),
@@ -331,7 +350,7 @@ pub(crate) fn decode(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) ->
     let Some(typed) = typed else {
         return (Key::Unknown(map, key.to_vec()), Value::Unknown(value.to_vec()));
     };
-    let decoded = decode_value(map, value, links)
+    let decoded = decode_value(map, key, value, links)
         .filter(|decoded| encode_value(decoded, links).as_deref() == Some(value));
     (typed, decoded.unwrap_or_else(|| Value::Unknown(value.to_vec())))
 }
@@ -349,6 +368,7 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
         }
         MapId::Endpoints => Key::Endpoint(EndpointId::new(parse(key)?).ok()?),
         MapId::Ports => Key::Port(links.link(parse(key)?)),
+        MapId::PolicyNetns => Key::PolicyNetns(links.link(parse(key)?)),
         MapId::Nodes => Key::Node(NodeNumber::new(parse(key)?).ok()?),
         MapId::Vteps => Key::Vtep(narrow(parse(key)?)),
         MapId::Services => Key::Service(parse(key)?),
@@ -373,7 +393,7 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
     })
 }
 
-fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
+fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Option<Value> {
     Some(match map {
         MapId::Addresses => {
             let value: abi::AddrValue = parse(value)?;
@@ -401,6 +421,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 draining: value.flags & abi::EP_DRAINING != 0,
                 withdrawn: value.flags & abi::EP_WITHDRAWN != 0,
                 closed: value.flags & abi::EP_CLOSED != 0,
+                filtered: value.flags & abi::EP_FILTERED != 0,
                 mtu: value.mtu,
                 identity: Identity::from_bits(value.identity),
             })
@@ -414,6 +435,7 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 mtu: value.mtu,
                 gateway: value.flags & abi::PORT_GATEWAY != 0,
                 ingress: value.flags & abi::PORT_INGRESS != 0,
+                filtered: value.flags & abi::PORT_FILTERED != 0,
                 egress6: match value.flags & (abi::PORT_MASQUERADED6 | abi::PORT_ROUTED) {
                     abi::PORT_MASQUERADED6 => Egress6::Masqueraded,
                     abi::PORT_ROUTED => Egress6::Routed,
@@ -469,6 +491,8 @@ fn decode_value(map: MapId, value: &[u8], links: &LinkTable) -> Option<Value> {
                 },
             }
         }
+        // Only one value is right for a link. Encoding it again shows whether the map has that one.
+        MapId::PolicyNetns => Value::NetnsBehind(links.link(parse(key)?)),
         MapId::Bindings => Value::Binding(parse(value)?),
         MapId::Ipvs => Value::IpvsLink(parse(value)?),
         MapId::FixedMacs => Value::FixedMac(Mac(value.try_into().ok()?)),
@@ -570,6 +594,7 @@ mod tests {
             closed: true,
             mtu: 0,
             identity: Identity::from_bits(7),
+            filtered: false,
         };
         let mut want = Vec::new();
         for address in [[10, 0, 0, 5], [192, 0, 2, 3], [192, 0, 2, 254]] {

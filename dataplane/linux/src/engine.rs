@@ -7,6 +7,7 @@ mod bpf_path;
 mod flows;
 mod loads;
 mod nat6;
+mod policy;
 mod ports;
 mod round;
 mod trace;
@@ -26,6 +27,7 @@ use mesh_dataplane::{
     Underlay,
     desired::{desired, gateway_ranges},
     object::SEALED_NAME,
+    policy::Installer,
 };
 use mesh_ebpf_abi::Counter;
 use mesh_types::{
@@ -118,6 +120,7 @@ pub struct Engine {
     ipvs_link: Option<u32>,
     /// The eBPF balancer's tables.
     tables: mesh_dataplane::Tables,
+    policy: Installer,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     leases: Vec<Lease>,
     /// Released leases whose namespaces still have to be cleaned up.
@@ -256,6 +259,7 @@ impl Engine {
             path_mtu: BTreeMap::new(),
             ipvs_link: None,
             tables,
+            policy: Installer::default(),
             clear_path_mtu: BTreeMap::new(),
             leases: Vec::new(),
             leaving: Vec::new(),

@@ -75,13 +75,14 @@ impl Mirrored {
                 Ok((equal, Some(next.map_or(Position::Copy(Vec::new()), Position::Kernel))))
             }
             Position::Copy(from) => {
-                let mut keys = copy.range(from.clone()..).map(|(key, _)| key);
-                for key in keys.by_ref().take(LOOKUPS) {
-                    if self.map.get(key)?.is_none() {
+                let mut entries = copy.range(from.clone()..);
+                for (key, value) in entries.by_ref().take(LOOKUPS) {
+                    // For a deleted entry, a trie answers with the value of a shorter prefix.
+                    if self.map.get(key)?.as_ref() != Some(value) {
                         return Ok((false, None));
                     }
                 }
-                Ok((true, keys.next().cloned().map(Position::Copy)))
+                Ok((true, entries.next().map(|(key, _)| Position::Copy(key.clone()))))
             }
         }
     }

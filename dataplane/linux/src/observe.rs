@@ -215,7 +215,7 @@ impl Round {
                 });
                 self.put(Key::Vxlan(tunnel), value);
             } else if let Some(endpoint) = our_veth(link).or_else(|| wanted_veth(link, desired)) {
-                self.links.insert(LinkRef::Veth(endpoint), link.index);
+                self.links.insert_veth(endpoint, link);
                 veths.insert(endpoint, link.clone());
             } else if is_stray(link) {
                 let stray = Stray::Link { index: link.index, name: link.name.clone() };

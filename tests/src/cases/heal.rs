@@ -159,7 +159,7 @@ const WAVES: &[Wave] = &[
     keeps(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
     keeps(&["nft add chain ip mesh more"]),
     // Maps: delete, corrupt and add entries.
-    keeps(&["invent IPVS", "invent FIXED_MACS"]),
+    keeps(&["invent IPVS", "invent FIXED_MACS", "invent POLICY_NETNS"]),
     keeps(&["bpftool map update pinned $ANY/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
     remakes(&[
         "erase ADDRESSES",
@@ -273,6 +273,13 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/TRAFFIC_RECENT",
         "rm $ANY/maps/TRAFFIC_STATE",
         "rm $ANY/maps/TRAFFIC_EVENTS",
+        "rm $ANY/maps/TRAFFIC_DENIED",
+        "rm $ANY/maps/POLICIES",
+        "rm $ANY/maps/POLICY_RULES",
+        "rm $ANY/maps/POLICY_NETNS",
+        "rm $ANY/maps/POLICY_RESOLVED",
+        "rm $ANY/maps/POLICY_STREAMS",
+        "rm $ANY/maps/POLICY_DGRAMS",
     ]),
     keeps(&["rm $PINS/maps/VTEPS"]),
     keeps(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
@@ -280,7 +287,7 @@ const WAVES: &[Wave] = &[
 
 /// The maps that the eBPF programs fill themselves. They are not restored, and no content of theirs
 /// may block new flows. `COUNTERS` is listed because statistics need no restoring either.
-const FLOW_STATE: [&str; 13] = [
+const FLOW_STATE: [&str; 16] = [
     "AFFINITY",
     "TURNS",
     "LOADS",
@@ -294,6 +301,9 @@ const FLOW_STATE: [&str; 13] = [
     "TRAFFIC_RECENT",
     "TRAFFIC_STATE",
     "TRAFFIC_EVENTS",
+    "TRAFFIC_DENIED",
+    "POLICY_STREAMS",
+    "POLICY_DGRAMS",
 ];
 
 /// A script that prints mesh's kernel state on `w1` and in its task. It omits values that vary over
@@ -317,7 +327,7 @@ n ip -o -6 addr show scope global | grep -oE '[a-z]+[0-9]* +inet6 [^ ]+'
 ip -6 route show proto 109; n ip -6 route show | grep -v ^fe80
 # Each bridge of the host rightly gets a rule.
 { nft -s list table ip mesh; nft -s list table ip6 mesh; } | grep -v bridge0
-for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS; do echo $m; dump $m; done
+for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS POLICY_NETNS; do echo $m; dump $m; done
 for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS; do
     if [ "$REMADE" ]; then echo $m $(dump $m | wc -l); else echo $m; dump $m; fi
 done
@@ -475,7 +485,9 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
             // The daemon cannot restore these keys, because an old counter would repeat nonces.
             "ESP_PEERS" | "ESP_INBOUND" => 0,
             // These maps are empty on this node, so there is no entry to delete or corrupt.
-            "IPVS" | "FIXED_MACS" => 1,
+            "IPVS" | "FIXED_MACS" | "POLICY_NETNS" => 1,
+            // No service has rules here. The tests of `mesh_dataplane::policy` damage rule sets.
+            "POLICIES" | "POLICY_RULES" | "POLICY_RESOLVED" => 0,
             // The kernel refuses a key whose prefix is longer than its address.
             "LOCAL_RANGES" => 2,
             _ => 3,

@@ -20,7 +20,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-types", &[]),
     ("mesh-ebpf-abi", &["mesh-types"]),
     ("mesh-ebpf-core", &["mesh-ebpf-abi"]),
-    ("mesh-dataplane", &["mesh-types"]),
+    ("mesh-dataplane", &["mesh-types", "mesh-ebpf-abi"]),
     (
         "mesh-linux",
         &["mesh-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-dataplane", "mesh-esp"],
@@ -46,7 +46,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("rust-criu", &[]),
     ("mesh-api", &["mesh-types"]),
     ("mesh-http", &[]),
-    ("mesh-dns", &["mesh-types"]),
+    ("mesh-dns", &["mesh-types", "mesh-ebpf-abi"]),
     ("mesh-metrics", &[]),
     // The agent runs a node's tasks and the server serves its API. Neither depends on the other or
     // on the daemon.

@@ -5,6 +5,7 @@
 mod advice;
 mod driver;
 mod kept;
+mod name_gate;
 
 use std::{
     collections::BTreeMap,
@@ -81,10 +82,14 @@ pub(crate) struct Handle {
     pub(super) clear_path_mtu: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
     /// Counts packets that may have gone to other nodes. Updated only while a clear network exists.
     pub(super) traffic: watch::Receiver<u64>,
+    /// Lets new name rules wait for the resolver.
+    pub(super) resolver: name_gate::ResolverStatus,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,
+    /// The first few reasons why rules were not in force after the last round.
+    pub(super) policy_failures: watch::Receiver<Vec<String>>,
 }
 
 impl Handle {

@@ -267,6 +267,7 @@ impl<'a> Builder<'a> {
                 ingress,
                 egress6,
                 identity: spec.identity,
+                filtered: false,
             }),
         );
         // A network whose record has not arrived yet may be encrypted, so it does not count as
@@ -288,6 +289,7 @@ impl<'a> Builder<'a> {
                 closed: attachment.closed,
                 mtu: 0,
                 identity: spec.identity,
+                filtered: false,
             }),
         );
         self.put(Key::MapAddress(vni, spec.gateway), Value::MapAddress(AddressUse::Gateway));

@@ -56,6 +56,8 @@ pub struct EndpointEntry {
     pub mtu: u32,
     /// The identity of the endpoint's owner.
     pub identity: Identity,
+    /// Whether the endpoint is on this node, and its owner has rules.
+    pub filtered: bool,
 }
 
 /// A value of `PORTS`.
@@ -77,6 +79,8 @@ pub struct PortEntry {
     pub egress6: Egress6,
     /// The identity of the endpoint's owner.
     pub identity: Identity,
+    /// Whether the endpoint is on this node, and its owner has rules.
+    pub filtered: bool,
 }
 
 /// How an interface's IPv6 packets leave the cluster, apart from the replies of published ports.

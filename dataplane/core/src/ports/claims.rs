@@ -62,6 +62,6 @@ pub(super) fn ports_differ(node: NodeNumber, both: [&RecordSet; 2], key: &Record
             let [old, new] = both.map(|records| records.endpoints.get(&(network, id)));
             old.filter(has_ports) != new.filter(has_ports)
         }
-        RecordKey::Node(_) | RecordKey::Network(_) => false,
+        RecordKey::Node(_) | RecordKey::Network(_) | RecordKey::Policy(_) => false,
     }
 }

@@ -128,7 +128,7 @@ fn state(world: &World, odd: &BTreeMap<u64, u8>) -> State {
 fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
     use proptest::{strategy::ValueTree, test_runner::TestRunner};
     let mut runner = TestRunner::deterministic();
-    let steps = prop::collection::vec((0u8..10, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
+    let steps = prop::collection::vec((0u8..12, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
     let (runs, mut narrowed) = ((worlds(), steps), 0);
     for _ in 0..40 {
         let (mut world, steps) = runs.new_tree(&mut runner).unwrap().current();
@@ -145,6 +145,7 @@ fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
                 6 => _ = toggle(world.attached.entry(200 + id).or_default(), id),
                 7 => _ = toggle(&mut world.withdrawn, at),
                 8 => _ = toggle(&mut world.withdrawn_sealed, at),
+                9 | 10 => _ = toggle(&mut world.with_rules, service),
                 _ => odd
                     .extend(world.endpoints.keys().skip(id as usize / 2).map(|it| (*it, variant))),
             }

@@ -13,6 +13,7 @@ mod ipv6;
 mod links;
 mod model;
 mod peers;
+mod policy;
 mod properties;
 mod publishing;
 mod room;

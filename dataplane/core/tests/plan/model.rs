@@ -40,6 +40,7 @@ impl Model {
         for (key, mut value) in old {
             let key = match key {
                 Key::Port(LinkRef::Veth(of)) if of == id => Key::Port(stale),
+                Key::PolicyNetns(LinkRef::Veth(of)) if of == id => Key::PolicyNetns(stale),
                 Key::Hook(_) => key,
                 key if key.veth() == Some(id) => continue,
                 key => key,
@@ -80,6 +81,8 @@ impl Model {
                     }
                 }
                 Value::Port(port) => {
+                    let netns = Key::PolicyNetns(LinkRef::Veth(port.endpoint));
+                    assert!(!port.filtered || self.0.objects.contains_key(&netns), "after {after}");
                     let own = Key::Endpoint(port.endpoint);
                     assert!(self.0.objects.contains_key(&own), "after {after}: {key}");
                 }

@@ -33,6 +33,8 @@ pub(crate) struct World {
     pub(crate) dual_stack: bool,
     pub(crate) publish_ipv6: bool,
     pub(crate) bindings: Bindings,
+    /// The services that have a network policy.
+    pub(crate) with_rules: BTreeSet<u64>,
 }
 
 impl World {
@@ -114,6 +116,7 @@ impl World {
                 hostname: None,
             }));
         }
+        self.with_rules.iter().for_each(|service| set.insert(policy::closing(*service)));
         set
     }
 
@@ -285,6 +288,7 @@ pub(crate) fn worlds() -> impl Strategy<Value = World> {
                 nodes,
                 endpoints,
                 idle: services.iter().copied().filter(|id| id.is_multiple_of(2)).collect(),
+                with_rules: services.iter().copied().skip(1).collect(),
                 services,
                 attached: by_netns,
                 mtu,

@@ -10,7 +10,7 @@ use aya::{
     programs::{CgroupSockAddr, ProgramError, SchedClassifier},
 };
 use mesh_ebpf_abi::{
-    NETNS, esp, map, prog,
+    NETNS, esp, map, policy, prog,
     trace::{EVENTS, TRACING},
 };
 use mesh_types::with_sources;
@@ -149,6 +149,7 @@ impl Variant {
             (map::MAGLEV, sizes.maglev),
             (map::FLOWS, sizes.flows),
             (map::FLOWS_NEW, sizes.flows_new),
+            (policy::RULES, sizes.policy_rules),
         ] {
             loader.map_max_entries(name, size.max(1));
         }

@@ -32,7 +32,7 @@ pub(super) fn links(pin_dir: &Path) -> PathBuf {
 const NEWER_LINKS: u32 = 3;
 
 /// The directory of the links that releases 1 and 2 do not know. They remove it after a downgrade,
-/// so that no pinned link keeps `to_tap` and its keys in the kernel.
+/// so that no pinned link keeps `to_task`, or `to_tap` and its keys, in the kernel.
 pub(super) fn newer_links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{NEWER_LINKS}/links"))
 }

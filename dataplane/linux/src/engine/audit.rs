@@ -65,6 +65,7 @@ impl Engine {
         if !self.settled || self.is_audit_due() {
             return;
         }
+        self.check_policies();
         // The next round reads the small maps from the kernel, and repairs them.
         let small = MapId::ALL.into_iter().filter(|map| !Change::MAPS.contains(map));
         small.for_each(|map| self.bpf.map(map).forget());

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_dataplane::{Change, Desired, Key, NetnsId, Op, plan};
+use mesh_dataplane::{Change, Desired, Hook, Key, NetnsId, Op, plan};
 
 use super::{Engine, Inputs, Lease, audit::Audit, blocking};
 use crate::{
@@ -37,6 +37,9 @@ pub struct Report {
     pub healed: usize,
     /// The operations that failed. The next round retries them.
     pub failures: Vec<Failure>,
+    /// Why the rules of some workloads are not in force. The round converges all the same, because
+    /// one service's rules must not hold up the revision that all others wait for.
+    pub policy_failures: Vec<String>,
     /// Leases whose namespace is gone, along with its interfaces. The caller should detach them.
     pub gone: Vec<Lease>,
 }
@@ -65,6 +68,7 @@ impl Engine {
             || self.seen.has_notifications()
             || self.is_migrating()
             || self.audit.found_damage
+            || self.policy.has_unused()
     }
 
     pub(super) fn record_count(&self) -> usize {
@@ -79,6 +83,7 @@ impl Engine {
         self.bpf.invalidate_cache();
         (self.settled, self.ports_followed) = (false, None);
         let round = || {
+            self.check_policies();
             let mut report = self.round_now();
             self.migrate(&mut report);
             self.audit = Audit::new();
@@ -117,6 +122,7 @@ impl Engine {
         let again = self.round_once();
         report.applied.extend(again.applied);
         report.healed += again.healed;
+        report.policy_failures = again.policy_failures;
         (report.failures, report.gone) = (again.failures, again.gone);
     }
 
@@ -178,6 +184,7 @@ impl Engine {
     /// Brings the kernel to `desired`, continuing past failures.
     pub async fn reconcile(&mut self, desired: &Desired) -> Report {
         let reconcile = || {
+            self.check_policies();
             self.bpf.invalidate_cache();
             self.host = None;
             self.reconcile_now(Arc::new(desired.clone()), None, self.tasks())
@@ -211,7 +218,9 @@ impl Engine {
             if let Key::Hook(hook) = key
                 && let Err(error) = self.bpf.load_for(*hook)
             {
-                report.failures.push(Failure { key: None, message: error.to_string() });
+                // Tasks without rules do not need `to_task`.
+                let key = matches!(hook, Hook::ToTask(_)).then(|| key.clone());
+                report.failures.push(Failure { key, message: error.to_string() });
             }
         }
         // If ports are published on the uplink only, processes may still bind them for other links.
@@ -256,6 +265,7 @@ impl Engine {
         for refusal in &plan.refusals {
             report.failures.push(Failure { key: None, message: refusal.to_string() });
         }
+        self.install_policies(&whole, &mut report);
         let mut apply = Apply {
             home: &self.home,
             socket: &mut self.socket,
@@ -284,6 +294,7 @@ impl Engine {
             }
         }
         self.account(&plan.ops, &done, desired, was_cramped, &mut report);
+        self.retire_policies(&plan.ops, &done, &mut report);
         let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
         self.bpf.swapping &= report.failures.iter().any(at_hook);
         self.healed = self.healed.saturating_add(report.healed as u64);

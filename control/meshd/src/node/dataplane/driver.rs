@@ -24,6 +24,7 @@ use super::{
     advice::Adviser,
     engine_config,
     kept::{KeptPorts, LEASES, PORTS, persist, read_persisted},
+    name_gate::NameGate,
     nothing_left, open_engine,
 };
 use crate::{
@@ -46,6 +47,10 @@ const RETRIES_MAX: u32 = 5;
 
 /// How often [`Engine::check_maps`] runs in a tick, unless a change is waiting.
 const CHECKS_PER_TICK: usize = 8;
+/// The most failures of network policy that become warnings. The log has all.
+const POLICY_WARNINGS_MAX: usize = 8;
+
+const RECORDS_LOST: &str = "this node's records are lost, and no manager has sent them anew yet";
 
 /// An engine whose programs and maps are loaded, but which has attached nothing yet.
 pub(crate) struct Loaded {
@@ -102,6 +107,9 @@ pub(crate) async fn start(
     let expected = watch::Sender::new(());
     let expected_here = expected.clone();
     let (failure, failure_watched) = watch::channel(None);
+    let (policy_failures, policy_failures_watched) = watch::channel(Vec::new());
+    let name_gate = NameGate::default();
+    let resolver = Arc::clone(&name_gate.resolver);
     let (opened, open) = oneshot::channel::<Result<()>>();
     std::thread::Builder::new()
         .name("dataplane".into())
@@ -119,11 +127,13 @@ pub(crate) async fn start(
                 expected: expected_here,
                 leases: read_persisted(&leases_file),
                 leases_file,
+                leaving: Vec::new(),
                 ports,
                 ports_file,
                 held_ports,
                 records,
                 history,
+                name_gate,
                 withdrawn,
                 sealed,
                 applied,
@@ -139,6 +149,7 @@ pub(crate) async fn start(
                 ipvs,
                 ipvs_netns,
                 failure,
+                policy_failures,
                 undone: 0,
             };
             driver.engine.set_balancer(balancer);
@@ -164,10 +175,12 @@ pub(crate) async fn start(
         flows: flows_watched,
         clear_path_mtu: limit,
         traffic: traffic_watched,
+        resolver,
         held_ports: held_watched,
         advice: advice_watched,
         ipvs: ipvs_watched,
         failure: failure_watched,
+        policy_failures: policy_failures_watched,
     })
 }
 
@@ -185,12 +198,15 @@ struct Driver {
     expected: watch::Sender<()>,
     leases: BTreeMap<TaskId, Lease>,
     leases_file: PathBuf,
+    /// The leases of detached tasks that the engine still holds, because the records are lost.
+    leaving: Vec<Lease>,
     /// The owners of published ports, as last persisted.
     ports: KeptPorts,
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
     records: watch::Receiver<Arc<RecordSet>>,
     history: History,
+    name_gate: NameGate,
     /// Nodes whose data path is silent.
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     sealed: ForEngine,
@@ -211,6 +227,7 @@ struct Driver {
     ipvs: watch::Sender<Option<String>>,
     ipvs_netns: String,
     failure: watch::Sender<Option<String>>,
+    policy_failures: watch::Sender<Vec<String>>,
     /// The number of consecutive rounds that did not converge.
     undone: u32,
 }
@@ -359,18 +376,19 @@ impl Driver {
 
     /// Plugs in a batch of tasks in one round.
     async fn attach(&mut self, batch: Vec<Attach>) {
-        if self.lacks_records() {
+        // Without records even the node's first task must wait, because its rules are unknown.
+        if self.records.borrow().revision == Revision::MIN {
             for Attach { task, netns, interfaces, done } in batch {
                 let held = self.leases.get(&task);
                 // Succeed only if an earlier daemon plugged in exactly these interfaces.
                 let holds = held.is_some_and(|held| held.path == netns && held.has(&interfaces));
-                let lost = "this node's records are lost, and no manager has sent them anew yet";
-                let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(lost)) });
+                let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(RECORDS_LOST)) });
             }
             return;
         }
+        self.unplug_leaving().await;
         // An attach programs everything, as a round does, so the engine needs current inputs.
-        self.update_engine();
+        self.update_engine().await;
         let (who, wanted): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .map(|Attach { task, netns, interfaces, done }| ((task, done), (netns, interfaces)))
@@ -389,8 +407,8 @@ impl Driver {
         let leases: Vec<_> =
             batch.iter().filter_map(|(task, _)| self.leases.remove(task)).collect();
         if !leases.is_empty() {
-            let report = self.engine.detach_all(&leases).await;
-            self.log_round(report);
+            self.leaving.extend(leases);
+            self.unplug_leaving().await;
             // Persist before answering, or the next daemon could restore leases that have no task.
             self.persist_leases();
         }
@@ -399,10 +417,24 @@ impl Driver {
         }
     }
 
+    /// Removes the interfaces of detached tasks. That takes a round, and a round without records
+    /// would remove the rules of all other tasks.
+    async fn unplug_leaving(&mut self) {
+        if self.leaving.is_empty() || self.lacks_records() {
+            return;
+        }
+        self.update_engine().await;
+        let report = self.engine.detach_all(&std::mem::take(&mut self.leaving)).await;
+        self.log_round(report);
+    }
+
     async fn close(&mut self, task: TaskId) -> Result<()> {
+        anyhow::ensure!(!self.lacks_records(), RECORDS_LOST);
         let Some(lease) = self.leases.get_mut(&task) else { return Ok(()) };
         lease.closed = true;
         let lease = lease.clone();
+        // This may be the first round since the daemon started.
+        self.update_engine().await;
         let report = self.engine.close(&lease).await;
         self.persist_leases();
         anyhow::ensure!(self.log_round(report), "the kernel is not as desired; see the log");
@@ -494,17 +526,20 @@ impl Driver {
             );
             return;
         }
+        self.unplug_leaving().await;
         // Mark the inputs before reading them, so that a concurrent change causes another round.
         self.records.mark_unchanged();
         self.withdrawn.mark_unchanged();
         self.sealed.mark_unchanged();
-        let revision = self.update_engine();
+        let revision = self.update_engine().await;
         let began = std::time::Instant::now();
         let report = match cause {
             Cause::Timer if self.engine.is_audit_due() => self.engine.round().await,
             Cause::Change | Cause::Timer => self.engine.follow().await,
         };
         self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
+        let warnings = report.policy_failures.iter().take(POLICY_WARNINGS_MAX);
+        self.policy_failures.send_replace(warnings.cloned().collect());
         let converged = self.log_round(report);
         update(&self.sealed.attached, Some(self.engine.bpf_path()));
         self.publish_held_ports();
@@ -536,8 +571,10 @@ impl Driver {
     }
 
     /// Gives the engine all its inputs, and returns the revision of the records.
-    fn update_engine(&mut self) -> Revision {
+    async fn update_engine(&mut self) -> Revision {
         let records = Arc::clone(&self.records.borrow());
+        let interfaces = self.leases.values().flat_map(|lease| &lease.interfaces);
+        self.name_gate.pass(&records, interfaces.map(|interface| interface.identity)).await;
         let revision = records.revision;
         self.engine.update_records(records, |former| self.history.since(former.revision));
         self.engine.set_withdrawn(self.withdrawn.borrow().clone());
@@ -561,6 +598,7 @@ impl Driver {
         for failure in report.failures {
             self.complain(failure.message);
         }
+        report.policy_failures.into_iter().for_each(|message| self.complain(message));
         self.complaints.retain(|_, since| since.elapsed() < Duration::from_secs(60));
         converged
     }

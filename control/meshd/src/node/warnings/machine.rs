@@ -69,6 +69,9 @@ impl Machine {
         let (flows, most) = *member.dataplane.flows().borrow();
         let limit = "`conntrack_entries` in meshd.toml, and reboot the node";
         found.extend(table("flow table", flows, most, limit));
+        for (at, why) in member.dataplane.policy_failures.borrow().iter().enumerate() {
+            found.push(Finding::new(Kind::TableFull, 2, format!("policy {at}"), why));
+        }
         found.extend(member.dataplane.failure().map(|why| {
             let text = format!(
                 "the kernel rejects a change, so packets may be misrouted: {why}; it is tried \

@@ -1,0 +1,52 @@
+//! The identities of local interfaces, and the objects of those whose identity has rules.
+
+use mesh_types::{
+    record::{EndpointRecord, NO_SERVICE},
+    task::InterfaceSpec,
+    traffic::Identity,
+};
+
+use super::{Attachment, Builder};
+use crate::object::{Hook, Key, LinkRef, Value};
+
+impl Builder<'_> {
+    /// Completes the entries of a namespace's interfaces, after all endpoints have been added.
+    pub(super) fn identify(&mut self, attachment: &Attachment) {
+        for spec in &attachment.interfaces {
+            let (id, link) = (spec.endpoint, LinkRef::Veth(spec.endpoint));
+            let identity = self.identity(attachment, spec);
+            let filtered = self.input.records.policies.contains_key(&identity);
+            if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(id)) {
+                (entry.identity, entry.filtered) = (identity, filtered);
+            }
+            if let Some(Value::Port(entry)) = self.objects.get_mut(&Key::Port(link)) {
+                (entry.identity, entry.filtered) = (identity, filtered);
+            }
+            if filtered {
+                self.put(Key::PolicyNetns(link), Value::NetnsBehind(link));
+            }
+            if filtered && spec.default_route {
+                self.hook(Hook::ToTask(id), link);
+            }
+        }
+    }
+
+    /// Records take precedence over the lease: other nodes go by them, an attachment can change its
+    /// service, and the leases of releases 1 and 2 have no identity.
+    fn identity(&self, attachment: &Attachment, spec: &InterfaceSpec) -> Identity {
+        let record = |of: &InterfaceSpec| self.local_records.get(&of.endpoint).copied();
+        let all = || attachment.interfaces.iter();
+        let has_service = |record: &&EndpointRecord| record.service != NO_SERVICE;
+        let found = if spec.default_route {
+            // An attachment's `gw0` has no record, or one without a service. It must still obey the
+            // rules of the service that the attachment serves for.
+            let served = std::iter::once(spec).chain(all()).filter_map(record).find(has_service);
+            let has_all_records = all().all(|it| it.vni.is_none() || record(it).is_some());
+            served.or_else(|| all().find_map(record).filter(|_| has_all_records))
+        } else {
+            record(spec)
+        };
+        let any = || all().find_map(record).filter(|_| spec.identity == Identity::UNKNOWN);
+        found.or_else(any).map_or(spec.identity, Identity::of_endpoint)
+    }
+}

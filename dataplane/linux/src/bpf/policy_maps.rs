@@ -1,0 +1,96 @@
+//! `POLICIES` and `POLICY_RULES`, as the core's installer reads and writes them.
+
+use std::{collections::BTreeMap, io, path::Path};
+
+use mesh_dataplane::policy::PolicyMaps;
+use mesh_ebpf_abi::policy::{POLICIES, Policy, RULES, RuleKey};
+use mesh_types::traffic::Identity;
+
+use super::{open_map, pins};
+use crate::{
+    bpf_sys,
+    codec::{Plain, bytes, parse},
+    error::OpenError,
+    mirror::{Mirrored, Position},
+};
+
+/// The two pinned maps, with cached copies.
+#[derive(Debug)]
+pub(crate) struct PinnedPolicy {
+    policies: Mirrored,
+    rules: Mirrored,
+    capacity: usize,
+    /// Where the comparison of `rules` with its copy continues.
+    position: Position,
+}
+
+impl PinnedPolicy {
+    pub(super) fn open(pin_dir: &Path) -> Result<Self, OpenError> {
+        let (policies, _) = open_map(&pins::path(pin_dir, POLICIES), (8, size_of::<Policy>()))?;
+        let (rules, capacity) = open_map(&pins::path(pin_dir, RULES), (size_of::<RuleKey>(), 8))?;
+        Ok(Self {
+            policies: Mirrored::new(policies),
+            rules: Mirrored::new(rules),
+            capacity: capacity as usize,
+            position: Position::default(),
+        })
+    }
+
+    /// Makes the next round read `POLICIES` from the kernel, and compares about a thousand rule
+    /// entries with their copy. Returns whether they differ, and then drops that copy too.
+    pub(crate) fn find_damage(&mut self) -> bool {
+        self.policies.forget();
+        // Two steps are a whole pass over a small map.
+        for _ in 0..2 {
+            // The next round reports why the map cannot be read.
+            let Ok((true, next)) = self.rules.compare(&std::mem::take(&mut self.position)) else {
+                self.rules.forget();
+                return true;
+            };
+            let Some(next) = next else { break };
+            self.position = next;
+        }
+        false
+    }
+}
+
+impl PolicyMaps for PinnedPolicy {
+    fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    fn policies(&self) -> io::Result<BTreeMap<Identity, Policy>> {
+        let mut all = BTreeMap::new();
+        self.policies.each(|key, value| {
+            all.extend(parse(key).map(Identity::from_bits).zip(parse::<Policy>(value)));
+        })?;
+        Ok(all)
+    }
+
+    fn set_policy(&mut self, workload: Identity, policy: Option<Policy>) -> io::Result<()> {
+        set(&self.policies, &workload.bits(), policy)
+    }
+
+    fn each_rule(&self, mut visit: impl FnMut(RuleKey, u64)) -> io::Result<()> {
+        self.rules.each(|key, value| {
+            if let Some((key, value)) = parse(key).zip(parse(value)) {
+                visit(key, value);
+            }
+        })
+    }
+
+    fn set_rule(&mut self, key: &RuleKey, value: Option<u64>) -> io::Result<()> {
+        set(&self.rules, key, value)
+    }
+
+    fn wait_for_programs(&mut self) {
+        bpf_sys::wait_for_running_programs();
+    }
+}
+
+fn set(map: &Mirrored, key: &impl Plain, value: Option<impl Plain>) -> io::Result<()> {
+    match value {
+        Some(value) => map.put(&bytes(key), &bytes(&value)),
+        None => map.delete(&bytes(key)),
+    }
+}
