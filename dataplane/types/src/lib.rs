@@ -31,6 +31,7 @@ pub mod path;
 pub mod payload;
 pub mod placement;
 pub mod plain_text;
+pub mod policy;
 pub mod record;
 pub mod resources;
 pub mod seccomp;

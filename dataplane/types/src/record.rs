@@ -3,12 +3,13 @@
 //! tombstone.
 //!
 //! A node subscribes to the networks that it has tasks on, to the ingress network, and to the
-//! cluster scope (nodes, networks). It resumes from its last [`Revision`] with any manager, since
-//! every manager derives the same stream from the same log.
+//! cluster scope (nodes, networks, policies). It resumes from its last [`Revision`] with any
+//! manager, since every manager derives the same stream from the same log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv6Addr},
+    sync::Arc,
 };
 
 use ipnetwork::IpNetwork;
@@ -20,7 +21,9 @@ use crate::{
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId, Vni},
     nat::Nat,
     net::Mtu,
+    policy::PolicyRecord,
     spec::{EndpointMode, Labels, PortSpec},
+    traffic::Identity,
 };
 
 /// An address with the prefix length of its subnet (`10.0.0.5/24`).
@@ -46,6 +49,8 @@ pub enum RecordKey {
     Service(NetworkId, ServiceId),
     /// An endpoint.
     Endpoint(NetworkId, EndpointId),
+    /// A workload's rules.
+    Policy(Identity),
 }
 
 impl RecordKey {
@@ -53,7 +58,7 @@ impl RecordKey {
     #[must_use]
     pub fn scope(self) -> Scope {
         match self {
-            Self::Node(_) | Self::Network(_) => Scope::Cluster,
+            Self::Node(_) | Self::Network(_) | Self::Policy(_) => Scope::Cluster,
             Self::Service(network, _) | Self::Endpoint(network, _) => Scope::Network(network),
         }
     }
@@ -70,6 +75,9 @@ pub enum Record {
     Service(ServiceRecord),
     /// An endpoint.
     Endpoint(EndpointRecord),
+    /// A workload's rules, shared because they can be thousands. Nodes of releases 1 and 2 cannot
+    /// read a message with this record or its key.
+    Policy(Arc<PolicyRecord>),
 }
 
 impl Record {
@@ -81,6 +89,7 @@ impl Record {
             Self::Network(network) => RecordKey::Network(network.id),
             Self::Service(service) => RecordKey::Service(service.network, service.id),
             Self::Endpoint(endpoint) => RecordKey::Endpoint(endpoint.network, endpoint.id),
+            Self::Policy(policy) => RecordKey::Policy(policy.workload),
         }
     }
 }
@@ -323,6 +332,9 @@ pub struct RecordSet {
     pub endpoints: BTreeMap<(NetworkId, EndpointId), EndpointRecord>,
     /// The scopes that the node is subscribed to.
     pub scopes: BTreeSet<Scope>,
+    /// The rules of the workloads that have a closed direction.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub policies: BTreeMap<Identity, Arc<PolicyRecord>>,
     /// The nodes that [`RecordSet::localize`] has made ordinary nodes, with what their records said
     /// about NAT.
     #[serde(skip)]
@@ -364,6 +376,9 @@ impl RecordSet {
             Record::Endpoint(endpoint) => {
                 self.endpoints.insert((endpoint.network, endpoint.id), endpoint);
             }
+            Record::Policy(policy) => {
+                self.policies.insert(policy.workload, policy);
+            }
         }
     }
 
@@ -382,6 +397,9 @@ impl RecordSet {
             RecordKey::Endpoint(network, endpoint) => {
                 self.endpoints.remove(&(network, endpoint));
             }
+            RecordKey::Policy(workload) => {
+                self.policies.remove(&workload);
+            }
         }
     }
 
@@ -390,6 +408,7 @@ impl RecordSet {
             Scope::Cluster => {
                 self.nodes.clear();
                 self.networks.clear();
+                self.policies.clear();
             }
             Scope::Network(network) => {
                 self.services.retain(|(n, _), _| *n != network);

@@ -9,6 +9,7 @@ use mesh_types::{
     ClusterId, Epoch, NodeId, NodeNumber, TaskId,
     balance::Balancing,
     binding::{Bindings, Place},
+    policy::{Direction, format_rules, parse_rules},
 };
 
 /// A parser under test.
@@ -43,6 +44,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "api", run: api, seeds: api_seeds },
     Target { name: "config", run: config, seeds: config_seeds },
     Target { name: "text", run: text, seeds: text_seeds },
+    Target { name: "rules", run: rules, seeds: rule_seeds },
     Target { name: "dns-query", run: dns_query, seeds: dns_seeds },
     Target { name: "dns-upstream", run: dns_upstream, seeds: upstream_seeds },
     Target { name: "template", run: template, seeds: template_seeds },
@@ -325,6 +327,26 @@ fn upstream_seeds() -> Vec<Vec<u8>> {
     reply[11] = 0;
     reply.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 1]);
     vec![joined(&[query, reply])]
+}
+
+/// Rules that are accepted must mean the same once printed, and an error must be printable.
+fn rules(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    for direction in Direction::BOTH {
+        match parse_rules(&text, direction) {
+            Ok(rules) => assert_eq!(parse_rules(&format_rules(&rules), direction), Ok(rules)),
+            Err(error) => assert!(!error.to_string().contains(char::is_control)),
+        }
+    }
+}
+
+fn rule_seeds() -> Vec<Vec<u8>> {
+    text_of(&[
+        "none",
+        "api:5432, service=any, stack=shop:1-9/udp\nlabel=tier=web, container=box:9/sctp",
+        "192.0.2.0/24:80, [2001:db8::/32]:443, 2001:db8::1:443/128, own-node, outside, any",
+        "*.example.com:443, API.example.com.",
+    ])
 }
 
 fn template(data: &[u8]) {

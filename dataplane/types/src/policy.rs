@@ -1,0 +1,184 @@
+//! Network policy: the rules in a service's labels, the record that carries them to the nodes, and
+//! the model of what they allow.
+//!
+//! Rules only allow. A label closes its direction to everything that its rules do not name, and a
+//! connection needs the consent of both ends.
+
+mod model;
+mod syntax;
+
+use std::collections::BTreeSet;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    model::{Decision, Remote},
+    syntax::{RuleError, format_rules, parse_rules},
+};
+use crate::{net::Protocol, traffic::Identity};
+
+/// The label with a service's inbound rules.
+pub const ALLOW_FROM: &str = "mesh.allow-from";
+/// The label with a service's outbound rules.
+pub const ALLOW_TO: &str = "mesh.allow-to";
+/// The label with a service's [`Mode`]. On a network its only value is [`DENY`].
+pub const POLICY: &str = "mesh.policy";
+/// The value of a network's [`POLICY`] that closes both directions of all its members.
+pub const DENY: &str = "deny";
+
+/// Which end of a connection a workload is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Direction {
+    /// The workload is the server.
+    Inbound,
+    /// The workload is the client.
+    Outbound,
+}
+
+impl Direction {
+    /// Both directions.
+    pub const BOTH: [Self; 2] = [Self::Inbound, Self::Outbound];
+
+    /// The label with this direction's rules.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Inbound => ALLOW_FROM,
+            Self::Outbound => ALLOW_TO,
+        }
+    }
+}
+
+/// What happens to a connection that no rule allows.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Mode {
+    /// The connection is denied.
+    #[default]
+    Enforce,
+    /// The connection is counted, and passes.
+    Audit,
+}
+
+/// Says that the rules of one end forbid a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Violation {
+    /// `Inbound` for the server's rules, and `Outbound` for the client's.
+    pub direction: Direction,
+    /// Whether the connection was denied or only counted.
+    pub mode: Mode,
+}
+
+/// One rule, written `PEER[:PORT[-PORT][/PROTOCOL]]`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Rule {
+    /// The other end.
+    pub peer: RulePeer,
+    /// The server's own ports. `None` allows all ports, and protocols without ports too.
+    pub ports: Option<PortRange>,
+}
+
+/// The other end, as a rule names it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RulePeer {
+    /// `NAME` or `service=NAME`: the own stack's service of that name, or else the service with
+    /// exactly that name.
+    Service(String),
+    /// `stack=NAME`: all services of a stack.
+    Stack(String),
+    /// `label=KEY` or `label=KEY=VALUE`: all services with that label.
+    Label(String, Option<String>),
+    /// `container=NAME`: the attached containers of that name that serve for no service.
+    Container(String),
+    /// An address or a range. It never matches a task on an overlay network.
+    Range(IpNetwork),
+    /// A DNS name outside the cluster. Only outbound rules have one.
+    Name(NamePattern),
+    /// `outside`: all addresses of both families.
+    Outside,
+    /// `own-node`: the host of the node where the connection is filtered.
+    OwnNode,
+    /// `any`: every peer.
+    Any,
+}
+
+/// Consecutive ports of one protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct PortRange {
+    /// TCP, unless the rule names another.
+    pub protocol: Protocol,
+    /// The first port.
+    pub first: u16,
+    /// The last port.
+    pub last: u16,
+}
+
+/// A DNS name in lower case and without a final dot. `*.example.com` stands for all names below
+/// `example.com`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct NamePattern(String);
+
+impl NamePattern {
+    /// Whether the pattern covers a name, which may have capitals and a final dot.
+    #[must_use]
+    pub fn matches(&self, name: &str) -> bool {
+        let name = name.strip_suffix('.').unwrap_or(name).as_bytes();
+        let Some(suffix) = self.0.strip_prefix('*') else {
+            return name.eq_ignore_ascii_case(self.0.as_bytes());
+        };
+        name.len() > suffix.len()
+            && name[name.len() - suffix.len()..].eq_ignore_ascii_case(suffix.as_bytes())
+    }
+
+    /// The pattern's number in the BPF maps: FNV-1a, with the top bit set to rule out zero. Pinned
+    /// maps hold the result, so the formula must not change.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+        self.0.bytes().fold(0x811c_9dc5, step) | 1 << 31
+    }
+}
+
+/// The rules of a workload that has at least one closed direction.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PolicyRecord {
+    /// The service or the attachment.
+    pub workload: Identity,
+    /// The workload's name, for messages.
+    pub name: String,
+    /// Whether the rules are enforced.
+    pub mode: Mode,
+    /// Who may connect to the workload. `None` leaves the direction open.
+    pub inbound: Option<Vec<ResolvedRule>>,
+    /// Where the workload may connect. `None` leaves the direction open.
+    pub outbound: Option<Vec<ResolvedRule>>,
+}
+
+impl PolicyRecord {
+    /// The rules of a direction, if it is closed.
+    #[must_use]
+    pub fn rules(&self, direction: Direction) -> Option<&[ResolvedRule]> {
+        match direction {
+            Direction::Inbound => self.inbound.as_deref(),
+            Direction::Outbound => self.outbound.as_deref(),
+        }
+    }
+}
+
+/// A rule, with the workloads that it selects at present.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResolvedRule {
+    /// The rule as it was written.
+    pub rule: Rule,
+    /// The matches of a service, a stack, a label or a container. Empty for other peers.
+    pub workloads: BTreeSet<Identity>,
+}
+
+#[cfg(test)]
+mod tests;

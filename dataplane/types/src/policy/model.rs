@@ -1,0 +1,85 @@
+//! What a workload's rules allow. `policy check` answers from this model, and tests compare the BPF
+//! programs with it.
+
+use std::net::IpAddr;
+
+use super::{Direction, PolicyRecord, PortRange, ResolvedRule, Rule, RulePeer};
+use crate::{net::Protocol, traffic::Identity};
+
+/// All that is known of the other end of a connection. A rule may match any part of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Remote<'a> {
+    /// The peer's identity, on an overlay network or at a published port of the client's own node.
+    pub workload: Option<Identity>,
+    /// Whether the peer is the node's own host.
+    pub is_own_node: bool,
+    /// The peer's address, unless it is reached over an overlay network.
+    pub address: Option<IpAddr>,
+    /// The DNS name by which the workload has found the peer.
+    pub name: Option<&'a str>,
+}
+
+impl Remote<'_> {
+    /// A task or an attachment on an overlay network.
+    #[must_use]
+    pub fn of_workload(identity: Identity) -> Self {
+        Self { workload: Some(identity), ..Self::default() }
+    }
+
+    /// An address outside the overlay networks.
+    #[must_use]
+    pub fn of_address(address: IpAddr) -> Self {
+        Self { address: Some(address), ..Self::default() }
+    }
+}
+
+/// What the rules of one end say about a connection, whatever their mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Decision<'a> {
+    /// The direction has no label.
+    Open,
+    /// This is the first rule that allows the connection.
+    Allowed(&'a Rule),
+    /// No rule allows the connection.
+    Forbidden,
+}
+
+impl PolicyRecord {
+    /// Decides a connection to the server's `port`, which is `None` for a protocol without ports.
+    #[must_use]
+    pub fn decide(
+        &self,
+        direction: Direction,
+        remote: &Remote,
+        port: Option<(Protocol, u16)>,
+    ) -> Decision<'_> {
+        let Some(rules) = self.rules(direction) else { return Decision::Open };
+        let covers = |PortRange { protocol, first, last }| {
+            port.is_some_and(|port| port.0 == protocol && (first..=last).contains(&port.1))
+        };
+        let found = rules.iter().find(|it| it.selects(remote) && it.rule.ports.is_none_or(covers));
+        found.map_or(Decision::Forbidden, |it| Decision::Allowed(&it.rule))
+    }
+}
+
+impl ResolvedRule {
+    /// Whether the rule names this peer, on any port.
+    #[must_use]
+    pub fn selects(&self, remote: &Remote) -> bool {
+        match &self.rule.peer {
+            RulePeer::Service(_)
+            | RulePeer::Stack(_)
+            | RulePeer::Label(..)
+            | RulePeer::Container(_) => {
+                remote.workload.is_some_and(|identity| self.workloads.contains(&identity))
+            }
+            RulePeer::Range(range) => remote.address.is_some_and(|it| range.contains(it)),
+            RulePeer::Name(pattern) => remote.name.is_some_and(|name| pattern.matches(name)),
+            RulePeer::Outside => {
+                remote.address.is_some() || remote.name.is_some() || remote.is_own_node
+            }
+            RulePeer::OwnNode => remote.is_own_node,
+            RulePeer::Any => true,
+        }
+    }
+}
