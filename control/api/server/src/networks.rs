@@ -13,7 +13,7 @@ use mesh_control::{
     command::Command,
     model::{Role, Service, Task},
     store::Store,
-    warnings::overlaps,
+    warnings::{overlaps, policy},
 };
 use mesh_types::{
     NetworkId, NodeId,
@@ -153,7 +153,12 @@ pub(super) async fn create(
     let id = NetworkId::from_bits(node_api.fresh_id());
     node_api.propose(Command::CreateNetwork { id, spec }).await.map_err(without_grpc)?;
     // The network exists now, so a store that cannot be read is no error.
-    let warning = read(&node_api, |store| overlaps::of_network(store, store.networks.get(&id)?));
+    let warning = read(&node_api, |store| {
+        let network = store.networks.get(&id)?;
+        let mut all = policy::of_network(network);
+        all.extend(overlaps::of_network(store, network));
+        Some(all.join("; "))
+    });
     let warning = warning.ok().flatten().unwrap_or_default();
     let created = api::NetworkCreated { id: id.to_string(), warning };
     Ok((StatusCode::CREATED, Json(created)))

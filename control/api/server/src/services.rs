@@ -9,7 +9,7 @@ use mesh_api as api;
 use mesh_control::{
     command::{Command, Outcome},
     model::Service,
-    warnings::overlaps,
+    warnings::{overlaps, policy},
 };
 use mesh_image::{Credentials, Reference};
 use mesh_types::{
@@ -74,10 +74,9 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
     let found = read(node_api, |store| {
         let service = store.services.get(&id)?;
         let ineffective = convert::spec::without_effect(&service.spec);
-        Some(
-            [advice::of(store, service), overlaps::of_service(store, service, joined), ineffective]
-                .concat(),
-        )
+        let overlaps = overlaps::of_service(store, service, joined);
+        let policy = policy::of_service(store, service);
+        Some([advice::of(store, service), overlaps, ineffective, policy].concat())
     });
     found.ok().flatten().unwrap_or_default()
 }

@@ -10,6 +10,7 @@ mod host;
 mod mounts;
 mod networks;
 mod payloads;
+mod policy;
 mod ports;
 
 use mesh_types::{
@@ -54,7 +55,10 @@ impl Command {
                 check_service(store, spec, store.services.get(id))
             }
             Self::CreatePayload { kind, spec, .. } => refuse(spec.fault(*kind)),
-            Self::CreateNetwork { spec, .. } => refuse(networks::fault(spec)),
+            Self::CreateNetwork { spec, .. } => {
+                refuse(networks::fault(spec))?;
+                policy::check_network(store, spec)
+            }
             // Unlike `Command::fit`, this names the old nodes. At higher levels the store checks.
             Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
                 store.check_publish_ipv6(spec)
@@ -82,6 +86,7 @@ fn check_service(
     refuse(faults(spec).into_iter().find(|fault| !known.contains(fault)))?;
     let before = old.and_then(|old| disabled_ipv6::fault(store, &old.spec));
     refuse(disabled_ipv6::fault(store, spec).filter(|it| before.as_ref() != Some(it)))?;
+    policy::check_service(store, spec, old)?;
     if !asks_for_bindings(spec, old) {
         return Ok(());
     }

@@ -41,6 +41,7 @@ use std::{
 use mesh_types::{
     NodeNumber, Protocol,
     image_id::ImageId,
+    record::{Delta, Record, RecordKey},
     spec::{Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     stop,
 };
@@ -90,6 +91,22 @@ impl Level {
     /// Whether ports may be bound to addresses and links. An older node would answer everywhere.
     pub(crate) fn has_bindings(self) -> bool {
         self >= Self(3)
+    }
+
+    /// Whether network policy is enforced. An older node would leave its tasks open.
+    pub(crate) fn has_policy(self) -> bool {
+        self >= Self(3)
+    }
+
+    /// Removes the records and tombstones that a node of this level could not read. A node can be
+    /// downgraded in place, and a tombstone outlives the last use of a feature.
+    #[must_use]
+    pub fn fit_delta(self, mut delta: Delta) -> Delta {
+        if !self.has_policy() {
+            delta.upserts.retain(|record| !matches!(record, Record::Policy(_)));
+            delta.removals.retain(|key| !matches!(key, RecordKey::Policy(_)));
+        }
+        delta
     }
 
     /// Whether ports may be SCTP. An older node could not read an update with such a record.
@@ -260,7 +277,8 @@ fn service(spec: &ServiceSpec) -> Option<Need> {
     // An older manager would give the nodes that it serves the default. Workers of every level
     // apply the timeout that they receive.
     let drain = stop::drain_timeout(labels).map(|_| Need(Level(3), "--drain-timeout"));
-    // Bindings are checked against the store, because a service may keep an older release's label.
+    // Bindings and policy are checked against the store, because a service may keep an older
+    // release's labels.
     task(of_task).max(job).max(deadline).max(drain).max(sctp(ports))
 }
 

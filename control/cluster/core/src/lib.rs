@@ -9,6 +9,7 @@
 //! - [`liveness`]: which nodes are ready, disconnected or down, by their heartbeats and probes.
 //! - [`copies`]: which nodes run on two machines.
 //! - [`stream`]: the revision stream and assignments, derived from the store.
+//! - [`policy`]: the records of network policy, derived from labels.
 //! - [`events`]: the history of changes, for `docker events`. [`warnings`]: current problems.
 //! - [`token`]: join tokens. [`limit`]: rate limits. [`pace`]: the heartbeat interval.
 //!
@@ -29,6 +30,7 @@ pub mod limit;
 pub mod liveness;
 pub mod model;
 pub mod pace;
+pub mod policy;
 pub mod routes;
 pub mod schedule;
 pub mod store;

@@ -24,6 +24,7 @@ mod managers;
 mod node;
 mod pause;
 mod payload;
+mod removed_service;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
 pub use gateway_range::GatewayRange;
@@ -33,6 +34,7 @@ pub use node::{
     Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Silent,
 };
 pub use payload::{Payload, PayloadSpec};
+pub use removed_service::RemovedService;
 
 /// The metadata of every object. Times are milliseconds since the Unix epoch, by the proposer's
 /// clock.
@@ -340,6 +342,10 @@ pub struct Network {
     /// The revision at which a key rotation was last requested.
     #[serde(default)]
     pub rotated: Option<Revision>,
+    /// Whether the label `mesh.policy=deny` is in effect. A label that an earlier release stored is
+    /// not, because the upgrade would cut the members' traffic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub denies: bool,
 }
 
 impl Network {
@@ -400,6 +406,13 @@ pub struct Service {
     /// The same for `previous_spec`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_binds: bool,
+    /// Whether `spec` has policy labels that are in effect. Labels that an earlier release stored
+    /// are not, until one is added or changed: the upgrade alone must not cut traffic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_policy: bool,
+    /// The same for `previous_spec`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub previous_has_policy: bool,
 }
 
 impl Service {

@@ -6,6 +6,7 @@
 mod addresses;
 mod failures;
 mod jobs;
+mod policy;
 mod versions;
 
 use std::{

@@ -22,6 +22,7 @@ mod names;
 mod networks;
 mod nodes;
 mod payloads;
+mod policy;
 mod recovery;
 mod services;
 pub mod subnets;
@@ -39,13 +40,14 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{Command, Outcome, Proposal, Rejection},
     level::Level,
-    model::{Attachment, Cluster, Meta, Network, Node, Payload, Service, Task},
+    model::{Attachment, Cluster, Meta, Network, Node, Payload, RemovedService, Service, Task},
 };
 
 pub(crate) use self::{
     bindings::asks_for_bindings,
     families::Family,
     host_ports::{Claim, Claims},
+    policy::asks_for_policy,
     tasks::first_task,
 };
 
@@ -73,6 +75,9 @@ pub struct Store {
     pub nodes: Table<Node>,
     pub networks: Table<Network>,
     pub services: Table<Service>,
+    /// The removed services that still have tasks or attachments.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_services: Table<RemovedService>,
     pub tasks: Table<Task>,
     /// Secrets and configs.
     #[serde(default)]

@@ -5,6 +5,7 @@ mod hostnames;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,6 +20,7 @@ use mesh_types::{
     spec::{Labels, PortSpec, ServiceMode, TaskSpec},
     stop,
     task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState},
+    traffic::Identity,
 };
 
 use self::hostnames::HostnameInputs;
@@ -26,6 +28,7 @@ pub(crate) use self::hostnames::hostname;
 use crate::{
     level::Level,
     model::{Attachment, Network, Node, Role, Service, Stop, Task},
+    policy::PolicyIndex,
     store::{ObjectId, Store},
 };
 
@@ -60,6 +63,7 @@ pub struct RecordLog {
     /// The keys of the records that each object produces.
     sources: BTreeMap<ObjectId, Vec<RecordKey>>,
     hostname_inputs: HostnameInputs,
+    policies: PolicyIndex,
     limit: usize,
 }
 
@@ -77,6 +81,7 @@ impl Default for RecordLog {
             gaps: BTreeMap::new(),
             sources: BTreeMap::new(),
             hostname_inputs: HostnameInputs::default(),
+            policies: PolicyIndex::default(),
             limit: TOMBSTONES,
         }
     }
@@ -101,6 +106,12 @@ impl RecordLog {
             self.floor = store.revision;
         }
         self.revision = store.revision;
+        for (workload, record) in self.policies.update(store, changes.as_ref()) {
+            match record {
+                Some(record) => self.insert(Record::Policy(Arc::new(record))),
+                None => self.remove(RecordKey::Policy(workload)),
+            }
+        }
         let mut changes = changes
             .unwrap_or_else(|| store.objects().chain(self.sources.keys().copied()).collect());
         let renamed = self.hostname_inputs.affected_tasks(store, &changes);
@@ -198,12 +209,14 @@ impl RecordLog {
         use mesh_types::EndpointId;
         let all = u128::MAX;
         let ranges = match scope {
-            Scope::Cluster => [
+            Scope::Cluster => vec![
                 RecordKey::Node(NodeNumber::MIN)..=RecordKey::Node(NodeNumber::MAX),
                 RecordKey::Network(NetworkId::from_bits(0))
                     ..=RecordKey::Network(NetworkId::from_bits(all)),
+                RecordKey::Policy(Identity::from_bits(0))
+                    ..=RecordKey::Policy(Identity::from_bits(u64::MAX)),
             ],
-            Scope::Network(id) => [
+            Scope::Network(id) => vec![
                 RecordKey::Service(id, ServiceId::from_bits(0))
                     ..=RecordKey::Service(id, ServiceId::from_bits(all)),
                 RecordKey::Endpoint(id, EndpointId::MIN)..=RecordKey::Endpoint(id, EndpointId::MAX),
@@ -429,8 +442,7 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
 #[must_use]
 pub fn backends(store: &Store, service: ServiceId) -> Vec<EndpointRecord> {
     let of_tasks = store.tasks.of(service).flat_map(|task| endpoint_records(store, task));
-    let attached = store.attachments.values();
-    let attached = attached.filter(|it| it.services.values().any(|id| *id == service));
+    let attached = store.attached_for(service);
     let all = of_tasks.chain(attached.flat_map(|it| attachment_records(store, it)));
     let own = |record| match record {
         Record::Endpoint(endpoint) if endpoint.service == service => Some(endpoint),

@@ -12,6 +12,7 @@ mod lossy_paths;
 mod old_nodes;
 mod old_resolvers;
 pub mod overlaps;
+pub mod policy;
 pub mod private_only;
 mod remedy;
 mod services;
@@ -74,12 +75,14 @@ kinds! {
     Certificate "certificate" "A certificate is not renewed, or ends.";
     RootRotation "root_rotation" "The next root certificate waits for nodes.";
     DnsServer "dns_server" "A DNS server refuses, or does not answer.";
-    DnsResolver "dns_resolver" "A node's resolver process does not run.";
+    DnsResolver "dns_resolver" "A node's resolver process does not run, or cannot serve name rules.";
     DnsRate "dns_rate" "Tasks ask for names faster than they may.";
     OldResolver "old_resolver" "A worker of an earlier release resolves no host names, and knows no stacks.";
     PortClosed "port_closed" "Nothing in a task listens on a published port.";
     PortHeld "port_held" "A program of a host had a published port first.";
     BindingsIgnored "bindings_ignored" "A service of an earlier release ignores its label `mesh.publish-on`.";
+    PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";
+    PolicyPeer "policy_peer" "A rule names a service that does not exist.";
     PidsLimit "pids_limit" "A task has as many processes as it may.";
     CpuLimit "cpu_limit" "A task keeps being throttled at its CPU limit.";
     TasksMissing "tasks_missing" "Fewer tasks run than should, for a reason.";
@@ -217,6 +220,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     all.extend(old_resolvers::warning(store));
     all.extend(old_nodes::all(store));
     all.extend(full_subnets::all(store));
+    all.extend(policy::of_networks(store));
     let seals = store.networks.values().any(|network| network.spec.encrypted);
     let mut said = Vec::new();
     for node in nodes {

@@ -364,7 +364,7 @@ impl RpcHandler for Handler {
             tracing::warn!(node = %from.node, reason = OLD_COPY, "a node gets no session");
             return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
         }
-        let takes_changes = request.description.level > Level::FIRST;
+        let level = request.description.level;
         let moved = moves::follow(&manager, self.caller(), from.node, &request).await;
         moved.map_err(|error| not_proposed(&error))?;
         let described = manager.described(from.node, request.description).await;
@@ -378,7 +378,7 @@ impl RpcHandler for Handler {
                 revision: request.revision,
                 held: request.scopes,
                 tasks: NodeTasks::new(from.node),
-                takes_changes,
+                level,
                 managers: Vec::new(),
                 keys: None,
                 named: None,
@@ -637,8 +637,8 @@ struct Feed {
     revision: Revision,
     held: BTreeSet<Scope>,
     tasks: NodeTasks,
-    /// Whether the node understands incremental updates of its tasks.
-    takes_changes: bool,
+    /// What the daemon of this session understands. The store may still hold an earlier daemon's.
+    level: Level,
     managers: Vec<ManagerAddress>,
     keys: Option<(ClusterKeys, Common)>,
     /// The revision up to which the node has the names of services.
@@ -669,9 +669,11 @@ impl Feed {
         self.revision = view.delta.to;
         self.held.clone_from(&view.delta.scopes);
         let undecided = !manager.raft.leadership().borrow().has_quorum;
-        let mut update = NodeUpdate { delta: view.delta, undecided, ..NodeUpdate::default() };
+        let delta = self.level.fit_delta(view.delta);
+        let mut update = NodeUpdate { delta, undecided, ..NodeUpdate::default() };
         if let Some(changes) = view.tasks {
-            let set = if self.takes_changes { changes } else { self.tasks.whole() };
+            // Release 1 does not understand incremental updates of its tasks.
+            let set = if self.level > Level::FIRST { changes } else { self.tasks.whole() };
             let TaskSet { assigned, ended, gone } = set;
             (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
         }

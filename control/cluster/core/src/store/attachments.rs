@@ -52,6 +52,7 @@ impl Store {
         }
         self.check_attached_bindings(spec, old)?;
         let new = self.choose_attachment(node, id, spec)?;
+        self.check_attached_policy(&new)?;
         let networks = new.leases.iter().filter_map(|lease| lease.kind.network());
         if let Some(network) = self.nodes.get(&node).and_then(|it| self.out_of_reach(it, networks))
         {
@@ -68,8 +69,9 @@ impl Store {
         let fresh = new.leases.iter().filter(|lease| lacks(&before, lease)).cloned().collect();
         self.free_leases(Some(node), before.into_iter().filter(|lease| lacks(&new.leases, lease)));
         self.take_leases(at, id, Some(node), fresh);
-        self.attachments.remove(&id);
+        let served = self.attachments.remove(&id).map(|old| old.services).unwrap_or_default();
         self.attachments.insert(id, new);
+        self.prune_removed_services(served.into_values());
         Ok(Outcome::Done)
     }
 
@@ -79,6 +81,7 @@ impl Store {
             && let Some(attachment) = self.attachments.remove(&id)
         {
             self.free_leases(Some(node), attachment.leases);
+            self.prune_removed_services(attachment.services.into_values());
         }
     }
 

@@ -63,6 +63,7 @@ impl Store {
     /// Records the objects that the entry at the store's revision wrote. `before` is the previous
     /// revision.
     pub(super) fn remember_changes(&mut self, before: Revision) {
+        let removed_services = self.removed_services.take_touched();
         let Self {
             nodes, networks, services, tasks, payloads, attachments, changes, revision, ..
         } = self;
@@ -70,6 +71,7 @@ impl Store {
         let touched = (nodes.take_touched().into_iter().map(ObjectId::Node))
             .chain(networks.take_touched().into_iter().map(ObjectId::Network))
             .chain(services.take_touched().into_iter().map(ObjectId::Service))
+            .chain(removed_services.into_iter().map(ObjectId::Service))
             .chain(tasks.take_touched().into_iter().map(ObjectId::Task))
             .chain(payloads.take_touched().into_iter().map(ObjectId::Payload))
             .chain(attachments.take_touched().into_iter().map(ObjectId::Attachment));

@@ -26,11 +26,12 @@ struct Feature {
     users: fn(&Store) -> BTreeSet<&str>,
 }
 
-const FEATURES: [Feature; 4] = [
+const FEATURES: [Feature; 5] = [
     Feature { has: Level::has_nat, what: "nodes behind NAT", users: behind_nat },
     Feature { has: Level::grows_networks, what: "networks that have grown", users: grown },
     Feature { has: Level::has_sctp, what: "SCTP ports", users: with_sctp },
     Feature { has: Level::has_bindings, what: "ports on chosen addresses", users: with_bindings },
+    Feature { has: Level::has_policy, what: "network policy", users: Store::policy_users },
 ];
 
 fn behind_nat(store: &Store) -> BTreeSet<&str> {

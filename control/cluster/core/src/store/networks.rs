@@ -69,6 +69,10 @@ impl Store {
                 other.id
             )));
         }
+        let denies = self.will_deny(spec);
+        if denies {
+            self.check_nodes_enforce()?;
+        }
         let (first, second) = Wish::of(spec);
         let Subnet { range: subnet, gateway } = self.choose_subnet(first)?;
         let more_subnets = Vec::from_iter(second.map(|it| self.choose_subnet(it)).transpose()?);
@@ -89,6 +93,7 @@ impl Store {
             cursor: 0,
             cursor6: None,
             rotated: None,
+            denies,
         };
         self.networks.insert(id, network);
         if let Some(cluster) = &mut self.cluster {

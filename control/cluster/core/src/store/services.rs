@@ -22,7 +22,18 @@ use crate::{
     model::{Holder, JobRun, NodeDescription, Service, UpdateState, UpdateStatus},
 };
 
+/// Which of a spec's labels are in effect: see [`Service::binds`] and [`Service::has_policy`].
+#[derive(Clone, Copy)]
+struct InEffect {
+    bindings: bool,
+    policy: bool,
+}
+
 impl Store {
+    fn in_effect(&self, spec: &ServiceSpec, old: Option<&Service>) -> InEffect {
+        InEffect { bindings: self.will_bind(spec, old), policy: self.will_have_policy(spec, old) }
+    }
+
     pub(super) fn create_service(
         &mut self,
         at: At,
@@ -39,9 +50,9 @@ impl Store {
                 spec.name
             )));
         }
-        let binds = self.will_bind(spec, None);
+        let in_effect = self.in_effect(spec, None);
         self.check_spec(spec)?;
-        self.check_nodes(spec, binds, None)?;
+        self.check_nodes(spec, in_effect, None)?;
         let ports = self.choose_ports(id, spec, &[])?;
         let vips = self.choose_vips(spec, &[])?;
         self.move_vips(at, id, &[], &vips);
@@ -58,8 +69,10 @@ impl Store {
             update_failures: Vec::new(),
             job: JobRun::first(spec, at.now_ms),
             gateway_as_eth0: self.level.renames_gateways(),
-            binds,
+            binds: in_effect.bindings,
             previous_binds: false,
+            has_policy: in_effect.policy,
+            previous_has_policy: false,
         };
         self.services.insert(id, service);
         Ok(Outcome::Warnings(Vec::new()))
@@ -82,24 +95,23 @@ impl Store {
         if std::mem::discriminant(&old.spec.mode) != std::mem::discriminant(&spec.mode) {
             return Err(Rejection::Precondition("service mode change is not allowed".into()));
         }
-        let binds = self.will_bind(spec, Some(old));
-        self.replace_spec(at, id, spec, binds)?;
+        let in_effect = self.in_effect(spec, Some(old));
+        self.replace_spec(at, id, spec, in_effect)?;
         Ok(Outcome::Warnings(Vec::new()))
     }
 
     /// Replaces a service's spec. Tasks that become out of date are replaced according to the
-    /// update policy. A paused update resumes even if no task becomes out of date. `binds` is the
-    /// new [`Service::binds`].
+    /// update policy. A paused update resumes even if no task becomes out of date.
     fn replace_spec(
         &mut self,
         at: At,
         id: ServiceId,
         spec: &ServiceSpec,
-        binds: bool,
+        in_effect: InEffect,
     ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
-        self.check_nodes(spec, binds, Some(old))?;
+        self.check_nodes(spec, in_effect, Some(old))?;
         let ports = self.choose_ports(id, spec, &old.ports)?;
         let vips = self.choose_vips(spec, &old.vips)?;
         // A task depends on its task spec, and on which interfaces it has.
@@ -114,7 +126,9 @@ impl Store {
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
             service.previous_spec = Some(Box::new(previous));
-            service.previous_binds = std::mem::replace(&mut service.binds, binds);
+            service.previous_binds = std::mem::replace(&mut service.binds, in_effect.bindings);
+            service.previous_has_policy =
+                std::mem::replace(&mut service.has_policy, in_effect.policy);
             service.vips = vips;
             service.ports = ports;
             service.job = run;
@@ -173,7 +187,10 @@ impl Store {
         let Some(service) = self.services.get_mut(&id) else { return };
         match done {
             // The spec that failed must not become the target of a later rollback.
-            Ok(()) => (service.previous_spec, service.previous_binds) = (None, false),
+            Ok(()) => {
+                service.previous_spec = None;
+                (service.previous_binds, service.previous_has_policy) = (false, false);
+            }
             Err(refusal) => {
                 let message = format!("update paused, could not be rolled back: {refusal}");
                 service.conclude(at, UpdateState::Paused, message);
@@ -206,8 +223,9 @@ impl Store {
                 service.spec.name
             ))
         })?;
-        let binds = service.previous_binds;
-        self.replace_spec(at, id, &previous, binds)?;
+        let in_effect =
+            InEffect { bindings: service.previous_binds, policy: service.previous_has_policy };
+        self.replace_spec(at, id, &previous, in_effect)?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
         }
@@ -227,6 +245,7 @@ impl Store {
             self.release(at, task);
             self.forget(task);
         }
+        self.keep_removed_service(service);
         Ok(Outcome::Done)
     }
 
@@ -285,13 +304,16 @@ impl Store {
     fn check_nodes(
         &self,
         spec: &ServiceSpec,
-        binds: bool,
+        in_effect: InEffect,
         old: Option<&Service>,
     ) -> Result<(), Rejection> {
         if publishes_sctp(spec) && old.is_none_or(|old| !publishes_sctp(&old.spec)) {
             self.check_sctp()?;
         }
-        self.check_bindings(spec, binds, old)
+        if in_effect.policy {
+            self.check_policy(spec, old)?;
+        }
+        self.check_bindings(spec, in_effect.bindings, old)
     }
 
     /// The published ports, with unspecified port numbers chosen. Previously leased numbers are

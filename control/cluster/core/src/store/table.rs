@@ -12,7 +12,7 @@ use mesh_types::{
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::model::{Attachment, Network, Node, Payload, Place, Service, Task};
+use crate::model::{Attachment, Network, Node, Payload, Place, RemovedService, Service, Task};
 
 /// A published port.
 pub(super) type PortKey = (Protocol, u16);
@@ -178,6 +178,15 @@ impl Row for Service {
 
     fn ports(&self) -> impl Iterator<Item = PortKey> {
         self.ports.iter().chain(&self.spec.task.host_ports).map(PortSpec::key)
+    }
+}
+
+impl Row for RemovedService {
+    type Id = ServiceId;
+    type Rank = ServiceId;
+
+    fn rank(&self) -> ServiceId {
+        self.id
     }
 }
 

@@ -240,7 +240,8 @@ impl Store {
     /// Deletes a task, but only if it has ended.
     pub(super) fn forget(&mut self, id: TaskId) {
         if self.tasks.get(&id).is_some_and(|task| task.status.state.is_final()) {
-            self.tasks.remove(&id);
+            let service = self.tasks.remove(&id).map(|task| task.service);
+            self.prune_removed_services(service);
         }
     }
 

@@ -45,6 +45,11 @@ impl Board {
         if nodes {
             sources.extend(store.services.keys().copied().map(Some).chain([None]));
         }
+        // The rules of other services may name a service that was removed.
+        if sources.iter().flatten().any(|id| !store.services.contains_key(id)) {
+            sources
+                .extend(store.services.values().filter(|it| it.has_policy).map(|it| Some(it.id)));
+        }
         // The warnings about old nodes also depend on services and tasks.
         if !sources.is_empty() && old_resolvers::exist(store) {
             sources.insert(None);

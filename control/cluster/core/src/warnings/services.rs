@@ -9,7 +9,7 @@ use mesh_types::{
 };
 
 use super::{
-    Kind, Warning, held_ports, one_line,
+    Kind, Warning, held_ports, one_line, policy,
     remedy::{Diagnosis, diagnose},
 };
 use crate::{
@@ -65,6 +65,9 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         );
         said.push((Kind::BindingsIgnored, text.into()));
     }
+    let ignored = policy::ignored_labels(store, service).into_iter();
+    said.extend(ignored.map(|text| (Kind::PolicyIgnored, text.into())));
+    said.extend(policy::unknown_peers(store, service).map(|text| (Kind::PolicyPeer, text.into())));
     if !service.spec.task.container.templates && template::has_any(&service.spec.task) {
         let text = format!(
             "its tasks get `{{{{…}}}}` as it is written, as in release 1; `meshctl service \

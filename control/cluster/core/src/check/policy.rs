@@ -1,0 +1,79 @@
+//! Validation of the policy labels of services and networks.
+
+use mesh_types::{
+    policy::{DENY, Direction, Mode, POLICY, Rule, RulePeer, parse_rules},
+    spec::{NetworkSpec, ServiceSpec},
+    template::quoted,
+};
+
+use super::refuse;
+use crate::{
+    command::Rejection,
+    model::Service,
+    policy::labels::LABELS,
+    store::{Store, asks_for_policy},
+};
+
+/// The maximum number of rules in one label.
+const RULES_MAX: usize = 16_384;
+/// The maximum number of `stack=` and `label=` rules in one label. The record lists the matching
+/// services once for each of them.
+const GROUP_RULES_MAX: usize = 256;
+
+pub(super) fn check_service(
+    store: &Store,
+    spec: &ServiceSpec,
+    old: Option<&Service>,
+) -> Result<(), Rejection> {
+    if !asks_for_policy(spec, old) {
+        return Ok(());
+    }
+    refuse(Direction::BOTH.into_iter().find_map(|direction| rules_fault(spec, direction)))?;
+    let mode = spec.labels.get(POLICY).and_then(|mode| mode.parse::<Mode>().err());
+    refuse(mode.map(|why| format!("invalid label {POLICY}: {why}")))?;
+    let on_host = LABELS.iter().find(|it| spec.task.host_network && spec.labels.contains_key(**it));
+    refuse(on_host.map(|label| {
+        format!(
+            "service {} cannot have the label {label}, because its packets are the host's own in \
+             the network host: use an overlay network, or the host's firewall",
+            spec.name
+        )
+    }))?;
+    check_level(store)
+}
+
+pub(super) fn check_network(store: &Store, spec: &NetworkSpec) -> Result<(), Rejection> {
+    let Some(value) = spec.labels.get(POLICY) else { return Ok(()) };
+    let why = if spec.ingress {
+        "an ingress network has no policy: give rules to the services that publish ports".to_owned()
+    } else if value != DENY {
+        format!("a network takes only `{DENY}`, not {}; `audit` is set on services", quoted(value))
+    } else {
+        return check_level(store);
+    };
+    Err(Rejection::Invalid(format!("invalid label {POLICY} of network {}: {why}", spec.name)))
+}
+
+/// At lower levels the store must accept the labels as older managers do, without their effect. So
+/// they are refused here. At higher levels the store checks the nodes.
+fn check_level(store: &Store) -> Result<(), Rejection> {
+    if store.level.has_policy() { Ok(()) } else { store.check_nodes_enforce() }
+}
+
+fn rules_fault(spec: &ServiceSpec, direction: Direction) -> Option<String> {
+    let label = direction.label();
+    let rules = match parse_rules(spec.labels.get(label)?, direction) {
+        Ok(rules) => rules,
+        Err(error) => return Some(error.to_string()),
+    };
+    let is_group = |rule: &&Rule| matches!(rule.peer, RulePeer::Stack(_) | RulePeer::Label(..));
+    let counts = [
+        (rules.len(), RULES_MAX, "rules"),
+        (rules.iter().filter(is_group).count(), GROUP_RULES_MAX, "rules with stack= or label="),
+    ];
+    let (count, most, what) = counts.into_iter().find(|(count, most, _)| count > most)?;
+    Some(format!(
+        "invalid label {label}: it has {count} {what}: give at most {most}, by joining ports or \
+         addresses into ranges"
+    ))
+}

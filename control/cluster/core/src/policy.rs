@@ -1,0 +1,208 @@
+//! Network policy: turns the labels of services and networks into the records that nodes enforce.
+//!
+//! A workload is a service, or an attachment with an interface that serves for no service. Here it
+//! is named by its [`ObjectId`].
+
+mod index;
+pub(crate) mod labels;
+mod selector;
+
+use std::collections::BTreeSet;
+
+use mesh_types::{
+    NetworkId, ServiceId,
+    policy::{Direction, Mode, POLICY, PolicyRecord, ResolvedRule, Rule, RulePeer, parse_rules},
+    record::NO_SERVICE,
+    spec::{Labels, NetworkAttachment},
+    traffic::Identity,
+};
+
+pub(crate) use self::index::PolicyIndex;
+pub use self::labels::label_warnings;
+use self::{index::Relation, selector::Selector};
+use crate::{
+    model::Attachment,
+    store::{ObjectId, Store},
+};
+
+/// The records of all workloads that have a closed direction, as they are sent to nodes.
+#[must_use]
+pub fn records(store: &Store) -> Vec<PolicyRecord> {
+    let derived = PolicyIndex::default().update(store, None);
+    derived.into_iter().filter_map(|(_, record)| record).collect()
+}
+
+/// The record of one workload, or `None` if both of its directions are open. This reads all
+/// services, so use [`records`] for more than a few workloads.
+#[must_use]
+pub fn record_of(store: &Store, identity: Identity) -> Option<PolicyRecord> {
+    let workload = find(store, identity)?;
+    let mut selected_by = Relation::default();
+    for other in workloads(store) {
+        selected_by.set(other, Selector::all_of(store, other));
+    }
+    let is_closed = !denying_networks(store, workload).is_empty();
+    derive(store, workload, is_closed, |selector| selected_by.identities(&selector))
+}
+
+/// The sorted names of the networks whose label `mesh.policy=deny` closes a workload.
+#[must_use]
+pub fn closing_networks(store: &Store, identity: Identity) -> Vec<String> {
+    let ids = find(store, identity).map(|it| denying_networks(store, it)).unwrap_or_default();
+    let names = ids.iter().filter_map(|id| Some(store.networks.get(id)?.spec.name.clone()));
+    BTreeSet::from_iter(names).into_iter().collect()
+}
+
+/// The networks that close a workload. A service counts as a member while any of its tasks or
+/// attachments is one, because all of them share one identity.
+pub(crate) fn denying_networks(store: &Store, workload: ObjectId) -> BTreeSet<NetworkId> {
+    let mut members = vec![workload];
+    if let ObjectId::Service(id) = workload {
+        members.extend(store.tasks.of(id).map(|task| ObjectId::Task(task.id)));
+        members.extend(store.attached_for(id).map(|it| ObjectId::Attachment(it.id)));
+    }
+    let all = members.into_iter().flat_map(|member| closed_by(store, member));
+    all.filter(|(closed, _)| *closed == workload).map(|(_, network)| network).collect()
+}
+
+/// The service names in a service's rules that no service has.
+pub(crate) fn unknown_services(store: &Store, id: ServiceId, direction: Direction) -> Vec<String> {
+    let Some(service) = ServiceView::of(store, id) else { return Vec::new() };
+    let exists = |name: &str| {
+        let in_stack = service.stack.and_then(|it| store.services.named(&format!("{it}_{name}")));
+        in_stack.is_some_and(|peer| peer.spec.stack() == service.stack)
+            || store.services.named(name).is_some()
+    };
+    let names = service.rules(direction).into_iter().flatten().filter_map(|rule| match rule.peer {
+        RulePeer::Service(name) if !exists(&name) => Some(name),
+        _ => None,
+    });
+    BTreeSet::from_iter(names).into_iter().collect()
+}
+
+/// What policy reads of a service, or of a removed service whose tasks have not all ended.
+#[derive(Clone, Copy)]
+struct ServiceView<'a> {
+    name: &'a str,
+    stack: Option<&'a str>,
+    labels: &'a Labels,
+    has_policy: bool,
+}
+
+impl<'a> ServiceView<'a> {
+    fn of(store: &'a Store, id: ServiceId) -> Option<Self> {
+        if let Some(service) = store.services.get(&id) {
+            let (spec, has_policy) = (&service.spec, service.has_policy);
+            return Some(Self {
+                name: &spec.name,
+                stack: spec.stack(),
+                labels: &spec.labels,
+                has_policy,
+            });
+        }
+        let removed = store.removed_services.get(&id)?;
+        let (stack, has_policy) = (removed.stack.as_deref(), removed.has_policy);
+        Some(Self { name: &removed.name, stack, labels: &removed.labels, has_policy })
+    }
+
+    fn label(self, name: &str) -> Option<&'a String> {
+        self.labels.get(name).filter(|_| self.has_policy)
+    }
+
+    /// Labels are validated before they are stored. Should one be unreadable, it allows nothing.
+    fn rules(self, direction: Direction) -> Option<Vec<Rule>> {
+        Some(parse_rules(self.label(direction.label())?, direction).unwrap_or_default())
+    }
+
+    fn mode(self) -> Mode {
+        self.label(POLICY).and_then(|mode| mode.parse().ok()).unwrap_or_default()
+    }
+}
+
+fn workloads(store: &Store) -> impl Iterator<Item = ObjectId> {
+    let services = store.services.keys().chain(store.removed_services.keys());
+    let attachments = store.attachments.keys().copied().map(ObjectId::Attachment);
+    services.copied().map(ObjectId::Service).chain(attachments)
+}
+
+fn identity_of(workload: ObjectId) -> Option<Identity> {
+    match workload {
+        ObjectId::Service(id) => Some(Identity::of_service(id)),
+        ObjectId::Attachment(id) => Some(Identity::of_task(NO_SERVICE, id)),
+        _ => None,
+    }
+}
+
+fn find(store: &Store, identity: Identity) -> Option<ObjectId> {
+    workloads(store).find(|workload| identity_of(*workload) == Some(identity))
+}
+
+/// Whether one of an attachment's interfaces has the attachment's own identity.
+fn is_workload(attachment: &Attachment) -> bool {
+    attachment.services.len() < attachment.spec.interfaces.len()
+}
+
+/// The workloads that are closed because this object is on a denying network, with that network.
+fn closed_by(store: &Store, object: ObjectId) -> Vec<(ObjectId, NetworkId)> {
+    let of_service = |id: ServiceId, joined: &[NetworkAttachment]| {
+        Vec::from_iter(joined.iter().map(|it| (ObjectId::Service(id), it.network)))
+    };
+    let of_attachment = |attachment: &Attachment| {
+        let own = is_workload(attachment).then_some(object);
+        let mut all = Vec::new();
+        for (interface, lease) in attachment.interfaces() {
+            let service = attachment.services.get(&interface.ifname).copied();
+            all.extend(service.map(ObjectId::Service).zip(lease.kind.network()));
+            all.extend(own.zip(lease.kind.network()));
+        }
+        all
+    };
+    let joined = match object {
+        ObjectId::Service(id) => {
+            store.services.get(&id).map(|it| of_service(id, &it.spec.networks))
+        }
+        ObjectId::Task(id) => {
+            let live = store.tasks.get(&id).filter(|task| !task.status.state.is_final());
+            live.map(|task| of_service(task.service, &task.networks))
+        }
+        ObjectId::Attachment(id) => store.attachments.get(&id).map(of_attachment),
+        ObjectId::Node(_) | ObjectId::Network(_) | ObjectId::Payload(_) => None,
+    };
+    joined.into_iter().flatten().filter(|(_, network)| store.denies(*network)).collect()
+}
+
+/// A workload's record. `is_closed` says whether a network closes the workload, and `select` finds
+/// the workloads that a selector matches.
+fn derive(
+    store: &Store,
+    workload: ObjectId,
+    is_closed: bool,
+    mut select: impl FnMut(Selector) -> BTreeSet<Identity>,
+) -> Option<PolicyRecord> {
+    let (name, service) = match workload {
+        ObjectId::Service(id) => ServiceView::of(store, id).map(|it| (it.name, Some(it)))?,
+        ObjectId::Attachment(id) => (store.attachments.get(&id)?.spec.name.as_str(), None),
+        _ => return None,
+    };
+    let mut resolve = |rule: Rule| {
+        let selectors = Selector::of_peer(&rule.peer, service.and_then(|it| it.stack));
+        let found = selectors.into_iter().map(&mut select).find(|found| !found.is_empty());
+        ResolvedRule { rule, workloads: found.unwrap_or_default() }
+    };
+    let [inbound, outbound] = Direction::BOTH.map(|direction| {
+        let rules = service.and_then(|it| it.rules(direction)).or(is_closed.then(Vec::new))?;
+        Some(Vec::from_iter(rules.into_iter().map(&mut resolve)))
+    });
+    let (workload, mode) =
+        (identity_of(workload)?, service.map(ServiceView::mode).unwrap_or_default());
+    (inbound.is_some() || outbound.is_some()).then(|| PolicyRecord {
+        workload,
+        name: name.to_owned(),
+        mode,
+        inbound,
+        outbound,
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

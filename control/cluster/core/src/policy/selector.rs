@@ -1,0 +1,76 @@
+//! The keys by which rules find workloads. A workload lists every key that matches it, so a rule is
+//! resolved by a look-up and not by a scan.
+
+use std::collections::BTreeSet;
+
+use mesh_types::policy::RulePeer;
+
+use super::{ServiceView, is_workload};
+use crate::store::{ObjectId, Store};
+
+/// The names of services and containers are in lower case, because they are case-insensitive.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Selector {
+    /// A service's full name.
+    Service(String),
+    /// A stack, and a service's name without the stack's prefix.
+    InStack(String, String),
+    Stack(String),
+    Label(String, Option<String>),
+    Container(String),
+}
+
+impl Selector {
+    /// The selectors for the peer of a rule whose service is in `stack`. The first selector that
+    /// matches any workload applies.
+    pub(super) fn of_peer(peer: &RulePeer, stack: Option<&str>) -> Vec<Self> {
+        match peer {
+            RulePeer::Service(name) => {
+                let name = name.to_ascii_lowercase();
+                let own = stack.map(|stack| Self::InStack(stack.to_owned(), name.clone()));
+                own.into_iter().chain([Self::Service(name)]).collect()
+            }
+            RulePeer::Stack(name) => vec![Self::Stack(name.clone())],
+            RulePeer::Label(key, value) => vec![Self::Label(key.clone(), value.clone())],
+            RulePeer::Container(name) => vec![Self::Container(name.to_ascii_lowercase())],
+            RulePeer::Range(_)
+            | RulePeer::Name(_)
+            | RulePeer::Outside
+            | RulePeer::OwnNode
+            | RulePeer::Any => Vec::new(),
+        }
+    }
+
+    /// All selectors that match an object. An object that is no workload has none.
+    pub(super) fn all_of(store: &Store, object: ObjectId) -> BTreeSet<Self> {
+        match object {
+            ObjectId::Service(id) => {
+                ServiceView::of(store, id).map(Self::of_service).unwrap_or_default()
+            }
+            ObjectId::Attachment(id) => {
+                let own = store.attachments.get(&id).into_iter().filter(|it| is_workload(it));
+                own.map(|it| Self::Container(it.spec.name.to_ascii_lowercase())).collect()
+            }
+            _ => BTreeSet::new(),
+        }
+    }
+
+    fn of_service(service: ServiceView<'_>) -> BTreeSet<Self> {
+        let name = service.name.to_ascii_lowercase();
+        let mut all = BTreeSet::new();
+        if let Some(stack) = service.stack {
+            let short = name.strip_prefix(&format!("{}_", stack.to_ascii_lowercase()));
+            all.extend(short.map(|short| Self::InStack(stack.to_owned(), short.to_owned())));
+            all.insert(Self::Stack(stack.to_owned()));
+        }
+        all.insert(Self::Service(name));
+        for (key, value) in service.labels {
+            all.insert(Self::Label(key.clone(), None));
+            // No rule can name a value with a separator, so long lists need not be copied.
+            if !value.contains([',', '\n']) {
+                all.insert(Self::Label(key.clone(), Some(value.clone())));
+            }
+        }
+        all
+    }
+}

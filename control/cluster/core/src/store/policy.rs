@@ -1,0 +1,131 @@
+//! When the policy labels of services and networks are in effect, and for how long.
+//!
+//! Nothing here parses a rule, so a later release may extend the syntax and still apply the log in
+//! the same way.
+
+use std::collections::BTreeSet;
+
+use mesh_types::{
+    NetworkId, ServiceId,
+    policy::{ALLOW_FROM, ALLOW_TO, DENY, POLICY},
+    spec::{NetworkSpec, ServiceSpec},
+};
+
+use super::Store;
+use crate::{
+    command::Rejection,
+    level::Level,
+    model::{Attachment, RemovedService, Service},
+    policy::labels::LABELS,
+};
+
+/// Whether a spec has a policy label that `old` lacks, or has with another value.
+fn sets_label(spec: &ServiceSpec, old: Option<&Service>) -> bool {
+    LABELS.into_iter().any(|label| {
+        let value = spec.labels.get(label);
+        value.is_some() && value != old.and_then(|old| old.spec.labels.get(label))
+    })
+}
+
+/// Whether a new spec asks for policy. It does not if it merely keeps labels that an earlier
+/// release stored: see [`Service::has_policy`].
+pub(crate) fn asks_for_policy(spec: &ServiceSpec, old: Option<&Service>) -> bool {
+    sets_label(spec, old.filter(|old| !old.has_policy))
+}
+
+impl Store {
+    /// The value of [`Service::has_policy`] for a new spec.
+    pub(super) fn will_have_policy(&self, spec: &ServiceSpec, old: Option<&Service>) -> bool {
+        self.level.has_policy() && asks_for_policy(spec, old)
+    }
+
+    /// The value of [`crate::model::Network::denies`] for a new network.
+    pub(super) fn will_deny(&self, spec: &NetworkSpec) -> bool {
+        let is_asked = spec.labels.get(POLICY).is_some_and(|value| value == DENY);
+        is_asked && self.level.has_policy() && !spec.ingress
+    }
+
+    /// Whether a network closes its members.
+    pub(crate) fn denies(&self, network: NetworkId) -> bool {
+        self.networks.get(&network).is_some_and(|network| network.denies)
+    }
+
+    /// Refuses policy while a node would ignore it.
+    pub(crate) fn check_nodes_enforce(&self) -> Result<(), Rejection> {
+        let what = format!("network policy (labels {ALLOW_FROM}, {ALLOW_TO} and {POLICY})");
+        self.check_every_node(Level::has_policy, &what)
+    }
+
+    /// Checks a spec whose policy labels will be in effect. While a node is downgraded, a service
+    /// may keep or remove the labels that it has.
+    pub(super) fn check_policy(
+        &self,
+        spec: &ServiceSpec,
+        old: Option<&Service>,
+    ) -> Result<(), Rejection> {
+        match sets_label(spec, old.filter(|old| old.has_policy)) {
+            true => self.check_nodes_enforce(),
+            false => Ok(()),
+        }
+    }
+
+    /// Refuses an attachment that a denying network could not close on all its interfaces. An
+    /// interface that serves for a service has that service's rules, and one container must not
+    /// close a whole service.
+    pub(super) fn check_attached_policy(&self, new: &Attachment) -> Result<(), Rejection> {
+        let denying = new.interfaces().filter_map(|(interface, lease)| {
+            self.denies(lease.kind.network()?).then_some(interface)
+        });
+        let denying = Vec::from_iter(denying);
+        let Some(first) = denying.first() else { return Ok(()) };
+        let is_closed = |id| denying.iter().any(|it| new.services.get(&it.ifname) == Some(id));
+        let Some((ifname, _)) = new.services.iter().find(|(_, id)| !is_closed(*id)) else {
+            return Ok(());
+        };
+        Err(Rejection::Precondition(format!(
+            "container {} is on network {}, which has {POLICY}={DENY}, but its {ifname} would \
+             follow the rules of another service: name the same service on both networks, or none",
+            new.spec.name, first.network
+        )))
+    }
+
+    /// The names of the services and networks whose policy labels are in effect.
+    pub(crate) fn policy_users(&self) -> BTreeSet<&str> {
+        let services = self.services.values().filter(|service| service.has_policy);
+        let removed = self.removed_services.values().filter(|service| service.has_policy);
+        let networks = self.networks.values().filter(|network| network.denies);
+        (services.map(|service| service.spec.name.as_str()))
+            .chain(removed.map(|service| service.name.as_str()))
+            .chain(networks.map(|network| network.spec.name.as_str()))
+            .collect()
+    }
+
+    /// The attachments that are backends of a service.
+    pub(crate) fn attached_for(&self, service: ServiceId) -> impl Iterator<Item = &Attachment> {
+        self.attachments.values().filter(move |it| it.services.values().any(|id| *id == service))
+    }
+
+    fn has_members(&self, service: ServiceId) -> bool {
+        self.tasks.of(service).next().is_some() || self.attached_for(service).next().is_some()
+    }
+
+    /// Keeps a [`RemovedService`] if tasks or attachments outlive the service.
+    pub(super) fn keep_removed_service(&mut self, service: Service) {
+        let Service { id, spec, has_policy, .. } = service;
+        if self.level.has_policy() && self.has_members(id) {
+            let stack = spec.stack().map(str::to_owned);
+            let ServiceSpec { name, labels, .. } = spec;
+            self.removed_services
+                .insert(id, RemovedService { id, name, stack, labels, has_policy });
+        }
+    }
+
+    /// Drops those of these removed services that have lost their last task and attachment.
+    pub(super) fn prune_removed_services(&mut self, ids: impl IntoIterator<Item = ServiceId>) {
+        for id in ids {
+            if self.removed_services.contains_key(&id) && !self.has_members(id) {
+                self.removed_services.remove(&id);
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Warnings about policy labels that do not do what they seem to do.
+
+use mesh_types::policy::{ALLOW_FROM, ALLOW_TO, DENY, Direction, POLICY};
+
+use super::{Kind, Warning, listed};
+use crate::{
+    model::{Network, Service},
+    policy::{
+        denying_networks, label_warnings,
+        labels::{LABELS, network_label_warnings},
+        unknown_services,
+    },
+    store::{ObjectId, Store},
+};
+
+/// The warnings for the answer to a service's creation or update.
+#[must_use]
+pub fn of_service(store: &Store, service: &Service) -> Vec<String> {
+    let named = |text| format!("service {}: {text}", service.spec.name);
+    ignored_labels(store, service).into_iter().map(named).collect()
+}
+
+/// The warnings about a network's labels.
+#[must_use]
+pub fn of_network(network: &Network) -> Vec<String> {
+    let mut all = network_label_warnings(&network.spec.labels);
+    if !network.denies && network.spec.labels.contains_key(POLICY) {
+        all.push(format!(
+            "its label {POLICY} was set under an earlier release and is ignored, so its members \
+             are open; create the network again, with {POLICY}={DENY} or without the label"
+        ));
+    }
+    all.into_iter().map(|text| format!("network {}: {text}", network.spec.name)).collect()
+}
+
+pub(super) fn of_networks(store: &Store) -> impl Iterator<Item = Warning> {
+    let texts = store.networks.values().flat_map(of_network);
+    texts.map(|text| Warning::new(Kind::PolicyIgnored, &text))
+}
+
+pub(super) fn ignored_labels(store: &Store, service: &Service) -> Vec<String> {
+    let mut all = label_warnings(&service.spec);
+    let set = Vec::from_iter(LABELS.into_iter().filter(|it| service.spec.labels.contains_key(*it)));
+    if !service.has_policy && !set.is_empty() {
+        all.push(format!(
+            "its policy ({}) was set under an earlier release and is ignored; run `meshctl \
+             service update --label-rm {} {}`, and set it again if it should apply",
+            set.join(", "),
+            set.join(" --label-rm "),
+            service.spec.name
+        ));
+    } else if set == [POLICY] && denying_networks(store, ObjectId::Service(service.id)).is_empty() {
+        all.push(format!(
+            "the label {POLICY} has no effect without rules: set {ALLOW_FROM} or {ALLOW_TO}, or \
+             remove it"
+        ));
+    }
+    all
+}
+
+/// This is not part of [`of_service`], because a stack's services are created one after another.
+pub(super) fn unknown_peers(store: &Store, service: &Service) -> impl Iterator<Item = String> {
+    Direction::BOTH.into_iter().filter_map(|direction| {
+        let unknown = unknown_services(store, service.id, direction);
+        (!unknown.is_empty()).then(|| {
+            format!(
+                "its label {} names {}, but there is no such service; correct or remove the rule. \
+                 A service of another stack needs its full name, and an alias does not count",
+                direction.label(),
+                listed(&unknown)
+            )
+        })
+    })
+}
