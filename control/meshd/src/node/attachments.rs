@@ -278,10 +278,13 @@ impl Attached {
         let followed = match self.lease(&kept).await {
             Ok(new) if new.attachment.leases == kept.attachment.leases => self.save(&new),
             // `gw0` was removed with a network, or a restored store made new leases.
-            Ok(new) => match self.save(&new) {
-                Ok(()) => self.plug(&new).await,
-                failed => failed,
-            },
+            Ok(new) => {
+                self.wait_for_records(&new).await?;
+                match self.save(&new) {
+                    Ok(()) => self.plug(&new).await,
+                    failed => failed,
+                }
+            }
             Err(NotDone::Rejected(why)) => self.end(&kept, &why.to_string()).await,
             Err(why) => return Err(why),
         };
@@ -421,20 +424,25 @@ impl Attached {
         Err(error)
     }
 
-    /// Plugs in the leased interface, and then reports to its service that it is running.
-    async fn finish(&self, mut kept: Kept, key: &AttachmentKey) -> Result<(), ApiError> {
-        self.save(&kept)?;
-        namespace::prepare(&kept.path).await?;
-        // The records of the networks' services and other endpoints arrive with the attachment's
-        // own.
+    /// Waits for the records of an attachment's leases. Its rules, and the records of its networks'
+    /// services and other endpoints, arrive in the same delta or before.
+    async fn wait_for_records(&self, kept: &Kept) -> Result<(), NotDone> {
         let has = |set: &RecordSet, lease: &EndpointLease| {
             lease.kind.network().is_none_or(|on| set.endpoints.contains_key(&(on, lease.endpoint)))
         };
         let (mut records, leases) = (self.records.clone(), &kept.attachment.leases);
         let heard = records.wait_for(|set| leases.iter().all(|lease| has(set, lease)));
         if !matches!(timeout(RECORDS_TIMEOUT, heard).await, Ok(Ok(_))) {
-            return Err(NotDone::Away("none sends the records".into()).into());
+            return Err(NotDone::Away("none sends the records".into()));
         }
+        Ok(())
+    }
+
+    /// Plugs in the leased interface, and then reports to its service that it is running.
+    async fn finish(&self, mut kept: Kept, key: &AttachmentKey) -> Result<(), ApiError> {
+        self.save(&kept)?;
+        namespace::prepare(&kept.path).await?;
+        self.wait_for_records(&kept).await?;
         self.plug(&kept).await?;
         let interfaces = &mut kept.attachment.spec.interfaces;
         if interfaces.last_mut().is_some_and(|new| std::mem::take(&mut new.starting)) {

@@ -18,7 +18,7 @@ use mesh_executor::{contract::write_atomic, journal::Journal};
 use mesh_types::{
     Encryption, NodeNumber, Revision,
     nat::Nat,
-    record::{Delta, RecordSet},
+    record::{Delta, Record, RecordSet},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -211,7 +211,9 @@ impl KeptRecords {
         let all = || rmp_serde::to_vec_named(&*records()).map_err(io::Error::other);
         let mut kept = self.0.keep(&rmp_serde::to_vec_named(step)?, all);
         // A delta lost in a power cut is sent again. A reset replaces the old records, so sync it.
-        if !step.reset.is_empty() {
+        // Rules are synced too, or a node that boots without a manager would run its tasks open.
+        let sets_rules = step.upserts.iter().any(|record| matches!(record, Record::Policy(_)));
+        if sets_rules || !step.reset.is_empty() {
             kept = kept.and_then(|()| self.0.sync());
         }
         kept.context("writing the records")
@@ -252,7 +254,7 @@ fn save(dir: &Path, file: &str, bytes: &[u8]) -> Result<()> {
 mod tests {
     use mesh_types::{
         NetworkId,
-        record::{NetworkRecord, Record, Scope},
+        record::{NetworkRecord, Scope},
     };
     use serde_json::json;
 
