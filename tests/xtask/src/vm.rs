@@ -91,6 +91,7 @@ const ESSENTIAL: &[&str] = &[
     "ipvs::the_wire_is_the_same",
     "verifier::each_program",
     "dual::each_path_once",
+    "dual::policy::table::each_kind_of_path_once",
     "dual::sctp::over_a_clear",
 ];
 /// The other tests that depend much on the kernel.

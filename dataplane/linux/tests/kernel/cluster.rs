@@ -11,6 +11,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    panic::{self, AssertUnwindSafe},
     path::PathBuf,
     sync::{Arc, Mutex},
 };
@@ -54,12 +55,14 @@ pub(crate) const INGRESS_VNI: u32 = 4096;
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 200);
 pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub(crate) const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+/// How many entries of rules a node can hold.
+pub(crate) const POLICY_RULES: u32 = 8192;
 /// The MAC that [`Cluster::set_uplink_mac`] gives.
 pub(crate) const UPLINK_MAC: [u8; 6] = [0x52, 0, 0, 0, 0, 1];
 /// The router's IPv6 address on the switch.
 const ROUTER6: Ipv6Addr = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0xff);
 /// A test provokes more ICMP errors in a second than a host would send to one peer.
-const NO_RATE_LIMITS: &str = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0";
+pub(crate) const NO_RATE_LIMITS: &str = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0";
 
 /// How a node sends and receives tunnel packets, and how its programs are attached.
 #[derive(Debug, Clone, Copy, Default)]
@@ -263,6 +266,10 @@ impl Cluster {
         self.members.iter().any(|member| member.tube.is_some())
     }
 
+    pub(crate) fn records(&self) -> &RecordSet {
+        &self.records
+    }
+
     /// The cluster's records. Changes to them take effect in the next round.
     pub(crate) fn records_mut(&mut self) -> &mut RecordSet {
         &mut self.records
@@ -354,6 +361,7 @@ impl Cluster {
                 maglev: 65_536,
                 flows: 4096,
                 flows_new: 4096,
+                policy_rules: POLICY_RULES,
             },
         };
         let open = || Engine::open(config.clone()).unwrap_or_else(|error| panic!("{error}"));
@@ -368,6 +376,20 @@ impl Cluster {
         let mut engine = inside(&member.netns, || Engine::open(member.config.clone()).unwrap());
         engine.restore(member.engine.leases().to_vec());
         member.engine = engine;
+    }
+
+    /// Like [`Self::restart`], and runs `work` while the node has no engine.
+    pub(crate) fn restart_after(&mut self, number: u64, work: impl FnOnce(&Self)) {
+        let index = number as usize - 1;
+        let mut member = self.members.remove(index);
+        let leases = member.engine.leases().to_vec();
+        drop(member.engine);
+        // The node must be a member again before a panic drops the cluster, or its pins would stay.
+        let result = panic::catch_unwind(AssertUnwindSafe(|| work(self)));
+        member.engine = inside(&member.netns, || Engine::open(member.config.clone()).unwrap());
+        member.engine.restore(leases);
+        self.members.insert(index, member);
+        result.unwrap_or_else(|cause| panic::resume_unwind(cause));
     }
 
     /// Restarts a node with another `publish_on`, and runs a round on it.
@@ -447,10 +469,20 @@ impl Cluster {
         &mut self,
         name: &'static str,
         on: u64,
-        mut interfaces: [InterfaceSpec; 2],
+        interfaces: [InterfaceSpec; 2],
         backend: bool,
     ) {
-        let service = if backend { WEB } else { OTHER };
+        self.plug_as(name, on, interfaces, if backend { WEB } else { OTHER });
+    }
+
+    /// Like [`Self::plug`], for a task of any service.
+    pub(crate) fn plug_as(
+        &mut self,
+        name: &'static str,
+        on: u64,
+        mut interfaces: [InterfaceSpec; 2],
+        service: ServiceId,
+    ) {
         // The overlay interface is left to get its identity from its record.
         interfaces[1].identity = Identity::of_service(service);
         let netns = self.netns(name);
@@ -598,6 +630,7 @@ impl Cluster {
     pub(crate) fn round(&mut self, number: u64) -> Report {
         let report = self.drive(number, |engine| block_on(engine.round()));
         assert!(report.is_converged(), "n{number}: {:#?}", report.failures);
+        assert!(report.policy_failures.is_empty(), "n{number}: {:#?}", report.policy_failures);
         report
     }
 
@@ -626,6 +659,11 @@ impl Cluster {
     pub(crate) fn on<T: Send>(&self, number: u64, work: impl FnOnce(&Engine) -> T + Send) -> T {
         let member = self.members.iter().find(|member| member.number == number).unwrap();
         inside(&member.netns, || work(&member.engine))
+    }
+
+    /// The directory of all of a node's pins.
+    pub(crate) fn pin_dir(&self, number: u64) -> PathBuf {
+        self.members[number as usize - 1].pins.clone()
     }
 
     /// The pin of one of a node's maps.

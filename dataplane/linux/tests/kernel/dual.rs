@@ -9,6 +9,7 @@ mod fragments;
 mod host;
 mod ipv6;
 mod networks;
+mod policy;
 mod sctp;
 mod traffic;
 

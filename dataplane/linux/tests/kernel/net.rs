@@ -276,7 +276,7 @@ impl Connection {
 
 /// Connects a socket in the calling thread's namespace from port `own`, which sockets to other
 /// peers may share. With 0, the kernel chooses the port.
-fn connected(kind: SockType, own: u16, to: SocketAddr) -> io::Result<OwnedFd> {
+pub(crate) fn connected(kind: SockType, own: u16, to: SocketAddr) -> io::Result<OwnedFd> {
     let family = Family::of(to.ip());
     let socket = socket(family.domain(), kind, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, ReuseAddr, &true)?;
@@ -415,10 +415,15 @@ fn is_listening(netns: &str, table: &str, port: u16) -> bool {
 
 /// How many resets a namespace has sent.
 pub(crate) fn resets(netns: &str) -> u64 {
+    snmp(netns, "Tcp", "OutRsts")
+}
+
+/// Reads a counter of a namespace's own stack.
+pub(crate) fn snmp(netns: &str, layer: &str, counter: &str) -> u64 {
     let text = inside(netns, || fs::read_to_string("/proc/thread-self/net/snmp")).unwrap();
-    let mut tcp = text.lines().filter_map(|line| line.strip_prefix("Tcp: "));
-    let (names, values) = (tcp.next().unwrap(), tcp.next().unwrap());
-    let at = names.split(' ').position(|name| name == "OutRsts").unwrap();
+    let mut lines = text.lines().filter_map(|line| line.strip_prefix(layer)?.strip_prefix(": "));
+    let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
+    let at = names.split(' ').position(|name| name == counter).unwrap();
     values.split(' ').nth(at).unwrap().parse().unwrap()
 }
 

@@ -113,6 +113,7 @@ impl Node {
                 maglev: 16_384,
                 flows: 1024,
                 flows_new: 1024,
+                policy_rules: 1024,
             },
         }
     }

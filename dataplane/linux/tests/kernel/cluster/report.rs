@@ -37,7 +37,7 @@ impl Cluster {
         risen(&before, &self.members[index].engine.counters())
     }
 
-    pub(super) fn report(&self) -> String {
+    pub(crate) fn report(&self) -> String {
         let mut text = format!("The nodes have counted:\n{}", self.all_counters());
         let what = self.step.lock().unwrap().what.clone();
         if !what.is_empty() {

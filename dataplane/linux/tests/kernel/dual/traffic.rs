@@ -32,14 +32,14 @@ const WEB: Peer = Peer::Workload(Identity::of_service(node::WEB));
 const OTHER: Peer = Peer::Workload(Identity::of_service(cluster::OTHER));
 
 /// Connections and refusals by key.
-type Sums = BTreeMap<TrafficKey, (u64, u64)>;
+pub(super) type Sums = BTreeMap<TrafficKey, (u64, u64)>;
 
-fn traffic(cluster: &Cluster, node: u64) -> Traffic {
+pub(super) fn traffic(cluster: &Cluster, node: u64) -> Traffic {
     cluster.on(node, Engine::traffic)
 }
 
-fn key(source: Peer, destination: Peer, protocol: Protocol, port: u16) -> TrafficKey {
-    TrafficKey { source, destination, protocol, port: Some(port) }
+pub(super) fn key(source: Peer, destination: Peer, protocol: Protocol, port: u16) -> TrafficKey {
+    TrafficKey { source, destination, protocol, port: Some(port), violation: None }
 }
 
 /// One connection of TCP and one of UDP.
@@ -47,7 +47,7 @@ fn both(source: Peer, destination: Peer, port: u16, refused: u64) -> Sums {
     [Tcp, Udp].map(|protocol| (key(source, destination, protocol, port), (1, refused))).into()
 }
 
-fn sums(cluster: &Cluster) -> Sums {
+pub(super) fn sums(cluster: &Cluster) -> Sums {
     let mut sums = Sums::new();
     for entry in [1, 2].into_iter().flat_map(|node| traffic(cluster, node).read().unwrap().entries)
     {
@@ -59,7 +59,11 @@ fn sums(cluster: &Cluster) -> Sums {
 
 /// Asserts that `work` adds exactly this to the counts of the whole cluster.
 #[track_caller]
-fn assert_adds<T>(cluster: &Cluster, expected: impl Into<Sums>, work: impl FnOnce() -> T) {
+pub(super) fn assert_adds<T>(
+    cluster: &Cluster,
+    expected: impl Into<Sums>,
+    work: impl FnOnce() -> T,
+) {
     let (before, expected) = (sums(cluster), expected.into());
     work();
     let mut added = Sums::new();
@@ -77,7 +81,7 @@ fn assert_adds<T>(cluster: &Cluster, expected: impl Into<Sums>, work: impl FnOnc
 }
 
 /// Sends the same SYN and the same datagram three times each.
-fn retransmit(cluster: &Cluster, (name, own): (&str, IpAddr), to: IpAddr, port: u16) {
+pub(super) fn retransmit(cluster: &Cluster, (name, own): (&str, IpAddr), to: IpAddr, port: u16) {
     cluster.step(format!("retransmissions from {name} to port {port} of {to}"));
     for transport in [Transport::Tcp(TCP_SYN), Transport::Udp] {
         let packet = Packet::new((own, unique_port()), (to, port), transport, Vec::new());

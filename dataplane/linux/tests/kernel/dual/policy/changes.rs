@@ -1,0 +1,150 @@
+//! Tests what a change of the rules does to open connections.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use mesh_ebpf_abi::policy::{self as abi, Name, Resolved};
+use mesh_linux::{ResolvedNames, monotonic_ns};
+use mesh_types::policy::{Mode, NamePattern};
+
+use super::{
+    HIGH, ISOLATED, OPEN, SPARE, Site, all,
+    connections::{End, Streams, assert_receives, udp_client, udp_server},
+    identity, named,
+    paths::{Path, Target, each_kind, paths},
+};
+use crate::family::Family;
+
+#[test]
+fn open_connections_follow_the_rules() {
+    Site::new("policy-changes").run(named![
+        a_first_label_resets_only_forbidden_connections,
+        removing_a_rule_resets_its_connections,
+        removing_the_last_label_keeps_connections,
+        evicted_connections_continue,
+        audited_connections_end_when_rules_are_enforced,
+        forbidden_udp_flows_end,
+        a_connection_to_a_name_outlives_the_answer,
+    ]);
+}
+
+/// The programs have not seen these connections begin. If they mistook the client for the server,
+/// they would compare the rule with the client's port.
+pub(super) fn a_first_label_resets_only_forbidden_connections(site: &mut Site) {
+    let paths = each_kind();
+    for (from, to, ports, first) in [
+        ("any:50051", OPEN, [HIGH, SPARE], End::Client),
+        ("any:82", OPEN, [SPARE, HIGH], End::Server),
+        (OPEN, "any:82", [SPARE, HIGH], End::Client),
+        (OPEN, "any:50051", [HIGH, SPARE], End::Server),
+    ] {
+        let [mut allowed, mut forbidden] = ports.map(|it| Streams::open(&site.cluster, &paths, it));
+        site.enforce(&all(from, to));
+        assert_eq!(allowed.check(&site.cluster, first), paths.len());
+        assert!(forbidden.check(&site.cluster, first) < paths.len() / 2);
+        site.enforce(&[]);
+    }
+}
+
+fn removing_a_rule_resets_its_connections(site: &mut Site) {
+    let paths = each_kind();
+    for first in [End::Client, End::Server] {
+        site.enforce(&all("any:82, any:50051", "any:82, any:50051"));
+        let mut streams = [SPARE, HIGH].map(|port| Streams::open(&site.cluster, &paths, port));
+        site.enforce(&all("any:50051", "any:50051"));
+        assert_eq!(streams.each_mut().map(|it| it.check(&site.cluster, first)), [0, paths.len()]);
+    }
+}
+
+fn removing_the_last_label_keeps_connections(site: &mut Site) {
+    let paths = each_kind();
+    site.enforce(&all("any:82", "any:82"));
+    let mut streams = Streams::open(&site.cluster, &paths, SPARE);
+    site.enforce(&[]);
+    assert_eq!(streams.check(&site.cluster, End::Server), paths.len());
+    assert_eq!(site.check(&paths), 4 * paths.len());
+}
+
+fn evicted_connections_continue(site: &mut Site) {
+    let paths = each_kind();
+    site.enforce(&all("any:50051", "any:50051"));
+    let mut streams = Streams::open(&site.cluster, &paths, HIGH);
+    for first in [End::Server, End::Client] {
+        site.empty(abi::STREAMS);
+        assert_eq!(streams.check(&site.cluster, first), paths.len());
+    }
+}
+
+fn audited_connections_end_when_rules_are_enforced(site: &mut Site) {
+    let paths = each_kind();
+    let older = Streams::open(&site.cluster, &paths, SPARE);
+    site.apply(&ISOLATED, Mode::Audit);
+    let mut streams = [older, Streams::open(&site.cluster, &paths, HIGH)];
+    assert_eq!(streams.each_mut().map(|it| it.check(&site.cluster, End::Server)), [paths.len(); 2]);
+    site.enforce(&ISOLATED);
+    assert_eq!(streams.each_mut().map(|it| it.check(&site.cluster, End::Client)), [0; 2]);
+}
+
+fn forbidden_udp_flows_end(site: &mut Site) {
+    let allowing = all("any:82/udp", "any:82/udp");
+    let servers = ["a", "d", "r", "n1", "client"].map(|it| (it, udp_server(&site.cluster, it)));
+    let servers = BTreeMap::from(servers);
+    let open = |path| (path, udp_client(&site.cluster, &path, SPARE), &servers[path.server()]);
+    let flows: Vec<_> = each_kind().into_iter().map(open).collect();
+    let exchange = |text: &str| {
+        let sources = flows.iter().map(|(path, client, server)| {
+            client.send(text.as_bytes()).unwrap();
+            let source = assert_receives(path, server, text);
+            server.send_to(text.as_bytes(), source).unwrap();
+            assert_receives(path, client, text);
+            source
+        });
+        sources.collect::<Vec<_>>()
+    };
+    exchange("without rules");
+    site.enforce(&allowing);
+    let sources = exchange("allowed");
+    site.enforce(&ISOLATED);
+    for ((path, client, server), source) in flows.iter().zip(sources) {
+        let reply = || server.send_to(b"forbidden", source).unwrap();
+        site.prober.assert_drops(&format!("the reply of {path}"), reply);
+        let request = || client.send(b"forbidden").unwrap();
+        site.prober.assert_drops(&format!("the request of {path}"), request);
+    }
+    site.enforce(&allowing);
+    exchange("allowed again");
+}
+
+fn a_connection_to_a_name_outlives_the_answer(site: &mut Site) {
+    const NAME: &str = "api.example.com";
+    const RULES: &str = "api.example.com:80, *.example.com:81/udp, api.example.com:82";
+    let mut names = ResolvedNames::default();
+    names.follow(&site.cluster.pin_dir(2)).unwrap();
+    let now = (monotonic_ns() / 1_000_000_000) as u32;
+    let answer = |address: IpAddr, until_secs| {
+        let mut resolved = Resolved::default();
+        for (slot, pattern) in resolved.iter_mut().zip(["*.example.com", NAME]) {
+            *slot = Name { id: pattern.parse::<NamePattern>().unwrap().id(), until_secs };
+        }
+        names.put(identity("db"), address, &resolved).unwrap();
+    };
+    let by_address = paths(&[("d", Target::Outside)]);
+    let by_name: Vec<_> = by_address.iter().map(|it| Path { name: Some(NAME), ..*it }).collect();
+
+    site.enforce(&all(OPEN, RULES));
+    assert_eq!(site.check(&by_address), 0);
+    Family::BOTH.iter().for_each(|family| answer(family.client(), now + 3600));
+    assert_eq!(site.check(&by_name), 4);
+    // The answer holds neither for another service nor for another address.
+    assert_eq!(site.check(&paths(&[("b", Target::Outside), ("d", Target::Host(1))])), 0);
+
+    let mut streams = Streams::open(&site.cluster, &by_name, SPARE);
+    (0..1000_u16).map(u16::to_be_bytes).for_each(|[x, y]| answer([198, 18, x, y].into(), now + 60));
+    Family::BOTH.iter().for_each(|family| answer(family.client(), now - 2));
+    assert_eq!(site.check(&by_address), 0);
+    assert_eq!(streams.check(&site.cluster, End::Client), 2);
+    site.empty(abi::RESOLVED);
+    site.enforce(&all(OPEN, "api.example.com:82"));
+    assert_eq!(streams.check(&site.cluster, End::Server), 2);
+    site.enforce(&all(OPEN, "api.example.com:80"));
+    assert_eq!(streams.check(&site.cluster, End::Client), 0);
+}

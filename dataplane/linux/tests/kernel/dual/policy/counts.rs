@@ -1,0 +1,171 @@
+//! Tests that each violation is counted once, under its peers and the rules that forbid it.
+
+use std::{net::IpAddr, time::Duration};
+
+use mesh_ebpf_abi::{Counter, traffic as abi};
+use mesh_ebpf_core::wire::TCP_SYN;
+use mesh_types::{
+    net::Protocol::{Tcp, Udp},
+    policy::{
+        Direction::{self, Inbound, Outbound},
+        Mode, Violation,
+    },
+    traffic::{Outcome, Peer, TrafficKey},
+};
+
+use super::{
+    CLOSED, ISOLATED, OPEN, SPARE, Site, all,
+    connections::udp_client,
+    named,
+    paths::{
+        Path,
+        Target::{Outside, Published, Task, Vip},
+        each_kind, paths, workload,
+    },
+};
+use crate::{
+    dual::{
+        ask,
+        traffic::{Sums, assert_adds, key, retransmit, sums, traffic},
+    },
+    family::Family::V4,
+    host::eventually,
+    net::{Server, exchange_udp, send_packets},
+    packet::{Packet, Transport},
+};
+
+#[test]
+fn violations_are_counted() {
+    Site::new("policy-counts").run(named![
+        a_denial_is_counted_once,
+        a_listener_gets_denials,
+        audit_passes_and_counts,
+        expected_probes_are_not_counted,
+        denials_survive_a_flood,
+    ]);
+}
+
+/// One connection of TCP and one of UDP to the port [`SPARE`].
+fn both(path: &Path, violation: Option<Violation>) -> Sums {
+    let peer = |name| match workload(name) {
+        Some(identity) => Peer::Workload(identity),
+        None if name == "client" => Peer::Outside(path.family.client()),
+        None => Peer::Node,
+    };
+    let key = |protocol| key(peer(path.from), peer(path.server()), protocol, SPARE);
+    [Tcp, Udp].map(|protocol| (TrafficKey { violation, ..key(protocol) }, (1, 0))).into()
+}
+
+/// Asserts that a SYN and a datagram, each sent three times, count as two denied connections.
+fn assert_denied(site: &Site, path: &Path, direction: Direction) {
+    let own = udp_client(&site.cluster, path, SPARE).local_addr().unwrap().ip();
+    let counter = match direction {
+        Inbound => Counter::DropPolicyInbound,
+        Outbound => Counter::DropPolicyOutbound,
+    };
+    let (to, before) = (path.to(SPARE), site.prober.counted(counter));
+    let expected = both(path, Some(Violation { direction, mode: Mode::Enforce }));
+    assert_adds(&site.cluster, expected, || {
+        retransmit(&site.cluster, (path.from, own), to.ip(), to.port());
+        eventually("each packet is dropped", || site.prober.counted(counter) >= before + 6);
+    });
+}
+
+fn a_denial_is_counted_once(site: &mut Site) {
+    site.enforce(&all("none", OPEN));
+    for path in each_kind().iter().filter(|path| workload(path.server()).is_some()) {
+        assert_denied(site, path, Inbound);
+    }
+    site.enforce(&all(OPEN, "none"));
+    for path in each_kind().iter().filter(|path| workload(path.from).is_some()) {
+        assert_denied(site, path, Outbound);
+    }
+}
+
+fn a_listener_gets_denials(site: &mut Site) {
+    site.enforce(&all("none", OPEN));
+    let mut listener = traffic(&site.cluster, 1).subscribe().unwrap();
+    for path in &paths(&[("d", Task("a"))]) {
+        assert_denied(site, path, Inbound);
+        let (events, lost) = listener.take().unwrap();
+        let seen: Vec<_> = events.iter().map(|event| (event.server, event.outcome)).collect();
+        assert_eq!((seen, lost), (vec![(path.to(SPARE), Outcome::Denied); 2], 0));
+    }
+}
+
+fn audit_passes_and_counts(site: &mut Site) {
+    site.apply(&ISOLATED, Mode::Audit);
+    let Site { cluster, prober } = &*site;
+    let _servers = ["a", "client"].map(|it| Server::start_dual(it, &cluster.netns(it), SPARE));
+    let (drops, audited) = (prober.drops(), prober.counted(Counter::PolicyAudited));
+    for path in &paths(&[
+        ("c", Task("a")),
+        ("d", Vip),
+        ("a", Vip),
+        ("client", Published(2)),
+        ("d", Published(2)),
+        ("n1", Published(1)),
+        ("d", Outside),
+    ]) {
+        let (to, mut expected) = (path.to(SPARE), both(path, None));
+        for (end, direction) in [(path.from, Outbound), (path.server(), Inbound)] {
+            if workload(end).is_some() {
+                expected.extend(both(path, Some(Violation { direction, mode: Mode::Audit })));
+            }
+        }
+        assert_adds(cluster, expected, || ask(cluster, path.from, to.ip(), to.port()));
+    }
+    assert_eq!(prober.drops(), drops);
+    assert!(prober.counted(Counter::PolicyAudited) > audited);
+}
+
+/// A task cannot hide by marking its packets, because the mark counts only while probes are due.
+fn expected_probes_are_not_counted(site: &mut Site) {
+    site.enforce(&[("web", "db", OPEN)]);
+    let Site { cluster, prober } = &*site;
+    let _server = Server::start_dual("a", &cluster.netns("a"), SPARE);
+    let total = || sums(cluster).values().map(|sum| sum.0).sum::<u64>();
+    let counted_probes = || {
+        let before = total();
+        for path in &paths(&[("d", Vip), ("c", Vip)]) {
+            let socket = udp_client(cluster, path, SPARE);
+            mesh_linux::mark_as_probe(&socket, path.family != V4).unwrap();
+            if path.from == "d" {
+                exchange_udp(&socket, 5).unwrap();
+            } else {
+                prober.assert_drops("a forbidden probe", || socket.send(b"probe").unwrap());
+            }
+        }
+        total() - before
+    };
+    assert_eq!(counted_probes(), 4);
+    for node in [1, 2] {
+        traffic(cluster, node).expect_probes(Duration::from_secs(60));
+    }
+    assert_eq!(counted_probes(), 0);
+}
+
+/// Allowed clients use up their quota of addresses, and then their table fills up.
+fn denials_survive_a_flood(site: &mut Site) {
+    site.enforce(&[("web", "outside:83", OPEN)]);
+    let first = traffic(&site.cluster, 1);
+    first.expire(Duration::ZERO).unwrap();
+    let calls = paths(&[("client", Published(1))]);
+    assert_denied(site, &calls[0], Inbound);
+    let before = sums(&site.cluster);
+
+    let to = calls[0].to(CLOSED);
+    let syn = |host| {
+        let from = (IpAddr::from([198, 18, 0, host]), 5000);
+        Packet::new(from, to, Transport::Tcp(TCP_SYN), Vec::new()).bytes()
+    };
+    send_packets(&site.cluster.netns("router"), to.ip(), &(1..=200).map(syn).collect::<Vec<_>>());
+    eventually("the flood is folded", || first.read().unwrap().folded >= 200 - abi::QUOTA);
+    let table = site.map(1, abi::COUNTS);
+    for nth in 0..u128::from(abi::CAPACITY) {
+        let _ = table.put(&[nth.to_ne_bytes(), [0; 16]].concat(), &[0; 32]);
+    }
+    assert_denied(site, &calls[1], Inbound);
+    let after = sums(&site.cluster);
+    assert!(before.iter().all(|(key, sum)| after.get(key) == Some(sum)), "{before:?} changed");
+}
