@@ -41,7 +41,7 @@ mod underlay;
 mod unlink;
 mod xfrm;
 
-pub use bpf::{BpfPath, MapSizes};
+pub use bpf::{BpfPath, MapSizes, ResolvedNames};
 pub use bpf_sys::RawMap;
 pub use engine::{
     AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, TAP_NAME, monotonic_ns,
@@ -57,6 +57,6 @@ pub use publish::PublishOn;
 pub use reserved::leave_free_ports;
 pub use sockets::{accept_queues, listeners};
 pub use trace::{Sender, Tap, Traced};
-pub use traffic::{Subscription, Traffic};
+pub use traffic::{Subscription, Traffic, mark_as_probe};
 pub use underlay::{HostRoutes, read_host_routes, uplink_mtu};
 pub use xfrm::{Installed, KernelConfig, KernelError, KernelSealer, PeerUsage, Usage};

@@ -8,6 +8,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
+    os::fd::AsFd,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
@@ -15,11 +16,16 @@ use std::{
     time::Duration,
 };
 
-use mesh_ebpf_abi::traffic::{self as abi, Counts, Event, Key, state};
+use mesh_ebpf_abi::{
+    policy::{AUDIT, INBOUND, OUTBOUND},
+    traffic::{self as abi, Counts, Event, Key, state},
+};
 use mesh_types::{
+    policy::{Direction, Mode, Violation},
     record::narrow,
     traffic::{ConnectionEvent, Identity, Outcome, Peer, TrafficCounts, TrafficEntry, TrafficKey},
 };
+use nix::sys::socket::{setsockopt, sockopt};
 
 use self::expiry::Usage;
 use crate::{
@@ -31,6 +37,20 @@ use crate::{
 /// How long the programs queue events after the last request for them. They outlive the daemon, so
 /// they must stop by themselves.
 const LISTEN_NS: u64 = 5_000_000_000;
+const POOLS: [u32; 4] =
+    [state::ADDRESSES, state::EXTRA_PORTS, state::VIOLATION_ADDRESSES, state::VIOLATION_PORTS];
+
+/// Marks a socket's packets as probes: see [`Traffic::expect_probes`].
+///
+/// # Errors
+/// Fails if the kernel rejects the call.
+pub fn mark_as_probe(socket: &impl AsFd, is_ipv6: bool) -> io::Result<()> {
+    let class = i32::from(abi::PROBE_TOS);
+    Ok(match is_ipv6 {
+        true => setsockopt(socket, sockopt::Ipv6TClass, &class),
+        false => setsockopt(socket, sockopt::Ipv4Tos, &class),
+    }?)
+}
 
 /// A handle on a node's counts of connections.
 #[derive(Debug, Clone)]
@@ -39,6 +59,7 @@ pub struct Traffic(Arc<Maps>);
 #[derive(Debug)]
 struct Maps {
     counts: RawMap,
+    violations: RawMap,
     quotas: RawMap,
     events: RawMap,
     state: SharedArray,
@@ -48,6 +69,7 @@ struct Maps {
 impl Traffic {
     pub(crate) fn new(
         counts: RawMap,
+        violations: RawMap,
         quotas: RawMap,
         events: RawMap,
         state: SharedArray,
@@ -55,8 +77,14 @@ impl Traffic {
         if state.len() < state::LEN as usize {
             return Err(io::Error::other("the map has too few entries: remove its pin"));
         }
-        let this =
-            Self(Arc::new(Maps { counts, quotas, events, state, is_subscribed: false.into() }));
+        let this = Self(Arc::new(Maps {
+            counts,
+            violations,
+            quotas,
+            events,
+            state,
+            is_subscribed: false.into(),
+        }));
         // The time of an earlier daemon stays, because its counts do.
         let _ = this.state(state::SINCE_NS).compare_exchange(0, monotonic_ns(), SeqCst, SeqCst);
         Ok(this)
@@ -66,12 +94,21 @@ impl Traffic {
         &self.0.state.slots()[index as usize]
     }
 
-    /// Reads the cumulative counts.
+    /// Leaves connections with the [mark](mark_as_probe) of a probe uncounted, if they begin within
+    /// `time`. Any program can set that mark, so at other times it has no effect.
+    pub fn expect_probes(&self, time: Duration) {
+        let time = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        self.state(state::PROBES_UNTIL_NS).store(monotonic_ns().saturating_add(time), SeqCst);
+    }
+
+    /// Reads the cumulative counts, including those of violations.
     ///
     /// # Errors
     /// Fails if the kernel rejects the call.
     pub fn read(&self) -> io::Result<TrafficCounts> {
-        let (found, now) = (dump::<Counts>(&self.0.counts)?, monotonic_ns());
+        let mut found = dump::<Counts>(&self.0.counts)?;
+        found.append(&mut dump(&self.0.violations)?);
+        let now = monotonic_ns();
         let since = |then: u64| Duration::from_nanos(now.saturating_sub(then));
         let entry = |(key, counts): (Key, Counts)| {
             Some(TrafficEntry {
@@ -95,27 +132,30 @@ impl Traffic {
 
     /// Removes the entries that have been idle for `max_idle`, and returns their number. Where room
     /// has run out, outside addresses go after ten minutes, and so do ports that were called only
-    /// once or always refused.
+    /// once or always refused, and all entries of a table that is three quarters full.
     ///
     /// The quotas are counted anew, so the next call corrects a race with the programs.
     ///
     /// # Errors
     /// Fails if the kernel rejects a call.
     pub fn expire(&self, max_idle: Duration) -> io::Result<usize> {
-        let Maps { counts, quotas, .. } = &*self.0;
+        let Maps { counts, violations, quotas, .. } = &*self.0;
         let mut charged = dump::<u64>(quotas)?;
-        let mut entries = dump::<Counts>(counts)?;
-        let mut removed = 0;
-        for key in expiry::expired(&entries, monotonic_ns(), max_idle) {
-            // A connection may have arrived since the table was read.
-            let current = counts.get(&bytes(&key))?.and_then(|value| parse::<Counts>(&value));
-            if current.as_ref() == entries.get(&key) {
-                counts.delete(&bytes(&key))?;
-                entries.remove(&key);
-                removed += 1;
+        let (mut kept, mut removed) = (Vec::new(), 0);
+        for table in [counts, violations] {
+            let mut entries = dump::<Counts>(table)?;
+            for key in expiry::expired(&entries, monotonic_ns(), max_idle) {
+                // A connection may have arrived since the table was read.
+                let current = table.get(&bytes(&key))?.and_then(|value| parse::<Counts>(&value));
+                if current.as_ref() == entries.get(&key) {
+                    table.delete(&bytes(&key))?;
+                    entries.remove(&key);
+                    removed += 1;
+                }
             }
+            kept.extend(entries.into_keys());
         }
-        let usage = Usage::of(entries.keys());
+        let usage = Usage::of(kept.iter());
         for unused in charged.keys().filter(|quota| !usage.quotas.contains_key(quota)) {
             quotas.delete(&bytes(unused))?;
         }
@@ -124,7 +164,7 @@ impl Traffic {
                 quotas.put(&bytes(quota), &bytes(used))?;
             }
         }
-        for pool in [state::ADDRESSES, state::EXTRA_PORTS] {
+        for pool in POOLS {
             self.state(pool).store(usage.pool(pool), SeqCst);
         }
         Ok(removed)
@@ -185,7 +225,8 @@ impl Drop for Subscription {
 }
 
 fn dump<V: Plain>(map: &RawMap) -> io::Result<BTreeMap<Key, V>> {
-    let entries = map.dump(abi::CAPACITY as usize)?;
+    // The largest table is that of the quotas.
+    let entries = map.dump(2 * abi::CAPACITY as usize)?;
     Ok(entries.iter().filter_map(|(key, value)| parse(key).zip(parse(value))).collect())
 }
 
@@ -205,15 +246,28 @@ fn decode_key(key: &Key) -> Option<TrafficKey> {
     let (source, destination) = if key.outbound == 0 { (peer, workload) } else { (workload, peer) };
     let protocol = protocol_of(key.protocol.try_into().ok()?)?;
     let port = (key.port_be != 0).then_some(u16::from_be(key.port_be));
-    Some(TrafficKey { source, destination, protocol, port })
+    let mode = if key.violation & AUDIT == 0 { Mode::Enforce } else { Mode::Audit };
+    let violation = match key.violation & !AUDIT {
+        0 => None,
+        INBOUND => Some(Violation { direction: Direction::Inbound, mode }),
+        OUTBOUND => Some(Violation { direction: Direction::Outbound, mode }),
+        _ => return None,
+    };
+    Some(TrafficKey { source, destination, protocol, port, violation })
 }
 
 fn decode_event(event: &Event) -> Option<ConnectionEvent> {
+    let key = decode_key(&event.key)?;
     Some(ConnectionEvent {
         at_ns: event.at_ns,
-        key: decode_key(&event.key)?,
+        key,
         client: SocketAddr::new(address(event.client), u16::from_be(event.client_port_be)),
         server: SocketAddr::new(address(event.server), u16::from_be(event.server_port_be)),
-        outcome: if event.refused == 0 { Outcome::Opened } else { Outcome::Refused },
+        outcome: match key.violation.map(|violation| violation.mode) {
+            Some(Mode::Enforce) => Outcome::Denied,
+            Some(Mode::Audit) => Outcome::Audited,
+            None if event.refused == 0 => Outcome::Opened,
+            None => Outcome::Refused,
+        },
     })
 }

@@ -22,6 +22,9 @@ pub struct DoctorRequest {
     /// Whether the node reports its addresses.
     #[serde(default)]
     pub addresses: bool,
+    /// Announces probes from any node, which this node then leaves out of its flows.
+    #[serde(default)]
+    pub expect_probes: bool,
 }
 
 /// One check.

@@ -1,6 +1,7 @@
 //! Who talks to whom: the connections that a node's BPF programs count.
 //!
-//! Each connection is counted on one node, so a cluster's figures are the sums of its nodes'.
+//! Each connection is counted on one node, so a cluster's figures are the sums of its nodes'. Only
+//! an audited connection is counted again, by each end whose rules forbid it.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -12,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ids::{ServiceId, TaskId},
     net::Protocol,
+    policy::Violation,
     record::{EndpointRecord, NO_SERVICE},
 };
 
@@ -90,6 +92,10 @@ pub struct TrafficKey {
     /// The server's own port, after any translation. `None` stands for the ports for which the node
     /// had no room, as in a port scan.
     pub port: Option<u16>,
+    /// The rules that forbid the connections. A denied connection is counted only under such a key,
+    /// and an audited connection under the key without a violation too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub violation: Option<Violation>,
 }
 
 /// The counts of one key, since its entry was created.
@@ -129,6 +135,10 @@ pub enum Outcome {
     Opened,
     /// The connection was refused. If the server did that, an [`Outcome::Opened`] came before.
     Refused,
+    /// The rules of one end dropped the connection.
+    Denied,
+    /// The rules of one end forbid the connection, but are in audit mode.
+    Audited,
 }
 
 /// An event of a single connection.

@@ -1,7 +1,12 @@
 //! The messages in which a node reports its [traffic](crate::traffic) to a manager. Windows are
 //! durations before the request, so the nodes' clocks need not agree.
 
-use std::{collections::BTreeMap, net::SocketAddr, ops::AddAssign, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    ops::AddAssign,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +87,8 @@ pub struct TrafficReport {
     pub filtered: u64,
     /// Connections within the window that belong to no key, for lack of room.
     pub unlisted: u64,
+    /// The host's addresses. Other nodes count them as outside addresses.
+    pub addresses: Vec<IpAddr>,
 }
 
 /// The counts of one key.
@@ -103,6 +110,8 @@ pub struct TrafficRow {
 pub struct ConnectionsRequest {
     /// `None` asks for all workloads.
     pub selector: Option<Selector>,
+    /// Asks only for denied and audited connections.
+    pub violations_only: bool,
 }
 
 /// The connections that a node has seen since its previous batch.

@@ -58,6 +58,10 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     let since = format!("--since {:.6}", UNIX_EPOCH.elapsed()?.as_secs_f64());
     let before = scrape(c, "w1")?;
 
+    // The probes must add to none of the counts below.
+    for probe in ["doctor service called --from caller --port 7", "trace caller.1 called:7/udp"] {
+        c.meshctl("m1", probe)?.ok()?;
+    }
     doors.iter().try_for_each(|door| door.answers(2).map(drop))?;
     for address in &inside {
         from_task(c, &caller, *address, 7)?.ask_by_udp()?;

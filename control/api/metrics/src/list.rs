@@ -79,6 +79,10 @@ metrics! {
         "With `flow_metrics_pairs`: connections that this node counted, by pair of services";
     FLOW_REFUSED = Counter "mesh_flow_refused_total" ["source", "destination"]
         "Those of these connections that were refused";
+    FLOW_DENIED = Counter "mesh_flow_denied_total" ["source", "destination", "direction"]
+        "Connections that the rules of the client (`outbound`) or the server (`inbound`) denied";
+    FLOW_AUDITED = Counter "mesh_flow_audited_total" ["source", "destination", "direction"]
+        "Connections that such rules forbid in audit mode; both ends may count the same connection";
 
     DNS_UP = Gauge "mesh_dns_up" [] "1 while the resolver process is connected to the daemon";
     DNS_LOST = Counter "mesh_dns_lost_total" []

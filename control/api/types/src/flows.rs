@@ -1,6 +1,6 @@
 //! `GET /mesh/flows` and `GET /mesh/flows/follow`: who talks to whom.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +34,10 @@ pub enum NoFlows {
     Filtered,
     /// Some nodes did not report, and the others have no matching flow.
     Uncounted,
+    /// `denied` was asked for, and no service or attachment has rules.
+    NoRules,
+    /// `denied` was asked for, and the rules allowed all the matching flows.
+    AllAllowed,
 }
 
 /// What a node's counts cover.
@@ -62,13 +66,35 @@ pub struct Flow {
     pub protocol: String,
     /// The server's own port. Null stands for the ports for which a node had no room.
     pub port: Option<u16>,
-    /// Attempts to connect, including the refused ones.
+    /// Attempts to connect, including the refused and the denied ones.
     pub connections: u64,
     /// The attempts that met a closed port, or a service without a backend.
     pub refused: u64,
+    /// The attempts that rules dropped.
+    pub denied: u64,
+    /// The attempts that rules in audit mode forbid. An attempt that both ends forbid counts once.
+    pub audited: u64,
+    /// The labels that denied or audited them, the client's first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub forbidden_by: Vec<FlowViolation>,
     /// New connections per second, averaged over the last minute.
     pub rate: f64,
     /// When the last packet passed, in RFC 3339.
+    pub last_seen: String,
+}
+
+/// A label whose rules forbid a connection. On a network with `mesh.policy=deny`, a missing label
+/// forbids everything.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FlowViolation {
+    /// The name of the service or attachment that the label belongs to. Empty if it is unknown.
+    pub workload: String,
+    /// The client's `mesh.allow-to`, or the server's `mesh.allow-from`.
+    pub label: String,
+    /// Whether the rules were in audit mode.
+    pub audit: bool,
+    /// When the label last forbade a connection, in RFC 3339.
     pub last_seen: String,
 }
 
@@ -90,6 +116,9 @@ pub struct FlowPeer {
     /// Whether the service or attachment no longer exists.
     #[serde(skip_serializing_if = "is_default")]
     pub removed: bool,
+    /// The address by which the other end knows a node. The other end's own node has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
 }
 
 /// The kinds of [`FlowPeer`].
@@ -119,7 +148,7 @@ pub enum FlowEvent {
         /// The nodes' names.
         nodes: Vec<String>,
     },
-    /// A connection was opened or refused.
+    /// A connection was opened, refused, denied or audited.
     Connection(Box<FlowConnection>),
     /// A node dropped events, because they came faster than they were read.
     Lost {
@@ -155,6 +184,9 @@ pub struct FlowConnection {
     pub client: SocketAddr,
     /// The server's address and port, or the VIP or published port that the client called.
     pub server: SocketAddr,
-    /// `opened` or `refused`.
+    /// `opened`, `refused`, `denied` or `audited`.
     pub outcome: String,
+    /// The label that denied or audited the connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forbidden_by: Option<FlowViolation>,
 }

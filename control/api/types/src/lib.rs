@@ -27,6 +27,7 @@ mod network;
 mod node;
 mod own;
 mod payload;
+mod policy;
 mod service;
 mod swarm;
 mod system;
@@ -51,7 +52,8 @@ pub use doctor::{Finding, Verdict};
 pub use error::{ErrorBody, ErrorCause};
 pub use events::{Actor, Event};
 pub use flows::{
-    Flow, FlowConnection, FlowEvent, FlowNode, FlowPeer, FlowPeerKind, Flows, NoFlows,
+    Flow, FlowConnection, FlowEvent, FlowNode, FlowPeer, FlowPeerKind, FlowViolation, Flows,
+    NoFlows,
 };
 pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,
@@ -75,6 +77,10 @@ pub use own::{
 };
 pub use payload::{
     ConfigReference, Data, FileTarget, Payload, PayloadCreated, PayloadSpec, SecretReference,
+};
+pub use policy::{
+    PolicyCheck, PolicyEnd, PolicyResult, PolicyRule, PolicySuggestion, SuggestedPolicy,
+    WorkloadPolicy,
 };
 pub use service::{
     ContainerSpec, DiscreteResource, DnsConfig, Endpoint, EndpointSpec, GenericResource,

@@ -27,16 +27,24 @@ fn longest(answer: &Flows) -> Option<u64> {
 }
 
 /// Returns the line below the table.
-pub(super) fn summary(answer: &Flows, service: Option<&str>) -> String {
+pub(super) fn summary(answer: &Flows, service: Option<&str>, denied: bool) -> String {
     let Some(time) = longest(answer).map(length) else {
         return "No flows: no node reported its counts.".to_owned();
     };
     let counted = nodes(answer.nodes.len());
     let of = service.map(|name| format!(" from or to {name}")).unwrap_or_default();
-    let none = format!("No flows{of} in the last {time}");
+    let what = if denied { "denied or audited flows" } else { "flows" };
+    let none = format!("No {what}{of} in the last {time}");
+    let has_violations = answer.flows.iter().any(|flow| !flow.forbidden_by.is_empty());
     match answer.empty {
+        None if has_violations && !denied => format!(
+            "Counted on {counted} over the last {time}. `--denied` names the labels that forbid."
+        ),
         None => format!("Counted on {counted} over the last {time}."),
         Some(NoFlows::NoTraffic) => format!("{none}: no task has made or received a connection."),
+        Some(NoFlows::NoRules) => format!("{none}: no service has rules."),
+        Some(NoFlows::AllAllowed) => format!("{none}: the rules allowed every connection."),
+        Some(NoFlows::Filtered) if denied => format!("{none}, and no allowed flows either."),
         Some(NoFlows::Filtered) => format!("{none}. There are others: `meshctl flows` shows all."),
         Some(NoFlows::Uncounted) => {
             format!("{none} on {counted}, but {} did not report.", nodes(answer.uncounted.len()))
@@ -109,7 +117,17 @@ mod tests {
             let (nodes, uncounted) = (vec![node("m1", 9999, 3905)], vec![Default::default(); 2]);
             let answer = Flows { nodes, uncounted, empty: Some(why), ..Flows::default() };
             let expected = format!("No flows from or to web in the last 1h5m{end}");
-            assert_eq!(summary(&answer, Some("web")), expected);
+            assert_eq!(summary(&answer, Some("web"), false), expected);
+        }
+        for (why, end) in [
+            (NoFlows::NoRules, ": no service has rules."),
+            (NoFlows::AllAllowed, ": the rules allowed every connection."),
+            (NoFlows::Filtered, ", and no allowed flows either."),
+        ] {
+            let answer =
+                Flows { nodes: vec![node("m1", 60, 60)], empty: Some(why), ..Flows::default() };
+            let expected = format!("No denied or audited flows in the last 1m{end}");
+            assert_eq!(summary(&answer, None, true), expected);
         }
     }
 

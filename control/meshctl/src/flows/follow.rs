@@ -2,17 +2,19 @@
 
 use anyhow::{Result, bail};
 use jiff::{Timestamp, tz::TimeZone};
-use mesh_api::{FlowConnection, FlowEvent};
+use mesh_api::{FlowConnection, FlowEvent, FlowPeer, FlowPeerKind};
 
-use super::{coverage, shown};
+use super::{coverage, label, shown};
 use crate::{
     Usage,
     client::Client,
     json_lines,
-    output::{Format, ObjectFormat, Table, escaped, note, object, print_line, warning},
+    output::{
+        Format, ObjectFormat, Table, escaped, note, object, print_line, print_lines, warning,
+    },
 };
 
-pub(super) const COLUMNS: &[(&str, &str)] = &[
+pub(super) const FIELDS: &[(&str, &str)] = &[
     ("TIME", "Time"),
     ("NODE", "Node"),
     ("SOURCE", "Source"),
@@ -21,9 +23,13 @@ pub(super) const COLUMNS: &[(&str, &str)] = &[
     ("OUTCOME", "Outcome"),
     ("CLIENT", "Client"),
     ("SERVER", "Server"),
+    ("FORBIDDEN BY", "ForbiddenBy"),
 ];
-/// The initial widths of the columns. Later rows are unknown, so a column grows when it must.
-const WIDTHS: [usize; COLUMNS.len()] = [12, 6, 15, 15, 9, 7, 21, 0];
+/// The default table. An address has up to 47 characters, so only the last column has addresses.
+const HEADINGS: [&str; 7] =
+    ["TIME", "NODE", "SOURCE", "DESTINATION", "PORT", "OUTCOME", "CONNECTION"];
+/// The initial widths of all columns but the last.
+const WIDTHS: [usize; 6] = [12, 6, 15, 15, 10, 7];
 
 pub(super) async fn run(client: &Client, query: &str, format: &Format) -> Result<()> {
     match format {
@@ -31,7 +37,7 @@ pub(super) async fn run(client: &Client, query: &str, format: &Format) -> Result
             "--format: a stream cannot be aligned; leave out `table` before the template".into()
         )),
         // This checks the template's fields before the first connection comes.
-        Format::Rows(_) => Table::new(COLUMNS).print(format)?,
+        Format::Rows(_) => Table::new(FIELDS).print(format)?,
         Format::Table | Format::Json => {}
     }
     let body = client.stream(&format!("/mesh/flows/follow?{query}")).await?;
@@ -43,7 +49,7 @@ pub(super) async fn run(client: &Client, query: &str, format: &Format) -> Result
 struct Printer<'a> {
     format: &'a Format,
     zone: TimeZone,
-    widths: [usize; COLUMNS.len()],
+    widths: [usize; WIDTHS.len()],
     started: bool,
 }
 
@@ -59,10 +65,17 @@ impl Printer<'_> {
                 self.started = true;
                 note(format!("Following new connections on {}.", coverage::nodes(nodes.len())));
                 if *self.format == Format::Table {
-                    self.row(COLUMNS.iter().map(|(heading, _)| (*heading).to_owned()).collect())?;
+                    print_line(self.align(&HEADINGS))?;
                 }
             }
-            FlowEvent::Connection(connection) => self.row(self.cells(*connection))?,
+            FlowEvent::Connection(connection) if *self.format == Format::Table => {
+                print_lines(self.lines(&connection))?;
+            }
+            FlowEvent::Connection(connection) => {
+                let mut table = Table::new(FIELDS);
+                table.row(self.fields(&connection, shown).into());
+                table.print(self.format)?;
+            }
             FlowEvent::Lost { node, count } => warning(format!(
                 "{count} events of {node} were lost: they came faster than they were read. \
                  `meshctl flows` still counts them"
@@ -72,31 +85,82 @@ impl Printer<'_> {
         Ok(())
     }
 
-    fn cells(&self, connection: FlowConnection) -> Vec<String> {
+    fn fields(
+        &self,
+        connection: &FlowConnection,
+        peer: fn(&FlowPeer) -> String,
+    ) -> [String; FIELDS.len()] {
         let time = connection.time.parse::<Timestamp>().unwrap_or_default();
-        vec![
+        [
             time.to_zoned(self.zone.clone()).strftime("%H:%M:%S.%3f").to_string(),
-            connection.node,
-            shown(&connection.source),
-            shown(&connection.destination),
+            connection.node.clone(),
+            peer(&connection.source),
+            peer(&connection.destination),
             format!("{}/{}", connection.port, connection.protocol),
-            connection.outcome,
+            connection.outcome.clone(),
             connection.client.to_string(),
             connection.server.to_string(),
+            connection.forbidden_by.as_ref().map(label).unwrap_or_default(),
         ]
     }
 
-    fn row(&mut self, cells: Vec<String>) -> Result<()> {
-        if *self.format != Format::Table {
-            let mut table = Table::new(COLUMNS);
-            table.row(cells);
-            return table.print(self.format);
-        }
+    /// Returns a connection's row. If a name widens a column, new headings come before the row.
+    fn lines(&mut self, connection: &FlowConnection) -> Vec<String> {
+        let [time, node, from, to, port, outcome, client, server, label] =
+            self.fields(connection, without_address);
+        let because = if label.is_empty() { "" } else { ", by " };
+        let last = format!("{client} -> {server}{because}{label}");
+        let before = self.widths;
+        let row = self.align(&[&time, &node, &from, &to, &port, &outcome, &last]);
+        if self.widths == before { vec![row] } else { vec![self.align(&HEADINGS), row] }
+    }
+
+    fn align(&mut self, [cells @ .., last]: &[&str; HEADINGS.len()]) -> String {
         let padded = cells.iter().zip(&mut self.widths).map(|(cell, width)| {
             let cell = escaped(cell);
             *width = cell.chars().count().max(*width);
             format!("{cell:0$}", *width)
         });
-        print_line(Vec::from_iter(padded).join("   ").trim_end())
+        format!("{}   {}", Vec::from_iter(padded).join("   "), escaped(last))
+    }
+}
+
+fn without_address(peer: &FlowPeer) -> String {
+    match peer.kind {
+        FlowPeerKind::Outside => "(outside)".to_owned(),
+        FlowPeerKind::Node if peer.address.is_some() => format!("{} (node)", peer.name),
+        _ => shown(peer),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn denied(kind: &str, name: &str, client: &str) -> FlowConnection {
+        let connection = json!({
+            "Time": "2026-01-01T12:00:00Z", "Node": "w1", "Protocol": "tcp", "Port": 80,
+            "Source": {"Kind": kind, "Name": name}, "Client": client,
+            "Destination": {"Kind": "service", "Name": "db"}, "Server": "[fd00::5]:80",
+            "Outcome": "denied", "ForbiddenBy": {"Workload": "db", "Label": "mesh.allow-from"},
+        });
+        serde_json::from_value(connection).unwrap()
+    }
+
+    #[test]
+    fn rows_stay_below_their_headings_and_name_the_label() {
+        let mut printer =
+            Printer { format: &Format::Table, zone: TimeZone::UTC, widths: WIDTHS, started: true };
+        let headings = printer.align(&HEADINGS);
+        let address = "2001:db8:1111:2222:3333:4444:5555:6666";
+        let client = format!("[{address}]:40000");
+        let last = format!("{client} -> [fd00::5]:80, by db's mesh.allow-from");
+        let lines = printer.lines(&denied("outside", address, &client));
+        assert_eq!((lines.len(), lines[0].find(&last)), (1, headings.find("CONNECTION")));
+        let lines =
+            printer.lines(&denied("service", "a_name_that_is_wider_than_its_column", &client));
+        assert_eq!(lines[1].find(&last).unwrap(), lines[0].find("CONNECTION").unwrap());
     }
 }

@@ -6,7 +6,7 @@ mod follow;
 use anyhow::{Result, anyhow};
 use clap::Args;
 use jiff::Timestamp;
-use mesh_api::{ErrorCause, Flow, FlowPeer, FlowPeerKind, Flows};
+use mesh_api::{ErrorCause, Flow, FlowPeer, FlowPeerKind, FlowViolation, Flows};
 use serde_json::json;
 
 pub(crate) use self::coverage::uncounted;
@@ -19,6 +19,9 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(after_help = template_help())]
 pub(crate) struct FlowsArgs {
+    /// Show only what rules have denied, or would deny without audit mode
+    #[arg(long)]
+    denied: bool,
     /// Stream single connections as they begin, instead of showing sums
     #[arg(short, long, conflicts_with = "since")]
     follow: bool,
@@ -33,25 +36,35 @@ pub(crate) struct FlowsArgs {
     service: Option<String>,
 }
 
-const COLUMNS: &[(&str, &str)] = &[
+const FIELDS: &[(&str, &str)] = &[
     ("SOURCE", "Source"),
     ("DESTINATION", "Destination"),
     ("PORT", "Port"),
     ("CONNECTIONS", "Connections"),
     ("REFUSED", "Refused"),
+    ("DENIED", "Denied"),
+    ("AUDITED", "Audited"),
     ("NEW/S", "Rate"),
     ("LAST SEEN", "LastSeen"),
+    ("FORBIDDEN BY", "ForbiddenBy"),
+    ("LAST FORBIDDEN", "LastForbidden"),
+    ("SOURCE STACK", "SourceStack"),
+    ("DESTINATION STACK", "DestinationStack"),
 ];
-const MORE: &[(&str, &str)] =
-    &[("SOURCE STACK", "SourceStack"), ("DESTINATION STACK", "DestinationStack")];
+/// How many of the fields the default table has.
+const COLUMNS: usize = 9;
+/// The default table of `--denied`.
+const DENIED_TABLE: &str = "table {{.Source}}\t{{.Destination}}\t{{.Port}}\t{{.Denied}}\t\
+    {{.Audited}}\t{{.LastForbidden}}\t{{.ForbiddenBy}}";
 
 fn template_help() -> String {
-    let followed: Vec<_> = follow::COLUMNS.iter().map(|(_, key)| format!(".{key}")).collect();
-    format!("{}\nWith --follow: {}", fields(&[], &[COLUMNS, MORE]), followed.join(" "))
+    let followed: Vec<_> = follow::FIELDS.iter().map(|(_, key)| format!(".{key}")).collect();
+    format!("{}\nWith --follow: {}", fields(&[], &[FIELDS]), followed.join(" "))
 }
 
 pub(crate) async fn run(client: &Client, args: FlowsArgs) -> Result<()> {
-    let query = format!("service={}", escape(args.service.as_deref().unwrap_or_default()));
+    let service = escape(args.service.as_deref().unwrap_or_default());
+    let query = format!("service={service}&denied={}", args.denied);
     let done = match args.follow {
         true => follow::run(client, &query, &args.format).await,
         false => list(client, &query, &args).await,
@@ -75,23 +88,36 @@ async fn list(client: &Client, query: &str, args: &FlowsArgs) -> Result<()> {
     if args.format == Format::Json {
         return object(&answer, &ObjectFormat::Json);
     }
-    let (mut table, now) = (Table::with_more(COLUMNS, MORE), Timestamp::now());
+    let (columns, more) = FIELDS.split_at(COLUMNS);
+    let (mut table, now) = (Table::with_more(columns, more), Timestamp::now());
+    let age = |time: &str| format!("{} ago", ago(time, now));
     for flow in &answer.flows {
+        let latest =
+            flow.forbidden_by.iter().max_by_key(|it| it.last_seen.parse::<Timestamp>().ok());
         table.values(vec![
             json!(shown(&flow.source)),
             json!(shown(&flow.destination)),
             json!(port(flow)),
             json!(flow.connections),
             json!(flow.refused),
+            json!(flow.denied),
+            json!(flow.audited),
             json!(flow.rate),
-            json!(format!("{} ago", ago(&flow.last_seen, now))),
+            json!(age(&flow.last_seen)),
+            json!(Vec::from_iter(flow.forbidden_by.iter().map(label)).join(", ")),
+            json!(latest.map(|it| age(&it.last_seen)).unwrap_or_default()),
             json!(flow.source.stack),
             json!(flow.destination.stack),
         ]);
     }
-    table.print(&args.format)?;
+    match &args.format {
+        Format::Table if args.denied => {
+            table.print(&DENIED_TABLE.parse::<Format>().map_err(anyhow::Error::msg)?)?
+        }
+        format => table.print(format)?,
+    }
     if args.format == Format::Table || answer.empty.is_some() {
-        note(coverage::summary(&answer, args.service.as_deref()));
+        note(coverage::summary(&answer, args.service.as_deref(), args.denied));
     }
     coverage::warnings(&answer).iter().for_each(warning);
     Ok(())
@@ -103,6 +129,13 @@ pub(crate) fn port(flow: &Flow) -> String {
     format!("{port}/{}", flow.protocol)
 }
 
+/// Says whose label forbids a connection, as in `db's mesh.allow-from`.
+pub(crate) fn label(violation: &FlowViolation) -> String {
+    let FlowViolation { workload, label, audit, .. } = violation;
+    let owner = if workload.is_empty() { "(unknown)" } else { workload };
+    format!("{owner}'s {label}{}", if *audit { " (audit)" } else { "" })
+}
+
 /// Formats a peer. Only services and addresses appear without a remark in parentheses.
 pub(crate) fn shown(peer: &FlowPeer) -> String {
     let name = &peer.name;
@@ -112,6 +145,9 @@ pub(crate) fn shown(peer: &FlowPeer) -> String {
         FlowPeerKind::Unknown if name.is_empty() => "(unknown)".to_owned(),
         FlowPeerKind::Service | FlowPeerKind::Outside | FlowPeerKind::Unknown => name.clone(),
         FlowPeerKind::Attachment => format!("{name} (attachment)"),
-        FlowPeerKind::Node => format!("{name} (node)"),
+        FlowPeerKind::Node => match peer.address {
+            Some(address) => format!("{name} (node, {address})"),
+            None => format!("{name} (own node)"),
+        },
     }
 }

@@ -47,6 +47,8 @@ const COLLECTED: &[&Metric] = &[
     &list::LB_FLOWS_MAX,
     &list::FLOW_CONNECTIONS,
     &list::FLOW_REFUSED,
+    &list::FLOW_DENIED,
+    &list::FLOW_AUDITED,
     &list::DNS_UP,
     &list::DNS_QUERIES,
     &list::DNS_ANSWERS,

@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{dataplane::Handle, manager::Manager, member::Member};
+use super::{dataplane::Handle, manager::Manager, member::Member, traffic};
 use crate::{
     gossip::GOSSIP_PORT,
     rpc::{CallError, Route},
@@ -69,6 +69,9 @@ impl Tracer {
         let mut running = self.0.lock().await;
         let mut response = TraceResponse::default();
         let own = running.as_ref().is_some_and(|running| running.id == id);
+        if own && matches!(step, TraceStep::Look(_)) {
+            traffic::expect_probes(&dataplane).await;
+        }
         match (step, running.as_mut()) {
             (TraceStep::Begin { .. }, Some(other)) => response.busy = Some(other.title.clone()),
             (TraceStep::Begin { mut title, probe }, None) => {

@@ -16,7 +16,8 @@ use super::{
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The longest pause between two readings.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum number of keys. It exceeds the size of the kernel's table, whose keys must stay.
+/// The maximum number of keys in a [`Table`]. It exceeds the size of the kernel's table, whose keys
+/// must stay.
 pub(super) const KEYS_MAX: usize = 20_000;
 /// The programs record the time of the last packet only about once a second.
 const LAST_SEEN_ERROR: u64 = 2 * SECOND;
@@ -24,7 +25,9 @@ const LAST_SEEN_ERROR: u64 = 2 * SECOND;
 /// The counts of each key over time.
 #[derive(Debug, Default)]
 pub struct History {
-    rows: BTreeMap<TrafficKey, Row>,
+    passed: Table,
+    /// Violations have their own room, so no number of allowed connections displaces a denial.
+    violations: Table,
     /// The connections that found no room in the kernel's table, or in this history.
     unlisted: Series,
     /// The kernel's count of such connections at the last reading.
@@ -33,6 +36,11 @@ pub struct History {
     counting_since: u64,
     first_reading: Option<u64>,
     last_reading: u64,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    rows: BTreeMap<TrafficKey, Row>,
 }
 
 #[derive(Debug, Default)]
@@ -57,7 +65,9 @@ impl History {
         let previous = std::mem::replace(&mut self.last_reading, now);
         let mut increases = Vec::new();
         for entry in &reading.entries {
-            let increase = self.rows.entry(entry.key).or_default().record(entry, previous, now);
+            let table =
+                if entry.key.violation.is_some() { &mut self.violations } else { &mut self.passed };
+            let increase = table.rows.entry(entry.key).or_default().record(entry, previous, now);
             increases.extend(increase.filter(|_| !is_first).map(|counts| (entry.key, counts)));
         }
         let connections = reading.overflow.saturating_sub(self.overflow);
@@ -68,62 +78,23 @@ impl History {
         }
         let horizon = now.saturating_sub(nanos(RETENTION));
         self.unlisted.forget(horizon);
-        self.rows.retain(|_, row| {
-            row.series.forget(horizon);
-            row.read_at == now || row.last_seen >= horizon
-        });
-        self.make_room(now);
+        for table in [&mut self.passed, &mut self.violations] {
+            table.rows.retain(|_, row| {
+                row.series.forget(horizon);
+                row.read_at == now || row.last_seen >= horizon
+            });
+            table.make_room(&mut self.unlisted, now);
+        }
         increases
     }
 
-    /// Enforces [`KEYS_MAX`] without losing a count. Outside addresses are folded first, and then
-    /// ports, so neither a flood of clients nor a port scan displaces the pairs of services.
-    fn make_room(&mut self, now: u64) {
-        let fold = |peer| if matches!(peer, Peer::Outside(_)) { Peer::OtherOutside } else { peer };
-        let without_addresses = |key: TrafficKey| {
-            Some(TrafficKey { source: fold(key.source), destination: fold(key.destination), ..key })
-        };
-        self.fold(without_addresses, now);
-        self.fold(|key| Some(TrafficKey { port: None, ..key }), now);
-        self.fold(|_| None, now);
-    }
-
-    /// Moves the counts of surplus keys to a coarser key, or with `None` to the unlisted
-    /// connections. A key that the kernel still has must stay, or it would be counted again.
-    fn fold(&mut self, coarser: impl Fn(TrafficKey) -> Option<TrafficKey>, now: u64) {
-        if self.rows.len() <= KEYS_MAX {
-            return;
-        }
-        let mut candidates: Vec<_> = (self.rows.iter())
-            .filter(|(key, row)| row.read_at != now && coarser(**key) != Some(**key))
-            .map(|(key, row)| {
-                // A single unanswered attempt is what a scan leaves behind.
-                let totals = row.series.sum(0);
-                let was_accepted = totals.connections > totals.refused.max(1);
-                (was_accepted, workloads(key).count(), row.last_seen, *key)
-            })
-            .collect();
-        candidates.sort_unstable();
-        for (.., key) in candidates {
-            if self.rows.len() <= KEYS_MAX {
-                return;
-            }
-            let Some(row) = self.rows.remove(&key) else { continue };
-            let series = match coarser(key) {
-                Some(key) => {
-                    let into = self.rows.entry(key).or_default();
-                    into.last_seen = into.last_seen.max(row.last_seen);
-                    &mut into.series
-                }
-                None => &mut self.unlisted,
-            };
-            series.add(row.series.since(0), now);
-        }
+    fn rows(&self) -> impl Iterator<Item = (&TrafficKey, &Row)> {
+        self.passed.rows.iter().chain(&self.violations.rows)
     }
 
     /// Lists the keys that have a history.
     pub fn keys(&self) -> impl Iterator<Item = &TrafficKey> {
-        self.rows.keys()
+        self.rows().map(|(key, _)| key)
     }
 
     /// Answers a request, as of the last reading.
@@ -135,7 +106,7 @@ impl History {
         let window = nanos(request.window.unwrap_or(watched).min(watched));
         let wanted = now - window;
         let is_active = |row: &Row| row.last_seen >= wanted || row.series.since(wanted).count() > 0;
-        let selected: Vec<_> = (self.rows.iter())
+        let selected: Vec<_> = (self.rows())
             .filter(|(key, row)| is_active(row) && names.selects(request.selector.as_ref(), key))
             .collect();
         let start_of = |time| {
@@ -161,9 +132,64 @@ impl History {
             names: names.of(rows.iter().map(|row| &row.key)),
             watched,
             covered: ago(start_of(since)),
-            filtered: (self.rows.len() - rows.len()) as u64,
+            filtered: (self.rows().count() - rows.len()) as u64,
             unlisted: self.unlisted.sum(since).connections,
             rows,
+            addresses: Vec::new(),
+        }
+    }
+}
+
+impl Table {
+    /// Enforces [`KEYS_MAX`] without losing a count. Outside addresses are folded first, and then
+    /// ports, so neither a flood of clients nor a port scan displaces the pairs of services.
+    fn make_room(&mut self, unlisted: &mut Series, now: u64) {
+        let fold = |peer| if matches!(peer, Peer::Outside(_)) { Peer::OtherOutside } else { peer };
+        let without_addresses = |key: TrafficKey| {
+            Some(TrafficKey { source: fold(key.source), destination: fold(key.destination), ..key })
+        };
+        self.fold(without_addresses, unlisted, now);
+        self.fold(|key| Some(TrafficKey { port: None, ..key }), unlisted, now);
+        self.fold(|_| None, unlisted, now);
+    }
+
+    /// Moves the counts of surplus keys to a coarser key, or with `None` to the unlisted
+    /// connections. A key that the kernel still has must stay, or it would be counted again.
+    fn fold(
+        &mut self,
+        coarser: impl Fn(TrafficKey) -> Option<TrafficKey>,
+        unlisted: &mut Series,
+        now: u64,
+    ) {
+        if self.rows.len() <= KEYS_MAX {
+            return;
+        }
+        let mut candidates: Vec<_> = (self.rows.iter())
+            .filter(|(key, row)| row.read_at != now && coarser(**key) != Some(**key))
+            .map(|(key, row)| {
+                // A single unanswered attempt is what a scan leaves behind.
+                let totals = row.series.sum(0);
+                let is_in_use = totals.connections > totals.refused.max(1);
+                // Even a single denial between services matters more than many from outside.
+                let was_accepted = is_in_use && key.violation.is_none();
+                (was_accepted, workloads(key).count(), is_in_use, row.last_seen, *key)
+            })
+            .collect();
+        candidates.sort_unstable();
+        for (.., key) in candidates {
+            if self.rows.len() <= KEYS_MAX {
+                return;
+            }
+            let Some(row) = self.rows.remove(&key) else { continue };
+            let series = match coarser(key) {
+                Some(key) => {
+                    let into = self.rows.entry(key).or_default();
+                    into.last_seen = into.last_seen.max(row.last_seen);
+                    &mut into.series
+                }
+                None => &mut *unlisted,
+            };
+            series.add(row.series.since(0), now);
         }
     }
 }

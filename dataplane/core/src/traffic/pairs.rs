@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_types::{
+    policy::{Mode, Violation},
     traffic::{Peer, TrafficKey},
     traffic_report::Counts,
 };
@@ -18,9 +19,16 @@ const OTHER: &str = "(other)";
 #[derive(Debug, Default)]
 pub struct Pairs {
     limit: usize,
+    attempts: Totals,
+    /// Violations have their own places, which allowed connections never take.
+    violations: Totals,
+}
+
+#[derive(Debug, Default)]
+struct Totals {
     /// Each pair's totals, and when they last grew.
-    totals: BTreeMap<[String; 2], (Counts, u64)>,
-    other: Option<Counts>,
+    named: BTreeMap<([String; 2], Option<Violation>), (Counts, u64)>,
+    other: BTreeMap<Option<Violation>, Counts>,
 }
 
 impl Pairs {
@@ -35,23 +43,51 @@ impl Pairs {
         if self.limit == 0 {
             return;
         }
-        self.totals.retain(|_, (_, grown)| now.saturating_sub(*grown) < IDLE_MAX);
+        for totals in [&mut self.attempts, &mut self.violations] {
+            totals.named.retain(|_, (_, grown)| now.saturating_sub(*grown) < IDLE_MAX);
+        }
         for (key, counts) in increases {
             let pair = [key.source, key.destination].map(|peer| label(peer, names).to_owned());
-            if self.totals.len() < self.limit || self.totals.contains_key(&pair) {
-                let (total, grown) = self.totals.entry(pair).or_default();
-                *total += *counts;
-                *grown = now;
-            } else {
-                *self.other.get_or_insert_default() += *counts;
+            if key.violation.is_some() {
+                *self.violations.place((pair.clone(), key.violation), self.limit, now) += *counts;
+            }
+            // An audited connection is counted under the key without a violation too.
+            if key.violation.is_none_or(|violation| violation.mode == Mode::Enforce) {
+                *self.attempts.place((pair, None), self.limit, now) += *counts;
             }
         }
     }
 
-    /// Lists the labels and totals of all pairs.
+    /// Lists the labels and totals of all pairs. The denied connections are included.
     pub fn totals(&self) -> impl Iterator<Item = ([&str; 2], Counts)> {
-        let named = self.totals.iter().map(|([from, to], (counts, _))| ([&**from, &**to], *counts));
-        named.chain(self.other.map(|counts| ([OTHER; 2], counts)))
+        self.attempts.list().map(|(pair, _, counts)| (pair, counts))
+    }
+
+    /// Lists how many connections of each pair were denied or audited.
+    pub fn violations(&self) -> impl Iterator<Item = ([&str; 2], Violation, u64)> {
+        self.violations.list().filter_map(|(pair, kind, sum)| Some((pair, kind?, sum.connections)))
+    }
+}
+
+impl Totals {
+    fn place(
+        &mut self,
+        key: ([String; 2], Option<Violation>),
+        limit: usize,
+        now: u64,
+    ) -> &mut Counts {
+        if self.named.len() >= limit && !self.named.contains_key(&key) {
+            return self.other.entry(key.1).or_default();
+        }
+        let (total, grown) = self.named.entry(key).or_default();
+        *grown = now;
+        total
+    }
+
+    fn list(&self) -> impl Iterator<Item = ([&str; 2], Option<Violation>, Counts)> {
+        let named =
+            self.named.iter().map(|(([from, to], kind), (sum, _))| ([&**from, &**to], *kind, *sum));
+        named.chain(self.other.iter().map(|(kind, sum)| ([OTHER; 2], *kind, *sum)))
     }
 }
 

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
 use mesh_types::{
     Protocol, ServiceId,
+    policy::{Direction, Mode, Violation},
     traffic::{Identity, Peer, TrafficCounts, TrafficEntry, TrafficKey},
     traffic_report::{Counts, Selector, TrafficReport, TrafficRequest},
 };
@@ -65,7 +66,11 @@ impl Node {
 fn key(from: u128, to: u128) -> TrafficKey {
     let [source, destination] =
         [from, to].map(|id| Peer::Workload(Identity::of_service(ServiceId::from_bits(id))));
-    TrafficKey { source, destination, protocol: Protocol::Tcp, port: Some(80) }
+    TrafficKey { source, destination, protocol: Protocol::Tcp, port: Some(80), violation: None }
+}
+
+fn forbidden(key: TrafficKey, mode: Mode) -> TrafficKey {
+    TrafficKey { violation: Some(Violation { direction: Direction::Inbound, mode }), ..key }
 }
 
 fn total(report: &TrafficReport) -> u64 {
@@ -234,4 +239,54 @@ fn pairs_are_off_by_default_and_bounded() {
     let mut pairs = Pairs::new(1);
     assert_eq!(add(&mut pairs, &increases, 0), ["web db 2", "(other) (other) 1"]);
     assert_eq!(add(&mut pairs, &increases[1..2], DAY * SECOND), ["db web 1", "(other) (other) 1"]);
+}
+
+/// Denies one connection between services, and ten minutes later overfills the history.
+fn assert_a_denial_survives(flood: impl Fn(u16) -> TrafficKey) -> TrafficReport {
+    let (mut node, denial) = (Node::default(), forbidden(key(1, 2), Mode::Enforce));
+    node.connect(denial, 1, 0);
+    node.read_after(600);
+    for wave in [1000..12_000, 12_000..23_000] {
+        node.entries.clear();
+        wave.for_each(|number| node.connect(flood(number), 5, 0));
+        node.read_after(10);
+    }
+    let report = node.last(DAY);
+    let row = report.rows.iter().find(|row| row.key == denial).unwrap();
+    assert_eq!((row.counts.connections, row.idle.as_secs()), (1, 620));
+    assert_eq!(total(&report) + report.unlisted, 1 + 5 * 22_000);
+    report
+}
+
+#[test]
+fn a_denial_survives_a_flood_of_allowed_flows() {
+    let report = assert_a_denial_survives(|client| key(client.into(), 2));
+    assert_eq!(report.rows.len(), KEYS_MAX + 1);
+}
+
+#[test]
+fn a_denial_between_services_survives_a_flood_of_denials_from_outside() {
+    let report = assert_a_denial_survives(|number| {
+        let source = Peer::Outside(Ipv4Addr::from_bits(number.into()).into());
+        forbidden(TrafficKey { source, port: Some(number), ..key(1, 2) }, Mode::Enforce)
+    });
+    assert_eq!((report.rows.len(), report.unlisted), (KEYS_MAX, 0));
+    assert!(report.rows.iter().all(|row| row.key.violation.is_some()));
+}
+
+#[test]
+fn violations_have_their_own_places_among_the_pairs() {
+    let (mut names, mut pairs) = (Names::default(), Pairs::new(1));
+    names.learn_service(ServiceId::from_bits(1), "web");
+    names.learn_service(ServiceId::from_bits(2), "db");
+    let keys = [key(1, 2), forbidden(key(2, 1), Mode::Enforce), forbidden(key(1, 2), Mode::Audit)];
+    pairs.add(&keys.map(|key| (key, Counts { connections: 3, refused: 0 })), &names, 0);
+    assert_eq!(
+        Vec::from_iter(pairs.totals().map(|(pair, sum)| (pair, sum.connections))),
+        [(["web", "db"], 3), (["(other)"; 2], 3)]
+    );
+    assert_eq!(
+        Vec::from_iter(pairs.violations().map(|(pair, kind, sum)| (pair, kind.mode, sum))),
+        [(["db", "web"], Mode::Enforce, 3), (["(other)"; 2], Mode::Audit, 3)]
+    );
 }

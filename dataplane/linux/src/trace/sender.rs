@@ -63,6 +63,7 @@ impl Sender {
         let fd = socket::socket(family, kind, flags, protocol)?;
         let is_echo = probe.transport == Transport::Echo;
         if !is_echo {
+            crate::mark_as_probe(&fd, probe.to.is_ipv6())?;
             // Bind now, because the nodes must know the source port before the packet is sent.
             socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any, 0)))?;
         }

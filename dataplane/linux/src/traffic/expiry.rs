@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_ebpf_abi::traffic::{Counts, Key, PEER_ADDRESS, POOL, QUOTA};
+use mesh_ebpf_abi::traffic::{CAPACITY, Counts, Key, PEER_ADDRESS, POOL, QUOTA};
 use mesh_ebpf_core::traffic::pool;
 
 /// How long the remains of a scan or a flood stay, if they keep other entries out.
 const CROWDED_IDLE: Duration = Duration::from_secs(600);
+/// Idle entries stay in the kernel, where they outlive the daemon, until their table has this many.
+const CROWDED_ENTRIES: usize = CAPACITY as usize / 4 * 3;
 
 /// How much of each quota and pool some entries use.
 #[derive(Default)]
@@ -39,13 +41,15 @@ impl Usage {
     }
 }
 
-/// The keys of the entries to remove.
+/// The keys of the entries to remove from one table.
 pub(super) fn expired(
     entries: &BTreeMap<Key, Counts>,
     now_ns: u64,
     max_idle: Duration,
 ) -> Vec<Key> {
     let usage = Usage::of(entries.keys());
+    let max_idle =
+        if entries.len() < CROWDED_ENTRIES { max_idle } else { max_idle.min(CROWDED_IDLE) };
     let is_expired = |key: &Key, counts: &Counts| {
         let idle = Duration::from_nanos(now_ns.saturating_sub(counts.last_ns));
         let is_dispensable = key.peer_kind == PEER_ADDRESS
@@ -61,11 +65,47 @@ mod tests {
 
     use super::*;
 
+    const KEY: Key = Key {
+        workload: 1,
+        peer: [2, 0],
+        peer_kind: PEER_WORKLOAD,
+        outbound: 0,
+        violation: 0,
+        protocol: 6,
+        port_be: 80,
+    };
+    const ONCE: Counts = Counts { connections: 1, refused: 0, created_ns: 0, last_ns: 0 };
+
+    fn expired_after_ten_minutes(keys: impl Iterator<Item = Key>) -> Vec<Key> {
+        expired(&keys.map(|key| (key, ONCE)).collect(), 600_000_000_000, Duration::MAX)
+    }
+
+    #[test]
+    fn denied_addresses_use_their_own_pool_and_expire_before_a_denied_service() {
+        let denial = Key { violation: mesh_ebpf_abi::policy::INBOUND, ..KEY };
+        let client =
+            |n| Key { workload: n / QUOTA, peer: [n, 0], peer_kind: PEER_ADDRESS, ..denial };
+        let flood = Vec::from_iter((0..POOL).map(client));
+        let usage = Usage::of(flood.iter());
+        assert_eq!(
+            [state::ADDRESSES, state::VIOLATION_ADDRESSES].map(|it| usage.pool(it)),
+            [0, POOL]
+        );
+        assert_eq!(expired_after_ten_minutes(flood.iter().copied().chain([denial])), flood);
+    }
+
+    #[test]
+    fn a_crowded_table_gives_up_its_idle_entries() {
+        for (entries, expected) in [(CROWDED_ENTRIES - 1, 0), (CROWDED_ENTRIES, CROWDED_ENTRIES)] {
+            let keys = (0..entries as u64).map(|workload| Key { workload, ..KEY });
+            assert_eq!(expired_after_ten_minutes(keys).len(), expected);
+        }
+    }
+
     #[test]
     fn a_scan_expires_early_and_other_traffic_does_not() {
         let entry = |client, port_be, refused: u64| {
-            let (peer, peer_kind) = ([client, 0], PEER_WORKLOAD);
-            let key = Key { workload: 1, peer, peer_kind, outbound: 0, protocol: 6, port_be };
+            let key = Key { peer: [client, 0], port_be, ..KEY };
             (key, Counts { connections: 2, refused: 2 * refused, created_ns: 0, last_ns: 0 })
         };
         let mut scan: BTreeMap<_, _> = (2..QUOTA as u16).map(|port| entry(2, port, 1)).collect();

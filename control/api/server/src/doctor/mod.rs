@@ -12,6 +12,7 @@ mod measured;
 mod paths;
 pub(crate) mod plan;
 mod ports;
+mod probes;
 mod routed;
 mod service;
 mod tasks;
@@ -225,13 +226,14 @@ impl Ran {
 /// Runs a plan's steps on their nodes. With `managers`, each node also checks itself and its
 /// connections to those managers.
 async fn run(node_api: &Shared, plan: Plan, managers: Option<Vec<(NodeId, SocketAddr)>>) -> Ran {
+    probes::announce(node_api, &plan).await;
     let Plan { nodes, found } = plan;
     let asked = nodes.into_iter().map(|(id, (name, mut steps))| {
         // If a node has too many steps, it leaves out the last ones.
         steps.sort_by_key(|step| step.tolerance);
         let tries = steps.iter().map(|step| step.tried.clone()).collect();
-        let request =
-            DoctorRequest { node: managers.clone(), tries, addresses: managers.is_some() };
+        let (node, addresses) = (managers.clone(), managers.is_some());
+        let request = DoctorRequest { node, tries, addresses, expect_probes: false };
         async move {
             let began = now_ms();
             let answer = node_api.doctor(id, request).await;

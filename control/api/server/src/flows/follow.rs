@@ -33,7 +33,10 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Filter, peers::Peers};
+use super::{
+    Filter,
+    peers::{Peers, forbidding_label},
+};
 use crate::{
     ApiError, Shared, convert,
     node_api::ConnectionStream,
@@ -66,7 +69,7 @@ pub(crate) async fn stream(
     missing.map_or(Ok(()), Err)?;
     let follower = Follower {
         node_api,
-        request: ConnectionsRequest { selector },
+        request: ConnectionsRequest { selector, violations_only: params.flag("denied") },
         peers,
         calls: FuturesUnordered::new(),
         streams: SelectAll::new(),
@@ -182,10 +185,14 @@ impl Follower {
             });
         }
         let connections = batch.connections.iter().map(|it| {
-            let [source, destination] = peers.ends(&it.key, node, &batch.names);
+            let ends = peers.ends(&it.key, node, &batch.names);
+            let forbidden_by = it.key.violation.map(|kind| forbidding_label(kind, &ends, it.at_ms));
+            let [source, destination] = ends;
             let outcome = match it.outcome {
                 Outcome::Opened => "opened",
                 Outcome::Refused => "refused",
+                Outcome::Denied => "denied",
+                Outcome::Audited => "audited",
             };
             FlowEvent::Connection(Box::new(FlowConnection {
                 time: convert::time(it.at_ms),
@@ -197,6 +204,7 @@ impl Follower {
                 client: it.client,
                 server: it.server,
                 outcome: outcome.to_owned(),
+                forbidden_by,
             }))
         });
         let lost = || FlowEvent::Lost { node: node.name.clone(), count: batch.lost };

@@ -3,23 +3,21 @@
 
 pub(super) mod follow;
 mod peers;
-
-use std::{collections::BTreeMap, time::Duration};
+mod sum;
 
 use axum::{Json, extract::State, http::StatusCode};
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
-use mesh_api::{Flow, FlowNode, FlowPeer, FlowPeerKind, Flows, NoFlows, UncountedNode};
-use mesh_control::store::Store;
+use mesh_api::{Flows, NoFlows, UncountedNode};
+use mesh_control::{policy, store::Store};
 use mesh_types::{
-    Protocol,
     traffic::Identity,
-    traffic_report::{Counts, Selector, TrafficReport, TrafficRequest},
+    traffic_report::{Selector, TrafficReport, TrafficRequest},
 };
 
-use self::peers::Peers;
+use self::{peers::Peers, sum::Sum};
 use super::{
-    ApiError, Shared, convert, find,
+    ApiError, Shared, find,
     logs::unix_ns,
     read,
     request::Params,
@@ -28,21 +26,36 @@ use super::{
 
 /// How many nodes are asked at a time. This bounds the memory that their reports take.
 const CALLS_MAX: usize = 128;
-/// The maximum number of flows in an answer.
-const FLOWS_MAX: usize = 100_000;
 /// No service or attachment has a longer name.
 const NAME_MAX: usize = 255;
+
+/// The parameters of `GET /mesh/flows`. The default asks for everything.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Query<'a> {
+    pub(crate) service: &'a str,
+    /// In Unix seconds.
+    pub(crate) since: &'a str,
+    /// Asks only for the flows with denied or audited connections.
+    pub(crate) denied: bool,
+}
 
 /// `GET /mesh/flows`.
 pub(super) async fn list(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<Flows>, ApiError> {
+    let (service, since) = (params.text("service"), params.text("since"));
+    collect(node_api, Query { service, since, denied: params.flag("denied") }).await.map(Json)
+}
+
+/// Asks all nodes, and sums their reports.
+pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows, ApiError> {
     let now = Timestamp::now();
-    let since = since(params.text("since"), now)?;
+    let since = since(query.since, now)?;
     let window = move |now: Timestamp| Some(now.duration_since(since?).unsigned_abs());
-    let (nodes, peers, filter) = read(&node_api, |store| {
-        (survey::nodes(store), Peers::of(store), Filter::new(store, params.text("service")))
+    let (nodes, mut peers, filter, lacks_rules) = read(&node_api, |store| {
+        let lacks_rules = query.denied && policy::records(store).is_empty();
+        (survey::nodes(store), Peers::of(store), Filter::new(store, query.service), lacks_rules)
     })?;
     let Filter { selector, missing } = filter?;
     let calls = stream::iter(nodes).map(move |node| {
@@ -53,19 +66,36 @@ pub(super) async fn list(
     let (mut answers, mut sum) = (calls.buffer_unordered(CALLS_MAX), Sum::default());
     while let Some(answer) = answers.next().await {
         match answer {
-            Ok((node, report)) => sum.add(&node, &report, &peers),
+            Ok((node, report)) => {
+                peers.learn(&node, &report.addresses);
+                sum.add(&node, &report, &peers);
+            }
             Err(why) => sum.uncounted.push(why),
         }
     }
-    match missing {
-        Some(ApiError { mut message, .. }) if sum.flows.is_empty() => {
-            message.push_str(", and no node reports flows of a removed service of that name");
-            message.extend(since.map(|since| format!(" since {since:.0}")));
-            message.extend(sum.uncounted.iter().map(|node| format!("; {}", node.reason)));
-            Err(ApiError::not_found(message))
-        }
-        _ => Ok(Json(sum.finish(window(now)))),
+    let mut answer = sum.finish(window(now), &peers);
+    if let Some(ApiError { mut message, .. }) = missing.filter(|_| answer.flows.is_empty()) {
+        message.push_str(", and no node reports flows of a removed service of that name");
+        message.extend(since.map(|since| format!(" since {since:.0}")));
+        message.extend(answer.uncounted.iter().map(|node| format!("; {}", node.reason)));
+        return Err(ApiError::not_found(message));
     }
+    if query.denied {
+        keep_violations(&mut answer, lacks_rules);
+    }
+    Ok(answer)
+}
+
+/// The nodes cannot apply this filter, because a flow's allowed connections may be on another node
+/// than its violations.
+fn keep_violations(answer: &mut Flows, lacks_rules: bool) {
+    answer.flows.retain(|flow| !flow.forbidden_by.is_empty());
+    answer.empty = match () {
+        () if !answer.flows.is_empty() => None,
+        () if lacks_rules => Some(NoFlows::NoRules),
+        () if !answer.uncounted.is_empty() => Some(NoFlows::Uncounted),
+        () => answer.empty.or(Some(NoFlows::AllAllowed)),
+    };
 }
 
 async fn ask(
@@ -110,76 +140,4 @@ impl Filter {
         };
         Ok(Self { selector: Some(Selector { name: name.to_owned(), identity }), missing })
     }
-}
-
-/// The sum of the reports so far.
-#[derive(Default)]
-struct Sum {
-    flows: BTreeMap<([FlowPeer; 2], Option<u16>, Protocol), Total>,
-    nodes: Vec<FlowNode>,
-    uncounted: Vec<UncountedNode>,
-    is_filtered: bool,
-}
-
-#[derive(Default)]
-struct Total {
-    counts: Counts,
-    last_minute: u64,
-    last_seen_ms: u64,
-}
-
-impl Sum {
-    fn add(&mut self, node: &Asked, report: &TrafficReport, peers: &Peers) {
-        let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
-        let mut unlisted = report.unlisted;
-        for row in &report.rows {
-            let mut key =
-                (peers.ends(&row.key, node, &report.names), row.key.port, row.key.protocol);
-            // Outside addresses must leave room for the services of nodes that answer later.
-            if self.flows.len() >= FLOWS_MAX / 2 && !self.flows.contains_key(&key) {
-                let outside = key.0.iter_mut().filter(|end| end.kind == FlowPeerKind::Outside);
-                outside.for_each(|end| end.name.clear());
-            }
-            if self.flows.len() >= FLOWS_MAX && !self.flows.contains_key(&key) {
-                unlisted = unlisted.saturating_add(row.counts.connections);
-                continue;
-            }
-            let total = self.flows.entry(key).or_default();
-            total.counts += row.counts;
-            total.last_minute = total.last_minute.saturating_add(row.last_minute);
-            let seen_ms = now_ms.saturating_sub(nanos(row.idle) / 1_000_000);
-            total.last_seen_ms = total.last_seen_ms.max(seen_ms);
-        }
-        self.is_filtered |= report.filtered > 0;
-        let (watched, covered) = (nanos(report.watched), nanos(report.covered));
-        self.nodes.push(FlowNode { node: node.name.clone(), watched, covered, unlisted });
-    }
-
-    fn finish(self, window: Option<Duration>) -> Flows {
-        let Self { flows, mut nodes, mut uncounted, is_filtered } = self;
-        nodes.sort_by(|a, b| a.node.cmp(&b.node));
-        uncounted.sort_by(|a, b| a.node.cmp(&b.node));
-        let empty = match () {
-            () if !flows.is_empty() => None,
-            () if !uncounted.is_empty() => Some(NoFlows::Uncounted),
-            () if is_filtered => Some(NoFlows::Filtered),
-            () => Some(NoFlows::NoTraffic),
-        };
-        let flows =
-            flows.into_iter().map(|(([source, destination], port, protocol), total)| Flow {
-                source,
-                destination,
-                protocol: protocol.to_string(),
-                port,
-                connections: total.counts.connections,
-                refused: total.counts.refused,
-                rate: (total.last_minute as f64 / 60.0 * 100.0).round() / 100.0,
-                last_seen: convert::time(total.last_seen_ms),
-            });
-        Flows { flows: flows.collect(), window: window.map(nanos), nodes, uncounted, empty }
-    }
-}
-
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

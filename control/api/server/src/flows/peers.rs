@@ -2,26 +2,49 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use mesh_api::{FlowPeer, FlowPeerKind as Kind};
+use mesh_api::{FlowPeer, FlowPeerKind as Kind, FlowViolation};
 use mesh_control::store::Store;
 use mesh_types::{
-    Revision,
+    NodeId, Revision,
+    policy::{Direction, Mode, Violation},
     record::NO_SERVICE,
     traffic::{Identity, Peer, TrafficKey},
     traffic_report::WorkloadNames,
 };
 
-use crate::survey::Asked;
+use crate::{convert, survey::Asked};
 
 /// The services, attachments and nodes of one revision of the store.
 pub(super) struct Peers {
     pub(super) revision: Revision,
     workloads: BTreeMap<Identity, FlowPeer>,
-    nodes: BTreeMap<IpAddr, FlowPeer>,
+    /// A node behind NAT is left out: other machines may have its public or private addresses too.
+    nodes: BTreeMap<NodeId, FlowPeer>,
+    advertised: BTreeMap<IpAddr, NodeId>,
+    /// The nodes' other addresses. `None` stands for several nodes, as for Docker's 172.17.0.1.
+    reported: BTreeMap<IpAddr, Option<NodeId>>,
 }
 
 fn peer(kind: Kind, name: &str, id: impl ToString) -> FlowPeer {
     FlowPeer { kind, name: name.to_owned(), id: id.to_string(), ..FlowPeer::default() }
+}
+
+/// Names the label that forbade a connection from `source` to `destination`.
+pub(super) fn forbidding_label(
+    Violation { direction, mode }: Violation,
+    [source, destination]: &[FlowPeer; 2],
+    at_ms: u64,
+) -> FlowViolation {
+    let owner = match direction {
+        Direction::Inbound => destination,
+        Direction::Outbound => source,
+    };
+    FlowViolation {
+        workload: owner.name.clone(),
+        label: direction.label().to_owned(),
+        audit: mode == Mode::Audit,
+        last_seen: convert::time(at_ms),
+    }
 }
 
 impl Peers {
@@ -34,12 +57,32 @@ impl Peers {
         let attachments = store.attachments.values().map(|it| {
             (Identity::of_task(NO_SERVICE, it.id), peer(Kind::Attachment, &it.spec.name, it.id))
         });
-        // A node behind NAT may share its public address with other machines.
-        let nodes = (store.nodes.values())
-            .filter(|node| !node.status.has_left() && node.description.nat.is_none())
-            .map(|node| (node.address.ip(), peer(Kind::Node, node.name(), node.id)));
+        let (mut nodes, mut advertised) = (BTreeMap::new(), BTreeMap::new());
+        let members = store.nodes.values().filter(|node| !node.status.has_left());
+        for node in members.filter(|node| node.description.nat.is_none()) {
+            nodes.insert(node.id, peer(Kind::Node, node.name(), node.id));
+            advertised.extend([(node.address.ip(), node.id), (node.vtep, node.id)]);
+        }
         let workloads = services.chain(attachments).collect();
-        Self { revision: store.revision, workloads, nodes: nodes.collect() }
+        Self { revision: store.revision, workloads, nodes, advertised, reported: BTreeMap::new() }
+    }
+
+    /// Remembers the addresses that a node has reported, for [`Self::recognise`].
+    pub(super) fn learn(&mut self, node: &Asked, addresses: &[IpAddr]) {
+        for address in addresses {
+            let owner = self.reported.entry(*address).or_insert(Some(node.id));
+            *owner = owner.filter(|owner| *owner == node.id);
+        }
+    }
+
+    /// Replaces an outside address with the only node that has reported it, if there is one.
+    pub(super) fn recognise(&self, end: FlowPeer) -> FlowPeer {
+        let address = end.name.parse::<IpAddr>().ok().filter(|_| end.kind == Kind::Outside);
+        address.and_then(|it| self.node_at((*self.reported.get(&it)?)?, it)).unwrap_or(end)
+    }
+
+    fn node_at(&self, node: NodeId, address: IpAddr) -> Option<FlowPeer> {
+        Some(FlowPeer { address: Some(address), ..self.nodes.get(&node)?.clone() })
     }
 
     /// Returns the source and the destination of a key that `node` has reported with `names`.
@@ -52,10 +95,9 @@ impl Peers {
         [key.source, key.destination].map(|end| match end {
             Peer::Workload(identity) => self.workload(identity, names).unwrap_or_default(),
             Peer::Node => peer(Kind::Node, &node.name, node.id),
-            Peer::Outside(address) => match self.nodes.get(&address) {
-                Some(node) => node.clone(),
-                None => peer(Kind::Outside, &address.to_string(), ""),
-            },
+            Peer::Outside(address) => (self.advertised.get(&address))
+                .and_then(|node| self.node_at(*node, address))
+                .unwrap_or_else(|| peer(Kind::Outside, &address.to_string(), "")),
             Peer::OtherOutside => peer(Kind::Outside, "", ""),
         })
     }

@@ -6,6 +6,11 @@ use jiff::Timestamp;
 use mesh_control::{level::Level, model::NodeState};
 use mesh_types::{
     Protocol,
+    policy::{
+        Direction::{self, Inbound, Outbound},
+        Mode::{self, Audit, Enforce},
+        Violation,
+    },
     traffic::{Identity, Outcome, Peer, TrafficKey},
     traffic_report::{Connection, ConnectionBatch, Counts, TrafficRow, WorkloadName},
 };
@@ -34,7 +39,13 @@ async fn create_web(server: &Server) -> Identity {
 
 fn row(source: Peer, to: Identity) -> TrafficRow {
     let destination = Peer::Workload(to);
-    let key = TrafficKey { source, destination, protocol: Protocol::Tcp, port: Some(80) };
+    let key = TrafficKey {
+        source,
+        destination,
+        protocol: Protocol::Tcp,
+        port: Some(80),
+        violation: None,
+    };
     let counts = Counts { connections: 5, refused: 1 };
     TrafficRow { key, counts, last_minute: 3, idle: Duration::ZERO }
 }
@@ -44,9 +55,10 @@ async fn the_reports_of_all_nodes_are_summed_and_named() {
     let (server, m1) = manager("flows-sum").await;
     let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
     let (web, job) = (create_web(&server).await, Identity::from_bits(7));
-    // Both nodes have seen the host of w1, but m1 knows only its address.
-    for (node, host) in [(m1, Peer::Outside([192, 0, 2, 21].into())), (w1, Peer::Node)] {
-        let sources = [Peer::Workload(job), host, Peer::Outside([198, 51, 100, 7].into())];
+    for node in [m1, w1] {
+        let addresses =
+            [[192, 0, 2, 21], [198, 51, 100, 7]].map(|it: [u8; 4]| Peer::Outside(it.into()));
+        let sources = [Peer::Workload(job), addresses[0], addresses[1]];
         server.fake.traffic_of(node, |it| {
             it.report.rows = sources.map(|source| row(source, web)).into();
             it.report.names.insert(job, WorkloadName { name: "job".into(), ..Default::default() });
@@ -60,7 +72,7 @@ async fn the_reports_of_all_nodes_are_summed_and_named() {
         Value::from_iter(flows.iter().map(|flow| flow["Source"].clone())),
         json!([
             {"Kind": "service", "Name": "job", "Removed": true},
-            {"Kind": "node", "Name": "w1", "ID": w1.to_string()},
+            {"Kind": "node", "Name": "w1", "ID": w1.to_string(), "Address": "192.0.2.21"},
             {"Kind": "outside", "Name": "198.51.100.7"},
         ])
     );
@@ -74,6 +86,84 @@ async fn the_reports_of_all_nodes_are_summed_and_named() {
     assert_eq!(request.selector.unwrap().identity, Some(web));
     assert!((600..660).contains(&request.window.unwrap().as_secs()));
     assert_eq!(server.get("/mesh/flows?service=job").await.0, 200);
+}
+
+/// Returns some fields of each flow, by their JSON pointers.
+async fn fields(server: &Server, query: &str, pointers: &[&str]) -> Value {
+    let (_, answer) = server.get(&format!("/mesh/flows?{query}")).await;
+    let of = |flow: &Value| Value::from_iter(pointers.iter().map(|it| flow.pointer(it).cloned()));
+    answer["Flows"].as_array().unwrap().iter().map(of).collect()
+}
+
+#[tokio::test]
+async fn another_node_has_an_address_and_the_own_node_has_none() {
+    let (server, m1) = manager("flows-nodes").await;
+    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let web = create_web(&server).await;
+    let [second, shared] = ["2001:db8::21", "172.17.0.1"].map(|it| it.parse().unwrap());
+    server.fake.traffic_of(m1, |it| {
+        it.report.rows = vec![row(Peer::Outside(second), web), row(Peer::Outside(shared), web)];
+        it.report.addresses = vec![shared];
+    });
+    server.fake.traffic_of(w1, |it| {
+        it.report.rows = vec![row(Peer::Node, web)];
+        it.report.addresses = vec![second, shared];
+    });
+    assert_eq!(
+        fields(&server, "", &["/Source/Name", "/Source/Address"]).await,
+        json!([["w1", null], ["w1", "2001:db8::21"], ["172.17.0.1", null]])
+    );
+}
+
+fn forbidden(mut row: TrafficRow, direction: Direction, mode: Mode) -> TrafficRow {
+    row.key.violation = Some(Violation { direction, mode });
+    row
+}
+
+#[tokio::test]
+async fn each_violation_counts_once_and_names_its_label() {
+    let (server, m1) = manager("flows-denied").await;
+    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let (web, job) = (create_web(&server).await, Identity::from_bits(7));
+    let passed = row(Peer::Workload(job), web);
+    let client = |mode| forbidden(passed, Outbound, mode);
+    let callee = |mode| forbidden(passed, Inbound, mode);
+    let pointers =
+        ["/Connections", "/Denied", "/Audited", "/ForbiddenBy/0/Workload", "/ForbiddenBy/1/Label"];
+    let from = "mesh.allow-from";
+    for (at_client, at_server, expected) in [
+        (vec![], vec![passed], json!([])),
+        (vec![client(Enforce)], vec![], json!([[5, 5, 0, "job", null]])),
+        (vec![client(Audit)], vec![], json!([[5, 0, 5, "job", null]])),
+        (vec![], vec![passed, callee(Enforce)], json!([[10, 5, 0, "web", null]])),
+        (vec![client(Audit)], vec![passed, callee(Audit)], json!([[5, 0, 5, "job", from]])),
+        (vec![client(Audit)], vec![callee(Enforce)], json!([[5, 5, 5, "job", from]])),
+    ] {
+        for (node, rows) in [(m1, at_client), (w1, at_server)] {
+            let name = WorkloadName { name: "job".into(), ..Default::default() };
+            server.fake.traffic_of(node, |it| it.report.rows = rows);
+            server.fake.traffic_of(node, |it| it.report.names.insert(job, name));
+        }
+        assert_eq!(fields(&server, "denied=true", &pointers).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn an_answer_without_violations_says_why() {
+    let (server, m1) = manager("flows-allowed").await;
+    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let why = async || server.get("/mesh/flows?denied=true").await.1["Empty"].clone();
+    server.fake.traffic_of(m1, |it| it.report.rows.clear());
+    assert_eq!(why().await, "no_rules");
+    let mut spec = web("db");
+    spec["Labels"] = json!({"mesh.allow-from": "own-node"});
+    let (status, created) = server.post("/services/create", spec).await;
+    assert_eq!(status, 201, "{created}");
+    assert_eq!(why().await, "uncounted");
+    server.fake.traffic_of(w1, |it| it.report.rows.clear());
+    assert_eq!(why().await, "no_traffic");
+    server.fake.traffic_of(m1, |it| it.report.rows = vec![row(Peer::Node, Identity::UNKNOWN)]);
+    assert_eq!(why().await, "all_allowed");
 }
 
 #[tokio::test]
@@ -137,6 +227,12 @@ async fn a_stream_reports_its_gaps_and_ends_with_its_client() {
         assert!(shown["Destination"]["Name"] == "web" && shown["Port"] == 80, "{shown}");
     }
     assert_eq!(next(&mut lines).await, json!({"Type": "lost", "Node": "m1", "Count": 3}));
+    let violation = Some(Violation { direction: Inbound, mode: Enforce });
+    let denied =
+        Connection { key: TrafficKey { violation, ..key }, outcome: Outcome::Denied, ..event };
+    node.send(ConnectionBatch { connections: vec![denied], ..Default::default() }).await.unwrap();
+    let shown = next(&mut lines).await;
+    assert!(shown["Outcome"] == "denied" && shown["ForbiddenBy"]["Workload"] == "web", "{shown}");
 
     drop(node);
     assert_eq!(next(&mut lines).await["Reason"], "the connection to node m1 broke");

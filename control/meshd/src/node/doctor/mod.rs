@@ -32,6 +32,7 @@ use super::{
     handler::{Handler, unavailable},
     member::upstreams,
     reached::ip_of,
+    traffic,
 };
 use crate::{
     rpc::{
@@ -58,6 +59,9 @@ pub(super) async fn answer(
     request: DoctorRequest,
 ) -> Result<DoctorResponse, RpcError> {
     let began = clock::wall_ms();
+    if request.expect_probes {
+        traffic::expect_probes(handler.dataplane.get().ok_or_else(starting)?).await;
+    }
     let tasks = handler.agent.get().ok_or_else(starting)?.snapshot();
     let directory = handler.client.get().ok_or_else(starting)?.directory();
     let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == What::Listeners);

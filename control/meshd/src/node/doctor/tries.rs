@@ -101,7 +101,10 @@ fn failed(error: &io::Error) -> Outcome {
 }
 
 async fn connect(netns: Option<PathBuf>, to: SocketAddr) -> Outcome {
-    let open = move || if to.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
+    let open = move || {
+        let socket = if to.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+        mesh_linux::mark_as_probe(&socket, to.is_ipv6()).map(|()| socket)
+    };
     let socket = match inside(netns, open).await {
         Ok(socket) => socket,
         Err(untried) => return untried,

@@ -11,7 +11,7 @@ use mesh_dataplane::traffic::Names;
 use mesh_linux::{Subscription, monotonic_ns};
 use mesh_types::{
     traffic::ConnectionEvent,
-    traffic_report::{Connection, ConnectionBatch, ConnectionsRequest, Selector},
+    traffic_report::{Connection, ConnectionBatch, ConnectionsRequest},
 };
 use tokio::{sync::mpsc, time::sleep};
 
@@ -32,7 +32,7 @@ pub(super) struct Following {
 }
 
 struct Follower {
-    selector: Option<Selector>,
+    request: ConnectionsRequest,
     batches: mpsc::Sender<ConnectionBatch>,
     /// Lost events that have not been reported to this follower yet.
     lost: u64,
@@ -41,7 +41,10 @@ struct Follower {
 impl Follower {
     /// Queues the selected events. It never waits, so a slow follower does not delay the others.
     fn send(&mut self, events: &[Connection], lost: u64, names: &Names) {
-        let selected = events.iter().filter(|it| names.selects(self.selector.as_ref(), &it.key));
+        let ConnectionsRequest { selector, violations_only } = &self.request;
+        let selected = (events.iter())
+            .filter(|it| !violations_only || it.key.violation.is_some())
+            .filter(|it| names.selects(selector.as_ref(), &it.key));
         let connections: Vec<Connection> = selected.copied().collect();
         self.lost = self.lost.saturating_add(lost);
         if connections.is_empty() && self.lost == 0 {
@@ -67,11 +70,11 @@ impl Monitor {
     pub(in crate::node) async fn follow(
         self: &Arc<Self>,
         sources: &Sources,
-        ConnectionsRequest { selector }: ConnectionsRequest,
+        request: ConnectionsRequest,
     ) -> Result<mpsc::Receiver<ConnectionBatch>> {
         let counters = sources.counters().await?;
         let (batches, receiver) = mpsc::channel(BATCHES_MAX);
-        let follower = Follower { selector, batches, lost: 0 };
+        let follower = Follower { request, batches, lost: 0 };
         let mut following = self.following();
         if let Some(Following { followers, .. }) = following.as_mut() {
             ensure!(
@@ -127,21 +130,42 @@ impl Monitor {
 mod tests {
     use mesh_types::{
         Protocol,
+        policy::{Direction, Mode, Violation},
         traffic::{Outcome, Peer, TrafficKey},
     };
 
     use super::*;
 
+    fn event(violation: Option<Violation>, outcome: Outcome) -> Connection {
+        let (source, destination) = (Peer::Node, Peer::OtherOutside);
+        let key =
+            TrafficKey { source, destination, protocol: Protocol::Tcp, port: Some(80), violation };
+        let client = "192.0.2.1:80".parse().unwrap();
+        Connection { at_ms: 0, key, client, server: client, outcome }
+    }
+
+    #[test]
+    fn allowed_connections_take_no_room_from_a_follower_of_violations() {
+        let (batches, mut receiver) = mpsc::channel(1);
+        let request = ConnectionsRequest { selector: None, violations_only: true };
+        let mut follower = Follower { request, batches, lost: 0 };
+        let violation = Violation { direction: Direction::Outbound, mode: Mode::Enforce };
+        let denied = event(Some(violation), Outcome::Denied);
+        for event in [event(None, Outcome::Opened), denied] {
+            follower.send(&[event], 0, &Names::default());
+        }
+        assert_eq!(receiver.try_recv().unwrap().connections, [denied]);
+    }
+
     #[test]
     fn a_follower_learns_exactly_how_many_events_it_lost() {
-        let (source, destination) = (Peer::Node, Peer::OtherOutside);
-        let key = TrafficKey { source, destination, protocol: Protocol::Tcp, port: Some(80) };
-        let client = "192.0.2.1:80".parse().unwrap();
-        let event = Connection { at_ms: 0, key, client, server: client, outcome: Outcome::Opened };
+        let event = event(None, Outcome::Opened);
         let (batches, mut receiver) = mpsc::channel(1);
         let mut next = || receiver.try_recv().ok().map(|it: ConnectionBatch| it.lost);
-        let (mut follower, names) =
-            (Follower { selector: None, batches, lost: 0 }, Names::default());
+        let (mut follower, names) = (
+            Follower { request: ConnectionsRequest::default(), batches, lost: 0 },
+            Names::default(),
+        );
         follower.send(&[event], 0, &names);
         follower.send(&[event; 2], 5, &names);
         assert_eq!(next(), Some(0));

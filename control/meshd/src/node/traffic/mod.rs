@@ -6,6 +6,7 @@ mod follow;
 pub(super) mod remote;
 
 use std::{
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -18,22 +19,39 @@ use mesh_executor::contract::write_atomic;
 use mesh_linux::{Traffic, monotonic_ns};
 use mesh_metrics::list;
 use mesh_types::{
+    doctor::ADDRESSES_MAX,
+    policy::{Direction, Mode},
     record::RecordSet,
     traffic_report::{TrafficReport, TrafficRequest, WorkloadNames},
     whole,
 };
+use nix::ifaddrs::getifaddrs;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
-use super::{dataplane, persist::FLOW_NAMES};
+use super::{dataplane, persist::FLOW_NAMES, reached::ip_of};
 
 /// Idle entries and unused names are removed at every so many periodic readings.
 const CLEAN_EVERY: u64 = 6;
-/// Idle entries stay in the kernel, where they outlive the daemon, until its table is three
-/// quarters full. Then those that have been idle for [`CROWDED_IDLE_MAX`] make room.
-const CROWDED_ENTRIES: usize = 12_288;
-const CROWDED_IDLE_MAX: Duration = Duration::from_secs(600);
+/// How long after their announcement the probes of `doctor` and `trace` may begin.
+const PROBE_WINDOW: Duration = Duration::from_secs(60);
 /// The pause after learning names: at least this long, and this many times the work's duration.
 const LEARN_PAUSE: (Duration, u32) = (Duration::from_millis(250), 200);
+
+/// Leaves the coming probes out of the flows, which would otherwise suggest rules for them.
+pub(super) async fn expect_probes(dataplane: &dataplane::Handle) {
+    // A data plane that has stopped counts nothing.
+    let _ = dataplane.with(|engine| engine.traffic().expect_probes(PROBE_WINDOW)).await;
+}
+
+/// Lists the addresses by which other machines may know this host.
+fn host_addresses() -> Vec<IpAddr> {
+    let all = getifaddrs().into_iter().flatten().filter_map(|entry| ip_of(entry.address?));
+    let is_link_local = |address: &IpAddr| match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    all.filter(|it| !it.is_loopback() && !is_link_local(it)).take(ADDRESSES_MAX).collect()
+}
 
 /// The parts of the node that counts and names come from.
 #[derive(Clone)]
@@ -71,11 +89,13 @@ struct State {
     history: History,
     names: Names,
     pairs: Pairs,
+    /// The host's addresses. Reading them lists every task's link, so no request does it.
+    addresses: Vec<IpAddr>,
 }
 
 impl State {
-    /// Reads the kernel's counters into the history, and returns the number of their entries.
-    fn sample(&mut self, counters: &Traffic, sources: &Sources) -> Result<usize> {
+    /// Reads the kernel's counters into the history.
+    fn sample(&mut self, counters: &Traffic, sources: &Sources) -> Result<()> {
         let reading = counters.read().context("reading the flow counters")?;
         let now = monotonic_ns();
         let increases = self.history.record(&reading, now);
@@ -83,7 +103,7 @@ impl State {
             sources.update(&mut self.names);
         }
         self.pairs.add(&increases, &self.names, now);
-        Ok(reading.entries.len())
+        Ok(())
     }
 }
 
@@ -125,12 +145,12 @@ impl Monitor {
         for reading in 0_u64.. {
             let counters = counters.clone();
             let used = self.with(sources, move |state, sources| {
-                let is_crowded = state.sample(&counters, sources)? >= CROWDED_ENTRIES;
+                state.sample(&counters, sources)?;
                 if !reading.is_multiple_of(CLEAN_EVERY) {
                     return Ok(None);
                 }
-                let idle_max = if is_crowded { CROWDED_IDLE_MAX } else { RETENTION };
-                counters.expire(idle_max).context("removing idle flow counters")?;
+                state.addresses = host_addresses();
+                counters.expire(RETENTION).context("removing idle flow counters")?;
                 sources.update(&mut state.names);
                 let used = state.names.of(state.history.keys());
                 state.names.prune(&used);
@@ -178,16 +198,29 @@ impl Monitor {
         let counters = sources.counters().await?;
         let report = self.with(sources, move |state, sources| {
             state.sample(&counters, sources)?;
-            Ok(state.history.report(&request, &state.names))
+            let addresses = state.addresses.clone();
+            Ok(TrafficReport { addresses, ..state.history.report(&request, &state.names) })
         });
         report.await
     }
 
     /// Sets the metrics by pair of services, as of the last reading.
     pub(super) async fn collect_metrics(&self) {
-        for (pair, counts) in self.state.lock().await.pairs.totals() {
+        let state = self.state.lock().await;
+        for (pair, counts) in state.pairs.totals() {
             list::FLOW_CONNECTIONS.set(&pair, counts.connections);
             list::FLOW_REFUSED.set(&pair, counts.refused);
+        }
+        for ([source, destination], violation, connections) in state.pairs.violations() {
+            let metric = match violation.mode {
+                Mode::Enforce => &list::FLOW_DENIED,
+                Mode::Audit => &list::FLOW_AUDITED,
+            };
+            let direction = match violation.direction {
+                Direction::Inbound => "inbound",
+                Direction::Outbound => "outbound",
+            };
+            metric.set(&[source, destination, direction], connections);
         }
     }
 }

@@ -1,0 +1,36 @@
+//! Announces a plan's connections, so that the nodes leave them out of their flows.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use mesh_types::doctor::{DoctorRequest, What};
+use tokio::time::timeout;
+
+use super::{CONCURRENCY, is_callable, plan::Plan, recall};
+use crate::Shared;
+
+/// The timeout for one node. It is short because the checks wait for this step.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Calls all nodes, because a balancer decides which of them a connection reaches. A node that does
+/// not answer counts the probes.
+pub(super) async fn announce(node_api: &Shared, plan: &Plan) {
+    if !connects(plan) {
+        return;
+    }
+    let nodes = recall(node_api, |store| {
+        let up = store.nodes.values().filter(|node| is_callable(node) && !node.status.has_left());
+        Vec::from_iter(up.map(|node| node.id))
+    });
+    let calls = nodes.unwrap_or_default().into_iter().map(|node| async move {
+        let request = DoctorRequest { expect_probes: true, ..DoctorRequest::default() };
+        let _ = timeout(NODE_TIMEOUT, node_api.doctor(node, request)).await;
+    });
+    let calls: Vec<_> = calls.collect();
+    stream::iter(calls).buffer_unordered(CONCURRENCY).collect::<()>().await;
+}
+
+fn connects(plan: &Plan) -> bool {
+    let mut steps = plan.nodes.values().flat_map(|(_, steps)| steps);
+    steps.any(|step| matches!(step.tried.what, What::Connect(_)))
+}

@@ -1,0 +1,164 @@
+//! Sums the nodes' reports into one row for each pair of peers and port.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use jiff::Timestamp;
+use mesh_api::{Flow, FlowNode, FlowPeer, FlowPeerKind, Flows, NoFlows, UncountedNode};
+use mesh_types::{
+    Protocol,
+    policy::{Mode, Violation},
+    traffic_report::{Counts, TrafficReport},
+};
+
+use super::peers::{Peers, forbidding_label};
+use crate::{convert, survey::Asked};
+
+/// The most flows that allowed connections add to an answer. Violations may add as many.
+const FLOWS_MAX: usize = 100_000;
+
+type Key = ([FlowPeer; 2], Option<u16>, Protocol);
+
+/// The sum of the reports so far.
+#[derive(Default)]
+pub(super) struct Sum {
+    flows: BTreeMap<Key, Parts>,
+    /// How many of the flows were added by allowed connections, and how many by violations.
+    added: [usize; 2],
+    nodes: Vec<FlowNode>,
+    pub(super) uncounted: Vec<UncountedNode>,
+    is_filtered: bool,
+}
+
+/// The totals of one flow.
+#[derive(Default)]
+struct Parts {
+    passed: Total,
+    violations: BTreeMap<Violation, Total>,
+}
+
+#[derive(Default)]
+struct Total {
+    counts: Counts,
+    last_minute: u64,
+    last_seen_ms: u64,
+}
+
+impl Sum {
+    pub(super) fn add(&mut self, node: &Asked, report: &TrafficReport, peers: &Peers) {
+        let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+        let mut unlisted = report.unlisted;
+        for row in &report.rows {
+            let key = (peers.ends(&row.key, node, &report.names), row.key.port, row.key.protocol);
+            let Some(total) = self.place(key, row.key.violation) else {
+                unlisted = unlisted.saturating_add(row.counts.connections);
+                continue;
+            };
+            total.counts += row.counts;
+            total.last_minute = total.last_minute.saturating_add(row.last_minute);
+            let seen_ms = now_ms.saturating_sub(nanos(row.idle) / 1_000_000);
+            total.last_seen_ms = total.last_seen_ms.max(seen_ms);
+        }
+        self.is_filtered |= report.filtered > 0;
+        let (watched, covered) = (nanos(report.watched), nanos(report.covered));
+        self.nodes.push(FlowNode { node: node.name.clone(), watched, covered, unlisted });
+    }
+
+    /// Returns the total that a row adds to, unless the answer is full.
+    fn place(&mut self, mut key: Key, violation: Option<Violation>) -> Option<&mut Total> {
+        let added = &mut self.added[usize::from(violation.is_some())];
+        // Outside addresses must leave room for the services of nodes that answer later.
+        if *added >= FLOWS_MAX / 2 && !self.flows.contains_key(&key) {
+            let outside = key.0.iter_mut().filter(|end| end.kind == FlowPeerKind::Outside);
+            outside.for_each(|end| end.name.clear());
+        }
+        if *added >= FLOWS_MAX && !self.flows.contains_key(&key) {
+            return None;
+        }
+        let parts = self.flows.entry(key).or_insert_with(|| {
+            *added += 1;
+            Parts::default()
+        });
+        Some(match violation {
+            Some(violation) => parts.violations.entry(violation).or_default(),
+            None => &mut parts.passed,
+        })
+    }
+
+    pub(super) fn finish(self, window: Option<Duration>, peers: &Peers) -> Flows {
+        let Self { flows, mut nodes, mut uncounted, is_filtered, .. } = self;
+        nodes.sort_by(|a, b| a.node.cmp(&b.node));
+        uncounted.sort_by(|a, b| a.node.cmp(&b.node));
+        let empty = match () {
+            () if !flows.is_empty() => None,
+            () if !uncounted.is_empty() => Some(NoFlows::Uncounted),
+            () if is_filtered => Some(NoFlows::Filtered),
+            () => Some(NoFlows::NoTraffic),
+        };
+        let mut flows = Vec::from_iter(flows.into_iter().map(|((ends, port, protocol), parts)| {
+            parts.flow((ends.map(|end| peers.recognise(end)), port, protocol))
+        }));
+        flows.sort_by(|a, b| (&a.source, &a.destination).cmp(&(&b.source, &b.destination)));
+        Flows { flows, window: window.map(nanos), nodes, uncounted, empty }
+    }
+}
+
+impl Parts {
+    /// Returns a figure for all attempts, for the denied attempts, and for the audited attempts.
+    fn split(&self, figure: impl Fn(&Total) -> u64) -> [u64; 3] {
+        let (mut denied, mut audited) = (0_u64, 0_u64);
+        for (violation, total) in &self.violations {
+            match violation.mode {
+                Mode::Enforce => denied = denied.saturating_add(figure(total)),
+                // Audited connections pass, so the two ends count the same connections.
+                Mode::Audit => audited = audited.max(figure(total)),
+            }
+        }
+        // The server's node may not have counted a connection that the client's node has audited.
+        [figure(&self.passed).saturating_add(denied).max(audited), denied, audited]
+    }
+
+    fn flow(&self, (ends, port, protocol): Key) -> Flow {
+        let [connections, denied, audited] = self.split(|total| total.counts.connections);
+        let [last_minute, ..] = self.split(|total| total.last_minute);
+        let forbidden_by = (self.violations.iter().rev())
+            .map(|(violation, total)| forbidding_label(*violation, &ends, total.last_seen_ms))
+            .collect();
+        let seen_ms = self.violations.values().map(|total| total.last_seen_ms);
+        let [source, destination] = ends;
+        Flow {
+            source,
+            destination,
+            protocol: protocol.to_string(),
+            port,
+            connections,
+            refused: self.passed.counts.refused,
+            denied,
+            audited,
+            forbidden_by,
+            rate: (last_minute as f64 / 60.0 * 100.0).round() / 100.0,
+            last_seen: convert::time(seen_ms.fold(self.passed.last_seen_ms, u64::max)),
+        }
+    }
+}
+
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::policy::Direction;
+
+    use super::*;
+
+    #[test]
+    fn an_answer_that_is_full_of_allowed_flows_has_room_for_a_denial() {
+        let mut sum = Sum { added: [FLOWS_MAX - 1, 0], ..Sum::default() };
+        let denial = Violation { direction: Direction::Inbound, mode: Mode::Enforce };
+        for (port, violation, fits) in [(1, None, true), (2, None, false), (2, Some(denial), true)]
+        {
+            let key = ([FlowPeer::default(), FlowPeer::default()], Some(port), Protocol::Tcp);
+            assert_eq!(sum.place(key, violation).is_some(), fits);
+        }
+    }
+}
