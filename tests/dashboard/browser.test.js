@@ -45,7 +45,7 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     await see(".peer", "198.51.100.7");
     assert.deepEqual(await page.locator(".frame").allTextContents(), ["ops", "shop"]);
     const width = (hasText) => page.locator(".edge", { hasText }).locator(".line").getAttribute("stroke-width");
-    assert.ok(Number(await width("6379/tcp")) > Number(await width("443/tcp")));
+    assert.ok(Number(await width("8080/tcp")) > Number(await width("443/tcp")));
     const before = await boxes(".card");
     cluster.addFlow("shop_db", "shop_worker", 9000, 77);
     const paused = { UpdateStatus: { State: "paused" }, ServiceStatus: { RunningTasks: 0, DesiredTasks: 1 } };
@@ -81,6 +81,44 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     await see("#panel td", "10.0.1.7");
   });
 
+  await scenario("denials are red, audited flows are dashed, and both lead to their rules", shop(), async () => {
+    await see(".label.denied", "3 denied");
+    await see(".label.audited", "40 audited");
+    const style = (outcome, name) =>
+      page.locator(`.edge.${outcome} .line`).evaluate((line, key) => getComputedStyle(line)[key], name);
+    for (const outcome of ["denied", "audited", "refused"]) {
+      await see(`.legend .${outcome}`);
+      assert.equal(await style(outcome, "stroke") === "rgb(201, 47, 63)", outcome === "denied");
+      assert.equal(await style(outcome, "strokeDasharray") !== "none", outcome === "audited");
+    }
+    await click("#summary a", "and 1 more");
+    await click("#page a", "shop_cache's mesh.allow-from (audit)");
+    await see("#panel .facts .badge", "audit");
+    await see("#panel tr", /wroker:6379.*selects nothing/);
+    await see("#panel .hint", "Open: the service has no mesh.allow-to");
+    await click(".card", "shop_web");
+    await click("#panel a", "Rules");
+    await see("#panel .facts", "has no rules");
+    await see("#panel tr", /shop_db's mesh.allow-from.*3 denied/);
+  });
+
+  const crowded = large();
+  crowded.allowFrom("accounts_gateway", "enforce", {});
+  for (let at = 0; at < 50; at++) crowded.addViolation(`203.0.113.${at}`, "accounts_gateway", 443, 900);
+  crowded.allowFrom("orders_db", "enforce", { "api:80": 1 });
+  crowded.addViolation("chat_worker", "orders_db", 5432, 1);
+  await scenario("one click finds the denied call among a hundred services and many scanners", crowded, async () => {
+    await click("#summary a", "Denied: chat_worker → orders_db, 5432/tcp");
+    await see(".card.selected", "orders_db");
+    await see(".edge.denied.lit", "1 denied");
+    await see("#panel .facts .badge", "enforce");
+    await see("#panel td", "api:80");
+    await press("5");
+    await see("#page td", "203.0.113.49");
+    await page.locator("#search").fill("chat");
+    assert.equal(await page.locator("#page tbody tr").count(), 1);
+  });
+
   await scenario("the keyboard reaches services and nodes", shop(), async () => {
     await see(".card");
     for (const key of ["/", "w", "e", "b", "Enter"]) await press(key);
@@ -99,11 +137,14 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
   const { ID, Spec } = hostile.addService(MARKUP, MARKUP);
   Spec.Labels[MARKUP] = MARKUP;
   hostile.addFlow(MARKUP, Spec.Name, 80, 1);
+  hostile.allowFrom(Spec.Name, "enforce", { [MARKUP]: 1 });
+  hostile.addViolation(MARKUP, Spec.Name, 81, 1);
   hostile.log.push(MARKUP);
   hostile.warnings.push({ Text: `run \`${MARKUP}\``, ServiceID: ID });
   await scenario("markup in names, labels, logs and warnings stays text", hostile, async () => {
     await click(".card", MARKUP);
-    for (const [section, selector] of Object.entries({ Log: ".log", Flows: "td", Details: "dt", Tasks: "code" })) {
+    const sections = { Log: ".log", Flows: "td", Rules: "td a", Details: "dt", Tasks: "code" };
+    for (const [section, selector] of Object.entries(sections)) {
       await click("#panel a", section);
       await see(`#panel ${selector}`, MARKUP);
       assert.equal(await page.locator("main img").count(), 0);
@@ -121,6 +162,8 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
       const touching = all.filter((b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom);
       assert.deepEqual(touching, [a]);
     }
+    await press("5");
+    await see("h2", "No denials");
   });
 
   await scenario("empty and failed states say what to do", new Cluster(), async (cluster, dashboard) => {

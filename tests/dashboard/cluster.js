@@ -7,6 +7,7 @@ export class Cluster {
   services = [];
   tasks = [];
   flows = [];
+  policies = [];
   warnings = [];
   log = [];
   nodes = NODES.map((name, at) => ({
@@ -53,6 +54,20 @@ export class Cluster {
     this.flows.push({ Source: peer(from), Destination: peer(to), Protocol: "tcp", Port, ...counts });
   }
 
+  /** Closes a service's inbound direction. `rules` says how many services each rule selects. */
+  allowFrom(Name, Mode, rules) {
+    const Inbound = Object.entries(rules).map(([Rule, Selects]) => ({ Rule, Selects }));
+    this.policies.push({ Name, Kind: "service", Mode, Inbound, Outbound: null, ClosedBy: [] });
+  }
+
+  /** Adds a flow that the server's rules forbid. */
+  addViolation(from, to, port, connections) {
+    const Audit = this.policies.find(({ Name }) => Name === to).Mode === "audit";
+    this.addFlow(from, to, port, connections / 600);
+    const ForbiddenBy = [{ Workload: to, Label: "mesh.allow-from", Audit, LastSeen: TIME }];
+    Object.assign(this.flows.at(-1), { [Audit ? "Audited" : "Denied"]: connections, ForbiddenBy });
+  }
+
   /** Puts a service in a rolling update that has replaced `done` tasks. */
   roll(name, done) {
     const service = this.service(name);
@@ -64,7 +79,7 @@ export class Cluster {
   }
 }
 
-/** Six services, with one refused flow, one lossy path and one relayed path. */
+/** Six services, with a refused, a denied and an audited flow, one lossy path and one relayed path. */
 export function shop() {
   const cluster = new Cluster();
   for (const [name, replicas] of Object.entries({ web: 3, api: 5, db: 1, cache: 2, worker: 2 })) {
@@ -78,6 +93,10 @@ export function shop() {
   cluster.addFlow("shop_worker", "shop_db", 5432, 0.5);
   cluster.addFlow("shop_api", "203.0.113.9", 443, 2);
   cluster.addFlow("ops_backup", "shop_db", 5433, 0.1, 14);
+  cluster.allowFrom("shop_db", "enforce", { "api:5432": 1, "worker:5432": 1, "stack=ops": 1 });
+  cluster.allowFrom("shop_cache", "audit", { "api:6379": 1, "wroker:6379": 0 });
+  cluster.addViolation("shop_web", "shop_db", 5432, 3);
+  cluster.addViolation("shop_worker", "shop_cache", 6379, 40);
   cluster.paths[0].Paths[2].Loss.Lost = 8;
   cluster.paths[3].Paths[3].Relay = "m2";
   return cluster;

@@ -43,11 +43,19 @@ fn daemon_body(path: &str) -> Vec<u8> {
         ID => service,
         "tasks" => Value::Array(vec![json!({"ID": "t", "Spec": template}); 100]),
         "lb" => json!({"Backends": [{"Name": "web.1"}]}),
+        "policy" => json!([
+            {"Name": "web", "Kind": "attachment"},
+            {"Name": "web", "Kind": "service", "Inbound": [{"Rule": "proxy:80"}]},
+        ]),
         "flows" => {
             let mut flows =
                 vec![json!({"Destination": {"Kind": "outside"}, "Connections": 9}); 2000];
             flows.push(json!({"Port": 80, "Protocol": "tcp", "Connections": 5}));
             flows.push(json!({"Port": 81, "Protocol": "tcp", "Connections": 1, "Refused": 1}));
+            flows.push(json!({
+                "Source": {"ID": ID}, "Destination": {"Kind": "outside"},
+                "Denied": 1, "ForbiddenBy": [{"Label": "mesh.allow-to"}],
+            }));
             json!({"Flows": flows})
         }
         "network-paths" => json!({"Nodes": Vec::from_iter((0..100).map(node))}),
@@ -156,6 +164,7 @@ async fn views_only_read_and_hold_no_environment_value() {
         ("paths", "w1"),
         ("service/ID", "nginx"),
         ("backends/ID", "web.1"),
+        ("rules/ID", "proxy:80"),
         ("log/ID", "line 299"),
     ] {
         let view = dashboard.view(&name.replace("ID", ID)).await.to_string();
@@ -176,12 +185,13 @@ async fn pages_share_one_reading() {
 }
 
 #[tokio::test]
-async fn long_views_keep_the_newest_lines_the_refusals_and_the_broken_paths() {
+async fn long_views_keep_the_newest_lines_the_failed_flows_and_the_broken_paths() {
     let dashboard = Dashboard::start().await;
     assert_eq!(dashboard.view(&format!("log/{ID}")).await["lines"][0]["text"], "line 100");
     assert!(dashboard.calls().iter().any(|call| call.contains("tail=4 ")));
     let flows = dashboard.view("flows").await;
-    assert_eq!([&flows["flows"][0]["port"], &flows["flows"][1]["port"]], ["81/tcp", "80/tcp"]);
+    assert_eq!(flows["flows"][0]["forbiddenBy"][0]["owner"], ID);
+    assert_eq!([&flows["flows"][1]["port"], &flows["flows"][2]["port"]], ["81/tcp", "80/tcp"]);
     let paths = dashboard.view("paths").await;
     assert_eq!((&paths["omitted"], &paths["rows"][39]["name"]), (&json!(60), &json!("w99")));
 }

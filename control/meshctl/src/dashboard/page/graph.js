@@ -1,5 +1,7 @@
 // Turns services and flows into the vertices and edges of the map.
 
+import { severity } from "./outcomes.js";
+
 /** @import { Flow, Service } from "./views.js" */
 /**
  * A service, or another peer. Those stand at the rim: clients on the left, servers on the right.
@@ -8,7 +10,7 @@
  */
 /**
  * All flows from one vertex to another.
- * @typedef {{ id: string, from: string, to: string, rate: number, refused: number, ports: Set<string> }} Edge
+ * @typedef {{ id: string, from: string, to: string, rate: number, flows: Flow[] }} Edge
  */
 /** @typedef {{ vertices: Vertex[], edges: Edge[] }} Graph */
 
@@ -28,10 +30,9 @@ export function graphOf(services, flows) {
     const from = clients.get(flow)?.id ?? flow.from.id;
     const to = servers.get(flow)?.id ?? flow.to.id;
     const id = `${from}>${to}`;
-    const edge = edges.get(id) ?? { id, from, to, rate: 0, refused: 0, ports: new Set() };
+    const edge = edges.get(id) ?? { id, from, to, rate: 0, flows: [] };
     edge.rate += flow.rate;
-    edge.refused += flow.refused;
-    edge.ports.add(flow.port);
+    edge.flows.push(flow);
     edges.set(id, edge);
   }
   const rim = [...new Set([...clients.values(), ...servers.values()])].sort(inIdOrder);
@@ -43,17 +44,15 @@ export function graphOf(services, flows) {
 
 /**
  * Finds the vertex of each flow that has no service at this end. The least busy peers share one,
- * but those with refused connections are the last to do so.
+ * but those with denied, audited or refused connections are the last to do so.
  * @param {Flow[]} flows @param {"from" | "to"} rim @param {Set<string>} services
  * @returns {Map<Flow, Vertex>}
  */
 function rimOf(flows, rim, services) {
   /** @param {Flow[]} some */
   const total = (some) => some.reduce((sum, flow) => sum + flow.connections, 0);
-  /** @param {Flow[]} some */
-  const hasRefusals = (some) => Number(some.some((flow) => flow.refused > 0));
   const peers = [...Map.groupBy(flows.filter((flow) => !services.has(flow[rim].id)), (flow) => flow[rim].name)];
-  peers.sort(([, a], [, b]) => hasRefusals(b) - hasRefusals(a) || total(b) - total(a));
+  peers.sort(([, a], [, b]) => severity(b) - severity(a) || total(b) - total(a));
   const named = peers.length > RIM_MAX ? RIM_MAX - 1 : RIM_MAX;
   const members = peers.slice(named).map(([name]) => name);
   const rest = { id: rim, name: `${members.length} more`, members, rim };

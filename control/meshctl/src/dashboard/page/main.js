@@ -7,6 +7,7 @@ import { capital } from "./format.js";
 import { drawMap, step } from "./map.js";
 import { nodesPage } from "./nodes.js";
 import { panel } from "./panel.js";
+import { denialsPage } from "./policy.js";
 import { matches, servicesPage, warningsPage } from "./services.js";
 import { badge, loading, notice, placeholder, tab } from "./widgets.js";
 
@@ -14,7 +15,7 @@ import { badge, loading, notice, placeholder, tab } from "./widgets.js";
 /** @import { Feed } from "./feed.js" */
 /** @import { Cluster } from "./views.js" */
 
-const PAGES = ["map", "services", "nodes", "warnings"];
+const PAGES = ["map", "services", "nodes", "warnings", "denials"];
 
 const search = /** @type {HTMLInputElement} */ (byId("search"));
 takeToken();
@@ -67,6 +68,7 @@ function pageContent({ data: cluster, failure }) {
       "`meshctl stack deploy -c compose.yml shop`");
   }
   if (place.page === "services") return servicesPage(cluster, search.value);
+  if (place.page === "denials") return denialsPage(cluster, search.value);
   // The flows decide the layout, so a map without them would jump a moment later.
   const flows = watch("flows");
   return flows.data || flows.failure ? null : loading();
@@ -83,7 +85,7 @@ addEventListener("hashchange", () => {
 });
 
 search.addEventListener("input", () => {
-  if (place.page === "map" || place.page === "services") refresh();
+  if (["map", "services", "denials"].includes(place.page)) refresh();
   else location.hash = "services";
 });
 

@@ -5,6 +5,8 @@ import { byId, focusKey, html, svg, update } from "./dom.js";
 import { capital, count, firstOf, plural, rate, shorten } from "./format.js";
 import { graphOf } from "./graph.js";
 import { layOut } from "./layout.js";
+import { outcomesOf, severity, tally, worst } from "./outcomes.js";
+import { firstForbidden } from "./policy.js";
 import { route } from "./routes.js";
 import { health, matches } from "./services.js";
 import { hint, notice } from "./widgets.js";
@@ -19,6 +21,7 @@ import { hint, notice } from "./widgets.js";
 const SPARSE_EDGES_MAX = 24;
 const LONG_EDGE = 450;
 const NOTES_MAX = 3;
+const PORTS_MAX = 8;
 const MEMBERS_MAX = 30;
 
 const scene = byId("scene");
@@ -32,10 +35,10 @@ export function drawMap(cluster, flows, selected, query) {
   /** @param {string} id */
   const boxOf = (id) => /** @type {Box} */ (cards.get(id));
   const obstacles = [...cards.values()].sort((a, b) => a.x - b.x);
-  const routed = edges.toSorted((a, b) => Math.sign(a.refused) - Math.sign(b.refused)).map((edge) => {
+  const routed = edges.toSorted((a, b) => severity(a.flows) - severity(b.flows)).map((edge) => {
     const [from, to] = [boxOf(edge.from), boxOf(edge.to)];
     const long = Math.hypot(from.x - to.x, from.y - to.y) > LONG_EDGE;
-    return { ...edge, ...route(from, to, obstacles, edge.refused > 0), long };
+    return { ...edge, ...route(from, to, obstacles, severity(edge.flows) > 0), long };
   });
   update(scene,
     svg("g", {}, [...frames].map(([name, box]) => frame(name, box))),
@@ -56,14 +59,15 @@ export function drawMap(cluster, flows, selected, query) {
 }
 
 /** @param {Cluster} cluster @param {Feed<Flows>} flows */
-function summary({ services }, { data, failure }) {
-  const title = html("strong", {}, plural(services.length, "service"));
+function summary(cluster, { data, failure }) {
+  const title = html("strong", {}, plural(cluster.services.length, "service"));
   if (failure || !data) return [title, notice("warn", `Connections are not up to date: ${failure?.message}`)];
   const total = data.flows.reduce((sum, flow) => sum + flow.rate, 0);
   const text = data.flows.length
     ? `${plural(data.flows.length, "flow")} in the last ${data.minutes} minutes · ${count(total)} new connections/s`
     : `No connection was counted in the last ${data.minutes} minutes`;
-  return [title, html("span", {}, text), ...firstOf(data.notes, NOTES_MAX).map((note) => hint(capital(note)))];
+  const notes = firstOf(data.notes, NOTES_MAX).map((note) => hint(capital(note)));
+  return [title, html("span", {}, text), firstForbidden(data.flows, cluster), ...notes];
 }
 
 /** @param {string} name @param {Box} box */
@@ -95,20 +99,24 @@ function card({ id, name, members, service }, { x, y, width, height }, cluster) 
 }
 
 /** @param {Edge & Route & { long: boolean }} edge */
-function arrow({ id, line, head, long, refused, ports, rate: perSecond }) {
+function arrow({ id, line, head, long, flows, rate: perSecond }) {
   const width = Math.min(6, 1.2 + 1.5 * Math.log10(1 + perSecond)).toFixed(1);
-  return svg("g", { "data-key": id, class: `edge ${refused ? "refused" : long ? "long" : ""}` },
-    svg("title", {}, `${shorten([...ports].join(", "), 80)}: ${rate(perSecond)}, ${refused} refused`),
+  const ports = flows.toSorted((a, b) => severity([b]) - severity([a])).map((flow) =>
+    [`${flow.port}: ${rate(flow.rate)}`, ...outcomesOf(flow).map((outcome) => tally([flow], outcome))].join(", "));
+  const outcome = worst(flows);
+  return svg("g", { "data-key": id, class: `edge ${outcome ? `marked ${outcome}` : long ? "long" : ""}` },
+    svg("title", {}, firstOf(ports, PORTS_MAX).join("\n")),
     svg("path", { class: "line", d: line, "stroke-width": width }),
     svg("path", { d: head }));
 }
 
 /** @param {Edge & Route} edge */
 function label(edge) {
-  const text = edge.refused ? `${count(edge.refused)} refused` : edge.rate > 0 && rate(edge.rate);
+  const outcome = worst(edge.flows);
+  const text = outcome ? tally(edge.flows, outcome) : edge.rate > 0 && rate(edge.rate);
   if (!text) return null;
   const [{ x, y }, width] = [edge.label, text.length * 5.6 + 10];
-  return svg("g", { "data-key": edge.id, class: `label ${edge.refused ? "refused" : ""}` },
+  return svg("g", { "data-key": edge.id, class: `label ${outcome ? `marked ${outcome}` : ""}` },
     svg("rect", { x: x - width / 2, y: y - 8, width, height: 16, rx: 8 }),
     svg("text", { x, y }, text));
 }

@@ -3,6 +3,7 @@
 import { html } from "./dom.js";
 import { watch } from "./feed.js";
 import { capital, count, plural, rate, time } from "./format.js";
+import { outcomeBadges, rules } from "./policy.js";
 import { health, openUpdate } from "./services.js";
 import { badge, hint, icon, loaded, notice, placeholder, tab, table } from "./widgets.js";
 
@@ -11,7 +12,7 @@ import { badge, hint, icon, loaded, notice, placeholder, tab, table } from "./wi
 /** @import { Tone } from "./widgets.js" */
 
 /** @type {Map<string, (service: Service, cluster: Cluster) => Content>} */
-const TABS = new Map(Object.entries({ tasks, flows, backends, log, details }));
+const TABS = new Map(Object.entries({ tasks, flows, rules, backends, log, details }));
 
 /** @type {Record<string, Tone | undefined>} The states of tasks and backends that are not in transition. */
 const TONES = {
@@ -92,13 +93,12 @@ function flows(service) {
     /** @param {"from" | "to"} own @param {"from" | "to"} other */
     const list = (own, other) => {
       const rows = flows.filter((flow) => flow[own].id === service.id).map((flow) => [
-        [html("strong", {}, flow[other].name), html("small", {}, flow.port)],
+        [html("strong", {}, flow[other].name), html("small", {}, flow.port, outcomeBadges(flow))],
         rate(flow.rate),
         count(flow.connections),
-        flow.refused ? badge("bad", count(flow.refused)) : "0",
         time(flow.lastSeen),
       ]);
-      return rows.length ? table([capital(other), "New", "Total", "Refused", "Last seen"], rows, 1) : hint("None.");
+      return rows.length ? table([capital(other), "New", "Total", "Last seen"], rows, 1) : hint("None.");
     };
     return [
       html("h3", {}, "Incoming"), list("to", "from"),

@@ -6,6 +6,7 @@ export interface Views {
   paths: Paths;
   service: Details;
   backends: Backends;
+  rules: Rules;
   log: Log;
 }
 
@@ -53,6 +54,9 @@ export interface Flow {
   port: string;
   connections: number;
   refused: number;
+  denied: number;
+  audited: number;
+  forbiddenBy: { owner: string; text: string; audit: boolean; lastSeen: string }[];
   rate: number;
   lastSeen: string;
 }
@@ -110,6 +114,19 @@ export interface Backends {
   }[];
   omitted: number;
   notes: string[];
+}
+
+export interface Rules {
+  audit: boolean;
+  inbound: Rule[] | null;
+  outbound: Rule[] | null;
+  closedBy: string[];
+  omitted: number;
+}
+
+export interface Rule {
+  text: string;
+  unmatched: boolean;
 }
 
 export interface Log {

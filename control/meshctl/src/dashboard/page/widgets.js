@@ -4,7 +4,7 @@ import { html, svg } from "./dom.js";
 
 /** @import { Content } from "./dom.js" */
 /** @import { Feed } from "./feed.js" */
-/** @typedef {"good" | "busy" | "warn" | "bad" | "idle"} Tone */
+/** @typedef {"good" | "busy" | "warn" | "bad" | "audit" | "idle"} Tone */
 
 const ICONS = {
   close: "M4 4l8 8M12 4l-8 8",

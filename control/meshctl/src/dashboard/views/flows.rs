@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use anyhow::Result;
 use jiff::Timestamp;
 use mesh_api as api;
+use mesh_types::policy::ALLOW_FROM;
 use serde::Serialize;
 
 use crate::{client::Client, flows};
@@ -28,7 +29,20 @@ struct Flow {
     port: String,
     connections: u64,
     refused: u64,
+    denied: u64,
+    audited: u64,
+    forbidden_by: Vec<Violation>,
     rate: f64,
+    last_seen: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Violation {
+    /// The id of the end whose label forbids the flow.
+    owner: String,
+    text: String,
+    audit: bool,
     last_seen: String,
 }
 
@@ -49,8 +63,11 @@ pub(super) async fn read(client: &Client) -> Result<Flows> {
         // Neither a scan nor a crawler may push the flows between services off the map.
         found.flows.sort_by_key(|flow| {
             let ends = [flow.source.kind, flow.destination.kind];
-            let is_outside = ends.contains(&api::FlowPeerKind::Outside);
-            (is_outside, flow.refused == 0, Reverse(flow.connections))
+            let is_allowed = flow.forbidden_by.is_empty();
+            // A service's own forbidden calls are kept wherever they lead.
+            let is_outside = ends[0] == api::FlowPeerKind::Outside
+                || (is_allowed && ends[1] == api::FlowPeerKind::Outside);
+            (is_outside, is_allowed, flow.denied == 0, flow.refused == 0, Reverse(flow.connections))
         });
         found.flows.truncate(FLOWS_MAX);
     }
@@ -59,12 +76,21 @@ pub(super) async fn read(client: &Client) -> Result<Flows> {
 
 fn flow(flow: api::Flow) -> Flow {
     let peer = |peer: api::FlowPeer| Peer { name: flows::shown(&peer), id: peer.id };
+    let violation = |it: &api::FlowViolation| Violation {
+        owner: if it.label == ALLOW_FROM { &flow.destination } else { &flow.source }.id.clone(),
+        text: flows::label(it),
+        audit: it.audit,
+        last_seen: it.last_seen.clone(),
+    };
     Flow {
+        forbidden_by: flow.forbidden_by.iter().map(violation).collect(),
         port: flows::port(&flow),
         from: peer(flow.source),
         to: peer(flow.destination),
         connections: flow.connections,
         refused: flow.refused,
+        denied: flow.denied,
+        audited: flow.audited,
         rate: flow.rate,
         last_seen: flow.last_seen,
     }

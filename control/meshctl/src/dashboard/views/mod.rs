@@ -6,6 +6,7 @@ mod cluster;
 mod flows;
 mod log;
 mod paths;
+mod rules;
 mod service;
 
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub(super) enum View {
     Paths,
     Service(ServiceId),
     Backends(ServiceId),
+    Rules(ServiceId),
     Log(ServiceId),
 }
 
@@ -36,6 +38,7 @@ impl View {
             ["paths"] => Some(Self::Paths),
             ["service", id] => id.parse().ok().map(Self::Service),
             ["backends", id] => id.parse().ok().map(Self::Backends),
+            ["rules", id] => id.parse().ok().map(Self::Rules),
             ["log", id] => id.parse().ok().map(Self::Log),
             _ => None,
         }
@@ -44,7 +47,7 @@ impl View {
     /// The shortest time between two readings. It is longer for views that call other nodes.
     pub(super) fn interval(&self) -> Duration {
         Duration::from_secs(match self {
-            Self::Cluster | Self::Service(_) => 2,
+            Self::Cluster | Self::Service(_) | Self::Rules(_) => 2,
             Self::Flows | Self::Paths | Self::Backends(_) | Self::Log(_) => 5,
         })
     }
@@ -57,6 +60,7 @@ impl View {
             Self::Paths => to_vec(&paths::read(client).await?),
             Self::Service(id) => to_vec(&service::read(client, id).await?),
             Self::Backends(id) => to_vec(&backends::read(client, id).await?),
+            Self::Rules(id) => to_vec(&rules::read(client, id).await?),
             Self::Log(id) => to_vec(&log::read(client, id).await?),
         }?)
     }

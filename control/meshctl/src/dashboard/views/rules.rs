@@ -1,0 +1,61 @@
+//! One service's network policy, as in `meshctl policy ls`.
+
+use anyhow::{Result, anyhow};
+use mesh_api as api;
+use mesh_types::ServiceId;
+use serde::Serialize;
+
+use crate::client::{Client, cause_of};
+
+/// The most rules of one direction.
+const RULES_MAX: usize = 200;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Rules {
+    audit: bool,
+    /// `None` if the direction is open.
+    inbound: Option<Vec<Rule>>,
+    outbound: Option<Vec<Rule>>,
+    /// The networks that close both directions.
+    closed_by: Vec<String>,
+    omitted: usize,
+}
+
+#[derive(Serialize)]
+struct Rule {
+    text: String,
+    /// Whether the rule names services or containers, and none exists.
+    unmatched: bool,
+}
+
+pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Rules> {
+    let service: api::Service = client.get(&format!("/services/{id}")).await?;
+    let all: Vec<api::WorkloadPolicy> =
+        client.get("/mesh/policy").await.map_err(explain_old_daemon)?;
+    let mut services = all.into_iter().filter(|it| it.kind == api::FlowPeerKind::Service);
+    let found = services.find(|it| service.spec["Name"] == it.name).unwrap_or_default();
+    let mut omitted = 0;
+    let [inbound, outbound] = [found.inbound, found.outbound].map(|rules| {
+        let rules = rules?;
+        omitted += rules.len().saturating_sub(RULES_MAX);
+        let shown = rules.into_iter().take(RULES_MAX);
+        Some(shown.map(|it| Rule { text: it.rule, unmatched: it.selects == Some(0) }).collect())
+    });
+    Ok(Rules {
+        audit: found.mode == "audit",
+        inbound,
+        outbound,
+        closed_by: found.closed_by,
+        omitted,
+    })
+}
+
+fn explain_old_daemon(err: anyhow::Error) -> anyhow::Error {
+    match cause_of(&err) {
+        Some(api::ErrorCause::UnknownRoute) => {
+            anyhow!("this daemon is too old for network policy: upgrade it")
+        }
+        _ => err,
+    }
+}
