@@ -276,9 +276,11 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             forward: true,
             servers: Vec::new(),
             search: Vec::new(),
+            workload: Default::default(),
         }],
         all_services: Vec::new(),
         sctp_ports: Vec::new(),
+        name_rules: Default::default(),
         upstreams: Vec::new(),
         // All queries come from one task, so the rate limit is off.
         policy: Policy { rate_limit: 0, ..Policy::default() },

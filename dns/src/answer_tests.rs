@@ -112,6 +112,7 @@ pub(crate) fn snapshot() -> Snapshot {
                 forward: true,
                 servers: Vec::new(),
                 search: Vec::new(),
+                workload: Default::default(),
             },
             TaskView {
                 task: isolated_client(),
@@ -120,10 +121,12 @@ pub(crate) fn snapshot() -> Snapshot {
                 forward: false,
                 servers: Vec::new(),
                 search: Vec::new(),
+                workload: Default::default(),
             },
         ],
         all_services: vec!["db".to_owned(), "web".to_owned()],
         sctp_ports: Vec::new(),
+        name_rules: Default::default(),
         upstreams: Vec::new(),
         policy: Policy::default(),
     }
@@ -133,7 +136,7 @@ pub(crate) fn client() -> TaskId {
     TaskId::from_bits(1000)
 }
 
-pub(super) fn isolated_client() -> TaskId {
+pub(crate) fn isolated_client() -> TaskId {
     TaskId::from_bits(1001)
 }
 

@@ -53,6 +53,11 @@ pub struct Status {
     pub takes_sockets: bool,
     /// Whether the resolver supports [`Request::Journal`].
     pub takes_journal: bool,
+    /// Whether the resolver [learns](crate::learn) addresses for name rules. Those of releases 1
+    /// and 2 do not.
+    pub learns_names: bool,
+    /// Why the resolver cannot write those addresses to the kernel.
+    pub learning_failure: Option<String>,
     /// The tasks whose sockets this frame carries. Each socket is sent once per connection.
     pub sockets: Vec<SocketsOf>,
 }

@@ -74,6 +74,7 @@ pub fn snapshot() -> Snapshot {
         forward,
         servers: Vec::new(),
         search: Vec::new(),
+        workload: Default::default(),
     };
     // More addresses than fit in a UDP reply.
     let many = (10..80).map(|id| endpoint(2, id, 14, "many"));

@@ -173,7 +173,7 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_answers_only_private_names_is_healthy() {
         let (server, task) = (private_server().await, TaskId::from_bits(1));
-        let shared = Arc::new(Shared::new().unwrap());
+        let shared = Arc::new(Shared::new(None).unwrap());
         shared.serve(Serving { upstreams: vec![server], ..Serving::default() });
         let failing = || lock(&shared.health).failing().len();
         let (inner, outer) = (query(b'i'), query(b'o'));

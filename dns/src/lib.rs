@@ -10,7 +10,8 @@
 //! serves its last snapshot. While the resolver is down, meshd holds its sockets open
 //! ([`handover`]).
 //!
-//! [`index`] defines which names are internal and so never leave the node.
+//! [`index`] defines which names are internal and so never leave the node. [`learn`] gives the
+//! kernel the addresses of the names in outbound rules.
 
 pub mod answer;
 pub mod ask;
@@ -24,6 +25,7 @@ pub mod fuzz;
 pub mod handover;
 mod health;
 pub mod index;
+pub mod learn;
 mod memory;
 mod names;
 pub mod netns;

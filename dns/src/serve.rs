@@ -30,6 +30,7 @@ use crate::{
     forward::{forward, read_message, write_message},
     health::{self, Health},
     index::Index,
+    learn::Learner,
     netns::TaskSockets,
     server::RETRY,
     wire::HEADER_LEN,
@@ -59,6 +60,8 @@ pub(crate) struct Shared {
     counts: Mutex<Counts>,
     limited: Mutex<BTreeMap<TaskId, u64>>,
     pub(crate) health: Mutex<Health>,
+    /// `None` in a resolver that has no map for name rules.
+    learner: Option<Mutex<Learner>>,
     /// Notified when counters or server health changed, so that the change is reported to meshd.
     pub(crate) status_changed: Notify,
 }
@@ -132,7 +135,7 @@ pub(crate) fn start(
 }
 
 impl Shared {
-    pub(crate) fn new() -> io::Result<Self> {
+    pub(crate) fn new(learner: Option<Learner>) -> io::Result<Self> {
         Ok(Self {
             serving: ArcSwap::default(),
             buffers: Mutex::new(Buffers {
@@ -145,6 +148,7 @@ impl Shared {
             counts: Mutex::default(),
             limited: Mutex::default(),
             health: Mutex::default(),
+            learner: learner.map(Mutex::new),
             status_changed: Notify::new(),
         })
     }
@@ -164,6 +168,17 @@ impl Shared {
     /// Returns the counters, and the number of rate-limited queries of each task.
     pub(crate) fn counts(&self) -> (Counts, BTreeMap<TaskId, u64>) {
         (*lock(&self.counts), lock(&self.limited).clone())
+    }
+
+    /// Calls the learner, if there is one. While it fails, each call schedules a report and with it
+    /// a retry.
+    pub(crate) fn learn<T>(&self, call: impl FnOnce(&mut Learner) -> T) -> Option<T> {
+        let mut learner = lock(self.learner.as_ref()?);
+        let result = call(&mut learner);
+        if learner.failure().is_some() {
+            self.status_changed.notify_one();
+        }
+        Some(result)
     }
 
     pub(crate) fn serving(&self) -> Guard<Arc<Serving>> {
@@ -261,6 +276,7 @@ impl Shared {
         }
     }
 
+    /// Every answer for an outside name comes from here, so this is where name rules learn.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         task: TaskId,
@@ -269,11 +285,13 @@ impl Shared {
     ) -> Option<Vec<u8>> {
         let serving = self.serving.load_full();
         let own = serving.own_servers.get(&task);
+        let owner = own.map(|_| task);
         let key = serving.cache_key(task, query, transport);
         let remembered =
             key.as_ref().and_then(|key| lock(&self.cache).find(key, query, Instant::now()));
         if let Some(reply) = remembered {
             lock(&self.counts).cached += 1;
+            self.learn(|learner| learner.cached(task, owner, &reply));
             return Some(reply);
         }
         lock(&self.counts).forwarded += 1;
@@ -281,13 +299,13 @@ impl Shared {
             Some((netns, servers)) => (Some(netns.as_path()), servers),
             None => (None, &serving.upstreams),
         };
-        let owner = own.map(|_| task);
         let on_failure = |server| health::record_failure(self, (server, owner), query, transport);
         let (server, reply) = match forward(query, servers, transport, from, on_failure).await {
             Ok(answered) => answered,
             Err(unanswered) => return failure(query, &unanswered),
         };
         health::answered(self, (server, owner), query);
+        self.learn(|learner| learner.forwarded(task, owner, &reply));
         // Do not cache the reply if the snapshot changed, because the servers may have changed too.
         if let Some(key) = key
             && Arc::ptr_eq(&serving, &self.serving())
@@ -520,7 +538,7 @@ mod tests {
     /// Clients ask for A, then for AAAA.
     #[test]
     fn every_address_comes_first_at_some_time() {
-        let shared = Shared::new().unwrap();
+        let shared = Shared::new(None).unwrap();
         let pairs = (0..300).map(|_| [shared.turn() % 4, shared.turn() % 4]);
         let first: std::collections::BTreeSet<_> = pairs.map(|[a, _]| a).collect();
         assert_eq!(first.len(), 4);
@@ -528,7 +546,7 @@ mod tests {
 
     #[tokio::test]
     async fn shutdown_waits_for_forwarded_queries() {
-        let shared = Shared::new().unwrap();
+        let shared = Shared::new(None).unwrap();
         let under_way = shared.forwards.try_acquire().unwrap();
         assert!(timeout(Duration::from_millis(20), shared.nothing_forwarded()).await.is_err());
         drop(under_way);
@@ -550,7 +568,7 @@ mod tests {
         });
         let (mut snapshot, task) = (sample::snapshot(), sample::client());
         snapshot.tasks[0].search = vec!["a.test".to_owned()];
-        let shared = Arc::new(Shared::new().unwrap());
+        let shared = Arc::new(Shared::new(None).unwrap());
         shared.serve(Serving { index: Index::new(&snapshot), upstreams, ..Serving::default() });
         for (name, decision, code) in
             [("db01", Decision::Search, 3), ("db01.a.test", Decision::Forward, 5)]

@@ -33,6 +33,7 @@ use crate::{
     control::{Request, Status},
     handover::{self, PER_FRAME, Sockets, SocketsOf},
     index::Index,
+    learn::{Learner, ResolvedMap},
     memory,
     netns::{self, TaskSockets},
     serve::{self, Loops, Open, Serving, Shared},
@@ -62,6 +63,14 @@ pub struct RunConfig {
 /// # Errors
 /// Fails to start if another resolver holds the control socket, or if a path is not writable.
 pub fn run(config: &RunConfig) -> io::Result<()> {
+    run_with(config, None)
+}
+
+/// Like [`run`], and writes the addresses of the names in outbound rules to `map`.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_with(config: &RunConfig, map: Option<Box<dyn ResolvedMap>>) -> io::Result<()> {
     // Start a new session, so that signals to meshd's session do not reach this process. The call
     // fails harmlessly if the process already leads a session.
     let _ = nix::unistd::setsid();
@@ -69,7 +78,8 @@ pub fn run(config: &RunConfig) -> io::Result<()> {
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(config))
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(serve_with(config, map))
 }
 
 /// The body of [`run`], inside a runtime.
@@ -77,6 +87,14 @@ pub fn run(config: &RunConfig) -> io::Result<()> {
 /// # Errors
 /// As [`run`].
 pub async fn serve(config: &RunConfig) -> io::Result<()> {
+    serve_with(config, None).await
+}
+
+/// The body of [`run_with`], inside a runtime.
+///
+/// # Errors
+/// As [`run`].
+pub async fn serve_with(config: &RunConfig, map: Option<Box<dyn ResolvedMap>>) -> io::Result<()> {
     let path = &config.control_socket;
     let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
     let _lock = lock(path)?;
@@ -87,7 +105,7 @@ pub async fn serve(config: &RunConfig) -> io::Result<()> {
     let listener = UnixListener::bind(path).map_err(named)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(named)?;
 
-    let mut resolver = Resolver::new(config.state_file.clone())?;
+    let mut resolver = Resolver::new(config.state_file.clone(), map.map(Learner::new))?;
     if let Some(snapshot) = load(&config.state_file) {
         resolver.apply(Arc::new(snapshot)).await;
     }
@@ -206,10 +224,11 @@ async fn at(when: Option<Instant>) {
 }
 
 impl Resolver {
-    fn new(state_file: PathBuf) -> io::Result<Self> {
+    fn new(state_file: PathBuf, learner: Option<Learner>) -> io::Result<Self> {
+        let learns_names = learner.is_some();
         let (opened, openings) = mpsc::unbounded_channel();
         Ok(Self {
-            shared: Arc::new(Shared::new()?),
+            shared: Arc::new(Shared::new(learner)?),
             tasks: HashMap::new(),
             handed: HashMap::new(),
             reported: watch::Sender::new(Report {
@@ -217,6 +236,7 @@ impl Resolver {
                     pid: std::process::id(),
                     takes_sockets: true,
                     takes_journal: true,
+                    learns_names,
                     ..Status::default()
                 },
                 sockets: BTreeMap::new(),
@@ -293,6 +313,7 @@ impl Resolver {
                 Step::Save => self.save(),
                 Step::Count => {
                     count = None;
+                    self.shared.learn(Learner::retry);
                     self.report();
                 }
                 Step::End => {
@@ -325,6 +346,8 @@ impl Resolver {
         let own_servers = own_servers.collect();
         let rate_limit = snapshot.policy.rate_limit;
         self.shared.serve(Serving { index, upstreams, own_servers, rate_limit });
+        // This precedes the report, for which new tasks and new rules wait.
+        self.shared.learn(|learner| learner.apply(&snapshot));
 
         let wanted: HashMap<TaskId, PathBuf> =
             snapshot.tasks.iter().map(|view| (view.task, view.netns.clone())).collect();
@@ -456,14 +479,17 @@ impl Resolver {
             .collect();
         let (counts, limited) = self.shared.counts();
         let failing = serve::lock(&self.shared.health).failing();
+        let learning_failure = self.shared.learn(|learner| learner.failure()).flatten();
         self.reported.send_if_modified(|reported| {
             let status = &mut reported.status;
             let changed = status.revision != revision
                 || status.tasks != tasks
                 || status.failing != failing
+                || status.learning_failure != learning_failure
                 || (status.counts, &status.limited) != (counts, &limited);
             status.counts = counts;
             status.failing = failing;
+            status.learning_failure = learning_failure;
             status.limited = limited;
             status.revision = revision;
             status.tasks = tasks;

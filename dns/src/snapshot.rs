@@ -1,14 +1,16 @@
 //! The state that meshd sends to the resolver. It is always sent whole.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use mesh_types::{
     NetworkId, Protocol, Revision, ServiceId, TaskId,
+    policy::{NamePattern, RulePeer},
     record::{EndpointRecord, NetworkRecord, RecordSet, ServiceRecord},
+    traffic::Identity,
 };
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +43,40 @@ pub struct Snapshot {
     pub upstreams: Vec<SocketAddr>,
     /// The TTL and the rate limit.
     pub policy: Policy,
+    /// The DNS names in the tasks' outbound rules.
+    pub name_rules: NameRules,
+}
+
+/// The names whose addresses the resolver [learns](crate::learn).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NameRules {
+    /// The directory of the node's pinned maps.
+    pub pin_dir: PathBuf,
+    /// The patterns of each local workload that has any.
+    pub patterns: BTreeMap<Identity, Vec<NamePattern>>,
+}
+
+impl NameRules {
+    /// Collects the names in the rules of these tasks.
+    #[must_use]
+    pub fn new(records: &RecordSet, tasks: &[TaskView], pin_dir: &Path) -> Self {
+        let workloads: BTreeSet<_> = tasks.iter().map(|view| view.workload).collect();
+        let patterns = workloads.into_iter().filter_map(|workload| {
+            let distinct: BTreeSet<_> = patterns_of(records, workload).cloned().collect();
+            (!distinct.is_empty()).then(|| (workload, Vec::from_iter(distinct)))
+        });
+        Self { pin_dir: pin_dir.to_owned(), patterns: patterns.collect() }
+    }
+}
+
+/// Lists the DNS names in a workload's outbound rules.
+pub fn patterns_of(records: &RecordSet, workload: Identity) -> impl Iterator<Item = &NamePattern> {
+    let rules = records.policies.get(&workload).and_then(|policy| policy.outbound.as_ref());
+    rules.into_iter().flatten().filter_map(|resolved| match &resolved.rule.peer {
+        RulePeer::Name(pattern) => Some(pattern),
+        _ => None,
+    })
 }
 
 /// The settings that the node's operator chooses.
@@ -81,6 +117,9 @@ pub struct TaskView {
     /// The domains in which the resolver looks for a single label that is no cluster name.
     #[serde(default)]
     pub search: Vec<String>,
+    /// The service or the attachment whose rules apply to the task.
+    #[serde(default)]
+    pub workload: Identity,
 }
 
 impl Snapshot {
@@ -112,6 +151,7 @@ impl Snapshot {
             tasks,
             upstreams,
             policy,
+            name_rules: NameRules::default(),
         }
     }
 

@@ -9,6 +9,8 @@
 //! An upgrade uses the same path: a resolver of another build is terminated once meshd has all its
 //! sockets and a snapshot for its successor.
 
+mod pinned_map;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
@@ -26,7 +28,7 @@ use mesh_dns::{
     control::{Counts, Request, Status, encode, write_frame},
     handover::{self, PER_FRAME, Sockets, SocketsOf},
     server::RunConfig,
-    snapshot::{Policy, Snapshot, TaskView},
+    snapshot::{NameRules, Policy, Snapshot, TaskView},
 };
 use mesh_metrics::list;
 use mesh_types::{ServiceId, TaskId, record::RecordSet};
@@ -44,6 +46,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use self::pinned_map::PinnedMap;
 use crate::node::records::pass_over;
 
 /// The first delay before a dead resolver is restarted; it doubles up to [`PAUSE_MAX`].
@@ -72,10 +75,8 @@ impl DnsArgs {
     /// # Errors
     /// As [`mesh_dns::server::run`].
     pub fn run(self) -> io::Result<()> {
-        mesh_dns::server::run(&RunConfig {
-            control_socket: self.control_socket,
-            state_file: self.state_file,
-        })
+        let config = RunConfig { control_socket: self.control_socket, state_file: self.state_file };
+        mesh_dns::server::run_with(&config, Some(Box::new(PinnedMap::default())))
     }
 }
 
@@ -165,12 +166,18 @@ impl Resolver {
         tasks: Vec<TaskView>,
         upstreams: Vec<SocketAddr>,
         policy: Policy,
+        name_rules: NameRules,
     ) {
         pass_over(records.endpoints.len(), || {
             let all_services = self.services.borrow().values().cloned().collect();
             let snapshot = Snapshot::new(records, tasks, upstreams, policy);
-            self.push(Snapshot { all_services, ..snapshot });
+            self.push(Snapshot { all_services, name_rules, ..snapshot });
         });
+    }
+
+    /// Whether a task of this node has a DNS name in its outbound rules.
+    pub(crate) fn has_name_rules(&self) -> bool {
+        self.snapshots.borrow().as_ref().is_some_and(|it| !it.name_rules.patterns.is_empty())
     }
 
     /// Watches the resolver's status, which is `None` while the resolver is not connected.
@@ -563,6 +570,7 @@ mod tests {
                 forward: true,
                 servers: Vec::new(),
                 search: Vec::new(),
+                workload: Default::default(),
             }],
             upstreams: vec![(Ipv4Addr::LOCALHOST, 53).into()],
             policy: Policy::default(),

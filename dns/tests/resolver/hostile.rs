@@ -201,10 +201,12 @@ fn snapshot(names: &[String]) -> Snapshot {
                 forward: true,
                 servers: Vec::new(),
                 search: Vec::new(),
+                workload: Default::default(),
             })
             .collect(),
         all_services: Vec::new(),
         sctp_ports: Vec::new(),
+        name_rules: Default::default(),
         upstreams: vec![UPSTREAM.parse().unwrap()],
         policy: Policy::default(),
     }

@@ -40,7 +40,7 @@ const LATE: &str = "h5-late";
 const ALONE: &str = "h5-alone";
 const LIMIT: Duration = Duration::from_secs(10);
 
-fn ip(args: &str) {
+pub(crate) fn ip(args: &str) {
     let done = Command::new("ip").args(args.split_whitespace()).output().unwrap();
     assert!(done.status.success(), "ip {args}: {}", String::from_utf8_lossy(&done.stderr));
 }
@@ -79,7 +79,7 @@ impl Drop for Namespaces {
     }
 }
 
-fn enter(name: &str) {
+pub(crate) fn enter(name: &str) {
     setns(File::open(Path::new("/run/netns").join(name)).unwrap(), CloneFlags::CLONE_NEWNET)
         .unwrap();
 }
@@ -100,10 +100,10 @@ fn outside(query: &[u8], udp: bool) -> Vec<u8> {
     reply.to_vec().unwrap()
 }
 
-fn start_upstream() {
+pub(crate) fn start_upstream(netns: &'static str) {
     let (bound, ready) = std::sync::mpsc::channel();
     thread::spawn(move || {
-        enter(UPSTREAM);
+        enter(netns);
         let udp = UdpSocket::bind("192.0.2.2:53").unwrap();
         let tcp = TcpListener::bind("192.0.2.2:53").unwrap();
         bound.send(()).unwrap();
@@ -134,7 +134,7 @@ fn start_resolver(config: RunConfig) -> thread::JoinHandle<()> {
     })
 }
 
-fn dig(netns: &str, args: &str) -> String {
+pub(crate) fn dig(netns: &str, args: &str) -> String {
     let done = Command::new("ip")
         .args(["netns", "exec", netns, "dig", "@127.0.0.11", "-p", "10053", "+tries=1", "+time=9"])
         .args(args.split_whitespace())
@@ -143,7 +143,7 @@ fn dig(netns: &str, args: &str) -> String {
     String::from_utf8(done.stdout).unwrap().trim().to_owned()
 }
 
-fn task(n: u128, netns: &str) -> TaskView {
+pub(crate) fn task(n: u128, netns: &str) -> TaskView {
     TaskView {
         task: TaskId::from_bits(n),
         netns: Path::new("/run/netns").join(netns),
@@ -151,10 +151,11 @@ fn task(n: u128, netns: &str) -> TaskView {
         forward: true,
         servers: Vec::new(),
         search: Vec::new(),
+        workload: Default::default(),
     }
 }
 
-fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
+pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
     let network = NetworkId::from_bits(1);
     let service = ServiceId::from_bits(1);
     Snapshot {
@@ -208,15 +209,16 @@ fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
         // The first upstream server does not answer.
         all_services: Vec::new(),
         sctp_ports: Vec::new(),
+        name_rules: Default::default(),
         upstreams: vec!["192.0.2.2:54".parse().unwrap(), "192.0.2.2:53".parse().unwrap()],
         policy: Policy::default(),
     }
 }
 
-struct Control(UnixStream);
+pub(crate) struct Control(pub(crate) UnixStream);
 
 impl Control {
-    async fn connect(path: &Path) -> Self {
+    pub(crate) async fn connect(path: &Path) -> Self {
         let end = Instant::now() + LIMIT;
         loop {
             match UnixStream::connect(path).await {
@@ -227,11 +229,11 @@ impl Control {
         }
     }
 
-    async fn push(&mut self, snapshot: Snapshot) {
+    pub(crate) async fn push(&mut self, snapshot: Snapshot) {
         write_frame(&mut self.0, &Request::Snapshot(Box::new(snapshot))).await.unwrap();
     }
 
-    async fn wait(&mut self, what: &str, done: impl Fn(&Status) -> bool) {
+    pub(crate) async fn wait(&mut self, what: &str, done: impl Fn(&Status) -> bool) {
         let waiting = async {
             loop {
                 let status: Status = read_frame(&mut self.0).await.unwrap().expect("it ended");
@@ -251,7 +253,7 @@ async fn tasks_find_services_and_the_world() {
         control_socket: namespaces.0.join("control.sock"),
         state_file: namespaces.0.join("last.json"),
     };
-    start_upstream();
+    start_upstream(UPSTREAM);
     let resolver = start_resolver(config.clone());
     let mut control = Control::connect(&config.control_socket).await;
     let ready = |n: u128| move |s: &Status| s.tasks.get(&TaskId::from_bits(n)) == Some(&None);

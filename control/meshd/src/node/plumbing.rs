@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
+    path::{self, Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -12,12 +12,13 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use mesh_agent::{Plumber, Sockets};
-use mesh_dns::snapshot::{Policy, TaskView};
+use mesh_dns::snapshot::{NameRules, Policy, TaskView};
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Revision, ServiceId, TaskId,
     record::{NetworkRecord, RecordSet},
     task::{EndpointLease, InterfaceKind, TaskAssignment},
+    traffic::Identity,
 };
 use tokio::sync::watch;
 
@@ -47,6 +48,8 @@ pub(crate) struct Plumbing {
     policy: Policy,
     hooks: Hooks,
     tasks_dir: PathBuf,
+    /// An absolute path, because the resolver has another working directory.
+    pin_dir: PathBuf,
     /// The node's advertised address, or its private one behind NAT.
     advertised: IpAddr,
     plugged: Mutex<BTreeMap<TaskId, TaskView>>,
@@ -65,6 +68,7 @@ impl Plumbing {
     ) -> Self {
         let policy = Policy { ttl: options.dns_ttl, rate_limit: options.dns_rate_limit };
         let (hooks, tasks_dir) = (Hooks::of(options), options.tasks_dir());
+        let pin_dir = path::absolute(&options.pin_dir).unwrap_or_else(|_| options.pin_dir.clone());
         let (plugged, resumed) = (Mutex::default(), watch::Sender::new(false));
         Self {
             records,
@@ -75,6 +79,7 @@ impl Plumbing {
             policy,
             hooks,
             tasks_dir,
+            pin_dir,
             advertised,
             plugged,
             resumed,
@@ -106,7 +111,8 @@ impl Plumbing {
         if records.revision == Revision::MIN && !tasks.is_empty() {
             return;
         }
-        self.resolver.push_records(&records, tasks, self.upstreams.clone(), self.policy);
+        let rules = NameRules::new(&records, &tasks, &self.pin_dir);
+        self.resolver.push_records(&records, tasks, self.upstreams.clone(), self.policy, rules);
     }
 
     /// Watches the names of all services.
@@ -261,6 +267,7 @@ fn task_view(task: &TaskAssignment, netns: PathBuf, tasks_dir: &Path) -> TaskVie
         forward: task.leases.iter().any(|lease| overlay(lease).is_none()),
         servers: task.spec.dns.servers.clone(),
         search: search_list::of_task(tasks_dir, task.id),
+        workload: Identity::of_task(task.service, task.id),
     }
 }
 

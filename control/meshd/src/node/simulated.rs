@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use futures::FutureExt as _;
 use mesh_control::model::GatewayRange;
-use mesh_dns::snapshot::Policy;
+use mesh_dns::snapshot::{NameRules, Policy};
 use mesh_types::{
     NodeNumber, TaskId,
     record::{Delta, RecordSet},
@@ -136,6 +136,7 @@ async fn push_names(mut records: watch::Receiver<Arc<RecordSet>>, resolver: Arc<
     while records.changed().await.is_ok() {
         batch_changes(&records).await;
         let records = Arc::clone(&records.borrow_and_update());
-        resolver.push_records(&records, Vec::new(), Vec::new(), Policy::default());
+        let (policy, rules) = (Policy::default(), NameRules::default());
+        resolver.push_records(&records, Vec::new(), Vec::new(), policy, rules);
     }
 }

@@ -200,6 +200,7 @@ impl Network {
             &options.state_dir.join("dns"),
         )?);
         let _ = handler.resolver.set(Arc::clone(&resolver));
+        let _ = dataplane.resolver.set(resolver.status());
         let plumbing = Arc::new(Plumbing::new(
             records.clone(),
             dataplane.clone(),

@@ -87,6 +87,17 @@ impl Tasks {
         };
         let of = |task: TaskId| view.tasks.get(&task).map(|task| service(task));
         let mut found = Vec::new();
+        let cause = match &status.learning_failure {
+            Some(error) => Some(format!("cannot write their addresses to the kernel ({error})")),
+            None => (!status.learns_names).then(|| "is still that of release 1 or 2".to_owned()),
+        };
+        if let Some(cause) = cause.filter(|_| member.resolver.has_name_rules()) {
+            let text = format!(
+                "DNS names in mesh.allow-to do not match, because its resolver process {cause}; \
+                 restart meshd"
+            );
+            found.push(Finding::new(Kind::DnsResolver, 2, "name rules", &text));
+        }
         for failing in &status.failing {
             let (service, remedy) = match failing.task.map(of) {
                 Some(None) => continue,

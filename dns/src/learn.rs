@@ -1,0 +1,226 @@
+//! Learns the addresses of the names in outbound rules from the answers to tasks, and writes them
+//! to the map that the BPF programs read. The kernel and its clock are behind [`ResolvedMap`].
+
+mod history;
+mod reply;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, HashMap},
+    io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use mesh_ebpf_abi::policy::Name;
+pub use mesh_ebpf_abi::policy::Resolved;
+use mesh_types::{TaskId, policy::NamePattern, traffic::Identity};
+
+use self::{history::History, reply::Reply};
+use crate::snapshot::Snapshot;
+
+/// The most remembered addresses that are written for one workload at once. A broad wildcard must
+/// not evict the entries of all other workloads.
+const SEEDS_MAX: usize = 4096;
+
+/// The map `POLICY_RESOLVED`.
+pub trait ResolvedMap: Send {
+    /// Opens the map if its pin is new, and returns whether it did.
+    ///
+    /// # Errors
+    /// The map cannot be opened.
+    fn follow(&mut self, pin_dir: &Path) -> io::Result<bool>;
+
+    /// Reads an entry. A missing entry has only unused slots.
+    ///
+    /// # Errors
+    /// The kernel rejects the call.
+    fn get(&self, workload: Identity, address: IpAddr) -> io::Result<Resolved>;
+
+    /// Writes an entry.
+    ///
+    /// # Errors
+    /// The kernel rejects the call.
+    fn put(&self, workload: Identity, address: IpAddr, names: &Resolved) -> io::Result<()>;
+
+    /// The time on the clock by which entries expire.
+    fn now_secs(&self) -> u32;
+}
+
+/// The task whose own servers gave an answer, or `None` for the node's servers.
+type Source = Option<TaskId>;
+
+/// An address in an answer, and until when new connections may use it.
+#[derive(Debug, Clone, Copy)]
+struct Grant {
+    address: IpAddr,
+    until_secs: u32,
+}
+
+/// A workload that has name rules and a task on this node.
+#[derive(PartialEq, Eq)]
+struct Workload {
+    patterns: Vec<NamePattern>,
+    /// The servers that its tasks use. The answers of other servers never count for it.
+    sources: BTreeSet<Source>,
+}
+
+impl Workload {
+    /// The ids of the patterns that cover a name.
+    fn matching(&self, name: &str) -> Vec<u32> {
+        self.patterns.iter().filter(|it| it.matches(name)).map(NamePattern::id).collect()
+    }
+
+    /// Adds patterns to an entry, or extends their time. A full entry first loses the names that
+    /// are in no rule any more, and then those that expire first. A valid answer gets a slot,
+    /// because its client is about to connect.
+    fn merge(&self, entry: &Resolved, ids: &[u32], until_secs: u32, now_secs: u32) -> Resolved {
+        let mut names: Vec<_> = entry.iter().copied().filter(|name| name.id != 0).collect();
+        for &id in ids {
+            match names.iter_mut().find(|name| name.id == id) {
+                Some(name) => name.until_secs = name.until_secs.max(until_secs),
+                None => names.push(Name { id, until_secs }),
+            }
+        }
+        if names.len() > entry.len() {
+            names.sort_by_cached_key(|name| {
+                let is_answered = until_secs > now_secs && ids.contains(&name.id);
+                let has_rule = self.patterns.iter().any(|pattern| pattern.id() == name.id);
+                Reverse((is_answered, has_rule, name.until_secs))
+            });
+        }
+        std::array::from_fn(|slot| names.get(slot).copied().unwrap_or_default())
+    }
+}
+
+/// Keeps the map in step with the answers and the rules.
+pub(crate) struct Learner {
+    map: Box<dyn ResolvedMap>,
+    pin_dir: PathBuf,
+    /// The tasks of `workloads`.
+    tasks: HashMap<TaskId, Identity>,
+    workloads: HashMap<Identity, Workload>,
+    history: History,
+    /// Why the map may lack entries. Only writing all of them again clears it.
+    failure: Option<String>,
+}
+
+impl Learner {
+    pub(crate) fn new(map: Box<dyn ResolvedMap>) -> Self {
+        Self {
+            map,
+            pin_dir: PathBuf::new(),
+            tasks: HashMap::new(),
+            workloads: HashMap::new(),
+            history: History::default(),
+            failure: None,
+        }
+    }
+
+    /// Takes a snapshot's rules, and writes the remembered answers for those that changed.
+    pub(crate) fn apply(&mut self, snapshot: &Snapshot) {
+        self.pin_dir.clone_from(&snapshot.name_rules.pin_dir);
+        let before = std::mem::take(&mut self.workloads);
+        self.tasks.clear();
+        for view in &snapshot.tasks {
+            let Some(patterns) = snapshot.name_rules.patterns.get(&view.workload) else { continue };
+            let new = || Workload { patterns: patterns.clone(), sources: BTreeSet::new() };
+            let workload = self.workloads.entry(view.workload).or_insert_with(new);
+            workload.sources.insert((!view.servers.is_empty()).then_some(view.task));
+            self.tasks.insert(view.task, view.workload);
+        }
+        if self.workloads.is_empty() {
+            self.failure = None;
+            return;
+        }
+        let seeded = self.follow().and_then(|()| {
+            let mut changed = self.workloads.iter().filter(|(id, it)| before.get(id) != Some(it));
+            changed.try_for_each(|(identity, workload)| self.seed(*identity, workload))
+        });
+        self.note(seeded);
+    }
+
+    /// Learns from a server's reply. Call this before the task gets the reply.
+    pub(crate) fn forwarded(&mut self, task: TaskId, source: Source, reply: &[u8]) {
+        let Some(reply) = Reply::read(reply, self.map.now_secs()) else { return };
+        let written = self.allow(task, &reply);
+        self.note(written);
+        self.history.insert(source, reply);
+    }
+
+    /// The same for a reply from the cache. The history has seen it, so only name rules need it.
+    pub(crate) fn cached(&mut self, task: TaskId, source: Source, reply: &[u8]) {
+        if self.tasks.contains_key(&task) {
+            self.forwarded(task, source, reply);
+        }
+    }
+
+    /// Why the map may lack entries.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.clone()
+    }
+
+    /// After a failure, tries to write all remembered answers.
+    pub(crate) fn retry(&mut self) {
+        if self.failure.is_some()
+            && self.map.follow(&self.pin_dir).and_then(|_| self.seed_all()).is_ok()
+        {
+            tracing::info!("the addresses of name rules are recorded again");
+            self.failure = None;
+        }
+    }
+
+    fn note(&mut self, result: io::Result<()>) {
+        if let Err(error) = result
+            && self.failure.replace(error.to_string()).is_none()
+        {
+            tracing::warn!(
+                %error, "cannot record the addresses of name rules, so those rules do not match"
+            );
+        }
+    }
+
+    fn allow(&mut self, task: TaskId, reply: &Reply) -> io::Result<()> {
+        let Some(&identity) = self.tasks.get(&task) else { return Ok(()) };
+        let ids = self.workloads[&identity].matching(&reply.name);
+        if ids.is_empty() {
+            return Ok(());
+        }
+        self.follow()?;
+        reply.grants.iter().try_for_each(|grant| self.write(identity, &ids, *grant))
+    }
+
+    /// Fills the map if it has been replaced.
+    fn follow(&mut self) -> io::Result<()> {
+        if self.map.follow(&self.pin_dir)? { self.seed_all() } else { Ok(()) }
+    }
+
+    fn seed_all(&self) -> io::Result<()> {
+        self.workloads.iter().try_for_each(|(identity, workload)| self.seed(*identity, workload))
+    }
+
+    /// Writes the remembered answers that a workload's rules cover. Expired answers stay expired,
+    /// so they only keep open connections alive.
+    fn seed(&self, identity: Identity, workload: &Workload) -> io::Result<()> {
+        let mut room = SEEDS_MAX;
+        for (name, grants) in self.history.newest_first(&workload.sources) {
+            let ids = workload.matching(name);
+            if ids.is_empty() {
+                continue;
+            }
+            grants.iter().take(room).try_for_each(|grant| self.write(identity, &ids, *grant))?;
+            room = room.saturating_sub(grants.len());
+        }
+        Ok(())
+    }
+
+    /// Reads the entry from the map every time, because the kernel may have evicted it, and an
+    /// earlier resolver may have written it.
+    fn write(&self, identity: Identity, ids: &[u32], grant: Grant) -> io::Result<()> {
+        let old = self.map.get(identity, grant.address)?;
+        let new = self.workloads[&identity].merge(&old, ids, grant.until_secs, self.map.now_secs());
+        if new == old { Ok(()) } else { self.map.put(identity, grant.address, &new) }
+    }
+}

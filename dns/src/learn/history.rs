@@ -1,0 +1,67 @@
+//! Remembers the addresses of outside names beyond their TTLs. A rule is often added long after a
+//! task resolved the name and connected.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use super::{
+    Grant, Source,
+    reply::{ADDRESSES_MAX, Reply},
+};
+
+pub(super) const NAMES_MAX: usize = 4096;
+/// The most addresses of all names together.
+const GRANTS_MAX: usize = 32_768;
+
+type Key = (Source, Arc<str>);
+
+/// A bounded history of answers. It first forgets the name that was answered longest ago.
+#[derive(Default)]
+pub(super) struct History {
+    /// The names with their addresses, by the serial number of their last answer.
+    names: BTreeMap<u64, (Key, Vec<Grant>)>,
+    serials: HashMap<Key, u64>,
+    last_serial: u64,
+    grants: usize,
+}
+
+impl History {
+    /// Adds a reply's addresses to those that its name had before.
+    pub(super) fn insert(&mut self, source: Source, reply: Reply) {
+        let key: Key = (source, reply.name.into());
+        self.last_serial += 1;
+        let serial = self.serials.insert(key.clone(), self.last_serial);
+        let known = serial.and_then(|serial| self.names.remove(&serial));
+        let (key, mut grants) = known.unwrap_or((key, Vec::new()));
+        self.grants -= grants.len();
+        for grant in reply.grants {
+            match grants.iter_mut().find(|known| known.address == grant.address) {
+                Some(known) => known.until_secs = known.until_secs.max(grant.until_secs),
+                None => grants.push(grant),
+            }
+        }
+        if grants.len() > ADDRESSES_MAX {
+            grants.sort_by_key(|grant| Reverse(grant.until_secs));
+            grants.truncate(ADDRESSES_MAX);
+        }
+        self.grants += grants.len();
+        self.names.insert(self.last_serial, (key, grants));
+        while self.names.len() > NAMES_MAX || self.grants > GRANTS_MAX {
+            let Some((_, (key, grants))) = self.names.pop_first() else { break };
+            self.serials.remove(&key);
+            self.grants -= grants.len();
+        }
+    }
+
+    /// Lists the names that these sources have answered, with their addresses.
+    pub(super) fn newest_first(
+        &self,
+        sources: &BTreeSet<Source>,
+    ) -> impl Iterator<Item = (&str, &[Grant])> {
+        let names = self.names.values().rev().filter(|((source, _), _)| sources.contains(source));
+        names.map(|((_, name), grants)| (&**name, grants.as_slice()))
+    }
+}
