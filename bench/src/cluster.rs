@@ -49,6 +49,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) meshd_args: &'a [&'a str],
     /// More flags for `network create`.
     pub(crate) network: &'a str,
+    /// The server's ports that are published besides [`PORTS`].
+    pub(crate) more_ports: &'a [u16],
     /// The directory of `meshd` and `meshctl`, if they are not those beside this program.
     pub(crate) programs: Option<&'a std::path::Path>,
 }
@@ -61,6 +63,7 @@ impl Setup<'_> {
         relayed: false,
         meshd_args: &[],
         network: "",
+        more_ports: &[],
         programs: None,
     };
 }
@@ -110,8 +113,10 @@ impl Cluster {
         cluster
             .on_m1(&format!("network create -d overlay --opt encrypted={encrypted} {more} app"))?;
         cluster.create_service("client", client, "")?;
-        let ports = PORTS.map(|port| format!("--publish {}:{port}", published(port)));
-        cluster.create_service("server", "w1", &ports.join(" "))?;
+        let ports = PORTS.iter().chain(setup.more_ports);
+        let ports: String =
+            ports.map(|port| format!(" --publish {}:{port}", published(*port))).collect();
+        cluster.create_service("server", "w1", &ports)?;
         Ok(cluster)
     }
 

@@ -14,6 +14,7 @@ mod lb;
 mod overlay;
 mod parent;
 mod peers;
+mod policy;
 mod selection;
 mod shell;
 mod subject;

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::{
     cluster::{Cluster, Setup, Via},
     peers::{Path, Peers},
+    policy::{self, Sampling},
     selection,
     subject::{BASELINE_SHARE, IPV6_SHARE},
     table::{self, Figure, Row, Verdict},
@@ -25,7 +26,7 @@ pub(crate) struct Overlay {
     /// Seconds per measurement.
     #[arg(long, default_value_t = 2.0)]
     secs: f64,
-    /// Only measures whose name contains this.
+    /// Only measures whose name contains this, or `policy` for the cost of network policy.
     #[arg(long)]
     only: Option<String>,
     /// Measure the fallback through the VXLAN device instead.
@@ -35,7 +36,7 @@ pub(crate) struct Overlay {
     #[arg(long, value_name = "DIR", value_parser = selection::programs)]
     baseline: Option<PathBuf>,
     /// Where the table and the JSON go. The default is bench/results, but a run with --only just
-    /// prints its table.
+    /// prints its table. `--only policy` has files of its own, and saves 7 rounds or more.
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -143,6 +144,34 @@ const MEASURES: &[Measure] = &[
 ];
 
 pub(crate) fn run(options: &Overlay) -> Result<()> {
+    match options.only.as_deref() {
+        Some("policy") => with_rules(options),
+        Some(_) => beside_peers(options),
+        None => beside_peers(options).and_then(|()| with_rules(options)),
+    }
+}
+
+fn setup(options: &Overlay) -> Setup<'static> {
+    let meshd_args: &[&str] = if options.via_device { &["--vxlan-via-device"] } else { &[] };
+    Setup { clear: true, meshd_args, ..Setup::DEFAULT }
+}
+
+/// Prints a table, and saves it if the run is `whole` or has a directory of its own.
+fn report(options: &Overlay, stem: &str, heading: &str, whole: bool, rows: Vec<Row>) -> Result<()> {
+    let stem = &format!("{stem}{}", if options.via_device { "-via-device" } else { "" });
+    let details = &[format!("samples of {} s", options.secs)];
+    let report = table::Report { stem, heading, details, failures: "stalled / errors" };
+    report.write(options.out.as_deref().or(whole.then_some(selection::RESULTS.as_ref())), rows)
+}
+
+fn with_rules(options: &Overlay) -> Result<()> {
+    let sampling = Sampling { rounds: options.rounds, secs: options.secs };
+    let rows = sampling.overlay("bench", setup(options))?;
+    let whole = options.only.is_none() || options.rounds >= usize::from(selection::ROUNDS_MIN);
+    report(options, policy::OVERLAY_STEM, &sampling.heading(), whole, rows)
+}
+
+fn beside_peers(options: &Overlay) -> Result<()> {
     let wanted: Vec<&Measure> = MEASURES
         .iter()
         .filter(|m| options.only.as_ref().is_none_or(|only| m.name.contains(only.as_str())))
@@ -155,8 +184,7 @@ pub(crate) fn run(options: &Overlay) -> Result<()> {
         }
         eprintln!("building a lab and its peers, underlay MTU {mtu} …");
         let peers = Peers::build(mtu)?;
-        let meshd_args: &[&str] = if options.via_device { &["--vxlan-via-device"] } else { &[] };
-        let setup = Setup { mtu, clear: true, meshd_args, ..Setup::DEFAULT };
+        let setup = Setup { mtu, ..setup(options) };
         let cluster = Cluster::up("bench", Setup { network: "--ipv6", ..setup })?;
         let earlier = |dir| Cluster::up("benchb", Setup { programs: Some(dir), ..setup });
         let earlier = options.baseline.as_deref().map(earlier).transpose()?;
@@ -169,12 +197,7 @@ pub(crate) fn run(options: &Overlay) -> Result<()> {
             rows.push(row(measure, &paths, options)?);
         }
     }
-    let stem = if options.via_device { "overlay-via-device" } else { "overlay" };
-    let details = &[format!("samples of {} s", options.secs)];
-    let report =
-        table::Report { stem, heading: &heading(options), details, failures: "stalled / errors" };
-    let whole = options.only.is_none().then(|| PathBuf::from(selection::RESULTS));
-    report.write(options.out.clone().or(whole).as_deref(), rows)
+    report(options, "overlay", &heading(options), options.only.is_none(), rows)
 }
 
 fn row(measure: &Measure, paths: &[Path], options: &Overlay) -> Result<Row> {

@@ -13,7 +13,7 @@ pub(crate) const RESULTS: &str = "bench/results";
 pub(crate) const NOTHING: &str =
     "none of these measures has one of these paths: select others, or omit --path";
 /// The least number of rounds whose median is good enough for the manual.
-const ROUNDS_MIN: u16 = 7;
+pub(crate) const ROUNDS_MIN: u16 = 7;
 
 /// A selection among the measures `M` of a benchmark, and among its paths.
 #[derive(Debug, Args)]

@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::{lb::BACKENDS_STEM, selection::RESULTS};
+use crate::{lb::BACKENDS_STEM, policy, selection::RESULTS};
 
 /// The pages that have tables.
 const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
@@ -55,16 +55,18 @@ fn read(file: &Path) -> Result<String> {
 
 /// Returns the text for the marker `name`.
 fn block(results: &Path, name: &str) -> Result<String> {
+    // Some parts of a benchmark have result files of their own.
+    let part = |command| match results.join(format!("{name}.json")).exists() {
+        true => tables::side_by_side(command, &results::load(results, name)?),
+        false => Ok("Not measured.".into()),
+    };
     match name {
         "summary" => summary::table(results),
         "trust" => tables::trust(&serde_json::from_str(&read(&results.join("trust.json"))?)?),
         "ipvs" => tables::ipvs(&read(&results.join("ipvs.md"))?),
-        BACKENDS_STEM if !results.join(format!("{name}.json")).exists() => {
-            Ok("Not measured.".into())
-        }
-        BACKENDS_STEM => {
-            tables::side_by_side("lb --only backends,change", &results::load(results, name)?)
-        }
+        BACKENDS_STEM => part("lb --only backends,change"),
+        policy::LB_STEM => part("lb --only policy"),
+        policy::OVERLAY_STEM => part("overlay --only policy"),
         _ => tables::side_by_side(name, &results::load(results, name)?),
     }
 }

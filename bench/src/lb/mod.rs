@@ -15,6 +15,7 @@ use crate::{
     cluster::{Cluster, Setup, Via, published},
     failed::Failed,
     peers::{self, Path},
+    policy::{self, Sampling},
     selection::{self, Selection},
     shell::{Netns, retry},
     subject::{BASELINE_SHARE, IPV6_SHARE, Subject},
@@ -50,6 +51,8 @@ enum Part {
     Backends,
     /// The time in which such a node follows one change
     Change,
+    /// New connections without rules, with one rule and with 10,000
+    Policy,
 }
 
 /// The paths to a published port, in the order of the table.
@@ -154,7 +157,16 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
             crowded.extend(failed.check("one change", subject, rows).into_iter().flatten());
         }
     }
-    if rows.is_empty() && crowded.is_empty() {
+    let sampling = Sampling { rounds: options.rounds.into(), secs: options.secs };
+    let mut filtered = Vec::new();
+    if selection.has(&Part::Policy) {
+        for subject in selection.paths(&[Subject::Mesh, Subject::Clear]) {
+            let setup = subject.setup(None).context("only mesh has rules")?;
+            let rows = sampling.balanced(&subject.lab(LAB), setup);
+            filtered.extend(failed.check("network policy", subject, rows).into_iter().flatten());
+        }
+    }
+    if rows.is_empty() && crowded.is_empty() && filtered.is_empty() {
         failed.result()?;
         bail!("{}", selection::NOTHING);
     }
@@ -163,13 +175,15 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
         format!("*many services* are {}", options.services),
     ];
     for (stem, heading, parts, rows) in [
-        ("lb", heading(options), [Part::Published, Part::Cpu], rows),
-        (BACKENDS_STEM, backends_heading(options), [Part::Backends, Part::Change], crowded),
+        ("lb", heading(options), &[Part::Published, Part::Cpu][..], rows),
+        (BACKENDS_STEM, backends_heading(options), &[Part::Backends, Part::Change], crowded),
+        (policy::LB_STEM, sampling.heading(), &[Part::Policy], filtered),
     ] {
         if !rows.is_empty() {
             let heading = &(heading + &failed.paragraphs());
+            let details = if stem == policy::LB_STEM { &details[..1] } else { details };
             let report = Report { stem, heading, details, failures: "stalled / errors" };
-            report.write(selection.out_of(&parts, options.rounds), rows)?;
+            report.write(selection.out_of(parts, options.rounds), rows)?;
         }
     }
     failed.result()

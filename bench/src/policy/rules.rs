@@ -1,0 +1,224 @@
+//! Gives the benchmark's two services their rules, and proves with probes that those are in force.
+
+use std::{
+    io::{self, ErrorKind},
+    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::{Lab, topology::CLIENT};
+use mesh_types::{net::Protocol, policy::Direction};
+use serde_json::json;
+
+use super::{Measure, TIMEOUT};
+use crate::{
+    cluster::{Cluster, Via, published},
+    peers::Path,
+    shell::retry,
+};
+
+/// The number of rules in each label of [`Rules::Many`].
+const MANY: usize = 10_000;
+/// The start of the range for benchmarks (RFC 2544). The unused rules name addresses in it.
+const UNUSED: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
+
+/// The ports of the workloads' server.
+const SERVED: (u16, u16) = (7000, 7005);
+/// The ports that only one end denies. They lie on either side of [`SERVED`], so that a single
+/// range can allow one of them.
+const SERVER_DENIES: u16 = 6990;
+const CLIENT_DENIES: u16 = 7010;
+/// The ports that are open only once both ends have [`Rules::One`], or both have [`Rules::Many`].
+const ONE_ALLOWS: u16 = 6999;
+const MANY_ALLOW: u16 = 7020;
+/// All the ports that are probed.
+pub(super) const PROBED: [u16; 4] = [ONE_ALLOWS, MANY_ALLOW, SERVER_DENIES, CLIENT_DENIES];
+
+/// A probe that has no answer after this time was denied.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(30);
+/// The pause between the probes that time a change.
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+/// A node deletes a replaced rule set within this time, which must not fall into a sample.
+const CLEANUP: Duration = Duration::from_millis(1400);
+
+/// The rules of each end. Each is one path of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rules {
+    Open,
+    One,
+    Many,
+}
+
+impl Rules {
+    pub(super) const ALL: [Self; 3] = [Self::Open, Self::One, Self::Many];
+
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Open => "no rules",
+            Self::One => "one rule",
+            Self::Many => "10,000 rules",
+        }
+    }
+
+    /// Returns the value of one end's label.
+    fn label(self, direction: Direction, peer: &str, protocol: Protocol) -> Option<String> {
+        let rule = |(first, last): (u16, u16)| format!("{peer}:{first}-{last}/{protocol}");
+        let (range, other_denies) = match direction {
+            Direction::Inbound => ((ONE_ALLOWS, CLIENT_DENIES), CLIENT_DENIES),
+            Direction::Outbound => ((SERVER_DENIES, SERVED.1), SERVER_DENIES),
+        };
+        match self {
+            Self::Open => None,
+            Self::One => Some(rule(range)),
+            Self::Many => {
+                let used = [(other_denies, other_denies), (MANY_ALLOW, MANY_ALLOW), SERVED];
+                // No two addresses are adjacent, so no two rules can merge into one prefix.
+                let unused = (0..).take(MANY - used.len()).map(|number: u32| {
+                    let address = Ipv4Addr::from_bits(UNUSED.to_bits() + 2 * number);
+                    format!("{address}:{}/{protocol}", 1000 + number % 100)
+                });
+                Some(Vec::from_iter(unused.chain(used.map(rule))).join(","))
+            }
+        }
+    }
+
+    /// Whether one end's label allows a port of [`PROBED`].
+    fn allows(self, direction: Direction, port: u16) -> bool {
+        match port {
+            _ if self == Self::Open => true,
+            ONE_ALLOWS => self == Self::One,
+            MANY_ALLOW => self == Self::Many,
+            SERVER_DENIES => direction == Direction::Outbound,
+            _ => direction == Direction::Inbound,
+        }
+    }
+}
+
+/// A client and a server whose rules change. Both begin without rules.
+pub(super) struct Pair<'a> {
+    cluster: &'a Cluster,
+    pub(super) path: Path,
+    protocol: Protocol,
+    from_outside: bool,
+    rules: Rules,
+}
+
+impl<'a> Pair<'a> {
+    pub(super) fn new(cluster: &'a Cluster, measure: &Measure) -> Result<Self> {
+        let path = cluster.path(measure.name, measure.via)?;
+        let from_outside = measure.via == Via::PublishedPort;
+        Ok(Self { cluster, path, protocol: measure.protocol, from_outside, rules: Rules::Open })
+    }
+
+    /// Returns the port that the client calls to reach a port of the server.
+    pub(super) fn called_port(&self, port: u16) -> u16 {
+        if self.from_outside { published(port) } else { port }
+    }
+
+    /// Gives both ends these rules, and waits until each enforces them.
+    pub(super) fn switch(&mut self, rules: Rules) -> Result<()> {
+        let ends: &[Direction] =
+            if self.from_outside { &[Direction::Inbound] } else { &Direction::BOTH };
+        let before = std::mem::replace(&mut self.rules, rules);
+        if before != rules {
+            ends.iter().try_for_each(|end| self.write_label(*end).map(drop))?;
+        }
+        retry(TIMEOUT, || {
+            for port in PROBED {
+                let allowed = ends.iter().all(|end| rules.allows(*end, port));
+                let found = if allowed { "closed" } else { "open" };
+                ensure!(self.reaches(port)? == allowed, "port {port} is {found}");
+            }
+            Ok(())
+        })
+        .context("the rules are not in force")?;
+        if before == Rules::Many && rules != Rules::Many {
+            thread::sleep(CLEANUP);
+        }
+        Ok(())
+    }
+
+    /// Gives the open server these rules, and returns the time from the request to the first denied
+    /// probe.
+    pub(super) fn time_to_close(&mut self, rules: Rules) -> Result<Duration> {
+        self.switch(Rules::Open)?;
+        self.rules = rules;
+        let requested = self.write_label(Direction::Inbound)?;
+        loop {
+            let elapsed = requested.elapsed();
+            // A single probe may only have been slow.
+            if !self.reaches(SERVER_DENIES)? && !self.reaches(SERVER_DENIES)? {
+                return Ok(elapsed);
+            }
+            ensure!(elapsed < TIMEOUT, "port {SERVER_DENIES} stays open with {}", rules.name());
+            thread::sleep(PROBE_INTERVAL);
+        }
+    }
+
+    /// Updates the service at one end, and returns the time of the request. It calls the API,
+    /// because the longest label exceeds the kernel's limit for one argument of a command.
+    fn write_label(&self, direction: Direction) -> Result<Instant> {
+        let (service, peer) = match direction {
+            Direction::Inbound if self.from_outside => ("server", CLIENT.to_string()),
+            Direction::Inbound => ("server", "client".to_owned()),
+            Direction::Outbound => ("client", "server".to_owned()),
+        };
+        let label = self.rules.label(direction, &peer, self.protocol);
+        let mut found = self.cluster.get(&format!("/services/{service}"))?;
+        found["Spec"]["Labels"] = label.map_or(json!({}), |it| json!({ direction.label(): it }));
+        let update = format!("/services/{service}/update?version={}", found["Version"]["Index"]);
+        let requested = Instant::now();
+        self.cluster.post(&update, &found["Spec"])?;
+        Ok(requested)
+    }
+
+    /// Whether a first packet from the client reaches a port of the server.
+    fn reaches(&self, port: u16) -> Result<bool> {
+        let Path { client, server, to, .. } = &self.path;
+        let to = SocketAddr::new(to.parse()?, self.called_port(port));
+        let bind = |port: u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
+        let outcome = if self.protocol == Protocol::Udp {
+            let receiver = Lab::inside_netns(&server.0, || Ok(bind(port)?))?;
+            receiver.set_read_timeout(Some(PROBE_TIMEOUT))?;
+            Lab::inside_netns(&client.0, || Ok(bind(0)?.send_to(&[0], to)?))?;
+            receiver.recv(&mut [0]).map(drop)
+        } else {
+            let connect = || Ok(TcpStream::connect_timeout(&to, PROBE_TIMEOUT).map(drop));
+            Lab::inside_netns(&client.0, connect)?
+        };
+        match outcome.as_ref().map_err(io::Error::kind) {
+            // Nothing listens on the probed TCP ports, and rules deny silently.
+            Ok(()) | Err(ErrorKind::ConnectionRefused) => Ok(true),
+            Err(ErrorKind::TimedOut | ErrorKind::WouldBlock) => Ok(false),
+            Err(_) => outcome.map(|()| true).with_context(|| format!("probing {to}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use mesh_types::policy::parse_rules;
+
+    use super::*;
+
+    #[test]
+    fn the_labels_have_their_number_of_rules_and_allow_what_the_probes_expect() {
+        for (rules, count) in [(Rules::One, 1), (Rules::Many, MANY)] {
+            for direction in Direction::BOTH {
+                let label = rules.label(direction, "peer", Protocol::Udp).unwrap();
+                let parsed = BTreeSet::from_iter(parse_rules(&label, direction).unwrap());
+                assert_eq!(parsed.len(), count);
+                let allows = |port: u16| {
+                    let mut ranges = parsed.iter().filter_map(|rule| rule.ports);
+                    ranges.any(|range| (range.first..=range.last).contains(&port))
+                };
+                assert!((SERVED.0..=SERVED.1).all(allows));
+                assert_eq!(PROBED.map(allows), PROBED.map(|port| rules.allows(direction, port)));
+            }
+        }
+    }
+}
