@@ -9,6 +9,7 @@ use mesh_api as api;
 use mesh_control::{
     command::{Command, Outcome},
     model::Service,
+    policy::enforced_directions,
     warnings::{overlaps, policy},
 };
 use mesh_image::{Credentials, Reference};
@@ -203,7 +204,7 @@ pub(super) async fn update(
     };
     // With `rollback` the body is ignored.
     let sent = if rollback { None } else { Some(body.value()?) };
-    let (id, before, restricted, joined, command) = read(&node_api, |store| {
+    let (id, before, restricted, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         let id = service.id;
         let command = match sent {
@@ -221,17 +222,20 @@ pub(super) async fn update(
             }
         };
         let joined = Vec::from_iter(service.spec.networks.iter().map(|it| it.network));
-        Ok::<_, ApiError>((id, service.ports.clone(), places::restricted(service), joined, command))
+        let (restricted, enforced) =
+            (places::restricted(service), enforced_directions(store, service));
+        Ok::<_, ApiError>((id, service.ports.clone(), restricted, enforced, joined, command))
     })??;
     let known = standing_warnings(&node_api, id, &joined);
     let outcome = node_api.propose(command).await?;
     // The update is committed, so a store that cannot be read only means no warnings.
     let updated = read(&node_api, |store| {
         let now = store.services.get(&id)?;
-        Some((now.ports != before, places::widened(&restricted, now)))
+        let opened = policy::of_update(store, now, &enforced);
+        Some((now.ports != before, places::widened(&restricted, now), opened))
     });
-    let (has_other_ports, widened) = updated.ok().flatten().unwrap_or_default();
-    let mut held = Vec::from_iter(widened);
+    let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
+    let mut held = Vec::from_iter(widened.into_iter().chain(opened));
     if has_other_ports {
         held.extend(held_ports::ask(&node_api, id).await);
     }

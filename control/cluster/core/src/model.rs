@@ -11,6 +11,7 @@ use mesh_types::{
     TaskId, Vni,
     binding::Bindings,
     generic::Generic,
+    policy::Direction,
     record::Subnet,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, ServiceSpec, TaskSpec, UpdatePolicy},
     task::{EndpointLease, TaskState, TaskStatus},
@@ -413,6 +414,10 @@ pub struct Service {
     /// The same for `previous_spec`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_has_policy: bool,
+    /// The directions that an automatic rollback has opened. Nobody receives an answer to such a
+    /// rollback, so `status` warns until the next update.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub opened_by_rollback: Vec<Direction>,
 }
 
 impl Service {

@@ -21,7 +21,7 @@ pub(crate) use self::index::PolicyIndex;
 pub use self::labels::label_warnings;
 use self::{index::Relation, selector::Selector};
 use crate::{
-    model::Attachment,
+    model::{Attachment, Service},
     store::{ObjectId, Store},
 };
 
@@ -63,6 +63,35 @@ pub(crate) fn denying_networks(store: &Store, workload: ObjectId) -> BTreeSet<Ne
     }
     let all = members.into_iter().flat_map(|member| closed_by(store, member));
     all.filter(|(closed, _)| *closed == workload).map(|(_, network)| network).collect()
+}
+
+/// The directions in which a service's present spec denies connections. Audit mode has none.
+#[must_use]
+pub fn enforced_directions(store: &Store, service: &Service) -> Vec<Direction> {
+    enforced_on(store, service.id, &service.spec.networks)
+}
+
+/// Like [`enforced_directions`], for a task on these networks. The store calls this while it applies
+/// the log, so the result must not depend on the syntax of rules.
+pub(crate) fn enforced_on(
+    store: &Store,
+    id: ServiceId,
+    networks: &[NetworkAttachment],
+) -> Vec<Direction> {
+    let enforcing = ServiceView::of(store, id).filter(|it| it.mode() == Mode::Enforce);
+    let Some(service) = enforcing else { return Vec::new() };
+    let is_closed = networks.iter().any(|it| store.denies(it.network));
+    Direction::BOTH
+        .into_iter()
+        .filter(|it| is_closed || service.label(it.label()).is_some())
+        .collect()
+}
+
+/// Those of the directions that a service enforced `before` which it no longer enforces.
+pub(crate) fn opened_since(store: &Store, id: ServiceId, before: &[Direction]) -> Vec<Direction> {
+    let Some(service) = store.services.get(&id) else { return Vec::new() };
+    let now = enforced_directions(store, service);
+    before.iter().copied().filter(|direction| !now.contains(direction)).collect()
 }
 
 /// The service names in a service's rules that no service has.

@@ -9,6 +9,7 @@ use mesh_types::{
 
 use crate::{
     model::{Availability, Network, Node, NodeState, Service, Task},
+    policy::enforced_on,
     store::Store,
 };
 
@@ -39,18 +40,29 @@ pub(super) struct Needs<'a> {
     pub(super) spec: &'a TaskSpec,
     networks: &'a [NetworkAttachment],
     on_ingress: bool,
+    service: ServiceId,
 }
 
 impl<'a> From<&'a Task> for Needs<'a> {
     fn from(task: &'a Task) -> Self {
-        Self { spec: &task.spec, networks: &task.networks, on_ingress: task.is_on_ingress() }
+        Self {
+            spec: &task.spec,
+            networks: &task.networks,
+            on_ingress: task.is_on_ingress(),
+            service: task.service,
+        }
     }
 }
 
 impl<'a> From<&'a Service> for Needs<'a> {
     fn from(service: &'a Service) -> Self {
         let spec = &service.spec;
-        Self { spec: &spec.task, networks: &spec.networks, on_ingress: service.is_on_ingress() }
+        Self {
+            spec: &spec.task,
+            networks: &spec.networks,
+            on_ingress: service.is_on_ingress(),
+            service: service.id,
+        }
     }
 }
 
@@ -60,6 +72,14 @@ impl Needs<'_> {
         node.suits(self.spec)
             && self.out_of_reach(store, node).is_none()
             && self.lacks_ipv6(store, node).is_none()
+            && !self.lacks_policy(store, node)
+    }
+
+    /// Whether the node would ignore rules that the task must follow. Such a node cannot join, but
+    /// a node can be downgraded in place.
+    pub(super) fn lacks_policy(self, store: &Store, node: &Node) -> bool {
+        !node.description.level.has_policy()
+            && !enforced_on(store, self.service, self.networks).is_empty()
     }
 
     /// Why the node cannot give the task its IPv6 addresses.

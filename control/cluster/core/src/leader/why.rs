@@ -49,6 +49,9 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
             format!("it is outbound-only, and network {} is not encrypted", network.spec.name)
         }));
         lacks.extend(Needs::from(service).lacks_ipv6(store, node));
+        if Needs::from(service).lacks_policy(store, node) {
+            lacks.push("its meshd is too old for network policy".to_owned());
+        }
         // A node that already runs its task of a global service needs no room for another.
         if !(global && tasks > 0) {
             let reserved = there.iter().map(|task| &task.spec.resources.reserved);

@@ -4,7 +4,8 @@ use mesh_types::{
     Revision, TaskId,
     policy::{ALLOW_FROM, ALLOW_TO, DENY},
     record::{Delta, RecordSet, Scope},
-    spec::{NetworkSpec, ServiceMode, ServiceSpec},
+    spec::{FailureAction, NetworkSpec, ServiceMode, ServiceSpec, UpdateOrder},
+    task::TaskState,
 };
 
 use super::*;
@@ -253,6 +254,69 @@ fn a_downgraded_node_is_sent_no_policy_and_prevents_a_rollback_to_rules() {
     bench.node_level(2, Level::OWN);
     roll_back(bench, id).unwrap();
     assert_eq!(records(&bench.store).len(), 1);
+}
+
+#[test]
+fn a_downgraded_node_runs_no_task_whose_rules_are_enforced() {
+    let bench = &mut Bench::with_current_nodes(1);
+    let vault = bench.create_network(1, denying("vault"));
+    let rules = [(ALLOW_FROM, "none"), (POLICY, "audit")];
+    let ids = [
+        bench.create_service(1, labelled("db", &rules[..1])),
+        bench.create_service(2, service("member", 1, &[vault])),
+        bench.create_service(3, labelled("audited", &rules)),
+        bench.create_service(4, labelled("open", &[])),
+    ];
+    let (old, own) = ((Level::from(2), [0, 0, 1, 1]), (Level::OWN, [1; 4]));
+    for (level, running) in [old, own, old] {
+        bench.node_level(1, level);
+        bench.run();
+        assert_eq!(ids.map(|id| bench.running(id)), running);
+        let mut errors = bench.store.tasks.of(ids[0]).map(|task| &task.status.err);
+        assert!(level == Level::OWN || errors.any(|it| it.contains("too old for network policy")));
+    }
+}
+
+#[test]
+fn an_update_that_opens_a_direction_gets_a_warning() {
+    let bench = &mut Bench::with_current_nodes(1);
+    let (from, to) = ((ALLOW_FROM, "none"), (ALLOW_TO, "none"));
+    let id = bench.create_service(1, labelled("db", &[]));
+    for (pairs, words) in [
+        (&[from, to][..], None),
+        (&[from, to, (POLICY, "audit")], Some("all inbound and outbound connections")),
+        (&[from], None),
+        (&[(ALLOW_FROM, "api")], None),
+        (&[to], Some("all inbound connections")),
+        (&[], Some("all outbound connections")),
+    ] {
+        let before = enforced_directions(&bench.store, &bench.store.services[&id]);
+        relabel(bench, id, pairs).unwrap();
+        let said = warnings::policy::of_update(&bench.store, &bench.store.services[&id], &before);
+        assert_eq!(said.is_some(), words.is_some(), "{pairs:?}");
+        assert!(said.unwrap_or_default().contains(words.unwrap_or_default()), "{pairs:?}");
+    }
+}
+
+#[test]
+fn status_warns_of_an_automatic_rollback_that_opened_a_service_until_the_next_update() {
+    let bench = &mut Bench::with_current_nodes(1);
+    let id = bench.create_service(1, labelled("db", &[]));
+    bench.run();
+    let update = |spec: &mut ServiceSpec| {
+        spec.labels = labels(&[(ALLOW_FROM, "none")]);
+        spec.task.image = "broken".to_owned();
+        spec.update.on_failure = FailureAction::Rollback;
+        spec.update.order = UpdateOrder::StartFirst;
+    };
+    bench.update_service(id, update).unwrap();
+    bench.settle();
+    let new = bench.store.tasks.of(id).find(|task| task.spec.image == "broken").unwrap().id;
+    bench.report(new, TaskState::Failed);
+    bench.run();
+    assert!(bench.warnings().contains("opened it to all inbound connections"));
+    relabel(bench, id, &[(ALLOW_FROM, "none")]).unwrap();
+    assert!(!bench.warnings().contains("opened it"));
 }
 
 #[test]

@@ -26,12 +26,13 @@ struct Feature {
     users: fn(&Store) -> BTreeSet<&str>,
 }
 
+/// A message names only the first feature in use. Policy leads, because nothing else shows its lack.
 const FEATURES: [Feature; 5] = [
+    Feature { has: Level::has_policy, what: "network policy", users: Store::policy_users },
     Feature { has: Level::has_nat, what: "nodes behind NAT", users: behind_nat },
     Feature { has: Level::grows_networks, what: "networks that have grown", users: grown },
     Feature { has: Level::has_sctp, what: "SCTP ports", users: with_sctp },
     Feature { has: Level::has_bindings, what: "ports on chosen addresses", users: with_bindings },
-    Feature { has: Level::has_policy, what: "network policy", users: Store::policy_users },
 ];
 
 fn behind_nat(store: &Store) -> BTreeSet<&str> {

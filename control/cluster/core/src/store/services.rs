@@ -20,6 +20,7 @@ use crate::{
     command::{Outcome, Rejection},
     level::Level,
     model::{Holder, JobRun, NodeDescription, Service, UpdateState, UpdateStatus},
+    policy::{enforced_on, opened_since},
 };
 
 /// Which of a spec's labels are in effect: see [`Service::binds`] and [`Service::has_policy`].
@@ -73,6 +74,7 @@ impl Store {
             previous_binds: false,
             has_policy: in_effect.policy,
             previous_has_policy: false,
+            opened_by_rollback: Vec::new(),
         };
         self.services.insert(id, service);
         Ok(Outcome::Warnings(Vec::new()))
@@ -129,6 +131,7 @@ impl Store {
             service.previous_binds = std::mem::replace(&mut service.binds, in_effect.bindings);
             service.previous_has_policy =
                 std::mem::replace(&mut service.has_policy, in_effect.policy);
+            service.opened_by_rollback.clear();
             service.vips = vips;
             service.ports = ports;
             service.job = run;
@@ -183,13 +186,17 @@ impl Store {
             service.conclude(at, state, message.to_owned());
             return;
         }
+        let networks = service.spec.networks.clone();
+        let enforced = enforced_on(self, id, &networks);
         let done = self.roll_back(at, id, message);
+        let opened = opened_since(self, id, &enforced);
         let Some(service) = self.services.get_mut(&id) else { return };
         match done {
             // The spec that failed must not become the target of a later rollback.
             Ok(()) => {
                 service.previous_spec = None;
                 (service.previous_binds, service.previous_has_policy) = (false, false);
+                service.opened_by_rollback = opened;
             }
             Err(refusal) => {
                 let message = format!("update paused, could not be rolled back: {refusal}");

@@ -8,7 +8,7 @@ use crate::{
     policy::{
         denying_networks, label_warnings,
         labels::{LABELS, network_label_warnings},
-        unknown_services,
+        opened_since, unknown_services,
     },
     store::{ObjectId, Store},
 };
@@ -18,6 +18,35 @@ use crate::{
 pub fn of_service(store: &Store, service: &Service) -> Vec<String> {
     let named = |text| format!("service {}: {text}", service.spec.name);
     ignored_labels(store, service).into_iter().map(named).collect()
+}
+
+/// The warning for the answer to an update or a rollback, if it opens one of the directions that the
+/// service enforced `before`.
+#[must_use]
+pub fn of_update(store: &Store, service: &Service, before: &[Direction]) -> Option<String> {
+    let opened = connections(&opened_since(store, service.id, before))?;
+    let name = &service.spec.name;
+    Some(format!(
+        "service {name}: this change opens it to {opened}, which network policy limited before; if \
+         that is not intended, run `meshctl service rollback {name}`"
+    ))
+}
+
+pub(super) fn opened_by_rollback(service: &Service) -> Option<String> {
+    let opened = connections(&service.opened_by_rollback)?;
+    Some(format!(
+        "the automatic rollback also undid its network policy, and opened it to {opened}; set the \
+         policy again, in an update of its own"
+    ))
+}
+
+fn connections(directions: &[Direction]) -> Option<&'static str> {
+    match directions {
+        [] => None,
+        [Direction::Inbound] => Some("all inbound connections"),
+        [Direction::Outbound] => Some("all outbound connections"),
+        _ => Some("all inbound and outbound connections"),
+    }
 }
 
 /// The warnings about a network's labels.

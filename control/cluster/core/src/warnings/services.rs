@@ -65,6 +65,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         );
         said.push((Kind::BindingsIgnored, text.into()));
     }
+    said.extend(policy::opened_by_rollback(service).map(|text| (Kind::Update, text.into())));
     let ignored = policy::ignored_labels(store, service).into_iter();
     said.extend(ignored.map(|text| (Kind::PolicyIgnored, text.into())));
     said.extend(policy::unknown_peers(store, service).map(|text| (Kind::PolicyPeer, text.into())));
