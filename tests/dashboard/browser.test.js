@@ -166,6 +166,12 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     await see("h2", "No denials");
   });
 
+  const quiet = Object.assign(shop(), { flows: [], uncounted: [{ Node: "w1", Reason: "it does not answer" }] });
+  await scenario("a map without flows says why", quiet, async () => {
+    await see("#summary", "No connection was counted in the last 10 minutes");
+    await see("#summary", "The flows of w1 are not counted: it does not answer");
+  });
+
   await scenario("empty and failed states say what to do", new Cluster(), async (cluster, dashboard) => {
     await see("h2", "No services yet");
     cluster.down = true;

@@ -7,6 +7,7 @@ export class Cluster {
   services = [];
   tasks = [];
   flows = [];
+  uncounted = [];
   policies = [];
   warnings = [];
   log = [];

@@ -32,7 +32,7 @@ function answer(cluster, url) {
     "/services/ID": service,
     "/tasks": filters["_up-to-date"] ? tasks.filter((task) => task.outdated) : tasks,
     "/mesh/warnings": cluster.warnings,
-    "/mesh/flows": { Flows: minutes === 10 ? cluster.flows : [] },
+    "/mesh/flows": { Flows: minutes === 10 ? cluster.flows : [], Uncounted: cluster.uncounted },
     "/mesh/policy": cluster.policies,
     "/mesh/network-paths": { Nodes: cluster.paths },
     "/mesh/service/ID/lb": { Algorithm: "maglev", Backends: [backend] },
