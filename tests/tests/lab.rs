@@ -43,6 +43,7 @@ const IN_VMS: &[Plan] = &[Plan {
         cases::balance::LONG,
         cases::affinity::GROUP,
         cases::datagrams::GROUP,
+        cases::policy::ports::GROUP,
         cases::mixed::GROUP,
     ],
     ..USUAL
@@ -99,6 +100,8 @@ fn main() -> ExitCode {
                 cases::flows::GROUP,
                 cases::trace::GROUP,
                 cases::heal::GROUP,
+                cases::policy::ports::GROUP,
+                cases::policy::GROUP,
             ],
             ..USUAL
         },
@@ -117,6 +120,8 @@ fn main() -> ExitCode {
                 cases::gateway::TUNNEL,
                 cases::trace::GROUP,
                 cases::heal::TUNNEL,
+                cases::policy::ports::GROUP,
+                cases::policy::TUNNEL,
             ],
             ..USUAL
         },

@@ -60,6 +60,7 @@ pub mod one_way;
 pub mod oracle;
 pub mod packet_order;
 pub mod paths;
+pub mod policy;
 pub mod ports;
 pub mod raft;
 pub mod readdress;

@@ -84,6 +84,7 @@ pub(super) const FEATURES: &[Feature] = &[
     },
     Feature { name: "loss, throttling", check: the_old_workers_figures_are_unknown, ports: &[] },
     Feature { name: "flows", check: the_old_worker_is_named_as_uncounted, ports: &[] },
+    Feature { name: "network policy", check: rules_wait_for_the_old_worker, ports: &[] },
     Feature { name: "SCTP", check: sctp_waits_for_the_old_worker, ports: &[] },
     Feature {
         name: "--lb-affinity, --lb-prefer",
@@ -210,6 +211,15 @@ fn bindings_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
         .refused(&[WORKER])?;
     c.docker("m1", &format!("service update --detach --label-add {label} standing"))?
         .refused(&[WORKER])
+}
+
+/// The old worker would leave its tasks and its published ports open.
+fn rules_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
+    let words = ["network policy", WORKER];
+    c.meshctl("m1", &format!("{CREATE} --allow-to none host sleep 1d"))?.refused(&words)?;
+    c.docker("m1", "service update --detach --label-add mesh.allow-from=none standing")?
+        .refused(&words)?;
+    c.docker("m1", "network create -d overlay --label mesh.policy=deny closed")?.refused(&words)
 }
 
 /// The old worker could not read the record of such a service.
