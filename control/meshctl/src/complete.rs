@@ -111,6 +111,7 @@ impl Kind {
             "payloads" if group == "secret" => &[Self::Secret],
             "payloads" | "config" => &[Self::Config],
             "from" | "to" if group == "trace" => &[Self::Service, Self::Task, Self::Node],
+            "from" | "to" if group == "policy" => &[Self::Service],
             "image" | "images" => &[Self::Image],
             "network" | "networks" => &[Self::Network],
             "node" if group == "lab" => &[Self::Machine],

@@ -32,6 +32,7 @@ mod old_daemon;
 mod output;
 mod paths;
 mod payload;
+mod policy;
 mod role;
 mod service;
 mod settings;
@@ -146,6 +147,9 @@ enum Command {
     ///
     /// Every node counts the connections of its tasks all the time. This command sums all nodes.
     Flows(flows::FlowsArgs),
+    /// List, check and suggest the rules that say who may talk to whom
+    #[command(subcommand)]
+    Policy(policy::Command),
     #[command(subcommand)]
     Wait(wait::Command),
     /// Run commands in tasks, and show their logs and statistics
@@ -289,6 +293,7 @@ fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
             Command::Task(command) => return task::run(&client, command).await,
             Command::Trace(args) => return trace::run(&client, args).await,
             Command::Flows(args) => flows::run(&client, args).await,
+            Command::Policy(command) => return policy::run(&client, command).await,
             Command::Events(args) => events::run(&client, args).await,
             Command::Status(args) => status::run(&client, args).await,
             Command::Dashboard(args) => dashboard::run(&client, args).await,

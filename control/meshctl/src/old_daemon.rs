@@ -1,26 +1,38 @@
 //! Refuses settings that a daemon of an earlier release would accept and then ignore.
 
 use anyhow::{Result, ensure};
-use mesh_api::Status;
+use mesh_api::{NetworkCreate, Status};
 use mesh_types::{
     balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL},
     binding::BINDINGS_LABEL,
+    policy::{ALLOW_FROM, ALLOW_TO, POLICY},
 };
 
 use crate::client::Client;
 
+const FOR_POLICY: &str = "for network policy (label mesh.policy)";
 /// The labels of services that such a daemon only stores. Each text completes "too old".
-const LABELS: [(&str, &str); 4] = [
+const LABELS: [(&str, &str); 7] = [
     (BINDINGS_LABEL, "to publish a port on one address or link"),
     (AFFINITY_LABEL, "for --lb-affinity (label mesh.lb-affinity)"),
     (AFFINITY_TIMEOUT_LABEL, "for --lb-affinity-timeout (label mesh.lb-affinity-timeout)"),
     (PREFER_LABEL, "for --lb-prefer (label mesh.lb-prefer)"),
+    (ALLOW_FROM, "for network policy (label mesh.allow-from)"),
+    (ALLOW_TO, "for network policy (label mesh.allow-to)"),
+    (POLICY, FOR_POLICY),
 ];
 
 /// The first setting among a service's labels that an old daemon would ignore.
 pub(crate) fn label<'a>(keys: impl IntoIterator<Item = &'a String>) -> Option<&'static str> {
     let find = |key: &String| LABELS.into_iter().find(|(label, _)| *label == key.as_str());
     keys.into_iter().find_map(find).map(|(_, setting)| setting)
+}
+
+/// The setting of these networks that an old daemon would ignore.
+pub(crate) fn networks<'a>(
+    all: impl IntoIterator<Item = &'a NetworkCreate>,
+) -> Option<&'static str> {
+    all.into_iter().any(|network| network.labels.contains_key(POLICY)).then_some(FOR_POLICY)
 }
 
 /// The setting `--publish-ipv6`, if that flag is given.

@@ -216,6 +216,9 @@ pub enum Place {
     SealedOut,
     /// Packets that the host sends to itself.
     Loopback,
+    /// Packets that the host sends or routes to a task that has rules. Release 2 cannot read this,
+    /// and a cluster with such a manager has no rules.
+    ToTask,
 }
 
 /// A program's verdict on a packet.

@@ -31,6 +31,7 @@ pub mod node_api;
 mod nodes;
 mod own;
 mod paths;
+mod policy;
 mod quorum;
 mod refused;
 mod request;

@@ -9,7 +9,7 @@ const SECOND: u64 = 1_000_000_000;
 const NAMED_MAX: usize = 5;
 
 /// Formats nanoseconds in the two largest units: `45s`, `10m`, `1h5m`, `6d23h`.
-fn length(nanos: u64) -> String {
+pub(crate) fn length(nanos: u64) -> String {
     let s = (nanos / SECOND).max(1);
     let parts = [(s / 86_400, 'd'), (s / 3600 % 24, 'h'), (s / 60 % 60, 'm'), (s % 60, 's')];
     let largest = parts.into_iter().skip_while(|(number, _)| *number == 0).take(2);
@@ -18,11 +18,12 @@ fn length(nanos: u64) -> String {
 }
 
 /// Formats a number of nodes.
-pub(super) fn nodes(count: usize) -> String {
+pub(crate) fn nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
-fn longest(answer: &Flows) -> Option<u64> {
+/// How far back the counts go on the node that has the most, in nanoseconds.
+pub(crate) fn longest(answer: &Flows) -> Option<u64> {
     answer.nodes.iter().map(|node| node.covered).max()
 }
 

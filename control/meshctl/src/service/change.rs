@@ -17,6 +17,7 @@ use super::{
     ports::PortChangeArgs,
     publish::{self, EndpointMode},
     restart::RestartArgs,
+    rules::RuleArgs,
     spec::{RUNTIME_LABEL, list, object},
 };
 use crate::{
@@ -72,6 +73,8 @@ pub(super) struct ChangeArgs {
     #[command(flatten)]
     balance: BalanceChangeArgs,
     #[command(flatten)]
+    rules: RuleArgs,
+    #[command(flatten)]
     restart: RestartArgs,
 }
 
@@ -82,6 +85,7 @@ impl ChangeArgs {
     /// A setting that the flags make and that an old daemon would ignore.
     pub(super) fn new_setting(&self) -> Result<Option<&'static str>> {
         let mut keys: Vec<String> = self.balance.labels()?.into_keys().collect();
+        keys.extend(self.rules.labels()?.into_keys());
         keys.extend(key_values(&self.label_add).map(|(key, _)| key));
         keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
         Ok(old_daemon::label(&keys))
@@ -107,8 +111,8 @@ impl ChangeArgs {
         self.log.apply(spec)?;
         labels(spec, &[], &self.label_add, &self.label_rm)?;
         self.balance.apply(spec)?;
-        if let Some((label, timeout)) = self.restart.drain_label() {
-            object(spec, &["Labels"])?.insert(label, json!(timeout));
+        for (label, value) in self.rules.labels()?.into_iter().chain(self.restart.drain_label()) {
+            object(spec, &["Labels"])?.insert(label, json!(value));
         }
         let container = &["TaskTemplate", "ContainerSpec"];
         labels(spec, container, &self.container_label_add, &self.container_label_rm)?;

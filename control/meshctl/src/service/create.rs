@@ -25,6 +25,7 @@ use super::{
     publish::{self, EndpointMode, Published},
     resources::{ResourceArgs, preference},
     restart::RestartArgs,
+    rules::RuleArgs,
     spec::RUNTIME_LABEL,
 };
 use crate::{
@@ -112,6 +113,8 @@ pub(crate) struct CreateArgs {
     endpoint_mode: EndpointMode,
     #[command(flatten)]
     balance: BalanceArgs,
+    #[command(flatten)]
+    rules: RuleArgs,
     /// A server for names outside the cluster, instead of the node's (may be repeated)
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
@@ -241,6 +244,7 @@ fn spec(
     };
     let mut service_labels = labels(&args.label);
     args.balance.label(&mut service_labels, &[])?;
+    service_labels.extend(args.rules.labels()?);
     service_labels.extend(args.restart.drain_label());
     let ports = places::gather(args.publish.concat(), &mut service_labels).map_err(Usage)?;
     Ok(ServiceSpec {
@@ -436,6 +440,15 @@ mod tests {
         let line = "meshctl service create -l mesh.lb-weight=2 --lb wrr --lb-weight w1=3 nginx";
         let labels = serde_json::json!({"mesh.lb": "weighted", "mesh.lb-weight": "2,w1=3"});
         assert_eq!(serde_json::json!(parsed(line).unwrap().labels), labels);
+    }
+
+    #[test]
+    fn policy_flags_become_labels_and_are_validated() {
+        let line = "meshctl service create --allow-from a:1 --allow-from b --policy audit nginx";
+        let labels = serde_json::json!({"mesh.allow-from": "a:1, b", "mesh.policy": "audit"});
+        assert_eq!(serde_json::json!(parsed(line).unwrap().labels), labels);
+        assert!(parsed("meshctl service create --allow-to example.com nginx").is_ok());
+        assert!(parsed("meshctl service create --allow-from example.com nginx").is_err());
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub(crate) mod ps;
 mod publish;
 mod resources;
 mod restart;
+mod rules;
 mod spec;
 mod task_state;
 mod update;

@@ -86,7 +86,8 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     if !switches.is_empty() {
         bail!("stack {} was not deployed: {}", args.stack, switches.join("; "));
     }
-    let setting = wanted.services.iter().find_map(|spec| old_daemon::label(spec.labels.keys()));
+    let keys = wanted.services.iter().flat_map(|spec| spec.labels.keys());
+    let setting = old_daemon::label(keys).or(old_daemon::networks(&wanted.networks));
     old_daemon::check(client, setting).await?;
     for network in &wanted.external {
         external(client, network).await?;

@@ -30,6 +30,7 @@ use clap::{Args, Subcommand};
 use mesh_api::{Network, Payload, Service, Task};
 
 use load::Reading;
+pub(crate) use print::quoted;
 use yaml::Node;
 
 use crate::{

@@ -55,7 +55,7 @@ fn write(node: &Node, depth: usize, keep_variables: bool, out: &mut String) {
 }
 
 /// Quotes a string if a parser for any YAML version might read it as something else.
-fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     let known = |c: char| c.is_ascii_alphanumeric() || "_./:@+=,- ".contains(c);
     let first = |c: char| c.is_ascii_alphanumeric() || "_/".contains(c);
     let word = text.contains(|c: char| c.is_ascii_alphabetic() || c == '/');

@@ -656,3 +656,22 @@ fn stack_names_are_validated() {
         assert!(super::name(bad).unwrap_err().contains("letters"), "{bad}");
     }
 }
+
+#[test]
+fn suggested_rules_merge_into_the_stack_as_a_second_file() {
+    let labels = json!({
+        "mesh.allow-from": "[2001:db8::7]:80, label=a=$b\"#",
+        "mesh.allow-to": "*.example.com:443",
+        "mesh.policy": "audit",
+    });
+    let answer = json!({"Services": [
+        {"Service": "app_no", "Labels": labels, "Notes": ["seen: ${X"]},
+        {"Service": "app_agent", "Notes": ["on the host"]},
+        {"Service": "adopted", "Labels": labels},
+    ]});
+    let lines = crate::policy::suggest::compose(&serde_json::from_value(answer).unwrap(), "app");
+    let base = "services: {'no': {image: a, deploy: {replicas: 2, labels: [tier=front]}}}";
+    let mut expected = service(&[base]);
+    expected["Labels"].as_object_mut().unwrap().extend(labels.as_object().unwrap().clone());
+    assert_eq!(service(&[base, &lines.join("\n")]), expected);
+}

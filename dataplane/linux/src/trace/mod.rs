@@ -57,6 +57,7 @@ pub(crate) const PROGRAMS: &[(u32, &str, Place)] = &[
     (abi::AT_TO_BARE, prog::TO_BARE, Place::LinkOut),
     (abi::AT_HOST_LO, prog::HOST_LO, Place::Loopback),
     (abi::AT_FROM_IPVS, prog::FROM_IPVS, Place::Device),
+    (abi::AT_TO_TASK, prog::TO_TASK, Place::ToTask),
 ];
 
 /// `TC_ACT_*` of include/uapi/linux/pkt_cls.h.

@@ -12,7 +12,10 @@ pub(super) fn of(counter: Counter) -> Option<Reason> {
 /// Returns why the packet was dropped, and the remedy.
 fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
     const STALE: &str = "if it lasts, see whether `meshctl status` says that a node is behind";
+    const RULES: &str = "`meshctl policy check CLIENT SERVER:PORT` names the missing rule";
     Some(match counter {
+        Counter::DropPolicyInbound => ("no rule in the server's mesh.allow-from allows it", RULES),
+        Counter::DropPolicyOutbound => ("no rule in the client's mesh.allow-to allows it", RULES),
         Counter::DropNoBackend => (
             "the service has no ready task",
             "look at its tasks and their health checks: `meshctl service ps SERVICE`",

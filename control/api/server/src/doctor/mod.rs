@@ -11,6 +11,7 @@ mod machine;
 mod measured;
 mod paths;
 pub(crate) mod plan;
+mod policy;
 mod ports;
 mod probes;
 mod routed;
@@ -38,16 +39,18 @@ use self::{
     listen::Expected,
     plan::{Plan, Step, Tolerance},
 };
-use super::{ApiError, Shared, node_api::SwarmState, request::Params};
+use super::{
+    ApiError, Shared, node_api::SwarmState, policy::workloads::Workloads, request::Params,
+};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 64;
 /// The maximum number of services whose tasks one request inspects.
 const SERVICES_MAX: usize = 8;
 /// The order of the checks in the response: a failure often explains those after it.
-const ORDER: [&str; 16] = [
+const ORDER: [&str; 17] = [
     "node", "manager", "clock", "path", "loss", "mtu", "dns", "way out", "host", "alias", "task",
-    "cpu", "listen", "name", "call", "port",
+    "cpu", "listen", "name", "policy", "call", "port",
 ];
 const TOO_OLD: &str = "its meshd is too old to try things: upgrade it. `meshctl doctor network` \
     tries its encrypted paths";
@@ -136,6 +139,7 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
         for service in store.services.values() {
             planner.add(service, &mut plan);
         }
+        policy::skip_denied(store, &Workloads::of(store), &mut plan);
         let aliases = aliases::check(store, |_| true).into_iter();
         plan.found.extend(aliases.filter(|it| it.result == Verdict::Warning));
         plan.found.extend(measured::findings(store, None));

@@ -27,10 +27,10 @@ use super::{
     listen::{Expected, Ports},
     measured,
     plan::{Plan, Purpose, Step, Tolerance, listed},
-    ports, recall, run,
+    policy, ports, recall, run,
     tasks::{BACKENDS_MAX, Inspected, add, has_callable_node, inspect, label, runs},
 };
-use crate::{ApiError, Shared, request::Params};
+use crate::{ApiError, Shared, policy::workloads::Workloads, request::Params};
 
 /// The maximum number of callers on each network. Each is on a different node.
 const CALLERS_MAX: usize = 8;
@@ -120,8 +120,9 @@ fn calls(
     let networks = |service: &Service| -> Vec<&Network> {
         service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network)).collect()
     };
-    let mut shared = networks(service);
+    let (mut shared, workloads) = (networks(service), Workloads::of(store));
     if let Some(from) = from {
+        policy::check_pair(&workloads, (from.id, service.id), &called.ports, &mut plan);
         let (its, theirs) = (shared.clone(), networks(from));
         shared.retain(|network| theirs.iter().any(|other| other.id == network.id));
         if shared.is_empty() {
@@ -148,8 +149,11 @@ fn calls(
             is_meant && runs(task) && is_on(task, network.id) && has_callable_node(store, task)
         });
         let mut callers: Vec<_> = callers.collect();
-        // Prefer other services' tasks as callers; the service's own tasks are the fallback.
-        callers.sort_by_key(|task| (task.service == service.id, task.node, task.slot));
+        // Prefer the callers that the rules allow, and among those the tasks of other services.
+        callers.sort_by_cached_key(|task| {
+            let may_call = policy::may_call(&workloads, task.service, service.id, &called.ports);
+            (!may_call, task.service == service.id, task.node, task.slot)
+        });
         let mut nodes = BTreeSet::new();
         callers.retain(|task| nodes.len() < CALLERS_MAX && nodes.insert(task.node));
         if callers.is_empty() {
@@ -171,6 +175,7 @@ fn calls(
         }
     }
     ports::Planner::new(store, &BTreeSet::new(), addresses).add(service, &mut plan);
+    policy::skip_denied(store, &workloads, &mut plan);
     plan
 }
 

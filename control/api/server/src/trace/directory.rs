@@ -14,9 +14,12 @@ use mesh_types::{
     task::{EndpointLease, InterfaceKind, TaskState},
 };
 
-use crate::doctor::{
-    addresses::Addresses,
-    exposure::{Family, publishes_ipv6},
+use crate::{
+    doctor::{
+        addresses::Addresses,
+        exposure::{Family, publishes_ipv6},
+    },
+    policy::workloads::Workloads,
 };
 
 /// The level of the first release that traces IPv6 and SCTP.
@@ -38,6 +41,8 @@ pub(super) struct Directory {
     pub(super) publish_ipv6: bool,
     /// The encrypted routes from one node to another, as far as the senders have been asked.
     pub(super) routes: BTreeMap<(NodeId, NodeId), PathRoute>,
+    /// The rules of network policy.
+    pub(super) workloads: Workloads,
 }
 
 /// A node.
@@ -195,6 +200,7 @@ impl Directory {
                 .collect(),
             publish_ipv6: publishes_ipv6(store),
             routes: BTreeMap::new(),
+            workloads: Workloads::of(store),
         }
     }
 

@@ -61,6 +61,7 @@ impl Seen {
             (Action::Drop, ..) => Fate::Dropped,
             (Action::Pass, Place::LinkOut, _) => Fate::Out,
             (Action::Pass, Place::SealedOut, _) => Fate::Tunnel,
+            (Action::Pass, Place::ToTask, Some(MacKind::Endpoint(id))) => Fate::Task(id),
             (Action::Pass, ..) => Fate::Host,
             _ if after.kind != before.kind => Fate::Turned,
             (.., Some(MacKind::Endpoint(id))) if !self.counted("to_tunnel") => Fate::Task(id),
@@ -100,7 +101,7 @@ impl Seen {
                 own.iter().any(|id| Mac::from(*id) == packet.from_mac)
                     || (port.is_some() && !packet.kind.asks_for_mac())
             }
-            (Origin::Node(_), Place::LinkOut | Place::Loopback) => true,
+            (Origin::Node(_), Place::LinkOut | Place::Loopback | Place::ToTask) => true,
             (Origin::Outside(_), Place::LinkIn) => {
                 plan.client.is_none_or(|client| client == packet.src.ip())
             }
@@ -216,7 +217,7 @@ impl<'a> Journey<'a> {
             Fate::Out if sent.tunnelled => arrives(),
             Fate::Out => find(false, &[Place::LinkIn], &plain),
             Fate::Host if sent.tunnelled => find(true, &[Place::Device], &in_tunnel),
-            Fate::Host | Fate::Routed => find(true, &[Place::LinkOut], &plain),
+            Fate::Host | Fate::Routed => find(true, &[Place::LinkOut, Place::ToTask], &plain),
             Fate::Ipvs => find(true, &[Place::Device], &plain),
             Fate::Dropped | Fate::Turned | Fate::Task(_) | Fate::Own => None,
         }

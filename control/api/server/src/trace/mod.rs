@@ -10,6 +10,7 @@ mod firewall;
 mod journey;
 mod names;
 mod plan;
+mod policy;
 mod target;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,7 @@
 //! Tests plans, journeys and their descriptions on a made-up cluster of three nodes.
 
 mod causes;
+mod policy;
 
 use std::{
     collections::BTreeMap,
@@ -87,7 +88,7 @@ fn cluster() -> Directory {
         networks: [1, 2].map(|n| (network(n), format!("10.0.{n}.0/24").parse().unwrap())).to_vec(),
         network_names: [(network(1), "app".to_owned())].into(),
         publish_ipv6: false,
-        routes: BTreeMap::new(),
+        ..Directory::default()
     }
 }
 

@@ -14,6 +14,7 @@ use super::{
     firewall::{self, Firewalls},
     journey::{Fate, Journey, Seen, receiver},
     plan::{Origin, Plan},
+    policy::AUDITED,
 };
 use crate::doctor::exposure::Family;
 
@@ -84,7 +85,7 @@ impl Facts<'_> {
         let ends = ends.filter(|(first, last)| back && first.node == last.node);
         let hop =
             |(at, seen): (usize, &&Seen)| self.hop(seen, steps.get(at + 1).copied(), at >= *out);
-        Trace {
+        self.with_rules(Trace {
             from: self.plan.from.clone(),
             to: self.plan.to.clone(),
             family: self.plan.family.to_string(),
@@ -98,7 +99,7 @@ impl Facts<'_> {
                 .map(|(first, last)| last.it.at_ns.saturating_sub(first.it.at_ns) / 1000),
             unwatched: Vec::new(),
             notes,
-        }
+        })
     }
 
     /// The verdict if the sender looked for the address on its own link, where nobody has it.
@@ -193,6 +194,7 @@ impl Facts<'_> {
             (seen.counted("flow_new"), "new flow"),
             (seen.counted("flow_table_full"), "flow table full"),
             (seen.counted("host_answer"), "answers the host"),
+            (seen.counted(AUDITED), "audited"),
         ];
         let mut said: Vec<String> =
             notes.into_iter().filter(|(so, _)| *so).map(|(_, note)| note.to_owned()).collect();

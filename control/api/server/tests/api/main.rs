@@ -13,6 +13,7 @@ mod images;
 mod limits;
 mod logs;
 mod networks;
+mod policy;
 mod round_trip;
 mod secrets;
 mod stock;

@@ -5,7 +5,7 @@ mod paths;
 mod tries;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6},
     path::PathBuf,
@@ -20,6 +20,8 @@ use mesh_types::{
         ADDRESSES_MAX, DoctorRequest, DoctorResponse, Gateway, NodeAddress, NodeFacts, Outcome,
         TRIES_MAX, Try, What,
     },
+    policy::Mode,
+    traffic::Identity,
 };
 use nix::{
     ifaddrs::getifaddrs,
@@ -86,9 +88,15 @@ pub(super) async fn answer(
         }
     });
     let made: Vec<_> = made.collect();
-    let own = tasks.tasks.values().filter(|task| !task.assignment.spec.host_network);
+    // The gateway's silence would prove nothing about the host if a task's rules dropped the ping.
+    let enforcing = enforcing_outbound(handler);
+    let open = || {
+        let all = tasks.tasks.values();
+        all.filter(|task| !enforcing.contains(&Identity::of_service(task.assignment.service)))
+    };
+    let own = open().filter(|task| !task.assignment.spec.host_network);
     let own: Vec<_> = own.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect();
-    let interfaces = tasks.tasks.values().flat_map(|task| {
+    let interfaces = open().flat_map(|task| {
         let leases = task.assignment.leases.iter();
         leases.filter_map(|lease| Some((lease.endpoint, task.netns.clone()?)))
     });
@@ -112,6 +120,14 @@ pub(super) async fn answer(
     };
     let clock_ms = (began, clock::wall_ms());
     Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere, addresses, queues })
+}
+
+/// The workloads that enforce outbound rules.
+fn enforcing_outbound(handler: &Handler) -> BTreeSet<Identity> {
+    let Some(records) = handler.records.get() else { return BTreeSet::new() };
+    let records = records.borrow();
+    let closed = records.policies.values().filter(|it| it.outbound.is_some());
+    closed.filter(|it| it.mode == Mode::Enforce).map(|it| it.workload).collect()
 }
 
 /// Where the node's published ports answer.

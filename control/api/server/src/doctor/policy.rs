@@ -1,0 +1,120 @@
+//! Leaves out the calls that network policy would deny. They would time out, and make a healthy
+//! service look broken.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use mesh_api::{PolicyResult, Verdict};
+use mesh_control::store::Store;
+use mesh_types::{NodeId, Protocol, ServiceId, doctor::What, policy::Remote, traffic::Identity};
+
+use super::{
+    finding, note,
+    plan::{Plan, Purpose, Step},
+};
+use crate::policy::{
+    connection::{Connection, own_node},
+    workloads::Workloads,
+};
+
+fn tasks_of(service: ServiceId) -> Remote<'static> {
+    Remote::of_workload(Identity::of_service(service))
+}
+
+fn call(client: Remote<'_>, server: ServiceId, port: Option<u16>) -> Connection<'_> {
+    Connection::new(client, tasks_of(server), port.map(|port| (Protocol::Tcp, port)))
+}
+
+/// Whether one service may call any of these TCP ports of another, or ping it.
+pub(super) fn may_call(all: &Workloads, from: ServiceId, to: ServiceId, ports: &[u16]) -> bool {
+    let mut ports = ports.iter().copied().map(Some).chain([None]);
+    ports.any(|port| call(tasks_of(from), to, port).denial(all).is_none())
+}
+
+/// Reports what rules do with the calls that the user has asked about. A client seldom needs all
+/// ports of a server, so the check fails only if it may call none.
+pub(super) fn check_pair(
+    all: &Workloads,
+    (from, to): (ServiceId, ServiceId),
+    ports: &[u16],
+    plan: &mut Plan,
+) {
+    let is_cut_off = !may_call(all, from, to, ports);
+    for &port in ports {
+        let ends = call(tasks_of(from), to, Some(port)).ends(all);
+        let [client, server] = &ends[..] else { continue };
+        let called = format!("{}:{port}", server.workload);
+        let pair = (client.workload.as_str(), called.as_str());
+        plan.found.extend(ends.iter().filter_map(|end| {
+            let detail = format!("{}; {}", end.reason, end.fix);
+            match end.result {
+                PolicyResult::Allowed => None,
+                PolicyResult::Audited => Some(note("policy", pair, &end.reason)),
+                PolicyResult::Denied => {
+                    is_cut_off.then(|| finding("policy", pair, Verdict::Failed, detail))
+                }
+            }
+        }));
+    }
+}
+
+/// Replaces each step that rules deny with a skipped row that names them.
+pub(super) fn skip_denied(store: &Store, all: &Workloads, plan: &mut Plan) {
+    for (node, (_, steps)) in &mut plan.nodes {
+        steps.retain(|step| {
+            let Some((check, client)) = client_of(store, *node, step) else { return true };
+            let denial = call(client, step.callee.service, step.callee.port).denial(all);
+            let Some(end) = denial else { return true };
+            let why = format!("network policy denies the doctor's call: {}", end.reason);
+            plan.found.push(finding(check, (&step.from, &step.to), Verdict::Skipped, why));
+            false
+        });
+    }
+}
+
+/// The name of a step's check, and its client as the server's rules see it.
+fn client_of(store: &Store, node: NodeId, step: &Step) -> Option<(&'static str, Remote<'static>)> {
+    let called = match (&step.purpose, &step.tried.what) {
+        (Purpose::Port(_), What::Connect(to)) => to.ip(),
+        (Purpose::Call, _) => {
+            return Some(("call", tasks_of(store.tasks.get(&step.tried.from?)?.service)));
+        }
+        _ => return None,
+    };
+    let caller = store.nodes.get(&node)?;
+    let is_own = step.callee.entry == Some(node);
+    // If the source address is not known, the call is made only if the rules allow every address.
+    let source = match called {
+        _ if caller.description.nat.is_none() && is_own && !called.is_loopback() => called,
+        _ if caller.description.nat.is_none() && caller.vtep.is_ipv4() == called.is_ipv4() => {
+            caller.vtep
+        }
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    Some(("port", if is_own { own_node(source) } else { Remote::of_address(source) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::policy::{ALLOW_FROM, POLICY};
+
+    use super::*;
+    use crate::policy::tests::{cluster, label};
+
+    #[test]
+    fn a_named_caller_fails_only_if_it_may_call_no_port() {
+        let mut all = cluster();
+        label(&mut all, "shop_db", ALLOW_FROM, "api:5432");
+        let [web, api, db] = [1, 2, 3].map(ServiceId::from_bits);
+        let results = |all: &Workloads, from, ports: &[u16]| {
+            let mut plan = Plan::default();
+            check_pair(all, (from, db), ports, &mut plan);
+            assert!(plan.found.iter().all(|it| it.detail.contains("mesh.allow-from (api:5432)")));
+            Vec::from_iter(plan.found.iter().map(|it| it.result))
+        };
+        assert_eq!(results(&all, api, &[5432, 9187]), []);
+        assert_eq!(results(&all, web, &[5432]), [Verdict::Failed]);
+        label(&mut all, "shop_db", POLICY, "audit");
+        assert_eq!(results(&all, web, &[5432]), [Verdict::Ok]);
+    }
+}

@@ -1,0 +1,160 @@
+//! Says what the rules of both ends do with one connection, and how to allow it. `policy check`,
+//! `trace` and `doctor` all answer from here.
+
+use std::net::IpAddr;
+
+use mesh_api::{FlowPeerKind, PolicyEnd, PolicyResult};
+use mesh_types::policy::{
+    DENY, Decision, Direction, Mode, POLICY, PortRange, Remote, Rule, RulePeer, format_rules,
+};
+
+use super::workloads::{Port, Workload, Workloads};
+use crate::doctor::plan::listed;
+
+/// A fix spells out its command only for a label with fewer rules than this.
+const COMMAND_RULES_MAX: usize = 16;
+
+/// A connection as one node's filter sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Connection<'a> {
+    client: Remote<'a>,
+    server: Remote<'a>,
+    /// The server's own port, or `None` for a ping.
+    port: Option<Port>,
+    /// The published port of the client's own node, which the client's rules may name instead.
+    called: Option<(Remote<'a>, Port)>,
+}
+
+/// The host of the node that filters, at one of its addresses.
+pub(crate) fn own_node(address: IpAddr) -> Remote<'static> {
+    Remote { is_own_node: true, ..Remote::of_address(address) }
+}
+
+pub(super) fn single((protocol, port): Port) -> PortRange {
+    PortRange { protocol, first: port, last: port }
+}
+
+impl<'a> Connection<'a> {
+    pub(crate) fn new(client: Remote<'a>, server: Remote<'a>, port: Option<Port>) -> Self {
+        Self { client, server, port, called: None }
+    }
+
+    /// A connection to a published port at an address of the client's own node.
+    pub(crate) fn to_own_port(
+        client: Remote<'a>,
+        (address, published): (IpAddr, Port),
+        (server, target): (&Workload, Port),
+    ) -> Self {
+        Self {
+            client: Remote { address: Some(address), ..client },
+            server: Remote::of_workload(server.identity),
+            port: Some(target),
+            called: Some((Remote::of_address(address), published)),
+        }
+    }
+
+    /// The verdicts of the ends that are workloads, the client's first.
+    pub(crate) fn ends(&self, all: &Workloads) -> Vec<PolicyEnd> {
+        let directions = [Direction::Outbound, Direction::Inbound];
+        directions.into_iter().filter_map(|direction| self.end(all, direction)).collect()
+    }
+
+    /// The first end that drops the connection.
+    pub(crate) fn denial(&self, all: &Workloads) -> Option<PolicyEnd> {
+        self.ends(all).into_iter().find(|end| end.result == PolicyResult::Denied)
+    }
+
+    fn end(&self, all: &Workloads, direction: Direction) -> Option<PolicyEnd> {
+        let (own, peer, called) = match direction {
+            Direction::Inbound => (self.server, self.client, None),
+            Direction::Outbound => (self.client, self.server, self.called),
+        };
+        let owner = all.get(own.workload?)?;
+        let (name, policy, label) = (&owner.name, &owner.policy, direction.label());
+        let decision = match (policy.decide(direction, &peer, self.port), called) {
+            (Decision::Forbidden, Some((node, port))) => {
+                policy.decide(direction, &node, Some(port))
+            }
+            (decision, _) => decision,
+        };
+        let open = PolicyEnd {
+            workload: name.clone(),
+            label: label.to_owned(),
+            result: PolicyResult::Allowed,
+            rule: String::new(),
+            reason: format!("{name} has no {label}, so that direction is open"),
+            fix: String::new(),
+        };
+        Some(match decision {
+            Decision::Open => open,
+            Decision::Allowed(rule) => {
+                let reason = format!("the rule `{rule}` in {name}'s {label} allows it");
+                PolicyEnd { rule: rule.to_string(), reason, ..open }
+            }
+            Decision::Forbidden => {
+                let (result, but) = match policy.mode {
+                    Mode::Enforce => (PolicyResult::Denied, ""),
+                    Mode::Audit => (PolicyResult::Audited, ", but audit mode lets it pass"),
+                };
+                let ports = self.port.map(single);
+                let missing = narrowest(all, owner, &peer).map(|peer| Rule { peer, ports });
+                let reason = why_forbidden(owner, direction) + but;
+                PolicyEnd { result, reason, fix: fix(owner, direction, missing), ..open }
+            }
+        })
+    }
+}
+
+/// The narrowest way in which the rules of `owner` can name a peer.
+pub(super) fn narrowest(all: &Workloads, owner: &Workload, peer: &Remote) -> Option<RulePeer> {
+    match *peer {
+        Remote { workload: Some(identity), .. } => all.rule_peer(owner, all.get(identity)?),
+        Remote { is_own_node: true, .. } => Some(RulePeer::OwnNode),
+        Remote { name: Some(name), .. } => name.parse().ok().map(RulePeer::Name),
+        Remote { address, .. } => {
+            let known = address.filter(|address| !address.is_unspecified());
+            Some(known.map_or(RulePeer::Outside, |address| RulePeer::Range(address.into())))
+        }
+    }
+}
+
+fn why_forbidden(owner: &Workload, direction: Direction) -> String {
+    let (name, label) = (&owner.name, direction.label());
+    match owner.policy.rules(direction).unwrap_or_default() {
+        [] if owner.closed_by.is_empty() => format!("{name}'s {label} is `none`"),
+        [] => format!(
+            "{POLICY}={DENY} on network {} closes {name}, which has no rule in {label}",
+            listed(&owner.closed_by)
+        ),
+        rules => {
+            let rules = listed(rules.iter().map(|it| &it.rule));
+            format!("no rule in {name}'s {label} ({rules}) allows it")
+        }
+    }
+}
+
+fn fix(owner: &Workload, direction: Direction, missing: Option<Rule>) -> String {
+    let (name, label) = (&owner.name, direction.label());
+    if owner.kind == FlowPeerKind::Attachment {
+        return format!(
+            "{name} is an attached container, and takes no labels: let it serve for a service \
+             that has rules. See /usr/share/doc/mesh/docs/cni.md#serving-behind-a-vip"
+        );
+    }
+    let Some(missing) = missing else {
+        return format!(
+            "a service in {name}'s stack hides the peer's name: give the peer a label, and add \
+             `label=KEY=VALUE` to {name}'s {label}"
+        );
+    };
+    let mut fix = format!("add `{missing}` to {name}'s {label}");
+    fix.extend(owner.stack.as_ref().map(|stack| format!(" in the Compose file of {stack}")));
+    let present = owner.policy.rules(direction).unwrap_or_default();
+    if present.len() >= COMMAND_RULES_MAX {
+        return fix;
+    }
+    let rules: Vec<_> = present.iter().map(|it| it.rule.clone()).chain([missing]).collect();
+    let (flag, rules) = (label.replace("mesh.", "--"), format_rules(&rules).replace('\'', r"'\''"));
+    let until = if owner.stack.is_some() { ", or until the next deployment" } else { "" };
+    format!("{fix}{until}: meshctl service update {flag} '{rules}' {name}")
+}

@@ -1,0 +1,113 @@
+//! Names the label and the rules behind a packet that was denied or audited. It does no IO.
+//!
+//! The programs only count that rules forbade a packet. The store says whose rules those are.
+
+use mesh_api::{PolicyEnd, PolicyResult, Trace, TraceResult};
+use mesh_types::{
+    Mac, Protocol,
+    policy::{ALLOW_FROM, ALLOW_TO, Direction, Remote, RulePeer},
+    trace::{Place, Sighting, Transport},
+};
+
+use super::{journey::Seen, words::Facts};
+use crate::policy::{
+    connection::{Connection, own_node},
+    workloads::Workload,
+};
+
+/// The counter of packets that pass only because of audit mode.
+pub(super) const AUDITED: &str = "policy_audited";
+const BY_NAME: &str = "a rule with a DNS name allows only the addresses that the service has \
+    resolved on that node, and a trace does not ask its resolver: use --watch";
+
+impl Facts<'_> {
+    /// Replaces the general description of a denial, and adds a note for each end that audited.
+    pub(super) fn with_rules(&self, mut trace: Trace) -> Trace {
+        let request = self.journey.request();
+        let audited = request.iter().filter(|seen| seen.counted(AUDITED));
+        for end in audited.flat_map(|seen| self.ends_at(seen)) {
+            let note = format!("{}; before you enforce, {}", end.reason, end.fix);
+            if end.result == PolicyResult::Audited && !trace.notes.contains(&note) {
+                trace.notes.push(note);
+            }
+        }
+        let Some(last) = request.last().filter(|_| trace.result == TraceResult::Dropped) else {
+            return trace;
+        };
+        let label = match last.it.reason.as_ref().map(|reason| reason.name.as_str()) {
+            Some("policy_inbound") => ALLOW_FROM,
+            Some("policy_outbound") => ALLOW_TO,
+            _ => return trace,
+        };
+        for end in self.ends_at(last).into_iter().filter(|it| it.result == PolicyResult::Denied) {
+            let PolicyEnd { reason, fix, .. } = end;
+            if end.label == label {
+                let Trace { node, reason: counter, .. } = &trace;
+                trace.summary = format!("{node} dropped the packet as `{counter}`: {reason}");
+                trace.advice = format!("if it should pass, {fix}");
+            } else {
+                trace.notes.push(format!("at the other end too, {reason}; {fix}"));
+            }
+        }
+        let sender =
+            self.sender().filter(|_| label == ALLOW_TO && self.probed && !self.plan.overlay);
+        let rules = sender.and_then(|it| it.policy.rules(Direction::Outbound)).unwrap_or_default();
+        if rules.iter().any(|it| matches!(it.rule.peer, RulePeer::Name(_))) {
+            trace.notes.push(BY_NAME.to_owned());
+        }
+        trace
+    }
+
+    fn owner_of(&self, mac: Mac) -> Option<&Workload> {
+        self.all.workloads.iter().find(|it| it.endpoints.iter().any(|id| Mac::from(*id) == mac))
+    }
+
+    fn sender(&self) -> Option<&Workload> {
+        let first = &self.journey.steps.first()?.it;
+        // An attachment with a fixed MAC is known by its address.
+        let by_address = || self.all.workloads.at_address(first.before.src.ip());
+        self.owner_of(first.before.from_mac).or_else(by_address)
+    }
+
+    fn ends_at(&self, seen: &Seen) -> Vec<PolicyEnd> {
+        self.connection_at(seen).map(|it| it.ends(&self.all.workloads)).unwrap_or_default()
+    }
+
+    /// The connection as the filter of one step saw it.
+    fn connection_at(&self, seen: &Seen) -> Option<Connection<'static>> {
+        let (Sighting { place, before, after, .. }, workloads) = (&seen.it, &self.all.workloads);
+        let protocol = match self.plan.transport {
+            Transport::Tcp => Some(Protocol::Tcp),
+            Transport::Udp => Some(Protocol::Udp),
+            Transport::Sctp => Some(Protocol::Sctp),
+            Transport::Echo => None,
+        };
+        let remote = |workload: &Workload| Remote::of_workload(workload.identity);
+        let (mut to, port) = (before.dst.ip(), protocol.zip(Some(before.dst.port())));
+        if self.plan.overlay {
+            let server = remote(workloads.at_address(to)?);
+            return Some(Connection::new(remote(self.sender()?), server, port));
+        }
+        let client = match place {
+            Place::Task => remote(self.sender()?),
+            Place::Loopback => own_node(before.src.ip()),
+            Place::ToTask if self.journey.steps.first() == Some(&seen) => own_node(before.src.ip()),
+            _ => Remote::of_address(before.src.ip()),
+        };
+        if !matches!(place, Place::Task | Place::Loopback) {
+            let port = protocol.zip(self.plan.target_port.or(Some(after.dst.port())));
+            return Some(Connection::new(client, remote(self.owner_of(after.to_mac)?), port));
+        }
+        let own = &self.all.host(seen.node)?.addresses;
+        if to.is_loopback() {
+            to = own.iter().copied().find(|it| it.is_ipv4() == to.is_ipv4()).unwrap_or(to);
+        }
+        if *place == Place::Task && !own.contains(&to) {
+            return Some(Connection::new(client, Remote::of_address(to), port));
+        }
+        Some(match port.and_then(|port| Some((port, workloads.publisher(seen.node, port)?))) {
+            Some((port, backend)) => Connection::to_own_port(client, (to, port), backend),
+            None => Connection::new(client, own_node(to), port),
+        })
+    }
+}

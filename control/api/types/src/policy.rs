@@ -1,0 +1,115 @@
+//! `GET /mesh/policy`, `/mesh/policy/check` and `/mesh/policy/suggest`: network policy.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{FlowNode, FlowPeerKind, Map, UncountedNode, is_default};
+
+/// The rules of a service, or of an attached container that belongs to no service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct WorkloadPolicy {
+    /// The workload's name.
+    pub name: String,
+    /// A service or an attachment.
+    pub kind: FlowPeerKind,
+    /// The stack that the service belongs to.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stack: String,
+    /// `enforce` or `audit`, or `open` if neither direction is closed.
+    pub mode: String,
+    /// Who may connect to the workload. Null if the direction is open.
+    pub inbound: Option<Vec<PolicyRule>>,
+    /// Where the workload may connect. Null if the direction is open.
+    pub outbound: Option<Vec<PolicyRule>>,
+    /// The workload's networks that have `mesh.policy=deny`.
+    pub closed_by: Vec<String>,
+}
+
+/// One rule of a label.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PolicyRule {
+    /// The rule's text.
+    pub rule: String,
+    /// How many workloads the rule selects, if it names a service, stack, label or container.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selects: Option<usize>,
+}
+
+/// What the rules say about one connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PolicyCheck {
+    /// The client.
+    pub source: String,
+    /// The server, with the port.
+    pub destination: String,
+    /// The strictest result of the ends.
+    pub result: PolicyResult,
+    /// The ends that are workloads, the client first.
+    pub ends: Vec<PolicyEnd>,
+    /// What else decides whether the connection works.
+    pub notes: Vec<String>,
+}
+
+/// What rules do with a connection, from the mildest to the strictest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PolicyResult {
+    /// A rule allows the connection, or the direction is open.
+    Allowed,
+    /// No rule allows the connection, which passes because of audit mode.
+    Audited,
+    /// The connection is dropped.
+    Denied,
+}
+
+/// What the rules of one end say about a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PolicyEnd {
+    /// The name of the service or attachment.
+    pub workload: String,
+    /// The client's `mesh.allow-to`, or the server's `mesh.allow-from`.
+    pub label: String,
+    /// What this end does with the connection.
+    pub result: PolicyResult,
+    /// The rule that allows the connection, if the direction is closed and has one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rule: String,
+    /// The reason for the result, as a sentence.
+    pub reason: String,
+    /// How to allow the connection, if this end forbids it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fix: String,
+}
+
+/// Labels that allow the flows that were seen.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PolicySuggestion {
+    /// The services, ordered by stack and name.
+    pub services: Vec<SuggestedPolicy>,
+    /// The window that `since` asked for, in nanoseconds before the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub window: Option<u64>,
+    /// The nodes whose flows were read.
+    pub nodes: Vec<FlowNode>,
+    /// The nodes whose flows are missing.
+    pub uncounted: Vec<UncountedNode>,
+}
+
+/// The labels for one service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SuggestedPolicy {
+    /// The service's full name.
+    pub service: String,
+    /// The stack that the service belongs to.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stack: String,
+    /// The labels to set. Empty if the service cannot have rules.
+    pub labels: Map,
+    /// What to consider before the labels are enforced.
+    pub notes: Vec<String>,
+}

@@ -1,0 +1,114 @@
+//! Writes suggested labels as a Compose file or as shell commands. Lines are escaped when they are
+//! printed, so no name can break out of a comment.
+
+use std::collections::BTreeSet;
+
+use mesh_api::{Flows, PolicySuggestion, SuggestedPolicy};
+
+use crate::{flows::coverage, stack::quoted};
+
+/// Comments that say what the suggestion is based on, and what it misses.
+fn basis(answer: &PolicySuggestion) -> Vec<String> {
+    let (nodes, uncounted) = (answer.nodes.clone(), answer.uncounted.clone());
+    let flows = Flows { nodes, uncounted, window: answer.window, ..Flows::default() };
+    let watched = match coverage::longest(&flows).map(coverage::length) {
+        Some(time) => format!("watched for {time} on {}", coverage::nodes(flows.nodes.len())),
+        None => "which no node reported".to_owned(),
+    };
+    let mut lines = vec![
+        format!("# Rules suggested from the flows, {watched}."),
+        "# Pings are missing, and so are rare jobs that did not run then, such as a backup.".into(),
+        "# Enforce the rules once `meshctl flows --denied` shows nothing that you need.".into(),
+    ];
+    lines.extend(coverage::warnings(&flows).iter().map(|gap| format!("# warning: {gap}")));
+    lines
+}
+
+/// A Compose file that adds the labels to the services of a stack.
+pub(crate) fn compose(answer: &PolicySuggestion, stack: &str) -> Vec<String> {
+    let mut lines = basis(answer);
+    lines.extend([
+        format!("# From now on, deploy with: meshctl stack deploy -c FILE -c THIS_FILE {stack}"),
+        "# If FILE has a line `version:`, `docker` needs the same line here.".into(),
+    ]);
+    let mut entries = Vec::new();
+    for it in &answer.services {
+        let key = it.service.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
+        // A service without the stack's prefix was labelled by hand, and is in no Compose file.
+        let Some(key) = key.filter(|_| !it.labels.is_empty()) else {
+            lines.extend(comments(it).chain(command(it).map(|command| format!("# {command}"))));
+            continue;
+        };
+        entries.push(format!("  {}:", quoted(key)));
+        entries.extend(it.notes.iter().map(|note| format!("    # {note}")));
+        entries.extend(["    deploy:".into(), "      labels:".into()]);
+        for (label, value) in &it.labels {
+            entries.push(format!("        {label}: {}", quoted(&value.replace('$', "$$"))));
+        }
+    }
+    lines.push(if entries.is_empty() { "services: {}" } else { "services:" }.into());
+    lines.extend(entries);
+    lines
+}
+
+/// A shell script for the services outside stacks. A deployment would undo it for the others.
+pub(super) fn commands(answer: &PolicySuggestion) -> Vec<String> {
+    let mut lines = basis(answer);
+    let (single, stacked): (Vec<_>, Vec<_>) =
+        answer.services.iter().partition(|it| it.stack.is_empty());
+    if single.is_empty() {
+        lines.push("# There is no service outside a stack.".into());
+    }
+    for stack in stacked.iter().map(|it| &it.stack).collect::<BTreeSet<_>>() {
+        lines.push(format!("# For the stack {stack}, run: meshctl policy suggest {stack}"));
+    }
+    for service in single {
+        lines.push(String::new());
+        lines.extend(comments(service).chain(command(service)));
+    }
+    lines
+}
+
+fn comments(service: &SuggestedPolicy) -> impl Iterator<Item = String> {
+    service.notes.iter().map(|note| format!("# {}: {note}", service.service))
+}
+
+fn command(service: &SuggestedPolicy) -> Option<String> {
+    let word = |text: &str| match text.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    };
+    let flags = service.labels.iter();
+    let flags =
+        flags.map(|(label, value)| format!("{} {}", label.replace("mesh.", "--"), word(value)));
+    let flags = flags.collect::<Vec<_>>().join(" ");
+    (!flags.is_empty()).then(|| format!("meshctl service update {flags} {}", service.service))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn commands_are_quoted_and_comments_say_what_was_watched() {
+        let labels = json!({"mesh.allow-to": "label=a=it's, *.b.org", "mesh.policy": "audit"});
+        let answer = json!({
+            "Services": [
+                {"Service": "web", "Labels": labels},
+                {"Service": "agent", "Notes": ["on the host"]},
+                {"Service": "shop_db", "Stack": "shop", "Labels": labels},
+            ],
+            "Nodes": [{"Node": "m1", "Covered": 600_000_000_000_u64}],
+            "Uncounted": [{"Node": "w1", "Reason": "it is down"}],
+        });
+        let mut lines = commands(&serde_json::from_value(answer).unwrap());
+        for words in ["10m on 1 node", "w1 are not counted", "suggest shop", "agent: on the host"] {
+            assert!(lines.iter().any(|line| line.contains(words)), "{words}: {lines:?}");
+        }
+        lines.retain(|line| !line.is_empty() && !line.starts_with('#'));
+        let flags = r"--allow-to 'label=a=it'\''s, *.b.org' --policy audit";
+        assert_eq!(lines, [format!("meshctl service update {flags} web")]);
+    }
+}

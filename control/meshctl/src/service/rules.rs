@@ -1,0 +1,38 @@
+//! `--allow-from`, `--allow-to` and `--policy`: flags for the labels of network policy.
+
+use anyhow::Result;
+use clap::Args;
+use mesh_api::Map;
+use mesh_types::policy::{Direction, POLICY, parse_rules};
+
+use crate::Usage;
+
+#[derive(Debug, Default, Args)]
+pub(super) struct RuleArgs {
+    /// Allow only these clients, as in 'api:5432, 192.0.2.0/24:80', or none. Replaces the label
+    /// mesh.allow-from (may be repeated)
+    #[arg(long, value_name = "RULES")]
+    allow_from: Vec<String>,
+    /// Allow only these servers, as in 'db:5432, example.com:443', or none. Replaces the label
+    /// mesh.allow-to (may be repeated)
+    #[arg(long, value_name = "RULES")]
+    allow_to: Vec<String>,
+    /// Whether other connections are dropped (enforce, the default) or only counted (audit). Sets
+    /// the label mesh.policy
+    #[arg(long = "policy", value_parser = ["enforce", "audit"], value_name = "MODE")]
+    policy_mode: Option<String>,
+}
+
+impl RuleArgs {
+    /// The labels that the flags set.
+    pub(super) fn labels(&self) -> Result<Map> {
+        let mut labels = Map::from_iter(self.policy_mode.clone().map(|it| (POLICY.to_owned(), it)));
+        let given = Direction::BOTH.into_iter().zip([&self.allow_from, &self.allow_to]);
+        for (direction, values) in given.filter(|(_, values)| !values.is_empty()) {
+            let text = values.join(", ");
+            parse_rules(&text, direction).map_err(|error| Usage(error.to_string()))?;
+            labels.insert(direction.label().to_owned(), text);
+        }
+        Ok(labels)
+    }
+}
