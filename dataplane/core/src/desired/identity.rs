@@ -7,15 +7,23 @@ use mesh_types::{
 };
 
 use super::{Attachment, Builder};
-use crate::object::{Hook, Key, LinkRef, Value};
+use crate::{
+    object::{Hook, Key, LinkRef, Value},
+    policy,
+};
 
 impl Builder<'_> {
     /// Completes the entries of a namespace's interfaces, after all endpoints have been added.
     pub(super) fn identify(&mut self, attachment: &Attachment) {
+        let own =
+            attachment.interfaces.iter().filter_map(|it| self.local_records.get(&it.endpoint));
+        let records = self.input.records;
+        let inherited = policy::inherited(records, own.copied());
         for spec in &attachment.interfaces {
             let (id, link) = (spec.endpoint, LinkRef::Veth(spec.endpoint));
             let identity = self.identity(attachment, spec);
-            let filtered = self.input.records.policies.contains_key(&identity);
+            let filtered =
+                records.policies.contains_key(&identity) || inherited.contains_key(&identity);
             if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(id)) {
                 (entry.identity, entry.filtered) = (identity, filtered);
             }

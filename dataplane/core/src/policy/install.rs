@@ -119,18 +119,20 @@ impl Installer {
         self.unused_policies.retain(|workload, _| !wanted.contains_key(workload));
         let present = maps.policies()?;
         let (mut waiting, mut result) = (Vec::new(), Ok(()));
-        for (workload, &record) in wanted {
-            let old = present.get(workload).copied();
-            match self.provide_set(record, maps, outcome) {
-                Ok(id) => result = result.and(self.switch(record, old, id, maps, outcome)),
-                Err(_) => waiting.push((record, old)),
+        for (&workload, &record) in wanted {
+            let old = present.get(&workload).copied();
+            match self.provide_set(workload, record, maps, outcome) {
+                Ok(id) => {
+                    result = result.and(self.switch(workload, record, old, id, maps, outcome))
+                }
+                Err(_) => waiting.push((workload, record, old)),
             }
         }
         if !waiting.is_empty() {
             result = result.and(self.make_room(maps, outcome));
         }
-        for (record, old) in waiting {
-            let id = match self.provide_set(record, maps, outcome) {
+        for (workload, record, old) in waiting {
+            let id = match self.provide_set(workload, record, maps, outcome) {
                 Ok(id) => id,
                 Err(obstacle) => {
                     let held = self.held(maps)?;
@@ -145,7 +147,7 @@ impl Installer {
                     earlier.unwrap_or(Digest::default().id())
                 }
             };
-            result = result.and(self.switch(record, old, id, maps, outcome));
+            result = result.and(self.switch(workload, record, old, id, maps, outcome));
         }
         result
     }
@@ -209,15 +211,16 @@ impl Installer {
     /// Makes sure that the map has the record's whole rule set, and returns the set's id.
     fn provide_set(
         &mut self,
+        workload: Identity,
         record: &Arc<PolicyRecord>,
         maps: &mut impl PolicyMaps,
         outcome: &mut Outcome,
     ) -> Result<u64, Obstacle> {
         // `Arc` compares the pointers first, so an unchanged record costs nothing.
-        let known = self.compiled.get(&record.workload).filter(|known| known.record == *record);
+        let known = self.compiled.get(&workload).filter(|known| known.record == *record);
         let fresh = if known.is_none() { compile(record) } else { None };
         let digest = known.map_or(fresh.as_ref().map(|set| set.digest), |known| known.digest);
-        self.compiled.insert(record.workload, Compiled { record: Arc::clone(record), digest });
+        self.compiled.insert(workload, Compiled { record: Arc::clone(record), digest });
         let digest = digest.ok_or(Obstacle::TooLarge)?;
         let (id, held) = (digest.id(), self.held(maps)?);
         let present = held.get(&id).copied().unwrap_or_default();
@@ -232,7 +235,7 @@ impl Installer {
         let set = fresh.or_else(|| compile(record)).ok_or(Obstacle::TooLarge)?;
         held.insert(id, digest);
         write_set(&set, present.len > 0, maps).inspect_err(|_| self.forget_rules())?;
-        let was_in_force = self.written.get(&record.workload).is_some_and(|it| it.rules == id);
+        let was_in_force = self.written.get(&workload).is_some_and(|it| it.rules == id);
         outcome.healed += usize::from(was_in_force);
         let verb = if present.len > 0 { "change" } else { "create" };
         outcome.applied.push(format!("{verb} {RULES}[{id:x}]"));
@@ -242,6 +245,7 @@ impl Installer {
     /// Points the workload's entry of `POLICIES` at a rule set.
     fn switch(
         &mut self,
+        workload: Identity,
         record: &PolicyRecord,
         old: Option<Policy>,
         rules: u64,
@@ -251,7 +255,7 @@ impl Installer {
         let closed = Direction::BOTH.into_iter().filter(|it| record.rules(*it).is_some());
         let mode = if record.mode == Mode::Audit { AUDIT } else { 0 };
         let flags = closed.fold(mode, |flags, it| flags | direction_bit(it)).into();
-        let (workload, policy) = (record.workload, Policy { rules, flags });
+        let policy = Policy { rules, flags };
         self.unused_sets.remove(&rules);
         if old != Some(policy) {
             maps.set_policy(workload, Some(policy)).map_err(|error| {

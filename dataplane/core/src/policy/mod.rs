@@ -9,12 +9,17 @@ mod install;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mesh_types::{ids::EndpointId, policy::PolicyRecord, record::RecordSet, traffic::Identity};
+use mesh_types::{
+    ids::EndpointId,
+    policy::PolicyRecord,
+    record::{EndpointRecord, NO_SERVICE, RecordSet},
+    traffic::Identity,
+};
 
 pub use self::install::{Installer, Outcome, PolicyMaps};
 use crate::{Desired, Key, LinkRef, SlotKey, Value};
 
-/// The records of the workloads whose rules a node needs.
+/// The rules that a node needs for each identity. An attachment may have its service's record.
 pub type Wanted<'a> = BTreeMap<Identity, &'a Arc<PolicyRecord>>;
 
 /// Finds the workloads with rules that have an interface or a published port on this node.
@@ -32,7 +37,24 @@ pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
     let published =
         desired.services.iter().filter(|it| matches!(it.first_key(), Some(SlotKey::Published(..))));
     let all = local.chain(published.map(|service| service.identity));
-    all.filter_map(|identity| Some((identity, records.policies.get(&identity)?))).collect()
+    let endpoints = desired.index.local.iter().filter_map(|key| records.endpoints.get(key));
+    let inherited = inherited(records, endpoints);
+    let rules = |it| records.policies.get(&it).or_else(|| inherited.get(&it).copied());
+    all.filter_map(|identity| Some((identity, rules(identity)?))).collect()
+}
+
+/// The rules for those interfaces of these endpoints' owners that serve for no service. Such an
+/// interface keeps the attachment's identity, by which all nodes know it, but must not be a way
+/// around the rules of a service that another interface serves for.
+pub(crate) fn inherited<'a>(
+    records: &'a RecordSet,
+    endpoints: impl Iterator<Item = &'a EndpointRecord>,
+) -> Wanted<'a> {
+    let rules = |endpoint: &EndpointRecord| {
+        let policy = records.policies.get(&Identity::of_endpoint(endpoint))?;
+        Some((Identity::of_task(NO_SERVICE, endpoint.task), policy))
+    };
+    endpoints.filter(|endpoint| endpoint.service != NO_SERVICE).filter_map(rules).collect()
 }
 
 #[cfg(test)]

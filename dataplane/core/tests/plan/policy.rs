@@ -91,6 +91,27 @@ fn gw0_and_host_ports_obey_the_service_of_the_other_interfaces() {
 }
 
 #[test]
+fn an_interface_without_a_service_obeys_the_service_of_another_interface() {
+    let world = filtered();
+    let mut records = world.records();
+    let task = records.endpoints[&(INGRESS, endpoint(2))].task;
+    let plain = records.endpoints.values_mut().find(|it| it.id == endpoint(1)).unwrap();
+    (plain.service, plain.task) = (NO_SERVICE, task);
+    let own = Identity::of_endpoint(plain);
+    let want = world.desired_of(&records, &world.attachments());
+    let Value::Port(port) = want.objects[&Key::Port(LinkRef::Veth(endpoint(1)))] else {
+        panic!("the interface has no entry")
+    };
+    assert_eq!((port.identity, port.filtered), (own, true));
+    assert_eq!(wanted(&want, &records)[&own].workload, identity(1));
+
+    // A denying network gives the attachment its own record, which takes precedence.
+    let closed = PolicyRecord { workload: own, ..PolicyRecord::default() };
+    records.policies.insert(own, Arc::new(closed));
+    assert_eq!(wanted(&want, &records)[&own].workload, own);
+}
+
+#[test]
 fn a_node_needs_the_rules_of_its_tasks_and_of_published_services() {
     let world = World { services: [2, 3].into(), with_rules: [1, 2, 3].into(), ..small() };
     let mut records = world.records();
