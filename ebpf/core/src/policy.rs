@@ -62,7 +62,14 @@ pub const fn has_expired(protocol: u8, last_ns: u64, now_ns: u64) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn direction_of_socket(has_listener: bool, own_port: u16, peer_port: u16) -> u8 {
-    if has_listener || own_port < EPHEMERAL && peer_port >= EPHEMERAL { INBOUND } else { OUTBOUND }
+    if has_listener || looks_like_server(own_port, peer_port) { INBOUND } else { OUTBOUND }
+}
+
+/// Whether only the peer's port is one that Linux gives to clients.
+#[inline(always)]
+#[must_use]
+pub const fn looks_like_server(own_port: u16, peer_port: u16) -> bool {
+    own_port < EPHEMERAL && peer_port >= EPHEMERAL
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use crate::{
     encap::Way,
     flows,
     global::global,
+    interface::{self, peer},
     ip::{Family, Ip},
     maps::{ENDPOINTS, config, count, get},
     packet::{BARE, L3, Verdict, add_ethernet, to_peer},
@@ -44,14 +45,19 @@ pub fn from_client<A: Family, const AT: usize>(
         return Some(Err(reason));
     }
     if endpoint.ifindex != 0 {
-        return Some(to_backend::<A>(ctx, config, config.node));
+        return Some(to_backend(ctx, config, ip, config.node));
     }
     Some(way.forward(config, id, config.node, endpoint, ip))
 }
 
 /// An ICMP error about a reply, to the task that sent the reply. `node` is the ingress node.
 #[inline(always)]
-pub fn to_backend<A: Family>(ctx: &TcContext, config: &Config, node: u64) -> Verdict {
+pub fn to_backend<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    ip: &mut Ip<A>,
+    node: u64,
+) -> Verdict {
     let mut id = 0;
     translate_in::<A>(ctx, &mut id, node);
     let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropMesh)?;
@@ -59,6 +65,9 @@ pub fn to_backend<A: Family>(ctx: &TcContext, config: &Config, node: u64) -> Ver
         return Err(Counter::DropMesh);
     }
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
+    // The flow of a client exists even if the rules deny that client.
+    ip.parse(ctx, L3)?;
+    interface::received(ctx, ip, endpoint, peer::CLIENT, 0)?;
     count(Counter::IcmpRelayed);
     to_peer(ctx, config, endpoint.ifindex)
 }

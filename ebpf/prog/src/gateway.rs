@@ -66,9 +66,11 @@ pub fn from_gateway<A: Family>(
             return from_here(ctx, config, ip, way, found, port.endpoint, node);
         }
     } else if port.flags & PORT_INGRESS != 0 && ip.is_error() {
-        interface::sent(ctx, ip, port, peer::CLIENT, 0)?;
+        // The rules need the error untranslated, but apply in this way only to a client's flow.
+        let allowed = interface::sent(ctx, ip, port, peer::CLIENT, 0);
         let mut node = 0;
         if errors::from_backend::<A>(ctx, &mut node) != 0 {
+            allowed?;
             ip.parse(ctx, L3)?;
             return send_out(ctx, config, port, ip, way, node);
         }

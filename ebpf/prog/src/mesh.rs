@@ -30,7 +30,7 @@ use crate::{
     ipvs, local,
     maps::{ENDPOINTS, NODES, PUBLISHED, count, get},
     packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
-    policy::deny::needs_device,
+    policy::deny::{needs_device, reply_needs_device},
     published, quote,
     refuse::{self, Refusal, oversize},
     routed, scope,
@@ -390,7 +390,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
         if VIA == DIRECT && !strip::<A>(ctx, frame)? {
             return Ok(PASS);
         }
-        return errors::to_backend::<A>(ctx, config, node);
+        return errors::to_backend(ctx, config, ip, node);
     }
     let (asked, key) = Asked::of(config, ip, node);
     let mut target = Target::none();
@@ -519,7 +519,7 @@ pub fn returned<A: Family, const VIA: u8>(
             entry.advance(key, true, flags, now);
         }
     }
-    if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+    if VIA == DIRECT && (reply_needs_device(ip) || !strip::<A>(ctx, frame)?) {
         return Ok(PASS);
     }
     leave(ctx, config, ip)

@@ -13,7 +13,7 @@ use mesh_ebpf_core::{
     hash::Tuple,
     icmp,
     policy::relation,
-    traffic::packet::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND},
+    traffic::packet::{EXTERNAL, INBOUND, OUTBOUND},
 };
 
 use self::rules::{Query, also};
@@ -78,30 +78,30 @@ fn try_filter<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, place: u64, own: u64, 
     }
     read_connection(skb(ctx), ip);
     if ip.check.bits & peer::IS_PUBLISHED != 0 {
-        decide_at_own_port(ip);
-    } else if ip.check.bits & peer::IS_CLIENT != 0 && ip.check.relation == relation::ERROR {
-        // The caller looks for the quoted flow next, and filters the error again if there is none.
-        ip.check.violation = 0;
+        decide_at_own_port(ctx, ip);
     } else {
         connections::find(skb(ctx), ip);
         decide(ip);
-        if ip.check.passes() {
-            connections::remember(ip);
-        }
+        connections::remember(ip);
     }
+    count_violation(ctx, ip);
+    if !ip.check.passes() {
+        return 0;
+    }
+    traffic::observe(ctx, ip, ip.check.place(), ip.check.own, ip.check.other);
+    1
+}
+
+#[inline(always)]
+fn count_violation<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     settle(ip);
+    if ip.check.violation & AUDIT != 0 {
+        count(Counter::PolicyAudited);
+    }
     if ip.check.violation != 0 && ip.has_ports() {
         let place = ip.check.place() | u64::from(ip.check.violation << peer::VIOLATION_SHIFT);
         traffic::observe(ctx, ip, place, ip.check.own, ip.check.other);
     }
-    if !ip.check.passes() {
-        return 0;
-    }
-    if ip.check.violation != 0 {
-        count(Counter::PolicyAudited);
-    }
-    traffic::observe(ctx, ip, ip.check.place(), ip.check.own, ip.check.other);
-    1
 }
 
 /// Fills in [`Ip::observed`] and [`Check::relation`].
@@ -154,7 +154,7 @@ fn decide<A: Family>(ip: &mut Ip<A>) {
 /// Applies the rules of both ends to a connection to a published port of the client's own node. The
 /// backend's node cannot do its part, because it sees only this node's address.
 #[inline(always)]
-fn decide_at_own_port<A: Family>(ip: &mut Ip<A>) {
+fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     let Ip { check, observed, .. } = ip;
     (check.violation, check.source) = (0, connections::source::PLACE);
     let key = PublishedKey { port_be: observed.dport_be, protocol: observed.protocol, pad: 0 };
@@ -177,6 +177,11 @@ fn decide_at_own_port<A: Family>(ip: &mut Ip<A>) {
         return;
     }
 
+    // In audit mode the rules of both ends can be violated.
+    count_violation(ctx, ip);
+    let Ip { check, observed, .. } = ip;
+    check.violation = 0;
+
     // The client's rule may name the address and the port that it calls, or the service.
     let query = &mut check.query;
     (query.workload, query.peer, query.direction) = (check.own, zero(), OUTBOUND);
@@ -187,8 +192,5 @@ fn decide_at_own_port<A: Family>(ip: &mut Ip<A>) {
     }
     (query.peer, query.address_kind) = (check.other, 0);
     query.set_port(observed.protocol, published.target_be);
-    let violation = rules::violation(query);
-    if violation & DIRECTIONS != 0 {
-        check.violation = violation;
-    }
+    check.violation = rules::violation(query);
 }

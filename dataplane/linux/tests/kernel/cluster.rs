@@ -506,7 +506,8 @@ impl Cluster {
                 address: interface.address.ip(),
                 address6: interface.address6.map(|address| address.ip()),
                 bindings: Default::default(),
-                task: TaskId::from_bits(interface.endpoint.get().into()),
+                // A task with the same bits as a service would have that service's identity.
+                task: TaskId::from_bits(1 << 48 | u128::from(interface.endpoint.get())),
                 task_name: name.to_owned(),
                 service,
                 state: EndpointState::Ready,

@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
     family::{Address, V6},
     hash::Tuple,
     icmp,
-    policy::{SECOND_NS, direction_of_socket, has_expired, relation},
+    policy::{SECOND_NS, direction_of_socket, has_expired, looks_like_server, relation},
     traffic::packet::{DIRECTIONS, INBOUND},
     wire::PROTOCOL_TCP,
 };
@@ -111,14 +111,29 @@ fn socket<A: Family>(skb: *mut __sk_buff, ip: &Ip<A>, port_be: u32) -> u32 {
     host::socket_in(skb, &arriving, netns)
 }
 
-/// Records the connection of a packet that passes.
+/// Records the connection of a packet that the rules have decided on.
 #[inline(always)]
 pub fn remember<A: Family>(ip: &Ip<A>) {
     if ip.check.source < source::ENTRY
         && matches!(ip.check.relation, relation::OPENS | relation::CONTINUES)
+        && (ip.check.violation == 0 || tracks_violation(ip))
     {
         write_entry(ip);
     }
+}
+
+#[inline(always)]
+fn tracks_violation<A: Family>(ip: &Ip<A>) -> bool {
+    // The reset for a denied segment closes the socket, and the peer still needs its own reset.
+    if ip.check.source == source::SOCKET {
+        return true;
+    }
+    // An audited datagram may be the reply of an allowed flow that is older than the rules. An
+    // entry with the wrong direction would cut that flow once the rules are enforced.
+    let may_be_reply = ip.check.source == source::PACKET
+        && ip.check.relation == relation::CONTINUES
+        && looks_like_server(u16::from_be(ip.tuple.sport_be), u16::from_be(ip.tuple.dport_be));
+    ip.check.passes() && !may_be_reply
 }
 
 #[inline(never)]

@@ -14,7 +14,7 @@ use mesh_ebpf_core::{
 use super::connections::source;
 use crate::{
     flows,
-    interface::NO_LINK,
+    interface::{NO_LINK, peer},
     ip::{Family, Ip, Work},
     packet::{LOOPBACK, Verdict, skb, to_ingress, to_link},
     refuse,
@@ -47,7 +47,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict
     if !is_midstream(ip.tcp_flags) || ip.check.source == source::PACKET || is_for_host {
         return Err(reason);
     }
-    let tag = tag(link, ip);
+    let tag = tag(if bits & peer::IS_PUBLISHED != 0 { NO_LINK } else { link }, ip);
     if refuse::reset(ctx, ip, reason).is_err() {
         if let Some(detour) = POLICY_DETOURS.get_ptr_mut(tag % DETOURS) {
             // SAFETY: the entry lives as long as the map, and any value is valid.
@@ -80,6 +80,13 @@ pub fn is_own_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> bool {
 #[inline(always)]
 pub fn needs_device<A: Family>(endpoint: &Endpoint, ip: &Ip<A>) -> bool {
     endpoint.flags & EP_FILTERED != 0 && policy_has_detour(tag(endpoint.ifindex, ip)) != 0
+}
+
+/// Like [`needs_device`], for a backend's reply to a client on this node. The client's link is not
+/// known yet, so the detour holds for all such clients of the published port.
+#[inline(always)]
+pub fn reply_needs_device<A: Family>(ip: &Ip<A>) -> bool {
+    ip.tuple.src == ip.tuple.dst && policy_has_detour(tag(NO_LINK, ip)) != 0
 }
 
 /// A [global](crate::global) function for both families.

@@ -1,6 +1,9 @@
 //! Tests what a change of the rules does to open connections.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, UdpSocket},
+};
 
 use mesh_ebpf_abi::policy::{self as abi, Name, Resolved};
 use mesh_linux::{ResolvedNames, monotonic_ns};
@@ -12,7 +15,10 @@ use super::{
     identity, named,
     paths::{Path, Target, each_kind, paths},
 };
-use crate::family::Family;
+use crate::{
+    family::Family,
+    host::{inside, timeout},
+};
 
 #[test]
 fn open_connections_follow_the_rules() {
@@ -23,6 +29,7 @@ fn open_connections_follow_the_rules() {
         evicted_connections_continue,
         audited_connections_end_when_rules_are_enforced,
         forbidden_udp_flows_end,
+        an_audited_reply_does_not_reverse_its_flow,
         a_connection_to_a_name_outlives_the_answer,
     ]);
 }
@@ -112,6 +119,23 @@ fn forbidden_udp_flows_end(site: &mut Site) {
     }
     site.enforce(&allowing);
     exchange("allowed again");
+}
+
+fn an_audited_reply_does_not_reverse_its_flow(site: &mut Site) {
+    let (rules, path) = (all("any:82/udp", "any:82/udp"), &paths(&[("d", Target::Task("a"))])[0]);
+    let server = udp_server(&site.cluster, "a");
+    let client = inside(&site.cluster.netns("d"), || UdpSocket::bind("0.0.0.0:0")).unwrap();
+    client.set_read_timeout(Some(timeout())).unwrap();
+    let request = |text: &str| {
+        client.send_to(text.as_bytes(), path.to(SPARE)).unwrap();
+        assert_receives(path, &server, text)
+    };
+    let source = request("without rules");
+    site.apply(&rules, Mode::Audit);
+    server.send_to(b"audited", source).unwrap();
+    assert_receives(path, &client, "audited");
+    site.enforce(&rules);
+    request("enforced");
 }
 
 fn a_connection_to_a_name_outlives_the_answer(site: &mut Site) {

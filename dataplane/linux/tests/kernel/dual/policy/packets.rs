@@ -90,7 +90,10 @@ fn fragments_follow_the_first(site: &mut Site) {
         let to = path.to(SPARE);
         let pair =
             Pair::open(&site.cluster, path.from, (to.ip(), to.port()), (path.server(), SPARE));
-        pair.exchange(3000, Order::Reversed);
+        // Held fragments are not replayed to the host's stack, and a task sends its own in order.
+        if !matches!(path.target, Gateway(_) | Outside) {
+            pair.exchange(3000, Order::Reversed);
+        }
         pair.exchange(9000, Order::Stack);
     }
     site.enforce(&[("web", "any:82/udp", OPEN), ("api", "any:82/udp", OPEN)]);
