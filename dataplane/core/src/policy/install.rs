@@ -137,7 +137,9 @@ impl Installer {
                 Err(obstacle) => {
                     let held = self.held(maps)?;
                     let is_whole = |id: &u64| held.get(id).is_some_and(|it| it.id() == *id);
-                    let earlier = old.map(|old| old.rules).filter(is_whole);
+                    // An entry without flags is left from rules that were lifted.
+                    let in_force = old.filter(|old| old.flags != 0);
+                    let earlier = in_force.map(|old| old.rules).filter(is_whole);
                     let state = match earlier {
                         Some(_) => "keeps its earlier network policy",
                         None => "has a network policy that allows nothing",
