@@ -71,8 +71,8 @@ pub fn enforced_directions(store: &Store, service: &Service) -> Vec<Direction> {
     enforced_on(store, service.id, &service.spec.networks)
 }
 
-/// Like [`enforced_directions`], for a task on these networks. The store calls this while it applies
-/// the log, so the result must not depend on the syntax of rules.
+/// Like [`enforced_directions`], for a task on these networks. The store calls this while it
+/// applies the log, so the result must not depend on the syntax of rules.
 pub(crate) fn enforced_on(
     store: &Store,
     id: ServiceId,

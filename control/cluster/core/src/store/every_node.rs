@@ -26,7 +26,7 @@ struct Feature {
     users: fn(&Store) -> BTreeSet<&str>,
 }
 
-/// A message names only the first feature in use. Policy leads, because nothing else shows its lack.
+/// A message names only the first feature in use. Policy leads, since nothing else shows its lack.
 const FEATURES: [Feature; 5] = [
     Feature { has: Level::has_policy, what: "network policy", users: Store::policy_users },
     Feature { has: Level::has_nat, what: "nodes behind NAT", users: behind_nat },

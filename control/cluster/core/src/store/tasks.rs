@@ -282,9 +282,11 @@ impl Store {
     /// period. Each place counts only once.
     fn count_failure(&mut self, at: At, id: TaskId) {
         let Some(task) = self.tasks.get(&id) else { return };
-        let Some(service) = self.services.get_mut(&task.service) else { return };
-        let Some((_, policy)) = service.rolls() else { return };
+        // `get_mut` marks the service as changed, so only an update in progress gets that far.
+        let update = self.services.get(&task.service).and_then(|service| service.rolls());
+        let Some((_, policy)) = update else { return };
         let monitor_ms = u64::try_from(policy.monitor.as_millis()).unwrap_or(u64::MAX);
+        let Some(service) = self.services.get_mut(&task.service) else { return };
         let early =
             task.running.is_none_or(|(_, since)| at.now_ms.saturating_sub(since) <= monitor_ms);
         let by_itself = matches!(

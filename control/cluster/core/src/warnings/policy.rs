@@ -20,8 +20,8 @@ pub fn of_service(store: &Store, service: &Service) -> Vec<String> {
     ignored_labels(store, service).into_iter().map(named).collect()
 }
 
-/// The warning for the answer to an update or a rollback, if it opens one of the directions that the
-/// service enforced `before`.
+/// The warning for the answer to an update or a rollback, if it opens one of the directions that
+/// the service enforced `before`.
 #[must_use]
 pub fn of_update(store: &Store, service: &Service, before: &[Direction]) -> Option<String> {
     let opened = connections(&opened_since(store, service.id, before))?;
