@@ -69,7 +69,7 @@ impl<'a> Connection<'a> {
             Direction::Inbound => (self.server, self.client, None),
             Direction::Outbound => (self.client, self.server, self.called),
         };
-        let owner = all.get(own.workload?)?;
+        let owner = all.rule_owner(own.workload?)?;
         let (name, policy, label) = (&owner.name, &owner.policy, direction.label());
         let decision = match (policy.decide(direction, &peer, self.port), called) {
             (Decision::Forbidden, Some((node, port))) => {

@@ -51,6 +51,8 @@ pub(crate) struct Workload {
     pub(crate) policy: PolicyRecord,
     /// The names of its networks that have `mesh.policy=deny`.
     pub(crate) closed_by: Vec<String>,
+    /// The services that the other interfaces of an attachment serve for.
+    pub(crate) serves: Vec<Identity>,
 }
 
 impl Workloads {
@@ -110,7 +112,8 @@ impl Workloads {
             self.by_name.insert((Kind::Attachment, spec.name.to_ascii_lowercase()), gateway);
             if owners.contains(&own) {
                 let (kind, name) = (Kind::Attachment, spec.name.clone());
-                self.insert(Workload { identity: own, kind, name, ..Workload::default() });
+                let serves = owners.iter().copied().filter(|it| *it != own).collect();
+                self.insert(Workload { identity: own, kind, name, serves, ..Workload::default() });
             }
             for (index, lease) in attachment.leases.iter().enumerate() {
                 if let Some(owner) = self.by_identity.get_mut(owners.get(index).unwrap_or(&gateway))
@@ -135,6 +138,13 @@ impl Workloads {
 
     pub(crate) fn get(&self, identity: Identity) -> Option<&Workload> {
         self.by_identity.get(&identity)
+    }
+
+    /// The workload whose rules apply at the interfaces that have this identity.
+    pub(super) fn rule_owner(&self, identity: Identity) -> Option<&Workload> {
+        let own = self.get(identity)?;
+        let served = own.serves.iter().filter_map(|service| self.get(*service));
+        std::iter::once(own).chain(served).find(|it| it.mode().is_some()).or(Some(own))
     }
 
     pub(super) fn named(&self, kind: Kind, name: &str) -> Option<&Workload> {
