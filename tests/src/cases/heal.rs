@@ -327,7 +327,9 @@ n ip -o -6 addr show scope global | grep -oE '[a-z]+[0-9]* +inet6 [^ ]+'
 ip -6 route show proto 109; n ip -6 route show | grep -v ^fe80
 # Each bridge of the host rightly gets a rule.
 { nft -s list table ip mesh; nft -s list table ip6 mesh; } | grep -v bridge0
-for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS POLICY_NETNS; do echo $m; dump $m; done
+for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS POLICY_NETNS; do
+    echo $m; dump $m
+done
 for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS; do
     if [ "$REMADE" ]; then echo $m $(dump $m | wc -l); else echo $m; dump $m; fi
 done

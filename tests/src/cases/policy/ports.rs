@@ -17,7 +17,9 @@ group!("policy": a_published_port_admits_only_its_peers);
 
 fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
     start(c, ("gate", "w1"), "-p 8007:7 -p mode=host,published=8008,target=7", WHOAMI)?;
-    let guest = start(c, ("guest", "m1"), "", IDLE)?;
+    // A task has an IPv6 route only if one of its networks has IPv6.
+    c.network_by("meshctl", "--ipv6 app")?;
+    let guest = start(c, ("guest", "m1"), "--network app", IDLE)?;
     let [mut outside4, mut outside6, mut own_host, mut own_task] = [const { Vec::new() }; 4];
     for (node, port) in [("m1", 8007), ("w1", 8007), ("w1", 8008)] {
         for address in c.lab.addresses(&c.lab.node(node)?) {
