@@ -3,10 +3,12 @@
 //!
 //! A [`Reference`] is an image name as users type it. A [`Registry`] resolves the name to a digest
 //! and downloads the content. A [`Store`] holds the [`Image`]s of a node, each with its
-//! configuration and its unpacked layers, ready for overlayfs.
+//! configuration and its unpacked layers, ready for overlayfs. [`files`] copies to and from the
+//! file system of a container.
 
 mod credentials;
 mod digest;
+pub mod files;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod image;

@@ -29,25 +29,25 @@ const DEVICE_MINOR: Range<usize> = 337..345;
 
 /// One file, directory or link; its content follows in the stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
-    pub(super) path: Vec<u8>,
-    pub(super) kind: EntryType,
+pub(crate) struct Entry {
+    pub(crate) path: Vec<u8>,
+    pub(crate) kind: EntryType,
     /// The target of a link.
-    pub(super) link: Vec<u8>,
-    pub(super) size: u64,
-    pub(super) mode: u32,
-    pub(super) uid: u32,
-    pub(super) gid: u32,
+    pub(crate) link: Vec<u8>,
+    pub(crate) size: u64,
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
     /// Seconds and nanoseconds since 1970.
-    pub(super) mtime: (i64, u32),
+    pub(crate) mtime: (i64, u32),
     /// Major and minor number.
-    pub(super) device: (u32, u32),
-    pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(crate) device: (u32, u32),
+    pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// Reads entries one by one.
 #[derive(Debug)]
-pub(super) struct Entries<R> {
+pub(crate) struct Entries<R> {
     archive: R,
     /// The unread bytes of the current entry's content, and the padding that follows them.
     content: u64,
@@ -67,12 +67,12 @@ struct Extensions {
 }
 
 impl<R: Read> Entries<R> {
-    pub(super) fn new(archive: R) -> Self {
+    pub(crate) fn new(archive: R) -> Self {
         Self { archive, content: 0, padding: 0 }
     }
 
     /// Returns the next entry, skipping any unread content of the previous one.
-    pub(super) fn next(&mut self) -> io::Result<Option<Entry>> {
+    pub(crate) fn next(&mut self) -> io::Result<Option<Entry>> {
         let mut extensions = Extensions::default();
         let mut room = EXTENSION_BYTES_MAX;
         loop {
@@ -252,7 +252,7 @@ impl Extensions {
     }
 }
 
-pub(super) fn sparse() -> io::Error {
+pub(crate) fn sparse() -> io::Error {
     invalid("it has sparse files in GNU's format: pack it without `tar --sparse`")
 }
 
@@ -286,6 +286,6 @@ fn trim_nul(mut text: Vec<u8>) -> Vec<u8> {
     text
 }
 
-pub(super) fn invalid(what: &str) -> io::Error {
+pub(crate) fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }

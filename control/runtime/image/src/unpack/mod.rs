@@ -9,11 +9,11 @@
 //! unless the digests match the expected ones.
 
 mod compression;
-mod entries;
+pub(crate) mod entries;
 mod implied;
 #[cfg(test)]
 mod tests;
-mod tree;
+pub(crate) mod tree;
 
 use std::{
     fs::File,

@@ -1,4 +1,4 @@
-//! Writes a layer's entries into a directory, and never outside it.
+//! Writes an archive's entries into a layer or a container's root, and never outside it.
 //!
 //! The kernel resolves paths with the layer as the root directory, so symlinks resolve as they
 //! would inside a container. The last component of a path is never followed: it is created anew,
@@ -14,7 +14,7 @@ use std::{
     fs,
     io::{self, Read},
     os::{
-        fd::{AsRawFd as _, OwnedFd},
+        fd::{AsFd, AsRawFd as _, OwnedFd},
         unix::ffi::OsStrExt as _,
     },
     path::{Path, PathBuf},
@@ -47,13 +47,25 @@ const MODE: Mode = Mode::from_raw_mode(0o755);
 /// `openat2` fails with `EAGAIN` if a rename happens anywhere while it resolves `..`.
 const RESOLVE_ATTEMPTS: usize = 128;
 /// The same limit as the kernel's.
-const SYMLINKS_MAX: usize = 40;
+pub(crate) const SYMLINKS_MAX: usize = 40;
 /// Removing a tree takes one file descriptor per level, and symlinks would allow any depth.
-const DEPTH_MAX: usize = 256;
+pub(crate) const DEPTH_MAX: usize = 256;
 /// The memory limit for directory paths, which are kept until the layer is finished.
 const NAMES_BYTES_MAX: usize = 64 << 20;
 
-pub(super) struct Tree {
+/// What a tree is written into.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Layer,
+    /// Whiteouts are ordinary files here. With `keep_kinds`, a directory and a file of another kind
+    /// do not replace each other.
+    Container {
+        keep_kinds: bool,
+    },
+}
+
+pub(crate) struct Tree {
+    purpose: Purpose,
     root: Rc<OwnedFd>,
     /// The absolute path of `root`.
     place: Vec<u8>,
@@ -75,11 +87,21 @@ pub(super) struct Tree {
 impl Tree {
     /// Starts a tree in an empty directory.
     pub(super) fn new(directory: &Path) -> io::Result<Self> {
-        let root = Rc::new(openat(CWD, directory, DIRECTORY, Mode::empty())?);
+        let root = openat(CWD, directory, DIRECTORY, Mode::empty())?;
         chmodat(CWD, directory, MODE, AtFlags::empty())?;
+        Self::at(root, Purpose::Layer)
+    }
+
+    /// Continues the tree of a container, which may change its files at the same time.
+    pub(crate) fn of_container(root: OwnedFd, keep_kinds: bool) -> io::Result<Self> {
+        Self::at(root, Purpose::Container { keep_kinds })
+    }
+
+    fn at(root: OwnedFd, purpose: Purpose) -> io::Result<Self> {
         Ok(Self {
+            purpose,
             place: absolute(&root)?,
-            root,
+            root: Rc::new(root),
             parent: None,
             times: Vec::new(),
             implied: Vec::new(),
@@ -90,7 +112,7 @@ impl Tree {
         })
     }
 
-    pub(super) fn add(&mut self, entry: &Entry, content: &mut impl Read) -> io::Result<()> {
+    pub(crate) fn add(&mut self, entry: &Entry, content: &mut impl Read) -> io::Result<()> {
         let path = normalise(&entry.path)?;
         let (directory, name) = split(&path);
         self.symlinks = 0;
@@ -103,7 +125,7 @@ impl Tree {
             self.times.push((path, times(entry)));
             return set_metadata(&parent, b".", entry);
         }
-        match name.strip_prefix(WHITEOUT) {
+        match name.strip_prefix(WHITEOUT).filter(|_| self.purpose == Purpose::Layer) {
             Some(OPAQUE) => make_opaque(&parent, b"."),
             Some(note) if note.starts_with(WHITEOUT) => Ok(()),
             Some(b"" | b"." | b"..") => Err(invalid("it deletes a file without a name")),
@@ -128,7 +150,7 @@ impl Tree {
 
     /// Sets the timestamps of the directories, now that no more entries are added. Returns the
     /// total size of the files, and the directories that have no entry of their own.
-    pub(super) fn finish(mut self) -> io::Result<(u64, Vec<String>)> {
+    pub(crate) fn finish(mut self) -> io::Result<(u64, Vec<String>)> {
         for (path, times) in &self.times {
             match self.resolve(path, OFlags::NOFOLLOW) {
                 Ok(directory) => utimensat(directory, ".", times, AtFlags::empty())?,
@@ -152,6 +174,9 @@ impl Tree {
             return Ok(parent.clone());
         }
         let opened = match self.resolve(path, OFlags::empty()) {
+            Err(Errno::NOTDIR) if self.purpose != Purpose::Layer => {
+                return Err(Errno::NOTDIR.into());
+            }
             // The directory is missing, or a whiteout is in the way.
             Err(Errno::NOENT | Errno::NOTDIR) => {
                 let (above, name) = split(path);
@@ -182,8 +207,8 @@ impl Tree {
         if self.symlinks > SYMLINKS_MAX {
             return Err(Errno::LOOP.into());
         }
-        let place = absolute(directory)?;
-        let from = if link.starts_with(b"/") { &[][..] } else { &place[self.place.len()..] };
+        let place = self.relative(directory)?;
+        let from = if link.starts_with(b"/") { &[][..] } else { &place[..] };
         let mut parts = Vec::new();
         for part in [from, link].join(&b'/').split(|byte| *byte == b'/') {
             match part {
@@ -196,20 +221,17 @@ impl Tree {
     }
 
     fn resolve(&self, path: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
-        let path = if path.is_empty() { b"." } else { path };
-        let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        for _ in 0..RESOLVE_ATTEMPTS {
-            match openat2(&self.root, path, DIRECTORY | flags, Mode::empty(), within) {
-                Err(Errno::AGAIN) => {}
-                opened => return opened,
-            }
-        }
-        Err(Errno::AGAIN)
+        open_in_root(&self.root, path, DIRECTORY | flags)
+    }
+
+    /// The path of an open directory, from the root.
+    fn relative(&self, directory: &OwnedFd) -> io::Result<Vec<u8>> {
+        Ok(absolute(directory)?.get(self.place.len()..).unwrap_or_default().to_owned())
     }
 
     /// Creates a directory. If this layer already has the directory, its files are kept.
     fn make_directory(&mut self, parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
-        let depth = absolute(parent)?[self.place.len()..].iter().filter(|b| **b == b'/').count();
+        let depth = self.relative(parent)?.iter().filter(|b| **b == b'/').count();
         if depth >= DEPTH_MAX {
             return Err(invalid("its directories are nested too deeply"));
         }
@@ -217,16 +239,16 @@ impl Tree {
             Err(Errno::EXIST) => {}
             made => {
                 made?;
-                return Ok(chmodat(parent, name, MODE, AtFlags::empty())?);
+                return set_mode(parent, name, MODE);
             }
         }
         let there = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         if FileType::from_raw_mode(there.st_mode) == FileType::Directory {
             return Ok(());
         }
-        self.clear(parent, name)?;
+        self.clear(parent, name, true)?;
         mkdirat(parent, name, MODE)?;
-        chmodat(parent, name, MODE, AtFlags::empty())?;
+        set_mode(parent, name, MODE)?;
         if is_whiteout(&there) { make_opaque(parent, name) } else { Ok(()) }
     }
 
@@ -239,7 +261,7 @@ impl Tree {
     ) -> io::Result<()> {
         match self.try_make(parent, name, entry, content) {
             Err(error) if error.raw_os_error() == Some(Errno::EXIST.raw_os_error()) => {
-                self.clear(parent, name)?;
+                self.clear(parent, name, false)?;
                 self.try_make(parent, name, entry, content)
             }
             made => made,
@@ -296,14 +318,45 @@ impl Tree {
         }
     }
 
-    /// Removes what an earlier entry created.
-    fn clear(&mut self, parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
+    /// Removes what is in the way of a new file or directory.
+    fn clear(&mut self, parent: &OwnedFd, name: &[u8], for_directory: bool) -> io::Result<()> {
         // The removal may affect the cached directory or one of its ancestors.
         self.parent = None;
         let path = within(parent, name);
         let there = fs::symlink_metadata(&path)?;
+        if self.purpose == (Purpose::Container { keep_kinds: true })
+            && there.is_dir() != for_directory
+        {
+            return Err(if for_directory { Errno::NOTDIR } else { Errno::ISDIR }.into());
+        }
         if there.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
     }
+}
+
+/// Returns a handle to a path, which is resolved as if `root` were the root directory.
+pub(crate) fn open_in_root(
+    root: impl AsFd,
+    path: &[u8],
+    flags: OFlags,
+) -> rustix::io::Result<OwnedFd> {
+    let path = if path.is_empty() { b"." } else { path };
+    let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
+    let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    for _ in 0..RESOLVE_ATTEMPTS {
+        match openat2(&root, path, flags, Mode::empty(), within) {
+            Err(Errno::AGAIN) => {}
+            opened => return opened,
+        }
+    }
+    Err(Errno::AGAIN)
+}
+
+/// Changes a mode through a handle. By name, the call would follow a symlink that a container has
+/// just put there, and change a file of the host.
+fn set_mode(parent: &OwnedFd, name: &[u8], mode: Mode) -> io::Result<()> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let handle = openat(parent, name, flags, Mode::empty())?;
+    Ok(chmodat(CWD, format!("/proc/self/fd/{}", handle.as_raw_fd()), mode, AtFlags::empty())?)
 }
 
 /// Hides `name` in the lower layers. Files of this layer stay, whichever entry came first.
@@ -353,7 +406,7 @@ fn set_metadata(parent: &OwnedFd, name: &[u8], entry: &Entry) -> io::Result<()> 
     let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
     chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
     if entry.kind != EntryType::Symlink {
-        chmodat(parent, name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?;
+        set_mode(parent, name, Mode::from_raw_mode(entry.mode))?;
     }
     if !entry.xattrs.is_empty() {
         let path = within(parent, name);
@@ -387,7 +440,7 @@ fn times(entry: &Entry) -> Timestamps {
 }
 
 /// Removes `.` components and leading, trailing and repeated slashes from a path. Rejects `..`.
-fn normalise(path: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn normalise(path: &[u8]) -> io::Result<Vec<u8>> {
     let parts = path.split(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b"."));
     let parts: Vec<_> = parts.collect();
     if parts.contains(&&b".."[..]) {
