@@ -26,5 +26,6 @@ pub fn assignment(number: u128, spec: TaskSpec) -> TaskAssignment {
         drain: Duration::ZERO,
         ports: Vec::new(),
         generic: Generic::default(),
+        standalone: None,
     }
 }

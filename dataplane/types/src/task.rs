@@ -15,6 +15,7 @@ use crate::{
     plain_text::plain_line,
     record::Address,
     spec::{Labels, TaskSpec},
+    standalone::Standalone,
     traffic::Identity,
 };
 
@@ -206,6 +207,14 @@ pub enum InterfaceKind {
     },
     /// `gw0` with an address of the node-local range: for outbound traffic only.
     LocalGateway,
+    /// `eth<index>` on a local network. It leads to the network's other containers, to the host
+    /// and, unless the network is internal, to the outside. Managers never see such a lease.
+    Local {
+        /// Which network.
+        network: NetworkId,
+        /// The number in the interface's name.
+        index: u8,
+    },
 }
 
 impl InterfaceKind {
@@ -213,16 +222,24 @@ impl InterfaceKind {
     #[must_use]
     pub fn ifname(self) -> String {
         match self {
-            Self::Overlay { index, .. } => format!("eth{index}"),
+            Self::Overlay { index, .. } | Self::Local { index, .. } => format!("eth{index}"),
             Self::IngressGateway { .. } | Self::LocalGateway => GATEWAY_IFNAME.to_owned(),
         }
+    }
+
+    /// Whether the interface is a `gw0`.
+    #[must_use]
+    pub fn is_gateway(self) -> bool {
+        matches!(self, Self::IngressGateway { .. } | Self::LocalGateway)
     }
 
     /// The network that the interface's address belongs to. `None` for a node-local address.
     #[must_use]
     pub fn network(self) -> Option<NetworkId> {
         match self {
-            Self::Overlay { network, .. } | Self::IngressGateway { network } => Some(network),
+            Self::Overlay { network, .. }
+            | Self::IngressGateway { network }
+            | Self::Local { network, .. } => Some(network),
             Self::LocalGateway => None,
         }
     }
@@ -277,6 +294,9 @@ pub struct TaskAssignment {
     /// The generic resources that the task was assigned on its node.
     #[serde(default)]
     pub generic: Generic,
+    /// Set for a container that belongs to no service. Managers never set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standalone: Option<Box<Standalone>>,
 }
 
 /// Everything that the data plane needs to attach one interface to a network namespace.
@@ -292,11 +312,12 @@ pub struct InterfaceSpec {
     /// `gw0` its prefix length is 128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address6: Option<Ipv6Network>,
-    /// Overlay or ingress VNI; `None` on a node-local `gw0`.
+    /// The network's VNI; `None` on a node-local `gw0`.
     pub vni: Option<Vni>,
     /// The gateway's address on this interface.
     pub gateway: IpAddr,
-    /// Whether the default route uses this interface. Only `gw0` has it.
+    /// Whether the default route uses this interface. A `gw0` has it, or else one interface on a
+    /// local network.
     pub default_route: bool,
     /// The interface's MTU.
     pub mtu: Mtu,
@@ -319,11 +340,29 @@ impl InterfaceSpec {
         std::iter::once(self.address).chain(self.address6.map(Address::V6))
     }
 
+    /// Whether the interface is on a local network.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.vni.is_some_and(Vni::is_local)
+    }
+
+    /// Whether the interface is a `gw0`.
+    #[must_use]
+    pub fn is_gateway(&self) -> bool {
+        self.default_route && !self.is_local()
+    }
+
+    /// Whether the host's stack sends and receives by the interface.
+    #[must_use]
+    pub fn leads_to_host(&self) -> bool {
+        self.default_route || self.is_local()
+    }
+
     /// The interface's alternative name in the kernel: `gw0`, for a gateway interface that has
     /// another name.
     #[must_use]
     pub fn altname(&self) -> Option<&'static str> {
-        (self.default_route && self.ifname != GATEWAY_IFNAME).then_some(GATEWAY_IFNAME)
+        (self.is_gateway() && self.ifname != GATEWAY_IFNAME).then_some(GATEWAY_IFNAME)
     }
 
     /// The interface's MAC inside the namespace.

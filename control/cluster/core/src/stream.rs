@@ -324,6 +324,7 @@ fn network_record(store: &Store, network: &Network) -> Record {
         ingress: network.spec.ingress,
         encrypted: network.spec.encrypted,
         rotated: network.rotated,
+        local: None,
     })
 }
 
@@ -597,6 +598,7 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
         drain: drain(store, task),
         ports: targets(store, task),
         generic: task.generic.clone(),
+        standalone: None,
     })
 }
 

@@ -1,0 +1,31 @@
+//! What a standalone container has beyond a task of a service.
+//!
+//! Such a container keeps its [`TaskId`] for life, and may be started many times. Each start is a
+//! *run*. Its states rise within a run, and begin anew with the next.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ids::TaskId, task::TaskAssignment};
+
+/// The life cycle and the namespaces of a container that belongs to no service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Standalone {
+    /// The number of the run. Zero means that the container was never started. A new number starts
+    /// the container again, with its writable layer, output and volumes.
+    pub run: u64,
+    /// The program's input ends with the input of the first client that attaches to it.
+    pub stdin_once: bool,
+    /// The container is removed when it ends, so its files need not survive a power cut.
+    pub auto_remove: bool,
+    /// The running container whose network namespace this one joins (`--network container:X`).
+    pub network_of: Option<TaskId>,
+}
+
+impl TaskAssignment {
+    /// The run of a standalone container. `None` for a task of the cluster.
+    #[must_use]
+    pub fn run(&self) -> Option<u64> {
+        self.standalone.as_ref().map(|standalone| standalone.run)
+    }
+}
