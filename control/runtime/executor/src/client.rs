@@ -145,6 +145,11 @@ impl ExecControl for Process {
     }
 }
 
+/// The control of the session that `conn` has requested.
+pub(crate) fn control(task: TaskId, conn: Conn) -> Box<dyn ExecControl> {
+    Box::new(Process { task, conn, ended: None })
+}
+
 /// Runs an additional process in a task.
 pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Result<ExecSession> {
     let ExecSpec { argv, env, dir: at, user, tty } = spec;
@@ -153,7 +158,7 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
         let request = Request::ExecAs { argv, env, dir: at, user, tty };
         let conn = Conn::open_with_fds(dir, &request, &[theirs.into()]).await?;
         let stderr = pipe::Receiver::from_owned_fd(writerless_pipe()?)?;
-        let control = Box::new(Process { task, conn, ended: None });
+        let control = control(task, conn);
         let Some(master) = receive_fd(ours).await? else {
             // The process did not start. `control` reports why.
             let stdout = pipe::Receiver::from_owned_fd(writerless_pipe()?)?;
@@ -188,7 +193,7 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
         stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
         stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
         terminal: None,
-        control: Box::new(Process { task, conn, ended: None }),
+        control: control(task, conn),
     })
 }
 
@@ -212,12 +217,12 @@ pub(crate) async fn attach(task: TaskId, dir: &TaskDir) -> io::Result<ExecSessio
         stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
         stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
         terminal: None,
-        control: Box::new(Process { task, conn, ended: None }),
+        control: control(task, conn),
     })
 }
 
 /// Receives a descriptor, or `None` if the socket was closed instead.
-async fn receive_fd(socket: StdUnixStream) -> io::Result<Option<OwnedFd>> {
+pub(crate) async fn receive_fd(socket: StdUnixStream) -> io::Result<Option<OwnedFd>> {
     socket.set_nonblocking(true)?;
     let socket = UnixStream::from_std(socket)?;
     let wait = async {

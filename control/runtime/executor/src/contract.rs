@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `version` | meshd, first | `1`: the version of this contract |
 //! | `spec.json` | meshd | [`ShimSpec`] |
+//! | `standalone` | meshd | nothing; the container belongs to no service, and keeps `upper/` |
 //! | `etc/` | meshd | `resolv.conf`, `hosts`, `hostname` as the task sees them |
 //! | `shim.pid` | shim | its pid; `/proc/<pid>/ns/net` is the task's network namespace |
 //! | `sock` | shim | a unix stream socket; one JSON line per [`Request`], one per [`Response`] |
@@ -123,6 +124,16 @@ impl TaskDir {
     #[must_use]
     pub fn is_interrupted(&self) -> bool {
         self.0.join("interrupted").exists()
+    }
+
+    pub(crate) fn standalone_mark(&self) -> PathBuf {
+        self.0.join("standalone")
+    }
+
+    /// Whether this is the directory of a container that belongs to no service.
+    #[must_use]
+    pub fn is_standalone(&self) -> bool {
+        self.standalone_mark().exists()
     }
 
     /// The shim's own error log.
@@ -266,6 +277,21 @@ pub struct ShimSpec {
     /// How the shim stops the task when the shim itself gets SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop: Option<StopPolicy>,
+    /// Set for a run of a container that belongs to no service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standalone: Option<StandaloneSpec>,
+}
+
+/// The settings that only standalone containers have.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StandaloneSpec {
+    /// Without a terminal, the program's input ends with that of its first client.
+    pub stdin_once: bool,
+    /// The container is removed when it ends, so neither its layer nor its exit is synced.
+    pub auto_remove: bool,
+    /// The network namespace to join instead of a new one.
+    pub netns: Option<PathBuf>,
 }
 
 /// How a service wants its tasks to be stopped.
@@ -295,6 +321,11 @@ impl StopPolicy {
 }
 
 impl ShimSpec {
+    /// Whether the container's files need not survive a power cut.
+    pub(crate) fn is_volatile(&self) -> bool {
+        self.standalone.as_ref().is_some_and(|run| run.auto_remove)
+    }
+
     /// The stop signal that the task's image names.
     pub(crate) fn signal_of_image(&self) -> Option<i32> {
         parse_signal(self.container.as_ref()?.stop_signal.as_ref()?).ok()
@@ -481,6 +512,12 @@ pub enum Request {
     /// standard input or its terminal's master is sent back on the socket. Answered with
     /// [`Response::Exited`] when the task has ended.
     Attach,
+    /// As [`Self::Attach`], but also before the start. The input is sent back once the program
+    /// runs. Every shim of a standalone container understands this request.
+    AttachEarly {
+        /// The client wants the program's input.
+        stdin: bool,
+    },
     /// Resize the terminal of the task's program. Answered at once with [`Response::Status`].
     Resize {
         /// The width in characters.

@@ -26,6 +26,7 @@ pub mod fuzz {
     pub use crate::logs::fuzz_line as log_line;
 }
 mod docker_paths;
+mod early_attach;
 mod given;
 mod health;
 mod images;
@@ -44,6 +45,7 @@ mod start_pipe;
 mod sys;
 mod terminal;
 pub mod usage;
+mod view;
 
 use std::{
     fmt,
@@ -68,6 +70,7 @@ pub use self::{
     images::{Image, Images, NoImages},
     runtimes::{ExecutorConfig, Runtimes},
     signal::{SIGTERM, parse_signal},
+    view::View,
 };
 pub use sys::trim_heap;
 
@@ -89,7 +92,8 @@ pub trait Executor: Send + Sync {
 
     /// Creates the task's network namespace and everything else that its start needs, but runs
     /// nothing yet. The output and anonymous volumes of an earlier run are retained, and the rest
-    /// of that run is removed. The task's image must have been fetched.
+    /// of that run is removed, except a standalone container's writable layer. The task's image
+    /// must have been fetched.
     ///
     /// # Errors
     /// [`ExecutorError::Prepare`], [`ExecutorError::Io`], and [`ExecutorError::Failed`] for a mount
@@ -177,6 +181,15 @@ pub trait Executor: Send + Sync {
         None
     }
 
+    /// Mounts the files of a container in any state, with or without its binds and volumes. The
+    /// container's next start waits until the view is dropped.
+    ///
+    /// # Errors
+    /// [`ExecutorError::Io`], of the kind `ResourceBusy` if another view lasts too long.
+    async fn view(&self, task: TaskId, _with_mounts: bool) -> Result<View, ExecutorError> {
+        Err(ExecutorError::Lost(task))
+    }
+
     /// Reads back the contents of a running task's secret and config files, in the order of
     /// [`TaskContext::files`]. They exist only in memory, so a restarted daemon has to ask for
     /// them.
@@ -193,6 +206,57 @@ pub trait Executor: Send + Sync {
     /// [`ExecutorError::Lost`] if there is nothing to send it to.
     async fn signal(&self, task: TaskId, _signal: i32) -> Result<(), ExecutorError> {
         Err(ExecutorError::Lost(task))
+    }
+
+    /// Creates a standalone container without any process. It holds its image and its volumes until
+    /// [`Self::remove`].
+    ///
+    /// # Errors
+    /// As [`Self::fetch`] and [`Self::prepare`]. Nothing of the container is left then.
+    async fn create(&self, _task: &TaskAssignment) -> Result<(), ExecutorError> {
+        Err(ExecutorError::Unsupported("its executor has no standalone containers".to_owned()))
+    }
+
+    /// Attaches to a standalone container's output, and to its input if `stdin` is set. If the
+    /// container is not running, the session gets the next run from its first byte.
+    ///
+    /// # Errors
+    /// [`ExecutorError::Io`], also if too many clients wait for the start.
+    async fn attach_standalone(
+        &self,
+        task: TaskId,
+        _stdin: bool,
+    ) -> Result<ExecSession, ExecutorError> {
+        self.attach(task).await
+    }
+
+    /// Freezes or thaws all processes of a running container. [`Self::stop`] thaws them too.
+    ///
+    /// # Errors
+    /// [`ExecutorError::Io`]. A failed pause leaves the container running.
+    async fn set_paused(&self, task: TaskId, _paused: bool) -> Result<(), ExecutorError> {
+        Err(ExecutorError::Lost(task))
+    }
+
+    /// Whether the container's processes are frozen.
+    fn is_paused(&self, _task: TaskId) -> bool {
+        false
+    }
+
+    /// Checks a container's resource limits, and applies them if the container runs.
+    ///
+    /// # Errors
+    /// [`ExecutorError::Prepare`] names the limit that was refused. Others may be set by then.
+    async fn update(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
+        Err(ExecutorError::Lost(task.id))
+    }
+
+    /// Lets a container's anonymous volumes outlive its removal.
+    ///
+    /// # Errors
+    /// [`ExecutorError::Io`], after which the call can be retried.
+    async fn keep_volumes(&self, _task: TaskId) -> Result<(), ExecutorError> {
+        Ok(())
     }
 }
 

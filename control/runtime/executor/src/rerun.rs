@@ -1,5 +1,5 @@
 //! What a task keeps when its node starts it again under the same id: its output and its anonymous
-//! volumes. Its writable layer starts empty.
+//! volumes. Its writable layer starts empty, unless it is a standalone container.
 
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
@@ -45,10 +45,14 @@ pub(crate) fn volumes(dir: &TaskDir) -> io::Result<BTreeMap<PathBuf, String>> {
 /// # Errors
 /// File system errors.
 pub(crate) fn clear(dir: &TaskDir) -> io::Result<()> {
-    let kept = [dir.version(), dir.spec(), dir.log(), dir.log_old()];
+    let kept = [dir.version(), dir.spec(), dir.log(), dir.log_old(), dir.standalone_mark()];
+    let layer = dir.is_standalone().then(|| dir.upper());
     for entry in fs::read_dir(dir.path())? {
         let entry = entry?;
         let path = entry.path();
+        if layer.as_ref() == Some(&path) {
+            continue;
+        }
         if entry.file_type()?.is_dir() {
             remove_tree(&path)?;
         } else if !kept.contains(&path) {

@@ -4,16 +4,15 @@
 //! The executor starts one shim per task (`meshd task-shim DIR`) and talks to it through the task's
 //! directory. It holds no task state itself, so a restarted meshd knows as much as its predecessor.
 
+mod prepare;
+mod standalone;
+
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
     fmt, fs, io,
-    os::{
-        fd::{AsRawFd, OwnedFd},
-        unix::{ffi::OsStrExt, fs::DirBuilderExt},
-    },
+    os::{fd::OwnedFd, unix::ffi::OsStrExt},
     path::{Path, PathBuf},
-    process::Stdio,
     sync::Arc,
     time::Duration,
 };
@@ -21,28 +20,26 @@ use std::{
 use async_trait::async_trait;
 use mesh_types::{
     Cause, Failure, TaskId,
-    container::{HostEntry, LogDriver, Ulimit},
+    container::{LogDriver, Ulimit},
     payload::Sensitive,
     spec::Runtime,
     task::TaskAssignment,
 };
 use mesh_volume::Volumes;
-use tokio::{io::AsyncReadExt, process::Command, sync::watch, time::timeout};
+use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    DockerPaths, ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, HealthCheck,
-    Image, ImageHealth, Images, Prepared, SIGTERM, TaskContext, TaskFile, apparmor,
-    cgroup::{self, Cgroup, Hierarchies, Plan, QuickMoves},
+    DockerPaths, ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, Images,
+    Prepared, SIGTERM, TaskContext, apparmor,
+    cgroup::{self, Cgroup, Hierarchies, QuickMoves},
     client::{self, Conn, START_TIMEOUT, is_gone},
-    contract::{self, Request, Response, ShimLog, ShimSpec, ShimStatus, StopPolicy, TaskDir},
-    given, log_links, log_server, mounts,
-    program::{self, Program},
+    contract::{Request, Response, ShimSpec, ShimStatus, TaskDir},
+    early_attach::Waiting,
+    given, log_links, mounts,
     reclaim::Reclaimer,
-    remove_tree, rerun, shim, sys,
+    remove_tree, rerun, sys,
 };
 
-/// The timeout for a shim to become ready.
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a request that the shim answers immediately.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the removal of a task waits for its last output to reach the log server.
@@ -102,6 +99,7 @@ pub struct Runtimes {
     moves: Arc<QuickMoves>,
     reclaimer: Arc<Reclaimer>,
     images: Arc<dyn Images>,
+    waiting: Waiting,
     /// The shims' program, which containers must not change.
     shim_program: OwnedFd,
 }
@@ -141,7 +139,15 @@ impl Runtimes {
             }
         }
         let reclaimer = Arc::default();
-        Ok(Self { config, hierarchies, moves, reclaimer, images, shim_program })
+        Ok(Self {
+            config,
+            hierarchies,
+            moves,
+            reclaimer,
+            images,
+            waiting: Waiting::default(),
+            shim_program,
+        })
     }
 
     fn dir(&self, task: TaskId) -> TaskDir {
@@ -150,42 +156,6 @@ impl Runtimes {
 
     fn cgroup(&self, task: TaskId) -> PathBuf {
         self.config.cgroup_parent.join(task.to_string())
-    }
-
-    /// The size limit of each of a task's two log files, and its log driver. `None` means that the
-    /// output goes only to those files, with the default settings.
-    fn log(
-        &self,
-        task: &TaskAssignment,
-        context: &TaskContext,
-        argv: &[String],
-        env: &[String],
-        image: Option<&Image>,
-    ) -> Result<Option<(u64, ShimLog)>, String> {
-        let own = &self.config.log_driver;
-        let driver = match &task.spec.container.log {
-            None => own.clone(),
-            Some(asked) if asked.name.is_empty() => {
-                let mut driver = own.clone();
-                driver.options.extend(asked.options.clone());
-                if driver.name.is_empty() {
-                    driver.name = "json-file".to_owned();
-                }
-                driver
-            }
-            Some(asked) => asked.clone(),
-        };
-        if driver.options.is_empty() && ["", "json-file"].contains(&driver.name.as_str()) {
-            return Ok(None);
-        }
-        let logging = driver.check()?;
-        let labels = image.and_then(|image| image.config.config().as_ref()?.labels().clone());
-        let image_labels = labels.into_iter().flatten().collect();
-        let image_id = image.and_then(|_| self.images.id(task));
-        let origin = log_server::Origin { argv, env, image_id, image_labels };
-        let writer = log_server::writer(task, context, &self.config.node_name, origin, &logging)?;
-        let bytes = logging.kept_bytes.map_or(self.config.log_bytes_max, |bytes| bytes / 2);
-        Ok(Some((bytes, ShimLog { driver, writer })))
     }
 
     /// Waits briefly for the log driver to send the task's last output.
@@ -258,107 +228,6 @@ impl Runtimes {
         Ok(format!("/proc/{pid}/ns/net").into())
     }
 
-    /// Writes the task directory and sets the task's limits.
-    fn lay_out(
-        dir: &TaskDir,
-        mut spec: ShimSpec,
-        context: &TaskContext,
-        limits: &Plan,
-        hierarchies: &Hierarchies,
-        hosts: &[HostEntry],
-    ) -> Result<(), ExecutorError> {
-        let unwritten = |error| ExecutorError::io("write the task directory", dir.path(), error);
-        Self::write_dir(dir, &spec, context, hosts).map_err(unwritten)?;
-        let cgroup = Cgroup::new(&spec.cgroup);
-        cgroup.create().map_err(|error| ExecutorError::io("make", cgroup.path(), error))?;
-        limits
-            .apply(&cgroup)
-            .map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))?;
-        // A host program without limits has nothing to read from the controllers.
-        if spec.container.is_some() || limits.limits_anything() {
-            // A host program has every capability.
-            let real_time = spec.container.as_ref().is_none_or(crate::oci::allows_real_time);
-            spec.twins.extend(hierarchies.add_controllers(&spec.cgroup, real_time));
-            spec.twins.sort();
-            spec.twins.dedup();
-        }
-        rerun::write_spec(dir, &spec).map_err(unwritten)
-    }
-
-    fn write_dir(
-        dir: &TaskDir,
-        spec: &ShimSpec,
-        context: &TaskContext,
-        hosts: &[HostEntry],
-    ) -> io::Result<()> {
-        if let Some(all) = dir.path().parent() {
-            fs::create_dir_all(all)?;
-        }
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.path())?;
-        fs::write(dir.version(), contract::VERSION.to_string())?;
-        fs::create_dir(dir.etc())?;
-        fs::write(dir.etc().join("resolv.conf"), &context.resolv_conf)?;
-        fs::write(dir.etc().join("hostname"), format!("{}\n", context.hostname))?;
-        fs::write(dir.etc().join("hosts"), hosts_file(context, hosts, spec.host_network))
-    }
-
-    /// Starts the shim, passes it the secret and config files, and waits until it reports
-    /// readiness.
-    async fn start_shim(&self, task: TaskId, files: &[TaskFile]) -> Result<(), ExecutorError> {
-        let dir = self.dir(task);
-        let files = given::input(files).map_err(|error| {
-            ExecutorError::io("hand its files to the shim in", dir.path(), error)
-        })?;
-        let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
-        let log = fs::File::create(dir.shim_log())
-            .map_err(|error| ExecutorError::io("create", &dir.shim_log(), error))?;
-        // Not earlier: the kernel creates no cgroup while a move is waiting.
-        self.moves.begin();
-        let mut child = Command::new(program)
-            .arg0("meshd")
-            .arg("task-shim")
-            .arg(dir.path())
-            .env_clear()
-            .current_dir("/")
-            .stdin(files)
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()
-            .map_err(|error| {
-                ExecutorError::io("start a shim with", &self.config.shim_program, error)
-            })?;
-        let mut word = String::new();
-        let read = async {
-            if let Some(stdout) = &mut child.stdout {
-                stdout.take(64 * 1024).read_to_string(&mut word).await?;
-            }
-            Ok::<(), io::Error>(())
-        };
-        let outcome = timeout(PREPARE_TIMEOUT, read).await;
-        let ready = word == shim::READY;
-        if !ready {
-            let _ = child.start_kill();
-        }
-        // Reap the shim whenever it exits. After a restart of meshd it is no longer our child.
-        tokio::spawn(async move { child.wait().await });
-        match outcome {
-            Ok(Ok(())) if ready => Ok(()),
-            Ok(Ok(())) if word.is_empty() => {
-                let log = fs::read_to_string(dir.shim_log()).unwrap_or_default();
-                Err(ExecutorError::Prepare(format!(
-                    "the task's shim ended at once: {}",
-                    log.trim()
-                )))
-            }
-            Ok(Ok(())) => Err(ExecutorError::Prepare(word.trim().to_owned())),
-            Ok(Err(error)) => Err(ExecutorError::Prepare(format!("the task's shim: {error}"))),
-            Err(_) => Err(ExecutorError::Prepare(format!(
-                "the task's shim was not ready after {} s",
-                PREPARE_TIMEOUT.as_secs()
-            ))),
-        }
-    }
-
     async fn found(&self, task: TaskId) -> Result<FoundState, ExecutorError> {
         if let Some(exit) = self.recorded_exit(task)? {
             return Ok(FoundState::Exited(exit));
@@ -412,7 +281,10 @@ impl Runtimes {
     /// are unmounted, so that another node can mount them. The task holds its volumes until it is
     /// removed.
     async fn ended(&self, task: TaskId) {
-        self.images.ended(task);
+        // A standalone container needs its image for its next run.
+        if !self.dir(task).is_standalone() {
+            self.images.ended(task);
+        }
         self.reclaimer.ended(self.cgroup(task), self.hierarchies.twins(&self.cgroup(task)));
         let Some(volumes) = self.config.volumes.clone() else { return };
         let unmounted = tokio::task::spawn_blocking(move || volumes.end(&task.to_string()));
@@ -486,15 +358,13 @@ impl Runtimes {
         }
         if again {
             let files = dir.clone();
-            let cleared = tokio::task::spawn_blocking(move || rerun::clear(&files)).await;
-            let cleared = cleared.map_err(io::Error::other).flatten();
+            let cleared = blocking(move || rerun::clear(&files)).await;
             return cleared.map_err(|error| ExecutorError::io("clear", dir.path(), error));
         }
         // Remove the writable layer first: it may have filled the disk, and later steps may need to
         // write.
         let written = dir.upper();
-        let removed = tokio::task::spawn_blocking(move || remove_tree(&written)).await;
-        let removed = removed.map_err(io::Error::other).flatten();
+        let removed = blocking(move || remove_tree(&written)).await;
         removed.map_err(|error| ExecutorError::io("remove", dir.path(), error))?;
         // Release the volumes before removing the directory, without which nothing would retry.
         self.release_volumes(task).await?;
@@ -505,16 +375,6 @@ impl Runtimes {
         });
         let removed = removed.await.map_err(io::Error::other).flatten();
         removed.map_err(|error| ExecutorError::io("remove", dir.path(), error))
-    }
-
-    /// Cleans up after a failed `prepare`.
-    async fn abandon(&self, task: TaskId, again: bool) {
-        if let Err(error) = self.clear(task, again).await {
-            tracing::warn!(%task, %error, "cannot clean up after prepare");
-        }
-        if again {
-            self.ended(task).await;
-        }
     }
 
     /// Whether the shim is alive: a process with its pid exists and serves this task's directory.
@@ -557,102 +417,11 @@ impl Executor for Runtimes {
         task: &TaskAssignment,
         context: &TaskContext,
     ) -> Result<Prepared, ExecutorError> {
-        let (program, image) = match task.spec.runtime {
-            Runtime::Process => (program::of_host(task, context), None),
-            Runtime::Oci => match self.images.find(task).await {
-                Ok(image) => (program::of_image(task, context, &image), Some(image)),
-                Err(reason) => (Err(reason), None),
-            },
-        };
-        let of_image = match task.spec.runtime {
-            Runtime::Process => ImageHealth::default(),
-            Runtime::Oci => self.images.health(task),
-        };
-        let health = HealthCheck::of(task.spec.container.health.as_ref(), &of_image);
-        let Program { argv, env, dir: program_dir, mut container } =
-            program.map_err(ExecutorError::Prepare)?;
-        let log = self.log(task, context, &argv, &env, image.as_ref());
-        let log = log.map_err(ExecutorError::Prepare)?;
-        let (dir, cgroup) = (self.dir(task.id), self.cgroup(task.id));
-        let mut limits = task.spec.resources.limits;
-        if limits.pids > 0 && container.is_none() {
-            // Allow one more process for our own init.
-            limits.pids = limits.pids.saturating_add(1);
-        }
-        let limits = self.hierarchies.plan(&cgroup, &limits, (&task.spec.container).into());
-        let limits = limits.map_err(ExecutorError::Prepare)?;
-        let again = dir.spec().exists();
-        self.clear(task.id, again).await?;
-        let docker = self.config.docker_paths.as_ref();
-        if let (Some(container), Some(image)) = (&mut container, image) {
-            for (name, limit) in &self.config.ulimits {
-                container.ulimits.entry(name.clone()).or_insert(*limit);
-            }
-            let docker = docker.map(|paths| (paths.clone(), dir.clone()));
-            let earlier = rerun::volumes(&dir)
-                .map_err(|error| ExecutorError::io("read", &dir.spec(), error))?;
-            match mounts::ready(task, image, self.config.volumes.clone(), docker, &earlier).await {
-                Ok(mounts) => container.mounts = mounts,
-                Err(reason) => {
-                    self.abandon(task.id, again).await;
-                    return Err(ExecutorError::Failed(Failure::new(Cause::Mount, reason)));
-                }
-            }
-        }
-        let api = container.as_ref().is_some_and(|of| mounts::binds(&of.mounts, &dir.api_socket()));
-        // As in Docker, only json-file logs are linked. A collector would otherwise ship lines
-        // again that another driver has sent.
-        let json =
-            log.as_ref().is_none_or(|(_, log)| ["", "json-file"].contains(&&*log.driver.name));
-        let mut spec = ShimSpec {
-            id: task.id,
-            argv,
-            env,
-            dir: program_dir,
-            hostname: context.hostname.clone(),
-            cgroup,
-            twins: limits.twins.clone(),
-            log_bytes_max: log.as_ref().map_or(self.config.log_bytes_max, |(bytes, _)| *bytes),
-            log: log.map(|(_, log)| log),
-            container,
-            host_network: task.spec.host_network,
-            api: docker.filter(|_| api).map(|paths| paths.socket.clone()),
-            log_links: docker.filter(|_| json).map(|paths| paths.logs_of(task.id)),
-            stop: Some(StopPolicy::of(&task.spec)),
-        };
-        let written = {
-            let (dir, context, hierarchies) =
-                (dir.clone(), context.clone(), self.hierarchies.clone());
-            let hosts = task.spec.container.hosts.clone();
-            let lay_out = move || {
-                if let Some(container) = &mut spec.container {
-                    container.apparmor =
-                        apparmor::profile(&container.privileges).map_err(ExecutorError::Prepare)?;
-                }
-                Self::lay_out(&dir, spec, &context, &limits, &hierarchies, &hosts)
-            };
-            tokio::task::spawn_blocking(lay_out).await
-        };
-        let written = written.unwrap_or_else(|error| {
-            Err(ExecutorError::io("write", dir.path(), io::Error::other(error)))
-        });
-        let made = match written {
-            Ok(()) => self.start_shim(task.id, &context.files).await,
-            Err(error) => Err(error),
-        };
-        let netns = made.and_then(|()| {
-            Self::netns(&dir).map_err(|error| ExecutorError::io("read", &dir.shim_pid(), error))
-        });
-        match netns {
-            Ok(netns) => Ok(Prepared { netns, health }),
-            Err(error) => {
-                self.abandon(task.id, again).await;
-                Err(error)
-            }
-        }
+        self.prepare_task(task, context).await.inspect_err(|_| self.waiting.dismiss(task.id))
     }
 
     async fn start(&self, task: TaskId) -> Result<u32, ExecutorError> {
+        self.waiting.connect(task, &self.dir(task)).await;
         match self.ask(task, &Request::Start, START_TIMEOUT).await? {
             Response::Status(ShimStatus::Running { pid }) => Ok(pid),
             Response::Error { message, .. } => Err(ExecutorError::Start(message)),
@@ -676,6 +445,7 @@ impl Executor for Runtimes {
         let sent = self.send_command(task, &Request::Stop { signal, grace_ms }).await;
         // Nothing waits for a program that never started, so release its resources here.
         if matches!(sent, Ok(()) | Err(ExecutorError::Lost(_))) && !self.dir(task).pid().exists() {
+            self.waiting.dismiss(task);
             self.ended(task).await;
         }
         sent
@@ -695,6 +465,7 @@ impl Executor for Runtimes {
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError> {
         self.clear(task, false).await?;
+        self.waiting.dismiss(task);
         self.images.release(task);
         self.reclaimer.wake();
         Ok(())
@@ -758,6 +529,11 @@ impl Executor for Runtimes {
         }
     }
 
+    async fn view(&self, task: TaskId, with_mounts: bool) -> Result<crate::View, ExecutorError> {
+        let volumes = self.config.volumes.clone();
+        crate::view::open(self.dir(task), with_mounts, volumes, || self.shim_lives(task)).await
+    }
+
     fn logs(&self, task: TaskId) -> [PathBuf; 2] {
         let dir = self.dir(task);
         [dir.log_old(), dir.log()]
@@ -774,6 +550,62 @@ impl Executor for Runtimes {
     async fn signal(&self, task: TaskId, signal: i32) -> Result<(), ExecutorError> {
         self.send_command(task, &Request::Signal { signal }).await
     }
+
+    async fn create(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
+        if self.dir(task.id).spec().exists() {
+            return Ok(());
+        }
+        let created = self.create_files(task).await;
+        if created.is_err()
+            && let Err(error) = self.remove(task.id).await
+        {
+            tracing::warn!(task = %task.id, %error, "cannot clean up after create");
+        }
+        created
+    }
+
+    async fn attach_standalone(
+        &self,
+        task: TaskId,
+        stdin: bool,
+    ) -> Result<ExecSession, ExecutorError> {
+        let dir = self.dir(task);
+        let session = self
+            .waiting
+            .add(task, stdin)
+            .map_err(|error| ExecutorError::io("attach to the container in", dir.path(), error))?;
+        // The client is listed first, so a start or a removal after these checks finds it.
+        if !dir.path().exists() {
+            self.waiting.dismiss(task);
+        } else if !dir.exit().exists() && self.shim_lives(task) {
+            self.waiting.connect(task, &dir).await;
+        }
+        Ok(session)
+    }
+
+    async fn set_paused(&self, task: TaskId, paused: bool) -> Result<(), ExecutorError> {
+        self.freeze(task, paused).await
+    }
+
+    fn is_paused(&self, task: TaskId) -> bool {
+        Cgroup::new(self.cgroup(task)).is_frozen()
+    }
+
+    async fn update(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
+        self.update_limits(task).await
+    }
+
+    async fn keep_volumes(&self, task: TaskId) -> Result<(), ExecutorError> {
+        let Some(volumes) = self.config.volumes.clone() else { return Ok(()) };
+        let kept =
+            blocking(move || volumes.disown(&task.to_string()).map_err(io::Error::other)).await;
+        kept.map_err(|error| ExecutorError::io("keep the volumes of", self.dir(task).path(), error))
+    }
+}
+
+/// Runs file operations on a thread that may block.
+async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten()
 }
 
 fn not_entered(task: TaskId, dir: &TaskDir, error: io::Error) -> ExecutorError {
@@ -782,23 +614,4 @@ fn not_entered(task: TaskId, dir: &TaskDir, error: io::Error) -> ExecutorError {
     } else {
         ExecutorError::io("exec through the shim in", dir.path(), error)
     }
-}
-
-/// The task's `/etc/hosts`, in Docker's order. Resolvers take the first line of a name, so the
-/// user's lines win over the task's own addresses, but not over those of the node's file.
-fn hosts_file(context: &TaskContext, asked: &[HostEntry], host_network: bool) -> String {
-    const USUAL: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
-                         fe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\
-                         ff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
-    let (mut own, mut users) = (String::new(), String::new());
-    for (address, names) in &context.hosts {
-        own.push_str(&match names.split_once('.') {
-            Some((short, _)) if !host_network => format!("{address}\t{names} {short}\n"),
-            _ => format!("{address}\t{names}\n"),
-        });
-    }
-    for HostEntry { address, names } in asked {
-        users.push_str(&format!("{address}\t{}\n", names.join(" ")));
-    }
-    if host_network { format!("{USUAL}{own}{users}") } else { format!("{USUAL}{users}{own}") }
 }

@@ -9,6 +9,21 @@ use mesh_types::{Cause, Failure};
 
 use crate::sys;
 
+/// Why a task's program does not run.
+pub(crate) struct NotStarted {
+    /// Docker's exit status: 127 if the program is missing, 126 if its process could not run it,
+    /// and 128 if there was no such process.
+    pub(crate) code: i32,
+    /// A message for the user.
+    pub(crate) text: String,
+}
+
+impl From<String> for NotStarted {
+    fn from(text: String) -> Self {
+        Self { code: 128, text }
+    }
+}
+
 /// Reports a failure and ends the calling process.
 pub(crate) fn fail(writer: BorrowedFd<'_>, failure: impl Into<Failure>) -> ! {
     let Failure { cause, text } = failure.into();
@@ -28,8 +43,9 @@ pub(crate) fn decode(written: &[u8]) -> Option<Failure> {
 ///
 /// # Errors
 /// A message for the user.
-pub(crate) fn wait_for_start(mut reader: impl io::Read) -> Result<(), String> {
+pub(crate) fn wait_for_start(mut reader: impl io::Read) -> Result<(), NotStarted> {
     let mut written = Vec::new();
     reader.read_to_end(&mut written).map_err(|error| error.to_string())?;
-    decode(&written).map_or(Ok(()), |failure| Err(failure.text))
+    let Some(Failure { cause, text }) = decode(&written) else { return Ok(()) };
+    Err(NotStarted { code: if cause == Cause::FileNotFound { 127 } else { 126 }, text })
 }

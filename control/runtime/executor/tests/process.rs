@@ -22,6 +22,8 @@ mod logging;
 mod mounts;
 #[path = "process/sigterm.rs"]
 mod sigterm;
+#[path = "process/standalone.rs"]
+mod standalone;
 #[path = "process/surroundings.rs"]
 mod surroundings;
 #[path = "process/terminals.rs"]
@@ -90,6 +92,11 @@ use sigterm::{
     sigterm_ends_a_shim_whose_task_has_not_started, sigterm_to_a_shim_kills_after_the_grace_period,
     sigterm_to_a_shim_sends_the_stop_signal,
 };
+use standalone::{
+    standalone_clients_miss_nothing, standalone_containers_pause_and_take_new_limits,
+    standalone_containers_share_a_network, standalone_exit_codes_say_why_nothing_ran,
+    standalone_runs_share_their_layer,
+};
 use surroundings::{
     environment_and_directory, namespaces_are_its_own, no_change_of_the_hosts_etc_comes_by_halves,
     the_host_keeps_its_etc, the_task_sees_its_own_etc,
@@ -110,6 +117,11 @@ macro_rules! tests {
 const TESTS: &[Test] = &tests![
     a_task_lives_and_ends,
     nothing_runs_before_start,
+    standalone_runs_share_their_layer,
+    standalone_clients_miss_nothing,
+    standalone_exit_codes_say_why_nothing_ran,
+    standalone_containers_pause_and_take_new_limits,
+    standalone_containers_share_a_network,
     exit_codes_and_signals,
     the_grace_period_ends_with_a_kill,
     a_handler_may_finish_within_the_grace_period,

@@ -263,6 +263,21 @@ impl Volumes {
         Ok(())
     }
 
+    /// Lets the anonymous volumes of `user` stay when they are released.
+    ///
+    /// # Errors
+    /// An I/O error. The caller should retry.
+    pub fn disown(&self, user: &str) -> Result<(), VolumeError> {
+        for (name, entry) in self.0.known().iter_mut() {
+            if entry.record.own && entry.record.users.contains(user) {
+                let record = Record { own: false, ..entry.record.clone() };
+                write_record(&self.0.directory.join(name), &record)?;
+                entry.record = record;
+            }
+        }
+        Ok(())
+    }
+
     /// Marks `user` as ended, and unmounts the devices that no other user needs. Its volumes remain
     /// until [`Self::release`].
     pub fn end(&self, user: &str) {

@@ -5,6 +5,7 @@
 
 mod join;
 mod limits;
+mod live;
 mod moves;
 mod view;
 

@@ -21,6 +21,7 @@ mod rootfs;
 mod seccomp;
 mod sysctl;
 mod user;
+pub(crate) mod view;
 
 use std::{
     fs, io,
@@ -50,6 +51,7 @@ use crate::{
     contract::{ContainerSpec, ShimSpec, TaskDir},
     given::Given,
     process::{Stdio, become_program, stay_as_init},
+    start_pipe::{NotStarted, wait_for_start},
     sys,
     terminal::Terminal,
 };
@@ -98,7 +100,8 @@ pub(crate) fn make(
     own_mounts().map_err(|error| format!("cannot make a mount namespace: {error}"))?;
     given.attach(dir)?;
     mounts.give(given)?;
-    let files = rootfs::stack(dir, &container.layers)?;
+    let stack = if spec.is_volatile() { rootfs::stack_volatile } else { rootfs::stack };
+    let files = stack(dir, &container.layers)?;
     let (passwd, group) = (files.text("/etc/passwd")?, files.text("/etc/group")?);
     let mut user = user::find(&container.user, &passwd, &group)?;
     user.join(&container.groups, &group)?;
@@ -157,10 +160,10 @@ impl Made {
     ///
     /// # Errors
     /// A message for the user.
-    pub(crate) fn start(&mut self) -> Result<(), String> {
+    pub(crate) fn start(&mut self) -> Result<(), NotStarted> {
         let started = self.container.start();
         started.map_err(|error| reason("cannot start the container", &error))?;
-        crate::start_pipe::wait_for_start(&self.failure)
+        wait_for_start(&self.failure)
     }
 }
 

@@ -37,12 +37,24 @@ const MARK: &str = "/.dockerenv";
 /// # Errors
 /// A message for the user.
 pub(super) fn stack(dir: &TaskDir, layers: &[PathBuf]) -> Result<Files, String> {
+    stack_with(dir, layers, "")
+}
+
+/// As [`stack`], for writes that need not survive a power cut. Unmounting any other overlay syncs
+/// the whole file system below it.
+pub(super) fn stack_volatile(dir: &TaskDir, layers: &[PathBuf]) -> Result<Files, String> {
+    stack_with(dir, layers, ",volatile")
+}
+
+fn stack_with(dir: &TaskDir, layers: &[PathBuf], more: &str) -> Result<Files, String> {
     let place = dir.root();
     let stacked = || -> io::Result<()> {
         let [upper, work] = [dir.upper(), dir.work()];
         for path in [&place, &upper, &work] {
-            fs::create_dir(path)?;
+            fs::create_dir_all(path)?;
         }
+        // A volatile overlay leaves this mark, and the kernel refuses to mount over it.
+        crate::remove_tree(&work.join("work/incompat"))?;
         // Name the layers by descriptor: the options are limited to one page, and some characters
         // in paths are special.
         let by_number = |path: &PathBuf| -> io::Result<(File, String)> {
@@ -61,7 +73,7 @@ pub(super) fn stack(dir: &TaskDir, layers: &[PathBuf]) -> Result<Files, String> 
         let lower: Vec<&str> = layers.iter().map(|(_, name)| name.as_str()).collect();
         let (upper, work) = (by_number(&upper)?, by_number(&work)?);
         let options =
-            format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), upper.1, work.1);
+            format!("lowerdir={},upperdir={},workdir={}{more}", lower.join(":"), upper.1, work.1);
         mount(Some("overlay"), &place, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
         Ok(())
     };

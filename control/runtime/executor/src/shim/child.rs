@@ -26,7 +26,7 @@ use crate::{
     contract::{ShimSpec, TaskDir},
     oci::Confinement,
     process::{Stdio, become_program, forward_signals_until_exit},
-    start_pipe::{fail, wait_for_start},
+    start_pipe::{NotStarted, fail, wait_for_start},
     sys::{self, Fork},
     terminal::Terminal,
 };
@@ -52,7 +52,7 @@ pub(super) fn start_task(
     dir: &TaskDir,
     spec: &ShimSpec,
     program: &Program<'_>,
-) -> Result<Pid, String> {
+) -> Result<Pid, NotStarted> {
     let namespaces =
         libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
     let (pid, reader) = launch(namespaces, program, || {

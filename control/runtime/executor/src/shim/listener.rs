@@ -8,11 +8,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::fcntl::{FcntlArg, fcntl};
+
 use crate::sys::nonblocking;
 
 /// A slow listener blocks the program, as a terminal does. A listener that reads nothing for this
 /// long is disconnected.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a standalone container, whose output may be piped into a pager.
+const STALL_TIMEOUT_PATIENT: Duration = Duration::from_secs(7 * 86400);
+/// Room for the output that is still on its way when a program ends.
+const LAST_OUTPUT_BYTES: i32 = 1 << 20;
 
 /// One attached client.
 #[derive(Debug)]
@@ -24,6 +30,7 @@ pub(super) struct Listener {
     waiting: VecDeque<(bool, Vec<u8>)>,
     /// When the client last read something, or when output began to wait for it.
     moved: Instant,
+    stall_timeout: Duration,
     gone: bool,
 }
 
@@ -32,7 +39,30 @@ impl Listener {
         nonblocking(&stdout)?;
         nonblocking(&stderr)?;
         let (waiting, moved) = (VecDeque::new(), Instant::now());
-        Ok(Self { stdout: stdout.into(), stderr: stderr.into(), waiting, moved, gone: false })
+        Ok(Self {
+            stdout: stdout.into(),
+            stderr: stderr.into(),
+            waiting,
+            moved,
+            stall_timeout: STALL_TIMEOUT,
+            gone: false,
+        })
+    }
+
+    /// Lets the client hold up the program as the reader of a pipe does.
+    pub(super) fn patient(self) -> Self {
+        Self { stall_timeout: STALL_TIMEOUT_PATIENT, ..self }
+    }
+
+    /// Enlarges the pipes for the rest of an ended program's output. A slow client then gets all of
+    /// it, even if the container is removed at once.
+    pub(super) fn make_room(&mut self) {
+        if self.blocked().is_some() {
+            for pipe in [&self.stdout, &self.stderr] {
+                let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(LAST_OUTPUT_BYTES));
+            }
+            self.flush();
+        }
     }
 
     /// The pipe that must become writable before more output can be sent.
@@ -43,7 +73,7 @@ impl Listener {
 
     /// When the client is disconnected unless it reads.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.blocked().map(|_| self.moved + STALL_TIMEOUT)
+        self.blocked().map(|_| self.moved + self.stall_timeout)
     }
 
     /// Whether the client has left, or has read nothing for too long.
@@ -76,7 +106,7 @@ impl Listener {
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.gone = self.moved.elapsed() >= STALL_TIMEOUT;
+                    self.gone = self.moved.elapsed() >= self.stall_timeout;
                     break;
                 }
                 Err(_) => {

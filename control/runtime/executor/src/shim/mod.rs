@@ -5,6 +5,7 @@
 //! pipes and a signalfd. The contract with meshd is [`crate::contract`].
 
 mod api_relay;
+mod attach;
 mod child;
 mod conn;
 mod files;
@@ -28,7 +29,7 @@ use std::{
 use nix::{
     fcntl::OFlag,
     poll::{PollFd, PollFlags, PollTimeout, poll},
-    sched::{CloneFlags, unshare},
+    sched::{CloneFlags, setns, unshare},
     sys::{
         signal::{SigSet, Signal},
         signalfd::{SfdFlags, SignalFd},
@@ -52,6 +53,7 @@ use crate::{
     given::Given,
     oci::{self, Confinement},
     process::Stdio,
+    start_pipe::NotStarted,
     sys::{self, nonblocking},
     terminal::{self, Terminal},
 };
@@ -59,7 +61,7 @@ use crate::{
 /// Connections beyond this number are refused. It is a safety bound, not a tuning knob.
 const CONNECTIONS_MAX: usize = 64;
 /// The most connections for `exec` and attach. The rest are reserved for requests such as a stop.
-const SESSIONS_MAX: usize = 48;
+pub(crate) const SESSIONS_MAX: usize = 48;
 
 /// Written to standard output once the shim serves its socket. Any other output is an error
 /// message.
@@ -145,6 +147,8 @@ struct Shim {
     home_given: bool,
     /// The write end of the program's input if that stays open, or its terminal's master.
     input: Option<OwnedFd>,
+    /// The sockets of the clients that get `input` once the program runs.
+    input_requests: Vec<OwnedFd>,
     listener: UnixListener,
     signals: SignalFd,
     conns: Vec<Conn>,
@@ -192,7 +196,10 @@ impl Shim {
         // Fork the log process first, so that it reaches log servers through the host's network.
         let forward = spec.log.as_ref().map(Forward::start).transpose();
         let forward = what("start the log driver", forward)?.flatten();
-        if !spec.host_network {
+        if let Some(netns) = spec.standalone.as_ref().and_then(|run| run.netns.as_ref()) {
+            let netns = what("open the other container's network", File::open(netns))?;
+            what("join the other container's network", setns(netns, CloneFlags::CLONE_NEWNET))?;
+        } else if !spec.host_network {
             what("make a network namespace", unshare(CloneFlags::CLONE_NEWNET))?;
             // The resolver needs `lo` while the network is being attached.
             what("bring lo up", sys::loopback_up())?;
@@ -220,6 +227,7 @@ impl Shim {
             given: Given::default(),
             home_given: false,
             input: None,
+            input_requests: Vec::new(),
             listener,
             signals,
             conns: Vec::new(),
@@ -247,7 +255,8 @@ impl Shim {
         }
         if let Phase::Ended(exit) = &self.phase {
             let record = serde_json::to_vec(exit).unwrap_or_default();
-            if let Err(error) = write_atomic(&self.dir.exit(), &record) {
+            let write = if self.spec.is_volatile() { write_unsynced } else { write_atomic };
+            if let Err(error) = write(&self.dir.exit(), &record) {
                 eprintln!("task shim: write exit.json: {error}");
             }
             let response = Response::Status(ShimStatus::Exited { exit: exit.clone() });
@@ -276,25 +285,6 @@ impl Shim {
             }
             Err(message) => Some(Err(message)),
         };
-    }
-
-    /// Sends attached clients the remaining output, as long as they keep reading, and then the exit
-    /// status.
-    fn dismiss_listeners(&mut self) {
-        let code = match &self.phase {
-            Phase::Ended(exit) => exit.code,
-            _ => 128 + libc::SIGKILL,
-        };
-        for conn in &mut self.conns {
-            let Some(listener) = &mut conn.listener else { continue };
-            while let Some(pipe) = listener.blocked() {
-                let left = listener.deadline().map(until);
-                let mut fds = [PollFd::new(pipe, PollFlags::POLLOUT)];
-                let _ = poll(&mut fds, left.unwrap_or(PollTimeout::ZERO));
-                listener.flush();
-            }
-            conn.answer(&Response::Exited { code });
-        }
     }
 
     /// One iteration of the loop: polls, then serves the ready descriptors.
@@ -341,18 +331,6 @@ impl Shim {
             self.kill_at = None;
             self.kill_task();
         }
-    }
-
-    /// Closes the connections of listeners that were dropped, which would otherwise keep waiting.
-    fn dismiss_gone(&mut self) {
-        self.conns.retain_mut(|conn| {
-            let gone = conn.listener.as_ref().is_some_and(Listener::is_gone);
-            if gone {
-                let message = "the task's output was not read for too long: attach again";
-                conn.answer(&Response::error(message));
-            }
-            !gone
-        });
     }
 
     fn accept(&mut self) {
@@ -424,7 +402,10 @@ impl Shim {
                 }
                 None => self.signal_task(signal).map(|()| self.status()),
             },
-            Request::Exec { .. } | Request::ExecAs { .. } | Request::Attach
+            Request::Exec { .. }
+            | Request::ExecAs { .. }
+            | Request::Attach
+            | Request::AttachEarly { .. }
                 if self.sessions >= SESSIONS_MAX =>
             {
                 Err(format!("{SESSIONS_MAX} commands run in this task already: end some first"))
@@ -442,7 +423,7 @@ impl Shim {
                     Err(message) => Err(message),
                 }
             }
-            Request::Attach => match self.attach(fds) {
+            Request::Attach | Request::AttachEarly { .. } => match self.attach(&request, fds) {
                 Ok(listener) => {
                     conn.listener = Some(listener);
                     self.sessions += 1;
@@ -477,12 +458,14 @@ impl Shim {
         match self.run_program() {
             Ok(pid) => {
                 self.phase = Phase::Running(pid);
+                self.give_input();
                 write_unsynced(&self.dir.pid(), pid.to_string().as_bytes())
                     .map_err(|error| format!("cannot write the pid file: {error}"))
             }
-            Err(message) => {
-                self.phase = Phase::Ended(self.ended(127, Some(message.clone())));
-                Err(message)
+            Err(NotStarted { code, text }) => {
+                let code = if self.spec.standalone.is_some() { code } else { 127 };
+                self.phase = Phase::Ended(self.ended(code, Some(text.clone())));
+                Err(text)
             }
         }
     }
@@ -538,7 +521,7 @@ impl Shim {
     }
 
     /// Runs the task's program, on the host or in a container.
-    fn run_program(&mut self) -> Result<Pid, String> {
+    fn run_program(&mut self) -> Result<Pid, NotStarted> {
         let made = self.made.take().transpose()?;
         if made.is_none() && self.spec.container.is_none() {
             let (stdio, _) = self.streams().map_err(no_streams)?;
@@ -590,22 +573,6 @@ impl Shim {
         (conn.exec, conn.entered, conn.start) = (Some(helper), true, Some(start.into()));
         self.sessions += 1;
         Ok(())
-    }
-
-    /// Attaches a client to the program's output, and to its input if that stays open.
-    fn attach(&self, fds: Vec<OwnedFd>) -> Result<Listener, String> {
-        if !matches!(self.phase, Phase::Running(_)) {
-            return Err("the task is not running".to_owned());
-        }
-        let [socket, stdout, stderr] = <[OwnedFd; 3]>::try_from(fds)
-            .map_err(|fds| format!("attach got {} descriptors", fds.len()))?;
-        let open = self.spec.container.as_ref().is_some_and(|asked| asked.stdin);
-        let given = match self.input.as_ref().filter(|_| open) {
-            Some(input) => terminal::give(socket.as_fd(), input.as_fd()),
-            None => Ok(()),
-        };
-        let listener = given.and_then(|()| Listener::new(stdout, stderr));
-        listener.map_err(|error| format!("cannot attach to the task: {error}"))
     }
 
     fn resize(&self, size: (u16, u16)) -> Result<(), String> {

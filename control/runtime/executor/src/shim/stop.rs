@@ -18,7 +18,12 @@ impl Shim {
         }
         let at = Instant::now() + grace.min(GRACE_MAX);
         self.kill_at = Some(self.kill_at.map_or(at, |old| old.min(at)));
-        self.signal_task(signal)
+        self.signal_task(signal)?;
+        if self.spec.standalone.is_some() {
+            // A paused container could not act on the signal. If this fails, SIGKILL still ends it.
+            let _ = self.cgroup.set_frozen(false);
+        }
+        Ok(())
     }
 
     /// Empties the signalfd, and acts on SIGTERM.

@@ -1,0 +1,143 @@
+//! Clients that attach to a standalone container before it starts, as `docker run` does.
+//!
+//! Such a client gets its pipes at once. Their other ends wait here, and reach the shim before the
+//! request to start does, so the client misses no output.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use async_trait::async_trait;
+use mesh_types::TaskId;
+use nix::{fcntl::OFlag, unistd::pipe2};
+use tokio::{net::unix::pipe, sync::oneshot};
+
+use crate::{
+    ExecControl, ExecSession, ExecutorError,
+    client::{self, Conn},
+    contract::{Request, TaskDir},
+    shim::SESSIONS_MAX,
+    sys::nonblocking,
+};
+
+/// The clients that wait for each container's next run.
+#[derive(Debug, Default)]
+pub(crate) struct Waiting(Mutex<BTreeMap<TaskId, Vec<Client>>>);
+
+/// The container's ends of one session.
+#[derive(Debug)]
+struct Client {
+    stdin: Option<pipe::Receiver>,
+    stdout: OwnedFd,
+    stderr: OwnedFd,
+    control: oneshot::Sender<Box<dyn ExecControl>>,
+}
+
+impl Waiting {
+    fn clients(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Client>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens a session that is silent until [`Self::connect`].
+    pub(crate) fn add(&self, task: TaskId, with_stdin: bool) -> io::Result<ExecSession> {
+        let (stdin_ours, stdin) = pipe::pipe()?;
+        let (stdout_ours, stdout) = pipe2(OFlag::O_CLOEXEC)?;
+        let (stderr_ours, stderr) = pipe2(OFlag::O_CLOEXEC)?;
+        let (control, pending) = oneshot::channel();
+        let mut all = self.clients();
+        let clients = all.entry(task).or_default();
+        clients.retain(|client| !client.control.is_closed());
+        if clients.len() >= SESSIONS_MAX {
+            let reason = format!("{SESSIONS_MAX} clients wait for its start already: end some");
+            return Err(io::Error::other(reason));
+        }
+        clients.push(Client { stdin: with_stdin.then_some(stdin), stdout, stderr, control });
+        Ok(ExecSession {
+            stdin: stdin_ours,
+            stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
+            stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
+            terminal: None,
+            control: Box::new(Control { task, pending: Some(pending), connected: None }),
+        })
+    }
+
+    /// Hands the waiting clients to the shim. It serves its connections in the order of their
+    /// arrival, so a later request finds the clients attached.
+    pub(crate) async fn connect(&self, task: TaskId, dir: &TaskDir) {
+        let clients = self.clients().remove(&task).unwrap_or_default();
+        for client in clients {
+            if let Err(error) = client.connect(task, dir).await {
+                tracing::debug!(%task, %error, "cannot attach a client");
+            }
+        }
+    }
+
+    /// Ends the waiting sessions, since no run will come.
+    pub(crate) fn dismiss(&self, task: TaskId) {
+        self.clients().remove(&task);
+    }
+}
+
+impl Client {
+    async fn connect(self, task: TaskId, dir: &TaskDir) -> io::Result<()> {
+        if self.control.is_closed() {
+            return Ok(());
+        }
+        let (ours, theirs) = UnixStream::pair()?;
+        let request = Request::AttachEarly { stdin: self.stdin.is_some() };
+        let fds = [theirs.into(), self.stdout, self.stderr];
+        let conn = Conn::open_with_fds(dir, &request, &fds).await?;
+        let _ = self.control.send(client::control(task, conn));
+        if let Some(stdin) = self.stdin {
+            tokio::spawn(forward_input(stdin, ours));
+        }
+        Ok(())
+    }
+}
+
+/// Copies a client's input to the program, whose own descriptor arrives on `socket` once it runs.
+/// After an error the client's writes fail.
+async fn forward_input(mut stdin: pipe::Receiver, socket: UnixStream) -> io::Result<()> {
+    let Some(input) = client::receive_fd(socket).await? else { return Ok(()) };
+    nonblocking(&input)?;
+    let mut input = pipe::Sender::from_owned_fd_unchecked(input)?;
+    tokio::io::copy(&mut stdin, &mut input).await.map(drop)
+}
+
+/// The control of a session whose connection to the shim may not exist yet.
+#[derive(Debug)]
+struct Control {
+    task: TaskId,
+    pending: Option<oneshot::Receiver<Box<dyn ExecControl>>>,
+    connected: Option<Box<dyn ExecControl>>,
+}
+
+impl Control {
+    /// This method is cancel-safe.
+    async fn connected(&mut self) -> Result<&mut Box<dyn ExecControl>, ExecutorError> {
+        if let Some(pending) = &mut self.pending {
+            self.connected = pending.await.ok();
+            self.pending = None;
+        }
+        self.connected.as_mut().ok_or(ExecutorError::Lost(self.task))
+    }
+}
+
+#[async_trait]
+impl ExecControl for Control {
+    async fn signal(&mut self, signal: i32) -> Result<(), ExecutorError> {
+        self.connected().await?.signal(signal).await
+    }
+
+    /// Returns at once, because the client starts the container only when it is attached.
+    async fn started(&mut self) -> Result<(), ExecutorError> {
+        Ok(())
+    }
+
+    async fn wait(&mut self) -> Result<i32, ExecutorError> {
+        self.connected().await?.wait().await
+    }
+}

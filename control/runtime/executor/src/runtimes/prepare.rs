@@ -1,0 +1,350 @@
+//! Prepares a task: derives its shim's spec, writes its directory, and starts the shim.
+
+use std::{
+    fs, io,
+    os::{fd::AsRawFd, unix::fs::DirBuilderExt},
+    process::Stdio,
+    time::Duration,
+};
+
+use mesh_types::{
+    Cause, Failure, TaskId, container::HostEntry, spec::Runtime, task::TaskAssignment,
+};
+use tokio::{io::AsyncReadExt, process::Command, time::timeout};
+
+use super::{Runtimes, standalone::share_etc};
+use crate::{
+    ExecutorError, HealthCheck, Image, ImageHealth, Prepared, TaskContext, TaskFile, apparmor,
+    cgroup::{Cgroup, Hierarchies, Plan},
+    contract::{self, ShimLog, ShimSpec, StopPolicy, TaskDir},
+    given, log_server, mounts,
+    program::{self, Program},
+    rerun, shim,
+};
+
+/// The timeout for a shim to become ready.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What follows from a task and its image, before anything is created for it.
+pub(super) struct Described {
+    /// The spec, still without mounts.
+    pub(super) spec: ShimSpec,
+    pub(super) image: Option<Image>,
+    limits: Plan,
+    health: Option<HealthCheck>,
+}
+
+impl Runtimes {
+    pub(super) async fn prepare_task(
+        &self,
+        task: &TaskAssignment,
+        context: &TaskContext,
+    ) -> Result<Prepared, ExecutorError> {
+        let described = self.describe(task, context).await?;
+        let dir = self.dir(task.id);
+        if task.standalone.is_some() {
+            // The mark protects the writable layer, and a power cut may have lost it.
+            self.mark_standalone(task.id).await?;
+        }
+        let _no_views = crate::view::exclude(&dir).await?;
+        let again = task.standalone.is_some() || dir.spec().exists();
+        self.clear(task.id, again).await?;
+        let prepared = self.set_up(task, context, described).await;
+        if prepared.is_err() {
+            self.abandon(task.id, again).await;
+        }
+        prepared
+    }
+
+    pub(super) async fn describe(
+        &self,
+        task: &TaskAssignment,
+        context: &TaskContext,
+    ) -> Result<Described, ExecutorError> {
+        let (program, image) = match task.spec.runtime {
+            Runtime::Process => (program::of_host(task, context), None),
+            Runtime::Oci => match self.images.find(task).await {
+                Ok(image) => (program::of_image(task, context, &image), Some(image)),
+                Err(reason) => (Err(reason), None),
+            },
+        };
+        let of_image = match task.spec.runtime {
+            Runtime::Process => ImageHealth::default(),
+            Runtime::Oci => self.images.health(task),
+        };
+        let health = HealthCheck::of(task.spec.container.health.as_ref(), &of_image);
+        let Program { argv, env, dir: program_dir, mut container } =
+            program.map_err(ExecutorError::Prepare)?;
+        let log = self.log(task, context, &argv, &env, image.as_ref());
+        let log = log.map_err(ExecutorError::Prepare)?;
+        let limits = self.limits(task)?;
+        if let Some(container) = &mut container {
+            for (name, limit) in &self.config.ulimits {
+                container.ulimits.entry(name.clone()).or_insert(*limit);
+            }
+        }
+        let docker = self.config.docker_paths.as_ref();
+        // As in Docker, only json-file logs are linked. A collector would otherwise ship lines
+        // again that another driver has sent.
+        let json =
+            log.as_ref().is_none_or(|(_, log)| ["", "json-file"].contains(&&*log.driver.name));
+        let spec = ShimSpec {
+            id: task.id,
+            argv,
+            env,
+            dir: program_dir,
+            hostname: context.hostname.clone(),
+            cgroup: self.cgroup(task.id),
+            twins: limits.twins.clone(),
+            log_bytes_max: log.as_ref().map_or(self.config.log_bytes_max, |(bytes, _)| *bytes),
+            log: log.map(|(_, log)| log),
+            container,
+            host_network: task.spec.host_network,
+            api: None,
+            log_links: docker.filter(|_| json).map(|paths| paths.logs_of(task.id)),
+            stop: Some(StopPolicy::of(&task.spec)),
+            standalone: None,
+        };
+        Ok(Described { spec, image, limits, health })
+    }
+
+    pub(super) fn limits(&self, task: &TaskAssignment) -> Result<Plan, ExecutorError> {
+        let cgroup = self.cgroup(task.id);
+        let mut limits = task.spec.resources.limits;
+        if limits.pids > 0 && task.spec.runtime == Runtime::Process {
+            // Allow one more process for our own init.
+            limits.pids = limits.pids.saturating_add(1);
+        }
+        let limits = self.hierarchies.plan(&cgroup, &limits, (&task.spec.container).into());
+        limits.map_err(ExecutorError::Prepare)
+    }
+
+    /// Acquires a container's volumes, checks its bind sources, and adds both to `spec`.
+    pub(super) async fn add_mounts(
+        &self,
+        task: &TaskAssignment,
+        image: Option<Image>,
+        spec: &mut ShimSpec,
+    ) -> Result<(), ExecutorError> {
+        let (Some(container), Some(image)) = (&mut spec.container, image) else { return Ok(()) };
+        let (dir, paths) = (self.dir(task.id), self.config.docker_paths.as_ref());
+        let docker = paths.map(|paths| (paths.clone(), dir.clone()));
+        let earlier =
+            rerun::volumes(&dir).map_err(|error| ExecutorError::io("read", &dir.spec(), error))?;
+        let ready = mounts::ready(task, image, self.config.volumes.clone(), docker, &earlier).await;
+        container.mounts.extend(
+            ready.map_err(|reason| ExecutorError::Failed(Failure::new(Cause::Mount, reason)))?,
+        );
+        let api = mounts::binds(&container.mounts, &dir.api_socket());
+        spec.api = paths.filter(|_| api).map(|paths| paths.socket.clone());
+        Ok(())
+    }
+
+    /// The part of the preparation that a failure must undo.
+    async fn set_up(
+        &self,
+        task: &TaskAssignment,
+        context: &TaskContext,
+        described: Described,
+    ) -> Result<Prepared, ExecutorError> {
+        let Described { mut spec, image, limits, health } = described;
+        let dir = self.dir(task.id);
+        let network_owner = match &task.standalone {
+            Some(asked) => self.add_run(asked, &mut spec)?,
+            None => None,
+        };
+        self.add_mounts(task, image, &mut spec).await?;
+        let written = {
+            let (dir, context, hierarchies) =
+                (dir.clone(), context.clone(), self.hierarchies.clone());
+            let hosts = task.spec.container.hosts.clone();
+            let lay_out = move || {
+                if let Some(container) = &mut spec.container {
+                    container.apparmor =
+                        apparmor::profile(&container.privileges).map_err(ExecutorError::Prepare)?;
+                }
+                Self::lay_out(&dir, spec, &context, &limits, &hierarchies, &hosts)?;
+                let shared = network_owner.map_or(Ok(()), |owner| share_etc(&owner, &dir));
+                shared.map_err(|error| ExecutorError::io("link the files in", &dir.etc(), error))
+            };
+            tokio::task::spawn_blocking(lay_out).await
+        };
+        written
+            .map_err(|error| ExecutorError::io("write", dir.path(), io::Error::other(error)))??;
+        self.start_shim(task.id, &context.files).await?;
+        let netns =
+            Self::netns(&dir).map_err(|error| ExecutorError::io("read", &dir.shim_pid(), error))?;
+        Ok(Prepared { netns, health })
+    }
+
+    /// Cleans up after a failed `prepare`.
+    async fn abandon(&self, task: TaskId, again: bool) {
+        if let Err(error) = self.clear(task, again).await {
+            tracing::warn!(%task, %error, "cannot clean up after prepare");
+        }
+        if again {
+            self.ended(task).await;
+        }
+    }
+
+    /// The size limit of each of a task's two log files, and its log driver. `None` means that the
+    /// output goes only to those files, with the default settings.
+    fn log(
+        &self,
+        task: &TaskAssignment,
+        context: &TaskContext,
+        argv: &[String],
+        env: &[String],
+        image: Option<&Image>,
+    ) -> Result<Option<(u64, ShimLog)>, String> {
+        let own = &self.config.log_driver;
+        let driver = match &task.spec.container.log {
+            None => own.clone(),
+            Some(asked) if asked.name.is_empty() => {
+                let mut driver = own.clone();
+                driver.options.extend(asked.options.clone());
+                if driver.name.is_empty() {
+                    driver.name = "json-file".to_owned();
+                }
+                driver
+            }
+            Some(asked) => asked.clone(),
+        };
+        if driver.options.is_empty() && ["", "json-file"].contains(&driver.name.as_str()) {
+            return Ok(None);
+        }
+        let logging = driver.check()?;
+        let labels = image.and_then(|image| image.config.config().as_ref()?.labels().clone());
+        let image_labels = labels.into_iter().flatten().collect();
+        let image_id = image.and_then(|_| self.images.id(task));
+        let origin = log_server::Origin { argv, env, image_id, image_labels };
+        let writer = log_server::writer(task, context, &self.config.node_name, origin, &logging)?;
+        let bytes = logging.kept_bytes.map_or(self.config.log_bytes_max, |bytes| bytes / 2);
+        Ok(Some((bytes, ShimLog { driver, writer })))
+    }
+
+    /// Writes the task directory and sets the task's limits.
+    fn lay_out(
+        dir: &TaskDir,
+        mut spec: ShimSpec,
+        context: &TaskContext,
+        limits: &Plan,
+        hierarchies: &Hierarchies,
+        hosts: &[HostEntry],
+    ) -> Result<(), ExecutorError> {
+        let unwritten = |error| ExecutorError::io("write the task directory", dir.path(), error);
+        Self::write_dir(dir, &spec, context, hosts).map_err(unwritten)?;
+        let cgroup = Cgroup::new(&spec.cgroup);
+        cgroup.create().map_err(|error| ExecutorError::io("make", cgroup.path(), error))?;
+        limits
+            .apply(&cgroup)
+            .map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))?;
+        // A host program without limits has nothing to read from the controllers.
+        if spec.container.is_some() || limits.limits_anything() {
+            // A host program has every capability.
+            let real_time = spec.container.as_ref().is_none_or(crate::oci::allows_real_time);
+            spec.twins.extend(hierarchies.add_controllers(&spec.cgroup, real_time));
+            spec.twins.sort();
+            spec.twins.dedup();
+        }
+        rerun::write_spec(dir, &spec).map_err(unwritten)
+    }
+
+    fn write_dir(
+        dir: &TaskDir,
+        spec: &ShimSpec,
+        context: &TaskContext,
+        hosts: &[HostEntry],
+    ) -> io::Result<()> {
+        make_dir(dir)?;
+        fs::write(dir.version(), contract::VERSION.to_string())?;
+        fs::create_dir(dir.etc())?;
+        fs::write(dir.etc().join("resolv.conf"), &context.resolv_conf)?;
+        fs::write(dir.etc().join("hostname"), format!("{}\n", context.hostname))?;
+        fs::write(dir.etc().join("hosts"), hosts_file(context, hosts, spec.host_network))
+    }
+
+    /// Starts the shim, passes it the secret and config files, and waits until it reports
+    /// readiness.
+    async fn start_shim(&self, task: TaskId, files: &[TaskFile]) -> Result<(), ExecutorError> {
+        let dir = self.dir(task);
+        let files = given::input(files).map_err(|error| {
+            ExecutorError::io("hand its files to the shim in", dir.path(), error)
+        })?;
+        let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
+        let log = fs::File::create(dir.shim_log())
+            .map_err(|error| ExecutorError::io("create", &dir.shim_log(), error))?;
+        // Not earlier: the kernel creates no cgroup while a move is waiting.
+        self.moves.begin();
+        let mut child = Command::new(program)
+            .arg0("meshd")
+            .arg("task-shim")
+            .arg(dir.path())
+            .env_clear()
+            .current_dir("/")
+            .stdin(files)
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .spawn()
+            .map_err(|error| {
+                ExecutorError::io("start a shim with", &self.config.shim_program, error)
+            })?;
+        let mut word = String::new();
+        let read = async {
+            if let Some(stdout) = &mut child.stdout {
+                stdout.take(64 * 1024).read_to_string(&mut word).await?;
+            }
+            Ok::<(), io::Error>(())
+        };
+        let outcome = timeout(PREPARE_TIMEOUT, read).await;
+        let ready = word == shim::READY;
+        if !ready {
+            let _ = child.start_kill();
+        }
+        // Reap the shim whenever it exits. After a restart of meshd it is no longer our child.
+        tokio::spawn(async move { child.wait().await });
+        match outcome {
+            Ok(Ok(())) if ready => Ok(()),
+            Ok(Ok(())) if word.is_empty() => {
+                let log = fs::read_to_string(dir.shim_log()).unwrap_or_default();
+                Err(ExecutorError::Prepare(format!(
+                    "the task's shim ended at once: {}",
+                    log.trim()
+                )))
+            }
+            Ok(Ok(())) => Err(ExecutorError::Prepare(word.trim().to_owned())),
+            Ok(Err(error)) => Err(ExecutorError::Prepare(format!("the task's shim: {error}"))),
+            Err(_) => Err(ExecutorError::Prepare(format!(
+                "the task's shim was not ready after {} s",
+                PREPARE_TIMEOUT.as_secs()
+            ))),
+        }
+    }
+}
+
+/// Creates a task's directory, unless it exists.
+pub(super) fn make_dir(dir: &TaskDir) -> io::Result<()> {
+    if let Some(all) = dir.path().parent() {
+        fs::create_dir_all(all)?;
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.path())
+}
+
+/// The task's `/etc/hosts`, in Docker's order. Resolvers take the first line of a name, so the
+/// user's lines win over the task's own addresses, but not over those of the node's file.
+fn hosts_file(context: &TaskContext, asked: &[HostEntry], host_network: bool) -> String {
+    const USUAL: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
+                         fe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\
+                         ff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
+    let (mut own, mut users) = (String::new(), String::new());
+    for (address, names) in &context.hosts {
+        own.push_str(&match names.split_once('.') {
+            Some((short, _)) if !host_network => format!("{address}\t{names} {short}\n"),
+            _ => format!("{address}\t{names}\n"),
+        });
+    }
+    for HostEntry { address, names } in asked {
+        users.push_str(&format!("{address}\t{}\n", names.join(" ")));
+    }
+    if host_network { format!("{USUAL}{own}{users}") } else { format!("{USUAL}{users}{own}") }
+}

@@ -1,0 +1,140 @@
+//! What only standalone containers need: creation without a start, another container's network,
+//! pausing, and new limits while they run.
+
+use std::{fs, io, time::Duration};
+
+use mesh_types::{TaskId, standalone::Standalone, task::TaskAssignment};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{
+    ANSWER_TIMEOUT, Runtimes, blocking,
+    prepare::{Described, make_dir},
+};
+use crate::{
+    Executor as _, ExecutorError, TaskContext,
+    cgroup::Cgroup,
+    contract::{ShimSpec, StandaloneSpec, TaskDir},
+    rerun,
+};
+
+const FREEZE_POLL: Duration = Duration::from_millis(1);
+
+impl Runtimes {
+    /// Holds a container's image, makes its volumes, and writes the spec that names both.
+    pub(super) async fn create_files(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
+        // A start usually follows at once, and the kernel's delay can pass meanwhile.
+        self.moves.begin();
+        self.fetch(task, &watch::Sender::default()).await?;
+        let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
+        let context = TaskContext { hostname, ..TaskContext::default() };
+        let Described { mut spec, image, .. } = self.describe(task, &context).await?;
+        self.mark_standalone(task.id).await?;
+        self.add_mounts(task, image, &mut spec).await?;
+        let dir = self.dir(task.id);
+        let written = blocking(move || rerun::write_spec(&dir, &spec)).await;
+        written.map_err(|error| ExecutorError::io("write", &self.dir(task.id).spec(), error))?;
+        self.ended(task.id).await;
+        Ok(())
+    }
+
+    /// Creates the container's directory with its mark, unless both exist.
+    pub(super) async fn mark_standalone(&self, task: TaskId) -> Result<(), ExecutorError> {
+        let dir = self.dir(task);
+        if dir.is_standalone() {
+            return Ok(());
+        }
+        let mark = move || make_dir(&dir).and_then(|()| fs::write(dir.standalone_mark(), ""));
+        blocking(mark)
+            .await
+            .map_err(|error| ExecutorError::io("make", self.dir(task).path(), error))
+    }
+
+    /// Completes the spec of a run. Returns the directory of the container whose network it joins.
+    pub(super) fn add_run(
+        &self,
+        asked: &Standalone,
+        spec: &mut ShimSpec,
+    ) -> Result<Option<TaskDir>, ExecutorError> {
+        let Standalone { stdin_once, auto_remove, network_of, run: _ } = *asked;
+        let run = spec.standalone.insert(StandaloneSpec { stdin_once, auto_remove, netns: None });
+        let Some(owner) = network_of else { return Ok(None) };
+        if !self.is_running(owner) {
+            return Err(ExecutorError::Prepare(format!(
+                "cannot join the network of container {}, which is not running: start it first",
+                owner.hostname()
+            )));
+        }
+        let dir = self.dir(owner);
+        let unread = |error| ExecutorError::io("find the network in", dir.path(), error);
+        run.netns = Some(Self::netns(&dir).map_err(unread)?);
+        if let Some(owner) = TaskDir::read_json::<ShimSpec>(&dir.spec()).map_err(unread)? {
+            let own = format!("HOSTNAME={}", spec.hostname);
+            if let Some(entry) = spec.env.iter_mut().find(|entry| **entry == own) {
+                *entry = format!("HOSTNAME={}", owner.hostname);
+            }
+            (spec.hostname, spec.host_network) = (owner.hostname, owner.host_network);
+        }
+        let mut sysctls = spec.container.iter().flat_map(|container| container.sysctls.keys());
+        if let Some(name) = sysctls.find(|name| spec.host_network && name.starts_with("net")) {
+            return Err(ExecutorError::Prepare(format!(
+                "sysctl {name} would change the node, because container {} is on the host's \
+                 network: leave the sysctl out",
+                owner.hostname()
+            )));
+        }
+        Ok(Some(dir))
+    }
+
+    fn is_running(&self, task: TaskId) -> bool {
+        let dir = self.dir(task);
+        dir.pid().exists() && !dir.exit().exists() && self.shim_lives(task)
+    }
+
+    /// Freezes or thaws a container, and waits until the kernel has done so.
+    pub(super) async fn freeze(&self, task: TaskId, frozen: bool) -> Result<(), ExecutorError> {
+        let cgroup = Cgroup::new(self.cgroup(task));
+        let verb = if frozen { "freeze" } else { "thaw" };
+        let failed = |error| ExecutorError::io(verb, cgroup.path(), error);
+        cgroup.set_frozen(frozen).map_err(failed)?;
+        let settled = async {
+            while cgroup.is_frozen() != frozen && self.is_running(task) {
+                sleep(FREEZE_POLL).await;
+            }
+        };
+        if timeout(ANSWER_TIMEOUT, settled).await.is_err() {
+            // The other processes must not stay frozen after a pause that failed.
+            cgroup.set_frozen(false).map_err(failed)?;
+            let reason = "a process hangs in the kernel: see whether its files answer";
+            return Err(failed(io::Error::new(io::ErrorKind::TimedOut, reason)));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn update_limits(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
+        let plan = self.limits(task)?;
+        if !self.is_running(task.id) {
+            return Ok(());
+        }
+        let dir = self.dir(task.id);
+        let lifts_pids = task.spec.resources.limits.pids == 0;
+        let update = move || {
+            let spec: ShimSpec = TaskDir::read_json(&dir.spec())?.ok_or(io::ErrorKind::NotFound)?;
+            Cgroup::new(spec.cgroup).update(&plan, &spec.twins, lifts_pids)
+        };
+        let updated = blocking(update).await;
+        updated.map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))
+    }
+}
+
+/// Replaces a container's `hosts`, `hostname` and `resolv.conf` by those of the network's owner.
+/// Hard links show the owner's later changes, and survive its removal.
+pub(super) fn share_etc(owner: &TaskDir, dir: &TaskDir) -> io::Result<()> {
+    ["hosts", "hostname", "resolv.conf"].iter().try_for_each(|name| {
+        let own = dir.etc().join(name);
+        fs::remove_file(&own)?;
+        fs::hard_link(owner.etc().join(name), own)
+    })
+}
