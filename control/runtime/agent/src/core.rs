@@ -8,7 +8,8 @@
 //! This file defines the state. `steps` defines the steps, `next` chooses the next step, and
 //! `outcomes` handles its result. `polls` polls sockets, `testing` schedules health checks,
 //! `restore` resumes after a restart, `interrupt` stops tasks when the machine shuts down, and
-//! `views` exposes the tasks to the rest of the daemon.
+//! `views` exposes the tasks to the rest of the daemon. `runs` has what is special about
+//! standalone containers.
 //!
 //! Tasks are independent of each other, with one exception: see `writers`.
 
@@ -18,6 +19,7 @@ mod next;
 mod outcomes;
 mod polls;
 mod restore;
+mod runs;
 mod steps;
 mod testing;
 mod views;
@@ -35,7 +37,7 @@ use mesh_types::{
     Cause, Failure, Protocol, TaskId,
     resources::Bytes,
     spec::Runtime,
-    task::{InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
+    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
 };
 
 pub use self::health::{Health, HealthResult, HealthStatus};
@@ -80,12 +82,23 @@ enum Busy {
     Pause,
 }
 
+/// Who assigns a task. A set from one source never affects the tasks of the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    Cluster,
+    /// The node's store of standalone containers.
+    Local,
+}
+
 #[derive(Debug)]
 struct Task {
+    source: Source,
     /// `None` if the task was found on disk without an assignment. A task that has left the node's
     /// set keeps its last assignment, with `Remove` as the desired state, so that it is stopped
     /// with its service's settings.
     assignment: Option<TaskAssignment>,
+    /// The run of a standalone container that begins when the current run has ended.
+    next_run: Option<Box<TaskAssignment>>,
     /// The task is in the node's assigned set.
     named: bool,
     /// The task has ended, and the managers want its output retained.
@@ -95,6 +108,10 @@ struct Task {
     process: Process,
     netns: Option<PathBuf>,
     attached: Attached,
+    /// The leases of a standalone container's attach in progress.
+    attaching: Option<Vec<EndpointLease>>,
+    /// The leases and the result of its last attach.
+    last_attach: Option<(Vec<EndpointLease>, Result<(), Failure>)>,
     /// The task may have files on disk.
     files: bool,
     /// The task restarts under the same id, so it has output and volumes from an earlier run.
@@ -131,13 +148,17 @@ struct Task {
 impl Task {
     fn new() -> Self {
         Self {
+            source: Source::Cluster,
             assignment: None,
+            next_run: None,
             named: false,
             kept: false,
             fetched: false,
             process: Process::Absent,
             netns: None,
             attached: Attached::No,
+            attaching: None,
+            last_attach: None,
             files: false,
             ran_before: false,
             busy: None,
@@ -217,9 +238,11 @@ impl Task {
 pub(super) struct Core {
     tasks: BTreeMap<TaskId, Task>,
     actions: VecDeque<Action>,
-    /// A complete task set has arrived. Until then, tasks without an assignment are left alone:
-    /// they may still be assigned to this node, and only the state file was lost.
+    /// The managers have sent a complete set. Until then, tasks without an assignment are left
+    /// alone: they may still be assigned to this node, and only the state file was lost.
     assigned: bool,
+    /// The sources that are not ready yet. No step runs for their tasks.
+    held: BTreeSet<Source>,
     /// The tasks that changed since the last [`Core::take_changed`]. A socket poll alone does not
     /// count as a change.
     changed: BTreeSet<TaskId>,
@@ -243,8 +266,33 @@ pub(super) enum Managers {
 
 impl Core {
     /// Handles assignments from the managers: first the complete set, then changes to it.
-    pub(super) fn handle_assign(&mut self, now_ms: u64, set: TaskSet) {
+    pub(super) fn handle_assign(&mut self, now_ms: u64, mut set: TaskSet) {
         self.assigned = true;
+        set.assigned.retain(|assignment| assignment.standalone.is_none());
+        self.assign(now_ms, Source::Cluster, set);
+    }
+
+    /// As [`Self::handle_assign`], for the local store.
+    pub(super) fn handle_assign_local(&mut self, now_ms: u64, set: TaskSet) {
+        if set.gone.is_none() {
+            self.held.remove(&Source::Local);
+        }
+        self.assign(now_ms, Source::Local, set);
+    }
+
+    /// Resumes the cluster's tasks, since the node's membership is ready.
+    pub(super) fn handle_join(&mut self, now_ms: u64) {
+        self.held.remove(&Source::Cluster);
+        self.advance_all(now_ms);
+    }
+
+    /// Stops and removes the cluster's tasks, even if they are held.
+    pub(super) fn handle_leave(&mut self, now_ms: u64) {
+        self.held.remove(&Source::Cluster);
+        self.handle_assign(now_ms, TaskSet::default());
+    }
+
+    fn assign(&mut self, now_ms: u64, source: Source, set: TaskSet) {
         let TaskSet { assigned, ended, gone } = set;
         // A complete set has no `gone` list: every task that it does not name is gone.
         let mut named: BTreeMap<TaskId, Option<TaskAssignment>> = gone
@@ -254,8 +302,15 @@ impl Core {
             .map(|id| (id, None))
             .collect();
         named.extend(assigned.into_iter().map(|assignment| (assignment.id, Some(assignment))));
+        named.retain(|id, assignment| {
+            // A power cut may have taken the mark from a standalone container's directory.
+            let claims = source == Source::Local && assignment.is_some();
+            let is_own =
+                |task: &Task| task.source == source || (claims && task.assignment.is_none());
+            self.tasks.get(id).is_none_or(is_own)
+        });
         let ids: Vec<TaskId> = named.keys().copied().collect();
-        for (id, assignment) in named {
+        for (id, mut assignment) in named {
             let is_new = !self.tasks.contains_key(&id);
             if is_new && assignment.is_none() {
                 continue;
@@ -263,7 +318,10 @@ impl Core {
             let task = self.tasks.entry(id).or_insert_with(Task::new);
             task.named = assignment.is_some();
             task.kept = ended.contains(&id);
-            if let Some(mut assignment) = assignment {
+            task.next_run = None;
+            if let Some(container) = assignment.take_if(|_| source == Source::Local) {
+                task.assign_run(container);
+            } else if let Some(mut assignment) = assignment {
                 // A removed service has no labels, but the templates of its mounts may use them.
                 if let Some(old) = task.assignment.take()
                     && assignment.desired == TaskState::Remove
@@ -348,6 +406,10 @@ impl Core {
         Some(task.end.as_ref().unwrap_or(&task.status))
     }
 
+    pub(super) fn is_standalone(&self, id: TaskId) -> bool {
+        self.tasks.get(&id).is_some_and(Task::is_standalone)
+    }
+
     /// Returns the tasks that may need to be persisted or published since the last call.
     pub(super) fn take_changed(&mut self) -> BTreeSet<TaskId> {
         std::mem::take(&mut self.changed)
@@ -361,6 +423,10 @@ impl Core {
     /// Decides the next step of one task.
     fn advance(&mut self, now_ms: u64, id: TaskId) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
+        if self.held.contains(&task.source) {
+            return;
+        }
+        task.notice_new_leases();
         if task.process == Process::Running && !task.watched {
             task.watched = true;
             self.actions.push_back(Action { task: id, step: Step::Watch, after: Duration::ZERO });
@@ -372,7 +438,8 @@ impl Core {
             let step = Step::Test(Box::new(test));
             self.actions.push_back(Action { task: id, step, after });
         }
-        if task.busy.is_some() || (task.assignment.is_none() && !self.assigned) {
+        let may_be_assigned = !self.assigned && !task.is_standalone();
+        if task.busy.is_some() || (task.assignment.is_none() && may_be_assigned) {
             return;
         }
         if self.shutting_down && task.waits_for_boot(self.managers, now_ms) {
@@ -383,6 +450,8 @@ impl Core {
             task.busy = Some(busy);
             let after = task.step_delay(busy);
             self.actions.push_back(Action { task: id, step, after });
+        } else if task.begin_next_run(now_ms) {
+            self.advance(now_ms, id);
         } else if !task.named && !task.only_output_remains() && task.process != Process::Running {
             self.tasks.remove(&id);
         }

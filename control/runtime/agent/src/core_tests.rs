@@ -14,6 +14,8 @@ use super::*;
 mod histories;
 #[path = "core/interrupt_tests.rs"]
 mod interrupt_tests;
+#[path = "core/runs_tests.rs"]
+mod runs_tests;
 #[path = "core/testing_tests.rs"]
 mod testing_tests;
 #[path = "core/writers_tests.rs"]
@@ -26,6 +28,12 @@ pub(crate) fn task(number: u128, desired: TaskState) -> TaskAssignment {
 }
 
 impl Core {
+    fn restore(now_ms: u64, kept: Vec<Kept>, found: Vec<(TaskId, FoundState)>) -> Self {
+        let mut core = Self::restore_held(now_ms, kept, found, |_| false);
+        core.handle_join(now_ms);
+        core
+    }
+
     fn handle_whole(
         &mut self,
         now_ms: u64,

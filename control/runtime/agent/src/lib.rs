@@ -1,4 +1,5 @@
 //! The node's agent: runs the tasks that managers assign to this node, and reports their status.
+//! It runs the node's standalone containers in the same way, for the local store.
 //!
 //! `Core` decides, without IO. This module runs its steps through an [`Executor`] and a
 //! [`Plumber`], and feeds the outcomes back. Tasks advance in parallel. The last assignments are
@@ -13,6 +14,7 @@ mod resolv;
 mod restarts;
 mod shutdown;
 mod sockets;
+mod standalone;
 mod state_file;
 mod test;
 
@@ -32,12 +34,12 @@ use mesh_metrics::list;
 use mesh_types::{
     Cause, Failure, TaskId,
     container::HostEntry,
-    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
+    task::{EndpointLease, TaskAssignment, TaskSet, TaskState, TaskStatus},
     template,
 };
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
-    time::{sleep, timeout},
+    time::{sleep, timeout, timeout_at},
 };
 
 use self::{
@@ -63,13 +65,18 @@ const WATCH_RETRY: Duration = Duration::from_secs(1);
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 /// The most tasks that are removed concurrently. Each removal occupies a thread.
 const REMOVALS_MAX: usize = 8;
+/// How long the sync of a standalone container's change is put off, so that no start waits for it.
+const SYNC_DELAY: Duration = Duration::from_secs(1);
+/// How often a due health check looks whether its container is still paused.
+const PAUSED_POLL: Duration = Duration::from_millis(250);
 
 /// Attaches tasks to their networks. It enforces its own timeouts on `attach` and `detach`.
 #[async_trait]
 pub trait Plumber: Send + Sync {
     /// Attaches the interfaces of `task.leases` to `netns`, and returns once they carry traffic and
     /// names resolve. It is called again for a running task after a restart of meshd, and must then
-    /// leave existing interfaces unchanged.
+    /// leave existing interfaces unchanged. It is also called when the leases of a standalone
+    /// container change, and then adds and removes interfaces.
     ///
     /// # Errors
     /// The error is shown to the user. A task that is not running yet is rejected with it.
@@ -145,6 +152,8 @@ pub struct TaskView {
     pub netns: Option<PathBuf>,
     /// The task's health, if it has a health check.
     pub health: Option<Health>,
+    /// The result of attaching a standalone container's current leases, once there is one.
+    pub attached: Option<Result<(), Failure>>,
 }
 
 /// The tasks of this node at one moment.
@@ -154,7 +163,7 @@ pub struct AgentView {
     pub tasks: BTreeMap<TaskId, Arc<TaskView>>,
     /// Tasks that are no longer assigned. They are stopping, or their output is retained.
     pub left: BTreeMap<TaskId, Arc<TaskView>>,
-    /// Tasks that are no longer assigned and still have to be stopped or removed.
+    /// The cluster's tasks that are no longer assigned and still have to be stopped or removed.
     pub leaving: BTreeSet<TaskId>,
 }
 
@@ -163,6 +172,16 @@ impl AgentView {
     #[must_use]
     pub fn get(&self, task: TaskId) -> Option<&Arc<TaskView>> {
         self.tasks.get(&task).or_else(|| self.left.get(&task))
+    }
+
+    /// The assigned tasks, without the standalone containers.
+    pub fn cluster_tasks(&self) -> impl Iterator<Item = (&TaskId, &Arc<TaskView>)> {
+        self.tasks.iter().filter(|(_, task)| task.assignment.standalone.is_none())
+    }
+
+    /// Whether at most the retained output of the cluster's tasks is left.
+    fn is_released(&self) -> bool {
+        self.cluster_tasks().next().is_none() && self.leaving.is_empty()
     }
 }
 
@@ -177,6 +196,8 @@ pub struct AgentHandle {
     view: watch::Receiver<Arc<AgentView>>,
     executor: Arc<dyn Executor>,
     managed: Arc<watch::Sender<bool>>,
+    /// True from a join until a leave.
+    member: Arc<watch::Sender<bool>>,
 }
 
 impl std::fmt::Debug for AgentHandle {
@@ -187,7 +208,12 @@ impl std::fmt::Debug for AgentHandle {
 
 enum Input {
     Assign(TaskSet),
+    AssignLocal(TaskSet),
+    Join,
     Leave,
+    /// The cluster's tasks are gone. The channel is signalled when the state file has no trace of
+    /// them.
+    Purge(oneshot::Sender<()>),
     /// The machine shuts down. The channel is signalled when every task has stopped.
     ShutDown(oneshot::Sender<()>),
     Outcome(TaskId, Outcome),
@@ -201,6 +227,18 @@ impl Agent {
     /// When the persisted assignments cannot be read or the running tasks cannot be listed. Nothing
     /// has been changed in that case, and the tasks keep running.
     pub async fn start(
+        config: AgentConfig,
+        executor: Arc<dyn Executor>,
+        plumber: Arc<dyn Plumber>,
+    ) -> anyhow::Result<AgentHandle> {
+        Self::start_held(config, executor, plumber).await.inspect(AgentHandle::join)
+    }
+
+    /// As [`Self::start`], but leaves the cluster's tasks alone until [`AgentHandle::join`].
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_held(
         config: AgentConfig,
         executor: Arc<dyn Executor>,
         plumber: Arc<dyn Plumber>,
@@ -219,7 +257,8 @@ impl Agent {
         for task in kept.iter_mut().filter(|task| !lives.contains(&task.assignment.id)) {
             task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
         }
-        let core = Core::restore(now_ms(), kept, found);
+        let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
+        let core = Core::restore_held(now_ms(), kept, found, is_standalone);
         let (inputs, receiver) = mpsc::unbounded_channel();
         let (publisher, view) = watch::channel(Arc::default());
         let mut driver = Driver {
@@ -234,7 +273,7 @@ impl Agent {
             }),
             core,
             state_file: Arc::new(Mutex::new(state_file)),
-            unsynced: false,
+            sync_at: None,
             leaves: false,
             shut_down: None,
             // Weak, so that the driver ends with the last handle.
@@ -245,13 +284,34 @@ impl Agent {
         tokio::spawn(driver.run(receiver));
         // There is no session yet. That matters only if it lasts.
         let (managed, changes) = watch::channel(false);
-        tokio::spawn(report_reachability(changes, inputs.downgrade()));
-        Ok(AgentHandle { inputs, view, executor, managed: Arc::new(managed) })
+        let (member, membership) = watch::channel(false);
+        tokio::spawn(report_while_member(membership, changes, inputs.downgrade()));
+        Ok(AgentHandle {
+            inputs,
+            view,
+            executor,
+            managed: Arc::new(managed),
+            member: Arc::new(member),
+        })
+    }
+}
+
+/// Runs [`report_reachability`] anew for each membership.
+async fn report_while_member(
+    mut member: watch::Receiver<bool>,
+    managed: watch::Receiver<bool>,
+    inputs: mpsc::WeakUnboundedSender<Input>,
+) {
+    while member.wait_for(|member| *member).await.is_ok() {
+        tokio::select! {
+            () = report_reachability(managed.clone(), inputs.clone()) => return,
+            changed = member.changed() => if changed.is_err() { return },
+        }
     }
 }
 
 /// Reports to the core whether managers are reachable: `Lost` and `There` immediately, `Away` after
-/// a delay. They count as lost from the agent's start until a manager answers.
+/// a delay. They count as lost from the join until a manager answers.
 async fn report_reachability(
     mut managed: watch::Receiver<bool>,
     inputs: mpsc::WeakUnboundedSender<Input>,
@@ -283,6 +343,12 @@ async fn report_reachability(
 }
 
 impl AgentHandle {
+    /// Resumes the cluster's tasks, and accepts assignments again after [`Self::stop_all`].
+    pub fn join(&self) {
+        let _ = self.inputs.send(Input::Join);
+        self.member.send_replace(true);
+    }
+
     /// Sets whether this node has a session with a manager that follows a leader. After a while
     /// without one, the agent restarts ended tasks by their restart policies, until there is a
     /// session again.
@@ -338,23 +404,31 @@ impl AgentHandle {
     /// Waits at most `limit` for the managers to unassign all tasks, and for the tasks to be gone.
     pub async fn released(&self, limit: Duration) {
         let mut view = self.view.clone();
-        let gone = view.wait_for(|view| view.tasks.is_empty() && view.leaving.is_empty());
+        let gone = view.wait_for(|view| view.is_released());
         // `stop_all` stops the tasks that remain after the timeout.
         let _ = timeout(limit, gone).await;
     }
 
-    /// Stops and removes all tasks, for `swarm leave`. The agent accepts no tasks afterwards.
+    /// Stops and removes the cluster's tasks with their output, for `swarm leave`. Standalone
+    /// containers stay. The agent accepts no tasks from managers until [`Self::join`].
     ///
     /// # Errors
     /// When tasks remain after `limit`.
     pub async fn stop_all(&self, limit: Duration) -> anyhow::Result<()> {
         let _ = self.inputs.send(Input::Leave);
+        self.member.send_replace(false);
+        self.set_managed(false);
         let mut view = self.view.clone();
-        let gone = view.wait_for(|view| view.tasks.is_empty() && view.leaving.is_empty());
+        let gone = view.wait_for(|view| {
+            view.is_released()
+                && view.left.values().all(|task| task.assignment.standalone.is_some())
+        });
         let in_time = timeout(limit, gone).await.is_ok();
         let left = self.view.borrow().leaving.len();
         anyhow::ensure!(in_time, "{left} tasks are still ending after {} s", limit.as_secs());
-        Ok(())
+        let (waiter, purged) = oneshot::channel();
+        let _ = self.inputs.send(Input::Purge(waiter));
+        purged.await.context("the agent has ended")
     }
 }
 
@@ -363,8 +437,8 @@ struct Driver {
     runner: Arc<StepRunner>,
     core: Core,
     state_file: Arc<Mutex<StateFile>>,
-    /// A written change still needs a sync to survive a power cut.
-    unsynced: bool,
+    /// When the written changes are synced, if any of them must survive a power cut.
+    sync_at: Option<tokio::time::Instant>,
     /// The node is leaving. A session that is being aborted may still send assignments, which are
     /// ignored.
     leaves: bool,
@@ -387,18 +461,25 @@ impl Driver {
                 }
             }
             // The other steps run during the sync, since a power cut would end their tasks anyway.
-            if std::mem::take(&mut self.unsynced) {
+            let is_urgent = !waiting.is_empty() || self.shut_down.is_some();
+            if self.sync_at.take_if(|at| is_urgent || *at <= tokio::time::Instant::now()).is_some()
+            {
                 self.with_state_file(StateFile::sync).await;
             }
             waiting.into_iter().for_each(|action| self.spawn(action));
             if let Some(waiter) = self.shut_down.take_if(|_| self.core.is_shut_down()) {
                 let _ = waiter.send(());
             }
-            let Some(input) = receiver.recv().await else { return };
-            self.handle(input);
+            let received = match self.sync_at {
+                Some(at) => timeout_at(at, receiver.recv()).await,
+                None => Ok(receiver.recv().await),
+            };
+            let Ok(received) = received else { continue };
+            let Some(input) = received else { return };
+            self.handle(input).await;
             // Batch the queued inputs into the same write.
             while let Ok(input) = receiver.try_recv() {
-                self.handle(input);
+                self.handle(input).await;
             }
         }
     }
@@ -426,11 +507,20 @@ impl Driver {
         over.for_each(|task| self.runner.payloads.forget(*task));
     }
 
-    fn handle(&mut self, input: Input) {
+    async fn handle(&mut self, input: Input) {
         match input {
             Input::Leave => {
                 self.leaves = true;
-                self.core.handle_assign(now_ms(), TaskSet::default());
+                self.core.handle_leave(now_ms());
+            }
+            Input::Join => {
+                self.leaves = false;
+                self.core.handle_join(now_ms());
+            }
+            Input::AssignLocal(set) => self.core.handle_assign_local(now_ms(), set),
+            Input::Purge(waiter) => {
+                self.with_state_file(StateFile::purge).await;
+                let _ = waiter.send(());
             }
             Input::ShutDown(waiter) => {
                 self.shut_down = Some(waiter);
@@ -488,10 +578,14 @@ impl Driver {
     async fn persist(&mut self, changed: &BTreeSet<TaskId>) {
         let change = |task: &TaskId| Change { task: *task, kept: self.core.kept(*task) };
         let changes = changed.iter().map(change).collect();
-        self.unsynced |= self
-            .with_state_file(|state_file| state_file.persist(changes))
-            .await
-            .unwrap_or_default();
+        // A removed container is only in the view by now, and a new one only in the core.
+        let is_standalone =
+            |task: &TaskId| self.core.is_standalone(*task) || self.runner.is_standalone(*task);
+        let delay = if changed.iter().all(is_standalone) { SYNC_DELAY } else { Duration::ZERO };
+        if self.with_state_file(|state_file| state_file.persist(changes)).await == Some(true) {
+            let due = tokio::time::Instant::now() + delay;
+            self.sync_at = Some(self.sync_at.map_or(due, |at| at.min(due)));
+        }
     }
 
     /// Runs blocking IO on the state file. A failure is only logged, because running tasks matter
@@ -535,6 +629,10 @@ impl StepRunner {
             return Outcome::Polled(polled.unwrap_or_default(), Duration::ZERO);
         }
         if let Step::Test(asked) = step {
+            // The check would be frozen with its container, and fail by its timeout.
+            while self.is_standalone(task) && self.executor.is_paused(task) {
+                sleep(PAUSED_POLL).await;
+            }
             return Outcome::Tested(Box::new(test::run(&*self.executor, task, *asked).await));
         }
         let name = step.name();
@@ -643,7 +741,7 @@ impl StepRunner {
                 let prepared = self.executor.prepare(&assignment, &context).await?;
                 return Ok(Outcome::Prepared(prepared.netns, prepared.health));
             }
-            Step::Start => return Ok(Outcome::Started(self.executor.start(task).await?)),
+            Step::Start => return Ok(self.start(task).await?),
             Step::Attach(assignment, netns) => self.plumber.attach(&assignment, &netns).await?,
             Step::Close => self.plumber.close(task).await?,
             Step::Detach => self.plumber.detach(task).await?,
@@ -652,6 +750,19 @@ impl StepRunner {
             Step::Fetch(_) | Step::Watch | Step::Poll { .. } | Step::Test(_) | Step::Pause => {}
         }
         Ok(Outcome::Done)
+    }
+
+    fn is_standalone(&self, task: TaskId) -> bool {
+        self.view.borrow().get(task).is_some_and(|task| task.assignment.standalone.is_some())
+    }
+
+    async fn start(&self, task: TaskId) -> Result<Outcome, ExecutorError> {
+        match self.executor.start(task).await {
+            Err(error @ ExecutorError::Start(_)) if self.is_standalone(task) => {
+                self.executor.wait(task).await.map(Outcome::NotStarted).map_err(|_| error)
+            }
+            started => started.map(Outcome::Started),
+        }
     }
 
     async fn watch(&self, task: TaskId) -> Outcome {
@@ -701,8 +812,8 @@ fn check(assignment: &TaskAssignment) -> anyhow::Result<()> {
 fn context(config: &AgentConfig, task: &TaskAssignment, node_resolv_conf: &str) -> TaskContext {
     let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
     // The gateway address is not meant for connections, so it gets the host name only if the task
-    // has no overlay address.
-    let is_own = |lease: &&EndpointLease| matches!(lease.kind, InterfaceKind::Overlay { .. });
+    // has no other address.
+    let is_own = |lease: &&EndpointLease| !lease.kind.is_gateway();
     let has_own = task.leases.iter().any(|lease| is_own(&lease));
     let leases = task.leases.iter().filter(|lease| !has_own || is_own(lease));
     let addresses = leases.flat_map(EndpointLease::addresses);
@@ -710,12 +821,16 @@ fn context(config: &AgentConfig, task: &TaskAssignment, node_resolv_conf: &str) 
         hosts: addresses.map(|address| (address.ip(), hostname.clone())).collect(),
         hostname,
         resolv_conf: resolv::resolv_conf(&config.resolv_conf, node_resolv_conf, &task.spec.dns),
-        env: vec![
-            format!("MESH_TASK={}", task.name),
-            format!("MESH_TASK_ID={}", task.id),
-            format!("MESH_SERVICE={}", task.service_name),
-            format!("MESH_NODE={}", config.node_name),
-        ],
+        env: if task.standalone.is_some() {
+            Vec::new()
+        } else {
+            vec![
+                format!("MESH_TASK={}", task.name),
+                format!("MESH_TASK_ID={}", task.id),
+                format!("MESH_SERVICE={}", task.service_name),
+                format!("MESH_NODE={}", config.node_name),
+            ]
+        },
         path_dir: config.path_dir.clone(),
         files: Vec::new(),
     }

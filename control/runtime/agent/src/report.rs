@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::AgentView;
 
-/// The statuses of this node's tasks, each returned until it is confirmed. The feed is
+/// The statuses of the cluster's tasks, each returned until it is confirmed. The feed is
 /// level-triggered: a status that is superseded before it is reported is skipped.
 #[derive(Debug)]
 pub struct StatusFeed {
@@ -47,7 +47,7 @@ impl StatusFeed {
         let view = Arc::clone(&self.view.borrow_and_update());
         self.confirmed.retain(|id, _| view.tasks.contains_key(id));
         let unconfirmed =
-            view.tasks.iter().filter(|(id, task)| self.confirmed.get(id) != Some(&task.status));
+            view.cluster_tasks().filter(|(id, task)| self.confirmed.get(id) != Some(&task.status));
         unconfirmed.map(|(id, task)| (*id, task.status.clone())).collect()
     }
 }

@@ -57,8 +57,11 @@ impl AgentHandle {
     /// Waits until no assigned task is `pending`, for at most `limit`, and only while the node has
     /// managers.
     async fn wait_for_managers(&self, limit: Duration, pending: impl Fn(&TaskView) -> bool) {
+        if !*self.member.borrow() {
+            return;
+        }
         let (mut view, mut managed) = (self.watch(), self.managed.subscribe());
-        let settled = |view: &Arc<AgentView>| !view.tasks.values().any(|task| pending(task));
+        let settled = |view: &Arc<AgentView>| !view.cluster_tasks().any(|(_, task)| pending(task));
         let alone = async {
             while managed.wait_for(|managed| !managed).await.is_ok()
                 && timeout(ALONE_AFTER, managed.wait_for(|managed| *managed)).await.is_ok()

@@ -25,6 +25,7 @@ pub(super) struct Change {
 #[derive(Debug)]
 pub(super) struct StateFile {
     tasks: BTreeMap<TaskId, Kept>,
+    path: PathBuf,
     journal: Journal,
     /// The last write or sync failed, so the file is incomplete.
     failed: bool,
@@ -41,7 +42,7 @@ impl StateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => return Err(error).context(format!("cannot read {}", path.display())),
         };
-        Ok(Self { tasks, journal: Journal::new(path), failed: false })
+        Ok(Self { tasks, journal: Journal::new(path.clone()), path, failed: false })
     }
 
     /// The persisted tasks.
@@ -85,6 +86,19 @@ impl StateFile {
         let kept = self.journal.keep(&lines, all);
         self.failed = kept.is_err();
         kept.map(|()| lasts)
+    }
+
+    /// Writes the file anew, so that nothing of the removed tasks stays in it. Without tasks, the
+    /// file is deleted.
+    ///
+    /// # Errors
+    /// As [`Self::persist`].
+    pub(super) fn purge(&mut self) -> io::Result<()> {
+        (self.journal, self.failed) = (Journal::new(self.path.clone()), !self.tasks.is_empty());
+        if self.tasks.is_empty() && self.path.exists() {
+            return std::fs::remove_file(&self.path);
+        }
+        self.persist(Vec::new()).map(drop)
     }
 
     /// Makes the written changes survive a power cut.

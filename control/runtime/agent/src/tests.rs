@@ -11,6 +11,7 @@ use mesh_types::{
     fixtures::assignment,
     payload::PayloadContent,
     spec::{Runtime, TaskSpec},
+    task::InterfaceKind,
 };
 use tokio::{net::unix::pipe, sync::Notify};
 

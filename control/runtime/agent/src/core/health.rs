@@ -26,7 +26,8 @@ pub enum HealthStatus {
     Starting,
     /// A check has succeeded, and too few have failed since to reach the retry limit.
     Healthy,
-    /// Too many consecutive checks failed. This status is final: the container is replaced.
+    /// Too many consecutive checks failed. A task is then replaced, but a standalone container may
+    /// recover.
     Unhealthy,
 }
 

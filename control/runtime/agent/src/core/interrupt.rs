@@ -2,7 +2,8 @@
 //!
 //! Such a task is *interrupted*. It is drained and stopped like any other, but its end is not
 //! reported, because the restart policy would apply to a final state. After the boot it starts
-//! again under the same id, unless the managers have ended it meanwhile.
+//! again under the same id, unless the managers have ended it meanwhile. The end of a
+//! standalone container is reported, and the local store decides what follows the boot.
 
 use super::*;
 
@@ -13,7 +14,7 @@ impl Core {
         self.advance_all(now_ms);
     }
 
-    /// Whether the machine shuts down and every task has stopped.
+    /// Whether the machine shuts down and every task that is not held has stopped.
     pub(crate) fn is_shut_down(&self) -> bool {
         let stopped = |task: &Task| match (task.process, task.busy) {
             (Process::Running, _) | (_, Some(Busy::Start)) => false,
@@ -24,7 +25,8 @@ impl Core {
             }
             _ => true,
         };
-        self.shutting_down && self.tasks.values().all(stopped)
+        let mut active = self.tasks.values().filter(|task| !self.held.contains(&task.source));
+        self.shutting_down && active.all(stopped)
     }
 }
 
@@ -41,7 +43,7 @@ impl Task {
     /// Whether the task was stopped for a shutdown and is still wanted.
     pub(super) fn resumes(&self) -> bool {
         let stopped = self.end.as_ref().is_some_and(|end| end.state == TaskState::Shutdown);
-        self.interrupted && stopped && self.wanted().is_some()
+        self.interrupted && stopped && self.wanted().is_some() && !self.is_standalone()
     }
 
     /// Whether an interrupted task may start now. The managers may have replaced it while the

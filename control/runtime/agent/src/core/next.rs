@@ -4,10 +4,13 @@ use super::*;
 
 impl Core {
     /// Whether a step must wait until the state file is synced. Only the start of a task that must
-    /// not run twice does. Any other task would be restarted after a power cut anyway.
+    /// not run twice does. Any other task would be restarted after a power cut anyway, or is a
+    /// standalone container, whose runs the local store records.
     pub(crate) fn waits_for_disk(&self, action: &Action) -> bool {
         let assignment = self.tasks.get(&action.task).and_then(|task| task.assignment.as_ref());
-        let once = |task: &TaskAssignment| !task.spec.restart.wants_again(TaskState::Failed);
+        let once = |task: &TaskAssignment| {
+            task.standalone.is_none() && !task.spec.restart.wants_again(TaskState::Failed)
+        };
         action.step == Step::Start && assignment.is_some_and(once)
     }
 }
@@ -184,13 +187,17 @@ impl Task {
         let (Some(end), Some(assignment)) = (&self.end, &self.assignment) else { return false };
         let policy = &assignment.spec.restart;
         let wanted = policy.wants_again(end.state) && !self.restarts.spent(policy, now_ms);
-        wanted && !self.stopping && self.wanted() == Some(TaskState::Running)
+        wanted
+            && !self.is_standalone()
+            && !self.stopping
+            && self.wanted() == Some(TaskState::Running)
     }
 
     fn attach(&mut self) -> Option<(Busy, Step)> {
         let assignment = Box::new(self.assignment.clone()?);
         let netns = self.netns.clone()?;
         self.attached = Attached::Maybe;
+        self.attaching = self.is_standalone().then(|| assignment.leases.clone());
         Some((Busy::Attach, Step::Attach(assignment, netns)))
     }
 }

@@ -18,6 +18,7 @@ impl Task {
                 (self.process, self.interrupted) = (Process::Running, false);
                 self.started(now_ms, pid);
             }
+            Outcome::NotStarted(exit) => self.ended(now_ms, &exit),
             Outcome::Polled(sockets, took) => self.polled(now_ms, &sockets, took),
             Outcome::Done
             | Outcome::Fetching(_)
@@ -29,6 +30,7 @@ impl Task {
                 Busy::Fetch => self.fetched = true,
                 Busy::Attach => {
                     self.attached = Attached::Yes;
+                    self.note_attach(Ok(()));
                     match self.process {
                         Process::Created => {
                             self.report_progress(now_ms, TaskState::Ready, "prepared")
@@ -76,7 +78,10 @@ impl Task {
             Busy::Poll => self.polled(now_ms, &Sockets::default(), Duration::MAX),
             // These steps are retried: an existing task must be attached, stopped, detached and
             // removed.
-            Busy::Attach => self.failed_again(busy, within(Cause::Network, "network")),
+            Busy::Attach => {
+                self.note_attach(Err(failure.clone()));
+                self.failed_again(busy, within(Cause::Network, "network"));
+            }
             Busy::Stop => {
                 self.stop_sent = false;
                 self.failed_again(busy, within(Cause::Other, "stopping"));
@@ -155,6 +160,10 @@ impl Task {
         };
         let mut end = final_status(now_ms, state, message, failure);
         end.exit_code = Some(exit.code);
+        if self.is_standalone() {
+            // The container may have ended long ago, while no daemon ran.
+            end.since_ms = exit.at_ms;
+        }
         self.end = Some(end);
     }
 

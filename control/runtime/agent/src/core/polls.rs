@@ -55,7 +55,9 @@ impl Task {
     fn listen_timeout(&self) -> Duration {
         let Some(assignment) = &self.assignment else { return Duration::ZERO };
         let overlay = |kind| matches!(kind, InterfaceKind::Overlay { .. });
-        if !assignment.ports.is_empty() {
+        if self.is_standalone() {
+            Duration::ZERO
+        } else if !assignment.ports.is_empty() {
             LISTEN_TIMEOUT
         } else if assignment.leases.iter().any(|lease| overlay(lease.kind)) {
             LISTEN_TIMEOUT_NO_PORTS
@@ -65,6 +67,9 @@ impl Task {
     }
 
     pub(super) fn drain_timeout(&self) -> Duration {
+        if self.is_standalone() {
+            return Duration::ZERO;
+        }
         let limit = self.assignment.as_ref().map_or(Duration::ZERO, |assignment| assignment.drain);
         // An unhealthy task is replaced only after it has ended.
         let blocks_successor = self.is(HealthStatus::Unhealthy) && !self.stopping;

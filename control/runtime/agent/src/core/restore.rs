@@ -17,10 +17,16 @@ pub(crate) struct Kept {
 }
 
 impl Core {
-    /// Rebuilds the core from the persisted tasks and those that the executor found. No manager has
-    /// answered yet.
-    pub(crate) fn restore(now_ms: u64, kept: Vec<Kept>, found: Vec<(TaskId, FoundState)>) -> Self {
-        let mut core = Self { managers: Managers::Lost, ..Self::default() };
+    /// Rebuilds the core from the persisted tasks and those that the executor found. Both sources
+    /// are held. `is_standalone` says whose a task is if only its directory is left.
+    pub(crate) fn restore_held(
+        now_ms: u64,
+        kept: Vec<Kept>,
+        found: Vec<(TaskId, FoundState)>,
+        is_standalone: impl Fn(TaskId) -> bool,
+    ) -> Self {
+        let held = [Source::Cluster, Source::Local].into();
+        let mut core = Self { held, managers: Managers::Lost, ..Self::default() };
         for Kept { assignment, status, restarts, health, interrupted } in kept {
             let mut task = Task::new();
             let id = assignment.id;
@@ -35,6 +41,10 @@ impl Core {
             core.tasks.entry(*id).or_insert_with(Task::new);
         }
         for (id, task) in &mut core.tasks {
+            let persisted = task.assignment.as_ref().map(|it| it.standalone.is_some());
+            if persisted.unwrap_or_else(|| is_standalone(*id)) {
+                task.mark_standalone();
+            }
             task.restore(now_ms, found.remove(id));
         }
         core.advance_all(now_ms);
@@ -56,7 +66,7 @@ impl Core {
 
 impl Task {
     fn restore(&mut self, now_ms: u64, found: Option<FoundState>) {
-        self.files = found.is_some();
+        self.files |= found.is_some();
         // The plumber has lost its state in the restart too.
         self.attached = Attached::Maybe;
         let started = self.status.state >= TaskState::Starting;
@@ -70,7 +80,7 @@ impl Task {
         match found {
             Some(FoundState::Created { netns }) => {
                 self.process = Process::Created;
-                self.ran_before = self.status.state == TaskState::Running;
+                self.ran_before |= self.status.state == TaskState::Running;
                 self.netns = Some(netns);
             }
             Some(FoundState::Running { netns, pid }) => {
@@ -78,6 +88,8 @@ impl Task {
                 self.netns = Some(netns);
                 self.running(now_ms, pid);
             }
+            // This run has not started yet, so the exit is that of the run before.
+            Some(FoundState::Exited(_)) if self.is_standalone() && self.named && !started => {}
             Some(FoundState::Exited(exit)) => {
                 self.stopping = self.wanted().is_none();
                 self.stop_sent = self.interrupted;

@@ -75,6 +75,8 @@ pub(crate) enum Outcome {
     Waiting(String),
     Prepared(PathBuf, Option<HealthCheck>),
     Started(u32),
+    /// A standalone container's program could not be run. The exit status says why.
+    NotStarted(Exit),
     /// The result of a poll, and the time since the poll was requested.
     Polled(Sockets, Duration),
     Tested(Box<Tested>),

@@ -1,12 +1,12 @@
 //! How health affects a task: it receives no connections before it is healthy, and is stopped once
-//! it is unhealthy.
+//! it is unhealthy. A standalone container's health is only shown.
 
 use super::*;
 
 impl Task {
-    /// Whether the task has a health check and this health status.
+    /// Whether the task has this health status, and the agent acts on its health.
     pub(super) fn is(&self, status: HealthStatus) -> bool {
-        self.health.as_ref().is_some_and(|health| health.status == status)
+        !self.is_standalone() && self.health.as_ref().is_some_and(|health| health.status == status)
     }
 
     /// Called when the task's sockets are ready for connections. Reports the task as running,
@@ -37,7 +37,7 @@ impl Task {
             && !self.interrupted
             && self.wanted().is_some();
         let health = self.health.as_ref().filter(|_| due)?;
-        if health.status == HealthStatus::Unhealthy {
+        if self.is(HealthStatus::Unhealthy) {
             return None;
         }
         let (argv, timeout) = (health.check.argv.clone(), health.check.timeout);
@@ -57,6 +57,9 @@ impl Task {
         let Some(health) = self.health.as_mut().filter(|_| !self.stopping) else { return };
         let before = (health.status, health.failing_streak);
         health.handle(after, took, result);
+        if self.source == Source::Local {
+            return;
+        }
         let first = self.status.state < TaskState::Running && self.status.err.is_empty();
         match (before.0, health.status) {
             // Each status goes into the raft log, so report only the first failure and the failures

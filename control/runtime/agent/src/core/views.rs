@@ -16,9 +16,9 @@ impl Core {
 }
 
 impl Task {
-    /// Whether the task is no longer assigned, but not gone yet.
+    /// Whether a task of the cluster is no longer assigned, but not gone yet.
     pub(super) fn leaves(&self) -> bool {
-        !self.named && !self.only_output_remains()
+        !self.named && !self.is_standalone() && !self.only_output_remains()
     }
 
     pub(super) fn view(&self) -> Option<TaskView> {
@@ -27,6 +27,7 @@ impl Task {
             status: self.status.clone(),
             netns: self.netns.clone(),
             health: self.health.clone(),
+            attached: self.attach_result().cloned(),
         })
     }
 }
@@ -40,8 +41,8 @@ fn replace(all: &mut BTreeMap<TaskId, Arc<TaskView>>, id: TaskId, now: Option<Ta
     }
     let health = |view: &TaskView| view.health.as_ref().map(Health::kept);
     let notify = before.zip(now.as_ref()).is_none_or(|(before, now)| {
-        (&before.assignment, &before.status, &before.netns)
-            != (&now.assignment, &now.status, &now.netns)
+        (&before.assignment, &before.status, &before.netns, &before.attached)
+            != (&now.assignment, &now.status, &now.netns, &now.attached)
             || health(before) != health(now)
     });
     match now {

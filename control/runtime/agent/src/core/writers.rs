@@ -58,7 +58,7 @@ pub(super) struct RemovedWriters {
 impl RemovedWriters {
     /// Why a prepared task must not start yet. Such a task is advanced again when a writer ends.
     pub(super) fn hold_back(&mut self, task: &Task) -> Option<Failure> {
-        if self.running.is_empty() || task.process != Process::Created {
+        if self.running.is_empty() || task.process != Process::Created || task.is_standalone() {
             return None;
         }
         let assignment = task.assignment.as_ref()?;

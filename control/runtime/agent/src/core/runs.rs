@@ -1,0 +1,66 @@
+//! The runs of a standalone container.
+//!
+//! A run takes the same steps as a task of a service. But the local store decides about restarts,
+//! and the container's files stay until the store no longer names it.
+
+use super::*;
+
+impl Task {
+    /// Takes a standalone container's assignment. A new run waits until the current run has ended,
+    /// so the status always belongs to the run that `assignment` names.
+    pub(super) fn assign_run(&mut self, mut assignment: TaskAssignment) {
+        self.mark_standalone();
+        if assignment.run() == Some(0) {
+            assignment.desired = assignment.desired.max(TaskState::Shutdown);
+        }
+        if let Some(current) = &mut self.assignment {
+            if current.run() != assignment.run() {
+                current.desired = TaskState::Shutdown;
+                self.next_run = Some(Box::new(assignment));
+                return;
+            }
+            // A second `docker stop` may bring a shorter timeout.
+            self.stop_sent &= StopPolicy::of(&current.spec) == StopPolicy::of(&assignment.spec);
+        }
+        self.assignment = Some(assignment);
+    }
+
+    /// A standalone container has files from its creation on, and a failed run leaves them alone.
+    pub(super) fn mark_standalone(&mut self) {
+        (self.source, self.files, self.ran_before) = (Source::Local, true, true);
+    }
+
+    pub(super) fn is_standalone(&self) -> bool {
+        self.source == Source::Local
+    }
+
+    /// Begins the waiting run if the current run is over. Returns whether it did. No step may be
+    /// due or in progress.
+    pub(super) fn begin_next_run(&mut self, now_ms: u64) -> bool {
+        let is_over = self.status.state.is_final();
+        let Some(assignment) = self.next_run.take_if(|_| is_over) else { return false };
+        *self = Self { named: true, ..Self::new() };
+        self.assign_run(*assignment);
+        self.report_progress(now_ms, TaskState::Accepted, "accepted");
+        true
+    }
+
+    /// Makes another attach due if the container was connected to a network, or disconnected.
+    pub(super) fn notice_new_leases(&mut self) {
+        if self.is_standalone() && self.attached == Attached::Yes && self.attach_result().is_none()
+        {
+            self.attached = Attached::Maybe;
+        }
+    }
+
+    /// Records how the attach in progress has ended.
+    pub(super) fn note_attach(&mut self, result: Result<(), Failure>) {
+        self.last_attach = self.attaching.take().map(|leases| (leases, result));
+    }
+
+    /// The result of attaching the container's current leases, once there is one.
+    pub(super) fn attach_result(&self) -> Option<&Result<(), Failure>> {
+        let (leases, result) = self.last_attach.as_ref()?;
+        (*leases == self.assignment.as_ref()?.leases).then_some(result)
+    }
+}

@@ -1,0 +1,51 @@
+//! The local store's side of the agent: containers that belong to no service.
+
+use std::sync::Arc;
+
+use mesh_executor::ExecutorError;
+use mesh_types::{
+    Failure, TaskId,
+    task::{EndpointLease, TaskAssignment, TaskSet},
+};
+
+use super::{AgentHandle, AgentView, Input};
+
+impl AgentHandle {
+    /// Creates a container without starting it. Call this before a set names the container. If no
+    /// set ever does, the next agent removes the container.
+    ///
+    /// # Errors
+    /// See [`mesh_executor::Executor::create`].
+    pub async fn create(&self, container: &TaskAssignment) -> Result<(), ExecutorError> {
+        self.executor.create(container).await
+    }
+
+    /// Gives the agent the node's standalone containers, running or not: first the complete set,
+    /// then changes to it. Until the first set the agent leaves them alone. A container that is no
+    /// longer named is stopped and removed with its files.
+    pub fn assign_local(&self, set: TaskSet) {
+        let _ = self.inputs.send(Input::AssignLocal(set));
+    }
+
+    /// Waits until a running container has the interfaces of `leases`, or has ended. The caller has
+    /// assigned these leases, and assigns no others meanwhile.
+    ///
+    /// # Errors
+    /// Why the attach failed. The agent retries it until the leases change.
+    pub async fn wait_attached(
+        &self,
+        container: TaskId,
+        leases: &[EndpointLease],
+    ) -> Result<(), Failure> {
+        let result = |view: &Arc<AgentView>| match view.tasks.get(&container) {
+            Some(task) if !task.status.state.is_final() => {
+                task.attached.clone().filter(|_| task.assignment.leases == leases)
+            }
+            _ => Some(Ok(())),
+        };
+        let mut view = self.watch();
+        let settled = view.wait_for(|view| result(view).is_some()).await;
+        let result = settled.ok().and_then(|view| result(&view));
+        result.unwrap_or_else(|| Err("the node's agent has ended".into()))
+    }
+}
