@@ -290,6 +290,8 @@ pub struct StandaloneSpec {
     pub stdin_once: bool,
     /// The container is removed when it ends, so neither its layer nor its exit is synced.
     pub auto_remove: bool,
+    /// The columns and rows with which the program's terminal begins.
+    pub console_size: Option<(u16, u16)>,
     /// The network namespace to join instead of a new one.
     pub netns: Option<PathBuf>,
 }

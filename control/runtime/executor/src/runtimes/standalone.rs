@@ -58,8 +58,9 @@ impl Runtimes {
         asked: &Standalone,
         spec: &mut ShimSpec,
     ) -> Result<Option<TaskDir>, ExecutorError> {
-        let Standalone { stdin_once, auto_remove, network_of, run: _ } = *asked;
-        let run = spec.standalone.insert(StandaloneSpec { stdin_once, auto_remove, netns: None });
+        let Standalone { stdin_once, auto_remove, console_size, network_of, run: _ } = *asked;
+        let run = StandaloneSpec { stdin_once, auto_remove, console_size, netns: None };
+        let run = spec.standalone.insert(run);
         let Some(owner) = network_of else { return Ok(None) };
         if !self.is_running(owner) {
             return Err(ExecutorError::Prepare(format!(

@@ -477,7 +477,8 @@ impl Shim {
             self.spec.container.as_ref().map_or((false, false), |asked| (asked.tty, asked.stdin));
         if tty {
             let (ours, theirs) = UnixStream::pair()?;
-            let terminal = Terminal { socket: theirs.into(), size: (0, 0) };
+            let size = self.spec.standalone.as_ref().and_then(|run| run.console_size);
+            let terminal = Terminal { socket: theirs.into(), size: size.unwrap_or_default() };
             return Ok((on_terminal(terminal)?, Some(ours)));
         }
         let (out_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
