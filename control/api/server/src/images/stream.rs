@@ -1,19 +1,15 @@
 //! Long-running image operations: pull, push, save and load. Progress is streamed as the JSON lines
 //! that Docker's CLI displays.
 
-use std::{
-    io::{self, BufWriter, Read, Write},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use axum::{
-    body::{Body, BodyDataStream},
+    body::Body,
     extract::{Request, State},
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use bytes::{Buf as _, Bytes};
-use futures::StreamExt as _;
+use bytes::Bytes;
 use mesh_image::{
     ContentError, Credentials, LayerState, LoadError, Platform, Progress, PullError, Source,
 };
@@ -25,12 +21,12 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ApiError, Params, Shared, credentials, reference};
+use crate::archive;
 
 /// The interval between progress updates. A user would not notice more frequent ones.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// How many lines or chunks of an archive are buffered for a slow reader.
+/// How many lines are buffered for a slow reader.
 const BUFFERED_MAX: usize = 8;
-const CHUNK: usize = 256 << 10;
 /// The maximum number of attempts to pull an image that is removed during the pull.
 const PULLS_MAX: usize = 3;
 
@@ -289,33 +285,7 @@ pub(super) async fn save(
     let source =
         Source { registry: node_api.registry(), credentials: &credentials, known_to: None };
     let saved = node_api.images().save(names, source).await?;
-    let (sender, receiver) = mpsc::channel(BUFFERED_MAX);
-    tokio::task::spawn_blocking(move || {
-        let written = saved.write(BufWriter::with_capacity(CHUNK, ChunkWriter(sender.clone())));
-        if let Err(error) = written {
-            tracing::debug!(%error, "an archive of images was not read to its end");
-            // The client must see a broken connection, not a truncated archive.
-            let _ = sender.blocking_send(Err(error));
-        }
-    });
-    let headers = [(header::CONTENT_TYPE, "application/x-tar")];
-    let body = Body::from_stream(ReceiverStream::new(receiver));
-    Ok((StatusCode::OK, headers, body).into_response())
-}
-
-/// A writer that sends each chunk to a channel.
-struct ChunkWriter(mpsc::Sender<io::Result<Bytes>>);
-
-impl Write for ChunkWriter {
-    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(piece)));
-        sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(piece.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    Ok(archive::download(move |archive| saved.write(archive)))
 }
 
 /// `POST /images/load`: loads an archive of any size. A failed load also returns 200, with the
@@ -326,10 +296,7 @@ pub(in super::super) async fn load(
     request: Request,
 ) -> Result<Response, ApiError> {
     refuse_platform(&params)?;
-    let (sender, receiver) = mpsc::channel(BUFFERED_MAX);
-    let archive = Upload { pieces: receiver, piece: Bytes::new() };
-    let feed = feed(request.into_body().into_data_stream(), sender);
-    let (_, loaded) = tokio::join!(feed, node_api.images().load(archive));
+    let loaded = archive::upload(request, |archive| node_api.images().load(archive)).await;
     let said = match loaded {
         Ok(images) => {
             let names = images.iter().flat_map(|(image, names)| match &names[..] {
@@ -351,38 +318,6 @@ pub(in super::super) async fn load(
 impl From<LoadError> for ApiError {
     fn from(error: LoadError) -> Self {
         Self::internal(error.to_string())
-    }
-}
-
-/// Forwards a body, and drains the rest if the receiver stops. Otherwise the client would see a
-/// broken connection instead of the response.
-async fn feed(mut body: BodyDataStream, sender: mpsc::Sender<io::Result<Bytes>>) {
-    while let Some(piece) = body.next().await {
-        let broken = piece.is_err();
-        let _ = sender.send(piece.map_err(io::Error::other)).await;
-        if broken {
-            return;
-        }
-    }
-}
-
-/// A blocking reader of a request's body.
-struct Upload {
-    pieces: mpsc::Receiver<io::Result<Bytes>>,
-    piece: Bytes,
-}
-
-impl Read for Upload {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.pieces.blocking_recv() {
-                Some(piece) => self.piece = piece?,
-                None => return Ok(0),
-            }
-        }
-        let most = buffer.len().min(self.piece.len());
-        self.piece.copy_to_slice(&mut buffer[..most]);
-        Ok(most)
     }
 }
 

@@ -79,7 +79,8 @@ impl Mounts {
                     Need::Optional
                 }
             };
-            for name in OWN_FILES {
+            // Before its first start, a container has none of them.
+            for name in OWN_FILES.iter().filter(|_| dir.etc().exists()) {
                 let target = Path::new("/etc").join(name);
                 if !places.iter().any(|place| place.target == target) {
                     let file = File::open(dir.etc().join(name));
@@ -124,12 +125,23 @@ impl Mounts {
         needed.into_iter().try_for_each(|place| place.make(files))
     }
 
+    /// Attaches the mounts below a root that the calling thread has not entered.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub(super) fn attach_below(&self, files: &Files) -> Result<(), String> {
+        self.0.iter().filter(|place| place.need() == Need::Required).try_for_each(|place| {
+            let attached = place.make(files).and_then(|()| place.attach(files));
+            attached.map_err(|why| format!("cannot mount at {}: {why}", place.target.display()))
+        })
+    }
+
     /// Attaches all mounts in the calling process's container. Then enters the working directory
     /// again, since a mount may now cover it.
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn attach(&self, dir: Option<&Path>) -> Result<(), String> {
+    pub(super) fn attach(&self, dir: Option<&Path>, privileged: bool) -> Result<(), String> {
         if self.0.is_empty() {
             return Ok(());
         }
@@ -146,7 +158,9 @@ impl Mounts {
                 return Err(format!("cannot mount at {}: {reason}", place.target.display()));
             }
         }
-        protect_cgroups(&files)?;
+        if !privileged {
+            protect_cgroups(&files)?;
+        }
         let dir = dir.unwrap_or(Path::new("/"));
         files.make_dir(dir)?;
         chdir(dir).and_then(|()| getcwd().map(drop)).map_err(|error| {

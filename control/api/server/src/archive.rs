@@ -1,0 +1,93 @@
+//! Connects HTTP bodies of any size to blocking code that reads or writes a tar archive.
+
+use std::io::{self, BufWriter, Read, Write};
+
+use axum::{
+    body::{Body, BodyDataStream},
+    extract::Request,
+    http::header,
+    response::{IntoResponse as _, Response},
+};
+use bytes::{Buf as _, Bytes};
+use futures::StreamExt as _;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// How many chunks are buffered for a slow reader.
+const BUFFERED_MAX: usize = 8;
+const CHUNK: usize = 256 << 10;
+
+/// Answers with the archive that `write` produces on a blocking thread.
+pub(crate) fn download(
+    write: impl FnOnce(BufWriter<ChunkWriter>) -> io::Result<()> + Send + 'static,
+) -> Response {
+    let (sender, receiver) = mpsc::channel(BUFFERED_MAX);
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = write(BufWriter::with_capacity(CHUNK, ChunkWriter(sender.clone()))) {
+            if !sender.is_closed() {
+                tracing::warn!(%error, "cannot write an archive to its end");
+            }
+            // The client must see a broken connection, not a truncated archive.
+            let _ = sender.blocking_send(Err(error));
+        }
+    });
+    let headers = [(header::CONTENT_TYPE, "application/x-tar")];
+    (headers, Body::from_stream(ReceiverStream::new(receiver))).into_response()
+}
+
+/// Gives the request's body to `read`, which must read it on a blocking thread.
+pub(crate) async fn upload<F: Future>(
+    request: Request,
+    read: impl FnOnce(Upload) -> F,
+) -> F::Output {
+    let (sender, pieces) = mpsc::channel(BUFFERED_MAX);
+    let feed = feed(request.into_body().into_data_stream(), sender);
+    tokio::join!(feed, read(Upload { pieces, piece: Bytes::new() })).1
+}
+
+/// A writer that sends each chunk to a channel.
+pub(crate) struct ChunkWriter(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for ChunkWriter {
+    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
+        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(piece)));
+        sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Forwards a body, and drains the rest if the receiver stops. Otherwise the client would see a
+/// broken connection instead of the response.
+async fn feed(mut body: BodyDataStream, sender: mpsc::Sender<io::Result<Bytes>>) {
+    while let Some(piece) = body.next().await {
+        let broken = piece.is_err();
+        let _ = sender.send(piece.map_err(io::Error::other)).await;
+        if broken {
+            return;
+        }
+    }
+}
+
+/// A blocking reader of a request's body.
+pub(crate) struct Upload {
+    pieces: mpsc::Receiver<io::Result<Bytes>>,
+    piece: Bytes,
+}
+
+impl Read for Upload {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty() {
+            match self.pieces.blocking_recv() {
+                Some(piece) => self.piece = piece?,
+                None => return Ok(0),
+            }
+        }
+        let most = buffer.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut buffer[..most]);
+        Ok(most)
+    }
+}

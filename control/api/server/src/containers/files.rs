@@ -1,0 +1,267 @@
+//! `docker cp`, `diff` and `export`: the files of a container in any state.
+
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    os::{fd::AsFd, unix::fs::MetadataExt as _},
+    path::PathBuf,
+};
+
+use axum::{
+    Json,
+    extract::{Path, Request, State},
+    http::{Method, StatusCode},
+    response::{IntoResponse as _, Response},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use mesh_image::files::{self, Change, Extract, Found, Root};
+use mesh_types::{spec::Runtime, task::TaskAssignment};
+use serde_json::{Value, json};
+
+use super::{Container, find, record_event};
+use crate::{ApiError, Shared, archive, request::Params};
+
+const STAT_HEADER: &str = "x-docker-container-path-stat";
+/// The paths that every start creates. Docker keeps them in a layer that `docker diff` skips.
+const MADE_BY_START: &[&str] = &[
+    "/.dockerenv",
+    "/dev",
+    "/etc/hostname",
+    "/etc/hosts",
+    "/etc/mtab",
+    "/etc/resolv.conf",
+    "/proc",
+    "/sys",
+    // This comes last, because it stays in the list if another change is below it.
+    "/etc",
+];
+
+/// The mounted files of a container.
+pub struct Files {
+    /// The root directory. Dropping it unmounts the files, which may block.
+    pub root: Box<dyn AsFd + Send>,
+    /// The ids of the container's user and group if it names a user, or why they are unknown.
+    pub user: Result<Option<(u32, u32)>, String>,
+}
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Files").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+impl Files {
+    fn root(&self) -> Root<'_> {
+        Root(self.root.as_fd())
+    }
+}
+
+/// `GET` and `HEAD /containers/{id}/archive`.
+pub(crate) async fn read(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    method: Method,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let (task, files) = open(&node_api, &id, true).await?;
+    let find = move || {
+        let path = path(&params)?;
+        let found = files.root().find(&path).map_err(|error| refusal(&error, &path, &id))?;
+        let stat = [(STAT_HEADER, STANDARD.encode(stat(&found).to_string()))];
+        // The handle comes first, so that it is closed before the files are unmounted.
+        Ok((stat, (method != Method::HEAD).then_some((found, files))))
+    };
+    let (stat, content) = blocking(find).await?;
+    let Some(content) = content else { return Ok(stat.into_response()) };
+    record_event(&node_api, &task, "archive-path", []);
+    let body = archive::download(move |archive| {
+        let packed = content.0.pack(archive);
+        drop(content);
+        packed
+    });
+    Ok((stat, body).into_response())
+}
+
+/// `PUT /containers/{id}/archive`: extracts an archive of any size.
+pub(crate) async fn write(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    params: Params,
+    request: Request,
+) -> Result<StatusCode, ApiError> {
+    let extract = |archive: archive::Upload| async move {
+        let (as_user, keep_kinds) =
+            (params.flag("copyUIDGID"), params.flag("noOverwriteDirNonDir"));
+        let (task, files) = open(&node_api, &id, true).await?;
+        let extract = move || {
+            let path = path(&params)?;
+            let owner = if as_user { files.user.clone() } else { Ok(None) };
+            let how = Extract { owner: owner.map_err(ApiError::bad_request)?, keep_kinds };
+            files.root().extract(&path, archive, how).map_err(|error| refusal(&error, &path, &id))
+        };
+        blocking(extract).await?;
+        record_event(&node_api, &task, "extract-to-dir", []);
+        Ok(StatusCode::OK)
+    };
+    archive::upload(request, extract).await
+}
+
+/// `GET /containers/{id}/export`: all files except those of mounts.
+pub(crate) async fn export(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
+    let (task, files) = open(&node_api, &id, false).await?;
+    record_event(&node_api, &task, "export", []);
+    Ok(archive::download(move |archive| files.root().export(archive)))
+}
+
+/// `GET /containers/{id}/changes`.
+pub(crate) async fn changes(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<Json<Vec<Value>>, ApiError> {
+    let (_, found) = find(&node_api, &id).await?;
+    require_own_files(&found)?;
+    let Some(image) = found.image else {
+        return Err(ApiError::conflict(format!(
+            "the image of container {id} was removed by force: pull it again to compare them"
+        )));
+    };
+    let upper = found.dir.join("upper");
+    let compare = move || {
+        files::changes(&upper, &image.layers).map_err(|error| {
+            ApiError::internal(format!("cannot compare container {id} with its image: {error}"))
+        })
+    };
+    Ok(Json(shown_changes(blocking(compare).await?)))
+}
+
+fn shown_changes(mut changes: BTreeMap<PathBuf, Change>) -> Vec<Value> {
+    for made in MADE_BY_START.iter().map(std::path::Path::new) {
+        if !changes.keys().any(|path| path.parent() == Some(made)) {
+            changes.remove(made);
+        }
+    }
+    let show = |(path, change): (PathBuf, Change)| {
+        let kind = match change {
+            Change::Modified => 0,
+            Change::Added => 1,
+            Change::Deleted => 2,
+        };
+        json!({"Path": path.to_string_lossy(), "Kind": kind})
+    };
+    changes.into_iter().map(show).collect()
+}
+
+async fn open(
+    node_api: &Shared,
+    id: &str,
+    with_mounts: bool,
+) -> Result<(TaskAssignment, Files), ApiError> {
+    let (containers, found) = find(node_api, id).await?;
+    require_own_files(&found)?;
+    let files = containers.files(found.task(), with_mounts).await?;
+    Ok((found.assignment, files))
+}
+
+fn require_own_files(container: &Container) -> Result<(), ApiError> {
+    match container.assignment.spec.runtime {
+        Runtime::Oci => Ok(()),
+        Runtime::Process => Err(ApiError::conflict(format!(
+            "{} runs a program of the host and has no files of its own: use those of its node",
+            container.assignment.name
+        ))),
+    }
+}
+
+fn path(params: &Params) -> Result<String, ApiError> {
+    match params.text("path") {
+        "" => Err(ApiError::bad_request("bad parameter: path cannot be empty")),
+        path => Ok(path.to_owned()),
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| ApiError::internal(error.to_string()))?
+}
+
+fn refusal(error: &io::Error, path: &str, id: &str) -> ApiError {
+    use io::ErrorKind as Kind;
+    let what = format!("cannot copy at {path} in container {id}: {error}");
+    match error.kind() {
+        Kind::NotFound => {
+            ApiError::not_found(format!("Could not find the file {path} in container {id}"))
+        }
+        Kind::ReadOnlyFilesystem => ApiError::bad_request(format!(
+            "{what}: the rootfs or the volume is marked read-only, so copy to a writable volume"
+        )),
+        Kind::NotADirectory
+        | Kind::IsADirectory
+        | Kind::InvalidData
+        | Kind::InvalidInput
+        | Kind::InvalidFilename
+        | Kind::UnexpectedEof => ApiError::bad_request(what),
+        _ => ApiError::internal(what),
+    }
+}
+
+fn stat(found: &Found) -> Value {
+    let modified = found.metadata.modified().ok();
+    let modified = modified.and_then(|time| jiff::Timestamp::try_from(time).ok());
+    json!({
+        "name": found.name,
+        "size": found.metadata.len(),
+        "mode": go_mode(found.metadata.mode()),
+        "mtime": modified.unwrap_or_default().to_string(),
+        "linkTarget": found.link_target.clone().unwrap_or_default().to_string_lossy(),
+    })
+}
+
+/// Converts a mode of stat(2) to Go's `fs.FileMode`, in which the API reports it.
+fn go_mode(mode: u32) -> u32 {
+    const DIRECTORY: u32 = 1 << 31;
+    const SYMLINK: u32 = 1 << 27;
+    const DEVICE: u32 = 1 << 26;
+    const PIPE: u32 = 1 << 25;
+    const SOCKET: u32 = 1 << 24;
+    const SETUID: u32 = 1 << 23;
+    const SETGID: u32 = 1 << 22;
+    const CHARACTER: u32 = 1 << 21;
+    const STICKY: u32 = 1 << 20;
+    let kind = match mode & 0o170_000 {
+        0o010_000 => PIPE,
+        0o020_000 => DEVICE | CHARACTER,
+        0o040_000 => DIRECTORY,
+        0o060_000 => DEVICE,
+        0o120_000 => SYMLINK,
+        0o140_000 => SOCKET,
+        _ => 0,
+    };
+    let special = [(0o4000, SETUID), (0o2000, SETGID), (0o1000, STICKY)];
+    let special = special.into_iter().filter(|(bit, _)| mode & bit != 0);
+    special.fold(kind | (mode & 0o777), |all, (_, bit)| all | bit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_those_of_go() {
+        let modes = [0o100_644, 0o040_755, 0o041_777, 0o120_777].map(go_mode);
+        assert_eq!(modes, [420, 2_147_484_141, 2_148_532_735, 134_218_239]);
+    }
+
+    #[test]
+    fn a_start_alone_is_no_change() {
+        let shown = |paths: &[&str]| {
+            shown_changes(paths.iter().map(|path| (path.into(), Change::Added)).collect()).len()
+        };
+        assert_eq!(shown(&["/.dockerenv", "/etc", "/etc/hosts"]), 0);
+        assert_eq!(shown(&["/etc", "/etc/hosts", "/etc/motd"]), 2);
+    }
+}

@@ -1,0 +1,120 @@
+//! Mounts a container's files for the daemon, as a tree that is attached nowhere. The tree lasts as
+//! long as its descriptor, so a daemon that is killed leaves no mount behind.
+
+use std::{fs::File, os::fd::OwnedFd, path::Path, thread};
+
+use mesh_volume::is_mounted;
+use nix::{
+    mount::{MntFlags, MsFlags, mount, umount2},
+    sched::{CloneFlags, setns, unshare},
+};
+use rustix::{
+    fs::CWD,
+    mount::{OpenTreeFlags, open_tree},
+};
+
+use super::{
+    config::OWN_FILES,
+    mounts::Mounts,
+    own_mounts,
+    rootfs::{self, Files},
+    user,
+};
+use crate::contract::{ContainerMount, ContainerMountSource, ContainerSpec, TaskDir};
+
+/// A container's mounted files.
+#[derive(Debug)]
+pub(crate) struct Mounted {
+    pub(crate) root: OwnedFd,
+    /// The container's user and group, or why they are unknown.
+    pub(crate) user: Result<Option<(u32, u32)>, String>,
+}
+
+/// The mounts whose files are on the node's disks: the container's own files in `/etc`, its binds
+/// and its volumes. As in Docker, a copy sees no tmpfs, secret or config.
+pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<ContainerMount> {
+    let own = OWN_FILES.iter().filter(|name| dir.etc().join(name).exists());
+    let own = own.map(|name| ContainerMount {
+        target: Path::new("/etc").join(name),
+        read_only: false,
+        source: ContainerMountSource::Bind {
+            path: dir.etc().join(name),
+            propagation: String::new(),
+            non_recursive: false,
+            writable_below: false,
+        },
+    });
+    let mut mounts: Vec<_> = own.chain(container.mounts.iter().cloned()).collect();
+    mounts.retain_mut(|mount| match &mut mount.source {
+        ContainerMountSource::Bind { path, propagation, .. } => {
+            // A shared bind would pass the mounts below it on to the host.
+            propagation.clear();
+            *path != dir.api_socket()
+        }
+        ContainerMountSource::Volume { .. } => true,
+        ContainerMountSource::Tmpfs { .. } => false,
+    });
+    mounts
+}
+
+/// Mounts the container's root, and `mounts` below it. `shim` is the mount namespace of the
+/// container's shim, if that lives: a writable layer must not be part of two overlays at once.
+///
+/// # Errors
+/// A message for the user.
+pub(crate) fn mount_files(
+    dir: &TaskDir,
+    container: &ContainerSpec,
+    mounts: &[ContainerMount],
+    shim: Option<File>,
+) -> Result<Mounted, String> {
+    let work = || {
+        let mounts = Mounts::open(mounts, dir)?;
+        enter(shim.as_ref()).map_err(|error| format!("cannot make a mount namespace: {error}"))?;
+        let files = match is_mounted(&dir.root()) {
+            true => Files::open(dir.root())?,
+            false if shim.is_some() => return Err("the container is starting: try again".into()),
+            // Like cp(1), a copy does not wait for the disk.
+            false => rootfs::stack_volatile(dir, &container.layers)?,
+        };
+        let mounted = assemble(&files, container, &mounts);
+        // The kernel removes the namespace only some time after the thread has been joined.
+        let _ = umount2(&files.path, MntFlags::MNT_DETACH);
+        mounted
+    };
+    // The thread changes its namespace for good, so it cannot come from a pool.
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, work);
+        let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Moves the calling thread into a copy of the shim's mount namespace, or else of the daemon's.
+fn enter(shim: Option<&File>) -> nix::Result<()> {
+    unshare(CloneFlags::CLONE_FS)?;
+    if let Some(shim) = shim {
+        setns(shim, CloneFlags::CLONE_NEWNS)?;
+    }
+    own_mounts()
+}
+
+fn assemble(files: &Files, container: &ContainerSpec, mounts: &Mounts) -> Result<Mounted, String> {
+    let find_user = || {
+        let (passwd, group) = (files.text("/etc/passwd")?, files.text("/etc/group")?);
+        user::find(&container.user, &passwd, &group).map(|user| (user.uid, user.gid))
+    };
+    let user = (!container.user.is_empty()).then(find_user).transpose();
+    mounts.attach_below(files)?;
+    if container.read_only {
+        let none: Option<&str> = None;
+        let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
+        mount(none, &files.path, none, flags, none)
+            .map_err(|error| format!("cannot make the root read-only: {error}"))?;
+    }
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_RECURSIVE;
+    let root = open_tree(CWD, &files.path, flags);
+    Ok(Mounted { root: root.map_err(|error| format!("cannot take the mounts: {error}"))?, user })
+}

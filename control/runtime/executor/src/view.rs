@@ -1,0 +1,156 @@
+//! Gives the daemon a container's files, whether the container runs, has stopped or never started.
+//!
+//! A writable layer must not be part of two overlays at once. So whoever mounts it holds an
+//! exclusive lock on the task's directory: a start, or a view of a container without a shim. Views
+//! of a running container use the shim's overlay and share the lock.
+
+use std::{
+    fs::{self, File, TryLockError},
+    io,
+    os::fd::{AsFd, BorrowedFd},
+    sync::atomic::{AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
+
+use mesh_volume::{NewVolume, Volumes};
+
+use crate::{
+    ExecutorError,
+    contract::{ContainerMount, ContainerMountSource, ShimSpec, TaskDir},
+    oci::view::{Mounted, mount_files, stored_mounts},
+};
+
+/// How long a start or a view waits for the views before it. Their clients set their pace.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+const LOCK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The root directory of a container. Dropping a view unmounts it, which may wait for the disk.
+#[derive(Debug)]
+pub struct View {
+    // The fields are dropped in this order, so the lock outlasts the mounts.
+    mounted: Mounted,
+    _devices: Vec<Device>,
+    _lock: Lock,
+}
+
+impl View {
+    /// The ids of the container's user and group, if the container names a user.
+    ///
+    /// # Errors
+    /// A message for the user, if the container's files lack the name.
+    pub fn user(&self) -> Result<Option<(u32, u32)>, String> {
+        self.mounted.user.clone()
+    }
+}
+
+impl AsFd for View {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.mounted.root.as_fd()
+    }
+}
+
+/// Opens a view of the container in `dir`.
+pub(crate) async fn open(
+    dir: TaskDir,
+    with_mounts: bool,
+    volumes: Option<Volumes>,
+    shim_lives: impl Fn() -> bool + Send + Sync,
+) -> Result<View, ExecutorError> {
+    let failed = |error| ExecutorError::io("open the container's files in", dir.path(), error);
+    let locked = Lock::wait(&dir, |file| {
+        file.try_lock_shared()?;
+        // The shim is checked afterwards, since another process may have got its pid.
+        let shim = shim_namespace(&dir).filter(|_| shim_lives());
+        if shim.is_none() {
+            file.try_lock()?;
+        }
+        Ok(shim)
+    });
+    let (lock, shim) = locked.await.map_err(failed)?;
+    let own = dir.clone();
+    let mount = move || {
+        let container = TaskDir::read_json::<ShimSpec>(&own.spec())?.and_then(|s| s.container);
+        let container = container.ok_or(io::ErrorKind::NotFound)?;
+        let mounts = if with_mounts { stored_mounts(&own, &container) } else { Vec::new() };
+        let devices = mounts.iter().filter_map(|mount| Device::hold(volumes.as_ref()?, mount));
+        let devices = devices.collect::<io::Result<_>>()?;
+        let mounted = mount_files(&own, &container, &mounts, shim).map_err(io::Error::other)?;
+        Ok(View { mounted, _devices: devices, _lock: lock })
+    };
+    tokio::task::spawn_blocking(mount).await.map_err(io::Error::other).flatten().map_err(failed)
+}
+
+/// Waits until a task has no view, and admits none while the lock is held.
+pub(crate) async fn exclude(dir: &TaskDir) -> Result<Option<Lock>, ExecutorError> {
+    match Lock::wait(dir, File::try_lock).await {
+        Ok((lock, ())) => Ok(Some(lock)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(ExecutorError::io("lock the files in", dir.path(), error)),
+    }
+}
+
+fn shim_namespace(dir: &TaskDir) -> Option<File> {
+    let pid: u32 = fs::read_to_string(dir.shim_pid()).ok()?.trim().parse().ok()?;
+    File::open(format!("/proc/{pid}/ns/mnt")).ok()
+}
+
+/// A lock on a task's directory.
+#[derive(Debug)]
+pub(crate) struct Lock(File);
+
+impl Lock {
+    /// Polls, because a thread that waits in flock(2) cannot be cancelled.
+    async fn wait<T>(
+        dir: &TaskDir,
+        attempt: impl Fn(&File) -> Result<T, TryLockError>,
+    ) -> io::Result<(Self, T)> {
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        while Instant::now() < deadline {
+            let lock = Self(File::open(dir.path())?);
+            match attempt(&lock.0) {
+                Ok(value) => return Ok((lock, value)),
+                Err(TryLockError::Error(error)) => return Err(error),
+                Err(TryLockError::WouldBlock) => drop(lock),
+            }
+            tokio::time::sleep(LOCK_INTERVAL).await;
+        }
+        let reason = "a `docker cp` or `docker export` still uses them: try again when it ends";
+        Err(io::Error::new(io::ErrorKind::ResourceBusy, reason))
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing is not enough while a child that was just forked has a copy of the descriptor.
+        let _ = self.0.unlock();
+    }
+}
+
+/// Keeps the device of a volume mounted, which a stopped container does not. The next daemon
+/// releases what a killed one held, because no task has the user's name.
+#[derive(Debug)]
+struct Device {
+    volumes: Volumes,
+    user: String,
+}
+
+impl Device {
+    /// Returns `None` for a mount that needs no device.
+    fn hold(volumes: &Volumes, mount: &ContainerMount) -> Option<io::Result<Self>> {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let ContainerMountSource::Volume { name, .. } = &mount.source else { return None };
+        volumes.get(name).ok().filter(|volume| !volume.options.is_empty())?;
+        let user = format!("copy-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let held = Self { volumes: volumes.clone(), user };
+        let volume = NewVolume { name: Some(name.clone()), ..NewVolume::default() };
+        Some(volumes.take(volume, &held.user).map(|_| held).map_err(io::Error::other))
+    }
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        if let Err(error) = self.volumes.release(&self.user) {
+            tracing::warn!(%error, "cannot release a volume after a copy");
+        }
+    }
+}
