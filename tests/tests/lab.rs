@@ -177,6 +177,21 @@ fn main() -> ExitCode {
             ..USUAL
         },
         Plan {
+            name: "standalone",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            cluster: false,
+            registry: true,
+            groups: &[
+                cases::standalone::life::GROUP,
+                cases::standalone::options::GROUP,
+                cases::standalone::files::GROUP,
+                cases::standalone::networks::GROUP,
+                cases::standalone::cluster::GROUP,
+                cases::standalone::faults::GROUP,
+            ],
+            ..USUAL
+        },
+        Plan {
             name: "long-manual",
             meshd_args: &["--generic-resources", "gpu=UUID1"],
             registry: true,

@@ -43,7 +43,7 @@ const GOLDEN: u64 = 618;
 /// write. Each item that appears or disappears is one step of a pull, start or removal.
 type Things = BTreeSet<String>;
 
-fn things(c: &Cluster) -> Result<Things> {
+pub(super) fn things(c: &Cluster) -> Result<Things> {
     c.lab.inside(NODE, || Ok(look(c)))
 }
 
@@ -80,7 +80,11 @@ fn list_below(directory: &Path, levels: u32, found: &mut Things) {
 
 /// Runs `done`, and kills and restarts the daemon after `steps` steps, or when `done` returns if
 /// that is earlier. Returns the number of steps observed.
-fn dies_after(c: &Cluster, steps: u64, done: impl FnOnce() -> Result<()> + Send) -> Result<u64> {
+pub(super) fn dies_after(
+    c: &Cluster,
+    steps: u64,
+    done: impl FnOnce() -> Result<()> + Send,
+) -> Result<u64> {
     thread::scope(|scope| {
         let mut last = things(c)?;
         let done = scope.spawn(done);

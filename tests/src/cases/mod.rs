@@ -77,6 +77,7 @@ pub mod shapes;
 pub mod shutdown;
 pub mod six;
 pub mod slow;
+pub mod standalone;
 pub mod swarm;
 pub mod trace;
 pub mod trace_ends;

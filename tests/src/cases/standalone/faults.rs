@@ -1,0 +1,137 @@
+//! Standalone containers while the daemon is killed, the machine crashes or the disk is full.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
+
+use super::{NODE, Node, all, cases};
+use crate::{
+    cases::killed::{dies_after, things},
+    cluster::{SOON, eventually},
+};
+
+cases!("faults": containers_outlive_the_daemon, a_reboot_follows_the_restart_policies,
+    removal_leaves_nothing, the_daemon_may_die_at_any_step, a_full_disk_is_refused_and_recovers);
+
+const STATES: &str = "docker ps -a --format '{{.Names}}:{{.State}}' | sort";
+/// The whole life of a container that has every kind of resource.
+const LIFE: &str = "docker network create own; \
+    docker create --name box --network own -p 8080:80 -v /data $SERVER; \
+    touch file; docker cp file box:/data; docker start box; docker restart box; \
+    docker rm -fv box; docker network rm own";
+/// How often the daemon is killed, at steps spread evenly over [`LIFE`].
+const KILLS: u64 = 8;
+
+fn containers_outlive_the_daemon(n: &Node<'_>) -> Result<()> {
+    n.serve("box", "-p 8080:80")?;
+    n.answers("client", &n.port(8080)?, "box")?;
+    n.ok("docker create --name new $SERVER; docker run -d --name still $SERVER")?;
+    n.ok("docker pause still; docker run -d --name ends $SERVER")?;
+    let (pid, ends) = (n.inspect("box", "State.Pid")?, n.inspect("ends", "State.Pid")?);
+    ensure!(ends.parse::<u32>()? > 1, "a running container has the pid {ends}");
+    n.c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
+    n.ok(&format!("kill -KILL {ends}"))?;
+    let without_daemon = n.answers("client", &n.port(8080)?, "box");
+    n.c.lab.start(NODE)?;
+    all([
+        without_daemon,
+        n.soon_prints(STATES, "box:running ends:exited new:created still:paused"),
+        n.prints("docker inspect -f '{{.State.Pid}}' box", &pid),
+        n.prints("docker wait ends; docker start new", "137 new"),
+        n.reaches("new", &n.address("box", "bridge")?, "box"),
+    ])
+}
+
+fn a_reboot_follows_the_restart_policies(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create own")?;
+    n.serve("always", "--restart always --network own -p 8080:80")?;
+    n.serve("unless", "--restart unless-stopped --network own")?;
+    n.serve("stopped", "--restart unless-stopped")?;
+    n.serve("never", "")?;
+    n.serve("removed", "--rm")?;
+    n.ok("docker stop stopped; docker exec always touch /kept")?;
+    n.c.lab.crash(NODE)?;
+    n.c.lab.start(NODE)?;
+    all([
+        n.soon_prints(STATES, "always:running never:exited stopped:exited unless:running"),
+        n.prints("docker exec always ls /kept", "/kept"),
+        n.reaches("unless", "always", "always"),
+        n.answers("client", &n.port(8080)?, "always"),
+    ])
+}
+
+/// The node's files, cgroups, links, addresses, routes and mounts.
+fn held(n: &Node<'_>) -> Result<BTreeSet<String>> {
+    let state = n.c.lab.places().state_dir(NODE);
+    let script = format!("ip -br -4 addr; ip route; grep {} /proc/mounts; true", state.display());
+    let mut held = things(n.c)?;
+    held.extend(n.c.on(NODE, &["sh", "-c", &script])?.ok()?.lines().map(str::to_owned));
+    Ok(held)
+}
+
+/// What the node holds with one container, which keeps the data plane running.
+fn baseline(n: &Node<'_>) -> Result<BTreeSet<String>> {
+    n.serve("witness", "-p 8081:80 -v /data")?;
+    n.answers("client", &n.port(8081)?, "witness")?;
+    held(n)
+}
+
+fn returns_to(n: &Node<'_>, baseline: &BTreeSet<String>) -> Result<()> {
+    eventually("nothing to be left", SOON, || {
+        let left = &held(n)? - baseline;
+        ensure!(left.is_empty(), "{left:#?}");
+        Ok(())
+    })?;
+    n.answers("client", &n.port(8081)?, "witness")
+}
+
+fn removal_leaves_nothing(n: &Node<'_>) -> Result<()> {
+    let baseline = baseline(n)?;
+    n.ok(LIFE)?;
+    n.ok("seq 8 | xargs -P 8 -n 1 docker run --rm -v /data -p 80 busybox true")?;
+    returns_to(n, &baseline)
+}
+
+fn the_daemon_may_die_at_any_step(n: &Node<'_>) -> Result<()> {
+    let baseline = baseline(n)?;
+    let steps = dies_after(n.c, u64::MAX, || n.ok(LIFE).map(drop))?;
+    let round = |step| {
+        // The script fails at the command that loses its daemon.
+        dies_after(n.c, step, || n.sh(LIFE).map(drop))?;
+        // The container either works, or its removal had begun and now ends.
+        let usable = "if docker container inspect box; then \
+                      docker start box; docker exec box true; docker rm -fv box; fi";
+        eventually("the container to work or to go", SOON, || n.ok(usable))?;
+        n.ok("docker network prune -f")?;
+        returns_to(n, &baseline)
+    };
+    for step in (0..KILLS).map(|kill| 1 + steps * kill / KILLS) {
+        round(step).with_context(|| format!("killed at step {step} of {steps}"))?;
+    }
+    n.ok(LIFE).map(drop)
+}
+
+fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
+    let (lab, state) = (&n.c.lab, n.c.lab.places().state_dir(NODE));
+    let on_node = |script| n.c.on(NODE, &["sh", "-c", script, &state.to_string_lossy()]);
+    n.reinstall()?;
+    lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    // Only the node's own mount namespace has this mount.
+    on_node(r#"mount -t tmpfs -o size=96m,mode=700 small "$0""#)?.ok()?;
+    lab.start(NODE)?;
+    n.serve("box", "")?;
+    n.ok("docker run --name large busybox sh -c 'head -c 4000000 /dev/zero >/large'")?;
+    on_node(r#"head -c 96M /dev/zero >"$0/filler""#)?.refused(&["no space"])?;
+    all([
+        n.refuses("docker run --name new busybox true", &["space"]),
+        n.refuses("seq 99999 >file; docker cp file box:/", &["space"]),
+        n.prints(STATES, "box:running large:exited"),
+        // Removing a container is how a user makes room.
+        n.prints("docker rm large; docker run --name new busybox echo room", "large room"),
+    ])?;
+    lab.end_daemon(NODE, DaemonSignal::Kill)?;
+    lab.start(NODE)?;
+    n.soon_prints(STATES, "box:running new:exited")?;
+    n.reinstall()
+}

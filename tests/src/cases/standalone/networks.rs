@@ -1,0 +1,138 @@
+//! Local networks and their published ports, outside a cluster.
+
+use std::net::TcpListener;
+
+use anyhow::{Result, ensure};
+
+use super::{NODE, Node, all, cases};
+use crate::cluster::{field, host_of};
+
+cases!("networks": the_predefined_networks_are_dockers, the_bridge_reaches_peers_and_the_host,
+    the_world_sees_the_nodes_address, names_aliases_and_fixed_addresses, ipv6_between_containers,
+    networks_are_isolated, connect_and_disconnect_while_running, ports_answer_where_they_are_bound,
+    a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused);
+
+fn the_predefined_networks_are_dockers(n: &Node<'_>) -> Result<()> {
+    let listed = "docker network ls --format '{{.Name}}:{{.Driver}}:{{.Scope}}'";
+    all([
+        n.prints(listed, "bridge:bridge:local host:host:local none:null:local"),
+        n.refuses("docker network rm bridge", &["pre-defined"]),
+    ])
+}
+
+fn the_bridge_reaches_peers_and_the_host(n: &Node<'_>) -> Result<()> {
+    n.serve("one", "")?;
+    n.serve("two", "")?;
+    let address = n.address("two", "bridge")?;
+    let gateway = n.inspect("one", "NetworkSettings.Networks.bridge.Gateway")?;
+    all([
+        n.reaches("one", &address, "two"),
+        n.answers(NODE, &address, "two"),
+        n.ok(&format!("docker exec one ping -c 1 -W 5 {gateway}")).map(drop),
+    ])
+}
+
+/// The program's first packets must pass, so nothing is retried.
+fn the_world_sees_the_nodes_address(n: &Node<'_>) -> Result<()> {
+    let answer = n.ok("docker run --rm busybox wget -qO- http://www.example.test/")?;
+    let seen = field(&serde_json::from_str(&answer)?, "client")?;
+    ensure!(host_of(&seen)? == n.c.lab.node(NODE)?.address.to_string(), "it is seen as {seen}");
+    Ok(())
+}
+
+fn names_aliases_and_fixed_addresses(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create --subnet 172.29.0.0/24 own")?;
+    n.serve("one", "--network own")?;
+    n.serve("two", "--network own --network-alias db --ip 172.29.0.9")?;
+    all(["172.29.0.9", "two", "db"].map(|host| n.reaches("one", host, "two")))?;
+    n.refuses("docker run --rm --network own --ip 172.29.0.9 busybox true", &["in use"])?;
+    n.ok("docker rename two new")?;
+    n.reaches("one", "new", "two")
+}
+
+fn ipv6_between_containers(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create --ipv6 --subnet fd00:29::/64 own")?;
+    n.serve("one", "--network own")?;
+    n.serve("two", "--network own --ip6 fd00:29::9 -p 8080:80")?;
+    all([
+        n.reaches("one", "[fd00:29::9]", "two"),
+        n.answers("client", &format!("[{}]:8080", n.c.lab.node(NODE)?.address6), "two"),
+    ])
+}
+
+fn networks_are_isolated(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create own; docker network create --internal closed")?;
+    for (name, network) in [("a", "bridge"), ("b", "own"), ("c", "closed"), ("d", "closed")] {
+        n.serve(name, &format!("--network {network}"))?;
+    }
+    let client = n.c.lab.member("client")?.address.to_string();
+    all([
+        n.ok(&format!("docker exec a ping -c 1 -W 5 {client}")).map(drop),
+        n.cannot_reach("a", &n.address("b", "own")?),
+        n.reaches("c", "d", "d"),
+        n.cannot_reach("c", &client),
+    ])
+}
+
+fn connect_and_disconnect_while_running(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create own")?;
+    n.serve("one", "--network own")?;
+    n.serve("two", "-p 8080:80")?;
+    n.ok("docker network connect --alias db own two")?;
+    all([n.reaches("one", "db", "two"), n.reaches("two", "one", "one")])?;
+    n.ok("docker network disconnect own two")?;
+    all([
+        n.prints("docker exec two ls /sys/class/net | grep eth", "eth0"),
+        n.answers("client", &n.port(8080)?, "two"),
+    ])
+}
+
+fn ports_answer_where_they_are_bound(n: &Node<'_>) -> Result<()> {
+    n.serve("open", "-p 8080:80")?;
+    n.serve("near", "-p 127.0.0.1:8081:80")?;
+    n.serve("any", "--expose 80 -P")?;
+    let chosen = n.ok("docker port any 80 | sed -n '1s/.*://p'")?.parse()?;
+    all([
+        n.answers("client", &n.port(8080)?, "open"),
+        n.answers("client", &n.port(chosen)?, "any"),
+        n.answers(NODE, "127.0.0.1:8080", "open"),
+        n.answers(NODE, "127.0.0.1:8081", "near"),
+        n.reaches("near", &n.port(8080)?, "open"),
+    ])?;
+    ensure!(n.ask("client", &n.port(8081)?).is_err(), "a port on 127.0.0.1 answers the client");
+    Ok(())
+}
+
+fn a_taken_port_is_refused(n: &Node<'_>) -> Result<()> {
+    n.serve("one", "-p 8080:80")?;
+    let _held = n.c.lab.inside(NODE, || Ok(TcpListener::bind("0.0.0.0:8081")?))?;
+    all([
+        n.refuses("docker run -d --name two -h two -p 8080:80 $SERVER", &["8080", "already"]),
+        n.refuses("docker run -d -p 8081:80 $SERVER", &["8081"]),
+        n.answers("client", &n.port(8080)?, "one"),
+    ])?;
+    n.ok("docker stop one; docker start two")?;
+    n.answers("client", &n.port(8080)?, "two")
+}
+
+fn host_none_and_container_modes(n: &Node<'_>) -> Result<()> {
+    n.serve("one", "--network none")?;
+    n.ok("docker run -d --network host $SERVER")?;
+    let beside = "docker run --rm --network container:one busybox";
+    all([
+        n.prints("docker exec one ip -o -4 addr | cut -d ' ' -f 2", "lo"),
+        n.prints(&format!("{beside} wget -qO- http://127.0.0.1/hostname"), "one"),
+        n.answers("client", &n.port(80)?, NODE),
+    ])
+}
+
+fn bad_networks_are_refused(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create --subnet 172.29.0.0/24 own; docker run -d --network own $SERVER")?;
+    all([
+        n.refuses("docker network create own", &["own", "already exists"]),
+        n.refuses("docker network create --subnet 172.29.0.0/16 wide", &["overlap"]),
+        n.refuses("docker network create -d macvlan other", &["macvlan"]),
+        n.refuses("docker network rm own", &["active endpoints"]),
+        n.refuses("docker run --rm --network own --ip 172.30.0.9 busybox true", &["172.30.0.9"]),
+    ])
+}

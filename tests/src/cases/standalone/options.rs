@@ -1,0 +1,63 @@
+//! Options of `docker run`, as the container's program sees them.
+
+use std::fs;
+
+use anyhow::Result;
+
+use super::{Node, all, cases};
+
+cases!("options": options_reach_the_program, privileges_are_given_only_on_request,
+    bad_options_leave_no_container, an_unhealthy_container_keeps_running);
+
+fn sees(n: &Node<'_>, options: &str, script: &str, expected: &str) -> Result<()> {
+    let run = format!("docker run --rm --network none {options} busybox sh -c '{script}'");
+    n.prints(&run, expected)
+}
+
+fn options_reach_the_program(n: &Node<'_>) -> Result<()> {
+    n.ok("echo bound >file")?;
+    all([
+        sees(n, "-e A=b -w /srv -u 7 -h own", "echo $A $PWD; id -u; hostname", "b /srv 7 own"),
+        sees(n, "-v $PWD:/in:ro", "cat /in/file; touch /in/new || echo ro", "bound ro"),
+        sees(n, "--read-only --tmpfs /t", "touch /t/a && echo rw; touch /a || echo ro", "rw ro"),
+        sees(n, "--add-host db:192.0.2.9", "grep -w db /etc/hosts", "192.0.2.9 db"),
+        sees(n, "--ulimit nofile=99", "ulimit -n", "99"),
+        sees(n, "--shm-size 1m", "grep -c /dev/shm.*size=1024k /proc/mounts", "1"),
+        sees(n, "--entrypoint echo", "word", "sh -c word"),
+    ])
+}
+
+fn privileges_are_given_only_on_request(n: &Node<'_>) -> Result<()> {
+    let mount = "mount -t tmpfs own /tmp && echo allowed || echo denied";
+    let host = fs::read_link("/proc/self/ns/pid")?;
+    all([
+        sees(n, "", mount, "denied"),
+        sees(n, "--privileged", mount, "allowed"),
+        sees(n, "--device /dev/zero:/dev/given", "head -c 3 /dev/given | wc -c", "3"),
+        sees(n, "--pid host", "busybox readlink /proc/self/ns/pid", &host.to_string_lossy()),
+    ])
+}
+
+fn bad_options_leave_no_container(n: &Node<'_>) -> Result<()> {
+    let bad = [
+        ("--network nowhere", "nowhere"),
+        ("--network container:nobody", "nobody"),
+        ("--device /dev/missing", "/dev/missing"),
+        ("--mount type=bind,src=/missing,dst=/in", "/missing"),
+        ("--storage-opt size=1G", "storage"),
+        ("--user stranger", "stranger"),
+    ];
+    all(bad.map(|(option, word)| {
+        n.refuses(&format!("docker run --rm {option} busybox true"), &[word])
+    }))?;
+    n.soon_prints("docker ps -aq", "")
+}
+
+fn an_unhealthy_container_keeps_running(n: &Node<'_>) -> Result<()> {
+    n.ok("docker run -d --name box --network none --health-cmd 'test -e /well' \
+          --health-interval 100ms --health-retries 1 $SERVER")?;
+    let health = "docker inspect -f '{{.State.Status}} {{.State.Health.Status}}' box";
+    n.soon_prints(health, "running unhealthy")?;
+    n.ok("docker exec box touch /well")?;
+    n.soon_prints(health, "running healthy")
+}
