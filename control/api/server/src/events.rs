@@ -92,9 +92,16 @@ pub(super) async fn stream(
     // A node that is not a manager has only its local events.
     let (feed, local) = (node_api.events().ok(), node_api.local_events());
     let (sender, receiver) = mpsc::channel(8);
+    // As in Docker, either time bound includes past events.
+    let past = wanted.since_ns.is_some() || wanted.until_ns.is_some();
+    // The stream begins before the response, so a client misses no event of its next request.
+    let place = feed
+        .as_ref()
+        .map_or(0, |feed| feed.look(|log| if past { log.oldest() } else { log.next() }));
+    let local_place = if past { local.oldest() } else { *local.watch().borrow() };
     tokio::spawn(async move {
         // An error only means that the client disconnected.
-        let _ = follow(feed, &local, &wanted, &sender).await;
+        let _ = follow((feed, place), (&local, local_place), &wanted, &sender).await;
     });
     let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
@@ -104,8 +111,8 @@ pub(super) async fn stream(
 struct Gone;
 
 async fn follow(
-    mut feed: Option<Feed>,
-    local: &LocalEvents,
+    (mut feed, mut place): (Option<Feed>, u64),
+    (local, mut local_place): (&LocalEvents, u64),
     wanted: &Wanted,
     sender: &mpsc::Sender<Bytes>,
 ) -> Result<(), Gone> {
@@ -114,13 +121,7 @@ async fn follow(
         line.push(b'\n');
         sender.send(line.into()).await.map_err(|_| Gone)
     };
-    // As in Docker, either time bound includes past events.
-    let past = wanted.since_ns.is_some() || wanted.until_ns.is_some();
-    let mut place = feed
-        .as_ref()
-        .map_or(0, |feed| feed.look(|log| if past { log.oldest() } else { log.next() }));
     let mut local_next = local.watch();
-    let mut local_place = if past { local.oldest() } else { *local_next.borrow() };
     loop {
         let events = feed.as_ref().map_or(Ok(Vec::new()), |feed| feed.look(|log| log.from(place)));
         let (events, here) = match (events, local.from(local_place)) {
