@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Healthcheck, Map, Ulimit, is_default};
+use crate::{DeviceMapping, Healthcheck, Map, Ulimit, is_default};
 
 /// A container in a list.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct ContainerSummary {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_root_fs: Option<u64>,
     pub labels: Map,
-    /// `created`, `running` or `exited`.
+    /// `created`, `running`, `paused`, `restarting`, `exited` or `removing`.
     pub state: String,
     /// A human-readable status, such as `Up 5 seconds`.
     pub status: String,
@@ -67,6 +67,13 @@ pub struct SummaryNetworks {
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct EndpointSettings {
     pub aliases: Vec<String>,
+    #[serde(rename = "DNSNames", skip_serializing_if = "is_default")]
+    pub dns_names: Vec<String>,
+    /// The fixed addresses, with the keys `IPv4Address` and `IPv6Address`.
+    #[serde(rename = "IPAMConfig", skip_serializing_if = "is_default")]
+    pub ipam_config: Map,
+    #[serde(skip_serializing_if = "is_default")]
+    pub gw_priority: i64,
     #[serde(rename = "NetworkID")]
     pub network_id: String,
     #[serde(rename = "EndpointID")]
@@ -216,6 +223,8 @@ pub struct HostConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub sysctls: Map,
     pub ulimits: Vec<Ulimit>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub devices: Vec<DeviceMapping>,
     pub privileged: bool,
 }
 

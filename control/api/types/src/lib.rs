@@ -15,6 +15,7 @@ use serde_json::Value;
 mod attachment;
 mod balancing;
 mod container;
+mod container_create;
 mod container_spec;
 mod doctor;
 mod error;
@@ -44,6 +45,10 @@ pub use container::{
     ExecCreated, ExecProcess, ExecStart, HealthTest, HostConfig, LogConfig, MountPoint,
     NetworkSettings, SummaryNetworks, TaskStats,
 };
+pub use container_create::{
+    ContainerCreate, ContainerCreated, ContainerRestart, ContainerUpdated, DeviceMapping,
+    DeviceRequest, HostSettings, NetworkingConfig, PortBinding,
+};
 pub use container_spec::{
     AppArmorOptions, BindOptions, DriverConfig, Healthcheck, Mount, Privileges, SeccompOptions,
     TmpfsOptions, Ulimit, VolumeOptions,
@@ -63,9 +68,9 @@ pub use limits::{
     API_VERSION, BACKUP_BYTES_MAX, BACKUP_STALE, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION,
 };
 pub use network::{
-    AttachedContainer, ConfigFrom, HOST_NETWORK, Ipam, IpamConfig, IpamStatus, Network,
-    NetworkCreate, NetworkCreated, NetworkPeer, NetworkService, NetworkStatus, NetworkTask,
-    NetworksPruned, SubnetStatus,
+    AttachedContainer, ConfigFrom, EndpointAddresses, EndpointConfig, HOST_NETWORK, Ipam,
+    IpamConfig, IpamStatus, Network, NetworkConnect, NetworkCreate, NetworkCreated, NetworkPeer,
+    NetworkService, NetworkStatus, NetworkTask, NetworksPruned, SubnetStatus,
 };
 pub use node::{
     BalancerInfo, EngineDescription, ManagerStatus, NatInfo, Node, NodeDescription, NodeSpec,

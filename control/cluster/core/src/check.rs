@@ -20,7 +20,7 @@ use mesh_types::{
     },
     resources::Limits,
     signal::parse_signal,
-    spec::{Labels, Runtime, ServiceSpec, TaskSpec},
+    spec::{EndpointMode, Labels, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
     stop::{DRAIN_LABEL, parse_drain_timeout},
     template::{self, quoted},
 };
@@ -71,6 +71,25 @@ impl Command {
             _ => Ok(()),
         }
     }
+}
+
+/// Validates the task of a standalone container, by the rules for the only task of a service.
+/// Returns the error message if it is invalid.
+#[must_use]
+pub fn task_fault(task: &TaskSpec) -> Option<String> {
+    let service = ServiceSpec {
+        name: String::new(),
+        labels: Labels::new(),
+        mode: ServiceMode::Global,
+        task: task.clone(),
+        networks: Vec::new(),
+        endpoint_mode: EndpointMode::Vip,
+        ports: Vec::new(),
+        update: UpdatePolicy::default(),
+        rollback: UpdatePolicy::default(),
+        raw: None,
+    };
+    faults(&service).into_iter().next()
 }
 
 fn refuse(fault: Option<String>) -> Result<(), Rejection> {

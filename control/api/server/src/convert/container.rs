@@ -87,7 +87,7 @@ fn invalid(message: String) -> ApiError {
 }
 
 /// In Docker, -1 means the node's own setting.
-fn swappiness(sent: Option<i64>) -> Result<Option<u8>, ApiError> {
+pub(super) fn swappiness(sent: Option<i64>) -> Result<Option<u8>, ApiError> {
     match sent {
         None | Some(-1) => Ok(None),
         Some(given) => u8::try_from(given).map(Some).map_err(|_| {

@@ -20,7 +20,9 @@ use mesh_types::{
 };
 use serde_json::{Value, json};
 
-use super::{container, dns, health, host, log_driver, mode, network, resources, update};
+use super::{
+    container, dns, health, host, host_access, log_driver, mode, network, resources, update,
+};
 use crate::{ApiError, find, keys, request::typed};
 
 /// The container label that chooses the executor.
@@ -53,6 +55,7 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
         ));
     };
     let mut task = task_spec(container, &spec.task_template)?;
+    task.container.host_access = host_access::asked(store, &spec)?;
     let mode = mode::mode(&spec)?;
     let mut targets = if spec.task_template.networks.is_empty() {
         spec.networks
@@ -95,7 +98,9 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
 pub(crate) fn without_effect(spec: &ServiceSpec) -> Vec<String> {
     let sent = typed::<api::ServiceSpec>(super::service::raw_spec(spec)).ok();
     let placement = sent.and_then(|sent| sent.task_template.placement).unwrap_or_default();
-    resources::skipped(&placement.preferences)
+    let mut warnings = resources::skipped(&placement.preferences);
+    warnings.extend(host_access::misplaced(&spec.task));
+    warnings
 }
 
 fn refuse_not_implemented(sent: &Value) -> Result<(), ApiError> {
@@ -122,7 +127,7 @@ fn refuse_not_implemented(sent: &Value) -> Result<(), ApiError> {
 }
 
 /// Whether a value is a zero value, which clients send for unset fields.
-fn is_empty(value: &Value) -> bool {
+pub(super) fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) => false,
@@ -346,6 +351,17 @@ mod tests {
         }
         at[key] = value;
         spec
+    }
+
+    #[test]
+    fn labels_give_privileges_and_devices() {
+        let made = |labels| service_spec(&Store::default(), with("/Labels", labels));
+        let spec = made(json!({"mesh.privileged": "true", "mesh.devices": "/dev/a, /dev/b:r"}));
+        let access = spec.unwrap().task.container.host_access;
+        assert!(access.privileged && access.devices.len() == 2);
+        for label in ["mesh.privileged", "mesh.devices"] {
+            assert!(made(json!({label: "yes"})).unwrap_err().message.contains(label));
+        }
     }
 
     #[test]

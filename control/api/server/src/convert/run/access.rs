@@ -1,0 +1,114 @@
+//! Converts what a container may use of its node: security options, devices and namespaces.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use mesh_api as api;
+use mesh_types::{
+    host_access::{DEVICES_MAX, Device, DeviceAccess, HostAccess},
+    template::quoted,
+};
+
+use super::conflicting;
+use crate::ApiError;
+
+/// Converts `--security-opt` to the form that services use.
+pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError> {
+    let seccomp = |mode: &str, profile: &str| {
+        Some(api::SeccompOptions { mode: mode.into(), profile: BASE64_STANDARD.encode(profile) })
+    };
+    let apparmor = |mode: &str, profile: &str| {
+        Some(api::AppArmorOptions { mode: mode.into(), profile: profile.into() })
+    };
+    let mut all = api::Privileges::default();
+    for option in options {
+        match option.split_once(['=', ':']).unwrap_or((option, "")) {
+            ("no-new-privileges", "" | "true" | "1") => all.no_new_privileges = true,
+            ("no-new-privileges", "false" | "0") => all.no_new_privileges = false,
+            ("seccomp", "builtin") => all.seccomp = None,
+            ("seccomp", "unconfined") => all.seccomp = seccomp("unconfined", ""),
+            ("seccomp", profile) => all.seccomp = seccomp("custom", profile),
+            ("apparmor", "docker-default") => all.app_armor = None,
+            ("apparmor", "unconfined") => all.app_armor = apparmor("disabled", ""),
+            ("apparmor", profile) => all.app_armor = apparmor("custom", profile),
+            // Containers never get an SELinux label.
+            ("label", "disable") | ("disable", "") => {}
+            ("label" | "credentialspec" | "writable-cgroups", _) => {
+                let what = format!("--security-opt {} (HostConfig.SecurityOpt)", quoted(option));
+                return Err(ApiError::not_implemented(what));
+            }
+            _ => {
+                return Err(ApiError::bad_request(format!(
+                    "invalid --security-opt {}: use no-new-privileges, seccomp=PROFILE or \
+                     apparmor=PROFILE",
+                    quoted(option)
+                )));
+            }
+        }
+    }
+    Ok(all)
+}
+
+pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiError> {
+    let mut devices = Vec::new();
+    for sent in &host.devices {
+        let device =
+            Device::new(&sent.path_on_host, &sent.path_in_container, &sent.cgroup_permissions);
+        devices.push(device.map_err(ApiError::bad_request)?);
+    }
+    for request in &host.device_requests {
+        devices.extend(cdi_names(request)?.into_iter().map(Device::Cdi));
+        // The validation of the task reports the excess.
+        devices.truncate(DEVICES_MAX + 1);
+    }
+    let rules: Result<_, String> = host.device_cgroup_rules.iter().map(|it| it.parse()).collect();
+    if host.masked_paths != host.readonly_paths {
+        return Err(ApiError::not_implemented("only one of MaskedPaths and ReadonlyPaths"));
+    }
+    Ok(HostAccess {
+        privileged: host.privileged,
+        devices,
+        device_rules: rules.map_err(ApiError::bad_request)?,
+        pid: host.pid_mode == "host",
+        ipc: host.ipc_mode == "host",
+        uts: host.uts_mode == "host",
+        // The CLI turns `--security-opt systempaths=unconfined` into two empty lists.
+        unmasked: host.masked_paths.as_ref().is_some_and(Vec::is_empty),
+    })
+}
+
+/// The devices of a request. `--gpus` means the CDI devices that NVIDIA's toolkit describes.
+fn cdi_names(request: &api::DeviceRequest) -> Result<Vec<String>, ApiError> {
+    if !request.options.is_empty() {
+        return Err(ApiError::not_implemented("--gpus options (DeviceRequests.Options)"));
+    }
+    let is_gpu = request.capabilities.iter().flatten().any(|capability| capability == "gpu");
+    match (request.driver.as_str(), is_gpu) {
+        ("cdi", _) => return Ok(request.device_ids.clone()),
+        ("nvidia", _) | ("", true) => {}
+        (driver, _) => {
+            return Err(ApiError::bad_request(format!(
+                "could not select device driver {}: give --device a CDI name",
+                quoted(driver)
+            )));
+        }
+    }
+    let ids = match request.count {
+        0 => request.device_ids.clone(),
+        _ if !request.device_ids.is_empty() => return Err(conflicting("a count of GPUs", "ids")),
+        ..0 => vec!["all".to_owned()],
+        count => (0..count).take(DEVICES_MAX + 1).map(|index| index.to_string()).collect(),
+    };
+    Ok(ids.iter().map(|id| format!("nvidia.com/gpu={id}")).collect())
+}
+
+/// Converts a device to the API's form.
+pub(crate) fn shown_device(device: &Device) -> api::DeviceMapping {
+    let (target, access) = match device {
+        Device::Path { target, access, .. } => (target, *access),
+        Device::Cdi(name) => (name, DeviceAccess::ALL),
+    };
+    api::DeviceMapping {
+        path_on_host: device.source().to_owned(),
+        path_in_container: target.clone(),
+        cgroup_permissions: access.to_string(),
+    }
+}

@@ -1,0 +1,52 @@
+//! Fills in what a request leaves to its image or to the engine. `docker inspect` shows the result.
+
+use std::{collections::BTreeSet, path::Path};
+
+use mesh_api as api;
+use mesh_image::Image;
+
+/// Docker's default size of `/dev/shm`.
+const SHM_BYTES: u64 = 64 << 20;
+
+pub(super) fn of_image(sent: &mut api::ContainerCreate, image: &Image) {
+    let config = image.config.oci.config().clone().unwrap_or_default();
+    // The image's arguments are meant for the image's entry point.
+    if sent.entrypoint.as_ref().is_none_or(Vec::is_empty) {
+        sent.cmd = sent.cmd.take().filter(|cmd| !cmd.is_empty()).or_else(|| config.cmd().clone());
+        sent.entrypoint = sent.entrypoint.take().or_else(|| config.entrypoint().clone());
+    }
+    if let Some(entrypoint) = sent.entrypoint.as_mut().filter(|words| **words == [""]) {
+        entrypoint.clear();
+    }
+    let key = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
+    let own: BTreeSet<String> = sent.env.iter().map(|entry| key(entry)).collect();
+    sent.env.extend(config.env().iter().flatten().filter(|it| !own.contains(&key(it))).cloned());
+    for (key, value) in config.labels().iter().flatten() {
+        sent.labels.entry(key.clone()).or_insert_with(|| value.clone());
+    }
+    let member = |key: &String| (key.clone(), api::Map::new());
+    sent.exposed_ports.extend(config.exposed_ports().iter().flatten().map(member));
+    sent.volumes.extend(config.volumes().iter().flatten().map(member));
+    fill_in(&mut sent.user, config.user().as_deref().unwrap_or_default());
+    if let Some(dir) = config.working_dir().as_ref().filter(|dir| !dir.is_empty()) {
+        fill_in(&mut sent.working_dir, &Path::new("/").join(dir).to_string_lossy());
+    }
+}
+
+pub(super) fn of_engine(host: &mut api::HostSettings) {
+    fill_in(&mut host.restart_policy.name, "no");
+    fill_in(&mut host.ipc_mode, "private");
+    fill_in(&mut host.cgroupns_mode, "private");
+    fill_in(&mut host.runtime, "oci");
+    host.memory_swappiness.take_if(|swappiness| *swappiness == -1);
+    host.pids_limit.take_if(|limit| *limit <= 0);
+    if host.shm_size == 0 {
+        host.shm_size = SHM_BYTES;
+    }
+}
+
+fn fill_in(field: &mut String, default: &str) {
+    if field.is_empty() {
+        field.push_str(default);
+    }
+}

@@ -1,0 +1,220 @@
+//! Converts the request of `docker run` to the spec of a standalone container. Settings that
+//! services have too go through the same conversions and checks. A setting that mesh lacks is
+//! refused by name, unless it has its zero value, which clients send unasked.
+
+mod access;
+mod defaults;
+mod limits;
+mod networking;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod unsupported;
+
+use std::time::Duration;
+
+use mesh_api as api;
+use mesh_control::check::task_fault;
+use mesh_image::Image;
+use mesh_local::{RestartPolicy, Spec};
+use mesh_types::{
+    TaskId,
+    container::Container,
+    spec::{Runtime, TaskSpec},
+    template::quoted,
+};
+use serde_json::{Value, json};
+
+pub(crate) use self::access::shown_device;
+use super::{dns, health, log_driver, spec::is_empty};
+use crate::{ApiError, request::typed};
+
+/// The fields of `HostConfig` that `docker update` can change.
+const UPDATABLE: [&str; 12] = [
+    "CpuPeriod",
+    "CpuQuota",
+    "CpuShares",
+    "CpusetCpus",
+    "CpusetMems",
+    "Memory",
+    "MemoryReservation",
+    "MemorySwap",
+    "MemorySwappiness",
+    "NanoCpus",
+    "PidsLimit",
+    "RestartPolicy",
+];
+
+/// What a new container takes from other containers.
+#[derive(Debug, Default)]
+pub(crate) struct Context {
+    /// `--network container:X`.
+    pub(crate) network_of: Option<TaskId>,
+    /// `--volumes-from`.
+    inherited: Vec<api::Mount>,
+}
+
+/// Reads the body of `POST /containers/create`.
+pub(crate) fn parse(body: Value) -> Result<api::ContainerCreate, ApiError> {
+    unsupported::refuse(&body)?;
+    let sent: api::ContainerCreate = typed(body)?;
+    if sent.image.is_empty() {
+        return Err(ApiError::bad_request(
+            "config cannot be empty in order to create a container: give an Image",
+        ));
+    }
+    Ok(sent)
+}
+
+/// Returns the container's spec, and warnings for the user.
+pub(crate) fn container(
+    mut sent: api::ContainerCreate,
+    image: &Image,
+    context: Context,
+) -> Result<(Spec, Vec<String>), ApiError> {
+    let Context { network_of, inherited } = context;
+    // The executor adds the image's volumes, so the mounts come before the image's defaults.
+    let mounts = storage::mounts(&sent, inherited)?;
+    defaults::of_image(&mut sent, image);
+    defaults::of_engine(&mut sent.host_config);
+    let mut warnings = Vec::new();
+    let networking = networking::wanted(&mut sent, network_of, &mut warnings)?;
+    let [rows, columns] = sent.host_config.console_size;
+    let mut spec = Spec {
+        task: task(&sent, image, mounts)?,
+        image_name: sent.image.clone(),
+        networking,
+        network_of,
+        auto_remove: sent.host_config.auto_remove,
+        // As in Docker, a terminal outlives the client that detaches from it.
+        stdin_once: sent.stdin_once && !sent.tty,
+        request: json!(sent),
+        console_size: (sent.tty && rows > 0 && columns > 0).then_some((columns, rows)),
+        ..Spec::default()
+    };
+    set_updatable(&mut spec, &sent.host_config)?;
+    Ok((spec, warnings))
+}
+
+/// Applies the body of `POST /containers/{id}/update`, in which a zero value means no change.
+pub(crate) fn update(spec: &mut Spec, body: Value) -> Result<(), ApiError> {
+    unsupported::refuse(&json!({"HostConfig": body}))?;
+    let sent = json!(typed::<api::HostSettings>(body)?);
+    let unset = json!(api::HostSettings::default());
+    let mut host = spec.request["HostConfig"].clone();
+    let fields = sent.as_object().into_iter().flatten();
+    for (field, value) in fields.filter(|(field, value)| unset[*field] != **value) {
+        if UPDATABLE.contains(&field.as_str()) {
+            host[field] = value.clone();
+        } else if !is_empty(value) {
+            return Err(ApiError::bad_request(format!(
+                "{field} cannot be updated: create the container again"
+            )));
+        }
+    }
+    set_updatable(spec, &typed(host.clone())?)?;
+    spec.request["HostConfig"] = host;
+    Ok(())
+}
+
+/// Sets the limits and the restart policy, and validates the result.
+fn set_updatable(spec: &mut Spec, host: &api::HostSettings) -> Result<(), ApiError> {
+    spec.restart = restart_policy(&host.restart_policy)?;
+    if spec.auto_remove && spec.restart != RestartPolicy::No {
+        return Err(conflicting("--restart", "--rm"));
+    }
+    limits::set(&mut spec.task, host)?;
+    task_fault(&spec.task).map_or(Ok(()), |fault| Err(ApiError::bad_request(fault)))
+}
+
+fn conflicting(one: &str, other: &str) -> ApiError {
+    ApiError::bad_request(format!("conflicting options: use either {one} or {other}"))
+}
+
+fn restart_policy(sent: &api::ContainerRestart) -> Result<RestartPolicy, ApiError> {
+    match (sent.name.as_str(), sent.maximum_retry_count) {
+        ("no", 0) => Ok(RestartPolicy::No),
+        ("always", 0) => Ok(RestartPolicy::Always),
+        ("unless-stopped", 0) => Ok(RestartPolicy::UnlessStopped),
+        ("on-failure", max_retries) => Ok(RestartPolicy::OnFailure { max_retries }),
+        (name, _) => Err(ApiError::bad_request(format!(
+            "invalid restart policy {}: use no, always, unless-stopped or on-failure; only \
+             on-failure takes a maximum retry count",
+            quoted(name)
+        ))),
+    }
+}
+
+fn task(
+    sent: &api::ContainerCreate,
+    image: &Image,
+    mounts: Vec<api::Mount>,
+) -> Result<TaskSpec, ApiError> {
+    let host = &sent.host_config;
+    let command: Vec<String> = sent.entrypoint.iter().chain(&sent.cmd).flatten().cloned().collect();
+    if command.is_empty() {
+        return Err(ApiError::bad_request("no command specified, and the image has none"));
+    }
+    if host.uts_mode == "host" && !sent.hostname.is_empty() {
+        return Err(conflicting("--hostname", "--uts host"));
+    }
+    // The checks for services let a template pass, and nothing would expand it here.
+    let paths = mounts.iter().flat_map(|mount| [&mount.source, &mount.target]);
+    if let Some(text) = paths.chain([&sent.hostname]).find(|text| text.contains("{{")) {
+        return Err(ApiError::bad_request(format!(
+            "invalid value {}: only services have templates",
+            quoted(text)
+        )));
+    }
+    let text = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let grace = |seconds| Duration::from_secs(u32::try_from(seconds).unwrap_or(u32::MAX).into());
+    Ok(TaskSpec {
+        image: image.id.to_string(),
+        runtime: Runtime::Oci,
+        command,
+        env: sent.env.clone(),
+        dir: text(&sent.working_dir),
+        hostname: text(&sent.hostname),
+        labels: sent.labels.clone(),
+        stop_signal: text(&sent.stop_signal),
+        stop_grace_period: sent.stop_timeout.map(grace),
+        dns: dns::config(Some(api::DnsConfig {
+            nameservers: host.dns.clone(),
+            search: host.dns_search.clone(),
+            options: host.dns_options.clone(),
+        }))?,
+        container: settings(sent, mounts)?,
+        host_network: host.network_mode == api::HOST_NETWORK,
+        ..TaskSpec::default()
+    })
+}
+
+fn settings(sent: &api::ContainerCreate, mounts: Vec<api::Mount>) -> Result<Container, ApiError> {
+    let host = &sent.host_config;
+    let hosts = host.extra_hosts.iter().map(|entry| networking::hosts_line(entry));
+    let as_service = api::ContainerSpec {
+        user: sent.user.clone(),
+        groups: host.group_add.clone(),
+        tty: sent.tty,
+        open_stdin: sent.open_stdin,
+        read_only: host.readonly_rootfs,
+        init: host.init,
+        hosts: hosts.collect::<Result<_, _>>()?,
+        capability_add: host.cap_add.clone(),
+        capability_drop: host.cap_drop.clone(),
+        sysctls: host.sysctls.clone(),
+        ulimits: host.ulimits.clone(),
+        oom_score_adj: host.oom_score_adj,
+        mounts,
+        privileges: Some(access::privileges(&host.security_opt)?),
+        ..api::ContainerSpec::default()
+    };
+    let api::LogConfig { kind: name, config: options } = host.log_config.clone();
+    Ok(Container {
+        health: health::health(sent.healthcheck.as_ref())?,
+        log: log_driver::log_driver(Some(&api::DriverConfig { name, options }))?,
+        host_access: access::host_access(host)?,
+        shm_bytes: Some(host.shm_size),
+        ..super::container::container(&as_service, None)?
+    })
+}

@@ -1,0 +1,146 @@
+//! Converts a container's networks, published ports and extra hosts.
+
+use std::{collections::BTreeSet, mem, net::IpAddr};
+
+use mesh_api as api;
+use mesh_local::networks::{Join, PortRequest, Wanted};
+use mesh_types::{Protocol, TaskId, container::HOST_GATEWAY, template::quoted};
+
+use super::conflicting;
+use crate::{ApiError, networks::join};
+
+/// Takes the networks out of a request, and normalizes its network mode.
+pub(super) fn wanted(
+    sent: &mut api::ContainerCreate,
+    network_of: Option<TaskId>,
+    warnings: &mut Vec<String>,
+) -> Result<Wanted, ApiError> {
+    let networks = mem::take(&mut sent.networking_config);
+    if let Some(other) = network_of {
+        check_shared(sent, &networks)?;
+        sent.host_config.network_mode = format!("container:{}", other.container_id());
+        return Ok(Wanted::default());
+    }
+    let mode = if sent.network_disabled { "none" } else { name(&sent.host_config.network_mode) };
+    let mode = mode.to_owned();
+    let joins = joins(&mode, networks, &sent.mac_address)?;
+    let mut ports = ports(sent)?;
+    if is_exclusive(&mode) && !ports.is_empty() {
+        warnings.push(format!("Published ports are discarded when using {mode} network mode"));
+        ports.clear();
+    }
+    sent.exposed_ports.extend(
+        ports.iter().map(|port| (format!("{}/{}", port.target, port.protocol), api::Map::new())),
+    );
+    sent.host_config.network_mode = mode;
+    Ok(Wanted { joins, ports })
+}
+
+fn name(network: &str) -> &str {
+    if ["", "default"].contains(&network) { "bridge" } else { network }
+}
+
+/// Whether a container on this network has no interface of its own.
+fn is_exclusive(network: &str) -> bool {
+    [api::HOST_NETWORK, "none"].contains(&network)
+}
+
+/// Refuses the settings that belong to the owner of a shared network namespace.
+fn check_shared(
+    sent: &api::ContainerCreate,
+    networks: &api::NetworkingConfig,
+) -> Result<(), ApiError> {
+    let host = &sent.host_config;
+    let flags = [
+        ("--hostname", !sent.hostname.is_empty()),
+        ("--mac-address", !sent.mac_address.is_empty()),
+        ("--dns", !host.dns.is_empty()),
+        ("--add-host", !host.extra_hosts.is_empty()),
+        ("--publish", !host.port_bindings.is_empty() || host.publish_all_ports),
+        ("NetworkDisabled", sent.network_disabled),
+        ("a network", networks.endpoints_config.keys().any(|it| !it.starts_with("container:"))),
+    ];
+    let given = flags.into_iter().find(|(_, is_given)| *is_given);
+    given.map_or(Ok(()), |(flag, _)| Err(conflicting(flag, "--network container:NAME")))
+}
+
+/// The networks to join, that of the mode first. As in Docker, the mode adds no network to a
+/// request that lists its networks.
+fn joins(mode: &str, networks: api::NetworkingConfig, mac: &str) -> Result<Vec<Join>, ApiError> {
+    let mut all: Vec<_> = networks.endpoints_config.into_iter().collect();
+    let mut others = all.iter().map(|(network, _)| name(network)).filter(|it| *it != mode);
+    if let Some(other) = others.find(|other| is_exclusive(mode) || is_exclusive(other)) {
+        return Err(conflicting(&format!("--network {mode}"), &format!("--network {other}")));
+    }
+    if all.is_empty() {
+        all.push((mode.to_owned(), api::EndpointConfig::default()));
+    }
+    all.sort_by_key(|(network, _)| name(network) != mode);
+    if let Some((_, first)) = all.first_mut().filter(|(_, it)| it.mac_address.is_empty()) {
+        mac.clone_into(&mut first.mac_address);
+    }
+    all.iter().map(|(network, config)| join(name(network), config)).collect()
+}
+
+fn ports(sent: &api::ContainerCreate) -> Result<Vec<PortRequest>, ApiError> {
+    let mut all = Vec::new();
+    for (port, bindings) in &sent.host_config.port_bindings {
+        let port = on_any_port(port)?;
+        for binding in bindings {
+            all.push(bound(&port, binding)?);
+        }
+        all.extend(bindings.is_empty().then_some(port));
+    }
+    if sent.host_config.publish_all_ports {
+        let mut seen: BTreeSet<_> = all.iter().map(|port| (port.protocol, port.target)).collect();
+        for port in sent.exposed_ports.keys() {
+            let port = on_any_port(port)?;
+            all.extend(seen.insert((port.protocol, port.target)).then_some(port));
+        }
+    }
+    Ok(all)
+}
+
+/// Publishes a port such as `80/tcp` on any free port of the host.
+fn on_any_port(text: &str) -> Result<PortRequest, ApiError> {
+    let invalid = || invalid_port(text, "use 1 to 65535, followed by /tcp, /udp or /sctp");
+    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let protocol = match protocol.to_ascii_lowercase().as_str() {
+        "" | "tcp" => Protocol::Tcp,
+        "udp" => Protocol::Udp,
+        "sctp" => Protocol::Sctp,
+        _ => return Err(invalid()),
+    };
+    let target = number.parse().ok().filter(|number| *number > 0).ok_or_else(invalid)?;
+    Ok(PortRequest { protocol, target, host_ip: None, host_ports: None })
+}
+
+fn bound(port: &PortRequest, binding: &api::PortBinding) -> Result<PortRequest, ApiError> {
+    let (address, range) = (binding.host_ip.as_str(), binding.host_port.as_str());
+    let host_ip = (!address.is_empty()).then(|| address.parse::<IpAddr>()).transpose();
+    let host_ip = host_ip.map_err(|_| invalid_port(address, "use an IP address of the host"))?;
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let host_ports = match (first.parse::<u16>(), last.parse::<u16>()) {
+        _ if ["", "0"].contains(&range) => None,
+        (Ok(first @ 1..), Ok(last)) if first <= last => Some(first..=last),
+        _ => return Err(invalid_port(range, "use 1 to 65535, or a range such as 8000-8009")),
+    };
+    Ok(PortRequest { host_ip, host_ports, ..*port })
+}
+
+fn invalid_port(text: &str, remedy: &str) -> ApiError {
+    ApiError::bad_request(format!("invalid port specification {}: {remedy}", quoted(text)))
+}
+
+/// Converts the value of `--add-host` to a line of hosts(5).
+pub(super) fn hosts_line(entry: &str) -> Result<String, ApiError> {
+    let (name, address) = entry.split_once(['=', ':']).unwrap_or_default();
+    let address = address.trim_matches(['[', ']']);
+    if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
+        return Err(ApiError::bad_request(format!(
+            "invalid --add-host {}: use NAME:ADDRESS or NAME:{HOST_GATEWAY}",
+            quoted(entry)
+        )));
+    }
+    Ok(format!("{address} {name}"))
+}

@@ -1,0 +1,57 @@
+//! The settings of `docker run` that mesh lacks.
+
+use mesh_types::template::quoted;
+use serde_json::Value;
+
+use crate::{ApiError, convert::spec::is_empty, keys};
+
+/// Each field, the flag that sets it, and the values that are supported beside its zero value.
+const FIELDS: &[(&str, &str, &[&str])] = &[
+    ("/Domainname", "--domainname", &[]),
+    ("/HostConfig/Annotations", "--annotation", &[]),
+    ("/HostConfig/BlkioDeviceReadBps", "--device-read-bps", &[]),
+    ("/HostConfig/BlkioDeviceReadIOps", "--device-read-iops", &[]),
+    ("/HostConfig/BlkioDeviceWriteBps", "--device-write-bps", &[]),
+    ("/HostConfig/BlkioDeviceWriteIOps", "--device-write-iops", &[]),
+    ("/HostConfig/BlkioWeight", "--blkio-weight", &[]),
+    ("/HostConfig/BlkioWeightDevice", "--blkio-weight-device", &[]),
+    ("/HostConfig/Cgroup", "the cgroup", &[]),
+    ("/HostConfig/CgroupParent", "--cgroup-parent", &[]),
+    ("/HostConfig/CgroupnsMode", "--cgroupns", &["private"]),
+    ("/HostConfig/CpuCount", "--cpu-count", &[]),
+    ("/HostConfig/CpuPercent", "--cpu-percent", &[]),
+    ("/HostConfig/CpuRealtimePeriod", "--cpu-rt-period", &[]),
+    ("/HostConfig/CpuRealtimeRuntime", "--cpu-rt-runtime", &[]),
+    ("/HostConfig/IOMaximumBandwidth", "--io-maxbandwidth", &[]),
+    ("/HostConfig/IOMaximumIOps", "--io-maxiops", &[]),
+    ("/HostConfig/IpcMode", "--ipc", &["private", "host"]),
+    ("/HostConfig/Isolation", "--isolation", &["default"]),
+    ("/HostConfig/KernelMemory", "--kernel-memory", &[]),
+    ("/HostConfig/KernelMemoryTCP", "a limit of TCP buffers", &[]),
+    ("/HostConfig/Links", "--link", &[]),
+    ("/HostConfig/MaskedPaths", "a list of masked paths", &[]),
+    ("/HostConfig/OomKillDisable", "--oom-kill-disable", &[]),
+    ("/HostConfig/PidMode", "--pid", &["host"]),
+    ("/HostConfig/ReadonlyPaths", "a list of read-only paths", &[]),
+    // Scripts name runc to get Docker's default runtime.
+    ("/HostConfig/Runtime", "--runtime", &["oci", "runc"]),
+    ("/HostConfig/StorageOpt", "--storage-opt", &[]),
+    ("/HostConfig/UTSMode", "--uts", &["host"]),
+    ("/HostConfig/UsernsMode", "--userns", &["host"]),
+    ("/Shell", "a shell for health checks", &[]),
+];
+
+/// Fails with the flag and the field of the first setting that mesh lacks.
+pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
+    for (path, flag, supported) in FIELDS {
+        let Some(value) = keys::find(body, path).filter(|value| !is_empty(value)) else { continue };
+        let what = match value.as_str() {
+            Some(text) if supported.contains(&text) => continue,
+            Some(text) => format!("{flag} {}", quoted(text)),
+            None => (*flag).to_owned(),
+        };
+        let field = path.trim_start_matches('/').replace('/', ".");
+        return Err(ApiError::not_implemented(format!("{what} ({field})")));
+    }
+    Ok(())
+}
