@@ -119,7 +119,7 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     let version = engine.cgroup_version.to_string();
     let labels: Vec<String> = engine.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
     let registries = registries(&engine);
-    let (containers, running) = containers::count(&node_api).await;
+    let (containers, running, paused) = containers::count(&node_api).await;
     let encryption = paths::here(&node_api, |_| true).await;
     let mut security = engine.security;
     security.extend(encryption.iter().map(paths::security_option));
@@ -147,18 +147,19 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     };
     // The remaining fields that clients expect of any engine. Many are constant here.
     let mut full = json!({
-        "ContainersPaused": 0, "ContainersStopped": containers - running,
+        "ContainersPaused": paused, "ContainersStopped": containers - running - paused,
         "Images": node_api.images().list().len(), "Driver": DRIVER,
         "DriverStatus": [],
         "Plugins": {
-            "Volume": ["local"], "Network": ["overlay"], "Authorization": null, "Log": DRIVERS,
+            "Volume": ["local"], "Network": ["bridge", "host", "null", "overlay"],
+            "Authorization": null, "Log": DRIVERS,
         },
         "OSVersion": engine.os_version, "ExperimentalBuild": false,
         "IndexServerAddress": "https://index.docker.io/v1/",
         // Containers keep running without their daemon.
         "LiveRestoreEnabled": true,
         "MemoryLimit": memory, "SwapLimit": memory, "CpuCfsPeriod": cpu, "CpuCfsQuota": cpu,
-        "CPUShares": false, "CPUSet": false, "PidsLimit": pids, "IPv4Forwarding": true,
+        "CPUShares": cpu, "CPUSet": false, "PidsLimit": pids, "IPv4Forwarding": true,
         "OomKillDisable": false, "Debug": false, "NFd": 0, "NGoroutines": 0, "NEventsListener": 0,
         "LoggingDriver": engine.log_driver, "CgroupDriver": "cgroupfs", "CgroupVersion": version,
         "RegistryConfig": registries,

@@ -1,21 +1,24 @@
-//! Manual operations on containers. Every container belongs to a task, so when one is stopped, its
-//! service reacts as to any other exit.
+//! Starts, stops and removes containers. A standalone container is changed through its life cycle.
+//! When the container of a task is stopped, its service reacts as to any other exit.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
     Json,
     body::Body,
     extract::{Path, State},
-    http::{StatusCode, header},
+    http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
 use mesh_api as api;
+use mesh_local::{Status, Stop};
 use mesh_types::{TaskId, signal::parse_signal, spec::RestartCondition};
 use tokio::time::interval;
 
-use super::{Container, Containers, all, exec::wanted_size, find, record_event, show};
+use super::{
+    Container, Containers, all, exec::wanted_size, find, record_event, show, standalone::Until,
+};
 use crate::{ApiError, Shared, networks::until_ms, request::Params};
 
 /// The default time between the stop signal and SIGKILL.
@@ -24,6 +27,8 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often `wait` checks whether a container has been removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest body of a `start` that can hold no settings, such as `null` or `{}`.
+const EMPTY_BODY_MAX: u64 = 7;
 
 fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
     let text = params.text("signal");
@@ -43,13 +48,21 @@ fn grace(params: &Params, container: &Container) -> Result<Option<Duration>, Api
     Ok(u64::try_from(seconds).ok().map(Duration::from_secs))
 }
 
-/// Stops a container, and waits until it has exited.
+fn how_to_stop(params: &Params, container: &Container) -> Result<Stop, ApiError> {
+    Ok(Stop { signal: signal(params)?, grace: grace(params, container)?, restarts: false })
+}
+
+fn status_of(changed: bool) -> StatusCode {
+    if changed { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED }
+}
+
+/// Stops the container of a task, and waits until it has exited.
 async fn end(
     containers: &dyn Containers,
     container: &Container,
     params: &Params,
 ) -> Result<(), ApiError> {
-    let (signal, grace) = (signal(params)?, grace(params, container)?);
+    let Stop { signal, grace, .. } = how_to_stop(params, container)?;
     containers.stop(container.task(), signal, grace).await?;
     containers.exit(container.task()).await.map(drop)
 }
@@ -61,6 +74,10 @@ pub(crate) async fn stop(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let (containers, container) = find(&node_api, &id).await?;
+    if let Some(lifecycle) = container.lifecycle(&*containers) {
+        let stop = how_to_stop(&params, &container)?;
+        return lifecycle.stop(container.task(), stop).await.map(status_of);
+    }
     if !container.runs() {
         return Ok(StatusCode::NOT_MODIFIED);
     }
@@ -69,13 +86,18 @@ pub(crate) async fn stop(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /containers/{id}/restart`: stops the container, provided that its service will replace it.
+/// `POST /containers/{id}/restart`. A task is only stopped, provided that its service replaces it.
 pub(crate) async fn restart(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let (containers, container) = find(&node_api, &id).await?;
+    if let Some(lifecycle) = container.lifecycle(&*containers) {
+        let stop = how_to_stop(&params, &container)?;
+        lifecycle.restart(container.task(), stop).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
     let task = &container.assignment;
     let replaced = task.spec.restart.condition == RestartCondition::Any;
     if !container.runs() || !replaced {
@@ -95,8 +117,23 @@ pub(crate) async fn restart(
 pub(crate) async fn start(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
+    params: Params,
+    headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
-    let (_, container) = find(&node_api, &id).await?;
+    let length = headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+    if length > Some(EMPTY_BODY_MAX) || headers.contains_key(header::TRANSFER_ENCODING) {
+        return Err(ApiError::bad_request(
+            "starting container with non-empty request body is not supported: give the settings \
+             when the container is created",
+        ));
+    }
+    if !params.text("checkpoint").is_empty() {
+        return Err(ApiError::not_implemented("--checkpoint (checkpoint)"));
+    }
+    let (containers, container) = find(&node_api, &id).await?;
+    if let Some(lifecycle) = container.lifecycle(&*containers) {
+        return lifecycle.start(container.task()).await.map(status_of);
+    }
     if container.runs() {
         return Ok(StatusCode::NOT_MODIFIED);
     }
@@ -115,6 +152,11 @@ pub(crate) async fn kill(
 ) -> Result<StatusCode, ApiError> {
     let signal = signal(&params)?;
     let (containers, container) = find(&node_api, &id).await?;
+    if let Some(lifecycle) = container.lifecycle(&*containers) {
+        let signal = signal.unwrap_or(SIGKILL);
+        lifecycle.kill(container.task(), signal).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
     if !container.runs() {
         let message = format!("cannot kill container: {id}: container {id} is not running");
         return Err(ApiError::conflict(message));
@@ -142,24 +184,20 @@ pub(crate) async fn wait(
     Path(id): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let removed = match params.text("condition") {
-        "" | "not-running" => false,
-        // A container never runs twice, so for one that has exited, `next-exit` means its removal.
-        "next-exit" | "removed" => true,
+    let until = match params.text("condition") {
+        "" | "not-running" => Until::NotRunning,
+        "next-exit" => Until::NextExit,
+        "removed" => Until::Removed,
         other => return Err(ApiError::bad_request(format!("invalid condition: \"{other}\""))),
     };
     let (containers, container) = find(&node_api, &id).await?;
-    let gone = removed && (!container.runs() || params.text("condition") == "removed");
+    // The wait begins before the headers are sent, because `docker run` then starts the container.
+    let waiting = match container.lifecycle(&*containers) {
+        Some(lifecycle) => lifecycle.wait(container.task(), until).await?,
+        None => Box::pin(wait_for_task(containers, container, until)),
+    };
     let end = async move {
-        let code = match &container.end {
-            Some(end) => Ok(end.code),
-            None => containers.exit(container.task()).await,
-        };
-        let mut ticks = interval(POLL_INTERVAL);
-        while gone && containers.is_there(container.task()).await {
-            ticks.tick().await;
-        }
-        let body = match code {
+        let body = match waiting.await {
             Ok(code) => serde_json::to_vec(&api::ContainerEnd { status_code: code.into() }),
             Err(error) => {
                 let error = serde_json::json!({"Message": error.message});
@@ -173,6 +211,24 @@ pub(crate) async fn wait(
     let first = futures::stream::once(async { Ok(Bytes::from_static(b" ")) });
     let body = Body::from_stream(futures::StreamExt::chain(first, futures::stream::once(end)));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+async fn wait_for_task(
+    containers: Arc<dyn Containers>,
+    container: Container,
+    until: Until,
+) -> Result<i32, ApiError> {
+    // A task never runs twice, so for one that has exited, `next-exit` means its removal.
+    let gone = until == Until::Removed || (until == Until::NextExit && !container.runs());
+    let code = match &container.end {
+        Some(end) => Ok(end.code),
+        None => containers.exit(container.task()).await,
+    };
+    let mut ticks = interval(POLL_INTERVAL);
+    while gone && containers.is_there(container.task()).await {
+        ticks.tick().await;
+    }
+    code
 }
 
 /// `POST /containers/{id}/resize`.
@@ -199,6 +255,11 @@ pub(crate) async fn remove(
         return Err(ApiError::not_implemented("links between containers (--link)"));
     }
     let (containers, container) = find(&node_api, &id).await?;
+    if let Some(lifecycle) = container.lifecycle(&*containers) {
+        let (force, volumes) = (params.flag("force"), params.flag("v"));
+        lifecycle.remove(container.task(), force, volumes).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
     let name = &container.assignment.name;
     if container.runs() {
         if !params.flag("force") {
@@ -208,7 +269,7 @@ pub(crate) async fn remove(
             )));
         }
         killed(&*containers, container.task()).await?;
-    } else if show::state(&container) == "created" {
+    } else if container.state() == Status::Created {
         return Err(ApiError::conflict(format!(
             "cannot remove container \"/{name}\": its service is about to start it"
         )));
@@ -228,16 +289,28 @@ pub(crate) async fn prune(
     let Some(containers) = node_api.containers() else { return Ok(Json(pruned)) };
     for container in all(&node_api).await? {
         let labels = show::labels(&container.assignment);
-        let goes = show::state(&container) == "exited"
+        let is_unused = container.state() == Status::Created && container.stored.is_some();
+        let goes = (is_unused || container.state() == Status::Exited)
             && until_ms.is_none_or(|until| container.created_ms < until)
             && filters.labels("label", &labels)
             && filters.no_labels("label!", &labels);
-        if goes {
-            let size = show::size(&container).await?;
-            containers.remove(container.task()).await?;
-            pruned.space_reclaimed += size;
-            pruned.containers_deleted.push(container.task().container_id());
+        if !goes {
+            continue;
         }
+        let (task, size) = (container.task(), show::size(&container).await?);
+        let removed = match container.lifecycle(&*containers) {
+            Some(lifecycle) => lifecycle.remove(task, false, false).await,
+            None => containers.remove(task).await,
+        };
+        match removed {
+            // Another client has started or removed the container since it was listed.
+            Err(error) if error.status.is_client_error() => continue,
+            other => other?,
+        }
+        pruned.space_reclaimed += size;
+        pruned.containers_deleted.push(task.container_id());
     }
+    let reclaimed = [("reclaimed".to_owned(), pruned.space_reclaimed.to_string())];
+    node_api.local_events().tell("container", "prune", String::new(), reclaimed.into());
     Ok(Json(pruned))
 }

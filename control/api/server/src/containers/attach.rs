@@ -4,43 +4,88 @@ use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
+use jiff::Timestamp;
+use mesh_types::output::{LogsOutput, LogsRequest};
+use tokio::sync::mpsc;
 
 use super::{
     find, record_event,
     stream::{Connection, Wanted, relay},
 };
-use crate::{ApiError, Shared, request::Params};
+use crate::{
+    ApiError, Shared,
+    node_api::{ExecOutput, ExecSession},
+    request::Params,
+};
 
+/// Attaches before it answers, because `docker run` starts the container on that answer.
 pub(crate) async fn attach(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
     params: Params,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    if params.flag("logs") {
-        return Err(ApiError::not_implemented(
-            "what was written before one attaches (logs=1): use \
-                                              `docker logs`",
-        ));
-    }
     let connection = Connection::of(&mut request);
     let (containers, container) = find(&node_api, &id).await?;
-    if !container.runs() {
-        return Err(ApiError::conflict(format!(
-            "container {} is not running: you cannot attach to a stopped container",
-            container.task().container_id()
-        )));
-    }
-    let streams = params.flag("stream");
-    let tty = container.assignment.spec.container.tty;
-    let wanted = Wanted {
-        stdin: streams && params.flag("stdin") && connection.has_input(),
-        stdout: streams && params.flag("stdout"),
-        stderr: streams && params.flag("stderr"),
-        tty,
-        ends_with_client: true,
+    container.check_responsive()?;
+    let (task, tty) = (container.task(), container.assignment.spec.container.tty);
+    let (streams, stdout, stderr) =
+        (params.flag("stream"), params.flag("stdout"), params.flag("stderr"));
+    let stdin = streams && params.flag("stdin") && connection.has_input();
+    let mut session = match container.lifecycle(&*containers) {
+        _ if !streams => ended(),
+        Some(lifecycle) => lifecycle.attach(task, stdin).await?,
+        None if container.runs() => containers.attach(task).await?,
+        None => {
+            return Err(ApiError::conflict(format!(
+                "container {} is not running: you cannot attach to a stopped container",
+                task.container_id()
+            )));
+        }
     };
-    let session = containers.attach(container.task()).await?;
+    if params.flag("logs") && container.started_ms.is_some() {
+        let tasks = vec![(task, i64::MIN)];
+        let past = LogsRequest { tasks, tail: None, stdout, stderr, follow: false, resumed: false };
+        session.output = after_logs(containers.logs(past), session.output);
+    }
     record_event(&node_api, &container.assignment, "attach", []);
+    let wanted = Wanted { stdin, stdout, stderr, tty, ends_with_client: true };
     Ok(connection.begin(tty, move |stream| relay(stream, session, wanted, |_| {})))
+}
+
+/// A session without live output.
+fn ended() -> ExecSession {
+    let ((input, _), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
+    // The channel has room for one item.
+    let _ = outputs.try_send(ExecOutput::Exit(0));
+    ExecSession { input, output }
+}
+
+/// Sends the lines that were logged until now, and then the live output.
+fn after_logs(
+    mut logs: mpsc::Receiver<LogsOutput>,
+    mut live: mpsc::Receiver<ExecOutput>,
+) -> mpsc::Receiver<ExecOutput> {
+    let now_ns = Timestamp::now().as_nanosecond();
+    let (sender, receiver) = mpsc::channel(8);
+    tokio::spawn(async move {
+        let forward = async {
+            // As in Docker, a log that cannot be read does not prevent the live output.
+            while let Some(LogsOutput::Lines(lines)) = logs.recv().await {
+                for line in lines.into_iter().filter(|line| i128::from(line.at_ns) <= now_ns) {
+                    let stream = if line.stderr { ExecOutput::Stderr } else { ExecOutput::Stdout };
+                    sender.send(stream(line.text)).await.ok()?;
+                }
+            }
+            while let Some(item) = live.recv().await {
+                sender.send(item).await.ok()?;
+            }
+            Some(())
+        };
+        tokio::select! {
+            _ = forward => {}
+            () = sender.closed() => {}
+        }
+    });
+    receiver
 }

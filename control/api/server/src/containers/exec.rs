@@ -127,6 +127,7 @@ pub(crate) async fn create(
         ));
     }
     let (_, container) = find(&node_api, &id).await?;
+    container.check_responsive()?;
     if !container.runs() {
         return Err(not_running(&container.task().container_id()));
     }

@@ -117,7 +117,7 @@ fn choose<'a>(
     };
     let (before, since) = (place("before")?, place("since")?);
     let passes = |(at, container): &(usize, &Container)| {
-        (with_ended || container.runs())
+        (with_ended || container.is_up())
             && before.is_none_or(|before| *at > before)
             && since.is_none_or(|since| *at < since)
             && matches(container, filters)
@@ -128,7 +128,7 @@ fn choose<'a>(
 fn matches(container: &Container, filters: &Filters) -> bool {
     let shown = show::summary(container, 0);
     let task = &container.assignment;
-    let code = container.end.as_ref().map(|end| end.code);
+    let code = container.end.as_ref().filter(|_| !container.is_up()).map(|end| end.code);
     let port = |wanted: &str, number: fn(&api::ContainerPort) -> Option<u16>| {
         let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
         let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -159,7 +159,7 @@ fn matches(container: &Container, filters: &Filters) -> bool {
         })
         && filters.any("expose", |wanted| port(wanted, |port| Some(port.private_port)))
         && filters.any("publish", |wanted| port(wanted, |port| port.public_port))
-        && filters.any("is-task", |wanted| ["1", "true"].contains(&wanted))
+        && filters.any("is-task", |wanted| ["1", "true"].contains(&wanted) == container.stored.is_none())
         && filters.any("health", |wanted| wanted == show::health(container))
 }
 
@@ -172,7 +172,9 @@ fn is_image(wanted: &str, shown: &api::ContainerSummary) -> bool {
         Some((tagless, tag)) if !tag.contains('/') => tagless,
         _ => name,
     };
-    (by_id.len() >= 12 && id.starts_with(by_id)) || [&shown.image, name, tagless].contains(&wanted)
+    (by_id.len() >= 12 && id.starts_with(by_id))
+        || [&shown.image, name, tagless].contains(&wanted)
+        || wanted.strip_suffix(":latest") == Some(name)
 }
 
 #[cfg(test)]

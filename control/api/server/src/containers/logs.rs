@@ -57,7 +57,8 @@ pub(crate) async fn logs(
         tail: params.text("tail").parse().ok(),
         stdout,
         stderr,
-        follow: params.flag("follow"),
+        // A task that has not started soon will, but a standalone container may never start.
+        follow: params.flag("follow") && (found.stored.is_none() || found.runs()),
         resumed: false,
     };
     let raw = found.assignment.spec.container.tty;

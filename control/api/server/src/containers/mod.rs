@@ -1,15 +1,18 @@
-//! `/containers` and `/exec`: the containers of this node, which are its tasks. These routes need
-//! no manager, since they show only what the node itself knows.
+//! `/containers` and `/exec`: the tasks and the standalone containers of this node. These routes
+//! need no manager, since they show only what the node itself knows.
 //!
 //! [`Containers`] is the interface to the node, [`show`] converts to Docker's format, and [`list`]
 //! filters.
 
 mod act;
 mod attach;
+mod change;
 mod exec;
+pub(super) mod files;
 mod list;
 mod logs;
 mod show;
+pub mod standalone;
 mod stats;
 mod stream;
 mod top;
@@ -29,6 +32,7 @@ use axum::{
 };
 use mesh_api as api;
 use mesh_image::Image;
+use mesh_local::Status;
 use mesh_types::{
     NetworkId, TaskId,
     container::LogDriver,
@@ -39,9 +43,12 @@ use mesh_types::{
 };
 use tokio::sync::mpsc;
 
+pub use self::files::Files;
+use self::standalone::Lifecycle;
 pub(super) use self::{
     act::{kill, prune, remove, resize, restart, start, stop, wait},
     attach::attach,
+    change::{create, rename, set_paused, update},
     exec::{
         Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec,
         start as start_exec,
@@ -58,7 +65,7 @@ use super::{
     request::Params,
 };
 
-/// The containers of a node that is in a cluster.
+/// The containers of a node.
 #[async_trait]
 pub trait Containers: Send + Sync {
     /// Lists the containers that still have a record or files on this node, unordered.
@@ -66,6 +73,19 @@ pub trait Containers: Send + Sync {
     /// # Errors
     /// 500 if the node cannot read its records.
     async fn list(&self) -> Result<Vec<Container>, ApiError>;
+
+    /// Lists at least the containers whose name is `needle`, or whose id begins with it.
+    ///
+    /// # Errors
+    /// 500 if the node cannot read its records.
+    async fn candidates(&self, _needle: &str) -> Result<Vec<Container>, ApiError> {
+        self.list().await
+    }
+
+    /// The life cycle of standalone containers, if the node runs such containers.
+    fn lifecycle(&self) -> Option<Arc<dyn Lifecycle>> {
+        None
+    }
 
     /// Whether a container still has a record or files on this node. The call is cheap.
     async fn is_there(&self, task: TaskId) -> bool;
@@ -131,6 +151,14 @@ pub trait Containers: Send + Sync {
     /// 409 if the container is not running.
     async fn usage(&self, task: TaskId) -> Result<Usage, ApiError>;
 
+    /// Mounts the files of a container in any state, with or without its binds and volumes.
+    ///
+    /// # Errors
+    /// 409 if another copy holds the files for too long; 500 if they cannot be mounted.
+    async fn files(&self, _task: TaskId, _with_mounts: bool) -> Result<Files, ApiError> {
+        Err(ApiError::not_implemented("docker cp"))
+    }
+
     /// Streams the output of containers, like [`super::NodeApi::task_logs`].
     fn logs(&self, request: LogsRequest) -> mpsc::Receiver<LogsOutput>;
 }
@@ -167,6 +195,8 @@ pub struct Container {
     pub netns: Option<PathBuf>,
     /// Where its files are on the node.
     pub dir: PathBuf,
+    /// Its record in the local store, if it is a standalone container.
+    pub stored: Option<Arc<mesh_local::Container>>,
 }
 
 /// How a container ended.
@@ -219,9 +249,38 @@ impl Container {
         self.assignment.id
     }
 
-    /// Whether the container is running.
+    fn state(&self) -> Status {
+        match (&self.stored, self.started_ms, &self.end) {
+            (Some(stored), ..) => stored.status(),
+            (None, None, None) => Status::Created,
+            (None, Some(_), None) if !self.status.state.is_final() => Status::Running,
+            (None, ..) => Status::Exited,
+        }
+    }
+
+    /// Whether the container has processes, which may be frozen.
     fn runs(&self) -> bool {
-        self.started_ms.is_some() && self.end.is_none() && !self.status.state.is_final()
+        matches!(self.state(), Status::Running | Status::Paused)
+    }
+
+    /// Whether Docker counts the container as running, which includes the wait for a restart.
+    fn is_up(&self) -> bool {
+        self.runs() || self.state() == Status::Restarting
+    }
+
+    /// Fails if a client would wait in vain for the container's processes.
+    fn check_responsive(&self) -> Result<(), ApiError> {
+        let why = match self.state() {
+            Status::Paused => "is paused, unpause the container first",
+            Status::Restarting => "is restarting, wait until the container is running",
+            _ => return Ok(()),
+        };
+        Err(ApiError::conflict(format!("Container {} {why}", self.assignment.name)))
+    }
+
+    /// The life cycle of a standalone container. `None` for the container of a task.
+    fn lifecycle(&self, containers: &dyn Containers) -> Option<Arc<dyn Lifecycle>> {
+        self.stored.as_ref().and_then(|_| containers.lifecycle())
     }
 }
 
@@ -252,18 +311,17 @@ fn record_event<const N: usize>(
     node_api.local_events().tell("container", action, task.id.container_id(), attributes);
 }
 
-/// All containers of this node. Outside a cluster there are none.
+/// All containers of this node.
 async fn all(node_api: &Shared) -> Result<Vec<Container>, ApiError> {
-    match node_api.containers() {
-        Some(containers) => containers.list().await,
-        None => Ok(Vec::new()),
-    }
+    let Some(containers) = node_api.containers() else { return Ok(Vec::new()) };
+    containers.list().await
 }
 
-/// Counts all containers, and the running ones.
-pub(super) async fn count(node_api: &Shared) -> (usize, usize) {
+/// Counts all containers, the running ones and the paused ones.
+pub(super) async fn count(node_api: &Shared) -> (usize, usize, usize) {
     let all = all(node_api).await.unwrap_or_default();
-    (all.len(), all.iter().filter(|container| container.runs()).count())
+    let count = |state| all.iter().filter(|container| container.state() == state).count();
+    (all.len(), count(Status::Running), count(Status::Paused))
 }
 
 /// Finds a container by its id, by its name with or without a leading slash, or by a prefix of its
@@ -274,7 +332,7 @@ pub(super) async fn find(
 ) -> Result<(Arc<dyn Containers>, Container), ApiError> {
     let missing = || ApiError::not_found(format!("No such container: {needle}"));
     let containers = node_api.containers().ok_or_else(missing)?;
-    let all = containers.list().await?;
+    let all = containers.candidates(needle.strip_prefix('/').unwrap_or(needle)).await?;
     let ids: Vec<_> =
         all.iter().map(|c| (c.task().container_id(), c.assignment.name.clone())).collect();
     let place = pick(&ids, needle)?.ok_or_else(missing)?;
@@ -285,7 +343,9 @@ pub(super) async fn find(
 /// Returns the index of the (id, name) pair that `needle` means.
 fn pick(known: &[(String, String)], needle: &str) -> Result<Option<usize>, ApiError> {
     let name = needle.strip_prefix('/').unwrap_or(needle);
-    let named = known.iter().position(|(id, of)| id == needle || of == name);
+    // A whole id comes first, because users may name one container by the id of another.
+    let named = known.iter().position(|(id, _)| id == needle);
+    let named = named.or_else(|| known.iter().position(|(_, of)| of == name));
     if named.is_some() || needle.is_empty() {
         return Ok(named);
     }
@@ -304,7 +364,7 @@ pub(super) async fn inspect(
     Extension(execs): Extension<Arc<Execs>>,
     Path(id): Path<String>,
     params: Params,
-) -> Result<Json<api::Container>, ApiError> {
+) -> Result<Json<serde_json::Value>, ApiError> {
     let (_, found) = find(&node_api, &id).await?;
     let mut shown = show::inspected(&found);
     shown.exec_ids = Some(execs.running_in(found.task())).filter(|ids| !ids.is_empty());
@@ -312,6 +372,10 @@ pub(super) async fn inspect(
         let written = show::size(&found).await?;
         shown.size_rw = Some(written);
         shown.size_root_fs = Some(show::root_size(&found, written));
+    }
+    let mut shown = serde_json::json!(shown);
+    if let Some(stored) = &found.stored {
+        show::stored::add_request(&mut shown, &stored.spec.request);
     }
     Ok(Json(shown))
 }

@@ -1,5 +1,7 @@
 //! Converts containers to Docker's format.
 
+pub(super) mod stored;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -9,6 +11,7 @@ use std::{
 };
 
 use mesh_api as api;
+use mesh_local::Status;
 use mesh_types::{
     container::{HOST_GATEWAY, LogDriver, Privileges},
     spec::{Labels, Runtime, TaskSpec},
@@ -28,6 +31,9 @@ pub(crate) const DRIVER: &str = "overlay2";
 /// A container's own labels, and those that Swarm adds to the containers of tasks.
 pub(super) fn labels(task: &TaskAssignment) -> Labels {
     let mut labels = task.spec.labels.clone();
+    if task.standalone.is_some() {
+        return labels;
+    }
     let more = [
         ("node.id", task.node.to_string()),
         ("service.id", task.service.to_string()),
@@ -40,17 +46,6 @@ pub(super) fn labels(task: &TaskAssignment) -> Labels {
     labels
 }
 
-/// Docker's name for the container's state.
-pub(super) fn state(container: &Container) -> &'static str {
-    if container.runs() {
-        "running"
-    } else if container.started_ms.is_none() && container.end.is_none() {
-        "created"
-    } else {
-        "exited"
-    }
-}
-
 /// Docker's name for the container's health.
 pub(super) fn health(container: &Container) -> &str {
     container.health.as_ref().map_or("none", |health| &health.status)
@@ -59,8 +54,8 @@ pub(super) fn health(container: &Container) -> &str {
 /// The human-readable status that `docker ps` shows.
 fn status(container: &Container, now_ms: u64) -> String {
     let since = |ms: u64| human(Duration::from_millis(now_ms.saturating_sub(ms)));
-    match (state(container), container.started_ms, &container.end) {
-        ("running", Some(started), _) => {
+    match (container.state(), container.started_ms, &container.end) {
+        (Status::Running, Some(started), _) => {
             let health = match health(container) {
                 "none" => String::new(),
                 "starting" => " (health: starting)".to_owned(),
@@ -68,9 +63,14 @@ fn status(container: &Container, now_ms: u64) -> String {
             };
             format!("Up {}{health}", since(started))
         }
-        ("exited", _, Some(end)) => format!("Exited ({}) {} ago", end.code, since(end.at_ms)),
+        (Status::Paused, Some(started), _) => format!("Up {} (Paused)", since(started)),
+        (Status::Restarting, _, Some(end)) => {
+            format!("Restarting ({}) {} ago", end.code, since(end.at_ms))
+        }
+        (Status::Removing, ..) => "Removal In Progress".to_owned(),
+        (Status::Exited, _, Some(end)) => format!("Exited ({}) {} ago", end.code, since(end.at_ms)),
         // The container's shim was lost, so the exit status is unknown.
-        ("exited", ..) => format!("Exited (255) {} ago", since(container.status.since_ms)),
+        (Status::Exited, ..) => format!("Exited (255) {} ago", since(container.status.since_ms)),
         _ => "Created".to_owned(),
     }
 }
@@ -125,6 +125,9 @@ fn endpoint_settings(interface: &Interface) -> api::EndpointSettings {
 }
 
 fn networks(container: &Container) -> BTreeMap<String, api::EndpointSettings> {
+    if let Some(stored) = &container.stored {
+        return stored::networks(stored, &container.interfaces);
+    }
     let of = |interface: &Interface| {
         let name = &interface.name;
         let name = if name.is_empty() { interface.network.to_string() } else { name.clone() };
@@ -142,22 +145,31 @@ fn image_id(container: &Container) -> String {
     container.image.as_ref().map(|image| image.id.to_string()).unwrap_or_default()
 }
 
-/// The ports that the container's image exposes or its service publishes.
+/// The ports that the container or its image exposes, or that its service publishes.
 fn ports(container: &Container) -> BTreeSet<(u16, String)> {
     let published = container.assignment.ports.iter();
     let published = published.map(|(kind, port)| (*port, kind.to_string()));
     let config = container.image.as_ref().and_then(|image| image.config.oci.config().as_ref());
     let exposed = config.and_then(|config| config.exposed_ports().as_ref()).into_iter().flatten();
-    let exposed = exposed.filter_map(|port| {
+    let own = container.stored.iter().filter_map(|it| it.spec.request["ExposedPorts"].as_object());
+    let exposed = exposed.chain(own.flat_map(serde_json::Map::keys)).filter_map(|port| {
         let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
         Some((port.parse().ok()?, protocol.to_owned()))
     });
     published.chain(exposed).collect()
 }
 
+/// Like [`ports`], but a standalone container has none unless it runs.
+fn open_ports(container: &Container) -> BTreeSet<(u16, String)> {
+    if container.stored.is_none() || container.runs() { ports(container) } else { BTreeSet::new() }
+}
+
 /// The node's addresses and ports that are mapped to a port of the container.
 fn host_ports(container: &Container, (target, kind): &(u16, String)) -> Vec<SocketAddr> {
     const ANY: &[IpAddr] = &[IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
+    if let Some(stored) = &container.stored {
+        return stored::host_ports(stored, *target, kind);
+    }
     let ports = container.assignment.spec.host_ports.iter().filter(|_| container.runs());
     let ports = ports.filter(|port| port.target == *target && port.protocol.to_string() == *kind);
     let mapped = ports.flat_map(|port| {
@@ -188,7 +200,7 @@ fn bindings(container: &Container) -> BTreeMap<String, Option<Vec<api::Map>>> {
         let bound: Vec<api::Map> = host_ports(container, &port).into_iter().map(binding).collect();
         (format!("{}/{}", port.0, port.1), (!bound.is_empty()).then_some(bound))
     };
-    ports(container).into_iter().map(of).collect()
+    open_ports(container).into_iter().map(of).collect()
 }
 
 fn network_mode(spec: &TaskSpec) -> String {
@@ -223,6 +235,9 @@ fn merge_healthchecks(
 /// A container as `docker ps` lists it.
 pub(super) fn summary(container: &Container, now_ms: u64) -> api::ContainerSummary {
     let task = &container.assignment;
+    let request = container.stored.as_ref().map(|stored| &stored.spec.request);
+    let mode = request.and_then(|request| request["HostConfig"]["NetworkMode"].as_str());
+    let mode = mode.map_or_else(|| network_mode(&task.spec), str::to_owned);
     api::ContainerSummary {
         id: task.id.container_id(),
         names: vec![format!("/{}", task.name)],
@@ -230,13 +245,13 @@ pub(super) fn summary(container: &Container, now_ms: u64) -> api::ContainerSumma
         image_id: image_id(container),
         command: command(container),
         created: i64::try_from(container.created_ms / 1000).unwrap_or(i64::MAX),
-        ports: ports(container).iter().flat_map(|port| listed_port(container, port)).collect(),
+        ports: open_ports(container).iter().flat_map(|port| listed_port(container, port)).collect(),
         size_rw: None,
         size_root_fs: None,
         labels: labels(task),
-        state: state(container).into(),
+        state: container.state().name().into(),
         status: status(container, now_ms),
-        host_config: [("NetworkMode".to_owned(), network_mode(&task.spec))].into(),
+        host_config: [("NetworkMode".to_owned(), mode)].into(),
         network_settings: api::SummaryNetworks { networks: networks(container) },
         mounts: container.mounts.clone(),
     }
@@ -251,8 +266,9 @@ pub(super) fn inspected(container: &Container) -> api::Container {
     // Docker shows this zero time for something that has not happened yet.
     let at = |ms: Option<u64>| ms.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time);
     let runs = container.runs();
-    let lost = state(container) == "exited" && container.end.is_none();
-    let end = container.end.as_ref();
+    let lost = container.state() == Status::Exited && container.end.is_none();
+    // Of an earlier run, only the time of its end is shown.
+    let end = container.end.as_ref().filter(|_| !runs);
     let ports = ports(container).into_iter().map(|(port, protocol)| format!("{port}/{protocol}"));
     let ports: Vec<String> = ports.collect();
     api::Container {
@@ -261,14 +277,16 @@ pub(super) fn inspected(container: &Container) -> api::Container {
         path: path.cloned().unwrap_or_default(),
         args: args.unwrap_or_default().to_vec(),
         state: api::ContainerState {
-            status: state(container).into(),
-            running: runs,
+            status: container.state().name().into(),
+            running: container.is_up(),
+            paused: container.state() == Status::Paused,
+            restarting: container.state() == Status::Restarting,
             oom_killed: end.is_some_and(|end| end.oom),
             pid: container.status.pid.filter(|_| runs).unwrap_or_default(),
             exit_code: end.map_or(if lost { 255 } else { 0 }, |end| end.code),
             error: end.map_or_else(|| container.status.err.clone(), |end| end.error.clone()),
             started_at: at(container.started_ms),
-            finished_at: at(end.map(|end| end.at_ms)),
+            finished_at: at(container.end.as_ref().map(|end| end.at_ms)),
             health: container.health.clone(),
             ..api::ContainerState::default()
         },
@@ -278,6 +296,7 @@ pub(super) fn inspected(container: &Container) -> api::Container {
         hosts_path: file("etc/hosts"),
         log_path: file("log.json"),
         name: format!("/{}", task.name),
+        restart_count: container.stored.as_ref().map_or(0, |it| it.state.restart_count.into()),
         driver: DRIVER.into(),
         platform: "linux".into(),
         host_config: host_config(&task.spec, container.log.as_ref()),
@@ -323,6 +342,8 @@ fn host_config(spec: &TaskSpec, log: Option<&LogDriver>) -> api::HostConfig {
         security_opt: security_options(&asked.privileges),
         sysctls: asked.sysctls.clone(),
         ulimits: convert::container::spec(asked).ulimits,
+        privileged: asked.host_access.privileged,
+        devices: asked.host_access.devices.iter().map(convert::run::shown_device).collect(),
         ..api::HostConfig::default()
     }
 }

@@ -89,7 +89,7 @@ fn unpacked(images: &[Image]) -> u64 {
     layers.collect::<BTreeMap<_, _>>().into_values().sum()
 }
 
-fn find(node_api: &Shared, name: &str) -> Result<Image, ApiError> {
+pub(super) fn find(node_api: &Shared, name: &str) -> Result<Image, ApiError> {
     let shown = || name.parse::<Reference>().map_or(name.to_owned(), |name| name.to_string());
     let missing = || ApiError::not_found(format!("No such image: {}", shown()));
     node_api.images().find(name).ok_or_else(missing)

@@ -1,7 +1,7 @@
 //! The containers of a node, as the stock CLI and plain clients see them. The fake node derives its
 //! containers from the store, one for each assigned task.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use mesh_control::{store::Store, stream::assignments};
 use mesh_image::{Config, Digest, Image};
 use mesh_server::{
     ApiError,
-    containers::{Container, Containers, End, Program},
+    containers::{Container, Containers, End, Program, standalone::Lifecycle},
     node_api::{ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize},
 };
 use mesh_types::{
@@ -26,12 +26,12 @@ use tokio::{
     sync::{Notify, mpsc},
 };
 
-use crate::{Server, message, stock::Cli, web};
+use crate::{Server, message, standalone::Local, stock::Cli, web};
 
 /// Notified when a client's attachment to a container ends.
 static LEFT: Notify = Notify::const_new();
 
-pub(crate) struct OfStore(pub(crate) Store);
+pub(crate) struct OfStore(pub(crate) Store, pub(crate) Arc<Local>);
 
 #[async_trait]
 impl Containers for OfStore {
@@ -65,12 +65,17 @@ impl Containers for OfStore {
                 host_addresses: Default::default(),
                 health: None,
                 netns: None,
+                stored: None,
                 dir: "/nowhere".into(),
                 assignment,
                 status,
             }
         });
-        Ok(made.collect())
+        Ok(made.chain(self.1.list()).collect())
+    }
+
+    fn lifecycle(&self) -> Option<Arc<dyn Lifecycle>> {
+        Some(self.1.clone())
     }
 
     async fn is_there(&self, _: TaskId) -> bool {
@@ -353,11 +358,8 @@ async fn the_stock_cli_looks_into_containers() {
         (format!("rename {id} x"), "docker rename is not implemented by mesh"),
         (format!("pause {id}"), "docker pause is not implemented by mesh"),
         (format!("update --memory 64m {id}"), "docker update is not implemented by mesh"),
-        (format!("diff {id}"), "docker diff is not implemented by mesh"),
         ("search nginx".to_owned(), "docker search is not implemented by mesh"),
         (format!("commit {id}"), "docker commit is not implemented by mesh"),
-        (format!("cp {id}:/etc/hosts -"), "docker cp is not implemented by mesh"),
-        (format!("cp /etc/hosts {id}:/x"), "docker cp is not implemented by mesh"),
     ] {
         let (code, out, err) = cli.run(&line).await;
         assert!(code != 0 && err.contains(named), "docker {line}: {code} {out}{err}");

@@ -51,6 +51,7 @@ pub(crate) const TOKEN: &str = "SWMTKN-1-fake-worker";
 #[derive(Debug, Default)]
 struct State {
     store: Store,
+    standalone: Arc<crate::standalone::Local>,
     me: Option<NodeId>,
     role: Role,
     next_id: u128,
@@ -305,8 +306,8 @@ impl NodeApi for Fake {
 
     fn containers(&self) -> Option<Arc<dyn Containers>> {
         let state = self.lock();
-        state.me?;
-        Some(Arc::new(crate::containers::OfStore(state.store.clone())))
+        let store = state.me.map(|_| state.store.clone()).unwrap_or_default();
+        Some(Arc::new(crate::containers::OfStore(store, Arc::clone(&state.standalone))))
     }
 
     async fn trace(

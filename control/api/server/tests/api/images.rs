@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::{Server, http, message};
 
 /// An archive in the old format of `docker save`, with one image of one empty layer.
-fn archive(tags: &[&str]) -> Vec<u8> {
+pub(crate) fn archive(tags: &[&str]) -> Vec<u8> {
     let layer = vec![0; 1024];
     let config = json!({"architecture": "amd64", "os": "linux", "created": "2026-01-02T03:04:05Z",
         "config": {"Cmd": ["true"], "Labels": {"tier": "web"}},
@@ -35,7 +35,7 @@ fn archive(tags: &[&str]) -> Vec<u8> {
     tar
 }
 
-async fn load(server: &Server, archive: Vec<u8>) -> String {
+pub(crate) async fn load(server: &Server, archive: Vec<u8>) -> String {
     let path = "/images/load?quiet=1";
     let answer = http::send(&server.dir, "POST", path, "application/x-tar", archive).await;
     assert_eq!(answer.status, 200, "{}", answer.text());

@@ -16,6 +16,7 @@ mod networks;
 mod policy;
 mod round_trip;
 mod secrets;
+mod standalone;
 mod stock;
 mod tasks;
 mod volumes;

@@ -1,0 +1,125 @@
+//! Creates standalone containers, and makes the changes that the container of a task does not
+//! allow: rename, pause and update.
+
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::StatusCode,
+};
+use mesh_api as api;
+use mesh_image::{Image, Platform, Reference, ReferenceError};
+use mesh_types::{TaskId, template::quoted};
+
+use super::{
+    find,
+    standalone::{Change, Lifecycle},
+};
+use crate::{
+    ApiError, Shared,
+    convert::run::{self, Context},
+    images,
+    request::{Body, Params},
+};
+
+/// `POST /containers/create`.
+pub(crate) async fn create(
+    State(node_api): State<Shared>,
+    params: Params,
+    body: Body,
+) -> Result<(StatusCode, Json<api::ContainerCreated>), ApiError> {
+    let sent = run::parse(body.value()?)?;
+    let name = Some(params.text("name")).filter(|name| !name.is_empty()).map(str::to_owned);
+    let image = image(&node_api, &sent.image, params.text("platform"))?;
+    let mut context = Context::default();
+    if let Some(other) = sent.host_config.network_mode.strip_prefix("container:") {
+        context.network_of = Some(find(&node_api, other).await?.1.task());
+    }
+    for entry in &sent.host_config.volumes_from {
+        let (other, mode) = entry.split_once(':').unwrap_or((entry, "rw"));
+        context.inherit(find(&node_api, other).await?.1.mounts, mode)?;
+    }
+    let (spec, warnings) = run::container(sent, &image, context)?;
+    let lifecycle = node_api.containers().and_then(|containers| containers.lifecycle());
+    let lifecycle = lifecycle.ok_or_else(|| ApiError::not_implemented("docker run"))?;
+    let task = lifecycle.create(name, spec).await?;
+    Ok((StatusCode::CREATED, Json(api::ContainerCreated { id: task.container_id(), warnings })))
+}
+
+/// Finds the image of a new container. Clients pull the image if the status is 404.
+fn image(node_api: &Shared, name: &str, platform: &str) -> Result<Image, ApiError> {
+    let image =
+        images::find(node_api, name).map_err(|missing| match name.parse::<Reference>() {
+            Ok(_) | Err(ReferenceError::Id) => missing,
+            Err(error) => ApiError::bad_request(format!("image {}: {error}", quoted(name))),
+        })?;
+    if platform.is_empty() {
+        return Ok(image);
+    }
+    let wanted = platform.parse::<Platform>();
+    let wanted = wanted.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let actual = &image.config.platform;
+    if wanted.fit(actual).is_none() {
+        return Err(ApiError::not_found(format!(
+            "image with reference {name} was found but its platform ({actual}) does not match the \
+             specified platform ({wanted})"
+        )));
+    }
+    Ok(image)
+}
+
+/// Finds a standalone container. For the container of a task, the error names the alternative.
+async fn find_standalone(
+    node_api: &Shared,
+    id: &str,
+    verb: &str,
+    instead: &str,
+) -> Result<(Arc<dyn Lifecycle>, TaskId), ApiError> {
+    let (containers, container) = find(node_api, id).await?;
+    let lifecycle = container.lifecycle(&*containers).ok_or_else(|| {
+        let service = &container.assignment.service_name;
+        let message = format!(
+            "docker {verb} is not implemented by mesh for the tasks of service {service}: {instead}"
+        );
+        ApiError::new(StatusCode::NOT_IMPLEMENTED, message)
+    })?;
+    Ok((lifecycle, container.task()))
+}
+
+/// `POST /containers/{id}/rename`.
+pub(crate) async fn rename(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let instead = "their containers have the names of the tasks";
+    let (lifecycle, task) = find_standalone(&node_api, &id, "rename", instead).await?;
+    lifecycle.rename(task, params.text("name").to_owned()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /containers/{id}/pause`, and `/unpause`.
+pub(crate) async fn set_paused<const PAUSED: bool>(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let instead = "`docker service scale SERVICE=0` ends them";
+    let (lifecycle, task) = find_standalone(&node_api, &id, "pause", instead).await?;
+    lifecycle.set_paused(task, PAUSED).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /containers/{id}/update`.
+pub(crate) async fn update(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    body: Body,
+) -> Result<Json<api::ContainerUpdated>, ApiError> {
+    let sent = body.value()?;
+    let instead = "limits are set by `docker service update --limit-memory`";
+    let (lifecycle, task) = find_standalone(&node_api, &id, "update", instead).await?;
+    let change: Change = Box::new(move |spec| run::update(spec, sent));
+    lifecycle.update(task, change).await?;
+    Ok(Json(api::ContainerUpdated::default()))
+}

@@ -1,0 +1,75 @@
+//! Converts the local store's part of a standalone container to Docker's format.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
+
+use mesh_api as api;
+use mesh_local::{
+    Container,
+    networks::{Join, shown_id},
+};
+use serde_json::{Value, json};
+
+use super::endpoint_settings;
+use crate::containers::Interface;
+
+/// The networks that a container has joined. It has addresses on them only while it runs.
+pub(super) fn networks(
+    stored: &Container,
+    interfaces: &[Interface],
+) -> BTreeMap<String, api::EndpointSettings> {
+    let fixed = |address: IpAddr| {
+        let key = if address.is_ipv4() { "IPv4Address" } else { "IPv6Address" };
+        (key.to_owned(), address.to_string())
+    };
+    let of = |join: &Join| {
+        let leased = stored.leased.joins.iter().find(|it| it.network == join.network);
+        let held = leased.and_then(|leased| leased.id);
+        let interface = interfaces.iter().find(|it| Some(it.network) == held);
+        let settings = api::EndpointSettings {
+            network_id: held.or(join.id).map(shown_id).unwrap_or_default(),
+            aliases: join.aliases.clone(),
+            dns_names: leased.map(|leased| leased.aliases.clone()).unwrap_or_default(),
+            ipam_config: join.addresses().map(fixed).collect(),
+            gw_priority: join.priority,
+            ..interface.map(endpoint_settings).unwrap_or_default()
+        };
+        (join.network.clone(), settings)
+    };
+    stored.spec.networking.joins.iter().map(of).collect()
+}
+
+/// The node's addresses and ports that lead to one port of the container.
+pub(super) fn host_ports(stored: &Container, target: u16, protocol: &str) -> Vec<SocketAddr> {
+    let any = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+    (stored.leased.ports.iter())
+        .filter(|it| it.port.target == target && it.port.protocol.to_string() == protocol)
+        .map(|it| SocketAddr::new(it.host_ip.unwrap_or(any), it.port.published))
+        .collect()
+}
+
+/// Shows the settings in the client's own notation. Tools such as Ansible compare them with what
+/// they would send, and replace a container that differs.
+pub(crate) fn add_request(shown: &mut Value, request: &Value) {
+    let log = shown["HostConfig"]["LogConfig"].take();
+    for (key, value) in request.as_object().into_iter().flatten() {
+        match key.as_str() {
+            "HostConfig" => shown[key] = value.clone(),
+            // The effective values include the defaults of the node and the image.
+            "Hostname" | "Healthcheck" | "StopSignal" => {}
+            _ => shown["Config"][key] = value.clone(),
+        }
+    }
+    shown["HostConfig"]["LogConfig"] = log;
+    // Many scripts read the addresses on the default network from these older fields.
+    let settings = &mut shown["NetworkSettings"];
+    let bridge = settings["Networks"].get("bridge").cloned().unwrap_or_default();
+    for key in ["IPAddress", "Gateway", "GlobalIPv6Address", "IPv6Gateway", "MacAddress"] {
+        settings[key] = json!(bridge[key].as_str().unwrap_or_default());
+    }
+    for key in ["IPPrefixLen", "GlobalIPv6PrefixLen"] {
+        settings[key] = json!(bridge[key].as_u64().unwrap_or_default());
+    }
+}

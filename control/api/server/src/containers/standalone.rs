@@ -1,0 +1,65 @@
+//! The interface to a node's standalone containers, which belong to no service.
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use mesh_local::{Spec, Stop};
+use mesh_types::TaskId;
+
+use crate::{ApiError, node_api::ExecSession};
+
+/// The life cycle of standalone containers. The implementation records the events of each change.
+///
+/// Each change runs to its end, even if its future is dropped. Every method fails with 404
+/// if the container is gone, and with 409 if the container's state does not allow the change.
+#[async_trait]
+pub trait Lifecycle: Send + Sync {
+    /// Creates a container without starting it. The node validates the name, or chooses one.
+    async fn create(&self, name: Option<String>, spec: Spec) -> Result<TaskId, ApiError>;
+
+    /// Starts a container, and waits until its program runs. Returns `false` if it was running.
+    async fn start(&self, task: TaskId) -> Result<bool, ApiError>;
+
+    /// Stops a container, and waits until it has exited. Returns `false` if it was not running.
+    async fn stop(&self, task: TaskId, stop: Stop) -> Result<bool, ApiError>;
+
+    /// Stops a container if it runs, and starts it. The stop triggers no automatic removal.
+    async fn restart(&self, task: TaskId, stop: Stop) -> Result<(), ApiError>;
+
+    /// Sends a signal. After SIGKILL, waits until the container has exited.
+    async fn kill(&self, task: TaskId, signal: i32) -> Result<(), ApiError>;
+
+    /// Freezes or thaws a container's processes.
+    async fn set_paused(&self, task: TaskId, paused: bool) -> Result<(), ApiError>;
+
+    /// Renames a container. Fails with 409 if the name is taken.
+    async fn rename(&self, task: TaskId, name: String) -> Result<(), ApiError>;
+
+    /// Changes a container's limits and restart policy. Nothing changes if `change` fails.
+    async fn update(&self, task: TaskId, change: Change) -> Result<(), ApiError>;
+
+    /// Removes a container. `force` kills it first, and `volumes` removes its anonymous volumes.
+    async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), ApiError>;
+
+    /// Begins to wait. The returned future misses no exit that follows this call.
+    async fn wait(&self, task: TaskId, until: Until) -> Result<Waiting, ApiError>;
+
+    /// Attaches to the current run, or else to the next run from its first byte.
+    async fn attach(&self, task: TaskId, stdin: bool) -> Result<ExecSession, ApiError>;
+}
+
+/// An edit of a container's settings.
+pub type Change = Box<dyn FnOnce(&mut Spec) -> Result<(), ApiError> + Send>;
+
+/// Resolves to a container's exit status.
+pub type Waiting = BoxFuture<'static, Result<i32, ApiError>>;
+
+/// What a client waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Until {
+    /// The container is not running, which may be so already.
+    NotRunning,
+    /// The container exits, fails to start, or is removed.
+    NextExit,
+    /// The container is removed.
+    Removed,
+}
