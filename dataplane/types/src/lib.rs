@@ -40,6 +40,7 @@ pub mod signal;
 pub mod spec;
 pub mod standalone;
 pub mod stop;
+pub mod subnets;
 pub mod task;
 pub mod template;
 pub mod trace;

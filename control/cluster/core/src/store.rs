@@ -25,7 +25,6 @@ mod payloads;
 mod policy;
 mod recovery;
 mod services;
-pub mod subnets;
 mod table;
 mod tasks;
 
@@ -53,7 +52,7 @@ pub(crate) use self::{
 
 pub use changes::ObjectId;
 pub use recovery::{Marks, Survivor};
-pub use subnets::{NODE_LOCAL_GATEWAY, NODE_LOCAL_RANGE};
+pub use mesh_types::subnets::{self, NODE_LOCAL_GATEWAY, NODE_LOCAL_RANGE};
 pub use table::{Row, Table};
 
 /// The range of ports for services that do not choose their published port.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::{IpNetwork, Ipv4Network};
 
 /// The range of `gw0` on nodes that joined under release 1 or 2, and in the clusters that those
-/// releases created. See [`crate::model::GatewayRange`].
+/// releases created.
 pub const NODE_LOCAL_RANGE: IpNetwork =
     IpNetwork::V4(match Ipv4Network::new_checked(Ipv4Addr::new(100, 127, 0, 0), 16) {
         Some(range) => range,
@@ -18,7 +18,7 @@ pub const NODE_LOCAL_GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(100, 127, 0, 1))
 
 /// An address as a number.
 #[must_use]
-pub(crate) fn bits(address: IpAddr) -> u128 {
+pub fn bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => u128::from(u32::from(v4)),
         IpAddr::V6(v6) => u128::from(v6),
@@ -28,7 +28,7 @@ pub(crate) fn bits(address: IpAddr) -> u128 {
 /// Converts a number to an address in the family of `like`. The number must come from a range of
 /// that family.
 #[must_use]
-pub(crate) fn address(like: IpAddr, bits: u128) -> IpAddr {
+pub fn address(like: IpAddr, bits: u128) -> IpAddr {
     match like {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::from(bits as u32)),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::from(bits)),
@@ -37,7 +37,7 @@ pub(crate) fn address(like: IpAddr, bits: u128) -> IpAddr {
 
 /// The first and last address of a subnet, as numbers.
 #[must_use]
-pub(crate) fn span(net: IpNetwork) -> (u128, u128) {
+pub fn span(net: IpNetwork) -> (u128, u128) {
     (bits(net.network()), bits(net.broadcast()))
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn span(net: IpNetwork) -> (u128, u128) {
 /// addresses (RFC 1122 section 3.2.1.3). IPv6 excludes the subnet-router anycast address (RFC 4291
 /// section 2.6.1). Returns `None` if no address is left.
 #[must_use]
-pub(crate) fn hosts(net: IpNetwork) -> Option<(u128, u128)> {
+pub fn hosts(net: IpNetwork) -> Option<(u128, u128)> {
     let (first, last) = span(net);
     let last = if net.is_ipv4() { last.checked_sub(1)? } else { last };
     let first = first.checked_add(1)?;
@@ -54,7 +54,7 @@ pub(crate) fn hosts(net: IpNetwork) -> Option<(u128, u128)> {
 
 /// Whether an address is one of a subnet's [`hosts`].
 #[must_use]
-pub(crate) fn is_host(address: IpAddr, net: IpNetwork) -> bool {
+pub fn is_host(address: IpAddr, net: IpNetwork) -> bool {
     let is_among = |(first, last)| (first..=last).contains(&bits(address));
     address.is_ipv4() == net.is_ipv4() && hosts(net).is_some_and(is_among)
 }
@@ -80,7 +80,7 @@ const NOT_UNICAST: [(&str, &str); 8] = [
 
 /// Describes the first non-unicast range that a subnet overlaps, if any.
 #[must_use]
-pub(crate) fn not_unicast(net: IpNetwork) -> Option<String> {
+pub fn not_unicast(net: IpNetwork) -> Option<String> {
     NOT_UNICAST.iter().find_map(|(range, what)| {
         let range: IpNetwork = range.parse().ok()?;
         overlap(net, range).then(|| format!("the {what} addresses {range}"))
@@ -89,7 +89,7 @@ pub(crate) fn not_unicast(net: IpNetwork) -> Option<String> {
 
 /// Whether `inner` lies entirely within `outer`.
 #[must_use]
-pub(crate) fn within(inner: IpNetwork, outer: IpNetwork) -> bool {
+pub fn within(inner: IpNetwork, outer: IpNetwork) -> bool {
     let ((i0, i1), (o0, o1)) = (span(inner), span(outer));
     inner.is_ipv4() == outer.is_ipv4() && o0 <= i0 && i1 <= o1
 }
@@ -97,7 +97,7 @@ pub(crate) fn within(inner: IpNetwork, outer: IpNetwork) -> bool {
 /// The first subnet of `prefix` bits in `pool` that overlaps none of `taken`. Each obstacle is
 /// jumped over as a whole, so the cost is that of sorting them, whatever the pool's size.
 #[must_use]
-pub(crate) fn first_free(pool: IpNetwork, prefix: u8, taken: &[IpNetwork]) -> Option<IpNetwork> {
+pub fn first_free(pool: IpNetwork, prefix: u8, taken: &[IpNetwork]) -> Option<IpNetwork> {
     let width = if pool.is_ipv4() { 32 } else { 128 };
     if prefix < pool.prefix() || prefix > width {
         return None;
