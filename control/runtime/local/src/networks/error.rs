@@ -1,0 +1,28 @@
+//! Why a request about networks or ports fails.
+
+/// A refusal or a failure. Where Docker has the same error, the message begins with Docker's words,
+/// because clients match on them.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkError {
+    /// No network has this name or id.
+    #[error("network {0} not found")]
+    NotFound(String),
+    /// The request cannot work as it is.
+    #[error("{0}")]
+    Invalid(String),
+    /// A name, an address or a port has another owner.
+    #[error("{0}")]
+    Taken(String),
+    /// The network does not allow this, or not while it is in use.
+    #[error("{0}")]
+    Forbidden(String),
+    /// No subnet, address or port is free.
+    #[error("{0}")]
+    Exhausted(String),
+    /// An overlay needs the managers, and none answers. A later attempt may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+    /// This machine has failed.
+    #[error("{0}")]
+    Failed(String),
+}

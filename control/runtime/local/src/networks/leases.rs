@@ -1,0 +1,295 @@
+//! Turns what a container wants into leases.
+//!
+//! Overlays are leased by the managers, so this has two steps: [`Networks::plan`] reserves all that
+//! is local, and [`Networks::commit`] adds the managers' leases.
+
+use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr};
+
+use ipnetwork::IpNetwork;
+use mesh_types::{
+    EndpointId, NetworkId, TaskId,
+    record::{NetworkRecord, RecordSet, Subnet},
+    subnets,
+    task::{EndpointLease, InterfaceKind},
+};
+
+use super::{
+    BRIDGE, HOST, Holder, Join, Leased, NONE, Network, NetworkError, Networks, Surroundings,
+    Wanted, network::is_predefined, pools::pools_exhausted, ports, shown_id,
+};
+
+/// A container's leases, before the managers have added theirs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    /// The local leases, the ports, and all networks with the names of their interfaces.
+    pub leased: Leased,
+    /// Whether the default route and the ports need a `gw0` from the managers.
+    pub needs_gateway: bool,
+}
+
+impl Networks {
+    /// Finds a local network or an overlay by its id, by its name, or by a prefix of its id.
+    ///
+    /// # Errors
+    /// No network matches, or a prefix matches several.
+    pub fn find(
+        &self,
+        needle: &str,
+        cluster: &RecordSet,
+    ) -> Result<(NetworkId, String), NetworkError> {
+        let all = || {
+            let overlays = cluster.networks.values().map(|it| (it.id, it.name.as_str()));
+            self.all().map(|it| (it.id, it.name())).chain(overlays)
+        };
+        let exact = all().find(|(id, name)| *name == needle || shown_id(*id) == needle);
+        let mut prefixed = all().filter(|(id, _)| shown_id(*id).starts_with(needle));
+        match exact.or_else(|| prefixed.next()) {
+            None => Err(NetworkError::NotFound(needle.to_owned())),
+            Some(_) if exact.is_none() && prefixed.next().is_some() => {
+                let why = format!("network {needle} is ambiguous: give its name or its whole id");
+                Err(NetworkError::Invalid(why))
+            }
+            Some((id, name)) => Ok((id, name.to_owned())),
+        }
+    }
+
+    /// Fills in the name and the id of a join's network.
+    fn resolve(&self, join: &mut Join, cluster: &RecordSet) -> Result<NetworkId, NetworkError> {
+        let exists =
+            |id: &NetworkId| self.networks.contains_key(id) || cluster.networks.contains_key(id);
+        if let Some(id) = join.id.filter(exists) {
+            return Ok(id);
+        }
+        let (id, name) = self.find(&join.network, cluster)?;
+        // The name of a removed network, such as `db`, may begin another network's id.
+        if join.id.is_some() && name != join.network {
+            return Err(NetworkError::NotFound(join.network.clone()));
+        }
+        (join.id, join.network) = (Some(id), name);
+        Ok(id)
+    }
+
+    fn record(&self, id: NetworkId, cluster: &RecordSet) -> Option<NetworkRecord> {
+        self.networks.get(&id).map_or_else(|| cluster.networks.get(&id).cloned(), Network::record)
+    }
+
+    /// Checks a request, and fills in the names and ids of its networks. As in Docker, an unknown
+    /// network fails only the start: clients take a 404 of `create` for a missing image.
+    ///
+    /// # Errors
+    /// The request cannot work, whatever other containers hold.
+    pub fn check(&self, wanted: &mut Wanted, cluster: &RecordSet) -> Result<(), NetworkError> {
+        wanted.check_size()?;
+        for join in &mut wanted.joins {
+            match self.resolve(join, cluster) {
+                Ok(id) => check_addresses(join, id, self.record(id, cluster).as_ref())?,
+                Err(NetworkError::NotFound(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        wanted.merge_duplicates();
+        wanted.check_joins()?;
+        ports::check(&wanted.ports)
+    }
+
+    /// Reserves a container's local leases and ports, until [`Self::commit`] or [`Self::abandon`].
+    /// A running container keeps its interfaces on the networks that it stays on.
+    ///
+    /// # Errors
+    /// A network is missing, or an address or a port is not free. Nothing is reserved then.
+    pub fn plan(
+        &mut self,
+        holder: Holder<'_>,
+        wanted: &Wanted,
+        around: &impl Surroundings,
+    ) -> Result<Plan, NetworkError> {
+        let (task, cluster, mut wanted) = (holder.task, around.cluster(), wanted.clone());
+        self.abandon(task);
+        self.check(&mut wanted, cluster)?;
+        let held = self.held.get(&task).cloned().unwrap_or_default();
+        let mut ifnames = kept_ifnames(&mut wanted.joins, &held)?;
+        let (mut leases, mut networks) = (Vec::new(), Vec::new());
+        for join in &mut wanted.joins {
+            let id = self.resolve(join, cluster)?;
+            match id {
+                HOST | NONE => continue,
+                BRIDGE => self.place_bridge(around),
+                _ => join.aliases = dns_names(holder, join),
+            }
+            let record = self.record(id, cluster).ok_or_else(pools_exhausted)?;
+            check_apart(&record, networks.iter().map(|(_, other)| other))?;
+            let mut index = 0;
+            if join.ifname.is_none() {
+                index = (0..u8::MAX).find(|it| ifnames.insert(format!("eth{it}"))).unwrap_or(0);
+                join.ifname = Some(format!("eth{index}"));
+            }
+            if record.is_local() {
+                leases.push(match held.on(id) {
+                    Some(lease) => lease.clone(),
+                    None => self.choose_lease(id, index, join)?,
+                });
+            }
+            networks.push((join.priority, record));
+        }
+        let (mut ports, way_out) = (Vec::new(), way_out(&networks));
+        if let Some(NetworkRecord { id, .. }) = way_out {
+            // The data plane gives the default route to the first lease that can carry it.
+            leases.sort_by_key(|lease| lease.kind.network() != Some(*id));
+            let host_ip = self.networks.get(id).and_then(|network| network.spec.host_ip);
+            ports = self.choose_ports(task, &wanted.ports, host_ip, around)?;
+        }
+        let leased = Leased { leases, ports, name: holder.name.to_owned(), joins: wanted.joins };
+        self.reserved.insert(task, leased.clone());
+        Ok(Plan { leased, needs_gateway: way_out.is_some_and(|network| !network.is_local()) })
+    }
+
+    /// Makes a plan's leases the container's, and returns those that it had before.
+    pub fn commit(&mut self, task: TaskId, leased: Leased) -> Leased {
+        self.abandon(task);
+        self.held.insert(task, leased).unwrap_or_default()
+    }
+
+    /// Frees what a plan has reserved.
+    pub fn abandon(&mut self, task: TaskId) {
+        self.reserved.remove(&task);
+    }
+
+    /// Frees and returns all that a container holds.
+    pub fn release(&mut self, task: TaskId) -> Leased {
+        self.abandon(task);
+        self.held.remove(&task).unwrap_or_default()
+    }
+
+    fn choose_lease(
+        &mut self,
+        id: NetworkId,
+        index: u8,
+        join: &Join,
+    ) -> Result<EndpointLease, NetworkError> {
+        let endpoint = self.fresh_endpoint();
+        let network = self.networks.get(&id).ok_or_else(|| NetworkError::NotFound(shown_id(id)))?;
+        let leases = self.taken().filter_map(|(_, leased)| leased.on(id));
+        let taken: BTreeSet<IpAddr> = (leases.flat_map(EndpointLease::addresses).map(|it| it.ip()))
+            .chain(network.subnets.iter().map(|subnet| subnet.gateway))
+            .chain(network.spec.common.aux_addresses.values().copied())
+            .collect();
+        let mut addresses = network.subnets.iter().map(|it| address(network, it, join, &taken));
+        let address = addresses.next().ok_or_else(pools_exhausted)??;
+        let address6 = match addresses.next().transpose()? {
+            Some(IpNetwork::V6(address)) => Some(address),
+            _ => None,
+        };
+        let kind = InterfaceKind::Local { network: id, index };
+        let name = join.ifname.clone().filter(|name| *name != kind.ifname());
+        Ok(EndpointLease { endpoint, kind, address, address6, name, fixed_mac: join.mac })
+    }
+
+    fn fresh_endpoint(&mut self) -> EndpointId {
+        loop {
+            let id = self.last_endpoint.next().unwrap_or(EndpointId::FIRST_LOCAL);
+            self.last_endpoint = id;
+            if self.taken().flat_map(|(_, leased)| &leased.leases).all(|it| it.endpoint != id) {
+                return id;
+            }
+        }
+    }
+}
+
+/// The fixed address in a subnet, or else the lowest free address, as in Docker.
+fn address(
+    network: &Network,
+    &Subnet { range, .. }: &Subnet,
+    join: &Join,
+    taken: &BTreeSet<IpAddr>,
+) -> Result<IpNetwork, NetworkError> {
+    let (name, part) = (network.name(), network.ip_range(range).unwrap_or(range));
+    let fixed = join.addresses().find(|address| range.contains(*address));
+    if let Some(address) = fixed.filter(|address| taken.contains(address)) {
+        return Err(NetworkError::Taken(format!(
+            "Address already in use: {address} is taken on network {name}: choose another"
+        )));
+    }
+    let (first, last) = subnets::span(part);
+    let mut all = (first..=last).map(|bits| subnets::address(range.ip(), bits));
+    let free = fixed.or_else(|| all.find(|it| subnets::is_host(*it, range) && !taken.contains(it)));
+    free.and_then(|address| IpNetwork::new(address, range.prefix()).ok()).ok_or_else(|| {
+        NetworkError::Exhausted(format!(
+            "no available addresses in {part} of network {name}: stop a container, or use a \
+             larger subnet"
+        ))
+    })
+}
+
+/// The network that carries the default route. Among equals a local network wins, because it
+/// outlasts the membership, and then the one that was joined first.
+fn way_out(networks: &[(i64, NetworkRecord)]) -> Option<&NetworkRecord> {
+    let open = networks.iter().filter(|(_, network)| !network.internal);
+    open.min_by_key(|(priority, it)| Reverse((*priority, it.subnet.is_ipv4(), it.is_local())))
+        .map(|(_, network)| network)
+}
+
+/// Gives the existing interfaces their names, and returns all names that are taken.
+fn kept_ifnames(joins: &mut [Join], held: &Leased) -> Result<BTreeSet<String>, NetworkError> {
+    let mut taken = BTreeSet::from(["lo", "gw0"].map(str::to_owned));
+    for join in joins {
+        if let Some(lease) = join.id.and_then(|id| held.on(id)) {
+            join.ifname = Some(lease.ifname());
+        }
+        if let Some(name) = join.ifname.as_ref().filter(|name| !taken.insert((*name).clone())) {
+            let why = format!("the interface name {name} is taken: choose another");
+            return Err(NetworkError::Taken(why));
+        }
+    }
+    Ok(taken)
+}
+
+/// A container's names on a network, in Docker's order. Overlays take no names with dots, so a
+/// qualified host name counts there by its first label.
+fn dns_names(holder: Holder<'_>, join: &Join) -> Vec<String> {
+    let hostname = match join.is_overlay() {
+        true => holder.hostname.and_then(|name| name.split('.').next()),
+        false => holder.hostname,
+    };
+    let (short_id, mut seen) = (holder.task.hostname(), BTreeSet::new());
+    let aliases = join.aliases.iter().map(String::as_str);
+    let all = [holder.name].into_iter().chain(aliases).chain([short_id.as_str()]).chain(hostname);
+    all.filter(|name| !name.is_empty() && seen.insert(name.to_ascii_lowercase()))
+        .map(str::to_owned)
+        .collect()
+}
+
+fn check_addresses(
+    join: &Join,
+    id: NetworkId,
+    record: Option<&NetworkRecord>,
+) -> Result<(), NetworkError> {
+    let ranges = || record.into_iter().flat_map(NetworkRecord::subnets).map(|it| it.range);
+    let is_outside = |address: &IpAddr| !ranges().any(|it| subnets::is_host(*address, it));
+    let why = if is_predefined(id) && join.addresses().next().is_some() {
+        "user specified IP address is supported on user defined networks only".to_owned()
+    } else if is_predefined(id) && !join.aliases.is_empty() {
+        "network-scoped aliases are only supported for user-defined networks".to_owned()
+    } else if let Some(address) = join.addresses().find(is_outside) {
+        let ranges = Vec::from_iter(ranges().map(|range| range.to_string())).join(" or ");
+        format!("no configured subnet contains IP address {address}: choose a host in {ranges}")
+    } else {
+        return Ok(());
+    };
+    Err(NetworkError::Invalid(format!("invalid config for network {}: {why}", join.network)))
+}
+
+/// The managers do not know local networks, so an overlay may have got the same addresses.
+fn check_apart<'a>(
+    network: &NetworkRecord,
+    mut others: impl Iterator<Item = &'a NetworkRecord>,
+) -> Result<(), NetworkError> {
+    let overlaps =
+        |other: Subnet| network.subnets().any(|it| subnets::overlap(it.range, other.range));
+    match others.find(|other| other.subnets().any(overlaps)) {
+        None => Ok(()),
+        Some(other) => Err(NetworkError::Invalid(format!(
+            "the subnets of networks {} and {} overlap: join only one of them",
+            other.name, network.name
+        ))),
+    }
+}

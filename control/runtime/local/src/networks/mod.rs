@@ -1,0 +1,194 @@
+//! The networks of one node, and the addresses and ports that its running containers hold.
+//!
+//! Only the networks that users create need to be stored. Each container stores its own [`Leased`],
+//! and the predefined networks follow from those and from the host's routes.
+
+mod error;
+mod leases;
+mod network;
+mod pools;
+mod ports;
+#[cfg(test)]
+mod tests;
+mod wanted;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnetwork::IpNetwork;
+use mesh_types::{
+    EndpointId, NetworkId, NodeId, NodeNumber, Protocol, TaskId,
+    record::{EndpointRecord, EndpointState, NO_SERVICE, Record, RecordSet},
+};
+
+pub use self::{
+    error::NetworkError,
+    leases::Plan,
+    network::{BRIDGE, HOST, NONE, Network, Spec, is_local, shown_id},
+    wanted::{Holder, Join, Leased, PortRequest, Published, Wanted},
+};
+
+/// The maximum number of networks that users create on one node.
+pub const NETWORKS_MAX: u16 = 1024;
+
+/// The rest of the node, with which local networks and ports must not collide.
+pub trait Surroundings {
+    /// The cluster's records, which are empty outside a cluster.
+    fn cluster(&self) -> &RecordSet;
+    /// This node's id in its cluster.
+    fn node(&self) -> Option<NodeId>;
+    /// The host's own routes and addresses. Only the choice of a subnet asks for them.
+    fn routes(&self) -> Vec<IpNetwork>;
+    /// Whether a program of the host has bound this port.
+    fn is_bound(&self, protocol: Protocol, port: u16) -> bool;
+}
+
+/// The local networks and their leases.
+#[derive(Debug)]
+pub struct Networks {
+    networks: BTreeMap<NetworkId, Network>,
+    held: BTreeMap<TaskId, Leased>,
+    /// The leases of plans that wait for the managers. No other container gets them meanwhile.
+    reserved: BTreeMap<TaskId, Leased>,
+    last_endpoint: EndpointId,
+    last_port: u16,
+}
+
+impl Networks {
+    /// Restores the stored networks and leases. Endpoint ids count up from a `random` start, so
+    /// that no counter has to be written when a container starts.
+    pub fn restore(
+        stored: impl IntoIterator<Item = Network>,
+        held: impl IntoIterator<Item = (TaskId, Leased)>,
+        random: u64,
+        around: &impl Surroundings,
+    ) -> Self {
+        let first = EndpointId::FIRST_LOCAL;
+        let networks = stored.into_iter().chain(Network::predefined());
+        let mut all = Self {
+            networks: networks.map(|network| (network.id, network)).collect(),
+            held: held.into_iter().filter(|(_, leased)| !leased.joins.is_empty()).collect(),
+            reserved: BTreeMap::new(),
+            last_endpoint: EndpointId::new(first.get() + random % first.get()).unwrap_or(first),
+            last_port: 0,
+        };
+        all.place_bridge(around);
+        all
+    }
+
+    /// All local networks.
+    pub fn all(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values()
+    }
+
+    /// What each running container holds.
+    #[must_use]
+    pub fn held(&self) -> &BTreeMap<TaskId, Leased> {
+        &self.held
+    }
+
+    /// The containers that are on a network, or are about to be.
+    pub fn users(&self, network: NetworkId) -> impl Iterator<Item = (TaskId, &Leased)> {
+        self.taken().filter(move |(_, leased)| leased.is_on(network))
+    }
+
+    /// Whether a container is on an overlay, or is about to be.
+    #[must_use]
+    pub fn uses_overlays(&self, task: TaskId) -> bool {
+        let leased = self.held.get(&task).into_iter().chain(self.reserved.get(&task));
+        leased.flat_map(|leased| &leased.joins).any(Join::is_overlay)
+    }
+
+    fn taken(&self) -> impl Iterator<Item = (TaskId, &Leased)> {
+        self.held.iter().chain(&self.reserved).map(|(task, leased)| (*task, leased))
+    }
+
+    /// Makes a network, for the caller to store and then to [insert](Self::insert).
+    ///
+    /// # Errors
+    /// The name or a subnet is invalid or taken, or nothing is free.
+    pub fn prepare(
+        &self,
+        spec: Spec,
+        random: u128,
+        now_ms: u64,
+        around: &impl Surroundings,
+    ) -> Result<Network, NetworkError> {
+        let name = &spec.common.name;
+        network::check_name(name)?;
+        let overlays = around.cluster().networks.values().map(|overlay| overlay.name.as_str());
+        if self.all().map(Network::name).chain(overlays).any(|other| other == name) {
+            return Err(NetworkError::Taken(format!("network with name {name} already exists")));
+        }
+        let numbers: BTreeSet<u16> = self.all().map(|network| network.number).collect();
+        let number = (1..=NETWORKS_MAX).find(|it| !numbers.contains(it)).ok_or_else(|| {
+            NetworkError::Exhausted(format!(
+                "this node has {NETWORKS_MAX} networks, the most that it can have: remove some \
+                 with `network prune`"
+            ))
+        })?;
+        let id = network::local_id(random);
+        let subnets = self.obstacles(id, around).subnets_for(id, &spec.common)?;
+        Ok(Network { id, number, created_ms: now_ms, spec, subnets })
+    }
+
+    /// Adds a network.
+    pub fn insert(&mut self, network: Network) {
+        self.networks.insert(network.id, network);
+    }
+
+    /// Removes a network. As in Docker, stopped containers do not hold it.
+    ///
+    /// # Errors
+    /// The network is unknown, predefined or in use.
+    pub fn remove(&mut self, id: NetworkId) -> Result<Network, NetworkError> {
+        let missing = || NetworkError::NotFound(shown_id(id));
+        let network = self.networks.get(&id).ok_or_else(missing)?;
+        let name = network.name();
+        if network.is_predefined() {
+            let why = format!("{name} is a pre-defined network and cannot be removed");
+            return Err(NetworkError::Forbidden(why));
+        }
+        if let Some((_, user)) = self.users(id).next() {
+            return Err(NetworkError::Forbidden(format!(
+                "error while removing network: network {name} has active endpoints, such as \
+                 container {}: stop or disconnect them first",
+                user.name
+            )));
+        }
+        self.networks.remove(&id).ok_or_else(missing)
+    }
+
+    /// The records of the local networks and their endpoints. The engine fills in the node.
+    #[must_use]
+    pub fn records(&self) -> RecordSet {
+        let mut records = RecordSet::default();
+        records.networks.extend(self.all().filter_map(|it| Some((it.id, it.record()?))));
+        for (task, leased) in &self.held {
+            // The ports go where the default route is: on `gw0`, or else on the first lease.
+            let has_gateway = leased.leases.iter().any(|lease| lease.kind.is_gateway());
+            let mut ports = (!has_gateway).then(|| leased.host_ports());
+            for lease in &leased.leases {
+                let network = lease.kind.network().filter(|id| self.networks.contains_key(id));
+                let Some(network) = network else { continue };
+                let (host_ports, bindings) = ports.take().unwrap_or_default();
+                let join = leased.joins.iter().find(|join| join.id == Some(network));
+                records.insert(Record::Endpoint(EndpointRecord {
+                    id: lease.endpoint,
+                    network,
+                    node: NodeNumber::MIN,
+                    address: lease.address.ip(),
+                    address6: lease.address6.map(|address| address.ip()),
+                    task: *task,
+                    task_name: leased.name.clone(),
+                    service: NO_SERVICE,
+                    state: EndpointState::Ready,
+                    host_ports,
+                    bindings,
+                    aliases: join.map(|join| join.aliases.clone()).unwrap_or_default(),
+                    hostname: None,
+                }));
+            }
+        }
+        records
+    }
+}

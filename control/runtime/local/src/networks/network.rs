@@ -1,0 +1,159 @@
+//! One local network, its id, and the three networks that every node has.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use mesh_types::{
+    NetworkId, Vni,
+    record::{LocalOptions, NetworkRecord, Subnet},
+    spec::NetworkSpec,
+};
+use serde::{Deserialize, Serialize};
+
+use super::NetworkError;
+
+/// The default network. Its containers have no names.
+pub const BRIDGE: NetworkId = local_id(0xb41d_6e52_7c03 << 80);
+/// The network that stands for the node's own namespace.
+pub const HOST: NetworkId = local_id(0x4057_a9c1_e836 << 80);
+/// The network that stands for a namespace without interfaces.
+pub const NONE: NetworkId = local_id(0x909e_35fb_d148 << 80);
+
+/// The low bits of every local network's id. They tell it from an overlay's id, even after the
+/// network is gone.
+const MARK: u128 = 0x10ca_17e3_9d5b;
+const MARK_MASK: u128 = (1 << 48) - 1;
+const NAME_MAX: usize = 255;
+
+pub(super) const fn local_id(random: u128) -> NetworkId {
+    NetworkId::from_bits((random & !MARK_MASK) | MARK)
+}
+
+/// Whether this is the id of a local network.
+#[must_use]
+pub fn is_local(id: NetworkId) -> bool {
+    id.bits() & MARK_MASK == MARK
+}
+
+/// A network's id as clients see it. As in Docker, a local network's has 64 hexadecimal digits.
+#[must_use]
+pub fn shown_id(id: NetworkId) -> String {
+    if is_local(id) { format!("{0:032x}{0:032x}", id.bits()) } else { id.to_string() }
+}
+
+/// The user's settings for a local network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spec {
+    /// The settings that overlays have too.
+    pub common: NetworkSpec,
+    /// The settings for the data plane.
+    pub local: LocalOptions,
+    /// The host's address for published ports that name none.
+    pub host_ip: Option<IpAddr>,
+}
+
+impl Spec {
+    /// The default settings.
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        let common = NetworkSpec {
+            name: name.to_owned(),
+            labels: Default::default(),
+            subnet: None,
+            gateway: None,
+            ip_range: None,
+            ipv6: None,
+            aux_addresses: Default::default(),
+            mtu: None,
+            attachable: false,
+            internal: false,
+            ingress: false,
+            encrypted: false,
+            options: Default::default(),
+        };
+        Self { common, local: LocalOptions::default(), host_ip: None }
+    }
+}
+
+/// A network of one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Network {
+    /// The network's id.
+    pub id: NetworkId,
+    /// The number in its [VNI](Vni::local).
+    pub number: u16,
+    /// When it was created, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// The user's settings.
+    pub spec: Spec,
+    /// At most one subnet of each family, IPv4 first. `host` and `none` have no subnet.
+    pub subnets: Vec<Subnet>,
+}
+
+impl Network {
+    pub(super) fn predefined() -> [Self; 3] {
+        [(BRIDGE, "bridge"), (HOST, "host"), (NONE, "none")].map(|(id, name)| Self {
+            id,
+            number: 0,
+            created_ms: 0,
+            spec: Spec::named(name),
+            subnets: Vec::new(),
+        })
+    }
+
+    /// The network's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.spec.common.name
+    }
+
+    /// Whether every node has this network.
+    #[must_use]
+    pub fn is_predefined(&self) -> bool {
+        is_predefined(self.id)
+    }
+
+    /// The part of a subnet that addresses are leased from, if the user named one.
+    pub(super) fn ip_range(&self, subnet: IpNetwork) -> Option<IpNetwork> {
+        match subnet {
+            IpNetwork::V4(_) => self.spec.common.ip_range,
+            IpNetwork::V6(_) => self.spec.common.ipv6?.ip_range.map(IpNetwork::V6),
+        }
+    }
+
+    pub(super) fn record(&self) -> Option<NetworkRecord> {
+        let (first, more) = self.subnets.split_first()?;
+        Some(NetworkRecord {
+            id: self.id,
+            name: self.name().to_owned(),
+            vni: Vni::local(self.number),
+            subnet: first.range,
+            gateway: first.gateway,
+            more_subnets: more.to_vec(),
+            publish_ipv6: false,
+            mtu: self.spec.common.mtu,
+            internal: self.spec.common.internal,
+            ingress: false,
+            encrypted: false,
+            rotated: None,
+            local: Some(self.spec.local),
+        })
+    }
+}
+
+pub(super) fn is_predefined(id: NetworkId) -> bool {
+    [BRIDGE, HOST, NONE].contains(&id)
+}
+
+pub(super) fn check_name(name: &str) -> Result<(), NetworkError> {
+    let is_valid = !name.trim().is_empty()
+        && name.len() <= NAME_MAX
+        && !name.contains(char::is_control)
+        && !name.starts_with("container:");
+    is_valid.then_some(()).ok_or_else(|| {
+        NetworkError::Invalid(format!(
+            "invalid network name {name:?}: use 1 to {NAME_MAX} printable characters that do not \
+             begin with `container:`"
+        ))
+    })
+}

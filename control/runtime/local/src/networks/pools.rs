@@ -1,0 +1,164 @@
+//! Chooses and checks the subnets of local networks.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use mesh_types::{
+    NetworkId, ipv6,
+    record::Subnet,
+    spec::NetworkSpec,
+    subnets::{self, NODE_LOCAL_RANGE, overlap, within},
+};
+
+use super::{BRIDGE, NetworkError, Networks, Surroundings};
+
+/// Docker's default pools, each with the prefix length of its subnets.
+const POOLS: [(&str, u8); 5] = [
+    ("172.17.0.0/16", 16),
+    ("172.18.0.0/15", 16),
+    ("172.20.0.0/14", 16),
+    ("172.24.0.0/13", 16),
+    ("192.168.0.0/16", 20),
+];
+/// A wider route, such as a VPN's `128.0.0.0/1`, says nothing about where hosts are.
+const WIDEST_ROUTE: u8 = 8;
+
+/// The addresses that a new subnet must avoid.
+pub(super) struct Obstacles {
+    /// The subnets of other networks, each with its owner.
+    subnets: Vec<(IpNetwork, String)>,
+    routes: Vec<IpNetwork>,
+}
+
+impl Networks {
+    pub(super) fn obstacles(&self, of: NetworkId, around: &impl Surroundings) -> Obstacles {
+        let gateways = [NODE_LOCAL_RANGE, IpNetwork::V6(ipv6::GATEWAY_RANGE)];
+        let mut subnets = Vec::from(gateways.map(|range| (range, "the tasks' gw0".to_owned())));
+        let local = self.all().filter(|it| it.id != of).filter_map(|it| it.record());
+        for network in local.chain(around.cluster().networks.values().cloned()) {
+            let owner = format!("network {}", network.name);
+            subnets.extend(network.subnets().map(|subnet| (subnet.range, owner.clone())));
+        }
+        let mut routes = around.routes();
+        routes.retain(|route| route.prefix() >= WIDEST_ROUTE);
+        Obstacles { subnets, routes }
+    }
+
+    /// Gives `bridge` the subnet that its containers are in. Without containers it takes the first
+    /// free subnet, and so moves away from a `docker0` or a VPN that has appeared.
+    pub(super) fn place_bridge(&mut self, around: &impl Surroundings) {
+        let in_use = self.taken().find_map(|(_, leased)| Some(leased.on(BRIDGE)?.address));
+        let range = match in_use {
+            Some(address) => IpNetwork::new(address.network(), address.prefix()).ok(),
+            None => self.obstacles(BRIDGE, around).free_ipv4(),
+        };
+        if let Some(bridge) = self.networks.get_mut(&BRIDGE) {
+            let subnet = range.map(|range| Subnet { range, gateway: first_host(range) });
+            bridge.subnets = Vec::from_iter(subnet);
+        }
+    }
+}
+
+impl Obstacles {
+    /// The subnets of a new network, IPv4 first.
+    pub(super) fn subnets_for(
+        &self,
+        id: NetworkId,
+        spec: &NetworkSpec,
+    ) -> Result<Vec<Subnet>, NetworkError> {
+        let mut all = Vec::new();
+        if spec.ipv6.is_none_or(|ipv6| !ipv6.only) {
+            all.push(self.subnet(spec.subnet, spec.gateway, spec.ip_range, self.free_ipv4())?);
+        }
+        if let Some(ipv6) = spec.ipv6 {
+            let (range, part) = (ipv6.subnet.map(IpNetwork::V6), ipv6.ip_range.map(IpNetwork::V6));
+            all.push(self.subnet(range, ipv6.gateway.map(IpAddr::V6), part, self.free_ipv6(id))?);
+        }
+        for (name, address) in &spec.aux_addresses {
+            if !all.iter().any(|subnet| subnets::is_host(*address, subnet.range)) {
+                return Err(NetworkError::Invalid(format!(
+                    "auxiliary address {name}={address} is in no subnet of the network: give its \
+                     --subnet too"
+                )));
+            }
+        }
+        Ok(all)
+    }
+
+    fn subnet(
+        &self,
+        asked: Option<IpNetwork>,
+        gateway: Option<IpAddr>,
+        part: Option<IpNetwork>,
+        free: Option<IpNetwork>,
+    ) -> Result<Subnet, NetworkError> {
+        let invalid = |why: String| Err(NetworkError::Invalid(why));
+        let range = match asked {
+            Some(range) => self.check(range)?,
+            None if gateway.is_some() || part.is_some() => {
+                return invalid("a gateway or an ip range needs a subnet: give --subnet".into());
+            }
+            None => free.ok_or_else(pools_exhausted)?,
+        };
+        let gateway = gateway.unwrap_or_else(|| first_host(range));
+        if !subnets::is_host(gateway, range) {
+            return invalid(format!("gateway {gateway} is not a host address of subnet {range}"));
+        }
+        if let Some(part) = part.filter(|part| !within(*part, range)) {
+            return invalid(format!("ip range {part} does not lie in subnet {range}"));
+        }
+        Ok(Subnet { range, gateway })
+    }
+
+    /// Checks a subnet that the user chose. It may be a part of a wider route, but must not cover
+    /// a route or an address of the host, which could cut the host off.
+    fn check(&self, range: IpNetwork) -> Result<IpNetwork, NetworkError> {
+        let longest = if range.is_ipv4() { 30 } else { 126 };
+        if range.prefix() > longest {
+            let why = format!("subnet {range} is too small: use a prefix of at most {longest}");
+            return Err(NetworkError::Invalid(why));
+        }
+        if let Some(what) = subnets::not_unicast(range) {
+            let why = format!("subnet {range} overlaps {what}: hosts cannot have those");
+            return Err(NetworkError::Invalid(why));
+        }
+        let networks = self.subnets.iter().filter(|(other, _)| overlap(*other, range));
+        let routes = self.routes.iter().filter(|route| within(**route, range));
+        let mut others = (networks.map(|(other, owner)| (other, owner.as_str())))
+            .chain(routes.map(|route| (route, "this host")));
+        match others.next() {
+            None => Ok(range),
+            Some((other, owner)) => Err(NetworkError::Forbidden(format!(
+                "invalid pool request: Pool overlaps with other one on this address space: subnet \
+                 {range} overlaps {other} of {owner}; choose another"
+            ))),
+        }
+    }
+
+    fn first_free(&self, pool: IpNetwork, prefix: u8) -> Option<IpNetwork> {
+        let taken = self.subnets.iter().map(|(range, _)| range).chain(&self.routes);
+        subnets::first_free(pool, prefix, &Vec::from_iter(taken.copied()))
+    }
+
+    fn free_ipv4(&self) -> Option<IpNetwork> {
+        POOLS.iter().find_map(|(pool, prefix)| self.first_free(pool.parse().ok()?, *prefix))
+    }
+
+    /// RFC 4193 asks for 40 random bits after `fd`, and the high bits of the id are random.
+    fn free_ipv6(&self, id: NetworkId) -> Option<IpNetwork> {
+        let prefix = Ipv6Addr::from_bits((0xfd << 120) | (id.bits() >> 88 << 80));
+        self.first_free(IpNetwork::new(prefix.into(), 48).ok()?, 64)
+    }
+}
+
+fn first_host(range: IpNetwork) -> IpAddr {
+    subnets::address(range.ip(), subnets::bits(range.network()) | 1)
+}
+
+pub(super) fn pools_exhausted() -> NetworkError {
+    NetworkError::Exhausted(
+        "all predefined address pools have been fully subnetted, or are routed by this host: run \
+         `network prune`, or create a network with --subnet"
+            .into(),
+    )
+}

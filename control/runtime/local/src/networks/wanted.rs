@@ -1,0 +1,235 @@
+//! What a container asks of its node's networks, and what it holds while it runs.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::RangeInclusive,
+};
+
+use mesh_types::{
+    Mac, NetworkId, Protocol, TaskId,
+    binding::{Binding, Bindings, Place},
+    spec::PortSpec,
+    task::EndpointLease,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{HOST, NONE, NetworkError, is_local};
+
+/// The maximum number of networks of a container.
+const JOINS_MAX: usize = 32;
+/// The maximum number of a container's aliases on one network.
+const ALIASES_MAX: usize = 256;
+/// The maximum length of a DNS name (RFC 1035 section 2.3.4).
+const ALIAS_MAX: usize = 253;
+
+/// A container's networks and ports.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Wanted {
+    /// The networks, in the order in which they were joined. `host` and `none` stand alone, and a
+    /// container in another container's namespace has no networks.
+    pub joins: Vec<Join>,
+    /// The ports to publish.
+    pub ports: Vec<PortRequest>,
+}
+
+impl Wanted {
+    /// Adds a network. `running` is the container's name if it runs. A stopped container may be
+    /// connected again, which replaces its settings.
+    ///
+    /// # Errors
+    /// The network is `host`, or the running container is on it already.
+    pub fn connect(&mut self, join: Join, running: Option<&str>) -> Result<(), NetworkError> {
+        join.check_not_host()?;
+        match (self.joins.iter_mut().find(|other| other.is_same(&join)), running) {
+            (None, _) => self.joins.push(join),
+            (Some(other), None) => *other = join,
+            (Some(_), Some(name)) => {
+                return Err(NetworkError::Forbidden(format!(
+                    "endpoint with name {name} already exists in network {}",
+                    join.network
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a network.
+    ///
+    /// # Errors
+    /// The network is `host`, or the container is not on it.
+    pub fn disconnect(&mut self, task: TaskId, join: &Join) -> Result<(), NetworkError> {
+        join.check_not_host()?;
+        match self.joins.extract_if(.., |other| other.is_same(join)).count() {
+            0 if join.id.is_none() => Err(NetworkError::NotFound(join.network.clone())),
+            0 => Err(NetworkError::Invalid(format!(
+                "container {} is not connected to network {}",
+                task.container_id(),
+                join.network
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn check_size(&self) -> Result<(), NetworkError> {
+        let within = |count: usize, most: usize, what: &str| {
+            let refusal = || format!("{count} {what} are too many: at most {most}");
+            if count <= most { Ok(()) } else { Err(NetworkError::Invalid(refusal())) }
+        };
+        within(self.joins.len(), JOINS_MAX, "networks of a container")?;
+        self.joins.iter().try_for_each(|Join { aliases, .. }| {
+            within(aliases.len(), ALIASES_MAX, "aliases")?;
+            aliases.iter().try_for_each(|it| within(it.len(), ALIAS_MAX, "characters of an alias"))
+        })
+    }
+
+    /// Clients may name a network by its id in `NetworkMode`, and by its name beside its settings.
+    pub(super) fn merge_duplicates(&mut self) {
+        for join in std::mem::take(&mut self.joins) {
+            let plain = Join { id: join.id, ..Join::to(&join.network) };
+            match self.joins.iter_mut().find(|other| other.is_same(&join)) {
+                None => self.joins.push(join),
+                Some(other) if join != plain => *other = join,
+                Some(_) => {}
+            }
+        }
+    }
+
+    pub(super) fn check_joins(&self) -> Result<(), NetworkError> {
+        match self.joins.iter().find(|join| matches!(join.id, Some(HOST | NONE))) {
+            Some(alone) if self.joins.len() > 1 => Err(NetworkError::Invalid(format!(
+                "container cannot be connected to multiple networks if one of them is {}",
+                alone.network
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A container's membership of one network.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Join {
+    /// The network's name. A request may also give its id, or a prefix of the id.
+    pub network: String,
+    /// The network's id when it was joined. A later network of the same name takes its place.
+    pub id: Option<NetworkId>,
+    /// More names of the container on this network.
+    pub aliases: Vec<String>,
+    /// A fixed IPv4 address.
+    pub address: Option<Ipv4Addr>,
+    /// A fixed IPv6 address.
+    pub address6: Option<Ipv6Addr>,
+    /// A fixed MAC.
+    pub mac: Option<Mac>,
+    /// The interface's name, instead of the first free `ethN`.
+    pub ifname: Option<String>,
+    /// The network with the highest priority carries the default route and the published ports.
+    pub priority: i64,
+}
+
+impl Join {
+    /// Joins a network with no settings.
+    pub fn to(network: impl Into<String>) -> Self {
+        Self { network: network.into(), ..Self::default() }
+    }
+
+    /// Whether the network is known to be an overlay.
+    #[must_use]
+    pub fn is_overlay(&self) -> bool {
+        self.id.is_some_and(|id| !is_local(id))
+    }
+
+    /// Whether both are about the same network. Clients list a container's networks by name.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.network == other.network
+    }
+
+    fn check_not_host(&self) -> Result<(), NetworkError> {
+        let why = "container cannot be disconnected from host network or connected to host network";
+        if self.id == Some(HOST) { Err(NetworkError::Forbidden(why.into())) } else { Ok(()) }
+    }
+
+    /// The fixed addresses.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        self.address.map(IpAddr::V4).into_iter().chain(self.address6.map(IpAddr::V6))
+    }
+}
+
+/// One `--publish`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortRequest {
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The container's port.
+    pub target: u16,
+    /// The host's address, or `None` for all of them.
+    pub host_ip: Option<IpAddr>,
+    /// The host's ports to choose one from, or `None` for any free port.
+    pub host_ports: Option<RangeInclusive<u16>>,
+}
+
+/// A port of the host that leads to a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Published {
+    /// The host's port and the container's.
+    pub port: PortSpec,
+    /// The host's address, or `None` for all of them.
+    pub host_ip: Option<IpAddr>,
+}
+
+/// What a running container holds. Its records follow from this value alone.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Leased {
+    /// The leases of its assignment, on local networks and on overlays.
+    pub leases: Vec<EndpointLease>,
+    /// Its published ports.
+    pub ports: Vec<Published>,
+    /// Its name.
+    pub name: String,
+    /// The networks that it is on, each with its id, and with all DNS names as `aliases`.
+    pub joins: Vec<Join>,
+}
+
+impl Leased {
+    /// Whether the container is on a network, which may be `host` or `none`.
+    #[must_use]
+    pub fn is_on(&self, network: NetworkId) -> bool {
+        self.joins.iter().any(|join| join.id == Some(network))
+    }
+
+    /// The lease on a network.
+    #[must_use]
+    pub fn on(&self, network: NetworkId) -> Option<&EndpointLease> {
+        self.leases.iter().find(|lease| lease.kind.network() == Some(network))
+    }
+
+    /// The published ports as records have them: each port once, and where the ports answer.
+    #[must_use]
+    pub fn host_ports(&self) -> (Vec<PortSpec>, Bindings) {
+        let mut ports: Vec<PortSpec> = self.ports.iter().map(|it| it.port).collect();
+        ports.sort_unstable();
+        ports.dedup();
+        let bindings = self.ports.iter().filter_map(|&Published { port, host_ip }| {
+            let place = Place::Address(host_ip?);
+            let is_everywhere = self.ports.contains(&Published { port, host_ip: None });
+            let (published, protocol) = (Some(port.published..=port.published), port.protocol);
+            let binding = Binding { place, published, target: None, protocol: Some(protocol) };
+            (!is_everywhere).then_some(binding)
+        });
+        (ports, Bindings(bindings.collect()))
+    }
+}
+
+/// The container that asks for leases.
+#[derive(Debug, Clone, Copy)]
+pub struct Holder<'a> {
+    /// The container's task.
+    pub task: TaskId,
+    /// The container's name, without a leading slash.
+    pub name: &'a str,
+    /// The container's `--hostname`.
+    pub hostname: Option<&'a str>,
+}
