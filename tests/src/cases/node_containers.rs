@@ -267,7 +267,11 @@ fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
     let goes = format!("Deleted Containers:\n{ended}\n\nDeleted Networks:\nunused\n\nTotal recl");
     ensure!(said.starts_with(&goes), "{said}");
     ensure!(has("ps -aq --no-trunc")?.len() == 1, "another container");
-    ensure!(has(networks)? == all(&["ingress", "kept"]), "{:?}", has(networks));
+    ensure!(
+        has(networks)? == all(&["bridge", "host", "ingress", "kept", "none"]),
+        "{:?}",
+        has(networks)
+    );
     ensure!(has(images)? == all(&["busybox", "redis"]), "{:?}", has(images));
     ensure!(has("volume ls -q")?.contains(&nameless), "it was not asked for");
 

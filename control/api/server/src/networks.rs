@@ -1,6 +1,10 @@
-//! `/networks`.
+//! `/networks`: the cluster's overlays, and this node's local networks. A manager takes overlays
+//! from the store, and a worker shows those that it takes part in.
 
-use std::{collections::BTreeSet, time::Duration};
+mod connect;
+mod node;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::{
     Json,
@@ -15,15 +19,17 @@ use mesh_control::{
     store::Store,
     warnings::{overlaps, policy},
 };
+use mesh_local::networks::{NetworkError, is_local, shown_id};
 use mesh_types::{
     NetworkId, NodeId,
-    spec::{NetworkAttachment, TaskSpec},
+    spec::{NetworkAttachment, NetworkSpec, TaskSpec},
 };
-use serde::Deserialize;
 
+pub(crate) use self::connect::{connect, disconnect, join};
+pub use self::node::{LocalNetwork, Networks, Overlay, driver};
 use super::{
     ApiError, Shared,
-    convert::{self, network::PREDEFINED},
+    convert::{self, local_network, network::PREDEFINED},
     find,
     logs::unix_ns,
     node_api::SwarmState,
@@ -37,7 +43,7 @@ use super::{
 /// this much longer. (Docker removes the network under the tasks.)
 const REMOVAL_MARGIN: Duration = Duration::from_secs(30);
 
-/// Returns this node's id if it is a manager. Only managers can show networks.
+/// Returns this node's id if it is a manager.
 pub(super) fn manager(node_api: &Shared) -> Option<NodeId> {
     match node_api.local().swarm {
         SwarmState::Active(member) if member.role == Role::Manager => Some(member.node),
@@ -45,7 +51,37 @@ pub(super) fn manager(node_api: &Shared) -> Option<NodeId> {
     }
 }
 
-/// `GET /networks`. The list is empty on a node that is not a manager.
+fn of_node(node_api: &Shared) -> Result<Arc<dyn Networks>, ApiError> {
+    let why = "this node cannot run containers, so it has no local networks: see the log of meshd";
+    node_api.networks().ok_or_else(|| ApiError::unavailable(why))
+}
+
+/// The networks that do not come from the store, with their containers.
+fn known_here(node_api: &Shared) -> Vec<api::Network> {
+    let Some(networks) = node_api.networks() else { return Vec::new() };
+    let mut all = Vec::from_iter(networks.local().iter().map(local_network::local));
+    if manager(node_api).is_none() {
+        all.extend(networks.overlays().iter().map(local_network::overlay));
+    }
+    all
+}
+
+/// The network that `needle` means on this node. A local network hides an overlay of its name.
+async fn find_here(node_api: &Shared, needle: &str) -> Option<NetworkId> {
+    let (id, name) = node_api.networks()?.find(needle).ok()?;
+    // A prefix yields to the name of an overlay, which the node's records may not have yet.
+    let is_prefix = name != needle && shown_id(id) != needle;
+    let yields = is_prefix
+        && node_api.catch_up().await.is_ok()
+        && read(node_api, |store| store.networks.named(needle).is_some()).unwrap_or(false);
+    (!yields).then_some(id)
+}
+
+fn is_predefined(network: &api::Network) -> bool {
+    PREDEFINED.contains(&network.name.as_str())
+}
+
+/// `GET /networks`.
 pub(super) async fn list(
     State(node_api): State<Shared>,
     params: Params,
@@ -53,23 +89,20 @@ pub(super) async fn list(
     let known = ["id", "name", "driver", "label", "scope", "type", "dangling"];
     let filters = params.filters(&known)?;
     filters.only("type", &["custom", "builtin"])?;
-    if manager(&node_api).is_none() {
-        return Ok(Json(Vec::new()));
+    let mut networks = known_here(&node_api);
+    networks.retain_mut(|network| {
+        // As in Docker, a list shows no containers.
+        let is_used = !std::mem::take(&mut network.containers).is_empty();
+        matches(&filters, network, || is_used || is_predefined(network))
+    });
+    if manager(&node_api).is_some() {
+        read(&node_api, |store| {
+            networks.extend(store.networks.values().filter_map(|network| {
+                let shown = convert::network::network(network);
+                matches(&filters, &shown, || used(store, network.id)).then_some(shown)
+            }));
+        })?;
     }
-    let networks = read(&node_api, |store| {
-        store
-            .networks
-            .values()
-            .map(convert::network::network)
-            .filter(|network| matches(&filters, network))
-            .filter(|network| {
-                filters.any("dangling", |wanted| {
-                    let wanted = ["1", "true"].contains(&wanted);
-                    network.id.parse().is_ok_and(|id| wanted != used(store, id))
-                })
-            })
-            .collect()
-    })?;
     Ok(Json(networks))
 }
 
@@ -81,13 +114,14 @@ fn used(store: &Store, id: NetworkId) -> bool {
         || store.attached_to(id).next().is_some()
 }
 
-fn matches(filters: &Filters, network: &api::Network) -> bool {
+fn matches(filters: &Filters, network: &api::Network, is_used: impl Fn() -> bool) -> bool {
     filters.any("id", |id| like(id, &network.id))
         && filters.any("name", |name| like(name, &network.name))
         && filters.any("driver", |driver| network.driver == driver)
         && filters.any("scope", |scope| network.scope == scope)
-        && filters.any("type", |kind| kind == "custom")
+        && filters.any("type", |kind| (kind == "builtin") == is_predefined(network))
         && filters.labels("label", &network.labels)
+        && filters.any("dangling", |wanted| ["1", "true"].contains(&wanted) != is_used())
 }
 
 /// `GET /networks/{id}`.
@@ -97,10 +131,23 @@ pub(super) async fn inspect(
     params: Params,
 ) -> Result<Json<api::Network>, ApiError> {
     let missing = || ApiError::not_found(format!("network {id} not found"));
+    let scope = match params.text("scope") {
+        // Earlier releases of `meshctl` deploy a stack on `host` only if it has this scope.
+        "" if id == api::HOST_NETWORK && manager(&node_api).is_some() => "swarm",
+        "global" => "swarm",
+        scope => scope,
+    };
+    let found = find_here(&node_api, &id).await.map(shown_id);
+    let found = known_here(&node_api).into_iter().find(|it| Some(&it.id) == found.as_ref());
+    let is_known_here = found.is_some();
+    if let Some(found) = found.filter(|found| scope.is_empty() || found.scope == scope) {
+        return Ok(Json(found));
+    }
     let Some(here) = manager(&node_api) else { return Err(missing()) };
-    if !["", "swarm", "global"].contains(&params.text("scope")) {
+    if !["", "swarm"].contains(&scope) {
         return Err(missing());
     }
+    node_api.catch_up().await?;
     if id == api::HOST_NETWORK {
         return Ok(Json(convert::host::network()));
     }
@@ -112,7 +159,13 @@ pub(super) async fn inspect(
     }
     let verbose = params.flag("verbose");
     let (mut shown, encrypted, ingress, mtu, nodes) = read(&node_api, |store| {
-        let network = find::network(store, &id)?;
+        let network = find::network(store, &id).map_err(|error| match is_known_here {
+            true => ApiError::not_found(format!(
+                "network {id} not found in the cluster: it is local to this node, and services \
+                 need a network that was created with --driver overlay"
+            )),
+            false => error,
+        })?;
         let tasks = store.tasks.values();
         let on_it = tasks.filter(|t| t.leases.iter().any(|l| l.kind.network() == Some(network.id)));
         let attached = store.attached_to(network.id).map(|(attachment, ..)| attachment.node);
@@ -135,7 +188,14 @@ pub(super) async fn create(
     State(node_api): State<Shared>,
     body: Body,
 ) -> Result<(StatusCode, Json<api::NetworkCreated>), ApiError> {
-    let spec = convert::network::spec(body.parse()?)?;
+    let request: api::NetworkCreate = body.parse()?;
+    if local_network::is_asked(&request) {
+        let spec = local_network::spec(request)?;
+        let id = shown_id(of_node(&node_api)?.create(spec).await?);
+        return Ok((StatusCode::CREATED, Json(api::NetworkCreated { id, warning: String::new() })));
+    }
+    node_api.catch_up().await?;
+    let spec = convert::network::spec(request)?;
     // Use Docker's status and message for these two cases.
     match node_api.local().swarm {
         SwarmState::Inactive => {
@@ -150,8 +210,18 @@ pub(super) async fn create(
         }
         _ => {}
     }
+    if known_here(&node_api).iter().any(|local| local.name == spec.name) {
+        return Err(ApiError::conflict(format!(
+            "network with name {} already exists on this node: remove it, or choose another name",
+            spec.name
+        )));
+    }
     let id = NetworkId::from_bits(node_api.fresh_id());
+    let is_attachable = spec.attachable;
     node_api.propose(Command::CreateNetwork { id, spec }).await.map_err(without_grpc)?;
+    if let Some(networks) = node_api.networks().filter(|_| is_attachable) {
+        networks.wait_for_overlay(id).await;
+    }
     // The network exists now, so a store that cannot be read is no error.
     let warning = read(&node_api, |store| {
         let network = store.networks.get(&id)?;
@@ -180,12 +250,27 @@ pub(super) async fn remove(
             format!("{id} is a pre-defined network and cannot be removed"),
         ));
     }
+    match find_here(&node_api, &id).await {
+        Some(id) if is_local(id) => {
+            of_node(&node_api)?.remove(id).await?;
+            return Ok(StatusCode::NO_CONTENT);
+        }
+        None if manager(&node_api).is_none() && !may_hide_overlays(&node_api) => {
+            return Err(NetworkError::NotFound(id).into());
+        }
+        _ => node_api.catch_up().await?,
+    }
     let id = read(&node_api, |store| find::network(store, &id).map(|network| network.id))??;
     let timeout =
         read(&node_api, |store| removal_timeout(store.tasks_left_on(id).map(|t| &t.spec)))?;
     wait_while(&node_api, timeout, |store| soon_free(store, id)).await?;
     node_api.propose(Command::RemoveNetwork { id }).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Whether the node has a cluster whose networks it cannot see now.
+fn may_hide_overlays(node_api: &Shared) -> bool {
+    !matches!(node_api.local().swarm, SwarmState::Inactive | SwarmState::Active(_))
 }
 
 /// How long the removal of a network waits for these tasks to end.
@@ -206,27 +291,42 @@ fn soon_free(store: &Store, id: NetworkId) -> bool {
 }
 
 /// `POST /networks/prune`: removes the unused networks. A network that comes into use meanwhile is
-/// kept. A node that is not a manager removes nothing.
+/// kept. Only a manager removes overlays.
 pub(super) async fn prune(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<api::NetworksPruned>, ApiError> {
     let filters = params.filters(&["label", "label!", "until"])?;
     let until_ms = until_ms(&filters)?;
+    let is_selected = |spec: &NetworkSpec, created_ms: u64| {
+        until_ms.is_none_or(|until| created_ms < until)
+            && filters.labels("label", &spec.labels)
+            && filters.no_labels("label!", &spec.labels)
+    };
+    let mut pruned = api::NetworksPruned::default();
+    if let Some(networks) = node_api.networks() {
+        for LocalNetwork { network, .. } in networks.local() {
+            if !is_selected(&network.spec.common, network.created_ms) {
+                continue;
+            }
+            match networks.remove(network.id).await {
+                Ok(()) => pruned.networks_deleted.push(network.spec.common.name),
+                Err(NetworkError::Forbidden(_) | NetworkError::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
     if manager(&node_api).is_none() {
-        return Ok(Json(api::NetworksPruned::default()));
+        return Ok(Json(pruned));
     }
     let unused: Vec<(NetworkId, String)> = read(&node_api, |store| {
         let networks = store.networks.values().filter(|network| {
             !network.spec.ingress
                 && !used(store, network.id)
-                && until_ms.is_none_or(|until| network.meta.created_ms < until)
-                && filters.labels("label", &network.spec.labels)
-                && filters.no_labels("label!", &network.spec.labels)
+                && is_selected(&network.spec, network.meta.created_ms)
         });
         networks.map(|network| (network.id, network.spec.name.clone())).collect()
     })?;
-    let mut pruned = api::NetworksPruned::default();
     for (id, name) in unused {
         match node_api.propose(Command::RemoveNetwork { id }).await {
             Ok(_) => pruned.networks_deleted.push(name),
@@ -258,60 +358,6 @@ fn point_in_time(text: &str, now: Timestamp) -> Option<Timestamp> {
     }
     let ago = || now.checked_sub(text.parse::<SignedDuration>().ok()?).ok();
     text.parse().ok().or_else(ago)
-}
-
-/// The only field that is read from the body of `connect` and `disconnect`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Attachment {
-    container: String,
-}
-
-/// `POST /networks/{id}/connect`.
-pub(super) async fn connect(
-    State(node_api): State<Shared>,
-    Path(id): Path<String>,
-    body: Body,
-) -> Result<StatusCode, ApiError> {
-    refuse_attachment(&node_api, &id, &body.parse()?, "add")
-}
-
-/// `POST /networks/{id}/disconnect`.
-pub(super) async fn disconnect(
-    State(node_api): State<Shared>,
-    Path(id): Path<String>,
-    body: Body,
-) -> Result<StatusCode, ApiError> {
-    refuse_attachment(&node_api, &id, &body.parse()?, "rm")
-}
-
-/// Always refuses: every container belongs to a task, and a task has the networks of its service.
-fn refuse_attachment(
-    node_api: &Shared,
-    network: &str,
-    Attachment { container }: &Attachment,
-    flag: &str,
-) -> Result<StatusCode, ApiError> {
-    let refusal = read(node_api, |store| {
-        let network = &find::network(store, network)?.spec.name;
-        let task = || find::task(store, container).map(|task| task.service_name.clone());
-        let by_container = || {
-            let is = |task: &&Task| task.id.container_id().starts_with(&container[..]);
-            store.tasks.values().find(is).map(|task| task.service_name.clone())
-        };
-        let service = task().ok().or_else(|| by_container().filter(|_| !container.is_empty()));
-        let Some(service) = service else {
-            return Err(ApiError::not_found(format!("No such container: {container}")));
-        };
-        Ok(ApiError::new(
-            StatusCode::FORBIDDEN,
-            format!(
-                "{container} is a task of service {service} and has the service's networks: use \
-                 `service update --network-{flag} {network} {service}`"
-            ),
-        ))
-    })??;
-    Err(refusal)
 }
 
 #[cfg(test)]

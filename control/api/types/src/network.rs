@@ -201,6 +201,42 @@ pub struct NetworkCreated {
     pub warning: String,
 }
 
+/// `POST /networks/{id}/connect` and `disconnect`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct NetworkConnect {
+    pub container: String,
+    pub endpoint_config: Option<EndpointConfig>,
+}
+
+/// The settings that a client gives a container on one network.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct EndpointConfig {
+    #[serde(rename = "IPAMConfig")]
+    pub ipam_config: Option<EndpointAddresses>,
+    pub links: Option<Vec<String>>,
+    pub aliases: Option<Vec<String>>,
+    pub mac_address: String,
+    pub driver_opts: Option<Map>,
+    pub gw_priority: i64,
+}
+
+/// The fixed addresses of a container on one network.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs, reason = "the Engine API's own fields")]
+pub struct EndpointAddresses {
+    #[serde(rename = "IPv4Address", skip_serializing_if = "is_default")]
+    pub ipv4_address: String,
+    #[serde(rename = "IPv6Address", skip_serializing_if = "is_default")]
+    pub ipv6_address: String,
+    #[serde(rename = "LinkLocalIPs", skip_serializing_if = "Option::is_none")]
+    pub link_local_ips: Option<Vec<String>>,
+}
+
 /// The response to `POST /networks/prune`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

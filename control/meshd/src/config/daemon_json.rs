@@ -34,10 +34,10 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("seccomp-profile", "give `meshctl service create --security-opt seccomp=FILE`"),
     ("cgroup-parent", "set `cgroup_parent` to the directory of a cgroup (v2)"),
     ("mtu", "give `network create --opt com.docker.network.driver.mtu=…`"),
-    ("bip", "there is no bridge network"),
-    ("fixed-cidr", "there is no bridge network"),
-    ("bridge", "there is no bridge network"),
-    ("icc", "there is no bridge network"),
+    ("bip", "give `network create --driver bridge --subnet`"),
+    ("fixed-cidr", "give `network create --driver bridge --ip-range`"),
+    ("bridge", "local networks use no bridge device"),
+    ("icc", "give `network create --opt com.docker.network.bridge.enable_icc=false`"),
 ];
 
 /// Reads and translates a file.
@@ -86,6 +86,7 @@ fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), Str
         "registry-mirrors" => ("registry_mirrors", quoted(&list()?.join(","))),
         "insecure-registries" => ("insecure_registries", quoted(&list()?.join(","))),
         "labels" => ("engine_labels", quoted(&list()?.join(","))),
+        "cdi-spec-dirs" => ("cdi_spec_dirs", quoted(&list()?.join(","))),
         "node-generic-resources" => ("generic_resources", quoted(&list()?.join(","))),
         "group" => ("socket_group", text()?),
         "metrics-addr" => ("metrics_addr", text()?),
@@ -270,7 +271,7 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
             "`seccomp-profile`: give `meshctl service create --security-opt",
             "`cgroup-parent`: set `cgroup_parent`",
             "`metrics-addr`: ",
-            "`bip`: there is no bridge",
+            "`bip`: give `network create",
             "`shiny`: there is nothing like it here",
         ] {
             assert!(left_out.contains(said), "{said}: {left_out}");

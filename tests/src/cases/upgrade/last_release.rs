@@ -21,7 +21,7 @@ use crate::{
 /// Commands of the released `meshctl` that print the same before and after the upgrade.
 const SAME_OUTPUT: &[(&str, &str)] = &[
     ("m1", "node ls --format {{.ID}},{{.Hostname}},{{.Status}},{{.Availability}},{{.TLSStatus}}"),
-    ("m1", "network ls"),
+    ("m1", "network ls --filter scope=swarm"),
     ("m1", "service ls --filter name=shop"),
     ("m1", "service inspect --pretty shop_web shop_store"),
     ("m1", "service inspect --format {{.JobStatus.NextExecution}} yearly"),

@@ -29,7 +29,9 @@ impl Snapshot {
         for (path, pointers) in fields {
             let answer = c.api("GET", path)?;
             let all = if answer.is_array() { list(&answer) } else { std::slice::from_ref(&answer) };
-            for object in all.iter().filter(|object| keep(path, object)) {
+            // Earlier releases have no local networks.
+            let all = all.iter().filter(|object| object["Scope"] != "local");
+            for object in all.filter(|object| keep(path, object)) {
                 let id = object["ID"].as_str().or(object["Id"].as_str()).unwrap_or_default();
                 let selected =
                     pointers.iter().map(|at| ((*at).to_owned(), json!(object.pointer(at))));

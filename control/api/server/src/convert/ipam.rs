@@ -10,18 +10,18 @@ use mesh_control::model::Network;
 use mesh_types::{
     ipv6::Ipv6Spec,
     record::Subnet,
-    spec::Labels,
-    task::{EndpointLease, InterfaceKind},
+    spec::{Labels, NetworkSpec},
+    task::EndpointLease,
 };
 
 use crate::ApiError;
 
 /// `docker stack deploy` has no key for a family, so its files say the same with driver options.
-const IPV4_OPTION: &str = "com.docker.network.enable_ipv4";
-const IPV6_OPTION: &str = "com.docker.network.enable_ipv6";
+pub(super) const IPV4_OPTION: &str = "com.docker.network.enable_ipv4";
+pub(super) const IPV6_OPTION: &str = "com.docker.network.enable_ipv6";
 const ROUTED_OPTION: &str = "routed";
 /// The option by which Docker's bridge driver says what [`ROUTED_OPTION`] says.
-const GATEWAY_MODE_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv6";
+pub(super) const GATEWAY_MODE_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv6";
 /// The driver options that [`addressing`] reads.
 pub(super) const OPTIONS: [&str; 4] =
     [IPV4_OPTION, IPV6_OPTION, ROUTED_OPTION, GATEWAY_MODE_OPTION];
@@ -185,30 +185,30 @@ fn gateway(text: &str) -> Result<Option<IpAddr>, ApiError> {
     })
 }
 
-/// All subnets of a network, including those by which it has grown.
-pub(super) fn configs(network: &Network) -> Vec<api::IpamConfig> {
+/// The subnets of a network, each with the user's settings for it.
+pub(super) fn shown(spec: &NetworkSpec, subnets: impl Iterator<Item = Subnet>) -> api::Ipam {
     let config = |Subnet { range, gateway }: Subnet| api::IpamConfig {
         subnet: range.to_string(),
-        ip_range: ip_range(network, range).map(|part| part.to_string()).unwrap_or_default(),
+        ip_range: ip_range(spec, range).map(|part| part.to_string()).unwrap_or_default(),
         gateway: gateway.to_string(),
-        auxiliary_addresses: (network.spec.aux_addresses.iter())
+        auxiliary_addresses: (spec.aux_addresses.iter())
             .filter(|(_, address)| range.contains(**address))
             .map(|(name, address)| (name.clone(), address.to_string()))
             .collect(),
     };
-    network.subnets().map(config).collect()
+    api::Ipam { driver: "default".into(), options: None, config: subnets.map(config).collect() }
 }
 
 /// The part of a subnet that addresses are leased from, if the user named one.
-fn ip_range(network: &Network, subnet: IpNetwork) -> Option<IpNetwork> {
-    let of_ipv6 = network.spec.ipv6.and_then(|ipv6| ipv6.ip_range).map(IpNetwork::V6);
-    network.spec.ip_range.into_iter().chain(of_ipv6).find(|part| subnet.contains(part.ip()))
+fn ip_range(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpNetwork> {
+    let of_ipv6 = spec.ipv6.and_then(|ipv6| ipv6.ip_range).map(IpNetwork::V6);
+    spec.ip_range.into_iter().chain(of_ipv6).find(|part| subnet.contains(part.ip()))
 }
 
 /// How full each subnet of a network is.
 pub(super) fn status(network: &Network) -> api::NetworkStatus {
     let of = |Subnet { range, .. }: Subnet| {
-        (range.to_string(), usage(network, range, ip_range(network, range).unwrap_or(range)))
+        (range.to_string(), usage(network, range, ip_range(&network.spec, range).unwrap_or(range)))
     };
     api::NetworkStatus { ipam: api::IpamStatus { subnets: network.subnets().map(of).collect() } }
 }
@@ -232,8 +232,7 @@ fn usage(network: &Network, subnet: IpNetwork, pool: IpNetwork) -> api::SubnetSt
 
 /// A lease's addresses on its own network. The second address of a `gw0` belongs to another one.
 pub(crate) fn leased(lease: &EndpointLease) -> impl Iterator<Item = IpNetwork> + use<> {
-    let is_overlay = matches!(lease.kind, InterfaceKind::Overlay { .. });
-    lease.addresses().take(if is_overlay { 2 } else { 1 })
+    lease.addresses().take(if lease.kind.is_gateway() { 1 } else { 2 })
 }
 
 #[cfg(test)]

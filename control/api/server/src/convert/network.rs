@@ -20,12 +20,12 @@ use super::{ipam, time};
 use crate::ApiError;
 
 /// The driver option that sets the tasks' MTU.
-const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// The driver option in which Docker shows the VNI.
-const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+pub(super) const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// The driver option that turns encryption on or off.
-const ENCRYPTED_OPTION: &str = "encrypted";
+pub(super) const ENCRYPTED_OPTION: &str = "encrypted";
 
 /// Docker's names of networks that exist on every engine.
 pub(crate) const PREDEFINED: [&str; 4] = ["bridge", "host", "none", "default"];
@@ -60,7 +60,7 @@ pub(crate) fn network(network: &Network) -> api::Network {
         driver: "overlay".into(),
         enable_ipv4: network.subnet.is_ipv4(),
         enable_ipv6: network.subnets().any(|subnet| subnet.range.is_ipv6()),
-        ipam: api::Ipam { driver: "default".into(), options: None, config: ipam::configs(network) },
+        ipam: ipam::shown(&network.spec, network.subnets()),
         internal: network.spec.internal,
         attachable: network.spec.attachable,
         ingress: network.spec.ingress,
@@ -93,7 +93,7 @@ pub(crate) fn inspected(
         shown.containers.insert(task.id.container_id(), container(task.name(), lease));
     }
     let mut nodes: Vec<NodeId> = attached.iter().filter_map(|(task, _)| task.node).collect();
-    // List the attachments of all nodes: workers show no networks, and no other list has them.
+    // List the attachments of all nodes: no other list has them.
     for (attachment, _, lease) in store.attached_to(found.id) {
         let mut id = attachment.spec.container.clone();
         if shown.containers.contains_key(&id) {
@@ -115,7 +115,7 @@ pub(crate) fn inspected(
     shown
 }
 
-fn container(name: String, lease: &EndpointLease) -> api::AttachedContainer {
+pub(super) fn container(name: String, lease: &EndpointLease) -> api::AttachedContainer {
     let address = |is_of_family: fn(&IpNetwork) -> bool| {
         ipam::leased(lease).find(is_of_family).map(|it| it.to_string()).unwrap_or_default()
     };
@@ -190,9 +190,33 @@ fn network_task(
     }
 }
 
-/// `POST /networks/create`.
+/// `POST /networks/create` for an overlay.
 pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError> {
     check_driver(&request)?;
+    let spec = common_spec(request)?;
+    let spec = NetworkSpec { encrypted: is_encrypted(&spec.options)?, ..spec };
+    if spec.ingress && (spec.internal || spec.attachable) {
+        return Err(ApiError::bad_request(
+            "an ingress network can be neither --internal nor --attachable",
+        ));
+    }
+    if spec.ingress && spec.ipv6.is_some() {
+        return Err(ApiError::bad_request(
+            "an ingress network has only IPv4: leave IPv6 out, and use `meshctl swarm update \
+             --publish-ipv6`",
+        ));
+    }
+    Ok(spec)
+}
+
+/// Reads the settings that overlays and local networks share.
+pub(super) fn common_spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError> {
+    if PREDEFINED.contains(&request.name.as_str()) {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            format!("operation is not permitted on predefined {} network", request.name),
+        ));
+    }
     let refused = [
         (request.config_only, "--config-only (ConfigOnly)"),
         (
@@ -210,8 +234,8 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
     }
     let ipam::Addressing { subnet, gateway, ip_range, ipv6, aux_addresses } =
         ipam::addressing(&request)?;
-    let (mtu, encrypted) = driver_options(&request.options)?;
-    let spec = NetworkSpec {
+    let mtu = mtu(&request.options)?;
+    Ok(NetworkSpec {
         name: request.name,
         labels: request.labels,
         subnet,
@@ -224,32 +248,19 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
         internal: request.internal,
         ingress: request.ingress,
         options: request.options,
-        encrypted,
-    };
-    if spec.ingress && (spec.internal || spec.attachable) {
-        return Err(ApiError::bad_request(
-            "an ingress network can be neither --internal nor --attachable",
-        ));
-    }
-    if spec.ingress && spec.ipv6.is_some() {
-        return Err(ApiError::bad_request(
-            "an ingress network has only IPv4: leave IPv6 out, and use `meshctl swarm update \
-             --publish-ipv6`",
-        ));
-    }
-    Ok(spec)
+        encrypted: false,
+    })
 }
 
 fn check_driver(request: &api::NetworkCreate) -> Result<(), ApiError> {
     match request.driver.as_str() {
         "overlay" => {}
-        "" | "bridge" | "host" | "null" | "macvlan" | "ipvlan" => {
-            let driver = if request.driver.is_empty() { "bridge" } else { &request.driver };
+        driver @ ("host" | "null" | "macvlan" | "ipvlan") => {
             return Err(ApiError::new(
                 StatusCode::NOT_IMPLEMENTED,
                 format!(
-                    "network driver {driver} is not implemented by mesh: create an overlay network \
-                     with --driver overlay"
+                    "network driver {driver} is not implemented by mesh: use --driver bridge on \
+                     one node, or --driver overlay"
                 ),
             ));
         }
@@ -261,35 +272,26 @@ fn check_driver(request: &api::NetworkCreate) -> Result<(), ApiError> {
             request.scope
         )));
     }
-    if PREDEFINED.contains(&request.name.as_str()) {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            format!("operation is not permitted on predefined {} network", request.name),
-        ));
-    }
     Ok(())
 }
 
-/// Reads the MTU and encryption from the driver options. Unknown options are refused, because an
+fn mtu(options: &Labels) -> Result<Option<Mtu>, ApiError> {
+    let Some(value) = options.get(MTU_OPTION) else { return Ok(None) };
+    let parsed = value.parse::<u32>().map_err(|err| err.to_string()).and_then(Mtu::new);
+    parsed.map(Some).map_err(|err| {
+        ApiError::bad_request(format!("invalid value `{value}` of option {MTU_OPTION}: {err}"))
+    })
+}
+
+/// Reads an overlay's encryption from its driver options. Unknown options are refused, because an
 /// option that is silently ignored misleads the user.
-fn driver_options(options: &Labels) -> Result<(Option<Mtu>, bool), ApiError> {
-    let mut mtu = None;
-    for (key, value) in options {
-        match key.as_str() {
-            MTU_OPTION => {
-                let parsed = value.parse::<u32>().map_err(|err| err.to_string()).and_then(Mtu::new);
-                mtu = Some(parsed.map_err(|err| {
-                    ApiError::bad_request(format!("invalid value `{value}` of option {key}: {err}"))
-                })?);
-            }
-            ENCRYPTED_OPTION => {}
-            other if ipam::OPTIONS.contains(&other) => {}
-            other => {
-                return Err(ApiError::not_implemented(format!("the driver option --opt {other}")));
-            }
-        }
+fn is_encrypted(options: &Labels) -> Result<bool, ApiError> {
+    let is_known =
+        |key| [MTU_OPTION, ENCRYPTED_OPTION].contains(&key) || ipam::OPTIONS.contains(&key);
+    if let Some(other) = options.keys().map(String::as_str).find(|key| !is_known(*key)) {
+        return Err(ApiError::not_implemented(format!("the driver option --opt {other}")));
     }
-    Ok((mtu, ipam::switch(options, ENCRYPTED_OPTION)?.unwrap_or(ENCRYPTED_BY_DEFAULT)))
+    Ok(ipam::switch(options, ENCRYPTED_OPTION)?.unwrap_or(ENCRYPTED_BY_DEFAULT))
 }
 
 #[cfg(test)]
@@ -311,7 +313,7 @@ mod tests {
             ("--opt x", |n| drop(n.options.insert("x".into(), String::new()))),
             ("--config-only", |n| n.config_only = true),
             ("--ipam-driver", |n| n.ipam.driver = "dhcp".into()),
-            ("network driver bridge", |n| n.driver = "bridge".into()),
+            ("network driver macvlan", |n| n.driver = "macvlan".into()),
         ];
         for (word, change) in refusals {
             let mut request = overlay();

@@ -146,7 +146,9 @@ fn network_ref(network: &Network) -> api::NetworkRef {
             ingress: network.spec.ingress,
             scope: "swarm".into(),
         },
-        ipam_options: api::IpamOptions { configs: ipam::configs(network) },
+        ipam_options: api::IpamOptions {
+            configs: ipam::shown(&network.spec, network.subnets()).config,
+        },
     }
 }
 

@@ -1,0 +1,172 @@
+//! Converts the networks that a node knows by itself: its local networks, and a worker's overlays.
+
+use axum::http::StatusCode;
+use mesh_api as api;
+use mesh_local::networks::{BRIDGE, Spec, shown_id};
+use mesh_types::{
+    Mac,
+    record::{EndpointRecord, LocalOptions, NO_SERVICE, Subnet},
+    spec::Labels,
+};
+
+use super::{
+    ipam,
+    network::{self, ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION},
+    time,
+};
+use crate::{
+    ApiError,
+    networks::{LocalNetwork, Overlay, driver},
+};
+
+const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
+const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
+const HOST_IP_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+const DEFAULT_OPTION: &str = "com.docker.network.bridge.default_bridge";
+const IPV4_MODE_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv4";
+const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// Whether a request is for a local network. As in Docker, `bridge` is the default driver.
+pub(crate) fn is_asked(request: &api::NetworkCreate) -> bool {
+    ["", "bridge"].contains(&request.driver.as_str())
+}
+
+/// `POST /networks/create` for the driver `bridge`.
+pub(crate) fn spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
+    let is_for_services = request.ingress || request.labels.contains_key(STACK_LABEL);
+    if is_for_services || !["", "local"].contains(&request.scope.as_str()) {
+        return Err(ApiError::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "network driver bridge is not implemented by mesh for stacks, --ingress or --scope \
+             swarm: create an overlay network with --driver overlay",
+        ));
+    }
+    let (mut local, mut host_ip) = (LocalOptions::default(), None);
+    for (key, value) in &request.options {
+        let invalid = |remedy: &str| {
+            ApiError::bad_request(format!("invalid value `{value}` of option {key}: {remedy}"))
+        };
+        let switch = || match value.to_ascii_lowercase().as_str() {
+            "1" | "t" | "true" => Ok(true),
+            "0" | "f" | "false" => Ok(false),
+            _ => Err(invalid("use true or false")),
+        };
+        match key.as_str() {
+            ICC_OPTION => local.icc = switch()?,
+            MASQUERADE_OPTION => local.masquerade = switch()?,
+            HOST_IP_OPTION => host_ip = Some(value.parse().map_err(|_| invalid("use an address"))?),
+            MTU_OPTION | ipam::IPV4_OPTION | ipam::IPV6_OPTION => {}
+            IPV4_MODE_OPTION | ipam::GATEWAY_MODE_OPTION if value == "nat" => {}
+            DEFAULT_OPTION if !switch()? => {}
+            _ => {
+                let what = format!("the option --opt {key}={value} of the driver bridge");
+                return Err(ApiError::not_implemented(what));
+            }
+        }
+    }
+    Ok(Spec { common: network::common_spec(request)?, local, host_ip })
+}
+
+/// A local network with its containers.
+pub(crate) fn local(LocalNetwork { network, containers }: &LocalNetwork) -> api::Network {
+    let spec = &network.spec.common;
+    let mut options = spec.options.clone();
+    if network.id == BRIDGE {
+        let on = [DEFAULT_OPTION, ICC_OPTION, MASQUERADE_OPTION];
+        options.extend(on.map(|key| (key.to_owned(), "true".to_owned())));
+    }
+    let containers = containers.iter().map(|(task, name, lease)| {
+        let shown = match lease {
+            Some(lease) => network::container(name.clone(), lease),
+            None => api::AttachedContainer { name: name.clone(), ..Default::default() },
+        };
+        (task.container_id(), shown)
+    });
+    api::Network {
+        name: spec.name.clone(),
+        id: shown_id(network.id),
+        created: time(network.created_ms),
+        scope: "local".into(),
+        driver: driver(network.id).into(),
+        enable_ipv4: spec.ipv6.is_none_or(|ipv6| !ipv6.only),
+        enable_ipv6: spec.ipv6.is_some(),
+        ipam: ipam::shown(spec, network.subnets.iter().copied()),
+        internal: spec.internal,
+        attachable: spec.attachable,
+        containers: containers.collect(),
+        options,
+        labels: spec.labels.clone(),
+        ..api::Network::default()
+    }
+}
+
+/// An overlay on a worker. Records have neither its labels nor its time of creation.
+pub(crate) fn overlay(Overlay { network, endpoints }: &Overlay) -> api::Network {
+    let mut options = Labels::from([(VNI_OPTION.to_owned(), network.vni.to_string())]);
+    options.extend(network.encrypted.then(|| (ENCRYPTED_OPTION.to_owned(), String::new())));
+    options.extend(network.mtu.map(|mtu| (MTU_OPTION.to_owned(), mtu.get().to_string())));
+    let container = |endpoint: &EndpointRecord| {
+        let in_subnet = |Subnet { range, .. }: Subnet| {
+            let address = endpoint.addresses().find(|address| range.contains(*address))?;
+            Some(format!("{address}/{}", range.prefix()))
+        };
+        let address = |is_ipv4: bool| {
+            let mut subnets = network.subnets().filter(|it| it.range.is_ipv4() == is_ipv4);
+            subnets.find_map(in_subnet).unwrap_or_default()
+        };
+        api::AttachedContainer {
+            name: endpoint.task_name.clone(),
+            endpoint_id: endpoint.id.to_string(),
+            mac_address: Mac::from(endpoint.id).to_string(),
+            ipv4_address: address(true),
+            ipv6_address: address(false),
+        }
+    };
+    api::Network {
+        name: network.name.clone(),
+        id: network.id.to_string(),
+        created: time(0),
+        scope: "swarm".into(),
+        driver: "overlay".into(),
+        enable_ipv4: network.subnet.is_ipv4(),
+        enable_ipv6: network.subnets().any(|subnet| subnet.range.is_ipv6()),
+        ipam: ipam::shown(&Spec::named(&network.name).common, network.subnets()),
+        internal: network.internal,
+        attachable: !network.ingress && endpoints.iter().any(|it| it.service == NO_SERVICE),
+        ingress: network.ingress,
+        containers: endpoints.iter().map(|it| (it.task.container_id(), container(it))).collect(),
+        options,
+        ..api::Network::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn asked(request: Value) -> Result<Spec, ApiError> {
+        spec(serde_json::from_value(request).unwrap())
+    }
+
+    #[test]
+    fn options_are_honoured_or_refused_by_name() {
+        assert_eq!(asked(json!({"Name": "own"})), Ok(Spec::named("own")));
+        let options = json!({ICC_OPTION: "0", HOST_IP_OPTION: "127.0.0.1", MTU_OPTION: "1400"});
+        let made = asked(json!({"Options": options})).unwrap();
+        assert!(!made.local.icc && made.host_ip.is_some() && made.common.mtu.is_some());
+        for (request, status, words) in [
+            (json!({"Options": {"com.docker.network.bridge.name": "br0"}}), 501, "bridge.name"),
+            (json!({"Options": {IPV4_MODE_OPTION: "routed"}}), 501, "=routed"),
+            (json!({"Options": {"encrypted": ""}}), 501, "--opt encrypted"),
+            (json!({"Options": {ICC_OPTION: "maybe"}}), 400, "true or false"),
+            (json!({"Scope": "swarm"}), 501, "--driver overlay"),
+            (json!({"Labels": {STACK_LABEL: "shop"}}), 501, "--driver overlay"),
+            (json!({"Name": "default"}), 403, "predefined"),
+        ] {
+            let refusal = asked(request).unwrap_err();
+            assert!(refusal.status == status && refusal.message.contains(words), "{refusal:?}");
+        }
+    }
+}
