@@ -1,5 +1,5 @@
 //! Attaches network namespaces that other programs created to the cluster's networks, for
-//! `mesh-cni`.
+//! `mesh-cni`. [`standalone`] containers lease their overlay interfaces here too.
 //!
 //! The node knows which namespaces exist, and the store knows who owns each address. An interface
 //! is first leased and then plugged in, by the same plumber as for tasks. It is first unplugged and
@@ -10,6 +10,7 @@ mod addresses;
 pub(super) mod kept;
 pub(super) mod managers;
 mod namespace;
+mod standalone;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,6 +75,7 @@ pub(crate) struct Attached {
     /// Set when the store may differ from `all`.
     unsure: AtomicBool,
     leaves: AtomicBool,
+    containers_changed: watch::Sender<()>,
     boot: String,
     files: Files,
     /// See [`api::kept_detaches`].
@@ -103,6 +105,7 @@ impl Attached {
             hasher: RandomState::new(),
             unsure: AtomicBool::new(true),
             leaves: AtomicBool::new(false),
+            containers_changed: watch::Sender::default(),
             boot: namespace::boot(),
             files,
             detaches: api::kept_detaches(&options.socket),
@@ -117,7 +120,7 @@ impl Attached {
     /// Lists the attachments of this boot, for the plumber to take over.
     pub(super) fn plugged(&self) -> Vec<(TaskAssignment, PathBuf)> {
         let all = self.all();
-        let of_this_boot = all.values().filter(|kept| kept.boot == self.boot);
+        let of_this_boot = all.values().filter(|kept| kept.boot == self.boot && !kept.standalone);
         of_this_boot.map(|kept| (kept.task(), kept.path.clone())).collect()
     }
 
@@ -155,6 +158,7 @@ impl Attached {
     /// Removes all attachments and refuses new ones, for `swarm leave`.
     pub(super) async fn leave(&self) {
         self.leaves.store(true, Ordering::SeqCst);
+        self.disconnect_containers().await;
         self.end_where("the node leaves", |_| true).await;
         // If this fails, `node rm` releases the remaining leases.
         if self.files.is_used() {
@@ -312,6 +316,10 @@ impl Attached {
     }
 
     async fn plug(&self, kept: &Kept) -> Result<(), ApiError> {
+        if kept.standalone {
+            self.containers_changed.send_replace(());
+            return Ok(());
+        }
         let plugged = self.plumber.attach(&kept.task(), &kept.path).await;
         plugged.map_err(|error| ApiError::internal(whole(&error)))
     }
@@ -329,13 +337,23 @@ impl Attached {
 
     /// Removes all of an attachment's interfaces on this node. The store is updated later.
     async fn end(&self, kept: &Kept, reason: &str) -> Result<(), ApiError> {
+        if !kept.standalone {
+            let detached = self.plumber.detach(kept.attachment.id).await;
+            detached.map_err(|error| ApiError::internal(whole(&error)))?;
+        }
+        self.forget(kept, reason);
+        Ok(())
+    }
+
+    fn forget(&self, kept: &Kept, reason: &str) {
         let task = kept.attachment.id;
-        self.plumber.detach(task).await.map_err(|error| ApiError::internal(whole(&error)))?;
         self.files.remove(task);
         self.all().remove(kept.container());
         self.unsure.store(true, Ordering::SeqCst);
         tracing::info!(%task, path = %kept.path.display(), reason, "an attachment ended");
-        Ok(())
+        if kept.standalone {
+            self.containers_changed.send_replace(());
+        }
     }
 
     fn find(&self, key: &AttachmentKey) -> Option<(Kept, api::Attached)> {
@@ -473,7 +491,10 @@ impl Attached {
         let mut tasks = tasks.tasks.values().chain(tasks.left.values());
         if let Some(task) = tasks.find(|task| task.netns.as_ref().is_some_and(is_it)) {
             let name = &task.assignment.name;
-            return taken(format!("it is task {name}'s; use `service update --network-add`"));
+            return taken(match task.assignment.standalone {
+                Some(_) => format!("it is container {name}'s; use `docker network connect`"),
+                None => format!("it is task {name}'s; use `service update --network-add`"),
+            });
         }
         let mut all = self.all();
         if self.leaves.load(Ordering::SeqCst) {
@@ -511,6 +532,7 @@ impl Attached {
             boot: self.boot.clone(),
             asked: Vec::new(),
             unfinished: None,
+            standalone: false,
         };
         Ok(all.entry(container.clone()).or_insert_with(fresh).clone())
     }

@@ -33,6 +33,10 @@ pub(super) struct Kept {
     /// The interface that is being plugged in. If a new daemon finds this set, the container
     /// runtime has seen the attach fail.
     pub(super) unfinished: Option<AttachmentKey>,
+    /// Whether this belongs to a standalone container. It then has no `path`, `netns` or `asked`,
+    /// and lasts until the local store releases it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) standalone: bool,
 }
 
 impl Kept {
@@ -42,6 +46,9 @@ impl Kept {
 
     /// Whether `path` still refers to the same namespace.
     pub(super) fn lives(&self, boot: &str) -> bool {
+        if self.standalone {
+            return true;
+        }
         self.boot == boot
             && match namespace::identify(&self.path) {
                 Ok(id) => id == self.netns,
@@ -66,19 +73,21 @@ impl Kept {
         self.spec() != self.attachment.spec
     }
 
-    /// Lists the interfaces in the API's form.
+    /// Lists the interfaces that other runtimes asked for, in the API's form.
     pub(super) fn shown(&self) -> impl Iterator<Item = Attached> {
-        self.attachment.interfaces().map(|(interface, lease)| Attached {
-            key: AttachmentKey {
-                network: interface.network.clone(),
-                container: self.container().to_owned(),
-                interface: interface.ifname.clone(),
-            },
-            netns: self.path.clone(),
-            address: lease.address.to_string(),
-            address6: lease.address6.map(|address| address.to_string()),
-            mac: lease.mac().to_string(),
-            mtu: 0,
+        self.attachment.interfaces().filter(|_| !self.standalone).map(|(interface, lease)| {
+            Attached {
+                key: AttachmentKey {
+                    network: interface.network.clone(),
+                    container: self.container().to_owned(),
+                    interface: interface.ifname.clone(),
+                },
+                netns: self.path.clone(),
+                address: lease.address.to_string(),
+                address6: lease.address6.map(|address| address.to_string()),
+                mac: lease.mac().to_string(),
+                mtu: 0,
+            }
         })
     }
 
@@ -117,6 +126,7 @@ impl Kept {
             drain: Default::default(),
             ports: Vec::new(),
             generic: Default::default(),
+            standalone: None,
         }
     }
 }
@@ -179,6 +189,7 @@ mod tests {
             boot: String::new(),
             asked: vec![asked],
             unfinished: None,
+            standalone: false,
         };
         assert!(kept.has_lost_bindings());
         kept.attachment.spec = kept.spec();

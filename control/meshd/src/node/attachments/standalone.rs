@@ -1,0 +1,150 @@
+//! The attachments of standalone containers. They are leased, persisted and compared with the store
+//! like all others, but the agent plugs them in, together with the container's local interfaces.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::atomic::Ordering, time::Duration};
+
+use mesh_control::{
+    command::Rejection,
+    model::{Attachment, AttachmentSpec},
+};
+use mesh_dataplane::NetnsId;
+use mesh_local::networks::NetworkError;
+use mesh_types::{NetworkId, NodeId, TaskId, task::EndpointLease};
+use tokio::{sync::watch, time::timeout};
+
+use super::{Attached, AttachmentsRequest, DETACH_TIMEOUT, Kept, NotDone};
+
+/// How long `swarm leave` waits for containers to be disconnected from their overlays.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the creation of an overlay waits for its record.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Attached {
+    pub(in crate::node) fn node(&self) -> NodeId {
+        self.managers.node
+    }
+
+    pub(in crate::node) fn is_leaving(&self) -> bool {
+        self.leaves.load(Ordering::SeqCst)
+    }
+
+    /// The leases of all standalone containers.
+    pub(in crate::node) fn containers(&self) -> BTreeMap<TaskId, Vec<EndpointLease>> {
+        let all = self.all();
+        let standalone = all.values().filter(|kept| kept.standalone);
+        standalone.map(|kept| (kept.attachment.id, kept.attachment.leases.clone())).collect()
+    }
+
+    /// Fires when the store has changed or ended a container's leases, and when the node leaves.
+    pub(in crate::node) fn watch_containers(&self) -> watch::Receiver<()> {
+        self.containers_changed.subscribe()
+    }
+
+    /// Waits briefly for the record of a new network.
+    pub(in crate::node) async fn wait_for_network(&self, id: NetworkId) {
+        let mut records = self.records.clone();
+        let _ =
+            timeout(NETWORK_TIMEOUT, records.wait_for(|it| it.networks.contains_key(&id))).await;
+    }
+
+    /// Leases a container's overlay interfaces. An unchanged spec needs no manager.
+    pub(in crate::node) async fn lease_container(
+        &self,
+        id: TaskId,
+        mut spec: AttachmentSpec,
+    ) -> Result<Vec<EndpointLease>, NetworkError> {
+        let _turn = self.turn(&spec.container).await;
+        if self.is_leaving() {
+            let why = "this node is leaving its cluster, so containers cannot join overlays";
+            return Err(NetworkError::Forbidden(why.into()));
+        }
+        if let Some(Kept { attachment: held, .. }) = self.get(&spec.container) {
+            keep_addresses(&mut spec, &held.spec);
+            if held.spec == spec {
+                return Ok(held.leases);
+            }
+        }
+        if spec.bindings().needs_support() {
+            self.managers.ask(&AttachmentsRequest::MayBind).await?;
+        }
+        let (node, leases, services) = (self.node(), Vec::new(), BTreeMap::new());
+        let wanted = Kept {
+            attachment: Attachment { id, node, spec, leases, services },
+            path: PathBuf::new(),
+            netns: NetnsId { dev: 0, ino: 0 },
+            boot: self.boot.clone(),
+            asked: Vec::new(),
+            unfinished: None,
+            standalone: true,
+        };
+        // After a failure, the next comparison takes back what the store may have leased.
+        let kept = self.lease_and_persist(&wanted).await;
+        let kept = kept.inspect_err(|_| self.unsure.store(true, Ordering::SeqCst))?;
+        let leases = kept.attachment.leases.clone();
+        self.all().insert(kept.container().to_owned(), kept);
+        Ok(leases)
+    }
+
+    async fn lease_and_persist(&self, wanted: &Kept) -> Result<Kept, NetworkError> {
+        let failed = |error| NetworkError::Failed(self.not_persisted(&error).message);
+        self.files.begin().map_err(failed)?;
+        let kept = self.lease(wanted).await?;
+        self.wait_for_records(&kept).await?;
+        self.files.save(&kept).map_err(failed)?;
+        Ok(kept)
+    }
+
+    /// Ends a container's attachment, even if no manager answers. `is_needed` is asked when no
+    /// lease can be under way, and may keep the attachment.
+    pub(in crate::node) async fn release_container(
+        &self,
+        id: TaskId,
+        is_needed: impl FnOnce() -> bool,
+    ) {
+        let container = id.container_id();
+        let _turn = self.turn(&container).await;
+        let Some(kept) = self.get(&container).filter(|_| !is_needed()) else { return };
+        self.forget(&kept, "its container has left the overlays");
+        // The next container may need the same address or port, and is checked against the records.
+        let mut records = self.records.clone();
+        let released = async {
+            if self.update_store(&container, id).await.is_ok() {
+                let _ =
+                    records.wait_for(|set| set.endpoints.values().all(|it| it.task != id)).await;
+            }
+        };
+        let _ = timeout(DETACH_TIMEOUT, released).await;
+    }
+
+    /// Tells the local store that the node leaves, and waits until it has released all leases.
+    pub(super) async fn disconnect_containers(&self) {
+        self.containers_changed.send_replace(());
+        let mut changes = self.watch_containers();
+        let released =
+            async { while !self.containers().is_empty() && changes.changed().await.is_ok() {} };
+        let _ = timeout(DISCONNECT_TIMEOUT, released).await;
+    }
+}
+
+/// The store fills in the addresses that a request leaves open.
+fn keep_addresses(spec: &mut AttachmentSpec, held: &AttachmentSpec) {
+    for interface in &mut spec.interfaces {
+        if let Some(held) = held.interfaces.iter().find(|it| it.network == interface.network) {
+            interface.address = interface.address.or(held.address);
+            interface.address6 = interface.address6.or(held.address6);
+        }
+    }
+}
+
+impl From<NotDone> for NetworkError {
+    fn from(why: NotDone) -> Self {
+        let kind = match &why {
+            NotDone::Rejected(Rejection::Exists(_)) => Self::Taken,
+            NotDone::Rejected(Rejection::Exhausted(_)) => Self::Exhausted,
+            NotDone::Rejected(Rejection::Forbidden(_)) | NotDone::Unknown(_) => Self::Forbidden,
+            NotDone::Rejected(_) => Self::Invalid,
+            NotDone::Away(_) => Self::Unavailable,
+        };
+        kind(why.to_string())
+    }
+}

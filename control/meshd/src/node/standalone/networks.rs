@@ -1,0 +1,309 @@
+//! The shell of [`mesh_local::networks`]: stores the local networks, gives their records to the
+//! engine, asks the managers for overlay leases, and records the events.
+
+use std::{
+    fs, io,
+    net::{Ipv4Addr, TcpListener, UdpSocket},
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::SystemTime,
+};
+
+use async_trait::async_trait;
+use ipnetwork::IpNetwork;
+use mesh_executor::contract::write_atomic;
+use mesh_local::networks::{
+    self as local, Holder, Join, Leased, Network, NetworkError, Spec, Surroundings, Wanted,
+};
+use mesh_server::{
+    ApiError,
+    events::LocalEvents,
+    networks::{self as server, LocalNetwork, Overlay},
+};
+use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
+
+use super::{Standalone, overlays};
+use crate::{
+    node::{
+        attachments::{Attached, kept},
+        engine::Engine,
+        host_networks,
+        persist::read_all,
+    },
+    options::Options,
+};
+
+/// The subdirectory of the state directory, with one file for each network that a user created.
+const DIR: &str = "networks";
+
+/// The local networks, and the leases of standalone containers on all networks.
+pub(crate) struct Networks {
+    state: Mutex<local::Networks>,
+    /// Held while a network is created or removed. Leases do not wait for the disk meanwhile.
+    writing: Mutex<()>,
+    state_dir: PathBuf,
+    pub(super) engine: Arc<Engine>,
+    events: Arc<LocalEvents>,
+}
+
+impl Networks {
+    /// Reads the networks, and gives the engine the records of the leases that are `held`.
+    pub(super) fn open(
+        options: &Options,
+        engine: Arc<Engine>,
+        events: Arc<LocalEvents>,
+        held: Vec<(TaskId, Leased)>,
+    ) -> Arc<Self> {
+        let state_dir = options.state_dir.clone();
+        let stored = read_all::<Network>(&state_dir.join(DIR)).into_iter().map(|(_, it)| it);
+        let state = local::Networks::restore(stored, held, rand::random(), &Host::of(&engine));
+        engine.set_local_records(state.records());
+        let (state, writing) = (Mutex::new(state), Mutex::default());
+        Arc::new(Self { state, writing, state_dir, engine, events })
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, local::Networks> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn attached(&self) -> Option<Arc<Attached>> {
+        self.engine.attached().borrow().clone()
+    }
+
+    /// Whether the node has leased an attachment since it joined, and has not left since.
+    pub(super) fn may_have_attachments(&self) -> bool {
+        self.state_dir.join(kept::DIR).exists()
+    }
+
+    /// See [`local::Networks::check`].
+    pub(super) fn check(&self, wanted: &mut Wanted) -> Result<(), NetworkError> {
+        self.state().check(wanted, &self.engine.cluster_records())
+    }
+
+    /// Leases what a container wants, and frees what it no longer wants. An error changes nothing.
+    /// The caller runs one lease or release of a container at a time.
+    pub(super) async fn lease(
+        &self,
+        holder: Holder<'_>,
+        wanted: &Wanted,
+    ) -> Result<Leased, NetworkError> {
+        let (task, attached) = (holder.task, self.attached());
+        let needs_cluster = wanted.joins.iter().any(Join::is_overlay);
+        if needs_cluster && attached.is_none() && self.may_have_attachments() {
+            return Err(not_resumed());
+        }
+        let mut plan = self.state().plan(holder, wanted, &Host::of(&self.engine))?;
+        if let Some(spec) = overlays::spec(task, &plan) {
+            let leases = match attached {
+                Some(attached) => attached.lease_container(task, spec).await,
+                None => Err(not_resumed()),
+            };
+            plan.leased.leases.extend(leases.inspect_err(|_| self.state().abandon(task))?);
+        }
+        let before = {
+            let mut state = self.state();
+            let before = state.commit(task, plan.leased.clone());
+            self.engine.set_local_records(state.records());
+            before
+        };
+        self.follow_change(task, &before, &plan.leased).await;
+        Ok(plan.leased)
+    }
+
+    /// Frees all that a container holds.
+    pub(super) async fn release(&self, task: TaskId) {
+        let (before, generation) = {
+            let mut state = self.state();
+            (state.release(task), self.engine.set_local_records(state.records()))
+        };
+        self.follow_change(task, &before, &Leased::default()).await;
+        // A program of the host may bind the port as soon as the container has stopped.
+        if !before.ports.is_empty()
+            && let Err(error) = self.engine.wait_applied(generation).await
+        {
+            tracing::warn!(%task, %error, "a stopped container's ports are not free yet");
+        }
+    }
+
+    async fn follow_change(&self, task: TaskId, before: &Leased, after: &Leased) {
+        for (action, has, lacks) in [("disconnect", before, after), ("connect", after, before)] {
+            for join in &has.joins {
+                if let Some(id) = join.id.filter(|id| !lacks.is_on(*id)) {
+                    self.record_event(action, id, &join.network, Some(task));
+                }
+            }
+        }
+        if before.joins.iter().any(Join::is_overlay) {
+            self.release_overlays(task).await;
+        }
+    }
+
+    /// Ends a container's attachment, unless the container is on an overlay.
+    pub(super) async fn release_overlays(&self, task: TaskId) {
+        if let Some(attached) = self.attached() {
+            attached.release_container(task, || self.state().uses_overlays(task)).await;
+        }
+    }
+
+    fn record_event(&self, action: &str, id: NetworkId, name: &str, container: Option<TaskId>) {
+        let about = [("name", name.to_owned()), ("type", server::driver(id).to_owned())];
+        let all = about.into_iter().chain(container.map(|it| ("container", it.container_id())));
+        let attributes = all.map(|(key, value)| (key.to_owned(), value)).collect();
+        self.events.tell("network", action, local::shown_id(id), attributes);
+    }
+
+    /// Runs a change of the files on a thread, where a client that hangs up cannot interrupt it.
+    async fn write<T: Send + 'static>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&Self) -> Result<T, NetworkError> + Send + 'static,
+    ) -> Result<T, NetworkError> {
+        let this = Arc::clone(self);
+        let written = tokio::task::spawn_blocking(move || {
+            let _writing = this.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            change(&this)
+        });
+        written.await.map_err(|error| NetworkError::Failed(error.to_string()))?
+    }
+
+    fn create(&self, spec: Spec) -> Result<NetworkId, NetworkError> {
+        let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let network =
+            self.state().prepare(spec, rand::random(), now_ms, &Host::of(&self.engine))?;
+        let (id, name) = (network.id, network.name().to_owned());
+        if let Err(error) = self.save(&network) {
+            for path in [self.file(id).with_added_extension("new"), self.file(id)] {
+                let _ = fs::remove_file(path);
+            }
+            return Err(self.not_written(&name, &error));
+        }
+        self.state().insert(network);
+        self.record_event("create", id, &name, None);
+        Ok(id)
+    }
+
+    fn remove(&self, id: NetworkId) -> Result<(), NetworkError> {
+        let network = self.state().remove(id)?;
+        if let Err(error) = fs::remove_file(self.file(id))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let error = self.not_written(network.name(), &error);
+            self.state().insert(network);
+            return Err(error);
+        }
+        self.record_event("destroy", id, network.name(), None);
+        let synced = fs::File::open(self.state_dir.join(DIR)).and_then(|dir| dir.sync_all());
+        synced.map_err(|error| self.not_written(network.name(), &error))
+    }
+
+    fn save(&self, network: &Network) -> io::Result<()> {
+        match fs::create_dir(self.state_dir.join(DIR)) {
+            Ok(()) => fs::File::open(&self.state_dir)?.sync_all()?,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+        write_atomic(&self.file(network.id), &serde_json::to_vec(network)?)
+    }
+
+    fn file(&self, id: NetworkId) -> PathBuf {
+        self.state_dir.join(DIR).join(format!("{id}.json"))
+    }
+
+    fn not_written(&self, name: &str, error: &io::Error) -> NetworkError {
+        let dir = self.state_dir.join(DIR);
+        NetworkError::Failed(format!("cannot write network {name} in {}: {error}", dir.display()))
+    }
+}
+
+fn not_resumed() -> NetworkError {
+    NetworkError::Unavailable(
+        "the container is on an overlay, and this node has not resumed its membership: see \
+         `meshctl status`"
+            .into(),
+    )
+}
+
+/// The node as it is now.
+struct Host<'a> {
+    engine: &'a Engine,
+    cluster: Arc<RecordSet>,
+    node: Option<NodeId>,
+}
+
+impl<'a> Host<'a> {
+    fn of(engine: &'a Engine) -> Self {
+        let node = engine.attached().borrow().as_ref().map(|attached| attached.node());
+        Self { engine, cluster: engine.cluster_records(), node }
+    }
+}
+
+impl Surroundings for Host<'_> {
+    fn cluster(&self) -> &RecordSet {
+        &self.cluster
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    fn routes(&self) -> Vec<IpNetwork> {
+        let routes = self.engine.host_routes();
+        // The host may reach its DNS servers and the other nodes by its default route.
+        let nodes = self.cluster.nodes.values().flat_map(|node| [node.address, node.vtep]);
+        let peers = host_networks::dns_servers().into_iter().chain(nodes).map(IpNetwork::from);
+        let own = routes.main.into_iter().chain(routes.extra).chain(self.engine.gateway_range());
+        own.chain(peers).collect()
+    }
+
+    fn is_bound(&self, protocol: Protocol, port: u16) -> bool {
+        let error = match protocol {
+            Protocol::Tcp => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).err(),
+            Protocol::Udp => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).err(),
+            Protocol::Sctp => None,
+        };
+        error.is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    }
+}
+
+#[async_trait]
+impl server::Networks for Standalone {
+    fn local(&self) -> Vec<LocalNetwork> {
+        LocalNetwork::all(&self.networks.state())
+    }
+
+    fn overlays(&self) -> Vec<Overlay> {
+        let Host { cluster, node, .. } = Host::of(&self.networks.engine);
+        node.map(|node| Overlay::all_on(node, &cluster)).unwrap_or_default()
+    }
+
+    fn find(&self, needle: &str) -> Result<(NetworkId, String), NetworkError> {
+        self.networks.state().find(needle, &self.networks.engine.cluster_records())
+    }
+
+    async fn wait_for_overlay(&self, id: NetworkId) {
+        if let Some(attached) = self.networks.attached() {
+            attached.wait_for_network(id).await;
+        }
+    }
+
+    async fn create(&self, spec: Spec) -> Result<NetworkId, NetworkError> {
+        self.networks.write(move |networks| networks.create(spec)).await
+    }
+
+    async fn remove(&self, id: NetworkId) -> Result<(), NetworkError> {
+        self.networks.write(move |networks| networks.remove(id)).await
+    }
+
+    async fn connect(self: Arc<Self>, task: TaskId, join: Join) -> Result<(), ApiError> {
+        let networks = Arc::clone(&self.networks);
+        let connect = move |wanted: &mut Wanted| {
+            let running = networks.state().held().get(&task).map(|held| held.name.clone());
+            wanted.connect(join, running.as_deref())?;
+            networks.check(wanted)
+        };
+        Ok(self.rewire(task, connect).await?)
+    }
+
+    async fn disconnect(self: Arc<Self>, task: TaskId, join: Join) -> Result<(), ApiError> {
+        Ok(self.rewire(task, move |wanted| wanted.disconnect(task, &join)).await?)
+    }
+}

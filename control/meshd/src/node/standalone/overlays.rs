@@ -1,0 +1,110 @@
+//! Standalone containers on the cluster's networks: what is asked of the managers, and what happens
+//! to a running container when its leases change or the node leaves.
+
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use mesh_control::model::{AttachmentSpec, Interface};
+use mesh_local::networks::{Join, Plan, Wanted};
+use mesh_types::{TaskId, task::EndpointLease};
+use tokio::time::sleep;
+
+use super::Standalone;
+use crate::node::attachments::Attached;
+
+/// How often a member compares without a cause, which repeats a step that has failed.
+const COMPARE_EVERY: Duration = Duration::from_secs(30);
+
+/// The request to the managers, or `None` if the container is on no overlay.
+pub(super) fn spec(task: TaskId, plan: &Plan) -> Option<AttachmentSpec> {
+    let Plan { leased, needs_gateway } = plan;
+    let interface = |join: &Join| Interface {
+        ifname: join.ifname.clone().unwrap_or_default(),
+        network: join.network.clone(),
+        address: join.address.map(IpAddr::V4),
+        address6: join.address6,
+        mac: join.mac,
+        aliases: join.aliases.iter().filter(|alias| **alias != leased.name).cloned().collect(),
+        ..Interface::default()
+    };
+    let overlays = leased.joins.iter().filter(|join| join.is_overlay());
+    let mut interfaces: Vec<Interface> = overlays.map(interface).collect();
+    let first = interfaces.first_mut()?;
+    if *needs_gateway {
+        (first.ports, first.bindings) = leased.host_ports();
+    }
+    let (container, name) = (task.container_id(), leased.name.clone());
+    Some(AttachmentSpec { container, name, way_out: *needs_gateway, interfaces })
+}
+
+/// Keeps the running containers in step with their attachments, for as long as the daemon runs.
+pub(super) async fn follow(store: Arc<Standalone>) {
+    let mut memberships = store.networks.engine.attached();
+    // At first, a membership may still be resuming, and its containers keep their overlays.
+    let mut has_left = !store.networks.may_have_attachments();
+    loop {
+        let attached = memberships.borrow_and_update().clone();
+        let mut changes = attached.as_ref().map(|attached| attached.watch_containers());
+        match &attached {
+            Some(attached) => compare(&store, attached).await,
+            None if has_left => disconnect_all(&store).await,
+            None => {}
+        }
+        tokio::select! {
+            changed = memberships.changed() => match changed {
+                Ok(()) => has_left = true,
+                Err(_) => return,
+            },
+            Some(()) = async { changes.as_mut()?.changed().await.ok() } => {}
+            () = sleep(COMPARE_EVERY), if attached.is_some() => {}
+        }
+    }
+}
+
+async fn compare(store: &Arc<Standalone>, attached: &Attached) {
+    if attached.is_leaving() {
+        disconnect_all(store).await;
+    }
+    let (held, leased) = (held(store), attached.containers());
+    // These containers stopped while the membership did not run, or the daemon died in their start.
+    let unused = Vec::from_iter(leased.keys().copied().filter(|task| !held.contains_key(task)));
+    join_all(unused.into_iter().map(|task| store.networks.release_overlays(task))).await;
+    for (task, leases) in held {
+        if leased.get(&task) == Some(&leases) {
+            continue;
+        }
+        let Err(error) = store.rewire(task, |_| Ok(())).await else { continue };
+        tracing::warn!(%task, %error, "a container's overlay leases are not renewed");
+        // Without a lease, its addresses may go to others.
+        if !attached.containers().contains_key(&task) {
+            disconnect(store, task).await;
+        }
+    }
+}
+
+/// The leases that running containers have from the managers.
+fn held(store: &Standalone) -> BTreeMap<TaskId, Vec<EndpointLease>> {
+    let state = store.networks.state();
+    let all = state.held().iter().map(|(task, leased)| {
+        let leases = leased.leases.iter().filter(|lease| !lease.endpoint.is_local());
+        (*task, Vec::from_iter(leases.cloned()))
+    });
+    all.filter(|(_, leases)| !leases.is_empty()).collect()
+}
+
+async fn disconnect_all(store: &Arc<Standalone>) {
+    join_all(held(store).into_keys().map(|task| disconnect(store, task))).await;
+}
+
+async fn disconnect(store: &Arc<Standalone>, task: TaskId) {
+    // A network that did not exist when the container was created has its id only in the leases.
+    let joins = store.networks.state().held().get(&task).map(|held| held.joins.clone());
+    let overlays = Vec::from_iter(joins.into_iter().flatten().filter(Join::is_overlay));
+    let leave = move |wanted: &mut Wanted| {
+        wanted.joins.retain(|join| !overlays.iter().any(|overlay| overlay.is_same(join)));
+        Ok(())
+    };
+    if let Err(error) = store.rewire(task, leave).await {
+        tracing::warn!(%task, %error, "a container is not disconnected from its overlays");
+    }
+}
