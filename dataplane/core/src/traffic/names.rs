@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
-    Revision, ServiceId,
+    EndpointId, Revision, ServiceId, TaskId,
     record::{NO_SERVICE, RecordSet},
     traffic::{Identity, TrafficKey},
     traffic_report::{Selector, WorkloadName, WorkloadNames, workloads},
@@ -18,6 +18,15 @@ pub struct Names {
     /// The workloads in the latest records, and the revision and size of those records.
     recorded: BTreeSet<Identity>,
     version: (Revision, usize),
+    /// The endpoints on local networks, which change without a new revision.
+    local: Vec<(EndpointId, String)>,
+}
+
+fn local_endpoints(records: &RecordSet) -> impl Iterator<Item = (EndpointId, &String)> {
+    let networks = records.networks.values().filter(|network| network.is_local());
+    networks
+        .flat_map(|it| records.endpoints.range((it.id, EndpointId::MIN)..=(it.id, EndpointId::MAX)))
+        .map(|(_, endpoint)| (endpoint.id, &endpoint.task_name))
 }
 
 impl Names {
@@ -27,13 +36,16 @@ impl Names {
         self.names = saved;
     }
 
-    /// Learns the services and attachments in the records. Unchanged records cost nothing.
+    /// Learns the services and attachments in the records. Unchanged records cost little.
     pub fn learn(&mut self, records: &RecordSet) {
         // A new subscription can add records without a new revision.
         let version = (records.revision, records.endpoints.len());
-        if std::mem::replace(&mut self.version, version) == version {
+        let known = self.local.iter().map(|(id, name)| (*id, name));
+        if self.version == version && local_endpoints(records).eq(known) {
             return;
         }
+        self.version = version;
+        self.local = local_endpoints(records).map(|(id, name)| (id, name.clone())).collect();
         let mut found = BTreeMap::new();
         for service in records.services.values() {
             found.insert(Identity::of_service(service.id), (&service.name, &service.stack, false));
@@ -53,6 +65,13 @@ impl Names {
     /// Learns the service of a local task. A service without a network has no record.
     pub fn learn_service(&mut self, service: ServiceId, name: &str) {
         name.clone_into(&mut self.entry(Identity::of_service(service)).name);
+    }
+
+    /// Learns a standalone container. A short run may fall between two looks at the records.
+    pub fn learn_container(&mut self, task: TaskId, name: &str) {
+        let known = self.entry(Identity::of_task(NO_SERVICE, task));
+        name.clone_into(&mut known.name);
+        known.is_attachment = true;
     }
 
     fn entry(&mut self, identity: Identity) -> &mut WorkloadName {

@@ -1,9 +1,7 @@
 //! Reads the connection counts of the BPF programs into this node's history, and reports them to
-//! managers and to the metrics. [`follow`] streams single connections, and [`remote`] asks other
-//! nodes.
+//! managers and to the metrics. [`follow`] streams single connections.
 
 mod follow;
-pub(super) mod remote;
 
 use std::{
     net::IpAddr,
@@ -21,14 +19,17 @@ use mesh_metrics::list;
 use mesh_types::{
     doctor::ADDRESSES_MAX,
     policy::{Direction, Mode},
-    record::RecordSet,
     traffic_report::{TrafficReport, TrafficRequest, WorkloadNames},
     whole,
 };
-use nix::ifaddrs::getifaddrs;
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{dataplane, persist::FLOW_NAMES, reached::ip_of};
+use super::{
+    dataplane,
+    persist::FLOW_NAMES,
+    reached::{interface_addresses, ip_of},
+    records::AllRecords,
+};
 
 /// Idle entries and unused names are removed at every so many periodic readings.
 const CLEAN_EVERY: u64 = 6;
@@ -45,7 +46,7 @@ pub(super) async fn expect_probes(dataplane: &dataplane::Handle) {
 
 /// Lists the addresses by which other machines may know this host.
 fn host_addresses() -> Vec<IpAddr> {
-    let all = getifaddrs().into_iter().flatten().filter_map(|entry| ip_of(entry.address?));
+    let all = interface_addresses().into_iter().flatten().filter_map(|entry| ip_of(entry.address?));
     let is_link_local = |address: &IpAddr| match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
@@ -57,7 +58,7 @@ fn host_addresses() -> Vec<IpAddr> {
 #[derive(Clone)]
 pub(super) struct Sources {
     pub(super) dataplane: dataplane::Handle,
-    pub(super) records: watch::Receiver<Arc<RecordSet>>,
+    pub(super) records: AllRecords,
     pub(super) agent: AgentHandle,
 }
 
@@ -67,10 +68,14 @@ impl Sources {
     }
 
     fn update(&self, names: &mut Names) {
-        let records = Arc::clone(&self.records.borrow());
+        let records = self.records.current();
         names.learn(&records);
         for task in self.agent.snapshot().tasks.values() {
-            names.learn_service(task.assignment.service, &task.assignment.service_name);
+            let task = &task.assignment;
+            match task.standalone {
+                Some(_) => names.learn_container(task.id, &task.name),
+                None => names.learn_service(task.service, &task.service_name),
+            }
         }
     }
 }
@@ -180,7 +185,7 @@ impl Monitor {
             let pause = took.await.unwrap_or_default() * factor;
             sleep(pause.clamp(pause_min, SAMPLE_INTERVAL)).await;
             let changed = tokio::select! {
-                changed = records.changed() => changed,
+                () = records.changed() => Ok(()),
                 changed = tasks.changed() => changed,
             };
             if changed.is_err() {
