@@ -21,7 +21,7 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create an overlay network
+    /// Create a network
     Create(CreateArgs),
     /// List networks
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
@@ -73,7 +73,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// The driver; only `overlay` is supported
+    /// The driver: `overlay` for the whole cluster, or `bridge` for this node's containers
     #[arg(short, long, default_value = "overlay")]
     driver: String,
     /// Give its tasks IPv4 addresses; with `false` they have only IPv6
@@ -111,7 +111,7 @@ pub(crate) struct CreateArgs {
     /// IPv6 masquerading off (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     opt: Vec<String>,
-    /// Let containers of other runtimes attach, through CNI
+    /// Let containers attach: those of `docker run`, and of other runtimes through CNI
     #[arg(long)]
     attachable: bool,
     /// Give its tasks no route to the outside
@@ -163,6 +163,13 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             .await
         }
     }
+}
+
+/// Lists the cluster's networks. A local network may have the same name as one of them.
+pub(crate) async fn overlays(client: &Client) -> Result<Vec<Network>> {
+    let mut networks: Vec<Network> = client.get("/networks").await?;
+    networks.retain(|network| network.scope != "local");
+    Ok(networks)
 }
 
 /// Returns the driver options, including the one that `--encrypt` stands for.

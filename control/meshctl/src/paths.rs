@@ -157,7 +157,8 @@ pub(crate) async fn rotate_keys(
     let members = match network {
         None => None,
         Some(name) => {
-            let found: Network = client.get(&format!("/networks/{}", escape(name))).await?;
+            let found: Network =
+                client.get(&format!("/networks/{}?scope=swarm", escape(name))).await?;
             let peers = found.peers.into_iter().map(|peer| peer.name).collect::<BTreeSet<_>>();
             (!found.ingress).then_some(peers)
         }

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     client::{Client, escape, is_missing},
     flags::duration,
-    login, old_daemon,
+    login, network, old_daemon,
     output::{print_line, warning},
     payload::Kind,
     service::{
@@ -113,6 +113,7 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
 async fn external(client: &Client, name: &str) -> Result<()> {
     match client.get::<Network>(&format!("/networks/{}", escape(name))).await {
         Ok(network) if network.scope == "swarm" => Ok(()),
+        Ok(_) if network::overlays(client).await?.iter().any(|it| it.name == name) => Ok(()),
         Ok(_) => bail!("the external network {name} is of one node alone: make an overlay"),
         Err(err) if is_missing(&err) => bail!(
             "the external network {name} is not there: make it with `meshctl network create {name}`"
@@ -183,7 +184,7 @@ async fn apply_all(
         }
         made.push(format!("network {}", network.name));
     }
-    let networks: Vec<Network> = client.get("/networks").await?;
+    let networks = network::overlays(client).await?;
     let (mut waited, mut goals) = (Vec::new(), BTreeMap::new());
     let mut specs: BTreeMap<_, _> =
         wanted.services.into_iter().map(|spec| (spec.name.clone(), spec)).collect();

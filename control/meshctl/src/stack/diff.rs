@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     client::{Client, escape, is_missing},
+    network,
     output::{note, print_line, warning},
     payload::Kind,
     service::spec_of,
@@ -61,7 +62,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
             }
         }
     }
-    let networks: Vec<Network> = client.get("/networks").await?;
+    let networks = network::overlays(client).await?;
     let services = services_of(client, &args.stack).await?;
     for service in &services {
         let name = service.spec["Name"].as_str().unwrap_or_default();

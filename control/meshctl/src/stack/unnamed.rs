@@ -10,6 +10,7 @@ use mesh_api::{Network, ServiceSpec, VolumeNodes};
 use super::{services_of, spec::is_external, yaml::Node};
 use crate::{
     client::{Client, Refused, escape, is_missing},
+    network,
     output::warning,
     service::spec_of,
 };
@@ -51,7 +52,7 @@ pub(super) async fn switches(
     }
     let services = services_of(client, stack).await?;
     let deployed = services.iter().map(spec_of).collect::<Result<Vec<_>>>()?;
-    let networks: Vec<Network> = client.get("/networks").await?;
+    let networks = network::overlays(client).await?;
     let mut refusals = Vec::new();
     for object in unnamed {
         let mut nodes = VolumeNodes::default();

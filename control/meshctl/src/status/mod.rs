@@ -9,6 +9,7 @@ use mesh_api::{Info, Network, Node, Service, Status, StatusManager, Task, Warnin
 
 use crate::{
     client::{Client, Refused},
+    network,
     output::{ObjectFormat, object, on_stdout, verbatim},
 };
 
@@ -25,7 +26,7 @@ pub(crate) struct StatusArgs {
 pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
     let mut seen = read(client).await?;
     if !seen.nodes.is_empty() {
-        seen.networks = client.get("/networks").await?;
+        seen.networks = network::overlays(client).await?;
         seen.tasks = client.get("/tasks").await?;
     }
     // Fetch the warnings last, because by now a manager's store is up to date.
