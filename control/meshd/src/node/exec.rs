@@ -8,6 +8,7 @@ use mesh_agent::AgentHandle;
 use mesh_executor::{ExecSession, ExecSpec, ExecutorError, legacy};
 use mesh_server::node_api::{self, ExecInput, ExecOutput};
 use mesh_types::{Cause, Failure, TaskId};
+use nix::fcntl::{FcntlArg, fcntl};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::unix::pipe,
@@ -20,11 +21,18 @@ use crate::rpc::{
 };
 
 const CHUNK: usize = 32 << 10;
-/// The capacity of a pipe, and so the most output that can be unread when a command exits.
+/// The default capacity of a pipe. A terminal holds no more than that either.
 const PIPE: usize = 64 << 10;
 /// After a command has exited, streams that are silent for this long count as closed. Only
 /// processes that the command left behind still hold them open.
 const QUIET: Duration = Duration::from_millis(100);
+
+/// The most output that can be unread when a command exits. At that moment the shim may enlarge an
+/// attached client's pipe, so that a slow client loses nothing.
+fn capacity(stream: &pipe::Receiver) -> usize {
+    let bytes = fcntl(stream, FcntlArg::F_GETPIPE_SZ).ok();
+    bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(PIPE)
+}
 
 /// Converts an API request for the executor.
 pub(super) fn spec(request: node_api::ExecRequest) -> ExecSpec {
@@ -122,6 +130,7 @@ async fn run(
                 Ok(())
             }
             end = control.wait(), if ended.is_none() => {
+                (out_left, err_left) = (capacity(&stdout), capacity(&stderr));
                 ended = Some(match end {
                     Ok(code) => ExecOutput::Exit(code),
                     Err(error) => failure(&error).into(),
